@@ -35,9 +35,9 @@ impl Container {
     }
 
     /// Returns the container's entry in the Docker inventory, or `None` until Docker has described it.
-    pub(super) fn described<'a>(&'a self, index: &'a Index) -> Option<Described<'a>> {
+    pub(super) fn described<'a>(&'a self, index: &'a Index) -> Option<DescribedContainer<'a>> {
         let resolver = index.resolver(self.0.iter().map(|endpoint| endpoint.key.as_str()))?;
-        Some(Described { container: self, resolver })
+        Some(DescribedContainer { container: self, resolver })
     }
 
     /// Whether the response of Docker's resolver takes precedence while the container is not yet described.
@@ -57,12 +57,12 @@ impl Container {
 
 /// A container that the engine has described.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Described<'a> {
+pub(super) struct DescribedContainer<'a> {
     container: &'a Container,
     pub(super) resolver: Resolver<'a>,
 }
 
-impl Described<'_> {
+impl DescribedContainer<'_> {
     /// The position of a network in the lookup order.
     pub(super) fn rank(&self, network: NetworkId) -> usize {
         let endpoint = self.container.0.iter().find(|endpoint| endpoint.network == network);

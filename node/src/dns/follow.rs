@@ -24,24 +24,24 @@ use tokio::{
 
 use super::{
     hostnames::Hostnames,
-    listed::Listed,
-    served::{Sandboxes, Served},
+    servers::{Sandboxes, Servers},
+    store::NameStore,
 };
 use crate::{planning::Shown, tables::Tables};
 
 /// Interval between checks of all sandboxes.
-const PERIOD: Duration = Duration::from_secs(1);
+const SANDBOX_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before waiting again for a network to sync, after an error.
-const REST: Duration = Duration::from_secs(1);
+const SYNC_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Capacity of the channel that reports newly synced networks.
-const MAX_SYNCED: usize = 64;
+const SYNCED_QUEUE_LEN: usize = 64;
 
 pub(super) struct Follower {
     pub(super) db: NetDb,
     pub(super) tables: Tables,
-    pub(super) here: watch::Receiver<Arc<Shown>>,
-    pub(super) listed: Arc<Listed>,
-    pub(super) served: Served,
+    pub(super) local_state: watch::Receiver<Arc<Shown>>,
+    pub(super) store: Arc<NameStore>,
+    pub(super) servers: Servers,
     pub(super) hostnames: Hostnames,
     pub(super) last: LastInputs,
     /// The networks of each sandbox.
@@ -65,9 +65,9 @@ pub(super) struct LastInputs {
 impl Follower {
     /// Runs until the node stops.
     pub(super) async fn run(mut self) -> Result<(), Stopped> {
-        let mut tick = interval(PERIOD);
+        let mut tick = interval(SANDBOX_CHECK_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (tell, mut synced) = mpsc::channel(MAX_SYNCED);
+        let (synced_tx, mut synced) = mpsc::channel(SYNCED_QUEUE_LEN);
         self.follow_tables();
         loop {
             let tables = &mut self.tables;
@@ -76,29 +76,29 @@ impl Follower {
                 changed = tables.services.changed() => changed.map(|()| self.follow_tables()),
                 changed = tables.catalog.changed() => {
                     self.follow_tables();
-                    self.follow_sandboxes(&tell, true).await;
+                    self.follow_sandboxes(&synced_tx, true).await;
                     changed
                 }
-                changed = self.here.changed() => {
+                changed = self.local_state.changed() => {
                     self.follow_cut_off();
-                    self.follow_sandboxes(&tell, false).await;
+                    self.follow_sandboxes(&synced_tx, false).await;
                     changed
                 }
                 Some(network) = synced.recv() => {
                     // Apply the newest rows first, so that an existing name never gets NXDOMAIN.
                     self.tables.latest().await?;
                     self.follow_tables();
-                    self.listed.set_synced(network, true);
+                    self.store.set_synced(network, true);
                     Ok(())
                 }
                 Some(done) = self.stopping.recv() => {
-                    self.served.hand_over().await;
+                    self.servers.hand_over().await;
                     // The caller may have timed out.
                     let _ = done.send(());
                     return Ok(());
                 }
                 _ = tick.tick() => {
-                    self.follow_sandboxes(&tell, false).await;
+                    self.follow_sandboxes(&synced_tx, false).await;
                     self.check_sandboxes().await;
                     Ok(())
                 }
@@ -110,12 +110,12 @@ impl Follower {
     /// Applies the networks, services and rows that changed since the last snapshots.
     fn follow_tables(&mut self) {
         let (catalog, locals) =
-            (self.tables.catalog.borrow().clone(), self.here.borrow().locals.clone());
-        self.listed.handle_catalog(&catalog, |id| locals.values().any(|local| local.network == id));
+            (self.tables.catalog.borrow().clone(), self.local_state.borrow().locals.clone());
+        self.store.handle_catalog(&catalog, |id| locals.values().any(|local| local.network == id));
         let services = self.tables.services.borrow_and_update().clone();
         let before = mem::replace(&mut self.last.services, Arc::clone(&services));
         for (id, _, now) in services.changes_since(&before) {
-            self.listed.change(|names| names.put_service(id, now.map(|now| &now.record)));
+            self.store.change(|names| names.put_service(id, now.map(|now| &now.record)));
         }
         let rows = self.tables.rows.borrow_and_update().clone();
         let before = mem::replace(&mut self.last.rows, Arc::clone(&rows));
@@ -124,7 +124,7 @@ impl Follower {
 
     /// Re-ranks the endpoints of hosts that became unreachable or reachable again.
     fn follow_cut_off(&mut self) {
-        let cut_off = self.here.borrow().paths.cut_off.clone();
+        let cut_off = self.local_state.borrow().paths.cut_off.clone();
         let changed = &mem::replace(&mut self.last.cut_off, cut_off) ^ &self.last.cut_off;
         if changed.is_empty() {
             return;
@@ -143,11 +143,11 @@ impl Follower {
             RowChange::Endpoint(network, (node, id), row) if node != self.db.id() => {
                 let state = |state| seen_as(&self.last.cut_off, node, state).into();
                 let row = row.as_ref().map(|held| (&*held.record, state(held.state)));
-                self.listed.change(|names| names.put_endpoint(network, node, id, row));
+                self.store.change(|names| names.put_endpoint(network, node, id, row));
             }
             RowChange::Aliases(network, of @ ((node, _), _), row) if node != self.db.id() => {
                 let row = row.map(|row| row.record);
-                self.listed.change(|names| names.put_aliases(network, of, row));
+                self.store.change(|names| names.put_aliases(network, of, row));
             }
             _ => {}
         }
@@ -156,7 +156,7 @@ impl Follower {
     /// Updates the servers of sandboxes whose endpoints changed. With `all`, also recomputes the lookup order
     /// of every other sandbox.
     async fn follow_sandboxes(&mut self, synced: &mpsc::Sender<NetworkId>, all: bool) {
-        let locals = self.here.borrow().locals.clone();
+        let locals = self.local_state.borrow().locals.clone();
         let before = mem::replace(&mut self.last.locals, Arc::clone(&locals));
         let mut paths = self.put_own_names(&locals, &before);
         if all {
@@ -165,10 +165,11 @@ impl Follower {
         if paths.is_empty() {
             return;
         }
-        let there = locals.filtered(|_, local| paths.contains(&local.netns) && !local.is_waiting());
-        self.listed.set_containers(&paths, &there);
+        let endpoints =
+            locals.filtered(|_, local| paths.contains(&local.netns) && !local.is_waiting());
+        self.store.set_containers(&paths, &endpoints);
         let mut attached: BTreeMap<&str, Vec<_>> = BTreeMap::new();
-        for local in there.values() {
+        for local in endpoints.values() {
             attached.entry(&local.netns).or_default().push((local.network, local.gw_priority));
         }
         let catalog = self.tables.catalog.borrow().clone();
@@ -181,18 +182,18 @@ impl Follower {
         });
         let mut networks = BTreeSet::new();
         networks.extend(self.sandboxes.values().flatten().copied());
-        let is_own = |id| catalog.get(id).is_some_and(|listed| listed.scope == Scope::Local);
+        let is_own = |id| catalog.get(id).is_some_and(|entry| entry.scope == Scope::Local);
         self.sync(&networks, is_own, synced);
-        let named = self.hostnames.of(&self.sandboxes, &there).await;
-        self.listed.set_hostnames(&paths, named);
-        self.served.settle(&self.sandboxes, Some(&paths)).await;
+        let named = self.hostnames.of(&self.sandboxes, &endpoints).await;
+        self.store.set_hostnames(&paths, named);
+        self.servers.reconcile(&self.sandboxes, Some(&paths)).await;
     }
 
     /// Rechecks every sandbox: a container may have changed its host name, or released the DNS port.
     async fn check_sandboxes(&mut self) {
         let named = self.hostnames.of(&self.sandboxes, &self.last.locals).await;
-        self.listed.set_hostnames(self.sandboxes.keys(), named);
-        self.served.settle(&self.sandboxes, None).await;
+        self.store.set_hostnames(self.sandboxes.keys(), named);
+        self.servers.reconcile(&self.sandboxes, None).await;
     }
 
     /// Updates the records of local endpoints that changed, and returns their sandboxes.
@@ -204,9 +205,9 @@ impl Follower {
                 let record = local.record(&[], 0);
                 let row = Some((&record, OwnerStatus::Up));
                 self.put_own_aliases(local.network, *id, &local.aliases);
-                self.listed.change(|names| names.put_endpoint(local.network, node, *id, row));
+                self.store.change(|names| names.put_endpoint(local.network, node, *id, row));
             } else if let Some(gone) = was {
-                self.listed.change(|names| names.put_endpoint(gone.network, node, *id, None));
+                self.store.change(|names| names.put_endpoint(gone.network, node, *id, None));
                 self.put_own_aliases(gone.network, *id, &Aliases::default());
             }
         }
@@ -215,7 +216,7 @@ impl Follower {
 
     fn put_own_aliases(&self, network: NetworkId, id: EndpointId, aliases: &Aliases) {
         let (place, mut rows) = ((self.db.id(), id), aliases.records());
-        self.listed.change(|names| {
+        self.store.change(|names| {
             for part in 0..MAX_ALIAS_PARTS {
                 names.put_aliases(network, (place, part), rows.next().map(|(_, row)| row.into()));
             }
@@ -238,13 +239,13 @@ impl Follower {
         });
         let gone = |network: &NetworkId| !networks.contains(network);
         let gone: Vec<NetworkId> =
-            self.listed.synced().borrow().iter().copied().filter(gone).collect();
+            self.store.synced().borrow().iter().copied().filter(gone).collect();
         for network in gone {
-            self.listed.set_synced(network, false);
+            self.store.set_synced(network, false);
         }
         for network in networks {
             if is_own(*network) {
-                self.listed.set_synced(*network, true);
+                self.store.set_synced(*network, true);
             } else if !self.syncing.contains_key(network) {
                 let waiting = wait_synced(self.db.clone(), *network, synced.clone());
                 self.syncing.insert(*network, tokio::spawn(waiting).abort_handle());
@@ -255,7 +256,7 @@ impl Follower {
 
 /// Reports the network once its scope and the cluster scope, which holds the services, are in sync. A scope
 /// without peers counts as in sync.
-async fn wait_synced(db: NetDb, network: NetworkId, tell: mpsc::Sender<NetworkId>) {
+async fn wait_synced(db: NetDb, network: NetworkId, synced_tx: mpsc::Sender<NetworkId>) {
     let is_synced = async |scope: &str| match db.network(scope).await {
         Ok(Some(scope)) => scope.wait_synced().await.is_ok(),
         _ => false,
@@ -263,9 +264,9 @@ async fn wait_synced(db: NetDb, network: NetworkId, tell: mpsc::Sender<NetworkId
     loop {
         if is_synced(CLUSTER_NETWORK).await && is_synced(&network.to_string()).await {
             // An error means that the node is stopping.
-            let _ = tell.send(network).await;
+            let _ = synced_tx.send(network).await;
             return;
         }
-        sleep(REST).await;
+        sleep(SYNC_RETRY_DELAY).await;
     }
 }

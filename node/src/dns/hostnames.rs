@@ -8,7 +8,7 @@ use netnode_api::endpoints::check_alias;
 use netnode_plan::host::{dns::Hostname, planner::Locals};
 use tokio::task;
 
-use super::served::Sandboxes;
+use super::servers::Sandboxes;
 use crate::kernel::Sandboxes as OpenSandboxes;
 
 /// Reads host names from the open sandboxes.

@@ -16,11 +16,11 @@
 
 mod docker;
 mod follow;
+mod handover;
 mod hostnames;
-mod left;
-mod listed;
 mod query;
-mod served;
+mod servers;
+mod store;
 mod upstreams;
 mod worker;
 
@@ -43,13 +43,13 @@ use crate::{
 };
 use follow::{Follower, LastInputs};
 use hostnames::Hostnames;
-use listed::Listed;
 pub(crate) use query::{Explained, SeenNetwork};
-use served::Served;
+use servers::Servers;
+use store::NameStore;
 use worker::Worker;
 
 /// Timeout for a sandbox's server to start during an attach, and for the handover at shutdown.
-const PATIENCE: Duration = Duration::from_secs(2);
+const SERVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The daemon settings that concern DNS.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,7 +65,7 @@ pub(crate) struct Settings {
     /// Upstream resolvers. If the list is empty, the host's resolvers are used.
     pub(crate) upstreams: Vec<SocketAddr>,
     /// The file through which the next netnode process finds the saved sockets.
-    pub(crate) left: PathBuf,
+    pub(crate) handover_file: PathBuf,
 }
 
 impl From<&settings::Settings> for Settings {
@@ -76,7 +76,7 @@ impl From<&settings::Settings> for Settings {
             domain: settings.dns_domain.0.clone(),
             ttl_s: u32::try_from(settings.dns_ttl.as_secs()).unwrap_or(u32::MAX),
             upstreams: settings.dns_resolvers.0.clone(),
-            left: settings.state_dir.join("sockets"),
+            handover_file: settings.state_dir.join("sockets"),
         }
     }
 }
@@ -108,7 +108,7 @@ type ServerStatuses = BTreeMap<String, Result<(), String>>;
 #[derive(Clone, Debug)]
 pub(crate) struct Dns {
     settings: Arc<Settings>,
-    listed: Arc<Listed>,
+    store: Arc<NameStore>,
     forwarder: Forwarder,
     statuses: watch::Receiver<ServerStatuses>,
     stop: mpsc::Sender<oneshot::Sender<()>>,
@@ -124,22 +124,22 @@ impl Dns {
         inventory: Inventory,
     ) -> Result<Self, StartError> {
         let settings = Arc::new(Settings::from(settings));
-        let listed = Arc::new(Listed::new(inventory));
-        let forwarder = upstreams::forwarder(&settings, &listed);
-        let (tell, statuses) = watch::channel(ServerStatuses::new());
+        let store = Arc::new(NameStore::new(inventory));
+        let forwarder = upstreams::forwarder(&settings, &store);
+        let (status_tx, statuses) = watch::channel(ServerStatuses::new());
         let (stop, stopping) = mpsc::channel(1);
         let follower = Follower {
             db: db.clone(),
             tables: networks.tables().clone(),
-            here: endpoints.watch(),
-            listed: Arc::clone(&listed),
-            served: Served::new(
+            local_state: endpoints.watch(),
+            store: Arc::clone(&store),
+            servers: Servers::new(
                 &settings,
-                &listed,
+                &store,
                 endpoints.sandboxes(),
                 forwarder.clone(),
                 Worker::start()?,
-                tell,
+                status_tx,
             ),
             hostnames: Hostnames(endpoints.sandboxes()),
             last: LastInputs::default(),
@@ -148,7 +148,7 @@ impl Dns {
             stopping,
         };
         tokio::spawn(follower.run());
-        Ok(Self { settings, listed, forwarder, statuses, stop })
+        Ok(Self { settings, store, forwarder, statuses, stop })
     }
 
     /// Generates the contents of a sandbox's `resolv.conf`.
@@ -157,8 +157,9 @@ impl Dns {
         if at.port() != DEFAULT_DNS.port() {
             return Err(NoResolvConf::Port(at));
         }
-        let host = task::spawn_blocking(upstreams::text_of_host).await.map_err(|_| Stopped)?;
-        self.listed.set_searched(resolv_conf::search_domains(&host));
+        let host =
+            task::spawn_blocking(upstreams::read_host_resolv_conf).await.map_err(|_| Stopped)?;
+        self.store.set_search_domains(resolv_conf::search_domains(&host));
         Ok(resolv_conf::of_sandbox(&host, at.ip(), &self.settings.domain))
     }
 
@@ -170,14 +171,14 @@ impl Dns {
     /// Waits until the sandbox's server has started or failed, and the network is in sync.
     pub(crate) async fn wait_served(&self, sandbox: &str, network: NetworkId) {
         if self.settings.listen.is_some() {
-            let (mut statuses, mut synced) = (self.statuses.clone(), self.listed.synced());
+            let (mut statuses, mut synced) = (self.statuses.clone(), self.store.synced());
             let known = async {
                 // An error means that the node is stopping.
                 let _ = statuses.wait_for(|statuses| statuses.contains_key(sandbox)).await;
                 let _ = synced.wait_for(|synced| synced.contains(&network)).await;
             };
             // After the timeout, startup continues in the background.
-            let _ = timeout(PATIENCE, known).await;
+            let _ = timeout(SERVER_TIMEOUT, known).await;
         }
     }
 
@@ -192,7 +193,7 @@ impl Dns {
             }
         };
         // The process exits even if the handover times out.
-        let _ = timeout(PATIENCE, handing_over).await;
+        let _ = timeout(SERVER_TIMEOUT, handing_over).await;
     }
 
     /// Returns all upstream resolvers, and the subset that failed recently and is still unresponsive.

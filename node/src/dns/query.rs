@@ -6,7 +6,7 @@ use netnode_dns::{Answered, Client, LookupError};
 use netnode_docker::Resolution;
 use netnode_plan::{host::dns::Part, records::NetworkId};
 
-use super::{Dns, listed::Sandbox};
+use super::{Dns, store::SandboxNames};
 
 /// A network that a sandbox is on.
 #[derive(Clone, Debug)]
@@ -35,11 +35,11 @@ impl Dns {
         name: &str,
         kind: &str,
     ) -> Result<Explained, LookupError> {
-        let names = Arc::new(Sandbox::new(&self.listed, &self.settings, sandbox, 0));
+        let names = Arc::new(SandboxNames::new(&self.store, &self.settings, sandbox, 0));
         let client = Client::new(Arc::clone(&names) as _, self.forwarder.clone());
         let answered = client.look_up(name, kind).await?;
         let asked = name.trim_end_matches('.').to_ascii_lowercase();
-        let parts = names.see(|scope| {
+        let parts = names.with_scope(|scope| {
             let is_own = scope.hostname.is_some_and(|own| own.is(&asked, scope.view.domain));
             match scope.resolve(&asked) {
                 Resolution::Cluster(name) if !is_own => scope.view.parts(&name),
@@ -48,6 +48,6 @@ impl Dns {
         });
         let may_forward = netnode_dns::Names::may_forward(&*names);
         let resolvers = if may_forward { self.forwarder.upstreams() } else { Vec::new() };
-        Ok(Explained { answered, networks: names.seen(), parts, resolvers })
+        Ok(Explained { answered, networks: names.attached_networks(), parts, resolvers })
     }
 }

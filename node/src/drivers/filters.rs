@@ -16,13 +16,13 @@ use netnode_plan::host::{
     reconcile::Action,
 };
 
-use super::view::View;
+use super::view::KernelView;
 use crate::kernel::{Failure, Kernel, KernelError};
 
 /// The applied ruleset of each sandbox, and the host's NAT state at the last conntrack flush.
 #[derive(Debug, Default)]
-pub(super) struct Filters {
-    held: BTreeMap<Netns, AppliedFilter>,
+pub(super) struct FilterCache {
+    applied: BTreeMap<Netns, AppliedFilter>,
     flush: Option<ConntrackFlush>,
 }
 
@@ -30,7 +30,7 @@ pub(super) struct Filters {
 #[derive(Clone, Debug)]
 struct AppliedFilter {
     generation: u32,
-    is: Firewall,
+    rules: Firewall,
     /// The indexes of links with bandwidth limits. Their chains are created after the link and deleted with
     /// it.
     limited: Vec<u32>,
@@ -38,19 +38,19 @@ struct AppliedFilter {
 
 /// The actions that update one sandbox's ruleset.
 #[derive(Debug)]
-pub(super) struct Step {
+pub(super) struct FilterUpdate {
     at: Netns,
     pub(super) actions: Vec<Action>,
     /// The cache entry to store once the actions succeed.
-    left: AppliedFilter,
+    result: AppliedFilter,
 }
 
 /// Whether the namespace is a sandbox. Only the rulesets of sandboxes are cached.
-pub(super) fn is_kept(at: &Netns) -> bool {
+pub(super) fn is_sandbox(at: &Netns) -> bool {
     matches!(at, Netns::Sandbox(_))
 }
 
-impl Filters {
+impl FilterCache {
     /// Plans the updates for existing sandboxes. Reads rulesets that are not cached, and checks the
     /// generation of sandboxes that were just scanned.
     ///
@@ -60,33 +60,33 @@ impl Filters {
         &mut self,
         kernel: &mut impl Kernel,
         wanted: &firewall::Wanted,
-        view: &View,
-    ) -> Result<Vec<Step>, KernelError> {
+        view: &KernelView,
+    ) -> Result<Vec<FilterUpdate>, KernelError> {
         let seen = view.seen();
         let is_gone = |at: &Netns| view.is_fresh(at) && !seen.contains_key(at);
-        let places = view.doubtful();
+        let places = view.possibly_stale();
         let places =
-            places.unwrap_or_else(|| wanted.keys().chain(self.held.keys()).cloned().collect());
+            places.unwrap_or_else(|| wanted.keys().chain(self.applied.keys()).cloned().collect());
         let mut steps = Vec::new();
-        for at in places.iter().filter(|at| is_kept(at)) {
+        for at in places.iter().filter(|at| is_sandbox(at)) {
             let Some(firewall) = wanted.get(at).filter(|_| !is_gone(at)) else {
-                self.held.remove(at);
+                self.applied.remove(at);
                 continue;
             };
-            let mut is_so = |held: &&AppliedFilter| {
-                !view.is_fresh(at) || kernel.is_unchanged(at, held.generation)
+            let mut is_current = |applied: &&AppliedFilter| {
+                !view.is_fresh(at) || kernel.is_unchanged(at, applied.generation)
             };
-            let held = self.held.get(at).filter(&mut is_so);
-            let held = held.filter(|held| held.limited == limited(firewall, seen, at));
-            if held.is_some_and(|held| held.is == *firewall) || !seen.contains_key(at) {
+            let applied = self.applied.get(at).filter(&mut is_current);
+            let applied = applied.filter(|applied| applied.limited == limited(firewall, seen, at));
+            if applied.is_some_and(|applied| applied.rules == *firewall) || !seen.contains_key(at) {
                 continue;
             }
-            if let Some(step) = held.and_then(|held| held.step(at, firewall)) {
+            if let Some(step) = applied.and_then(|applied| applied.step(at, firewall)) {
                 steps.push(step);
                 continue;
             }
             match kernel.firewall(at) {
-                Ok(found) => steps.push(whole(at, firewall, &found, seen)),
+                Ok(found) => steps.push(full_update(at, firewall, &found, seen)),
                 // A kernel without nftables has no rules to remove, and optional rules can be skipped.
                 Err(_) if firewall.is_optional() => {}
                 Err(error) => return Err(error),
@@ -94,7 +94,7 @@ impl Filters {
         }
         // Rulesets that are already correct are cached immediately.
         let idle = steps.extract_if(.., |step| step.actions.is_empty());
-        self.held.extend(idle.map(|Step { at, left, .. }| (at, left)));
+        self.applied.extend(idle.map(|FilterUpdate { at, result, .. }| (at, result)));
         Ok(steps)
     }
 
@@ -104,24 +104,28 @@ impl Filters {
         &self,
         wanted: &firewall::Wanted,
         before: &firewall::Wanted,
-    ) -> Option<Vec<Step>> {
+    ) -> Option<Vec<FilterUpdate>> {
         let mut changed = Vec::new();
-        for (at, was, is) in wanted.differences(before) {
-            let (_, firewall) = was.zip(is).filter(|_| is_kept(at))?;
+        for (at, was, rules) in wanted.differences(before) {
+            let (_, firewall) = was.zip(rules).filter(|_| is_sandbox(at))?;
             // If no rules are desired and none are cached, nothing has to be read.
-            if self.held.get(at).map_or(!firewall.is_empty(), |held| held.is != *firewall) {
+            if self
+                .applied
+                .get(at)
+                .map_or(!firewall.is_empty(), |applied| applied.rules != *firewall)
+            {
                 changed.push((at, firewall));
             }
         }
         let changed = changed.into_iter();
-        let steps: Option<Vec<Step>> =
-            changed.map(|(at, firewall)| self.held.get(at)?.step(at, firewall)).collect();
+        let steps: Option<Vec<FilterUpdate>> =
+            changed.map(|(at, firewall)| self.applied.get(at)?.step(at, firewall)).collect();
         steps.map(|steps| steps.into_iter().filter(|step| !step.actions.is_empty()).collect())
     }
 
     /// Plans the removal of conntrack entries that contradict the host's desired rules. If rules were
     /// missing, as at startup, connections may have bypassed NAT.
-    pub(super) fn end_led(
+    pub(super) fn plan_flush(
         &mut self,
         wanted: &firewall::Wanted,
         rules_were_missing: bool,
@@ -139,17 +143,17 @@ impl Filters {
     }
 
     /// Records that the planned conntrack flush succeeded.
-    pub(super) fn ended_led(&mut self, wanted: &firewall::Wanted) {
+    pub(super) fn record_flush(&mut self, wanted: &firewall::Wanted) {
         self.flush = wanted.get(&Netns::Host).map(ConntrackFlush::of);
     }
 
     /// Caches the results of applied updates, and invalidates the sandboxes whose update failed.
-    pub(super) fn taken(&mut self, steps: Vec<Step>, failures: &[Failure]) {
-        for Step { at, left, .. } in steps {
+    pub(super) fn record_applied(&mut self, steps: Vec<FilterUpdate>, failures: &[Failure]) {
+        for FilterUpdate { at, result, .. } in steps {
             if failures.iter().any(|failure| is_about(&failure.action, &at)) {
-                self.held.remove(&at);
+                self.applied.remove(&at);
             } else {
-                self.held.insert(at, left);
+                self.applied.insert(at, result);
             }
         }
     }
@@ -161,13 +165,14 @@ fn is_about(action: &Action, place: &Netns) -> bool {
 
 impl AppliedFilter {
     /// Plans an incremental update, or returns `None` if the change requires a full comparison.
-    fn step(&self, at: &Netns, firewall: &Firewall) -> Option<Step> {
-        let Self { generation, is, limited } = self;
-        let edits = if is == firewall { Edits::new() } else { firewall::rebalance(is, firewall)? };
+    fn step(&self, at: &Netns, firewall: &Firewall) -> Option<FilterUpdate> {
+        let Self { generation, rules, limited } = self;
+        let edits =
+            if rules == firewall { Edits::new() } else { firewall::rebalance(rules, firewall)? };
         let pairs = firewall
             .balances
             .iter()
-            .filter_map(|(network, balance)| Some((balance, is.balances.get(network)?)));
+            .filter_map(|(network, balance)| Some((balance, rules.balances.get(network)?)));
         let pairs = pairs.filter(|(balance, before)| balance.ends_of(before));
         let gone =
             pairs.map(|(balance, before)| balance.gone_since(before).collect::<BTreeSet<_>>());
@@ -178,7 +183,12 @@ impl AppliedFilter {
 
 /// Plans an update from a ruleset that was read from the kernel. Backends may have been removed unnoticed, so
 /// conntrack entries are checked too.
-fn whole(at: &Netns, firewall: &Firewall, found: &firewall::SeenFirewall, seen: &Seen) -> Step {
+fn full_update(
+    at: &Netns,
+    firewall: &Firewall,
+    found: &firewall::SeenFirewall,
+    seen: &Seen,
+) -> FilterUpdate {
     let balances = || firewall.balances.values();
     let mut gone = firewall::balanced(found);
     gone.retain(|address| balances().all(|balance| balance.get(*address).is_none()));
@@ -205,16 +215,16 @@ fn step(
     generation: u32,
     edits: Edits,
     gone: Option<BTreeSet<IpAddr>>,
-) -> Step {
+) -> FilterUpdate {
     let mut actions = Vec::new();
-    let mut left = AppliedFilter { generation, is: firewall.clone(), limited };
+    let mut result = AppliedFilter { generation, rules: firewall.clone(), limited };
     if !edits.is_empty() {
-        left.generation = next_generation(generation);
+        result.generation = next_generation(generation);
         actions.push(Action::Filter { at: at.clone(), generation, edits });
     }
     if let Some(gone) = gone {
         let balances: Vec<Balance> = firewall.balances.values().cloned().collect();
         actions.push(Action::EndFlows { at: at.clone(), balances, gone });
     }
-    Step { at: at.clone(), actions, left }
+    FilterUpdate { at: at.clone(), actions, result }
 }

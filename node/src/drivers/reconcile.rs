@@ -12,17 +12,17 @@ use netnode_plan::host::{
 };
 
 use super::{
-    filters::{Filters, Step, is_kept},
-    view::View,
+    filters::{FilterCache, FilterUpdate, is_sandbox},
+    view::KernelView,
 };
 use crate::kernel::{Failure, Kernel, KernelError};
 
 /// Maximum number of apply rounds before the remaining actions are reported. Several may be needed, because
 /// the kernel frees link names and VNIs only shortly after their namespace is deleted.
-const ROUNDS: usize = 3;
+const MAX_ROUNDS: usize = 3;
 /// Maximum number of sandboxes per periodic scan. A scan delays changes by about 1 ms per sandbox on a busy
 /// machine.
-const TURN: usize = 32;
+const SANDBOXES_PER_SCAN: usize = 32;
 
 /// The outcome of a reconciliation.
 #[derive(Debug, Default)]
@@ -56,19 +56,19 @@ impl Report {
 /// # Errors
 /// The kernel can't be read. Actions that were already applied are not rolled back.
 pub fn reconcile(kernel: &mut impl Kernel, wanted: &Desired) -> Result<Report, KernelError> {
-    let view = View::of(kernel, wanted)?;
-    compare(kernel, wanted, &mut Filters::default(), view).map(|(report, _)| report)
+    let view = KernelView::of(kernel, wanted)?;
+    compare(kernel, wanted, &mut FilterCache::default(), view).map(|(report, _)| report)
 }
 
 /// Reconciles starting from a cached view, and returns the updated view with the report.
 fn compare(
     kernel: &mut impl Kernel,
     wanted: &Desired,
-    kept: &mut Filters,
-    mut view: View,
-) -> Result<(Report, View), KernelError> {
+    filter_cache: &mut FilterCache,
+    mut view: KernelView,
+) -> Result<(Report, KernelView), KernelError> {
     let mut report = Report::default();
-    for round in 0..=ROUNDS {
+    for round in 0..=MAX_ROUNDS {
         let seen = view.seen();
         // Rules come before the links that they guard.
         let filters = firewalls(kernel, &wanted.firewalls, seen)?;
@@ -76,31 +76,31 @@ fn compare(
         let rules_were_missing = !report.pending.is_empty();
         let plan = view.plan(&wanted.links);
         report.obstacles = plan.obstacles;
-        let mut steps = kept.plan(kernel, &wanted.firewalls, &view)?;
+        let mut steps = filter_cache.plan(kernel, &wanted.firewalls, &view)?;
         report.pending.extend(in_order(plan.actions, &mut steps));
         report.pending.extend(rules(kernel, wanted, seen)?);
-        let end_led = kept.end_led(&wanted.firewalls, rules_were_missing);
-        report.pending.extend(end_led.clone());
+        let flush = filter_cache.plan_flush(&wanted.firewalls, rules_were_missing);
+        report.pending.extend(flush.clone());
         let settled = report.is_settled();
         if settled {
             report.failures.clear();
-        } else if round < ROUNDS {
+        } else if round < MAX_ROUNDS {
             report.steps += report.pending.len();
             report.failures = act(kernel, &report.pending, wanted);
-            kept.taken(steps, &report.failures);
+            filter_cache.record_applied(steps, &report.failures);
             let failures: Vec<&Action> = report.failures.iter().map(|f| &f.action).collect();
-            if end_led.as_ref().is_some_and(|end| !failures.contains(&end)) {
-                kept.ended_led(&wanted.firewalls);
+            if flush.as_ref().is_some_and(|end| !failures.contains(&end)) {
+                filter_cache.record_flush(&wanted.firewalls);
             }
         }
         // Enable forwarding only after the rules that block unwanted traffic are installed.
         report.closed = kernel.forward(&wanted.forwarded(), seen).err();
-        if settled || round == ROUNDS {
+        if settled || round == MAX_ROUNDS {
             break;
         }
-        let known = report.failures.is_empty() && view.follow(&report.pending, wanted);
+        let known = report.failures.is_empty() && view.record_if_partial(&report.pending, wanted);
         if !known {
-            view = View::of(kernel, wanted)?;
+            view = KernelView::of(kernel, wanted)?;
         }
     }
     Ok((report, view))
@@ -143,11 +143,15 @@ fn rules(
 
 /// Orders actions as additions, ruleset updates, then removals, so that no rule forwards to a missing target.
 /// The actions are moved out of `steps`, because one action may hold 100,000 elements.
-fn in_order(links: Vec<Action>, steps: &mut [Step]) -> impl Iterator<Item = Action> + use<> {
-    let (go, come): (Vec<Action>, Vec<Action>) = links.into_iter().partition(Action::is_removal);
-    let lead: Vec<Action> =
+fn in_order(
+    links: Vec<Action>,
+    steps: &mut [FilterUpdate],
+) -> impl Iterator<Item = Action> + use<> {
+    let (removals, additions): (Vec<Action>, Vec<Action>) =
+        links.into_iter().partition(Action::is_removal);
+    let rule_updates: Vec<Action> =
         steps.iter_mut().flat_map(|step| std::mem::take(&mut step.actions)).collect();
-    come.into_iter().chain(lead).chain(go)
+    additions.into_iter().chain(rule_updates).chain(removals)
 }
 
 /// An incremental version of [`reconcile`], which caches the kernel's state between calls instead of
@@ -155,15 +159,15 @@ fn in_order(links: Vec<Action>, steps: &mut [Step]) -> impl Iterator<Item = Acti
 #[derive(Debug, Default)]
 pub struct Comparer {
     /// The state after the last reconciliation, if that converged.
-    settled: Option<Settled>,
-    kept: Filters,
+    settled: Option<ConvergedState>,
+    filter_cache: FilterCache,
     /// The sandbox at which the last periodic scan stopped.
     last: Option<Netns>,
 }
 
 #[derive(Debug)]
-struct Settled {
-    view: View,
+struct ConvergedState {
+    view: KernelView,
     wanted: Arc<Desired>,
     /// Whether all desired links exist.
     complete: bool,
@@ -180,7 +184,7 @@ impl Comparer {
         wanted: &Arc<Desired>,
     ) -> Result<Report, KernelError> {
         self.settled = None;
-        let view = View::of(kernel, wanted)?;
+        let view = KernelView::of(kernel, wanted)?;
         self.compare_with(kernel, wanted, view)
     }
 
@@ -194,14 +198,16 @@ impl Comparer {
         kernel: &mut impl Kernel,
         wanted: &Arc<Desired>,
     ) -> Result<Report, KernelError> {
-        let Some(Settled { mut view, .. }) = self.settled.take() else {
+        let Some(ConvergedState { mut view, .. }) = self.settled.take() else {
             return self.compare(kernel, wanted);
         };
         let after = self.last.take();
         let rest = wanted.links.keys().filter(|place| Some(*place) > after.as_ref());
-        let turn: Vec<&Netns> = rest.filter(|place| is_kept(place)).take(TURN).collect();
+        let turn: Vec<&Netns> =
+            rest.filter(|place| is_sandbox(place)).take(SANDBOXES_PER_SCAN).collect();
         // Wrap around after the last sandbox.
-        self.last = turn.last().filter(|_| turn.len() == TURN).map(|place| (*place).clone());
+        self.last =
+            turn.last().filter(|_| turn.len() == SANDBOXES_PER_SCAN).map(|place| (*place).clone());
         // A missing sandbox may have reappeared.
         let missing = wanted.links.keys().filter(|place| !view.seen().contains_key(place));
         let paths = turn.into_iter().chain(missing).filter_map(|place| match place {
@@ -209,14 +215,20 @@ impl Comparer {
             _ => None,
         });
         let paths = paths.collect();
-        view.turn_to(wanted, None);
-        view.look_at(kernel, paths)?;
+        view.retarget(wanted, None);
+        view.read_partial(kernel, paths)?;
         self.compare_with(kernel, wanted, view)
     }
 
     /// The number of calls to [`patrol`](Self::patrol) that cover all sandboxes.
     pub fn turns(wanted: &Desired) -> usize {
-        wanted.links.keys().filter(|place| is_kept(place)).count().div_ceil(TURN).max(1)
+        wanted
+            .links
+            .keys()
+            .filter(|place| is_sandbox(place))
+            .count()
+            .div_ceil(SANDBOXES_PER_SCAN)
+            .max(1)
     }
 
     /// Reconciles after reading only the sandboxes whose desired state changed. Assumes that no other program
@@ -231,10 +243,10 @@ impl Comparer {
     ) -> Result<Report, KernelError> {
         let Some(mut settled) = self.settled.take() else { return self.compare(kernel, wanted) };
         let before = settled.complete.then_some(&*settled.wanted);
-        settled.view.turn_to(wanted, before);
+        settled.view.retarget(wanted, before);
         let plan = settled.view.plan(&wanted.links);
-        if let Some(steps) = self.only_entries(&settled, wanted, &plan) {
-            return match self.tell(kernel, wanted, settled, plan.actions, steps) {
+        if let Some(steps) = self.plan_entries_only(&settled, wanted, &plan) {
+            return match self.apply_entries(kernel, wanted, settled, plan.actions, steps) {
                 Some(report) => Ok(report),
                 None => self.compare(kernel, wanted),
             };
@@ -252,39 +264,46 @@ impl Comparer {
         &mut self,
         kernel: &mut impl Kernel,
         wanted: &Arc<Desired>,
-        view: View,
+        view: KernelView,
     ) -> Result<Report, KernelError> {
-        let (report, view) = compare(kernel, wanted, &mut self.kept, view)?;
+        let (report, view) = compare(kernel, wanted, &mut self.filter_cache, view)?;
         if report.is_settled() && report.closed.is_none() {
             let (wanted, complete) = (Arc::clone(wanted), report.obstacles.is_empty());
-            self.settled = Some(Settled { view, wanted, complete });
+            self.settled = Some(ConvergedState { view, wanted, complete });
         }
         Ok(report)
     }
 
     /// Returns the ruleset updates if the plan changes only forwarding and neighbour entries. This is the
     /// common case for remote endpoints, and needs no kernel reads.
-    fn only_entries(&self, settled: &Settled, wanted: &Desired, plan: &Plan) -> Option<Vec<Step>> {
+    fn plan_entries_only(
+        &self,
+        settled: &ConvergedState,
+        wanted: &Desired,
+        plan: &Plan,
+    ) -> Option<Vec<FilterUpdate>> {
         let alike = settled.wanted.policy == wanted.policy
             && settled.wanted.routing == wanted.routing
             && settled.complete
             && plan.obstacles.is_empty()
             && plan.actions.iter().all(Action::is_entry);
-        alike.then(|| self.kept.follow(&wanted.firewalls, &settled.wanted.firewalls)).flatten()
+        alike
+            .then(|| self.filter_cache.follow(&wanted.firewalls, &settled.wanted.firewalls))
+            .flatten()
     }
 
-    fn tell(
+    fn apply_entries(
         &mut self,
         kernel: &mut impl Kernel,
         wanted: &Arc<Desired>,
-        mut settled: Settled,
+        mut settled: ConvergedState,
         entries: Vec<Action>,
-        mut steps: Vec<Step>,
+        mut steps: Vec<FilterUpdate>,
     ) -> Option<Report> {
         let actions: Vec<Action> = in_order(entries, &mut steps).collect();
         let failures = kernel.act(&actions);
-        self.kept.taken(steps, &failures);
-        if !failures.is_empty() || !settled.view.tell(&actions, wanted) {
+        self.filter_cache.record_applied(steps, &failures);
+        if !failures.is_empty() || !settled.view.record(&actions, wanted) {
             return None;
         }
         settled.wanted = Arc::clone(wanted);
@@ -301,7 +320,7 @@ fn firewalls(
     seen: &Seen,
 ) -> Result<firewall::Seen, KernelError> {
     let mut filters = firewall::Seen::new();
-    let known = |at: &Netns| !is_kept(at) && seen.contains_key(at);
+    let known = |at: &Netns| !is_sandbox(at) && seen.contains_key(at);
     for (at, firewall) in wanted.iter().filter(|(at, _)| known(at)) {
         match kernel.firewall(at) {
             Ok(found) => drop(filters.insert(at.clone(), found)),
@@ -382,9 +401,9 @@ mod tests {
         assert_eq!((report.steps, report.is_settled()), (4, true));
         assert_eq!(kernel.model.policy.rules.len(), 3);
         // A new process removes the stale rules of its predecessor.
-        let mut anew = Comparer::default();
+        let mut restarted = Comparer::default();
         wanted.policy = None;
-        assert_eq!(anew.compare(&mut kernel, &wanted.clone().into()).unwrap().steps, 4);
+        assert_eq!(restarted.compare(&mut kernel, &wanted.clone().into()).unwrap().steps, 4);
         assert_eq!(kernel.model.policy, policy::Seen::default());
     }
 
@@ -433,7 +452,7 @@ mod tests {
         let (mut kernel, mut comparer) = (Fake::default(), Comparer::default());
         let path = |n| format!("/run/{n:03}");
         let mut all = wanted(&[]);
-        for n in 0..2 * TURN + 3 {
+        for n in 0..2 * SANDBOXES_PER_SCAN + 3 {
             let lo = [(LinkName::new("lo").unwrap(), SeenLink::default())].into();
             kernel.model.seen.insert(Netns::Sandbox(path(n)), lo);
             let more = with_sandbox(&[], &path(n)).links;
@@ -446,7 +465,7 @@ mod tests {
         let all = Arc::new(all);
         assert!(comparer.compare(&mut kernel, &all).unwrap().is_settled());
         assert_eq!(Comparer::turns(&all), 3);
-        for broken in [0, TURN, 2 * TURN + 2, 1] {
+        for broken in [0, SANDBOXES_PER_SCAN, 2 * SANDBOXES_PER_SCAN + 2, 1] {
             let link = LinkName::new("eth0").unwrap();
             let there = Netns::Sandbox(path(broken));
             kernel.model.seen.get_mut(&there).unwrap().get_mut(&link).unwrap().mtu = 9;

@@ -13,8 +13,8 @@ use super::reconcile::{Comparer, Report};
 use crate::kernel::{Kernel, KernelError};
 
 /// Minimum ratio of idle time to scan time, which slows the periodic scans down if they are expensive.
-const PAUSE_PER_LOOK: u32 = 100;
-/// Upper bound on the pause that results from [`PAUSE_PER_LOOK`].
+const IDLE_TO_SCAN_RATIO: u32 = 100;
+/// Upper bound on the pause that results from [`IDLE_TO_SCAN_RATIO`].
 const MAX_PAUSE: Duration = Duration::from_mins(1);
 /// Delay after a comparison that left something to do; it doubles each time. The kernel frees the VNI of a deleted
 /// namespace only a moment later.
@@ -39,11 +39,11 @@ pub struct Comparison {
 
 /// How much kernel state a comparison reads.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Look {
+enum Scan {
     /// Everything, at startup or after another program has changed our objects.
     All,
     /// The shared namespaces and the next batch of sandboxes.
-    Turn,
+    NextBatch,
     /// Only the sandboxes whose desired state changed.
     Changed,
 }
@@ -56,51 +56,57 @@ pub async fn run<K: Kernel + 'static>(
     mut report: impl FnMut(Comparison) + Send + 'static,
 ) {
     let mut kernel = Some((kernel, Comparer::default()));
-    let (mut retry, mut look, mut looked, mut rest) = (RETRY, Look::All, Instant::now(), period);
+    let (mut retry, mut scan, mut last_scan, mut scan_interval) =
+        (RETRY, Scan::All, Instant::now(), period);
     while let Some((mut working, mut comparer)) = kernel.take() {
         let (wanted, began) = (Arc::clone(&wants.borrow_and_update()), Instant::now());
         // System calls to the kernel block, so they run on a thread that serves no other tasks.
         let done = task::spawn_blocking(move || {
-            let report = match look {
-                Look::All => comparer.compare(&mut working, &wanted),
-                Look::Turn => comparer.patrol(&mut working, &wanted),
-                Look::Changed => comparer.follow(&mut working, &wanted),
+            let report = match scan {
+                Scan::All => comparer.compare(&mut working, &wanted),
+                Scan::NextBatch => comparer.patrol(&mut working, &wanted),
+                Scan::Changed => comparer.follow(&mut working, &wanted),
             };
             (working, comparer, Comparison { wanted, report })
         });
-        let Ok((mut back, comparer, came)) = done.await else { return };
-        if look != Look::Changed {
-            looked = Instant::now();
+        let Ok((mut back, comparer, comparison)) = done.await else { return };
+        if scan != Scan::Changed {
+            last_scan = Instant::now();
         }
         // No actions were applied, so the elapsed time is the cost of the scan alone.
-        if look == Look::Turn && came.report.as_ref().is_ok_and(|report| report.steps == 0) {
-            let turns = u32::try_from(Comparer::turns(&came.wanted)).unwrap_or(u32::MAX);
-            rest =
-                began.elapsed().saturating_mul(PAUSE_PER_LOOK).min(MAX_PAUSE).max(period / turns);
+        if scan == Scan::NextBatch
+            && comparison.report.as_ref().is_ok_and(|report| report.steps == 0)
+        {
+            let turns = u32::try_from(Comparer::turns(&comparison.wanted)).unwrap_or(u32::MAX);
+            scan_interval = began
+                .elapsed()
+                .saturating_mul(IDLE_TO_SCAN_RATIO)
+                .min(MAX_PAUSE)
+                .max(period / turns);
         }
-        let pause = if came.report.as_ref().is_ok_and(Report::is_settled) {
+        let pause = if comparison.report.as_ref().is_ok_and(Report::is_settled) {
             retry = RETRY;
             // Incremental comparisons don't postpone the next periodic scan.
-            rest.saturating_sub(looked.elapsed())
+            scan_interval.saturating_sub(last_scan.elapsed())
         } else {
             retry = retry.saturating_mul(2);
             retry.min(period)
         };
-        report(came);
-        look = tokio::select! {
+        report(comparison);
+        scan = tokio::select! {
             changed = wants.changed() => match changed {
                 Ok(()) => {
                     time::sleep(DEBOUNCE).await;
                     // A steady stream of changes must not starve the periodic scan.
-                    if looked.elapsed() >= rest { Look::Turn } else { Look::Changed }
+                    if last_scan.elapsed() >= scan_interval { Scan::NextBatch } else { Scan::Changed }
                 }
                 Err(_) => return,
             },
             () = back.changed_by_others() => {
                 time::sleep(REPAIR_DELAY).await;
-                Look::All
+                Scan::All
             }
-            () = time::sleep(pause) => Look::Turn,
+            () = time::sleep(pause) => Scan::NextBatch,
         };
         kernel = Some((back, comparer));
     }
@@ -120,21 +126,21 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn it_acts_on_changes_and_on_the_timer() {
         let (wants, receiver) = watch::channel(Arc::default());
-        let (tell, mut told) = mpsc::channel(8);
+        let (sender, mut outcome) = mpsc::channel(8);
         let running =
-            tokio::spawn(run(Fake::default(), receiver, Duration::from_secs(10), move |told| {
-                let _ = tell.try_send(told.report.unwrap());
+            tokio::spawn(run(Fake::default(), receiver, Duration::from_secs(10), move |outcome| {
+                let _ = sender.try_send(outcome.report.unwrap());
             }));
-        assert_eq!(told.recv().await.unwrap().steps, 0);
+        assert_eq!(outcome.recv().await.unwrap().steps, 0);
         let network = NetworkId([1; 16]);
         let bridge = Link::new(Mark::network(network), Kind::Bridge, 1450);
         let links = Links::from([(LinkName::new("br0").unwrap(), bridge)]);
         let links = Wanted::from([(Netns::Network(network), links)]);
         wants.send_replace(Arc::new(links.into()));
-        let report = told.recv().await.unwrap();
+        let report = outcome.recv().await.unwrap();
         assert!(report.is_settled() && report.steps > 0 && report.failures.is_empty());
         // Without changes, the timer triggers the next scan.
-        assert_eq!(told.recv().await.unwrap().steps, 0);
+        assert_eq!(outcome.recv().await.unwrap().steps, 0);
         drop(wants);
         running.await.unwrap();
     }

@@ -13,17 +13,17 @@ use crate::kernel::{Kernel, KernelError};
 
 /// Namespaces and their links, as last read or changed.
 #[derive(Debug, Default)]
-pub(super) struct View {
+pub(super) struct KernelView {
     model: Model,
     /// The sandboxes that were read last; `None` if everything was.
-    looked: Option<BTreeSet<String>>,
+    last_read: Option<BTreeSet<String>>,
     /// The changed part of the desired links, if all other links are known to be correct.
     part: Option<Part>,
     /// The namespaces whose desired links or ruleset changed. Valid only while `part` is set.
     changed: BTreeSet<Netns>,
 }
 
-impl View {
+impl KernelView {
     /// Reads everything.
     ///
     /// # Errors
@@ -43,15 +43,15 @@ impl View {
 
     /// Whether the namespace was included in the latest read.
     pub(super) fn is_fresh(&self, at: &Netns) -> bool {
-        let Some(looked) = &self.looked else { return true };
-        matches!(at, Netns::Sandbox(path) if looked.contains(path))
+        let Some(last_read) = &self.last_read else { return true };
+        matches!(at, Netns::Sandbox(path) if last_read.contains(path))
     }
 
     /// Reads the host, our own namespaces and these sandboxes; the others are known from before.
     ///
     /// # Errors
     /// The kernel can't be read.
-    pub(super) fn look_at(
+    pub(super) fn read_partial(
         &mut self,
         kernel: &mut impl Kernel,
         sandboxes: BTreeSet<String>,
@@ -60,7 +60,7 @@ impl View {
         let known = |at: &Netns| matches!(at, Netns::Sandbox(path) if !sandboxes.contains(path));
         self.model.seen.retain(|at, _| known(at));
         self.model.seen.extend(read);
-        self.looked = Some(sandboxes);
+        self.last_read = Some(sandboxes);
         Ok(())
     }
 
@@ -74,36 +74,36 @@ impl View {
         kernel: &mut impl Kernel,
         plan: &Plan,
     ) -> Result<bool, KernelError> {
-        let mut about: BTreeSet<String> =
+        let mut affected: BTreeSet<String> =
             plan.actions.iter().filter_map(Action::sandbox).map(str::to_owned).collect();
         for obstacle in &plan.obstacles {
             match obstacle {
                 Obstacle::SandboxGone(path)
                 | Obstacle::Foreign { at: Netns::Sandbox(path), .. } => {
-                    about.insert(path.clone());
+                    affected.insert(path.clone());
                 }
                 Obstacle::Foreign { .. } => return Ok(false),
             }
         }
-        for path in &about {
+        for path in &affected {
             let place = Netns::Sandbox(path.clone());
             match kernel.look_into(path)? {
                 Some(links) => self.model.seen.insert(place, links),
                 None => self.model.seen.remove(&place),
             };
         }
-        self.looked = Some(about);
+        self.last_read = Some(affected);
         Ok(true)
     }
 
     /// Records successful actions after a partial read. Returns false if the caller must read everything
     /// again, because an effect is unpredictable or the last read was a full scan.
-    pub(super) fn follow(&mut self, steps: &[Action], wanted: &Desired) -> bool {
-        self.looked.is_some() && self.tell(steps, wanted)
+    pub(super) fn record_if_partial(&mut self, steps: &[Action], wanted: &Desired) -> bool {
+        self.last_read.is_some() && self.record(steps, wanted)
     }
 
     /// Records successful actions in the cache. Returns false if an effect is unpredictable.
-    pub(super) fn tell(&mut self, steps: &[Action], wanted: &Desired) -> bool {
+    pub(super) fn record(&mut self, steps: &[Action], wanted: &Desired) -> bool {
         steps.iter().all(|step| self.can_predict(step, wanted) && self.apply(step))
     }
 
@@ -111,12 +111,14 @@ impl View {
         match step {
             // The routes over a new link are only known by its index, which has to be read.
             Action::AddLink { at, name, link } => {
-                let led = wanted.policy.as_ref().map(|policy| (&Netns::Host, &policy.link));
+                let policy_link = wanted.policy.as_ref().map(|policy| (&Netns::Host, &policy.link));
                 let other = match &link.kind {
                     Kind::Veth { peer_at, peer } => Some((peer_at, peer)),
                     _ => None,
                 };
-                led.is_none_or(|led| led != (at, name) && other != Some(led))
+                policy_link.is_none_or(|policy_link| {
+                    policy_link != (at, name) && other != Some(policy_link)
+                })
             }
             // Removing a VLAN link also removes its child links, in any namespace.
             Action::RemoveLink { at, name } => {
@@ -136,8 +138,8 @@ impl View {
             | Action::Change { .. } => self.model.apply(step).is_ok(),
             // Have the ruleset's generation checked, in case another program changed it meanwhile.
             Action::Filter { at: Netns::Sandbox(path), .. } => {
-                if let Some(looked) = &mut self.looked {
-                    looked.insert(path.clone());
+                if let Some(last_read) = &mut self.last_read {
+                    last_read.insert(path.clone());
                 }
                 true
             }
@@ -151,7 +153,7 @@ impl View {
 
     /// Switches to a new desired state, and drops the sandboxes that it doesn't contain. If the kernel is
     /// known to match `before`, only the difference is planned.
-    pub(super) fn turn_to(&mut self, wanted: &Desired, before: Option<&Desired>) {
+    pub(super) fn retarget(&mut self, wanted: &Desired, before: Option<&Desired>) {
         let stays = |at: &Netns| !matches!(at, Netns::Sandbox(_)) || wanted.links.contains_key(at);
         self.part = before.map(|before| Part::new(&before.links, &wanted.links));
         let Some(before) = before else { return self.model.seen.retain(|at, _| stays(at)) };
@@ -164,9 +166,9 @@ impl View {
     }
 
     /// The namespaces whose rulesets may be out of date, or `None` if all must be checked.
-    pub(super) fn doubtful(&self) -> Option<BTreeSet<Netns>> {
+    pub(super) fn possibly_stale(&self) -> Option<BTreeSet<Netns>> {
         self.part.as_ref()?;
-        let read = self.looked.as_ref()?.iter().cloned().map(Netns::Sandbox);
+        let read = self.last_read.as_ref()?.iter().cloned().map(Netns::Sandbox);
         Some(read.chain(self.changed.iter().cloned()).collect())
     }
 

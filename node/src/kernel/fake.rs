@@ -72,8 +72,8 @@ impl Kernel for Fake {
     fn act(&mut self, actions: &[Action]) -> Vec<Failure> {
         let mut failures: Vec<Failure> = Vec::new();
         for action in actions {
-            let barred = failures.iter().any(|failure| failure.bars(action));
-            if barred || self.model.apply(action).is_err() {
+            let blocked = failures.iter().any(|failure| failure.blocks(action));
+            if blocked || self.model.apply(action).is_err() {
                 let error = io::Error::other("refused");
                 failures.push(Failure { action: action.clone(), error });
             }

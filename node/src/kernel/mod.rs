@@ -126,7 +126,7 @@ pub struct Failure {
 impl Failure {
     /// Whether `step` must be skipped because it changes a link that this action failed to create. Any link
     /// with that name belongs to another program.
-    fn bars(&self, step: &Action) -> bool {
+    fn blocks(&self, step: &Action) -> bool {
         let Action::Change { at, name, .. } = step else { return false };
         let Action::AddLink { at: made_at, name: made, link } = &self.action else { return false };
         let other = match &link.kind {

@@ -72,49 +72,49 @@ struct Metric {
     kind: Kind,
     labels: &'static [&'static str],
     help: &'static str,
-    read: Read,
+    read: ValueSource,
 }
 
 /// The source of a metric's values.
-enum Read {
+enum ValueSource {
     /// A single value.
-    One(fn(&Snapshot) -> Figure),
+    One(fn(&Snapshot) -> MetricValue),
     /// A value for each set of labels.
-    Each(fn(&Snapshot) -> Vec<Labelled>),
+    Each(fn(&Snapshot) -> Vec<LabelledValue>),
     /// A histogram.
     Times(fn(&Snapshot) -> netdb::Times),
 }
 
 /// The values of a metric's labels, in their order, and its value.
-type Labelled = (Vec<String>, Figure);
+type LabelledValue = (Vec<String>, MetricValue);
 
 /// The value of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Figure {
+enum MetricValue {
     Count(u64),
     /// Shown in seconds.
     Micros(i64),
 }
 
-impl From<u64> for Figure {
+impl From<u64> for MetricValue {
     fn from(count: u64) -> Self {
         Self::Count(count)
     }
 }
 
-impl From<usize> for Figure {
+impl From<usize> for MetricValue {
     fn from(count: usize) -> Self {
         Self::Count(count as u64)
     }
 }
 
-impl From<bool> for Figure {
+impl From<bool> for MetricValue {
     fn from(holds: bool) -> Self {
         Self::Count(holds.into())
     }
 }
 
-impl From<Duration> for Figure {
+impl From<Duration> for MetricValue {
     fn from(time: Duration) -> Self {
         Self::Micros(i64::try_from(time.as_micros()).unwrap_or(i64::MAX))
     }

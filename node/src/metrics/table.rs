@@ -6,7 +6,7 @@
 use netdb::{MemberState, RotationStep, StorageState, Tallies, Tally};
 use netnode_plan::numbers::usage::Level;
 
-use super::{Figure, Kind, Labelled, Metric, Read, Snapshot};
+use super::{Kind, LabelledValue, Metric, MetricValue, Snapshot, ValueSource};
 
 /// A counter, by its path in the [`Snapshot`].
 macro_rules! counter {
@@ -16,22 +16,26 @@ macro_rules! counter {
             kind: Kind::Counter,
             labels: &[],
             help: $help,
-            read: Read::One(|snapshot| Figure::Count(snapshot.stats.$($field).+)),
+            read: ValueSource::One(|snapshot| MetricValue::Count(snapshot.stats.$($field).+)),
         }
     };
 }
 
-const fn gauge(name: &'static str, read: fn(&Snapshot) -> Figure, help: &'static str) -> Metric {
-    Metric { name, kind: Kind::Gauge, labels: &[], help, read: Read::One(read) }
+const fn gauge(
+    name: &'static str,
+    read: fn(&Snapshot) -> MetricValue,
+    help: &'static str,
+) -> Metric {
+    Metric { name, kind: Kind::Gauge, labels: &[], help, read: ValueSource::One(read) }
 }
 
 const fn each(
     (name, kind): (&'static str, Kind),
     labels: &'static [&'static str],
-    read: fn(&Snapshot) -> Vec<Labelled>,
+    read: fn(&Snapshot) -> Vec<LabelledValue>,
     help: &'static str,
 ) -> Metric {
-    Metric { name, kind, labels, help, read: Read::Each(read) }
+    Metric { name, kind, labels, help, read: ValueSource::Each(read) }
 }
 
 macro_rules! network {
@@ -41,7 +45,7 @@ macro_rules! network {
             kind: Kind::Gauge,
             labels: &["network"],
             help: $help,
-            read: Read::Each(|snapshot| {
+            read: ValueSource::Each(|snapshot| {
                 let networks = snapshot.networks.iter();
                 networks.map(|info| (vec![info.name.to_string()], info.$field.into())).collect()
             }),
@@ -71,7 +75,7 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     gauge(
         "clock_offset_seconds",
-        |s| Figure::Micros(s.info.node.clock_offset),
+        |s| MetricValue::Micros(s.info.node.clock_offset),
         "Offset of this host's clock from cluster time; positive if this host is behind",
     ),
     gauge(
@@ -138,7 +142,7 @@ pub(super) const METRICS: &[Metric] = &[
         labels: &[],
         help: "Delay from a write on another host to its arrival on this host, in cluster time. The initial \
              synchronisation of a network is excluded",
-        read: Read::Times(|snapshot| snapshot.stats.node.arrivals),
+        read: ValueSource::Times(|snapshot| snapshot.stats.node.arrivals),
     },
     counter!("entries_relayed_total" node.entries_relayed, "Row updates forwarded on behalf of other hosts"),
     counter!("takeovers_total" node.takeovers, "Frames rerouted because a peer did not acknowledge them"),
@@ -211,7 +215,7 @@ pub(super) const METRICS: &[Metric] = &[
         kind: Kind::Histogram,
         labels: &[],
         help: "Duration of disk transactions",
-        read: Read::Times(|snapshot| snapshot.stats.storage.times),
+        read: ValueSource::Times(|snapshot| snapshot.stats.storage.times),
     },
     counter!("transactions_failed_total" storage.failures, "Failed disk transactions; each is retried"),
     gauge(
@@ -309,7 +313,7 @@ pub(super) const METRICS: &[Metric] = &[
     ),
 ];
 
-fn ranges(snapshot: &Snapshot) -> Vec<Labelled> {
+fn ranges(snapshot: &Snapshot) -> Vec<LabelledValue> {
     let name = |level| match level {
         Level::Enough => "enough",
         Level::Filling => "filling",
@@ -320,15 +324,15 @@ fn ranges(snapshot: &Snapshot) -> Vec<Labelled> {
         .collect()
 }
 
-fn info(snapshot: &Snapshot) -> Vec<Labelled> {
+fn info(snapshot: &Snapshot) -> Vec<LabelledValue> {
     let node = &snapshot.info.node;
     let (cluster, id) = (node.cluster.to_string(), node.member.id.to_string());
     let version = env!("CARGO_PKG_VERSION").to_owned();
-    vec![(vec![version, cluster, id, node.name.to_string()], Figure::Count(1))]
+    vec![(vec![version, cluster, id, node.name.to_string()], MetricValue::Count(1))]
 }
 
 /// All states, so that a state without members goes back to 0.
-fn members(snapshot: &Snapshot) -> Vec<Labelled> {
+fn members(snapshot: &Snapshot) -> Vec<LabelledValue> {
     let states = [
         ("alive", MemberState::Alive),
         ("suspect", MemberState::Suspect),
@@ -340,21 +344,21 @@ fn members(snapshot: &Snapshot) -> Vec<Labelled> {
     states.into_iter().map(|(name, state)| (vec![name.to_owned()], count(state).into())).collect()
 }
 
-fn slowest(snapshot: &Snapshot) -> Figure {
+fn slowest(snapshot: &Snapshot) -> MetricValue {
     let measured = snapshot.members.iter().filter_map(|member| member.rtt);
     measured.max().unwrap_or_default().into()
 }
 
-fn drops(snapshot: &Snapshot) -> Vec<Labelled> {
+fn drops(snapshot: &Snapshot) -> Vec<LabelledValue> {
     let drops = snapshot.stats.gossip.drops;
     drops.iter().map(|(reason, count)| (vec![reason.name().to_owned()], count.into())).collect()
 }
 
-fn by_kind(tallies: &Tallies, of: impl Fn(Tally) -> u64) -> Vec<Labelled> {
+fn by_kind(tallies: &Tallies, of: impl Fn(Tally) -> u64) -> Vec<LabelledValue> {
     tallies.iter().map(|(kind, tally)| (vec![kind.name().to_owned()], of(tally).into())).collect()
 }
 
-fn rotation(snapshot: &Snapshot) -> Vec<Labelled> {
+fn rotation(snapshot: &Snapshot) -> Vec<LabelledValue> {
     let now = match snapshot.keys.rotation {
         RotationStep::Idle => "idle",
         RotationStep::Installing { .. } => "installing",

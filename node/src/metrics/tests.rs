@@ -229,10 +229,10 @@ fn snapshot(n: &mut Numbers) -> Snapshot {
 fn samples(snapshot: &Snapshot) -> Vec<Sample> {
     let metrics = metrics::parse(&text(snapshot)).unwrap();
     assert_eq!(metrics.len(), METRICS.len());
-    for (told, metric) in metrics.iter().zip(METRICS) {
-        assert_eq!(told.name, format!("{}{}", text::PREFIX, metric.name));
-        assert!(!told.samples.is_empty(), "{}", told.name);
-        for sample in &told.samples {
+    for (parsed, metric) in metrics.iter().zip(METRICS) {
+        assert_eq!(parsed.name, format!("{}{}", text::PREFIX, metric.name));
+        assert!(!parsed.samples.is_empty(), "{}", parsed.name);
+        for sample in &parsed.samples {
             let known =
                 |label: &&String| metric.labels.contains(&label.as_str()) || label.as_str() == "le";
             assert!(sample.labels.keys().all(|label| known(&label)), "{sample:?}");
@@ -256,8 +256,8 @@ fn figure(samples: &[Sample], name: &str, values: &[&str]) -> f64 {
 fn every_figure_of_a_snapshot_is_told_exactly_once() {
     let mut numbers = Numbers::default();
     let snapshot = snapshot(&mut numbers);
-    let told = samples(&snapshot);
-    let not_a_bucket = told.iter().filter(|sample| !sample.name.ends_with("_bucket"));
+    let parsed = samples(&snapshot);
+    let not_a_bucket = parsed.iter().filter(|sample| !sample.name.ends_with("_bucket"));
     let shown: Vec<String> = not_a_bucket.map(|sample| sample.value.to_string()).collect();
     for number in 1001..=1000 + numbers.0 {
         let times = shown.iter().filter(|value| **value == number.to_string()).count();
@@ -267,7 +267,7 @@ fn every_figure_of_a_snapshot_is_told_exactly_once() {
 
 #[test]
 fn figures_that_are_worked_out_are_right() {
-    let told = samples(&snapshot(&mut Numbers::default()));
+    let parsed = samples(&snapshot(&mut Numbers::default()));
     let (cluster, node) = ("09".repeat(16), "07".repeat(16));
     let expected: &[(&str, &[&str], f64)] = &[
         ("members", &["alive"], 2.0),
@@ -286,20 +286,21 @@ fn figures_that_are_worked_out_are_right() {
         ("info", &[&cluster, "a", &node, env!("CARGO_PKG_VERSION")], 1.0),
     ];
     for (name, values, value) in expected {
-        let got = figure(&told, name, values);
+        let got = figure(&parsed, name, values);
         assert!((got - value).abs() < 1e-9, "{name} {values:?}: {got}");
     }
     for direction in ["sent", "received"] {
-        let of_push = |what| figure(&told, &format!("table_messages_{direction}{what}"), &["push"]);
+        let of_push =
+            |what| figure(&parsed, &format!("table_messages_{direction}{what}"), &["push"]);
         assert!((of_push("_bytes_total") - 2.0 * of_push("_total")).abs() < 1e-9);
     }
-    let count = figure(&told, "transaction_seconds_count", &[]);
-    assert!((figure(&told, "transaction_seconds_bucket", &["0.001"])).abs() < 1e-9);
+    let count = figure(&parsed, "transaction_seconds_count", &[]);
+    assert!((figure(&parsed, "transaction_seconds_bucket", &["0.001"])).abs() < 1e-9);
     for bound in ["0.0025", "10", "+Inf"] {
-        let within = figure(&told, "transaction_seconds_bucket", &[bound]);
+        let within = figure(&parsed, "transaction_seconds_bucket", &[bound]);
         assert!((within - count).abs() < 1e-9, "{bound}");
     }
-    let sum = figure(&told, "transaction_seconds_sum", &[]);
+    let sum = figure(&parsed, "transaction_seconds_sum", &[]);
     assert!((sum - count * 0.002).abs() < 1e-6, "{sum}");
 }
 
@@ -314,7 +315,7 @@ fn a_disk_that_fails_shows() {
 #[test]
 fn seconds_are_exact() {
     let shown =
-        [0, 1, -1, 1_500_000, -20_000_000, i64::MAX].map(|us| Figure::Micros(us).to_string());
+        [0, 1, -1, 1_500_000, -20_000_000, i64::MAX].map(|us| MetricValue::Micros(us).to_string());
     assert_eq!(shown, ["0", "0.000001", "-0.000001", "1.5", "-20", "9223372036854.775807"]);
 }
 
@@ -326,7 +327,9 @@ fn label_values_are_escaped() {
         kind: Kind::Gauge,
         labels: &["l", "m"],
         help: "a \\ and a\nline",
-        read: Read::Each(|_| vec![(vec![NASTY.to_owned(), String::new()], Figure::Count(1))]),
+        read: ValueSource::Each(|_| {
+            vec![(vec![NASTY.to_owned(), String::new()], MetricValue::Count(1))]
+        }),
     };
     let mut out = String::new();
     text::write(&mut out, &metric, &snapshot(&mut Numbers::default())).unwrap();
@@ -345,7 +348,11 @@ fn names_follow_the_conventions() {
         assert!(*kind != Kind::Histogram || name.ends_with("_seconds"), "{name}");
         assert!(name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_'), "{name}");
         assert!(!help.contains('|') && !help.ends_with('.') && !help.is_empty(), "{name}");
-        assert_eq!(metric.labels.is_empty(), !matches!(metric.read, Read::Each(_)), "{name}");
+        assert_eq!(
+            metric.labels.is_empty(),
+            !matches!(metric.read, ValueSource::Each(_)),
+            "{name}"
+        );
     }
 }
 

@@ -3,7 +3,7 @@
 
 use std::fmt::{self, Write};
 
-use super::{Figure, Metric, Read, Snapshot, table::METRICS};
+use super::{Metric, MetricValue, Snapshot, ValueSource, table::METRICS};
 
 pub(crate) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
@@ -25,8 +25,8 @@ pub(super) fn write(out: &mut String, metric: &Metric, snapshot: &Snapshot) -> f
     writeln!(out, "# HELP {PREFIX}{name} {}", escaped_help(help))?;
     writeln!(out, "# TYPE {PREFIX}{name} {}", kind.name())?;
     match read {
-        Read::One(read) => writeln!(out, "{PREFIX}{name} {}", read(snapshot)),
-        Read::Each(read) => read(snapshot).iter().try_for_each(|(values, figure)| {
+        ValueSource::One(read) => writeln!(out, "{PREFIX}{name} {}", read(snapshot)),
+        ValueSource::Each(read) => read(snapshot).iter().try_for_each(|(values, figure)| {
             let pairs: Vec<String> = labels
                 .iter()
                 .zip(values)
@@ -34,20 +34,20 @@ pub(super) fn write(out: &mut String, metric: &Metric, snapshot: &Snapshot) -> f
                 .collect();
             writeln!(out, "{PREFIX}{name}{{{}}} {figure}", pairs.join(","))
         }),
-        Read::Times(read) => {
+        ValueSource::Times(read) => {
             let times = read(snapshot);
             for (bound, count) in times.within() {
-                let bound = Figure::from(bound);
+                let bound = MetricValue::from(bound);
                 writeln!(out, "{PREFIX}{name}_bucket{{le=\"{bound}\"}} {count}")?;
             }
             writeln!(out, "{PREFIX}{name}_bucket{{le=\"+Inf\"}} {}", times.count())?;
-            writeln!(out, "{PREFIX}{name}_sum {}", Figure::from(times.sum()))?;
+            writeln!(out, "{PREFIX}{name}_sum {}", MetricValue::from(times.sum()))?;
             writeln!(out, "{PREFIX}{name}_count {}", times.count())
         }
     }
 }
 
-impl fmt::Display for Figure {
+impl fmt::Display for MetricValue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Count(count) => write!(f, "{count}"),

@@ -2,7 +2,7 @@
 
 use netnode_plan::wireguard::Announcement;
 
-use super::text::Text;
+use super::text::SettingValue;
 
 /// A host name or address, with or without a port.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,7 +23,7 @@ impl Endpoint {
     }
 }
 
-impl Text for Option<Endpoint> {
+impl SettingValue for Option<Endpoint> {
     fn read(text: &str) -> Result<Self, String> {
         match Endpoint::split(text) {
             Some(_) => Ok(Some(Endpoint(text.to_owned()))),

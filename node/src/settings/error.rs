@@ -2,7 +2,7 @@
 
 use std::{fmt, io, path::PathBuf};
 
-use super::{Origin, unseen};
+use super::{Origin, invisible};
 
 /// A setting that can't be used.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,7 +20,7 @@ pub struct Problem {
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { setting, text, origin, what } = self;
-        let (setting, text) = (unseen::shown(setting), unseen::shown(text));
+        let (setting, text) = (invisible::escape(setting), invisible::escape(text));
         if text.is_empty() {
             write!(f, "{setting} ({origin}): {what}")
         } else {

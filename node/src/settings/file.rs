@@ -12,16 +12,18 @@ use strsim::levenshtein;
 use toml::{Spanned, Value};
 
 use super::{
-    Origin, Problem, Said, SettingsError,
+    Assignment, Origin, Problem, SettingsError, invisible,
     table::{self, SETTINGS, Setting},
-    unseen,
 };
 
 /// Maximum size of a configuration file, in bytes.
 pub(super) const MAX_FILE: u64 = 1 << 20;
 
 /// Reads the file's assignments. Invalid keys and values are added to `problems`.
-pub(super) fn read(path: &Path, problems: &mut Vec<Problem>) -> Result<Vec<Said>, SettingsError> {
+pub(super) fn read(
+    path: &Path,
+    problems: &mut Vec<Problem>,
+) -> Result<Vec<Assignment>, SettingsError> {
     let unreadable = |error| SettingsError::Unreadable { path: path.into(), error };
     let unusable = |what: String| unreadable(io::Error::other(what));
     let mut content = Vec::new();
@@ -36,10 +38,10 @@ pub(super) fn read(path: &Path, problems: &mut Vec<Problem>) -> Result<Vec<Said>
     let content = with_line_feeds(&content);
     let values: BTreeMap<Spanned<String>, Value> = toml::from_str(&content).map_err(|error| {
         let line = error.span().and_then(|at| content.lines().nth(line_of(&content, at) - 1));
-        let unseen = line.and_then(unseen::in_line);
+        let unseen = line.and_then(invisible::in_line);
         SettingsError::Syntax { path: path.into(), error: Box::new(error), unseen }
     })?;
-    let mut said = Vec::new();
+    let mut given = Vec::new();
     for (key, value) in values {
         let origin = Origin::File { path: path.into(), line: line_of(&content, key.span()) };
         let key = key.into_inner();
@@ -49,14 +51,14 @@ pub(super) fn read(path: &Path, problems: &mut Vec<Problem>) -> Result<Vec<Said>
             continue;
         };
         if let Some(text) = text_of(setting, &value) {
-            said.push(Said { setting, name: key, text, origin });
+            given.push(Assignment { setting, name: key, text, origin });
         } else {
             let or_list = if setting.is_list() { ", or an array of these values" } else { "" };
             let what = format!("expected a string or an integer{or_list}");
             problems.push(Problem { setting: key, text: value.to_string(), origin, what });
         }
     }
-    Ok(said)
+    Ok(given)
 }
 
 fn line_of(content: &str, span: Range<usize>) -> usize {

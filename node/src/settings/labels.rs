@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use netnode_plan::records::{MAX_LABEL, MAX_LABELS};
 
-use super::text::Text;
+use super::text::SettingValue;
 
 /// The labels of this node, each with a name and an optional value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Labels(pub(crate) BTreeMap<String, String>);
 
 /// A list of `NAME` and `NAME=VALUE`, which may be empty.
-impl Text for Labels {
+impl SettingValue for Labels {
     fn read(text: &str) -> Result<Self, String> {
         let words = text.split(',').map(str::trim).filter(|word| !word.is_empty());
         let all: BTreeMap<String, String> = words

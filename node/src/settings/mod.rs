@@ -5,19 +5,19 @@
 //! `--probe-period`, the variable `NETNODE_PROBE_PERIOD` and the file key `probe_period`. Only the inputs
 //! listed in [`Sources`] are read.
 
+mod advertise;
+mod dns;
 mod endpoint;
 mod error;
 mod file;
-mod further;
+mod invisible;
 mod labels;
-mod names;
 mod show;
 pub mod table;
 #[cfg(test)]
 mod tests;
 mod text;
 mod timings;
-mod unseen;
 
 use std::{
     collections::BTreeMap,
@@ -36,16 +36,16 @@ use netnode_plan::{
     wireguard::{MAX_MTU, MIN_MTU},
 };
 
+pub use advertise::Further;
+pub use dns::{DnsAddress, Domain, Resolvers};
 pub use endpoint::Endpoint;
 pub use error::{Problem, SettingsError};
-pub use further::Further;
+pub(crate) use invisible::harmless;
 pub use labels::Labels;
-pub use names::{DnsAddress, Domain, Resolvers};
 pub(crate) use show::{file_line, list, unknown_to_service};
 use table::{SETTINGS, Setting};
 pub use text::{LogFormat, LogLevel, MetricsAddress, Pool4, Pool6, Profile, Switch};
 pub(crate) use timings::Timings;
-pub(crate) use unseen::harmless;
 
 /// Prefix of environment variables.
 pub const VARIABLE_PREFIX: &str = "NETNODE_";
@@ -260,7 +260,7 @@ pub struct Resolved {
     /// Warnings about what was ignored.
     pub warnings: Vec<String>,
     /// Warnings about values that were corrected.
-    guessed: Vec<Problem>,
+    corrected: Vec<Problem>,
 }
 
 impl Resolved {
@@ -275,8 +275,8 @@ impl Resolved {
     /// # Errors
     /// Lists the values that were corrected.
     pub fn check_founding(&self) -> Result<(), SettingsError> {
-        let guessed = self.guessed.clone();
-        if guessed.is_empty() { Ok(()) } else { Err(SettingsError::Problems(guessed)) }
+        let corrected = self.corrected.clone();
+        if corrected.is_empty() { Ok(()) } else { Err(SettingsError::Problems(corrected)) }
     }
 
     /// Adopts reloaded settings, and copies the origins of the settings in `names` from `wanted`.
@@ -309,7 +309,7 @@ impl Resolved {
 }
 
 /// The unparsed value that one source specifies for a setting.
-struct Said {
+struct Assignment {
     setting: &'static Setting,
     /// The name that the source used, which may be an alias.
     name: String,
@@ -340,7 +340,7 @@ impl Sources {
         let file = self.config.as_ref().or_else(usual);
         let in_file = file.and_then(|path| file::read(path, &mut Vec::new()).ok());
         let in_file = in_file.into_iter().flatten();
-        let in_file = in_file.filter(|said| said.setting.name == name).map(|said| said.text);
+        let in_file = in_file.filter(|given| given.setting.name == name).map(|given| given.text);
         let is_it = |variable: &str| setting_of_variable(variable).is_some_and(|s| s.name == name);
         let variables = self.variables.iter().filter(|(variable, _)| is_it(variable));
         let flags =
@@ -352,10 +352,10 @@ impl Sources {
     /// Merges and validates all sources, and reports all problems together.
     pub fn resolve(&self) -> Result<Resolved, SettingsError> {
         let mut problems = Vec::new();
-        let mut said = Vec::new();
+        let mut given = Vec::new();
         let usual = || self.usual_config.as_ref().filter(|path| path.exists());
         if let Some(path) = self.config.as_ref().or_else(usual) {
-            said.extend(file::read(path, &mut problems)?);
+            given.extend(file::read(path, &mut problems)?);
         }
         let mut warnings = Vec::new();
         for (name, text) in &self.variables {
@@ -363,7 +363,7 @@ impl Sources {
                 Some(setting) => {
                     let (text, origin) = (text.clone(), Origin::Variable(name.clone()));
                     let name = name.trim_start_matches(VARIABLE_PREFIX).to_lowercase();
-                    said.push(Said { setting, name, text, origin });
+                    given.push(Assignment { setting, name, text, origin });
                 }
                 None if is_known_variable(name) => {}
                 None => warnings.push(format!("ignoring unknown environment variable {name}")),
@@ -372,21 +372,21 @@ impl Sources {
         for (name, text) in &self.flags {
             if let Some(setting) = table::find(name) {
                 let (text, origin) = (text.clone(), Origin::Flag(table::flag_of(name)));
-                said.push(Said { setting, name: (*name).to_owned(), text, origin });
+                given.push(Assignment { setting, name: (*name).to_owned(), text, origin });
             }
         }
-        problems.extend(alias_conflicts(&said));
-        let resolved = apply(said, warnings, &mut problems);
+        problems.extend(alias_conflicts(&given));
+        let resolved = apply(given, warnings, &mut problems);
         problems.extend(check(&resolved));
         if problems.is_empty() { Ok(resolved) } else { Err(SettingsError::Problems(problems)) }
     }
 }
 
 /// Finds settings that one source specifies under both names. Between sources, the usual precedence applies.
-fn alias_conflicts(values: &[Said]) -> impl Iterator<Item = Problem> {
+fn alias_conflicts(values: &[Assignment]) -> impl Iterator<Item = Problem> {
     values.iter().filter(|value| value.name != value.setting.name).filter_map(|alias| {
         let source = mem::discriminant(&alias.origin);
-        let Said { name, origin, .. } = values.iter().find(|other| {
+        let Assignment { name, origin, .. } = values.iter().find(|other| {
             other.name == alias.setting.name && mem::discriminant(&other.origin) == source
         })?;
         Some(Problem {
@@ -410,17 +410,21 @@ fn is_known_variable(name: &str) -> bool {
 
 /// Applies the values in order of increasing precedence. The profile goes first, because it provides the
 /// defaults.
-fn apply(said: Vec<Said>, mut warnings: Vec<String>, problems: &mut Vec<Problem>) -> Resolved {
+fn apply(
+    given: Vec<Assignment>,
+    mut warnings: Vec<String>,
+    problems: &mut Vec<Problem>,
+) -> Resolved {
     let mut settings = Settings::of_profile(Profile::default());
-    let (mut origins, mut guessed) = (BTreeMap::new(), Vec::new());
+    let (mut origins, mut corrected) = (BTreeMap::new(), Vec::new());
     let mut spellings = BTreeMap::new();
     let (profile, others): (Vec<_>, Vec<_>) =
-        said.into_iter().partition(|said| said.setting.name == "profile");
+        given.into_iter().partition(|given| given.setting.name == "profile");
     let last = profile.len();
-    for (i, said) in profile.into_iter().chain(others).enumerate() {
-        let unseen = unseen::in_value(&said.text);
-        if let Err(what) = (said.setting.set)(&mut settings, &said.text) {
-            let Said { name, text, origin, .. } = said;
+    for (i, given) in profile.into_iter().chain(others).enumerate() {
+        let unseen = invisible::in_value(&given.text);
+        if let Err(what) = (given.setting.set)(&mut settings, &given.text) {
+            let Assignment { name, text, origin, .. } = given;
             let what = unseen.unwrap_or(what);
             problems.push(Problem { setting: name, text, origin, what });
             continue;
@@ -430,19 +434,19 @@ fn apply(said: Vec<Said>, mut warnings: Vec<String>, problems: &mut Vec<Problem>
         }
         if let Some(unseen) = unseen {
             // Only warn: such characters are valid in paths and labels, and existing hosts must still start.
-            warnings.push(format!("{} ({}): {unseen}", said.name, said.origin));
+            warnings.push(format!("{} ({}): {unseen}", given.name, given.origin));
         }
-        let Said { setting, name, text, origin } = said;
+        let Assignment { setting, name, text, origin } = given;
         spellings.insert(setting.name, name);
         origins.insert(setting.name, origin.clone());
-        if let Some(what) = text::guessed_pool(setting.name, &text) {
+        if let Some(what) = text::pool_correction(setting.name, &text) {
             // Only warn: existing members ignore this setting, and must still start.
             let problem = Problem { setting: setting.name.into(), text, origin, what };
             warnings.push(problem.to_string());
-            guessed.push(problem);
+            corrected.push(problem);
         }
     }
-    Resolved { settings, origins, spellings, warnings, guessed }
+    Resolved { settings, origins, spellings, warnings, corrected }
 }
 
 /// Limits for `takeover_after`: longer than a partition can go unnoticed.
@@ -458,7 +462,7 @@ const DNS_TTL: RangeInclusive<Duration> = Duration::from_secs(0)..=Duration::fro
 fn check(resolved: &Resolved) -> Option<Problem> {
     let settings = &resolved.settings;
     let whole = settings.dns_ttl.subsec_nanos() == 0;
-    let deaf = settings.advertise_further.fault(settings.listen);
+    let uncovered = settings.advertise_further.fault(settings.listen);
     let (name, what) = match settings.to_node_config().validate() {
         Ok(()) if !TAKEOVER_AFTER.contains(&settings.takeover_after) => {
             ("takeover_after", "must be 1s to 10m".to_owned())
@@ -475,7 +479,7 @@ fn check(resolved: &Resolved) -> Option<Problem> {
         Ok(()) if !whole || !DNS_TTL.contains(&settings.dns_ttl) => {
             ("dns_ttl", "must be 0s to 1h, in whole seconds".to_owned())
         }
-        Ok(()) => match deaf {
+        Ok(()) => match uncovered {
             Some(what) => ("advertise_further", what),
             None => return None,
         },

@@ -37,7 +37,7 @@ pub(crate) fn file_line(name: &str, value: Option<String>) -> String {
 }
 
 /// Settings that are used only when a cluster is created.
-const FOUNDING: [&str; 2] = ["subnet_pool", "subnet_pool_v6"];
+const INIT_ONLY: [&str; 2] = ["subnet_pool", "subnet_pool_v6"];
 
 /// Returns the settings in which this process differs from the installed service, as lines for the service's
 /// configuration file.
@@ -51,9 +51,9 @@ fn differing(here: &Resolved, service: &Resolved) -> Vec<String> {
     let line = |setting: &Setting| {
         let value = (setting.get)(&here.settings);
         // Most timings follow from the profile.
-        let is_said =
+        let is_explicit =
             [here, service].iter().any(|all| *all.origin(setting.name) != Origin::Default);
-        let matters = is_said && setting.group != LOG && !FOUNDING.contains(&setting.name);
+        let matters = is_explicit && setting.group != LOG && !INIT_ONLY.contains(&setting.name);
         let differs = matters && value != (setting.get)(&service.settings);
         differs.then(|| file_line(setting.name, value))
     };

@@ -1,7 +1,7 @@
 //! The table of settings. Each entry is a flag, a variable and a key of the file; `config show` lists it, and a reload
 //! compares it.
 
-use super::{Settings, VARIABLE_PREFIX, text::Text};
+use super::{Settings, VARIABLE_PREFIX, text::SettingValue};
 
 /// The definition of a setting.
 pub struct Setting {
@@ -110,7 +110,7 @@ macro_rules! setting {
             live: $live,
             help: $help,
             set: |settings, text| {
-                settings.$($field).+ = Text::read(text)?;
+                settings.$($field).+ = SettingValue::read(text)?;
                 Ok(())
             },
             get: |settings| settings.$($field).+.show(),

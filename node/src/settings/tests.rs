@@ -77,11 +77,11 @@ fn a_later_profile_keeps_what_the_file_said() {
 #[test]
 fn every_setting_is_read_back_from_what_it_shows() {
     for profile in ["local", "lan", "wan"] {
-        let mut said = vec![("profile", profile.to_owned())];
-        let before = Sources { flags: said.clone(), ..Sources::default() }.resolve().unwrap();
+        let mut given = vec![("profile", profile.to_owned())];
+        let before = Sources { flags: given.clone(), ..Sources::default() }.resolve().unwrap();
         let shown = |s: &'static Setting| Some((s.name, (s.get)(&before.settings)?));
-        said.extend(SETTINGS.iter().filter_map(shown));
-        let after = Sources { flags: said, ..Sources::default() }.resolve().unwrap();
+        given.extend(SETTINGS.iter().filter_map(shown));
+        let after = Sources { flags: given, ..Sources::default() }.resolve().unwrap();
         assert_eq!(format!("{:?}", before.settings), format!("{:?}", after.settings));
     }
 }
@@ -134,9 +134,9 @@ fn a_value_out_of_range_names_who_said_it() {
 #[test]
 fn a_pool_with_bits_behind_its_prefix_makes_no_cluster_and_stops_no_member() {
     let resolved = sources("subnet_pool = \"10.1.2.3/8/20\"\n", &[], &[]).resolve().unwrap();
-    let told = "10.1.2.3/8/20 has host bits set; did you mean 10.0.0.0/8/20?";
-    assert!(resolved.warnings[0].ends_with(told), "{:?}", resolved.warnings);
-    assert!(resolved.check_founding().unwrap_err().to_string().ends_with(told));
+    let message = "10.1.2.3/8/20 has host bits set; did you mean 10.0.0.0/8/20?";
+    assert!(resolved.warnings[0].ends_with(message), "{:?}", resolved.warnings);
+    assert!(resolved.check_founding().unwrap_err().to_string().ends_with(message));
     assert_eq!(resolved.settings.subnet_pool.unwrap().0.to_setting(), "10.0.0.0/8/20");
     let resolved = sources("subnet_pool = \"10.0.0.0/8/20\"\n", &[], &[]).resolve().unwrap();
     assert!(resolved.warnings.is_empty() && resolved.check_founding().is_ok());

@@ -13,7 +13,7 @@ use netnode_plan::records::{ParsePoolError, Pool};
 use tracing_subscriber::EnvFilter;
 
 /// A value that can be written in a flag, a variable or a file.
-pub(super) trait Text: Sized {
+pub(super) trait SettingValue: Sized {
     /// Parses a value. The error describes the expected format.
     fn read(text: &str) -> Result<Self, String>;
     /// Formats the value so that `read` accepts it, or returns `None` if it is unset.
@@ -70,7 +70,7 @@ impl LogLevel {
     }
 }
 
-impl Text for LogLevel {
+impl SettingValue for LogLevel {
     fn read(text: &str) -> Result<Self, String> {
         // A bare word is taken for a target by the parser, which would hide a mistyped level.
         let levels = ["off", "error", "warn", "info", "debug", "trace"];
@@ -88,7 +88,7 @@ impl Text for LogLevel {
 
 macro_rules! choice {
     ($kind:ident { $($word:literal $(or $other:literal)? => $variant:ident),+ }) => {
-        impl Text for $kind {
+        impl SettingValue for $kind {
             fn read(text: &str) -> Result<Self, String> {
                 match text {
                     $($word $(| $other)? => Ok(Self::$variant),)+
@@ -120,7 +120,7 @@ const UNITS: [(&str, u64); 6] = [
     ("d", 86_400_000_000),
 ];
 
-impl Text for Duration {
+impl SettingValue for Duration {
     fn read(text: &str) -> Result<Self, String> {
         let expected =
             || "expected a whole number and a unit (for example 150ms, 2s, 30m or 12h)".to_owned();
@@ -138,7 +138,7 @@ impl Text for Duration {
 }
 
 /// A time span, or `never`.
-impl Text for Option<Duration> {
+impl SettingValue for Option<Duration> {
     fn read(text: &str) -> Result<Self, String> {
         match text {
             "never" => Ok(None),
@@ -146,11 +146,11 @@ impl Text for Option<Duration> {
         }
     }
     fn show(&self) -> Option<String> {
-        self.as_ref().map_or_else(|| Some("never".to_owned()), Text::show)
+        self.as_ref().map_or_else(|| Some("never".to_owned()), SettingValue::show)
     }
 }
 
-impl Text for usize {
+impl SettingValue for usize {
     fn read(text: &str) -> Result<Self, String> {
         let units = [("KiB", 1_usize << 10), ("MiB", 1 << 20), ("GiB", 1 << 30), ("", 1)];
         let (number, factor) = units
@@ -167,7 +167,7 @@ impl Text for usize {
     }
 }
 
-impl Text for u32 {
+impl SettingValue for u32 {
     fn read(text: &str) -> Result<Self, String> {
         text.replace('_', "").parse().map_err(|_| "expected a whole number".to_owned())
     }
@@ -176,7 +176,7 @@ impl Text for u32 {
     }
 }
 
-impl Text for NonZeroU16 {
+impl SettingValue for NonZeroU16 {
     fn read(text: &str) -> Result<Self, String> {
         text.parse().map_err(|_| "expected a port number from 1 to 65535".to_owned())
     }
@@ -185,7 +185,7 @@ impl Text for NonZeroU16 {
     }
 }
 
-impl Text for PathBuf {
+impl SettingValue for PathBuf {
     fn read(text: &str) -> Result<Self, String> {
         if text.is_empty() { Err("expected a path".to_owned()) } else { Ok(text.into()) }
     }
@@ -200,7 +200,7 @@ pub(super) fn address(text: &str, usual_port: u16) -> Option<SocketAddr> {
     text.parse().ok().or_else(|| text.parse().ok().map(with_usual))
 }
 
-impl Text for SocketAddr {
+impl SettingValue for SocketAddr {
     fn read(text: &str) -> Result<Self, String> {
         address(text, netdb::DEFAULT_PORT).ok_or_else(|| {
             "expected an IP address with an optional port, for example 10.0.0.1, 10.0.0.1:7940 or [fd00::1]:7940".into()
@@ -222,7 +222,7 @@ impl MetricsAddress {
     }
 }
 
-impl Text for MetricsAddress {
+impl SettingValue for MetricsAddress {
     fn read(text: &str) -> Result<Self, String> {
         let address = text.parse().ok().filter(|address: &SocketAddr| address.ip().is_loopback());
         address.map(Self).ok_or_else(|| {
@@ -236,7 +236,7 @@ impl Text for MetricsAddress {
     }
 }
 
-impl Text for Name {
+impl SettingValue for Name {
     fn read(text: &str) -> Result<Self, String> {
         Self::new(text).map_err(|error| error.to_string())
     }
@@ -245,7 +245,7 @@ impl Text for Name {
     }
 }
 
-impl Text for String {
+impl SettingValue for String {
     fn read(text: &str) -> Result<Self, String> {
         Ok(text.to_owned())
     }
@@ -256,19 +256,19 @@ impl Text for String {
 
 macro_rules! unset_if_empty {
     ($($kind:ty),+) => {$(
-        impl Text for Option<$kind> {
+        impl SettingValue for Option<$kind> {
             fn read(text: &str) -> Result<Self, String> {
-                if text.is_empty() { Ok(None) } else { Text::read(text).map(Some) }
+                if text.is_empty() { Ok(None) } else { SettingValue::read(text).map(Some) }
             }
             fn show(&self) -> Option<String> {
-                self.as_ref().and_then(Text::show)
+                self.as_ref().and_then(SettingValue::show)
             }
         }
     )+};
 }
 unset_if_empty!(u32, NonZeroU16, SocketAddr, MetricsAddress, Name, String, PathBuf, Pool4, Pool6);
 
-/// Parses a pool, clearing any host bits. [`guessed_pool`] produces the warning.
+/// Parses a pool, clearing any host bits. [`pool_correction`] produces the warning.
 fn read_pool(text: &str) -> Result<Pool, ParsePoolError> {
     match text.parse() {
         Err(ParsePoolError::HostBits { base, len }) => Ok(Pool::new(base, len)?),
@@ -277,7 +277,7 @@ fn read_pool(text: &str) -> Result<Pool, ParsePoolError> {
 }
 
 /// The warning about a pool that was corrected.
-pub(super) fn guessed_pool(setting: &str, text: &str) -> Option<String> {
+pub(super) fn pool_correction(setting: &str, text: &str) -> Option<String> {
     let is_pool = setting.starts_with("subnet_pool");
     match text.parse::<Pool>() {
         Err(error @ ParsePoolError::HostBits { .. }) if is_pool => Some(error.to_string()),
@@ -287,7 +287,7 @@ pub(super) fn guessed_pool(setting: &str, text: &str) -> Option<String> {
 
 macro_rules! pool {
     ($kind:ident $version:ident $family:literal) => {
-        impl Text for $kind {
+        impl SettingValue for $kind {
             fn read(text: &str) -> Result<Self, String> {
                 let pool = read_pool(text).map_err(|error| error.to_string())?;
                 match pool.base().addr().$version() {

@@ -47,15 +47,15 @@ pub struct Answer {
     /// The cache lifetime in seconds. With 0, the response goes only to clients that are already waiting.
     ttl: u32,
     /// The upper bound on record TTLs, in seconds.
-    most: u32,
+    max_ttl: u32,
 }
 
 impl Answer {
     /// Limits the TTL of a fallback upstream's response to the lifetime of a cached failure, because the
     /// primary upstream may answer differently once it recovers.
-    pub(super) fn of_another(mut self) -> Self {
-        self.most = u32::try_from(FAILURE_LIFE.as_secs()).unwrap_or(self.most);
-        self.ttl = self.ttl.min(self.most);
+    pub(super) fn into_fallback(mut self) -> Self {
+        self.max_ttl = u32::try_from(FAILURE_LIFE.as_secs()).unwrap_or(self.max_ttl);
+        self.ttl = self.ttl.min(self.max_ttl);
         self
     }
 }
@@ -64,8 +64,8 @@ impl Answer {
 #[derive(Debug)]
 pub struct QuestionResult {
     answer: Result<Answer, Failure>,
-    born: Instant,
-    life: Duration,
+    received_at: Instant,
+    lifetime: Duration,
 }
 
 /// The response when no upstream answered.
@@ -78,7 +78,7 @@ struct Failure {
 
 /// Parses a message received in answer to `query` with this id.
 pub fn parse(query: &Query, id: u16, message: &[u8]) -> Parsed {
-    if !is_worth_reading(id, message) {
+    if !has_plausible_header(id, message) {
         return Parsed::Stray;
     }
     let (flags, asked) = (word(message, 2), word(message, 4));
@@ -87,8 +87,8 @@ pub fn parse(query: &Query, id: u16, message: &[u8]) -> Parsed {
         // Servers that can't read a query can't repeat the question; the C library accepts that as
         // well.
         let refused = Parsed::Refused { form: matches!(code, rcode::FORM_ERR | rcode::NOT_IMP) };
-        let says_no = !matches!(code, rcode::NO_ERROR | rcode::NX_DOMAIN);
-        return if says_no { refused } else { Parsed::Stray };
+        let is_error = !matches!(code, rcode::NO_ERROR | rcode::NX_DOMAIN);
+        return if is_error { refused } else { Parsed::Stray };
     }
     let question = message.get(HEADER..).unwrap_or_default();
     // Hickory compares names case-insensitively.
@@ -106,7 +106,7 @@ pub fn parse(query: &Query, id: u16, message: &[u8]) -> Parsed {
         ResponseCode::FormErr | ResponseCode::NotImp => return Parsed::Refused { form: true },
         _ => return Parsed::Refused { form: false },
     }
-    let ttl = hold(&mut read, query.query_type);
+    let ttl = clamp_ttls(&mut read, query.query_type);
     read.edns = None;
     read.signature = None;
     read.metadata.id = 0;
@@ -115,7 +115,7 @@ pub fn parse(query: &Query, id: u16, message: &[u8]) -> Parsed {
     if !fit::write(read, usize::from(u16::MAX), &mut wire) {
         return Parsed::Stray;
     }
-    Parsed::Answer(Answer { wire, ttl, most: MAX_TTL })
+    Parsed::Answer(Answer { wire, ttl, max_ttl: MAX_TTL })
 }
 
 /// A 16-bit word of the header.
@@ -125,7 +125,7 @@ fn word(message: &[u8], at: usize) -> u16 {
 }
 
 /// Cheap checks first, so that a forged message can't make us parse a thousand records.
-fn is_worth_reading(id: u16, message: &[u8]) -> bool {
+fn has_plausible_header(id: u16, message: &[u8]) -> bool {
     let records = [6, 8, 10].map(|at| usize::from(word(message, at)));
     message.len() >= HEADER
         && word(message, 0) == id
@@ -135,7 +135,7 @@ fn is_worth_reading(id: u16, message: &[u8]) -> bool {
 }
 
 /// Limits every TTL, and returns how many seconds the whole answer may be cached.
-fn hold(message: &mut Message, asked: RecordType) -> u32 {
+fn clamp_ttls(message: &mut Message, asked: RecordType) -> u32 {
     let is_asked = |record: &Record| {
         let kind = record.record_type();
         kind == asked || asked == RecordType::ANY
@@ -148,55 +148,60 @@ fn hold(message: &mut Message, asked: RecordType) -> u32 {
         RData::SOA(soa) => Some(soa.minimum.min(record.ttl)),
         _ => None,
     });
-    let most = if positive { MAX_TTL } else { denied.unwrap_or(0).min(MAX_NEGATIVE_TTL) };
+    let max_ttl = if positive { MAX_TTL } else { denied.unwrap_or(0).min(MAX_NEGATIVE_TTL) };
     let sections = [&mut message.answers, &mut message.authorities, &mut message.additionals];
-    let mut least = most;
+    let mut min_ttl = max_ttl;
     for record in sections.into_iter().flatten() {
         // RFC 2181, section 8: a TTL with the highest bit set means 0.
         let ttl = if record.ttl > i32::MAX.unsigned_abs() { 0 } else { record.ttl };
-        record.ttl = ttl.min(most);
-        least = least.min(record.ttl);
+        record.ttl = ttl.min(max_ttl);
+        min_ttl = min_ttl.min(record.ttl);
     }
-    least
+    min_ttl
 }
 
 impl QuestionResult {
     /// Wraps a response that was received at `now`.
     pub fn new(answer: Answer, now: Instant) -> Arc<Self> {
-        let life = Duration::from_secs(answer.ttl.into());
-        Arc::new(Self { answer: Ok(answer), born: now, life })
+        let lifetime = Duration::from_secs(answer.ttl.into());
+        Arc::new(Self { answer: Ok(answer), received_at: now, lifetime })
     }
 
     /// The result when no upstream answered, with an extended error (RFC 8914).
     pub(super) fn failure(code: u16, error: u16, now: Instant) -> Arc<Self> {
-        Arc::new(Self { answer: Err(Failure { code, error }), born: now, life: FAILURE_LIFE })
+        Arc::new(Self {
+            answer: Err(Failure { code, error }),
+            received_at: now,
+            lifetime: FAILURE_LIFE,
+        })
     }
 
     /// The expiry time, or `None` if the result must not be cached.
     pub fn ends(&self) -> Option<Instant> {
-        (!self.life.is_zero()).then(|| self.born + self.life)
+        (!self.lifetime.is_zero()).then(|| self.received_at + self.lifetime)
     }
 
     /// The size of the encoded response, in bytes.
-    pub(super) fn weight(&self) -> usize {
+    pub(super) fn size_bytes(&self) -> usize {
         self.answer.as_ref().map_or(0, |answer| answer.wire.len())
     }
 
     /// Writes the response to a client's query.
     pub fn write_response(&self, asked: &ForwardedQuery, now: Instant, out: &mut Vec<u8>) {
-        let Answer { wire, most, .. } = match &self.answer {
+        let Answer { wire, max_ttl, .. } = match &self.answer {
             Ok(answer) => answer,
             Err(Failure { code, error }) => {
                 return reply::failure(&asked.head(), *code, Some(*error), out);
             }
         };
-        let age = now.saturating_duration_since(self.born).as_secs();
-        let told = asked.query().zip(Message::from_vec(wire).ok()).is_some_and(|(query, kept)| {
-            let age = u32::try_from(age).unwrap_or(u32::MAX);
-            let message = adapted(kept, query, asked, (*most, age));
-            fit::write(message, asked.limit, out)
-        });
-        if !told {
+        let age = now.saturating_duration_since(self.received_at).as_secs();
+        let written =
+            asked.query().zip(Message::from_vec(wire).ok()).is_some_and(|(query, cached)| {
+                let age = u32::try_from(age).unwrap_or(u32::MAX);
+                let message = adapted(cached, query, asked, (*max_ttl, age));
+                fit::write(message, asked.limit, out)
+            });
+        if !written {
             reply::failure(&asked.head(), rcode::SERV_FAIL, Some(ede::OTHER), out);
         }
     }
@@ -204,29 +209,29 @@ impl QuestionResult {
 
 /// The cached answer with the client's id, letter case and flags, and our EDNS record.
 fn adapted(
-    mut kept: Message,
+    mut cached: Message,
     query: Query,
     asked: &ForwardedQuery,
-    (most, age): (u32, u32),
+    (max_ttl, age): (u32, u32),
 ) -> Message {
     let head = asked.head();
-    let metadata = &mut kept.metadata;
+    let metadata = &mut cached.metadata;
     metadata.id = head.id;
     metadata.message_type = MessageType::Response;
     metadata.op_code = OpCode::Query;
     metadata.recursion_available = true;
     metadata.recursion_desired = head.flags & flags::RD != 0;
     metadata.checking_disabled = head.flags & flags::CD != 0;
-    metadata.authentic_data &= asked.cares_for_authentic_data();
-    kept.queries = vec![query];
-    let sections = [&mut kept.answers, &mut kept.authorities, &mut kept.additionals];
+    metadata.authentic_data &= asked.wants_authentic_data();
+    cached.queries = vec![query];
+    let sections = [&mut cached.answers, &mut cached.authorities, &mut cached.additionals];
     for record in sections.into_iter().flatten() {
-        record.ttl = record.ttl.min(most).saturating_sub(age);
+        record.ttl = record.ttl.min(max_ttl).saturating_sub(age);
     }
     if head.edns.is_some() {
         let mut ours = Edns::new();
         ours.set_max_payload(UDP_SIZE).set_dnssec_ok(asked.dnssec_ok());
-        kept.set_edns(ours);
+        cached.set_edns(ours);
     }
-    kept
+    cached
 }

@@ -17,33 +17,33 @@ use crate::limits::{MAX_CACHED, MAX_CACHED_BYTES};
 const OVERHEAD: usize = 320;
 
 /// An entry's expiry time, with a sequence number that makes it unique.
-type End = (Instant, u64);
+type Expiry = (Instant, u64);
 
 #[derive(Debug, Default)]
 pub(super) struct Cache {
     entries: BTreeMap<Key, Entry>,
     /// Keys by expiry.
-    ends: BTreeMap<End, Key>,
+    by_expiry: BTreeMap<Expiry, Key>,
     /// Expiry times, grouped by client.
-    of_clients: BTreeSet<(ClientId, End)>,
+    by_client: BTreeSet<(ClientId, Expiry)>,
     /// Bytes per client.
-    held: BTreeMap<ClientId, usize>,
+    client_bytes: BTreeMap<ClientId, usize>,
     bytes: usize,
-    number: u64,
+    sequence: u64,
 }
 
 #[derive(Debug)]
 struct Entry {
     found: Arc<QuestionResult>,
     client: ClientId,
-    end: End,
+    expiry: Expiry,
 }
 
 impl Cache {
     /// The cached result of a question.
     pub(super) fn get(&self, key: &Key, now: Instant) -> Option<Arc<QuestionResult>> {
         let entry = self.entries.get(key)?;
-        (now < entry.end.0).then(|| Arc::clone(&entry.found))
+        (now < entry.expiry.0).then(|| Arc::clone(&entry.found))
     }
 
     /// Caches a result for a client and replaces an older one, unless it is too large or must not be
@@ -56,64 +56,66 @@ impl Cache {
         now: Instant,
     ) {
         self.remove(&key);
-        let Some(end) = found.ends().filter(|end| *end > now) else { return };
+        let Some(expiry) = found.ends().filter(|expiry| *expiry > now) else { return };
         let cost = cost(&key, &found);
         if cost > MAX_CACHED_BYTES {
             return;
         }
-        while let Some((&first, _)) = self.ends.first_key_value().filter(|(end, _)| end.0 <= now) {
+        while let Some((&first, _)) =
+            self.by_expiry.first_key_value().filter(|(expiry, _)| expiry.0 <= now)
+        {
             self.remove_at(first);
         }
         while (self.entries.len() >= MAX_CACHED || self.bytes + cost > MAX_CACHED_BYTES)
-            && let Some(end) = self.next_of_the_largest()
+            && let Some(expiry) = self.eviction_candidate()
         {
-            self.remove_at(end);
+            self.remove_at(expiry);
         }
-        self.number += 1;
-        let end = (end, self.number);
+        self.sequence += 1;
+        let expiry = (expiry, self.sequence);
         self.bytes += cost;
-        *self.held.entry(client).or_default() += cost;
-        self.of_clients.insert((client, end));
-        self.ends.insert(end, Arc::clone(&key));
-        self.entries.insert(key, Entry { found, client, end });
+        *self.client_bytes.entry(client).or_default() += cost;
+        self.by_client.insert((client, expiry));
+        self.by_expiry.insert(expiry, Arc::clone(&key));
+        self.entries.insert(key, Entry { found, client, expiry });
     }
 
     /// Selects the next entry to expire of the client with the most bytes. The scan is linear in the number
     /// of sandboxes.
-    fn next_of_the_largest(&self) -> Option<End> {
-        let (&client, _) = self.held.iter().max_by_key(|(_, bytes)| **bytes)?;
-        let first = (client, *self.ends.first_key_value()?.0);
-        self.of_clients.range(first..).next().map(|(_, end)| *end)
+    fn eviction_candidate(&self) -> Option<Expiry> {
+        let (&client, _) = self.client_bytes.iter().max_by_key(|(_, bytes)| **bytes)?;
+        let first = (client, *self.by_expiry.first_key_value()?.0);
+        self.by_client.range(first..).next().map(|(_, expiry)| *expiry)
     }
 
     /// Removes every entry.
     pub(super) fn clear(&mut self) {
-        *self = Self { number: self.number, ..Self::default() };
+        *self = Self { sequence: self.sequence, ..Self::default() };
     }
 
-    fn remove_at(&mut self, end: End) {
-        if let Some(key) = self.ends.remove(&end) {
+    fn remove_at(&mut self, expiry: Expiry) {
+        if let Some(key) = self.by_expiry.remove(&expiry) {
             self.remove(&key);
         }
     }
 
     fn remove(&mut self, key: &Key) {
-        let Some(Entry { found, client, end }) = self.entries.remove(key) else { return };
+        let Some(Entry { found, client, expiry }) = self.entries.remove(key) else { return };
         let cost = cost(key, &found);
-        self.ends.remove(&end);
-        self.of_clients.remove(&(client, end));
+        self.by_expiry.remove(&expiry);
+        self.by_client.remove(&(client, expiry));
         self.bytes -= cost;
-        if let Some(held) = self.held.get_mut(&client) {
-            *held -= cost;
-            if *held == 0 {
-                self.held.remove(&client);
+        if let Some(client_bytes) = self.client_bytes.get_mut(&client) {
+            *client_bytes -= cost;
+            if *client_bytes == 0 {
+                self.client_bytes.remove(&client);
             }
         }
     }
 }
 
 fn cost(key: &Key, found: &QuestionResult) -> usize {
-    2 * key.len() + found.weight() + OVERHEAD
+    2 * key.len() + found.size_bytes() + OVERHEAD
 }
 
 #[cfg(test)]
@@ -144,7 +146,7 @@ mod tests {
         assert!(cache.get(&key(2), now).is_none());
         cache.put(key(1), found(10, 0, now), ONE, now);
         assert!(cache.get(&key(1), now).is_none(), "replaced by what is not kept");
-        assert!(cache.bytes == 0 && cache.ends.is_empty());
+        assert!(cache.bytes == 0 && cache.by_expiry.is_empty());
     }
 
     #[test]
@@ -193,10 +195,10 @@ mod tests {
         for n in 0..MAX_CACHED {
             cache.put(key(3 * MAX_CACHED + n), found(0, 5, now), ClientId(99), now);
         }
-        let of = |client| cache.of_clients.iter().filter(|(of, _)| *of == client).count();
+        let of = |client| cache.by_client.iter().filter(|(of, _)| *of == client).count();
         assert!(of(ONE).abs_diff(of(ClientId(99))) <= 1, "{} {}", of(ONE), of(ClientId(99)));
         assert!((0..100).all(|n| cache.get(&key(n), now).is_some()));
-        let held: usize = cache.held.values().sum();
-        assert_eq!((held, cache.of_clients.len()), (cache.bytes, cache.entries.len()));
+        let client_bytes: usize = cache.client_bytes.values().sum();
+        assert_eq!((client_bytes, cache.by_client.len()), (cache.bytes, cache.entries.len()));
     }
 }

@@ -21,9 +21,9 @@ use crate::{counters::Counters, wire::Via};
 
 /// Response timeout, doubled for TCP. After it, the query goes to the host's resolvers, which the engine also
 /// forwards to.
-const PATIENCE: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay before an absent resolver is tried again. The engine starts it when the container joins a network.
-const ABSENCE: Duration = Duration::from_secs(1);
+const ABSENT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of sockets being opened concurrently per sandbox. Each occupies a thread.
 const MAX_OPENING: usize = 4;
 
@@ -66,7 +66,7 @@ impl Engine {
     /// Sends a query to the resolver. Returns `None` on a refusal, error or timeout.
     pub(crate) async fn ask(&self, asked: &ForwardedQuery) -> Option<Vec<u8>> {
         let question = Question::of(asked)?;
-        let limits = [1, 2].map(|times| Instant::now() + PATIENCE * times).into();
+        let limits = [1, 2].map(|times| Instant::now() + RESPONSE_TIMEOUT * times).into();
         // Discard the counts, because the metrics describe only the host's resolvers.
         let counters = Counters::default();
         let resolver = Resolver::Engine(self);
@@ -77,7 +77,7 @@ impl Engine {
                 Some(out)
             }
             Attempt::Unreachable => {
-                *lock(&self.absent_until) = Some(Instant::now() + ABSENCE);
+                *lock(&self.absent_until) = Some(Instant::now() + ABSENT_RETRY_DELAY);
                 None
             }
             Attempt::Refused { .. } | Attempt::TimedOut => None,

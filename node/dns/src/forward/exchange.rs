@@ -93,44 +93,45 @@ impl Resolver<'_> {
 /// The socket and id of an attempt that timed out. The next attempt at that resolver uses them again, so that a late
 /// answer still counts.
 #[derive(Debug)]
-pub(super) struct Unanswered {
+pub(super) struct PendingQuery {
     socket: UdpSocket,
     id: u16,
     /// Whether the next attempt retransmits the query, or only waits.
     pub(super) sends: bool,
 }
 
-/// Asks over UDP until `until`, and over TCP until `longer` if the answer was truncated.
+/// Asks over UDP until `until`, and over TCP until `tcp_deadline` if the answer was truncated.
 pub(super) async fn exchange(
     resolver: Resolver<'_>,
     question: &Question,
-    plain: bool,
-    (until, longer): (Instant, Instant),
-    unanswered: &mut Option<Unanswered>,
+    without_edns: bool,
+    (until, tcp_deadline): (Instant, Instant),
+    unanswered: &mut Option<PendingQuery>,
     counters: &Counters,
 ) -> Attempt {
     let id = unanswered.as_ref().map(|earlier| earlier.id).or_else(random_id);
-    let Some((id, message)) = id.and_then(|id| Some((id, message(question, id, plain)?))) else {
+    let Some((id, message)) = id.and_then(|id| Some((id, message(question, id, without_edns)?)))
+    else {
         return Attempt::Unreachable;
     };
     counters.upstream_tries.add(1);
     let asking = async {
         let sent = match unanswered.take() {
             Some(earlier) => earlier,
-            None => Unanswered { socket: resolver.datagrams().await?, id, sends: true },
+            None => PendingQuery { socket: resolver.datagrams().await?, id, sends: true },
         };
-        let looked = datagram(unanswered.insert(sent), question, &message, counters).await;
+        let parsed = datagram(unanswered.insert(sent), question, &message, counters).await;
         *unanswered = None;
-        looked
+        parsed
     };
-    let looked = match timeout_at(until, asking).await {
+    let parsed = match timeout_at(until, asking).await {
         Ok(Ok(Parsed::Truncated)) => {
             counters.upstream_truncated.add(1);
-            timeout_at(longer, stream(resolver, question, id, &message)).await
+            timeout_at(tcp_deadline, stream(resolver, question, id, &message)).await
         }
         other => other,
     };
-    match looked {
+    match parsed {
         Ok(Ok(Parsed::Answer(answer))) => Attempt::Answer(answer),
         Ok(Ok(Parsed::Refused { form })) => {
             counters.upstream_refused.add(1);
@@ -158,7 +159,7 @@ fn random_id() -> Option<u16> {
     Some(u16::from_be_bytes([a, b]))
 }
 
-fn message(question: &Question, id: u16, plain: bool) -> Option<Vec<u8>> {
+fn message(question: &Question, id: u16, without_edns: bool) -> Option<Vec<u8>> {
     let mut message = Message::new(id, MessageType::Query, OpCode::Query);
     message.metadata.recursion_desired = true;
     message.metadata.checking_disabled = question.checking_disabled;
@@ -166,7 +167,7 @@ fn message(question: &Question, id: u16, plain: bool) -> Option<Vec<u8>> {
     // that want it.
     message.metadata.authentic_data = true;
     message.add_query(question.query.clone());
-    if !plain {
+    if !without_edns {
         let mut edns = Edns::new();
         edns.set_max_payload(UDP_SIZE).set_dnssec_ok(question.dnssec_ok);
         message.set_edns(edns);
@@ -177,7 +178,7 @@ fn message(question: &Question, id: u16, plain: bool) -> Option<Vec<u8>> {
 /// Asks from a connected socket: the system chooses an unpredictable port, and only accepts
 /// datagrams from the upstream.
 async fn datagram(
-    Unanswered { socket, id, sends }: &Unanswered,
+    PendingQuery { socket, id, sends }: &PendingQuery,
     question: &Question,
     message: &[u8],
     counters: &Counters,
@@ -190,7 +191,7 @@ async fn datagram(
         let length = socket.recv(&mut buffer).await?;
         match answer::parse(&question.query, *id, buffer.get(..length).unwrap_or_default()) {
             Parsed::Stray => counters.upstream_strays.add(1),
-            looked => return Ok(looked),
+            parsed => return Ok(parsed),
         }
     }
     Ok(Parsed::Stray)

@@ -35,7 +35,7 @@ use tokio::{
 use self::{
     answer::QuestionResult,
     cache::Cache,
-    exchange::{Attempt, Question, Resolver, Unanswered},
+    exchange::{Attempt, PendingQuery, Question, Resolver},
     query::Key,
     quota::ClientId,
     upstream::Upstream,
@@ -222,7 +222,7 @@ impl Forwarder {
         // gone.
         tokio::spawn(async move {
             let found = guard.inner.resolve(&question).await;
-            guard.keep(&found);
+            guard.cache_result(&found);
             drop(guard);
             sender.send_replace(Some(found));
         });
@@ -250,7 +250,7 @@ struct InFlightGuard {
 }
 
 impl InFlightGuard {
-    fn keep(&self, found: &Arc<QuestionResult>) {
+    fn cache_result(&self, found: &Arc<QuestionResult>) {
         let now = Instant::now().into_std();
         let (key, found) = (Arc::clone(&self.key), Arc::clone(found));
         lock(&self.inner.cache).put(key, found, self.client, now);
@@ -278,27 +278,27 @@ impl Inner {
             .flat_map(|round| (0..).zip(&order).map(move |next| (round, next)));
         let attempts: Vec<(u32, (usize, _))> = attempts.take(MAX_TRIES).collect();
         // Only the first upstream's socket stays open, so that a question has two at most.
-        let mut of_first: Option<Unanswered> = None;
-        for (round, (place, upstream)) in attempts {
+        let mut of_first: Option<PendingQuery> = None;
+        for (round, (index, upstream)) in attempts {
             let now = Instant::now();
             if now >= deadline {
                 break;
             }
             // Each round waits longer: repeated questions add to the load of an upstream that is behind.
             let patience = self.patience * round;
-            let unanswered = if place == 0 { &mut of_first } else { &mut None };
+            let unanswered = if index == 0 { &mut of_first } else { &mut None };
             if let Some(earlier) = unanswered {
                 earlier.sends = upstream.is_overdue(now - begun);
             }
             let limits = [1, 2].map(|times| (now + patience * times).min(deadline)).into();
             match self.ask_one(upstream, question, limits, unanswered).await {
                 Attempt::Answer(answer) => {
-                    if place == 0 {
+                    if index == 0 {
                         upstream.note_delay(begun.elapsed());
                     }
                     let is_first =
                         upstreams.first().is_some_and(|first| std::ptr::eq(first, *upstream));
-                    let answer = if is_first { answer } else { answer.of_another() };
+                    let answer = if is_first { answer } else { answer.into_fallback() };
                     return QuestionResult::new(answer, Instant::now().into_std());
                 }
                 Attempt::Refused { .. } => {
@@ -330,7 +330,7 @@ impl Inner {
         upstream: &Upstream,
         question: &Question,
         limits: (Instant, Instant),
-        unanswered: &mut Option<Unanswered>,
+        unanswered: &mut Option<PendingQuery>,
     ) -> Attempt {
         let counters = &self.counters;
         let resolver = Resolver::Upstream(upstream.address);

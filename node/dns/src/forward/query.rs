@@ -35,7 +35,7 @@ impl ForwardedQuery {
     }
 
     /// Whether the client wants signatures, or at least the result of checking them.
-    pub(super) fn cares_for_authentic_data(&self) -> bool {
+    pub(super) fn wants_authentic_data(&self) -> bool {
         self.dnssec_ok() || self.flags & flags::AD != 0
     }
 

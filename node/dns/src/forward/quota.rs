@@ -20,8 +20,8 @@ pub(super) struct ClientId(pub(super) u64);
 #[derive(Debug)]
 pub(crate) struct Quota {
     client: ClientId,
-    places: Arc<Semaphore>,
-    turns: Semaphore,
+    queued: Arc<Semaphore>,
+    active: Semaphore,
     reserved: Arc<Semaphore>,
 }
 
@@ -31,23 +31,23 @@ pub(crate) struct Permit {
     quota: Arc<Quota>,
     /// The query fails if it has not been sent by this time.
     deadline: Instant,
-    _place: OwnedSemaphorePermit,
+    _queued: OwnedSemaphorePermit,
 }
 
 impl Quota {
     pub(super) fn new(client: ClientId, limits: Limits) -> Self {
         Self {
             client,
-            places: Arc::new(Semaphore::new(limits.waiting)),
-            turns: Semaphore::new(limits.asking),
+            queued: Arc::new(Semaphore::new(limits.waiting)),
+            active: Semaphore::new(limits.asking),
             reserved: Arc::new(Semaphore::new(RESERVED)),
         }
     }
 
     /// A permit for one more query, unless the queue is full.
     pub(crate) fn enter(self: &Arc<Self>, deadline: Instant) -> Option<Permit> {
-        let place = Arc::clone(&self.places).try_acquire_owned().ok()?;
-        Some(Permit { quota: Arc::clone(self), deadline, _place: place })
+        let place = Arc::clone(&self.queued).try_acquire_owned().ok()?;
+        Some(Permit { quota: Arc::clone(self), deadline, _queued: place })
     }
 }
 
@@ -58,8 +58,8 @@ impl Permit {
     }
 
     /// Waits until the sandbox is below its limit of active queries. Returns `None` after the deadline.
-    pub(crate) async fn turn(&self) -> Option<SemaphorePermit<'_>> {
-        timeout_at(self.deadline, self.quota.turns.acquire()).await.ok()?.ok()
+    pub(crate) async fn activate(&self) -> Option<SemaphorePermit<'_>> {
+        timeout_at(self.deadline, self.quota.active.acquire()).await.ok()?.ok()
     }
 
     /// Waits for a slot of the host, or a reserved one of the sandbox; `None` after the deadline.
@@ -88,11 +88,11 @@ mod tests {
         let enter = || quota.enter(Instant::now() + Duration::from_secs(1));
         let (first, second) = (enter().unwrap(), enter().unwrap());
         assert!(enter().is_none());
-        let turn = first.turn().await;
-        assert!(turn.is_some() && second.turn().await.is_none());
+        let turn = first.activate().await;
+        assert!(turn.is_some() && second.activate().await.is_none());
         drop((turn, second));
         let third = enter().unwrap();
-        assert!(third.turn().await.is_some());
+        assert!(third.activate().await.is_some());
         let (of_host, mut slots) = (Arc::new(Semaphore::new(1)), Vec::new());
         while let Some(slot) = third.slot(&of_host).await {
             slots.push(slot);

@@ -30,11 +30,11 @@ use crate::{
 const LIMIT: Duration = Duration::from_secs(20);
 
 fn forwarder(upstreams: &[&Upstream]) -> Forwarder {
-    with_patience(upstreams, Duration::from_secs(5))
+    with_timeout(upstreams, Duration::from_secs(5))
 }
 
 /// With a short timeout, for upstreams that are silent on purpose.
-fn with_patience(upstreams: &[&Upstream], patience: Duration) -> Forwarder {
+fn with_timeout(upstreams: &[&Upstream], patience: Duration) -> Forwarder {
     let upstreams = upstreams.iter().map(|upstream| upstream.address).collect();
     Forwarder::with_limits(Settings { upstreams, patience, deadline: patience * 4 }, Limits::SMALL)
 }
@@ -52,14 +52,14 @@ fn question(name: &str) -> Message {
     message
 }
 
-async fn tell(client: &Client, question: &Message, via: Via) -> (Message, usize) {
+async fn send_query(client: &Client, question: &Message, via: Via) -> (Message, usize) {
     let bytes = question.to_vec().unwrap();
     let answer = timeout(LIMIT, client.answer(&bytes, via)).await.unwrap().unwrap();
     (Message::from_vec(&answer).unwrap(), answer.len())
 }
 
 async fn ask(client: &Client, name: &str) -> Message {
-    tell(client, &question(name), Via::Udp).await.0
+    send_query(client, &question(name), Via::Udp).await.0
 }
 
 fn addresses(message: &Message) -> Vec<String> {
@@ -76,11 +76,11 @@ async fn an_answer_passes_and_is_kept() {
     let forwarder = forwarder(&[&upstream]);
     let client = client(&forwarder);
     for name in ["a.Example.", "A.example.", "a.example."] {
-        let told = ask(&client, name).await;
-        assert_eq!(told.metadata.id, 77);
-        assert_eq!(told.queries[0].name.to_ascii(), name);
-        assert_eq!(addresses(&told), ["192.0.2.1"]);
-        assert!(told.metadata.recursion_available && !told.metadata.authoritative);
+        let reply = ask(&client, name).await;
+        assert_eq!(reply.metadata.id, 77);
+        assert_eq!(reply.queries[0].name.to_ascii(), name);
+        assert_eq!(addresses(&reply), ["192.0.2.1"]);
+        assert!(reply.metadata.recursion_available && !reply.metadata.authoritative);
     }
     assert_eq!(upstream.count(), 1);
     let stats = forwarder.stats();
@@ -98,7 +98,7 @@ async fn an_answer_passes_and_is_kept() {
 async fn cached_answers_count_down_and_expire() {
     let upstream = Upstream::honest().await;
     let client = client(&forwarder(&[&upstream]));
-    let ttl = |told: Message| told.answers[0].ttl;
+    let ttl = |reply: Message| reply.answers[0].ttl;
     let first = ttl(ask(&client, "a.example.").await);
     let half = first / 2;
     tokio::time::pause();
@@ -114,25 +114,25 @@ async fn cached_answers_count_down_and_expire() {
 
 #[tokio::test]
 async fn the_clients_edns_is_not_passed_on_blindly() {
-    let upstream = Upstream::start(|heard| {
-        let edns = heard.message.edns.as_ref().unwrap();
+    let upstream = Upstream::start(|received| {
+        let edns = received.message.edns.as_ref().unwrap();
         let size = edns.max_payload();
         assert!(edns.options().as_ref().is_empty());
         // The answer reveals which size and DO bit the upstream received.
         let count = if edns.flags().dnssec_ok { 2 } else { 1 };
         assert_eq!(size, 1_232);
-        vec![heard.addresses(count).to_vec().unwrap()]
+        vec![received.addresses(count).to_vec().unwrap()]
     })
     .await;
     let client = client(&forwarder(&[&upstream]));
     let mut asked = question("a.example.");
-    assert_eq!(tell(&client, &asked, Via::Udp).await.0.answers.len(), 1);
+    assert_eq!(send_query(&client, &asked, Via::Udp).await.0.answers.len(), 1);
     let mut edns = Edns::new();
     edns.set_max_payload(4_096).set_dnssec_ok(true);
     asked.set_edns(edns);
-    let (told, _) = tell(&client, &asked, Via::Udp).await;
-    assert_eq!(told.answers.len(), 2);
-    assert_eq!(told.edns.unwrap().max_payload(), 1_232);
+    let (reply, _) = send_query(&client, &asked, Via::Udp).await;
+    assert_eq!(reply.answers.len(), 2);
+    assert_eq!(reply.edns.unwrap().max_payload(), 1_232);
 }
 
 #[tokio::test]
@@ -148,8 +148,8 @@ async fn ports_and_numbers_differ_each_time() {
 
 #[tokio::test]
 async fn lies_are_passed_over() {
-    let upstream = Upstream::start(|heard| {
-        let honest = heard.addresses(1);
+    let upstream = Upstream::start(|received| {
+        let honest = received.addresses(1);
         let mut id = honest.clone();
         id.metadata.id ^= 1;
         let mut question = honest.clone();
@@ -159,13 +159,13 @@ async fn lies_are_passed_over() {
         assert_eq!(endless[place], 0xc0);
         endless[place + 1] = u8::try_from(place).unwrap();
         let [id, question, honest] = [id, question, honest].map(|lie| lie.to_vec().unwrap());
-        let query = heard.message.to_vec().unwrap();
+        let query = received.message.to_vec().unwrap();
         vec![vec![0xff; 40], Vec::new(), id, question, endless, query, honest]
     })
     .await;
     let forwarder = forwarder(&[&upstream]);
-    let told = ask(&client(&forwarder), "a.example.").await;
-    assert_eq!(addresses(&told), ["192.0.2.1"]);
+    let reply = ask(&client(&forwarder), "a.example.").await;
+    assert_eq!(addresses(&reply), ["192.0.2.1"]);
     assert_eq!(forwarder.stats().upstream_strays, 6);
 }
 
@@ -174,23 +174,23 @@ async fn a_lying_upstream_is_given_up() {
     let liar = Upstream::start(|_| vec![vec![0xff; 40]; MAX_STRAYS]).await;
     let honest = Upstream::honest().await;
     let forwarder = forwarder(&[&liar, &honest]);
-    let told = ask(&client(&forwarder), "a.example.").await;
-    assert_eq!(addresses(&told), ["192.0.2.1"]);
+    let reply = ask(&client(&forwarder), "a.example.").await;
+    assert_eq!(addresses(&reply), ["192.0.2.1"]);
     assert_eq!((liar.count(), honest.count()), (1, 1));
 }
 
 #[tokio::test]
 async fn answers_from_elsewhere_are_ignored() {
-    let forger = Upstream::start(|heard| {
+    let forger = Upstream::start(|received| {
         let elsewhere = UdpSocket::bind("127.0.0.1:0").unwrap();
-        elsewhere.send_to(&heard.addresses(9).to_vec().unwrap(), heard.from).unwrap();
+        elsewhere.send_to(&received.addresses(9).to_vec().unwrap(), received.from).unwrap();
         Vec::new()
     })
     .await;
     let honest = Upstream::honest().await;
-    let forwarder = with_patience(&[&forger, &honest], SHORT);
-    let told = ask(&client(&forwarder), "a.example.").await;
-    assert_eq!(addresses(&told), ["192.0.2.1"]);
+    let forwarder = with_timeout(&[&forger, &honest], SHORT);
+    let reply = ask(&client(&forwarder), "a.example.").await;
+    assert_eq!(addresses(&reply), ["192.0.2.1"]);
     let stats = forwarder.stats();
     assert_eq!((stats.upstream_silent, stats.upstream_strays), (1, 0));
 }
@@ -198,7 +198,7 @@ async fn answers_from_elsewhere_are_ignored() {
 #[tokio::test]
 async fn a_silent_upstream_costs_one_question_its_patience() {
     let (silent, honest) = (Upstream::silent().await, Upstream::honest().await);
-    let forwarder = with_patience(&[&silent, &honest], SHORT);
+    let forwarder = with_timeout(&[&silent, &honest], SHORT);
     let client = client(&forwarder);
     for name in ["a.example.", "b.example.", "c.example."] {
         assert_eq!(addresses(&ask(&client, name).await), ["192.0.2.1"]);
@@ -223,7 +223,7 @@ async fn each_question_begins_with_the_first_upstream() {
 #[tokio::test]
 async fn an_upstream_that_is_slow_with_one_name_is_asked_first_all_the_same() {
     let (office, public) = (slow_for_some().await, Upstream::denying().await);
-    let client = client(&with_patience(&[&office, &public], SHORT));
+    let client = client(&with_timeout(&[&office, &public], SHORT));
     assert_eq!(code(&ask(&client, "slow.example.").await), ResponseCode::NXDomain);
     assert_eq!(addresses(&ask(&client, "wiki.corp.").await), ["192.0.2.1"]);
 }
@@ -237,14 +237,14 @@ async fn a_single_label_that_all_refuse_is_unknown() {
         assert_eq!(code(&ask(&client, "printer.example.").await), ResponseCode::ServFail);
     }
     let silent = Upstream::silent().await;
-    let client = client(&with_patience(&[&silent], SHORT));
+    let client = client(&with_timeout(&[&silent], SHORT));
     assert_eq!(code(&ask(&client, "printer.").await), ResponseCode::ServFail);
 }
 
 #[tokio::test]
 async fn without_an_answer_the_client_is_told_so_and_why() {
     let silent = Upstream::silent().await;
-    let forwarder = with_patience(&[&silent], SHORT);
+    let forwarder = with_timeout(&[&silent], SHORT);
     let mut asked = question("a.example.");
     asked.set_edns(Edns::new());
     let client = client(&forwarder);
@@ -260,11 +260,15 @@ async fn without_an_answer_the_client_is_told_so_and_why() {
 
 #[tokio::test]
 async fn a_lost_question_is_repeated() {
-    let slow = Upstream::start(|heard| {
-        if heard.number == 0 { Vec::new() } else { vec![heard.addresses(2).to_vec().unwrap()] }
+    let slow = Upstream::start(|received| {
+        if received.number == 0 {
+            Vec::new()
+        } else {
+            vec![received.addresses(2).to_vec().unwrap()]
+        }
     })
     .await;
-    let forwarder = with_patience(&[&slow], SHORT);
+    let forwarder = with_timeout(&[&slow], SHORT);
     assert_eq!(ask(&client(&forwarder), "a.example.").await.answers.len(), 2);
     assert_eq!(slow.count(), 2);
 }
@@ -283,9 +287,9 @@ async fn a_closed_port_is_noticed_at_once() {
 
 #[tokio::test]
 async fn a_cut_answer_is_asked_for_over_tcp() {
-    let upstream = Upstream::start(|heard| {
-        let mut answer = heard.addresses(100);
-        if heard.via == Via::Udp {
+    let upstream = Upstream::start(|received| {
+        let mut answer = received.addresses(100);
+        if received.via == Via::Udp {
             answer.answers.truncate(3);
             answer.metadata.truncation = true;
         }
@@ -295,19 +299,19 @@ async fn a_cut_answer_is_asked_for_over_tcp() {
     let forwarder = forwarder(&[&upstream]);
     let client = client(&forwarder);
     let asked = question("a.example.");
-    let (whole, _) = tell(&client, &asked, Via::Tcp).await;
+    let (whole, _) = send_query(&client, &asked, Via::Tcp).await;
     assert!(whole.answers.len() == 100 && !whole.metadata.truncation);
     assert_eq!(upstream.count(), 2);
     assert_eq!(forwarder.stats().upstream_truncated, 1);
-    let (cut, length) = tell(&client, &asked, Via::Udp).await;
+    let (cut, length) = send_query(&client, &asked, Via::Udp).await;
     assert!(cut.metadata.truncation && length <= 512 && cut.answers.len() == 25);
     assert_eq!(upstream.count(), 2);
 }
 
 #[tokio::test]
 async fn an_upstream_that_truncates_over_tcp_is_given_up() {
-    let cutting = Upstream::start(|heard| {
-        let mut answer = heard.empty();
+    let cutting = Upstream::start(|received| {
+        let mut answer = received.empty();
         answer.metadata.truncation = true;
         vec![answer.to_vec().unwrap()]
     })
@@ -319,10 +323,10 @@ async fn an_upstream_that_truncates_over_tcp_is_given_up() {
 
 #[tokio::test]
 async fn a_no_is_kept_if_it_says_for_how_long() {
-    let upstream = Upstream::start(|heard| {
-        let mut answer = heard.empty();
+    let upstream = Upstream::start(|received| {
+        let mut answer = received.empty();
         answer.metadata.response_code = ResponseCode::NXDomain;
-        if heard.name() == "with.example." {
+        if received.name() == "with.example." {
             let soa = SOA::new(Name::root(), Name::root(), 1, 1, 1, 1, 30);
             answer.authorities.push(Record::from_rdata(Name::root(), 60, RData::SOA(soa)));
         }
@@ -341,8 +345,8 @@ async fn a_no_is_kept_if_it_says_for_how_long() {
 #[tokio::test]
 async fn a_failing_upstream_is_skipped_and_a_failure_of_all_is_reported() {
     let failing = || {
-        Upstream::start(|heard| {
-            let mut answer = heard.empty();
+        Upstream::start(|received| {
+            let mut answer = received.empty();
             answer.metadata.response_code = ResponseCode::ServFail;
             vec![answer.to_vec().unwrap()]
         })
@@ -361,25 +365,25 @@ async fn a_failing_upstream_is_skipped_and_a_failure_of_all_is_reported() {
 
 #[tokio::test]
 async fn an_upstream_without_edns_is_asked_again_without_it() {
-    let old = Upstream::start(|heard| {
-        if heard.message.edns.is_none() {
-            return vec![heard.addresses(1).to_vec().unwrap()];
+    let old = Upstream::start(|received| {
+        if received.message.edns.is_none() {
+            return vec![received.addresses(1).to_vec().unwrap()];
         }
-        let mut answer = heard.empty();
+        let mut answer = received.empty();
         answer.metadata.response_code = ResponseCode::FormErr;
         vec![answer.to_vec().unwrap()]
     })
     .await;
-    let told = ask(&client(&forwarder(&[&old])), "a.example.").await;
-    assert_eq!(addresses(&told), ["192.0.2.1"]);
+    let reply = ask(&client(&forwarder(&[&old])), "a.example.").await;
+    assert_eq!(addresses(&reply), ["192.0.2.1"]);
     assert_eq!(old.count(), 2);
 }
 
 #[tokio::test]
 async fn a_refusal_without_the_question_is_accepted() {
-    let old = Upstream::start(|heard| {
-        let mut bytes = heard.addresses(1).to_vec().unwrap();
-        if heard.message.edns.is_some() {
+    let old = Upstream::start(|received| {
+        let mut bytes = received.addresses(1).to_vec().unwrap();
+        if received.message.edns.is_some() {
             bytes = [&bytes[..2], &[0x80, 1], &[0; 8]].concat();
         }
         vec![bytes]
@@ -395,12 +399,12 @@ async fn a_refusal_without_the_question_is_accepted() {
 #[tokio::test]
 async fn equal_questions_are_sent_once() {
     let (ready, is_ready) = tokio::sync::watch::channel(false);
-    let upstream = Upstream::start(move |heard| {
+    let upstream = Upstream::start(move |received| {
         // The upstream responds only after all clients have asked.
-        if *is_ready.borrow() { vec![heard.addresses(1).to_vec().unwrap()] } else { Vec::new() }
+        if *is_ready.borrow() { vec![received.addresses(1).to_vec().unwrap()] } else { Vec::new() }
     })
     .await;
-    let forwarder = with_patience(&[&upstream], SHORT);
+    let forwarder = with_timeout(&[&upstream], SHORT);
     let clients: Vec<Client> = (0..10).map(|_| client(&forwarder)).collect();
     let asking = clients.iter().flat_map(|client| (0..5).map(|_| ask(client, "a.example.")));
     let all_joined = async {
@@ -409,18 +413,18 @@ async fn equal_questions_are_sent_once() {
         }
         ready.send_replace(true);
     };
-    let (told, ()) = tokio::join!(join_all(asking), all_joined);
-    assert!(told.iter().all(|told| addresses(told) == ["192.0.2.1"]));
-    assert_eq!(told.len(), 50);
+    let (reply, ()) = tokio::join!(join_all(asking), all_joined);
+    assert!(reply.iter().all(|reply| addresses(reply) == ["192.0.2.1"]));
+    assert_eq!(reply.len(), 50);
     assert_eq!((forwarder.stats().forwarded, forwarder.stats().joined), (50, 49));
     assert!(upstream.count() <= MAX_TRIES, "tries of one question");
 }
 
 /// Answers all names except those that begin with "slow".
 async fn slow_for_some() -> Upstream {
-    Upstream::start(|heard| {
-        let slow = heard.name().starts_with("slow");
-        if slow { Vec::new() } else { vec![heard.addresses(1).to_vec().unwrap()] }
+    Upstream::start(|received| {
+        let slow = received.name().starts_with("slow");
+        if slow { Vec::new() } else { vec![received.addresses(1).to_vec().unwrap()] }
     })
     .await
 }
@@ -484,17 +488,17 @@ async fn questions_beyond_the_limits_of_sandbox_and_host_wait_their_turn() {
     let clients = [(); 3].map(|()| client(&forwarder));
     let names: Vec<_> = (0..3 * Limits::SMALL.waiting).map(|n| format!("n{n}.example.")).collect();
     let asking = clients.iter().cycle().zip(&names).map(|(client, name)| ask(client, name));
-    assert!(join_all(asking).await.iter().all(|told| addresses(told) == ["192.0.2.1"]));
+    assert!(join_all(asking).await.iter().all(|reply| addresses(reply) == ["192.0.2.1"]));
 }
 
 #[tokio::test]
 async fn a_flight_goes_on_when_who_began_it_is_gone() {
     let (ready, is_ready) = tokio::sync::watch::channel(false);
-    let upstream = Upstream::start(move |heard| {
-        if *is_ready.borrow() { vec![heard.addresses(1).to_vec().unwrap()] } else { Vec::new() }
+    let upstream = Upstream::start(move |received| {
+        if *is_ready.borrow() { vec![received.addresses(1).to_vec().unwrap()] } else { Vec::new() }
     })
     .await;
-    let forwarder = with_patience(&[&upstream], SHORT);
+    let forwarder = with_timeout(&[&upstream], SHORT);
     let (first, second) = (client(&forwarder), client(&forwarder));
     let beginning = tokio::spawn(async move { ask(&first, "a.example.").await });
     while forwarder.stats().upstream_tries == 0 {
@@ -508,8 +512,8 @@ async fn a_flight_goes_on_when_who_began_it_is_gone() {
         beginning.abort();
         ready.send_replace(true);
     };
-    let (told, ()) = tokio::join!(joining, gone);
-    assert_eq!(addresses(&told), ["192.0.2.1"]);
+    let (reply, ()) = tokio::join!(joining, gone);
+    assert_eq!(addresses(&reply), ["192.0.2.1"]);
 }
 
 #[tokio::test]
@@ -522,8 +526,8 @@ async fn a_forwarder_that_leads_to_itself_ends() {
     let server = client(&forwarder);
     let task = tokio::spawn(async move { server.serve(udp, tcp).await });
     let client = client(&forwarder);
-    let told = ask(&client, "a.example.").await;
-    assert_eq!(code(&told), ResponseCode::ServFail);
+    let reply = ask(&client, "a.example.").await;
+    assert_eq!(code(&reply), ResponseCode::ServFail);
     let stats = forwarder.stats();
     // Each attempt came back, joined the question in flight, and sent nothing.
     assert!(stats.upstream_tries <= MAX_TRIES as u64, "{stats:?}");
@@ -575,7 +579,7 @@ async fn a_container_engines_resolver_answers_its_sandbox_alone() {
     for _ in 0..2 {
         for via in [Via::Udp, Via::Tcp] {
             assert_eq!(
-                addresses(&tell(&beside, &question("printer."), via).await.0),
+                addresses(&send_query(&beside, &question("printer."), via).await.0),
                 ["192.0.2.1"]
             );
         }
@@ -586,16 +590,16 @@ async fn a_container_engines_resolver_answers_its_sandbox_alone() {
     let before = world.count();
     // The engine resolves names on its own networks, even if all of ours are internal.
     let internal = || Client::new(Arc::new(Fake { may_forward: false }), forwarder.clone());
-    let told = ask(&internal().with_engine(engine_at(engine.address)), "printer.").await;
-    assert_eq!(addresses(&told), ["192.0.2.1"]);
-    let told = ask(&internal().with_engine(engine_at(closed)), "printer.").await;
-    assert_eq!((code(&told), world.count()), (ResponseCode::NXDomain, before));
+    let reply = ask(&internal().with_engine(engine_at(engine.address)), "printer.").await;
+    assert_eq!(addresses(&reply), ["192.0.2.1"]);
+    let reply = ask(&internal().with_engine(engine_at(closed)), "printer.").await;
+    assert_eq!((code(&reply), world.count()), (ResponseCode::NXDomain, before));
 }
 
 #[tokio::test]
 async fn a_question_is_not_repeated_to_an_upstream_that_is_behind() {
     let upstream = Upstream::silent().await;
-    let forwarder = with_patience(&[&upstream], SHORT);
+    let forwarder = with_timeout(&[&upstream], SHORT);
     super::lock(&forwarder.0.upstreams)[0].note_delay(LIMIT);
     ask(&client(&forwarder), "a.example.").await;
     assert_eq!(upstream.count(), 1);

@@ -20,9 +20,9 @@ use super::{exchange, lock};
 use crate::limits::MAX_UPSTREAMS;
 
 /// How long an unresponsive upstream is tried last. After that, one question tries it again.
-const SILENCE: Duration = Duration::from_secs(5);
+const UNRESPONSIVE_BACKOFF: Duration = Duration::from_secs(5);
 /// How long a failure is remembered for a diagnosis.
-const FAILURE_MEMORY: Duration = Duration::from_mins(10);
+const FAILURE_RETENTION: Duration = Duration::from_mins(10);
 
 #[derive(Debug)]
 pub(super) struct Upstream {
@@ -55,7 +55,7 @@ pub(super) fn all(addresses: Vec<SocketAddr>) -> Arc<[Upstream]> {
 /// The upstreams in the order in which a new question tries them.
 pub(super) fn order(upstreams: &[Upstream], now: Instant) -> Vec<&Upstream> {
     let (mut order, silent): (Vec<_>, Vec<_>) =
-        upstreams.iter().partition(|upstream| upstream.is_due(now));
+        upstreams.iter().partition(|upstream| upstream.is_eligible(now));
     order.extend(silent);
     order
 }
@@ -63,13 +63,13 @@ pub(super) fn order(upstreams: &[Upstream], now: Instant) -> Vec<&Upstream> {
 impl Upstream {
     /// Whether to try the upstream in its configured position. After the backoff, a single query tests
     /// whether it has recovered.
-    fn is_due(&self, now: Instant) -> bool {
+    fn is_eligible(&self, now: Instant) -> bool {
         let mut silent_until = lock(&self.silent_until);
-        let is_due = silent_until.is_none_or(|end| end <= now);
-        if is_due && silent_until.is_some() {
-            *silent_until = Some(now + SILENCE);
+        let is_eligible = silent_until.is_none_or(|end| end <= now);
+        if is_eligible && silent_until.is_some() {
+            *silent_until = Some(now + UNRESPONSIVE_BACKOFF);
         }
-        is_due
+        is_eligible
     }
 
     /// Whether the upstream responds to any query between the two times. Sends a probe if necessary.
@@ -105,7 +105,7 @@ impl Upstream {
 
     /// Whether the latest query failed recently, and a probe fails too.
     pub(super) async fn is_dead(&self, timeout: Duration) -> bool {
-        if lock(&self.failed).is_none_or(|at| at.elapsed() > FAILURE_MEMORY) {
+        if lock(&self.failed).is_none_or(|at| at.elapsed() > FAILURE_RETENTION) {
             return false;
         }
         let answers = matches!(
@@ -120,7 +120,7 @@ impl Upstream {
 
     /// Starts or clears the backoff for an unresponsive upstream.
     pub(super) fn set_silent(&self, silent: bool) {
-        *lock(&self.silent_until) = silent.then(|| Instant::now() + SILENCE);
+        *lock(&self.silent_until) = silent.then(|| Instant::now() + UNRESPONSIVE_BACKOFF);
     }
 }
 
@@ -137,7 +137,7 @@ mod tests {
         assert_eq!(order(), [1, 2, 3]);
         upstreams[0].set_silent(true);
         assert_eq!(order(), [2, 3, 1]);
-        tokio::time::advance(SILENCE).await;
+        tokio::time::advance(UNRESPONSIVE_BACKOFF).await;
         assert_eq!((order(), order()), (vec![1, 2, 3], vec![2, 3, 1]));
         upstreams[0].set_silent(false);
         assert_eq!(order(), [1, 2, 3]);

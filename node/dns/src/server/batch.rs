@@ -36,8 +36,8 @@ struct Buffers {
     to: Vec<SocketAddr>,
     scratch: Scratch,
     // One for each family, because they depend on the size of an address.
-    four: MultiHeaders<SockaddrIn>,
-    six: MultiHeaders<SockaddrIn6>,
+    headers_v4: MultiHeaders<SockaddrIn>,
+    headers_v6: MultiHeaders<SockaddrIn6>,
 }
 
 impl Buffers {
@@ -49,8 +49,8 @@ impl Buffers {
             answers: (0..BATCH).map(|_| answer()).collect(),
             to: Vec::with_capacity(BATCH),
             scratch: Scratch::default(),
-            four: MultiHeaders::preallocate(BATCH, None),
-            six: MultiHeaders::preallocate(BATCH, None),
+            headers_v4: MultiHeaders::preallocate(BATCH, None),
+            headers_v6: MultiHeaders::preallocate(BATCH, None),
         }
     }
 }
@@ -58,7 +58,7 @@ impl Buffers {
 /// Receives a batch, has `each` answer every query, and sends the answers for which it returned true.
 ///
 /// Returns whether the batch was full, so that more queries may be waiting.
-pub(super) fn turn(
+pub(super) fn serve_batch(
     socket: &UdpSocket,
     is_ipv4: bool,
     counters: &Counters,
@@ -66,13 +66,13 @@ pub(super) fn turn(
 ) -> io::Result<bool> {
     BUFFERS.with(|buffers| {
         let mut buffers = buffers.try_borrow_mut().map_err(io::Error::other)?;
-        let Buffers { queries, from, answers, to, scratch, four, six } = &mut *buffers;
+        let Buffers { queries, from, answers, to, scratch, headers_v4, headers_v6 } = &mut *buffers;
         from.clear();
         to.clear();
         if is_ipv4 {
-            receive(socket, four, queries, from, |address| (*address).into())?;
+            receive(socket, headers_v4, queries, from, |address| (*address).into())?;
         } else {
-            receive(socket, six, queries, from, |address| (*address).into())?;
+            receive(socket, headers_v6, queries, from, |address| (*address).into())?;
         }
         counters.udp_queries.add(from.len());
         for (query, (from, length)) in queries.iter().zip(from.iter()) {

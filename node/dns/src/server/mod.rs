@@ -41,17 +41,17 @@ pub struct Client {
 }
 
 /// The next step for a query.
-enum Step {
+enum QueryAction {
     /// The answer has been written.
     Answered,
     /// No answer is sent.
     Dropped,
     /// Another resolver has to be asked.
-    Wait(Waiting),
+    Wait(DeferredQuery),
 }
 
 /// A query that another resolver has to be asked about.
-struct Waiting {
+struct DeferredQuery {
     asked: ForwardedQuery,
     permit: Permit,
     fallback: Fallback,
@@ -111,14 +111,20 @@ impl Client {
     pub async fn answer(&self, query: &[u8], via: Via) -> Option<Vec<u8>> {
         let mut out = Vec::new();
         match self.step(query, via, &mut Scratch::default(), &mut out) {
-            Step::Answered => Some(out),
-            Step::Dropped => None,
-            Step::Wait(waiting) => Some(self.ask_others(waiting).await),
+            QueryAction::Answered => Some(out),
+            QueryAction::Dropped => None,
+            QueryAction::Wait(waiting) => Some(self.resolve_deferred(waiting).await),
         }
     }
 
     /// Handles a query as far as possible without waiting.
-    fn step(&self, query: &[u8], via: Via, scratch: &mut Scratch, out: &mut Vec<u8>) -> Step {
+    fn step(
+        &self,
+        query: &[u8],
+        via: Via,
+        scratch: &mut Scratch,
+        out: &mut Vec<u8>,
+    ) -> QueryAction {
         let counters = self.forwarder.counters();
         let has_engine = self.engine.as_ref().is_some_and(|engine| engine.may_answer());
         // Check before the lookup, because the engine may describe the container just after it.
@@ -133,28 +139,31 @@ impl Client {
             }
             Outcome::Answered | Outcome::Denied(_) => {
                 counters.answered_here.add(1);
-                return Step::Answered;
+                return QueryAction::Answered;
             }
             Outcome::Dropped => {
                 counters.dropped_queries.add(1);
-                return Step::Dropped;
+                return QueryAction::Dropped;
             }
             Outcome::Forward(asked) => (asked, Fallback::Upstream),
         };
         if !has_engine && self.forwarder.answer_from_cache(&asked, out) {
             counters.answered_from_cache.add(1);
-            return Step::Answered;
+            return QueryAction::Answered;
         }
         let Some(permit) = self.quota.enter(self.forwarder.deadline()) else {
             self.refuse(&asked, out);
-            return Step::Answered;
+            return QueryAction::Answered;
         };
-        Step::Wait(Waiting { asked, permit, fallback })
+        QueryAction::Wait(DeferredQuery { asked, permit, fallback })
     }
 
     /// Asks the container engine's resolver, then those of the host.
-    async fn ask_others(&self, Waiting { asked, permit, fallback }: Waiting) -> Vec<u8> {
-        let Some(_turn) = permit.turn().await else {
+    async fn resolve_deferred(
+        &self,
+        DeferredQuery { asked, permit, fallback }: DeferredQuery,
+    ) -> Vec<u8> {
+        let Some(_turn) = permit.activate().await else {
             let mut out = Vec::new();
             self.refuse(&asked, &mut out);
             return out;

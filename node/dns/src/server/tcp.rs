@@ -16,7 +16,7 @@ use tokio::{
     time::{Instant, sleep, sleep_until, timeout, timeout_at},
 };
 
-use super::{Client, ERROR_PAUSE, Step};
+use super::{Client, ERROR_PAUSE, QueryAction};
 use crate::{
     limits::{IDLE, MAX_PIPELINED, MAX_TCP_QUERY, WRITE_TIMEOUT},
     local::Scratch,
@@ -69,7 +69,7 @@ struct Connection<'a> {
 }
 
 /// The client was too slow, or sent something other than a query.
-struct Cut;
+struct AbortConnection;
 
 impl<'a> Connection<'a> {
     fn new(client: &'a Client, stream: TcpStream) -> Self {
@@ -81,7 +81,7 @@ impl<'a> Connection<'a> {
         Self { client, reader, writer, unread, waiting, scratch, out }
     }
 
-    async fn run(&mut self) -> Result<(), Cut> {
+    async fn run(&mut self) -> Result<(), AbortConnection> {
         let mut chunk = vec![0; CHUNK];
         let mut idle = Instant::now() + IDLE;
         let mut open = true;
@@ -106,51 +106,51 @@ impl<'a> Connection<'a> {
                     idle = Instant::now() + IDLE;
                     self.write(&answer).await?;
                 }
-                () = sleep_until(idle), if self.waiting.is_empty() => return Err(Cut),
+                () = sleep_until(idle), if self.waiting.is_empty() => return Err(AbortConnection),
             }
         }
     }
 
     /// Removes a complete query from the bytes read.
-    fn next_query(&mut self) -> Result<Option<Vec<u8>>, Cut> {
+    fn next_query(&mut self) -> Result<Option<Vec<u8>>, AbortConnection> {
         let Some((prefix, rest)) = self.unread.split_first_chunk::<PREFIX>() else {
             return Ok(None);
         };
         let length = usize::from(u16::from_be_bytes(*prefix));
         if length > MAX_TCP_QUERY {
-            return Err(Cut);
+            return Err(AbortConnection);
         }
         let Some(query) = rest.get(..length).map(<[u8]>::to_vec) else { return Ok(None) };
         self.unread.drain(..PREFIX + length);
         Ok(Some(query))
     }
 
-    async fn answer(&mut self, query: &[u8]) -> Result<(), Cut> {
+    async fn answer(&mut self, query: &[u8]) -> Result<(), AbortConnection> {
         let client = self.client;
         client.forwarder.counters().tcp_queries.add(1);
         match client.step(query, Via::Tcp, &mut self.scratch, &mut self.out) {
-            Step::Answered => {
+            QueryAction::Answered => {
                 let answer = std::mem::take(&mut self.out);
                 self.write(&answer).await?;
                 self.out = answer;
                 Ok(())
             }
             // On a stream, anything but a query is a protocol error.
-            Step::Dropped => Err(Cut),
-            Step::Wait(waiting) => {
-                self.waiting.push(Box::pin(client.ask_others(waiting)));
+            QueryAction::Dropped => Err(AbortConnection),
+            QueryAction::Wait(waiting) => {
+                self.waiting.push(Box::pin(client.resolve_deferred(waiting)));
                 Ok(())
             }
         }
     }
 
-    async fn write(&mut self, answer: &[u8]) -> Result<(), Cut> {
-        let Ok(length) = u16::try_from(answer.len()) else { return Err(Cut) };
+    async fn write(&mut self, answer: &[u8]) -> Result<(), AbortConnection> {
+        let Ok(length) = u16::try_from(answer.len()) else { return Err(AbortConnection) };
         // One write, since some clients don't wait for a second segment.
         let message = [&length.to_be_bytes(), answer].concat();
         match timeout(WRITE_TIMEOUT, self.writer.write_all(&message)).await {
             Ok(Ok(())) => Ok(()),
-            _ => Err(Cut),
+            _ => Err(AbortConnection),
         }
     }
 }

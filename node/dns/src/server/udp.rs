@@ -11,7 +11,7 @@ use std::{
 
 use tokio::{io::Interest, net::UdpSocket, task::JoinSet, time::sleep};
 
-use super::{Client, ERROR_PAUSE, Step, batch};
+use super::{Client, ERROR_PAUSE, QueryAction, batch};
 use crate::{limits::TURNS, local::Scratch, wire::Via};
 
 /// Serves the socket until the future is dropped.
@@ -22,7 +22,7 @@ pub(super) async fn run(client: &Client, socket: UdpSocket) -> io::Result<()> {
     let mut waiting = JoinSet::new();
     loop {
         socket.readable().await?;
-        let turns = || turn(client, &socket, is_ipv4, &mut waiting);
+        let turns = || serve_batches(client, &socket, is_ipv4, &mut waiting);
         match socket.try_io(Interest::READABLE, turns) {
             // More queries are pending, so yield explicitly to let other tasks run.
             Ok(()) => tokio::task::yield_now().await,
@@ -35,7 +35,7 @@ pub(super) async fn run(client: &Client, socket: UdpSocket) -> io::Result<()> {
 
 /// Handles a few batches. Returns "would block" once the socket is empty, which saves another system
 /// call.
-fn turn(
+fn serve_batches(
     client: &Client,
     socket: &Arc<UdpSocket>,
     is_ipv4: bool,
@@ -48,19 +48,19 @@ fn turn(
         scratch,
         out,
     ) {
-        Step::Answered => true,
-        Step::Dropped => false,
-        Step::Wait(query) => {
+        QueryAction::Answered => true,
+        QueryAction::Dropped => false,
+        QueryAction::Wait(query) => {
             let (client, socket) = (client.clone(), Arc::clone(socket));
             waiting.spawn(async move {
-                let answer = client.ask_others(query).await;
+                let answer = client.resolve_deferred(query).await;
                 reply(&client, &socket, from, &answer);
             });
             false
         }
     };
     for _ in 0..TURNS {
-        if !batch::turn(socket, is_ipv4, counters, &mut each)? {
+        if !batch::serve_batch(socket, is_ipv4, counters, &mut each)? {
             return Err(ErrorKind::WouldBlock.into());
         }
     }

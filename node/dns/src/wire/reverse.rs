@@ -9,9 +9,9 @@ use std::{
 /// other names and for those of address ranges.
 pub fn address(name: &str) -> Option<IpAddr> {
     if let Some(labels) = name.strip_suffix(".in-addr.arpa") {
-        return four(labels).map(IpAddr::V4);
+        return parse_v4(labels).map(IpAddr::V4);
     }
-    six(name.strip_suffix(".ip6.arpa")?).map(IpAddr::V6)
+    parse_v6(name.strip_suffix(".ip6.arpa")?).map(IpAddr::V6)
 }
 
 /// The reverse name of an address.
@@ -32,13 +32,13 @@ pub fn name(address: IpAddr) -> String {
     }
 }
 
-fn four(labels: &str) -> Option<Ipv4Addr> {
+fn parse_v4(labels: &str) -> Option<Ipv4Addr> {
     // The standard parser accepts exactly four decimal numbers without leading zeros.
     let [d, c, b, a] = labels.parse::<Ipv4Addr>().ok()?.octets();
     Some(Ipv4Addr::new(a, b, c, d))
 }
 
-fn six(labels: &str) -> Option<Ipv6Addr> {
+fn parse_v6(labels: &str) -> Option<Ipv6Addr> {
     let mut bits = 0_u128;
     let mut count = 0_u32;
     for label in labels.split('.') {

@@ -26,20 +26,20 @@ use super::{
     index::Indexes,
     link_group,
     namespace::{Namespaces, inside},
-    notices::Watches,
+    notifications::Watches,
     policy as rules, settings,
     socket::{BATCH, Request, Socket},
     write::{self, Placement},
 };
 
 /// Temporary name of a link on its way to another namespace.
-const INTERIM: &str = "nn-interim";
+const TEMPORARY_NAME: &str = "nn-interim";
 
 /// Minimum number of links for a group deletion, which first has to dump all links.
 const MIN_GROUP: usize = 3;
 
 /// A namespace with its netlink socket, kept open while actions are applied.
-struct Entered {
+struct OpenNamespace {
     file: File,
     socket: Socket,
     indexes: Indexes,
@@ -49,7 +49,7 @@ struct Entered {
 pub(super) struct Session<'a> {
     namespaces: &'a Namespaces,
     watches: &'a mut Watches,
-    entered: BTreeMap<Netns, Entered>,
+    entered: BTreeMap<Netns, OpenNamespace>,
     failures: Vec<Failure>,
 }
 
@@ -74,7 +74,7 @@ impl<'a> Session<'a> {
 
     fn apply(&mut self, action: &Action) {
         if let Err(error) = self.step(action)
-            && !is_done(action, &error)
+            && !is_already_applied(action, &error)
         {
             self.failures.push(Failure { action: action.clone(), error });
         }
@@ -85,12 +85,12 @@ impl<'a> Session<'a> {
     fn remove_links(&mut self, at: &Netns, run: &[Action]) {
         let names = run.iter().filter_map(removed_link).collect();
         let removed =
-            self.enter(at).and_then(|there| link_group::remove(&mut there.socket, &names));
+            self.enter(at).and_then(|netns| link_group::remove(&mut netns.socket, &names));
         let removed = removed.unwrap_or_else(|error| {
             tracing::debug!(%error, "failed to remove the interfaces in {at} as a group");
             BTreeSet::new()
         });
-        self.forget();
+        self.invalidate_indexes();
         for action in run {
             if !removed_link(action).is_some_and(|name| removed.contains(name)) {
                 self.apply(action);
@@ -101,8 +101,8 @@ impl<'a> Session<'a> {
     fn remove_link(&mut self, at: &Netns, name: &LinkName) -> io::Result<()> {
         let entered = self.enter(at)?;
         let index = entered.indexes.of(&mut entered.socket, name)?;
-        entered.one(write::remove(index))?;
-        self.forget();
+        entered.execute(write::remove(index))?;
+        self.invalidate_indexes();
         Ok(())
     }
 
@@ -129,20 +129,20 @@ impl<'a> Session<'a> {
             Action::Policy(change) => {
                 let entered = self.enter(&Netns::Host)?;
                 let index = match change {
-                    policy::PolicyChange::PutRoute(way)
-                    | policy::PolicyChange::RemoveRoute(way) => {
-                        entered.indexes.of(&mut entered.socket, &way.link)?
+                    policy::PolicyChange::PutRoute(route)
+                    | policy::PolicyChange::RemoveRoute(route) => {
+                        entered.indexes.of(&mut entered.socket, &route.link)?
                     }
                     policy::PolicyChange::AddRule(_) | policy::PolicyChange::RemoveRule(_) => 0,
                 };
-                entered.one(rules::request(change, index))
+                entered.execute(rules::request(change, index))
             }
             Action::EndFlows { at, balances, gone } => self.with_netfilter(at, |socket| {
                 conntrack::end(socket, |flow| !flow.is_kept_by(balances, gone))
             }),
             Action::FlushConntrack { at, flush } => {
-                let there = self.namespaces.open(at)?;
-                let own = conntrack::own_addresses(&there)?;
+                let netns = self.namespaces.open(at)?;
+                let own = conntrack::own_addresses(&netns)?;
                 let is_own = |address: IpAddr| address.is_loopback() || own.contains(&address);
                 self.with_netfilter(at, |socket| {
                     conntrack::end(socket, |flow| !flush.keeps(flow, is_own))
@@ -158,19 +158,19 @@ impl<'a> Session<'a> {
         at: &Netns,
         work: impl FnOnce(&mut Socket) -> io::Result<()>,
     ) -> io::Result<()> {
-        let there = self.namespaces.open(at)?;
-        match self.watches.socket(at, &there) {
+        let netns = self.namespaces.open(at)?;
+        match self.watches.socket(at, &netns) {
             Some(socket) => work(socket),
-            None => work(&mut inside(&there, Socket::netfilter)??),
+            None => work(&mut inside(&netns, Socket::netfilter)??),
         }
     }
 
-    fn enter(&mut self, at: &Netns) -> io::Result<&mut Entered> {
+    fn enter(&mut self, at: &Netns) -> io::Result<&mut OpenNamespace> {
         if !self.entered.contains_key(at) {
             let file = self.namespaces.open(at)?;
             let socket = inside(&file, Socket::route)??;
             let indexes = Indexes::default();
-            self.entered.insert(at.clone(), Entered { file, socket, indexes });
+            self.entered.insert(at.clone(), OpenNamespace { file, socket, indexes });
         }
         self.entered.get_mut(at).ok_or_else(|| io::ErrorKind::NotFound.into())
     }
@@ -191,18 +191,18 @@ impl<'a> Session<'a> {
         let placement = Placement { into: into.as_ref(), parent };
         if from == *at {
             if let Some(request) = write::add(name, link, &placement) {
-                entered.one(request)?;
+                entered.execute(request)?;
             }
-            self.forget();
+            self.invalidate_indexes();
             return Ok(());
         }
         // Before Linux 6.14 the name must also be free in the namespace where the link is created (`__rtnl_newlink`),
         // and a host has an `eth0` as its sandboxes do.
-        let interim = LinkName::new(INTERIM).map_err(io::Error::other)?;
+        let interim = LinkName::new(TEMPORARY_NAME).map_err(io::Error::other)?;
         if let Some(request) = write::add(&interim, link, &placement) {
-            entered.one(request)?;
+            entered.execute(request)?;
         }
-        self.forget();
+        self.invalidate_indexes();
         self.rename(at, &interim, name)
     }
 
@@ -210,75 +210,78 @@ impl<'a> Session<'a> {
     fn rename(&mut self, at: &Netns, interim: &LinkName, name: &LinkName) -> io::Result<()> {
         let entered = self.enter(at)?;
         let index = entered.indexes.of(&mut entered.socket, interim)?;
-        let renamed = entered.one(write::rename(index, name));
+        let renamed = entered.execute(write::rename(index, name));
         if renamed.is_err() {
             // If the link stays, its mark says that it is ours and unfinished: the next comparison removes it.
-            let _ = entered.one(write::remove(index));
+            let _ = entered.execute(write::remove(index));
         }
-        self.forget();
+        self.invalidate_indexes();
         renamed
     }
 
     /// Clears the link indexes of all namespaces: a veth pair or a moved link changes two at once.
-    fn forget(&mut self) {
+    fn invalidate_indexes(&mut self) {
         for entered in self.entered.values_mut() {
-            entered.indexes.forget();
+            entered.indexes.invalidate_indexes();
         }
     }
 
     fn change(&mut self, at: &Netns, run: &[Action]) {
-        let barred = |step: &Action| self.failures.iter().any(|failure| failure.bars(step));
-        if run.iter().any(barred) {
-            let (barred, run): (Vec<Action>, Vec<Action>) = run.iter().cloned().partition(barred);
+        let blocked = |step: &Action| self.failures.iter().any(|failure| failure.blocks(step));
+        if run.iter().any(blocked) {
+            let (blocked, run): (Vec<Action>, Vec<Action>) = run.iter().cloned().partition(blocked);
             let gone = || io::Error::from_raw_os_error(Errno::ENODEV as i32);
-            let failed = barred.into_iter().map(|action| Failure { action, error: gone() });
+            let failed = blocked.into_iter().map(|action| Failure { action, error: gone() });
             self.failures.extend(failed);
             return self.change(at, &run);
         }
         let failed = match self.enter(at) {
             Ok(entered) => entered.change(run),
-            Err(error) => run.iter().map(|action| (action, same(&error))).collect(),
+            Err(error) => run.iter().map(|action| (action, clone_error(&error))).collect(),
         };
-        let failed = failed.into_iter().filter(|(action, error)| !is_done(action, error));
+        let failed =
+            failed.into_iter().filter(|(action, error)| !is_already_applied(action, error));
         let failed: Vec<Failure> =
             failed.map(|(action, error)| Failure { action: action.clone(), error }).collect();
         self.failures.extend(failed);
     }
 }
 
-impl Entered {
-    fn one(&mut self, (message, flags): Request) -> io::Result<()> {
+impl OpenNamespace {
+    fn execute(&mut self, (message, flags): Request) -> io::Result<()> {
         let flags = flags | NLM_F_REQUEST | netlink_packet_core::NLM_F_ACK;
-        self.socket.ask(message, flags).map(drop)
+        self.socket.request(message, flags).map(drop)
     }
 
     /// Applies changes in one namespace. Settings come first: they need nothing but the link, and must be there before
     /// it is up.
     fn change<'a>(&mut self, run: &'a [Action]) -> Vec<(&'a Action, io::Error)> {
         let mut failed = self.set(run);
-        let (mut requests, mut meant) = (Vec::new(), Vec::new());
+        let (mut requests, mut requested) = (Vec::new(), Vec::new());
         for action in run {
             match self.request(action) {
                 Ok(Some(request)) => {
                     requests.push(request);
-                    meant.push(action);
+                    requested.push(action);
                 }
                 Ok(None) => {}
                 Err(error) => failed.push((action, error)),
             }
         }
-        let mut meant = meant.as_slice();
+        let mut requested = requested.as_slice();
         while !requests.is_empty() {
             let after = requests.split_off(BATCH.min(requests.len()));
-            let (now, later) = meant.split_at_checked(requests.len()).unwrap_or_default();
+            let (now, later) = requested.split_at_checked(requests.len()).unwrap_or_default();
             match self.socket.batch(requests) {
                 Ok(errors) => {
                     let named = |(place, error)| Some((*now.get::<usize>(place)?, error));
                     failed.extend(errors.into_iter().filter_map(named));
                 }
-                Err(error) => failed.extend(now.iter().map(|action| (*action, same(&error)))),
+                Err(error) => {
+                    failed.extend(now.iter().map(|action| (*action, clone_error(&error))));
+                }
             }
-            (requests, meant) = (after, later);
+            (requests, requested) = (after, later);
         }
         failed.extend(self.announce(run));
         failed
@@ -289,11 +292,12 @@ impl Entered {
         let mut announcements = Announcements::new();
         let mut first = None;
         for action in run {
-            let Action::Change { name, change: LinkChange::Announce(told, form), .. } = action
+            let Action::Change { name, change: LinkChange::Announce(neighbours, form), .. } =
+                action
             else {
                 continue;
             };
-            let frames = told.iter().map(|neighbour| frame(*neighbour, *form));
+            let frames = neighbours.iter().map(|neighbour| frame(*neighbour, *form));
             announcements.entry(name.clone()).or_default().extend(frames);
             first = first.or(Some(action));
         }
@@ -335,7 +339,9 @@ impl Entered {
         });
         match done {
             Ok(failed) => failed,
-            Err(error) => settings.iter().map(|(action, ..)| (*action, same(&error))).collect(),
+            Err(error) => {
+                settings.iter().map(|(action, ..)| (*action, clone_error(&error))).collect()
+            }
         }
     }
 }
@@ -364,7 +370,7 @@ fn removed_link(action: &Action) -> Option<&LinkName> {
 
 /// Whether the error means that the desired state already holds. Links, entries and namespaces can disappear
 /// without our action.
-fn is_done(action: &Action, error: &io::Error) -> bool {
+fn is_already_applied(action: &Action, error: &io::Error) -> bool {
     let gone = [Errno::ENODEV, Errno::ENOENT, Errno::ESRCH, Errno::EADDRNOTAVAIL];
     if matches!(
         action,
@@ -376,7 +382,7 @@ fn is_done(action: &Action, error: &io::Error) -> bool {
         // A kernel or a link without IPv6 doesn't have its settings.
         return error.kind() == io::ErrorKind::NotFound;
     }
-    let goes = match action {
+    let is_removal = match action {
         Action::RemoveNamespace(_) | Action::RemoveLink { .. } => true,
         Action::Policy(change) => {
             matches!(
@@ -395,11 +401,11 @@ fn is_done(action: &Action, error: &io::Error) -> bool {
         ),
         _ => false,
     };
-    goes && error.raw_os_error().is_some_and(|code| gone.contains(&Errno::from_raw(code)))
+    is_removal && error.raw_os_error().is_some_and(|code| gone.contains(&Errno::from_raw(code)))
 }
 
 /// Copies an error, to report it for several actions.
-fn same(error: &io::Error) -> io::Error {
+fn clone_error(error: &io::Error) -> io::Error {
     match error.raw_os_error() {
         Some(code) => io::Error::from_raw_os_error(code),
         None => io::Error::new(error.kind(), error.to_string()),

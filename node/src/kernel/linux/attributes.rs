@@ -69,9 +69,9 @@ impl Attributes {
 
 /// Reads a list of attributes. A truncated attribute counts as absent.
 #[derive(Clone, Copy)]
-pub(super) struct Read<'a>(pub(super) &'a [u8]);
+pub(super) struct AttributeReader<'a>(pub(super) &'a [u8]);
 
-impl<'a> Read<'a> {
+impl<'a> AttributeReader<'a> {
     pub(super) fn all(self) -> impl Iterator<Item = (u16, &'a [u8])> {
         let mut rest = self.0;
         std::iter::from_fn(move || {
@@ -116,7 +116,7 @@ mod tests {
         let bytes = start().nest(2, inner).bytes(5, &[9]).end();
         let in_place = start().nest_with(2, |of| of.text(3, "br0").number(4, 7));
         assert_eq!(in_place.bytes(5, &[9]).end(), bytes);
-        let read = Read(&bytes);
+        let read = AttributeReader(&bytes);
         assert_eq!(read.signed(1), Some(-3));
         let inner = read.nested(2).unwrap();
         assert_eq!((inner.text(3), inner.number(4)), (Some("br0"), Some(7)));
@@ -128,11 +128,11 @@ mod tests {
     fn truncated_attributes_are_absent() {
         let bytes = Attributes::default().number(1, 1).text(2, "four").end();
         for length in 0..bytes.len() {
-            let read = Read(&bytes[..length]);
+            let read = AttributeReader(&bytes[..length]);
             assert!(read.all().count() <= 2);
             assert_eq!(read.number(1).is_some(), length >= 8);
         }
         // A length below that of the header must not loop for ever.
-        assert_eq!(Read(&[0, 0, 1, 0, 0, 0, 1, 0]).all().count(), 0);
+        assert_eq!(AttributeReader(&[0, 0, 1, 0, 0, 0, 1, 0]).all().count(), 0);
     }
 }

@@ -26,7 +26,7 @@ use super::{
     filter,
     forwarding::read_number,
     namespace::{Namespaces, inside},
-    notices::Watches,
+    notifications::Watches,
     socket::Socket,
     xfrm::can_encrypt,
 };
@@ -150,20 +150,21 @@ pub fn has_v6() -> bool {
 /// # Errors
 /// This process is not allowed to create namespaces.
 pub fn missing_features() -> io::Result<Vec<MissingFeature>> {
-    set_apart(attempt)
+    in_temporary_namespace(attempt)
 }
 
 /// Whether this kernel has tables of the family `bridge`.
 pub(super) fn has_bridge_tables() -> bool {
-    set_apart(|own| has_chains(&own, Layer::Bridges, Hook::Forward)).unwrap_or(false)
+    in_temporary_namespace(|netns| has_chains(&netns, Layer::Bridges, Hook::Forward))
+        .unwrap_or(false)
 }
 
 /// Whether the kernel supports per-connection conntrack timeouts.
 pub(super) fn has_timeout_policies() -> bool {
-    set_apart(|own| has_timeouts(&own)).unwrap_or(false)
+    in_temporary_namespace(|netns| has_timeouts(&netns)).unwrap_or(false)
 }
 
-fn set_apart<T: Send>(attempt: fn(File) -> io::Result<T>) -> io::Result<T> {
+fn in_temporary_namespace<T: Send>(attempt: fn(File) -> io::Result<T>) -> io::Result<T> {
     thread::scope(|scope| {
         let tried = scope.spawn(|| {
             unshare(CloneFlags::CLONE_NEWNET)?;
@@ -175,9 +176,9 @@ fn set_apart<T: Send>(attempt: fn(File) -> io::Result<T>) -> io::Result<T> {
     })
 }
 
-fn attempt(own: File) -> io::Result<Vec<MissingFeature>> {
-    let filter = filter::look(&own, None).err().map(|_| FILTER);
-    let namespaces = Namespaces::new(own, PathBuf::new());
+fn attempt(netns: File) -> io::Result<Vec<MissingFeature>> {
+    let filter = filter::read_ruleset(&netns, None).err().map(|_| FILTER);
+    let namespaces = Namespaces::new(netns, PathBuf::new());
     let name = |text: &str| {
         LinkName::new(text).map_err(|error: LinkNameError| io::Error::other(error.to_string()))
     };
@@ -224,20 +225,20 @@ fn attempt(own: File) -> io::Result<Vec<MissingFeature>> {
 }
 
 /// Tries to make a chain at a hook.
-fn has_chains(own: &File, layer: Layer, hook: Hook) -> io::Result<bool> {
+fn has_chains(netns: &File, layer: Layer, hook: Hook) -> io::Result<bool> {
     let base = Base { kind: ChainKind::Filter, hook, priority: 0, drops: false };
-    accepts(own, layer, vec![Edit::AddTable, Edit::AddChain("trial".into(), Some(base))])
+    accepts(netns, layer, vec![Edit::AddTable, Edit::AddChain("trial".into(), Some(base))])
 }
 
 /// Tries to create a rule with a timeout policy.
-fn has_timeouts(own: &File) -> io::Result<bool> {
+fn has_timeouts(netns: &File) -> io::Result<bool> {
     let rule = Edit::SetRules("trial".into(), vec![vec![Expr::KeepHalfClosed]]);
-    accepts(own, Layer::Packets, vec![Edit::AddTable, Edit::AddChain("trial".into(), None), rule])
+    accepts(netns, Layer::Packets, vec![Edit::AddTable, Edit::AddChain("trial".into(), None), rule])
 }
 
 /// Whether the kernel supports everything that these edits need.
-fn accepts(own: &File, layer: Layer, edits: Vec<Edit>) -> io::Result<bool> {
-    let mut socket = inside(own, Socket::netfilter)??;
+fn accepts(netns: &File, layer: Layer, edits: Vec<Edit>) -> io::Result<bool> {
+    let mut socket = inside(netns, Socket::netfilter)??;
     let generation = filter::generation(&mut socket)?;
     let tried = filter::edit(&mut socket, generation, &[(layer, edits)].into());
     let unknown = [Errno::EOPNOTSUPP, Errno::ENOENT].map(|code| Some(code as i32));

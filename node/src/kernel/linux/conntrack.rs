@@ -20,9 +20,9 @@ use netnode_plan::{
 use nix::errno::Errno;
 
 use super::{
-    attributes::{Attributes, Read},
+    attributes::{AttributeReader, Attributes},
     namespace::inside,
-    socket::{BATCH, Raw, Socket},
+    socket::{BATCH, RawMessage, Socket},
 };
 
 /// The number of ctnetlink, in the upper half of a message's type (`NFNL_SUBSYS_CTNETLINK`).
@@ -56,22 +56,22 @@ const SEEN_REPLY: u32 = 1 << 1;
 /// Timeout of an entry that is added for a test, in seconds.
 const TEST_TIMEOUT_S: u32 = 5;
 /// Maximum number of entries deleted per dump, which bounds memory use.
-const AT_ONCE: usize = 100_000;
+const MAX_DELETES_PER_DUMP: usize = 100_000;
 
-/// Deletes the entries that match `ends`, up to [`AT_ONCE`] per dump.
+/// Deletes the entries that match `ends`, up to [`MAX_DELETES_PER_DUMP`] per dump.
 pub(super) fn end(socket: &mut Socket, ends: impl Fn(&Flow) -> bool) -> io::Result<()> {
     // A dump walks the hash table that all namespaces share, which takes milliseconds even if this one has nothing in it.
     if count(socket) == Some(0) {
         return Ok(());
     }
     loop {
-        let mut all: Vec<Raw> = Vec::new();
+        let mut all: Vec<RawMessage> = Vec::new();
         socket.stream_raw(message(GET, &[0, 0, 0, 0]), |bytes| {
-            if all.len() < AT_ONCE {
-                all.extend(ended(bytes, &ends));
+            if all.len() < MAX_DELETES_PER_DUMP {
+                all.extend(delete_request(bytes, &ends));
             }
         })?;
-        let is_rest = all.len() < AT_ONCE;
+        let is_last_dump = all.len() < MAX_DELETES_PER_DUMP;
         while !all.is_empty() {
             let later = all.split_off(BATCH.min(all.len()));
             for error in socket.batch_raw(all)? {
@@ -82,7 +82,7 @@ pub(super) fn end(socket: &mut Socket, ends: impl Fn(&Flow) -> bool) -> io::Resu
             }
             all = later;
         }
-        if is_rest {
+        if is_last_dump {
             return Ok(());
         }
     }
@@ -92,18 +92,18 @@ pub(super) fn end(socket: &mut Socket, ends: impl Fn(&Flow) -> bool) -> io::Resu
 pub(super) fn add_udp(socket: &mut Socket, from: SocketAddr, to: SocketAddr) -> io::Result<()> {
     let tuples = Attributes::default().nest(TUPLE_ORIG, tuple(from, to));
     let connection = tuples.nest(TUPLE_REPLY, tuple(to, from)).number(TIMEOUT, TEST_TIMEOUT_S);
-    socket.ask_raw(change(NEW, NLM_F_CREATE, from, connection)).map(drop)
+    socket.request_raw(change(NEW, NLM_F_CREATE, from, connection)).map(drop)
 }
 
 /// Removes an entry created by [`add_udp`]. Errors are ignored, because the entry also expires.
 pub(super) fn remove_udp(socket: &mut Socket, from: SocketAddr, to: SocketAddr) {
     let which = Attributes::default().nest(TUPLE_ORIG, tuple(from, to));
-    let _ = socket.ask_raw(change(DELETE, 0, from, which));
+    let _ = socket.request_raw(change(DELETE, 0, from, which));
 }
 
-fn change(kind: u16, flags: u16, of: SocketAddr, attributes: Attributes) -> Raw {
+fn change(kind: u16, flags: u16, of: SocketAddr, attributes: Attributes) -> RawMessage {
     let body = [vec![Family::of(of.ip()).number(), 0, 0, 0], attributes.end()].concat();
-    Raw { flags: NLM_F_REQUEST | NLM_F_ACK | flags, ..message(kind, &body) }
+    RawMessage { flags: NLM_F_REQUEST | NLM_F_ACK | flags, ..message(kind, &body) }
 }
 
 fn tuple(from: SocketAddr, to: SocketAddr) -> Attributes {
@@ -122,8 +122,8 @@ fn tuple(from: SocketAddr, to: SocketAddr) -> Attributes {
 
 /// The number of connections in the socket's namespace.
 fn count(socket: &mut Socket) -> Option<u32> {
-    let answer = socket.ask_raw(message(GET_STATS, &[0, 0, 0, 0])).ok()?;
-    Read(answer.get(HEADER..)?).number(ENTRIES)
+    let answer = socket.request_raw(message(GET_STATS, &[0, 0, 0, 0])).ok()?;
+    AttributeReader(answer.get(HEADER..)?).number(ENTRIES)
 }
 
 /// The addresses of a namespace's links.
@@ -143,16 +143,16 @@ pub(super) fn own_addresses(namespace: &File) -> io::Result<BTreeSet<IpAddr>> {
 }
 
 /// Builds the request that deletes an entry, if the entry matches `ends`.
-fn ended(bytes: &[u8], ends: impl Fn(&Flow) -> bool) -> Option<Raw> {
-    let read = Read(bytes.get(HEADER..)?);
-    let (there, back) = (read.nested(TUPLE_ORIG)?, read.nested(TUPLE_REPLY)?);
-    let front = address(there, IP_V4_DST, IP_V6_DST)?;
+fn delete_request(bytes: &[u8], ends: impl Fn(&Flow) -> bool) -> Option<RawMessage> {
+    let read = AttributeReader(bytes.get(HEADER..)?);
+    let (original, back) = (read.nested(TUPLE_ORIG)?, read.nested(TUPLE_REPLY)?);
+    let front = address(original, IP_V4_DST, IP_V6_DST)?;
     let to = address(back, IP_V4_SRC, IP_V6_SRC)?;
-    let protocol = *there.nested(TUPLE_PROTO)?.get(PROTO_NUMBER)?.first()?;
-    let front = SocketAddr::new(front, port(there, PROTO_DST_PORT));
+    let protocol = *original.nested(TUPLE_PROTO)?.get(PROTO_NUMBER)?.first()?;
+    let front = SocketAddr::new(front, port(original, PROTO_DST_PORT));
     let flow = Flow {
         protocol,
-        from: address(there, IP_V4_SRC, IP_V6_SRC)?,
+        from: address(original, IP_V4_SRC, IP_V6_SRC)?,
         front,
         to: SocketAddr::new(to, port(back, PROTO_SRC_PORT)),
         back: address(back, IP_V4_DST, IP_V6_DST)?,
@@ -168,7 +168,7 @@ fn ended(bytes: &[u8], ends: impl Fn(&Flow) -> bool) -> Option<Raw> {
     Some(message(DELETE, &[&[family, 0, 0, 0], which.as_slice()].concat()))
 }
 
-fn address(tuple: Read<'_>, v4: u16, v6: u16) -> Option<IpAddr> {
+fn address(tuple: AttributeReader<'_>, v4: u16, v6: u16) -> Option<IpAddr> {
     let ip = tuple.nested(TUPLE_IP)?;
     let of = |kind| ip.get(kind);
     let v4 = of(v4).and_then(|bytes| <[u8; 4]>::try_from(bytes).ok()).map(Ipv4Addr::from);
@@ -177,11 +177,11 @@ fn address(tuple: Read<'_>, v4: u16, v6: u16) -> Option<IpAddr> {
 }
 
 /// 0 for protocols without ports, such as ICMP.
-fn port(tuple: Read<'_>, kind: u16) -> u16 {
+fn port(tuple: AttributeReader<'_>, kind: u16) -> u16 {
     let bytes = tuple.nested(TUPLE_PROTO).and_then(|proto| proto.get(kind));
     bytes.and_then(|bytes| <[u8; 2]>::try_from(bytes).ok()).map_or(0, u16::from_be_bytes)
 }
 
-fn message(kind: u16, body: &[u8]) -> Raw {
-    Raw { kind: CTNETLINK << 8 | kind, flags: NLM_F_REQUEST, body: body.to_vec() }
+fn message(kind: u16, body: &[u8]) -> RawMessage {
+    RawMessage { kind: CTNETLINK << 8 | kind, flags: NLM_F_REQUEST, body: body.to_vec() }
 }

@@ -25,7 +25,7 @@ impl ProcessRoot {
     /// separate PID namespace.
     pub fn find(namespace: &Namespace, is_contained: bool) -> Option<Self> {
         let process = Processes::default().find_in(namespace, is_contained)?;
-        File::open(format!("/proc/{}/root", process.number)).ok().map(Self)
+        File::open(format!("/proc/{}/root", process.pid)).ok().map(Self)
     }
 
     /// Reads a regular file. Symbolic links can't lead out of the root.

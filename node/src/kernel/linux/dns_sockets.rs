@@ -15,7 +15,7 @@ use super::{filter, identity::namespace_cookie, socket::Socket};
 /// The port of DNS (RFC 1035, 4.2).
 const PORT: u16 = 53;
 /// Attempts to find a port that is free for both UDP and TCP.
-const TRIES: usize = 8;
+const MAX_BIND_ATTEMPTS: usize = 8;
 
 /// The sockets of a DNS server in a sandbox. They keep the sandbox's namespace alive.
 #[derive(Debug)]
@@ -63,13 +63,13 @@ impl DnsSockets {
     pub(super) fn reuse(
         cookie: Option<u64>,
         at: SocketAddr,
-        left: Vec<OwnedFd>,
+        inherited: Vec<OwnedFd>,
     ) -> io::Result<Option<Self>> {
         let (mut udp, mut tcp, mut redirect) = (None, None, None);
         let netfilter = (Domain::from(AF_NETLINK), Some(Protocol::from(NETLINK_NETFILTER)));
         // Before Linux 5.14 all cookies are `None`, so we rely on the name under which the sockets were
         // stored. It contains the namespace's inode, which is not reused while they are open.
-        for socket in left.into_iter().filter(|socket| namespace_cookie(socket) == cookie) {
+        for socket in inherited.into_iter().filter(|socket| namespace_cookie(socket) == cookie) {
             let asked = SockRef::from(&socket);
             let kind = (asked.domain()?, asked.protocol()?);
             if kind == (Domain::for_address(at), Some(Protocol::UDP)) {
@@ -94,7 +94,7 @@ impl DnsSockets {
 
     /// Opens sockets on another port of the same address, and redirects port 53 to it.
     fn open_redirected(at: SocketAddr) -> io::Result<Self> {
-        let (udp, tcp) = pair(at)?;
+        let (udp, tcp) = bind_pair(at)?;
         let mut socket = Socket::netfilter()?;
         let port = tcp.local_addr()?.port();
         filter::redirect(&mut socket, at, port)?;
@@ -114,9 +114,9 @@ fn with_moved_resolver(mut owner: Socket, at: SocketAddr, port: u16) -> OwnedFd 
 }
 
 /// Opens a UDP and a TCP socket on one port, which the kernel chooses.
-fn pair(at: SocketAddr) -> io::Result<(UdpSocket, TcpListener)> {
+fn bind_pair(at: SocketAddr) -> io::Result<(UdpSocket, TcpListener)> {
     let mut opened = Err(ErrorKind::AddrNotAvailable.into());
-    for _ in 0..TRIES {
+    for _ in 0..MAX_BIND_ATTEMPTS {
         let tcp = TcpListener::bind((at.ip(), 0))?;
         opened = UdpSocket::bind(tcp.local_addr()?).map(|udp| (udp, tcp));
         if opened.is_ok() {

@@ -35,12 +35,13 @@ const INTERNET: [IpAddr; 2] = [
     IpAddr::V6(Ipv6Addr::new(0x2001, 4, 0x112, 0, 0, 0, 0, 1)),
 ];
 /// Maximum number of cached outcomes.
-const MAX_KEPT: usize = 4096;
+const MAX_CACHED: usize = 4096;
 
 /// The outcomes since the last ruleset change. The lock also serialises tests.
-static KEPT: Mutex<Kept> = Mutex::new(Kept { generation: 0, outcomes: BTreeMap::new() });
+static CACHE: Mutex<OutcomeCache> =
+    Mutex::new(OutcomeCache { generation: 0, outcomes: BTreeMap::new() });
 
-struct Kept {
+struct OutcomeCache {
     generation: u32,
     outcomes: BTreeMap<TestPacket, (Instant, Outcome)>,
 }
@@ -76,24 +77,26 @@ pub fn test_firewalls(packets: &[TestPacket], freshness: Freshness) -> io::Resul
     if packets.is_empty() {
         return Ok(Vec::new());
     }
-    let (mut kept, mut socket) = (kept(), Socket::netfilter()?);
+    let (mut cache, mut socket) = (lock_cache(), Socket::netfilter()?);
     let has_legacy_tables = !filter::legacy_tables().tables.is_empty();
     let (generation, max_age) =
         (filter::generation(&mut socket)?, freshness.max_age(has_legacy_tables));
-    if generation != kept.generation || kept.outcomes.len() > MAX_KEPT {
-        *kept = Kept { generation, outcomes: BTreeMap::new() };
+    if generation != cache.generation || cache.outcomes.len() > MAX_CACHED {
+        *cache = OutcomeCache { generation, outcomes: BTreeMap::new() };
     }
-    let is_kept = |packet| kept.outcomes.get(packet).is_some_and(|(at, _)| at.elapsed() < max_age);
-    let missing: Vec<TestPacket> = packets.iter().filter(|it| !is_kept(it)).cloned().collect();
+    let is_cached =
+        |packet| cache.outcomes.get(packet).is_some_and(|(at, _)| at.elapsed() < max_age);
+    let missing: Vec<TestPacket> = packets.iter().filter(|it| !is_cached(it)).cloned().collect();
     if !missing.is_empty() {
         let mut outcomes = vec![Outcome::Unknown; missing.len()];
         if has_legacy_tables || filter::has_foreign_chains(&mut socket)? {
-            outcomes = kept.trace(&missing)?;
+            outcomes = cache.trace(&missing)?;
         }
         let now = Instant::now();
-        kept.outcomes.extend(missing.into_iter().zip(outcomes.into_iter().map(|it| (now, it))));
+        cache.outcomes.extend(missing.into_iter().zip(outcomes.into_iter().map(|it| (now, it))));
     }
-    let outcome = |packet| kept.outcomes.get(packet).map_or(Outcome::Unknown, |(_, it)| it.clone());
+    let outcome =
+        |packet| cache.outcomes.get(packet).map_or(Outcome::Unknown, |(_, it)| it.clone());
     Ok(packets.iter().map(outcome).collect())
 }
 
@@ -102,10 +105,10 @@ pub fn test_firewalls(packets: &[TestPacket], freshness: Freshness) -> io::Resul
 /// # Errors
 /// As [`test_firewalls`].
 pub fn trace_packet(packet: TestPacket) -> io::Result<Outcome> {
-    Ok(kept().trace(&[packet])?.pop().unwrap_or(Outcome::Unknown))
+    Ok(lock_cache().trace(&[packet])?.pop().unwrap_or(Outcome::Unknown))
 }
 
-impl Kept {
+impl OutcomeCache {
     fn trace(&mut self, packets: &[TestPacket]) -> io::Result<Vec<Outcome>> {
         let outcomes = filter::trace(packets)?;
         // Adding and removing the test table took two generations. Any other increment comes from another
@@ -115,8 +118,8 @@ impl Kept {
     }
 }
 
-fn kept() -> MutexGuard<'static, Kept> {
-    KEPT.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock_cache() -> MutexGuard<'static, OutcomeCache> {
+    CACHE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Returns sample external senders for each routable IP version: an internet address and its gateway, or else
@@ -154,7 +157,7 @@ fn route(socket: &mut Socket, address: IpAddr) -> Option<(Peer, Option<IpAddr>)>
     let header = &mut message.header;
     (header.address_family, header.destination_prefix_length) = write::family_of(address);
     message.attributes.push(RouteAttribute::Destination(route_address(address)));
-    let answer = socket.ask(RouteNetlinkMessage::GetRoute(message), NLM_F_REQUEST).ok()?;
+    let answer = socket.request(RouteNetlinkMessage::GetRoute(message), NLM_F_REQUEST).ok()?;
     let Some(RouteNetlinkMessage::NewRoute(route)) = answer else { return None };
     let (mut own, mut router, mut request) = (None, None, LinkMessage::default());
     for attribute in &route.attributes {
@@ -165,7 +168,7 @@ fn route(socket: &mut Socket, address: IpAddr) -> Option<(Peer, Option<IpAddr>)>
             _ => {}
         }
     }
-    let answer = socket.ask(RouteNetlinkMessage::GetLink(request), NLM_F_REQUEST).ok()?;
+    let answer = socket.request(RouteNetlinkMessage::GetLink(request), NLM_F_REQUEST).ok()?;
     let Some(RouteNetlinkMessage::NewLink(link)) = answer else { return None };
     let is_global = |at: &IpAddr| !matches!(at, IpAddr::V6(at) if at.is_unicast_link_local());
     let peer = Peer { address, link: read::name(&link)?, own: own.filter(is_global)? };

@@ -44,16 +44,16 @@ fn forward_v6(name: &LinkName) -> io::Result<bool> {
     if read_number(&all) == Some(1) {
         return Ok(false);
     }
-    let alone = format!("{CONF}/{name}/force_forwarding");
-    if read_number(&alone).is_some() {
-        return switch_on(&alone);
+    let per_link = format!("{CONF}/{name}/force_forwarding");
+    if read_number(&per_link).is_some() {
+        return switch_on(&per_link);
     }
-    keep_learning()?;
+    keep_accepting_ra()?;
     switch_on(&all)
 }
 
 /// A host that forwards ignores router advertisements unless `accept_ra` is 2: it would lose its own routes.
-fn keep_learning() -> io::Result<()> {
+fn keep_accepting_ra() -> io::Result<()> {
     for entry in fs::read_dir(CONF)? {
         let learns = entry?.path().join("accept_ra");
         if learns.to_str().and_then(read_number) == Some(1) {

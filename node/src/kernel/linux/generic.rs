@@ -5,8 +5,8 @@ use std::io;
 use netlink_packet_core::NLM_F_REQUEST;
 
 use super::{
-    attributes::{Attributes, Read},
-    socket::{Raw, Socket},
+    attributes::{AttributeReader, Attributes},
+    socket::{RawMessage, Socket},
 };
 
 /// Size of `struct genlmsghdr`, in bytes.
@@ -21,13 +21,17 @@ const FAMILY_NAME: u16 = 2;
 /// Resolves a family name to its ID, which makes the kernel load the family's module.
 pub(super) fn family(socket: &mut Socket, name: &str) -> io::Result<u16> {
     let name = Attributes::default().text(FAMILY_NAME, name).end();
-    let answer = socket.ask_raw(message(CONTROLLER, GET_FAMILY, &name))?;
-    let id = answer.get(HEADER..).and_then(|body| Read(body).get(FAMILY_ID));
+    let answer = socket.request_raw(message(CONTROLLER, GET_FAMILY, &name))?;
+    let id = answer.get(HEADER..).and_then(|body| AttributeReader(body).get(FAMILY_ID));
     let id = id.and_then(|id| id.try_into().ok()).ok_or(io::ErrorKind::Unsupported)?;
     Ok(u16::from_ne_bytes(id))
 }
 
 /// Builds a request for version 1 of a family.
-pub(super) fn message(family: u16, command: u8, attributes: &[u8]) -> Raw {
-    Raw { kind: family, flags: NLM_F_REQUEST, body: [&[command, 1, 0, 0], attributes].concat() }
+pub(super) fn message(family: u16, command: u8, attributes: &[u8]) -> RawMessage {
+    RawMessage {
+        kind: family,
+        flags: NLM_F_REQUEST,
+        body: [&[command, 1, 0, 0], attributes].concat(),
+    }
 }

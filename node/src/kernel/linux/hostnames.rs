@@ -14,18 +14,18 @@ use nix::sched::{CloneFlags, setns};
 use super::{identity::NamespaceId, sandboxes::Sandboxes};
 
 /// The UTS namespace of the host. netnode may have one of its own.
-const HOSTS: &str = "/proc/1/ns/uts";
+const HOST_UTS: &str = "/proc/1/ns/uts";
 /// Contains the host name of the reading thread's UTS namespace.
-const NAME: &str = "/proc/sys/kernel/hostname";
+const HOSTNAME_PATH: &str = "/proc/sys/kernel/hostname";
 
 impl Sandboxes {
     /// Returns the host name of each given sandbox that was attached by PID and has its own name.
     pub fn hostnames(&self, sandboxes: Vec<String>) -> BTreeMap<String, String> {
         let read_all = || {
-            let (own, hosts) = (hostname(), NamespaceId::at(HOSTS).ok());
+            let (own, hosts) = (hostname(), NamespaceId::at(HOST_UTS).ok());
             let read = |sandbox: String| {
                 let (process, namespace) = self.process_of(&sandbox)?;
-                let uts = File::open(format!("/proc/{}/ns/uts", process.number)).ok()?;
+                let uts = File::open(format!("/proc/{}/ns/uts", process.pid)).ok()?;
                 let is_hosts = hosts == Some(NamespaceId::of(&uts.metadata().ok()?));
                 // The PID may have been reused.
                 if is_hosts || !process.is_in(&namespace) {
@@ -47,5 +47,5 @@ impl Sandboxes {
 
 /// The host name in the namespace of this thread, in lower case.
 fn hostname() -> String {
-    fs::read_to_string(NAME).unwrap_or_default().trim_end().to_ascii_lowercase()
+    fs::read_to_string(HOSTNAME_PATH).unwrap_or_default().trim_end().to_ascii_lowercase()
 }

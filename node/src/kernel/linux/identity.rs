@@ -27,9 +27,9 @@ use super::{
 };
 
 /// The namespace of the main thread, which never leaves the namespace that the process started in.
-const OWN: &str = "/proc/self/ns/net";
+const HOST_NETNS: &str = "/proc/self/ns/net";
 /// A random id, new at each boot.
-const BOOT: &str = "/proc/sys/kernel/random/boot_id";
+const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 /// `SO_NETNS_COOKIE`, since Linux 5.14.
 const COOKIE: c_int = 71;
 
@@ -85,9 +85,9 @@ impl Namespace {
     /// # Errors
     /// The path doesn't exist or is not a namespace.
     pub fn open(path: &str) -> io::Result<Self> {
-        let file = File::open(if path == HOST { OWN } else { path })?;
+        let file = File::open(if path == HOST { HOST_NETNS } else { path })?;
         let id = NamespaceId::of(&file.metadata()?);
-        if id.device == NamespaceId::at(OWN)?.device {
+        if id.device == NamespaceId::at(HOST_NETNS)?.device {
             Ok(Self { file, id, cookie: OnceLock::new() })
         } else {
             Err(io::Error::new(io::ErrorKind::InvalidInput, "not a network namespace"))
@@ -101,13 +101,13 @@ impl Namespace {
 
     /// Whether this is the host's namespace.
     pub fn is_hosts(&self) -> bool {
-        NamespaceId::at(OWN).is_ok_and(|own| own == self.id)
+        NamespaceId::at(HOST_NETNS).is_ok_and(|own| own == self.id)
     }
 
     /// An identity that remains valid across daemon restarts, or `None` if the kernel has no namespace
     /// cookies.
     pub fn identity(&self) -> Option<Identity> {
-        let boot = fs::read_to_string(BOOT).ok()?.trim().to_owned();
+        let boot = fs::read_to_string(BOOT_ID_PATH).ok()?.trim().to_owned();
         Some(Identity { boot, cookie: self.cookie().ok()?? })
     }
 

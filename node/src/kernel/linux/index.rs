@@ -22,7 +22,7 @@ impl Indexes {
         }
         let mut message = LinkMessage::default();
         message.attributes.push(LinkAttribute::IfName(name.as_str().into()));
-        match socket.ask(RouteNetlinkMessage::GetLink(message), NLM_F_REQUEST)? {
+        match socket.request(RouteNetlinkMessage::GetLink(message), NLM_F_REQUEST)? {
             Some(RouteNetlinkMessage::NewLink(link)) => {
                 self.0.insert(name.clone(), link.header.index);
                 Ok(link.header.index)
@@ -32,7 +32,7 @@ impl Indexes {
     }
 
     /// Has to be called after a link was added or removed.
-    pub(super) fn forget(&mut self) {
+    pub(super) fn invalidate_indexes(&mut self) {
         self.0.clear();
     }
 }

@@ -21,7 +21,7 @@ use super::{
     LOOPBACK,
     attributes::Attributes,
     index::Indexes,
-    socket::{Raw, Socket},
+    socket::{RawMessage, Socket},
 };
 
 /// The handle of the `clsact` queueing discipline, its parent, and the parent of its egress filters (`pkt_sched.h`).
@@ -62,10 +62,10 @@ impl Injector {
         let loopback = named.find_map(|link| Some(*link.address?.as_link_addr()?));
         let loopback = loopback.ok_or(io::ErrorKind::NotFound)?;
         let mut netlink = Socket::route()?;
-        let has_created_qdisc = match netlink.ask_raw(qdisc(libc::RTM_NEWQDISC)) {
+        let has_created_qdisc = match netlink.request_raw(qdisc(libc::RTM_NEWQDISC)) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
                 // A process that was killed during a test may have left filters.
-                let _ = netlink.ask_raw(filters(libc::RTM_DELTFILTER, Attributes::default()));
+                let _ = netlink.request_raw(filters(libc::RTM_DELTFILTER, Attributes::default()));
                 false
             }
             created => created.map(|_| true)?,
@@ -82,7 +82,7 @@ impl Injector {
             let Ok(index) = Indexes::default().of(&mut self.netlink, link) else {
                 return Ok(false);
             };
-            self.netlink.ask_raw(filters(libc::RTM_NEWTFILTER, redirection(index)))?;
+            self.netlink.request_raw(filters(libc::RTM_NEWTFILTER, redirection(index)))?;
             self.links.push((link.clone(), index));
             index
         };
@@ -102,7 +102,7 @@ impl Drop for Injector {
             filters(libc::RTM_DELTFILTER, Attributes::default())
         };
         // Filters that remain match no other traffic, and the next test removes them.
-        let _ = self.netlink.ask_raw(removal);
+        let _ = self.netlink.request_raw(removal);
     }
 }
 
@@ -125,18 +125,18 @@ fn redirection(index: u32) -> Attributes {
     new().text(KIND, "u32").nest(OPTIONS, options)
 }
 
-fn qdisc(kind: u16) -> Raw {
+fn qdisc(kind: u16) -> RawMessage {
     message(kind, [HANDLE, CLSACT, 0], Attributes::default().text(KIND, "clsact"))
 }
 
-fn filters(kind: u16, attributes: Attributes) -> Raw {
+fn filters(kind: u16, attributes: Attributes) -> RawMessage {
     message(kind, [0, EGRESS, PRIORITY << 16 | u32::from(ALL_PROTOCOLS.to_be())], attributes)
 }
 
 /// A request with a `struct tcmsg` for `lo`.
-fn message(kind: u16, [handle, parent, info]: [u32; 3], attributes: Attributes) -> Raw {
+fn message(kind: u16, [handle, parent, info]: [u32; 3], attributes: Attributes) -> RawMessage {
     let is_new = [libc::RTM_NEWQDISC, libc::RTM_NEWTFILTER].contains(&kind);
     let flags = NLM_F_REQUEST | NLM_F_ACK | if is_new { NLM_F_CREATE | NLM_F_EXCL } else { 0 };
     let header = [0, LOOPBACK, handle, parent, info].map(u32::to_ne_bytes).concat();
-    Raw { kind, flags, body: [header, attributes.end()].concat() }
+    RawMessage { kind, flags, body: [header, attributes.end()].concat() }
 }

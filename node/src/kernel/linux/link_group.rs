@@ -49,7 +49,7 @@ pub(super) fn remove(
     }
     if !moved.is_empty() {
         let (message, flags) = write::remove_group(group);
-        socket.ask(message, flags | NLM_F_REQUEST | NLM_F_ACK)?;
+        socket.request(message, flags | NLM_F_REQUEST | NLM_F_ACK)?;
     }
     Ok(moved)
 }

@@ -15,8 +15,8 @@ use nix::libc::{
 
 use super::{
     GROUP,
-    attributes::{Attributes, Read},
-    socket::{Raw, Socket},
+    attributes::{AttributeReader, Attributes},
+    socket::{RawMessage, Socket},
 };
 
 /// Size of `struct ifinfomsg`.
@@ -37,7 +37,7 @@ pub(super) struct RawLink(Vec<u8>);
 pub(super) fn dump(socket: &mut Socket) -> io::Result<Vec<RawLink>> {
     let filter = Attributes::default().bytes(IFLA_EXT_MASK, &SKIP_STATS.to_ne_bytes());
     let body = [vec![0; HEADER], filter.end()].concat();
-    let found = socket.dump_raw(&Raw { kind: RTM_GETLINK, flags: NLM_F_REQUEST, body })?;
+    let found = socket.dump_raw(&RawMessage { kind: RTM_GETLINK, flags: NLM_F_REQUEST, body })?;
     Ok(found.into_iter().map(RawLink).collect())
 }
 
@@ -92,8 +92,8 @@ impl RawLink {
         LinkMessage::parse([self.0.get(..HEADER)?, &wanted.end()].concat().as_slice()).ok()
     }
 
-    fn attributes(&self) -> Read<'_> {
-        Read(self.0.get(HEADER..).unwrap_or_default())
+    fn attributes(&self) -> AttributeReader<'_> {
+        AttributeReader(self.0.get(HEADER..).unwrap_or_default())
     }
 }
 

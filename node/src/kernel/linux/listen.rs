@@ -16,8 +16,8 @@ use super::{
 ///
 /// # Errors
 /// The namespace can't be entered, or the address is in use.
-pub fn open_dns_sockets(there: &Namespace, at: SocketAddr) -> io::Result<DnsSockets> {
-    inside(&there.file, || {
+pub fn open_dns_sockets(netns: &Namespace, at: SocketAddr) -> io::Result<DnsSockets> {
+    inside(&netns.file, || {
         if at.ip().is_loopback() {
             loopback_up()?;
         }
@@ -30,8 +30,8 @@ pub fn open_dns_sockets(there: &Namespace, at: SocketAddr) -> io::Result<DnsSock
 ///
 /// # Errors
 /// The namespace can't be entered, or there is no such resolver.
-pub fn ask_engine(there: &Namespace, stream: bool) -> io::Result<OwnedFd> {
-    inside(&there.file, || {
+pub fn ask_engine(netns: &Namespace, stream: bool) -> io::Result<OwnedFd> {
+    inside(&netns.file, || {
         let kind = if stream { Type::STREAM } else { Type::DGRAM };
         let socket = socket2::Socket::new(Domain::IPV4, kind, None)?;
         socket.set_mark(filter::ENGINE_MARK)?;
@@ -46,11 +46,11 @@ pub fn ask_engine(there: &Namespace, stream: bool) -> io::Result<OwnedFd> {
 /// # Errors
 /// The namespace can't be entered, or the sockets can't be examined.
 pub fn reuse_dns_sockets(
-    there: &Namespace,
+    netns: &Namespace,
     at: SocketAddr,
-    left: Vec<OwnedFd>,
+    inherited: Vec<OwnedFd>,
 ) -> io::Result<Option<DnsSockets>> {
-    DnsSockets::reuse(there.cookie()?, at, left)
+    DnsSockets::reuse(netns.cookie()?, at, inherited)
 }
 
 fn loopback_up() -> io::Result<()> {

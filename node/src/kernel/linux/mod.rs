@@ -26,7 +26,7 @@ mod listeners;
 mod mounts;
 mod namespace;
 mod nets;
-mod notices;
+mod notifications;
 mod offload;
 mod path_socket;
 mod policy;
@@ -79,7 +79,7 @@ pub use identity::{Namespace, NamespaceId};
 pub use listen::{ask_engine, open_dns_sockets, reuse_dns_sockets};
 pub use listeners::{listeners_in, listening_ports, server_ports};
 pub use nets::{host_nets, swarm_nets};
-pub use notices::HostChanges;
+pub use notifications::HostChanges;
 pub use path_socket::{PathSocket, PathSockets};
 pub use probe::holders;
 pub use read::MarkedLink;
@@ -89,7 +89,10 @@ pub use udp_ports::is_roots_port;
 pub use wireguard::{LinkSetup, SeenWireGuard, WireGuardLink};
 pub use xfrm::{Xfrm, has_ipsec};
 
-use self::{links::RawLink, namespace::Namespaces, notices::Watches, read::Below, socket::Socket};
+use self::{
+    links::RawLink, namespace::Namespaces, notifications::Watches, read::ParentLookup,
+    socket::Socket,
+};
 use super::{Failure, Kernel, KernelError, Underlay};
 
 /// Marks our routes and addresses (`RTPROT_*`, `IFA_PROTO`): a number that neither Linux's `rtnetlink.h` nor
@@ -126,13 +129,17 @@ impl Linux {
         // `self`, not `thread-self`: the process's main thread never leaves its namespace.
         let host = File::open("/proc/self/ns/net")?;
         let watches = Watches::new(&host)?;
-        let namespaces = Namespaces::lasting(host, folder, sandboxes)?;
+        let namespaces = Namespaces::persistent(host, folder, sandboxes)?;
         Ok(Self { namespaces, filter: None, watches })
     }
 
-    fn sandbox(&self, path: &str, below: Below<'_>) -> io::Result<BTreeMap<LinkName, SeenLink>> {
+    fn sandbox(
+        &self,
+        path: &str,
+        below: ParentLookup<'_>,
+    ) -> io::Result<BTreeMap<LinkName, SeenLink>> {
         let place = self.namespaces.open(&Netns::Sandbox(path.to_owned()))?;
-        read::look(&place, Some(below))
+        read::read_links(&place, Some(below))
     }
 
     /// Treats an arbitrary namespace as the host's. Sandboxes are opened by path on each use.
@@ -190,7 +197,7 @@ fn underlay(socket: &mut Socket, links: &[RawLink], to: IpAddr) -> io::Result<Un
     let header = &mut message.header;
     (header.address_family, header.destination_prefix_length) = write::family_of(to);
     message.attributes.push(RouteAttribute::Destination(route_address(to)));
-    let answer = socket.ask(RouteNetlinkMessage::GetRoute(message), NLM_F_REQUEST)?;
+    let answer = socket.request(RouteNetlinkMessage::GetRoute(message), NLM_F_REQUEST)?;
     let Some(RouteNetlinkMessage::NewRoute(route)) = answer else {
         return Err(io::ErrorKind::InvalidData.into());
     };
@@ -221,8 +228,9 @@ fn underlay(socket: &mut Socket, links: &[RawLink], to: IpAddr) -> io::Result<Un
 impl Kernel for Linux {
     fn look(&mut self, sandboxes: &BTreeSet<String>) -> Result<Seen, KernelError> {
         self.watches.close_ended(&self.namespaces);
-        self.watches.begin_links();
-        let host = self.namespaces.open(&Netns::Host).and_then(|host| read::look(&host, None));
+        self.watches.discard_link_events();
+        let host =
+            self.namespaces.open(&Netns::Host).and_then(|host| read::read_links(&host, None));
         let host = host.map_err(|error| KernelError::new("list the host's interfaces", error))?;
         let marked = host.values().filter(|link| link.mark.is_some());
         self.watches.handle_links(marked.map(|link| link.index));
@@ -233,8 +241,10 @@ impl Kernel for Linux {
         let ours =
             ours.map_err(|error| KernelError::new("list netnode's network namespaces", error))?;
         for place in ours.into_iter().map(Netns::Network) {
-            let links =
-                self.namespaces.open(&place).and_then(|place| read::look(&place, Some(&below)));
+            let links = self
+                .namespaces
+                .open(&place)
+                .and_then(|place| read::read_links(&place, Some(&below)));
             let what = || format!("inspect {place}");
             let links = links.map_err(|error| KernelError::new(what(), error))?;
             seen.insert(place, links);
@@ -264,11 +274,13 @@ impl Kernel for Linux {
 
     fn firewall(&mut self, at: &Netns) -> Result<SeenFirewall, KernelError> {
         if *at == Netns::Host {
-            self.watches.begin_filter();
+            self.watches.discard_filter_events();
         }
         let before = self.filter.take().filter(|_| *at == Netns::Host);
-        let found =
-            self.namespaces.open(at).and_then(|there| filter::look(&there, before.as_ref()));
+        let found = self
+            .namespaces
+            .open(at)
+            .and_then(|there| filter::read_ruleset(&there, before.as_ref()));
         let found = found
             .map_err(|error| KernelError::new(format!("read the nftables rules in {at}"), error))?;
         match at {
@@ -281,9 +293,9 @@ impl Kernel for Linux {
     }
 
     fn policy(&mut self, links: &BTreeMap<LinkName, SeenLink>) -> Result<SeenPolicy, KernelError> {
-        self.watches.begin_rules();
+        self.watches.discard_rule_events();
         let host = self.namespaces.open(&Netns::Host);
-        let found = host.and_then(|host| policy::look(&host, links));
+        let found = host.and_then(|host| policy::read_policy(&host, links));
         found.map_err(|error| KernelError::new("read the host's routing rules", error))
     }
 

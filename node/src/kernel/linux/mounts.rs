@@ -16,7 +16,7 @@ use std::{
 use nix::sched::{CloneFlags, setns, unshare};
 
 /// The init process, which is in the host's mount namespace.
-const FIRST: u32 = 1;
+const INIT_PID: u32 = 1;
 /// Maximum number of ancestor processes to examine.
 const MAX_ANCESTORS: usize = 64;
 
@@ -37,12 +37,12 @@ struct Host {
 
 impl Mounts {
     /// Finds the mount namespace that outlives this process and has this folder, which must exist.
-    pub(super) fn lasting(folder: &Path) -> Self {
+    pub(super) fn persistent(folder: &Path) -> Self {
         if !is_alone().unwrap_or(false) {
             return Self::default();
         }
         // PID 1 comes first: a process that entered a container from outside can't see its parent there.
-        let mut all = iter::once(FIRST).chain(ancestors().into_iter().rev());
+        let mut all = iter::once(INIT_PID).chain(ancestors().into_iter().rev());
         let host = all.find_map(|process| Host::of(process, folder));
         if host.is_none() && !is_shared(folder) {
             tracing::warn!(
@@ -56,8 +56,8 @@ impl Mounts {
     }
 
     /// Translates a path in the chosen mount namespace to a path that this process can open.
-    pub(super) fn seen(&self, path: &Path) -> PathBuf {
-        self.host.as_ref().map_or_else(|| path.to_owned(), |host| host.seen(path))
+    pub(super) fn resolve(&self, path: &Path) -> PathBuf {
+        self.host.as_ref().map_or_else(|| path.to_owned(), |host| host.resolve(path))
     }
 
     /// Moves the calling thread into the chosen mount namespace permanently. Use a temporary thread.
@@ -75,17 +75,17 @@ impl Host {
     /// The mount namespace of a process, if it isn't ours and has the same folder at the same path.
     fn of(process: u32, folder: &Path) -> Option<Self> {
         let at = mounts_of(&process.to_string());
-        if number(&at).ok()? == number(&mounts_of("self")).ok()? {
+        if file_id(&at).ok()? == file_id(&mounts_of("self")).ok()? {
             return None;
         }
         let host = Self {
             mounts: File::open(at).ok()?,
             root: File::open(format!("/proc/{process}/root")).ok()?,
         };
-        (number(&host.seen(folder)).ok()? == number(folder).ok()?).then_some(host)
+        (file_id(&host.resolve(folder)).ok()? == file_id(folder).ok()?).then_some(host)
     }
 
-    fn seen(&self, path: &Path) -> PathBuf {
+    fn resolve(&self, path: &Path) -> PathBuf {
         let root = PathBuf::from(format!("/proc/self/fd/{}", self.root.as_raw_fd()));
         root.join(path.strip_prefix("/").unwrap_or(path))
     }
@@ -95,7 +95,7 @@ fn mounts_of(process: &str) -> PathBuf {
     Path::new("/proc").join(process).join("ns/mnt")
 }
 
-fn number(path: &Path) -> io::Result<(u64, u64)> {
+fn file_id(path: &Path) -> io::Result<(u64, u64)> {
     fs::metadata(path).map(|found| (found.dev(), found.ino()))
 }
 
@@ -111,9 +111,9 @@ fn ancestors() -> Vec<u32> {
 
 /// Whether this is the only process in its mount namespace, which is then destroyed when it exits.
 fn is_alone() -> io::Result<bool> {
-    let own = number(&mounts_of("self"))?;
-    let first = number(&mounts_of(&FIRST.to_string()));
-    if process::id() != FIRST && first.is_ok_and(|first| first == own) {
+    let own = file_id(&mounts_of("self"))?;
+    let first = file_id(&mounts_of(&INIT_PID.to_string()));
+    if process::id() != INIT_PID && first.is_ok_and(|first| first == own) {
         return Ok(false);
     }
     let is_other = |process: &PathBuf| {
@@ -126,7 +126,7 @@ fn is_alone() -> io::Result<bool> {
         others.filter(is_other).filter_map(|process| fs::read_dir(process.join("task")).ok());
     let mut mounts =
         threads.flatten().filter_map(|thread| Some(thread.ok()?.path().join("ns/mnt")));
-    Ok(!mounts.any(|mounts| number(&mounts).is_ok_and(|found| found == own)))
+    Ok(!mounts.any(|mounts| file_id(&mounts).is_ok_and(|found| found == own)))
 }
 
 /// Whether mounts in a folder propagate to other mount namespaces, as those in a container's volume can
@@ -142,8 +142,8 @@ fn is_shared(folder: &Path) -> bool {
     let above = mounts.filter(|(at, _)| folder.starts_with(at));
     // The last mount at a path hides the others.
     let nearest = above.max_by_key(|(at, _)| at.len());
-    nearest.is_some_and(|(_, hears)| {
-        let has = |kind: &str| hears.iter().any(|field| field.starts_with(kind));
+    nearest.is_some_and(|(_, propagation)| {
+        let has = |kind: &str| propagation.iter().any(|field| field.starts_with(kind));
         has("shared:") && !has("master:")
     })
 }

@@ -19,7 +19,7 @@ use nix::{
 use super::{identity::NamespaceId, mounts::Mounts, sandboxes::Sandboxes};
 
 /// The network namespace of the calling thread.
-const OF_THREAD: &str = "/proc/thread-self/ns/net";
+const THREAD_NETNS: &str = "/proc/thread-self/ns/net";
 
 /// Finds, creates and removes namespaces.
 #[derive(Debug)]
@@ -43,20 +43,20 @@ impl Namespaces {
     ///
     /// # Errors
     /// The folder's parent doesn't exist.
-    pub(super) fn lasting(host: File, folder: &Path, sandboxes: Sandboxes) -> io::Result<Self> {
+    pub(super) fn persistent(host: File, folder: &Path, sandboxes: Sandboxes) -> io::Result<Self> {
         let (Some(parent), Some(name)) = (folder.parent(), folder.file_name()) else {
             return Err(io::ErrorKind::InvalidInput.into());
         };
         // Absolute, because a thread that enters another mount namespace has another working directory.
         let parent = parent.canonicalize()?;
-        let (folder, mounts) = (parent.join(name), Mounts::lasting(&parent));
+        let (folder, mounts) = (parent.join(name), Mounts::persistent(&parent));
         Ok(Self { host, folder, mounts, sandboxes: Some(sandboxes) })
     }
 
     /// The networks that have a namespace.
     pub(super) fn list(&self) -> io::Result<Vec<NetworkId>> {
         let device = self.host.metadata()?.dev();
-        let entries = match fs::read_dir(self.mounts.seen(&self.folder)) {
+        let entries = match fs::read_dir(self.mounts.resolve(&self.folder)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             entries => entries?,
         };
@@ -76,7 +76,7 @@ impl Namespaces {
     pub(super) fn open(&self, place: &Netns) -> io::Result<File> {
         match place {
             Netns::Host => self.host.try_clone(),
-            Netns::Network(network) => self.open_bound(&self.mounts.seen(&self.path(*network))),
+            Netns::Network(network) => self.open_bound(&self.mounts.resolve(&self.path(*network))),
             Netns::Sandbox(path) => match &self.sandboxes {
                 Some(sandboxes) => sandboxes.find(path)?.file.try_clone(),
                 None => self.open_bound(Path::new(path)),
@@ -100,7 +100,7 @@ impl Namespaces {
                 unshare(CloneFlags::CLONE_NEWNET)?;
                 self.mounts.enter()?;
                 let nothing = None::<&Path>;
-                let own = Path::new(OF_THREAD);
+                let own = Path::new(THREAD_NETNS);
                 Ok(mount(Some(own), &path, nothing, MsFlags::MS_BIND, nothing)?)
             });
             made.join().unwrap_or_else(|panicked| panic::resume_unwind(panicked))
@@ -129,7 +129,7 @@ impl Namespaces {
 /// Runs `work` in a network namespace, on a temporary thread unless the caller is already in that namespace.
 /// `work` must not change its thread's namespaces.
 pub(super) fn inside<T: Send>(namespace: &File, work: impl FnOnce() -> T + Send) -> io::Result<T> {
-    if NamespaceId::at(OF_THREAD).ok() == Some(NamespaceId::of(&namespace.metadata()?)) {
+    if NamespaceId::at(THREAD_NETNS).ok() == Some(NamespaceId::of(&namespace.metadata()?)) {
         return Ok(work());
     }
     thread::scope(|scope| {

@@ -21,7 +21,7 @@ use super::{
 };
 
 /// Where Docker's engine mounts network namespaces.
-const DOCKERS: &str = "/run/docker/netns";
+const DOCKER_NETNS_DIR: &str = "/run/docker/netns";
 
 /// The networks that the host reaches by links and routes that are not ours.
 ///
@@ -39,7 +39,7 @@ pub fn host_nets() -> Result<HostNets, KernelError> {
 /// The Docker Swarm subnets in use on this host. Swarm overlays have their own namespaces, so they don't
 /// appear in the host's routes.
 pub fn swarm_nets() -> Vec<IpNet> {
-    let all = fs::read_dir(DOCKERS).into_iter().flatten().flatten();
+    let all = fs::read_dir(DOCKER_NETNS_DIR).into_iter().flatten().flatten();
     // Overlay namespaces are named `1-` plus a prefix of the network ID. Container namespaces have no hyphen.
     let overlays = all.map(|file| file.path()).filter(|path| path.to_string_lossy().contains('-'));
     let nets = overlays.filter_map(|path| {
@@ -83,7 +83,7 @@ pub(super) fn addresses(socket: &mut Socket) -> io::Result<Vec<(LinkName, IpNet)
 pub(super) fn foreign(socket: &mut Socket, index: u32) -> Option<LinkMessage> {
     let mut message = LinkMessage::default();
     message.header.index = index;
-    match socket.ask(RouteNetlinkMessage::GetLink(message), NLM_F_REQUEST).ok()? {
+    match socket.request(RouteNetlinkMessage::GetLink(message), NLM_F_REQUEST).ok()? {
         Some(RouteNetlinkMessage::NewLink(link)) if !is_ours(&link) => Some(link),
         _ => None,
     }

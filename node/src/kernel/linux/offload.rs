@@ -6,7 +6,7 @@
 use std::{fs::File, io};
 
 use super::{
-    attributes::{Attributes, Read},
+    attributes::{AttributeReader, Attributes},
     generic::{self, HEADER},
     namespace::inside,
     socket::Socket,
@@ -30,11 +30,11 @@ mod number {
 
 /// Whether transmit checksum offload is enabled on a link.
 pub(super) fn is_on(namespace: &File, link: &str) -> io::Result<bool> {
-    let answer = ask(namespace, number::FEATURES_GET, of_link(link))?;
-    let read = answer.get(HEADER..).map(Read);
+    let answer = request(namespace, number::FEATURES_GET, of_link(link))?;
+    let read = answer.get(HEADER..).map(AttributeReader);
     let bits = read.and_then(|read| read.nested(number::ACTIVE)?.nested(number::BITS));
     let bits = bits.ok_or(io::ErrorKind::InvalidData)?;
-    Ok(bits.all().any(|(_, bit)| Read(bit).text(number::BIT_NAME) == Some(FEATURE)))
+    Ok(bits.all().any(|(_, bit)| AttributeReader(bit).text(number::BIT_NAME) == Some(FEATURE)))
 }
 
 /// Disables transmit checksum offload on a link.
@@ -43,15 +43,15 @@ pub(super) fn switch_off(namespace: &File, link: &str) -> io::Result<()> {
     let bit = Attributes::default().text(number::BIT_NAME, FEATURE);
     let bits = Attributes::default().nest(number::BIT, bit);
     let wanted = Attributes::default().nest(number::BITS, bits);
-    ask(namespace, number::FEATURES_SET, of_link(link).nest(number::WANTED, wanted)).map(drop)
+    request(namespace, number::FEATURES_SET, of_link(link).nest(number::WANTED, wanted)).map(drop)
 }
 
 fn of_link(link: &str) -> Attributes {
     Attributes::default().nest(number::LINK, Attributes::default().text(number::LINK_NAME, link))
 }
 
-fn ask(namespace: &File, command: u8, attributes: Attributes) -> io::Result<Vec<u8>> {
+fn request(namespace: &File, command: u8, attributes: Attributes) -> io::Result<Vec<u8>> {
     let mut socket = inside(namespace, Socket::generic)??;
     let family = generic::family(&mut socket, "ethtool")?;
-    socket.ask_raw(generic::message(family, command, &attributes.end()))
+    socket.request_raw(generic::message(family, command, &attributes.end()))
 }

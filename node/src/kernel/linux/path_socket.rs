@@ -38,9 +38,9 @@ use super::{
 /// Size of `struct virtio_net_hdr`.
 const HEADER: usize = 10;
 /// `VIRTIO_NET_HDR_F_NEEDS_CSUM`: the checksum has not been computed yet.
-const UNFINISHED: u8 = 1;
+const NEEDS_CSUM: u8 = 1;
 /// Maximum frame size in bytes.
-const ROOM: usize = 64 * 1024;
+const MAX_FRAME_BYTES: usize = 64 * 1024;
 
 sockopt_impl!(
     /// Frames begin with a `struct virtio_net_hdr` (packet(7)).
@@ -73,7 +73,7 @@ impl PathSockets {
     /// The folder's parent doesn't exist, or `/proc` is missing.
     pub fn new(folder: &Path, sandboxes: Sandboxes) -> io::Result<Self> {
         let host = File::open("/proc/self/ns/net")?;
-        Ok(Self(Namespaces::lasting(host, folder, sandboxes)?))
+        Ok(Self(Namespaces::persistent(host, folder, sandboxes)?))
     }
 
     /// Opens a socket.
@@ -118,7 +118,7 @@ impl PathSocket {
         let mut header = vec![0; HEADER];
         if frame.is_unfinished {
             let [from, at] = [SUM_FROM, SUM_AT].map(u16::to_ne_bytes);
-            header = [&[UNFINISHED, 0, 0, 0, 0, 0][..], &from, &at].concat();
+            header = [&[NEEDS_CSUM, 0, 0, 0, 0, 0][..], &from, &at].concat();
         }
         let bytes = [&*header, &frame.bytes].concat();
         let flags = MsgFlags::MSG_DONTWAIT;
@@ -130,7 +130,7 @@ impl PathSocket {
     /// # Errors
     /// The bridge or the tunnel is down or gone.
     pub async fn receive(&self) -> io::Result<(Packet, bool)> {
-        let mut bytes = vec![0; ROOM];
+        let mut bytes = vec![0; MAX_FRAME_BYTES];
         loop {
             let read = |fd: &OwnedFd| Ok(recv(fd.as_raw_fd(), &mut bytes, MsgFlags::MSG_DONTWAIT)?);
             let length = tokio::select! {
@@ -142,7 +142,7 @@ impl PathSocket {
             let Some(([flags, ..], frame)) = frame else { continue };
             if let Some((packet, is_right)) = Packet::decode(frame) {
                 // Checksums are never computed for packets between namespaces on one machine.
-                return Ok((packet, is_right || flags & UNFINISHED != 0));
+                return Ok((packet, is_right || flags & NEEDS_CSUM != 0));
             }
         }
     }

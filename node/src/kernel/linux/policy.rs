@@ -19,7 +19,7 @@ use netnode_plan::{
 
 use super::{
     PROTOCOL,
-    attributes::Read,
+    attributes::AttributeReader,
     namespace::inside,
     read::{main_table, route, table_of},
     socket::{HEADER, Request, Socket},
@@ -31,10 +31,13 @@ const RULE_HEADER: usize = 12;
 /// `FRA_PROTOCOL`.
 const RULE_PROTOCOL: u16 = 21;
 /// `RTM_NEWRULE` and `RTM_DELRULE`.
-const ABOUT_RULES: [u16; 2] = [32, 33];
+const RULE_MESSAGE_TYPES: [u16; 2] = [32, 33];
 
 /// Reads our rules and routes in a namespace with these links.
-pub(super) fn look(namespace: &File, links: &BTreeMap<LinkName, SeenLink>) -> io::Result<Seen> {
+pub(super) fn read_policy(
+    namespace: &File,
+    links: &BTreeMap<LinkName, SeenLink>,
+) -> io::Result<Seen> {
     let mut socket = inside(namespace, Socket::route)??;
     let name_of = |index| links.iter().find(|(_, link)| link.index == index).map(|(name, _)| name);
     let mut seen = Seen::default();
@@ -69,10 +72,10 @@ fn note_rule(seen: &mut Seen, family: Family, found: &RuleMessage) {
     if let Some(ours) = rule(family, found) {
         return seen.rules.push(ours);
     }
-    let is_level = |ours: &&Rule| {
+    let has_same_priority = |ours: &&Rule| {
         ours.family == family && found.attributes.contains(&RuleAttribute::Priority(ours.priority))
     };
-    seen.ahead.extend(seen.rules.iter().filter(is_level).cloned());
+    seen.ahead.extend(seen.rules.iter().filter(has_same_priority).cloned());
 }
 
 fn is_ours(found: &RouteMessage) -> bool {
@@ -162,7 +165,7 @@ pub(super) fn family_of(family: Family) -> AddressFamily {
 
 /// Whether a notification is about a rule of ours.
 pub(super) fn is_about_ours(kind: u16, message: &[u8]) -> bool {
-    let read = message.get(HEADER + RULE_HEADER..).map(Read);
+    let read = message.get(HEADER + RULE_HEADER..).map(AttributeReader);
     let protocol = read.and_then(|read| read.get(RULE_PROTOCOL));
-    ABOUT_RULES.contains(&kind) && protocol == Some(&[PROTOCOL])
+    RULE_MESSAGE_TYPES.contains(&kind) && protocol == Some(&[PROTOCOL])
 }

@@ -59,12 +59,12 @@ const MTU: u32 = 1280;
 /// There is no such link ([`io::ErrorKind::NotFound`]), or the probes can't be sent.
 pub fn holders(parent: &LinkName, addresses: &[IpAddr]) -> io::Result<BTreeMap<IpAddr, Mac>> {
     let mut host = Socket::route()?;
-    let below = Indexes::default().of(&mut host, parent).map_err(no_such_link)?;
+    let parent_index = Indexes::default().of(&mut host, parent).map_err(no_such_link)?;
     thread::scope(|scope| {
         let asked = scope.spawn(|| {
             unshare(CloneFlags::CLONE_NEWNET)?;
             let own = File::open("/proc/thread-self/ns/net")?;
-            ask(&mut host, &own, parent, below, addresses)
+            send_probes(&mut host, &own, parent, parent_index, addresses)
         });
         asked.join().unwrap_or_else(|panicked| panic::resume_unwind(panicked))
     })
@@ -72,24 +72,24 @@ pub fn holders(parent: &LinkName, addresses: &[IpAddr]) -> io::Result<BTreeMap<I
 
 /// The kernel reports a missing link as `ENODEV`.
 fn no_such_link(error: io::Error) -> io::Error {
-    let is_that = error.raw_os_error() == Some(Errno::ENODEV as i32);
-    if is_that { io::ErrorKind::NotFound.into() } else { error }
+    let is_missing = error.raw_os_error() == Some(Errno::ENODEV as i32);
+    if is_missing { io::ErrorKind::NotFound.into() } else { error }
 }
 
 /// Sends the probes from the calling thread's temporary namespace. `host` is a socket in the host's
 /// namespace.
-fn ask(
+fn send_probes(
     host: &mut Socket,
     own: &File,
     parent: &LinkName,
-    below: u32,
+    parent_index: u32,
     addresses: &[IpAddr],
 ) -> io::Result<BTreeMap<IpAddr, Mac>> {
     let name = LinkName::new(LINK).map_err(|error| io::Error::other(error.to_string()))?;
     let kind = Kind::Macvlan { parent: parent.clone(), mode: MacvlanMode::Bridge };
     let link = Link::new(Mark::network(NetworkId([0; 16])), kind, MTU);
-    let placement = Placement { into: Some(own), parent: Some(below) };
-    all(host, write::add(&name, &link, &placement))?;
+    let placement = Placement { into: Some(own), parent: Some(parent_index) };
+    execute_all(host, write::add(&name, &link, &placement))?;
     // Skip duplicate detection for the link-local address, which would delay the probes. Without IPv6 this
     // fails harmlessly.
     let _ = fs::write(format!("/proc/sys/net/ipv6/conf/{LINK}/accept_dad"), "0");
@@ -101,7 +101,7 @@ fn ask(
     let intervals =
         [(Setting::RetransTime, RETRANS_TIME_MS), (Setting::RetransTimeV6, RETRANS_TIME_MS)];
     for (setting, value) in counts.into_iter().chain(intervals) {
-        match all(&mut socket, settings::request(index, setting, value)) {
+        match execute_all(&mut socket, settings::request(index, setting, value)) {
             // A kernel without IPv6 has no neighbour table for it.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             result => result?,
@@ -111,11 +111,11 @@ fn ask(
     // comes up, too.
     let up =
         [LOOPBACK, index].into_iter().filter_map(|link| write::change(link, &LinkChange::Up, None));
-    all(&mut socket, up)?;
-    all(&mut socket, addresses.iter().map(|address| probe_request(index, *address)))?;
+    execute_all(&mut socket, up)?;
+    execute_all(&mut socket, addresses.iter().map(|address| probe_request(index, *address)))?;
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let found = answers(&mut socket, addresses)?;
+        let found = resolved_neighbours(&mut socket, addresses)?;
         if found.len() >= addresses.len() || Instant::now() >= deadline {
             return Ok(found);
         }
@@ -123,7 +123,7 @@ fn ask(
     }
 }
 
-fn all(socket: &mut Socket, requests: impl IntoIterator<Item = Request>) -> io::Result<()> {
+fn execute_all(socket: &mut Socket, requests: impl IntoIterator<Item = Request>) -> io::Result<()> {
     match socket.batch(requests.into_iter().collect())?.into_iter().next() {
         Some((_, error)) => Err(error),
         None => Ok(()),
@@ -141,7 +141,7 @@ fn probe_request(index: u32, address: IpAddr) -> Request {
 }
 
 /// Returns the probed addresses that were resolved, ignoring unsolicited entries such as routers.
-fn answers(socket: &mut Socket, asked: &[IpAddr]) -> io::Result<BTreeMap<IpAddr, Mac>> {
+fn resolved_neighbours(socket: &mut Socket, asked: &[IpAddr]) -> io::Result<BTreeMap<IpAddr, Mac>> {
     let mut message = NeighbourMessage::default();
     message.header.family = AddressFamily::Unspec;
     let all = socket.dump(&RouteNetlinkMessage::GetNeighbour(message))?;

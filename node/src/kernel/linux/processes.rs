@@ -10,21 +10,21 @@ const OWN_PIDS: &str = "/proc/self/ns/pid";
 /// A process that runs in a sandbox.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Process {
-    pub(super) number: i32,
+    pub(super) pid: i32,
     /// Whether the process is in a separate PID namespace. An administrator's `nsenter --net … tcpdump` is
     /// not, and so doesn't keep the container alive.
     pub(super) is_contained: bool,
 }
 
 impl Process {
-    pub(super) fn new(number: i32) -> Self {
-        let pids = [&format!("/proc/{number}/ns/pid"), OWN_PIDS].map(NamespaceId::at);
-        Self { number, is_contained: matches!(pids, [Ok(there), Ok(own)] if there != own) }
+    pub(super) fn new(pid: i32) -> Self {
+        let pids = [&format!("/proc/{pid}/ns/pid"), OWN_PIDS].map(NamespaceId::at);
+        Self { pid, is_contained: matches!(pids, [Ok(there), Ok(own)] if there != own) }
     }
 
     /// Whether the process still runs in the namespace. Returns true on transient errors.
     pub(super) fn is_in(self, namespace: &Namespace) -> bool {
-        namespace.is_at(&netns_path(self.number))
+        namespace.is_at(&netns_path(self.pid))
     }
 }
 
@@ -49,15 +49,14 @@ impl Processes {
 
     fn listed_in(&self, namespace: &Namespace, contained: bool) -> Option<Process> {
         let there = self.0.iter().filter(|(found, _)| *found == namespace.id());
-        let mut there = there.map(|(_, number)| Process::new(*number));
+        let mut there = there.map(|(_, pid)| Process::new(*pid));
         there.find(|process| process.is_in(namespace) && (process.is_contained || !contained))
     }
 
     fn list(&mut self) {
         let all = fs::read_dir("/proc").into_iter().flatten();
         let all = all.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
-        let all =
-            all.filter_map(|number| Some((NamespaceId::at(&netns_path(number)).ok()?, number)));
+        let all = all.filter_map(|pid| Some((NamespaceId::at(&netns_path(pid)).ok()?, pid)));
         self.0 = all.collect();
     }
 }
@@ -67,6 +66,6 @@ pub(super) fn pid_in(path: &str) -> Option<i32> {
     path.strip_prefix("/proc/")?.split('/').next()?.parse().ok()
 }
 
-fn netns_path(number: i32) -> String {
-    format!("/proc/{number}/ns/net")
+fn netns_path(pid: i32) -> String {
+    format!("/proc/{pid}/ns/net")
 }

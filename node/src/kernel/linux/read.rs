@@ -39,20 +39,23 @@ use super::{
 type Links = BTreeMap<LinkName, SeenLink>;
 
 /// Finds the name of a host's link by its index.
-pub(super) type Below<'a> = &'a (dyn Fn(u32) -> Option<LinkName> + Sync);
+pub(super) type ParentLookup<'a> = &'a (dyn Fn(u32) -> Option<LinkName> + Sync);
 
-/// Reads the links of a namespace. `below` resolves parent links, and is `None` for the host's namespace.
-pub(super) fn look(namespace: &File, below: Option<Below<'_>>) -> io::Result<Links> {
+/// Reads the links of a namespace. `parent_name` resolves parent links, and is `None` for the host's namespace.
+pub(super) fn read_links(
+    namespace: &File,
+    parent_name: Option<ParentLookup<'_>>,
+) -> io::Result<Links> {
     inside(namespace, || {
         let mut socket = Socket::route()?;
         let found = links::dump(&mut socket)?;
-        let names = numbered(&found);
+        let names = names_by_index(&found);
         // A link's parent is in the host's namespace, wherever the link itself is.
         let here = |index| names.get(&index).cloned();
-        let below = below.unwrap_or(&here);
+        let parent_name = parent_name.unwrap_or(&here);
         let mut links: Links = found
             .into_iter()
-            .filter_map(|found| Some((found.name()?, link(&found, &names, below)?)))
+            .filter_map(|found| Some((found.name()?, link(&found, &names, parent_name)?)))
             .collect();
         addresses(&mut socket, &names, &mut links)?;
         if links.values().any(|link| link.mark.is_some()) {
@@ -60,7 +63,7 @@ pub(super) fn look(namespace: &File, below: Option<Below<'_>>) -> io::Result<Lin
             entries(&mut socket, &names, &mut links)?;
         }
         let is_end = |link: &SeenLink| link.mark.is_some() && link.kind == Some(Kind::VethEnd);
-        let asking = if links.values().any(is_end) {
+        let neighbour_settings = if links.values().any(is_end) {
             settings::of_neighbours(&mut socket)?
         } else {
             BTreeMap::new()
@@ -69,7 +72,7 @@ pub(super) fn look(namespace: &File, below: Option<Below<'_>>) -> io::Result<Lin
             match link.kind {
                 Some(Kind::Bridge) => link.settings.extend(settings::of_bridges(name)),
                 Some(Kind::VethEnd) => {
-                    link.settings.extend(asking.get(&link.index).into_iter().flatten());
+                    link.settings.extend(neighbour_settings.get(&link.index).into_iter().flatten());
                 }
                 _ => {}
             }
@@ -80,7 +83,7 @@ pub(super) fn look(namespace: &File, below: Option<Below<'_>>) -> io::Result<Lin
 
 /// Names of a namespace's links by index.
 pub(super) fn parents(namespace: &File) -> io::Result<Parents> {
-    Ok(numbered(&raw_links(namespace)?))
+    Ok(names_by_index(&raw_links(namespace)?))
 }
 
 /// The links of a namespace, without their addresses, routes and entries.
@@ -107,7 +110,7 @@ pub(super) fn marked_links(namespace: &File) -> io::Result<Vec<MarkedLink>> {
     Ok(marked.collect())
 }
 
-fn numbered(found: &[RawLink]) -> Parents {
+fn names_by_index(found: &[RawLink]) -> Parents {
     found.iter().filter_map(|link| Some((link.index(), link.name()?))).collect()
 }
 
@@ -123,7 +126,7 @@ pub(super) fn name(link: &LinkMessage) -> Option<LinkName> {
     })
 }
 
-fn link(raw: &RawLink, names: &Parents, below: Below<'_>) -> Option<SeenLink> {
+fn link(raw: &RawLink, names: &Parents, parent_name: ParentLookup<'_>) -> Option<SeenLink> {
     let found = raw.decode()?;
     let (index, up, mark, mtu) = (raw.index(), raw.is_up(), raw.mark(), raw.mtu());
     let mut link = SeenLink { index, up, mark, mtu, ..SeenLink::default() };
@@ -147,7 +150,7 @@ fn link(raw: &RawLink, names: &Parents, below: Below<'_>) -> Option<SeenLink> {
         }
     }
     link.port_of = bridge.map(|bridge| (bridge, port));
-    link.kind = kind(&found, || below(parent?));
+    link.kind = kind(&found, || parent_name(parent?));
     Some(link)
 }
 
@@ -231,7 +234,7 @@ fn port(infos: &[LinkInfo]) -> Port {
     port
 }
 
-fn at<'a>(links: &'a mut Links, names: &Parents, index: u32) -> Option<&'a mut SeenLink> {
+fn own_link_mut<'a>(links: &'a mut Links, names: &Parents, index: u32) -> Option<&'a mut SeenLink> {
     links.get_mut(names.get(&index)?).filter(|link| link.mark.is_some())
 }
 
@@ -243,8 +246,8 @@ fn addresses(socket: &mut Socket, names: &Parents, links: &mut Links) -> io::Res
         let (mut address, mut local, mut ours) = (None, None, false);
         for attribute in &found.attributes {
             match attribute {
-                AddressAttribute::Address(there) => address = Some(*there),
-                AddressAttribute::Local(there) => local = Some(*there),
+                AddressAttribute::Address(ip_address) => address = Some(*ip_address),
+                AddressAttribute::Local(ip_address) => local = Some(*ip_address),
                 AddressAttribute::Flags(all) => flags = *all,
                 AddressAttribute::Protocol(protocol) => {
                     ours = *protocol == AddressProtocol::Other(PROTOCOL);
@@ -253,7 +256,9 @@ fn addresses(socket: &mut Socket, names: &Parents, links: &mut Links) -> io::Res
             }
         }
         let net = local.or(address).and_then(|it| IpNet::new(it, found.header.prefix_len).ok());
-        let (Some(net), Some(link)) = (net, at(links, names, found.header.index)) else { continue };
+        let (Some(net), Some(link)) = (net, own_link_mut(links, names, found.header.index)) else {
+            continue;
+        };
         if link.up && !flags.intersects(AddressFlags::Tentative | AddressFlags::Noprefixroute) {
             // The implied routes count as lost until they appear in the route dump.
             link.lost.extend(Implied::by(net));
@@ -284,7 +289,7 @@ fn routes(socket: &mut Socket, names: &Parents, links: &mut Links) {
         for message in found {
             let RouteNetlinkMessage::NewRoute(found) = message else { continue };
             let Some((index, route)) = route(&found) else { continue };
-            let Some(link) = at(links, names, index) else { continue };
+            let Some(link) = own_link_mut(links, names, index) else { continue };
             // In any table: CNI plugins such as `sbr` and `vrf` move them on purpose.
             link.lost.retain(|lost| lost.net() != route.to);
             if found.header.protocol == RouteProtocol::Other(PROTOCOL) && main_table(&found) {
@@ -308,11 +313,11 @@ pub(super) fn uplinks(socket: &mut Socket, family: Family) -> io::Result<BTreeSe
         }
         _ => None,
     });
-    Ok(routes.filter(|route| leads_far(route)).flat_map(links_of).collect())
+    Ok(routes.filter(|route| is_routable(route)).flat_map(links_of).collect())
 }
 
 /// Whether the destination is not link-local. Every link has link-local routes.
-fn leads_far(found: &RouteMessage) -> bool {
+fn is_routable(found: &RouteMessage) -> bool {
     !found.attributes.iter().any(|attribute| match attribute {
         RouteAttribute::Destination(RouteAddress::Inet(to)) => to.is_link_local(),
         RouteAttribute::Destination(RouteAddress::Inet6(to)) => to.is_unicast_link_local(),
@@ -332,11 +337,11 @@ fn links_of(found: &RouteMessage) -> Vec<u32> {
 
 /// The table of a route. A number that doesn't fit the header is in an attribute.
 pub(super) fn table_of(found: &RouteMessage) -> u32 {
-    let beside = found.attributes.iter().find_map(|attribute| match attribute {
+    let from_attribute = found.attributes.iter().find_map(|attribute| match attribute {
         RouteAttribute::Table(table) => Some(*table),
         _ => None,
     });
-    beside.unwrap_or(found.header.table.into())
+    from_attribute.unwrap_or(found.header.table.into())
 }
 
 pub(super) fn main_table(found: &RouteMessage) -> bool {
@@ -375,7 +380,7 @@ fn entries(socket: &mut Socket, names: &Parents, links: &mut Links) -> io::Resul
         message.header.family = family;
         for message in socket.dump(&RouteNetlinkMessage::GetNeighbour(message))? {
             if let RouteNetlinkMessage::NewNeighbour(found) = message
-                && let Some(link) = at(links, names, found.header.ifindex)
+                && let Some(link) = own_link_mut(links, names, found.header.ifindex)
             {
                 entry(&found, link);
             }
@@ -386,31 +391,31 @@ fn entries(socket: &mut Socket, names: &Parents, links: &mut Links) -> io::Resul
 
 /// The IP address and the MAC of an entry.
 pub(super) fn pair(found: &NeighbourMessage) -> (Option<IpAddr>, Option<Mac>) {
-    let (mut there, mut hardware) = (None, None);
+    let (mut ip_address, mut hardware) = (None, None);
     for attribute in &found.attributes {
         match attribute {
             NeighbourAttribute::Destination(NeighbourAddress::Inet(address)) => {
-                there = Some(IpAddr::V4(*address));
+                ip_address = Some(IpAddr::V4(*address));
             }
             NeighbourAttribute::Destination(NeighbourAddress::Inet6(address)) => {
-                there = Some(IpAddr::V6(*address));
+                ip_address = Some(IpAddr::V6(*address));
             }
             // The crate doesn't decode addresses in forwarding entries.
             NeighbourAttribute::Destination(NeighbourAddress::Other(bytes)) => {
-                there = address(bytes);
+                ip_address = address(bytes);
             }
             NeighbourAttribute::LinkLayerAddress(bytes) => hardware = mac(bytes),
             _ => {}
         }
     }
-    (there, hardware)
+    (ip_address, hardware)
 }
 
 fn entry(found: &NeighbourMessage, link: &mut SeenLink) {
-    let (there, hardware) = pair(found);
+    let (ip_address, hardware) = pair(found);
     let header = &found.header;
     let ours = header.flags.contains(NeighbourFlags::ExtLearned);
-    match (header.family, there, hardware) {
+    match (header.family, ip_address, hardware) {
         (AddressFamily::Bridge, Some(to), Some(mac))
             if header.flags.contains(NeighbourFlags::Own) =>
         {
@@ -445,10 +450,10 @@ mod tests {
         };
         let mut route = RouteMessage::default();
         route.attributes.push(RouteAttribute::MultiPath(vec![hop(3), hop(4)]));
-        assert_eq!((links_of(&route), leads_far(&route)), (vec![3, 4], true));
+        assert_eq!((links_of(&route), is_routable(&route)), (vec![3, 4], true));
         let mut local = RouteMessage::default();
         let to = RouteAddress::Inet([169, 254, 0, 0].into());
         local.attributes = vec![RouteAttribute::Destination(to), RouteAttribute::Oif(3)];
-        assert_eq!((links_of(&local), leads_far(&local)), (vec![3], false));
+        assert_eq!((links_of(&local), is_routable(&local)), (vec![3], false));
     }
 }

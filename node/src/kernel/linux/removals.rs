@@ -6,7 +6,7 @@ use nix::libc::{IFLA_GROUP, RTA_OIF, RTM_DELADDR, RTM_DELLINK, RTM_DELROUTE, RTM
 
 use super::{
     GROUP,
-    attributes::Read,
+    attributes::AttributeReader,
     socket::{HEADER, split},
 };
 
@@ -22,13 +22,13 @@ const INDEX: usize = 4;
 pub(super) struct Removals {
     ours: BTreeSet<u32>,
     /// The links that have lost an address or a route.
-    harmed: BTreeSet<u32>,
+    damaged: BTreeSet<u32>,
 }
 
 impl Removals {
     /// Starts with these links. Links created later are learnt from notifications.
     pub(super) fn new(ours: BTreeSet<u32>) -> Self {
-        Self { ours, harmed: BTreeSet::new() }
+        Self { ours, damaged: BTreeSet::new() }
     }
 
     /// Handles a datagram of notifications.
@@ -40,13 +40,13 @@ impl Removals {
     }
 
     /// Whether a link that still exists has lost an address or a route since the last call.
-    pub(super) fn take_harmed(&mut self) -> bool {
-        !std::mem::take(&mut self.harmed).is_disjoint(&self.ours)
+    pub(super) fn take_damaged(&mut self) -> bool {
+        !std::mem::take(&mut self.damaged).is_disjoint(&self.ours)
     }
 
     fn handle_one(&mut self, kind: u16, body: &[u8]) -> Option<()> {
         let number = |bytes: &[u8]| bytes.first_chunk().copied().map(u32::from_ne_bytes);
-        let attribute = |header, kind| number(Read(body.get(header..)?).get(kind)?);
+        let attribute = |header, kind| number(AttributeReader(body.get(header..)?).get(kind)?);
         let index = match kind {
             RTM_DELROUTE => attribute(ROUTE_HEADER, RTA_OIF)?,
             _ => number(body.get(INDEX..)?)?,
@@ -54,7 +54,7 @@ impl Removals {
         match kind {
             RTM_NEWLINK if attribute(LINK_HEADER, IFLA_GROUP)? == GROUP => self.ours.insert(index),
             RTM_DELLINK => self.ours.remove(&index),
-            RTM_DELADDR | RTM_DELROUTE if self.ours.contains(&index) => self.harmed.insert(index),
+            RTM_DELADDR | RTM_DELROUTE if self.ours.contains(&index) => self.damaged.insert(index),
             _ => false,
         };
         Some(())

@@ -30,9 +30,9 @@ use super::{
 /// Polling this file reports mounts and unmounts (`proc_pid_mountinfo(5)`).
 const MOUNTS: &str = "/proc/self/mountinfo";
 /// Maximum number of process exits per `epoll_wait`.
-const AT_ONCE: usize = 64;
+const MAX_EVENTS: usize = 64;
 /// How long a new Docker sandbox may have no process before it counts as abandoned.
-const STARTING: Duration = Duration::from_mins(1);
+const STARTUP_GRACE: Duration = Duration::from_mins(1);
 
 /// All sandboxes, by the path of their first attachment. Clones share them.
 #[derive(Clone, Debug)]
@@ -42,7 +42,7 @@ pub struct Sandboxes(Arc<Inner>);
 struct Inner {
     held: Mutex<BTreeMap<String, OpenSandbox>>,
     /// Reports the exits of watched processes.
-    ends: Epoll,
+    exits: Epoll,
 }
 
 #[derive(Debug)]
@@ -52,14 +52,14 @@ struct OpenSandbox {
     users: usize,
     since: Instant,
     /// A process in the sandbox, if the sandbox terminates with its last process.
-    process: Option<Followed>,
+    process: Option<WatchedProcess>,
 }
 
 /// A process whose exit is reported through a pidfd, on Linux 5.3 and later.
 #[derive(Debug)]
-struct Followed {
+struct WatchedProcess {
     process: Process,
-    _end: Option<OwnedFd>,
+    _pidfd: Option<OwnedFd>,
 }
 
 /// Keeps a sandbox from being released until it is dropped.
@@ -84,8 +84,8 @@ impl Sandboxes {
         // that use select(2).
         let limit = getrlimit(Resource::Nofile);
         let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
-        let ends = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
-        Ok(Self(Arc::new(Inner { held: Mutex::default(), ends })))
+        let exits = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
+        Ok(Self(Arc::new(Inner { held: Mutex::default(), exits })))
     }
 
     /// Registers a namespace under a path and holds it. The host's namespace and already registered
@@ -107,7 +107,7 @@ impl Sandboxes {
         if all.contains_key(path) {
             return Err(Taken);
         }
-        let process = pid_in(path).map(|number| self.follow(Process::new(number)));
+        let process = pid_in(path).map(|pid| self.follow(Process::new(pid)));
         let (namespace, since) = (Arc::new(namespace), Instant::now());
         all.insert(path.to_owned(), OpenSandbox { namespace, users: 1, since, process });
         Ok(hold(path))
@@ -139,7 +139,7 @@ impl Sandboxes {
         let all: Vec<_> =
             self.held().iter().filter(|(path, _)| is_selected(path)).map(of).collect();
         let mut processes = Processes::default();
-        let there = all.into_iter().filter(|(path, namespace, known, since)| {
+        let alive = all.into_iter().filter(|(path, namespace, known, since)| {
             if pid_in(path).is_none() && !namespace.is_at(path) {
                 return false;
             }
@@ -149,7 +149,7 @@ impl Sandboxes {
                 None if !is_dockers_mount(path) => return true,
                 None => match processes.find_in(namespace, true) {
                     // During startup, Docker's helper processes enter and leave the namespace.
-                    None if since.elapsed() < STARTING => return true,
+                    None if since.elapsed() < STARTUP_GRACE => return true,
                     // A container may share the host's PID namespace.
                     found => found.or_else(|| processes.find_in(namespace, false)),
                 },
@@ -161,7 +161,7 @@ impl Sandboxes {
             }
             true
         });
-        there.map(|(path, ..)| path).collect()
+        alive.map(|(path, ..)| path).collect()
     }
 
     /// Returns the watched process and the namespace of a sandbox that was attached by PID.
@@ -185,14 +185,14 @@ impl Sandboxes {
         self.held().retain(|sandbox, held| held.users > 0 || is_kept(sandbox));
     }
 
-    fn follow(&self, process: Process) -> Followed {
+    fn follow(&self, process: Process) -> WatchedProcess {
         let end = || {
-            let end = pidfd_open(Pid::from_raw(process.number)?, PidfdFlags::empty()).ok()?;
+            let end = pidfd_open(Pid::from_raw(process.pid)?, PidfdFlags::empty()).ok()?;
             let once = EpollEvent::new(EpollFlags::EPOLLIN | EpollFlags::EPOLLONESHOT, 0);
-            self.0.ends.add(&end, once).ok()?;
+            self.0.exits.add(&end, once).ok()?;
             Some(end)
         };
-        Followed { process, _end: end() }
+        WatchedProcess { process, _pidfd: end() }
     }
 
     /// Locks the map. Poisoning is harmless, because each update is a single step.
@@ -234,7 +234,7 @@ impl Ends {
         reason = "what is owned here stays open; their successors are unsafe to call"
     )]
     pub fn new(sandboxes: &Sandboxes) -> io::Result<Self> {
-        let processes = sandboxes.0.ends.0.try_clone()?;
+        let processes = sandboxes.0.exits.0.try_clone()?;
         Ok(Self {
             sandboxes: sandboxes.clone(),
             processes: AsyncFd::with_interest(processes, Interest::READABLE)?,
@@ -249,9 +249,9 @@ impl Ends {
     pub async fn next(&mut self) -> io::Result<()> {
         tokio::select! {
             ended = self.processes.readable() => {
-                let mut told = [EpollEvent::empty(); AT_ONCE];
+                let mut events = [EpollEvent::empty(); MAX_EVENTS];
                 // Each exit is reported once. If the buffer was filled, more events may be pending.
-                if self.sandboxes.0.ends.wait(&mut told, EpollTimeout::ZERO)? < told.len() {
+                if self.sandboxes.0.exits.wait(&mut events, EpollTimeout::ZERO)? < events.len() {
                     ended?.clear_ready();
                 }
             }

@@ -20,7 +20,7 @@ use rustix::fs::{Mode, OFlags, openat};
 use super::socket::{Request, Socket};
 
 /// Settings that all bridges of a namespace share.
-const OF_BRIDGES: [Setting; 3] =
+const BRIDGE_SETTINGS: [Setting; 3] =
     [Setting::BridgeFilter, Setting::BridgeFilterV6, Setting::BridgeFilterArp];
 
 const ROOT: &str = "/proc/sys/net";
@@ -67,8 +67,8 @@ pub(super) fn of_link(attributes: &[LinkAttribute]) -> Values {
     });
     for family in families.flatten() {
         match family {
-            AfSpecUnspec::Inet(told) => {
-                for part in told {
+            AfSpecUnspec::Inet(reported) => {
+                for part in reported {
                     let AfSpecInet::DevConf(conf) = part else { continue };
                     put(Setting::Forwarding, conf.forwarding);
                     put(Setting::RpFilter, conf.rp_filter);
@@ -76,8 +76,8 @@ pub(super) fn of_link(attributes: &[LinkAttribute]) -> Values {
                     put(Setting::RouteLocalnet, conf.route_localnet);
                 }
             }
-            AfSpecUnspec::Inet6(told) => {
-                for part in told {
+            AfSpecUnspec::Inet6(reported) => {
+                for part in reported {
                     let AfSpecInet6::DevConf(conf) = part else { continue };
                     put(Setting::DisableV6, conf.disable_ipv6);
                     put(Setting::AcceptRa, conf.accept_ra);
@@ -100,7 +100,7 @@ pub(super) fn of_bridges(name: &LinkName) -> Values {
         let text = fs::read_to_string(format!("{ROOT}/{directory}/{file}")).ok()?;
         Some((setting, text.trim().parse().ok()?))
     };
-    OF_BRIDGES.into_iter().filter_map(value).collect()
+    BRIDGE_SETTINGS.into_iter().filter_map(value).collect()
 }
 
 /// Settings of neighbour discovery, by the index of the link.
@@ -109,24 +109,24 @@ pub(super) fn of_neighbours(socket: &mut Socket) -> io::Result<BTreeMap<u32, Val
     let mut links: BTreeMap<u32, Values> = BTreeMap::new();
     for message in socket.dump(&asked)? {
         let RouteNetlinkMessage::NewNeighbourTable(table) = message else { continue };
-        let (again, asks) = match table.header.family {
+        let (retransmit, solicit) = match table.header.family {
             AddressFamily::Inet => (Setting::RetransTime, Setting::McastSolicit),
             AddressFamily::Inet6 => (Setting::RetransTimeV6, Setting::McastSolicitV6),
             _ => continue,
         };
-        let told = table.attributes.into_iter().filter_map(|attribute| match attribute {
-            NeighbourTableAttribute::Parms(told) => Some(told),
+        let reported = table.attributes.into_iter().filter_map(|attribute| match attribute {
+            NeighbourTableAttribute::Parms(reported) => Some(reported),
             _ => None,
         });
         let (mut index, mut values) = (None, Values::new());
-        for part in told.flatten() {
+        for part in reported.flatten() {
             match part {
                 NeighbourTableParameter::Ifindex(of) => index = Some(of),
                 NeighbourTableParameter::RetransTime(ms) => {
-                    values.insert(again, u32::try_from(ms).unwrap_or(u32::MAX));
+                    values.insert(retransmit, u32::try_from(ms).unwrap_or(u32::MAX));
                 }
                 NeighbourTableParameter::McastProbes(times) => {
-                    values.insert(asks, times);
+                    values.insert(solicit, times);
                 }
                 _ => {}
             }

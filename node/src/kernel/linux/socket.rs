@@ -24,17 +24,17 @@ use socket2::{Domain, Protocol, Type};
 /// Messages in one send: enough to make its cost negligible, while all their errors fit the receive buffer.
 pub(super) const BATCH: usize = 400;
 /// Receive timeout in seconds. It expires only if the kernel will never respond.
-const PATIENCE_S: i64 = 10;
+const RECEIVE_TIMEOUT_S: i64 = 10;
 /// Buffer size for one datagram. Dump datagrams are at most 32 KiB (`NLMSG_GOODSIZE` and `netlink_dump`).
-const ROOM: usize = 64 * 1024;
+const READ_BUFFER_BYTES: usize = 64 * 1024;
 /// Maximum number of attempts at a dump that concurrent changes interrupt.
-const DUMPS: usize = 5;
+const MAX_DUMP_ATTEMPTS: usize = 5;
 /// Size of `struct nlmsghdr`, in bytes.
 pub(super) const HEADER: usize = 16;
 /// Maximum total size of a raw dump, in bytes.
 const MAX_DUMP: usize = 64 * 1024 * 1024;
 /// Size of the send and the receive buffer, in bytes.
-const QUEUE: usize = 4 * 1024 * 1024;
+const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 
 /// A socket in the namespace of the thread that opened it.
 #[derive(Debug)]
@@ -47,7 +47,7 @@ pub(super) struct Socket {
 pub(super) type Request = (RouteNetlinkMessage, u16);
 
 /// A netlink message whose body is already encoded.
-pub(super) struct Raw {
+pub(super) struct RawMessage {
     /// `nlmsg_type`.
     pub(super) kind: u16,
     /// `nlmsg_flags`.
@@ -98,25 +98,25 @@ impl Socket {
         let (family, protocol) = (Domain::from(libc::AF_NETLINK), Protocol::from(protocol));
         let fd = OwnedFd::from(socket2::Socket::new(family, Type::RAW, Some(protocol))?);
         bind(fd.as_raw_fd(), &NetlinkAddr::new(0, groups))?;
-        setsockopt(&fd, sockopt::ReceiveTimeout, &TimeVal::new(PATIENCE_S, 0))?;
+        setsockopt(&fd, sockopt::ReceiveTimeout, &TimeVal::new(RECEIVE_TIMEOUT_S, 0))?;
         // Exceeding the system limit requires privileges. Without them, the default size applies.
-        let _ = setsockopt(&fd, sockopt::RcvBufForce, &QUEUE);
-        let _ = setsockopt(&fd, sockopt::SndBufForce, &QUEUE);
+        let _ = setsockopt(&fd, sockopt::RcvBufForce, &SOCKET_BUFFER_BYTES);
+        let _ = setsockopt(&fd, sockopt::SndBufForce, &SOCKET_BUFFER_BYTES);
         Ok(Self { fd, sequence: 0 })
     }
 
     /// Sends a request and returns the answer.
-    pub(super) fn ask(
+    pub(super) fn request(
         &mut self,
         message: RouteNetlinkMessage,
         flags: u16,
     ) -> io::Result<Option<RouteNetlinkMessage>> {
-        let bytes = self.numbered(message, flags);
+        let bytes = self.encode(message, flags);
         self.send(&bytes)?;
         let mut answer = None;
         self.receive(self.sequence, |part| {
-            if let Part::Message(bytes) = part {
-                answer = inner(bytes);
+            if let ResponsePart::Message(bytes) = part {
+                answer = decode(bytes);
             }
             true
         })?;
@@ -128,19 +128,19 @@ impl Socket {
         &mut self,
         message: &RouteNetlinkMessage,
     ) -> io::Result<Vec<RouteNetlinkMessage>> {
-        for _ in 0..DUMPS {
-            let bytes = self.numbered(message.clone(), NLM_F_REQUEST | NLM_F_DUMP);
+        for _ in 0..MAX_DUMP_ATTEMPTS {
+            let bytes = self.encode(message.clone(), NLM_F_REQUEST | NLM_F_DUMP);
             self.send(&bytes)?;
-            let (mut found, mut torn) = (Vec::new(), false);
+            let (mut found, mut inconsistent) = (Vec::new(), false);
             self.receive(self.sequence, |part| {
                 match part {
-                    Part::Message(bytes) => found.extend(inner(bytes)),
-                    Part::Torn => torn = true,
-                    Part::End => return true,
+                    ResponsePart::Message(bytes) => found.extend(decode(bytes)),
+                    ResponsePart::Inconsistent => inconsistent = true,
+                    ResponsePart::End => return true,
                 }
                 false
             })?;
-            if !torn {
+            if !inconsistent {
                 return Ok(found);
             }
         }
@@ -156,10 +156,10 @@ impl Socket {
         let first = self.sequence.wrapping_add(1);
         let last = requests.len().saturating_sub(1);
         let mut bytes = Vec::new();
-        for (place, (message, flags)) in requests.into_iter().enumerate() {
+        for (index, (message, flags)) in requests.into_iter().enumerate() {
             // Errors are always reported; the acknowledgement of the last one marks the end.
-            let ack = if place == last { NLM_F_ACK } else { 0 };
-            bytes.extend(self.numbered(message, flags | NLM_F_REQUEST | ack));
+            let ack = if index == last { NLM_F_ACK } else { 0 };
+            bytes.extend(self.encode(message, flags | NLM_F_REQUEST | ack));
         }
         self.send(&bytes)?;
         self.failures(first, last)
@@ -170,24 +170,24 @@ impl Socket {
     fn failures(&self, first: u32, last: usize) -> io::Result<Vec<(usize, io::Error)>> {
         let mut failed = Vec::new();
         self.messages(|header, message| {
-            let place = usize::try_from(header.sequence_number.wrapping_sub(first));
-            let place = place.ok().filter(|place| *place <= last);
-            let (NLMSG_ERROR, Some(place)) = (header.message_type, place) else {
+            let index = usize::try_from(header.sequence_number.wrapping_sub(first));
+            let index = index.ok().filter(|index| *index <= last);
+            let (NLMSG_ERROR, Some(index)) = (header.message_type, index) else {
                 return ControlFlow::Continue(());
             };
-            failed.extend(error_of(message).map(|error| (place, error)));
-            if place == last { ControlFlow::Break(Ok(())) } else { ControlFlow::Continue(()) }
+            failed.extend(error_of(message).map(|error| (index, error)));
+            if index == last { ControlFlow::Break(Ok(())) } else { ControlFlow::Continue(()) }
         })?;
         Ok(failed)
     }
 
     /// Sends a request and returns the answer without its header.
-    pub(super) fn ask_raw(&mut self, message: Raw) -> io::Result<Vec<u8>> {
-        let bytes = self.numbered_raw(message);
+    pub(super) fn request_raw(&mut self, message: RawMessage) -> io::Result<Vec<u8>> {
+        let bytes = self.encode_raw(message);
         self.send(&bytes)?;
         let mut answer = Vec::new();
         self.receive(self.sequence, |part| {
-            if let Part::Message(bytes) = part {
+            if let ResponsePart::Message(bytes) = part {
                 answer = bytes.get(HEADER..).unwrap_or_default().to_vec();
             }
             true
@@ -196,23 +196,23 @@ impl Socket {
     }
 
     /// Dumps all objects that the message asks for, each without its header.
-    pub(super) fn dump_raw(&mut self, message: &Raw) -> io::Result<Vec<Vec<u8>>> {
-        for _ in 0..DUMPS {
-            let Raw { kind, flags, body } = message;
+    pub(super) fn dump_raw(&mut self, message: &RawMessage) -> io::Result<Vec<Vec<u8>>> {
+        for _ in 0..MAX_DUMP_ATTEMPTS {
+            let RawMessage { kind, flags, body } = message;
             let flags = flags | NLM_F_DUMP;
-            let bytes = self.numbered_raw(Raw { kind: *kind, flags, body: body.clone() });
+            let bytes = self.encode_raw(RawMessage { kind: *kind, flags, body: body.clone() });
             self.send(&bytes)?;
-            let (mut found, mut kept, mut torn) = (Vec::new(), 0_usize, false);
+            let (mut found, mut kept, mut inconsistent) = (Vec::new(), 0_usize, false);
             self.receive(self.sequence, |part| {
                 match part {
-                    Part::Message(bytes) => {
+                    ResponsePart::Message(bytes) => {
                         kept = kept.saturating_add(bytes.len());
                         if kept <= MAX_DUMP {
                             found.push(bytes.get(HEADER..).unwrap_or_default().to_vec());
                         }
                     }
-                    Part::Torn => torn = true,
-                    Part::End => return true,
+                    ResponsePart::Inconsistent => inconsistent = true,
+                    ResponsePart::End => return true,
                 }
                 false
             })?;
@@ -222,7 +222,7 @@ impl Socket {
                     "the kernel's netlink response is too large",
                 ));
             }
-            if !torn {
+            if !inconsistent {
                 return Ok(found);
             }
         }
@@ -236,26 +236,26 @@ impl Socket {
     /// may be missed.
     pub(super) fn stream_raw(
         &mut self,
-        message: Raw,
+        message: RawMessage,
         mut take: impl FnMut(&[u8]),
     ) -> io::Result<()> {
         let flags = message.flags | NLM_F_DUMP;
-        let bytes = self.numbered_raw(Raw { flags, ..message });
+        let bytes = self.encode_raw(RawMessage { flags, ..message });
         self.send(&bytes)?;
         self.receive(self.sequence, |part| match part {
-            Part::Message(bytes) => {
+            ResponsePart::Message(bytes) => {
                 take(bytes.get(HEADER..).unwrap_or_default());
                 false
             }
-            Part::Torn => false,
-            Part::End => true,
+            ResponsePart::Inconsistent => false,
+            ResponsePart::End => true,
         })
     }
 
     /// Returns the queued notifications without their headers. Never blocks.
     pub(super) fn pending(&self) -> io::Result<Vec<Vec<u8>>> {
-        let (mut buffer, mut all, mut kept) = (vec![0; ROOM], Vec::new(), 0);
-        while kept < QUEUE {
+        let (mut buffer, mut all, mut kept) = (vec![0; READ_BUFFER_BYTES], Vec::new(), 0);
+        while kept < SOCKET_BUFFER_BYTES {
             let length = match recv(self.fd.as_raw_fd(), &mut buffer, MsgFlags::MSG_DONTWAIT) {
                 Err(Errno::EAGAIN) => break,
                 length => length?,
@@ -271,7 +271,7 @@ impl Socket {
     }
 
     /// Makes several changes as one transaction. The first and the last message begin and end it.
-    pub(super) fn transact(&mut self, mut messages: Vec<Raw>) -> io::Result<()> {
+    pub(super) fn transact(&mut self, mut messages: Vec<RawMessage>) -> io::Result<()> {
         let first = self.sequence.wrapping_add(1);
         // The last change is acknowledged: older kernels don't acknowledge the message that ends the transaction.
         let last = messages.len().saturating_sub(2);
@@ -280,49 +280,49 @@ impl Socket {
         }
         let mut bytes = Vec::new();
         for message in messages {
-            bytes.extend(self.numbered_raw(message));
+            bytes.extend(self.encode_raw(message));
         }
-        if bytes.len() > QUEUE {
+        if bytes.len() > SOCKET_BUFFER_BYTES {
             // A transaction is one send, which has to fit the send buffer.
             setsockopt(&self.fd, sockopt::SndBufForce, &bytes.len().saturating_mul(2))?;
         }
         self.send(&bytes)?;
-        let mut went = Ok(());
+        let mut result = Ok(());
         self.messages(|header, message| {
-            let place = usize::try_from(header.sequence_number.wrapping_sub(first));
-            let place = place.ok().filter(|place| *place <= last);
-            let (NLMSG_ERROR, Some(place)) = (header.message_type, place) else {
+            let index = usize::try_from(header.sequence_number.wrapping_sub(first));
+            let index = index.ok().filter(|index| *index <= last);
+            let (NLMSG_ERROR, Some(index)) = (header.message_type, index) else {
                 return ControlFlow::Continue(());
             };
             let error = error_of(message);
             // The first message is only answered if the whole transaction failed.
-            let end = place == last || (place == 0 && error.is_some());
-            if let (Ok(()), Some(error)) = (&went, error) {
-                went = Err(error);
+            let end = index == last || (index == 0 && error.is_some());
+            if let (Ok(()), Some(error)) = (&result, error) {
+                result = Err(error);
             }
             if end { ControlFlow::Break(Ok(())) } else { ControlFlow::Continue(()) }
         })?;
-        went
+        result
     }
 
     /// Sends many independent changes, [`BATCH`] at most; returns the errors.
-    pub(super) fn batch_raw(&mut self, messages: Vec<Raw>) -> io::Result<Vec<io::Error>> {
+    pub(super) fn batch_raw(&mut self, messages: Vec<RawMessage>) -> io::Result<Vec<io::Error>> {
         let first = self.sequence.wrapping_add(1);
         let last = messages.len().saturating_sub(1);
         let mut bytes = Vec::new();
-        for (place, mut message) in messages.into_iter().enumerate() {
-            if place == last {
+        for (index, mut message) in messages.into_iter().enumerate() {
+            if index == last {
                 message.flags |= NLM_F_ACK;
             }
-            bytes.extend(self.numbered_raw(message));
+            bytes.extend(self.encode_raw(message));
         }
         self.send(&bytes)?;
         self.failures(first, last).map(|failed| failed.into_iter().map(|(_, e)| e).collect())
     }
 
-    fn numbered_raw(&mut self, message: Raw) -> Vec<u8> {
+    fn encode_raw(&mut self, message: RawMessage) -> Vec<u8> {
         self.sequence = self.sequence.wrapping_add(1);
-        let Raw { kind, flags, body } = message;
+        let RawMessage { kind, flags, body } = message;
         let length = u32::try_from(HEADER.saturating_add(body.len())).unwrap_or(u32::MAX);
         let mut bytes = length.to_ne_bytes().to_vec();
         bytes.extend(kind.to_ne_bytes());
@@ -335,7 +335,7 @@ impl Socket {
         bytes
     }
 
-    fn numbered(&mut self, message: RouteNetlinkMessage, flags: u16) -> Vec<u8> {
+    fn encode(&mut self, message: RouteNetlinkMessage, flags: u16) -> Vec<u8> {
         self.sequence = self.sequence.wrapping_add(1);
         let mut header = NetlinkHeader::default();
         header.flags = flags;
@@ -355,21 +355,25 @@ impl Socket {
     }
 
     /// Reads the answers to one request until `enough` returns true.
-    fn receive(&self, sequence: u32, mut enough: impl FnMut(Part<'_>) -> bool) -> io::Result<()> {
+    fn receive(
+        &self,
+        sequence: u32,
+        mut enough: impl FnMut(ResponsePart<'_>) -> bool,
+    ) -> io::Result<()> {
         self.messages(|header, message| {
             if header.sequence_number != sequence {
                 return ControlFlow::Continue(());
             }
             if header.flags & NLM_F_DUMP_INTR != 0 {
-                enough(Part::Torn);
+                enough(ResponsePart::Inconsistent);
             }
             let end = match header.message_type {
                 NLMSG_ERROR => match error_of(message) {
                     Some(error) => return ControlFlow::Break(Err(error)),
-                    None => enough(Part::End),
+                    None => enough(ResponsePart::End),
                 },
-                NLMSG_DONE => enough(Part::End),
-                _ => enough(Part::Message(message)),
+                NLMSG_DONE => enough(ResponsePart::End),
+                _ => enough(ResponsePart::Message(message)),
             };
             if end { ControlFlow::Break(Ok(())) } else { ControlFlow::Continue(()) }
         })
@@ -380,7 +384,7 @@ impl Socket {
         &self,
         mut take: impl FnMut(&NetlinkHeader, &[u8]) -> ControlFlow<io::Result<()>>,
     ) -> io::Result<()> {
-        let mut buffer = vec![0; ROOM];
+        let mut buffer = vec![0; READ_BUFFER_BYTES];
         loop {
             let length = recv(self.fd.as_raw_fd(), &mut buffer, MsgFlags::empty())?;
             let mut rest = buffer.get(..length).unwrap_or_default();
@@ -395,11 +399,11 @@ impl Socket {
 }
 
 /// One item of a response.
-enum Part<'a> {
+enum ResponsePart<'a> {
     /// A whole message, with its header.
     Message(&'a [u8]),
     /// Objects changed during the dump, which may be inconsistent.
-    Torn,
+    Inconsistent,
     /// No message follows.
     End,
 }
@@ -424,7 +428,7 @@ fn error_of(message: &[u8]) -> Option<io::Error> {
 }
 
 /// Decodes a message of rtnetlink; `None` if its type is unknown.
-fn inner(bytes: &[u8]) -> Option<RouteNetlinkMessage> {
+fn decode(bytes: &[u8]) -> Option<RouteNetlinkMessage> {
     match NetlinkMessage::deserialize(bytes).ok()?.payload {
         NetlinkPayload::InnerMessage(message) => Some(message),
         _ => None,

@@ -28,7 +28,7 @@ use nix::libc::{ENODEV, ENOENT, EOPNOTSUPP};
 use super::{
     forwarding::read_number,
     generic, nets,
-    socket::{Raw, Socket},
+    socket::{RawMessage, Socket},
     write,
 };
 
@@ -135,7 +135,7 @@ impl WireGuardLink {
                 Attribute::ListenPort(setup.port),
             ])?;
         }
-        let asked = self.route.ask(RouteNetlinkMessage::GetLink(named(None)), NLM_F_REQUEST)?;
+        let asked = self.route.request(RouteNetlinkMessage::GetLink(named(None)), NLM_F_REQUEST)?;
         let Some(RouteNetlinkMessage::NewLink(link)) = asked else {
             return Err(io::ErrorKind::InvalidData.into());
         };
@@ -158,15 +158,15 @@ impl WireGuardLink {
         let wanted =
             [addresses.cluster(), addresses.link()].map(|at| IpNet::new_assert(at.into(), length));
         let all = nets::addresses(&mut self.route)?.into_iter();
-        let there: BTreeSet<IpNet> =
+        let current: BTreeSet<IpNet> =
             all.filter(|(link, _)| link.as_str() == LINK).map(|(_, net)| net).collect();
         let message = |net: &IpNet| write::address(index, net.addr(), net.prefix_len());
         // Remove before adding, because removing a subnet's primary address also removes its secondary
         // addresses.
-        for stale in there.iter().filter(|net| !wanted.contains(net)) {
+        for stale in current.iter().filter(|net| !wanted.contains(net)) {
             self.change(RouteNetlinkMessage::DelAddress(message(stale)), 0)?;
         }
-        for missing in wanted.iter().filter(|net| !there.contains(net)) {
+        for missing in wanted.iter().filter(|net| !current.contains(net)) {
             self.change(RouteNetlinkMessage::NewAddress(message(missing)), NLM_F_CREATE)?;
         }
         Ok(())
@@ -189,7 +189,7 @@ impl WireGuardLink {
         let replace = PeerAttribute::Flags(WireguardPeerFlags::ReplaceAllowedIps);
         attributes.extend(change.replaces_allowed.then_some(replace));
         let allowed = |some: &[Ipv4Addr]| {
-            PeerAttribute::AllowedIps(some.iter().copied().map(alone).collect())
+            PeerAttribute::AllowedIps(some.iter().copied().map(single_address).collect())
         };
         let mut chunks = change.allowed.chunks(MAX_ALLOWED);
         attributes.extend(chunks.next().map(allowed));
@@ -210,7 +210,7 @@ impl WireGuardLink {
     }
 
     fn change(&mut self, message: RouteNetlinkMessage, flags: u16) -> io::Result<()> {
-        self.route.ask(message, NLM_F_REQUEST | NLM_F_ACK | flags).map(drop)
+        self.route.request(message, NLM_F_REQUEST | NLM_F_ACK | flags).map(drop)
     }
 
     fn set_peer(&mut self, Key(key): Key, mut attributes: Vec<PeerAttribute>) -> io::Result<()> {
@@ -220,10 +220,12 @@ impl WireGuardLink {
 
     fn set(&mut self, attributes: Vec<Attribute>) -> io::Result<()> {
         let message = self.message(WireguardCmd::SetDevice, attributes);
-        self.generic.ask_raw(Raw { flags: message.flags | NLM_F_ACK, ..message }).map(drop)
+        self.generic
+            .request_raw(RawMessage { flags: message.flags | NLM_F_ACK, ..message })
+            .map(drop)
     }
 
-    fn message(&self, command: WireguardCmd, mut attributes: Vec<Attribute>) -> Raw {
+    fn message(&self, command: WireguardCmd, mut attributes: Vec<Attribute>) -> RawMessage {
         attributes.push(Attribute::IfName(LINK.to_owned()));
         let mut bytes = vec![0; attributes.as_slice().buffer_len()];
         attributes.as_slice().emit(&mut bytes);
@@ -242,7 +244,7 @@ fn named(more: Option<LinkAttribute>) -> LinkMessage {
     message
 }
 
-fn alone(address: Ipv4Addr) -> WireguardAllowedIp {
+fn single_address(address: Ipv4Addr) -> WireguardAllowedIp {
     let family = IpAttribute::Family(WireguardAddressFamily::Ipv4);
     WireguardAllowedIp(vec![family, IpAttribute::IpAddr(address.into()), IpAttribute::Cidr(32)])
 }

@@ -173,19 +173,19 @@ pub(super) fn change(index: u32, change: &LinkChange, bridge: Option<u32>) -> Op
         }
         // Replacing an IPv4 route would overwrite another program's with the same destination and metric, so ours is
         // put in front of it. IPv6 would merge the two into one multipath route, so ours have a metric of their own.
-        LinkChange::PutRoute(way) => {
-            let flags = if way.to.addr().is_ipv4() { NLM_F_CREATE } else { replace };
-            (RouteNetlinkMessage::NewRoute(route(index, way)), flags)
+        LinkChange::PutRoute(spec) => {
+            let flags = if spec.to.addr().is_ipv4() { NLM_F_CREATE } else { replace };
+            (RouteNetlinkMessage::NewRoute(route(index, spec)), flags)
         }
         LinkChange::Restore(lost) => restore(index, *lost),
-        LinkChange::RemoveRoute(way) => (RouteNetlinkMessage::DelRoute(route(index, way)), 0),
-        LinkChange::PutFdbRemote(mac, to) => put(tunnel(index, *mac, Some(*to))),
-        LinkChange::RemoveFdbRemote(mac) => take(tunnel(index, *mac, None)),
-        LinkChange::PutFdbLocal(mac) => put(station(index, *mac)),
-        LinkChange::RemoveFdbLocal(mac) => take(station(index, *mac)),
-        LinkChange::PutNeighbour(address, mac) => put(neighbour(index, *address, Some(*mac))),
-        LinkChange::RemoveNeighbour(address) => take(neighbour(index, *address, None)),
-        LinkChange::CorrectNeighbour(address, mac) => learnt(index, *address, *mac),
+        LinkChange::RemoveRoute(spec) => (RouteNetlinkMessage::DelRoute(route(index, spec)), 0),
+        LinkChange::PutFdbRemote(mac, to) => put_entry(remote_fdb_entry(index, *mac, Some(*to))),
+        LinkChange::RemoveFdbRemote(mac) => delete_entry(remote_fdb_entry(index, *mac, None)),
+        LinkChange::PutFdbLocal(mac) => put_entry(local_fdb_entry(index, *mac)),
+        LinkChange::RemoveFdbLocal(mac) => delete_entry(local_fdb_entry(index, *mac)),
+        LinkChange::PutNeighbour(address, mac) => put_entry(neighbour(index, *address, Some(*mac))),
+        LinkChange::RemoveNeighbour(address) => delete_entry(neighbour(index, *address, None)),
+        LinkChange::CorrectNeighbour(address, mac) => update_dynamic_entry(index, *address, *mac),
     })
 }
 
@@ -243,21 +243,21 @@ pub(super) fn address(index: u32, address: IpAddr, prefix_len: u8) -> AddressMes
     message
 }
 
-pub(super) fn route(index: u32, way: &Route) -> RouteMessage {
+pub(super) fn route(index: u32, spec: &Route) -> RouteMessage {
     let mut message = RouteMessage::default();
     let header = &mut message.header;
-    header.address_family = family_of(way.to.addr()).0;
-    header.destination_prefix_length = way.to.prefix_len();
+    header.address_family = family_of(spec.to.addr()).0;
+    header.destination_prefix_length = spec.to.prefix_len();
     header.table = RouteHeader::RT_TABLE_MAIN;
     header.protocol = RouteProtocol::Other(PROTOCOL);
-    header.scope = if way.via.is_some() { RouteScope::Universe } else { RouteScope::Link };
+    header.scope = if spec.via.is_some() { RouteScope::Universe } else { RouteScope::Link };
     header.kind = RouteType::Unicast;
-    if way.to.prefix_len() > 0 {
-        message.attributes.push(RouteAttribute::Destination(route_address(way.to.addr())));
+    if spec.to.prefix_len() > 0 {
+        message.attributes.push(RouteAttribute::Destination(route_address(spec.to.addr())));
     }
-    message.attributes.extend(way.via.map(|via| RouteAttribute::Gateway(route_address(via))));
+    message.attributes.extend(spec.via.map(|via| RouteAttribute::Gateway(route_address(via))));
     message.attributes.push(RouteAttribute::Oif(index));
-    message.attributes.push(RouteAttribute::Priority(way.metric));
+    message.attributes.push(RouteAttribute::Priority(spec.metric));
     message
 }
 
@@ -297,7 +297,7 @@ fn entry(index: u32, family: AddressFamily, state: NeighbourState) -> NeighbourM
     message
 }
 
-fn tunnel(index: u32, mac: Mac, to: Option<IpAddr>) -> NeighbourMessage {
+fn remote_fdb_entry(index: u32, mac: Mac, to: Option<IpAddr>) -> NeighbourMessage {
     let mut message = entry(index, AddressFamily::Bridge, NeighbourState::Other(STATIC));
     message.header.flags |= NeighbourFlags::Own;
     message.attributes.push(NeighbourAttribute::LinkLayerAddress(mac.0.to_vec()));
@@ -305,7 +305,7 @@ fn tunnel(index: u32, mac: Mac, to: Option<IpAddr>) -> NeighbourMessage {
     message
 }
 
-fn station(index: u32, mac: Mac) -> NeighbourMessage {
+fn local_fdb_entry(index: u32, mac: Mac) -> NeighbourMessage {
     let mut message = entry(index, AddressFamily::Bridge, NeighbourState::Other(STATIC));
     message.header.flags |= NeighbourFlags::Controller;
     message.attributes.push(NeighbourAttribute::LinkLayerAddress(mac.0.to_vec()));
@@ -320,7 +320,7 @@ fn neighbour(index: u32, address: IpAddr, mac: Option<Mac>) -> NeighbourMessage 
 }
 
 /// Updates the MAC of a dynamic neighbour entry, if it exists. The entry continues to age.
-fn learnt(index: u32, address: IpAddr, mac: Mac) -> Request {
+fn update_dynamic_entry(index: u32, address: IpAddr, mac: Mac) -> Request {
     let mut message = neighbour(index, address, Some(mac));
     message.header.state = NeighbourState::Stale;
     message.header.flags = NeighbourFlags::empty();
@@ -334,10 +334,10 @@ pub(super) fn neighbour_address(address: IpAddr) -> NeighbourAddress {
     }
 }
 
-fn put(message: NeighbourMessage) -> Request {
+fn put_entry(message: NeighbourMessage) -> Request {
     (RouteNetlinkMessage::NewNeighbour(message), NLM_F_CREATE | NLM_F_REPLACE)
 }
 
-fn take(message: NeighbourMessage) -> Request {
+fn delete_entry(message: NeighbourMessage) -> Request {
     (RouteNetlinkMessage::DelNeighbour(message), 0)
 }

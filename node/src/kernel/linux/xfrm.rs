@@ -32,14 +32,14 @@ use nix::{
 
 use super::{
     namespace::inside,
-    socket::{BATCH, Raw, Socket},
+    socket::{BATCH, RawMessage, Socket},
 };
 
 /// AES-GCM for ESP (RFC 4106): its name in the kernel, and the bits of its integrity check.
 const ALGORITHM: &[u8] = b"rfc4106(gcm(aes))";
-const CHECK_BITS: u32 = 128;
+const ICV_BITS: u32 = 128;
 /// The replay window, in words of 32 packets: several processors send and receive, so packets overtake one another.
-const WINDOW: u32 = 32;
+const REPLAY_WINDOW_WORDS: u32 = 32;
 
 /// A handle to the host's IPsec state.
 #[derive(Clone, Debug)]
@@ -63,7 +63,8 @@ impl Xfrm {
     /// The kernel can't be read.
     pub fn look(&self) -> io::Result<Seen> {
         let mut socket = inside(&self.host, Socket::xfrm)??;
-        let mut all = |kind| socket.dump_raw(&Raw { kind, flags: NLM_F_REQUEST, body: Vec::new() });
+        let mut all =
+            |kind| socket.dump_raw(&RawMessage { kind, flags: NLM_F_REQUEST, body: Vec::new() });
         // Messages that are too short to decode are not ours.
         let associations = all(XFRM_MSG_GETSA)?;
         let associations = associations.iter().filter(|body| body.len() >= XFRM_USER_SA_INFO_LEN);
@@ -85,14 +86,14 @@ impl Xfrm {
     /// Returns the first error. The other changes are still applied.
     pub fn act(&self, changes: &[IpsecChange]) -> io::Result<()> {
         let mut socket = inside(&self.host, Socket::xfrm)??;
-        let mut went = Ok(());
+        let mut result = Ok(());
         for part in changes.chunks(BATCH) {
             let failed = socket.batch_raw(part.iter().map(request).collect())?;
             let gone = [Errno::ESRCH, Errno::ENOENT].map(|code| Some(code as i32));
             let real = failed.into_iter().find(|error| !gone.contains(&error.raw_os_error()));
-            went = went.and(real.map_or(Ok(()), Err));
+            result = result.and(real.map_or(Ok(()), Err));
         }
-        went
+        result
     }
 }
 
@@ -121,7 +122,7 @@ pub(super) fn can_encrypt(namespace: File, underlay: Family) -> bool {
     Xfrm { host: Arc::new(namespace) }.act(&[tried]).is_ok()
 }
 
-fn request(change: &IpsecChange) -> Raw {
+fn request(change: &IpsecChange) -> RawMessage {
     let (message, flags) = match change {
         // An update also works if another program removed only one of the two policies.
         IpsecChange::AddPolicy(policy) => (XfrmMessage::UpdatePolicy(policy_message(*policy)), 0),
@@ -151,7 +152,7 @@ fn request(change: &IpsecChange) -> Raw {
     };
     let mut body = vec![0; NetlinkSerializable::buffer_len(&message)];
     message.serialize(&mut body);
-    Raw { kind: message.message_type(), flags: flags | NLM_F_REQUEST, body }
+    RawMessage { kind: message.message_type(), flags: flags | NLM_F_REQUEST, body }
 }
 
 /// Builds a policy that requires ESP in transport mode, or that blocks packets which don't come from a
@@ -212,11 +213,11 @@ fn association_message(association: &Association, key: &Key, nth: u32) -> state:
     }
     let alg_key = key.0.to_vec();
     let alg_key_len = u32::try_from(alg_key.len() * 8).unwrap_or(u32::MAX);
-    let algorithm = AlgAead { alg_name, alg_key_len, alg_icv_len: CHECK_BITS, alg_key };
+    let algorithm = AlgAead { alg_name, alg_key_len, alg_icv_len: ICV_BITS, alg_key };
     let window = ReplayEsn {
-        bmp_len: WINDOW,
-        replay_window: WINDOW * 32,
-        bmp: vec![0; WINDOW as usize],
+        bmp_len: REPLAY_WINDOW_WORDS,
+        replay_window: REPLAY_WINDOW_WORDS * 32,
+        bmp: vec![0; REPLAY_WINDOW_WORDS as usize],
         ..ReplayEsn::default()
     };
     let nlas = vec![XfrmAttrs::EncryptionAlgAead(algorithm), XfrmAttrs::ReplayStateEsn(window)];

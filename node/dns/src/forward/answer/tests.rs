@@ -13,7 +13,7 @@ use crate::wire::{Via, plain, text::Text};
 
 /// An answer of this size.
 pub(in crate::forward) fn answer(bytes: usize, ttl: u32) -> Answer {
-    Answer { wire: vec![0; bytes], ttl, most: MAX_TTL }
+    Answer { wire: vec![0; bytes], ttl, max_ttl: MAX_TTL }
 }
 
 fn name(text: &str) -> Name {
@@ -46,12 +46,12 @@ fn response(code: ResponseCode, answers: Vec<Record>, authorities: Vec<Record>) 
     message
 }
 
-fn looked(message: &Message) -> Parsed {
+fn parsed(message: &Message) -> Parsed {
     parse(&query(), 9, &message.to_vec().unwrap())
 }
 
 fn ttl(message: &Message) -> u32 {
-    match looked(message) {
+    match parsed(message) {
         Parsed::Answer(answer) => answer.ttl,
         other => panic!("{other:?}"),
     }
@@ -94,7 +94,7 @@ fn other_messages_are_strays() {
     others[3].queries.clear();
     others[4].metadata.message_type = MessageType::Query;
     for other in &others {
-        assert_eq!(looked(other), Parsed::Stray);
+        assert_eq!(parsed(other), Parsed::Stray);
     }
     for length in 0..bytes.len() {
         assert_eq!(parse(&query(), 9, &bytes[..length]), Parsed::Stray);
@@ -111,29 +111,29 @@ fn other_messages_are_strays() {
 fn letters_do_not_matter() {
     let mut other = response(ResponseCode::NoError, vec![address(60)], vec![]);
     other.queries[0].name = name("A.eXample.");
-    assert!(matches!(looked(&other), Parsed::Answer(_)));
+    assert!(matches!(parsed(&other), Parsed::Answer(_)));
 }
 
 #[test]
 fn an_answer_has_a_bound_of_records() {
     let of = |count| response(ResponseCode::NoError, vec![address(60); count], vec![]);
-    assert!(matches!(looked(&of(MAX_RECORDS)), Parsed::Answer(_)));
-    assert_eq!(looked(&of(MAX_RECORDS + 1)), Parsed::Stray);
+    assert!(matches!(parsed(&of(MAX_RECORDS)), Parsed::Answer(_)));
+    assert_eq!(parsed(&of(MAX_RECORDS + 1)), Parsed::Stray);
 }
 
 #[test]
 fn refusals_and_cut_answers_are_told_apart() {
-    let of = |code| looked(&response(code, vec![], vec![]));
+    let of = |code| parsed(&response(code, vec![], vec![]));
     for code in [ResponseCode::ServFail, ResponseCode::Refused, ResponseCode::NotAuth] {
         assert_eq!(of(code), Parsed::Refused { form: false });
     }
     assert_eq!(of(ResponseCode::FormErr), Parsed::Refused { form: true });
     let mut extended = response(ResponseCode::BADVERS, vec![], vec![]);
     extended.set_edns(Edns::new());
-    assert_eq!(looked(&extended), Parsed::Refused { form: false });
+    assert_eq!(parsed(&extended), Parsed::Refused { form: false });
     let mut cut = response(ResponseCode::NoError, vec![address(60)], vec![]);
     cut.metadata.truncation = true;
-    assert_eq!(looked(&cut), Parsed::Truncated);
+    assert_eq!(parsed(&cut), Parsed::Truncated);
     // Some servers truncate without correcting the record counts.
     let bytes = cut.to_vec().unwrap();
     assert_eq!(parse(&query(), 9, &bytes[..bytes.len() - 5]), Parsed::Truncated);
@@ -151,9 +151,9 @@ fn a_refusal_needs_no_question() {
 #[test]
 fn answers_of_a_fallback_upstream_are_cached_briefly() {
     let message = response(ResponseCode::NoError, vec![address(60)], vec![]);
-    let Parsed::Answer(answer) = looked(&message) else { panic!("an answer") };
+    let Parsed::Answer(answer) = parsed(&message) else { panic!("an answer") };
     let now = Instant::now();
-    let found = QuestionResult::new(answer.of_another(), now);
+    let found = QuestionResult::new(answer.into_fallback(), now);
     assert_eq!(found.ends(), Some(now + FAILURE_LIFE));
     let mut out = Vec::new();
     found.write_response(&asked(false), now, &mut out);
@@ -177,19 +177,19 @@ fn a_kept_answer_grows_old_and_is_the_clients_own() {
     let mut message = response(ResponseCode::NoError, vec![address(60)], vec![]);
     message.metadata.authentic_data = true;
     message.set_edns(Edns::new());
-    let Parsed::Answer(answer) = looked(&message) else { panic!("an answer") };
+    let Parsed::Answer(answer) = parsed(&message) else { panic!("an answer") };
     let now = Instant::now();
     let found = QuestionResult::new(answer, now);
     assert_eq!(found.ends(), Some(now + Duration::from_mins(1)));
     for (cares, age_ms, left) in [(true, 0, 60), (false, 1_999, 59), (true, 59_999, 1)] {
         let mut out = Vec::new();
         found.write_response(&asked(cares), now + Duration::from_millis(age_ms), &mut out);
-        let told = Message::from_vec(&out).unwrap();
-        assert_eq!((told.metadata.id, told.answers[0].ttl), (5, left));
-        assert_eq!(told.queries[0].name.to_ascii(), "A.Example.");
-        assert!(told.metadata.recursion_available && !told.metadata.authoritative);
-        assert_eq!(told.metadata.authentic_data, cares);
-        assert_eq!(told.edns.map(|edns| edns.max_payload()), cares.then_some(UDP_SIZE));
+        let reply = Message::from_vec(&out).unwrap();
+        assert_eq!((reply.metadata.id, reply.answers[0].ttl), (5, left));
+        assert_eq!(reply.queries[0].name.to_ascii(), "A.Example.");
+        assert!(reply.metadata.recursion_available && !reply.metadata.authoritative);
+        assert_eq!(reply.metadata.authentic_data, cares);
+        assert_eq!(reply.edns.map(|edns| edns.max_payload()), cares.then_some(UDP_SIZE));
     }
 }
 
@@ -200,8 +200,8 @@ fn a_failure_is_told_and_kept_for_a_moment() {
     assert_eq!(found.ends(), Some(now + FAILURE_LIFE));
     let mut out = Vec::new();
     found.write_response(&asked(true), now, &mut out);
-    let told = Message::from_vec(&out).unwrap();
-    assert_eq!(told.metadata.response_code, ResponseCode::ServFail);
+    let reply = Message::from_vec(&out).unwrap();
+    assert_eq!(reply.metadata.response_code, ResponseCode::ServFail);
     assert_eq!(out[out.len() - 2..], [0, 23]);
 }
 
@@ -210,7 +210,7 @@ fn unknown_record_types_pass_unchanged() {
     let odd =
         RData::Unknown { code: RecordType::Unknown(65_280), rdata: NULL::with(vec![1, 2, 3]) };
     let message = response(ResponseCode::NoError, vec![address(9), record(9, odd.clone())], vec![]);
-    let Parsed::Answer(answer) = looked(&message) else { panic!("an answer") };
+    let Parsed::Answer(answer) = parsed(&message) else { panic!("an answer") };
     let mut out = Vec::new();
     let now = Instant::now();
     QuestionResult::new(answer, now).write_response(&asked(false), now, &mut out);

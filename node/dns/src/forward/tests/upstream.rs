@@ -19,7 +19,7 @@ use tokio::{
 use crate::wire::Via;
 
 /// A query as received by the upstream.
-pub(super) struct Heard {
+pub(super) struct ReceivedQuery {
     pub(super) via: Via,
     pub(super) message: Message,
     pub(super) from: SocketAddr,
@@ -27,7 +27,7 @@ pub(super) struct Heard {
     pub(super) number: usize,
 }
 
-impl Heard {
+impl ReceivedQuery {
     pub(super) fn name(&self) -> String {
         self.message.queries[0].name.to_ascii()
     }
@@ -50,7 +50,7 @@ impl Heard {
 }
 
 /// The messages that the upstream sends for a query.
-type Answers = Arc<dyn Fn(&Heard) -> Vec<Vec<u8>> + Send + Sync>;
+type Answers = Arc<dyn Fn(&ReceivedQuery) -> Vec<Vec<u8>> + Send + Sync>;
 
 /// A running upstream, stopped when it is dropped.
 pub(super) struct Upstream {
@@ -69,7 +69,7 @@ struct Seen {
 impl Upstream {
     /// Starts an upstream that sends these messages for each query.
     pub(super) async fn start(
-        answers: impl Fn(&Heard) -> Vec<Vec<u8>> + Send + Sync + 'static,
+        answers: impl Fn(&ReceivedQuery) -> Vec<Vec<u8>> + Send + Sync + 'static,
     ) -> Self {
         // The port must be free for UDP and TCP.
         let (udp, tcp) = loop {
@@ -89,7 +89,7 @@ impl Upstream {
 
     /// An upstream that answers every query with one address.
     pub(super) async fn honest() -> Self {
-        Self::start(|heard| vec![heard.addresses(1).to_vec().unwrap()]).await
+        Self::start(|received| vec![received.addresses(1).to_vec().unwrap()]).await
     }
 
     /// An upstream that denies every name.
@@ -99,10 +99,10 @@ impl Upstream {
 
     /// An upstream that returns this code for some names, and an address for the others.
     pub(super) async fn saying(code: ResponseCode, of: fn(&str) -> bool) -> Self {
-        Self::start(move |heard| {
-            let mut answer = heard.addresses(1);
-            if of(&heard.name()) {
-                answer = heard.empty();
+        Self::start(move |received| {
+            let mut answer = received.addresses(1);
+            if of(&received.name()) {
+                answer = received.empty();
                 answer.metadata.response_code = code;
             }
             vec![answer.to_vec().unwrap()]
@@ -127,22 +127,22 @@ impl Upstream {
     }
 }
 
-fn hear(seen: &Mutex<Seen>, via: Via, bytes: &[u8], from: SocketAddr) -> Heard {
+fn record_query(seen: &Mutex<Seen>, via: Via, bytes: &[u8], from: SocketAddr) -> ReceivedQuery {
     let message = Message::from_vec(bytes).unwrap();
     let mut seen = seen.lock().unwrap();
     let number = seen.count;
     seen.count += usize::from(!message.queries[0].name.is_root());
     seen.ids.insert(message.metadata.id);
     seen.ports.insert(from.port());
-    Heard { via, message, from, number }
+    ReceivedQuery { via, message, from, number }
 }
 
 async fn over_udp(socket: UdpSocket, seen: Arc<Mutex<Seen>>, answers: Answers) {
     let mut buffer = [0; 4_096];
     loop {
         let Ok((length, from)) = socket.recv_from(&mut buffer).await else { continue };
-        let heard = hear(&seen, Via::Udp, &buffer[..length], from);
-        for answer in answers(&heard) {
+        let received = record_query(&seen, Via::Udp, &buffer[..length], from);
+        for answer in answers(&received) {
             let _ = socket.send_to(&answer, from).await;
         }
     }
@@ -156,8 +156,8 @@ async fn over_tcp(listener: TcpListener, seen: Arc<Mutex<Seen>>, answers: Answer
         if stream.read_exact(&mut bytes).await.is_err() {
             continue;
         }
-        let heard = hear(&seen, Via::Tcp, &bytes, from);
-        for answer in answers(&heard) {
+        let received = record_query(&seen, Via::Tcp, &bytes, from);
+        for answer in answers(&received) {
             let length = u16::try_from(answer.len()).unwrap().to_be_bytes();
             let _ = stream.write_all(&[&length, &answer[..]].concat()).await;
         }

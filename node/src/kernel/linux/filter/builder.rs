@@ -16,7 +16,7 @@ use super::{
 };
 use crate::kernel::linux::{
     attributes::Attributes,
-    socket::{Raw, Socket},
+    socket::{RawMessage, Socket},
 };
 
 /// The register that matches and port rewrites use.
@@ -95,7 +95,7 @@ impl RuleBuilder {
 pub(super) struct Transaction {
     family: u8,
     table: &'static str,
-    messages: Vec<Raw>,
+    messages: Vec<RawMessage>,
 }
 
 impl Transaction {

@@ -10,7 +10,7 @@ use super::{
     numbers::{self, GETSETELEM, data, dynset, expr},
 };
 use crate::kernel::linux::{
-    attributes::{Attributes, Read},
+    attributes::{AttributeReader, Attributes},
     socket::Socket,
 };
 
@@ -19,7 +19,7 @@ pub(super) const CHAIN: &str = "count";
 /// Maximum number of keys per set. Packets with additional keys are not counted.
 const MAX_KEYS: u32 = 65_535;
 /// Idle time after which a key expires, in milliseconds.
-const MEMORY_MS: u64 = 60_000;
+const KEY_TIMEOUT_MS: u64 = 60_000;
 
 fn new() -> Attributes {
     Attributes::default()
@@ -36,7 +36,7 @@ pub(super) fn set(table: &str, name: &str, id: u32, length: u32) -> Attributes {
         .number(set::KEY_LEN, length)
         .number(set::ID, id)
         .nest(set::DESCRIPTION, new().number(set::SIZE, MAX_KEYS))
-        .bytes(set::TIMEOUT, &MEMORY_MS.to_be_bytes())
+        .bytes(set::TIMEOUT, &KEY_TIMEOUT_MS.to_be_bytes())
 }
 
 /// Loads header bytes into a register, given by its kernel number.
@@ -68,7 +68,7 @@ pub(super) fn read(
 ) -> io::Result<()> {
     use numbers::set;
     let which = new().text(set::LIST_TABLE, table).text(set::LIST_SET, name);
-    let mut counted = |element: Read<'_>| {
+    let mut counted = |element: AttributeReader<'_>| {
         let key = element.nested(set::ELEM_KEY)?.get(data::VALUE)?;
         let counter = element.nested(set::ELEM_EXPRESSION)?.nested(expr::DATA)?;
         let number = |kind| counter.get(kind)?.try_into().ok().map(u64::from_be_bytes);
@@ -77,8 +77,8 @@ pub(super) fn read(
     };
     socket.stream_raw(message(GETSETELEM, 0, family, &which.end()), |part| {
         let list = body(part).and_then(|read| read.nested(set::LIST_ELEMENTS));
-        for (_, element) in list.into_iter().flat_map(Read::all) {
-            counted(Read(element));
+        for (_, element) in list.into_iter().flat_map(AttributeReader::all) {
+            counted(AttributeReader(element));
         }
     })
 }

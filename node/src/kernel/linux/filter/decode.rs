@@ -13,13 +13,13 @@ use super::{
     encode::{length_of, number_of, type_of},
     numbers::{LIST_ELEM, NETDEV, chain, data, expr, object, rule, set, verdict},
 };
-use crate::kernel::linux::attributes::Read;
+use crate::kernel::linux::attributes::AttributeReader;
 
 /// Maximum number of fields in a key, as limited by the 32-bit type number.
-const FIELDS: usize = 5;
+const MAX_KEY_FIELDS: usize = 5;
 
 /// A chain's name, and its hook if it is a base chain.
-pub(super) fn chain(family: u8, read: Read<'_>) -> Option<(String, Option<Base>)> {
+pub(super) fn chain(family: u8, read: AttributeReader<'_>) -> Option<(String, Option<Base>)> {
     let name = read.text(chain::NAME)?.to_owned();
     let Some(hook) = read.nested(chain::HOOK) else { return Some((name, None)) };
     let kind = match read.text(chain::TYPE) {
@@ -30,11 +30,11 @@ pub(super) fn chain(family: u8, read: Read<'_>) -> Option<(String, Option<Base>)
     };
     let priority = hook.signed(chain::PRIORITY)?;
     let drops = read.signed(chain::POLICY) == Some(verdict::DROP);
-    let hook = if family == NETDEV { of_frames(hook)? } else { of_packets(hook)? };
+    let hook = if family == NETDEV { netdev_hook(hook)? } else { inet_hook(hook)? };
     Some((name, Some(Base { kind, hook, priority, drops })))
 }
 
-fn of_packets(hook: Read<'_>) -> Option<Hook> {
+fn inet_hook(hook: AttributeReader<'_>) -> Option<Hook> {
     let number = hook.number(chain::HOOKNUM)?;
     Some(match number {
         0 => Hook::Prerouting,
@@ -47,7 +47,7 @@ fn of_packets(hook: Read<'_>) -> Option<Hook> {
 }
 
 /// A chain with several links has a list of them instead of one name: it becomes `Other`.
-fn of_frames(hook: Read<'_>) -> Option<Hook> {
+fn netdev_hook(hook: AttributeReader<'_>) -> Option<Hook> {
     let number = hook.number(chain::HOOKNUM)?;
     let link = hook.text(chain::DEVICE).and_then(|name| LinkName::new(name).ok());
     let egress = link.filter(|_| number == chain::EGRESS).map(Hook::Egress);
@@ -55,7 +55,7 @@ fn of_frames(hook: Read<'_>) -> Option<Hook> {
 }
 
 /// A set's name and definition, without its elements.
-pub(super) fn set(read: Read<'_>) -> Option<(String, Set)> {
+pub(super) fn set(read: AttributeReader<'_>) -> Option<(String, Set)> {
     let name = read.text(set::NAME)?.to_owned();
     let flags = read.number(set::FLAGS).unwrap_or(0);
     let key = fields(read.number(set::KEY_TYPE)?, read.number(set::KEY_LEN)?);
@@ -75,7 +75,7 @@ fn fields(mut number: u32, length: u32) -> Vec<Field> {
     let known =
         [Field::V4, Field::V6, Field::Mac, Field::Protocol, Field::Port, Field::Link, Field::Mark];
     let mut fields = Vec::new();
-    while number != 0 && fields.len() < FIELDS {
+    while number != 0 && fields.len() < MAX_KEY_FIELDS {
         let field = known.into_iter().find(|field| number_of(*field) == number & 0x3f);
         fields.insert(0, field.unwrap_or(Field::Other));
         number >>= 6;
@@ -85,10 +85,10 @@ fn fields(mut number: u32, length: u32) -> Vec<Field> {
 }
 
 /// The elements in one message of a dump.
-pub(super) fn elements(read: Read<'_>) -> Elements {
-    let list = read.nested(set::LIST_ELEMENTS).map(Read::all).into_iter().flatten();
+pub(super) fn elements(read: AttributeReader<'_>) -> Elements {
+    let list = read.nested(set::LIST_ELEMENTS).map(AttributeReader::all).into_iter().flatten();
     let element = |(_, bytes)| {
-        let element = Read(bytes);
+        let element = AttributeReader(bytes);
         let key = element.nested(set::ELEM_KEY)?.get(data::VALUE)?.to_vec();
         let value = element.nested(set::ELEM_DATA).and_then(|value| value.get(data::VALUE));
         // We never create catch-all elements or interval ends. A placeholder value makes them compare as
@@ -100,20 +100,20 @@ pub(super) fn elements(read: Read<'_>) -> Elements {
 }
 
 /// A rule, and the name of its chain.
-pub(super) fn rule(read: Read<'_>) -> Option<(String, Rule)> {
+pub(super) fn rule(read: AttributeReader<'_>) -> Option<(String, Rule)> {
     let chain = read.text(rule::CHAIN)?.to_owned();
-    let list = read.nested(rule::EXPRESSIONS).map(Read::all).into_iter().flatten();
+    let list = read.nested(rule::EXPRESSIONS).map(AttributeReader::all).into_iter().flatten();
     let list = list.filter(|(kind, _)| *kind == LIST_ELEM);
     let expression = |(_, bytes)| {
-        let read = Read(bytes);
+        let read = AttributeReader(bytes);
         let name = read.text(expr::NAME).unwrap_or_default();
-        let inner = read.nested(expr::DATA).unwrap_or(Read(&[]));
+        let inner = read.nested(expr::DATA).unwrap_or(AttributeReader(&[]));
         expression(name, inner).unwrap_or_else(|| Expr::Other(name.to_owned()))
     };
     Some((chain, list.map(expression).collect()))
 }
 
-fn expression(name: &str, read: Read<'_>) -> Option<Expr> {
+fn expression(name: &str, read: AttributeReader<'_>) -> Option<Expr> {
     let at = |kind| read.number(kind).and_then(register);
     Some(match name {
         "meta" => meta(read)?,
@@ -151,7 +151,7 @@ fn expression(name: &str, read: Read<'_>) -> Option<Expr> {
     })
 }
 
-fn over_rate(read: Read<'_>) -> Option<Expr> {
+fn over_rate(read: AttributeReader<'_>) -> Option<Expr> {
     let wide = |kind| read.get(kind)?.try_into().ok().map(u64::from_be_bytes);
     let how =
         [expr::LIMIT_BURST, expr::LIMIT_TYPE, expr::LIMIT_FLAGS].map(|kind| read.number(kind));
@@ -159,14 +159,14 @@ fn over_rate(read: Read<'_>) -> Option<Expr> {
     (is_ours && wide(expr::LIMIT_UNIT)? == 1).then_some(Expr::OverRate(wide(expr::LIMIT_RATE)?))
 }
 
-fn between(read: Read<'_>) -> Option<Expr> {
+fn between(read: AttributeReader<'_>) -> Option<Expr> {
     let port = |kind| read.nested(kind)?.get(data::VALUE)?.try_into().ok().map(u16::from_be_bytes);
     let (first, last) = (port(expr::RANGE_FROM)?, port(expr::RANGE_TO)?);
     let from = register(read.number(expr::RANGE_SREG)?)?;
     (read.number(expr::RANGE_OP)? == expr::EQ).then_some(Expr::Between { from, first, last })
 }
 
-fn hash(read: Read<'_>) -> Option<Expr> {
+fn hash(read: AttributeReader<'_>) -> Option<Expr> {
     let (from, into) = (read.number(expr::HASH_SREG)?, read.number(expr::HASH_DREG)?);
     let plain = from == into
         && read.number(expr::HASH_TYPE) == Some(expr::JENKINS)
@@ -179,7 +179,7 @@ fn hash(read: Read<'_>) -> Option<Expr> {
     })
 }
 
-fn meta(read: Read<'_>) -> Option<Expr> {
+fn meta(read: AttributeReader<'_>) -> Option<Expr> {
     let at = |kind| read.number(kind).and_then(register);
     let key = read.number(expr::META_KEY)?;
     if let Some(from) = at(expr::META_SREG) {
@@ -200,11 +200,11 @@ fn meta(read: Read<'_>) -> Option<Expr> {
     Some(Expr::Meta(meta, at(expr::META_DREG)?))
 }
 
-fn connection(read: Read<'_>) -> Option<Expr> {
+fn connection(read: AttributeReader<'_>) -> Option<Expr> {
     let at = |kind| read.number(kind).and_then(register);
-    let (key, way) = (read.number(expr::CT_KEY)?, read.get(expr::CT_DIRECTION));
+    let (key, direction) = (read.number(expr::CT_KEY)?, read.get(expr::CT_DIRECTION));
     if let Some(from) = at(expr::CT_SREG) {
-        let target = match (key, way) {
+        let target = match (key, direction) {
             (expr::CT_MARK, None) => Target::ConnectionMark,
             (expr::CT_ZONE, Some([expr::ORIGINAL])) => Target::OriginalZone,
             _ => return None,
@@ -215,15 +215,15 @@ fn connection(read: Read<'_>) -> Option<Expr> {
         expr::CT_STATE => Ct::State,
         expr::CT_STATUS => Ct::Status,
         expr::CT_MARK => Ct::Mark,
-        expr::CT_WAY => Ct::Direction,
-        expr::CT_DST_IP if way == Some(&[expr::ORIGINAL]) => Ct::Destination(Family::V4),
-        expr::CT_DST_IP6 if way == Some(&[expr::ORIGINAL]) => Ct::Destination(Family::V6),
+        expr::CT_KEY_DIRECTION => Ct::Direction,
+        expr::CT_DST_IP if direction == Some(&[expr::ORIGINAL]) => Ct::Destination(Family::V4),
+        expr::CT_DST_IP6 if direction == Some(&[expr::ORIGINAL]) => Ct::Destination(Family::V6),
         _ => return None,
     };
     Some(Expr::Ct(what, at(expr::CT_DREG)?))
 }
 
-fn payload(read: Read<'_>) -> Option<Expr> {
+fn payload(read: AttributeReader<'_>) -> Option<Expr> {
     let at = |kind| read.number(kind).and_then(register);
     let base = match read.number(expr::PAYLOAD_BASE)? {
         expr::LINK_HEADER => Header::Link,
@@ -245,7 +245,7 @@ fn payload(read: Read<'_>) -> Option<Expr> {
 }
 
 /// Decodes verdicts, NAT and the other remaining expressions.
-fn decision(name: &str, read: Read<'_>) -> Option<Expr> {
+fn decision(name: &str, read: AttributeReader<'_>) -> Option<Expr> {
     Some(match name {
         "nat" => nat(read)?,
         "masq" => {
@@ -294,7 +294,7 @@ fn register(number: u32) -> Option<Register> {
     u8::try_from(word).ok().map(Register)
 }
 
-fn mask(read: Read<'_>) -> Option<Expr> {
+fn mask(read: AttributeReader<'_>) -> Option<Expr> {
     let at = |kind| read.number(kind).and_then(register);
     let value = |kind| read.nested(kind)?.get(data::VALUE);
     let (from, into) = (at(expr::BITWISE_SREG)?, at(expr::BITWISE_DREG)?);
@@ -310,7 +310,7 @@ fn mask(read: Read<'_>) -> Option<Expr> {
 }
 
 /// The register of a 16-bit number that is converted to network order in place.
-fn to_network(read: Read<'_>) -> Option<Register> {
+fn to_network(read: AttributeReader<'_>) -> Option<Register> {
     let numbers = [expr::ORDER_OP, expr::ORDER_LEN, expr::ORDER_SIZE];
     let how = numbers.map(|kind| read.number(kind));
     let (from, into) = (read.number(expr::ORDER_SREG)?, read.number(expr::ORDER_DREG)?);
@@ -319,7 +319,7 @@ fn to_network(read: Read<'_>) -> Option<Register> {
 }
 
 /// The register with the value for TCP's MSS option.
-fn write_segment(read: Read<'_>) -> Option<Register> {
+fn write_segment(read: AttributeReader<'_>) -> Option<Register> {
     let numbers = [expr::EXTHDR_OP, expr::EXTHDR_OFFSET, expr::EXTHDR_LEN];
     let how = numbers.map(|kind| read.number(kind));
     let plain = read.get(expr::EXTHDR_TYPE) == Some(&[expr::MAXSEG])
@@ -328,7 +328,7 @@ fn write_segment(read: Read<'_>) -> Option<Register> {
     read.number(expr::EXTHDR_SREG).and_then(register).filter(|_| plain)
 }
 
-fn nat(read: Read<'_>) -> Option<Expr> {
+fn nat(read: AttributeReader<'_>) -> Option<Expr> {
     let at = |kind| read.number(kind).and_then(register);
     // The kernel reports both ends of a range; ours consist of one register.
     let (address, port) = (at(expr::NAT_REG_ADDR_MIN)?, at(expr::NAT_REG_PROTO_MIN));
@@ -346,7 +346,7 @@ fn nat(read: Read<'_>) -> Option<Expr> {
     }
 }
 
-fn refusal(read: Read<'_>) -> Refusal {
+fn refusal(read: AttributeReader<'_>) -> Refusal {
     match (read.number(expr::REJECT_TYPE), read.get(expr::REJECT_CODE)) {
         (Some(expr::TCP_RST), _) => Refusal::Reset,
         (Some(expr::ICMPX_UNREACH), Some([expr::ICMPX_PORT_UNREACH])) => Refusal::Unreachable,
@@ -354,7 +354,7 @@ fn refusal(read: Read<'_>) -> Refusal {
     }
 }
 
-fn verdict(read: Read<'_>) -> Option<Verdict> {
+fn verdict(read: AttributeReader<'_>) -> Option<Verdict> {
     let chain = || read.text(data::CHAIN).map(str::to_owned);
     Some(match read.signed(data::CODE)? {
         verdict::ACCEPT => Verdict::Accept,

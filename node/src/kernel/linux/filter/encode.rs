@@ -18,13 +18,13 @@ use super::{
         NEWSET, NEWSETELEM, NEWTABLE, chain, data, expr, object, rule, set, table, verdict,
     },
 };
-use crate::kernel::linux::{attributes::Attributes, socket::Raw};
+use crate::kernel::linux::{attributes::Attributes, socket::RawMessage};
 
 /// Maximum number of set elements per message, because an attribute is limited to 64 KiB.
-const ELEMENTS: usize = 500;
+const MAX_ELEMENTS_PER_MESSAGE: usize = 500;
 
 /// The messages of an edit.
-pub(super) fn edit(layer: Layer, edit: &Edit) -> Vec<Raw> {
+pub(super) fn edit(layer: Layer, edit: &Edit) -> Vec<RawMessage> {
     let family = family(layer);
     let one =
         |kind, flags, attributes: Attributes| vec![message(kind, flags, family, &attributes.end())];
@@ -72,7 +72,7 @@ fn start(table: u16) -> Attributes {
 ///
 /// The rule uses only expressions that every `iptables` release can parse. Otherwise `iptables` would refuse
 /// to work on the table, which would break Docker.
-fn add_pass(scope: Scope, before: Option<u64>) -> Raw {
+fn add_pass(scope: Scope, before: Option<u64>) -> RawMessage {
     // `struct xt_mark_mtinfo1`: the mark, its mask, and not inverted; padded to whole words of 64 bits.
     let mark = ENGINE_PASS.to_ne_bytes();
     let info = [&mark[..], &mark, &[0; 8]].concat();
@@ -196,11 +196,11 @@ fn element(list: Attributes, (key, value): (&Vec<u8>, &Vec<u8>)) -> Attributes {
 }
 
 /// Messages that add or remove elements. Adding one that exists fails.
-fn elements(family: u8, kind: u16, name: &str, elements: &Elements) -> Vec<Raw> {
+fn elements(family: u8, kind: u16, name: &str, elements: &Elements) -> Vec<RawMessage> {
     let flags = if kind == NEWSETELEM { NLM_F_CREATE | NLM_F_EXCL } else { 0 };
     let (mut messages, mut elements) = (Vec::new(), elements.iter().peekable());
     while elements.peek().is_some() {
-        let part = elements.by_ref().take(ELEMENTS);
+        let part = elements.by_ref().take(MAX_ELEMENTS_PER_MESSAGE);
         let about = start(set::LIST_TABLE).text(set::LIST_SET, name);
         let about = about.nest_with(set::LIST_ELEMENTS, |list| part.fold(list, element));
         messages.push(message(kind, flags, family, &about.end()));
@@ -310,7 +310,7 @@ fn ct_key(what: Ct) -> Attributes {
         Ct::State => key(expr::CT_STATE),
         Ct::Status => key(expr::CT_STATUS),
         Ct::Mark => key(expr::CT_MARK),
-        Ct::Direction => key(expr::CT_WAY),
+        Ct::Direction => key(expr::CT_KEY_DIRECTION),
         Ct::Destination(Family::V4) => original(expr::CT_DST_IP),
         Ct::Destination(Family::V6) => original(expr::CT_DST_IP6),
     }

@@ -103,7 +103,7 @@ impl FlowCounters {
     /// The folder's parent doesn't exist, or `/proc` is missing.
     pub fn new(folder: &Path, sandboxes: Sandboxes) -> io::Result<Self> {
         let host = File::open("/proc/self/ns/net")?;
-        Ok(Self(Namespaces::lasting(host, folder, sandboxes)?))
+        Ok(Self(Namespaces::persistent(host, folder, sandboxes)?))
     }
 
     /// Installs the counting table on a network's bridge.
@@ -111,8 +111,8 @@ impl FlowCounters {
     /// # Errors
     /// The network has no bridge on this host, or the kernel is older than Linux 5.12.
     pub fn start(&self, network: NetworkId) -> io::Result<FlowCounter> {
-        let there = self.0.open(&Netns::Network(network))?;
-        let mut socket = inside(&there, Socket::netfilter)??;
+        let netns = self.0.open(&Netns::Network(network))?;
+        let mut socket = inside(&netns, Socket::netfilter)??;
         let mut transaction = Transaction::with_owned_table(BRIDGE, NAME);
         transaction.add_base_chain(counting::CHAIN, PREROUTING, 0, NLM_F_CREATE);
         for version in &VERSIONS {
@@ -123,13 +123,13 @@ impl FlowCounters {
             }
         }
         transaction.commit(&mut socket)?;
-        Ok(FlowCounter { socket, at: NamespaceId::of(&there.metadata()?) })
+        Ok(FlowCounter { socket, at: NamespaceId::of(&netns.metadata()?) })
     }
 
     /// Whether the counter belongs to the network's current namespace, which may have been recreated.
     pub fn is_of(&self, counter: &FlowCounter, network: NetworkId) -> bool {
-        let there = self.0.open(&Netns::Network(network)).and_then(|there| there.metadata());
-        there.is_ok_and(|there| NamespaceId::of(&there) == counter.at)
+        let netns = self.0.open(&Netns::Network(network)).and_then(|netns| netns.metadata());
+        netns.is_ok_and(|netns| NamespaceId::of(&netns) == counter.at)
     }
 }
 

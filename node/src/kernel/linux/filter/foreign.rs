@@ -13,7 +13,7 @@ use super::{
 use crate::kernel::linux::{attributes::Attributes, socket::Socket};
 
 /// The engine's tables, with all their chains.
-pub(super) fn look(socket: &mut Socket) -> io::Result<Vec<Other>> {
+pub(super) fn read_tables(socket: &mut Socket) -> io::Result<Vec<Other>> {
     let mut tables: BTreeMap<u8, Table> = BTreeMap::new();
     for bytes in dump(socket, UNSPEC, GETCHAIN, Attributes::default())? {
         let (Some(family), Some(read)) = (bytes.first(), body(&bytes)) else { continue };

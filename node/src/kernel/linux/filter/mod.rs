@@ -16,11 +16,11 @@
 mod builder;
 mod counting;
 mod decode;
+mod dns_redirect;
 mod encode;
 mod flows;
 mod foreign;
 mod moved_resolver;
-mod names;
 mod numbers;
 mod sent;
 #[cfg(test)]
@@ -34,8 +34,8 @@ use netnode_plan::host::firewall::{
     Chain, ENGINE_USER, Edits, Layer, SeenFirewall, Set, TABLE, Table, Tables,
 };
 
+pub(super) use self::dns_redirect::{ENGINE, ENGINE_MARK, is_redirected, redirect};
 pub(super) use self::moved_resolver::follow_moved_resolver;
-pub(super) use self::names::{ENGINE, ENGINE_MARK, is_redirected, redirect};
 use self::numbers::{
     BATCH_BEGIN, BATCH_END, BATCH_GENID, BRIDGE, DELRULE, GEN_ID, GETCHAIN, GETGEN, GETRULE,
     GETSET, GETSETELEM, GETTABLE, INET, NETDEV, NEWCHAIN, NEWGEN, NEWRULE, NFTABLES, UNSPEC, chain,
@@ -48,30 +48,36 @@ pub use self::{
     trace::remove_test_table,
 };
 use super::{
-    attributes::{Attributes, Read},
+    attributes::{AttributeReader, Attributes},
     namespace::inside,
-    socket::{Raw, Socket},
+    socket::{RawMessage, Socket},
 };
 
 /// Maximum number of attempts to get a consistent read while the ruleset is changing.
-const LOOKS: usize = 5;
+const MAX_READ_ATTEMPTS: usize = 5;
 /// Size of `struct nfgenmsg`.
 const HEADER: usize = 4;
 
 /// Reads the ruleset of a namespace, reusing `before` if the generation is unchanged. The `netdev` table is
 /// always reread: before Linux 6.16, its chains disappear with their link without a new generation.
-pub(super) fn look(namespace: &File, before: Option<&SeenFirewall>) -> io::Result<SeenFirewall> {
+pub(super) fn read_ruleset(
+    namespace: &File,
+    before: Option<&SeenFirewall>,
+) -> io::Result<SeenFirewall> {
     let mut socket = inside(namespace, Socket::netfilter)??;
     let mut now = generation(&mut socket)?;
     if let Some(before) = before.filter(|before| before.generation == now) {
         let mut seen = before.clone();
         if seen.ours.remove(&Layer::Frames).is_some() {
-            seen.ours.extend(ours(&mut socket, Layer::Frames)?.map(|table| (Layer::Frames, table)));
+            seen.ours.extend(
+                read_own_table(&mut socket, Layer::Frames)?.map(|table| (Layer::Frames, table)),
+            );
         }
         return Ok(seen);
     }
-    for _ in 0..LOOKS {
-        let found = tables(&mut socket).and_then(|ours| Ok((ours, foreign::look(&mut socket)?)));
+    for _ in 0..MAX_READ_ATTEMPTS {
+        let found =
+            tables(&mut socket).and_then(|ours| Ok((ours, foreign::read_tables(&mut socket)?)));
         let after = generation(&mut socket)?;
         if after == now {
             let (ours, others) = found?;
@@ -112,7 +118,7 @@ pub(super) fn is_about_ours(kind: u16, message: &[u8]) -> bool {
 
 /// Reads the ruleset's generation number, which each transaction increments.
 pub(super) fn generation(socket: &mut Socket) -> io::Result<u32> {
-    let answer = socket.ask_raw(message(GETGEN, 0, UNSPEC, &[]))?;
+    let answer = socket.request_raw(message(GETGEN, 0, UNSPEC, &[]))?;
     let id = body(&answer).and_then(|read| read.number(GEN_ID));
     id.ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
@@ -121,7 +127,7 @@ pub(super) fn generation(socket: &mut Socket) -> io::Result<u32> {
 fn tables(socket: &mut Socket) -> io::Result<Tables> {
     let mut tables = Tables::new();
     for layer in [Layer::Packets, Layer::Frames, Layer::Bridges] {
-        tables.extend(ours(socket, layer)?.map(|table| (layer, table)));
+        tables.extend(read_own_table(socket, layer)?.map(|table| (layer, table)));
     }
     Ok(tables)
 }
@@ -135,7 +141,7 @@ fn family(layer: Layer) -> u8 {
 }
 
 /// Our table in one layer. A dormant one has no effect, so it counts as empty.
-fn ours(socket: &mut Socket, layer: Layer) -> io::Result<Option<Table>> {
+fn read_own_table(socket: &mut Socket, layer: Layer) -> io::Result<Option<Table>> {
     let family = family(layer);
     let tables = dump(socket, family, GETTABLE, Attributes::default())?;
     let mut tables = tables.iter().filter_map(|bytes| body(bytes));
@@ -162,7 +168,7 @@ fn ours(socket: &mut Socket, layer: Layer) -> io::Result<Option<Table>> {
         ours.sets.extend(body(&bytes).and_then(decode::set));
     }
     for (name, set) in &mut ours.sets {
-        fill(set, || elements(socket, family, TABLE, name))?;
+        read_elements(set, || elements(socket, family, TABLE, name))?;
     }
     Ok(Some(ours))
 }
@@ -170,9 +176,12 @@ fn ours(socket: &mut Socket, layer: Layer) -> io::Result<Option<Table>> {
 /// Reads a set's elements. A large set is dumped in parts, and the kernel finds the beginning of the next part by
 /// position only: while its hash table is resized, shortly after a change, elements are silently left out
 /// (`nf_tables_dump_set`). So the set is read until two dumps agree.
-fn fill(set: &mut Set, mut look: impl FnMut() -> io::Result<Vec<Vec<u8>>>) -> io::Result<()> {
-    for _ in 0..LOOKS {
-        let parts = look()?;
+fn read_elements(
+    set: &mut Set,
+    mut dump: impl FnMut() -> io::Result<Vec<Vec<u8>>>,
+) -> io::Result<()> {
+    for _ in 0..MAX_READ_ATTEMPTS {
+        let parts = dump()?;
         let mut found = Set::new(&set.key, &set.value);
         for read in parts.iter().filter_map(|bytes| body(bytes)) {
             found.elements.extend(decode::elements(read));
@@ -199,19 +208,19 @@ fn dump(socket: &mut Socket, family: u8, kind: u16, which: Attributes) -> io::Re
     socket.dump_raw(&message(kind, 0, family, &which.end()))
 }
 
-fn message(kind: u16, flags: u16, family: u8, attributes: &[u8]) -> Raw {
+fn message(kind: u16, flags: u16, family: u8, attributes: &[u8]) -> RawMessage {
     let body = [&[family, 0, 0, 0], attributes].concat();
-    Raw { kind: NFTABLES << 8 | kind, flags: flags | NLM_F_REQUEST, body }
+    RawMessage { kind: NFTABLES << 8 | kind, flags: flags | NLM_F_REQUEST, body }
 }
 
 /// The message that begins or ends a transaction: it has the subsystem in its header, not in its type.
-fn batch(kind: u16, attributes: &[u8]) -> Raw {
+fn batch(kind: u16, attributes: &[u8]) -> RawMessage {
     let [high, low] = NFTABLES.to_be_bytes();
     let body = [&[UNSPEC, 0, high, low], attributes].concat();
-    Raw { kind, flags: NLM_F_REQUEST, body }
+    RawMessage { kind, flags: NLM_F_REQUEST, body }
 }
 
 /// The attributes of a message.
-fn body(bytes: &[u8]) -> Option<Read<'_>> {
-    bytes.get(HEADER..).map(Read)
+fn body(bytes: &[u8]) -> Option<AttributeReader<'_>> {
+    bytes.get(HEADER..).map(AttributeReader)
 }

@@ -16,12 +16,12 @@ use netnode_plan::host::firewall::{
 
 use super::{
     builder::{RuleBuilder, SCRATCH, Transaction},
-    encode::register,
-    message,
-    names::{
+    dns_redirect::{
         DESTINATION_PORT, ENGINE, ENGINE_ADDRESS, IN, LOOPBACK, OUT, SOURCE_PORT, TABLE,
         match_own_query,
     },
+    encode::register,
+    message,
     numbers::{GETCHAIN, IP, NEWCHAIN, NEWRULE, NEWSET, chain, dynset, set},
 };
 use crate::kernel::linux::{attributes::Attributes, socket::Socket};
@@ -33,9 +33,9 @@ const ANSWERS: &str = "answers";
 const ENGINE_PORTS: &str = "engine-ports";
 /// Maps a client's protocol, address and port to the original destination port. Beyond the kernel's limit of
 /// 65,535 entries, clients are left to Docker's resolver.
-const ASKED_PORTS: &str = "asked-ports";
+const ORIGINAL_PORTS: &str = "asked-ports";
 /// Idle timeout of a map entry. It exceeds the query timeout and the idle timeout of TCP connections.
-const LIFE_MS: u64 = 15_000;
+const ENTRY_TIMEOUT_MS: u64 = 15_000;
 /// The types by which `nft` prints elements, six bits for each part of a key.
 const ADDRESS_TYPE: u32 = 7;
 const PROTOCOL_TYPE: u32 = 12;
@@ -54,13 +54,13 @@ const DESTINATION: u32 = 16;
 /// The kernel rejected the transaction, and nothing changed.
 pub(in super::super) fn follow_moved_resolver(socket: &mut Socket, port: u16) -> io::Result<()> {
     let named = |name| Attributes::default().text(chain::TABLE, TABLE).text(chain::NAME, name);
-    if socket.ask_raw(message(GETCHAIN, 0, IP, &named(QUERIES).end())).is_ok() {
+    if socket.request_raw(message(GETCHAIN, 0, IP, &named(QUERIES).end())).is_ok() {
         return Ok(());
     }
     let mut transaction = Transaction::new(IP, TABLE);
     let client_type = PROTOCOL_TYPE << 12 | ADDRESS_TYPE << 6 | PORT_TYPE;
     transaction.push(NEWSET, NLM_F_CREATE, map(ENGINE_PORTS, 1, PROTOCOL_TYPE, 1));
-    transaction.push(NEWSET, NLM_F_CREATE, map(ASKED_PORTS, 2, client_type, 12));
+    transaction.push(NEWSET, NLM_F_CREATE, map(ORIGINAL_PORTS, 2, client_type, 12));
     let protocols = [Protocol::Udp, Protocol::Tcp];
     for (name, base, offset, rules) in [
         (QUERIES, IN, DESTINATION, protocols.map(|protocol| query_rules(protocol, port))),
@@ -89,18 +89,18 @@ fn query_rules(protocol: Protocol, own_port: u16) -> [RuleBuilder; 3] {
         .match_port(DESTINATION_PORT, false, own_port)
         .then(&client)
         .raw(modify_map(ENGINE_PORTS, dynset::UPDATE))
-        .raw(modify_map(ASKED_PORTS, dynset::UPDATE))
+        .raw(modify_map(ORIGINAL_PORTS, dynset::UPDATE))
         .set_port(protocol, DESTINATION_PORT, own_port);
     // A client that reuses a source port may query port 53, which makes the old entry stale.
     let plain = non_loopback()
         .match_port(DESTINATION_PORT, true, ENGINE.port())
         .then(&client)
-        .raw(modify_map(ASKED_PORTS, dynset::DELETE));
+        .raw(modify_map(ORIGINAL_PORTS, dynset::DELETE));
     let ours = match_own_query(true)
         .match_port(DESTINATION_PORT, true, ENGINE.port())
         .then(&client)
         .expr(&look_up(ENGINE_PORTS))
-        .raw(modify_map(ASKED_PORTS, dynset::UPDATE))
+        .raw(modify_map(ORIGINAL_PORTS, dynset::UPDATE))
         .write_port(protocol, DESTINATION_PORT);
     [moved, plain, ours]
 }
@@ -113,7 +113,7 @@ fn response_rules(protocol: Protocol, own_port: u16) -> [RuleBuilder; 3] {
             .match_port(SOURCE_PORT, is_ours, own_port)
             .match_address(DESTINATION, !is_ours, &[LOOPBACK])
             .then(&client)
-            .expr(&look_up(ASKED_PORTS))
+            .expr(&look_up(ORIGINAL_PORTS))
             .write_port(protocol, SOURCE_PORT)
     };
     // Conntrack records the queries of nested containers with port 53, although their source is a loopback address.
@@ -158,5 +158,5 @@ fn map(name: &str, id: u32, key_type: u32, key_bytes: u32) -> Attributes {
         .number(set::KEY_LEN, key_bytes)
         .number(set::DATA_TYPE, PORT_TYPE)
         .number(set::DATA_LEN, 2)
-        .bytes(set::TIMEOUT, &LIFE_MS.to_be_bytes())
+        .bytes(set::TIMEOUT, &ENTRY_TIMEOUT_MS.to_be_bytes())
 }

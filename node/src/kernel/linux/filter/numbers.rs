@@ -179,7 +179,7 @@ pub(super) mod expr {
     pub(in super::super) const CT_DIRECTION: u16 = 3;
     pub(in super::super) const CT_SREG: u16 = 4;
     pub(in super::super) const CT_STATE: u32 = 0;
-    pub(in super::super) const CT_WAY: u32 = 1;
+    pub(in super::super) const CT_KEY_DIRECTION: u32 = 1;
     pub(in super::super) const CT_STATUS: u32 = 2;
     pub(in super::super) const CT_MARK: u32 = 3;
     pub(in super::super) const CT_ZONE: u32 = 17;

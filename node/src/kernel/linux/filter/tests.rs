@@ -15,10 +15,11 @@ use netnode_plan::{
 };
 
 use super::{
-    LOOKS, body, decode, encode, family, fill,
+    MAX_READ_ATTEMPTS, body, decode, encode, family,
     numbers::{INET, NETDEV},
+    read_elements,
 };
-use crate::kernel::linux::attributes::Read;
+use crate::kernel::linux::attributes::AttributeReader;
 
 fn firewall() -> Firewall {
     let name = |text: &str| text.parse().unwrap();
@@ -122,7 +123,7 @@ fn truncated_messages_do_no_harm() {
     let rules = firewall().table().unwrap().chains.remove("publish").unwrap().rules;
     for message in encode::edit(Layer::Packets, &Edit::SetRules("publish".into(), rules)) {
         for length in 0..message.body.len() {
-            let read = Read(&message.body[..length]);
+            let read = AttributeReader(&message.body[..length]);
             let _ = (decode::rule(read), decode::set(read));
             let _ = [INET, NETDEV].map(|family| decode::chain(family, read));
             let _ = decode::elements(read);
@@ -151,7 +152,7 @@ fn elements_that_one_dump_skips_are_found_by_the_next() {
         Ok(dump_messages(&left, 200))
     });
     let mut set = Set::default();
-    fill(&mut set, || looks.next().unwrap()).unwrap();
+    read_elements(&mut set, || looks.next().unwrap()).unwrap();
     assert_eq!((set.elements == all, looks.next().is_some()), (true, false));
     // A single-message dump is accepted immediately. Longer dumps that never agree are an error.
     let mut set = Set::default();
@@ -161,8 +162,8 @@ fn elements_that_one_dump_skips_are_found_by_the_next() {
         let few = all.iter().skip(times).map(|(k, v)| (k.clone(), v.clone())).take(400).collect();
         Ok(dump_messages(&few, each))
     };
-    fill(&mut set, || look(400)).unwrap();
+    read_elements(&mut set, || look(400)).unwrap();
     assert_eq!(set.elements.len(), 400);
-    assert!(fill(&mut set, || look(100)).is_err());
-    assert_eq!(times, 1 + LOOKS);
+    assert!(read_elements(&mut set, || look(100)).is_err());
+    assert_eq!(times, 1 + MAX_READ_ATTEMPTS);
 }

@@ -23,7 +23,7 @@ use super::{
     },
 };
 use crate::kernel::linux::{
-    attributes::{Attributes, Read},
+    attributes::{AttributeReader, Attributes},
     conntrack,
     inject::Injector,
     socket::Socket,
@@ -32,7 +32,7 @@ use crate::kernel::linux::{
 /// How often a packet is sent before it counts as dropped: rules may drop a share of the packets.
 const ATTEMPTS: usize = 3;
 /// Time to wait for packets that are processed on another CPU.
-const DELAY: Duration = Duration::from_millis(20);
+const TRACE_DELAY: Duration = Duration::from_millis(20);
 
 /// Tests [`MAX_PACKETS`] packets at most. Only one test may run at a time.
 pub(in super::super) fn trace(packets: &[TestPacket]) -> io::Result<Vec<Outcome>> {
@@ -58,7 +58,7 @@ pub(in super::super) fn trace(packets: &[TestPacket]) -> io::Result<Vec<Outcome>
             reader.read()?;
         }
         if sent.iter().any(|(number, ..)| !reader.has_ended(*number)) {
-            thread::sleep(DELAY);
+            thread::sleep(TRACE_DELAY);
             reader.read()?;
         }
         for (number, packet, outcome) in sent {
@@ -180,7 +180,7 @@ impl Reader {
 
 /// A message of the trace, with its id.
 fn event(bytes: &[u8]) -> Option<(u32, TraceEvent)> {
-    let read: Read<'_> = body(bytes)?;
+    let read: AttributeReader<'_> = body(bytes)?;
     let decision = read.nested(trace::VERDICT);
     let code = decision.and_then(|it| it.signed(data::CODE)).or(read.signed(trace::POLICY));
     let event = TraceEvent {

@@ -32,27 +32,27 @@ use rustix::{
 };
 
 /// Sockets by the name of their sandbox.
-pub(super) type Left = BTreeMap<String, Vec<OwnedFd>>;
+pub(super) type SavedSockets = BTreeMap<String, Vec<OwnedFd>>;
 
 /// Lifetime of the holder process, in seconds. DNS clients have timed out by then.
-const LIFE_S: &str = "10";
+const HOLDER_LIFETIME_S: &str = "10";
 /// The lock file of the state directory, which contains the PID of its owner.
-const LOCK: &str = "lock";
+const LOCK_FILE: &str = "lock";
 /// The holder's script. It waits for `$0` seconds, or until the lock `$1` no longer belongs to PID `$2`, and
 /// then leaves the new owner time to take over. The early exit is for releases without handover, whose own
 /// sockets receive no queries while the old sockets are open.
-const WAIT: &str = r#"left=$0
+const HOLDER_SCRIPT: &str = r#"left=$0
 while [ "$left" -gt 0 ] && [ "$(cat "$1")" = "$2" ]; do sleep 1; left=$((left - 1)); done
 exec sleep 2"#;
 /// Send buffer size in bytes. Sockets that don't fit in the queue are closed.
-const QUEUE: usize = 16 * 1024 * 1024;
+const SEND_BUFFER_BYTES: usize = 16 * 1024 * 1024;
 /// Maximum number of sockets per sandbox.
-const SOCKETS: usize = 3;
+const MAX_SOCKETS: usize = 3;
 /// Maximum length of a sandbox's name, in bytes.
-const NAME: usize = 64;
+const MAX_NAME_LEN: usize = 64;
 
 /// Passes the sockets to a holder process, and records that process in `file` for the next netnode.
-pub(super) fn leave(file: &Path, sockets: &Left) -> io::Result<()> {
+pub(super) fn save(file: &Path, sockets: &SavedSockets) -> io::Result<()> {
     if sockets.is_empty() {
         return Ok(());
     }
@@ -63,13 +63,13 @@ pub(super) fn leave(file: &Path, sockets: &Left) -> io::Result<()> {
         None,
     )?;
     // Exceeding the system limit requires privileges. Without them, the default size applies.
-    let _ = setsockopt(&to, sockopt::SndBufForce, &QUEUE);
+    let _ = setsockopt(&to, sockopt::SndBufForce, &SEND_BUFFER_BYTES);
     send(&to, sockets)?;
     let from = File::from(from);
     let inode = from.metadata()?.ino();
-    let waiting = Command::new("sh")
-        .args(["-c", WAIT, LIFE_S])
-        .arg(file.with_file_name(LOCK))
+    let holder = Command::new("sh")
+        .args(["-c", HOLDER_SCRIPT, HOLDER_LIFETIME_S])
+        .arg(file.with_file_name(LOCK_FILE))
         .arg(process::id().to_string())
         .stdin(OwnedFd::from(from))
         .stdout(Stdio::null())
@@ -77,13 +77,13 @@ pub(super) fn leave(file: &Path, sockets: &Left) -> io::Result<()> {
         // A signal to netnode's process group must not kill the holder.
         .process_group(0)
         .spawn()?;
-    fs::write(file, format!("{} {inode}", waiting.id()))
+    fs::write(file, format!("{} {inode}", holder.id()))
 }
 
-fn send(to: &OwnedFd, sockets: &Left) -> io::Result<()> {
+fn send(to: &OwnedFd, sockets: &SavedSockets) -> io::Result<()> {
     for (name, sockets) in sockets {
         let sockets: Vec<BorrowedFd<'_>> = sockets.iter().map(AsFd::as_fd).collect();
-        let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(SOCKETS))];
+        let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(MAX_SOCKETS))];
         let mut control = SendAncillaryBuffer::new(&mut space);
         control.push(SendAncillaryMessage::ScmRights(&sockets));
         sendmsg(to, &[IoSlice::new(name.as_bytes())], &mut control, SendFlags::empty())?;
@@ -92,38 +92,38 @@ fn send(to: &OwnedFd, sockets: &Left) -> io::Result<()> {
 }
 
 /// Takes over the sockets that the previous netnode saved. Returns none if the holder has exited.
-pub(super) fn take(file: &Path) -> io::Result<Left> {
-    let Ok(text) = fs::read_to_string(file) else { return Ok(Left::new()) };
+pub(super) fn take(file: &Path) -> io::Result<SavedSockets> {
+    let Ok(text) = fs::read_to_string(file) else { return Ok(SavedSockets::new()) };
     fs::remove_file(file)?;
     let mut words = text.split(' ').map(str::parse::<u64>);
     let (Some(Ok(process)), Some(Ok(inode))) = (words.next(), words.next()) else {
-        return Ok(Left::new());
+        return Ok(SavedSockets::new());
     };
     let process = i32::try_from(process).ok().and_then(Pid::from_raw);
     let Some(Ok(process)) = process.map(|id| pidfd_open(id, PidfdFlags::empty())) else {
-        return Ok(Left::new());
+        return Ok(SavedSockets::new());
     };
     let from = File::from(pidfd_getfd(&process, 0, PidfdGetfdFlags::empty())?);
     // The PID may have been reused.
     if from.metadata()?.ino() != inode {
-        return Ok(Left::new());
+        return Ok(SavedSockets::new());
     }
-    let left = receive(&from)?;
+    let saved = receive(&from)?;
     pidfd_send_signal(&process, Signal::KILL)?;
-    Ok(left)
+    Ok(saved)
 }
 
 /// Receives sockets until the queue is empty. Waiting for end of file would not work, because a concurrently
 /// forked process may keep the sending end open for a while.
-fn receive(from: &File) -> io::Result<Left> {
-    let (mut left, mut name) = (Left::new(), [0; NAME]);
+fn receive(from: &File) -> io::Result<SavedSockets> {
+    let (mut saved, mut name) = (SavedSockets::new(), [0; MAX_NAME_LEN]);
     loop {
-        let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(SOCKETS))];
+        let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(MAX_SOCKETS))];
         let mut control = RecvAncillaryBuffer::new(&mut space);
         let room = &mut [IoSliceMut::new(&mut name)];
         let length = match recvmsg(from, room, &mut control, RecvFlags::CMSG_CLOEXEC) {
             Ok(message) if message.bytes > 0 => message.bytes,
-            Ok(_) | Err(Errno::AGAIN) => return Ok(left),
+            Ok(_) | Err(Errno::AGAIN) => return Ok(saved),
             Err(error) => return Err(error.into()),
         };
         let sockets = control.drain().filter_map(|message| match message {
@@ -132,7 +132,7 @@ fn receive(from: &File) -> io::Result<Left> {
         });
         let sockets = sockets.flatten().collect();
         let name = name.get(..length).unwrap_or_default();
-        left.insert(String::from_utf8_lossy(name).into_owned(), sockets);
+        saved.insert(String::from_utf8_lossy(name).into_owned(), sockets);
     }
 }
 
@@ -149,12 +149,12 @@ mod tests {
     #[test]
     fn what_the_next_netnode_does_not_take_over_is_closed() {
         let folder = tempfile::tempdir().unwrap();
-        let (file, lock) = (folder.path().join("sockets"), folder.path().join(LOCK));
+        let (file, lock) = (folder.path().join("sockets"), folder.path().join(LOCK_FILE));
         let own = format!("{}\n", process::id());
         fs::write(&lock, &own).unwrap();
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         let at = socket.local_addr().unwrap();
-        leave(&file, &[("s".to_owned(), vec![socket.into()])].into()).unwrap();
+        save(&file, &[("s".to_owned(), vec![socket.into()])].into()).unwrap();
         assert!(UdpSocket::bind(at).is_err(), "it is open");
         fs::write(&lock, "1\n").unwrap();
         // A client that tries twice, with a 5 s timeout each, must get a response.
@@ -187,9 +187,9 @@ mod tests {
             client.send_to(b"waits", socket.local_addr().unwrap()).unwrap();
         }
         let named = |(n, socket): (usize, UdpSocket)| (format!("s{n}"), vec![socket.into()]);
-        let left: Left = sockets.into_iter().enumerate().map(named).collect();
-        leave(&file, &left).unwrap();
-        drop(left);
+        let saved: SavedSockets = sockets.into_iter().enumerate().map(named).collect();
+        save(&file, &saved).unwrap();
+        drop(saved);
         let taken = take(&file).unwrap();
         assert_eq!(taken.keys().collect::<Vec<_>>(), ["s0", "s1"]);
         for mut sockets in taken.into_values() {

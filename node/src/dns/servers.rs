@@ -25,8 +25,8 @@ use tokio::{
 
 use super::{
     ServerStatuses, Settings,
-    left::{self, Left},
-    listed::{Listed, Sandbox},
+    handover::{self, SavedSockets},
+    store::{NameStore, SandboxNames},
     worker::Worker,
 };
 use crate::{
@@ -39,16 +39,16 @@ use crate::{
 
 /// How long a new server waits for its networks to sync before it answers. This is half of a client's
 /// timeout.
-const PATIENCE: Duration = Duration::from_millis(2_500);
+const SYNC_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// Number of retries while port 53 is still redirected to sockets that are being closed.
-const TRIES: usize = 10;
+const REDIRECT_RETRIES: usize = 10;
 /// Delay between these retries, which is about the time that closing takes.
-const REST: Duration = Duration::from_millis(20);
+const REDIRECT_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// How long sockets of an earlier process stay open for sandboxes that are not known yet.
-const LEFT: Duration = Duration::from_mins(1);
+const SAVED_SOCKETS_TTL: Duration = Duration::from_mins(1);
 
 /// Maximum number of sandboxes whose sockets are opened concurrently. Each blocks a thread in the kernel.
-const AT_ONCE: usize = 4;
+const MAX_CONCURRENT_OPENS: usize = 4;
 
 /// Which networks each sandbox is on, by the path to its namespace.
 pub(super) type Sandboxes = BTreeMap<String, Vec<NetworkId>>;
@@ -57,7 +57,7 @@ pub(super) type Sandboxes = BTreeMap<String, Vec<NetworkId>>;
 #[derive(Debug)]
 struct Server {
     namespace: NamespaceId,
-    names: Arc<Sandbox>,
+    names: Arc<SandboxNames>,
     task: AbortHandle,
     /// Duplicates of the listening sockets, and of the netlink socket that owns the port 53 redirect.
     files: Vec<OwnedFd>,
@@ -75,196 +75,206 @@ impl Drop for Server {
 }
 
 /// A sandbox that has no server yet.
-struct Unserved {
+struct PendingServer {
     path: String,
     networks: Vec<NetworkId>,
     namespace: Arc<Namespace>,
 }
 
 /// The sockets of a server, and copies of all their descriptors.
-type Opened = (DnsSockets, Vec<OwnedFd>);
+type OpenedSockets = (DnsSockets, Vec<OwnedFd>);
 
 /// The DNS servers of all local sandboxes.
 #[derive(Debug)]
-pub(super) struct Served {
+pub(super) struct Servers {
     settings: Arc<Settings>,
-    listed: Arc<Listed>,
-    held: OpenSandboxes,
+    store: Arc<NameStore>,
+    open_sandboxes: OpenSandboxes,
     forwarder: Forwarder,
     worker: Worker,
-    servers: BTreeMap<String, Server>,
+    running: BTreeMap<String, Server>,
     /// Sockets inherited from the previous process, by sandbox name.
-    left: Left,
-    left_until: Instant,
-    tell: watch::Sender<ServerStatuses>,
+    saved: SavedSockets,
+    saved_until: Instant,
+    status_tx: watch::Sender<ServerStatuses>,
 }
 
-impl Served {
+impl Servers {
     pub(super) fn new(
         settings: &Arc<Settings>,
-        listed: &Arc<Listed>,
-        held: OpenSandboxes,
+        store: &Arc<NameStore>,
+        open_sandboxes: OpenSandboxes,
         forwarder: Forwarder,
         worker: Worker,
-        tell: watch::Sender<ServerStatuses>,
+        status_tx: watch::Sender<ServerStatuses>,
     ) -> Self {
-        let mut left = service::kept();
-        match left::take(&settings.left) {
-            Ok(more) => left.extend(more),
+        let mut saved = service::kept();
+        match handover::take(&settings.handover_file) {
+            Ok(more) => saved.extend(more),
             Err(error) => {
                 tracing::info!(%error, "failed to take over the DNS sockets of the previous netnode process");
             }
         }
         Self {
             settings: Arc::clone(settings),
-            listed: Arc::clone(listed),
-            held,
+            store: Arc::clone(store),
+            open_sandboxes,
             forwarder,
             worker,
-            servers: BTreeMap::new(),
-            left,
-            left_until: Instant::now() + LEFT,
-            tell,
+            running: BTreeMap::new(),
+            saved,
+            saved_until: Instant::now() + SAVED_SOCKETS_TTL,
+            status_tx,
         }
     }
 
     /// Starts, updates and stops servers to match `sandboxes`, and publishes their status. `only` restricts
     /// this to the given sandboxes.
-    pub(super) async fn settle(&mut self, sandboxes: &Sandboxes, only: Option<&BTreeSet<String>>) {
-        if self.left_until < Instant::now() || self.settings.listen.is_none() {
-            for (name, _) in mem::take(&mut self.left) {
+    pub(super) async fn reconcile(
+        &mut self,
+        sandboxes: &Sandboxes,
+        only: Option<&BTreeSet<String>>,
+    ) {
+        if self.saved_until < Instant::now() || self.settings.listen.is_none() {
+            for (name, _) in mem::take(&mut self.saved) {
                 service::let_go(&name);
             }
         }
         let Some(at) = self.settings.listen else { return };
-        let all = || sandboxes.keys().chain(self.tell.borrow().keys()).cloned().collect();
+        let all = || sandboxes.keys().chain(self.status_tx.borrow().keys()).cloned().collect();
         let mut openings = Vec::new();
         for path in only.cloned().unwrap_or_else(all) {
             let Some(networks) = sandboxes.get(&path) else {
-                self.forget(&path);
-                self.tell.send_if_modified(|told| told.remove(&path).is_some());
+                self.stop(&path);
+                self.status_tx.send_if_modified(|statuses| statuses.remove(&path).is_some());
                 continue;
             };
             match self.update(&path, networks) {
                 Ok(None) => {}
-                Ok(Some(unserved)) => {
-                    let left = self.left.remove(&name_of(unserved.namespace.id()));
-                    openings.push(unserved.open(at, left));
+                Ok(Some(pending)) => {
+                    let saved = self.saved.remove(&fd_store_name(pending.namespace.id()));
+                    openings.push(pending.open(at, saved));
                 }
-                Err(error) => self.report(path, Err(fault(at, &error))),
+                Err(error) => self.report(path, Err(describe_error(at, &error))),
             }
         }
-        let mut openings = stream::iter(openings).buffer_unordered(AT_ONCE);
-        while let Some((unserved, opened)) = openings.next().await {
-            let path = unserved.path.clone();
-            let started = opened.map(|opened| self.start(unserved, opened, at));
-            self.report(path, started.map_err(|error| fault(at, &error)));
+        let mut openings = stream::iter(openings).buffer_unordered(MAX_CONCURRENT_OPENS);
+        while let Some((pending, opened)) = openings.next().await {
+            let path = pending.path.clone();
+            let started = opened.map(|opened| self.start(pending, opened, at));
+            self.report(path, started.map_err(|error| describe_error(at, &error)));
         }
     }
 
     /// Publishes the status of a sandbox's server, and logs the error if it is new.
     fn report(&self, path: String, status: Result<(), String>) {
-        self.tell.send_if_modified(|told| {
-            let is_new = told.get(&path) != Some(&status);
+        self.status_tx.send_if_modified(|statuses| {
+            let is_new = statuses.get(&path) != Some(&status);
             if let Some(why) = status.as_ref().err().filter(|_| is_new) {
                 tracing::warn!(sandbox = path, "{why}");
             }
-            told.insert(path, status);
+            statuses.insert(path, status);
             is_new
         });
     }
 
     /// Updates the networks of a running server. Returns the sandbox if it needs a new server.
-    fn update(&mut self, path: &str, networks: &[NetworkId]) -> io::Result<Option<Unserved>> {
-        let namespace = self.held.find(path).inspect_err(|_| self.forget(path))?;
-        if let Some(server) = self.servers.get(path) {
+    fn update(&mut self, path: &str, networks: &[NetworkId]) -> io::Result<Option<PendingServer>> {
+        let namespace = self.open_sandboxes.find(path).inspect_err(|_| self.stop(path))?;
+        if let Some(server) = self.running.get(path) {
             if server.namespace == namespace.id() && !server.task.is_finished() {
-                server.names.move_to(networks.to_vec());
+                server.names.set_networks(networks.to_vec());
                 return Ok(None);
             }
-            self.forget(path);
+            self.stop(path);
         }
-        Ok(Some(Unserved { path: path.to_owned(), networks: networks.to_vec(), namespace }))
+        Ok(Some(PendingServer { path: path.to_owned(), networks: networks.to_vec(), namespace }))
     }
 
     /// Starts the server of a sandbox.
-    fn start(&mut self, unserved: Unserved, (sockets, files): Opened, at: SocketAddr) {
-        let Unserved { path, networks, namespace: there } = unserved;
-        let namespace = there.id();
+    fn start(&mut self, pending: PendingServer, (sockets, files): OpenedSockets, at: SocketAddr) {
+        let PendingServer { path, networks, namespace: netns } = pending;
+        let namespace = netns.id();
         // Each sandbox has its own seed, so that they don't all pick the same backend first.
         let order = namespace.seed();
         let names =
-            Sandbox::new(&self.listed, &self.settings, (path.clone(), networks.clone()), order);
+            SandboxNames::new(&self.store, &self.settings, (path.clone(), networks.clone()), order);
         let names = Arc::new(names);
         let mut client = Client::new(Arc::clone(&names) as _, self.forwarder.clone());
         if sockets.precede_engine(at) {
-            client = client.with_engine(Arc::new(move |via| ask_engine(&there, via == Via::Tcp)));
+            client = client.with_engine(Arc::new(move |via| ask_engine(&netns, via == Via::Tcp)));
         }
         let DnsSockets { udp, tcp, .. } = sockets;
-        let mut synced = self.listed.synced();
+        let mut synced = self.store.synced();
         let task = self.worker.runtime().spawn(async move {
             // Before the sync, queries would get SERVFAIL, which some clients treat as final.
             let all = synced.wait_for(|synced| networks.iter().all(|on| synced.contains(on)));
-            let _ = timeout(PATIENCE, all).await;
+            let _ = timeout(SYNC_TIMEOUT, all).await;
             if let Err(error) = client.serve(udp, tcp).await {
                 tracing::warn!("the DNS server for a container stopped: {error}");
             }
         });
         let server = Server { namespace, names, task: task.abort_handle(), files };
-        self.servers.insert(path, server);
+        self.running.insert(path, server);
     }
 
     /// Stops all servers, and keeps their sockets open for the next netnode process.
     pub(super) async fn hand_over(&mut self) {
-        let servers = mem::take(&mut self.servers).into_values();
-        let sockets: Left = servers
-            .map(|mut server| (name_of(server.namespace), mem::take(&mut server.files)))
+        let servers = mem::take(&mut self.running).into_values();
+        let sockets: SavedSockets = servers
+            .map(|mut server| (fd_store_name(server.namespace), mem::take(&mut server.files)))
             .collect();
         if service::is_managed() {
             return;
         }
         let settings = Arc::clone(&self.settings);
-        let left = task::spawn_blocking(move || left::leave(&settings.left, &sockets)).await;
-        if let Err(error) = left.map_err(io::Error::other).flatten() {
+        let saved =
+            task::spawn_blocking(move || handover::save(&settings.handover_file, &sockets)).await;
+        if let Err(error) = saved.map_err(io::Error::other).flatten() {
             tracing::info!(%error, "container DNS is unavailable until netnode starts again");
         }
     }
 
     /// Stops a sandbox's server, and removes its sockets from the service manager's descriptor store.
-    fn forget(&mut self, path: &str) {
-        if let Some(server) = self.servers.remove(path) {
-            service::let_go(&name_of(server.namespace));
+    fn stop(&mut self, path: &str) {
+        if let Some(server) = self.running.remove(path) {
+            service::let_go(&fd_store_name(server.namespace));
         }
     }
 }
 
-impl Unserved {
-    async fn open(self, at: SocketAddr, left: Option<Vec<OwnedFd>>) -> (Self, io::Result<Opened>) {
-        let there = Arc::clone(&self.namespace);
-        let opened = task::spawn_blocking(move || open(&there, at, &name_of(there.id()), left));
+impl PendingServer {
+    async fn open(
+        self,
+        at: SocketAddr,
+        saved: Option<Vec<OwnedFd>>,
+    ) -> (Self, io::Result<OpenedSockets>) {
+        let netns = Arc::clone(&self.namespace);
+        let opened =
+            task::spawn_blocking(move || open(&netns, at, &fd_store_name(netns.id()), saved));
         (self, opened.await.map_err(io::Error::other).flatten())
     }
 }
 
 /// The name of a sandbox's sockets in the service manager's descriptor store.
-fn name_of(namespace: NamespaceId) -> String {
+fn fd_store_name(namespace: NamespaceId) -> String {
     format!("names-{:x}", namespace.seed())
 }
 
 /// Reuses inherited sockets, or opens new sockets and stores them with the service manager.
 fn open(
-    there: &Namespace,
+    netns: &Namespace,
     at: SocketAddr,
     name: &str,
-    left: Option<Vec<OwnedFd>>,
-) -> io::Result<Opened> {
+    saved: Option<Vec<OwnedFd>>,
+) -> io::Result<OpenedSockets> {
     let with_copies = |sockets: DnsSockets| {
         let copies = sockets.files().into_iter().map(|file| file.try_clone_to_owned());
         let copies: Vec<OwnedFd> = copies.collect::<io::Result<_>>()?;
         Ok((sockets, copies))
     };
-    if let Some(left) = left {
-        match reuse_dns_sockets(there, at, left) {
+    if let Some(saved) = saved {
+        match reuse_dns_sockets(netns, at, saved) {
             Ok(Some(again)) => return with_copies(again),
             Ok(None) => {
                 tracing::debug!(name, "closing saved DNS sockets that are no longer needed");
@@ -274,12 +284,12 @@ fn open(
     }
     // Port 53 is redirected to the old sockets for as long as the service manager holds them.
     service::let_go(name);
-    let mut tries = TRIES;
+    let mut tries = REDIRECT_RETRIES;
     let opened = loop {
-        match open_dns_sockets(there, at) {
+        match open_dns_sockets(netns, at) {
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy && tries > 0 => {
                 tries -= 1;
-                thread::sleep(REST);
+                thread::sleep(REDIRECT_RETRY_DELAY);
             }
             opened => break opened?,
         }
@@ -288,7 +298,7 @@ fn open(
     with_copies(opened)
 }
 
-fn fault(at: SocketAddr, error: &io::Error) -> String {
+fn describe_error(at: SocketAddr, error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::AddrInUse | io::ErrorKind::ResourceBusy => format!(
             "DNS is unavailable because another process is listening on {at} in the container; stop that process, or \

@@ -67,9 +67,9 @@ pub(in super::super) fn redirect(socket: &mut Socket, at: SocketAddr, port: u16)
     add_rewrites(&mut transaction, at, port);
     transaction.commit(socket).map_err(|error| {
         let named = Attributes::default().text(table::NAME, TABLE).end();
-        let is_anothers = error.kind() == ErrorKind::PermissionDenied
-            && socket.ask_raw(message(GETTABLE, 0, family, &named)).is_ok();
-        if is_anothers { ErrorKind::ResourceBusy.into() } else { error }
+        let has_other_owner = error.kind() == ErrorKind::PermissionDenied
+            && socket.request_raw(message(GETTABLE, 0, family, &named)).is_ok();
+        if has_other_owner { ErrorKind::ResourceBusy.into() } else { error }
     })
 }
 
@@ -77,7 +77,7 @@ pub(in super::super) fn redirect(socket: &mut Socket, at: SocketAddr, port: u16)
 pub(in super::super) fn is_redirected(socket: &mut Socket, at: SocketAddr) -> bool {
     let name = if at == ENGINE { AFTER_NAT } else { IN };
     let named = Attributes::default().text(chain::TABLE, TABLE).text(chain::NAME, name);
-    socket.ask_raw(message(GETCHAIN, 0, family(at), &named.end())).is_ok()
+    socket.request_raw(message(GETCHAIN, 0, family(at), &named.end())).is_ok()
 }
 
 fn family(at: SocketAddr) -> u8 {

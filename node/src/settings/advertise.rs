@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use netdb::MAX_FURTHER;
 
-use super::text::Text;
+use super::text::SettingValue;
 
 /// Additional addresses that this host advertises. The default is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -13,17 +13,17 @@ pub struct Further(pub(crate) Vec<IpAddr>);
 impl Further {
     /// Returns an error message if the `listen` address doesn't cover all the addresses.
     pub(super) fn fault(&self, listen: SocketAddr) -> Option<String> {
-        let hears = |ip: &IpAddr| {
+        let is_covered = |ip: &IpAddr| {
             ip == &listen.ip() || listen.ip().is_unspecified() && (listen.is_ipv6() || ip.is_ipv4())
         };
-        let deaf = self.0.iter().find(|ip| !hears(ip))?;
-        let all = if deaf.is_ipv4() { "0.0.0.0" } else { "[::]" };
+        let uncovered = self.0.iter().find(|ip| !is_covered(ip))?;
+        let all = if uncovered.is_ipv4() { "0.0.0.0" } else { "[::]" };
         let port = listen.port();
-        Some(format!("netnode does not listen on {deaf}; set listen = \"{all}:{port}\""))
+        Some(format!("netnode does not listen on {uncovered}; set listen = \"{all}:{port}\""))
     }
 }
 
-impl Text for Further {
+impl SettingValue for Further {
     fn read(text: &str) -> Result<Self, String> {
         let words = text.split([',', ' ']).filter(|word| !word.is_empty());
         let addresses: Option<Vec<IpAddr>> = words.map(|word| word.parse().ok()).collect();

@@ -26,13 +26,13 @@ use tokio::{sync::watch, time::Instant};
 
 use super::{
     Settings,
-    docker::{self, Container, Described},
+    docker::{self, Container, DescribedContainer},
     query::SeenNetwork,
 };
 
 /// How long after a sandbox's creation its queries wait for Docker to describe it. Docker never describes
 /// some sandboxes, such as build containers.
-const DESCRIBED_WITHIN: Duration = Duration::from_secs(5);
+const DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The properties of a network that affect lookups.
 #[derive(Clone, Debug, Default)]
@@ -53,7 +53,7 @@ struct NameData {
     /// Networks that were removed while endpoints of this host were on them.
     removed: BTreeSet<NetworkId>,
     /// The host's search list.
-    searched: Vec<String>,
+    search_domains: Vec<String>,
     /// The host names of sandboxes, by their paths.
     hostnames: BTreeMap<String, Hostname>,
     /// The sandboxes of Docker's plugin, by their paths.
@@ -62,14 +62,14 @@ struct NameData {
 
 /// The DNS records of all networks. The lock is held for one row update or one query at a time.
 #[derive(Debug, Default)]
-pub(super) struct Listed {
-    known: RwLock<NameData>,
+pub(super) struct NameStore {
+    data: RwLock<NameData>,
     /// The networks whose tables are in sync.
     synced: watch::Sender<BTreeSet<NetworkId>>,
     inventory: Inventory,
 }
 
-impl Listed {
+impl NameStore {
     pub(super) fn new(inventory: Inventory) -> Self {
         Self { inventory, ..Self::default() }
     }
@@ -95,24 +95,24 @@ impl Listed {
     /// Applies the changes since the previous catalog. A removed network is kept until it is no longer `used`
     /// on this host.
     pub(super) fn handle_catalog(&self, catalog: &Catalog, used: impl Fn(NetworkId) -> bool) {
-        let mut known = self.write();
-        let NameData { zones, networks, catalog: before, removed, .. } = &mut *known;
+        let mut data = self.write();
+        let NameData { zones, networks, catalog: before, removed, .. } = &mut *data;
         for (id, _, now) in catalog.changes_since(before) {
-            let Some(listed) = now else {
+            let Some(entry) = now else {
                 removed.insert(id);
                 continue;
             };
-            let record = &listed.record;
+            let record = &entry.record;
             let name = record.name.as_str().to_ascii_lowercase();
             let subnets = record.subnets.iter().map(|subnet| subnet.prefix).collect();
             networks.insert(id, Network { name, subnets, internal: record.options.internal });
             removed.remove(&id);
         }
         *before = catalog.clone();
-        let over: BTreeSet<NetworkId> = removed.extract_if(.., |id| !used(*id)).collect();
-        if !over.is_empty() {
-            networks.retain(|id, _| !over.contains(id));
-            zones.retain(|id| !over.contains(&id));
+        let unused: BTreeSet<NetworkId> = removed.extract_if(.., |id| !used(*id)).collect();
+        if !unused.is_empty() {
+            networks.retain(|id, _| !unused.contains(id));
+            zones.retain(|id| !unused.contains(&id));
         }
     }
 
@@ -130,14 +130,14 @@ impl Listed {
     }
 
     /// Replaces the host's search list.
-    pub(super) fn set_searched(&self, domains: Vec<String>) {
-        self.write().searched = domains;
+    pub(super) fn set_search_domains(&self, domains: Vec<String>) {
+        self.write().search_domains = domains;
     }
 
     /// Records whether a network's tables are in sync.
     pub(super) fn set_synced(&self, network: NetworkId, synced: bool) {
-        self.synced.send_if_modified(|known| {
-            if synced { known.insert(network) } else { known.remove(&network) }
+        self.synced.send_if_modified(|data| {
+            if synced { data.insert(network) } else { data.remove(&network) }
         });
     }
 
@@ -148,18 +148,18 @@ impl Listed {
 
     fn read(&self) -> RwLockReadGuard<'_, NameData> {
         // Poisoning is harmless, because the data is valid between any two statements.
-        self.known.read().unwrap_or_else(PoisonError::into_inner)
+        self.data.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn write(&self) -> RwLockWriteGuard<'_, NameData> {
-        self.known.write().unwrap_or_else(PoisonError::into_inner)
+        self.data.write().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Resolves names for one sandbox, using only the networks that the sandbox is attached to.
 #[derive(Debug)]
-pub(super) struct Sandbox {
-    listed: Arc<Listed>,
+pub(super) struct SandboxNames {
+    store: Arc<NameStore>,
     settings: Arc<Settings>,
     /// The path of the network namespace.
     path: String,
@@ -167,7 +167,7 @@ pub(super) struct Sandbox {
     networks: RwLock<Vec<(NetworkId, bool)>>,
     searches: Mutex<Searches>,
     /// The creation time, which is also the epoch of the times in `searches`.
-    began: Instant,
+    created_at: Instant,
     /// A counter that varies the order of addresses between responses.
     order: AtomicU64,
     /// Answers no longer depend on whether the engine is available. This saves each query two locks.
@@ -179,7 +179,7 @@ pub(super) struct Scope<'a> {
     pub(super) view: View<'a>,
     pub(super) hostname: Option<&'a Hostname>,
     container: Option<&'a Container>,
-    described: Option<Described<'a>>,
+    described: Option<DescribedContainer<'a>>,
     zones: &'a Zones,
 }
 
@@ -191,42 +191,42 @@ impl Scope<'_> {
     }
 }
 
-impl Sandbox {
+impl SandboxNames {
     /// Creates the view of a sandbox on these networks. `order` seeds the order of addresses in responses.
     pub(super) fn new(
-        listed: &Arc<Listed>,
+        store: &Arc<NameStore>,
         settings: &Arc<Settings>,
         (path, networks): (String, Vec<NetworkId>),
         order: u64,
     ) -> Self {
-        let (listed, settings) = (Arc::clone(listed), Arc::clone(settings));
+        let (store, settings) = (Arc::clone(store), Arc::clone(settings));
         let networks = RwLock::new(networks.into_iter().map(|id| (id, false)).collect());
-        let (searches, began) = (Mutex::default(), Instant::now());
+        let (searches, created_at) = (Mutex::default(), Instant::now());
         Self {
-            listed,
+            store,
             settings,
             path,
             networks,
             searches,
-            began,
+            created_at,
             order: AtomicU64::new(order),
             is_final: AtomicBool::new(false),
         }
     }
 
     /// Replaces the attached networks.
-    pub(super) fn move_to(&self, networks: Vec<NetworkId>) {
+    pub(super) fn set_networks(&self, networks: Vec<NetworkId>) {
         let mut own = self.networks.write().unwrap_or_else(PoisonError::into_inner);
         *own = networks.into_iter().map(|id| (id, !own.contains(&(id, false)))).collect();
     }
 
     /// Calls a function with the names that the sandbox can resolve.
-    pub(super) fn see<T>(&self, look: impl FnOnce(Scope<'_>) -> T) -> T {
+    pub(super) fn with_scope<T>(&self, look: impl FnOnce(Scope<'_>) -> T) -> T {
         let (nameless, empty) = (Network::default(), Zone::default());
-        let known = self.listed.read();
-        let synced = self.listed.synced.borrow();
-        let container = known.containers.get(&self.path);
-        let index = container.map(|_| self.listed.inventory.read());
+        let data = self.store.read();
+        let synced = self.store.synced.borrow();
+        let container = data.containers.get(&self.path);
+        let index = container.map(|_| self.store.inventory.read());
         let described = container.zip(index.as_deref()).and_then(|(it, index)| it.described(index));
         let networks = self.networks();
         let mut own = Cow::Borrowed(networks.as_slice());
@@ -238,27 +238,27 @@ impl Sandbox {
             own.to_mut().sort_by_key(position);
         }
         let seat = |(id, _): &(NetworkId, bool)| {
-            let Network { name, subnets, .. } = known.networks.get(id).unwrap_or(&nameless);
-            let zone = known.zones.get(*id).unwrap_or(&empty);
+            let Network { name, subnets, .. } = data.networks.get(id).unwrap_or(&nameless);
+            let zone = data.zones.get(*id).unwrap_or(&empty);
             Seat { network: name, subnets, zone, synced: synced.contains(id) }
         };
         let seats: Vec<Seat<'_>> = own.iter().map(seat).collect();
         let view = View { seats: &seats, domain: &self.settings.domain };
         look(Scope {
             view,
-            hostname: known.hostnames.get(&self.path),
+            hostname: data.hostnames.get(&self.path),
             container,
             described,
-            zones: &known.zones,
+            zones: &data.zones,
         })
     }
 
     /// Describes the attached networks for diagnostics.
-    pub(super) fn seen(&self) -> Vec<SeenNetwork> {
-        let known = self.listed.read();
-        let synced = self.listed.synced.borrow();
+    pub(super) fn attached_networks(&self) -> Vec<SeenNetwork> {
+        let data = self.store.read();
+        let synced = self.store.synced.borrow();
         let seen = |(id, _): &(NetworkId, bool)| {
-            let Network { name, internal, .. } = known.networks.get(id)?;
+            let Network { name, internal, .. } = data.networks.get(id)?;
             let (name, internal) = (name.clone(), *internal);
             Some(SeenNetwork { name, synced: synced.contains(id), internal })
         };
@@ -270,32 +270,32 @@ impl Sandbox {
     }
 }
 
-impl Names for Sandbox {
+impl Names for SandboxNames {
     fn addresses(&self, name: &str, family: Family, out: &mut Vec<IpAddr>) -> Verdict {
         let family = match family {
             Family::V4 => records::Family::V4,
             Family::V6 => records::Family::V6,
         };
         let order = self.order.fetch_add(1, Ordering::Relaxed);
-        let found = self.see(|scope| match (scope.resolve(name), scope.hostname) {
+        let found = self.with_scope(|scope| match (scope.resolve(name), scope.hostname) {
             (Resolution::Addresses(all), _) => docker::answer(&all, family, order, out),
             (Resolution::Cluster(name), Some(own)) => {
                 own.addresses(&scope.view, (&name, family), order, out)
             }
             (Resolution::Cluster(name), None) => scope.view.addresses(&name, family, order, out),
         });
-        let known = self.listed.read();
-        if known.searched.is_empty() {
+        let data = self.store.read();
+        if data.search_domains.is_empty() {
             return verdict(found);
         }
-        let list = SearchList { own: &self.settings.domain, others: &known.searched };
-        let now_ms = u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let list = SearchList { own: &self.settings.domain, others: &data.search_domains };
+        let now_ms = u64::try_from(self.created_at.elapsed().as_millis()).unwrap_or(u64::MAX);
         let mut searches = self.searches.lock().unwrap_or_else(PoisonError::into_inner);
         verdict(searches.handle(now_ms, list, (name, family), found))
     }
 
     fn pointers(&self, address: IpAddr, out: &mut Vec<String>) -> Verdict {
-        verdict(self.see(|scope| scope.view.pointers(address, out)))
+        verdict(self.with_scope(|scope| scope.view.pointers(address, out)))
     }
 
     fn ttl(&self) -> u32 {
@@ -303,23 +303,23 @@ impl Names for Sandbox {
     }
 
     fn may_forward(&self) -> bool {
-        let known = self.listed.read();
-        self.networks().iter().any(|(id, _)| known.networks.get(id).is_none_or(|on| !on.internal))
+        let data = self.store.read();
+        self.networks().iter().any(|(id, _)| data.networks.get(id).is_none_or(|on| !on.internal))
     }
 
     fn certainty(&self) -> Certainty {
         if self.is_final.load(Ordering::Relaxed) {
             return Certainty::Final;
         }
-        let known = self.listed.read();
-        let Some(container) = known.containers.get(&self.path) else { return Certainty::Final };
-        let index = self.listed.inventory.read();
+        let data = self.store.read();
+        let Some(container) = data.containers.get(&self.path) else { return Certainty::Final };
+        let index = self.store.inventory.read();
         match container.described(&index) {
-            Some(Described { resolver, .. }) if resolver.is_complete() => {
+            Some(DescribedContainer { resolver, .. }) if resolver.is_complete() => {
                 self.is_final.store(!resolver.sees_dockers_names(), Ordering::Relaxed);
                 Certainty::Final
             }
-            _ if index.is_connected() && self.began.elapsed() < DESCRIBED_WITHIN => {
+            _ if index.is_connected() && self.created_at.elapsed() < DESCRIPTION_TIMEOUT => {
                 Certainty::Pending
             }
             _ => Certainty::Unknown,
@@ -327,7 +327,7 @@ impl Names for Sandbox {
     }
 
     fn prefers_engine(&self, name: &str, addresses: &[IpAddr]) -> bool {
-        self.see(|scope| {
+        self.with_scope(|scope| {
             scope.container.is_some_and(|it| it.prefers_engine(&scope.view, name, addresses))
         })
     }
@@ -357,21 +357,21 @@ mod tests {
     fn a_network_is_forgotten_after_its_removal_and_not_before_its_row() {
         let (early, removed) = (NetworkId([1; 16]), NetworkId([2; 16]));
         let name = Name::new("web").unwrap();
-        let listed = Listed::default();
+        let store = NameStore::default();
         let service = ServiceRecord::new(name.clone(), early, ServiceMode::Vip);
-        listed.change(|zones| zones.put_service(ServiceId([1; 16]), Some(&service)));
+        store.change(|zones| zones.put_service(ServiceId([1; 16]), Some(&service)));
         let (options, created_us) = (NetworkOptions::default(), 1);
         let record =
             NetworkRecord { name, driver: Driver::Overlay, subnets: vec![], options, created_us };
         let mut catalog = Catalog::default();
-        let known = |catalog: &Catalog, is_used: bool| {
-            listed.handle_catalog(catalog, |_| is_used);
-            (listed.read().zones.get(early).is_some(), listed.read().networks.len())
+        let data = |catalog: &Catalog, is_used: bool| {
+            store.handle_catalog(catalog, |_| is_used);
+            (store.read().zones.get(early).is_some(), store.read().networks.len())
         };
         catalog.handle_row(removed, Some((Scope::Cluster, record)));
-        assert_eq!(known(&catalog, false), (true, 1));
+        assert_eq!(data(&catalog, false), (true, 1));
         catalog.handle_row(removed, None);
-        assert_eq!(known(&catalog, true), (true, 1));
-        assert_eq!(known(&catalog, false), (true, 0));
+        assert_eq!(data(&catalog, true), (true, 1));
+        assert_eq!(data(&catalog, false), (true, 0));
     }
 }

@@ -16,33 +16,34 @@ const NAMES: [(char, &str); 9] = [
 
 /// Describes the first invisible character in a value. Line feeds and tabs are allowed, for lists.
 pub(super) fn in_value(text: &str) -> Option<String> {
-    let found = text.chars().find(|c| is_unseen(*c) && !matches!(c, '\n' | '\t'))?;
+    let found = text.chars().find(|c| is_invisible(*c) && !matches!(c, '\n' | '\t'))?;
     Some(format!("the value contains {}; remove that character", name(found)))
 }
 
 /// Describes the first invisible character or typographic quotation mark in a line of invalid TOML.
 pub(super) fn in_line(line: &str) -> Option<String> {
     let is_quote = |c| matches!(c, '\u{2018}' | '\u{2019}' | '\u{201c}' | '\u{201d}');
-    let found = line.chars().find(|c| (is_unseen(*c) && *c != '\t') || is_quote(*c))?;
+    let found = line.chars().find(|c| (is_invisible(*c) && *c != '\t') || is_quote(*c))?;
     let instead =
         if is_quote(found) { "replace it with \"" } else { "replace it with an ordinary space" };
     Some(format!("the line contains {}; {instead}", name(found)))
 }
 
 /// Replaces invisible characters with Unicode escapes.
-pub(super) fn shown(text: &str) -> String {
-    let show = |c: char| if is_unseen(c) { c.escape_unicode().to_string() } else { c.to_string() };
+pub(super) fn escape(text: &str) -> String {
+    let show =
+        |c: char| if is_invisible(c) { c.escape_unicode().to_string() } else { c.to_string() };
     text.chars().map(show).collect()
 }
 
 /// Escapes control and invisible characters in a message, keeping its line breaks.
 pub(crate) fn harmless(message: &str) -> String {
-    message.split('\n').map(shown).collect::<Vec<_>>().join("\n")
+    message.split('\n').map(escape).collect::<Vec<_>>().join("\n")
 }
 
 /// Whether the character is invisible or resembles an ordinary space. Joiners (U+200C, U+200D) are allowed,
 /// because they occur in words.
-fn is_unseen(c: char) -> bool {
+fn is_invisible(c: char) -> bool {
     let looks_like_nothing = matches!(c, '\u{ad}' | '\u{61c}' | '\u{180e}' | '\u{200b}' | '\u{200e}' | '\u{200f}'
         | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}' | '\u{fff9}'..='\u{fffb}'
         | '\u{e0000}'..='\u{e007f}');
@@ -61,13 +62,16 @@ mod tests {
     #[test]
     fn what_nobody_sees_is_named() {
         assert_eq!(in_value("10.0.0.1,\n\tzone=a grün \u{200d}"), None);
-        let told = in_value("10.0.0.1\u{a0}").unwrap();
-        assert_eq!(told, "the value contains a non-breaking space (U+00A0); remove that character");
+        let message = in_value("10.0.0.1\u{a0}").unwrap();
+        assert_eq!(
+            message,
+            "the value contains a non-breaking space (U+00A0); remove that character"
+        );
         assert!(in_value("1000\r").unwrap().contains("a carriage return (U+000D)"));
         assert!(in_value("a\u{2003}b").unwrap().contains("an invisible character (U+2003)"));
         assert_eq!(in_line("mtu\t= "), None);
         assert!(in_line("name = “a”").unwrap().ends_with("(U+201C); replace it with \""));
-        assert_eq!(shown("a\u{a0}b c"), "a\\u{a0}b c");
+        assert_eq!(escape("a\u{a0}b c"), "a\\u{a0}b c");
         assert_eq!(harmless("a\u{9b}2J\n\u{1b}b"), "a\\u{9b}2J\n\\u{1b}b");
     }
 }

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use super::text::{Text, address};
+use super::text::{SettingValue, address};
 
 /// The port of DNS (RFC 1035, 4.2).
 const PORT: u16 = 53;
@@ -24,7 +24,7 @@ pub struct Domain(pub(crate) String);
 pub struct Resolvers(pub(crate) Vec<SocketAddr>);
 
 /// An address, or `off`.
-impl Text for Option<DnsAddress> {
+impl SettingValue for Option<DnsAddress> {
     fn read(text: &str) -> Result<Self, String> {
         if matches!(text, "off" | "false") {
             return Ok(None);
@@ -41,7 +41,7 @@ impl Text for Option<DnsAddress> {
     }
 }
 
-impl Text for Domain {
+impl SettingValue for Domain {
     fn read(text: &str) -> Result<Self, String> {
         let is_label = |label: &str| {
             let allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
@@ -60,7 +60,7 @@ impl Text for Domain {
 }
 
 /// A list, which may be empty.
-impl Text for Resolvers {
+impl SettingValue for Resolvers {
     fn read(text: &str) -> Result<Self, String> {
         let words = text.split([',', ' ']).filter(|word| !word.is_empty());
         let addresses: Option<Vec<_>> = words.map(|word| address(word, PORT)).collect();

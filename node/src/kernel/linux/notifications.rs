@@ -49,13 +49,13 @@ const ADDRESSES: u32 = 1 | 1 << (5 - 1) | 1 << (9 - 1);
 /// `RTNLGRP_IPV4_ROUTE` and `RTNLGRP_IPV6_ROUTE`.
 const ROUTES: u32 = 1 << (7 - 1) | 1 << (11 - 1);
 /// Buffer for one notification; the beginning of a longer one is enough.
-const ROOM: usize = 64 * 1024;
+const READ_BUFFER_BYTES: usize = 64 * 1024;
 /// Receive buffer size in bytes. On overflow, the kernel reports that it dropped notifications.
-const QUEUE: usize = 1024 * 1024;
+const SOCKET_BUFFER_BYTES: usize = 1024 * 1024;
 /// Interval between checks for terminated sandboxes.
-const PERIOD: Duration = Duration::from_secs(1);
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of events per `epoll_wait`.
-const AT_ONCE: usize = 64;
+const MAX_EVENTS: usize = 64;
 /// The epoll token of the host's packet filter.
 const HOST: u64 = 0;
 /// The epoll token of the host's routing rules.
@@ -65,7 +65,7 @@ const LINKS: u64 = 2;
 
 /// A subscription to notifications in one namespace.
 #[derive(Debug)]
-struct Notices {
+struct Subscription {
     fd: OwnedFd,
     /// Whether a message of this type is about our tables or rules.
     is_ours: fn(u16, &[u8]) -> bool,
@@ -73,11 +73,11 @@ struct Notices {
 
 /// A sandbox with open sockets.
 #[derive(Debug)]
-struct Watched {
+struct WatchedSandbox {
     token: u64,
     /// The inode of its namespace: unique as long as a socket here is open.
     namespace: u64,
-    notices: Option<Notices>,
+    subscription: Option<Subscription>,
     /// The socket for ruleset edits. It stays open, because closing it blocks until the kernel has freed the
     /// old rules, which takes much longer than the edit.
     socket: Socket,
@@ -88,30 +88,30 @@ struct Watched {
 pub(super) struct Watches {
     epoll: Epoll,
     /// `None` if the kernel has no packet filter.
-    host: Option<Notices>,
+    host: Option<Subscription>,
     /// `None` if the kernel has no routing rules.
-    rules: Option<Notices>,
-    links: Option<Notices>,
+    rules: Option<Subscription>,
+    links: Option<Subscription>,
     removals: Removals,
-    sandboxes: BTreeMap<String, Watched>,
+    sandboxes: BTreeMap<String, WatchedSandbox>,
     next: u64,
     /// The time of the last check for terminated sandboxes.
-    looked: Instant,
+    last_cleanup: Instant,
 }
 
 impl Watches {
     /// Subscribes to notifications about the host.
     pub(super) fn new(host: &File) -> io::Result<Self> {
         let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
-        let rules = inside(host, Notices::of_rules).flatten().ok();
-        let links = inside(host, Notices::of_links).flatten().ok();
-        let host = inside(host, Notices::of_filter).flatten().ok();
-        for (token, notices) in [(HOST, &host), (RULES, &rules), (LINKS, &links)] {
-            if let Some(Notices { fd, .. }) = notices {
+        let rules = inside(host, Subscription::of_rules).flatten().ok();
+        let links = inside(host, Subscription::of_links).flatten().ok();
+        let host = inside(host, Subscription::of_filter).flatten().ok();
+        for (token, subscription) in [(HOST, &host), (RULES, &rules), (LINKS, &links)] {
+            if let Some(Subscription { fd, .. }) = subscription {
                 epoll.add(fd, EpollEvent::new(EpollFlags::EPOLLIN, token))?;
             }
         }
-        let (sandboxes, next, looked) = (BTreeMap::new(), LINKS + 1, Instant::now());
+        let (sandboxes, next, last_cleanup) = (BTreeMap::new(), LINKS + 1, Instant::now());
         Ok(Self {
             epoll,
             host,
@@ -120,23 +120,23 @@ impl Watches {
             removals: Removals::default(),
             sandboxes,
             next,
-            looked,
+            last_cleanup,
         })
     }
 
     /// Discards notifications about the host's packet filter, which is read next.
-    pub(super) fn begin_filter(&self) {
-        self.host.iter().for_each(Notices::forget);
+    pub(super) fn discard_filter_events(&self) {
+        self.host.iter().for_each(Subscription::discard);
     }
 
     /// Discards notifications about the host's routing rules, which are read next.
-    pub(super) fn begin_rules(&self) {
-        self.rules.iter().for_each(Notices::forget);
+    pub(super) fn discard_rule_events(&self) {
+        self.rules.iter().for_each(Subscription::discard);
     }
 
     /// Discards notifications about the host's links, which are read next.
-    pub(super) fn begin_links(&self) {
-        self.links.iter().for_each(Notices::forget);
+    pub(super) fn discard_link_events(&self) {
+        self.links.iter().for_each(Subscription::discard);
     }
 
     /// Sets the indexes of our links in the host's namespace.
@@ -147,53 +147,53 @@ impl Watches {
     /// Subscribes to notifications about a sandbox's packet filter, and discards earlier ones. If that fails, only the
     /// periodic comparison finds changes.
     pub(super) fn add(&mut self, path: &str, namespaces: &Namespaces) {
-        let Ok(there) = namespaces.open(&Netns::Sandbox(path.to_owned())) else {
+        let Ok(netns) = namespaces.open(&Netns::Sandbox(path.to_owned())) else {
             self.sandboxes.remove(path);
             return;
         };
-        let before = self.sandboxes.remove(path).filter(|watched| watched.is_of(&there));
-        let Some(mut watched) = before.or_else(|| self.open(&there)) else { return };
-        match &watched.notices {
-            Some(notices) => notices.forget(),
-            None => watched.notices = self.listen(&there, watched.token),
+        let before = self.sandboxes.remove(path).filter(|watched| watched.is_of(&netns));
+        let Some(mut watched) = before.or_else(|| self.open(&netns)) else { return };
+        match &watched.subscription {
+            Some(subscription) => subscription.discard(),
+            None => watched.subscription = self.listen(&netns, watched.token),
         }
         self.sandboxes.insert(path.to_owned(), watched);
     }
 
-    fn open(&mut self, there: &File) -> Option<Watched> {
-        let namespace = there.metadata().ok()?.ino();
-        let socket = inside(there, Socket::netfilter).flatten().ok()?;
+    fn open(&mut self, netns: &File) -> Option<WatchedSandbox> {
+        let namespace = netns.metadata().ok()?.ino();
+        let socket = inside(netns, Socket::netfilter).flatten().ok()?;
         let token = self.next;
         self.next += 1;
-        Some(Watched { token, namespace, notices: None, socket })
+        Some(WatchedSandbox { token, namespace, subscription: None, socket })
     }
 
-    fn listen(&self, there: &File, token: u64) -> Option<Notices> {
-        let notices = inside(there, Notices::of_filter).flatten().ok()?;
-        self.epoll.add(&notices.fd, EpollEvent::new(EpollFlags::EPOLLIN, token)).ok()?;
-        Some(notices)
+    fn listen(&self, netns: &File, token: u64) -> Option<Subscription> {
+        let subscription = inside(netns, Subscription::of_filter).flatten().ok()?;
+        self.epoll.add(&subscription.fd, EpollEvent::new(EpollFlags::EPOLLIN, token)).ok()?;
+        Some(subscription)
     }
 
     /// Unsubscribes from a sandbox until it is added again.
     pub(super) fn mute(&mut self, path: &str) {
         if let Some(watched) = self.sandboxes.get_mut(path) {
-            watched.notices = None;
+            watched.subscription = None;
         }
     }
 
     /// The socket that edits a sandbox's packet filter, if its path still leads to the same namespace.
-    pub(super) fn socket(&mut self, at: &Netns, there: &File) -> Option<&mut Socket> {
+    pub(super) fn socket(&mut self, at: &Netns, netns: &File) -> Option<&mut Socket> {
         let Netns::Sandbox(path) = at else { return None };
-        let watched = self.sandboxes.get_mut(path).filter(|watched| watched.is_of(there))?;
+        let watched = self.sandboxes.get_mut(path).filter(|watched| watched.is_of(netns))?;
         Some(&mut watched.socket)
     }
 
     /// Closes the sockets in sandboxes that have ended.
     pub(super) fn close_ended(&mut self, namespaces: &Namespaces) {
-        self.looked = Instant::now();
+        self.last_cleanup = Instant::now();
         self.sandboxes.retain(|path, watched| {
-            let there = namespaces.open(&Netns::Sandbox(path.clone()));
-            there.is_ok_and(|there| watched.is_of(&there))
+            let netns = namespaces.open(&Netns::Sandbox(path.clone()));
+            netns.is_ok_and(|netns| watched.is_of(&netns))
         });
     }
 
@@ -210,31 +210,32 @@ impl Watches {
         let ready = AsyncFd::new(self.epoll.0.try_clone()?)?;
         loop {
             tokio::select! {
-                told = ready.readable() => {
-                    let mut told = told?;
-                    if self.is_told()? {
+                received = ready.readable() => {
+                    let mut received = received?;
+                    if self.drain_all()? {
                         return Ok(());
                     }
-                    told.clear_ready();
+                    received.clear_ready();
                 }
-                () = sleep_until(self.looked + PERIOD) => self.close_ended(namespaces),
+                () = sleep_until(self.last_cleanup + CLEANUP_INTERVAL) => self.close_ended(namespaces),
             }
         }
     }
 
     /// Drains pending notifications, and returns whether any concerns our objects.
-    fn is_told(&mut self) -> io::Result<bool> {
-        let mut told = [EpollEvent::empty(); AT_ONCE];
+    fn drain_all(&mut self) -> io::Result<bool> {
+        let mut received = [EpollEvent::empty(); MAX_EVENTS];
         loop {
-            let count = self.epoll.wait(&mut told, EpollTimeout::ZERO)?;
+            let count = self.epoll.wait(&mut received, EpollTimeout::ZERO)?;
             let mut is_ours = false;
-            for event in told.iter().take(count) {
-                is_ours |= self.notices(event.data()).is_some_and(Notices::about_ours);
+            for event in received.iter().take(count) {
+                is_ours |=
+                    self.subscription(event.data()).is_some_and(Subscription::drain_relevant);
             }
             if let Some(links) = &self.links {
                 // Dropped notifications are left to the periodic comparison: a router has floods of them.
-                links.take(|told| self.removals.handle(told.unwrap_or_default()));
-                is_ours |= self.removals.take_harmed();
+                links.take(|received| self.removals.handle(received.unwrap_or_default()));
+                is_ours |= self.removals.take_damaged();
             }
             if is_ours || count == 0 {
                 return Ok(is_ours);
@@ -242,19 +243,19 @@ impl Watches {
         }
     }
 
-    fn notices(&self, token: u64) -> Option<&Notices> {
+    fn subscription(&self, token: u64) -> Option<&Subscription> {
         match token {
             HOST => return self.host.as_ref(),
             RULES => return self.rules.as_ref(),
             _ => {}
         }
-        self.sandboxes.values().find(|watched| watched.token == token)?.notices.as_ref()
+        self.sandboxes.values().find(|watched| watched.token == token)?.subscription.as_ref()
     }
 }
 
 /// Reports changes to the host's links, addresses and routing rules.
 #[derive(Debug)]
-pub struct HostChanges(AsyncFd<Notices>);
+pub struct HostChanges(AsyncFd<Subscription>);
 
 impl HostChanges {
     /// Subscribes to the kernel's notifications.
@@ -265,7 +266,7 @@ impl HostChanges {
         // `self`, not `thread-self`: the process's main thread never leaves its namespace.
         let host = File::open("/proc/self/ns/net")?;
         let open =
-            || Notices::open(SockProtocol::NetlinkRoute, ADDRESSES | ROUTING, is_not_our_link);
+            || Subscription::open(SockProtocol::NetlinkRoute, ADDRESSES | ROUTING, is_not_our_link);
         #[allow(
             deprecated,
             reason = "what is owned here stays open; its successor is unsafe to call"
@@ -281,7 +282,7 @@ impl HostChanges {
     pub async fn next(&self) -> io::Result<()> {
         loop {
             let mut ready = self.0.readable().await?;
-            let is_change = self.0.get_ref().about_ours();
+            let is_change = self.0.get_ref().drain_relevant();
             ready.clear_ready();
             if is_change {
                 return Ok(());
@@ -298,19 +299,19 @@ fn is_not_our_link(kind: u16, message: &[u8]) -> bool {
     !(is_link && link.is_some_and(|link| link.is_bridge_port_notice() || link.mark().is_some()))
 }
 
-impl AsRawFd for Notices {
+impl AsRawFd for Subscription {
     fn as_raw_fd(&self) -> RawFd {
         self.fd.as_raw_fd()
     }
 }
 
-impl Watched {
-    fn is_of(&self, there: &File) -> bool {
-        there.metadata().is_ok_and(|file| file.ino() == self.namespace)
+impl WatchedSandbox {
+    fn is_of(&self, netns: &File) -> bool {
+        netns.metadata().is_ok_and(|file| file.ino() == self.namespace)
     }
 }
 
-impl Notices {
+impl Subscription {
     fn of_filter() -> io::Result<Self> {
         Self::open(SockProtocol::NetlinkNetFilter, FILTERS, filter::is_about_ours)
     }
@@ -332,20 +333,22 @@ impl Notices {
         let fd = socket::socket(AddressFamily::Netlink, SockType::Raw, flags, protocol)?;
         bind(fd.as_raw_fd(), &NetlinkAddr::new(0, groups))?;
         // Exceeding the system limit requires privileges. Without them, the default size applies.
-        let _ = setsockopt(&fd, sockopt::RcvBufForce, &QUEUE);
+        let _ = setsockopt(&fd, sockopt::RcvBufForce, &SOCKET_BUFFER_BYTES);
         Ok(Self { fd, is_ours })
     }
 
     /// Discards all pending notifications.
-    fn forget(&self) {
+    fn discard(&self) {
         self.take(|_| ());
     }
 
     /// Drains pending notifications, and returns whether any passes the subscription's filter.
-    fn about_ours(&self) -> bool {
+    fn drain_relevant(&self) -> bool {
         let mut about_ours = false;
         // Assume that dropped notifications were relevant.
-        self.take(|told| about_ours |= told.is_none_or(|told| self.is_about_ours(told)));
+        self.take(|received| {
+            about_ours |= received.is_none_or(|received| self.is_about_ours(received));
+        });
         about_ours
     }
 
@@ -360,7 +363,7 @@ impl Notices {
     }
 
     fn take(&self, mut take: impl FnMut(Option<&[u8]>)) {
-        let mut buffer = vec![0; ROOM];
+        let mut buffer = vec![0; READ_BUFFER_BYTES];
         loop {
             match recv(self.fd.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
                 Ok(length) => take(buffer.get(..length)),
