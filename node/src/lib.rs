@@ -35,6 +35,7 @@
 mod args;
 mod contacts;
 mod control;
+mod coordinator;
 mod daemon;
 mod disk_reserve;
 mod dns;
@@ -53,6 +54,7 @@ mod networks;
 mod own_writes;
 mod planning;
 mod row_turns;
+mod rpc;
 mod scopes;
 mod service;
 mod services;

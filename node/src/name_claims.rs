@@ -11,13 +11,17 @@ use std::{
     time::{Duration, Instant},
 };
 
-use netdb::{MemberState, Name, NetDb, Request, ServeError, Stopped};
-use netnode_plan::{rendezvous, tables::claims::lower_case};
-use tokio::{
-    sync::watch,
-    time::{sleep, timeout},
+use netdb::{MemberState, Name, NetDb, ServeError, Stopped};
+use netnode_plan::tables::claims::lower_case;
+use tokio::{sync::watch, time::sleep};
+
+use crate::{
+    coordinator::{self, Selection},
+    rpc::Reply,
 };
 
+/// Only the highest-ranked live node is asked. Older releases rely on this rule.
+const SELECTION: Selection = Selection { eligible: &[MemberState::Alive], max_candidates: 1 };
 /// Claims a name for an id.
 const CLAIM: u8 = 1;
 /// Drops a claim: the object was not created, or was removed.
@@ -66,9 +70,7 @@ impl Unique for Name {
 /// Claims of the names of one kind of object.
 #[derive(Clone, Debug)]
 pub(crate) struct NameClaims<N = Name> {
-    db: NetDb,
-    /// The topic of requests between nodes.
-    topic: &'static str,
+    client: coordinator::Client,
     of: PhantomData<N>,
 }
 
@@ -89,7 +91,7 @@ impl<N: Unique> NameClaims<N> {
                     request = requests.next() => {
                         let Some(request) = request else { return };
                         let rows = shown.borrow().clone();
-                        claims.handle_request(&rows, request).await;
+                        claims.handle(&rows, request.body()).send(request).await;
                     }
                     Ok(()) = shown.changed() => {
                         let rows = shown.borrow_and_update().clone();
@@ -98,7 +100,7 @@ impl<N: Unique> NameClaims<N> {
                 }
             }
         });
-        Ok(Self { db: db.clone(), topic, of: PhantomData })
+        Ok(Self { client: coordinator::Client::new(db, topic, SELECTION), of: PhantomData })
     }
 
     /// Claims a name for `id`. Returns the id that has it: `id`, or another one. `shown` finds that id in this node's
@@ -134,15 +136,9 @@ impl<N: Unique> NameClaims<N> {
 
     /// Asks the keeper of a name; `None` if it doesn't answer.
     async fn ask(&self, what: u8, name: &N, id: Id) -> Result<Option<Id>, Stopped> {
-        let members = self.db.members().await?;
-        let alive = members.iter().filter(|info| info.state == MemberState::Alive);
-        let alive = alive.map(|info| info.member.id);
-        let Some(keeper) = rendezvous::winner(name.keeper_key().as_bytes(), alive) else {
-            return Ok(None);
-        };
-        let body = [&[what], id.as_slice(), name.to_text().as_bytes()].concat();
-        let answer = timeout(TIMEOUT, self.db.ask(keeper, self.topic, body)).await;
-        Ok(answer.ok().and_then(Result::ok).and_then(|answer| answer.try_into().ok()))
+        let body = coordinator::encode(what, id, name.to_text().as_bytes());
+        let response = self.client.ask(name.keeper_key().as_bytes(), &body).await?;
+        Ok(response.and_then(|(_, holder)| holder.try_into().ok()))
     }
 }
 
@@ -185,17 +181,16 @@ struct Claims<T, N> {
 }
 
 impl<T, N: Unique> Claims<T, N> {
-    async fn handle_request(&mut self, rows: &T, request: Request) {
-        let holder = match parse(request.body()) {
+    fn handle(&mut self, rows: &T, body: &[u8]) -> Reply {
+        let holder = match parse(body) {
             Some((CLAIM, id, name)) => self.claim(rows, name, id, Instant::now()),
             Some((FORGET, id, name)) => {
                 self.forget(&name, id);
                 id
             }
-            _ => return,
+            _ => return Reply::Ignore,
         };
-        // It fails only if the node is stopping.
-        let _ = request.answer(holder.to_vec()).await;
+        Reply::Now(holder.to_vec())
     }
 
     /// The id that has a name: the first one that claimed it.
@@ -227,13 +222,15 @@ impl<T, N: Unique> Claims<T, N> {
 }
 
 fn parse<N: Unique>(body: &[u8]) -> Option<(u8, Id, N)> {
-    let (what, rest) = body.split_first()?;
-    let (id, name) = rest.split_first_chunk::<16>()?;
-    Some((*what, *id, N::from_text(str::from_utf8(name).ok()?)?))
+    let (what, id, name) = coordinator::decode(body)?;
+    Some((what, id, N::from_text(str::from_utf8(name).ok()?)?))
 }
 
 #[cfg(test)]
 mod tests {
+    use netdb::NodeId;
+    use netnode_plan::rendezvous;
+
     use super::*;
 
     /// The ids of names.
@@ -241,6 +238,18 @@ mod tests {
 
     fn no_claims() -> Claims<Rows, Name> {
         Claims { holder: |rows, name| rows.get(name).copied(), claims: BTreeMap::new() }
+    }
+
+    #[test]
+    fn only_the_highest_ranked_live_node_coordinates() {
+        use MemberState::{Alive, Failed, Left, Restarting, Suspect};
+        let nodes = (0..30).map(|n| NodeId([n; 16]));
+        let members =
+            nodes.clone().zip([Alive, Suspect, Restarting, Failed, Left].into_iter().cycle());
+        for key in 0..50 {
+            let winner = rendezvous::winner(&[key], nodes.clone().step_by(5)).unwrap();
+            assert_eq!(SELECTION.candidates(&[key], members.clone()), [winner]);
+        }
     }
 
     #[test]
@@ -276,6 +285,7 @@ mod tests {
     fn a_claim_survives_its_bytes() {
         let body = [&[CLAIM], [7; 16].as_slice(), b"web"].concat();
         let web = Name::new("web").unwrap();
+        assert_eq!(coordinator::encode(CLAIM, [7; 16], b"web"), body);
         assert_eq!(parse(&body), Some((CLAIM, [7; 16], web)));
         assert_eq!(parse::<Name>(&[CLAIM; 16]), None);
         assert_eq!(parse::<Name>(&[0xff; 20]), None);

@@ -9,19 +9,26 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
+    future::ready,
     time::{Duration, Instant},
 };
 
 use netdb::{Entry, MemberState, NetDb, NodeId, Receipt, ServeError, Stopped, WriteError};
-use netnode_plan::rendezvous;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
+use crate::{
+    coordinator::{self, Selection},
+    rpc::{self, Reply},
+};
+
+/// Suspected nodes are eligible: they usually respond, and hosts that disagree about a suspicion would
+/// otherwise choose different coordinators. Older releases rely on this rule.
+const SELECTION: Selection =
+    Selection { eligible: &[MemberState::Alive, MemberState::Suspect], max_candidates: 8 };
 /// Asks for a turn, or whether one still holds.
 const TAKE: u8 = 1;
 /// Ends a turn.
 const END: u8 = 2;
-/// How long to wait for a keeper's answer.
-const TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause before a keeper is asked again whose row has another host's turn.
 const RETRY: Duration = Duration::from_millis(5);
 /// How long a turn is waited for.
@@ -34,8 +41,6 @@ const ABSENT: Duration = Duration::from_secs(1);
 const MEMORY: Duration = Duration::from_mins(1);
 /// The most rows that a keeper remembers. Changes of others are not put in order.
 const MAX_ROWS: usize = 4096;
-/// The most nodes that are asked for one turn.
-const MAX_ASKED: usize = 8;
 
 /// The key of a row.
 type Key = [u8; 16];
@@ -64,9 +69,7 @@ impl From<Receipt> for Stamp {
 /// Turns at the rows of one table.
 #[derive(Clone, Debug)]
 pub(crate) struct RowTurns {
-    db: NetDb,
-    /// The topic of requests between nodes.
-    topic: &'static str,
+    client: coordinator::Client,
 }
 
 /// A turn at changing a row.
@@ -109,16 +112,10 @@ pub(crate) enum TurnError {
 impl RowTurns {
     /// Answers requests of other nodes from now on.
     pub(crate) async fn serve(db: &NetDb, topic: &'static str) -> Result<Self, ServeError> {
-        let mut requests = db.serve(topic).await?;
-        tokio::spawn(async move {
-            let mut kept = Kept::default();
-            while let Some(request) = requests.next().await {
-                let Some(answer) = kept.handle(request.body(), Instant::now()) else { continue };
-                // It fails only if the node is stopping.
-                let _ = request.answer(answer).await;
-            }
-        });
-        Ok(Self { db: db.clone(), topic })
+        let mut kept = Kept::default();
+        let handle = move |_, request| ready(Ok(Reply::Now(kept.handle(request, Instant::now()))));
+        tokio::spawn(rpc::serve(db.serve(topic).await?, Request::decode, handle));
+        Ok(Self { client: coordinator::Client::new(db, topic, SELECTION) })
     }
 
     /// Waits for a turn at a row.
@@ -150,10 +147,9 @@ impl RowTurns {
     /// Ends a turn.
     pub(crate) async fn end(&self, turn: Turn) {
         let Some(keeper) = turn.keeper else { return };
-        let Stamp { at, writer } = turn.written.unwrap_or(turn.last);
-        let body = [&[END], turn.key.as_slice(), &turn.ticket, &at.to_be_bytes(), &writer.0];
+        let request = Request::End(turn.key, turn.ticket, turn.written.unwrap_or(turn.last));
         // Without an answer the turn ends by itself.
-        let _ = timeout(TIMEOUT, self.db.ask(keeper, self.topic, body.concat())).await;
+        self.client.ask_node(keeper, &request.encode()).await;
     }
 
     /// The keeper of a row, and the last write if this is the ticket's turn. `None` if no node keeps turns.
@@ -162,20 +158,37 @@ impl RowTurns {
         key: Key,
         ticket: Ticket,
     ) -> Result<Option<(NodeId, Option<Stamp>)>, Stopped> {
-        let members = self.db.members().await?;
-        // One under suspicion mostly answers. Hosts that differ about it would choose different keepers.
-        let is_up = |state| matches!(state, MemberState::Alive | MemberState::Suspect);
-        let up = members.iter().filter(|info| is_up(info.state)).map(|info| info.member.id);
-        let mut keepers: Vec<(u64, NodeId)> =
-            up.map(|node| (rendezvous::bid(&key, &node), node)).collect();
-        keepers.sort_unstable_by(|one, other| other.cmp(one));
-        let body = [&[TAKE], key.as_slice(), &ticket].concat();
-        for (_, keeper) in keepers.into_iter().take(MAX_ASKED) {
-            let asked = self.db.ask(keeper, self.topic, body.clone());
-            let Ok(Ok(answer)) = timeout(TIMEOUT, asked).await else { continue };
-            return Ok(Some((keeper, stamp(&answer))));
+        let response = self.client.ask(&key, &Request::Take(key, ticket).encode()).await?;
+        Ok(response.map(|(keeper, last)| (keeper, stamp(&last))))
+    }
+}
+
+/// A request to the coordinator of a row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Request {
+    Take(Key, Ticket),
+    /// Carries the stamp of the row's latest write.
+    End(Key, Ticket, Stamp),
+}
+
+impl Request {
+    fn encode(self) -> Vec<u8> {
+        match self {
+            Self::Take(key, ticket) => coordinator::encode(TAKE, key, &ticket),
+            Self::End(key, ticket, last) => {
+                coordinator::encode(END, key, &[ticket.as_slice(), &encode(last)].concat())
+            }
         }
-        Ok(None)
+    }
+
+    fn decode(body: &[u8]) -> Option<Self> {
+        let (opcode, key, payload) = coordinator::decode(body)?;
+        let (ticket, rest) = payload.split_first_chunk()?;
+        match opcode {
+            TAKE => Some(Self::Take(key, *ticket)),
+            END => Some(Self::End(key, *ticket, stamp(rest)?)),
+            _ => None,
+        }
     }
 }
 
@@ -201,18 +214,15 @@ struct Line {
 }
 
 impl Kept {
-    /// The answer to a request; `None` if it is not understood.
-    fn handle(&mut self, body: &[u8], now: Instant) -> Option<Vec<u8>> {
-        let (what, rest) = body.split_first()?;
-        let (key, rest) = rest.split_first_chunk::<16>()?;
-        let (ticket, rest) = rest.split_first_chunk::<8>()?;
-        match *what {
-            TAKE => Some(self.take(*key, *ticket, now).map(encode).unwrap_or_default()),
-            END => {
-                self.end(key, *ticket, stamp(rest)?);
-                Some(Vec::new())
+    fn handle(&mut self, request: Request, now: Instant) -> Vec<u8> {
+        match request {
+            Request::Take(key, ticket) => {
+                self.take(key, ticket, now).map(encode).unwrap_or_default()
             }
-            _ => None,
+            Request::End(key, ticket, written) => {
+                self.end(&key, ticket, written);
+                Vec::new()
+            }
         }
     }
 
@@ -271,6 +281,8 @@ fn encode(stamp: Stamp) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
+    use netnode_plan::rendezvous;
+
     use super::*;
 
     const ROW: Key = [7; 16];
@@ -281,6 +293,31 @@ mod tests {
 
     fn written(at: u64) -> Stamp {
         Stamp { at, writer: NodeId([1; 16]) }
+    }
+
+    #[test]
+    fn eight_live_or_suspected_nodes_are_tried_by_rank() {
+        use MemberState::{Alive, Failed, Left, Restarting, Suspect};
+        let nodes = (0..30).map(|n| NodeId([n; 16]));
+        let members =
+            nodes.clone().zip([Alive, Suspect, Restarting, Failed, Left].into_iter().cycle());
+        let mut eligible: Vec<_> = nodes.filter(|node| node.0[0] % 5 < 2).collect();
+        for key in (0..50).map(|n| [n; 16]) {
+            eligible.sort_by_key(|node| std::cmp::Reverse(rendezvous::bid(&key, node)));
+            assert_eq!(SELECTION.candidates(&key, members.clone()), eligible[..8]);
+        }
+    }
+
+    #[test]
+    fn requests_keep_their_released_encoding() {
+        let take = [&[1][..], &ROW, &[3; 8]].concat();
+        let end = [&[2][..], &ROW, &[3; 8], &5_u64.to_be_bytes(), &[1; 16]].concat();
+        for (request, bytes) in
+            [(Request::Take(ROW, ticket(3)), take), (Request::End(ROW, ticket(3), written(5)), end)]
+        {
+            assert_eq!(request.encode(), bytes);
+            assert_eq!(Request::decode(&bytes), Some(request));
+        }
     }
 
     #[test]
@@ -330,10 +367,10 @@ mod tests {
     fn what_is_not_understood_is_left_alone() {
         let (mut kept, now) = (Kept::default(), Instant::now());
         for body in [&[][..], &[TAKE; 24], &[END; 25], &[9; 49]] {
-            assert_eq!(kept.handle(body, now), None, "{body:?}");
+            assert_eq!(Request::decode(body), None, "{body:?}");
         }
         assert_eq!(
-            kept.handle(&[TAKE; 25], now).map(|answer| stamp(&answer)),
+            Request::decode(&[TAKE; 25]).map(|request| stamp(&kept.handle(request, now))),
             Some(Some(Stamp::default()))
         );
     }

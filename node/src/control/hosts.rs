@@ -12,11 +12,12 @@ use netnode_api::{
     hosts::{AllEndpoints, HostEndpoint, Kind},
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use tokio::{task::JoinSet, time::timeout};
+use tokio::time::timeout;
 
 use super::{
     Control, dashboard::report::Have, endpoints, journal::Noted, names::Names, problem::Refused,
 };
+use crate::rpc::{self, Reply};
 
 /// The topic of these questions.
 const TOPIC: &str = "hosts";
@@ -87,52 +88,41 @@ pub(super) struct Answers<T> {
 
 /// Answers other hosts until the node stops.
 pub(crate) async fn serve(control: Arc<Control>) {
-    let mut requests = match control.db.serve(TOPIC).await {
-        Ok(requests) => requests,
-        Err(error) => {
-            return tracing::error!(
-                "failed to start serving endpoint and event requests from other hosts: {error}"
-            );
+    let purpose = "serving endpoint and event requests from other hosts";
+    let Some(requests) = rpc::listen(&control.db, TOPIC, purpose).await else { return };
+    rpc::serve(requests, |body| Some(rpc::from_json(body)), |_, request| handle(&control, request))
+        .await;
+}
+
+/// Responds with one page, or with an empty body if the request is unknown or malformed (`None`).
+async fn handle(control: &Control, request: Option<Question>) -> Result<Reply, Stopped> {
+    let Some(request) = request else { return Ok(Reply::Now(Vec::new())) };
+    Ok(Reply::Now(match request {
+        Question::Endpoints { after } => {
+            let mut own = endpoints::all(control);
+            own.retain(|endpoint| endpoint.id > after);
+            own.sort_by(|one, other| one.id.cmp(&other.id));
+            page(own.into_iter().map(Listed::first_aliases), true)
         }
-    };
-    while let Some(request) = requests.next().await {
-        let answer = match serde_json::from_slice(request.body()) {
-            Ok(Question::Endpoints { after }) => {
-                let mut own = endpoints::all(&control);
-                own.retain(|endpoint| endpoint.id > after);
-                own.sort_by(|one, other| one.id.cmp(&other.id));
-                page(own.into_iter().map(Listed::first_aliases), true)
-            }
-            Ok(Question::Aliases { endpoint, from }) => {
-                let found = endpoint.parse().ok().and_then(|id| control.endpoints.get(id));
-                page(found.iter().flat_map(|it| it.local.aliases.iter()).skip(from), true)
-            }
-            // Members are seen from everywhere, so each host reports them itself.
-            Ok(Question::Events { after, since_us, most }) => {
-                let events = control.journal.since(after, since_us, most).into_iter();
-                page(events.filter(|Noted { event, .. }| event.kind != Kind::Host), true)
-            }
-            Ok(Question::Links { after }) => match control.own_links().await {
-                Ok(links) => page(links.into_iter().filter(|link| link.to > after), true),
-                Err(Stopped) => return,
-            },
-            Ok(Question::Flows) => page(control.own_flows(), false),
-            Ok(Question::Spread) => match control.own_spread().await {
-                Ok(counts) => page(counts, false),
-                Err(Stopped) => return,
-            },
-            Ok(Question::Report { have, from }) => {
-                page(control.report(have).into_iter().skip(from), true)
-            }
-            Ok(Question::Ways { after }) => match control.own_ways().await {
-                Ok(ways) => page(ways.into_iter().filter(|way| way.link.to > after), true),
-                Err(Stopped) => return,
-            },
-            Err(_) => Vec::new(),
-        };
-        // It fails only if the node is stopping.
-        let _ = request.answer(answer).await;
-    }
+        Question::Aliases { endpoint, from } => {
+            let found = endpoint.parse().ok().and_then(|id| control.endpoints.get(id));
+            page(found.iter().flat_map(|it| it.local.aliases.iter()).skip(from), true)
+        }
+        // Members are seen from everywhere, so each host reports them itself.
+        Question::Events { after, since_us, most } => {
+            let events = control.journal.since(after, since_us, most).into_iter();
+            page(events.filter(|Noted { event, .. }| event.kind != Kind::Host), true)
+        }
+        Question::Links { after } => {
+            page(control.own_links().await?.into_iter().filter(|link| link.to > after), true)
+        }
+        Question::Flows => page(control.own_flows(), false),
+        Question::Spread => page(control.own_spread().await?, false),
+        Question::Report { have, from } => page(control.report(have).into_iter().skip(from), true),
+        Question::Ways { after } => {
+            page(control.own_ways().await?.into_iter().filter(|way| way.link.to > after), true)
+        }
+    }))
 }
 
 /// As many items as fit an answer; `go_on`: the next question can ask for the rest.
@@ -165,13 +155,13 @@ pub(super) async fn ask_host<T: DeserializeOwned>(
     let all = async {
         let (mut all, mut before) = (Vec::new(), Vec::new());
         for _ in 0..MAX_PAGES {
-            let question = serde_json::to_vec(&next(all.last())).ok()?;
+            let question = rpc::to_json(&next(all.last()));
             // Only a faulty host would make it ask the same again.
             if question == before {
                 break;
             }
             let answer = db.ask(node, TOPIC, question.clone()).await.ok()?;
-            let Page { items, more } = serde_json::from_slice::<Page<T>>(&answer).ok()?;
+            let Page { items, more } = rpc::from_json::<Page<T>>(&answer)?;
             all.extend(items);
             if !more {
                 break;
@@ -186,30 +176,23 @@ pub(super) async fn ask_host<T: DeserializeOwned>(
 impl Control {
     /// Asks every other member that is up. `own` is this host's answer; `next` makes the question to another one, from the
     /// last item that it gave.
-    pub(super) async fn ask_hosts<T: DeserializeOwned + Send + 'static>(
+    pub(super) async fn ask_hosts<T: DeserializeOwned>(
         &self,
         own: Vec<T>,
-        next: impl Fn(NodeId, Option<&T>) -> Question + Clone + Send + Sync + 'static,
+        next: impl Fn(NodeId, Option<&T>) -> Question,
     ) -> Result<Answers<T>, Stopped> {
         let members = self.db.members().await?;
         let others = members
             .iter()
             .filter(|info| info.member.id != self.db.id() && info.state != MemberState::Left);
-        let (mut asking, mut answers) = (JoinSet::new(), Vec::new());
-        for info in others {
-            if asking.len() >= AT_ONCE {
-                answers.extend(asking.join_next().await.and_then(Result::ok));
-            }
-            let (db, next, node) = (self.db.clone(), next.clone(), info.member.id);
-            let is_up = info.state != MemberState::Failed;
-            asking.spawn(async move {
-                (
-                    node,
-                    if is_up { ask_host(&db, node, |last| next(node, last)).await } else { None },
-                )
-            });
-        }
-        answers.extend(asking.join_all().await);
+        let others = others.map(|info| (info.member.id, info.state));
+        let ask = async |(node, state)| match state {
+            MemberState::Failed => None,
+            _ => ask_host(&self.db, node, |last| next(node, last)).await,
+        };
+        let answers = rpc::ask_all(others, AT_ONCE, ask).await;
+        let mut answers: Vec<_> =
+            answers.into_iter().map(|((node, _), items)| (node, items)).collect();
         answers.sort_by_key(|(node, _)| *node);
         let silent = answers.iter().filter(|(_, items)| items.is_none());
         let silent = silent.map(|(node, _)| *node).collect();
@@ -253,8 +236,8 @@ impl Control {
             while more_aliases && endpoint.aliases.len() < MAX_ALIASES {
                 let from = endpoint.aliases.len();
                 let question = Question::Aliases { endpoint: endpoint.id.clone(), from };
-                let answer = self.db.ask(node, TOPIC, serde_json::to_vec(&question).ok()?).await;
-                let Page::<String> { items, more } = serde_json::from_slice(&answer.ok()?).ok()?;
+                let answer = self.db.ask(node, TOPIC, rpc::to_json(&question)).await;
+                let Page::<String> { items, more } = rpc::from_json(&answer.ok()?)?;
                 more_aliases = more && !items.is_empty();
                 endpoint.aliases.extend(items);
             }

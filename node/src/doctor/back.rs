@@ -2,12 +2,15 @@
 
 use std::{sync::Arc, time::Duration};
 
-use netdb::{MemberInfo, MemberState, NetDb, may_name};
+use netdb::{MemberInfo, MemberState, NetDb, NodeId, Stopped, may_name};
 use netnode_api::doctor::{Cause, Finding};
 use tokio::sync::Semaphore;
 
 use super::{OPEN_PORT, fault, is_open};
-use crate::members::{called, in_short};
+use crate::{
+    members::{called, in_short},
+    rpc::{self, Reply},
+};
 
 const TOPIC: &str = "connect-back";
 /// Members that are asked.
@@ -19,39 +22,32 @@ const AT_ONCE: usize = 16;
 
 /// Connects to those who ask, at the address that they advertise and send from, until the node stops.
 pub(crate) async fn serve(db: NetDb) {
-    let mut requests = match db.serve(TOPIC).await {
-        Ok(requests) => requests,
-        Err(error) => {
-            return tracing::error!(
-                "failed to start the handler for TCP connectivity tests from other hosts: {error}"
-            );
-        }
+    let purpose = "the handler for TCP connectivity tests from other hosts";
+    let Some(requests) = rpc::listen(&db, TOPIC, purpose).await else { return };
+    let permits = Arc::new(Semaphore::new(AT_ONCE));
+    rpc::serve(requests, |_| Some(()), |from, ()| connect_back(&db, &permits, from)).await;
+}
+
+async fn connect_back(
+    db: &NetDb,
+    permits: &Arc<Semaphore>,
+    from: NodeId,
+) -> Result<Reply, Stopped> {
+    let Ok(permit) = Arc::clone(permits).try_acquire_owned() else { return Ok(Reply::Ignore) };
+    let members = db.members().await?;
+    let Some(sender) = members.iter().find(|info| info.member.id == from) else {
+        return Ok(Reply::Ignore);
     };
-    let places = Arc::new(Semaphore::new(AT_ONCE));
-    while let Some(request) = requests.next().await {
-        let Ok(place) = Arc::clone(&places).try_acquire_owned() else { continue };
-        let Ok(members) = db.members().await else { return };
-        let asker = members.iter().find(|info| info.member.id == request.from());
-        let Some(at) = asker.map(|info| info.member.addr) else { continue };
-        let (Ok(source), Ok(info)) = (db.source_of(request.from()).await, db.info().await) else {
-            return;
-        };
-        let at = db.routes().await.unwrap_or_default().get(&request.from()).copied().unwrap_or(at);
-        // Otherwise a member could have this host try any port anywhere.
-        let is_own =
-            source.is_some_and(|source| source.ip().to_canonical() == at.ip().to_canonical());
-        if !is_own || !may_name(info.node.member.addr.ip(), at.ip()) {
-            // It fails only if the node is stopping.
-            let _ = request.answer([]).await;
-            continue;
-        }
-        tokio::spawn(async move {
-            let is_open = is_open(at, TRYING).await;
-            // It fails only if the node is stopping.
-            let _ = request.answer([u8::from(is_open)]).await;
-            drop(place);
-        });
+    let (source, info) = (db.source_of(from).await?, db.info().await?);
+    let at =
+        db.routes().await.unwrap_or_default().get(&from).copied().unwrap_or(sender.member.addr);
+    // Otherwise a member could have this host try any port anywhere.
+    let is_own = source.is_some_and(|source| source.ip().to_canonical() == at.ip().to_canonical());
+    if !is_own || !may_name(info.node.member.addr.ip(), at.ip()) {
+        return Ok(Reply::Now(Vec::new()));
     }
+    let response = async move { Some(vec![u8::from(is_open(at, TRYING).await)]) };
+    Ok(Reply::Later(permit, Box::pin(response)))
 }
 
 /// The fault if those who are asked can't connect.

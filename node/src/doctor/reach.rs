@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use netdb::{AskError, MemberInfo, MemberState, NetDb, NodeId, RequestFailure, may_name};
 use netnode_api::doctor::{Cause, Finding};
-use tokio::{task::JoinSet, time::sleep};
+use tokio::time::sleep;
 
 use super::{
     OPEN_PORT, fault, is_open, refused,
@@ -14,6 +14,7 @@ use super::{
 use crate::{
     endpoints::Endpoints,
     members::{called, in_short},
+    rpc,
 };
 
 /// Longest wait for a connection.
@@ -168,38 +169,23 @@ fn named(found: &[&MemberInfo]) -> String {
 /// Those of these members that take connections by TCP.
 async fn connected(db: &NetDb, others: &[&MemberInfo]) -> BTreeSet<NodeId> {
     let routes = db.routes().await.unwrap_or_default();
-    let (mut connecting, mut connected) = (JoinSet::new(), BTreeSet::new());
-    let Ok(own) = db.info().await.map(|info| info.node.member.addr.ip()) else { return connected };
-    for info in others {
-        if connecting.len() >= AT_ONCE
-            && let Some(Ok((node, true))) = connecting.join_next().await
-        {
-            connected.insert(node);
-        }
-        let node = info.member.id;
-        let at = routes.get(&node).copied().unwrap_or(info.member.addr);
-        if !may_name(own, at.ip()) {
-            continue;
-        }
-        connecting.spawn(async move { (node, is_open(at, CONNECTING).await) });
-    }
-    let rest = connecting.join_all().await.into_iter();
-    connected.extend(rest.filter(|(_, is_open)| *is_open).map(|(node, _)| node));
-    connected
+    let Ok(own) = db.info().await.map(|info| info.node.member.addr.ip()) else {
+        return BTreeSet::new();
+    };
+    let connect = async |(node, advertised)| {
+        let at = routes.get(&node).copied().unwrap_or(advertised);
+        may_name(own, at.ip()) && is_open(at, CONNECTING).await
+    };
+    let targets = others.iter().map(|info| (info.member.id, info.member.addr));
+    let results = rpc::ask_all(targets, AT_ONCE, connect).await;
+    results.into_iter().filter_map(|((node, _), is_open)| is_open.then_some(node)).collect()
 }
 
 /// Those of these members that answer no request. Some may have ended just now.
 pub(crate) async fn unheard(db: &NetDb, members: impl Iterator<Item = NodeId>) -> BTreeSet<NodeId> {
-    let mut asking = JoinSet::new();
-    for node in members {
-        let db = db.clone();
-        asking.spawn(async move {
-            let answer = db.ask(node, NO_TOPIC, Vec::new()).await;
-            let is_heard = answer == Err(AskError::Unanswered(RequestFailure::Refused));
-            (!is_heard).then_some(node)
-        });
-    }
-    asking.join_all().await.into_iter().flatten().collect()
+    let results = rpc::ask_all(members, rpc::UNLIMITED, |node| db.ask(node, NO_TOPIC, [])).await;
+    let refused = Err(AskError::Unanswered(RequestFailure::Refused));
+    results.into_iter().filter_map(|(node, result)| (result != refused).then_some(node)).collect()
 }
 
 /// Members that confirm no packets of this host, though others may still hear them.

@@ -15,13 +15,14 @@ use netnode_plan::{
     wireguard::is_inside,
 };
 use serde::{Deserialize, Serialize};
-use tokio::{sync::Semaphore, task::JoinSet};
+use tokio::sync::Semaphore;
 
 use super::{fault, firewall, host, warning};
 use crate::{
     endpoints::Endpoints,
     kernel::Freshness,
     members::{called, in_short},
+    rpc::{self, Reply},
 };
 
 const TOPIC: &str = "doctor";
@@ -77,28 +78,18 @@ impl Facts {
 
 /// Answers other hosts until the node stops.
 pub(crate) async fn serve(db: NetDb, endpoints: Endpoints) {
-    let mut requests = match db.serve(TOPIC).await {
-        Ok(requests) => requests,
-        Err(error) => {
-            return tracing::error!(
-                "failed to start the handler for `netdbctl doctor` requests from other hosts: {error}"
-            );
-        }
-    };
-    let places = Arc::new(Semaphore::new(AT_ONCE));
-    while let Some(request) = requests.next().await {
-        let Ok(place) = Arc::clone(&places).try_acquire_owned() else { continue };
-        let missing = serde_json::from_slice(request.body()).unwrap_or_default();
+    let purpose = "the handler for `netdbctl doctor` requests from other hosts";
+    let Some(requests) = rpc::listen(&db, TOPIC, purpose).await else { return };
+    let permits = Arc::new(Semaphore::new(AT_ONCE));
+    let handle = async |from, missing| {
+        let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else { return Ok(Reply::Ignore) };
         let (db, endpoints) = (db.clone(), endpoints.clone());
-        tokio::spawn(async move {
-            let Ok(facts) = own_facts(&db, &endpoints, request.from(), missing).await else {
-                return;
-            };
-            // It fails only if the node is stopping.
-            let _ = request.answer(serde_json::to_vec(&facts).unwrap_or_default()).await;
-            drop(place);
-        });
-    }
+        let response = async move {
+            Some(rpc::to_json(&own_facts(&db, &endpoints, from, missing).await.ok()?))
+        };
+        Ok(Reply::Later(permit, Box::pin(response)))
+    };
+    rpc::serve(requests, |body| Some(rpc::from_json(body).unwrap_or_default()), handle).await;
 }
 
 async fn own_facts(
@@ -121,25 +112,23 @@ async fn own_facts(
 
 /// Asks these members. Where UDP is missing the question takes a stream, whose handshake shows who listens there.
 pub(super) async fn ask(db: &NetDb, members: impl Iterator<Item = (NodeId, Missing)>) -> Answers {
-    let mut asking = JoinSet::new();
-    for (node, missing) in members {
-        let (db, question) = (db.clone(), serde_json::to_vec(&missing).unwrap_or_default());
-        asking.spawn(async move {
-            let answer = match missing {
-                Missing::Udp => db.ask_privately(node, TOPIC, question).await,
-                Missing::Tcp | Missing::Nothing => db.ask(node, TOPIC, question).await,
-            };
-            let mut facts: Facts = match answer {
-                Ok(bytes) => serde_json::from_slice(&bytes).unwrap_or_default(),
-                Err(AskError::Unanswered(RequestFailure::Refused)) => Facts::default(),
-                Err(_) => return None,
-            };
-            facts.barriers.retain(Barrier::is_sound);
-            facts.barriers.truncate(MAX_BARRIERS);
-            Some((node, facts))
-        });
-    }
-    asking.join_all().await.into_iter().flatten().collect()
+    let ask = async |(node, missing)| {
+        let question = rpc::to_json(&missing);
+        let answer = match missing {
+            Missing::Udp => db.ask_privately(node, TOPIC, question).await,
+            Missing::Tcp | Missing::Nothing => db.ask(node, TOPIC, question).await,
+        };
+        let mut facts: Facts = match answer {
+            Ok(bytes) => rpc::from_json(&bytes).unwrap_or_default(),
+            Err(AskError::Unanswered(RequestFailure::Refused)) => Facts::default(),
+            Err(_) => return None,
+        };
+        facts.barriers.retain(Barrier::is_sound);
+        facts.barriers.truncate(MAX_BARRIERS);
+        Some(facts)
+    };
+    let answers = rpc::ask_all(members, rpc::UNLIMITED, ask).await;
+    answers.into_iter().filter_map(|((node, _), facts)| Some((node, facts?))).collect()
 }
 
 /// Findings from the answers. Hosts with the same trouble are named together.

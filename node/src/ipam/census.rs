@@ -9,9 +9,9 @@ use netnode_plan::numbers::{
     spaces::SpaceId,
     usage::{self, MAX_ASKED, Totals},
 };
-use tokio::task::JoinSet;
 
 use super::Ipam;
+use crate::rpc::{self, Reply};
 
 /// The topic of these questions.
 const TOPIC: &str = "usage";
@@ -29,15 +29,12 @@ pub(crate) struct Census {
 
 /// Answers the questions of other nodes.
 pub(super) async fn serve(ipam: &Ipam) -> Result<(), ServeError> {
-    let mut requests = ipam.db.serve(TOPIC).await?;
+    let requests = ipam.db.serve(TOPIC).await?;
     let ipam = ipam.clone();
     tokio::spawn(async move {
-        while let Some(request) = requests.next().await {
-            let Ok(ids) = usage::asked(request.body()) else { continue };
-            let Ok(reports) = ipam.of_rings(ids, Ring::report).await else { return };
-            // The node is stopping.
-            let _ = request.answer(usage::answer(&reports)).await;
-        }
+        let handle =
+            async |_, ids| Ok(Reply::Now(usage::answer(&ipam.of_rings(ids, Ring::report).await?)));
+        rpc::serve(requests, |body| usage::asked(body).ok(), handle).await;
     });
     Ok(())
 }
@@ -57,7 +54,7 @@ impl Ipam {
         let mut census = Census { silent, ..Census::default() };
         for ids in ids.chunks(MAX_ASKED) {
             let known = self.of_rings(ids.to_vec(), Ring::usage).await?;
-            let answers = ask_all(&self.db, &alive, ids).await;
+            let answers = collect_reports(&self.db, &alive, ids).await;
             alive.retain(|node| {
                 let answered = answers.contains_key(node);
                 if !answered {
@@ -88,24 +85,13 @@ impl Ipam {
 }
 
 /// The reports of all nodes that answer.
-async fn ask_all(
+async fn collect_reports(
     db: &NetDb,
     nodes: &[NodeId],
     ids: &[SpaceId],
 ) -> BTreeMap<NodeId, Vec<Option<Report>>> {
     let question = usage::question(ids);
-    let mut answers = BTreeMap::new();
-    let (mut left, mut asked) = (nodes.iter(), JoinSet::new());
-    loop {
-        for node in left.by_ref().take(AT_ONCE.saturating_sub(asked.len())) {
-            let (db, node, question) = (db.clone(), *node, question.clone());
-            asked.spawn(async move { (node, db.ask(node, TOPIC, question).await) });
-        }
-        let Some(answer) = asked.join_next().await else { return answers };
-        if let Ok((node, Ok(bytes))) = answer
-            && let Ok(reports) = usage::answered(&bytes)
-        {
-            answers.insert(node, reports);
-        }
-    }
+    let ask = async |node| usage::answered(&db.ask(node, TOPIC, question.clone()).await.ok()?).ok();
+    let answers = rpc::ask_all(nodes.iter().copied(), AT_ONCE, ask).await;
+    answers.into_iter().filter_map(|(node, reports)| Some((node, reports?))).collect()
 }

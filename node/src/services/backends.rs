@@ -15,10 +15,12 @@ use netnode_plan::{
         services::Tally,
     },
 };
-use tokio::task::JoinSet;
 
 use super::Services;
-use crate::tables::Tables;
+use crate::{
+    rpc::{self, Reply},
+    tables::Tables,
+};
 
 /// Topic of requests between nodes.
 pub(super) const TOPIC: &str = "backends";
@@ -89,19 +91,17 @@ pub(crate) enum BackendsError {
 }
 
 /// Answers requests of other nodes.
-pub(super) fn serve(db: NetDb, tables: Tables, mut requests: Requests) {
-    tokio::spawn(async move {
-        while let Some(request) = requests.next().await {
-            let Ok((network, service)) = backends::asked(request.body()) else { continue };
-            let Ok(known) = held(&db, &tables, Some(network)).await else { return };
-            let told = known.into_values().next().map(|mut all| {
-                all.retain(|one| service.as_ref().is_none_or(|s| one.backend.service == *s));
-                backends::answer(&all)
-            });
-            // An empty answer makes the other node ask the next one. An error means that the node is stopping.
-            let _ = request.answer(told.unwrap_or_default()).await;
-        }
-    });
+pub(super) async fn serve(db: NetDb, tables: Tables, requests: Requests) {
+    let handle = async |_, (network, service): (NetworkId, Option<Name>)| {
+        let known = held(&db, &tables, Some(network)).await?;
+        let told = known.into_values().next().map(|mut all| {
+            all.retain(|one| service.as_ref().is_none_or(|s| one.backend.service == *s));
+            backends::answer(&all)
+        });
+        // An empty response makes the requester try the next node.
+        Ok(Reply::Now(told.unwrap_or_default()))
+    };
+    rpc::serve(requests, |body| backends::asked(body).ok(), handle).await;
 }
 
 impl Services {
@@ -128,20 +128,15 @@ impl Services {
             None => all.iter().map(|(_, listed)| listed.record.network).collect(),
         };
         let elsewhere = networks.into_iter().filter(|network| !standing.0.contains_key(network));
-        let elsewhere: Vec<NetworkId> = elsewhere.collect();
-        let (mut left, mut asked) = (elsewhere.into_iter(), JoinSet::new());
-        loop {
-            for network in left.by_ref().take(AT_ONCE.saturating_sub(asked.len())) {
-                let (db, service) = (self.db.clone(), only.map(|(_, service)| service.clone()));
-                asked.spawn(async move { (network, ask(&db, network, service.as_ref()).await) });
-            }
-            let Some(answer) = asked.join_next().await else { return Ok(standing) };
-            if let Ok((network, answer)) = answer
-                && let Some((whole, all)) = answer?
-            {
+        let service = only.map(|(_, service)| service);
+        let answers =
+            rpc::ask_all(elsewhere, AT_ONCE, |network| ask(&self.db, network, service)).await;
+        for (network, answer) in answers {
+            if let Some((whole, all)) = answer? {
                 standing.put(network, whole, all);
             }
         }
+        Ok(standing)
     }
 }
 
@@ -150,7 +145,7 @@ async fn held(
     db: &NetDb,
     tables: &Tables,
     only: Option<NetworkId>,
-) -> Result<BTreeMap<NetworkId, Vec<Serving>>, BackendsError> {
+) -> Result<BTreeMap<NetworkId, Vec<Serving>>, Stopped> {
     let synced = db.networks().await?.into_iter().filter(|info| info.synced);
     let networks = synced.filter_map(|info| info.name.as_str().parse::<NetworkId>().ok());
     let tables = tables.latest().await?;

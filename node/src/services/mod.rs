@@ -72,7 +72,8 @@ impl Services {
         let shown = networks.tables().services.clone();
         let names = NameClaims::serve(db, NAMES, shown.clone(), holder).await?;
         let turns = RowTurns::serve(db, TURNS).await?;
-        backends::serve(db.clone(), networks.tables().clone(), db.serve(backends::TOPIC).await?);
+        let requests = db.serve(backends::TOPIC).await?;
+        tokio::spawn(backends::serve(db.clone(), networks.tables().clone(), requests));
         let (db, networks, scopes) = (db.clone(), networks.clone(), scopes.clone());
         Ok(Self { db, table, networks, names, turns, scopes, shown, changing: Arc::default() })
     }

@@ -3,13 +3,15 @@
 
 use std::sync::Arc;
 
-use futures_util::{StreamExt, stream};
 use netdb::{MemberInfo, MemberState, Requests, Stopped, WriteError};
 use netnode_plan::wireguard::{SINCE_VERSION, SWITCH_KEY, Stage, Way};
 use tokio::task::spawn_blocking;
 
 use super::{WireGuard, host::Obstacle};
-use crate::members::called;
+use crate::{
+    members::called,
+    rpc::{self, Reply},
+};
 
 /// The topic under which a host is asked whether it can have a link.
 pub(super) const TOPIC: &str = "wireguard-check";
@@ -38,14 +40,16 @@ pub(crate) enum SwitchError {
 }
 
 /// Answers other hosts until the node stops.
-pub(super) async fn serve(wireguard: WireGuard, mut checks: Requests) {
-    while let Some(request) = checks.next().await {
+pub(super) async fn serve(wireguard: WireGuard, checks: Requests) {
+    let handle = async |_, ()| {
         let host = Arc::clone(&wireguard.host);
-        let Ok(checked) = spawn_blocking(move || host.check()).await else { continue };
+        let Ok(checked) = spawn_blocking(move || host.check()).await else {
+            return Ok(Reply::Ignore);
+        };
         let obstacle = checked.err().or(wireguard.shown().obstacle);
-        // It fails only if the node is stopping.
-        let _ = request.answer(serde_json::to_vec(&obstacle).unwrap_or_default()).await;
-    }
+        Ok(Reply::Now(rpc::to_json(&obstacle)))
+    };
+    rpc::serve(checks, |_| Some(()), handle).await;
 }
 
 impl WireGuard {
@@ -105,18 +109,12 @@ impl WireGuard {
 
     /// Asks each host; returns those that don't answer.
     async fn check_hosts(&self, members: &[MemberInfo]) -> Result<Vec<String>, SwitchError> {
-        let ask = |info: &MemberInfo| {
-            let (db, node, host) = (self.db.clone(), info.member.id, called(info));
-            async move { (host, db.ask(node, TOPIC, []).await) }
-        };
-        let asking: Vec<_> = members.iter().map(ask).collect();
-        let answers: Vec<_> = stream::iter(asking).buffered(AT_ONCE).collect().await;
+        let answers =
+            rpc::ask_all(members, AT_ONCE, |info| self.db.ask(info.member.id, TOPIC, [])).await;
         let (mut obstacles, mut silent) = (Vec::new(), Vec::new());
-        for (host, answer) in answers {
-            match answer
-                .ok()
-                .and_then(|answer| serde_json::from_slice::<Option<Obstacle>>(&answer).ok())
-            {
+        for (info, answer) in answers {
+            let host = called(info);
+            match answer.ok().and_then(|answer| rpc::from_json::<Option<Obstacle>>(&answer)) {
                 Some(obstacle) => {
                     obstacles.extend(obstacle.map(|obstacle| format!("on {host}, {obstacle}")));
                 }

@@ -1,6 +1,5 @@
 //! Why a container isn't found: its host is down, it isn't on one of our networks, or its name is misspelt.
 
-use futures_util::future::join_all;
 use netdb::NodeId;
 use netnode_api::why::Step;
 use netnode_docker::FoundContainer;
@@ -10,7 +9,9 @@ use super::{
     cluster::{Cluster, Container},
     remote::{self, Question},
 };
-use crate::{control::Control, doctor::firewall::closed, kernel::Freshness, members::in_short};
+use crate::{
+    control::Control, doctor::firewall::closed, kernel::Freshness, members::in_short, rpc,
+};
 
 /// The most other hosts whose engines are asked.
 const MAX_ASKED: usize = 48;
@@ -49,9 +50,11 @@ pub(super) async fn find_in_docker(
     name: &str,
 ) -> Option<(NodeId, FoundContainer)> {
     let hosts = [cluster.own].into_iter().chain(cluster.others().take(MAX_ASKED));
-    let ask = async |node| Some((node, docker_container(control, node, name).await?));
-    let all = join_all(hosts.map(ask).collect::<Vec<_>>()).await;
-    all.into_iter().flatten().min_by_key(|(_, it)| !it.is_running)
+    let all =
+        rpc::ask_all(hosts, rpc::UNLIMITED, |node| docker_container(control, node, name)).await;
+    all.into_iter()
+        .filter_map(|(node, found)| Some((node, found?)))
+        .min_by_key(|(_, it)| !it.is_running)
 }
 
 pub(super) async fn docker_container(

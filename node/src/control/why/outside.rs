@@ -29,7 +29,7 @@ use super::{
     publications::{self, Publication},
     remote::{self, Question},
 };
-use crate::{control::Control, doctor::listeners, kernel::outside_peers};
+use crate::{control::Control, doctor::listeners, kernel::outside_peers, rpc};
 
 /// Ends the warning about a firewall that lets only certain addresses in.
 const BLOCKS_SOME: &str = "blocks some clients";
@@ -284,14 +284,10 @@ async fn firewalls(
     }
     let others: BTreeSet<NodeId> =
         ready.iter().map(|it| it.node).filter(|it| *it != cluster.own).collect();
-    let ask = async |node| {
-        (
-            cluster.host(node),
-            remote::ask::<Option<String>>(&control.db, node, Question::Forwarding).await,
-        )
-    };
-    for (host, answer) in join_all(others.into_iter().map(ask).collect::<Vec<_>>()).await {
+    let ask = |node| remote::ask::<Option<String>>(&control.db, node, Question::Forwarding);
+    for (node, answer) in rpc::ask_all(others, rpc::UNLIMITED, ask).await {
         if let Ok(Some(firewall)) = answer {
+            let host = cluster.host(node);
             let step = Step::fail(
                 "firewall",
                 "firewall",

@@ -1,7 +1,7 @@
 //! Questions to other hosts. An answer can take longer than a request between nodes may, so the asker repeats its question
 //! under one id until the answer is ready.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, future::ready, sync::Arc, time::Duration};
 
 use netdb::{AskError, MAX_REQUEST, NetDb, NodeId, RequestFailure};
 use netnode_api::why::{Step, WhyRequest};
@@ -12,6 +12,8 @@ use tokio::{
     sync::{Semaphore, watch},
     time::{Instant, timeout},
 };
+
+use crate::rpc::{self, Reply};
 
 const TOPIC: &str = "why";
 /// How long a host holds a request whose answer isn't ready. The asker waits for two seconds.
@@ -75,7 +77,7 @@ pub(super) async fn ask<T: DeserializeOwned>(
     question: Question,
 ) -> Result<T, Silence> {
     let id = getrandom::u64().unwrap_or_default();
-    let request = serde_json::to_vec(&(id, question)).unwrap_or_default();
+    let request = rpc::to_json(&(id, question));
     let (end, mut lost) = (Instant::now() + DEADLINE, 0);
     while Instant::now() < end && lost < ATTEMPTS {
         match db.ask(node, TOPIC, request.clone()).await {
@@ -93,23 +95,16 @@ pub(super) async fn serve<F>(db: NetDb, answer: impl Fn(NodeId, Question) -> F)
 where
     F: Future<Output = Value> + Send + 'static,
 {
-    let mut requests = match db.serve(TOPIC).await {
-        Ok(requests) => requests,
-        Err(error) => {
-            return tracing::error!(
-                "failed to start serving `netdbctl why` requests from other hosts: {error}"
-            );
-        }
-    };
+    let purpose = "serving `netdbctl why` requests from other hosts";
+    let Some(requests) = rpc::listen(&db, TOPIC, purpose).await else { return };
     let (running, held) =
         (Arc::new(Semaphore::new(MAX_RUNNING)), Arc::new(Semaphore::new(MAX_HELD)));
     let mut jobs = BTreeMap::<(NodeId, u64), (Instant, watch::Receiver<Vec<u8>>)>::new();
-    while let Some(request) = requests.next().await {
-        let Ok((id, question)) = serde_json::from_slice(request.body()) else { continue };
-        let key = (request.from(), id);
+    let mut handle = move |from, (id, question)| {
+        let key = (from, id);
         jobs.retain(|_, (started, _)| started.elapsed() < DEADLINE);
         if !jobs.contains_key(&key) && jobs.len() < MAX_REMEMBERED {
-            let Ok(permit) = Arc::clone(&running).try_acquire_owned() else { continue };
+            let Ok(permit) = Arc::clone(&running).try_acquire_owned() else { return Reply::Ignore };
             let ((done, result), work) = (watch::channel(Vec::new()), answer(key.0, question));
             jobs.insert(key, (Instant::now(), result));
             tokio::spawn(async move {
@@ -119,14 +114,13 @@ where
                 drop(permit);
             });
         }
-        let Some((_, mut result)) = jobs.get(&key).cloned() else { continue };
-        let Ok(permit) = Arc::clone(&held).try_acquire_owned() else { continue };
-        tokio::spawn(async move {
+        let Some((_, mut result)) = jobs.get(&key).cloned() else { return Reply::Ignore };
+        let Ok(permit) = Arc::clone(&held).try_acquire_owned() else { return Reply::Ignore };
+        let response = async move {
             let _ = timeout(HOLD, result.changed()).await;
-            let answer = result.borrow().clone();
-            // It fails only if the node is stopping.
-            let _ = request.answer(answer).await;
-            drop(permit);
-        });
-    }
+            Some(result.borrow().clone())
+        };
+        Reply::Later(permit, Box::pin(response))
+    };
+    rpc::serve(requests, rpc::from_json, |from, request| ready(Ok(handle(from, request)))).await;
 }
