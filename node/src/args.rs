@@ -1,4 +1,4 @@
-//! The command line, put together from the table of settings.
+//! Defines and parses the command line. The flags are generated from the settings table.
 
 use std::{ffi::OsString, path::PathBuf};
 
@@ -11,41 +11,41 @@ use crate::settings::{
     table::{SETTINGS, Setting, flag_of, variable_of},
 };
 
-/// What to do, and what was said about settings.
+/// A parsed command line: the subcommand, and the sources to read settings from.
 #[derive(Debug)]
 pub(crate) struct CommandLine {
     pub(crate) action: Action,
     pub(crate) sources: Sources,
 }
 
-/// What to do.
+/// The subcommand to run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
     Run,
     Init {
-        /// The version of the protocol that the cluster begins with.
+        /// The cluster's initial protocol version.
         protocol: u8,
-        /// Whether it runs over WireGuard.
+        /// Whether the cluster uses WireGuard.
         wireguard: bool,
     },
     Join {
         token: String,
         peers: Vec<String>,
-        /// The node that this host ran before it was installed anew.
+        /// The name or ID of the node that this host ran before it was reinstalled.
         replaces: Option<String>,
     },
     ConfigCheck,
     ConfigShow {
         json: bool,
     },
-    /// The configuration file that the package installs.
+    /// Print the configuration file that the package installs.
     ConfigTemplate,
     Cleanup,
-    /// What `docs/reference/configuration.md` holds.
+    /// Print the contents of `docs/reference/configuration.md`.
     ConfigManual,
-    /// What `docs/reference/metrics.md` holds.
+    /// Print the contents of `docs/reference/metrics.md`.
     Metrics,
-    /// What `docs/openapi.json` holds.
+    /// Print the contents of `docs/openapi.json`.
     Openapi,
     Completions(Shell),
     Man(PathBuf),
@@ -178,7 +178,6 @@ To see the current values, run `netdbctl metrics`.
 Examples:
   netnode metrics";
 
-/// Reads a command line.
 pub(crate) fn parse(args: impl IntoIterator<Item = OsString>) -> Result<CommandLine, clap::Error> {
     let matches = command().try_get_matches_from(args)?;
     let (deepest, action) = match matches.subcommand() {
@@ -219,7 +218,7 @@ fn flags(matches: &ArgMatches) -> Vec<(&'static str, String)> {
     SETTINGS.iter().flat_map(Setting::names).filter_map(value).collect()
 }
 
-/// The whole command line.
+/// Builds the clap definition of all subcommands and flags.
 pub(crate) fn command() -> Command {
     Command::new("netnode")
         .version(env!("CARGO_PKG_VERSION"))
@@ -253,7 +252,7 @@ pub(crate) fn command() -> Command {
         .subcommands(generators().map(without_settings))
 }
 
-/// Doesn't show the settings, which mean nothing to this command. They are accepted all the same.
+/// Hides the settings flags from the help of a command that ignores them. The flags are still accepted.
 fn without_settings(command: Command) -> Command {
     let config = Arg::new("config").long("config").value_parser(value_parser!(PathBuf));
     let settings = SETTINGS.iter().flat_map(setting_flags).map(|flag| flag.global(false));
@@ -325,7 +324,7 @@ fn config() -> Command {
         )
 }
 
-/// Commands that write what is made from this description.
+/// The subcommands that generate documentation and shell completions.
 fn generators() -> [Command; 4] {
     let shell = Arg::new("shell")
         .required(true)

@@ -1,5 +1,7 @@
-//! The addresses and host names that `netnode join` was given. A host that is cut off looks for its cluster there, so a name
-//! that follows its host heals a change of addresses by itself.
+//! Stores the addresses and host names that were passed to `netnode join`.
+//!
+//! An isolated host searches for its cluster at these contacts, so it reconnects automatically after an
+//! address change if a DNS name points to the new address.
 
 use std::{
     io,
@@ -18,12 +20,12 @@ use crate::{EXIT_USAGE, Failure, state_file::StateFile};
 
 /// The file in the state directory.
 pub(crate) const FILE: &str = "contacts.json";
-/// The most contacts that are remembered, the latest first.
+/// Maximum number of stored contacts. The most recent contacts are kept.
 const MAX_CONTACTS: usize = 8;
-/// The most bytes of a contact: a DNS name and a port.
+/// Maximum length of a contact in bytes, enough for a DNS name and a port.
 const MAX_LENGTH: usize = 260;
 
-/// A member as `netnode join` was given it, and its addresses.
+/// An address argument of `netnode join`, and the socket addresses that it resolves to.
 pub(crate) type Given = (String, Vec<SocketAddr>);
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -39,7 +41,7 @@ pub(crate) struct Contacts {
 }
 
 impl Contacts {
-    /// Loads the contacts, and searches there every `period` while no other member answers.
+    /// Loads the contacts, and tries them every `period` while this node is isolated.
     pub(crate) fn start(db: &NetDb, state_dir: &Path, period: Duration) -> Self {
         // The node knows the last addresses of its peers without this file.
         let Content { peers } = StateFile::new(state_dir, FILE).load().unwrap_or_else(|error| {
@@ -65,7 +67,7 @@ impl Contacts {
         loop {
             sleep(period).await;
             let node = db.info().await?.node;
-            // Inside of WireGuard, names lead to the endpoints of peers instead.
+            // With WireGuard, the names are resolved to peer endpoints instead.
             if !node.isolated || is_inside(node.member.addr.ip()) {
                 continue;
             }
@@ -89,7 +91,7 @@ fn bounded(peers: Vec<String>) -> Vec<String> {
     peers.into_iter().filter(|peer| peer.len() <= MAX_LENGTH).take(MAX_CONTACTS).collect()
 }
 
-/// The addresses of these members, and a warning for each that has none. It is an error if none has any.
+/// Resolves `peers`, with a warning for each name that has no address. Fails if no name resolves.
 pub(crate) async fn resolve_all(peers: &[String]) -> Result<(Vec<Given>, Vec<String>), Failure> {
     refuse_tokens(peers)?;
     let (mut given, mut failures) = (Vec::new(), Vec::new());
@@ -104,7 +106,7 @@ pub(crate) async fn resolve_all(peers: &[String]) -> Result<(Vec<Given>, Vec<Str
     Ok((given, failures.into_iter().map(|failure| failure.message).collect()))
 }
 
-/// Refuses a token among addresses: looking it up as a name would send it to a resolver.
+/// Rejects a join token that was passed as an address, because resolving it would leak it to a DNS server.
 pub(crate) fn refuse_tokens(peers: &[String]) -> Result<(), Failure> {
     if peers.iter().any(|peer| peer.starts_with(TOKEN_PREFIX)) {
         let told = Failure::new(

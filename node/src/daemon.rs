@@ -1,7 +1,7 @@
-//! The running node: the order of starting and stopping, signals, reload.
+//! The daemon's lifecycle: startup, the main loop that handles signals and reloads, and shutdown.
 //!
-//! Only a request to the control API leaves the cluster. A signal stops the node, and the cluster is told to expect it
-//! back (or, when the host shuts down, that its rows are withdrawn).
+//! Only an API request makes the node leave the cluster. On a signal, the node stops and announces a restart,
+//! or withdraws its rows if the host is shutting down.
 
 mod cleanup;
 mod events;
@@ -47,7 +47,7 @@ pub(crate) use waiting::refuse_docker;
 /// How long the node may take to answer before the watchdog is no longer notified.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The hint on a host that is in no cluster.
+/// The hint shown on a host that has not joined a cluster.
 const NO_CLUSTER: &str = "run `netnode init` to create a cluster, or `netnode join TOKEN ADDRESS` to join an \
      existing cluster";
 
@@ -58,18 +58,18 @@ struct Signals {
     hangup: Signal,
 }
 
-/// Why the daemon ends.
+/// The reason why the daemon exits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum End {
-    /// A signal.
+    /// SIGTERM or SIGINT was received.
     Asked,
-    /// It has left the cluster.
+    /// The node has left the cluster.
     Left,
-    /// The node ended by itself, which it never should.
+    /// The node stopped unexpectedly.
     Broken,
 }
 
-/// Runs until a signal or a request ends it.
+/// Runs the daemon until a signal or a leave request stops it.
 pub(crate) async fn run(
     sources: Sources,
     resolved: Resolved,
@@ -107,7 +107,7 @@ pub(crate) async fn run(
             _ = signals.terminate.recv() => break End::Asked,
             _ = signals.interrupt.recv() => break End::Asked,
             _ = signals.hangup.recv() => {
-                // Errors are logged; a signal has no answer.
+                // Errors are logged, and there is no client to report them to.
                 let _ = reload(&mut live, &status).await;
             }
             Some(order) = ordered.recv() => match order {
@@ -141,7 +141,7 @@ pub(crate) async fn run(
     result
 }
 
-/// Tells the log and the service manager that the node runs. Returns the line that the latter shows.
+/// Logs that the node is running and notifies the service manager. Returns the status line.
 fn tell_ready(db: &NetDb, settings: &Settings) -> String {
     let status = format!("host {} listening on {}", db.id(), db.local_addr());
     tracing::info!(node = %db.id(), cluster = %db.cluster(), listen = %db.local_addr(),
@@ -150,7 +150,7 @@ fn tell_ready(db: &NetDb, settings: &Settings) -> String {
     status
 }
 
-/// Starts the tasks that log and publish problems by themselves, until the node ends.
+/// Spawns the background tasks that detect, log and publish problems until the node stops.
 fn start_monitors(db: &NetDb, parts: &Parts, period: Duration) {
     tokio::spawn(control::health::keep(parts.services.clone(), parts.endpoints.clone()));
     tokio::spawn(duplicates::watch(db.clone(), period));
@@ -199,15 +199,15 @@ async fn start_parts(
     Ok(Parts { networks, services, endpoints, dns, wireguard, contacts, docker })
 }
 
-/// Hands this node's ranges over, leaves the cluster, and cleans the host up. Ranges that no other node took in time go to
-/// those that stay later.
+/// Hands over this node's ranges, leaves the cluster and cleans up the host. The remaining nodes later
+/// reclaim any ranges that were not transferred in time.
 async fn leave(
     db: &NetDb,
     ipam: &Ipam,
     endpoints: &Endpoints,
     state_dir: &Path,
 ) -> Result<Left, StopError> {
-    // If the node has ended by itself, there is nothing to hand over.
+    // If the node has already stopped, there is nothing to hand over.
     let handover = ipam.hand_over().await.unwrap_or_default();
     let Handover { taken, left, others } = handover;
     let mut warnings = Vec::new();
@@ -233,9 +233,9 @@ async fn leave(
     Ok(Left { ranges_handed_over: taken, ranges_left: left, warnings })
 }
 
-/// A warning if members won't hear that this node leaves.
+/// Returns a warning if some members cannot be notified that this node is leaving.
 async fn who_misses_a_leave(db: &NetDb) -> Option<String> {
-    /// One that hears it tells the others.
+    /// A sample is enough, because any reachable member gossips the leave to the others.
     const ASKED: usize = 8;
     let mut others = db.members().await.ok()?;
     others.retain(|info| info.member.id != db.id() && info.state != MemberState::Left);
@@ -297,7 +297,7 @@ async fn reload(
     reloaded
 }
 
-/// Stops the node first: its peers hear of it without waiting for slow clients.
+/// Stops the node before the API servers, so that slow clients do not delay the notification of peers.
 async fn stop_node(
     db: &NetDb,
     dns: &Dns,
@@ -370,7 +370,7 @@ fn watchdog() -> Option<Interval> {
     })
 }
 
-/// Waits until the watchdog is due; for ever without one.
+/// Waits until a watchdog notification is due. Never returns if the watchdog is disabled.
 async fn tick(well: &mut Option<Interval>) {
     match well {
         Some(interval) => {
@@ -389,9 +389,9 @@ async fn notify_if_well(db: &NetDb) {
     }
 }
 
-/// Waits until the node has ended.
+/// Waits until the node has stopped.
 async fn ended(db: &NetDb) {
-    // They end with the node; the events themselves don't matter here.
+    // Only the end of the event stream matters here.
     if let Ok(mut events) = db.events().await {
         while !matches!(events.next().await, Err(netdb::EventsError::Stopped(_))) {}
     }

@@ -11,9 +11,9 @@ use tokio::{task::spawn_blocking, time::sleep};
 
 use crate::state_file::remove_file;
 
-/// The file in the state directory. Its content means nothing.
+/// The placeholder file in the state directory. Only its size matters.
 pub(crate) const FILE: &str = "reserve";
-/// The size of the file, and the steps in which it grows, in bytes. A start writes some ten kilobytes.
+/// The file's size and allocation step, in bytes. Startup writes on the order of ten kilobytes.
 const SIZE: u64 = 2 << 20;
 const STEP: u64 = 64 << 10;
 /// The interval between two attempts to complete the reserve.
@@ -31,7 +31,7 @@ pub(crate) async fn open(config: Config) -> Result<NetDb, OpenError> {
         }
         opened => opened?,
     };
-    // At once, before another program fills the space that was just freed.
+    // Reserve immediately, before another process fills the space that was just freed.
     if !reserve(path.clone()).await {
         tokio::spawn(refill(db.clone(), path));
     }

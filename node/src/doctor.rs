@@ -1,4 +1,5 @@
-//! Examines this host for causes of lost connections, with the commands that help.
+//! Diagnoses connectivity problems for `netdbctl doctor`, and suggests commands that fix them. Each submodule
+//! checks one area, and this module combines and ranks the findings.
 
 pub(crate) mod back;
 mod cut_off;
@@ -39,12 +40,13 @@ use crate::{
     duplicates, endpoints::Endpoints, kernel::Freshness, networks::Networks, wireguard::WireGuard,
 };
 
-/// After a start, the other hosts have their tunnels by then.
+/// The delay before the startup diagnosis, which lets other hosts set up their tunnels.
 const AFTER_START: Duration = Duration::from_secs(15);
 /// Ends a finding about a blocked port when the responsible firewall is unknown.
 const OPEN_PORT: &str = ". Open the port on each host and in any firewall between the hosts";
 
-/// Examines this host, in some seconds. `further` is what was found out about containers and services.
+/// Runs the full diagnosis, which takes a few seconds. `further` yields additional findings about containers
+/// and services.
 pub(crate) async fn examine(
     db: &NetDb,
     parts: (&Networks, &Endpoints, &WireGuard),
@@ -79,7 +81,7 @@ pub(crate) fn sorted(mut findings: Vec<Finding>) -> Vec<Finding> {
     findings
 }
 
-/// Connects to the other members, and has some of them connect back.
+/// Connects to the other members, and asks some of them to connect back.
 async fn test_members(
     db: &NetDb,
     endpoints: &Endpoints,
@@ -88,7 +90,8 @@ async fn test_members(
     tokio::join!(reach::reach(db, members, endpoints), back::reached(db, members))
 }
 
-/// Combines those tests with the examination of this host. Also returns the members that can't be reached at all.
+/// Combines the connectivity tests with the local checks. Also returns the members that are completely
+/// unreachable.
 async fn conclude(
     db: &NetDb,
     parts: (&Networks, &Endpoints, &WireGuard),
@@ -98,7 +101,7 @@ async fn conclude(
     let own = passive::examine(db, parts, reach.refused_by.as_deref(), Freshness::Now);
     let (own, of_kernel) = tokio::join!(own, kernel::examine(parts.0, parts.1));
     let (own, port) = (own?, db.info().await?.node.member.addr.port());
-    // What follows from this host's own firewall would only send people to other hosts.
+    // Drop the symptoms of this host's own firewall, which would wrongly point the user to other hosts.
     let blocks = |opening| own.iter().flat_map(|it| &it.rule).any(|rule| rule.opening == opening);
     let (blocks_udp, blocks_tcp) = (blocks(Opening::Udp(port)), blocks(Opening::Tcp(port)));
     if blocks_udp && reach.refused_by.is_none() {
@@ -128,7 +131,7 @@ fn merge_directions(inbound: Option<Finding>, outbound: Option<Finding>) -> Opti
     }
 }
 
-/// Findings about what this host has planned, and about its place in the cluster.
+/// Returns findings about this host's planned configuration and its cluster membership.
 async fn of_planned(
     db: &NetDb,
     (networks, endpoints): (&Networks, &Endpoints),
@@ -186,7 +189,7 @@ fn of_advice(Advice { cause, what, remedy }: &Advice) -> Finding {
         Side::There => Place::There,
         Side::Both => Place::Both,
     };
-    // What gets in is checked by netnode itself: who sent it, and what it is for.
+    // Opening the port is safe, because netnode checks the sender and purpose of incoming packets itself.
     let is_safe = cause == Cause::Firewall && place == Place::Here;
     Finding { command: Some(command.clone()), place: Some(place), is_safe, ..fault(cause, what) }
 }
@@ -195,7 +198,8 @@ async fn is_open(at: SocketAddr, limit: Duration) -> bool {
     matches!(timeout(limit, TcpStream::connect(at)).await, Ok(Ok(_)))
 }
 
-/// Faults in the state of the node, which these members may refuse. Its status shows them as well.
+/// Returns faults in the node's state, which `status` also shows. `refused_by` names the members that reject
+/// this node.
 pub(crate) async fn of_node(
     db: &NetDb,
     info: &Info,

@@ -1,5 +1,4 @@
-//! Nodes that run twice, because somebody copied a state directory to a second host: the warnings about them, on every
-//! node.
+//! Warns on every node when a node runs twice because its state directory was copied to a second host.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -9,10 +8,10 @@ use netdb::{
 };
 use tokio::time::timeout;
 
-/// A table of the cluster network: the id of a node, and the address of its copy.
+/// The cluster-wide table that maps a node ID to the address of its duplicate.
 const TABLE: &str = "duplicates";
 
-/// Logs when a copy of this node runs, and publishes it to the other nodes as long as it does.
+/// Logs any duplicate of this node, and publishes its address for as long as it runs.
 pub(crate) async fn watch(db: NetDb, period: Duration) {
     let Ok(mut events) = db.events().await else { return };
     let mut logged = None;
@@ -33,17 +32,17 @@ pub(crate) async fn watch(db: NetDb, period: Duration) {
             }
             logged = found;
         }
-        // Only the node that stays in the cluster publishes it, not the one that stands aside.
+        // Only the instance that stays in the cluster publishes the row. The fenced instance does not.
         let found = found.filter(|(_, stands_aside)| !stands_aside);
         if publish(&db, found.map(|(other, _)| other.to_string())).await.is_err() {
             return;
         }
-        // The event only ends the pause: the next check finds out what happened.
+        // The event only wakes the loop, and the next iteration reads the current state.
         let _ = timeout(period, wait_for_copy(&mut events)).await;
     }
 }
 
-/// Waits until a copy is met, or the node ends.
+/// Waits until a duplicate is detected or the node stops.
 async fn wait_for_copy(events: &mut Events) {
     loop {
         match events.next().await {

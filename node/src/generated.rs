@@ -1,4 +1,5 @@
-//! What is made from the tables of commands and settings: shell completions, manual pages, a configuration file.
+//! Generates shell completions, man pages, the settings reference and the configuration template from the
+//! command and settings tables.
 
 #[cfg(test)]
 mod command_reference;
@@ -23,19 +24,19 @@ const CONFIG_HEAD: &str = "\
 ";
 
 pub(crate) fn completions(shell: Shell, out: &mut dyn Write) -> Result<(), Failure> {
-    // Into memory first: the generator panics if it can't write.
+    // Write to a buffer first, because the generator panics on I/O errors.
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut command(), "netnode", &mut script);
     Ok(out.write_all(&script)?)
 }
 
-/// One page for each command.
+/// Writes a man page for each command to `dir`.
 pub(crate) fn man(dir: &Path, out: &mut dyn Write) -> Result<(), Failure> {
     let failed = |error| {
         Failure::new(format!("failed to write the man pages to {}: {error}", dir.display()))
     };
     fs::create_dir_all(dir).map_err(failed)?;
-    // A page has room for what the short help leaves out.
+    // Man pages also list the flags that the short help omits.
     let command = command().disable_help_subcommand(true);
     let command = command.mut_args(|arg| arg.hide_short_help(false));
     clap_mangen::generate_to(command, dir).map_err(failed)?;
@@ -77,7 +78,7 @@ fn description(setting: &Setting) -> String {
     )
 }
 
-/// `docs/reference/configuration.md`.
+/// Returns the contents of `docs/reference/configuration.md`.
 pub(crate) fn manual() -> String {
     use std::fmt::Write as _;
 
@@ -100,7 +101,7 @@ pub(crate) fn manual() -> String {
     page
 }
 
-/// A configuration file that says nothing yet.
+/// Writes a configuration template in which every setting is commented out.
 pub(crate) fn config(out: &mut dyn Write) -> Result<(), Failure> {
     let defaults = Settings::of_profile(Profile::default());
     write!(out, "{CONFIG_HEAD}")?;
@@ -150,7 +151,7 @@ mod tests {
         let said =
             |name| text.lines().filter(|line| line.starts_with(&format!("#{name} ="))).count();
         assert!(SETTINGS.iter().all(|setting| said(setting.preferred_name()) == 1), "{text}");
-        // As somebody does who wants to say all of it.
+        // Uncomment every setting that has a value.
         let lines = text.lines().filter(|line| !line.ends_with(" ="));
         let whole: Vec<&str> = lines
             .map(|line| {

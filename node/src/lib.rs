@@ -1,32 +1,38 @@
-//! `netnode`: runs a node of the cluster on this host, with a control API on a Unix socket for people and programs.
+//! The `netnode` daemon, which runs this host's cluster node and serves the control API on a Unix socket.
 //!
-//! | module | what it owns |
+//! | Module | Purpose |
 //! | --- | --- |
-//! | [`settings`] | the settings: their sources, their meaning, and what is wrong with them |
+//! | [`settings`] | loading and validating settings |
 //! | `args` | the command line |
-//! | `logging` | where logs go, and in which form |
-//! | `setup` | `init`, `join` and `config`: commands that end at once |
-//! | `generated` | completions, manual pages and the configuration file of the package |
-//! | `dns` | the DNS servers inside of sandboxes |
-//! | `endpoints` | the endpoints of this host, and the desired state of the kernel for them |
-//! | `networks` | the networks of the cluster and of this host: creating, finding and removing them |
-//! | `name_claims` | one node decides which of several new objects gets a name |
-//! | `row_turns` | changes of one row by several hosts, one after the other |
-//! | `scopes` | the networks whose tables this node replicates, and for how long |
-//! | `members` | names of other hosts in messages |
-//! | `own_writes` | waiting until a client's own change is visible here |
-//! | `state_file` | a small file with state of this host, replaced as a whole |
-//! | `ipam` | allocation of addresses, subnets and VNIs |
-//! | `wireguard` | the WireGuard link, and the way to each other host |
-//! | `daemon` | the running node: signals, reload, the order of starting and stopping |
-//! | `service` | the service manager: notifications, questions, and sockets that it keeps |
-//! | `metrics` | the node's metrics, in the text format of Prometheus |
-//! | `control` | the API, its socket and its connections |
-//! | [`drivers`] | from rows to the desired state of the kernel, and applying it |
-//! | [`kernel`] | the only code that touches the host: namespaces, links, their entries and settings |
+//! | `logging` | log output and format |
+//! | `setup` | the one-shot commands `init`, `join` and `config` |
+//! | `generated` | shell completions, man pages and the configuration template |
+//! | `dns` | the DNS servers inside sandboxes |
+//! | `endpoints` | this host's endpoints |
+//! | `planning` | computing the desired kernel state for the endpoints |
+//! | `networks` | creating, finding and removing networks |
+//! | `services` | services, virtual IPs and backends |
+//! | `tables` | decoded snapshots of the replicated tables |
+//! | `rpc` | serving requests from other hosts, and querying many hosts |
+//! | `coordinator` | choosing and contacting the node that coordinates a key |
+//! | `name_claims` | cluster-wide uniqueness of names, VNIs and subnets |
+//! | `row_turns` | cluster-wide locks for updating a row |
+//! | `scopes` | joining and leaving the gossip scopes of networks |
+//! | `members` | formatting host names for messages |
+//! | `own_writes` | waiting until a client's own change is visible locally |
+//! | `state_file` | small state files that are replaced atomically |
+//! | `ipam` | allocating addresses, subnets and VNIs |
+//! | `wireguard` | the WireGuard interface and the path to each host |
+//! | `daemon` | startup, signals, reload and shutdown |
+//! | `service` | systemd integration |
+//! | `doctor` | diagnosing connectivity problems |
+//! | `metrics` | metrics in the Prometheus text format |
+//! | `control` | the control API |
+//! | [`drivers`] | applying the desired state to the kernel |
+//! | [`kernel`] | all access to the host's namespaces, interfaces and network settings |
 //!
-//! A library, so that tests reach its parts. The node itself is `netdb`; nothing here may know more of it than its
-//! handle shows.
+//! The daemon is a library so that tests can use its components. Replication is implemented by `netdb`, which
+//! this crate uses only through its public handle.
 #![cfg_attr(
     test,
     allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)
@@ -76,10 +82,10 @@ use args::{Action, CommandLine};
 use netnode_api::{DEFAULT_SOCKET, start_failure::StartFailure};
 use rustix::process::{Resource, Rlimit, setrlimit};
 
-/// The exit code of a wrong command line or wrong settings.
+/// The exit code for an invalid command line or invalid settings.
 pub const EXIT_USAGE: u8 = 2;
 
-/// Why netnode ends with an error, and what to do about it.
+/// A fatal error, with an optional hint and the exit code.
 #[derive(Debug)]
 pub(crate) struct Failure {
     pub(crate) message: String,
@@ -104,7 +110,7 @@ impl From<settings::SettingsError> for Failure {
     }
 }
 
-/// The library doesn't know the commands that show a token.
+/// Adds hints that mention `netdbctl` commands, which the `netdb` library cannot refer to.
 impl From<netdb::JoinError> for Failure {
     fn from(error: netdb::JoinError) -> Self {
         use netdb::JoinAttemptError::{Connect, NotReached, TokenExpired, TokenUnknown};
@@ -134,7 +140,7 @@ impl From<netdb::JoinError> for Failure {
     }
 }
 
-/// Runs a command line.
+/// Parses the arguments, runs the command, and prints any error to standard error.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     // Files that this process creates are private, unless their mode is set on purpose.
     nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o077));
@@ -142,7 +148,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         Ok(command_line) => command_line,
         Err(error) => {
             let code = if error.use_stderr() { EXIT_USAGE } else { 0 };
-            // A closed pipe is no reason to fail.
+            // A closed pipe is not an error.
             let _ = error.print();
             return ExitCode::from(code);
         }
@@ -151,7 +157,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(Failure { message, hint, code }) => {
             let mut to = io::stderr().lock();
-            // If standard error is gone, the exit code still tells.
+            // If standard error is closed, the exit code still reports the failure.
             let _ = writeln!(to, "netnode: error: {}", settings::harmless(&message));
             if let Some(hint) = hint {
                 let _ = writeln!(to, "  hint: {hint}");
@@ -203,14 +209,15 @@ fn run(command_line: CommandLine) -> Result<(), Failure> {
             let logging = logging::start(&resolved.settings);
             let docker = docker_plugin(&resolved.settings);
             block_on(async {
-                // From the first moment to the last: an engine that finds no plugin waits for it, and starts nothing.
+                // The plugin starts first and stops last, because Docker starts no containers while it is
+                // missing.
                 let plugin = docker.clone().map(|config| tokio::spawn(netnode_docker::run(config)));
                 let socket = resolved.settings.socket.clone();
                 let ran = Box::pin(daemon::run(sources, resolved, logging, docker)).await;
                 let ran = ran.inspect_err(|failure| leave_reason(&socket, failure));
                 if let Some(plugin) = plugin {
                     plugin.abort();
-                    // Its socket is gone then.
+                    // Wait until the plugin has removed its socket.
                     let _ = plugin.await;
                 }
                 ran
@@ -219,20 +226,22 @@ fn run(command_line: CommandLine) -> Result<(), Failure> {
     }
 }
 
-/// A core dump would hold the cluster's keys. The kernel ignores the limit if it pipes dumps to a program, so they are
-/// emptied as well.
+/// Disables core dumps, which would contain the cluster keys. The kernel ignores the size limit when it pipes
+/// a dump to a program, so the dump filter is cleared as well.
 fn forbid_core_dumps() {
     // Lowering a limit can't fail, and the filter is missing only without `/proc`.
     let _ = setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) });
     let _ = std::fs::write("/proc/self/coredump_filter", "0");
 }
 
-/// Leaves the reason why netnode does not run where its clients look, unless another netnode answers there.
+/// Saves the reason for a failed start where API clients will find it, unless another netnode is serving the
+/// socket.
 fn leave_reason(socket: &Path, failure: &Failure) {
     if UnixStream::connect(socket).is_ok() {
         return;
     }
-    // With wrong settings the unit stays active for Docker's sake, so `systemctl start` would do nothing.
+    // With invalid settings the unit stays active to respond to Docker, so `systemctl start` would do
+    // nothing.
     let again = if service::is_managed() {
         format!("run `systemctl restart {}`", service::UNIT)
     } else {
@@ -243,7 +252,7 @@ fn leave_reason(socket: &Path, failure: &Failure) {
     let _ = StartFailure { message: failure.message.clone(), hint }.write(socket);
 }
 
-/// Where Docker's plugin finds everything, if there is to be one.
+/// Returns the Docker plugin's configuration, if the plugin is enabled.
 fn docker_plugin(settings: &settings::Settings) -> Option<netnode_docker::Config> {
     Some(netnode_docker::Config {
         plugin: settings.docker_plugin.clone()?,

@@ -1,4 +1,4 @@
-//! The binary: everything it does is in the library beside it.
+//! The entry point of the `netnode` binary. All logic is in the library crate.
 
 use std::process::ExitCode;
 

@@ -1,15 +1,15 @@
-//! What people are told of other hosts.
+//! Formats host names and lists of hosts for user-facing messages.
 
 use netdb::{MemberInfo, NetDb, NodeId, Stopped};
 
-/// The host of a node.
+/// Looks up a node and formats it as "host NAME".
 pub(crate) async fn host_of(db: &NetDb, node: NodeId) -> Result<String, Stopped> {
     let members = db.members().await?;
     let info = members.iter().find(|info| info.member.id == node);
     Ok(info.map_or_else(|| unnamed(node), called))
 }
 
-/// The host of a member, by its name if it has one.
+/// Formats a member as "host NAME", falling back to its address and ID.
 pub(crate) fn called(info: &MemberInfo) -> String {
     let (id, address) = (info.member.id, info.member.addr);
     match &info.name {
@@ -19,12 +19,12 @@ pub(crate) fn called(info: &MemberInfo) -> String {
     }
 }
 
-/// The host of a node that nothing more is known of.
+/// Formats a node whose name is unknown as "host ID".
 pub(crate) fn unnamed(node: NodeId) -> String {
     format!("host {node}")
 }
 
-/// Names of hosts in one line: the first few, and how many more there are.
+/// Joins the first few names into an English list, such as "a, b, c and 2 more".
 pub(crate) fn in_short(names: impl ExactSizeIterator<Item = String>) -> String {
     const MOST: usize = 3;
     let more = names.len().saturating_sub(MOST);

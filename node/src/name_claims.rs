@@ -1,8 +1,8 @@
-//! Claims of names: the creation of everything with the same name goes through one node, the name's keeper, which
-//! rendezvous hashing chooses among the live nodes. VNIs and subnets are claimed like names.
+//! Keeps names, VNIs and subnets unique across the cluster. Before creating an object, a node claims the name
+//! from the name's coordinator, which grants it to the first claimant.
 //!
-//! The two sides of a partition choose different keepers, and a keeper that doesn't answer delays nobody for long:
-//! duplicates that result are settled by the rows.
+//! Duplicates remain possible: the two sides of a partition choose different coordinators, and creation
+//! proceeds if the coordinator does not respond. Such conflicts are resolved when the rows are merged.
 
 use std::{
     collections::BTreeMap,
@@ -22,32 +22,32 @@ use crate::{
 
 /// Only the highest-ranked live node is asked. Older releases rely on this rule.
 const SELECTION: Selection = Selection { eligible: &[MemberState::Alive], max_candidates: 1 };
-/// Claims a name for an id.
+/// Opcode that claims a name for an ID.
 const CLAIM: u8 = 1;
-/// Drops a claim: the object was not created, or was removed.
+/// Opcode that drops a claim because the object was not created or was removed.
 const FORGET: u8 = 2;
-/// How long to wait for a keeper, and for rows on their way.
+/// How long to wait for rows in transit when the coordinator and the local rows disagree.
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// Delay before a keeper is asked again that had other rows than this node.
+/// Delay before retrying a claim on which the coordinator and the local rows disagree.
 const RETRY: Duration = Duration::from_millis(20);
-/// How long a keeper remembers a claim whose row does not arrive.
+/// How long a coordinator keeps a claim whose row does not arrive.
 const CLAIM_LIFETIME: Duration = Duration::from_secs(10);
-/// The most claims that a keeper remembers; duplicates beyond that are settled by the rows.
+/// Maximum number of pending claims. Additional claims are granted without being recorded.
 const MAX_CLAIMS: usize = 4096;
 
-/// The random id of an object with a name.
+/// The random ID of a named object.
 type Id = [u8; 16];
-/// Finds the id that has a name according to the rows, which all nodes share.
+/// Looks up the ID that holds a name in a snapshot of the replicated rows.
 type Holder<T, N> = fn(&T, &N) -> Option<Id>;
 
 /// A name, or something else that only one object can have.
 pub(crate) trait Unique: Ord + Sized + Send + Sync + 'static {
-    /// Its form in a request.
+    /// Encodes the value for a request.
     fn to_text(&self) -> String;
 
     fn from_text(text: &str) -> Option<Self>;
 
-    /// The text that chooses the keeper: the same for all that exclude each other.
+    /// The key that selects the coordinator. Mutually exclusive values must have the same key.
     fn keeper_key(&self) -> String {
         self.to_text()
     }
@@ -67,7 +67,7 @@ impl Unique for Name {
     }
 }
 
-/// Claims of the names of one kind of object.
+/// A handle for claiming the names of one kind of object.
 #[derive(Clone, Debug)]
 pub(crate) struct NameClaims<N = Name> {
     client: coordinator::Client,
@@ -75,8 +75,8 @@ pub(crate) struct NameClaims<N = Name> {
 }
 
 impl<N: Unique> NameClaims<N> {
-    /// Answers claims of other nodes from now on. `holder` finds the id that has a name in `shown`, which is derived
-    /// from the rows.
+    /// Spawns this node's coordinator task. `holder` looks up a name in `shown`, which is derived from the
+    /// rows.
     pub(crate) async fn serve<T: Send + Sync + 'static>(
         db: &NetDb,
         topic: &'static str,
@@ -103,8 +103,10 @@ impl<N: Unique> NameClaims<N> {
         Ok(Self { client: coordinator::Client::new(db, topic, SELECTION), of: PhantomData })
     }
 
-    /// Claims a name for `id`. Returns the id that has it: `id`, or another one. `shown` finds that id in this node's
-    /// own rows. If these and the keeper disagree, a row or its removal is on its way to one of them.
+    /// Claims a name for `id`, and returns the ID that holds the name.
+    ///
+    /// `shown` looks up the holder in the local rows. If the coordinator disagrees, a write or deletion is
+    /// still in transit, so the claim is retried.
     pub(crate) async fn claim(
         &self,
         name: &N,
@@ -115,7 +117,7 @@ impl<N: Unique> NameClaims<N> {
         loop {
             let kept = self.ask(CLAIM, name, id).await?;
             let holder = match (kept, shown()) {
-                // No keeper answers: if both sides of a partition create the name, the rows settle it.
+                // The coordinator is unreachable. Any duplicate is resolved when the rows are merged.
                 (None, shown) => return Ok(shown.unwrap_or(id)),
                 (Some(kept), None) if kept == id => return Ok(id),
                 (Some(kept), Some(_)) if kept != id => return Ok(kept),
@@ -134,7 +136,7 @@ impl<N: Unique> NameClaims<N> {
         self.ask(FORGET, name, id).await.map(|_| ())
     }
 
-    /// Asks the keeper of a name; `None` if it doesn't answer.
+    /// Sends a request to the name's coordinator. Returns `None` if there is no valid response.
     async fn ask(&self, what: u8, name: &N, id: Id) -> Result<Option<Id>, Stopped> {
         let body = coordinator::encode(what, id, name.to_text().as_bytes());
         let response = self.client.ask(name.keeper_key().as_bytes(), &body).await?;
@@ -143,8 +145,8 @@ impl<N: Unique> NameClaims<N> {
 }
 
 impl NameClaims {
-    /// Claims a name in all its spellings, since DNS ignores case: in lower case, and as it is written, which is all that
-    /// earlier releases claim.
+    /// Claims a name both in lower case, because DNS ignores case, and as written, which is the only form
+    /// that older releases claim.
     pub(crate) async fn claim_name(
         &self,
         name: &Name,
@@ -172,11 +174,11 @@ impl NameClaims {
     }
 }
 
-/// The claims that this node remembers as a keeper.
+/// The state that this node keeps as a coordinator.
 #[derive(Debug)]
 struct Claims<T, N> {
     holder: Holder<T, N>,
-    /// Claims whose rows are not here yet.
+    /// Granted claims whose rows have not arrived yet.
     claims: BTreeMap<N, (Id, Instant)>,
 }
 
@@ -193,7 +195,7 @@ impl<T, N: Unique> Claims<T, N> {
         Reply::Now(holder.to_vec())
     }
 
-    /// The id that has a name: the first one that claimed it.
+    /// Grants the name to `id` if it is free, and returns the holder.
     fn claim(&mut self, rows: &T, name: N, id: Id, now: Instant) -> Id {
         if let Some(holder) = (self.holder)(rows, &name) {
             return holder;
@@ -208,12 +210,13 @@ impl<T, N: Unique> Claims<T, N> {
         self.claims.entry(name).or_insert((id, now)).0
     }
 
-    /// Drops claims whose rows have arrived: from now on the rows tell whether the name is free.
+    /// Drops claims whose rows have arrived. From then on, the rows determine whether the name is free.
     fn settle(&mut self, rows: &T) {
         self.claims.retain(|name, (id, _)| (self.holder)(rows, name) != Some(*id));
     }
 
-    /// Drops one claim: its row may have come and gone unseen.
+    /// Drops a claim explicitly, because its row may have been created and deleted without this node seeing
+    /// it.
     fn forget(&mut self, name: &N, id: Id) {
         if self.claims.get(name).is_some_and(|(holder, _)| *holder == id) {
             self.claims.remove(name);
@@ -233,7 +236,7 @@ mod tests {
 
     use super::*;
 
-    /// The ids of names.
+    /// Maps each name to its holder.
     type Rows = BTreeMap<Name, Id>;
 
     fn no_claims() -> Claims<Rows, Name> {

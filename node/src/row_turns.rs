@@ -1,11 +1,11 @@
-//! Turns at changing a row: reading it, changing it and writing it are one step, however many hosts change it at once.
+//! Cluster-wide locks that make a read-modify-write of a row atomic. One acquisition of a lock is a *turn*.
 //!
-//! Rows are written whole, so of two changes that begin with the same row the later write would drop the other one. Hosts ask
-//! the row's keeper for a turn, which rendezvous hashing chooses among the live nodes, and wait for the write of the turn
-//! before. Hosts whose release knows no turns are passed over as keepers.
+//! Rows are written whole, so the later of two concurrent updates would overwrite the earlier. A host
+//! therefore requests a turn from the row's coordinator, and waits until it has received the previous turn's
+//! write. Hosts on releases without turns are skipped as coordinators.
 //!
-//! The two sides of a partition choose different keepers: there the later write stands, as it does against a host whose
-//! release takes no turns.
+//! The last write still wins across a partition, whose sides choose different coordinators, and against a
+//! host whose release does not take turns.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -25,29 +25,29 @@ use crate::{
 /// otherwise choose different coordinators. Older releases rely on this rule.
 const SELECTION: Selection =
     Selection { eligible: &[MemberState::Alive, MemberState::Suspect], max_candidates: 8 };
-/// Asks for a turn, or whether one still holds.
+/// Opcode that requests or renews a turn.
 const TAKE: u8 = 1;
-/// Ends a turn.
+/// Opcode that ends a turn.
 const END: u8 = 2;
-/// Pause before a keeper is asked again whose row has another host's turn.
+/// Polling interval while another host holds the turn.
 const RETRY: Duration = Duration::from_millis(5);
-/// How long a turn is waited for.
+/// How long to wait for a turn.
 const PATIENCE: Duration = Duration::from_secs(20);
-/// A turn that has not ended by then does not keep others waiting. Whoever has it asks again before the write.
+/// A turn that is not renewed within this time can pass to a waiter. The holder renews it before writing.
 const LEASE: Duration = Duration::from_secs(3);
-/// Whoever waits and has not asked for this long has given up.
+/// A waiter that has not polled for this long is removed from the queue.
 const ABSENT: Duration = Duration::from_secs(1);
-/// How long a keeper remembers the last write of a row. All hosts have it by then.
+/// How long a coordinator keeps the stamp of a row's last write. All hosts have received the write by then.
 const MEMORY: Duration = Duration::from_mins(1);
-/// The most rows that a keeper remembers. Changes of others are not put in order.
+/// Maximum number of rows that a coordinator tracks. Updates to additional rows are not serialised.
 const MAX_ROWS: usize = 4096;
 
 /// The key of a row.
 type Key = [u8; 16];
-/// Names one turn.
+/// The random ID of a turn.
 type Ticket = [u8; 8];
 
-/// What orders the writes of a row.
+/// The timestamp and writer, which together order the writes to a row.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Stamp {
     at: u64,
@@ -66,27 +66,28 @@ impl From<Receipt> for Stamp {
     }
 }
 
-/// Turns at the rows of one table.
+/// A handle for locking the rows of one table.
 #[derive(Clone, Debug)]
 pub(crate) struct RowTurns {
     client: coordinator::Client,
 }
 
-/// A turn at changing a row.
+/// The exclusive right to update a row.
 #[derive(Debug)]
 pub(crate) struct Turn {
     key: Key,
     ticket: Ticket,
-    /// `None` if no node keeps turns.
+    /// The node that granted the turn, or `None` if no coordinator responded.
     keeper: Option<NodeId>,
-    /// The last write before it: the row must not be read before that is here.
+    /// The last write before this turn. The row must not be read until that write has arrived.
     pub(crate) last: Stamp,
-    /// What was written in it.
+    /// The write made during this turn, if any.
     written: Option<Stamp>,
 }
 
 impl Turn {
-    /// Notes the outcome of the turn's write: also one that is not on disk yet is on its way to others.
+    /// Records the result of the turn's write. A write that is not yet durable counts, because it is already
+    /// being replicated.
     pub(crate) fn wrote(&mut self, done: Result<Receipt, WriteError>) -> Result<(), WriteError> {
         if let Ok(receipt) | Err(WriteError::NotDurable { receipt, .. }) = &done {
             self.written = Some((*receipt).into());
@@ -95,12 +96,12 @@ impl Turn {
     }
 }
 
-/// Why a row can't be changed now. Nothing changed.
+/// The reason why a row cannot be updated now. The row is unchanged.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 pub(crate) enum TurnError {
     #[error("timed out after {}s waiting for other hosts to finish their updates; try again", PATIENCE.as_secs())]
     Busy,
-    /// The turn was over before the write.
+    /// The turn expired before the write.
     #[error("the update conflicts with a concurrent update from another host; try again")]
     Over,
     #[error("failed to generate random numbers: {0}")]
@@ -110,7 +111,7 @@ pub(crate) enum TurnError {
 }
 
 impl RowTurns {
-    /// Answers requests of other nodes from now on.
+    /// Spawns this node's coordinator task.
     pub(crate) async fn serve(db: &NetDb, topic: &'static str) -> Result<Self, ServeError> {
         let mut kept = Kept::default();
         let handle = move |_, request| ready(Ok(Reply::Now(kept.handle(request, Instant::now()))));
@@ -118,7 +119,7 @@ impl RowTurns {
         Ok(Self { client: coordinator::Client::new(db, topic, SELECTION) })
     }
 
-    /// Waits for a turn at a row.
+    /// Waits until this host holds the turn for a row.
     pub(crate) async fn take(&self, key: Key) -> Result<Turn, TurnError> {
         let mut ticket = Ticket::default();
         getrandom::fill(&mut ticket)?;
@@ -137,22 +138,24 @@ impl RowTurns {
         Err(TurnError::Busy)
     }
 
-    /// Checks that nobody else can have changed the row since the turn began. To be asked right before the write.
+    /// Checks that no other host can have changed the row since the turn began. Call this immediately before
+    /// the write.
     pub(crate) async fn check(&self, turn: &Turn) -> Result<(), TurnError> {
         let now = self.ask_for(turn.key, turn.ticket).await?;
         let holds = now == turn.keeper.map(|keeper| (keeper, Some(turn.last)));
         if holds { Ok(()) } else { Err(TurnError::Over) }
     }
 
-    /// Ends a turn.
+    /// Releases the turn, and reports its write to the coordinator.
     pub(crate) async fn end(&self, turn: Turn) {
         let Some(keeper) = turn.keeper else { return };
         let request = Request::End(turn.key, turn.ticket, turn.written.unwrap_or(turn.last));
-        // Without an answer the turn ends by itself.
+        // If the request is lost, the lease expires.
         self.client.ask_node(keeper, &request.encode()).await;
     }
 
-    /// The keeper of a row, and the last write if this is the ticket's turn. `None` if no node keeps turns.
+    /// Requests or renews a turn. Returns the coordinator and, if the turn was granted, the stamp of the last
+    /// write. Returns `None` if no coordinator responds.
     async fn ask_for(
         &self,
         key: Key,
@@ -192,22 +195,22 @@ impl Request {
     }
 }
 
-/// Nothing, if the turn is another's.
+/// Decodes a stamp. Returns `None` for an empty response, which means that another host holds the turn.
 fn stamp(bytes: &[u8]) -> Option<Stamp> {
     let (at, writer) = bytes.split_first_chunk::<8>()?;
     Some(Stamp { at: u64::from_be_bytes(*at), writer: NodeId(writer.try_into().ok()?) })
 }
 
-/// The turns that this node keeps.
+/// The locks that this node coordinates.
 #[derive(Debug, Default)]
 struct Kept(BTreeMap<Key, Line>);
 
-/// The turns at one row.
+/// The holder and wait queue of one row's lock.
 #[derive(Debug)]
 struct Line {
-    /// Whose turn it is, and when that was last asked.
+    /// The current holder and the time of its last renewal.
     turn: Option<(Ticket, Instant)>,
-    /// Who waits, the first to ask first, and when they last did.
+    /// The waiters in order of arrival, each with the time of its last poll.
     waiting: VecDeque<(Ticket, Instant)>,
     last: Stamp,
     asked: Instant,
@@ -245,7 +248,7 @@ impl Kept {
 
     fn end(&mut self, key: &Key, ticket: Ticket, written: Stamp) {
         let Some(line) = self.0.get_mut(key) else { return };
-        // Also of a turn that took too long: what was written is there.
+        // Record the write even if the turn has expired, because the write still took effect.
         line.last = line.last.max(written);
         line.turn = line.turn.filter(|(of, _)| *of != ticket);
         line.waiting.retain(|(of, _)| *of != ticket);
@@ -253,7 +256,7 @@ impl Kept {
 }
 
 impl Line {
-    /// Whether it is this ticket's turn.
+    /// Grants or renews the turn for `ticket` and returns true, or else queues the ticket.
     fn take(&mut self, ticket: Ticket, now: Instant) -> bool {
         let is_recent = |asked: Instant, within| now.duration_since(asked) < within;
         let others = self.turn.filter(|(of, asked)| *of != ticket && is_recent(*asked, LEASE));
@@ -331,7 +334,7 @@ mod tests {
         kept.end(&ROW, ticket(1), written(5));
         assert_eq!(kept.take(ROW, ticket(3), now), None, "the other one has waited for longer");
         assert_eq!(kept.take(ROW, ticket(2), now), Some(written(5)));
-        // Ended without a write, or by somebody who has no turn.
+        // End a turn that was never granted, and then a turn without a write.
         kept.end(&ROW, ticket(3), Stamp::default());
         assert_eq!(kept.take(ROW, ticket(4), now), None);
         kept.end(&ROW, ticket(2), Stamp::default());

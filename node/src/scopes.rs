@@ -1,5 +1,5 @@
-//! The scopes of networks: this node replicates a network's tables as long as something here needs their rows, and a short
-//! while longer.
+//! Manages this node's membership of gossip scopes. A network's tables are replicated while any local
+//! component holds a lease on them, and for a short time afterwards.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,12 +13,12 @@ use tokio::time::{sleep, timeout};
 
 use crate::{ipam::Ipam, tables::Tables};
 
-/// How long a scope is kept after the last need for it ended: the next endpoint may come soon.
+/// How long an unused scope is kept, in case another endpoint is attached soon.
 const LINGER: Duration = Duration::from_secs(30);
-/// How long the rows of a network are waited for. A node that is cut off goes on with what it has.
+/// How long to wait for a network's rows. An isolated node then continues with its local rows.
 const SYNC: Duration = Duration::from_secs(20);
 
-/// Why the rows of a network are not here.
+/// An error from joining a network's scope.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum VisitError {
     #[error(transparent)]
@@ -29,7 +29,7 @@ pub(crate) enum VisitError {
     Stopped(#[from] Stopped),
 }
 
-/// The scopes that are needed here. Clones share it.
+/// Tracks which scopes are in use on this host. Clones share the same state.
 #[derive(Clone, Debug)]
 pub(crate) struct Scopes {
     db: NetDb,
@@ -43,18 +43,18 @@ type Leases = Arc<Mutex<Counts>>;
 #[derive(Debug, Default)]
 struct Counts {
     leases: BTreeMap<NetworkId, usize>,
-    /// Scopes that are left once nobody needs them.
+    /// The scopes to leave once they have no leases.
     leaving: BTreeSet<NetworkId>,
 }
 
-/// Keeps a scope from being left until this is dropped.
+/// Keeps the node in a scope until dropped.
 #[derive(Debug)]
 pub(crate) struct Lease {
     leases: Leases,
     network: NetworkId,
 }
 
-/// What a network's scope is called: its id, which never changes.
+/// Returns the name of a network's scope, which is the network's immutable ID.
 pub(crate) fn name_of(network: NetworkId) -> Result<Name, NameError> {
     Name::new(&network.to_string())
 }
@@ -79,8 +79,8 @@ impl Scopes {
         Ok(self.db.network(name_of(network)?.as_str()).await?)
     }
 
-    /// Enters the scope of a network if need be, and waits for its rows. Addresses in ranges that came here from a node
-    /// that is gone are known to be in use by those rows alone.
+    /// Joins a network's scope if necessary, and waits for its rows. Only these rows show which addresses are
+    /// in use in ranges inherited from a lost node.
     pub(crate) async fn enter(&self, network: NetworkId) -> Result<(), VisitError> {
         self.db.ensure_attached(name_of(network)?.as_str()).await?;
         self.ipam.wait_allocating().await;
@@ -96,7 +96,7 @@ impl Scopes {
         }
     }
 
-    /// Does something with the rows of a network at hand. A node that is not in its scope enters it for that time only.
+    /// Runs `work` while the network's rows are available, joining its scope temporarily if necessary.
     pub(crate) async fn visit<T>(
         &self,
         network: NetworkId,
@@ -117,7 +117,7 @@ impl Scopes {
         Ok(done)
     }
 
-    /// Leaves a scope in a while, unless somebody needs it again.
+    /// Leaves a scope after a delay, once it has no leases.
     pub(crate) fn leave_later(&self, network: NetworkId) {
         if !counts(&self.leases).leaving.insert(network) {
             return;
@@ -133,7 +133,7 @@ impl Scopes {
         });
     }
 
-    /// Leaves a scope that nothing here needs.
+    /// Leaves a scope immediately if it has no leases.
     pub(crate) async fn leave_if_idle(&self, network: NetworkId) {
         if self.is_needed(network) {
             return;
@@ -162,7 +162,7 @@ impl Drop for Lease {
     }
 }
 
-/// Counts are right after a panic as well: each is changed by one step.
+/// Ignores lock poisoning. Each count changes in a single step, so a panic cannot leave it inconsistent.
 fn counts(leases: &Leases) -> MutexGuard<'_, Counts> {
     leases.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,6 +1,7 @@
-//! The service manager (systemd): notifications, questions, and sockets that it keeps for the next start.
+//! Integration with systemd: status notifications, `systemctl` queries, and the file descriptor store that
+//! keeps sockets open across restarts.
 //!
-//! Without a service manager all of this does nothing.
+//! Without a service manager, these functions do nothing.
 
 use std::{
     collections::BTreeMap,
@@ -15,9 +16,8 @@ use rustix::process::{PidfdFlags, PidfdGetfdFlags, getpid, pidfd_getfd, pidfd_op
 use sd_notify::NotifyState;
 use tokio::{process::Command, time::timeout};
 
-/// How long the service manager may take to answer a question.
+/// Timeout for a `systemctl` query.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
-/// The program that controls it.
 const SYSTEMCTL: &str = "systemctl";
 /// The unit that the package installs.
 pub(crate) const UNIT: &str = "netnode.service";
@@ -28,12 +28,12 @@ fn tell(states: &[NotifyState<'_>]) {
     }
 }
 
-/// Notifies it that the node runs and its socket answers.
+/// Notifies systemd that the node is running and its control socket is ready.
 pub(crate) fn ready(status: &str) {
     tell(&[NotifyState::Ready, NotifyState::Status(status)]);
 }
 
-/// Notifies it that settings are read again; [`ready`] follows.
+/// Notifies systemd that a reload has started. Call [`ready`] when it completes.
 pub(crate) fn reloading() {
     match NotifyState::monotonic_usec_now() {
         Ok(now) => tell(&[NotifyState::Reloading, now]),
@@ -41,12 +41,12 @@ pub(crate) fn reloading() {
     }
 }
 
-/// Notifies it that the node is stopping.
+/// Notifies systemd that the node is stopping.
 pub(crate) fn stopping() {
     tell(&[NotifyState::Stopping]);
 }
 
-/// Notifies its watchdog that the node is well.
+/// Resets systemd's watchdog timer.
 pub(crate) fn alive() {
     tell(&[NotifyState::Watchdog]);
 }
@@ -59,20 +59,20 @@ pub(crate) fn is_managed() -> bool {
 /// Asks the service manager to keep these sockets open until the next start. It does so if the unit allows it
 /// (`FileDescriptorStoreMax=`).
 pub(crate) fn keep(name: &str, files: &[BorrowedFd<'_>]) {
-    // Otherwise it closes a socket that reports an error, which other programs can cause on these.
+    // Without `FDPOLL=0`, systemd closes a socket that reports an error, which other processes can trigger.
     let states = [NotifyState::FdStore, NotifyState::FdName(name), NotifyState::Custom("FDPOLL=0")];
     if let Err(error) = sd_notify::notify_with_fds(&states, files) {
         tracing::debug!(%error, "failed to save sockets in systemd's file descriptor store");
     }
 }
 
-/// Tells the service manager to close the sockets that it keeps by this name.
+/// Removes the sockets with this name from systemd's file descriptor store.
 pub(crate) fn let_go(name: &str) {
     tell(&[NotifyState::FdStoreRemove, NotifyState::FdName(name)]);
 }
 
-/// The sockets that were kept for this start, by name. To be called once: it takes all that the service manager
-/// passed.
+/// Returns the sockets stored by the previous run, by name. Call this only once, because it takes ownership
+/// of all inherited descriptors.
 pub(crate) fn kept() -> BTreeMap<String, Vec<OwnedFd>> {
     let mut kept = BTreeMap::<_, Vec<_>>::new();
     let taken = passed(|name, file| kept.entry(name).or_default().push(file));
@@ -90,7 +90,7 @@ fn passed(mut take: impl FnMut(String, OwnedFd)) -> io::Result<()> {
     let own = pidfd_open(getpid(), PidfdFlags::empty());
     let mut went = Ok(());
     for (number, name) in passed {
-        // The number can't become an owned descriptor without `unsafe`: it is duplicated, and closed in any case.
+        // Owning a raw descriptor requires `unsafe`, so duplicate it and close the original.
         let file = own.as_ref().map_err(|error| *error);
         let file = file.and_then(|own| pidfd_getfd(own, number, PidfdGetfdFlags::empty()));
         nix::unistd::close(number)?;
@@ -102,13 +102,13 @@ fn passed(mut take: impl FnMut(String, OwnedFd)) -> io::Result<()> {
     went
 }
 
-/// Interval of notifications to the watchdog: half the time after which it takes the node for hung.
+/// Returns the interval between watchdog notifications, which is half the watchdog timeout.
 pub(crate) fn watchdog_interval() -> Option<Duration> {
     let limit = sd_notify::watchdog_enabled()?;
     (!limit.is_zero()).then(|| limit / 2)
 }
 
-/// Whether the host is shutting down. No answer in time counts as no.
+/// Whether the host is shutting down. Returns false if the query times out.
 pub(crate) async fn host_is_stopping() -> bool {
     if !sd_notify::booted().unwrap_or(false) {
         return false;

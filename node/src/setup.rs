@@ -1,4 +1,4 @@
-//! The commands that end at once: `init`, `join`, `config check` and `config show`.
+//! The one-shot commands: `init`, `join`, `config check` and `config show`.
 
 use std::{
     fmt::Write as _,
@@ -37,13 +37,13 @@ use crate::{
     wireguard::{Host, Stored, joining},
 };
 
-/// How long a new member waits for the examination of its host.
+/// Timeout for the diagnosis that runs after a join.
 const EXAMINATION: Duration = Duration::from_secs(20);
 /// How long a member may take to reconnect: each address that doesn't answer takes 15 seconds.
 const REJOIN_TIMEOUT: Duration = Duration::from_mins(3);
-/// After so long people are told what they wait for.
+/// The delay before printing a message that explains the wait.
 const SILENCE: Duration = Duration::from_secs(3);
-/// The most bytes read as a token from standard input.
+/// Maximum number of bytes read as a token from standard input.
 const MAX_TOKEN: u64 = 4096;
 
 impl From<io::Error> for Failure {
@@ -83,7 +83,7 @@ pub(crate) fn config_show(
     Ok(())
 }
 
-/// Unit, origin, default and whether it is live.
+/// Describes a setting's unit, source and default, and whether it is reloadable.
 fn remark(setting: &Setting) -> String {
     let mut remark = format!("{}, {}", setting.unit, setting.origin);
     if setting.value != setting.default {
@@ -122,7 +122,7 @@ pub(crate) async fn init(
     out.flush()?;
     note(&format!("Created a new cluster with state directory {}.", config.state_dir.display()));
     let port = resolved.settings.wireguard_port.map_or(wireguard::DEFAULT_PORT, NonZeroU16::get);
-    // Before the daemon runs tests of its own.
+    // Test the firewall before the daemon starts its own tests.
     let closed = founder::examine(&resolved.settings, wireguard.then_some(port));
     start_service(resolved).await?;
     if protocol < LAST_VERSION {
@@ -150,7 +150,8 @@ pub(crate) async fn init(
     Ok(())
 }
 
-/// Starts the service if this host has one; otherwise tells the user to start netnode. Whether it runs.
+/// Starts the systemd service if it is installed, or else tells the user how to start netnode. Returns
+/// whether the daemon was started.
 async fn start_service(resolved: &Resolved) -> Result<bool, Failure> {
     if !service::has_unit().await {
         note(
@@ -179,7 +180,7 @@ async fn start_service(resolved: &Resolved) -> Result<bool, Failure> {
         ));
         starting.await
     };
-    // With wrong settings the unit starts, and netnode does nothing.
+    // With invalid settings the unit starts successfully, but netnode stays idle.
     if let Some(why) = StartFailure::read(socket)
         .map(|why| format!("{}; {}", why.message, why.hint))
         .or(started.err())
@@ -194,10 +195,10 @@ async fn start_service(resolved: &Resolved) -> Result<bool, Failure> {
     Ok(true)
 }
 
-/// A file in the state directory of the node that founded the cluster: at first all ranges are its own.
+/// The marker file on the node that created the cluster, which initially owns all ranges.
 const FOUNDER: &str = "founder";
 
-/// The settings of the founder that apply to the whole cluster.
+/// The cluster-wide settings that were passed to `netnode init`.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Founder {
@@ -214,18 +215,18 @@ fn mark_founder(state_dir: &Path, Founding { v4, v6 }: Founding) -> io::Result<(
     fs::File::open(state_dir)?.sync_all()
 }
 
-/// Notes the node whose place a new member takes, if it takes one. A file of another cluster, which this host founded and
-/// left, goes.
+/// Records which node the new member replaces, if any. Also removes the marker file of a previous cluster
+/// that this host created.
 fn prepare_member(state_dir: &Path, replaces: Option<NodeId>) -> io::Result<()> {
     remove_file(&state_dir.join(FOUNDER))?;
     match replaces {
-        // By its id: the new node may have the old one's name.
+        // Store the ID, because the new node may have the same name as the old node.
         Some(old) => replace::note(state_dir, &old.to_string()),
         None => replace::forget(state_dir),
     }
 }
 
-/// The founder's settings, if the node with this state directory founded its cluster.
+/// Returns the initial cluster settings, if this node created its cluster.
 pub(crate) fn founding(state_dir: &Path) -> Result<Option<Founding>, Failure> {
     let path = state_dir.join(FOUNDER);
     let unusable = |what: &dyn std::fmt::Display| {
@@ -236,7 +237,7 @@ pub(crate) fn founding(state_dir: &Path) -> Result<Option<Founding>, Failure> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(unusable(&error)),
     };
-    // An older release left it empty.
+    // Older releases wrote an empty file.
     let text = if text.is_empty() { "{}" } else { text.as_str() };
     let founder: Founder = serde_json::from_str(text).map_err(|error| unusable(&error))?;
     let pool = |text: Option<String>| {
@@ -272,7 +273,7 @@ pub(crate) async fn join(
     let (addresses, stored) =
         joining::prepare(&newcomer, Host::from(&resolved.settings), &given).await?;
     if stored.is_none() && dual_stack.listen != config.listen {
-        // Without WireGuard, the host will listen as its settings say.
+        // Without WireGuard, the host will listen on the configured address.
         drop(newcomer);
         newcomer = Joiner::new(&config, &token).await?;
     }
@@ -312,8 +313,8 @@ pub(crate) async fn join(
     Ok(())
 }
 
-/// Has the running node of a member contact its cluster at these addresses. `refusal` is why the host can't join as a new
-/// member.
+/// Asks the running daemon of an existing member to contact its cluster at new addresses. `refusal` is the
+/// error to report if that daemon is not running.
 async fn rejoin(
     resolved: &Resolved,
     request: Rejoin,
@@ -346,7 +347,7 @@ async fn rejoin(
     Ok(writeln!(out, "this host is already part of the cluster and is now connected to {member}")?)
 }
 
-/// Tells what keeps the new member from reaching the others.
+/// Prints the faults that prevent the new member from reaching other hosts.
 async fn tell_faults(socket: &Path) {
     let Ok(Ok(found)) = timeout(EXAMINATION, Client::new(socket).doctor()).await else {
         return note("Run `netdbctl doctor` to check connectivity to the other hosts.");
@@ -387,7 +388,7 @@ fn note_warnings(warnings: &[impl std::fmt::Display]) {
     }
 }
 
-/// Prints a note for the user to standard error. If that is closed, nobody wants to read it.
+/// Prints a note to standard error, ignoring write errors.
 fn note(text: &str) {
     let _ = writeln!(io::stderr(), "{text}");
 }

@@ -1,7 +1,7 @@
-//! The one task that reads the tables of networks, services and endpoints. It decodes each row once, tells the allocator
-//! which numbers are in use, and publishes snapshots for everybody else.
+//! The single task that reads the network, service and endpoint tables. It decodes each row once, reports the
+//! addresses, subnets and VNIs in use to the allocator, and publishes snapshots for all other tasks.
 //!
-//! Snapshots follow the rows a moment later: [`Tables::latest`] waits for that.
+//! Snapshots lag slightly behind the rows. [`Tables::latest`] waits for them to catch up.
 
 use std::{
     collections::BTreeMap,
@@ -29,13 +29,13 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::ipam::{Ipam, Role, What};
 
-/// The tables of the cluster network that are read, and those that nodes own in every other.
+/// The tables to watch: cluster tables in the cluster scope, and owner tables in each network's scope.
 const OF_CLUSTER: [&str; 2] = [NETWORKS, SERVICES];
 const OF_NETWORKS: [&str; 6] =
     [PEERS, ENDPOINT_ALIASES, ENDPOINTS, INGRESS_HOSTS, INGRESS_PORTS, MESH];
-/// Requests that wait for the task. Senders wait when it is full.
+/// Capacity of the task's request queue. Senders wait while it is full.
 const MAX_REQUESTS: usize = 128;
-/// Names of removed networks that are remembered; any one of them goes for one more.
+/// Maximum number of names kept for removed networks. At the limit, an arbitrary name is evicted.
 const MAX_REMOVED: usize = 1024;
 
 /// Why the tables can't be read.
@@ -49,18 +49,18 @@ pub(crate) enum StartError {
     Stopped(#[from] Stopped),
 }
 
-/// The snapshots. Clones share them.
+/// A cloneable handle to the snapshots.
 #[derive(Clone, Debug)]
 pub(crate) struct Tables {
     pub(crate) catalog: watch::Receiver<Arc<Catalog>>,
     pub(crate) services: watch::Receiver<Arc<Services>>,
-    /// The rows of the networks that this node takes part in, those of failed nodes among them.
+    /// The rows of the networks that this node replicates, including rows of failed nodes.
     pub(crate) rows: watch::Receiver<Arc<tables::Tables>>,
     requests: mpsc::Sender<Request>,
     removed: RemovedNames,
 }
 
-/// Answered when the snapshots have all rows that the node had before, and this change of a network of this host alone.
+/// A request to bring the snapshots up to date, optionally with a change to a host-local network.
 #[derive(Debug)]
 struct Request {
     own_network: Option<(NetworkId, Option<NetworkRecord>)>,
@@ -68,7 +68,8 @@ struct Request {
 }
 
 impl Tables {
-    /// Reads the tables, then follows them until the node stops. When this returns, the allocator knows the numbers in use.
+    /// Loads the tables and spawns the task that watches them. On return, the allocator has been informed of
+    /// all existing allocations.
     pub(crate) async fn start(
         db: &NetDb,
         ipam: &Ipam,
@@ -108,13 +109,13 @@ impl Tables {
         Ok(tables)
     }
 
-    /// The rows of networks, with every row that the node has by now.
+    /// Returns a snapshot that includes every row that the node has received so far.
     pub(crate) async fn latest(&self) -> Result<Arc<tables::Tables>, Stopped> {
         self.request(None).await?;
         Ok(self.rows.borrow().clone())
     }
 
-    /// Puts a network of this host alone into the catalog; `None` takes it out.
+    /// Adds a host-local network to the catalog, or removes it if `record` is `None`.
     pub(crate) async fn put_own_network(
         &self,
         id: NetworkId,
@@ -123,7 +124,7 @@ impl Tables {
         self.request(Some((id, record))).await
     }
 
-    /// The name that a network had which was removed since this node's start.
+    /// Returns the name of a network that was removed since this node started.
     pub(crate) fn name_of_removed(&self, network: NetworkId) -> Option<Name> {
         self.removed.name(network)
     }
@@ -138,7 +139,7 @@ impl Tables {
     }
 }
 
-/// The task.
+/// The state of the task that maintains the snapshots.
 struct Reader {
     db: NetDb,
     ipam: Ipam,
@@ -151,7 +152,7 @@ struct Reader {
 }
 
 impl Reader {
-    /// Works until the node stops.
+    /// Runs until the node stops.
     async fn run(
         mut self,
         mut queue: mpsc::Receiver<Request>,
@@ -162,7 +163,7 @@ impl Reader {
             tokio::select! {
                 event = next(&mut self.watches) => {
                     self.handle_event(&event.ok_or(Stopped)?);
-                    // Events that came together are published together. After many of them tokio lets other tasks go on.
+                    // Publish ready events as one batch. tokio's cooperative scheduling bounds its size.
                     while let Some(event) = next(&mut self.watches).now_or_never().flatten() {
                         self.handle_event(&event);
                     }
@@ -180,7 +181,7 @@ impl Reader {
             }
             self.publish().await?;
             for request in requests {
-                // The asker may be gone.
+                // The requester may have been cancelled.
                 let _ = request.done.send(());
             }
         }
@@ -193,7 +194,7 @@ impl Reader {
         Ok(())
     }
 
-    /// A row that is not understood is logged, and counts as gone.
+    /// Applies a row change. An undecodable row is logged and treated as deleted.
     fn handle_event(&mut self, event: &Event) {
         let Some((entry, (change, error))) = event.kind.entry().zip(RowChange::of_event(event))
         else {
@@ -205,7 +206,8 @@ impl Reader {
         self.cache.handle_row(change, entry.dot.writer.node);
     }
 
-    /// The allocator comes first: a number is given back to it once its row shows.
+    /// Updates the allocator before the snapshots, because callers release a reservation as soon as its row
+    /// is visible.
     async fn publish(&mut self) -> Result<(), Stopped> {
         for output in self.cache.take_outputs() {
             match output {
@@ -228,7 +230,8 @@ impl Reader {
         Ok(())
     }
 
-    /// Opens a network's spaces of addresses. Those of this host's own networks it gives without asking others.
+    /// Opens a network's address spaces. Addresses of host-local networks are allocated without involving
+    /// other nodes.
     async fn open(&self, network: NetworkId, listed: &Listed) -> Result<(), Stopped> {
         let role = match listed.scope {
             Scope::Cluster => Role::Member,
@@ -261,7 +264,8 @@ fn replace<T: Clone>(last: &watch::Sender<Arc<T>>, now: &T, differs: impl Fn(&T,
     }
 }
 
-/// The names that removed networks had, for people whose containers are still on them. Clones share it.
+/// The names of removed networks, for messages about containers that are still attached. Clones share the
+/// map.
 #[derive(Clone, Debug, Default)]
 struct RemovedNames(Arc<Mutex<BTreeMap<NetworkId, Name>>>);
 

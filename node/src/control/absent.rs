@@ -1,5 +1,5 @@
-//! Endpoints of hosts that give no answer, as far as the tables of this host have their rows: where a container was is asked
-//! most of all when its host is down.
+//! Lists the endpoints of unresponsive hosts from this host's replicated rows. Users most need to know where
+//! a container was running when its host is down.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use netnode_plan::tables::{Holder, Rows};
 use super::{Control, endpoints};
 
 impl Control {
-    /// The endpoints of these hosts; not those that another host has by now, whose ids are `elsewhere`.
+    /// Returns the endpoints of `hosts`, except for the IDs in `elsewhere`, which have moved to another host.
     pub(super) async fn endpoints_of_absent(
         &self,
         hosts: &[NodeId],

@@ -1,4 +1,5 @@
-//! The node itself: status, members, counters, keys, token, reload, leave.
+//! API handlers for administering the node: status, members, counters, keys, the join token, reload and
+//! leave.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -79,7 +80,7 @@ pub(super) async fn setting_warnings(control: &Control) -> Result<Vec<String>, S
     Ok(own.chain(upgrade::warnings(&upgrade)).collect())
 }
 
-/// A warning where users can send from the ports of tunnels: they could send frames in their place.
+/// Warns if unprivileged users can bind the tunnels' source ports, which would let them inject frames.
 fn open_tunnels(control: &Control) -> Option<String> {
     let first = unprivileged_ports().filter(|first| *first <= u32::from(SOURCE_PORTS.1))?;
     let catalog = control.networks.catalog();
@@ -94,7 +95,8 @@ fn open_tunnels(control: &Control) -> Option<String> {
     })
 }
 
-/// Only a forged key can be that far, and no release takes such a one any more.
+/// Warns if the primary key has the maximum epoch. Only a forged key can reach it, and current releases
+/// reject such keys.
 fn last_epoch(keys: &KeysInfo) -> Option<String> {
     let is_last = keys.keys.iter().any(|key| key.primary && key.epoch == u64::MAX);
     is_last.then(|| {
@@ -197,7 +199,7 @@ pub(super) async fn token(State(control): State<Arc<Control>>) -> Result<Json<To
     let mut token = control.db.token().await?.ok_or_else(missing)?;
     let now = control.db.cluster_time().await?;
     if token.expires.is_some_and(|at| at <= now) {
-        // An expired token would let nobody in.
+        // No host can join with an expired token.
         token = control.db.rotate_token(Some(TOKEN_LASTS)).await?;
         tracing::info!(id = %token.id, "created a new join token because the previous token had expired");
     }

@@ -9,11 +9,13 @@ use tokio::time::sleep;
 
 use super::Control;
 
-/// The least time between two searches for clashes. It also lets the rows of both sides arrive.
+/// Minimum interval between scans for clashes. The delay also lets rows from both sides of a partition
+/// arrive.
 const PAUSE: Duration = Duration::from_secs(2);
-/// Every host sees a clash. Each waits this much longer than the one before it, which may run an earlier release.
+/// Additional delay per rank. Every host sees a clash, and steps in if the preceding hosts, which may run an
+/// older release, have not repaired it.
 const STAGGER: Duration = Duration::from_secs(3);
-/// The most hosts that one host waits for.
+/// Upper bound on the rank, and therefore on the delay.
 const MAX_RANK: usize = 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,7 +61,7 @@ async fn find(control: &Control) -> Result<Vec<Clash>, Stopped> {
     Ok(vips.into_iter().map(|(id, vip)| Clash::Vip(id, vip)).chain(vnis).chain(ingress).collect())
 }
 
-/// The number of live hosts that try before this one.
+/// Returns the number of live hosts that attempt a repair before this host.
 async fn rank(control: &Control) -> Result<u32, Stopped> {
     let members = control.db.members().await?;
     let alive = members.iter().filter(|info| info.state == MemberState::Alive);

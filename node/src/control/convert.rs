@@ -1,4 +1,4 @@
-//! Converts the types of `netdb` to those of the API.
+//! Converts `netdb` types to API types.
 
 use std::{
     collections::BTreeMap,
@@ -16,7 +16,7 @@ use super::names::Names;
 /// A table of the cluster network whose values are secrets: they are never shown.
 const SECRET_TABLE: &str = "_tokens";
 
-/// The context in which rows are shown.
+/// The context needed to convert rows and row events to API types.
 pub(super) struct Viewer<'a> {
     pub(super) names: &'a Names,
     /// Cluster time, in microseconds since the Unix epoch.

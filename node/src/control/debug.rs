@@ -1,4 +1,4 @@
-//! The node's internals, as types of the API.
+//! API handler for `netdbctl debug`, which exposes the node's internal queues, timers and links.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -49,7 +49,7 @@ fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// The context in which internals are shown.
+/// The context needed to convert internal state to API types.
 struct Shown<'a> {
     names: &'a Names,
     now_us: u64,

@@ -1,4 +1,4 @@
-//! Compares the tables of two members, and says what to do if one can't be reached.
+//! API handler for `netdbctl diff`, which compares the tables of two members.
 
 use std::sync::Arc;
 
@@ -52,7 +52,7 @@ pub(super) async fn diff(
     }))
 }
 
-/// A member's name, or its id if it has none.
+/// A member's name, or its ID if it has none.
 fn called(names: &Names, node: NodeId) -> String {
     names.of(node).map_or_else(|| node.to_string(), ToOwned::to_owned)
 }
@@ -107,7 +107,7 @@ fn problem(names: &Names, error: &DiffError) -> Problem {
     }
 }
 
-/// The context in which differences are shown.
+/// The context needed to convert differences to API types.
 struct Shown<'a> {
     names: &'a Names,
     now_us: u64,

@@ -1,4 +1,5 @@
-//! Explains the answer that a sandbox of this host would get for a DNS name.
+//! Validates DNS names in API requests, and explains the response that a local sandbox would get to a DNS
+//! query.
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
@@ -23,20 +24,20 @@ use netnode_plan::{
 use super::{Control, problem::Refused};
 use crate::dns::{Explained, SeenNetwork};
 
-/// The type of record if the request names none.
+/// The record type to query if the request specifies none.
 const DEFAULT_KIND: &str = "A";
 
 /// Backends by host and first address. DNS zones record whether a backend is ready, but not the reason.
 type Backends = BTreeMap<(NodeId, IpAddr), Backend>;
 
-/// Checks a name for something new, which containers must be able to ask for.
+/// Validates the name of a new object, which containers must be able to resolve.
 pub(super) fn askable(text: &str) -> Result<Name, Refused> {
     let name = Name::new(text)?;
     check(&name).map_err(|error| Problem::new(Code::Invalid, error))?;
     Ok(name)
 }
 
-/// Refuses a name that differs in case alone from one that is there.
+/// Builds the error for a name that differs from an existing name only in case.
 pub(super) fn other_spelling(kind: &str, there: &Name, wanted: &Name) -> Problem {
     let told = format!(
         "{kind} {there} already exists, and {wanted} would have the same DNS name because DNS ignores case"

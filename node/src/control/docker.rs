@@ -11,10 +11,10 @@ use netnode_plan::{host::publish::Published, records::ServiceRecord};
 use super::{Control, names::Names, networks};
 use crate::doctor::fault;
 
-/// The most findings about containers in one diagnosis.
+/// Maximum number of container findings in one diagnosis.
 const MAX_FINDINGS: usize = 20;
 
-/// The usage rows of all engines, for one service or for all.
+/// Reads the usage rows that each host's Docker plugin publishes, for one service or for all services.
 pub(super) async fn usages(db: &NetDb, only: Option<&ServiceRecord>) -> Result<Usages, Stopped> {
     let filter = Filter {
         network: Name::new(CLUSTER_NETWORK).ok(),
@@ -44,13 +44,13 @@ pub(super) fn texts(notes: Vec<Note>) -> Vec<String> {
     notes.into_iter().map(|note| note.what).collect()
 }
 
-/// Findings about the networks and containers of this host's engine.
+/// Returns findings about the local Docker Engine's networks and containers.
 pub(super) async fn findings(control: &Control) -> Vec<Finding> {
     let Some(docker) = &control.docker else { return Vec::new() };
     let catalog = control.networks.catalog();
     let all: Vec<_> = catalog.iter().map(|(id, listed)| networks::network(id, listed)).collect();
     let differences = netnode_docker::differences(docker, &all).await;
-    // An error means that the node is stopping, and the examination ends by that.
+    // An error means that the node is stopping, which ends the diagnosis anyway.
     let mut notes = notes_of_own_services(control).await.unwrap_or_default();
     notes.extend(docker.notes.all());
     notes.extend(blocked_containers(control, &docker.inventory));
@@ -103,7 +103,7 @@ async fn notes_of_own_services(control: &Control) -> Result<Vec<Note>, Stopped> 
     Ok(notes)
 }
 
-/// A network that is not what Docker's engine says of it.
+/// Reports a cluster network whose settings differ from the corresponding Docker network.
 fn of_difference(Difference { name, network, what, is_used }: Difference) -> Finding {
     let effect = if is_used {
         "Containers on this host are attached to it anyway"

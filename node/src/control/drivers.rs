@@ -1,4 +1,5 @@
-//! Network drivers that are programs of their own: what they have to know, and what they report.
+//! API handlers for external network drivers, which receive a stream of their networks and endpoints and
+//! report endpoint states.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -27,14 +28,14 @@ use super::{
 };
 use crate::{endpoints::Serving, planning::Shown};
 
-/// A driver that follows what it has to do.
+/// The event stream of one connected driver.
 struct Following {
     control: Arc<Control>,
     _serving: Serving,
     driver: String,
     shown: watch::Receiver<Arc<Shown>>,
     catalog: watch::Receiver<Arc<Catalog>>,
-    /// What was told, by id.
+    /// The networks and endpoints last sent to the driver, by ID.
     networks: BTreeMap<String, Network>,
     endpoints: BTreeMap<String, Endpoint>,
     is_synced: bool,
@@ -68,7 +69,7 @@ pub(super) async fn serve(
     Ok(respond(following))
 }
 
-/// A driver's name: its networks' rows have it in place of an interface.
+/// Validates a driver name. Network records store it in place of an interface name, so the same limits apply.
 pub(super) fn name(text: &str) -> Result<LinkName, Problem> {
     let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_'));
     let built_in = text.parse::<netnode_plan::records::Driver>().is_ok();
@@ -110,7 +111,7 @@ impl Source for Following {
 }
 
 impl Following {
-    /// What differs from what was told.
+    /// Returns events for the changes since the last call.
     fn news(&mut self) -> Vec<DriverEvent> {
         self.shown.borrow_and_update();
         let catalog = self.catalog.borrow_and_update().clone();
@@ -118,12 +119,12 @@ impl Following {
         let networks: BTreeMap<String, Network> =
             ours.map(|(id, listed)| (id.to_string(), network(id, listed))).collect();
         let all = endpoints::all(&self.control).into_iter().filter(|endpoint| {
-            // A container runtime has not taken it yet.
+            // The container runtime has not yet moved the endpoint into its sandbox.
             let is_waiting =
                 endpoint.handed_over && endpoint.netns == netnode_plan::host::links::HOST;
             networks.contains_key(&endpoint.network) && !is_waiting
         });
-        // The driver itself decides the state, so that is no news.
+        // The driver reports the state itself, so a state change must not produce an event.
         let (state, works, degraded) = (EndpointState::Ready, true, Vec::new());
         let endpoints: BTreeMap<String, Endpoint> = all
             .map(|it| {

@@ -1,4 +1,4 @@
-//! Endpoints of this host: listing, attaching, detaching.
+//! API handlers that list, attach, update and detach the endpoints of this host.
 
 use std::sync::Arc;
 
@@ -39,7 +39,7 @@ use crate::{
     settings::DEFAULT_DNS,
 };
 
-/// The longest id that a caller may have for an endpoint, in bytes.
+/// Maximum length in bytes of a caller-supplied endpoint key.
 const MAX_KEY: usize = 128;
 
 pub(super) async fn list(State(control): State<Arc<Control>>) -> Json<Vec<Endpoint>> {
@@ -83,7 +83,7 @@ pub(super) async fn attach(
     }
     let how = if wish.move_here { "moved here" } else { ATTACHED };
     let endpoint = control.endpoints.attach(wish).await?;
-    // A container may ask for names as soon as it is attached: its DNS server has to be ready.
+    // A container may send queries as soon as it is attached, so its DNS server must be ready.
     wait_served(&control, &endpoint).await;
     control.endpoints.write_file(&endpoint).await?;
     control.endpoints.wait_forwarding_tested(&endpoint.local).await;
@@ -124,7 +124,7 @@ pub(super) async fn change(
     if let Some(Some(service)) = &wanted.service {
         check_service(&control, service, before.network)?;
     }
-    // A runtime that names the sandbox or changes its key only carries out an attach or a detach.
+    // Setting only the sandbox or key is part of a runtime's attach or detach, and gets no journal entry.
     let is_named = wanted.name.as_ref().is_some_and(|name| *name != before.name);
     let serves = wanted.service.is_some() || wanted.task.is_some() || wanted.weight.is_some();
     let matters = is_named || serves || wanted.aliases.is_some();
@@ -139,7 +139,7 @@ pub(super) async fn change(
     Ok(Json(changed))
 }
 
-/// Waits until the sandbox of an endpoint gets answers to its DNS questions.
+/// Waits until the DNS server in the endpoint's sandbox is running.
 async fn wait_served(control: &Control, endpoint: &endpoints::Endpoint) {
     if !endpoint.local.is_waiting() {
         control.dns.wait_served(&endpoint.local.netns, endpoint.local.network).await;
@@ -175,13 +175,14 @@ pub(super) async fn serve(
     Ok(Json(changed))
 }
 
-/// Notes a change of an endpoint that a request has made.
+/// Records an endpoint change in the journal.
 async fn note(control: &Control, endpoint: &Endpoint, what: &str) {
     let network = endpoint.network_name.as_ref().unwrap_or(&endpoint.network);
     control.note(Kind::Endpoint, &endpoint.name, Some(network), what).await;
 }
 
-/// An endpoint must be on the network of its service. A service that doesn't exist yet may be created on any.
+/// Checks that the endpoint is on its service's network. Any network is valid if the service does not exist
+/// yet.
 fn check_service(control: &Control, name: &Name, network: NetworkId) -> Result<(), Refused> {
     let all = control.services.all();
     if all.named(name).is_none() {
@@ -202,8 +203,8 @@ fn check_service(control: &Control, name: &Name, network: NetworkId) -> Result<(
     Err(Problem::new(Code::Invalid, message).into())
 }
 
-/// The service of a network whose name differs in case alone from one that no service has. DNS would list an endpoint
-/// among its backends, and its address would never lead there.
+/// Finds a service on `network` that matches `name` only when case is ignored. DNS would list the endpoint as
+/// a backend of that service, but the virtual IP would never forward to it.
 fn misspelt_service(control: &Control, name: &Name, network: NetworkId) -> Option<Name> {
     let all = control.services.all();
     let (_, other) = all.called_like(name).find(|(_, it)| it.record.network == network)?;
@@ -237,7 +238,7 @@ fn changes(wanted: ChangeEndpoint) -> Result<EndpointChanges, Refused> {
     })
 }
 
-/// The caller's own id for an endpoint.
+/// Validates an endpoint key, which is the caller's own ID for the endpoint.
 fn key(text: String) -> Result<String, Refused> {
     if text.is_empty() || text.len() > MAX_KEY {
         let told = format!("an endpoint key must be 1 to {MAX_KEY} bytes long, not {}", text.len());
@@ -273,7 +274,7 @@ fn wish(wanted: AttachEndpoint) -> Result<Wish, Refused> {
     let published = wanted.published.iter().map(|port| Ok(port.parse()?));
     Ok(Wish {
         network: wanted.network,
-        // An endpoint that moves keeps its name, even one that would not be allowed today.
+        // A moved endpoint keeps its name, even if the name would be rejected for a new endpoint.
         name: if wanted.move_here { Name::new(&wanted.name)? } else { askable(&wanted.name)? },
         aliases: aliases(wanted.aliases)?,
         addresses: addresses.collect::<Result<_, _>>()?,

@@ -1,4 +1,5 @@
-//! Events of all hosts as one stream: each host keeps its own, and is asked for them while somebody follows.
+//! Streams the events of all hosts to API clients. Each host keeps its own journal, which is polled while a
+//! client is connected.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,24 +30,24 @@ use super::{
     stream::{self, Source, respond, sse_event},
 };
 
-/// Events in one answer of all hosts, and the least number for each of them.
+/// Maximum number of events in one poll of all hosts, and the minimum quota per host.
 const MOST: usize = 20_000;
 const LEAST: usize = 32;
-/// How often refused joins are looked for.
+/// Interval between checks for rejected join attempts.
 const JOINS: Duration = Duration::from_secs(5);
-/// Time between two questions to all hosts.
+/// Interval between polls of all hosts.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// Somebody who follows the events.
+/// The event stream of one client.
 struct Following {
     control: Arc<Control>,
     /// The number of the last event of each host.
     told: BTreeMap<NodeId, u64>,
     since_us: u64,
-    /// When something was sent last.
+    /// The time of the last event or heartbeat sent.
     sent: Instant,
     is_first: bool,
-    /// Ends after the first answer.
+    /// Whether the stream ends after the first poll.
     once: bool,
     ended: bool,
 }
@@ -98,7 +99,7 @@ impl Source for Following {
 }
 
 impl Following {
-    /// What happened since the last question, on all hosts that answer.
+    /// Fetches the events since the last poll from all hosts that respond.
     async fn news(&mut self) -> Result<Vec<HostEvent>, Stopped> {
         let (told, since_us) = (self.told.clone(), self.since_us);
         let after = move |node| told.get(&node).copied().unwrap_or(0);
@@ -120,7 +121,8 @@ impl Following {
     }
 }
 
-/// Notes what happens without a request, until the node ends: members, and endpoints that end or stop working.
+/// Records events that no API request causes, such as membership changes and endpoints that terminate or
+/// fail. Runs until the node stops.
 pub(crate) async fn observe(control: Arc<Control>) {
     let Ok(mut events) = control.db.events().await else { return };
     let (mut shown, mut ends) = (control.endpoints.watch(), control.endpoints.ends());
@@ -162,7 +164,7 @@ pub(crate) async fn observe(control: Arc<Control>) {
                 let may_be_faulty = control.endpoints.may_be_faulty();
                 let all = control.endpoints.select(|id, local| faults.contains_key(&id) || may_be_faulty(id, local));
                 let mut all: Vec<_> = all.iter().map(|it| (it.id, endpoints::shown(&control, it))).collect();
-                // A fault that lasts is noted under the container's name.
+                // Skip provisional names. A persistent fault is recorded later, under the container's name.
                 all.retain(|(_, it)| !(it.handed_over && is_provisional(Kind::Endpoint, &it.name)));
                 let now = all.iter().filter(|(_, it)| is_faulty(it)).map(|(id, it)| (*id, find::state(it)));
                 let now: BTreeMap<_, String> = now.collect();
@@ -180,7 +182,7 @@ pub(crate) async fn observe(control: Arc<Control>) {
     }
 }
 
-/// Drops the entries of hosts that the node has forgotten.
+/// Drops the entries of hosts that are no longer in the member list.
 fn keep_members<T>(of_hosts: &mut BTreeMap<NodeId, T>, members: &[MemberInfo]) {
     let known: BTreeSet<NodeId> = members.iter().map(|info| info.member.id).collect();
     of_hosts.retain(|node, _| known.contains(node));

@@ -1,4 +1,4 @@
-//! Throwing nodes out of the cluster, and the key that it takes.
+//! API handlers for evicting nodes and for managing the authority key that signs evictions.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -72,7 +72,7 @@ pub(super) async fn evict(
     Ok(Json(answer))
 }
 
-/// The members that these nodes let in; with `all`, also whom those let in, and so on.
+/// Returns the members that `nodes` admitted, transitively if `all` is set.
 async fn let_in(
     control: &Control,
     nodes: &BTreeSet<NodeId>,
@@ -82,7 +82,7 @@ async fn let_in(
         (BTreeSet::new(), nodes.iter().copied().collect());
     while let Some(node) = next.pop() {
         for other in control.db.let_in_by(node).await? {
-            // This node can't be thrown out by itself, whoever let it in.
+            // A node cannot evict itself, regardless of which node admitted it.
             let is_new = other != control.db.id() && !nodes.contains(&other) && found.insert(other);
             if is_new && all {
                 next.push(other);

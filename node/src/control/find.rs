@@ -1,4 +1,5 @@
-//! Who has a name or an address: hosts, networks, services and endpoints anywhere in the cluster.
+//! API handler for `netdbctl find`, which searches the cluster's hosts, networks, services and endpoints by
+//! name, ID, address or port.
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -16,10 +17,10 @@ use netnode_plan::{host::publish::Published, tables::catalog::Listed};
 
 use super::{Control, convert, problem::Refused};
 
-/// The least digits of an id that find something.
+/// Minimum length of an ID prefix that can match.
 const MIN_ID: usize = 4;
 
-/// What is looked for.
+/// The search text, and its value as an IP address if it parses.
 struct Wanted {
     text: String,
     address: Option<IpAddr>,
@@ -41,7 +42,7 @@ impl Wanted {
         number.parse().is_ok_and(|number| front.offset(number).is_some())
     }
 
-    /// Whether it is among these addresses, which may have a port or the length of a prefix.
+    /// Whether the search address is among `addresses`, ignoring ports and prefix lengths.
     fn is_at<'a>(&self, addresses: impl IntoIterator<Item = &'a String>) -> bool {
         let plain = |text: &str| {
             let address = text.parse().or_else(|_| text.split('/').next().unwrap_or(text).parse());
@@ -163,7 +164,7 @@ fn endpoint(wanted: &Wanted, HostEndpoint { host, endpoint }: HostEndpoint) -> O
     })
 }
 
-/// The state of an endpoint in words.
+/// Formats the state of an endpoint for display.
 pub(super) fn state(endpoint: &Endpoint) -> String {
     match &endpoint.state {
         EndpointState::Ready if !endpoint.degraded.is_empty() => {

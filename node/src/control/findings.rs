@@ -1,4 +1,5 @@
-//! The diagnosis of this host. `doctor`, `status` and the dashboard get the same findings; `doctor` adds its tests of other hosts.
+//! API handlers for diagnosing this host. `doctor`, `status` and the dashboard get the same findings, and
+//! `doctor` also tests connections to other hosts.
 
 use std::sync::Arc;
 
@@ -52,7 +53,7 @@ impl Control {
         netnode_docker::publishing_containers(docker).await
     }
 
-    /// The findings that need more than the parts that [`doctor::passive`] knows.
+    /// Returns the findings about containers, DNS and settings, which [`doctor::passive`] has no access to.
     async fn of_containers(&self) -> Vec<Finding> {
         let (of_endpoints, of_docker, of_ports, of_resolvers, of_settings) = tokio::join!(
             doctor::endpoints::examine(|| endpoints::all(self)),

@@ -1,5 +1,5 @@
-//! Health checks for a load balancer in front of the hosts: a port for each service that tells whether this host has
-//! backends for outside traffic.
+//! Serves health checks for external load balancers. A service's health port reports whether this host has
+//! backends for external traffic.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,12 +29,12 @@ use crate::{
 
 /// Delay before a port that is in use is tried again.
 const RETRY: Duration = Duration::from_secs(5);
-/// How long a port stays free after a program of this host listened there, so that the program can restart.
+/// How long a port is left free after another local process listened on it, so that the process can restart.
 const RESTART: Duration = Duration::from_mins(5);
 /// How long responses in progress may take when a port is closed.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// An open port.
+/// The HTTP server on one health port.
 struct Served {
     server: Server,
     stop: watch::Sender<bool>,
@@ -93,12 +93,12 @@ pub(crate) async fn keep(services: Services, endpoints: Endpoints) {
     }
 }
 
-/// Health ports on which a program of this host listened, and when last.
+/// The time at which another local process was last seen listening on each health port.
 #[derive(Default)]
 struct Programs(BTreeMap<u16, Instant>);
 
 impl Programs {
-    /// Listens on a port, unless its program may be restarting.
+    /// Listens on a port, unless a process that recently used it may be restarting.
     async fn listen(&mut self, port: u16) -> io::Result<TcpListener> {
         if listening_ports(Protocol::Tcp).contains(&port) {
             self.0.insert(port, Instant::now());
@@ -110,14 +110,14 @@ impl Programs {
     }
 }
 
-/// Listens on IPv4 and IPv6, or on what the kernel has.
+/// Listens on both IP versions, or on IPv4 only if the kernel lacks IPv6.
 async fn listen(port: u16) -> io::Result<TcpListener> {
     let any: IpAddr =
         if has_v6() { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
     TcpListener::bind((any, port)).await
 }
 
-/// The health ports of services, without those that another service has.
+/// Returns the health ports to open, excluding ports that a service has lost in a conflict.
 fn wanted(all: &All) -> BTreeMap<(u16, ServiceId), String> {
     let ports = all.with_ports().filter_map(|(id, listed)| {
         let port: PublishedPort = listed.record.health()?;
@@ -146,7 +146,7 @@ mod tests {
         let program = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = program.local_addr().unwrap().port();
         let mut programs = Programs::default();
-        // The kernel's list may skip a socket while others come and go.
+        // The kernel's list may skip a socket while other sockets are being opened or closed.
         for _ in 0..3 {
             assert!(programs.listen(port).await.is_err());
         }

@@ -1,6 +1,8 @@
-//! Questions to all other hosts about their endpoints and events, and the answers of this one.
+//! Collects endpoints, events and traffic statistics from all hosts, and serves the same requests for this
+//! host.
 //!
-//! An answer is JSON, as in the control API, and comes in pages, since a request between nodes has a limit.
+//! Responses are JSON, as in the control API. They are paginated because messages between nodes have a size
+//! limit.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,46 +21,45 @@ use super::{
 };
 use crate::rpc::{self, Reply};
 
-/// The topic of these questions.
 const TOPIC: &str = "hosts";
-/// Hosts that are asked at a time.
+/// Maximum number of hosts queried concurrently.
 const AT_ONCE: usize = 32;
-/// Pages that are taken from one host; further ones would only come from a faulty one.
+/// Maximum number of pages fetched from one host. Only a faulty host would send more.
 const MAX_PAGES: usize = 256;
 /// How long one host may take for all of its pages.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// Room for what is around the items of a page.
+/// Bytes reserved for the JSON that encloses the items of a page.
 const MARGIN: usize = 64;
-/// Aliases that come with their endpoint: the longest ones fill half of a page.
+/// Maximum number of aliases sent inline with an endpoint. At maximum length, they fill half a page.
 const ALIASES_AT_ONCE: usize = 128;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Question {
-    /// Its endpoints with an id after this one.
+    /// The host's endpoints with an ID greater than `after`.
     Endpoints { after: String },
-    /// The aliases of one of its endpoints, from this place in their list on.
+    /// The aliases of one endpoint, starting at index `from`.
     Aliases { endpoint: String, from: usize },
-    /// What happened there after the event with this number and since this time, at most so many.
+    /// Up to `most` events with a number greater than `after` and no older than `since_us`.
     Events { after: u64, since_us: u64, most: usize },
-    /// Its links to hosts with an id after this one.
+    /// The host's links to hosts with an ID greater than `after`.
     Links { after: String },
-    /// What its endpoints send.
+    /// The traffic that the host's endpoints send.
     Flows,
-    /// How many writes reached it, by the time that they took.
+    /// A histogram of the time that writes took to reach the host.
     Spread,
-    /// Its report to a dashboard, from the part at this place on.
+    /// The host's dashboard report, starting at the part with index `from`.
     Report { have: Have, from: usize },
-    /// Its ways to hosts with an id after this one.
+    /// The host's paths to hosts with an ID greater than `after`.
     Ways { after: String },
 }
 
-/// An endpoint in an answer.
+/// An endpoint in a response, with a possibly truncated alias list.
 #[derive(Serialize, Deserialize)]
 struct Listed {
     #[serde(flatten)]
     endpoint: Endpoint,
-    /// It has further aliases, which have to be asked for.
+    /// Whether more aliases must be fetched with a separate request.
     #[serde(default)]
     more_aliases: bool,
 }
@@ -77,16 +78,15 @@ struct Page<T> {
     more: bool,
 }
 
-/// The answers of all hosts.
+/// The collected responses of all hosts.
 pub(super) struct Answers<T> {
-    /// Names of the hosts.
     pub(super) names: Names,
     pub(super) items: Vec<(NodeId, Vec<T>)>,
-    /// Members that gave none.
+    /// The members that did not respond.
     pub(super) silent: Vec<NodeId>,
 }
 
-/// Answers other hosts until the node stops.
+/// Serves requests from other hosts until the node stops.
 pub(crate) async fn serve(control: Arc<Control>) {
     let purpose = "serving endpoint and event requests from other hosts";
     let Some(requests) = rpc::listen(&control.db, TOPIC, purpose).await else { return };
@@ -108,7 +108,7 @@ async fn handle(control: &Control, request: Option<Question>) -> Result<Reply, S
             let found = endpoint.parse().ok().and_then(|id| control.endpoints.get(id));
             page(found.iter().flat_map(|it| it.local.aliases.iter()).skip(from), true)
         }
-        // Members are seen from everywhere, so each host reports them itself.
+        // Omit membership events, because every host observes them directly.
         Question::Events { after, since_us, most } => {
             let events = control.journal.since(after, since_us, most).into_iter();
             page(events.filter(|Noted { event, .. }| event.kind != Kind::Host), true)
@@ -125,11 +125,11 @@ async fn handle(control: &Control, request: Option<Question>) -> Result<Reply, S
     }))
 }
 
-/// As many items as fit an answer; `go_on`: the next question can ask for the rest.
+/// Encodes as many items as fit in one response. `go_on` is true if another request can fetch the remainder.
 fn page<T: Serialize>(items: impl IntoIterator<Item = T>, go_on: bool) -> Vec<u8> {
     let (mut text, mut more) = (String::from("{\"items\":["), false);
     for item in items {
-        // What is made of plain fields can always be written.
+        // Serialising plain data cannot fail.
         let item = serde_json::to_string(&item).unwrap_or_default();
         if item.len() + MARGIN > MAX_REQUEST {
             continue;
@@ -146,7 +146,8 @@ fn page<T: Serialize>(items: impl IntoIterator<Item = T>, go_on: bool) -> Vec<u8
     format!("{text}],\"more\":{more}}}").into_bytes()
 }
 
-/// Asks one host for all pages; `None` if it doesn't answer in time. `next` makes the question from the last item so far.
+/// Fetches all pages from one host, or returns `None` on failure or timeout. `next` builds each request from
+/// the last item received.
 pub(super) async fn ask_host<T: DeserializeOwned>(
     db: &NetDb,
     node: NodeId,
@@ -156,7 +157,7 @@ pub(super) async fn ask_host<T: DeserializeOwned>(
         let (mut all, mut before) = (Vec::new(), Vec::new());
         for _ in 0..MAX_PAGES {
             let question = rpc::to_json(&next(all.last()));
-            // Only a faulty host would make it ask the same again.
+            // The cursor fails to advance only if the host is faulty.
             if question == before {
                 break;
             }
@@ -174,8 +175,8 @@ pub(super) async fn ask_host<T: DeserializeOwned>(
 }
 
 impl Control {
-    /// Asks every other member that is up. `own` is this host's answer; `next` makes the question to another one, from the
-    /// last item that it gave.
+    /// Queries every other member that has not failed or left, and adds `own` as this host's response. `next`
+    /// builds each request from the last item received from that member.
     pub(super) async fn ask_hosts<T: DeserializeOwned>(
         &self,
         own: Vec<T>,
@@ -229,7 +230,7 @@ impl Control {
         Ok(AllEndpoints { endpoints, silent: names.all(silent) })
     }
 
-    /// Asks a host for the aliases that its endpoints came without; `None` if it doesn't answer.
+    /// Fetches the remainder of truncated alias lists. Returns `None` if the host does not respond.
     async fn with_all_aliases(&self, node: NodeId, listed: Vec<Listed>) -> Option<Vec<Endpoint>> {
         let mut all = Vec::new();
         for Listed { mut endpoint, mut more_aliases } in listed {
@@ -246,7 +247,8 @@ impl Control {
         Some(all)
     }
 
-    /// What happened on all hosts after the event that `after` says for each; `own`: on this one.
+    /// Fetches each host's events with a number greater than `after(host)`. `own` contains this host's
+    /// events.
     pub(super) async fn all_events(
         &self,
         own: Vec<Noted>,
@@ -263,7 +265,7 @@ impl Control {
         for (node, events) in &mut items {
             let before = known(*node);
             events.retain(|noted| noted.number > before);
-            // No host speaks for another.
+            // Attribute events to their sender, so that a host cannot impersonate another host.
             for noted in events {
                 noted.event.host = names.who(*node);
             }
@@ -272,7 +274,7 @@ impl Control {
     }
 }
 
-/// By host, network and name.
+/// The sort key: host, then network, then name.
 fn order(it: &HostEndpoint) -> (&Option<String>, &str, &Option<String>, &str) {
     let HostEndpoint { host, endpoint } = it;
     (&host.name, &host.id, &endpoint.network_name, &endpoint.name)

@@ -1,4 +1,4 @@
-//! Usage of address, subnet and VNI ranges, and taking over those of lost nodes.
+//! API handlers that report the usage of addresses, subnets and VNIs, and reclaim the ranges of lost nodes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -53,7 +53,7 @@ pub(super) async fn usage(
     Ok(Json(usage_of(&control, network).await?))
 }
 
-/// The usage of a network's number spaces, or of all.
+/// Returns the usage of one network's allocation spaces, or of all spaces.
 pub(super) async fn usage_of(
     control: &Control,
     network: Option<NetworkId>,
@@ -93,7 +93,7 @@ fn space(what: &What, standing: &Totals, names: &Names) -> SpaceUsage {
     }
 }
 
-/// The kind and name of a space, and the name and id of its network.
+/// The kind and name of a space, and the name and ID of its network.
 fn called(what: &What) -> (SpaceKind, String, Option<String>, Option<String>) {
     match what {
         What::Subnet { network, name, subnet } => {
@@ -115,7 +115,7 @@ pub(super) async fn reclaim(
     let down: Vec<NodeId> = down.collect::<Result<_, _>>()?;
     let ipam = control.networks.ipam();
     let lost = ipam.lost_with(&down).await.map_err(|error| refused(&error, &names))?;
-    // A node that left may have handed its ranges to one of these, and they are lost with it.
+    // Include ranges that a departed node was handing over to one of the lost nodes.
     let from: BTreeSet<NodeId> = lost.iter().map(|one| one.from).chain(down.clone()).collect();
     let inherited = |all: Vec<Takeover>| all.into_iter().filter(|one| from.contains(&one.from));
     let ranges: Vec<Takeover> = if check {
@@ -176,7 +176,7 @@ fn shown(
 const NOT_SYNCED: &str = "this host synchronises as soon as it reaches a host that stayed up, or a majority of the \
  cluster. If the other hosts are permanently down, run `netdbctl ipam reclaim --failed`";
 
-/// The refusal with names of nodes instead of ids, and a hint.
+/// Converts a reclaim error to an API error, with host names instead of IDs and with a hint.
 fn refused(error: &ReclaimError, names: &Names) -> Refused {
     let called = |node: &NodeId| names.of(*node).map_or_else(|| node.to_string(), str::to_owned);
     match error {
@@ -216,7 +216,7 @@ fn refused(error: &ReclaimError, names: &Names) -> Refused {
     }
 }
 
-/// The error for a number that could not be allocated, with a hint.
+/// Builds the API error for a failed address, subnet or VNI allocation.
 pub(super) fn allocation_problem(why: &TakeError, of: &What, error: &dyn fmt::Display) -> Problem {
     let usage = match of {
         What::Subnet { name, .. } => format!("`netdbctl ipam usage {name} --nodes`"),

@@ -1,7 +1,7 @@
-//! The journal of this host: its latest changes, and who asked for them. It outlives a restart.
+//! The persistent journal of recent changes on this host and the users who requested them.
 //!
-//! Must never grow without bound: the oldest event makes room for a new one. Repeats are folded into one event with a
-//! count, so that a container that keeps crashing doesn't push out all else.
+//! The journal is bounded, and drops the oldest event when full. Repeats are coalesced into one event with a
+//! count, so that a crash-looping container does not displace all other events.
 
 mod file;
 
@@ -34,28 +34,30 @@ use self::file::JournalFile;
 
 use super::{Control, convert::cluster_time};
 
-/// The most events that are remembered.
+/// Maximum number of events kept.
 const MAX_EVENTS: usize = 1024;
-/// Numbers for the events of one generation of the node.
+/// The size of the range of event numbers reserved for each generation of the node.
 const NUMBERS: u64 = 1 << 20;
-/// How refusals begin.
+/// The prefix of events that record a rejected request.
 const REFUSED: &str = "refused";
-/// A refusal that is among so many of the latest events is not logged again.
+/// A rejection or row write is not logged again if it matches one of this many latest events.
 const LATEST: usize = 16;
-/// An event repeats another if it comes within this time: an hour.
+/// Equal events are coalesced if they occur within this time (one hour).
 const REPEATS_US: u64 = 3_600_000_000;
-/// How the event of an attach begins. The addresses that follow differ from one start of a container to the next.
+/// The prefix of attach events. The addresses that follow it change on every container start, so coalescing
+/// ignores them.
 pub(super) const ATTACHED: &str = "attached";
-/// How the events of rows begin. Those of one table are folded, whatever their keys: a program may write thousands.
+/// The prefixes of row events. These are coalesced per table regardless of key, because a client may write
+/// thousands of rows.
 const ROWS: [&str; 2] = ["wrote row", "deleted row"];
-/// The most characters of a key in an event.
+/// Maximum number of characters of a row key shown in an event.
 const MAX_KEY: usize = 64;
-/// The least time between two writes of the file, and the time until the next attempt after one that failed.
+/// The minimum interval between file writes, and the retry delay after a failed write.
 const SAVING: Duration = Duration::from_millis(10);
 const SAVING_AGAIN: Duration = Duration::from_secs(10);
 
 tokio::task_local! {
-    /// The user on whose connection a request came.
+    /// The client that sent the request being handled.
     pub(super) static ASKER: Option<Asker>;
 }
 
@@ -72,14 +74,14 @@ impl Asker {
         Some(Self { uid: Uid::from_raw(peer.uid()), pid: peer.pid() })
     }
 
-    /// Whether it is the plugin for Docker's engine, which runs in this process.
+    /// Whether the client is the Docker plugin, which runs in this process.
     fn is_docker(self) -> bool {
         self.pid.is_some_and(|pid| u32::try_from(pid) == Ok(std::process::id()))
     }
 
     /// The user's name and program, such as `root (netdbctl)`.
     async fn called(self) -> String {
-        // A directory service may answer, which takes time.
+        // The lookup may block on a directory service.
         let user = task::spawn_blocking(move || User::from_uid(self.uid).ok().flatten());
         let user = match user.await {
             Ok(Some(user)) => user.name,
@@ -97,14 +99,14 @@ impl Asker {
     }
 }
 
-/// An event with its number, by which hosts are asked for further ones. Numbers grow, also over restarts.
+/// An event and its sequence number, which serves as a polling cursor. Numbers increase even across restarts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Noted {
     pub(super) number: u64,
     pub(super) event: HostEvent,
 }
 
-/// Clones share it.
+/// A handle to the journal. Clones share the same events.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Journal {
     events: Arc<Mutex<VecDeque<Noted>>>,
@@ -113,14 +115,14 @@ pub(super) struct Journal {
 }
 
 impl Journal {
-    /// With the events that this node has stored.
+    /// Loads the events that this node has stored.
     pub(super) fn open(state_dir: &Path, node: &str) -> Self {
         let journal = Self::default();
         let file = JournalFile::load(state_dir, node, &journal);
         Self { file: Arc::new(Mutex::new(Some(file))), ..journal }
     }
 
-    /// Stores new events for ever. No request waits for that.
+    /// Saves new events in the background, so that requests never wait for the disk. Never returns.
     pub(super) async fn keep_saved(self) {
         loop {
             self.has_news.notified().await;
@@ -146,7 +148,8 @@ impl Journal {
             .is_ok()
     }
 
-    /// Adds a stored event, in place of the one that it has folded. Returns the highest number so far.
+    /// Adds an event from the file, replacing any earlier event that was coalesced into it. Returns the
+    /// highest number so far.
     fn restore(&self, noted: Noted) -> u64 {
         let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
         let last = events.back().map_or(0, |last| last.number);
@@ -168,8 +171,8 @@ impl Journal {
         number
     }
 
-    /// Adds an event of this generation of the node, in place of one that it repeats. Returns whether it is worth a line in
-    /// the log: not if it is a refusal or a row, and one like it came a moment ago.
+    /// Adds an event, coalescing it with a recent equal event. Returns whether to log it, which is false for
+    /// a rejection or row write that has just occurred before.
     fn add(&self, generation: u64, mut event: HostEvent) -> bool {
         let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
         let first = generation.saturating_mul(NUMBERS);
@@ -193,7 +196,7 @@ impl Journal {
         is_news
     }
 
-    /// The latest events after one with this number and since this time, at most so many.
+    /// Returns the latest `most` events with a number greater than `after` and no older than `since_us`.
     pub(super) fn since(&self, after: u64, since_us: u64, most: usize) -> Vec<Noted> {
         let events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
         let first = events.partition_point(|noted| noted.number <= after);
@@ -204,7 +207,7 @@ impl Journal {
     }
 }
 
-/// Whether two events say the same of the same thing.
+/// Whether two events describe the same change to the same object, and can be coalesced.
 fn is_same(one: &HostEvent, other: &HostEvent) -> bool {
     let begin = |start: &&str| one.what.starts_with(start) && other.what.starts_with(start);
     (one.kind, &one.name, &one.network, &one.by)
@@ -212,7 +215,7 @@ fn is_same(one: &HostEvent, other: &HostEvent) -> bool {
         && (one.what == other.what || ROWS.iter().chain(&[ATTACHED]).any(begin))
 }
 
-/// Whether Docker's plugin calls something so until the engine tells its name, a moment later.
+/// Whether `name` is a placeholder that the Docker plugin uses until Docker Engine reports the real name.
 pub(super) fn is_provisional(kind: Kind, name: &str) -> bool {
     let is_id = |rest: &str| rest.len() == 12 && rest.bytes().all(|c| c.is_ascii_hexdigit());
     match (kind, name.strip_prefix("docker-")) {
@@ -226,7 +229,7 @@ fn asker() -> Option<Asker> {
     ASKER.try_with(|asker| *asker).ok().flatten()
 }
 
-/// Notes changes of networks, services and endpoints that were refused.
+/// Middleware that records rejected changes to networks, services and endpoints.
 pub(super) async fn note_refusal(
     State(control): State<Arc<Control>>,
     request: Request,
@@ -234,8 +237,8 @@ pub(super) async fn note_refusal(
 ) -> Response {
     let is_change = request.method() != Method::GET;
     let path = request.uri().path().to_owned();
-    // Runtimes remove endpoints by their keys, also those that went with their sandboxes. Docker's plugin also tries
-    // changes to learn whether there is an endpoint.
+    // "Not found" is expected here. Runtimes remove endpoints by key even after the sandbox is gone, and the
+    // Docker plugin attempts changes to test whether an endpoint exists.
     let by_key = path.strip_prefix(paths::ENDPOINTS).is_some_and(|rest| rest.contains("%3A"));
     let may_be_gone =
         asker().is_some_and(Asker::is_docker) || (by_key && request.method() == Method::DELETE);
@@ -256,7 +259,7 @@ pub(super) async fn note_refusal(
 }
 
 impl Control {
-    /// Notes and logs a change that a request has made.
+    /// Records and logs a change made by an API request.
     pub(super) async fn note(&self, kind: Kind, name: &str, network: Option<&str>, what: &str) {
         let asker = asker();
         if asker.is_some_and(Asker::is_docker) && is_provisional(kind, name) {
@@ -271,7 +274,7 @@ impl Control {
         }
     }
 
-    /// Notes that a request has written or deleted a row. Those of Docker's plugin are its own business.
+    /// Records that a request wrote or deleted a row. The Docker plugin's rows are internal and are skipped.
     pub(super) async fn note_row(
         &self,
         (network, table): (&str, &str),
@@ -287,7 +290,7 @@ impl Control {
         }
     }
 
-    /// Notes a change that is logged elsewhere. Returns whether it is news.
+    /// Records a change without logging it. Returns false for a repeat that is not worth logging.
     pub(super) async fn note_quietly(
         &self,
         kind: Kind,
@@ -299,7 +302,7 @@ impl Control {
         let host = Who { id: self.db.id().to_string(), name: Some(self.db.name().to_string()) };
         let (name, network) = (name.to_owned(), network.map(ToOwned::to_owned));
         let what = what.to_owned();
-        // It fails only if the node is stopping.
+        // This fails only if the node is stopping.
         let node = self.db.info().await.map(|info| info.node);
         let (offset, generation) =
             node.map_or((0, 0), |node| (node.clock_offset, node.member.generation.0));
@@ -310,7 +313,7 @@ impl Control {
 
     /// Cluster time, which is the same on all hosts, in microseconds since the Unix epoch.
     pub(super) async fn now_us(&self) -> u64 {
-        // It fails only if the node is stopping.
+        // This fails only if the node is stopping.
         cluster_time(self.db.info().await.map_or(0, |info| info.node.clock_offset))
     }
 }

@@ -1,4 +1,4 @@
-//! Explains how the traffic of virtual addresses is shared among backends.
+//! API handler that explains how traffic to virtual IPs is distributed among backends.
 
 use std::sync::Arc;
 

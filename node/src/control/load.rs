@@ -1,5 +1,5 @@
-//! Writes many rows in one request: they are read line by line, written many at a time, and answered when all are
-//! durable.
+//! API handler for bulk loads. Rows are read line by line and written concurrently, and the response is sent
+//! once all rows are durable.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -23,14 +23,14 @@ use super::{
     problem::{self, Refused},
 };
 
-/// The most writes that wait for their commit; they share its transaction.
+/// Maximum number of writes awaiting commit. Concurrent writes share a transaction.
 const IN_FLIGHT: usize = 256;
 
 /// How long the rest of a body is read after an error: a client that is cut off while it sends does not see the
 /// response.
 const DRAIN: Duration = Duration::from_secs(5);
 
-/// The most loads at a time: each keeps its connection for as long as its client likes.
+/// Maximum number of concurrent loads. Each load can occupy a connection indefinitely.
 pub(super) const MAX_LOADS: usize = 32;
 
 pub(super) async fn load(
@@ -178,7 +178,7 @@ impl Outcome {
     }
 
     fn refuse(&mut self, line: u64, error: Problem) {
-        // Every row after these would be refused as well.
+        // All subsequent rows would be rejected as well.
         if matches!(error.code, Code::NotAttached | Code::Stopping) {
             self.keep_going = false;
         }

@@ -1,4 +1,4 @@
-//! The node's metrics: collects the figures that the parts of the node have.
+//! API handler that collects metrics from the daemon's components.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -41,7 +41,7 @@ pub(super) async fn metrics(
     Ok(([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], metrics::text(&snapshot)))
 }
 
-/// All states, so that a state without endpoints goes back to 0.
+/// Counts endpoints by state. Every state is included, so that its gauge returns to 0 when empty.
 fn by_state(control: &Control) -> [(&'static str, usize); 5] {
     let mut counts = ["ready", "degraded", "pending", "conflict", "error"].map(|name| (name, 0));
     for endpoint in endpoints::all(control) {

@@ -1,7 +1,7 @@
-//! The control API: the handlers of all requests, which use the node's handle.
+//! The control API: the router, the state that handlers share, and one module per group of handlers.
 //!
-//! Must never keep any state of the node, wait for a client without a time limit, or answer in another form than
-//! `netnode-api` promises.
+//! Handlers must not keep node state of their own, wait for a client without a timeout, or respond in a
+//! format other than the one that `netnode-api` defines.
 
 mod absent;
 mod admin;
@@ -76,26 +76,26 @@ use problem::Refused;
 pub(crate) use serve::Server;
 pub(crate) use socket::{ControlSocket, check_group};
 
-/// The most bytes of a JSON body: the largest key and value, escaped in the worst way.
+/// Maximum size of a JSON body in bytes: the largest key and value with worst-case escaping.
 pub(crate) const MAX_BODY: usize = 512 * 1024;
 
 /// The path that Prometheus reads by default.
 const OPEN_METRICS: &str = "/metrics";
 
-/// The most orders that wait for the daemon; further requests wait for room.
+/// Capacity of the command channel to the daemon. Requests wait while it is full.
 pub(crate) const ORDERS: usize = 8;
 
-/// Requests that only the daemon as a whole can carry out.
+/// A command for the daemon's main loop, which a handler cannot execute itself.
 pub(crate) enum Order {
     /// Read the settings again.
     Reload(oneshot::Sender<Result<Reloaded, Problem>>),
     /// List the settings.
     Settings(oneshot::Sender<Vec<Setting>>),
-    /// Leave the cluster, answer, and end.
+    /// Leave the cluster, respond, and exit.
     Leave(oneshot::Sender<Result<Left, StopError>>),
 }
 
-/// The parts of the node beside its tables.
+/// Handles to the daemon's components.
 pub(crate) struct Parts {
     pub(crate) networks: Networks,
     pub(crate) services: Services,
@@ -103,7 +103,7 @@ pub(crate) struct Parts {
     pub(crate) dns: Dns,
     pub(crate) wireguard: WireGuard,
     pub(crate) contacts: Contacts,
-    /// Where Docker's plugin finds everything, if there is one.
+    /// The Docker plugin's configuration, if the plugin is enabled.
     pub(crate) docker: Option<netnode_docker::Config>,
 }
 
@@ -121,9 +121,9 @@ pub(crate) struct Control {
     journal: Journal,
     plugin_warnings: plugin_warnings::Board,
     examination: dashboard::report::Examination,
-    /// When a row was last written to see how it spreads.
+    /// The time of the last probe write for measuring propagation latency.
     wrote: Arc<Mutex<Option<Instant>>>,
-    /// A place for each load of rows.
+    /// Limits the number of concurrent bulk loads.
     loads: Arc<Semaphore>,
     started: Instant,
     orders: mpsc::Sender<Order>,
@@ -161,7 +161,7 @@ impl Control {
         })
     }
 
-    /// Starts the tasks that run until the node ends.
+    /// Spawns the background tasks, which run until the node stops.
     pub(crate) fn begin(self: &Arc<Self>) {
         tokio::spawn(hosts::serve(Arc::clone(self)));
         tokio::spawn(why::serve(Arc::clone(self)));
@@ -170,7 +170,7 @@ impl Control {
         tokio::spawn(self.journal.clone().keep_saved());
     }
 
-    /// Stores the last events, before the daemon ends.
+    /// Flushes the journal before the daemon exits.
     pub(crate) async fn save_events(&self) {
         self.journal.save().await;
     }
@@ -178,11 +178,11 @@ impl Control {
 
 /// Waits until the daemon stops.
 async fn stopped(stopping: &mut signal::Receiver<bool>) {
-    // An error means that the daemon is gone, which is as good.
+    // An error means that the daemon has already stopped.
     let _ = stopping.wait_for(|stopping| *stopping).await;
 }
 
-/// The whole API.
+/// Builds the router for the control socket.
 pub(crate) fn router(control: Arc<Control>) -> Router {
     let routes = routes::routes().into_iter();
     routes
@@ -196,7 +196,8 @@ pub(crate) fn router(control: Arc<Control>) -> Router {
         .with_state(control)
 }
 
-/// Ends a change that was begun, also if its client goes away meanwhile: half of one would keep addresses, and leave links.
+/// Runs a mutating request to completion even if its client disconnects. A partial change would leak
+/// addresses and interfaces.
 async fn finish_changes(request: Request, next: Next) -> Response {
     if request.method() == Method::GET {
         return next.run(request).await;
@@ -218,7 +219,7 @@ pub(crate) fn metrics_router(control: Arc<Control>) -> Router {
     router.method_not_allowed_fallback(no_such_method).with_state(control)
 }
 
-/// Answers every request with an error, on a host that is in no cluster yet.
+/// Builds a router that rejects every request, for a host that has not joined a cluster.
 pub(crate) fn no_cluster_router(message: &str, hint: &str) -> Router {
     let problem = Problem::new(Code::Starting, message).with_hint(hint);
     Router::new().fallback(move || async { Refused::from(problem) })

@@ -1,4 +1,4 @@
-//! Names of members at one moment: for showing owners, and for finding members.
+//! Translates between node IDs and host names for API requests and responses.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use netnode_api::{
     node::Who,
 };
 
-/// Names of members.
+/// A snapshot of the members' names.
 #[derive(Debug, Default)]
 pub(super) struct Names(BTreeMap<NodeId, HostName>);
 
@@ -24,12 +24,12 @@ impl Names {
         Ok(Self::from_members(&db.members().await?))
     }
 
-    /// Also of nodes that joined and never ran, or that have been away for too long to be remembered.
+    /// Also includes nodes that were admitted but never ran, or that have expired from the member list.
     pub(super) async fn ask_all(db: &NetDb) -> Result<Self, Stopped> {
         Ok(Self::ask(db).await?.with(db.admitted().await?))
     }
 
-    /// With further nodes, which are not up unless they are known already.
+    /// Adds more nodes. Previously unknown nodes are treated as down.
     pub(super) fn with(self, more: Vec<(NodeId, Name)>) -> Self {
         let Self(mut known) = self;
         for (node, name) in more {
@@ -67,13 +67,13 @@ impl Names {
         nodes.into_iter().map(|node| self.who(node)).collect()
     }
 
-    /// Finds a member by its name, its id, or a unique beginning of its id. After a host was reinstalled, its old and
-    /// new node have the same name: the live one is meant.
+    /// Finds a member by name, ID or unique ID prefix. A reinstalled host shares its name with its old node,
+    /// so a live node is preferred.
     pub(super) fn find(&self, text: &str) -> Result<NodeId, Problem> {
         self.find_one(text, true)
     }
 
-    /// Finds a member that is down: of several with the same name, the one that ran last.
+    /// Finds a member that is down. If several have the same name, returns the most recently started.
     pub(super) fn find_down(&self, text: &str) -> Result<NodeId, Problem> {
         self.find_one(text, false)
     }

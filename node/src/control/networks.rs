@@ -1,4 +1,4 @@
-//! Networks with a driver and subnets: listing, creating, inspecting.
+//! API handlers that list, create and inspect container networks.
 
 use std::{str::FromStr, sync::Arc};
 
@@ -39,7 +39,7 @@ use crate::{
 pub(super) async fn list(
     State(control): State<Arc<Control>>,
 ) -> Result<Json<Vec<Network>>, Refused> {
-    // A client that a watch of the table has woken must find what it was told of.
+    // A client that was notified by a table watch must find the change in this list.
     control.networks.tables().latest().await?;
     let catalog = control.networks.catalog();
     let mut all: Vec<Network> =
@@ -93,7 +93,7 @@ pub(super) async fn inspect(
     Ok(Json(NetworkDetail { network, usage, silent, endpoints, obstacle }))
 }
 
-/// Names the other network if a name is taken in another spelling.
+/// Converts a create error, naming the existing network if the names differ only in case.
 fn refusal(control: &Control, error: CreateError) -> Refused {
     if let CreateError::Exists { name, id } | CreateError::Local(LocalError::Exists { name, id }) =
         &error
@@ -105,7 +105,8 @@ fn refusal(control: &Control, error: CreateError) -> Refused {
     error.into()
 }
 
-/// A network, in conflict if an older one has its name in another spelling: `NAME.NETWORK` can't tell them apart.
+/// Converts a network to its API type. Adds a conflict if an older network's name differs only in case,
+/// because DNS cannot distinguish the two in `NAME.NETWORK`.
 fn among(catalog: &Catalog, id: NetworkId, listed: &Listed) -> Network {
     let (mut shown, name) = (network(id, listed), &listed.record.name);
     let oldest = catalog.called_like(name).next().filter(|(_, it)| it.record.name != *name);
@@ -150,7 +151,8 @@ fn request(control: &Control, mut wanted: CreateNetwork) -> Result<NetworkReques
     })
 }
 
-/// The parser would call an address without a length invalid syntax, so the message says what is expected.
+/// Parses CIDR prefixes. The error states the expected format, because the parser reports a missing length
+/// only as invalid syntax.
 fn prefixes(field: &str, texts: &[String]) -> Result<Vec<IpNet>, Problem> {
     let wrong = |text: &str| {
         format!("invalid value {text:?} for {field}: expected ADDRESS/LENGTH, such as 10.9.0.0/16")

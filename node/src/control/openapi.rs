@@ -1,4 +1,4 @@
-//! The description of the API, `OpenAPI` 3.1, made from the table of routes and the types of `netnode-api`.
+//! Generates the `OpenAPI` 3.1 description from the route table and the types in `netnode-api`.
 
 use std::sync::OnceLock;
 
@@ -14,11 +14,11 @@ const ABOUT: &str = "netnode serves this API on a Unix socket, /run/netnode.sock
  ErrorBody. Later releases may add fields, so clients must ignore unknown fields. In the \
  descriptions, \"this host\" is the host that handles the request.";
 
-/// The description, the same at every call.
+/// Returns the description as JSON, generating it on first use.
 pub(crate) fn text() -> &'static str {
     static TEXT: OnceLock<String> = OnceLock::new();
     TEXT.get_or_init(|| {
-        // Serializing a `Value` never fails.
+        // Serialising a `Value` never fails.
         let mut text = serde_json::to_string_pretty(&describe()).unwrap_or_default();
         text.push('\n');
         text

@@ -1,5 +1,5 @@
-//! Warnings that plugins have about their configuration, kept in memory for `doctor`. A plugin exits after each call, and
-//! runtimes show nothing of a call that succeeds.
+//! Keeps configuration warnings from plugins in memory for `doctor`. A plugin exits after each call, and
+//! runtimes hide the output of successful calls.
 
 use std::{
     collections::VecDeque,
@@ -20,9 +20,9 @@ use super::{
 };
 use crate::doctor::warning;
 
-/// The most sources; a further one replaces the oldest.
+/// Maximum number of sources. A new source replaces the oldest.
 const MAX_SOURCES: usize = 16;
-/// The most messages of a source, and characters of a text. An ellipsis marks a cut.
+/// Maximum number of messages per source, and of characters per message. An ellipsis marks truncation.
 const MAX_MESSAGES: usize = 8;
 const MAX_CHARACTERS: usize = 400;
 /// How long a warning is shown after it was last reported. Its configuration may have been deleted.

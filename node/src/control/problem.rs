@@ -1,4 +1,4 @@
-//! Errors of the node as responses: the code, and a hint.
+//! Converts internal errors to API responses with an error code and a hint.
 
 use axum::{
     Json,
@@ -14,7 +14,7 @@ use netdb::{
 use netnode_api::error::{Code, ErrorBody, Problem};
 use serde::de::DeserializeOwned;
 
-/// A problem as the response to a request.
+/// The error type of API handlers, which renders a [`Problem`] as an HTTP response.
 #[derive(Debug)]
 pub(crate) struct Refused(pub(crate) Problem);
 
@@ -35,7 +35,7 @@ impl From<Problem> for Refused {
     }
 }
 
-/// A JSON body; an empty one counts as an empty object.
+/// Parses a JSON request body. An empty body is treated as `{}`.
 pub(crate) fn body<T: DeserializeOwned>(body: Result<Bytes, BytesRejection>) -> Result<T, Refused> {
     let bytes = body.map_err(|rejection| {
         let code = match rejection.status() {

@@ -1,4 +1,4 @@
-//! `netnode join` on a host that is a member already: it tells the node where the others are now.
+//! API handler for `netnode join` on an existing member, which supplies the current addresses of other hosts.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -22,9 +22,9 @@ use super::{
 };
 use crate::{Failure, contacts, doctor::reach::unheard};
 
-/// How long the request waits until the member answers by gossip too.
+/// How long to wait for the contacted member to respond over gossip.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
-/// The interval between two attempts to reach it.
+/// Interval between attempts to reach the member.
 const CONNECT_PERIOD: Duration = Duration::from_millis(200);
 
 pub(super) async fn rejoin(
@@ -50,7 +50,7 @@ pub(super) async fn rejoin(
     Ok(Json(answer))
 }
 
-/// Waits until a member answers requests and is known by its name.
+/// Waits until `member` responds to requests and its name is known. Returns false on timeout.
 async fn is_connected(db: &NetDb, member: NodeId) -> Result<bool, Stopped> {
     let deadline = Instant::now() + CONNECT_TIMEOUT;
     while Instant::now() < deadline {
@@ -58,7 +58,8 @@ async fn is_connected(db: &NetDb, member: NodeId) -> Result<bool, Stopped> {
         {
             return Ok(true);
         }
-        // Inside of WireGuard the path comes up after the join, and failed members are called only now and then.
+        // With WireGuard, the path comes up only after the join, and gossip retries failed members
+        // infrequently.
         let known = db.members().await?.into_iter().find(|info| info.member.id == member);
         if let Some(info) = known.filter(|info| is_inside(info.member.addr.ip())) {
             db.search(info.member.addr).await?;

@@ -1,4 +1,4 @@
-//! Removing a network: refused as long as something uses it, or may do so on a host that does not answer.
+//! API handler that removes a network, unless it is in use or may be in use on an unresponsive host.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -23,7 +23,7 @@ pub(super) async fn remove(
 ) -> Result<StatusCode, Refused> {
     let Query(RemoveNetwork { force }) = query?;
     let (id, listed) = control.networks.find(&name)?;
-    // Twice, since a host may start or stop while the others are asked.
+    // Check for absent hosts both before and after the query, because a host may start or stop during it.
     let mut away = control.networks.away(id, &listed).await?;
     let nodes = control.endpoints.nodes_on(id).await?;
     if !nodes.is_empty() {
@@ -73,7 +73,7 @@ async fn used_on(
     .with_hint(hint))
 }
 
-/// The error for a network that hosts may use which don't answer.
+/// The error for a network that may have endpoints on unresponsive hosts.
 fn may_be_used_on(network: &str, away: &[&str]) -> Problem {
     let subject = if away.len() == 1 { "the host is" } else { "the hosts are" };
     let hosts = away.join(" ");

@@ -1,6 +1,4 @@
-//! The table of routes: the server dispatches on it, and the API's description is made from it.
-//!
-//! A route that is not in this table does not exist.
+//! The route table, which is the single source for both request dispatch and the `OpenAPI` description.
 
 mod cluster;
 
@@ -22,7 +20,7 @@ use super::{
     networks, openapi, removal, rows, scopes, services, upgrade, watch,
 };
 
-/// Makes the schema of a type.
+/// Generates the JSON schema of a type.
 pub(super) type Shape = fn(&mut SchemaGenerator) -> Schema;
 
 /// The body of a request.
@@ -43,7 +41,7 @@ pub(super) enum Answer {
     Lines(Shape),
     /// Server-sent events, each with one JSON document.
     Events(Shape),
-    /// A text of this type.
+    /// Text with this content type.
     Text(&'static str),
     /// No body.
     Nothing,
@@ -58,7 +56,6 @@ pub(super) struct Route {
     pub(super) query: Option<Shape>,
     pub(super) body: Option<Body>,
     pub(super) answer: Answer,
-    /// The handler.
     pub(super) handler: MethodRouter<Arc<Control>>,
 }
 

@@ -1,4 +1,4 @@
-//! Rows: listing them page by page, summing up tables, writing one.
+//! API handlers that list rows, summarise tables and write single rows.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -26,7 +26,7 @@ use super::{
     select::Selection,
 };
 
-/// Rows that are read and sent together: limits the memory that a slow client costs.
+/// The number of rows read and sent together, which bounds the memory held for a slow client.
 const PAGE: usize = 64;
 
 /// A listing in progress.
@@ -59,7 +59,7 @@ pub(super) async fn list(
 }
 
 impl List {
-    /// The next lines; `None` at the end. An error on the way becomes the last line.
+    /// Returns the next chunk of lines, or `None` at the end. An error is sent as the last line.
     async fn next(&mut self) -> Option<Bytes> {
         loop {
             let page = match self.page().await? {
@@ -99,7 +99,7 @@ impl List {
     }
 }
 
-/// An object as one line of JSON. Every type of the API can be serialized.
+/// Encodes an object as one line of JSON. Serialising an API type cannot fail.
 pub(super) fn line(object: &impl serde::Serialize) -> Vec<u8> {
     let mut line = serde_json::to_vec(object).unwrap_or_default();
     line.push(b'\n');
@@ -156,7 +156,7 @@ pub(super) async fn write(
     let table = control.table(&write.network, &write.table, write.lifetime).await?;
     let value = write.value.map(|value| value.0).unwrap_or_default();
     let written = table.write(operation(write.operation), &write.key.0, &value).await;
-    // A write that is not on disk has taken effect all the same.
+    // A write takes effect even if it could not be saved to disk.
     if matches!(written, Ok(_) | Err(WriteError::NotDurable { .. })) {
         control
             .note_row(

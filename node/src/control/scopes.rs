@@ -1,6 +1,7 @@
-//! Scopes: listing, attaching, detaching, peers, and marking this node's rows as complete.
+//! API handlers for gossip scopes: list, attach, detach, list peers, and mark this node's rows as complete.
 //!
-//! The tables of a network are in a scope whose name is the network's id. Users name it by the network's name.
+//! A network's tables are in a scope that is named after the network's ID. Users refer to it by the network's
+//! name.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -85,7 +86,7 @@ pub(super) async fn peers(
 }
 
 impl Control {
-    /// Finds an attached scope by its own name, or by that of its network.
+    /// Finds an attached scope by scope name or network name.
     pub(super) async fn scope(&self, name: &str) -> Result<netdb::Network, Refused> {
         let name = Name::new(name)?;
         if let Some(scope) = self.db.network(name.as_str()).await? {
@@ -101,7 +102,7 @@ impl Control {
         }
     }
 
-    /// Finds the name of a scope, to which this node need not be attached, and which need not exist yet.
+    /// Resolves a scope name or network name to a scope name. The scope need not be attached or even exist.
     pub(super) async fn scope_called(&self, name: &str) -> Result<Name, Refused> {
         let name = Name::new(name)?;
         match self.network_called(&name) {
@@ -113,7 +114,7 @@ impl Control {
     }
 
     fn network_called(&self, name: &Name) -> Option<(NetworkId, catalog::Scope)> {
-        // Only by its whole name: networks are also found by the beginning of their ids.
+        // Require an exact name match, because `find` also matches ID prefixes.
         let (id, listed) = self.networks.find(name.as_str()).ok()?;
         (listed.record.name == *name).then_some((id, listed.scope))
     }
@@ -123,8 +124,8 @@ impl Control {
         Ok(self.db.known_networks().await?.iter().any(|(known, _)| known == name))
     }
 
-    /// The error for a scope to which this node is not attached. If no node is, attaching would create a new, empty
-    /// one.
+    /// The error for a scope that this node is not attached to. If the scope exists nowhere, the hint says
+    /// that attaching creates it.
     async fn absent(&self, name: &Name) -> Result<Problem, Stopped> {
         let problem = not_attached(name.as_str());
         if self.is_scope(name).await? {

@@ -8,10 +8,10 @@ use netnode_api::{
 
 use super::{Control, convert::to_lifetime, names::Names, problem::Refused};
 
-/// The selected rows, and the names of members.
+/// A row filter, with the member names needed to display the results.
 pub(super) struct Selection {
     pub(super) filter: Filter,
-    /// Selects a single key of those that the filter selects.
+    /// Narrows the filter's prefix match to this exact key.
     key: Option<Vec<u8>>,
     pub(super) names: Names,
 }

@@ -1,4 +1,4 @@
-//! Services: listing, creating, inspecting, changing, removing.
+//! API handlers that list, create, inspect, update and remove services.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -131,7 +131,7 @@ async fn changed(
     Ok(Json(completed(control, (id, &listed), &standing, &names).await?))
 }
 
-/// One service, with all that the list would show of it.
+/// Converts one service to its API type, with the same details as in the service list.
 async fn completed(
     control: &Control,
     (id, listed): (ServiceId, &Listed),
@@ -147,7 +147,8 @@ async fn completed(
     Ok(with_earlier(with_lost_names(control, service, &lost), earlier.as_deref()))
 }
 
-/// Shows a conflict for a service with a range of ports, if there are hosts that open its first port only.
+/// Marks a service with a port range as conflicting if `hosts` run an older release, which opens only the
+/// first port.
 fn with_earlier(mut service: Service, hosts: Option<&str>) -> Service {
     let range = service.ports.iter().find(|port| port.count.is_some());
     if let Some((range, hosts)) = range.zip(hosts)
@@ -179,7 +180,7 @@ fn wanted(wanted: CreateService) -> Result<Wanted, Refused> {
     })
 }
 
-/// Labels, with further names of the service among them.
+/// Validates the service's aliases and stores them in its labels.
 fn labels(
     mut labels: BTreeMap<String, String>,
     aliases: &[String],
@@ -188,7 +189,7 @@ fn labels(
         labels.insert(ALIASES.to_owned(), aliases.join(","));
     }
     let Some(all) = labels.get(ALIASES) else { return Ok(labels) };
-    // One with a comma would become two.
+    // Check the aliases before joining too, because a comma would split an alias in two.
     for alias in aliases.iter().map(String::as_str).chain(all.split(',')) {
         check_alias(alias.trim()).map_err(|why| Problem::new(Code::Invalid, why))?;
     }
@@ -260,7 +261,7 @@ fn service(
             ServiceState::Conflict(describe_conflict(control, &conflict))
         }
     };
-    // Nothing is wrong with ports at an address of another host.
+    // A port bound to another host's address is listed as closed, but is not a conflict.
     let shown = control.endpoints.watch().borrow().clone();
     let absent = ports.iter().filter(|port| shown.mesh.absent.contains(port));
     closed.extend(absent.map(|port| ClosedPort {
@@ -296,7 +297,7 @@ fn service(
     }
 }
 
-/// Adds the conflicts of a service about names that DNS answers with another one.
+/// Adds a conflict for each of the service's names that DNS resolves to a different service.
 fn with_lost_names(control: &Control, mut service: Service, lost: &Shadowed) -> Service {
     let lost = service.id.parse().ok().and_then(|id: ServiceId| lost.get(&id));
     for (name, with) in lost.into_iter().flatten() {
@@ -311,7 +312,7 @@ fn with_lost_names(control: &Control, mut service: Service, lost: &Shadowed) -> 
     service
 }
 
-/// The endpoints of this host that serve.
+/// Returns the local endpoints that are backends of the service.
 fn backends_here(
     control: &Control,
     network: NetworkId,
@@ -335,7 +336,7 @@ fn closed(control: &Control, listed: &Listed) -> Vec<ClosedPort> {
     closed.collect()
 }
 
-/// The conflict of a service one of whose ports hosts of an earlier release lead to another one.
+/// Returns a conflict if hosts on an older release forward one of the service's ports to a different service.
 fn misled(control: &Control, listed: &Listed, names: &Names) -> Option<ServiceState> {
     let shown = control.endpoints.watch().borrow().clone();
     let mut misled = listed.record.ports.iter().filter_map(|port| {
@@ -365,7 +366,7 @@ fn hindered(control: &Control, own: &[endpoints::Endpoint], names: &Names) -> Ve
     all
 }
 
-/// The conflict of a service whose published port, or a backend's, is in use on this host.
+/// Returns a conflict if a port published by the service or by a backend is already in use on this host.
 fn in_conflict(closed: &[ClosedPort], hindered: &[Hindered]) -> Option<ServiceState> {
     let of_port = closed
         .iter()
@@ -377,7 +378,7 @@ fn in_conflict(closed: &[ClosedPort], hindered: &[Hindered]) -> Option<ServiceSt
     of_port.chain(of_backend).next().map(ServiceState::Conflict)
 }
 
-/// Describes a conflict by the other service's name, or by its id if both have the same name.
+/// Describes a conflict by the other service's name, or by its ID if both have the same name.
 fn describe_conflict(control: &Control, conflict: &Conflict) -> String {
     let all = control.services.all();
     let name = all.get(conflict.with).map(|listed| listed.record.name.to_string());

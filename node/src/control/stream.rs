@@ -1,4 +1,4 @@
-//! Responses that go on: server-sent events, with a heartbeat while there are none.
+//! Streaming responses in the server-sent events format, with heartbeats while idle.
 
 use std::convert::Infallible;
 
@@ -12,16 +12,16 @@ use serde::Serialize;
 
 use super::rows::line;
 
-/// A comment, which clients pass over.
+/// A comment line, which clients ignore.
 pub(super) const HEARTBEAT: Bytes = Bytes::from_static(b": heartbeat\n\n");
 
-/// Where the events of a response come from.
+/// Produces the events of a streaming response.
 pub(super) trait Source: Send + 'static {
-    /// The next events or a heartbeat; `None` after the last ones.
+    /// Returns the next events or a heartbeat, or `None` when the stream has ended.
     fn next(&mut self) -> impl Future<Output = Option<Bytes>> + Send;
 }
 
-/// A response that lasts as long as its source.
+/// Builds a response that streams from `source` until it ends.
 pub(super) fn respond(source: impl Source) -> Response {
     let events = stream::unfold(source, |mut source| async {
         let text = source.next().await?;

@@ -1,4 +1,4 @@
-//! Links, flows and the spread of writes over all hosts, each as it sees them.
+//! API handlers that collect link quality, traffic flows and write propagation latency from all hosts.
 
 use std::{
     collections::BTreeMap,
@@ -19,12 +19,12 @@ use super::{
     problem::Refused,
 };
 
-/// The table of a row that is written again and again while somebody looks at how fast writes spread.
+/// The table of the probe row, which is rewritten while a client monitors propagation latency.
 const SPREAD: &str = "spread";
-/// The least time between two of these writes.
+/// Minimum interval between probe writes.
 const PERIOD: Duration = Duration::from_secs(2);
 
-/// What a host says of its flows.
+/// A flow that a host has measured, or the reason why the host cannot count flows.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Counted {
@@ -56,7 +56,7 @@ impl Control {
         }
     }
 
-    /// How many writes reached this host, by the time that they took.
+    /// Returns a histogram of the time that writes took to reach this host.
     pub(super) async fn own_spread(&self) -> Result<Vec<u64>, Stopped> {
         let times = self.db.stats().await?.node.arrivals;
         let up_to = times.within().map(|(_, count)| count).chain([times.count()]);
@@ -64,7 +64,8 @@ impl Control {
         Ok(up_to.map(|count| count - std::mem::replace(&mut before, count)).collect())
     }
 
-    /// Writes a row that all hosts get, unless one was written a moment ago: otherwise there may be nothing to measure.
+    /// Writes a cluster-wide probe row, unless it was just written, so that an idle cluster has something to
+    /// measure.
     async fn write_something(&self) -> Result<(), Refused> {
         let is_due = {
             let mut wrote = self.wrote.lock().await;
@@ -77,7 +78,7 @@ impl Control {
         if is_due {
             let network = self.db.network(CLUSTER_NETWORK).await?;
             let Some(network) = network else { return Ok(()) };
-            // Without it there may just be nothing to see.
+            // A failure only loses a sample.
             let _ = network.table(SPREAD, Lifetime::Owner)?.upsert("written", "").await;
         }
         Ok(())
@@ -117,7 +118,7 @@ pub(super) async fn flows(State(control): State<Arc<Control>>) -> Result<Json<Al
     Ok(Json(all))
 }
 
-/// The flows of all hosts by pairs, the busiest first.
+/// Sums flows by network, source and destination, and sorts the busiest first.
 pub(super) fn summed(flows: Vec<Flow>) -> Vec<Flow> {
     let mut sums = BTreeMap::<_, Flow>::new();
     for flow in flows {

@@ -1,4 +1,4 @@
-//! The version of the protocol that the cluster follows: its status, its log messages, and the end of an upgrade.
+//! Reports and logs the cluster's protocol version, and handles requests to finish an upgrade.
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,10 +9,10 @@ use tokio::time::sleep;
 
 use super::{Control, convert, problem::Refused};
 
-/// Time between two checks.
+/// Interval between checks of the protocol version.
 const PERIOD: Duration = Duration::from_secs(10);
 
-/// Logs when the cluster follows another version, and when this release is too old for it.
+/// Logs when the cluster switches protocol version, and when this release is too old for that version.
 pub(crate) async fn watch(db: NetDb) {
     let mut followed = None;
     while let Ok(VersionsInfo { agreed, speaks, .. }) = db.versions().await {

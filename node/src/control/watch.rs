@@ -1,4 +1,4 @@
-//! Watches as server-sent events, with a heartbeat, and with a last event when the node stops.
+//! API handler that streams row changes as server-sent events, ending with a final event when the node stops.
 
 use std::{
     sync::Arc,
@@ -27,7 +27,7 @@ use super::{
     stream::{self, Source, respond, sse_event},
 };
 
-/// Shortest time between two requests for the names of members, because an owner is unknown.
+/// Minimum interval between reloads of the member names, which an unknown row owner triggers.
 const REFRESH: Duration = Duration::from_secs(1);
 
 /// A watch in progress.
@@ -61,7 +61,7 @@ impl Source for Watching {
             let mut stopping = self.control.stopping.clone();
             let next = async {
                 tokio::select! {
-                    // Events come first: those from before the stop are still sent.
+                    // Poll events first, so that events from before the stop are still sent.
                     biased;
                     event = self.watch.next() => event,
                     () = stopped(&mut stopping) => None,
@@ -89,7 +89,7 @@ impl Watching {
         let owner = owner(event).filter(|owner| self.selection.names.of(*owner).is_none());
         if owner.is_some() && self.refreshed.elapsed() >= REFRESH {
             self.refreshed = Instant::now();
-            // It fails only if the node has stopped, which the watch reports next.
+            // This fails only if the node has stopped, which the watch reports next.
             if let Ok(names) = Names::ask(&self.control.db).await {
                 self.selection.names = names;
             }

@@ -1,4 +1,4 @@
-//! WireGuard between the hosts: its state, the way to each member, and the switch.
+//! API handlers that report the WireGuard status and the path to each member, and switch WireGuard on or off.
 
 use std::sync::Arc;
 
@@ -66,7 +66,7 @@ pub(super) async fn switch(
     show(State(control)).await
 }
 
-/// The way to a member, if both hosts have a link.
+/// Returns the path to a member, if both hosts have a WireGuard interface.
 pub(super) fn way(shown: &Shown, node: NodeId, members: &[MemberInfo]) -> Option<api::Way> {
     Some(match shown.ways.get(&node)? {
         Way::Direct(at) => api::Way::Direct { endpoint: at.map(|at| at.to_string()) },

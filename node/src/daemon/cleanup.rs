@@ -1,6 +1,7 @@
-//! Removes everything of netnode from a host that leaves the cluster for good.
+//! Removes netnode's kernel state and files from the host, for `netdbctl leave` and `netnode cleanup`.
 //!
-//! Must never touch what is not ours: it is found by the same marks as in every comparison with the kernel.
+//! Kernel objects of other software must never be touched. Ownership is determined by the same marks as in
+//! normal reconciliation.
 
 use std::{collections::BTreeSet, io, path::Path, thread, time::Duration};
 
@@ -26,11 +27,11 @@ use crate::{
     wireguard,
 };
 
-/// How long the reconciler may take to end with the node.
+/// How long to wait for the reconciler to exit after the node has stopped.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// Attempts to find nothing left: another comparison may still be at work.
+/// Maximum number of passes until nothing is left to remove. Another reconciliation may still be running.
 const LOOKS: u32 = 40;
-/// The most endpoints that are detached at a time.
+/// Maximum number of endpoints detached concurrently.
 const AT_ONCE: usize = 32;
 /// Files in the state directory that only concern the cluster that was left.
 const FILES: [&str; 7] = [
@@ -42,10 +43,10 @@ const FILES: [&str; 7] = [
     contacts::FILE,
     disk_reserve::FILE,
 ];
-/// The attached endpoints.
+/// The file that lists the attached endpoints.
 const ENDPOINTS: &str = "endpoints.json";
 
-/// Detaches all endpoints, while the other nodes can still hear of it and stop sending to them.
+/// Detaches all endpoints while the other nodes can still be notified to stop sending to them.
 pub(super) async fn detach_all(endpoints: &Endpoints) -> BTreeSet<String> {
     let all = endpoints.list();
     let sandboxes = all.iter().map(|endpoint| endpoint.local.netns.clone()).collect();
@@ -61,7 +62,7 @@ pub(super) async fn detach_all(endpoints: &Endpoints) -> BTreeSet<String> {
     sandboxes
 }
 
-/// Removes what is left on the host, after the node has ended.
+/// Removes the remaining kernel state and the cluster's files, after the node has stopped.
 pub(super) async fn sweep(
     endpoints: &Endpoints,
     state_dir: &Path,
@@ -74,7 +75,7 @@ pub(super) async fn sweep(
     sweep_stopped(state_dir, endpoints.sandboxes(), sandboxes, &FILES).await
 }
 
-/// The same on a host that stays a member, while netnode is stopped.
+/// Removes the kernel state of a host that remains a member. netnode must not be running.
 pub(crate) async fn clean_up(settings: &Settings) -> Result<(), Failure> {
     let state_dir = &settings.state_dir;
     if !state_dir.exists() {
@@ -95,7 +96,7 @@ async fn sweep_stopped(
 ) -> Result<(), String> {
     let folder = state_dir.join(NAMESPACES);
     let sweep = move || {
-        // First: it must not be there without its guards.
+        // Remove the WireGuard interface first, because it must not outlive the rules that protect it.
         let removed = wireguard::remove_link();
         sweep_kernel(&folder, held, &sandboxes).and(
             removed.map_err(|error| format!("failed to remove the WireGuard interface: {error}")),
@@ -142,7 +143,7 @@ fn sweep_kernel(
 
 fn sweep_ipsec() -> io::Result<()> {
     let xfrm = Xfrm::new()?;
-    // A kernel without IPsec has nothing of ours.
+    // A kernel without IPsec support has no state to remove.
     let Ok(seen) = xfrm.look() else { return Ok(()) };
     let policies = seen.policies.iter().map(|policy| IpsecChange::RemovePolicy(*policy));
     let keys = seen.associations.keys().map(|association| IpsecChange::Remove(*association));

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use netdb::{EventsError, MemberState, Name, NetDb, NodeEvent, NodeId};
 
-/// Logs until the node ends.
+/// Logs events until the node stops.
 pub(super) async fn log(db: NetDb) {
     let Ok(mut events) = db.events().await else { return };
     let mut names = BTreeMap::new();
@@ -42,7 +42,7 @@ fn log_one(event: &NodeEvent, names: &BTreeMap<NodeId, Name>) {
         }
         NodeEvent::Synced(network) => tracing::info!(%network, "network synchronised"),
         NodeEvent::Keys => tracing::info!("cluster keys changed"),
-        // A copy of this node: `duplicates` logs what to do.
+        // This is a duplicate of this node, which the `duplicates` module logs with advice.
         NodeEvent::Conflict { nodes: [one, other], .. } if one == other => {}
         NodeEvent::Conflict { claimed, nodes: [one, other] } => {
             tracing::warn!(%one, %other, "two hosts are both using {claimed}; reconfigure one of them");

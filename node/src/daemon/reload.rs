@@ -1,4 +1,4 @@
-//! Reloads the settings: applies those that can change live, and names the others.
+//! Reloads the configuration: applies the reloadable settings, and reports changes that need a restart.
 
 use netdb::NetDb;
 use netnode_api::{
@@ -23,7 +23,7 @@ pub(super) struct Live {
 }
 
 impl Live {
-    /// Reads the same sources as at the start. After an error nothing has changed.
+    /// Rereads the sources that were used at startup. On error, no setting changes.
     pub(super) async fn reload(&mut self) -> Result<Reloaded, Problem> {
         let wanted = self.sources.resolve().map_err(|error| {
             tracing::error!(

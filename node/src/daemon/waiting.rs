@@ -1,7 +1,8 @@
-//! A service that can't run yet: it waits, instead of failing at each start of the host.
+//! Keeps the systemd service idle when the daemon cannot run yet, instead of failing on every boot.
 //!
-//! On a host that is in no cluster it doesn't open the state directory, so that `netnode init` and `netnode join` can write
-//! it. They restart the service. With wrong settings it waits for Docker's sake alone.
+//! On a host without a cluster, the state directory is left unopened so that `netnode init` and `netnode
+//! join` can write to it. Both commands restart the service. With invalid settings, the service stays up only
+//! to respond to Docker.
 
 use std::path::Path;
 
@@ -33,8 +34,8 @@ pub(super) async fn wait(
     Ok(())
 }
 
-/// Answers Docker with what is wrong in the settings, until a signal ends it. An engine that finds no plugin for its
-/// networks would wait for it, and start nothing.
+/// Responds to Docker with the settings error until a stop signal arrives. Without a plugin for its networks,
+/// Docker Engine would wait and start no containers.
 pub(crate) async fn refuse_docker(plugin: &Path, why: &SettingsError) -> Result<(), Failure> {
     let mut signals = Signals::listen()?;
     let status = format!("invalid configuration: {why}");

@@ -1,4 +1,4 @@
-//! Whether other hosts can connect to this one by TCP: some are asked to try.
+//! Tests inbound TCP connectivity by asking a few other hosts to connect back to this host.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,14 +13,14 @@ use crate::{
 };
 
 const TOPIC: &str = "connect-back";
-/// Members that are asked.
+/// Maximum number of members asked to connect back.
 const ASKED: usize = 3;
-/// Longest attempt; the asker waits for two seconds.
+/// Must be shorter than the requester's timeout of two seconds.
 const TRYING: Duration = Duration::from_secs(1);
-/// Attempts for others at a time; further ones are refused.
+/// Maximum number of concurrent tests for other hosts. Additional requests are ignored.
 const AT_ONCE: usize = 16;
 
-/// Connects to those who ask, at the address that they advertise and send from, until the node stops.
+/// Serves connect-back requests until the node stops.
 pub(crate) async fn serve(db: NetDb) {
     let purpose = "the handler for TCP connectivity tests from other hosts";
     let Some(requests) = rpc::listen(&db, TOPIC, purpose).await else { return };
@@ -41,7 +41,8 @@ async fn connect_back(
     let (source, info) = (db.source_of(from).await?, db.info().await?);
     let at =
         db.routes().await.unwrap_or_default().get(&from).copied().unwrap_or(sender.member.addr);
-    // Otherwise a member could have this host try any port anywhere.
+    // Connect only to the address that the member both advertises and sends from. Otherwise a member could
+    // use this host to probe arbitrary addresses.
     let is_own = source.is_some_and(|source| source.ip().to_canonical() == at.ip().to_canonical());
     if !is_own || !may_name(info.node.member.addr.ip(), at.ip()) {
         return Ok(Reply::Now(Vec::new()));
@@ -50,12 +51,12 @@ async fn connect_back(
     Ok(Reply::Later(permit, Box::pin(response)))
 }
 
-/// The fault if those who are asked can't connect.
+/// Returns a fault if all members that ran the test failed to connect.
 pub(super) async fn reached(db: &NetDb, members: &[MemberInfo]) -> Option<Finding> {
     let others = members.iter().filter(|info| info.member.id != db.id());
     let mut failed = Vec::new();
     for info in others.filter(|info| info.state == MemberState::Alive).take(ASKED) {
-        // An older release does not answer.
+        // Older releases do not serve this topic.
         match db.ask(info.member.id, TOPIC, Vec::new()).await.as_deref() {
             Ok([1]) => return None,
             Ok([0]) => failed.push(called(info)),

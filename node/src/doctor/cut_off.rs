@@ -1,4 +1,4 @@
-//! A host that no other member answers, and the command that reconnects it.
+//! Detects that this host is isolated from its cluster, and suggests the command that reconnects it.
 
 use std::net::SocketAddr;
 
@@ -7,7 +7,7 @@ use netnode_api::doctor::{Cause, Finding};
 
 use super::{fault, refused};
 
-/// A fault if this host is alone, although the cluster has other members or seems to have.
+/// Returns a fault if this host is alone although the cluster has, or appears to have, other members.
 pub(super) async fn examine(
     db: &NetDb,
     info: &Info,

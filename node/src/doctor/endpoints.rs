@@ -1,4 +1,4 @@
-//! Endpoints of this host that don't work.
+//! Reports local endpoints that are not working.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -11,13 +11,13 @@ use tokio::time::{Instant, sleep};
 use super::fault;
 use crate::members::in_short;
 
-/// An endpoint that is pending for so long is not just being attached.
+/// An endpoint that stays pending for this long is stuck, and not merely being attached.
 const SETTLING: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// The most different reasons that are listed.
+/// Maximum number of distinct reasons listed.
 const MAX_REASONS: usize = 16;
 
-/// A finding for each reason. Endpoints of a removed network have one of their own.
+/// Returns one finding per reason. Endpoints on removed networks are reported separately.
 pub(crate) async fn examine(list: impl Fn() -> Vec<Endpoint>) -> Vec<Finding> {
     let troubled = || {
         let all = list().into_iter().filter(|one| one.network_name.is_some());

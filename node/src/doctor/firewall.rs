@@ -1,4 +1,4 @@
-//! Traffic that this host's other firewalls block: the cluster's ports, and the forwarded traffic of containers.
+//! Detects local firewalls that block the cluster's ports or forwarded container traffic.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,9 +26,9 @@ use crate::{
     planning::Forwarding,
 };
 
-/// The most members whose packets are tested, those that don't answer first.
+/// Maximum number of members used as sources of test packets. Unresponsive members come first.
 const MAX_SENDERS: usize = 4;
-/// The bridge that Docker gives to containers whose networks have no gateway.
+/// The bridge to which Docker attaches containers whose networks have no gateway.
 const DOCKERS_GATEWAY: &str = "docker_gwbridge";
 
 /// A firewall blocks a port that other hosts need.
@@ -36,16 +36,16 @@ const DOCKERS_GATEWAY: &str = "docker_gwbridge";
 pub(crate) struct Closed {
     pub(crate) opening: Opening,
     pub(crate) dropper: Dropper,
-    /// The packets come by the WireGuard link alone.
+    /// Whether the packets arrive only through the WireGuard interface.
     pub(crate) is_inside: bool,
 }
 
 /// A port that a host has to accept.
 pub(crate) struct Need {
     pub(crate) opening: Opening,
-    /// Completes "which …".
+    /// The end of the message "FIREWALL blocks PORT, which …".
     pub(crate) purpose: &'static str,
-    /// Whether the cluster uses it now.
+    /// Whether the cluster currently uses the port.
     pub(crate) is_used: bool,
 }
 
@@ -65,7 +65,7 @@ pub(super) fn repairable(what: String, command: Option<String>) -> Finding {
     Finding { command, place: Some(Place::Here), is_safe, ..fault(Cause::Firewall, what) }
 }
 
-/// The ports of every host. `is_alone`: nobody has joined yet.
+/// Returns the ports that every host needs. `is_alone` is true if no other host has joined yet.
 pub(crate) fn basic_needs(
     gossip: u16,
     vxlan: &[Opening],
@@ -123,7 +123,7 @@ pub(super) async fn examine(
         error.map(ToString::to_string).or(forwarding.error.clone()).as_deref().map(untested),
     );
     let mut closed = tested.unwrap_or_default();
-    // A test packet can't come out of IPsec, and a rule may accept just those that do.
+    // A test packet cannot arrive through IPsec, and a rule may accept only packets that do.
     if closed.iter().all(|it| it.opening != Opening::Esp) {
         closed
             .retain(|it| needs.iter().take(2 + plain.len()).any(|need| need.opening == it.opening));
@@ -143,7 +143,7 @@ pub(crate) fn with_findings(closed: Vec<Closed>, needs: &[Need]) -> Vec<(Closed,
     closed.into_iter().filter_map(with_finding).collect()
 }
 
-/// The openings that are closed for one member, or for a few of them.
+/// Returns the `openings` that are blocked for the member `only`, or else for a sample of members.
 pub(crate) async fn closed(
     db: &NetDb,
     only: Option<NodeId>,
@@ -166,7 +166,8 @@ pub(crate) async fn closed(
         .map_err(|_| Stopped)
 }
 
-/// The same by addresses. Without `members`, for hosts that may join. Blocks.
+/// Like [`closed`], but takes addresses and blocks the thread. If `members` is empty, tests for hosts that
+/// may join later.
 pub(crate) fn closed_for(
     own: IpAddr,
     members: &[IpAddr],
@@ -230,7 +231,8 @@ fn of_forwarding(forwarding: &Forwarding) -> Vec<Finding> {
         if !forwarding.has_bridges {
             return repairable(format!("{name} blocks connections to published ports"), command);
         }
-        // Somebody has allowed the rest of the traffic, and may allow these ports for certain clients only.
+        // The administrator has allowed the other traffic, and may have restricted these ports to certain
+        // clients.
         let what = format!(
             "{name} blocks connections to published ports, except from any clients that you have explicitly allowed"
         );
@@ -251,7 +253,8 @@ fn of_forwarding(forwarding: &Forwarding) -> Vec<Finding> {
     droppers.into_iter().map(finding).chain(of_ipv6).collect()
 }
 
-/// Docker's containers leave an overlay by a bridge of Docker, whose rules only Docker can restore. Blocks.
+/// Tests outbound traffic through Docker's gateway bridge, whose rules only Docker can restore. Blocks the
+/// thread.
 fn of_dockers_gateway(freshness: Freshness) -> Option<Finding> {
     let all = host_nets().ok()?.addresses;
     let (link, net) =

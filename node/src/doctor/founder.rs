@@ -1,4 +1,4 @@
-//! The firewall of a host that has just founded a cluster, before its daemon runs.
+//! Checks the firewall during `netnode init`, before the daemon runs.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -8,7 +8,7 @@ use netnode_plan::host::firewall::Opening;
 use super::firewall::{Need, basic_needs, closed_for, future_forwarding, with_findings};
 use crate::{kernel::Freshness, settings::Settings};
 
-/// The ports that other hosts will need, and that a firewall blocks. `wireguard_port` is set in a cluster with WireGuard. Blocks.
+/// The ports that other hosts will need, and that a firewall blocks. `wireguard_port` is set in a cluster with WireGuard. Blocks the thread.
 pub(crate) fn examine(settings: &Settings, wireguard_port: Option<u16>) -> Vec<Finding> {
     let (gossip, vxlan) = (settings.listen.port(), [Opening::Udp(settings.vxlan_port.get())]);
     let mut needs = basic_needs(gossip, &vxlan, true, false);

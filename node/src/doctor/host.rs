@@ -1,4 +1,5 @@
-//! Faults of the host itself: connection tracking, disk, addresses, routes that a network hides.
+//! Checks the host itself: connection tracking, the disk, advertised addresses, and routes that a network
+//! shadows.
 
 use std::{net::IpAddr, path::Path};
 
@@ -19,12 +20,12 @@ use crate::{
     networks::Networks,
 };
 
-/// With less free space in the state directory there is a warning: a network may take that much.
+/// The warning threshold for free space in the state directory. A single network may need this much.
 const LEAST_SPACE: u64 = 256 << 20;
-/// From this share of the conntrack table on, in percent, there is a warning, and from the second a fault: entries come and
-/// go all the time, so a full table is seldom seen full to the last one.
+/// Conntrack usage thresholds in percent, for a warning and a fault. Entries expire constantly, so an
+/// overflowing table is rarely seen at 100 %.
 const CONNTRACK_LEVELS: (u64, u64) = (90, 99);
-/// A route with a shorter prefix is a default route in disguise, as VPNs make them.
+/// Routes with a shorter prefix are treated as default routes, which VPNs often install in this form.
 const WIDEST_ROUTE: u8 = 7;
 
 pub(super) async fn examine(
@@ -55,7 +56,7 @@ pub(super) async fn examine(
     Ok(spawn_blocking(look).await.unwrap_or_default())
 }
 
-/// A finding if the kernel's table of connections is full, or nearly.
+/// Returns a finding if the conntrack table is full or nearly full.
 pub(super) fn conntrack() -> Option<Finding> {
     let (count, max) = conntrack_fill()?;
     of_conntrack(count.into(), max.into())
@@ -76,7 +77,8 @@ fn of_conntrack(count: u64, max: u64) -> Option<Finding> {
     (percent >= nearly).then_some(finding)
 }
 
-/// A state directory that can't be written, as after the kernel has remounted a failing disk.
+/// Reports an unwritable state directory, for example after the kernel has remounted a failing disk
+/// read-only.
 fn read_only(state_dir: &Path) -> Option<Finding> {
     let error =
         std::io::Error::from(rustix::fs::access(state_dir, rustix::fs::Access::WRITE_OK).err()?);
@@ -88,7 +90,7 @@ fn read_only(state_dir: &Path) -> Option<Finding> {
     Some(fault(Cause::Disk, what))
 }
 
-/// A disk that is nearly full: changes of tables would soon be refused.
+/// Warns of a nearly full disk, which would soon cause table writes to fail.
 fn little_space(state_dir: &Path) -> Option<Finding> {
     let disk = rustix::fs::statvfs(state_dir).ok()?;
     let free = disk.f_bavail.saturating_mul(disk.f_frsize);
@@ -102,7 +104,7 @@ fn little_space(state_dir: &Path) -> Option<Finding> {
     (free < LEAST_SPACE).then(|| warning(Cause::Disk, what()))
 }
 
-/// Addresses that this host tells the others, and does not have.
+/// Reports addresses that this host advertises but that are not assigned to any interface.
 fn addresses(nets: &HostNets, own: IpAddr, further: &[IpAddr]) -> Vec<Finding> {
     let has = |ip: IpAddr| nets.addresses.iter().any(|(_, net)| net.addr() == ip);
     let further = further.iter().filter(|ip| !has(**ip)).map(|ip| {
@@ -117,8 +119,8 @@ fn addresses(nets: &HostNets, own: IpAddr, further: &[IpAddr]) -> Vec<Finding> {
     further.chain((!has(own) && !own.is_loopback()).then(|| fault(Cause::Address, what))).collect()
 }
 
-/// Subnets of a network that overlap what this host reaches elsewhere. Its containers look for that in their own network.
-/// `has_host`: the host itself is attached to it.
+/// Reports subnets that overlap the host's LANs or routes, which the network's containers then cannot reach.
+/// `has_host` is true if the host itself is attached to the network.
 fn hidden(nets: &HostNets, record: &NetworkRecord, has_host: bool) -> Vec<Finding> {
     // A macvlan is meant to be a part of the LAN.
     let is_on_wire = record.driver.is_on_wire();

@@ -1,4 +1,4 @@
-//! This host's clock, and live members with one name or one address.
+//! Detects clock skew, duplicate host names and addresses, and unusable advertised addresses.
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
@@ -12,12 +12,12 @@ use crate::{
     settings::DEFAULT_CONFIG,
 };
 
-/// A clock that is further off is a fault: stamps settle concurrent writes, and tokens expire by it.
+/// A larger clock offset is a fault, because timestamps order concurrent writes and determine token expiry.
 const CLOCK_OFF_US: u64 = 60_000_000;
 
-/// A fault if cluster time is far from this host's clock: `offset_us` ahead of it.
+/// Returns a fault if this host's clock is skewed. `offset_us` is cluster time minus local time.
 pub(super) fn clock(offset_us: i64, others: usize) -> Option<Finding> {
-    // Of two hosts, cluster time lies halfway between their clocks.
+    // With two hosts, cluster time lies halfway between their clocks.
     let offset_us = if others == 1 { offset_us.saturating_mul(2) } else { offset_us };
     let off = Duration::from_secs(offset_us.unsigned_abs().saturating_add(500_000) / 1_000_000);
     let (off, way) =
@@ -36,7 +36,7 @@ pub(super) fn clock(offset_us: i64, others: usize) -> Option<Finding> {
     (offset_us.unsigned_abs() > CLOCK_OFF_US).then_some(finding)
 }
 
-/// A fault for each member that has the name or the address of one that joined before it.
+/// Returns a fault for each member with the same name or address as a member that joined earlier.
 pub(super) async fn namesakes(db: &NetDb, members: &[MemberInfo]) -> Result<Vec<Finding>, Stopped> {
     let mut all: Vec<&MemberInfo> = members.iter().filter(|info| info.conflict).collect();
     if all.is_empty() {
@@ -77,7 +77,7 @@ pub(super) async fn namesakes(db: &NetDb, members: &[MemberInfo]) -> Result<Vec<
     Ok(findings)
 }
 
-/// Members whose address this host sends nothing to.
+/// Reports members that advertise a loopback, link-local or metadata address, to which this host never sends.
 pub(super) fn unusable_addresses(own: SocketAddr, members: &[MemberInfo]) -> Option<Finding> {
     let is_unusable = |info: &&MemberInfo| {
         let addr = info.member.addr;

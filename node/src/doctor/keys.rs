@@ -1,4 +1,4 @@
-//! Hosts that lack the cluster's key or forge rows, and what keeps an eviction from working.
+//! Reports hosts that lack the cluster key or forge rows, and conditions that make evictions ineffective.
 
 use netdb::{EvictionsInfo, MemberInfo, NetDb, NodeId, Stopped};
 use netnode_api::doctor::{Cause, Finding};
@@ -6,7 +6,7 @@ use netnode_api::doctor::{Cause, Finding};
 use super::{fault, warning};
 use crate::members::{called, in_short, unnamed};
 
-/// Why there is no join token while evictions are split.
+/// The message for conflicting evictions from two partitions, during which no join token is available.
 pub(crate) const SPLIT: &str = "different hosts were evicted on the two sides of a network partition, and no host \
      can join until both evictions are signed again. Start a host that has the authority key, or run `netdbctl \
      authority import` on any host";

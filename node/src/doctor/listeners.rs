@@ -1,4 +1,4 @@
-//! Ports of containers on which no program listens.
+//! Detects published ports on which the target container is not listening.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,7 +25,7 @@ use crate::{
     settings::DEFAULT_DNS,
 };
 
-/// The most ports that are reported.
+/// Maximum number of ports reported.
 const MAX_FINDINGS: usize = 16;
 /// Precedes the name of the container in a finding.
 const LEADS_TO: &str = "forwards to container";
@@ -35,14 +35,14 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 /// Why a container doesn't accept connections on a port.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct NoListener {
-    /// Whether a program has the port, but at an address that others can't use.
+    /// Whether a process listens on the port, but only at an address that clients cannot reach.
     pub(crate) is_misbound: bool,
-    /// Follows the container's name.
+    /// A description that is printed after the container's name.
     pub(crate) what: String,
     pub(crate) advice: String,
 }
 
-/// The servers in a sandbox, without the resolvers of netnode and Docker. Blocks.
+/// Returns a sandbox's listening sockets, except for netnode's and Docker's resolvers. Blocks the thread.
 pub(crate) fn of_sandbox(
     sandboxes: &Sandboxes,
     sandbox: &str,
@@ -95,20 +95,20 @@ pub(crate) fn check(
     Err(NoListener { is_misbound: false, what, advice: advice.to_owned() })
 }
 
-/// The address of an endpoint that published ports lead to.
+/// Returns the endpoint address that published ports forward to.
 fn published_address(endpoint: &Endpoint) -> Option<IpAddr> {
     let local = &endpoint.local;
     let addresses = local.egress_link.as_ref().map_or(&local.addresses, |link| &link.addresses);
     addresses.iter().map(ipnet::IpNet::addr).min()
 }
 
-/// Whether netnode publishes ports of an endpoint, which the host then has a route to.
+/// Whether netnode publishes ports for the endpoint, in which case the host has a route to it.
 fn is_routed(endpoint: &Endpoint) -> bool {
     endpoint.local.egress_link.is_some() || !endpoint.local.published.is_empty()
 }
 
-/// A finding for each published port whose container on this host doesn't listen. Ranges are rarely used completely.
-/// `of_docker` has the ports that Docker publishes itself.
+/// Returns a finding for each published port whose local container is not listening. Port ranges are skipped
+/// because they are rarely used in full. `of_docker` lists the ports that Docker publishes itself.
 pub(crate) async fn examine(
     endpoints: &Endpoints,
     services: &Services,
@@ -149,7 +149,7 @@ pub(crate) async fn examine(
     join_all(suspects.into_iter().map(confirm)).await.into_iter().flatten().collect()
 }
 
-/// The container that such a fault is about.
+/// Extracts the container name from a fault that [`examine`] reported.
 pub(crate) fn container_of(finding: &Finding) -> Option<&str> {
     // Hosts that run an earlier release use the second wording.
     let parts = [LEADS_TO, "leads to container"].iter().find_map(|it| finding.what.split_once(it));

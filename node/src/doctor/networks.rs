@@ -1,4 +1,5 @@
-//! Faults of networks: removed with endpoints of this host on them, in conflict, or with writes set aside.
+//! Reports networks that were removed while in use, conflict with another network, or have quarantined
+//! writes.
 
 use netdb::NetworkInfo;
 use netnode_api::doctor::{Cause, Finding};
@@ -10,7 +11,7 @@ use netnode_plan::{
 use super::{fault, warning};
 use crate::{endpoints::Endpoints, members::in_short};
 
-/// A fault for each network that is gone and has endpoints here.
+/// Returns a fault for each removed network that still has local endpoints.
 pub(super) fn removed(endpoints: &Endpoints) -> Vec<Finding> {
     let told = |(network, names): (String, Vec<String>)| {
         let names = in_short(names.into_iter());
@@ -24,7 +25,7 @@ pub(super) fn removed(endpoints: &Endpoints) -> Vec<Finding> {
     endpoints.on_removed_networks().into_iter().map(told).collect()
 }
 
-/// A fault for each network whose VNI or subnet another one has, and a warning for each whose name another one has.
+/// Returns a fault for each duplicate VNI or subnet, and a warning for each duplicate network name.
 pub(super) fn conflicts(catalog: &Catalog) -> Vec<Finding> {
     let lost = catalog.iter().filter_map(|(id, _)| catalog.displaced(id));
     let namesakes = catalog.iter().filter(|(_, listed)| {
@@ -53,7 +54,7 @@ pub(super) fn conflicts(catalog: &Catalog) -> Vec<Finding> {
     lost.map(|lost| fault(Cause::Network, lost.to_string())).chain(namesakes).collect()
 }
 
-/// A fault for each copy that doesn't show all writes that it received.
+/// Returns a fault for each replica that has quarantined writes because their timestamps are in the future.
 pub(crate) fn set_aside(networks: &[NetworkInfo]) -> impl Iterator<Item = Finding> {
     networks.iter().filter(|network| network.aside > 0).map(|NetworkInfo { name, aside, .. }| {
         let what = format!(

@@ -1,5 +1,5 @@
-//! The examination of this host that asks no other host and waits for nothing. `status`, the dashboard and `doctor` all show its
-//! findings.
+//! The local checks, which neither contact other hosts nor wait. `status`, the dashboard and `doctor` all
+//! show these findings.
 
 use netdb::{NetDb, Stopped};
 use netnode_api::doctor::{Cause, Finding};
@@ -13,7 +13,7 @@ use crate::{endpoints::Endpoints, kernel::Freshness, networks::Networks, wiregua
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ReportedFinding {
     pub(crate) finding: Finding,
-    /// The rule that is missing, if that is the finding.
+    /// Set if the finding is about a missing firewall rule.
     pub(crate) rule: Option<MissingRule>,
 }
 
@@ -31,7 +31,8 @@ impl From<Finding> for ReportedFinding {
     }
 }
 
-/// Examines this host, which the members in `refused_by` refuse. Faults of tunnels are those that the latest tests have found.
+/// Runs the local checks. `refused_by` names the members that reject this host. Tunnel faults come from the
+/// latest path tests.
 pub(crate) async fn examine(
     db: &NetDb,
     (networks, endpoints, link): (&Networks, &Endpoints, &WireGuard),
@@ -64,7 +65,7 @@ pub(crate) async fn examine(
     Ok(rules.chain(findings.into_iter().map(ReportedFinding::from)).collect())
 }
 
-/// The fault if other hosts can't connect to this one. It asks those after it in the list, so that not all ask the same.
+/// Tests inbound TCP connectivity. Each host asks its successors in the member list, to spread the load.
 pub(crate) async fn tcp(db: &NetDb) -> Option<ReportedFinding> {
     let mut members = db.members().await.ok()?;
     let own = members.iter().position(|info| info.member.id == db.id());

@@ -1,4 +1,4 @@
-//! Ports that both a service and a program of this host want.
+//! Detects published service ports that a local process also uses.
 
 use netnode_api::doctor::{Cause, Finding};
 use netnode_plan::host::publish::Published;
@@ -6,7 +6,7 @@ use netnode_plan::host::publish::Published;
 use super::warning;
 use crate::{endpoints::Endpoints, planning::ports::used_ports};
 
-/// A note for each such port.
+/// Returns a warning for each contested port.
 pub(super) fn of_programs(endpoints: &Endpoints) -> Vec<Finding> {
     let shown = endpoints.watch().borrow().clone();
     let notes = shown.program_ports.iter().map(|port| {
@@ -17,7 +17,7 @@ pub(super) fn of_programs(endpoints: &Endpoints) -> Vec<Finding> {
         );
         warning(Cause::Port, what)
     });
-    // Ranges are not held by sockets, so nothing keeps a program from listening there.
+    // Port ranges are not reserved with sockets, so a process can still listen inside a range.
     let open = shown.mesh.open.iter().map(|port| Published::from(*port));
     let open = open.chain(shown.hosted.values().flatten().cloned());
     let shadowed = open.filter(|port| port.front.is_range()).filter_map(|range| {

@@ -1,4 +1,5 @@
-//! What other members answer by TCP and by UDP, compared with what gossip says of them.
+//! Tests whether other members are reachable over TCP and UDP, and compares the results with their gossip
+//! state.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -17,44 +18,43 @@ use crate::{
     rpc,
 };
 
-/// Longest wait for a connection.
 const CONNECTING: Duration = Duration::from_secs(2);
-/// Who has not answered for so long does not hear this host.
+/// A member that acknowledges nothing for this long is not receiving this host's packets.
 const SILENCE: Duration = Duration::from_secs(2);
-/// A topic of requests that nobody serves: whoever is there says so.
+/// A topic that no node serves. A reachable node refuses the request, so it works as a ping.
 pub(super) const NO_TOPIC: &str = "nothing";
-/// Connections that are tried at a time.
+/// Maximum number of concurrent connection attempts.
 const AT_ONCE: usize = 32;
-/// The most members that connections to are tried, those that don't answer first.
+/// Maximum number of members tested. Unresponsive members come first.
 const MAX_MEMBERS: usize = 256;
-/// The most members that are asked about themselves, those with a fault first.
+/// Maximum number of members asked for their own diagnosis. Members with a fault come first.
 const MAX_ASKED: usize = 48;
 
-/// What was found out about the ways to other members.
+/// The results of the reachability tests.
 #[derive(Default)]
 pub(super) struct Reach {
-    /// Members that answer by UDP alone.
+    /// Reports members that are reachable only over UDP.
     pub(super) no_tcp: Option<Finding>,
-    /// Members that answer by TCP alone.
+    /// Reports members that are reachable only over TCP.
     pub(super) no_udp: Option<Finding>,
-    /// Members that don't answer at all.
+    /// Reports members that are completely unreachable.
     pub(super) unreached: Vec<Finding>,
-    /// The same.
+    /// The IDs of the completely unreachable members.
     pub(super) down: BTreeSet<NodeId>,
     /// Causes that other members have found on their own hosts.
     pub(super) told_by_others: Vec<Finding>,
-    /// Members that refuse this host, if no other one answers.
+    /// The members that reject this host. Set only if no other member responds.
     pub(super) refused_by: Option<String>,
 }
 
-/// Connects to the other members by TCP, and compares that with what gossip says of them.
+/// Connects to the other members over TCP, and compares the results with their gossip state.
 pub(super) async fn reach(db: &NetDb, members: &[MemberInfo], endpoints: &Endpoints) -> Reach {
     let others = members.iter().filter(|info| info.member.id != db.id());
     let mut others: Vec<&MemberInfo> =
         others.filter(|info| info.state != MemberState::Left).collect();
     others.sort_by_key(|info| info.state == MemberState::Alive);
     others.truncate(MAX_MEMBERS);
-    // A connection says nothing of a dead member whose address another one has.
+    // A connection proves nothing about a failed member whose address now belongs to another member.
     let alive = members.iter().filter(|info| info.state == MemberState::Alive);
     let in_use: BTreeSet<_> = alive.map(|info| info.member.addr).collect();
     let is_replaced = |info: &&MemberInfo| {
@@ -63,7 +63,7 @@ pub(super) async fn reach(db: &NetDb, members: &[MemberInfo], endpoints: &Endpoi
     let replaced: Vec<_> = others.extract_if(.., |info| is_replaced(info)).collect();
     let mut connected = connected(db, &others).await;
     let mut silent = silent(db).await;
-    // Gossip calls a member alive that it has never heard, as just after a join.
+    // Gossip can list a member as alive without any direct contact, for example just after a join.
     let doubtful = others
         .iter()
         .filter(|info| info.state == MemberState::Alive || !connected.contains(&info.member.id));
@@ -82,7 +82,7 @@ pub(super) async fn reach(db: &NetDb, members: &[MemberInfo], endpoints: &Endpoi
     };
     let (mut no_tcp, mut no_udp, down) =
         (those(true, false), those(false, true), those(false, false));
-    // A node that restarts listens before it takes part, and may be back with a release that is left out.
+    // A restarting node listens before it gossips, and may come back with an incompatible release.
     no_udp.retain(|info| info.state != MemberState::Restarting);
     let well = those(true, true);
     let is_alone = no_tcp.is_empty() && well.is_empty();
@@ -95,7 +95,7 @@ pub(super) async fn reach(db: &NetDb, members: &[MemberInfo], endpoints: &Endpoi
         remote::ask(db, asked.iter().map(|(info, missing)| (info.member.id, *missing))).await;
     let refused_by =
         refused::among(db, no_udp.iter().copied()).await.ok().flatten().filter(|_| is_alone);
-    // An open TCP port may be another node's, or that of one that hangs.
+    // An open TCP port may belong to a different node or to a hung process.
     no_udp.truncate(MAX_ASKED);
     let mute: Vec<_> =
         no_udp.extract_if(.., |info| !answers.contains_key(&info.member.id)).collect();
@@ -166,7 +166,7 @@ fn named(found: &[&MemberInfo]) -> String {
     in_short(found.iter().map(|info| called(info)))
 }
 
-/// Those of these members that take connections by TCP.
+/// Returns the members in `others` that accept TCP connections.
 async fn connected(db: &NetDb, others: &[&MemberInfo]) -> BTreeSet<NodeId> {
     let routes = db.routes().await.unwrap_or_default();
     let Ok(own) = db.info().await.map(|info| info.node.member.addr.ip()) else {
@@ -181,14 +181,14 @@ async fn connected(db: &NetDb, others: &[&MemberInfo]) -> BTreeSet<NodeId> {
     results.into_iter().filter_map(|((node, _), is_open)| is_open.then_some(node)).collect()
 }
 
-/// Those of these members that answer no request. Some may have ended just now.
+/// Pings `members` and returns the nodes that do not respond, which may have only just stopped.
 pub(crate) async fn unheard(db: &NetDb, members: impl Iterator<Item = NodeId>) -> BTreeSet<NodeId> {
     let results = rpc::ask_all(members, rpc::UNLIMITED, |node| db.ask(node, NO_TOPIC, [])).await;
     let refused = Err(AskError::Unanswered(RequestFailure::Refused));
     results.into_iter().filter_map(|(node, result)| (result != refused).then_some(node)).collect()
 }
 
-/// Members that confirm no packets of this host, though others may still hear them.
+/// Returns the members that do not acknowledge this host's packets, even if other hosts can reach them.
 async fn silent(db: &NetDb) -> BTreeSet<NodeId> {
     let look = async || {
         let links = db.insides().await.map(|insides| insides.node.links).unwrap_or_default();

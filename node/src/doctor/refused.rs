@@ -1,4 +1,5 @@
-//! Hosts that the others refuse. Nobody tells a host that it was evicted: it can only conclude that.
+//! Detects that other members reject this host. An evicted host is never notified, so it can only infer its
+//! eviction from these rejections.
 
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use tokio::time::sleep;
 use super::reach::NO_TOPIC;
 use crate::members::{called, in_short};
 
-/// The members that refuse this host, if no other one answers, as far as [`watch`] has found out.
+/// If this host is isolated, names the members that rejected the probes of [`watch`].
 pub(crate) async fn refused_by(
     db: &NetDb,
     info: &Info,
@@ -21,7 +22,7 @@ pub(crate) async fn refused_by(
     among(db, members.iter().filter(|info| info.state != MemberState::Left)).await
 }
 
-/// The names of those of these members that refused the latest stream of this host.
+/// Names the `members` that rejected this host's latest stream.
 pub(super) async fn among<'a>(
     db: &NetDb,
     members: impl Iterator<Item = &'a MemberInfo>,
@@ -32,7 +33,7 @@ pub(super) async fn among<'a>(
     Ok((!refusing.is_empty()).then(|| in_short(refusing.into_iter())))
 }
 
-/// What a host is told that these members refuse.
+/// Builds the message for a host that `hosts` reject.
 pub(super) fn describe(hosts: &str) -> String {
     // Either side may be the one that is out of date, so the advice must be harmless on both.
     format!(
@@ -42,7 +43,7 @@ pub(super) fn describe(hosts: &str) -> String {
     )
 }
 
-/// Has a host that is cut off try one member after the other, and logs when they begin to refuse it.
+/// While this host is isolated, probes the members in turn and logs when they start rejecting it.
 pub(crate) async fn watch(db: NetDb, period: Duration) {
     let (mut was_refused, mut tried) = (false, 0);
     while let (Ok(info), Ok(members)) = (db.info().await, db.members().await) {
@@ -51,7 +52,7 @@ pub(crate) async fn watch(db: NetDb, period: Duration) {
             && let Some(other) = others.cycle().nth(tried)
         {
             tried = (tried + 1) % members.len();
-            // The answer doesn't matter, only whether there is a stream for the request.
+            // The response is irrelevant. The request only tests whether a stream can be opened.
             let _ = db.ask_privately(other.member.id, NO_TOPIC, Vec::new()).await;
         }
         let Ok(refusing) = refused_by(&db, &info, &members).await else { return };

@@ -1,6 +1,6 @@
-//! Causes on other hosts: each is asked what it knows of itself.
+//! Finds causes on other hosts by requesting each host's own diagnosis.
 //!
-//! Commands are built here from typed answers, never taken from another host's text.
+//! Suggested commands are built locally from typed responses, and never taken from another host's text.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -26,14 +26,14 @@ use crate::{
 };
 
 const TOPIC: &str = "doctor";
-/// Questions that are answered at a time; further ones are refused.
+/// Maximum number of requests handled concurrently. Additional requests are ignored.
 const AT_ONCE: usize = 4;
-/// The most networks in an answer, and notes about endpoints of other hosts.
+/// Maximum number of networks in a response, and of warnings about remote endpoints.
 const MAX_LISTED: usize = 8;
-/// The most characters of another host's text.
+/// Maximum number of characters quoted from another host.
 const MAX_TEXT: usize = 300;
 
-/// Which packets of gossip don't get to the host that is asked.
+/// The gossip transport over which the requester cannot reach the queried host.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Missing {
@@ -43,20 +43,20 @@ pub(super) enum Missing {
     Udp,
 }
 
-/// What a host knows of itself.
+/// A host's diagnosis of itself.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Facts {
-    /// Its packet filters that drop what is missing.
+    /// The host's packet filters that drop the blocked transport.
     barriers: Vec<Barrier>,
-    /// The host only suspects them. Earlier releases read rules in place of testing them.
+    /// Whether `barriers` is unconfirmed. Older releases read firewall rules instead of testing them.
     is_guess: bool,
     conntrack_is_full: bool,
-    /// Networks on which one of its endpoints does not work, and why.
+    /// The networks on which the host has a failing endpoint, each with the reason.
     broken: Vec<(NetworkId, String)>,
 }
 
-/// The answers of hosts that have proven who they are. Those of earlier releases have no facts.
+/// The responses of the hosts that proved their identity. Hosts on older releases have an empty diagnosis.
 pub(super) type Answers = BTreeMap<NodeId, Facts>;
 
 impl Missing {
@@ -70,13 +70,13 @@ impl Missing {
 }
 
 impl Facts {
-    /// Whether the host knows why packets don't get to it.
+    /// Whether the diagnosis explains why packets do not reach the host.
     pub(super) fn explain_loss(&self) -> bool {
         self.conntrack_is_full || !self.barriers.is_empty()
     }
 }
 
-/// Answers other hosts until the node stops.
+/// Serves diagnosis requests from other hosts until the node stops.
 pub(crate) async fn serve(db: NetDb, endpoints: Endpoints) {
     let purpose = "the handler for `netdbctl doctor` requests from other hosts";
     let Some(requests) = rpc::listen(&db, TOPIC, purpose).await else { return };
@@ -110,7 +110,8 @@ async fn own_facts(
     Ok(Facts { barriers, is_guess: false, conntrack_is_full, broken })
 }
 
-/// Asks these members. Where UDP is missing the question takes a stream, whose handshake shows who listens there.
+/// Requests a diagnosis from each member. If UDP is blocked, the request uses a stream, whose handshake also
+/// proves which node is listening.
 pub(super) async fn ask(db: &NetDb, members: impl Iterator<Item = (NodeId, Missing)>) -> Answers {
     let ask = async |(node, missing)| {
         let question = rpc::to_json(&missing);
@@ -131,7 +132,7 @@ pub(super) async fn ask(db: &NetDb, members: impl Iterator<Item = (NodeId, Missi
     answers.into_iter().filter_map(|((node, _), facts)| Some((node, facts?))).collect()
 }
 
-/// Findings from the answers. Hosts with the same trouble are named together.
+/// Converts the responses to findings, grouping hosts that have the same problem.
 pub(super) fn findings(
     asked: &[(&MemberInfo, Missing)],
     answers: &Answers,

@@ -1,11 +1,11 @@
-//! Upstream resolvers that don't answer the questions of containers.
+//! Detects upstream resolvers that do not respond to containers' DNS queries.
 
 use netnode_api::doctor::{Cause, Finding};
 
 use super::{fault, warning};
 use crate::dns::Dns;
 
-/// What to do about resolvers that don't answer.
+/// The advice shown for unresponsive resolvers.
 pub(crate) const ADVICE: &str = "Check the host's /etc/resolv.conf or the `dns_resolvers` setting, and make sure \
      that firewalls allow port 53";
 

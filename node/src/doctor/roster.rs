@@ -1,4 +1,5 @@
-//! Too many hosts are down: this host can't exchange address ranges, or the others may give it up.
+//! Warns when so many hosts are down that this host cannot exchange address ranges, or risks being expired by
+//! the majority.
 
 use netdb::{MemberInfo, MemberState, NetDb, Stopped};
 use netnode_api::doctor::{Cause, Finding};

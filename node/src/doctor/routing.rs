@@ -1,4 +1,4 @@
-//! Routing rules and addresses of this host that netnode can't make up for by itself.
+//! Reports routing rules and addresses on this host that netnode cannot work around automatically.
 
 use netnode_api::doctor::{Cause, Finding, Place};
 use netnode_plan::{
@@ -14,7 +14,7 @@ use crate::{
     members::in_short,
 };
 
-/// The findings, by the last plan.
+/// Returns the findings for the latest plan.
 pub(super) async fn examine(endpoints: &Endpoints) -> Vec<Finding> {
     let shown = endpoints.watch().borrow().clone();
     let mut findings: Vec<Finding> = shown.fit.too_early.iter().map(too_early).collect();
@@ -65,8 +65,8 @@ fn ip(family: Family) -> &'static str {
     if family == Family::V4 { "ip" } else { "ip -6" }
 }
 
-/// Uplinks whose reverse path filter looks for clients in the main table. The setting concerns marks of other programs
-/// as well, so it is left to the administrator.
+/// Reports uplinks whose reverse path filter looks up clients in the main table. The fix also affects other
+/// software's packet marks, so it is left to the administrator.
 fn strict(fit: &Fit) -> Vec<Finding> {
     let addresses = host_nets().map(|nets| nets.addresses).unwrap_or_default();
     let strict = addresses.iter().filter(|(link, net)| {

@@ -1,4 +1,4 @@
-//! Services without a ready backend.
+//! Reports services that have no ready backend.
 
 use netnode_api::doctor::{Cause, Finding};
 use netnode_plan::{
@@ -9,7 +9,7 @@ use netnode_plan::{
 use super::{fault, warning};
 use crate::{members::in_short, services::Services};
 
-/// The most services with backends that are reported one by one.
+/// Maximum number of services reported individually.
 const MAX_FINDINGS: usize = 16;
 
 /// A fault for each service whose backends all refuse new connections, and a note about services without backends.

@@ -1,4 +1,4 @@
-//! WireGuard: what keeps this host from having a link, and why a way is not direct or doesn't work.
+//! Explains why the WireGuard interface is unavailable, or why a path is relayed or broken.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -84,7 +84,8 @@ pub(super) async fn examine(
     Ok(findings)
 }
 
-/// The effect of a cluster without a public host on a host behind another router, and whether that is a fault.
+/// Describes how the lack of a public host affects the path to a host behind a different NAT. The flag is
+/// true for a fault.
 fn without_public_host(
     own: &Announcement,
     (way, other): (Way, &Announcement),
@@ -105,7 +106,7 @@ fn without_public_host(
     is_apart.then_some((is_lost, what))
 }
 
-/// Why the way to a host is no better, and whether that is a fault.
+/// Explains why the path to a host is relayed or missing. The flag is true for a fault.
 fn reason(
     shown: &Shown,
     (way, other): (Way, &Announcement),

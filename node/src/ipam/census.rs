@@ -1,5 +1,5 @@
-//! How full spaces are. Every live node is asked for its part, since only nodes attached to a network see its
-//! endpoints.
+//! Measures the cluster-wide usage of allocation spaces. Each live node reports its own share, because only
+//! the nodes attached to a network see its endpoints.
 
 use std::collections::BTreeMap;
 
@@ -13,21 +13,20 @@ use netnode_plan::numbers::{
 use super::Ipam;
 use crate::rpc::{self, Reply};
 
-/// The topic of these questions.
 const TOPIC: &str = "usage";
-/// How many nodes are asked at one time.
+/// Maximum number of nodes queried concurrently.
 const AT_ONCE: usize = 64;
 
-/// How full spaces are.
+/// The cluster-wide usage of a set of allocation spaces.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Census {
-    /// Each space that this node takes part in.
+    /// The totals for each space that is open on this node.
     pub(crate) spaces: BTreeMap<SpaceId, Totals>,
-    /// Nodes that did not answer: their part is counted as the tables here say.
+    /// The nodes that did not respond. Their usage is taken from the local tables.
     pub(crate) silent: Vec<NodeId>,
 }
 
-/// Answers the questions of other nodes.
+/// Spawns the task that serves usage requests from other nodes.
 pub(super) async fn serve(ipam: &Ipam) -> Result<(), ServeError> {
     let requests = ipam.db.serve(TOPIC).await?;
     let ipam = ipam.clone();
@@ -40,7 +39,7 @@ pub(super) async fn serve(ipam: &Ipam) -> Result<(), ServeError> {
 }
 
 impl Ipam {
-    /// Asks all nodes that are not down for good.
+    /// Queries all live nodes. Other members count as silent, unless they have left.
     pub(crate) async fn census(&self, ids: &[SpaceId]) -> Result<Census, Stopped> {
         let members = self.db.members().await?;
         let (mut alive, mut silent) = (Vec::new(), Vec::new());
@@ -73,7 +72,8 @@ impl Ipam {
         Ok(census)
     }
 
-    /// What the rings of some spaces say; `None` for a space that is not open.
+    /// Applies a function to the ring of each space in `ids`. The result is `None` for a space that is not
+    /// open.
     pub(crate) async fn of_rings<T: Send + 'static>(
         &self,
         ids: Vec<SpaceId>,
@@ -84,7 +84,7 @@ impl Ipam {
     }
 }
 
-/// The reports of all nodes that answer.
+/// Returns the reports of the nodes that respond.
 async fn collect_reports(
     db: &NetDb,
     nodes: &[NodeId],

@@ -1,4 +1,4 @@
-//! Claims of networks to VNIs and subnets, which go through a keeper like those to names.
+//! Claims the VNI and subnets of a new network through a coordinator, in the same way as names.
 
 use netdb::Stopped;
 use netnode_plan::{
@@ -12,18 +12,19 @@ use netnode_plan::{
 use super::{CreateError, Networks};
 use crate::name_claims::Unique;
 
-/// The topic of these claims. Earlier releases don't serve it: the rows settle what they are keepers of.
+/// Older releases do not serve this topic. If such a host is the coordinator, conflicts are resolved when the
+/// rows are merged.
 pub(super) const TOPIC: &str = "network-numbers";
 
 impl Networks {
-    /// Claims the VNI and the subnets of a new network, and notes them in `held`.
+    /// Claims the VNI and subnets of a new network, and appends each granted claim to `held`.
     pub(super) async fn claim_numbers(
         &self,
         id: NetworkId,
         record: &NetworkRecord,
         held: &mut Vec<Claim>,
     ) -> Result<(), CreateError> {
-        // In order, so that of two networks with the same claims one gets them all.
+        // Claim in a fixed order, so that one of two competing networks wins all claims.
         for claim in claimed_numbers(record) {
             let shown = || holder(&self.tables.catalog.borrow(), &claim);
             let by = NetworkId(self.numbers.claim(&claim, id.0, shown).await?);
@@ -39,7 +40,7 @@ impl Networks {
             }
             held.push(claim);
         }
-        // Networks of this host alone are unknown to the keeper.
+        // The coordinator does not see host-local networks.
         Ok(self.catalog().check_overlaps(record)?)
     }
 
@@ -55,8 +56,9 @@ impl Networks {
         Ok(())
     }
 
-    /// Refuses new endpoints on a network of the cluster whose VNI or subnet another one has. One of this host alone
-    /// goes on: other hosts can't know it, and must not stop it by creating theirs.
+    /// Rejects new endpoints on a cluster network that has lost its VNI or subnet to another network.
+    /// Host-local networks are exempt: other hosts cannot see them, and must not disable them by creating a
+    /// network.
     pub(crate) fn check_claims(&self, id: NetworkId) -> Result<(), Box<Displaced>> {
         let catalog = self.catalog();
         let displaced = catalog.displaced(id).filter(|_| is_shared(&catalog, id));
@@ -64,7 +66,7 @@ impl Networks {
     }
 }
 
-/// The network of the cluster that holds a claim.
+/// Returns the cluster-wide network that holds a claim.
 pub(super) fn holder(catalog: &Catalog, claim: &Claim) -> Option<[u8; 16]> {
     catalog.holder(claim).filter(|id| is_shared(catalog, *id)).map(|id| id.0)
 }

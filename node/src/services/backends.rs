@@ -1,5 +1,5 @@
-//! Backends of services: by the rows of endpoints, or, for networks whose rows are not here, by the answer of a node
-//! that has them.
+//! Lists the backends of services from the local endpoint rows. For a network that this node does not
+//! replicate, a node attached to that network is queried instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,19 +22,18 @@ use crate::{
     tables::Tables,
 };
 
-/// Topic of requests between nodes.
 pub(super) const TOPIC: &str = "backends";
-/// Nodes that are asked about one network, one after the other.
+/// Maximum number of nodes tried in sequence for one network.
 const MAX_ASKED: usize = 3;
-/// Networks that are asked about at the same time.
+/// Maximum number of networks queried concurrently.
 const AT_ONCE: usize = 16;
 
 /// The backends on one network.
 #[derive(Clone, Debug, Default)]
 struct NetworkBackends {
-    /// By the name of their service.
+    /// The backends, keyed by service name.
     services: BTreeMap<Name, Vec<Serving>>,
-    /// All of them, and not only as many as fit an answer.
+    /// False if the list was truncated to fit in a response.
     whole: bool,
 }
 
@@ -43,7 +42,7 @@ struct NetworkBackends {
 pub(crate) struct Backends(BTreeMap<NetworkId, NetworkBackends>);
 
 impl Backends {
-    /// Those by the rows of this node: on one network, or on all that are here.
+    /// Reads the backends from the local rows, for one network or for all replicated networks.
     async fn here(
         db: &NetDb,
         tables: &Tables,
@@ -56,17 +55,17 @@ impl Backends {
         Ok(standing)
     }
 
-    /// The backends of a service; `None` if no node has told them.
+    /// Returns the backends of a service, or `None` if no node reported them.
     pub(crate) fn of(&self, network: NetworkId, service: &Name) -> Option<&[Serving]> {
         Some(self.0.get(&network)?.services.get(service).map_or(&[], Vec::as_slice))
     }
 
-    /// Whether a service is known to have none.
+    /// Whether a service is known to have no backends.
     pub(crate) fn is_empty(&self, service: &ServiceRecord) -> bool {
         self.tally(service.network, &service.name).is_some_and(|tally| tally.all == 0)
     }
 
-    /// Their number.
+    /// Counts a service's backends. Returns `None` if the list is unknown or truncated.
     pub(crate) fn tally(&self, network: NetworkId, service: &Name) -> Option<Tally> {
         let whole = self.0.get(&network).is_some_and(|known| known.whole);
         self.of(network, service).filter(|_| whole).map(backends::tally)
@@ -81,7 +80,7 @@ impl Backends {
     }
 }
 
-/// Why the backends are not known.
+/// An error from listing backends.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BackendsError {
     #[error(transparent)]
@@ -90,7 +89,7 @@ pub(crate) enum BackendsError {
     Stopped(#[from] Stopped),
 }
 
-/// Answers requests of other nodes.
+/// Serves backend requests from other nodes until the node stops.
 pub(super) async fn serve(db: NetDb, tables: Tables, requests: Requests) {
     let handle = async |_, (network, service): (NetworkId, Option<Name>)| {
         let known = held(&db, &tables, Some(network)).await?;
@@ -105,7 +104,7 @@ pub(super) async fn serve(db: NetDb, tables: Tables, requests: Requests) {
 }
 
 impl Services {
-    /// The number of services on networks of this host no backend of which takes new connections.
+    /// Counts the services on this host's networks that have no ready backend.
     pub(crate) async fn unserved(&self) -> Result<usize, BackendsError> {
         let standing = Backends::here(&self.db, self.networks.tables(), None).await?;
         let tally = |record: &ServiceRecord| standing.tally(record.network, &record.name);
@@ -114,7 +113,7 @@ impl Services {
         Ok(tallies.filter(|tally| tally.ready == 0).count())
     }
 
-    /// The backends of all services, or of one.
+    /// Returns the backends of one service or of all services, querying other nodes where necessary.
     pub(crate) async fn standing(
         &self,
         only: Option<(NetworkId, &Name)>,
@@ -140,7 +139,7 @@ impl Services {
     }
 }
 
-/// The backends by the rows of this node: of one network, or of all that are here.
+/// Extracts the backends from the local rows of one network, or of all synchronised networks.
 async fn held(
     db: &NetDb,
     tables: &Tables,
@@ -160,7 +159,7 @@ async fn held(
     Ok(networks.filter(|network| only.is_none_or(|only| only == *network)).map(backends).collect())
 }
 
-/// Asks nodes that have the rows of a network. If no such node is left, there are no backends.
+/// Queries the nodes that replicate a network. If there are no such nodes, the network has no backends.
 async fn ask(
     db: &NetDb,
     network: NetworkId,

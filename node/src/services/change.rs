@@ -1,6 +1,6 @@
-//! Creating and updating services: from a request to a row, and from one row to the next.
+//! Creates, updates and removes services by writing their rows.
 //!
-//! An error gives back everything that was taken before it.
+//! A failed operation releases the name and addresses that it had reserved.
 
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
@@ -31,26 +31,26 @@ use crate::{
     row_turns::{Stamp, Turn, TurnError},
 };
 
-/// How long a row that another node has just written may take.
+/// How long to wait for a row that another node has just written.
 const HEARING: Duration = Duration::from_secs(5);
-/// How often an update begins anew because another host was faster.
+/// Maximum number of attempts at an update that conflicts with another host's update.
 const MAX_TRIES: u32 = 5;
 
 /// A request to create a service.
 #[derive(Clone, Debug)]
 pub(crate) struct Wanted {
     pub(crate) name: Name,
-    /// Its network's name, its id, or the start of that.
+    /// The network's name, ID or ID prefix.
     pub(crate) network: String,
     pub(crate) mode: ServiceMode,
-    /// Requested virtual addresses, at most one of each IP version; others are chosen.
+    /// The requested virtual IPs, at most one per IP version. Missing addresses are allocated automatically.
     pub(crate) vips: Vec<IpAddr>,
     pub(crate) ports: Vec<PublishedPort>,
     pub(crate) labels: BTreeMap<String, String>,
-    /// Clients get a backend on their own node, as long as one there is ready.
+    /// Whether clients use a backend on their own node whenever such a backend is ready.
     pub(crate) prefers_local: bool,
     pub(crate) external: ExternalTraffic,
-    /// The label of the nodes that open its ports.
+    /// If set, only nodes with this label open the service's ports.
     pub(crate) publish_on: Option<String>,
     pub(crate) health_port: Option<u16>,
 }
@@ -62,15 +62,15 @@ pub(crate) struct ServiceUpdate {
     /// New virtual addresses.
     pub(crate) vips: Vec<IpAddr>,
     pub(crate) publish: Vec<PublishedPort>,
-    /// By the port of the backends, as `docker service update` does.
+    /// The ports to unpublish, identified by target port as in `docker service update`.
     pub(crate) unpublish: Vec<(u16, Protocol)>,
     pub(crate) label: BTreeMap<String, String>,
     pub(crate) unlabel: Vec<String>,
     pub(crate) prefers_local: Option<bool>,
     pub(crate) external: Option<ExternalTraffic>,
-    /// Empty: all nodes open its ports.
+    /// An empty label makes all nodes open the service's ports.
     pub(crate) publish_on: Option<String>,
-    /// 0: no health check any more.
+    /// Port 0 disables the health check.
     pub(crate) health_port: Option<u16>,
 }
 
@@ -82,19 +82,17 @@ pub(crate) enum ChangeError {
     /// The network exists on one host only.
     #[error("services require a cluster-wide network, but network {0} is local to this host")]
     Local(Name),
-    /// Its network has no endpoints.
+    /// The network's driver does not support endpoints.
     #[error("the {0} driver does not support services")]
     Driver(Driver),
-    /// Its network was removed.
     #[error("the network of service {0} no longer exists")]
     NoNetwork(Name),
-    /// The name is taken.
     #[error("service {name} already exists (ID {id})")]
     Exists { name: Name, id: ServiceId },
     /// A port or an address is taken.
     #[error("{} is already in use by service {by}", .conflict.claim)]
     Taken { conflict: Box<Conflict>, by: Name },
-    /// Hosts of an earlier release would lead a port to another service.
+    /// Hosts on an older release would forward the port to a different service.
     #[error(
         "port {port} would forward to service {by} on {hosts}, where an older netnode release cannot distinguish two \
          services with the same port number; upgrade netnode, or publish a different port"
@@ -105,13 +103,11 @@ pub(crate) enum ChangeError {
         "cannot publish {port}: the netnode release on {hosts} does not support port ranges; upgrade it first"
     )]
     NoRanges { port: PublishedPort, hosts: String },
-    /// There is no ingress network to lead its ports to other nodes.
+    /// The ingress network, which forwards published ports between nodes, could not be created.
     #[error("failed to create network {INGRESS} for the routing mesh: {0}")]
     Ingress(Box<CreateError>),
-    /// The port to take back is not published.
     #[error("the service has no published port with target port {0}/{1}")]
     NotPublished(u16, Protocol),
-    /// The port to take back is inside of a range.
     #[error("cannot unpublish part of the range {0}; to unpublish the whole range, specify its first port, \
          {first}/{protocol}", first = .0.target, protocol = .0.protocol)]
     InRange(PublishedPort),
@@ -121,10 +117,9 @@ pub(crate) enum ChangeError {
     Record(#[from] ServiceError),
     #[error(transparent)]
     Vip(#[from] VipError),
-    /// Other hosts change it.
+    /// Other hosts are updating the service concurrently.
     #[error(transparent)]
     Turn(#[from] TurnError),
-    /// The system has no random numbers.
     #[error("failed to generate a random ID: {0}")]
     Entropy(#[from] getrandom::Error),
     #[error(transparent)]
@@ -174,7 +169,7 @@ pub(crate) enum RemoveError {
 }
 
 impl Services {
-    /// Creates a service.
+    /// Claims the name, allocates the virtual IPs and writes the service's row.
     pub(crate) async fn create(&self, wanted: Wanted) -> Result<(ServiceId, Listed), ChangeError> {
         let (network, listed) = self.networks.find(&wanted.network)?;
         if listed.scope == Scope::Local {
@@ -248,7 +243,8 @@ impl Services {
         self.write((id, Some((&before, turn))), record, &named, &network.record).await
     }
 
-    /// Replaces a virtual address that something else has too. Returns the service, unless another host was faster.
+    /// Replaces a virtual IP that was allocated twice. Returns `None` if another host has already replaced
+    /// it.
     pub(crate) async fn replace_vip(
         &self,
         id: ServiceId,
@@ -273,7 +269,7 @@ impl Services {
         replaced
     }
 
-    /// A service as the `last` write left it, which may be on its way from another host.
+    /// Reads a service once the write `last`, which may be in transit from another host, has arrived.
     async fn latest(
         &self,
         id: ServiceId,
@@ -291,14 +287,14 @@ impl Services {
             if is_shown && Stamp::from(&*row.entry) >= last {
                 return Ok(listed);
             }
-            // After that its writer is gone, and its write with it.
+            // After the deadline, assume that the write was lost with its writer.
             if timeout_at(deadline, shown.changed()).await.is_err() {
                 return Ok(listed);
             }
         }
     }
 
-    /// Takes the addresses of a service and writes its row.
+    /// Allocates the service's virtual IPs and writes its row.
     async fn write(
         &self,
         (id, before): (ServiceId, Option<(&Listed, &mut Turn)>),
@@ -312,7 +308,7 @@ impl Services {
             let known = record.vips.clone();
             record.vips = match record.mode {
                 ServiceMode::Vip => {
-                    // Other mistakes are reported before an address is taken.
+                    // Report conflicts before allocating an address.
                     self.refuse_taken(id, before, &record)?;
                     self.take_vips(on, named, &known, &mut taken).await?
                 }
@@ -334,7 +330,7 @@ impl Services {
                     turn.wrote(self.table.update(id.0, records::encode(&record)).await)?;
                 }
             }
-            // The new row, or a later one of another node.
+            // Wait for this write, or for a later write from another node.
             let is_new = |there: &Listed| {
                 there.record == record || before.is_none_or(|before| there.record != before.record)
             };
@@ -350,15 +346,15 @@ impl Services {
         Ok((id, Listed { record, conflicts: conflicts.unwrap_or_default() }))
     }
 
-    /// Creates the ingress network, on which nodes lead ports to each other, unless it exists. An administrator may
-    /// have created it with a subnet of their choice.
+    /// Creates the ingress network, which forwards published ports between nodes, unless it exists. An
+    /// administrator may have created it with a custom subnet.
     async fn ensure_ingress(&self) -> Result<(), ChangeError> {
         if mesh::network(&self.networks.catalog()).is_some() {
             return Ok(());
         }
         let request = NetworkRequest::new(Name::new(INGRESS)?, Driver::Overlay);
         let Err(error) = self.networks.create(request, has_v6()).await else { return Ok(()) };
-        // Another node was faster, and its row is still on its way.
+        // Another node may have created the network first, and its row may still be in transit.
         let mut catalog = self.networks.watch();
         let there = catalog.wait_for(|catalog| mesh::network(catalog).is_some());
         let exists = matches!(error, CreateError::Exists { .. });
@@ -368,7 +364,7 @@ impl Services {
         Err(ChangeError::Ingress(Box::new(error)))
     }
 
-    /// New claims must be free. Conflicts from before stay conflicts.
+    /// Rejects a record that introduces a new conflict. Existing conflicts are tolerated.
     fn refuse_taken(
         &self,
         id: ServiceId,
@@ -389,11 +385,11 @@ impl Services {
         Err(ChangeError::Taken { conflict: Box::new(conflict), by })
     }
 
-    /// Removes a service. Its endpoints stay, and its addresses are not given again for a while.
+    /// Removes a service. Its endpoints stay attached, and its addresses are quarantined.
     pub(crate) async fn remove(&self, text: &str) -> Result<ServiceId, RemoveError> {
         let _changing = self.changing.lock().await;
         let (id, listed) = self.find(text)?;
-        // An update that began before would bring it back.
+        // Lock the row, because an update in progress would otherwise recreate it.
         let mut turn = self.turns.take(id.0).await?;
         let removed = async {
             self.latest(id, text, turn.last).await?;
@@ -413,7 +409,7 @@ impl Services {
     }
 }
 
-/// The record after an update. It keeps its addresses, if it still has some.
+/// Applies an update to a record, leaving the virtual IPs unchanged.
 fn changed(mut record: ServiceRecord, change: ServiceUpdate) -> Result<ServiceRecord, ChangeError> {
     for (target, protocol) in change.unpublish {
         let before = record.ports.len();

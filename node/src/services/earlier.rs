@@ -1,5 +1,5 @@
-//! Hosts of earlier releases in the routing mesh. They tell services apart by the number of the published port alone,
-//! and open only the first port of a range.
+//! Rejects published ports that hosts on older releases would mishandle. Those releases distinguish services
+//! in the routing mesh only by port number, and open only the first port of a range.
 
 use std::time::Duration;
 
@@ -14,15 +14,14 @@ use tokio::time::{Instant, sleep};
 use super::{ChangeError, Services};
 use crate::members::{called, in_short, unnamed};
 
-/// How long a host may take to say that it knows better, after it has joined the mesh.
+/// How long to wait for a host that has just joined the mesh to advertise its capabilities.
 const HEARING: Duration = Duration::from_secs(2);
-/// Pause between two looks.
 const AGAIN: Duration = Duration::from_millis(100);
-/// Releases that speak this version of the protocol know ranges of ports.
+/// The first protocol version whose releases support port ranges.
 const RANGES_SINCE: u8 = 4;
 
 impl Services {
-    /// Refuses a new range of ports, as long as hosts are up that would open its first port only.
+    /// Rejects a new port range while any running host would open only its first port.
     pub(super) async fn refuse_new_ranges(
         &self,
         before: &[PublishedPort],
@@ -40,7 +39,7 @@ impl Services {
         Ok(())
     }
 
-    /// The hosts that are up and don't know ranges of ports, in words; `None` if there are none.
+    /// Names the running hosts that do not support port ranges, if there are any.
     pub(crate) async fn hosts_without_ranges(&self) -> Result<Option<String>, Stopped> {
         let mut behind = self.db.versions().await?.behind;
         behind.retain(|(_, speaks)| *speaks < RANGES_SINCE);
@@ -55,8 +54,8 @@ impl Services {
         Ok((!members.is_empty()).then(|| in_short(members.iter().map(called))))
     }
 
-    /// Refuses a new port whose number another service publishes at other addresses, as long as there are hosts that
-    /// would lead it to that one.
+    /// Rejects a new port whose number another service publishes on different addresses, while any host would
+    /// forward it to that service.
     pub(super) async fn refuse_misled(
         &self,
         id: ServiceId,

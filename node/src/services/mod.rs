@@ -1,14 +1,14 @@
-//! The services of the cluster: creating, updating and removing them, and their backends.
+//! Manages the cluster's services and lists their backends.
 //!
-//! | module | what it owns |
+//! | Module | Purpose |
 //! | --- | --- |
-//! | `backends` | the backends of each service, here or elsewhere |
-//! | `change` | creating and updating: from a request to a row |
-//! | `earlier` | ports that hosts of earlier releases would lead to another service, or not open |
-//! | `vips` | virtual addresses, taken and given back |
+//! | `backends` | listing local and remote backends |
+//! | `change` | creating, updating and removing services |
+//! | `earlier` | rejecting ports that older releases would mishandle |
+//! | `vips` | allocating and releasing virtual IPs |
 //!
-//! A row has a random id for a key. Its virtual addresses are in use on every node for as long as the row says so;
-//! they are recorded nowhere else.
+//! Each service is one row, keyed by a random ID. The row is the only record of the service's virtual IPs,
+//! which every node treats as allocated for as long as the row lists them.
 
 mod backends;
 mod change;
@@ -30,12 +30,12 @@ pub(crate) use vips::VipError;
 
 use crate::{name_claims::NameClaims, networks::Networks, row_turns::RowTurns, scopes::Scopes};
 
-/// Topic of requests for names between nodes.
+/// The request topic for claiming service names.
 const NAMES: &str = "service-names";
-/// Topic of requests for turns at changing a service.
+/// The request topic for locking a service's row.
 const TURNS: &str = "service-turns";
 
-/// Why there are no services.
+/// An error from [`Services::start`].
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StartError {
     #[error(transparent)]
@@ -46,7 +46,7 @@ pub(crate) enum StartError {
     Stopped(#[from] Stopped),
 }
 
-/// The services as this host sees them. Clones share it.
+/// A cloneable handle for reading and changing services.
 #[derive(Clone, Debug)]
 pub(crate) struct Services {
     db: NetDb,
@@ -56,7 +56,7 @@ pub(crate) struct Services {
     turns: RowTurns,
     scopes: Scopes,
     shown: watch::Receiver<Arc<All>>,
-    /// Held while a request of this host reads, changes and writes a row.
+    /// Serialises this host's read-modify-write operations on service rows.
     changing: Arc<Mutex<()>>,
 }
 
@@ -83,12 +83,12 @@ impl Services {
         self.shown.borrow().clone()
     }
 
-    /// The same, now and whenever they change.
+    /// Subscribes to the snapshot of all services.
     pub(crate) fn watch(&self) -> watch::Receiver<Arc<All>> {
         self.shown.clone()
     }
 
-    /// A service by its name, its id, or the start of that.
+    /// Finds a service by name, ID or ID prefix.
     pub(crate) fn find(&self, text: &str) -> Result<(ServiceId, Listed), FindError> {
         let all = self.all();
         let id = all.find(text)?;
@@ -97,7 +97,7 @@ impl Services {
     }
 }
 
-/// The service that has a name, in any case.
+/// Returns the ID of the service with this name, ignoring case.
 fn holder(all: &All, name: &Name) -> Option<[u8; 16]> {
     all.named(name).or_else(|| all.called_like(name).next()).map(|(id, _)| id.0)
 }

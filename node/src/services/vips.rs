@@ -1,4 +1,5 @@
-//! Virtual addresses: one for each IP version of a service's network, from the same allocator as those of endpoints.
+//! Allocates a service's virtual IPs, one for each IP version of its network, from the same allocator as
+//! endpoint addresses.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -16,10 +17,10 @@ use tokio::time::timeout;
 use super::Services;
 use crate::{ipam::TakeError, members, networks::What, scopes::VisitError};
 
-/// How long a write may take to show in the table.
+/// How long to wait for a written row to appear in the snapshot.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Why a service has no virtual address.
+/// An error from allocating a virtual IP.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum VipError {
     #[error("address {0} is not in any of the network's subnets")]
@@ -39,12 +40,12 @@ pub(crate) enum VipError {
     Stopped(#[from] Stopped),
 }
 
-/// Addresses that are reserved for a service until its row names them.
+/// Addresses that are reserved for a service until its row lists them.
 #[derive(Debug, Default)]
 pub(super) struct Taken(Vec<(SpaceId, u128)>);
 
 impl Services {
-    /// The virtual addresses that services have lost to older ones.
+    /// Returns the virtual IPs that conflict with an older service.
     pub(crate) fn lost_vips(&self) -> Vec<(ServiceId, IpAddr)> {
         let all = self.all();
         let conflicts = all.iter().flat_map(|(id, it)| it.conflicts.iter().map(move |c| (id, c)));
@@ -55,7 +56,8 @@ impl Services {
         lost.collect()
     }
 
-    /// One address for each IP version of the network: the requested one, else the one from `before`, else any.
+    /// Chooses an address for each IP version of the network: from `named` if possible, then from `before`,
+    /// and otherwise any free address.
     pub(super) async fn take_vips(
         &self,
         (network, record): (NetworkId, &NetworkRecord),
@@ -95,14 +97,14 @@ impl Services {
                 }
                 Ok::<(), VipError>(())
             };
-            // Addresses in ranges that came from a lost node are known to be in use by the rows of endpoints alone.
+            // Only the endpoint rows show which addresses are in use in ranges inherited from a lost node.
             self.scopes.visit(network, take).await??;
         }
         vips.sort_unstable();
         Ok(vips)
     }
 
-    /// An address of one IP version, from the first subnet that has a free one; `None` if there is no such subnet.
+    /// Allocates from the first subnet with a free address. Returns `None` if no subnet has this IP version.
     async fn take_of_family(
         &self,
         (network, record): (NetworkId, &NetworkRecord),
@@ -143,7 +145,7 @@ impl Services {
         refused.map_or(Ok(None), Err)
     }
 
-    /// The endpoint, service or host that has a requested address, in words for people.
+    /// Builds a message that names the endpoint, service or host that holds a requested address.
     pub(crate) async fn who_has(
         &self,
         network: NetworkId,
@@ -176,7 +178,7 @@ impl Services {
         Ok(Some(format!("{address} is in use by {by}")))
     }
 
-    /// Ends the reservation: by now the row names the addresses, or there is no service.
+    /// Releases the reservations, after the row has been written or the operation has failed.
     pub(super) async fn release(&self, taken: Taken) -> Result<(), Stopped> {
         for (space, number) in taken.0 {
             self.networks.ipam().release(space, number).await?;
@@ -184,8 +186,8 @@ impl Services {
         Ok(())
     }
 
-    /// Ends the reservation once the written row shows here. If it does not show in time, the addresses stay reserved
-    /// until the next start.
+    /// Releases the reservations once the written row is in the snapshot. On timeout, the addresses stay
+    /// reserved until the next start.
     pub(super) async fn settle(
         &self,
         id: ServiceId,

@@ -1,4 +1,4 @@
-//! This host as WireGuard sees it: its settings, its uplinks, and what keeps it from having a link.
+//! Reads this host's WireGuard settings and uplinks, and checks whether the host can create the interface.
 
 use std::{
     io,
@@ -27,7 +27,8 @@ const FAR: [IpAddr; 2] = [
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
 ];
 
-/// Why a host can't have a link. Other hosts show it, so it has no text of its own.
+/// The reason why a host cannot create the WireGuard interface. Other hosts display it, so it carries no
+/// free-form text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub(crate) enum Obstacle {
     #[error(
@@ -59,7 +60,7 @@ pub(crate) enum Obstacle {
 }
 
 impl Obstacle {
-    /// What an error of the kernel means for a link with this port.
+    /// Classifies a kernel error from setting up the interface on `port`.
     pub(super) fn of(error: &io::Error, port: u16) -> Self {
         match error.kind() {
             io::ErrorKind::Unsupported => Self::Kernel,
@@ -74,22 +75,22 @@ impl Obstacle {
 #[derive(Debug)]
 pub(crate) struct Host {
     pub(super) listen: SocketAddr,
-    /// What the host advertises outside of WireGuard.
+    /// The address that the host advertises when WireGuard is off.
     pub(super) advertise: Option<SocketAddr>,
     pub(super) port: Option<u16>,
-    /// The MTU of the link, if it is set.
+    /// The configured MTU of the WireGuard interface, if any.
     pub(super) mtu: Option<u32>,
     pub(super) options: Options,
     name: Option<String>,
     forwards: bool,
 }
 
-/// The host's way out.
+/// The host's connection to the underlying network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Uplink {
-    /// The addresses at which others may reach it.
+    /// The local addresses at which other hosts may reach this host.
     local: Vec<IpAddr>,
-    /// The MTU of the WireGuard link over it, in bytes.
+    /// The MTU of the WireGuard interface over this uplink, in bytes.
     pub(super) mtu: u32,
     is_public: bool,
     is_filtered: bool,
@@ -113,7 +114,7 @@ impl From<&Settings> for Host {
 }
 
 impl Host {
-    /// Checks whether the host can have a link, and changes nothing. Blocks.
+    /// Checks whether the interface can be created, without changing anything. Blocks the thread.
     pub(crate) fn check(&self) -> Result<(), Obstacle> {
         self.check_listen()?;
         let addresses = host_nets().map(|nets| nets.addresses).unwrap_or_default();
@@ -133,14 +134,14 @@ impl Host {
         if anywhere.iter().any(is_taken) { Err(Obstacle::Port(port)) } else { Ok(()) }
     }
 
-    /// Checks that gossip is heard at the cluster address.
+    /// Checks that the gossip socket will receive packets sent to the address inside the tunnel.
     pub(super) fn check_listen(&self) -> Result<(), Obstacle> {
         let is_everywhere = self.listen.ip().is_unspecified() && self.listen.port() != 0;
         is_everywhere.then_some(()).ok_or(Obstacle::Listen(self.listen))
     }
 
-    /// Reads the uplink: the address `outside` if the host has it, and the default routes, or all links of a host without
-    /// one. Blocks.
+    /// Derives the uplink from the address in `outside` and the default routes, or from all interfaces if
+    /// there is no default route. Blocks the thread.
     pub(super) fn uplink(&self, outside: Outside) -> Uplink {
         let seen = uplinks(&FAR).ok();
         let routes = seen
@@ -162,13 +163,13 @@ impl Host {
             local.extend(Some(at).filter(|at| !local.contains(at)));
         }
         local.truncate(MAX_LOCAL);
-        // Most hosts with a public address of IPv6 are behind a firewall.
+        // Most hosts with a public IPv6 address are behind a firewall.
         let has_public = local.iter().any(|at| at.is_ipv4() && is_public(*at));
         let is_public = has_public || outside.is_dialable(&local) || self.name.is_some();
         Uplink { local, mtu: self.mtu.unwrap_or(mtu.max(MIN_MTU)), is_public, is_filtered: false }
     }
 
-    /// Enters the settings and the uplink into the host's announcement.
+    /// Copies the settings and uplink properties into the host's announcement.
     pub(super) fn describe(&self, uplink: &Uplink, own: &mut Announcement) {
         (own.is_public, own.is_filtered) = (uplink.is_public, uplink.is_filtered);
         (own.gossip_port, own.mtu) = (self.listen.port(), uplink.mtu);
@@ -179,7 +180,8 @@ impl Host {
 }
 
 impl Uplink {
-    /// Finds out whether a firewall drops what a public host would relay. The link has to exist. Blocks.
+    /// On a public host, tests whether a firewall drops relayed traffic. The interface must exist. Blocks the
+    /// thread.
     pub(super) fn with_relay_tested(self) -> Self {
         let tests =
             if self.is_public { ForwardingTests::of_relay() } else { ForwardingTests::default() };

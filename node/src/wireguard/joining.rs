@@ -1,7 +1,8 @@
-//! What a joiner and a member tell each other by TCP, before the joiner is admitted.
+//! Exchanges WireGuard announcements over TCP between a joining host and a member, before admission.
 //!
-//! The joiner asks for the announcements, checks that it can have a link, and hands in its own. So a host that can't is
-//! never admitted, and one that is admitted is a peer of the others before it starts.
+//! The joiner fetches the members' announcements, checks that it can create the interface, and submits its
+//! own announcement. A host that cannot use WireGuard is therefore never admitted, and an admitted host is
+//! already a peer when it starts.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -27,19 +28,19 @@ use crate::{
     settings::Endpoint,
 };
 
-/// The most announcements in an answer, those of public hosts first. The joiner learns of the rest by gossip.
+/// Maximum number of announcements in a response, public hosts first. The joiner receives the rest by gossip.
 const MAX_ROWS: usize = 256;
-/// The most host names that a host remembers.
+/// Maximum number of stored host names.
 const MAX_NAMES: usize = 16;
-/// How long further members may take to say who they are.
+/// Timeout for identifying the member behind each join address.
 const PATIENCE: Duration = Duration::from_secs(3);
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Question {
-    /// Answered with [`Greeting`].
+    /// Requests a [`Greeting`].
     Hello,
-    /// Answered with a text if it is refused, else with null.
+    /// Submits the joiner's announcement. The response is an error message, or null on success.
     Announce {
         row: Row,
         /// The address at which the joiner has reached the member.
@@ -54,7 +55,7 @@ struct Greeting {
     rows: Option<Vec<Row>>,
 }
 
-/// Answers joiners until the node stops.
+/// Serves requests from joining hosts until the node stops.
 pub(super) async fn serve(wireguard: WireGuard, mut joiners: JoinerQuestions) {
     while let Some(question) = joiners.next().await {
         let answer = match serde_json::from_slice(question.body()) {
@@ -80,7 +81,7 @@ fn greeting(wireguard: &WireGuard) -> Greeting {
         known.directory.iter().filter(|(node, _)| known.members.contains_key(node)).collect();
     hosts.sort_by_key(|(node, host)| (*node != wireguard.db.id(), !host.is_public, host.since));
     let rows = hosts.iter().filter_map(|(node, _)| known.directory.row(*node).cloned().map(Row));
-    // Half way in or out, the joiner begins outside and follows.
+    // During a switch, the joiner starts without WireGuard and then follows the cluster.
     let is_on = wireguard.is_on() && wireguard.shown().own.stage == Stage::On;
     Greeting { node: wireguard.db.id(), rows: is_on.then(|| rows.take(MAX_ROWS).collect()) }
 }
@@ -103,7 +104,7 @@ async fn announce(
     written.map(drop).map_err(|error| error.to_string())
 }
 
-/// Prepares a join. Returns the addresses to join at, and what to store if the cluster has WireGuard.
+/// Prepares a join. Returns the addresses to try, and the state to store if the cluster uses WireGuard.
 pub(crate) async fn prepare(
     joiner: &Joiner,
     host: Host,
@@ -111,7 +112,7 @@ pub(crate) async fn prepare(
 ) -> Result<(Vec<SocketAddr>, Option<Stored>), Failure> {
     let mut addresses: Vec<SocketAddr> = given.iter().flat_map(|(_, of)| of).copied().collect();
     let (place, greeting) = first_greeting(joiner, &addresses).await?;
-    // Those before it don't answer.
+    // Move the addresses that did not respond to the end.
     addresses.rotate_left(place);
     let (Some(Greeting { rows: Some(rows), .. }), Some(member)) =
         (greeting, addresses.first().copied())
@@ -172,8 +173,8 @@ pub(crate) async fn prepare(
 }
 
 impl WireGuard {
-    /// Exchanges announcements with members that this host has lost, and uses their given addresses as endpoints from now on.
-    /// Does nothing in a cluster without WireGuard.
+    /// Exchanges announcements with members that this host has lost contact with, and uses the specified
+    /// addresses as their endpoints. Does nothing in a cluster without WireGuard.
     pub(crate) async fn rejoin(&self, rejoiner: &Rejoiner, given: &[Given]) {
         for (text, addresses) in given {
             let Some((host, _)) = Endpoint::split(text) else { continue };
@@ -190,7 +191,7 @@ impl WireGuard {
         }
     }
 
-    /// Returns the member at an address, if it is inside of WireGuard.
+    /// Exchanges announcements with the member at an address. Returns its ID if it uses WireGuard.
     async fn exchange(&self, rejoiner: &Rejoiner, member: SocketAddr) -> Option<NodeId> {
         let ask = async |question: Question| {
             rejoiner.ask(member, &serde_json::to_vec(&question).ok()?).await.ok().flatten()
@@ -205,14 +206,15 @@ impl WireGuard {
             }
         }
         if let Some(row) = known.own_row.clone() {
-            // The member has this row already, unless it is the one that is out of date.
+            // The member already has this row, unless the member's own state is out of date.
             let _ = ask(Question::Announce { row: Row(row), dialled: member.ip() }).await;
         }
         Some(node)
     }
 }
 
-/// The place of the first member that answers, and its greeting unless it runs an older release.
+/// Returns the index of the first address that responds, and the greeting unless that member runs an older
+/// release.
 async fn first_greeting(
     joiner: &Joiner,
     addresses: &[SocketAddr],

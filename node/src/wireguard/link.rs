@@ -1,4 +1,5 @@
-//! The link in the kernel and the socket for messages, for a task: calls that block run on other threads.
+//! Async access to the WireGuard interface and to the UDP socket for path messages. Kernel calls run on the
+//! blocking thread pool.
 
 use std::{
     collections::BTreeMap,
@@ -14,19 +15,19 @@ use tokio::{net::UdpSocket, task::spawn_blocking};
 use super::host::Obstacle;
 use crate::kernel::{LinkSetup, SentCounter, WireGuardLink};
 
-/// Room for a message.
+/// Maximum size of a path message in bytes.
 const MAX_MESSAGE: usize = 256;
-/// Room for messages that wait, in bytes: a relay gets some from every host at once.
+/// The socket's receive buffer size in bytes. A relay receives bursts from all hosts simultaneously.
 const QUEUE: usize = 1 << 20;
 
-/// The sockets to the kernel.
+/// Netlink sockets, opened on first use.
 #[derive(Default)]
 struct Handles {
     link: Option<WireGuardLink>,
     counter: Option<SentCounter>,
 }
 
-/// The link, which may not exist yet.
+/// A handle to the WireGuard interface, which may not exist yet.
 #[derive(Default)]
 pub(super) struct Link {
     handles: Arc<Mutex<Handles>>,
@@ -34,7 +35,7 @@ pub(super) struct Link {
     socket: Option<(UdpSocket, (u32, Addresses))>,
 }
 
-/// Removes the link, if there is one. Blocks.
+/// Removes the link, if there is one. Blocks the thread.
 pub(crate) fn remove() -> io::Result<()> {
     match exists().then(WireGuardLink::open) {
         Some(Err(error)) if error.kind() == io::ErrorKind::Unsupported => Ok(()),
@@ -43,13 +44,13 @@ pub(crate) fn remove() -> io::Result<()> {
     }
 }
 
-/// Whether a link has the name. Asking WireGuard would load its module on every host.
+/// Checks for the interface by name, because a WireGuard query would load the kernel module on every host.
 fn exists() -> bool {
     nix::net::if_::if_nametoindex(LINK).is_ok()
 }
 
 impl Link {
-    /// Creates the link, or mends what differs.
+    /// Creates the interface, or corrects its configuration.
     pub(super) async fn set_up(&mut self, setup: LinkSetup) -> Result<(), Obstacle> {
         let index = self.on_link(move |link| link.set_up(&setup)).await;
         let bound = (index.map_err(|error| Obstacle::of(&error, setup.port))?, setup.addresses);
@@ -70,18 +71,18 @@ impl Link {
         exists() && self.on_link(look).await.is_ok_and(|public| public == Some(key))
     }
 
-    /// Removes the link.
+    /// Closes the sockets and removes the interface.
     pub(super) async fn remove(&mut self) -> io::Result<()> {
         *self = Self::default();
         spawn_blocking(remove).await?
     }
 
-    /// The peers; `None` if the link is gone.
+    /// Reads the peers from the kernel. Returns `None` if the interface is gone.
     pub(super) async fn look(&self) -> io::Result<Option<Device>> {
         self.on_link(|link| Ok(link.look()?.map(|seen| seen.device))).await
     }
 
-    /// Applies the changes. The next look shows those that failed.
+    /// Attempts all changes. The next read of the peers reveals any that failed.
     pub(super) async fn apply(&self, changes: Vec<DeviceChange>) -> io::Result<()> {
         let apply = move |link: &mut WireGuardLink| {
             changes.iter().map(|change| link.apply(change)).fold(Ok(()), Result::and)
@@ -93,16 +94,16 @@ impl Link {
     pub(super) async fn sent(&self) -> Option<BTreeMap<Ipv4Addr, u64>> {
         let read = |handles: &mut Handles| {
             let mut counter = handles.counter.take().map_or_else(SentCounter::start, Ok)?;
-            // After an error the table is made anew.
+            // After an error, the next call recreates the counter table.
             counter.read().inspect(|_| handles.counter = Some(counter))
         };
         self.blocking(read).await.ok()
     }
 
-    /// Sends a message, or loses it.
+    /// Sends a message on a best-effort basis.
     pub(super) fn send(&self, to: Ipv4Addr, message: &[u8]) {
         if let Some((socket, _)) = &self.socket {
-            // It fails while the peer has no endpoint.
+            // Sending fails while the peer has no endpoint.
             let _ = SockRef::from(socket)
                 .send_to(message, &SocketAddr::from((to, MESSAGE_PORT)).into());
         }
@@ -113,7 +114,7 @@ impl Link {
         let Some((socket, _)) = &self.socket else { return future::pending().await };
         let mut buffer = [0; MAX_MESSAGE];
         loop {
-            // From another port it is a user's of that host.
+            // Datagrams from other ports come from users of the remote host, not from netnode.
             if let Ok((length, from)) = socket.recv_from(&mut buffer).await
                 && let (IpAddr::V4(at), MESSAGE_PORT) = (from.ip(), from.port())
             {
@@ -128,7 +129,7 @@ impl Link {
     ) -> io::Result<T> {
         self.blocking(|handles| {
             let mut link = handles.link.take().map_or_else(WireGuardLink::open, Ok)?;
-            // After an error the sockets are opened anew: the module may have been loaded again.
+            // Reopen the sockets after an error, because the kernel module may have been reloaded.
             call(&mut link).inspect(|_| handles.link = Some(link))
         })
         .await
@@ -148,7 +149,7 @@ fn bind(at: Ipv4Addr) -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
     socket.bind_device(Some(LINK.as_bytes()))?;
     socket.set_nonblocking(true)?;
-    // With less room, some messages have to be repeated.
+    // A smaller buffer only causes some retransmissions.
     let _ = nix::sys::socket::setsockopt(&socket, nix::sys::socket::sockopt::RcvBufForce, &QUEUE);
     socket.bind(&SocketAddr::from((at, MESSAGE_PORT)).into())?;
     UdpSocket::from_std(socket.into())

@@ -1,21 +1,22 @@
-//! The WireGuard link of this host. `netnode_plan::wireguard` decides the ways; these tasks watch, and carry it out.
+//! Manages this host's WireGuard interface. `netnode_plan::wireguard` chooses the paths, and the tasks in
+//! this module supply its inputs and apply its outputs.
 //!
-//! | module | what it owns |
+//! | Module | Purpose |
 //! | --- | --- |
-//! | `store` | what is kept on disk |
-//! | `host` | the settings and uplinks of this host, and what keeps it from having a link |
-//! | `rows` | the announcements and members of the cluster |
-//! | `names` | host names of other members, and their addresses |
-//! | `link` | the link in the kernel, and the socket for messages |
-//! | `probes` | the sockets that probe other hosts' routers |
-//! | `ways` | the task that finds the ways |
-//! | `publish` | this host's announcement, in the table and on disk |
-//! | `stages` | the steps into WireGuard and back |
-//! | `switch` | the checks before a cluster is switched |
-//! | `joining` | what a joiner and a member tell each other |
+//! | `store` | persistent state |
+//! | `host` | this host's settings, uplinks and prerequisites |
+//! | `rows` | the cluster's announcements and members |
+//! | `names` | resolving the host names of other members |
+//! | `link` | the kernel interface and the socket for path messages |
+//! | `probes` | probing other hosts' routers |
+//! | `ways` | the task that maintains the paths |
+//! | `publish` | writing this host's announcement to the table and to disk |
+//! | `stages` | the staged transition to and from WireGuard |
+//! | `switch` | the checks before the cluster is switched |
+//! | `joining` | exchanging announcements during a join |
 //!
-//! The ways must never wait for the disk or a resolver: each of these has a task of its own. In a cluster without
-//! WireGuard all tasks sleep.
+//! Path selection must never wait for the disk or a resolver, so each has its own task. In a cluster without
+//! WireGuard, all tasks are idle.
 
 mod host;
 pub(crate) mod joining;
@@ -52,7 +53,7 @@ use crate::{
     settings::{Endpoint, Resolved, Settings},
 };
 
-/// The handle of these tasks. They end with the node.
+/// A handle to the WireGuard tasks, which run until the node stops.
 #[derive(Clone)]
 pub(crate) struct WireGuard {
     db: NetDb,
@@ -61,19 +62,19 @@ pub(crate) struct WireGuard {
     known: watch::Receiver<Arc<ClusterView>>,
     shown: watch::Receiver<Arc<Shown>>,
     outside: watch::Sender<Outside>,
-    /// What `netnode join` was given.
+    /// The host names and addresses that were passed to `netnode join`.
     names: watch::Sender<Vec<Remembered>>,
-    /// The further addresses that this host advertises.
+    /// The additional addresses that this host advertises.
     pub(crate) further: watch::Receiver<Vec<IpAddr>>,
-    /// Another running host announces with this node's keys.
     is_copied: watch::Receiver<bool>,
 }
 
-/// The configuration of the node, with the address that it has to advertise from its first packet on.
+/// Builds the node's configuration. With WireGuard on, the node must advertise its tunnel address from the
+/// first packet.
 pub(crate) fn node_config(resolved: &Resolved) -> Result<netdb::Config, Failure> {
     let settings = &resolved.settings;
     let mut config = settings.to_node_config();
-    // Opening the node says better what is wrong with its directory.
+    // Opening the node will report a problem with the state directory more precisely.
     let Ok(Some(node)) = NetDb::stored_id(&settings.state_dir) else { return Ok(config) };
     let stored = load(&settings.state_dir)?;
     if stored.stage == Stage::On {
@@ -85,7 +86,8 @@ pub(crate) fn node_config(resolved: &Resolved) -> Result<netdb::Config, Failure>
     Ok(config)
 }
 
-/// Where a host inside of WireGuard listens. Hosts join from outside, and one of the two may have IPv6 only.
+/// Returns the listen address for a WireGuard host. The default is dual-stack, because hosts join from
+/// outside the tunnel and either side may be IPv6-only.
 pub(crate) fn listen_address(resolved: &Resolved) -> SocketAddr {
     let listen = resolved.settings.listen;
     if resolved.is_set("listen") || UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).is_err() {
@@ -101,9 +103,9 @@ fn load(state_dir: &Path) -> Result<Stored, Failure> {
 }
 
 impl WireGuard {
-    /// Starts the tasks. A host that had the link gets it again before this returns, if it can.
+    /// Spawns the tasks. If WireGuard was active, tries to restore the interface before returning.
     pub(crate) async fn start(db: &NetDb, settings: &Settings) -> Result<Self, Failure> {
-        // First: a joiner that gets no answer takes the cluster for one without WireGuard.
+        // Register first, because a joiner that gets no response assumes that the cluster has no WireGuard.
         let joiners = db.serve_joiners().await.map_err(Failure::new)?;
         let checks = db.serve(switch::TOPIC).await.map_err(Failure::new)?;
         let mut stored = load(&settings.state_dir)?;
@@ -114,7 +116,7 @@ impl WireGuard {
             cluster.map_err(Failure::new)?.table(TABLE, Lifetime::Cluster).map_err(Failure::new)?;
         let known = rows::start(db, &table, &stored).await?;
         if let Some(own) = known.borrow().directory.get(db.id()).filter(|_| stored.serial == 0) {
-            // The file is lost.
+            // The state file was lost, so recover from this host's published announcement.
             (stored.since, stored.draw) = (own.since, own.draw);
         }
         let (want, wanted) = watch::channel(stored.stage);
@@ -123,7 +125,7 @@ impl WireGuard {
             && stored.outside.was_dialled
             && stored.outside.dialled_on.is_none()
         {
-            // An earlier release has written the file.
+            // An older release wrote the file.
             stored.outside.note_dialled(&own.local);
         }
         let (outside, seen) = watch::channel(stored.outside);
@@ -148,7 +150,7 @@ impl WireGuard {
         Ok(this)
     }
 
-    /// This host's link and ways.
+    /// Returns the current status of this host's interface and paths.
     pub(crate) fn shown(&self) -> Arc<Shown> {
         Arc::clone(&self.shown.borrow())
     }
@@ -158,7 +160,7 @@ impl WireGuard {
         Arc::clone(&self.known.borrow())
     }
 
-    /// Whether the cluster is to be inside of WireGuard.
+    /// Whether the cluster is configured to use WireGuard.
     pub(crate) fn is_on(&self) -> bool {
         self.known().switch.unwrap_or_else(|| self.shown().own.stage >= Stage::Both)
     }
@@ -168,7 +170,7 @@ impl WireGuard {
         *self.is_copied.borrow()
     }
 
-    /// Where a new host reaches a member, if this one is inside of WireGuard: here, or at a public one.
+    /// If WireGuard is on, returns the address at which a new host can join: this host's or a public relay's.
     pub(crate) fn join_address(&self) -> Option<String> {
         let (shown, known) = (self.shown(), self.known());
         let own = Some(&shown.own).filter(|own| own.stage == Stage::On)?;
@@ -185,7 +187,7 @@ impl WireGuard {
         Some(if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") })
     }
 
-    /// What a node announces, this one included.
+    /// Returns the announcement of a node, which may be this node.
     pub(crate) fn announcement(&self, node: NodeId) -> Option<Announcement> {
         if node == self.db.id() {
             return Some(self.shown().own.clone());

@@ -1,4 +1,5 @@
-//! Looks up the host names of members while there is no direct way to them: with dynamic DNS their addresses change.
+//! Periodically resolves the host names of members that have no direct path, because dynamic DNS may have
+//! changed their addresses.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,19 +20,18 @@ use tokio::{
 use super::{WireGuard, store::Remembered};
 use crate::settings::Endpoint;
 
-/// The time between two looks at the ways.
+/// Interval between checks of the paths.
 const PERIOD: Duration = Duration::from_secs(1);
-/// The time between two lookups of a name while no public host is reached, and otherwise.
+/// The lookup interval for a name: short while no public host is reachable, and long otherwise.
 const EAGER: Duration = Duration::from_secs(3);
 const CALM: Duration = Duration::from_secs(30);
-/// The longest wait for a resolver.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// The most lookups at a time.
+/// Maximum number of concurrent lookups.
 const AT_ONCE: usize = 8;
-/// The most addresses that are taken of one name.
+/// Maximum number of addresses used per name.
 const MAX_ADDRESSES: usize = 3;
 
-/// What the names of each member lead to.
+/// The addresses that each member's names resolve to.
 pub(super) type Named = Arc<BTreeMap<NodeId, Vec<SocketAddr>>>;
 
 /// A name of a member.
@@ -42,9 +42,9 @@ struct Name {
     is_reached: bool,
 }
 
-/// Works until the node stops.
+/// Resolves names until the node stops.
 pub(super) async fn run(mut wireguard: WireGuard, tell: watch::Sender<Named>) {
-    // When each name was asked for, and its last answer: a resolver that fails takes nothing away.
+    // Each name's last lookup time and addresses. A failed lookup keeps the previous addresses.
     let mut found: BTreeMap<String, (Instant, Vec<IpAddr>)> = BTreeMap::new();
     while wireguard.shown.wait_for(|shown| shown.own.stage > Stage::Off).await.is_ok() {
         let names = names(&wireguard, &wireguard.names.borrow());
@@ -76,7 +76,7 @@ fn names(wireguard: &WireGuard, remembered: &[Remembered]) -> Vec<Name> {
     let mut names = Vec::new();
     for (node, way) in &shown.ways {
         let Some(other) = known.directory.get(*node) else { continue };
-        // One that didn't answer at the join, or whose node is gone, may be of any public member.
+        // A name that did not respond during the join, or whose node is gone, may refer to any public member.
         let is_its =
             |name: &&Remembered| match name.node.filter(|of| known.members.contains_key(of)) {
                 Some(of) => of == *node,
@@ -98,7 +98,7 @@ async fn look_up(host: String) -> (String, Option<Vec<IpAddr>>) {
     let answer = timeout(PATIENCE, lookup_host((host.as_str(), 0))).await.ok().and_then(Result::ok);
     let mut addresses: Option<Vec<IpAddr>> = answer.map(|all| all.map(|at| at.ip()).collect());
     if let Some(addresses) = &mut addresses {
-        // A resolver's order changes, and that is no news.
+        // Sort, so that a reordered response does not count as a change.
         addresses.sort_unstable();
         addresses.dedup();
         addresses.truncate(MAX_ADDRESSES);

@@ -1,4 +1,5 @@
-//! Probes of other hosts' routers: one datagram from a new port, which a router may answer with "port unreachable".
+//! Probes another host's router by sending one datagram from a new port, which may trigger an ICMP "port
+//! unreachable" error.
 
 use std::{
     io,
@@ -8,20 +9,20 @@ use std::{
 
 use tokio::time::Instant;
 
-/// How long a socket waits for the answer.
+/// How long a probe waits for the ICMP error.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The probes that wait. Only a few hosts are dialled at a time, so there are few.
+/// The outstanding probes. The list stays short because only a few hosts are dialled at a time.
 #[derive(Default)]
 pub(super) struct Probes(Vec<(SocketAddr, UdpSocket, Instant)>);
 
 impl Probes {
-    /// Sends a probe. One that can't be sent gets no answer.
+    /// Sends a probe. A send error is treated as no response.
     pub(super) fn send(&mut self, to: SocketAddr) {
         self.0.extend(open(to).ok().map(|socket| (to, socket, Instant::now())));
     }
 
-    /// The destinations that have answered since the last call.
+    /// Returns the destinations that have reported "port unreachable" since the last call.
     pub(super) fn refused(&mut self) -> Vec<SocketAddr> {
         let is_refused = |socket: &UdpSocket| matches!(socket.take_error(), Ok(Some(error)) if error.kind() == io::ErrorKind::ConnectionRefused);
         let refused = self.0.extract_if(.., |(_, socket, _)| is_refused(socket));

@@ -1,4 +1,5 @@
-//! Publishes this host's announcement whenever it changes or its row does, and keeps the file up to date.
+//! Publishes this host's announcement when it changes or its row is overwritten, and keeps the state file up
+//! to date.
 
 use std::{
     sync::Arc,
@@ -17,17 +18,18 @@ use super::{
     store::{Row, Store, Stored},
 };
 
-/// The least time between two writes if only the row has changed: a member that keeps breaking it causes no storm.
+/// Minimum interval between repairs of the row, so that a member that keeps overwriting it cannot cause a
+/// write storm.
 const REPAIR: Duration = Duration::from_secs(2);
-/// The same of the file, if only announcements of others have changed.
+/// Minimum interval between file writes if only other hosts' announcements have changed.
 const SAVING: Duration = Duration::from_secs(30);
-/// A write takes effect at once, and then waits for the disk: that is not waited for any longer.
+/// How long to wait for a write to become durable. The write itself takes effect immediately.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// After so many announcements within a minute that this process didn't make, a copy of the node runs. A host that was
-/// restored from a backup finds one.
+/// This many announcements for this node from another process within a minute indicate a duplicate node. A
+/// host restored from a backup sees only one.
 const RIVALS: usize = 3;
 
-/// Works until the node stops.
+/// Publishes and saves changes until the node stops.
 pub(super) async fn run(
     wireguard: WireGuard,
     keys: Arc<Keys>,

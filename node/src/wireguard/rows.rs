@@ -1,4 +1,5 @@
-//! Follows the table `wireguard` and the members of the cluster.
+//! Watches the `wireguard` table and the member list, and publishes a combined view for the other WireGuard
+//! tasks.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -13,27 +14,28 @@ use tokio::{
 use super::store::Stored;
 use crate::Failure;
 
-/// The time between two looks at the members while a row is of a node that is none: an admission causes no event.
+/// The member poll interval while a row belongs to a non-member. Polling is needed because an admission
+/// causes no event.
 const AGAIN: Duration = Duration::from_millis(500);
-/// The same otherwise.
+/// The normal member poll interval.
 const PERIOD: Duration = Duration::from_secs(30);
-/// For so long a row may be ahead of its admission.
+/// How long a node's row may precede its admission.
 const AHEAD: Duration = Duration::from_mins(1);
-/// After so long the row of a node that is no member is deleted.
+/// The time after which a non-member's row is deleted.
 const STALE: Duration = Duration::from_mins(10);
-/// News that come together cause one look.
+/// Changes within this time are handled as one batch.
 const DEBOUNCE: Duration = Duration::from_millis(20);
 
-/// What the cluster says.
+/// A snapshot of the cluster's WireGuard state.
 #[derive(Clone, Debug)]
 pub(super) struct ClusterView {
     /// The announcements, this node's included.
     pub(super) directory: Directory,
-    /// The admitted nodes, while there are announcements.
+    /// The admitted nodes. Updated only while there are announcements.
     pub(super) members: BTreeMap<NodeId, MemberState>,
-    /// What the row of the switch says.
+    /// Whether WireGuard is switched on, or `None` if the switch row does not exist.
     pub(super) switch: Option<bool>,
-    /// What stands in this node's row.
+    /// The current value of this node's row.
     pub(super) own_row: Option<Arc<[u8]>>,
 }
 
@@ -41,11 +43,11 @@ struct Follower {
     db: NetDb,
     table: Table,
     known: ClusterView,
-    /// Since when nodes have a row and are no members.
+    /// The non-members that have a row, each with the time when it was first seen.
     strangers: BTreeMap<NodeId, Instant>,
 }
 
-/// Starts the task. What it returns has all rows that this node holds.
+/// Spawns the task. The initial view already contains all locally stored rows.
 pub(super) async fn start(
     db: &NetDb,
     table: &Table,
@@ -53,7 +55,7 @@ pub(super) async fn start(
 ) -> Result<watch::Receiver<Arc<ClusterView>>, Failure> {
     let mut directory = Directory::new(db.cluster());
     for row in &stored.rows {
-        // One of another cluster, in a file that was copied here, is of no use.
+        // Ignore announcements from another cluster, which a copied file may contain.
         let _ = directory.insert(&row.0);
     }
     let known = ClusterView { directory, members: BTreeMap::new(), switch: None, own_row: None };
@@ -115,7 +117,7 @@ impl Follower {
         }
     }
 
-    /// Reads the members, and deletes the rows of nodes that are none.
+    /// Refreshes the member list, and deletes stale rows of non-members.
     async fn look(&mut self) -> Result<(), Stopped> {
         if !self.is_used() {
             return Ok(());
@@ -137,7 +139,7 @@ impl Follower {
             directory.remove(*node);
             if is_first {
                 let (table, key) = (self.table.clone(), node.0);
-                // It waits for the disk, and the row may be gone already.
+                // Delete in the background to avoid waiting for the disk. The row may already be gone.
                 tokio::spawn(async move { drop(table.delete(key).await) });
             }
         }

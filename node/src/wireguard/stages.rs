@@ -1,4 +1,5 @@
-//! Takes this host's steps into WireGuard and back, and advertises the addresses of each stage.
+//! Moves this host through the stages of enabling or disabling WireGuard, and advertises the addresses for
+//! each stage.
 
 use std::{
     iter, mem,
@@ -15,13 +16,13 @@ use tokio::{
 
 use super::WireGuard;
 
-/// The time between two looks while a step is ahead.
+/// The poll interval while a transition is pending.
 const PERIOD: Duration = Duration::from_millis(500);
-/// The least time at a stage with a link: the tunnels of all hosts have followed it by then.
+/// Minimum time in each stage that has an interface, so that the tunnels of all hosts can adapt.
 const DWELL: Duration = Duration::from_secs(3);
-/// The time between two searches for members outside of WireGuard.
+/// The time between two searches for members outside WireGuard.
 const SEARCH: Duration = Duration::from_secs(10);
-/// The most members that are searched for at a time.
+/// Maximum number of members contacted in one search.
 const MAX_SEARCHED: usize = 4;
 
 pub(super) struct Stages {
@@ -31,12 +32,12 @@ pub(super) struct Stages {
     /// The stage and addresses that are advertised.
     advertised: (Stage, Addresses),
     stepped: Instant,
-    /// When members were last searched for, and how many so far.
+    /// The time of the last search, and the round-robin position for the next search.
     searched: (Instant, usize),
 }
 
 impl Stages {
-    /// Advertises the further addresses of the stage that the host starts at.
+    /// Advertises the addresses for the host's initial stage.
     pub(super) async fn start(
         wireguard: &WireGuard,
         want: watch::Sender<Stage>,
@@ -56,11 +57,11 @@ impl Stages {
         Ok(stages)
     }
 
-    /// Works until the node stops.
+    /// Runs until the node stops.
     pub(super) async fn run(mut self) -> Option<()> {
         let known = self.wireguard.known();
         if self.advertised.0 == Stage::On && known.switch.is_none() && known.members.len() < 2 {
-            // The founder's row, for hosts that lose their file. All works without it.
+            // The first node writes the switch row. It is needed only by hosts that lose their state file.
             let _ = self.wireguard.table.upsert(SWITCH_KEY, [1]).await;
         }
         loop {
@@ -127,7 +128,7 @@ impl Stages {
         Ok(())
     }
 
-    /// Where the other members may listen outside of WireGuard.
+    /// Returns the addresses at which the other members may listen outside the tunnel.
     fn outside(&self) -> Vec<SocketAddr> {
         let (known, db) = (self.wireguard.known(), &self.wireguard.db);
         let others = known
@@ -141,8 +142,8 @@ impl Stages {
             .collect()
     }
 
-    /// Looks for members outside of WireGuard while none answers: this host may have been down when the cluster was
-    /// switched off. Returns whether it has to go on.
+    /// Searches for members outside the tunnel while none responds, because WireGuard may have been disabled
+    /// while this host was down. Returns whether to keep searching.
     async fn search(&mut self) -> Result<bool, Stopped> {
         let (known, db) = (self.wireguard.known(), &self.wireguard.db);
         let is_other_up = |(node, state): (&NodeId, &MemberState)| {
@@ -165,12 +166,12 @@ impl Stages {
 }
 
 impl WireGuard {
-    /// The members that this host's next step waits for.
+    /// Returns the members that block this host's next stage transition.
     pub(crate) async fn waits_for(&self) -> Result<Vec<MemberInfo>, Stopped> {
         let (known, own, is_on) = (self.known(), self.shown().own.stage, self.is_on());
         let (mut others, routes) = (self.db.members().await?, self.db.routes().await?);
         others.retain(|info| info.member.id != self.db.id() && info.state != MemberState::Left);
-        // A host that reaches nobody can't know how far the others are.
+        // An isolated host cannot know which stage the other hosts have reached.
         let is_alone = is_on && others.iter().all(|info| info.state == MemberState::Failed);
         others.retain(|info| {
             let announced = known.directory.get(info.member.id);

@@ -1,6 +1,8 @@
-//! What a host needs before it reaches any other: its stage and address, and where the others are.
+//! Persists the state that a host needs before it can reach any peer: its stage, its address and the peers'
+//! announcements.
 //!
-//! The table has the announcements, too. But a joiner has no table yet, and a member could delete the rows.
+//! The table also contains the announcements, but a joining host has no table yet, and a member could delete
+//! the rows.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -15,10 +17,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::state_file::{StateFile, StateFileError};
 
-/// The file in the state directory. A host that never had a link has none.
+/// The file in the state directory. It is absent on hosts that have never used WireGuard.
 pub(crate) const FILE: &str = "wireguard.json";
 
-/// The content of the file. Fields without a comment are those of this host's announcement.
+/// The contents of the file. Undocumented fields mirror this host's announcement.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Stored {
@@ -27,38 +29,40 @@ pub(crate) struct Stored {
     pub(super) since: u64,
     pub(super) draw: u8,
     pub(super) observed: Vec<SocketAddr>,
-    /// Its router has not kept the default port.
+    /// Whether the host uses its spare port, because its router did not preserve the default port.
     pub(super) has_spare_port: bool,
     pub(super) outside: Outside,
-    /// The smallest MTU of its relays, so that a restart doesn't change that of the link.
+    /// The smallest MTU among the host's relays, stored so that a restart does not change the interface's
+    /// MTU.
     pub(super) mtu: Option<u32>,
-    /// What `netnode join` was given.
+    /// The host names and addresses that were passed to `netnode join`.
     pub(super) names: Vec<Remembered>,
-    /// The announcements of the others.
+    /// The announcements of the other hosts.
     pub(super) rows: Vec<Row>,
 }
 
-/// What is known of this host's place outside of WireGuard, beside its routes.
+/// Facts about this host's reachability outside the tunnel that its routes do not show.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Outside {
-    /// The address by which it has talked to members, which need not be that of the default route.
+    /// The local address used to reach members, which may differ from the default route's source address.
     pub(super) address: Option<IpAddr>,
-    /// A joiner has reached it at a public address.
+    /// Whether a joining host has reached this host at a public address.
     pub(super) was_dialled: bool,
-    /// Its own address at that time. A router forwards to that address, and to no other.
+    /// This host's local address when it was reached. A router forwards only to that address.
     pub(super) dialled_on: Option<IpAddr>,
 }
 
 impl Outside {
-    /// Whether a host with these addresses is still where a joiner has reached it. Without any address it has not moved yet.
+    /// Whether the host still has the address on which a joiner reached it. A host with no addresses is
+    /// assumed not to have moved.
     pub(super) fn is_dialable(self, local: &[IpAddr]) -> bool {
         self.was_dialled && self.dialled_on.is_none_or(|at| local.is_empty() || local.contains(&at))
     }
 
-    /// Notes that a joiner has reached a host with these addresses.
+    /// Records that a joiner reached this host while it had the addresses `local`.
     pub(super) fn note_dialled(&mut self, local: &[IpAddr]) {
-        // IPv6 prefixes change while a host stays where it is.
+        // Prefer IPv4, because IPv6 prefixes change even when a host does not move.
         let own = local.iter().find(|at| at.is_ipv4()).or(local.first());
         (self.was_dialled, self.dialled_on) = (true, own.copied());
     }
@@ -68,7 +72,7 @@ impl Outside {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Remembered {
     pub(super) host: String,
-    /// `None` if it didn't answer at the join.
+    /// `None` if the member did not respond during the join.
     pub(super) node: Option<NodeId>,
 }
 
@@ -92,12 +96,12 @@ impl From<Row> for String {
 }
 
 impl Stored {
-    /// That of the first host of a cluster with WireGuard.
+    /// Returns the initial state for the first host of a WireGuard cluster.
     pub(crate) fn of_founder() -> Self {
         Self { stage: Stage::On, ..Self::default() }
     }
 
-    /// Writes the file, or removes that of an earlier cluster.
+    /// Writes the file, or removes a previous cluster's file if `stored` is `None`.
     pub(crate) fn prepare(stored: Option<&Self>, state_dir: &Path) -> std::io::Result<()> {
         match stored {
             Some(stored) => Store::new(state_dir).save(stored).map_err(std::io::Error::other),
@@ -105,7 +109,7 @@ impl Stored {
         }
     }
 
-    /// This host's announcement, before a look at the host.
+    /// Builds this host's initial announcement, without uplink information.
     pub(super) fn announcement(&self, keys: &Keys) -> Announcement {
         let mut own = keys.announcement(self.since, DEFAULT_PORT);
         (own.stage, own.draw) = (self.stage, self.draw);
@@ -114,7 +118,7 @@ impl Stored {
     }
 }
 
-/// The file.
+/// Loads and saves the WireGuard state file.
 #[derive(Debug)]
 pub(super) struct Store(StateFile);
 

@@ -1,5 +1,5 @@
-//! Switches the cluster into WireGuard or back, after checking that every host can follow. One row does it; each host
-//! then takes its own steps.
+//! Enables or disables WireGuard for the cluster, after checking that every host can follow. The switch is a
+//! single row, and each host then runs its own transition.
 
 use std::sync::Arc;
 
@@ -13,12 +13,13 @@ use crate::{
     rpc::{self, Reply},
 };
 
-/// The topic under which a host is asked whether it can have a link.
+/// The request topic for checking whether a host can create the WireGuard interface.
 pub(super) const TOPIC: &str = "wireguard-check";
-/// Hosts that are asked at a time.
+/// Maximum number of hosts queried concurrently.
 const AT_ONCE: usize = 32;
 
-/// Why the cluster was not switched. Nothing was changed, but for [`SwitchError::Write`].
+/// The reason why the cluster was not switched. Nothing has changed, except possibly after
+/// [`SwitchError::Write`].
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SwitchError {
     #[error("WireGuard requires a newer netnode release on {}", .0.join(", "))]
@@ -39,7 +40,7 @@ pub(crate) enum SwitchError {
     Stopped(#[from] Stopped),
 }
 
-/// Answers other hosts until the node stops.
+/// Serves prerequisite checks for other hosts until the node stops.
 pub(super) async fn serve(wireguard: WireGuard, checks: Requests) {
     let handle = async |_, ()| {
         let host = Arc::clone(&wireguard.host);
@@ -53,7 +54,8 @@ pub(super) async fn serve(wireguard: WireGuard, checks: Requests) {
 }
 
 impl WireGuard {
-    /// Switches the cluster. `force` does so without the hosts that don't answer, and though some need WireGuard.
+    /// Switches WireGuard on or off. `force` proceeds even if some hosts are unresponsive or depend on
+    /// WireGuard.
     pub(crate) async fn switch(&self, is_on: bool, force: bool) -> Result<(), SwitchError> {
         if self.is_on() == is_on {
             return Ok(());
@@ -82,7 +84,7 @@ impl WireGuard {
         self.table.upsert(SWITCH_KEY, [u8::from(is_on)]).await?;
         let mut known = self.known.clone();
         known.wait_for(|known| known.switch.is_some()).await.map_err(|_| Stopped)?;
-        // Somebody else may switch the other way in the same moment.
+        // Use a timeout, because a concurrent request may switch in the opposite direction.
         let seen = known.wait_for(|known| known.switch == Some(is_on));
         let _ = tokio::time::timeout(std::time::Duration::from_secs(1), seen).await;
         Ok(())
@@ -107,7 +109,7 @@ impl WireGuard {
         })
     }
 
-    /// Asks each host; returns those that don't answer.
+    /// Checks the prerequisites on each host, and returns the hosts that did not respond.
     async fn check_hosts(&self, members: &[MemberInfo]) -> Result<Vec<String>, SwitchError> {
         let answers =
             rpc::ask_all(members, AT_ONCE, |info| self.db.ask(info.member.id, TOPIC, [])).await;
@@ -127,7 +129,7 @@ impl WireGuard {
     /// The hosts that are likely to be cut off without WireGuard.
     fn needing(&self, members: &[MemberInfo]) -> Vec<String> {
         let shown = self.shown();
-        // Half way in, all hosts still have the addresses that they had.
+        // Before `Stage::On`, a host still has its original addresses.
         let needs = |info: &&MemberInfo| {
             let is_relayed = matches!(shown.ways.get(&info.member.id), Some(Way::By(..)));
             let announced = self.announcement(info.member.id);

@@ -1,7 +1,7 @@
-//! The task that owns the link: it reads the kernel's counters, hands them and the messages to [`Peers`], and carries out
-//! what that wants.
+//! The task that owns the WireGuard interface. It feeds kernel counters and path messages to [`Peers`], and
+//! applies the outputs.
 //!
-//! Must never remove the link when the node stops: containers go on talking through it.
+//! The interface must not be removed when the node stops, because container traffic continues to use it.
 
 use std::{collections::BTreeMap, future, mem, sync::Arc, time::Duration};
 
@@ -26,29 +26,30 @@ use super::{
 };
 use crate::kernel::{HostChanges, LinkSetup};
 
-/// The time between two looks at the link and the uplink without a notice of the kernel, and while the link fails.
+/// The interval for rechecking the interface and uplink without a kernel notification, and the retry delay
+/// after a failure.
 const PERIOD: Duration = Duration::from_secs(30);
 const AGAIN: Duration = Duration::from_secs(2);
 
-/// This host's link and ways.
+/// The status of this host's WireGuard interface and paths.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Shown {
-    /// Its announcement, but for the serial.
+    /// This host's announcement, without the current serial number.
     pub(crate) own: Announcement,
     pub(crate) ways: BTreeMap<NodeId, Way>,
-    /// Why it has no link, though it should.
+    /// The reason why the interface could not be set up.
     pub(crate) obstacle: Option<Obstacle>,
     /// The MTU of the link, in bytes.
     pub(crate) mtu: u32,
-    /// Its router gives it another port for each destination.
+    /// Whether the host's router uses a different source port for each destination.
     pub(crate) has_varying_port: bool,
-    /// It has a direct way to a public host.
+    /// Whether the host has a direct path to a public host.
     pub(crate) reaches_public: bool,
     pub(super) outside: Outside,
     pub(super) relays_mtu: u32,
 }
 
-/// What the task follows.
+/// The channels that the task watches.
 pub(super) struct Inputs {
     pub(super) known: watch::Receiver<Arc<ClusterView>>,
     /// The stage that this host is to announce.
@@ -64,22 +65,22 @@ struct Ways {
     link: Link,
     probes: Probes,
     uplink: Uplink,
-    /// The smallest MTU of its relays, when it last had some.
+    /// The smallest MTU among the host's most recent relays.
     relays_mtu: u32,
     peers: Peers,
-    /// Whether `peers` has seen the kernel's link.
+    /// Whether `peers` has been initialised from the kernel's interface.
     has_link: bool,
     obstacle: Option<Obstacle>,
     has_spare_port: bool,
     /// The kernel has refused the spare port.
     lacks_spare_port: bool,
     began: Instant,
-    /// When the link is set up next, and when the packets are counted.
+    /// The deadlines for the next interface setup and the next read of the packet counters.
     set_up_at: Instant,
     count_at: Instant,
 }
 
-/// Starts the task, after a first attempt to set the link up if the host has one.
+/// Spawns the task, after a first attempt to set up the interface if WireGuard is active.
 pub(super) async fn start(
     host: &Arc<Host>,
     keys: &Arc<Keys>,
@@ -104,7 +105,7 @@ pub(super) async fn start(
         set_up_at: now,
         count_at: now,
     };
-    // A kill may have come between the making of the link and the saving of that.
+    // The process may have been killed after creating the interface but before saving its stage.
     ways.has_link = stored.stage == Stage::Off && ways.link.has_key(ways.peers.own().key()).await;
     ways.follow_stage().await;
     let (show, shown) = watch::channel(Arc::new(ways.shown()));
@@ -129,7 +130,8 @@ impl Ways {
                 _ = ticks.tick(), if is_wanted => {
                     self.tick().await;
                     self.carry_out().await;
-                    // The kernel may be slow, as while it removes namespaces: messages are read before the next tick.
+                    // Let messages be read before the next tick, even if the kernel was slow (as when
+                    // removing namespaces).
                     ticks.reset();
                 }
                 changed = self.inputs.known.changed() => changed.map(|()| self.follow_members()).ok()?,
@@ -138,7 +140,7 @@ impl Ways {
                 () = changed(notices.as_ref()) => self.set_up_at = Instant::now(),
                 (from, message) = self.link.receive() => {
                     self.peers.handle_message(self.now(), from, &message);
-                    // As a rule the next tick shows it: a relay gets many.
+                    // A relay receives many messages, so most status updates wait for the next tick.
                     if *self.peers.own() == tell.borrow().own {
                         self.carry_out().await;
                         continue;
@@ -172,7 +174,7 @@ impl Ways {
         self.peers = Peers::new(own, Device::default(), self.host.options.clone());
     }
 
-    /// Looks at the uplink, and makes or mends the link.
+    /// Reads the uplink, and creates or repairs the interface.
     async fn set_up(&mut self) {
         let (host, outside) = (Arc::clone(&self.host), *self.inputs.outside.borrow_and_update());
         self.uplink = spawn_blocking(move || host.uplink(outside)).await.unwrap_or_default();
@@ -194,7 +196,7 @@ impl Ways {
         self.peers.update_own(now, |own| {
             self.host.describe(&self.uplink, own);
             own.port = port;
-            // Without a link it takes no step further in.
+            // The stage cannot advance without a working interface.
             own.stage = if obstacle.is_some() { wanted.min(own.stage) } else { wanted };
         });
         if !self.has_link
@@ -241,7 +243,7 @@ impl Ways {
         }
         match self.link.look().await {
             Ok(Some(device)) if self.has_link => self.peers.handle_tick(self.now(), device),
-            // Somebody has removed it: all ways begin anew.
+            // The interface was removed externally, so all paths must be rediscovered.
             Ok(None) if self.has_link => (self.has_link, self.set_up_at) = (false, Instant::now()),
             _ => {}
         }
@@ -268,7 +270,7 @@ impl Ways {
         }
     }
 
-    /// Changes come first: a message may need them.
+    /// Applies peer changes before sending messages, because a message may depend on a change.
     async fn carry_out(&mut self) {
         let (mut changes, mut messages) = (Vec::new(), Vec::new());
         while let Some(output) = self.peers.poll_output() {
@@ -302,7 +304,7 @@ impl Ways {
     }
 }
 
-/// Waits for a change of links, addresses or routes; for ever if the kernel doesn't tell.
+/// Waits for a change to links, addresses or routes. Never returns if kernel notifications are unavailable.
 async fn changed(changes: Option<&HostChanges>) {
     match changes {
         Some(changes) if changes.next().await.is_ok() => {}

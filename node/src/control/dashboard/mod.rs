@@ -1,13 +1,14 @@
-//! The dashboard: a page on a loopback port that exists only while somebody holds the request that opened it.
+//! Serves the web dashboard on a loopback port, for as long as the API request that opened it stays
+//! connected.
 //!
-//! Every user of the host can connect to that port, so the API behind it wants a token, which only the opener gets. It
-//! can read everything but the join token, and change nothing.
+//! Any local user can connect to that port, so its API requires an access token that only the requester
+//! receives. The token grants read-only access to everything except the join token.
 //!
-//! | module | what it owns |
+//! | Module | Purpose |
 //! | --- | --- |
-//! | `report` | what each host reports of itself |
-//! | `verdict` | the findings of all hosts as problems |
-//! | `survey` | asking all hosts, and what the page gets |
+//! | `report` | the report that each host provides about itself |
+//! | `verdict` | merging the findings of all hosts into problems |
+//! | `survey` | polling all hosts and building the page's data |
 
 pub(super) mod report;
 mod survey;
@@ -50,15 +51,15 @@ use super::{
     stream::{self, Source, respond, sse_event},
 };
 
-/// Bytes of the secret in the link.
+/// Length in bytes of the access token in the dashboard URL.
 const SECRET: usize = 16;
-/// What can't be read by it: a secret, and a connection that makes its holder a network driver.
+/// GET routes that the dashboard must not expose: the secret join token, and network driver registration.
 const KEPT_BACK: [&str; 2] = [paths::TOKEN, paths::DRIVER];
-/// What the page may do: load its own files, and ask this server.
+/// Allows the page to load only its own files and to connect only to this server.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; \
     connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-/// The files of the page: path, type, text.
+/// The embedded assets, as (path, content type, body).
 const FILES: [(&str, &str, &str); 3] = [
     ("/", "text/html; charset=utf-8", include_str!("../../../web/index.html")),
     ("/style.css", "text/css; charset=utf-8", include_str!("../../../web/style.css")),
@@ -108,20 +109,20 @@ pub(super) async fn open(
     let secret = Payload(secret.to_vec()).to_hex();
     let (close, closed) = watch::channel(false);
     let url = Some(format!("http://127.0.0.1:{port}/#{secret}"));
-    // It ends by itself when it is reports to.
+    // The server shuts down when `closed` becomes true, so its handle is not needed.
     let _ = Server::start(listener, router(control.clone(), &secret), closed);
     control.note(Kind::Cluster, "dashboard", None, "opened").await;
     Ok(respond(Open { control, url, close }))
 }
 
-/// The page, and what it may read.
+/// Routes the static assets and the read-only API.
 fn router(control: Arc<Control>, secret: &str) -> Router {
     let readable = routes::routes()
         .into_iter()
         .filter(|route| route.method == "get" && !KEPT_BACK.contains(&route.path));
     let proof: Arc<str> = format!("Bearer {secret}").into();
     let survey = Arc::new(Mutex::new(Survey::default()));
-    // These two are for the page alone, and change with it.
+    // These two routes are private to the page and may change with it.
     let own = Router::new()
         .route("/overview", get(move |control, since| overview(control, since, survey)))
         .route("/ways", get(ways));
@@ -137,7 +138,7 @@ fn router(control: Arc<Control>, secret: &str) -> Router {
     page.fallback_service(api).layer(middleware::map_response(guarded))
 }
 
-/// The version of the overview that a page has.
+/// The version of the overview that the page last received.
 #[derive(Deserialize)]
 struct Since {
     after: u64,
@@ -156,7 +157,7 @@ struct OfHost {
     host: String,
 }
 
-/// The ways from one host to all others; none if it doesn't answer.
+/// Returns the paths from one host to all other hosts, or an empty list if that host does not respond.
 async fn ways(
     State(control): State<Arc<Control>>,
     Query(OfHost { host }): Query<OfHost>,
@@ -171,7 +172,7 @@ async fn ways(
     Ok(Json(ask_host(&control.db, node, next).await.unwrap_or_default()))
 }
 
-/// Lets only requests through that know the secret.
+/// Rejects requests without the access token.
 async fn check(State(proof): State<Arc<str>>, request: Request, next: Next) -> Response {
     if is_proven(request.headers(), &proof) {
         return next.run(request).await;
@@ -186,7 +187,7 @@ async fn check(State(proof): State<Arc<str>>, request: Request, next: Next) -> R
 
 fn is_proven(headers: &HeaderMap, proof: &str) -> bool {
     let given = headers.get(header::AUTHORIZATION).map_or(&[][..], HeaderValue::as_bytes);
-    // The time that it takes says nothing about where the two differ.
+    // Compare in constant time.
     let differing = given.iter().zip(proof.as_bytes()).fold(0, |all, (a, b)| all | (a ^ b));
     given.len() == proof.len() && differing == 0
 }

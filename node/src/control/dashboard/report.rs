@@ -1,4 +1,5 @@
-//! What a host reports to a dashboard: all in one answer, and its endpoints only if they have changed.
+//! Builds the report that a host sends to a dashboard. One response carries all data, and includes the
+//! endpoints only if they have changed.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -19,21 +20,22 @@ use crate::{
     doctor::{self, passive::ReportedFinding},
 };
 
-/// A host examines itself again when it is asked and its findings are older than this.
+/// A request triggers a new diagnosis if the cached findings are older than this.
 const FRESH: Duration = Duration::from_secs(3);
-/// Findings of a dashboard that was open earlier are not shown.
+/// Older findings are left over from a previous dashboard session and are not shown.
 const STALE: Duration = Duration::from_secs(40);
-/// How long it is believed that other hosts can connect to this one.
+/// How long a successful inbound TCP test is cached.
 const REACHED: Duration = Duration::from_secs(20);
-/// The most findings, flows and blocked hosts in one report.
+/// Maximum number each of findings, flows and blocked hosts in one report.
 const MAX_LISTED: usize = 64;
 
-/// What a dashboard has of a host already.
+/// Describes the data that a dashboard already has from a host, so that the report can omit it.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(in crate::control) struct Have {
-    /// The hash over its endpoints.
+    /// The hash of the host's endpoints.
     pub(super) endpoints: Option<u64>,
-    /// The number of its latest event; older ones than `since_us` are not wanted, nor more than `most`.
+    /// The number of the last event received. The report contains up to `most` later events, none older than
+    /// `since_us`.
     pub(super) event: u64,
     pub(super) since_us: u64,
     pub(super) most: usize,
@@ -43,16 +45,16 @@ pub(in crate::control) struct Have {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(in crate::control) enum Part {
-    /// It has no findings yet, since nobody has asked for long.
+    /// The host has no recent findings, and a diagnosis is in progress.
     Examining,
     Finding(ReportedFinding),
-    /// Packets of containers get lost between it and this node.
+    /// Container traffic is blocked between the reporting host and the node with this ID.
     CutOff(String),
-    /// Some of them get lost or damaged.
+    /// Some container packets to or from the node with this ID are lost or corrupted.
     Impaired(String),
     Counted(Counted),
     Event(Noted),
-    /// Its endpoints have changed, and all follow.
+    /// The endpoints have changed, and the complete list follows.
     Endpoints,
     Endpoint(Brief),
 }
@@ -62,19 +64,19 @@ pub(in crate::control) enum Part {
 pub(in crate::control) struct Brief {
     id: String,
     name: String,
-    /// Endpoints with the same are those of one container.
+    /// Endpoints with the same namespace belong to the same container.
     netns: String,
     network: String,
     addresses: Vec<String>,
     published: Vec<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     service: Option<String>,
-    /// It gets requests of its service.
+    /// Whether the endpoint receives requests for its service.
     serves: bool,
-    /// Why it does not work.
+    /// The reason why the endpoint is not working.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     fault: Option<String>,
-    /// What else is not as it should be.
+    /// Describes an abnormal state that is not a fault.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     note: Option<String>,
 }
@@ -97,7 +99,7 @@ impl From<Endpoint> for Brief {
     }
 }
 
-/// The way from a host to another.
+/// The path from one host to another.
 #[derive(Debug, Serialize, Deserialize)]
 pub(in crate::control) struct HostWay {
     #[serde(flatten)]
@@ -113,12 +115,12 @@ pub(in crate::control) struct Examination(Arc<Mutex<Examined>>);
 struct Examined {
     latest: Option<(Instant, Vec<ReportedFinding>)>,
     is_running: bool,
-    /// When another host could connect to this one.
+    /// The time of the last successful inbound TCP test.
     reached: Option<Instant>,
 }
 
 impl Control {
-    /// The parts of this host's report, each with its place.
+    /// Returns the parts of this host's report, each with its index for pagination.
     pub(in crate::control) fn report(&self, have: Have) -> Vec<(usize, Part)> {
         let mut parts: Vec<Part> = match self.findings() {
             Some(findings) => findings.into_iter().take(MAX_LISTED).map(Part::Finding).collect(),
@@ -139,7 +141,8 @@ impl Control {
         parts.into_iter().enumerate().collect()
     }
 
-    /// The latest findings. An examination takes seconds if endpoints are in trouble, so nobody waits for it.
+    /// Returns the cached findings and refreshes them in the background, because a diagnosis takes seconds
+    /// when endpoints are failing.
     fn findings(&self) -> Option<Vec<ReportedFinding>> {
         let mut state = self.examined();
         let age = state.latest.as_ref().map_or(Duration::MAX, |(at, _)| at.elapsed());
@@ -152,7 +155,7 @@ impl Control {
     async fn examine(self) {
         let mut found = self.own_findings().await.ok();
         let mut reached = self.examined().reached.filter(|at| at.elapsed() < REACHED);
-        // A rule that is missing here explains it already.
+        // Skip the inbound TCP test if a missing firewall rule would already explain a failure.
         let unexplained = found.as_mut().filter(|all| all.iter().all(|it| it.rule.is_none()));
         if let Some(findings) = unexplained.filter(|_| reached.is_none()) {
             let closed = doctor::passive::tcp(&self.db).await;
@@ -170,7 +173,7 @@ impl Control {
         self.examination.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The ways from this host to others, by their ids.
+    /// Returns the paths from this host to other hosts, sorted by host ID.
     pub(in crate::control) async fn own_ways(&self) -> Result<Vec<HostWay>, Stopped> {
         let (shown, members) = (self.wireguard.shown(), self.db.members().await?);
         let way = |link: HostLink| {

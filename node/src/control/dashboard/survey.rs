@@ -1,5 +1,7 @@
-//! What a dashboard knows of all hosts. It asks them when a page asks, but no more often than its period, however many pages are
-//! open; and a page gets only the endpoints and events that are new to it.
+//! Caches the reports of all hosts for a dashboard.
+//!
+//! A page request triggers a poll of the hosts, at most once per interval however many pages are open. Each
+//! page receives only the endpoints and events that it has not seen.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -29,27 +31,27 @@ use crate::{
     doctor::listeners,
 };
 
-/// The period grows with the hosts, so that the work of asking them stays the same. Beyond the longest, they would stop counting
-/// traffic in between.
+/// The poll interval grows with the number of hosts, to keep the load constant. Beyond the maximum interval,
+/// hosts would stop counting traffic between polls.
 const FOR_EACH_HOST: Duration = Duration::from_millis(40);
 const SHORTEST: Duration = Duration::from_secs(2);
 const LONGEST: Duration = Duration::from_secs(12);
-/// The pause while hosts examine themselves, as a part of the period.
+/// The poll interval is divided by this factor while hosts are still running their diagnosis.
 const SOON: u32 = 4;
-/// How far back events are fetched at first, how many are kept, and the fewest that are taken from one host at a time.
+/// Event limits: the history fetched initially, the number kept, and the minimum quota per host and poll.
 const HISTORY_US: u64 = 24 * 3600 * 1_000_000;
 const MAX_EVENTS: usize = 500;
 const FEWEST_EVENTS: usize = 20;
-/// The most flows that a page gets, the busiest ones.
+/// Maximum number of flows sent to a page. The busiest flows are kept.
 const MAX_FLOWS: usize = 1_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Survey {
-    /// Counts the rounds of questions.
+    /// The number of completed polling rounds.
     version: u64,
     next: Option<Instant>,
     hosts: BTreeMap<NodeId, Surveyed>,
-    /// With the round that brought them.
+    /// Recent events, each with the round in which it arrived.
     events: VecDeque<(u64, HostEvent)>,
     latest: Latest,
 }
@@ -58,7 +60,7 @@ pub(super) struct Survey {
 struct Surveyed {
     have: Have,
     endpoints: Vec<Brief>,
-    /// The round in which these changed.
+    /// The round in which `endpoints` last changed.
     changed: u64,
     shown: Option<Host>,
 }
@@ -69,14 +71,14 @@ struct Host {
     name: String,
     address: String,
     state: node::MemberState,
-    /// It is alive, and gave no report.
+    /// Whether the host is alive but sent no report.
     is_silent: bool,
 }
 
 #[derive(Debug, Default, Serialize)]
 struct Latest {
     problems: Vec<Problem>,
-    /// Some host has not examined itself yet.
+    /// Whether any host is still running its diagnosis.
     is_examining: bool,
     flows: Vec<Flow>,
     uncounted: Vec<Line>,
@@ -84,11 +86,11 @@ struct Latest {
     closed: Vec<Line>,
 }
 
-/// The answer to a page.
+/// The response to a page's poll.
 #[derive(Serialize)]
 pub(super) struct Overview<'a> {
     version: u64,
-    /// When to ask again.
+    /// The delay before the page should poll again.
     period_ms: u64,
     now_us: u64,
     host: String,
@@ -107,7 +109,7 @@ struct ShownHost<'a> {
 }
 
 impl Survey {
-    /// What has changed after the round `after`.
+    /// Returns the changes since round `after`, polling the hosts first if a round is due.
     pub(super) async fn overview(
         &mut self,
         control: &Control,
@@ -154,7 +156,7 @@ impl Survey {
         let Answers { names, items, silent } = control.ask_hosts(report, next).await?;
         let absent = control.endpoints_of_absent(&silent, &BTreeSet::new()).await?;
 
-        // Nothing waits from here on: a page that goes away leaves no round half done.
+        // There is no `await` below, so a cancelled request cannot leave a round half applied.
         self.version += 1;
         let (mut before, mut down) = (std::mem::take(&mut self.hosts), BTreeSet::new());
         for info in &members {
@@ -180,7 +182,7 @@ impl Survey {
         for (node, parts) in items {
             let parts = parts.into_iter().filter_map(|(_, mut part)| {
                 if let Part::Event(noted) = &mut part {
-                    // No host speaks for another, and members are seen from here.
+                    // Attribute each event to its sender, and take membership events only from this host.
                     noted.event.host = names.who(node);
                     return (node == own || noted.event.kind != Kind::Host).then_some(part);
                 }
@@ -203,7 +205,7 @@ impl Survey {
         Ok(())
     }
 
-    /// Of a host that has never reported, the endpoints are those that its rows tell of.
+    /// Uses the endpoints from replicated rows for hosts that have never sent a report.
     fn take_rows(&mut self, silent: &[NodeId], endpoints: impl Iterator<Item = (NodeId, Brief)>) {
         let mut all: BTreeMap<NodeId, Vec<Brief>> =
             silent.iter().map(|node| (*node, Vec::new())).collect();
@@ -216,7 +218,7 @@ impl Survey {
         }
     }
 
-    /// Takes the report of one host.
+    /// Merges the report of one host, and returns its findings.
     fn take(&mut self, node: NodeId, parts: impl Iterator<Item = Part>) -> Found {
         let mut found = Found::default();
         let Some(host) = self.hosts.get_mut(&node) else { return found };
@@ -247,7 +249,7 @@ impl Survey {
                 Part::Endpoint(endpoint) => host.endpoints.push(endpoint),
             }
         }
-        // Of what has arrived: if the host changed between two pages, the next round mends that.
+        // Hash the received list, so that the next round repairs a change between two response pages.
         if host.changed == self.version {
             host.have.endpoints = Some(hash_of(&host.endpoints));
         }

@@ -1,6 +1,7 @@
-//! The findings of all hosts as problems: each cause once, with the hosts that it is on, and commands.
+//! Merges the findings of all hosts into one problem per cause, with the affected hosts and suggested
+//! commands.
 //!
-//! Must never put another host's text into a command.
+//! Text from another host must never become part of a command.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,11 +10,11 @@ use serde::Serialize;
 
 use crate::doctor::passive::ReportedFinding;
 
-/// The most lines and commands of one problem, and characters of a line.
+/// Maximum number of lines or commands per problem, and of characters per line.
 const MAX_LINES: usize = 3;
 const MAX_TEXT: usize = 500;
 
-/// What a host has found, and the hosts that its containers can't reach, or not well.
+/// A host's findings, and the hosts to which its container traffic is blocked or impaired.
 #[derive(Debug, Default)]
 pub(super) struct Found {
     pub(super) findings: Vec<ReportedFinding>,
@@ -21,20 +22,20 @@ pub(super) struct Found {
     pub(super) impaired: BTreeSet<String>,
 }
 
-/// One cause. Hosts are named by their ids.
+/// All findings with the same cause. Hosts are identified by ID.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Problem {
     cause: Cause,
     is_fault: bool,
-    /// Those that have the cause; none if only others report it.
+    /// The hosts where the cause lies. Empty if only other hosts report the problem.
     hosts: BTreeSet<String>,
-    /// It cuts containers on these hosts off.
+    /// Whether the problem disconnects the containers on these hosts.
     blocks: bool,
     lines: Vec<Line>,
     commands: Vec<Command>,
 }
 
-/// What a host says.
+/// A message and the host that reported it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Line {
     pub(super) host: String,
@@ -49,7 +50,7 @@ struct Command {
 
 type Reports<'a> = Vec<(&'a String, &'a ReportedFinding)>;
 
-/// All problems, faults first. `own` is this host, `down` are those that have failed.
+/// Returns all problems, faults first. `own` is this host's ID, and `down` contains the failed hosts.
 pub(super) fn problems(
     own: &str,
     found: &BTreeMap<String, Found>,
@@ -73,7 +74,7 @@ pub(super) fn problems(
     if !walled.is_empty() && (centres.is_empty() || !centres.is_disjoint(&walled)) {
         causes.remove(&(false, Cause::Blocked));
     }
-    // A host that hears nobody takes all others for dead.
+    // An isolated host sees all other hosts as failed.
     let is_cut_off =
         |it: &ReportedFinding| it.finding.cause == Cause::CutOff && it.finding.is_fault;
     let is_alone =
@@ -103,13 +104,13 @@ pub(super) fn problems(
         Problem { blocks: cause != Cause::Mtu && !problem.hosts.is_disjoint(centres), ..problem }
     });
     let mut all: Vec<_> = all.collect();
-    // A firewall that drops gossip is why its host seems dead.
+    // List firewall faults first, because a host whose firewall drops gossip appears to be down.
     let place = all.iter().take_while(|it| it.is_fault && it.cause <= Cause::Firewall).count();
     all.splice(place..place, dead);
     all
 }
 
-/// The hosts that most of these faulty paths have in common.
+/// Returns the hosts that most of the faulty paths have in common.
 fn centres(
     found: &BTreeMap<String, Found>,
     others: fn(&Found) -> &BTreeSet<String>,
@@ -125,7 +126,8 @@ fn centres(
     counts.into_iter().filter(|(_, count)| count * 2 > most).map(|(host, _)| host.clone()).collect()
 }
 
-/// Both ends of a path report its fault, and all hosts that of a member: who has the cause speaks for all.
+/// Keeps the reports from the hosts closest to the cause. Both ends report a path fault, and every host
+/// reports a fault of a member.
 fn nearest<'a>(mut reports: Reports<'a>, centres: &BTreeSet<String>) -> Reports<'a> {
     let mut prefer = |is_near: &dyn Fn(&(&String, &ReportedFinding)) -> bool| {
         if reports.iter().any(is_near) {
@@ -168,7 +170,7 @@ fn problem(own: &str, (cause, is_fault): (Cause, bool), reports: Reports<'_>) ->
     Problem { cause, is_fault, hosts, blocks: false, lines, commands }
 }
 
-/// A finding without the commands that earlier releases put into its text, cut after a word.
+/// Strips the commands that older releases embed in a finding, and truncates it at a word boundary.
 fn shortened(what: &str) -> String {
     let what = what.split("; to let it pass: ").next().unwrap_or(what);
     let Some((end, _)) = what.char_indices().nth(MAX_TEXT) else { return what.to_owned() };

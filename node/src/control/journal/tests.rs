@@ -1,4 +1,4 @@
-//! What the journal keeps.
+//! Tests for the journal's retention, coalescing and persistence.
 
 use super::*;
 
@@ -30,7 +30,7 @@ fn the_latest_events_are_kept_and_refusals_logged_once() {
     assert_eq!(journal.since(0, MAX_EVENTS as u64 + 1, 9), all[MAX_EVENTS - 1..]);
     let refused = |at_us| journal.add(7, event(at_us, "-", "refused: no"));
     assert!(refused(1) && !refused(2));
-    // Whoever follows goes on after a restart.
+    // A client's cursor stays valid across a restart.
     let restarted = Journal::default();
     assert!(restarted.add(8, created(1)));
     assert_eq!(restarted.since(all[MAX_EVENTS - 1].number, 0, 9).len(), 1);
@@ -53,7 +53,7 @@ fn a_week_of_crashes_leaves_other_events_alone() {
     let all = journal.since(0, 0, usize::MAX);
     assert_eq!((all.len(), &*all[0].event.name, all[0].event.repeated), (4, "db", None));
     assert_eq!(all[1].event.repeated, Some(Repeated { times: minutes, first_us: MINUTE_US }));
-    // What happens again much later is an event of its own.
+    // A repeat after a long time is a separate event.
     journal.add(7, event(minutes * MINUTE_US + REPEATS_US + 1, "web", "detached"));
     assert_eq!(journal.since(0, 0, usize::MAX).len(), 5);
 }
@@ -71,7 +71,7 @@ async fn a_journal_is_the_same_after_a_restart_and_its_file_stays_small() {
     assert_eq!((all.len(), all[1].event.repeated.unwrap().times), (2, 5_998));
     let text = fs::read_to_string(&path).unwrap();
     assert!(text.lines().count() <= 4 * MAX_EVENTS);
-    // A power loss has cut a line off.
+    // Simulate a line truncated by a power loss.
     fs::write(&path, text + "{\"number\":9").unwrap();
     let restarted = Journal::open(folder.path(), "a");
     assert_eq!(restarted.since(0, 0, usize::MAX), all);

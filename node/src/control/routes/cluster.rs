@@ -1,4 +1,4 @@
-//! Routes about all hosts at once, and those of network drivers outside of netnode.
+//! The routes for cluster-wide queries, diagnostics, WireGuard and external network drivers.
 
 use netnode_api::{dashboard, doctor, drivers, endpoints, hosts, paths, traffic, why, wireguard};
 

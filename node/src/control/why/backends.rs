@@ -1,4 +1,5 @@
-//! The containers behind a destination, the paths to their hosts, and their listeners.
+//! Checks the containers behind a destination: their readiness, the paths to their hosts, and their
+//! listeners.
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
@@ -22,11 +23,11 @@ use crate::{
     members::in_short,
 };
 
-/// The most backends that are checked, and listeners that a host reports.
+/// Maximum number of backends checked, and of listeners that a host reports.
 pub(super) const MAX_BACKENDS: usize = 64;
 const MAX_LISTENERS: usize = 512;
 
-/// The servers in a container; `None` if its host doesn't report them.
+/// The listening sockets in a container, or `None` if its host did not report them.
 pub(super) type Listeners = Option<BTreeSet<SocketAddr>>;
 
 /// Why a backend gets no new connections.
@@ -43,7 +44,7 @@ fn why_unready(cluster: &Cluster, container: &Container) -> Option<String> {
     }
 }
 
-/// The reasons of all backends that aren't ready.
+/// Summarises why the backends are not ready.
 pub(super) fn reasons(cluster: &Cluster, all: &[&Container]) -> String {
     let reasons = all
         .iter()
@@ -56,7 +57,7 @@ pub(super) fn reasons(cluster: &Cluster, all: &[&Container]) -> String {
     }
 }
 
-/// Adds the steps about the backends of a service, and returns those that are ready.
+/// Appends the steps that describe a service's backends, and returns the ready backends.
 pub(super) async fn ready<'a>(
     control: &Control,
     cluster: &Cluster,
@@ -120,7 +121,7 @@ pub(super) fn broken(cluster: &Cluster, all: &[&Container]) -> Vec<Step> {
     all.iter().filter(answers).filter_map(step).collect()
 }
 
-/// Tests the tunnels to the hosts of these containers. `encrypted`: those with IPsec.
+/// Tests the tunnels to the containers' hosts. `encrypted` selects the IPsec tunnels.
 pub(super) async fn paths(
     control: &Control,
     cluster: &Cluster,
@@ -186,7 +187,7 @@ fn of_fault(
     step.with_advice(format!("Run `{command}` on {place}."))
 }
 
-/// The servers in a container on any host.
+/// Returns the listening sockets of a local or remote container.
 pub(super) async fn listeners(
     control: &Control,
     container: &Container,
@@ -212,11 +213,12 @@ pub(super) async fn own_listeners(
         .await
         .ok()?
         .ok()?;
-    // A part of the list would make a port look closed.
+    // A truncated list would make a port look closed.
     (all.len() <= MAX_LISTENERS).then_some(all)
 }
 
-/// Has a container's host connect to the address that its published ports lead to; `None` if there is none.
+/// Connects to a container from its own host, at the address that published ports forward to. Returns `None`
+/// if there is no such address.
 pub(super) async fn probe_from_its_host(
     control: &Control,
     container: &Container,

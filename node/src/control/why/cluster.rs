@@ -1,4 +1,4 @@
-//! The containers and hosts of the cluster at the start of the checks.
+//! A snapshot of the cluster's hosts, containers and services, taken at the start of the checks.
 
 use std::net::IpAddr;
 
@@ -54,7 +54,7 @@ impl Cluster {
             .is_none_or(|it| matches!(it.state, MemberState::Failed | MemberState::Left))
     }
 
-    /// The other members that answer.
+    /// Returns the other live members.
     pub(super) fn others(&self) -> impl Iterator<Item = NodeId> {
         let alive = self.members.iter().filter(|info| info.state == MemberState::Alive);
         alive.map(|info| info.member.id).filter(|node| *node != self.own)
@@ -75,7 +75,7 @@ impl Cluster {
         self.containers.iter().filter(|it| it.endpoint.network == network).filter(serves).collect()
     }
 
-    /// Names a container, with its host if another host has one of that name.
+    /// Returns the container's name, qualified by its host if the name is ambiguous.
     pub(super) fn label(&self, container: &Container) -> String {
         let name = &container.endpoint.name;
         let has_twin =
@@ -94,7 +94,7 @@ impl Container {
         self.endpoint.backend.as_ref().map(|backend| backend.service.as_str())
     }
 
-    /// All names that DNS has for it.
+    /// Returns all DNS names of the container.
     pub(super) fn names(&self) -> impl Iterator<Item = &str> {
         let Endpoint { name, aliases, backend, .. } = &self.endpoint;
         let of_backend = backend.iter().flat_map(|it| [&it.task, &it.service]);

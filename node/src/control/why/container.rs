@@ -24,10 +24,10 @@ use super::{
 };
 use crate::{control::Control, doctor::listeners, kernel::peer_at, members::in_short};
 
-/// The port that stands for a ping in a test of the firewall.
+/// The port used in the firewall test when the destination has no port.
 const ANY_PORT: u16 = 443;
 
-/// The checks so far.
+/// The context of one connection check, and the steps recorded so far.
 struct Checks<'a> {
     control: &'a Control,
     cluster: &'a Cluster,
@@ -36,7 +36,8 @@ struct Checks<'a> {
     steps: Vec<Step>,
 }
 
-/// `is_forwarded`: another host asks, which may not have this one connect to link-local or metadata addresses.
+/// Checks the connection from `source` to `to`. `is_forwarded` marks a request from another host, which must
+/// not cause connections to link-local or metadata addresses.
 pub(super) async fn check(
     control: &Control,
     cluster: &Cluster,
@@ -93,8 +94,8 @@ pub(super) async fn check(
 }
 
 impl Checks<'_> {
-    /// The address to check: that of IPv4, unless only IPv6 works. If a container or service works with one IP version only,
-    /// there is a warning as well.
+    /// Chooses the IPv4 address, unless only IPv6 works. Also returns a warning if a container or service is
+    /// reachable over only one IP version.
     async fn choose(&self, addresses: &[IpAddr]) -> Option<(IpAddr, Option<Step>)> {
         let first = *addresses.first()?;
         let is_inside = |at: &IpAddr| {
@@ -178,7 +179,7 @@ impl Checks<'_> {
         self.containers(all, address, first.endpoint.network.parse().unwrap_or_default()).await
     }
 
-    /// Checks each container, and then the address that the name has.
+    /// Checks each container, and then the address that the name resolves to.
     async fn containers(
         &mut self,
         all: &[&Container],
@@ -307,7 +308,7 @@ impl Checks<'_> {
         self.steps.push(self.connection(address, &probed));
     }
 
-    /// Checks an address that nothing on the container's networks has.
+    /// Checks an address that belongs to no container or service on the source's networks.
     async fn elsewhere(&mut self, address: IpAddr, origin: &str) {
         let (probed, source, host) = (self.probe(address).await, self.source, &self.to.host);
         let is_near = |local: &&Local| local.addresses.iter().any(|net| net.contains(&address));
@@ -371,7 +372,7 @@ impl Checks<'_> {
         self.steps.push(step);
     }
 
-    /// What to do about a connection that fails although this host's firewall doesn't drop it.
+    /// Returns advice for a connection that fails although this host's firewall allows it.
     async fn advice_beyond_firewall(&self, address: IpAddr, outcome: Option<Outcome>) -> String {
         let host = self.cluster.host(self.cluster.own);
         match (outcome, self.to.port) {
@@ -419,7 +420,8 @@ impl Checks<'_> {
         Step::fail("path", cause, detail).with_advice(advice)
     }
 
-    /// The bridge of this host by which the container's packets for an address arrive, and their source. It may be Docker's.
+    /// Returns the host bridge on which the container's packets to `to` arrive, and their source address. The
+    /// bridge may belong to Docker.
     async fn exit(&self, to: SocketAddr) -> Option<(LinkName, IpAddr)> {
         let client = probe::source_address(&self.source.namespace, to).await?;
         let mut unrouted = self.source.locals.iter().filter(|it| !self.is_bridge(it.network));

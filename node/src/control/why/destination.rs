@@ -1,4 +1,4 @@
-//! The syntax of `TO[:PORT[/udp]]`.
+//! Parses the destination argument of `netdbctl why`: `TO[:PORT[/udp]]`.
 
 use std::{
     fmt,
@@ -8,7 +8,7 @@ use std::{
 
 use netnode_plan::records::Protocol;
 
-/// The most bytes between two dots of a name (RFC 1035, section 2.3.4).
+/// Maximum length of a DNS label in bytes (RFC 1035, section 2.3.4).
 const MAX_LABEL: usize = 63;
 
 /// A destination as the user wrote it.
@@ -25,7 +25,7 @@ impl Destination {
         self.host.parse().ok().map(|address: IpAddr| address.to_canonical())
     }
 
-    /// An address with the port, if there is one.
+    /// Formats `address` with the destination's port, if any.
     pub(super) fn describe(&self, address: IpAddr) -> String {
         self.port.map_or(address.to_string(), |port| SocketAddr::new(address, port).to_string())
     }

@@ -1,4 +1,4 @@
-//! Single test packets through this host's firewalls.
+//! Traces test packets through this host's firewalls, and explains drops.
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -1,4 +1,5 @@
-//! Why a container isn't found: its host is down, it isn't on one of our networks, or its name is misspelt.
+//! Explains why a container was not found: its host is down, it is not on a netnode network, or its name is
+//! misspelt.
 
 use netdb::NodeId;
 use netnode_api::why::Step;
@@ -13,7 +14,7 @@ use crate::{
     control::Control, doctor::firewall::closed, kernel::Freshness, members::in_short, rpc,
 };
 
-/// The most other hosts whose engines are asked.
+/// Maximum number of other hosts whose Docker Engine is searched.
 const MAX_ASKED: usize = 48;
 
 /// The step for a container on a host that doesn't answer.
@@ -43,7 +44,7 @@ pub(super) async fn host_down(
     .with_advice("Start that host. If it is running, run `netdbctl doctor` there.")
 }
 
-/// The container that Docker has under this name on any host, preferably a running one.
+/// Finds a Docker container by name on any host, preferring a running container.
 pub(super) async fn find_in_docker(
     control: &Control,
     cluster: &Cluster,
@@ -68,7 +69,7 @@ pub(super) async fn docker_container(
     remote::ask(&control.db, node, Question::Container(name.to_owned())).await.ok()?
 }
 
-/// The step for a container of Docker that has no endpoint.
+/// The step for a Docker container that has no endpoint.
 pub(super) fn in_docker(
     cluster: &Cluster,
     check: &str,

@@ -1,21 +1,22 @@
-//! Explains why a container can't reach a destination. The host of the container runs the checks, and asks other hosts about
-//! theirs.
+//! Implements `netdbctl why`, which explains why a container cannot reach a destination. The source
+//! container's host runs the checks, and queries other hosts about their containers.
 //!
-//! Must never send data over a connection that it opens, or put another host's text into a command.
+//! The checks must never send data over a connection that they open, or put another host's text into a
+//! command.
 //!
-//! | module | what it owns |
+//! | Module | Purpose |
 //! | --- | --- |
-//! | `destination` | the syntax of `TO[:PORT]` |
-//! | `cluster` | the containers and hosts of the cluster at the start of the checks |
-//! | `probe` | connections, pings and DNS questions from a container's namespace |
-//! | `remote` | questions to other hosts |
-//! | `source` | the container that connects |
-//! | `missing` | why a name or an address isn't found |
-//! | `name` | the container's resolver, and its answer |
-//! | `backends` | the containers behind a destination, the paths to their hosts, and their listeners |
-//! | `firewall` | single test packets through this host's firewalls |
+//! | `destination` | parsing `TO[:PORT]` |
+//! | `cluster` | a snapshot of the cluster's containers and hosts |
+//! | `probe` | connections, pings and DNS queries from a container's namespace |
+//! | `remote` | requests to other hosts |
+//! | `source` | finding the source container |
+//! | `missing` | explaining why a name or address was not found |
+//! | `name` | resolving a name as the container would |
+//! | `backends` | checking the containers behind a destination |
+//! | `firewall` | tracing test packets through this host's firewalls |
 //! | `container` | the checks for a connection from a container |
-//! | `publications` | the published port that a destination stands for |
+//! | `publications` | finding the published port that a destination refers to |
 //! | `outside` | the checks for a published port |
 
 mod backends;
@@ -51,13 +52,13 @@ use super::{
     problem::{Refused, body},
 };
 
-/// The most bytes of a name (RFC 1035, section 2.3.4), with room for a host or a port.
+/// Maximum argument length in bytes: a DNS name (RFC 1035, section 2.3.4) plus a host or port.
 const MAX_TEXT: usize = 320;
 
 /// The result of the checks on one host.
 enum Progress {
     Done(Vec<Step>),
-    /// Another host has the container or the port, and has to answer this request.
+    /// The container or port is on another host, to which this request must be forwarded.
     Forward(NodeId, WhyRequest),
 }
 
@@ -77,7 +78,7 @@ pub(super) async fn explain(
     Ok(Json(steps.into()))
 }
 
-/// Answers the questions of other hosts until the node stops.
+/// Serves requests from other hosts until the node stops.
 pub(super) async fn serve(control: Arc<Control>) {
     remote::serve(control.db.clone(), move |from, question| {
         answer(Arc::clone(&control), from, question)
@@ -115,7 +116,7 @@ fn answer(
     })
 }
 
-/// `is_forwarded`: another host asks.
+/// Validates the request and runs the checks. `is_forwarded` is true if the request came from another host.
 async fn check(
     control: &Control,
     request: &WhyRequest,

@@ -25,19 +25,19 @@ use crate::{
     members::in_short,
 };
 
-/// The most search domains and name servers that are tried, as in musl and glibc.
+/// Maximum number of search domains and name servers tried, as in musl and glibc.
 const MAX_DOMAINS: usize = 6;
 const MAX_SERVERS: usize = 3;
 
 /// The addresses of a name.
 pub(super) struct Resolved {
-    /// Those of IPv4 first.
+    /// IPv4 addresses come first.
     pub(super) addresses: Vec<IpAddr>,
-    /// Whether they are from the container's `/etc/hosts`.
+    /// Whether the addresses are from the container's `/etc/hosts`.
     pub(super) is_from_file: bool,
 }
 
-/// The container's configuration.
+/// The contents of the container's resolver configuration files.
 #[derive(Default)]
 struct Files {
     hosts: String,
@@ -84,13 +84,14 @@ pub(super) async fn resolve(
 }
 
 impl Files {
-    /// `written` is the file that netnode has written for the container. Blocks.
+    /// Reads the files, blocking the thread. `written` is the path of the `resolv.conf` that netnode wrote
+    /// for the container.
     fn read(namespace: &Namespace, netns: &str, written: Option<String>) -> Self {
         if let Some(root) = ProcessRoot::find(namespace, true) {
             let read = |path| root.read(path).unwrap_or_default();
             return Self { hosts: read("/etc/hosts"), resolv_conf: read("/etc/resolv.conf") };
         }
-        // `ip netns exec` replaces the host's files with those of this folder.
+        // `ip netns exec` mounts the files in this directory over the host's files.
         let folder = Path::new("/etc/netns").join(Path::new(netns).file_name().unwrap_or_default());
         let of_netns = |name| {
             fs::read_to_string(folder.join(name))
@@ -114,7 +115,7 @@ fn in_hosts(text: &str, name: &str) -> Vec<IpAddr> {
     text.lines().filter_map(address).collect()
 }
 
-/// Takes the answer of the first server that responds. The name itself counts before the search list.
+/// Uses the first server that responds. The name itself takes precedence over the search list.
 async fn look_up(
     source: &Source,
     servers: &[SocketAddr],
@@ -243,7 +244,7 @@ async fn explain_outside(
     }
 }
 
-/// Whether netnode answers at an address: its own, or the gateway of a network.
+/// Whether `server` is netnode's resolver, at either its listen address or a network's gateway.
 fn is_ours(control: &Control, source: &Source, server: SocketAddr) -> bool {
     let catalog = control.networks.catalog();
     let records = source.locals.iter().flat_map(Local::networks).filter_map(|id| catalog.get(id));
@@ -252,7 +253,7 @@ fn is_ours(control: &Control, source: &Source, server: SocketAddr) -> bool {
     control.dns.listen() == Some(server) || subnets.any(|it| it.gateway == Some(server.ip()))
 }
 
-/// Explains a name that something in the cluster has.
+/// Explains why the name of an existing container or service does not resolve.
 async fn in_cluster(
     control: &Control,
     cluster: &Cluster,
@@ -289,7 +290,7 @@ pub(super) fn no_common_network(source: &Source, name: &str, network: &str) -> S
         .with_advice("Attach both containers to the same network, or use a published port.")
 }
 
-/// Explains a name without a dot that nothing on our networks has.
+/// Explains a single-label name that matches nothing on netnode's networks.
 async fn unknown(control: &Control, cluster: &Cluster, source: &Source, name: &str) -> Step {
     if let Some(found) = missing::find_in_docker(control, cluster, name).await {
         return missing::in_docker(cluster, "name", &found);

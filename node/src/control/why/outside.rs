@@ -31,7 +31,7 @@ use super::{
 };
 use crate::{control::Control, doctor::listeners, kernel::outside_peers, rpc};
 
-/// Ends the warning about a firewall that lets only certain addresses in.
+/// The suffix of the warning about a firewall that allows only certain addresses.
 const BLOCKS_SOME: &str = "blocks some clients";
 /// The advice for a connection that fails although all other checks pass.
 const CHECK_FIREWALLS: &str = "Check any firewalls between the hosts, such as your cloud provider's, and the \
@@ -57,7 +57,7 @@ pub(super) async fn check(
     if let Some(node) = host.filter(|node| *node != cluster.own && !is_forwarded) {
         return Ok(forward(node, to.clone()));
     }
-    // Any other address is taken for one of this host, such as that of its router.
+    // Assume that any other address forwards to this host, as a router's address might.
     let is_here = host.is_some() || to.host.is_empty() || to.address().is_some();
     let name = (is_named || !is_here).then_some(&to.host);
     let mut all = publications::of_netnode(cluster, name);
@@ -96,8 +96,8 @@ pub(super) async fn check(
     Ok(Progress::Done(assumed.into_iter().chain(steps).collect()))
 }
 
-/// The ports that Docker publishes for the container with this name, or for all of this host. The error is the step for a name
-/// that has none.
+/// Returns the ports that Docker publishes for the named container, or for all local containers. Fails with
+/// an explanatory step if no running container has that name.
 async fn dockers<'a>(
     control: &Control,
     cluster: &'a Cluster,
@@ -156,7 +156,7 @@ async fn examine(
     steps.extend(firewalls.into_iter().chain(paths?));
     let mut listening = Vec::new();
     for (container, found) in ready.iter().zip(listeners) {
-        // The port leads to the container's address on its host's bridge, which only that host knows.
+        // The port forwards to the container's address on its host's bridge, which only that host knows.
         let checked = found
             .map(|all| listeners::check(&all, (Ipv4Addr::UNSPECIFIED, port.to).into(), protocol));
         let is_confirmed = ready.len() == 1 && matches!(probed, Probed::Answered(_));
@@ -188,7 +188,8 @@ async fn examine(
     Ok(steps)
 }
 
-/// A step for each backend that listens, but doesn't answer its own host. The connection from outside has reached one at most.
+/// Returns a step for each backend that listens but is unreachable from its own host. The external connection
+/// tested at most one backend.
 async fn silent_backends(
     control: &Control,
     cluster: &Cluster,
@@ -206,7 +207,7 @@ async fn silent_backends(
         Some(Step::fail("connect", "inside-container", detail).with_advice(advice))
     };
     let steps: Vec<Step> = all.iter().zip(results).filter_map(step).collect();
-    // If one works all the same, the hosts only restrict their own connections.
+    // If all local probes fail but the external connection works, the hosts only restrict their own traffic.
     if steps.len() == all.len() && !from_outside.is_failure() { Vec::new() } else { steps }
 }
 
@@ -246,7 +247,7 @@ fn port_step(
     }
 }
 
-/// Tests the firewall of this host with a packet from outside, and asks the hosts of the backends about theirs.
+/// Tests this host's firewall with an external packet, and queries the backends' hosts about their firewalls.
 async fn firewalls(
     control: &Control,
     cluster: &Cluster,
@@ -299,7 +300,8 @@ async fn firewalls(
     steps
 }
 
-/// Has another host connect to the port, or else connects from this one. Returns the client's name as well.
+/// Connects to the port from another host if possible, or else from this host. Also returns the client's
+/// name.
 async fn connect(
     control: &Control,
     cluster: &Cluster,
@@ -320,7 +322,8 @@ async fn connect(
     )
 }
 
-/// Connects to a member at the address that it sends from. Otherwise a member could have this host try any port anywhere.
+/// Connects to a member, only at the source address of its packets. Otherwise a member could use this host to
+/// probe arbitrary addresses.
 pub(super) async fn connect_back(
     control: &Control,
     member: NodeId,

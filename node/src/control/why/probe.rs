@@ -1,4 +1,4 @@
-//! Connections, pings and DNS questions from a container's network namespace.
+//! Sends test connections, pings and DNS queries from a container's network namespace.
 
 use std::{
     io::{self, ErrorKind},
@@ -23,14 +23,14 @@ use tokio::{
 
 use crate::kernel::{Namespace, socket_in};
 
-/// TCP repeats its first packet after one second and after three.
+/// Long enough for the SYN retransmissions after one and three seconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(3500);
-/// Pings and DNS questions are repeated after this time, and UDP waits this long for an error.
+/// The retry interval for pings and DNS queries, and the time that a UDP probe waits for an error.
 const INTERVAL: Duration = Duration::from_secs(1);
 const PINGS: usize = 3;
-/// Our resolver reports a failure after 4.5 seconds.
+/// Enough attempts to outlast netnode's resolver, which reports a failure after 4.5 seconds.
 const QUESTIONS: usize = 5;
-/// The size of a DNS answer with EDNS, and more than any reply to our pings.
+/// Large enough for an EDNS response and for any ping reply.
 const ROOM: usize = 4096;
 
 /// The result of a connection or a ping.
@@ -53,7 +53,7 @@ impl Probed {
         !matches!(self, Self::Answered(_) | Self::Sent)
     }
 
-    /// Completes "the connection to X".
+    /// Returns the predicate of a sentence that starts with "the connection to X".
     pub(super) fn describe(&self) -> String {
         match self {
             Self::Answered(us) => format!("succeeded in {}", millis(Duration::from_micros(*us))),
@@ -101,7 +101,7 @@ pub(super) async fn from_host(to: SocketAddr, protocol: Protocol) -> Probed {
     }
 }
 
-/// The address that a container sends from to a destination. Nothing is sent.
+/// Returns the source address that a container would use for `to`, without sending anything.
 pub(super) async fn source_address(from: &Arc<Namespace>, to: SocketAddr) -> Option<IpAddr> {
     let socket = connected(from, to, Type::DGRAM, socket2::Protocol::UDP).await.ok()?;
     Some(socket.local_addr().ok()?.ip())
@@ -150,7 +150,7 @@ async fn ping(from: &Arc<Namespace>, to: IpAddr) -> io::Result<Probed> {
     let socket = connected(from, (to, 0).into(), Type::RAW, protocol).await?;
     let message = |sum: [u8; 2]| [&[request, 0][..], &sum, b"nn\0\x01", PAYLOAD].concat();
     let message = message(checksum(&message([0; 2])));
-    // A raw socket of IPv4 receives the IP header as well.
+    // An IPv4 raw socket also receives the IP header.
     let is_reply = |bytes: &[u8]| {
         let start = bytes.len().checked_sub(message.len());
         bytes.ends_with(PAYLOAD) && start.and_then(|start| bytes.get(start)) == Some(&reply)

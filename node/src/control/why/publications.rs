@@ -1,4 +1,4 @@
-//! The published ports of services, of endpoints, and of Docker's containers.
+//! Finds the ports that services, endpoints and Docker containers publish.
 
 use std::collections::BTreeSet;
 
@@ -17,16 +17,16 @@ use super::{
 };
 use crate::members::in_short;
 
-/// A published port, and where it leads.
+/// A published port and the containers that it forwards to.
 pub(super) struct Publication<'a> {
-    /// As in "service web".
+    /// A description of the publisher, such as "service web".
     pub(super) owner: String,
     pub(super) port: Published,
-    /// Set for a port of the routing mesh, which every host has.
+    /// Set for a routing mesh port, which is open on every host.
     pub(super) mesh: Option<PublishedPort>,
-    /// The only host that has the port.
+    /// Set if the port is open on only one host.
     pub(super) node: Option<NodeId>,
-    /// Empty for a container of Docker that is on none of our networks.
+    /// Empty for a Docker container that is not on a netnode network.
     pub(super) backends: Vec<&'a Container>,
 }
 
@@ -37,7 +37,7 @@ impl Publication<'_> {
     }
 }
 
-/// The ports of the services and containers with a name, or of all.
+/// Returns the ports of all services and containers, optionally filtered by name.
 pub(super) fn of_netnode<'a>(cluster: &'a Cluster, name: Option<&String>) -> Vec<Publication<'a>> {
     let named =
         || cluster.containers.iter().filter(|it| name.is_none_or(|name| it.is_called(name)));
@@ -92,7 +92,7 @@ pub(super) fn of_docker<'a>(
     ports.filter(|it| it.front.protocol != Protocol::Sctp).map(publication).collect()
 }
 
-/// The step for a name that nothing has.
+/// The step for a name that matches no service, container or host.
 pub(super) fn unknown(cluster: &Cluster, name: &str) -> Step {
     let known = cluster
         .containers

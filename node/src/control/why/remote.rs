@@ -1,5 +1,5 @@
-//! Questions to other hosts. An answer can take longer than a request between nodes may, so the asker repeats its question
-//! under one id until the answer is ready.
+//! Runs checks on other hosts. A check can outlast the request timeout between nodes, so the requester polls
+//! with the same job ID until the result is ready.
 
 use std::{collections::BTreeMap, future::ready, sync::Arc, time::Duration};
 
@@ -16,13 +16,13 @@ use tokio::{
 use crate::rpc::{self, Reply};
 
 const TOPIC: &str = "why";
-/// How long a host holds a request whose answer isn't ready. The asker waits for two seconds.
+/// How long a poll is held open while the result is not ready. The requester times out after two seconds.
 const HOLD: Duration = Duration::from_millis(800);
-/// The longest time for one answer.
+/// Maximum time for one check.
 const DEADLINE: Duration = Duration::from_secs(45);
-/// Requests in a row that may get lost.
+/// The number of consecutive lost requests after which a host counts as unreachable.
 const ATTEMPTS: u32 = 2;
-/// The most questions that a host works on, that it remembers, and the most requests that it holds.
+/// Per-host limits on running jobs, cached jobs, and polls held open.
 const MAX_RUNNING: usize = 64;
 const MAX_REMEMBERED: usize = 1024;
 const MAX_HELD: usize = 128;
@@ -30,24 +30,24 @@ const MAX_HELD: usize = 128;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Question {
-    /// All checks, for a container or a published port of that host.
+    /// Run all checks for a container or published port on the receiving host.
     Explain(WhyRequest),
-    /// The servers in the container of an endpoint.
+    /// List the listening sockets in an endpoint's container.
     Listeners { endpoint: String, protocol: Protocol },
-    /// A TCP connection from that host to one of its containers.
+    /// Connect over TCP from the receiving host to one of its containers.
     Backend { endpoint: String, port: u16 },
-    /// A container of Docker's engine, by name.
+    /// Look up a Docker container by name.
     Container(String),
-    /// The firewall that blocks published ports there.
+    /// Report any firewall that blocks published ports on the receiving host.
     Forwarding,
-    /// A connection to a port of the asking host.
+    /// Connect to a port on the requesting host.
     ConnectBack { port: u16, protocol: Protocol },
 }
 
-/// Why a host gave no answer.
+/// The reason why a host returned no result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Silence {
-    /// It runs an earlier release, or is busy.
+    /// The host runs an older release, or is busy.
     Refused,
     Unreachable,
 }
@@ -90,7 +90,7 @@ pub(super) async fn ask<T: DeserializeOwned>(
     Err(Silence::Unreachable)
 }
 
-/// Answers other hosts until the node stops. A request that is dropped counts as refused.
+/// Serves requests from other hosts until the node stops. Requests beyond the limits get no response.
 pub(super) async fn serve<F>(db: NetDb, answer: impl Fn(NodeId, Question) -> F)
 where
     F: Future<Output = Value> + Send + 'static,

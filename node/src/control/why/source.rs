@@ -1,4 +1,4 @@
-//! The container that connects.
+//! Finds the source container of the connection to check.
 
 use std::sync::Arc;
 
@@ -20,16 +20,16 @@ use crate::{
     members::in_short,
 };
 
-/// The fewest digits of an id that select a container.
+/// Minimum length of an ID prefix that selects a container.
 const MIN_ID: usize = 4;
 
 /// A container of this host.
 pub(super) struct Source {
     pub(super) name: String,
     pub(super) namespace: Arc<Namespace>,
-    /// Its endpoints.
+    /// The container's endpoints.
     pub(super) locals: Vec<Local>,
-    /// The names of their networks.
+    /// The names of the container's networks, formatted for display.
     pub(super) networks: String,
     /// The first lines of the explanation.
     pub(super) steps: Vec<Step>,
@@ -37,9 +37,9 @@ pub(super) struct Source {
 
 pub(super) enum Found {
     Here(Source),
-    /// On another host, with the id of an endpoint.
+    /// The container is on another host, and has an endpoint with this ID.
     There(NodeId, String),
-    /// It exists, but no check can start from it.
+    /// The container exists, but no check can start from it.
     Unusable(Step),
 }
 
@@ -53,7 +53,8 @@ impl Source {
     }
 }
 
-/// Finds a container by `NAME` or `NAME@HOST`. Its own name counts before its id, address or service, and this host before others.
+/// Finds a container by `NAME` or `NAME@HOST`. A name match is preferred to an ID, address or service match,
+/// and a local container to a remote container.
 pub(super) async fn find(
     control: &Control,
     cluster: &Cluster,
@@ -69,7 +70,7 @@ pub(super) async fn find(
     if found.is_none()
         && let Some(in_docker) = missing::find_in_docker(control, cluster, name).await
     {
-        // A sidecar has the network of another container.
+        // A sidecar shares the network namespace of another container.
         let (node, container) = &in_docker;
         let owner = container.shares_network_of.as_ref().filter(|_| container.is_running);
         found = owner.and_then(|owner| select(cluster, owner, Some(*node)));
