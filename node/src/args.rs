@@ -64,7 +64,7 @@ const EVERYDAY_SETTINGS: [&str; 9] = [
     "docker_plugin",
 ];
 
-const AFTER: &str = "\
+const MAIN_HELP: &str = "\
 Use --help-all to list all settings. You can specify each setting as a flag
 (`--log-level debug`), as an environment variable (NETNODE_LOG_LEVEL=debug) or
 in /etc/netnode/netnode.toml (`log_level = \"debug\"`). Flags override
@@ -83,7 +83,7 @@ the other hosts to expect a restart. To remove the host from the cluster, run
 The exit code is 0 on success, 1 on failure, and 2 if the command line or a
 setting is invalid.";
 
-const AFTER_INIT: &str = "\
+const INIT_HELP: &str = "\
 Generates this host's keys and creates a cluster that contains only this host.
 The state directory must not already contain a cluster. The join token is
 printed to standard output. Keep the token secret.
@@ -99,7 +99,7 @@ Examples:
   netnode init --state-dir /srv/netnode --name host-1
   netnode init --subnet-pool 172.20.0.0/14/24";
 
-const AFTER_JOIN: &str = "\
+const JOIN_HELP: &str = "\
 To get the token, run `netdbctl token show` on any host of the cluster. To hide
 the token from other users of this host, pass `-` and supply the token on
 standard input. If you specify several addresses, they are tried in order.
@@ -117,13 +117,13 @@ Examples:
   netnode join --replace host-3 ndb1-... 10.0.0.1
   ssh root@host-1 netdbctl token show | netnode join - host-1";
 
-const AFTER_CONFIG: &str = "\
+const CONFIG_HELP: &str = "\
 Examples:
   netnode config check --config new.toml
   NETNODE_PROFILE=wan netnode config show
   netnode config show > new.toml";
 
-const AFTER_SHOW: &str = "\
+const SHOW_HELP: &str = "\
 The output is a valid configuration file. Comments show each setting's unit, its
 source, its default value if that differs, and whether a reload can apply it. To
 see the settings of the running daemon, use `netdbctl config show`.
@@ -132,18 +132,18 @@ Examples:
   netnode config show > new.toml
   netnode config show --json | jq '.[] | select(.live)'";
 
-const AFTER_TEMPLATE: &str = "\
+const TEMPLATE_HELP: &str = "\
 The template lists every setting, commented out, with its description and
 default value.
 
 Examples:
   netnode config template > new.toml";
 
-const AFTER_MANUAL: &str = "\
+const MANUAL_HELP: &str = "\
 Examples:
   netnode config manual | less";
 
-const AFTER_CLEANUP: &str = "\
+const CLEANUP_HELP: &str = "\
 Removes the interfaces, packet filter rules, routing rules, IPsec keys and
 namespaces that netnode created. Containers are disconnected, and their
 resolv.conf files are restored. Stop netnode before you run this command.
@@ -154,7 +154,7 @@ permanently, use `netdbctl leave` instead.
 Examples:
   systemctl stop netnode && netnode cleanup";
 
-const AFTER_OPENAPI: &str = "\
+const OPENAPI_HELP: &str = "\
 The running daemon serves the same document at /v1/openapi.json on its control
 socket.
 
@@ -162,17 +162,17 @@ Examples:
   netnode openapi
   curl --unix-socket /run/netnode.sock http://netnode/v1/openapi.json";
 
-const AFTER_COMPLETIONS: &str = "\
+const COMPLETIONS_HELP: &str = "\
 Examples:
   netnode completions bash > /etc/bash_completion.d/netnode
   netnode completions zsh > /usr/local/share/zsh/site-functions/_netnode
   netnode completions fish > ~/.config/fish/completions/netnode.fish";
 
-const AFTER_MAN: &str = "\
+const MAN_HELP: &str = "\
 Examples:
   netnode man /usr/local/share/man/man1";
 
-const AFTER_METRICS: &str = "\
+const METRICS_HELP: &str = "\
 To see the current values, run `netdbctl metrics`.
 
 Examples:
@@ -223,8 +223,8 @@ pub(crate) fn command() -> Command {
     Command::new("netnode")
         .version(env!("CARGO_PKG_VERSION"))
         .about("Run the daemon that connects containers across hosts. Use netdbctl to manage it.")
-        .after_help(format!("{AFTER}\n\n{}", advanced_flags()))
-        .after_long_help(AFTER)
+        .after_help(format!("{MAIN_HELP}\n\n{}", advanced_flags()))
+        .after_long_help(MAIN_HELP)
         .args_override_self(true)
         .max_term_width(100)
         .propagate_version(true)
@@ -241,13 +241,13 @@ pub(crate) fn command() -> Command {
         .args(help_flags())
         .args(SETTINGS.iter().flat_map(setting_flags))
         .subcommand(
-            Command::new("run").about("Run the daemon (the default command)").after_help(AFTER),
+            Command::new("run").about("Run the daemon (the default command)").after_help(MAIN_HELP),
         )
         .subcommands([init(), join(), config()])
         .subcommand(
             Command::new("cleanup")
                 .about("Remove the network configuration that netnode created on this host")
-                .after_help(AFTER_CLEANUP),
+                .after_help(CLEANUP_HELP),
         )
         .subcommands(generators().map(without_settings))
 }
@@ -273,7 +273,7 @@ fn init() -> Command {
     Command::new("init")
         .about("Create a new cluster")
         .args([wireguard, protocol])
-        .after_help(AFTER_INIT)
+        .after_help(INIT_HELP)
 }
 
 fn join() -> Command {
@@ -289,32 +289,32 @@ fn join() -> Command {
     let replace = Arg::new("replace").long("replace").value_name("HOST").help(
         "Take over the addresses of this host's previous installation (name, ID or ID prefix)",
     );
-    let join = Command::new("join").about("Join an existing cluster").after_help(AFTER_JOIN);
+    let join = Command::new("join").about("Join an existing cluster").after_help(JOIN_HELP);
     join.arg(token).arg(address).arg(replace)
 }
 
 fn config() -> Command {
     Command::new("config")
         .about("Validate or show the configuration")
-        .after_help(AFTER_CONFIG)
+        .after_help(CONFIG_HELP)
         .subcommand_required(true)
         .subcommand(
-            Command::new("check").about("Validate the configuration").after_help(AFTER_CONFIG),
+            Command::new("check").about("Validate the configuration").after_help(CONFIG_HELP),
         )
         .subcommand(
             Command::new("template")
                 .about("Print a configuration file template")
-                .after_help(AFTER_TEMPLATE),
+                .after_help(TEMPLATE_HELP),
         )
         .subcommand(
             Command::new("manual")
                 .about("Print the settings reference as Markdown")
-                .after_help(AFTER_MANUAL),
+                .after_help(MANUAL_HELP),
         )
         .subcommand(
             Command::new("show")
                 .about("Show the value and the source of each setting")
-                .after_help(AFTER_SHOW)
+                .after_help(SHOW_HELP)
                 .arg(
                     Arg::new("json")
                         .long("json")
@@ -338,15 +338,15 @@ fn generators() -> [Command; 4] {
         .help("Output directory (created if it does not exist)");
     let completions = Command::new("completions")
         .about("Generate a shell completion script")
-        .after_help(AFTER_COMPLETIONS);
+        .after_help(COMPLETIONS_HELP);
     let man =
-        Command::new("man").about("Generate a man page for each command").after_help(AFTER_MAN);
+        Command::new("man").about("Generate a man page for each command").after_help(MAN_HELP);
     let metrics = Command::new("metrics")
         .about("Print the metrics reference as Markdown")
-        .after_help(AFTER_METRICS);
+        .after_help(METRICS_HELP);
     let openapi = Command::new("openapi")
         .about("Print the OpenAPI 3.1 description of the control API")
-        .after_help(AFTER_OPENAPI);
+        .after_help(OPENAPI_HELP);
     [metrics, openapi, completions.arg(shell), man.arg(dir)]
 }
 

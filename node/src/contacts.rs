@@ -26,10 +26,10 @@ const MAX_CONTACTS: usize = 8;
 const MAX_LENGTH: usize = 260;
 
 /// An address argument of `netnode join`, and the socket addresses that it resolves to.
-pub(crate) type Given = (String, Vec<SocketAddr>);
+pub(crate) type ResolvedPeer = (String, Vec<SocketAddr>);
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Content {
+struct ContactsFile {
     peers: Vec<String>,
 }
 
@@ -44,9 +44,9 @@ impl Contacts {
     /// Loads the contacts, and tries them every `period` while this node is isolated.
     pub(crate) fn start(db: &NetDb, state_dir: &Path, period: Duration) -> Self {
         // The node knows the last addresses of its peers without this file.
-        let Content { peers } = StateFile::new(state_dir, FILE).load().unwrap_or_else(|error| {
+        let ContactsFile { peers } = StateFile::new(state_dir, FILE).load().unwrap_or_else(|error| {
             tracing::warn!("failed to load the addresses saved by `netnode join`; continuing without them: {error}");
-            Content::default()
+            ContactsFile::default()
         });
         let contacts = Self { state_dir: state_dir.to_owned(), peers: Arc::new(Mutex::new(peers)) };
         tokio::spawn(contacts.clone().search(db.clone(), period));
@@ -72,8 +72,8 @@ impl Contacts {
                 continue;
             }
             let peers = self.peers.lock().await.clone();
-            let (given, _) = resolve_all(&peers).await.unwrap_or_default();
-            for address in given.into_iter().flat_map(|(_, addresses)| addresses) {
+            let (resolved, _) = resolve_all(&peers).await.unwrap_or_default();
+            for address in resolved.into_iter().flat_map(|(_, addresses)| addresses) {
                 db.search(address).await?;
             }
         }
@@ -83,7 +83,7 @@ impl Contacts {
 /// Replaces the stored contacts.
 pub(crate) fn store(state_dir: &Path, peers: Vec<String>) -> io::Result<()> {
     StateFile::new(state_dir, FILE)
-        .save(&Content { peers: bounded(peers) })
+        .save(&ContactsFile { peers: bounded(peers) })
         .map_err(io::Error::other)
 }
 
@@ -92,27 +92,30 @@ fn bounded(peers: Vec<String>) -> Vec<String> {
 }
 
 /// Resolves `peers`, with a warning for each name that has no address. Fails if no name resolves.
-pub(crate) async fn resolve_all(peers: &[String]) -> Result<(Vec<Given>, Vec<String>), Failure> {
-    refuse_tokens(peers)?;
-    let (mut given, mut failures) = (Vec::new(), Vec::new());
+pub(crate) async fn resolve_all(
+    peers: &[String],
+) -> Result<(Vec<ResolvedPeer>, Vec<String>), Failure> {
+    reject_tokens(peers)?;
+    let (mut resolved, mut failures) = (Vec::new(), Vec::new());
     for peer in peers {
         let text = peer.clone();
         let addresses = spawn_blocking(move || resolve(&text)).await.map_err(Failure::new)?;
-        given.push((peer.clone(), addresses.map_err(|it| failures.push(it)).unwrap_or_default()));
+        resolved
+            .push((peer.clone(), addresses.map_err(|it| failures.push(it)).unwrap_or_default()));
     }
     if failures.len() == peers.len() && !failures.is_empty() {
         return Err(failures.swap_remove(0));
     }
-    Ok((given, failures.into_iter().map(|failure| failure.message).collect()))
+    Ok((resolved, failures.into_iter().map(|failure| failure.message).collect()))
 }
 
 /// Rejects a join token that was passed as an address, because resolving it would leak it to a DNS server.
-pub(crate) fn refuse_tokens(peers: &[String]) -> Result<(), Failure> {
+pub(crate) fn reject_tokens(peers: &[String]) -> Result<(), Failure> {
     if peers.iter().any(|peer| peer.starts_with(TOKEN_PREFIX)) {
-        let told = Failure::new(
+        let failure = Failure::new(
             "expected an address but found a join token; the order is `netnode join TOKEN ADDRESS`",
         );
-        return Err(Failure { code: EXIT_USAGE, ..told });
+        return Err(Failure { code: EXIT_USAGE, ..failure });
     }
     Ok(())
 }

@@ -22,11 +22,13 @@ use tokio::{
 use crate::{
     Failure,
     contacts::Contacts,
-    control::{self, Control, ControlSocket, ORDERS, Order, Parts, Server},
+    control::{
+        self, COMMAND_QUEUE_SIZE, Components, Control, ControlSocket, DaemonCommand, Server,
+    },
     disk_reserve,
     dns::Dns,
     doctor,
-    doctor::{back, examine_once, refused, remote},
+    doctor::{back, examine_after_start, refused, remote},
     duplicates,
     endpoints::Endpoints,
     ipam::{Handover, Ipam, replace},
@@ -41,14 +43,14 @@ use crate::{
     wireguard::{self, WireGuard},
 };
 pub(crate) use cleanup::clean_up;
-use reload::Live;
-pub(crate) use waiting::refuse_docker;
+use reload::LiveSettings;
+pub(crate) use waiting::serve_error_to_docker;
 
 /// How long the node may take to answer before the watchdog is no longer notified.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The hint shown on a host that has not joined a cluster.
-const NO_CLUSTER: &str = "run `netnode init` to create a cluster, or `netnode join TOKEN ADDRESS` to join an \
+const NO_CLUSTER_HINT: &str = "run `netnode init` to create a cluster, or `netnode join TOKEN ADDRESS` to join an \
      existing cluster";
 
 /// The signals that netnode handles.
@@ -60,13 +62,13 @@ struct Signals {
 
 /// The reason why the daemon exits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum End {
+enum ExitReason {
     /// SIGTERM or SIGINT was received.
-    Asked,
+    Signalled,
     /// The node has left the cluster.
     Left,
     /// The node stopped unexpectedly.
-    Broken,
+    Crashed,
 }
 
 /// Runs the daemon until a signal or a leave request stops it.
@@ -90,51 +92,51 @@ pub(crate) async fn run(
         }
         Err(error) => return Err(open_failure(&error)),
     };
-    let (orders, mut ordered) = mpsc::channel(ORDERS);
+    let (commands, mut command_queue) = mpsc::channel(COMMAND_QUEUE_SIZE);
     let (stop, stopping) = watch::channel(false);
-    let parts = start_parts(&db, settings, docker).await?;
+    let parts = start_components(&db, settings, docker).await?;
     let (ipam, endpoints, dns) =
         (parts.networks.ipam().clone(), parts.endpoints.clone(), parts.dns.clone());
     start_monitors(&db, &parts, settings.timings().monitor_period);
-    let control = Control::new(db.clone(), parts, &settings.state_dir, orders, stopping.clone());
+    let control = Control::new(db.clone(), parts, &settings.state_dir, commands, stopping.clone());
     let servers = serve(socket, metrics, &control, &stopping);
     let log = tokio::spawn(events::log(db.clone()));
-    let status = tell_ready(&db, settings);
-    let mut live = Live { sources, resolved, logging, db: db.clone() };
-    let mut well = watchdog();
+    let status = announce_ready(&db, settings);
+    let mut live = LiveSettings { sources, resolved, logging, db: db.clone() };
+    let mut watchdog_timer = watchdog();
     let end = loop {
         tokio::select! {
-            _ = signals.terminate.recv() => break End::Asked,
-            _ = signals.interrupt.recv() => break End::Asked,
+            _ = signals.terminate.recv() => break ExitReason::Signalled,
+            _ = signals.interrupt.recv() => break ExitReason::Signalled,
             _ = signals.hangup.recv() => {
                 // Errors are logged, and there is no client to report them to.
                 let _ = reload(&mut live, &status).await;
             }
-            Some(order) = ordered.recv() => match order {
-                Order::Leave(reply) => {
+            Some(command) = command_queue.recv() => match command {
+                DaemonCommand::Leave(reply) => {
                     tracing::info!("leaving the cluster permanently");
                     service::stopping();
                     let state_dir = &live.resolved.settings.state_dir;
                     // The client may have gone away.
                     let _ = reply.send(leave(&db, &ipam, &endpoints, state_dir).await);
-                    break End::Left;
+                    break ExitReason::Left;
                 }
-                Order::Settings(reply) => {
+                DaemonCommand::Settings(reply) => {
                     // The client may have gone away.
                     let _ = reply.send(settings::list(&live.resolved));
                 }
-                Order::Reload(reply) => {
+                DaemonCommand::Reload(reply) => {
                     // The client may have gone away.
                     let _ = reply.send(reload(&mut live, &status).await);
                 }
             },
-            () = tick(&mut well) => notify_if_well(&db).await,
-            () = ended(&db) => break End::Broken,
+            () = tick(&mut watchdog_timer) => notify_if_responsive(&db).await,
+            () = ended(&db) => break ExitReason::Crashed,
         }
     };
     service::stopping();
     let result = stop_node(&db, &dns, end, &mut signals, &stop, servers).await;
-    if end != End::Left {
+    if end != ExitReason::Left {
         control.save_events().await;
     }
     log.abort();
@@ -142,7 +144,7 @@ pub(crate) async fn run(
 }
 
 /// Logs that the node is running and notifies the service manager. Returns the status line.
-fn tell_ready(db: &NetDb, settings: &Settings) -> String {
+fn announce_ready(db: &NetDb, settings: &Settings) -> String {
     let status = format!("host {} listening on {}", db.id(), db.local_addr());
     tracing::info!(node = %db.id(), cluster = %db.cluster(), listen = %db.local_addr(),
         socket = %settings.socket.display(), "running");
@@ -151,13 +153,13 @@ fn tell_ready(db: &NetDb, settings: &Settings) -> String {
 }
 
 /// Spawns the background tasks that detect, log and publish problems until the node stops.
-fn start_monitors(db: &NetDb, parts: &Parts, period: Duration) {
-    tokio::spawn(control::health::keep(parts.services.clone(), parts.endpoints.clone()));
+fn start_monitors(db: &NetDb, parts: &Components, period: Duration) {
+    tokio::spawn(control::health::serve(parts.services.clone(), parts.endpoints.clone()));
     tokio::spawn(duplicates::watch(db.clone(), period));
     tokio::spawn(back::serve(db.clone()));
     tokio::spawn(remote::serve(db.clone(), parts.endpoints.clone()));
     tokio::spawn(refused::watch(db.clone(), period));
-    tokio::spawn(examine_once(
+    tokio::spawn(examine_after_start(
         db.clone(),
         parts.networks.clone(),
         parts.endpoints.clone(),
@@ -167,11 +169,11 @@ fn start_monitors(db: &NetDb, parts: &Parts, period: Duration) {
 }
 
 /// Starts the parts of the node: WireGuard, networks, services, this host's endpoints, and DNS.
-async fn start_parts(
+async fn start_components(
     db: &NetDb,
     settings: &Settings,
     docker: Option<netnode_docker::Config>,
-) -> Result<Parts, Failure> {
+) -> Result<Components, Failure> {
     let wireguard = WireGuard::start(db, settings).await?;
     let state_dir = &settings.state_dir;
     let founding = setup::founding(state_dir)?;
@@ -196,7 +198,7 @@ async fn start_parts(
     let dns =
         dns.map_err(|error| Failure::new(format!("failed to start the DNS server: {error}")))?;
     let contacts = Contacts::start(db, state_dir, settings.timings().monitor_period * 2);
-    Ok(Parts { networks, services, endpoints, dns, wireguard, contacts, docker })
+    Ok(Components { networks, services, endpoints, dns, wireguard, contacts, docker })
 }
 
 /// Hands over this node's ranges, leaves the cluster and cleans up the host. The remaining nodes later
@@ -221,7 +223,9 @@ async fn leave(
         tracing::warn!("{warning}");
         warnings.push(warning);
     }
-    warnings.extend(who_misses_a_leave(db).await.inspect(|warning| tracing::warn!("{warning}")));
+    warnings.extend(
+        unnotified_members_warning(db).await.inspect(|warning| tracing::warn!("{warning}")),
+    );
     let sandboxes = cleanup::detach_all(endpoints).await;
     let left_cluster = db.leave().await;
     if let Err(why) = cleanup::sweep(endpoints, state_dir, sandboxes).await {
@@ -234,15 +238,15 @@ async fn leave(
 }
 
 /// Returns a warning if some members cannot be notified that this node is leaving.
-async fn who_misses_a_leave(db: &NetDb) -> Option<String> {
+async fn unnotified_members_warning(db: &NetDb) -> Option<String> {
     /// A sample is enough, because any reachable member gossips the leave to the others.
-    const ASKED: usize = 8;
+    const MAX_PINGED: usize = 8;
     let mut others = db.members().await.ok()?;
     others.retain(|info| info.member.id != db.id() && info.state != MemberState::Left);
     let (up, down): (Vec<_>, Vec<_>) =
         others.iter().partition(|info| info.state == MemberState::Alive);
-    let asked = up.iter().take(ASKED).map(|info| info.member.id);
-    if !others.is_empty() && asked.len() == doctor::reach::unheard(db, asked).await.len() {
+    let asked = up.iter().take(MAX_PINGED).map(|info| info.member.id);
+    if !others.is_empty() && asked.len() == doctor::reach::unresponsive(db, asked).await.len() {
         return Some(format!(
             "no other host could be notified that this host is leaving, so a backup of this host could still connect \
              to the cluster. To prevent that, run `netdbctl host evict {}` on the host that created the cluster",
@@ -279,7 +283,7 @@ fn serve(
     control: &Arc<Control>,
     stopping: &watch::Receiver<bool>,
 ) -> Vec<Server> {
-    control.begin();
+    control.spawn_tasks();
     let api = Server::start(socket, control::router(control.clone()), stopping.clone());
     let metrics = metrics.map(|listener| {
         Server::start(listener, control::metrics_router(control.clone()), stopping.clone())
@@ -288,7 +292,7 @@ fn serve(
 }
 
 async fn reload(
-    live: &mut Live,
+    live: &mut LiveSettings,
     status: &str,
 ) -> Result<netnode_api::node::Reloaded, netnode_api::error::Problem> {
     service::reloading();
@@ -301,20 +305,20 @@ async fn reload(
 async fn stop_node(
     db: &NetDb,
     dns: &Dns,
-    end: End,
+    end: ExitReason,
     signals: &mut Signals,
     stop: &watch::Sender<bool>,
     servers: Vec<Server>,
 ) -> Result<(), Failure> {
     let orderly = async {
         let stopped = match end {
-            End::Asked => {
+            ExitReason::Signalled => {
                 dns.hand_over().await;
-                let how = farewell().await;
+                let how = stop_reason().await;
                 tracing::info!(?how, "stopping");
                 db.stop(how).await
             }
-            End::Left | End::Broken => Ok(()),
+            ExitReason::Left | ExitReason::Crashed => Ok(()),
         };
         stop.send_replace(true);
         for server in servers {
@@ -324,7 +328,7 @@ async fn stop_node(
     };
     tokio::select! {
         stopped = orderly => match (end, stopped) {
-            (End::Broken, _) => Err(Failure::new("netnode stopped unexpectedly because of an internal error")),
+            (ExitReason::Crashed, _) => Err(Failure::new("netnode stopped unexpectedly because of an internal error")),
             (_, Ok(())) => {
                 tracing::info!("stopped");
                 Ok(())
@@ -335,7 +339,7 @@ async fn stop_node(
     }
 }
 
-async fn farewell() -> Farewell {
+async fn stop_reason() -> Farewell {
     if service::host_is_stopping().await { Farewell::ShuttingDown } else { Farewell::Restarting }
 }
 
@@ -371,8 +375,8 @@ fn watchdog() -> Option<Interval> {
 }
 
 /// Waits until a watchdog notification is due. Never returns if the watchdog is disabled.
-async fn tick(well: &mut Option<Interval>) {
-    match well {
+async fn tick(watchdog_timer: &mut Option<Interval>) {
+    match watchdog_timer {
         Some(interval) => {
             interval.tick().await;
         }
@@ -381,8 +385,8 @@ async fn tick(well: &mut Option<Interval>) {
 }
 
 /// Notifies the watchdog if the node answers. Without notifications, the service manager restarts netnode.
-async fn notify_if_well(db: &NetDb) {
-    if let Ok(Ok(_)) = timeout(ANSWER_TIMEOUT, db.info()).await {
+async fn notify_if_responsive(db: &NetDb) {
+    if let Ok(Ok(_)) = timeout(LIVENESS_TIMEOUT, db.info()).await {
         service::alive();
     } else {
         tracing::error!("watchdog check failed: netnode is not responding");
@@ -401,7 +405,7 @@ fn open_failure(error: &OpenError) -> Failure {
     let failure = Failure::new(error);
     match error {
         OpenError::NotAMember(_) => {
-            failure.with_hint(format!("{NO_CLUSTER}; to use a different state directory, specify --state-dir"))
+            failure.with_hint(format!("{NO_CLUSTER_HINT}; to use a different state directory, specify --state-dir"))
         }
         OpenError::Bind(_) => {
             failure.with_hint("check whether netnode is already running, or specify a different address with --listen")

@@ -41,25 +41,25 @@ use crate::{
 };
 
 /// The delay before the startup diagnosis, which lets other hosts set up their tunnels.
-const AFTER_START: Duration = Duration::from_secs(15);
+const STARTUP_DELAY: Duration = Duration::from_secs(15);
 /// Ends a finding about a blocked port when the responsible firewall is unknown.
-const OPEN_PORT: &str = ". Open the port on each host and in any firewall between the hosts";
+const OPEN_PORT_ADVICE: &str = ". Open the port on each host and in any firewall between the hosts";
 
-/// Runs the full diagnosis, which takes a few seconds. `further` yields additional findings about containers
+/// Runs the full diagnosis, which takes a few seconds. `additional` yields additional findings about containers
 /// and services.
 pub(crate) async fn examine(
     db: &NetDb,
     parts: (&Networks, &Endpoints, &WireGuard),
-    further: impl Future<Output = Vec<Finding>>,
+    additional: impl Future<Output = Vec<Finding>>,
 ) -> Result<Diagnosis, Stopped> {
     let (members, (_, endpoints, _)) = (db.members().await?, parts);
-    let (paths, reached, further) = tokio::join!(
+    let (paths, reached, additional) = tokio::join!(
         endpoints.test_paths(BTreeSet::new()),
         test_members(db, endpoints, &members),
-        further
+        additional
     );
-    let (mut findings, down) = conclude(db, parts, &members, reached).await?;
-    findings.extend(further);
+    let (mut findings, down) = combine_findings(db, parts, &members, reached).await?;
+    findings.extend(additional);
     // Gossip takes a while to notice that a host is down.
     let is_up = |info: &&MemberInfo| {
         let node = info.member.id;
@@ -87,12 +87,12 @@ async fn test_members(
     endpoints: &Endpoints,
     members: &[MemberInfo],
 ) -> (reach::Reach, Option<Finding>) {
-    tokio::join!(reach::reach(db, members, endpoints), back::reached(db, members))
+    tokio::join!(reach::reach(db, members, endpoints), back::check_inbound(db, members))
 }
 
 /// Combines the connectivity tests with the local checks. Also returns the members that are completely
 /// unreachable.
-async fn conclude(
+async fn combine_findings(
     db: &NetDb,
     parts: (&Networks, &Endpoints, &WireGuard),
     members: &[MemberInfo],
@@ -115,7 +115,7 @@ async fn conclude(
     }
     let mut findings: Vec<Finding> = own.into_iter().map(|it| it.finding).collect();
     findings.extend([merge_directions(back, reach.no_tcp), reach.no_udp].into_iter().flatten());
-    findings.extend(reach.unreached.into_iter().chain(reach.told_by_others).chain(of_kernel));
+    findings.extend(reach.unreached.into_iter().chain(reach.remote_findings).chain(of_kernel));
     findings.extend(wireguard::examine(parts.2, members, &reach.down).await?);
     Ok((findings, reach.down))
 }
@@ -124,7 +124,7 @@ async fn conclude(
 fn merge_directions(inbound: Option<Finding>, outbound: Option<Finding>) -> Option<Finding> {
     match (inbound, outbound) {
         (Some(inbound), Some(outbound)) => {
-            let inbound = inbound.what.trim_end_matches(OPEN_PORT);
+            let inbound = inbound.what.trim_end_matches(OPEN_PORT_ADVICE);
             Some(fault(Cause::Blocked, format!("{inbound}, and {}", outbound.what)))
         }
         (inbound, outbound) => inbound.or(outbound),
@@ -132,7 +132,7 @@ fn merge_directions(inbound: Option<Finding>, outbound: Option<Finding>) -> Opti
 }
 
 /// Returns findings about this host's planned configuration and its cluster membership.
-async fn of_planned(
+async fn plan_findings(
     db: &NetDb,
     (networks, endpoints): (&Networks, &Endpoints),
     members: &[MemberInfo],
@@ -141,26 +141,26 @@ async fn of_planned(
     let mut findings: Vec<_> = copies.into_iter().map(|copy| fault(Cause::Copy, copy)).collect();
     findings.extend(routing::examine(endpoints).await);
     findings.extend(networks::removed(endpoints));
-    findings.extend(roster::minority(db, networks.ipam(), members).await?);
+    findings.extend(roster::check_minority(db, networks.ipam(), members).await?);
     findings.extend(endpoints.given_away().into_iter().map(|told| warning(Cause::Network, told)));
     findings.extend(networks::conflicts(&networks.catalog()));
-    findings.extend(networks::set_aside(&db.networks().await?));
-    findings.extend(ports::of_programs(endpoints));
+    findings.extend(networks::quarantined_writes(&db.networks().await?));
+    findings.extend(ports::contested_ports(endpoints));
     Ok(findings)
 }
 
 /// Examines this host once after its start, and logs the faults.
-pub(crate) async fn examine_once(
+pub(crate) async fn examine_after_start(
     db: NetDb,
     networks: Networks,
     endpoints: Endpoints,
     wireguard: WireGuard,
 ) {
-    sleep(AFTER_START).await;
+    sleep(STARTUP_DELAY).await;
     let Ok(members) = db.members().await else { return };
     let (parts, reached) =
         ((&networks, &endpoints, &wireguard), test_members(&db, &endpoints, &members).await);
-    let Ok((found, _)) = conclude(&db, parts, &members, reached).await else { return };
+    let Ok((found, _)) = combine_findings(&db, parts, &members, reached).await else { return };
     for finding in found.iter().filter(|finding| finding.is_fault) {
         tracing::warn!(cause = finding.cause.name(), "{}", finding.told());
     }
@@ -175,7 +175,7 @@ pub(crate) fn warning(cause: Cause, what: impl Into<String>) -> Finding {
     Finding { is_fault: false, ..fault(cause, what) }
 }
 
-fn of_advice(Advice { cause, what, remedy }: &Advice) -> Finding {
+fn finding_from_advice(Advice { cause, what, remedy }: &Advice) -> Finding {
     let cause = match cause {
         paths::Cause::Firewall => Cause::Firewall,
         paths::Cause::Between => Cause::Blocked,
@@ -200,7 +200,7 @@ async fn is_open(at: SocketAddr, limit: Duration) -> bool {
 
 /// Returns faults in the node's state, which `status` also shows. `refused_by` names the members that reject
 /// this node.
-pub(crate) async fn of_node(
+pub(crate) async fn node_findings(
     db: &NetDb,
     info: &Info,
     members: &[MemberInfo],
@@ -216,7 +216,7 @@ pub(crate) async fn of_node(
     }
     let alive = members.iter().filter(|member| member.state == MemberState::Alive).count();
     findings.extend(identity::clock(info.node.clock_offset, alive.saturating_sub(1)));
-    findings.extend(identity::namesakes(db, members).await?);
+    findings.extend(identity::duplicate_identities(db, members).await?);
     findings.extend(identity::unusable_addresses(info.node.member.addr, members));
     findings.extend(keys::examine(db, members).await?);
     Ok(findings)
@@ -228,7 +228,7 @@ mod tests {
 
     #[test]
     fn a_port_blocked_in_both_directions_is_one_finding() {
-        let blocked = |what: &str| Some(fault(Cause::Blocked, format!("{what}{OPEN_PORT}")));
+        let blocked = |what: &str| Some(fault(Cause::Blocked, format!("{what}{OPEN_PORT_ADVICE}")));
         assert_eq!(merge_directions(blocked("in"), blocked("out")), blocked("in, and out"));
         assert_eq!(merge_directions(blocked("in"), None), blocked("in"));
         assert_eq!(merge_directions(None, blocked("out")), blocked("out"));

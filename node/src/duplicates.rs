@@ -33,7 +33,7 @@ pub(crate) async fn watch(db: NetDb, period: Duration) {
             logged = found;
         }
         // Only the instance that stays in the cluster publishes the row. The fenced instance does not.
-        let found = found.filter(|(_, stands_aside)| !stands_aside);
+        let found = found.filter(|(_, is_fenced)| !is_fenced);
         if publish(&db, found.map(|(other, _)| other.to_string())).await.is_err() {
             return;
         }
@@ -78,11 +78,11 @@ pub(crate) async fn warnings(db: &NetDb, members: &[MemberInfo]) -> Result<Vec<S
         return Ok(own.into_iter().collect());
     }
     let all = all(&table(db).await?).await?.into_iter();
-    let told = all.filter_map(|(node, at)| {
+    let warnings = all.filter_map(|(node, at)| {
         let info = known(node)?;
         Some(original_warning(&name(info), node, info.member.addr, &at))
     });
-    Ok(told.collect())
+    Ok(warnings.collect())
 }
 
 fn copy_warning(name: &str, at: SocketAddr, other: SocketAddr) -> String {

@@ -172,13 +172,13 @@ fn run(command_line: CommandLine) -> Result<(), Failure> {
     let resolved = match sources.resolve() {
         Err(error) if action == Action::Run => {
             let socket = sources.said_of("socket").unwrap_or_else(|| DEFAULT_SOCKET.to_owned());
-            leave_reason(socket.as_ref(), &Failure::new(&error));
+            save_start_failure(socket.as_ref(), &Failure::new(&error));
             let plugin = sources.said_of("docker_plugin").filter(|path| !path.is_empty());
             let Some(plugin) = plugin.filter(|_| service::is_managed()) else {
                 return Err(error.into());
             };
             logging::start(&settings::Settings::of_profile(settings::Profile::default()));
-            return block_on(daemon::refuse_docker(plugin.as_ref(), &error));
+            return block_on(daemon::serve_error_to_docker(plugin.as_ref(), &error));
         }
         resolved => resolved?,
     };
@@ -214,7 +214,7 @@ fn run(command_line: CommandLine) -> Result<(), Failure> {
                 let plugin = docker.clone().map(|config| tokio::spawn(netnode_docker::run(config)));
                 let socket = resolved.settings.socket.clone();
                 let ran = Box::pin(daemon::run(sources, resolved, logging, docker)).await;
-                let ran = ran.inspect_err(|failure| leave_reason(&socket, failure));
+                let ran = ran.inspect_err(|failure| save_start_failure(&socket, failure));
                 if let Some(plugin) = plugin {
                     plugin.abort();
                     // Wait until the plugin has removed its socket.
@@ -236,7 +236,7 @@ fn forbid_core_dumps() {
 
 /// Saves the reason for a failed start where API clients will find it, unless another netnode is serving the
 /// socket.
-fn leave_reason(socket: &Path, failure: &Failure) {
+fn save_start_failure(socket: &Path, failure: &Failure) {
     if UnixStream::connect(socket).is_ok() {
         return;
     }

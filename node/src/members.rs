@@ -26,9 +26,9 @@ pub(crate) fn unnamed(node: NodeId) -> String {
 
 /// Joins the first few names into an English list, such as "a, b, c and 2 more".
 pub(crate) fn in_short(names: impl ExactSizeIterator<Item = String>) -> String {
-    const MOST: usize = 3;
-    let more = names.len().saturating_sub(MOST);
-    let names: Vec<String> = names.take(MOST).collect();
+    const MAX_LISTED: usize = 3;
+    let more = names.len().saturating_sub(MAX_LISTED);
+    let names: Vec<String> = names.take(MAX_LISTED).collect();
     let hosts: Option<Vec<String>> =
         names.iter().map(|name| name.strip_prefix("host ").map(str::to_owned)).collect();
     let (prefix, mut shown) = match hosts {

@@ -27,9 +27,9 @@ const CLAIM: u8 = 1;
 /// Opcode that drops a claim because the object was not created or was removed.
 const FORGET: u8 = 2;
 /// How long to wait for rows in transit when the coordinator and the local rows disagree.
-const TIMEOUT: Duration = Duration::from_secs(1);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay before retrying a claim on which the coordinator and the local rows disagree.
-const RETRY: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// How long a coordinator keeps a claim whose row does not arrive.
 const CLAIM_LIFETIME: Duration = Duration::from_secs(10);
 /// Maximum number of pending claims. Additional claims are granted without being recorded.
@@ -38,7 +38,7 @@ const MAX_CLAIMS: usize = 4096;
 /// The random ID of a named object.
 type Id = [u8; 16];
 /// Looks up the ID that holds a name in a snapshot of the replicated rows.
-type Holder<T, N> = fn(&T, &N) -> Option<Id>;
+type FindHolder<T, N> = fn(&T, &N) -> Option<Id>;
 
 /// A name, or something else that only one object can have.
 pub(crate) trait Unique: Ord + Sized + Send + Sync + 'static {
@@ -48,7 +48,7 @@ pub(crate) trait Unique: Ord + Sized + Send + Sync + 'static {
     fn from_text(text: &str) -> Option<Self>;
 
     /// The key that selects the coordinator. Mutually exclusive values must have the same key.
-    fn keeper_key(&self) -> String {
+    fn coordinator_key(&self) -> String {
         self.to_text()
     }
 
@@ -71,17 +71,17 @@ impl Unique for Name {
 #[derive(Clone, Debug)]
 pub(crate) struct NameClaims<N = Name> {
     client: coordinator::Client,
-    of: PhantomData<N>,
+    marker: PhantomData<N>,
 }
 
 impl<N: Unique> NameClaims<N> {
-    /// Spawns this node's coordinator task. `holder` looks up a name in `shown`, which is derived from the
+    /// Spawns this node's coordinator task. `holder` looks up a name in `local`, which is derived from the
     /// rows.
     pub(crate) async fn serve<T: Send + Sync + 'static>(
         db: &NetDb,
         topic: &'static str,
-        mut shown: watch::Receiver<Arc<T>>,
-        holder: Holder<T, N>,
+        mut local: watch::Receiver<Arc<T>>,
+        holder: FindHolder<T, N>,
     ) -> Result<Self, ServeError> {
         let mut claims = Claims { holder, claims: BTreeMap::new() };
         let mut requests = db.serve(topic).await?;
@@ -90,44 +90,44 @@ impl<N: Unique> NameClaims<N> {
                 tokio::select! {
                     request = requests.next() => {
                         let Some(request) = request else { return };
-                        let rows = shown.borrow().clone();
+                        let rows = local.borrow().clone();
                         claims.handle(&rows, request.body()).send(request).await;
                     }
-                    Ok(()) = shown.changed() => {
-                        let rows = shown.borrow_and_update().clone();
-                        claims.settle(&rows);
+                    Ok(()) = local.changed() => {
+                        let rows = local.borrow_and_update().clone();
+                        claims.drop_confirmed(&rows);
                     }
                 }
             }
         });
-        Ok(Self { client: coordinator::Client::new(db, topic, SELECTION), of: PhantomData })
+        Ok(Self { client: coordinator::Client::new(db, topic, SELECTION), marker: PhantomData })
     }
 
     /// Claims a name for `id`, and returns the ID that holds the name.
     ///
-    /// `shown` looks up the holder in the local rows. If the coordinator disagrees, a write or deletion is
+    /// `local` looks up the holder in the local rows. If the coordinator disagrees, a write or deletion is
     /// still in transit, so the claim is retried.
     pub(crate) async fn claim(
         &self,
         name: &N,
         id: Id,
-        shown: impl Fn() -> Option<Id>,
+        local: impl Fn() -> Option<Id>,
     ) -> Result<Id, Stopped> {
-        let deadline = Instant::now() + TIMEOUT;
+        let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
         loop {
-            let kept = self.ask(CLAIM, name, id).await?;
-            let holder = match (kept, shown()) {
+            let granted = self.ask(CLAIM, name, id).await?;
+            let holder = match (granted, local()) {
                 // The coordinator is unreachable. Any duplicate is resolved when the rows are merged.
-                (None, shown) => return Ok(shown.unwrap_or(id)),
-                (Some(kept), None) if kept == id => return Ok(id),
-                (Some(kept), Some(_)) if kept != id => return Ok(kept),
-                (Some(kept), shown) => shown.unwrap_or(kept),
+                (None, local) => return Ok(local.unwrap_or(id)),
+                (Some(granted), None) if granted == id => return Ok(id),
+                (Some(granted), Some(_)) if granted != id => return Ok(granted),
+                (Some(granted), local) => local.unwrap_or(granted),
             };
             if Instant::now() >= deadline {
                 self.forget(name, id).await?;
                 return Ok(holder);
             }
-            sleep(RETRY).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
@@ -137,9 +137,9 @@ impl<N: Unique> NameClaims<N> {
     }
 
     /// Sends a request to the name's coordinator. Returns `None` if there is no valid response.
-    async fn ask(&self, what: u8, name: &N, id: Id) -> Result<Option<Id>, Stopped> {
-        let body = coordinator::encode(what, id, name.to_text().as_bytes());
-        let response = self.client.ask(name.keeper_key().as_bytes(), &body).await?;
+    async fn ask(&self, opcode: u8, name: &N, id: Id) -> Result<Option<Id>, Stopped> {
+        let body = coordinator::encode(opcode, id, name.to_text().as_bytes());
+        let response = self.client.ask(name.coordinator_key().as_bytes(), &body).await?;
         Ok(response.and_then(|(_, holder)| holder.try_into().ok()))
     }
 }
@@ -151,13 +151,13 @@ impl NameClaims {
         &self,
         name: &Name,
         id: Id,
-        shown: impl Fn() -> Option<Id>,
+        local: impl Fn() -> Option<Id>,
     ) -> Result<Id, Stopped> {
-        let (holder, lower) = (self.claim(name, id, &shown).await?, lower_case(name));
+        let (holder, lower) = (self.claim(name, id, &local).await?, lower_case(name));
         if holder != id || lower == *name {
             return Ok(holder);
         }
-        let holder = self.claim(&lower, id, &shown).await?;
+        let holder = self.claim(&lower, id, &local).await?;
         if holder != id {
             self.forget(name, id).await?;
         }
@@ -177,7 +177,7 @@ impl NameClaims {
 /// The state that this node keeps as a coordinator.
 #[derive(Debug)]
 struct Claims<T, N> {
-    holder: Holder<T, N>,
+    holder: FindHolder<T, N>,
     /// Granted claims whose rows have not arrived yet.
     claims: BTreeMap<N, (Id, Instant)>,
 }
@@ -211,7 +211,7 @@ impl<T, N: Unique> Claims<T, N> {
     }
 
     /// Drops claims whose rows have arrived. From then on, the rows determine whether the name is free.
-    fn settle(&mut self, rows: &T) {
+    fn drop_confirmed(&mut self, rows: &T) {
         self.claims.retain(|name, (id, _)| (self.holder)(rows, name) != Some(*id));
     }
 
@@ -225,8 +225,8 @@ impl<T, N: Unique> Claims<T, N> {
 }
 
 fn parse<N: Unique>(body: &[u8]) -> Option<(u8, Id, N)> {
-    let (what, id, name) = coordinator::decode(body)?;
-    Some((what, id, N::from_text(str::from_utf8(name).ok()?)?))
+    let (opcode, id, name) = coordinator::decode(body)?;
+    Some((opcode, id, N::from_text(str::from_utf8(name).ok()?)?))
 }
 
 #[cfg(test)]
@@ -277,10 +277,10 @@ mod tests {
         let (web, now) = (Name::new("web").unwrap(), Instant::now());
         let (one, two, mut claims) = ([1; 16], [2; 16], no_claims());
         assert_eq!(claims.claim(&Rows::new(), web.clone(), one, now), one);
-        claims.settle(&Rows::new());
+        claims.drop_confirmed(&Rows::new());
         assert_eq!(claims.claim(&Rows::new(), web.clone(), two, now), one, "its row is on its way");
-        claims.settle(&Rows::from([(web.clone(), one)]));
-        claims.settle(&Rows::new());
+        claims.drop_confirmed(&Rows::from([(web.clone(), one)]));
+        claims.drop_confirmed(&Rows::new());
         assert_eq!(claims.claim(&Rows::new(), web, two, now), two);
     }
 

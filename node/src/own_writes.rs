@@ -6,13 +6,13 @@ use std::{sync::Arc, time::Duration};
 use tokio::{sync::watch, time::timeout};
 
 /// This timeout is expected to expire only while the node is stopping.
-const PATIENCE: Duration = Duration::from_secs(5);
+const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Waits until the snapshot satisfies `is_there`.
+/// Waits until the snapshot satisfies `is_visible`.
 pub(crate) async fn until_shown<T>(
-    shown: &watch::Receiver<Arc<T>>,
-    mut is_there: impl FnMut(&T) -> bool,
+    snapshots: &watch::Receiver<Arc<T>>,
+    mut is_visible: impl FnMut(&T) -> bool,
 ) {
     // The change has been made even if the wait times out.
-    let _ = timeout(PATIENCE, shown.clone().wait_for(|all| is_there(all))).await;
+    let _ = timeout(VISIBILITY_TIMEOUT, snapshots.clone().wait_for(|all| is_visible(all))).await;
 }

@@ -30,15 +30,15 @@ const TAKE: u8 = 1;
 /// Opcode that ends a turn.
 const END: u8 = 2;
 /// Polling interval while another host holds the turn.
-const RETRY: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long to wait for a turn.
-const PATIENCE: Duration = Duration::from_secs(20);
+const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(20);
 /// A turn that is not renewed within this time can pass to a waiter. The holder renews it before writing.
-const LEASE: Duration = Duration::from_secs(3);
+const LEASE_DURATION: Duration = Duration::from_secs(3);
 /// A waiter that has not polled for this long is removed from the queue.
-const ABSENT: Duration = Duration::from_secs(1);
+const WAITER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a coordinator keeps the stamp of a row's last write. All hosts have received the write by then.
-const MEMORY: Duration = Duration::from_mins(1);
+const STAMP_RETENTION: Duration = Duration::from_mins(1);
 /// Maximum number of rows that a coordinator tracks. Updates to additional rows are not serialised.
 const MAX_ROWS: usize = 4096;
 
@@ -78,7 +78,7 @@ pub(crate) struct Turn {
     key: Key,
     ticket: Ticket,
     /// The node that granted the turn, or `None` if no coordinator responded.
-    keeper: Option<NodeId>,
+    coordinator: Option<NodeId>,
     /// The last write before this turn. The row must not be read until that write has arrived.
     pub(crate) last: Stamp,
     /// The write made during this turn, if any.
@@ -88,7 +88,10 @@ pub(crate) struct Turn {
 impl Turn {
     /// Records the result of the turn's write. A write that is not yet durable counts, because it is already
     /// being replicated.
-    pub(crate) fn wrote(&mut self, done: Result<Receipt, WriteError>) -> Result<(), WriteError> {
+    pub(crate) fn record_write(
+        &mut self,
+        done: Result<Receipt, WriteError>,
+    ) -> Result<(), WriteError> {
         if let Ok(receipt) | Err(WriteError::NotDurable { receipt, .. }) = &done {
             self.written = Some((*receipt).into());
         }
@@ -99,11 +102,11 @@ impl Turn {
 /// The reason why a row cannot be updated now. The row is unchanged.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 pub(crate) enum TurnError {
-    #[error("timed out after {}s waiting for other hosts to finish their updates; try again", PATIENCE.as_secs())]
+    #[error("timed out after {}s waiting for other hosts to finish their updates; try again", ACQUIRE_TIMEOUT.as_secs())]
     Busy,
     /// The turn expired before the write.
     #[error("the update conflicts with a concurrent update from another host; try again")]
-    Over,
+    Expired,
     #[error("failed to generate random numbers: {0}")]
     Entropy(#[from] getrandom::Error),
     #[error(transparent)]
@@ -113,8 +116,8 @@ pub(crate) enum TurnError {
 impl RowTurns {
     /// Spawns this node's coordinator task.
     pub(crate) async fn serve(db: &NetDb, topic: &'static str) -> Result<Self, ServeError> {
-        let mut kept = Kept::default();
-        let handle = move |_, request| ready(Ok(Reply::Now(kept.handle(request, Instant::now()))));
+        let mut locks = LockTable::default();
+        let handle = move |_, request| ready(Ok(Reply::Now(locks.handle(request, Instant::now()))));
         tokio::spawn(rpc::serve(db.serve(topic).await?, Request::decode, handle));
         Ok(Self { client: coordinator::Client::new(db, topic, SELECTION) })
     }
@@ -123,17 +126,17 @@ impl RowTurns {
     pub(crate) async fn take(&self, key: Key) -> Result<Turn, TurnError> {
         let mut ticket = Ticket::default();
         getrandom::fill(&mut ticket)?;
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + ACQUIRE_TIMEOUT;
         while Instant::now() < deadline {
-            let (keeper, last) = match self.ask_for(key, ticket).await? {
+            let (coordinator, last) = match self.request_turn(key, ticket).await? {
                 None => (None, Stamp::default()),
-                Some((keeper, Some(last))) => (Some(keeper), last),
+                Some((coordinator, Some(last))) => (Some(coordinator), last),
                 Some((_, None)) => {
-                    sleep(RETRY).await;
+                    sleep(POLL_INTERVAL).await;
                     continue;
                 }
             };
-            return Ok(Turn { key, ticket, keeper, last, written: None });
+            return Ok(Turn { key, ticket, coordinator, last, written: None });
         }
         Err(TurnError::Busy)
     }
@@ -141,28 +144,28 @@ impl RowTurns {
     /// Checks that no other host can have changed the row since the turn began. Call this immediately before
     /// the write.
     pub(crate) async fn check(&self, turn: &Turn) -> Result<(), TurnError> {
-        let now = self.ask_for(turn.key, turn.ticket).await?;
-        let holds = now == turn.keeper.map(|keeper| (keeper, Some(turn.last)));
-        if holds { Ok(()) } else { Err(TurnError::Over) }
+        let now = self.request_turn(turn.key, turn.ticket).await?;
+        let holds = now == turn.coordinator.map(|coordinator| (coordinator, Some(turn.last)));
+        if holds { Ok(()) } else { Err(TurnError::Expired) }
     }
 
     /// Releases the turn, and reports its write to the coordinator.
     pub(crate) async fn end(&self, turn: Turn) {
-        let Some(keeper) = turn.keeper else { return };
+        let Some(coordinator) = turn.coordinator else { return };
         let request = Request::End(turn.key, turn.ticket, turn.written.unwrap_or(turn.last));
         // If the request is lost, the lease expires.
-        self.client.ask_node(keeper, &request.encode()).await;
+        self.client.ask_node(coordinator, &request.encode()).await;
     }
 
     /// Requests or renews a turn. Returns the coordinator and, if the turn was granted, the stamp of the last
     /// write. Returns `None` if no coordinator responds.
-    async fn ask_for(
+    async fn request_turn(
         &self,
         key: Key,
         ticket: Ticket,
     ) -> Result<Option<(NodeId, Option<Stamp>)>, Stopped> {
         let response = self.client.ask(&key, &Request::Take(key, ticket).encode()).await?;
-        Ok(response.map(|(keeper, last)| (keeper, stamp(&last))))
+        Ok(response.map(|(coordinator, last)| (coordinator, decode_stamp(&last))))
     }
 }
 
@@ -179,7 +182,7 @@ impl Request {
         match self {
             Self::Take(key, ticket) => coordinator::encode(TAKE, key, &ticket),
             Self::End(key, ticket, last) => {
-                coordinator::encode(END, key, &[ticket.as_slice(), &encode(last)].concat())
+                coordinator::encode(END, key, &[ticket.as_slice(), &encode_stamp(last)].concat())
             }
         }
     }
@@ -189,38 +192,38 @@ impl Request {
         let (ticket, rest) = payload.split_first_chunk()?;
         match opcode {
             TAKE => Some(Self::Take(key, *ticket)),
-            END => Some(Self::End(key, *ticket, stamp(rest)?)),
+            END => Some(Self::End(key, *ticket, decode_stamp(rest)?)),
             _ => None,
         }
     }
 }
 
 /// Decodes a stamp. Returns `None` for an empty response, which means that another host holds the turn.
-fn stamp(bytes: &[u8]) -> Option<Stamp> {
+fn decode_stamp(bytes: &[u8]) -> Option<Stamp> {
     let (at, writer) = bytes.split_first_chunk::<8>()?;
     Some(Stamp { at: u64::from_be_bytes(*at), writer: NodeId(writer.try_into().ok()?) })
 }
 
 /// The locks that this node coordinates.
 #[derive(Debug, Default)]
-struct Kept(BTreeMap<Key, Line>);
+struct LockTable(BTreeMap<Key, RowLock>);
 
 /// The holder and wait queue of one row's lock.
 #[derive(Debug)]
-struct Line {
+struct RowLock {
     /// The current holder and the time of its last renewal.
     turn: Option<(Ticket, Instant)>,
     /// The waiters in order of arrival, each with the time of its last poll.
     waiting: VecDeque<(Ticket, Instant)>,
     last: Stamp,
-    asked: Instant,
+    last_request: Instant,
 }
 
-impl Kept {
+impl LockTable {
     fn handle(&mut self, request: Request, now: Instant) -> Vec<u8> {
         match request {
             Request::Take(key, ticket) => {
-                self.take(key, ticket, now).map(encode).unwrap_or_default()
+                self.take(key, ticket, now).map(encode_stamp).unwrap_or_default()
             }
             Request::End(key, ticket, written) => {
                 self.end(&key, ticket, written);
@@ -231,45 +234,47 @@ impl Kept {
 
     fn take(&mut self, key: Key, ticket: Ticket, now: Instant) -> Option<Stamp> {
         if !self.0.contains_key(&key) && self.0.len() >= MAX_ROWS {
-            self.0.retain(|_, line| now.duration_since(line.asked) < MEMORY);
+            self.0.retain(|_, lock| now.duration_since(lock.last_request) < STAMP_RETENTION);
             if self.0.len() >= MAX_ROWS {
                 return Some(Stamp::default());
             }
         }
-        let line = self.0.entry(key).or_insert_with(|| Line {
+        let lock = self.0.entry(key).or_insert_with(|| RowLock {
             turn: None,
             waiting: VecDeque::new(),
             last: Stamp::default(),
-            asked: now,
+            last_request: now,
         });
-        line.asked = now;
-        line.take(ticket, now).then_some(line.last)
+        lock.last_request = now;
+        lock.take(ticket, now).then_some(lock.last)
     }
 
     fn end(&mut self, key: &Key, ticket: Ticket, written: Stamp) {
-        let Some(line) = self.0.get_mut(key) else { return };
+        let Some(lock) = self.0.get_mut(key) else { return };
         // Record the write even if the turn has expired, because the write still took effect.
-        line.last = line.last.max(written);
-        line.turn = line.turn.filter(|(of, _)| *of != ticket);
-        line.waiting.retain(|(of, _)| *of != ticket);
+        lock.last = lock.last.max(written);
+        lock.turn = lock.turn.filter(|(id, _)| *id != ticket);
+        lock.waiting.retain(|(id, _)| *id != ticket);
     }
 }
 
-impl Line {
+impl RowLock {
     /// Grants or renews the turn for `ticket` and returns true, or else queues the ticket.
     fn take(&mut self, ticket: Ticket, now: Instant) -> bool {
-        let is_recent = |asked: Instant, within| now.duration_since(asked) < within;
-        let others = self.turn.filter(|(of, asked)| *of != ticket && is_recent(*asked, LEASE));
-        if others.is_none() && self.turn.is_some_and(|(of, _)| of == ticket) {
+        let is_recent = |last_request: Instant, within| now.duration_since(last_request) < within;
+        let others = self
+            .turn
+            .filter(|(id, last_request)| *id != ticket && is_recent(*last_request, LEASE_DURATION));
+        if others.is_none() && self.turn.is_some_and(|(id, _)| id == ticket) {
             self.turn = Some((ticket, now));
             return true;
         }
-        match self.waiting.iter_mut().find(|(of, _)| *of == ticket) {
-            Some((_, asked)) => *asked = now,
+        match self.waiting.iter_mut().find(|(id, _)| *id == ticket) {
+            Some((_, last_request)) => *last_request = now,
             None => self.waiting.push_back((ticket, now)),
         }
-        self.waiting.retain(|(_, asked)| is_recent(*asked, ABSENT));
-        if others.is_some() || self.waiting.front().is_none_or(|(of, _)| *of != ticket) {
+        self.waiting.retain(|(_, last_request)| is_recent(*last_request, WAITER_TIMEOUT));
+        if others.is_some() || self.waiting.front().is_none_or(|(id, _)| *id != ticket) {
             return false;
         }
         self.waiting.pop_front();
@@ -278,7 +283,7 @@ impl Line {
     }
 }
 
-fn encode(stamp: Stamp) -> Vec<u8> {
+fn encode_stamp(stamp: Stamp) -> Vec<u8> {
     [stamp.at.to_be_bytes().as_slice(), &stamp.writer.0].concat()
 }
 
@@ -325,55 +330,63 @@ mod tests {
 
     #[test]
     fn turns_are_given_in_order_and_with_the_last_write() {
-        let (mut kept, now) = (Kept::default(), Instant::now());
-        assert_eq!(kept.take(ROW, ticket(1), now), Some(Stamp::default()));
-        assert_eq!(kept.take(ROW, ticket(2), now), None);
-        assert_eq!(kept.take(ROW, ticket(3), now), None);
-        assert_eq!(kept.take(ROW, ticket(1), now), Some(Stamp::default()), "it still holds");
-        assert_eq!(kept.take([8; 16], ticket(3), now), Some(Stamp::default()), "another row");
-        kept.end(&ROW, ticket(1), written(5));
-        assert_eq!(kept.take(ROW, ticket(3), now), None, "the other one has waited for longer");
-        assert_eq!(kept.take(ROW, ticket(2), now), Some(written(5)));
+        let (mut locks, now) = (LockTable::default(), Instant::now());
+        assert_eq!(locks.take(ROW, ticket(1), now), Some(Stamp::default()));
+        assert_eq!(locks.take(ROW, ticket(2), now), None);
+        assert_eq!(locks.take(ROW, ticket(3), now), None);
+        assert_eq!(locks.take(ROW, ticket(1), now), Some(Stamp::default()), "it still holds");
+        assert_eq!(locks.take([8; 16], ticket(3), now), Some(Stamp::default()), "another row");
+        locks.end(&ROW, ticket(1), written(5));
+        assert_eq!(locks.take(ROW, ticket(3), now), None, "the other one has waited for longer");
+        assert_eq!(locks.take(ROW, ticket(2), now), Some(written(5)));
         // End a turn that was never granted, and then a turn without a write.
-        kept.end(&ROW, ticket(3), Stamp::default());
-        assert_eq!(kept.take(ROW, ticket(4), now), None);
-        kept.end(&ROW, ticket(2), Stamp::default());
-        assert_eq!(kept.take(ROW, ticket(4), now), Some(written(5)));
+        locks.end(&ROW, ticket(3), Stamp::default());
+        assert_eq!(locks.take(ROW, ticket(4), now), None);
+        locks.end(&ROW, ticket(2), Stamp::default());
+        assert_eq!(locks.take(ROW, ticket(4), now), Some(written(5)));
     }
 
     #[test]
     fn nobody_waits_for_ever_and_who_was_late_learns_of_it() {
-        let (mut kept, now) = (Kept::default(), Instant::now());
-        let first = kept.take(ROW, ticket(1), now);
-        assert_eq!(kept.take(ROW, ticket(2), now), None);
-        assert_eq!(kept.take(ROW, ticket(3), now + ABSENT), None, "the second has given up");
-        assert_eq!(kept.take(ROW, ticket(3), now + LEASE), Some(Stamp::default()));
-        assert_eq!(kept.take(ROW, ticket(1), now + LEASE), None, "its turn is over");
-        kept.end(&ROW, ticket(3), written(9));
-        assert_ne!(kept.take(ROW, ticket(1), now + LEASE), first, "the row has changed meanwhile");
+        let (mut locks, now) = (LockTable::default(), Instant::now());
+        let first = locks.take(ROW, ticket(1), now);
+        assert_eq!(locks.take(ROW, ticket(2), now), None);
+        assert_eq!(
+            locks.take(ROW, ticket(3), now + WAITER_TIMEOUT),
+            None,
+            "the second has given up"
+        );
+        assert_eq!(locks.take(ROW, ticket(3), now + LEASE_DURATION), Some(Stamp::default()));
+        assert_eq!(locks.take(ROW, ticket(1), now + LEASE_DURATION), None, "its turn is over");
+        locks.end(&ROW, ticket(3), written(9));
+        assert_ne!(
+            locks.take(ROW, ticket(1), now + LEASE_DURATION),
+            first,
+            "the row has changed meanwhile"
+        );
     }
 
     #[test]
     fn a_keeper_remembers_so_many_rows_and_no_more() {
-        let (mut kept, now) = (Kept::default(), Instant::now());
+        let (mut locks, now) = (LockTable::default(), Instant::now());
         let row = |n: usize| -> Key { (n as u128).to_be_bytes() };
         for n in 0..MAX_ROWS {
-            kept.take(row(n), ticket(1), now);
+            locks.take(row(n), ticket(1), now);
         }
-        assert_eq!(kept.take(ROW, ticket(1), now), Some(Stamp::default()));
-        assert_eq!(kept.take(ROW, ticket(2), now), Some(Stamp::default()), "in no order");
-        assert_eq!(kept.take(ROW, ticket(1), now + MEMORY), Some(Stamp::default()));
-        assert_eq!((kept.0.len(), kept.take(ROW, ticket(2), now + MEMORY)), (1, None));
+        assert_eq!(locks.take(ROW, ticket(1), now), Some(Stamp::default()));
+        assert_eq!(locks.take(ROW, ticket(2), now), Some(Stamp::default()), "in no order");
+        assert_eq!(locks.take(ROW, ticket(1), now + STAMP_RETENTION), Some(Stamp::default()));
+        assert_eq!((locks.0.len(), locks.take(ROW, ticket(2), now + STAMP_RETENTION)), (1, None));
     }
 
     #[test]
     fn what_is_not_understood_is_left_alone() {
-        let (mut kept, now) = (Kept::default(), Instant::now());
+        let (mut locks, now) = (LockTable::default(), Instant::now());
         for body in [&[][..], &[TAKE; 24], &[END; 25], &[9; 49]] {
             assert_eq!(Request::decode(body), None, "{body:?}");
         }
         assert_eq!(
-            Request::decode(&[TAKE; 25]).map(|request| stamp(&kept.handle(request, now))),
+            Request::decode(&[TAKE; 25]).map(|request| decode_stamp(&locks.handle(request, now))),
             Some(Some(Stamp::default()))
         );
     }

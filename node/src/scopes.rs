@@ -16,7 +16,7 @@ use crate::{ipam::Ipam, tables::Tables};
 /// How long an unused scope is kept, in case another endpoint is attached soon.
 const LINGER: Duration = Duration::from_secs(30);
 /// How long to wait for a network's rows. An isolated node then continues with its local rows.
-const SYNC: Duration = Duration::from_secs(20);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// An error from joining a network's scope.
 #[derive(Debug, thiserror::Error)]
@@ -38,10 +38,10 @@ pub(crate) struct Scopes {
     leases: Leases,
 }
 
-type Leases = Arc<Mutex<Counts>>;
+type Leases = Arc<Mutex<LeaseCounts>>;
 
 #[derive(Debug, Default)]
-struct Counts {
+struct LeaseCounts {
     leases: BTreeMap<NetworkId, usize>,
     /// The scopes to leave once they have no leases.
     leaving: BTreeSet<NetworkId>,
@@ -92,7 +92,7 @@ impl Scopes {
     /// Waits for the rows of a network that this node takes part in.
     pub(crate) async fn wait_synced(&self, network: NetworkId) {
         if let Ok(Some(scope)) = self.get(network).await {
-            let _ = timeout(SYNC, scope.wait_synced()).await;
+            let _ = timeout(SYNC_TIMEOUT, scope.wait_synced()).await;
         }
     }
 
@@ -163,6 +163,6 @@ impl Drop for Lease {
 }
 
 /// Ignores lock poisoning. Each count changes in a single step, so a panic cannot leave it inconsistent.
-fn counts(leases: &Leases) -> MutexGuard<'_, Counts> {
+fn counts(leases: &Leases) -> MutexGuard<'_, LeaseCounts> {
     leases.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -17,12 +17,12 @@ use sd_notify::NotifyState;
 use tokio::{process::Command, time::timeout};
 
 /// Timeout for a `systemctl` query.
-const ASK_TIMEOUT: Duration = Duration::from_secs(1);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 const SYSTEMCTL: &str = "systemctl";
 /// The unit that the package installs.
 pub(crate) const UNIT: &str = "netnode.service";
 
-fn tell(states: &[NotifyState<'_>]) {
+fn notify(states: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(states) {
         tracing::debug!(%error, "failed to notify systemd");
     }
@@ -30,25 +30,25 @@ fn tell(states: &[NotifyState<'_>]) {
 
 /// Notifies systemd that the node is running and its control socket is ready.
 pub(crate) fn ready(status: &str) {
-    tell(&[NotifyState::Ready, NotifyState::Status(status)]);
+    notify(&[NotifyState::Ready, NotifyState::Status(status)]);
 }
 
 /// Notifies systemd that a reload has started. Call [`ready`] when it completes.
 pub(crate) fn reloading() {
     match NotifyState::monotonic_usec_now() {
-        Ok(now) => tell(&[NotifyState::Reloading, now]),
-        Err(_) => tell(&[NotifyState::Reloading]),
+        Ok(now) => notify(&[NotifyState::Reloading, now]),
+        Err(_) => notify(&[NotifyState::Reloading]),
     }
 }
 
 /// Notifies systemd that the node is stopping.
 pub(crate) fn stopping() {
-    tell(&[NotifyState::Stopping]);
+    notify(&[NotifyState::Stopping]);
 }
 
 /// Resets systemd's watchdog timer.
 pub(crate) fn alive() {
-    tell(&[NotifyState::Watchdog]);
+    notify(&[NotifyState::Watchdog]);
 }
 
 /// Whether netnode runs under a service manager.
@@ -68,38 +68,38 @@ pub(crate) fn keep(name: &str, files: &[BorrowedFd<'_>]) {
 
 /// Removes the sockets with this name from systemd's file descriptor store.
 pub(crate) fn let_go(name: &str) {
-    tell(&[NotifyState::FdStoreRemove, NotifyState::FdName(name)]);
+    notify(&[NotifyState::FdStoreRemove, NotifyState::FdName(name)]);
 }
 
 /// Returns the sockets stored by the previous run, by name. Call this only once, because it takes ownership
 /// of all inherited descriptors.
 pub(crate) fn kept() -> BTreeMap<String, Vec<OwnedFd>> {
     let mut kept = BTreeMap::<_, Vec<_>>::new();
-    let taken = passed(|name, file| kept.entry(name).or_default().push(file));
+    let taken = inherited_fds(|name, file| kept.entry(name).or_default().push(file));
     if let Err(error) = taken {
         tracing::warn!(%error, "failed to restore sockets from systemd's file descriptor store");
     }
     kept
 }
 
-fn passed(mut take: impl FnMut(String, OwnedFd)) -> io::Result<()> {
-    let mut passed = sd_notify::listen_fds_with_names()?.peekable();
-    if passed.peek().is_none() {
+fn inherited_fds(mut take: impl FnMut(String, OwnedFd)) -> io::Result<()> {
+    let mut inherited_fds = sd_notify::listen_fds_with_names()?.peekable();
+    if inherited_fds.peek().is_none() {
         return Ok(());
     }
     let own = pidfd_open(getpid(), PidfdFlags::empty());
-    let mut went = Ok(());
-    for (number, name) in passed {
+    let mut result = Ok(());
+    for (number, name) in inherited_fds {
         // Owning a raw descriptor requires `unsafe`, so duplicate it and close the original.
         let file = own.as_ref().map_err(|error| *error);
         let file = file.and_then(|own| pidfd_getfd(own, number, PidfdGetfdFlags::empty()));
         nix::unistd::close(number)?;
         match file {
             Ok(file) => take(name, file),
-            Err(error) => went = Err(error.into()),
+            Err(error) => result = Err(error.into()),
         }
     }
-    went
+    result
 }
 
 /// Returns the interval between watchdog notifications, which is half the watchdog timeout.
@@ -113,23 +113,23 @@ pub(crate) async fn host_is_stopping() -> bool {
     if !sd_notify::booted().unwrap_or(false) {
         return false;
     }
-    is_stopping_by(Path::new(SYSTEMCTL)).await
+    query_is_stopping(Path::new(SYSTEMCTL)).await
 }
 
-async fn is_stopping_by(program: &Path) -> bool {
-    ask(program, &["is-system-running"]).await.as_deref() == Some("stopping")
+async fn query_is_stopping(program: &Path) -> bool {
+    query(program, &["is-system-running"]).await.as_deref() == Some("stopping")
 }
 
 /// Whether this process may start our unit, and the unit is neither missing nor masked.
 pub(crate) async fn has_unit() -> bool {
     nix::unistd::geteuid().is_root()
         && sd_notify::booted().unwrap_or(false)
-        && has_unit_by(Path::new(SYSTEMCTL)).await
+        && query_has_unit(Path::new(SYSTEMCTL)).await
 }
 
-async fn has_unit_by(program: &Path) -> bool {
-    let question = ["show", "--property=LoadState", "--value", UNIT];
-    ask(program, &question).await.as_deref() == Some("loaded")
+async fn query_has_unit(program: &Path) -> bool {
+    let args = ["show", "--property=LoadState", "--value", UNIT];
+    query(program, &args).await.as_deref() == Some("loaded")
 }
 
 /// Starts or restarts our unit, and waits until it is ready.
@@ -143,14 +143,14 @@ pub(crate) async fn start_unit() -> Result<(), String> {
 }
 
 /// The output of `systemctl`, whatever its exit status; `None` if it doesn't answer in time.
-async fn ask(program: &Path, question: &[&str]) -> Option<String> {
+async fn query(program: &Path, args: &[&str]) -> Option<String> {
     let asked = Command::new(program)
-        .args(question)
+        .args(args)
         .stdin(Stdio::null())
         .stderr(Stdio::null())
         .kill_on_drop(true)
         .output();
-    match timeout(ASK_TIMEOUT, asked).await {
+    match timeout(QUERY_TIMEOUT, asked).await {
         Ok(Ok(output)) => Some(String::from_utf8_lossy(&output.stdout).trim().to_owned()),
         Ok(Err(error)) => {
             tracing::debug!(%error, "failed to run systemctl");
@@ -179,16 +179,16 @@ mod tests {
 
     async fn answer(script: &str) -> bool {
         let (_dir, program) = systemctl(script);
-        is_stopping_by(&program).await
+        query_is_stopping(&program).await
     }
 
     #[tokio::test]
     async fn a_unit_that_is_missing_or_masked_is_not_ours_to_start() {
         for (state, expected) in [("loaded", true), ("not-found", false), ("masked", false)] {
             let (_dir, program) = systemctl(&format!("[ $4 = {UNIT} ] && echo {state}"));
-            assert_eq!(has_unit_by(&program).await, expected, "{state}");
+            assert_eq!(query_has_unit(&program).await, expected, "{state}");
         }
-        assert!(!has_unit_by(Path::new("/nonexistent/systemctl")).await);
+        assert!(!query_has_unit(Path::new("/nonexistent/systemctl")).await);
     }
 
     #[tokio::test]
@@ -197,7 +197,7 @@ mod tests {
         assert!(answer("echo stopping; exit 1").await);
         assert!(!answer("echo running").await);
         assert!(!answer("echo degraded; exit 1").await);
-        assert!(!is_stopping_by(Path::new("/nonexistent/systemctl")).await);
+        assert!(!query_is_stopping(Path::new("/nonexistent/systemctl")).await);
     }
 
     #[tokio::test]

@@ -34,17 +34,17 @@ use crate::{
     service::{self, UNIT},
     settings::{self, DEFAULT_CONFIG, Resolved},
     state_file::remove_file,
-    wireguard::{Host, Stored, joining},
+    wireguard::{Host, StoredState, joining},
 };
 
 /// Timeout for the diagnosis that runs after a join.
-const EXAMINATION: Duration = Duration::from_secs(20);
+const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a member may take to reconnect: each address that doesn't answer takes 15 seconds.
 const REJOIN_TIMEOUT: Duration = Duration::from_mins(3);
 /// The delay before printing a message that explains the wait.
-const SILENCE: Duration = Duration::from_secs(3);
+const PROGRESS_NOTE_DELAY: Duration = Duration::from_secs(3);
 /// Maximum number of bytes read as a token from standard input.
-const MAX_TOKEN: u64 = 4096;
+const MAX_TOKEN_BYTES: u64 = 4096;
 
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
@@ -114,7 +114,7 @@ pub(crate) async fn init(
     let prepare = move || {
         replace::forget(&dir)?;
         remove_file(&dir.join(contacts::FILE))?;
-        Stored::prepare(wireguard.then(Stored::of_founder).as_ref(), &dir)?;
+        StoredState::prepare(wireguard.then(StoredState::for_first_host).as_ref(), &dir)?;
         mark_founder(&dir, founding)
     };
     let token = NetDb::init_at(protocol, &config, prepare).await.map_err(Failure::new)?;
@@ -171,7 +171,7 @@ async fn start_service(resolved: &Resolved) -> Result<bool, Failure> {
     let socket = &resolved.settings.socket;
     StartFailure::remove(socket);
     let mut starting = pin!(service::start_unit());
-    let started = if let Ok(started) = timeout(SILENCE, &mut starting).await {
+    let started = if let Ok(started) = timeout(PROGRESS_NOTE_DELAY, &mut starting).await {
         started
     } else {
         note(&format!(
@@ -196,7 +196,7 @@ async fn start_service(resolved: &Resolved) -> Result<bool, Failure> {
 }
 
 /// The marker file on the node that created the cluster, which initially owns all ranges.
-const FOUNDER: &str = "founder";
+const FOUNDER_FILE: &str = "founder";
 
 /// The cluster-wide settings that were passed to `netnode init`.
 #[derive(Default, Serialize, Deserialize)]
@@ -209,7 +209,7 @@ struct Founder {
 fn mark_founder(state_dir: &Path, Founding { v4, v6 }: Founding) -> io::Result<()> {
     let text = |pool: Pool| pool.to_setting();
     let founder = Founder { subnet_pool: v4.map(text), subnet_pool_v6: v6.map(text) };
-    let mut file = fs::File::create(state_dir.join(FOUNDER))?;
+    let mut file = fs::File::create(state_dir.join(FOUNDER_FILE))?;
     file.write_all(&serde_json::to_vec(&founder)?)?;
     file.sync_all()?;
     fs::File::open(state_dir)?.sync_all()
@@ -218,7 +218,7 @@ fn mark_founder(state_dir: &Path, Founding { v4, v6 }: Founding) -> io::Result<(
 /// Records which node the new member replaces, if any. Also removes the marker file of a previous cluster
 /// that this host created.
 fn prepare_member(state_dir: &Path, replaces: Option<NodeId>) -> io::Result<()> {
-    remove_file(&state_dir.join(FOUNDER))?;
+    remove_file(&state_dir.join(FOUNDER_FILE))?;
     match replaces {
         // Store the ID, because the new node may have the same name as the old node.
         Some(old) => replace::note(state_dir, &old.to_string()),
@@ -228,7 +228,7 @@ fn prepare_member(state_dir: &Path, replaces: Option<NodeId>) -> io::Result<()> 
 
 /// Returns the initial cluster settings, if this node created its cluster.
 pub(crate) fn founding(state_dir: &Path) -> Result<Option<Founding>, Failure> {
-    let path = state_dir.join(FOUNDER);
+    let path = state_dir.join(FOUNDER_FILE);
     let unusable = |what: &dyn std::fmt::Display| {
         Failure::new(format!("failed to load {}: {what}", path.display()))
     };
@@ -255,7 +255,7 @@ pub(crate) async fn join(
     out: &mut dyn Write,
 ) -> Result<(), Failure> {
     warn(resolved);
-    contacts::refuse_tokens(peers)?;
+    contacts::reject_tokens(peers)?;
     let config = resolved.settings.to_node_config();
     let token = if token == "-" { read_token(&mut io::stdin().lock())? } else { token.to_owned() };
     let (given, warnings) = contacts::resolve_all(peers).await?;
@@ -279,7 +279,7 @@ pub(crate) async fn join(
     }
     let (dir, peers) = (config.state_dir.clone(), peers.to_vec());
     let prepare = move |old| {
-        Stored::prepare(stored.as_ref(), &dir)?;
+        StoredState::prepare(stored.as_ref(), &dir)?;
         contacts::store(&dir, peers)?;
         prepare_member(&dir, old)
     };
@@ -306,7 +306,7 @@ pub(crate) async fn join(
         ));
     }
     if start_service(resolved).await? {
-        tell_faults(&resolved.settings.socket).await;
+        print_faults(&resolved.settings.socket).await;
     } else {
         note("Then run `netdbctl doctor` to check connectivity to the other hosts.");
     }
@@ -348,8 +348,8 @@ async fn rejoin(
 }
 
 /// Prints the faults that prevent the new member from reaching other hosts.
-async fn tell_faults(socket: &Path) {
-    let Ok(Ok(found)) = timeout(EXAMINATION, Client::new(socket).doctor()).await else {
+async fn print_faults(socket: &Path) {
+    let Ok(Ok(found)) = timeout(DIAGNOSIS_TIMEOUT, Client::new(socket).doctor()).await else {
         return note("Run `netdbctl doctor` to check connectivity to the other hosts.");
     };
     // A rule that overlays will need is worth adding now.
@@ -397,7 +397,7 @@ fn read_token(input: &mut dyn Read) -> Result<String, Failure> {
     let mut text = String::new();
     let failed =
         |error| Failure::new(format!("failed to read the join token from standard input: {error}"));
-    input.take(MAX_TOKEN).read_to_string(&mut text).map_err(failed)?;
+    input.take(MAX_TOKEN_BYTES).read_to_string(&mut text).map_err(failed)?;
     Ok(text.trim().to_owned())
 }
 

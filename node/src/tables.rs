@@ -30,8 +30,8 @@ use tokio::sync::{mpsc, oneshot, watch};
 use crate::ipam::{Ipam, Role, What};
 
 /// The tables to watch: cluster tables in the cluster scope, and owner tables in each network's scope.
-const OF_CLUSTER: [&str; 2] = [NETWORKS, SERVICES];
-const OF_NETWORKS: [&str; 6] =
+const CLUSTER_TABLES: [&str; 2] = [NETWORKS, SERVICES];
+const NETWORK_TABLES: [&str; 6] =
     [PEERS, ENDPOINT_ALIASES, ENDPOINTS, INGRESS_HOSTS, INGRESS_PORTS, MESH];
 /// Capacity of the task's request queue. Senders wait while it is full.
 const MAX_REQUESTS: usize = 128;
@@ -77,12 +77,12 @@ impl Tables {
         own_networks: &BTreeMap<NetworkId, NetworkRecord>,
     ) -> Result<Self, StartError> {
         let mut watches = Vec::new();
-        for table in OF_CLUSTER {
+        for table in CLUSTER_TABLES {
             let (network, table) = (Some(Name::new(CLUSTER_NETWORK)?), Some(Name::new(table)?));
             let lifetime = Some(Lifetime::Cluster);
             watches.push(db.watch(Filter { network, table, lifetime, ..Filter::default() }).await?);
         }
-        for table in OF_NETWORKS {
+        for table in NETWORK_TABLES {
             let (table, lifetime) = (Some(Name::new(table)?), Some(Lifetime::Owner));
             let filter = Filter { table, lifetime, include_failed: true, ..Filter::default() };
             watches.push(db.watch(filter).await?);
@@ -213,8 +213,8 @@ impl Reader {
             match output {
                 Output::Open(id, listed) => self.open(id, &listed).await?,
                 Output::Close(id, Listed { record, .. }) => {
-                    for (place, _) in (0..).zip(&record.subnets) {
-                        self.ipam.close(SpaceId::Subnet(id, place), false).await?;
+                    for (index, _) in (0..).zip(&record.subnets) {
+                        self.ipam.close(SpaceId::Subnet(id, index), false).await?;
                     }
                     self.removed.note(id, record.name);
                 }
@@ -224,9 +224,13 @@ impl Reader {
             }
         }
         let cache = &self.cache;
-        replace(&self.catalog, cache.catalog(), |is, was| is.changes_since(was).next().is_some());
-        replace(&self.services, cache.services(), |is, was| is.changes_since(was).next().is_some());
-        replace(&self.rows, cache.tables(), |is, was| is != was);
+        publish_if_changed(&self.catalog, cache.catalog(), |is, was| {
+            is.changes_since(was).next().is_some()
+        });
+        publish_if_changed(&self.services, cache.services(), |is, was| {
+            is.changes_since(was).next().is_some()
+        });
+        publish_if_changed(&self.rows, cache.tables(), |is, was| is != was);
         Ok(())
     }
 
@@ -237,12 +241,12 @@ impl Reader {
             Scope::Cluster => Role::Member,
             Scope::Local => Role::Owner,
         };
-        for (place, subnet) in (0..).zip(&listed.record.subnets) {
+        for (index, subnet) in (0..).zip(&listed.record.subnets) {
             let name = listed.record.name.clone();
             let what = What::Subnet { network, name, subnet: subnet.prefix };
             match spaces::addresses(subnet) {
                 Ok(space) => {
-                    self.ipam.open(SpaceId::Subnet(network, place), &what, space, role).await?;
+                    self.ipam.open(SpaceId::Subnet(network, index), &what, space, role).await?;
                 }
                 Err(error) => tracing::warn!(%network, subnet = %subnet.prefix, "{error}"),
             }
@@ -257,7 +261,11 @@ async fn next(watches: &mut [Watch]) -> Option<Event> {
 }
 
 /// Publishes a snapshot, unless it is the same as the last.
-fn replace<T: Clone>(last: &watch::Sender<Arc<T>>, now: &T, differs: impl Fn(&T, &T) -> bool) {
+fn publish_if_changed<T: Clone>(
+    last: &watch::Sender<Arc<T>>,
+    now: &T,
+    differs: impl Fn(&T, &T) -> bool,
+) {
     let is_new = differs(now, &last.borrow());
     if is_new {
         last.send_replace(Arc::new(now.clone()));

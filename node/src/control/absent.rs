@@ -11,7 +11,7 @@ use super::{Control, endpoints};
 
 impl Control {
     /// Returns the endpoints of `hosts`, except for the IDs in `elsewhere`, which have moved to another host.
-    pub(super) async fn endpoints_of_absent(
+    pub(super) async fn endpoints_from_rows(
         &self,
         hosts: &[NodeId],
         elsewhere: &BTreeSet<String>,
@@ -21,15 +21,15 @@ impl Control {
         }
         let tables = self.networks.tables().latest().await?;
         let found = tables.iter().flat_map(|(_, rows)| {
-            let places = rows.records().filter(|((host, _), _)| hosts.contains(host));
-            places.filter_map(|(place, _)| Some((place.0, self.by_rows(*place, rows)?)))
+            let records = rows.records().filter(|((host, _), _)| hosts.contains(host));
+            records.filter_map(|(key, _)| Some((key.0, self.endpoint_from_row(*key, rows)?)))
         });
         Ok(found.filter(|(_, endpoint)| !elsewhere.contains(&endpoint.id)).collect())
     }
 
-    fn by_rows(&self, place: Holder, rows: &Rows) -> Option<Endpoint> {
-        let (record, state) = rows.endpoint(place)?;
-        let aliases = rows.aliases(place).unwrap_or_else(|| record.aliases.clone().into());
+    fn endpoint_from_row(&self, key: Holder, rows: &Rows) -> Option<Endpoint> {
+        let (record, state) = rows.endpoint(key)?;
+        let aliases = rows.aliases(key).unwrap_or_else(|| record.aliases.clone().into());
         let is_up = state == OwnerState::Alive;
         let state = if is_up {
             EndpointState::Ready
@@ -39,7 +39,7 @@ impl Control {
         let network = self.networks.catalog();
         let network = network.get(record.network).map(|listed| listed.record.name.to_string());
         Some(Endpoint {
-            id: place.1.to_string(),
+            id: key.1.to_string(),
             name: record.name.to_string(),
             aliases: aliases.iter().map(str::to_owned).collect(),
             network: record.network.to_string(),

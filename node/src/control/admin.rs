@@ -20,13 +20,16 @@ use netnode_plan::host::firewall::SOURCE_PORTS;
 use tokio::sync::oneshot;
 
 use super::{
-    Control, Order, convert, endpoints,
+    Control, DaemonCommand, convert, endpoints,
     names::Names,
     problem::{self, Refused},
     upgrade,
 };
 use crate::{
-    doctor::{self, networks::set_aside, of_node, refused::refused_by, roster::minority},
+    doctor::{
+        self, networks::quarantined_writes, node_findings, refused::refused_by,
+        roster::check_minority,
+    },
     duplicates,
     endpoints::Endpoint,
     kernel::unprivileged_ports,
@@ -41,18 +44,21 @@ pub(super) async fn status(State(control): State<Arc<Control>>) -> Result<Json<S
         *members.entry(convert::member_state(info.state)).or_default() += 1;
     }
     let refused_by = refused_by(&control.db, &info, &infos).await?;
-    let findings = of_node(&control.db, &info, &infos, refused_by.as_deref()).await?.into_iter();
+    let findings =
+        node_findings(&control.db, &info, &infos, refused_by.as_deref()).await?.into_iter();
     let mut warnings: Vec<String> = findings.map(|finding| finding.told()).collect();
     warnings.extend(
-        doctor::wireguard::of_link(&control.wireguard).into_iter().map(|finding| finding.what),
+        doctor::wireguard::link_findings(&control.wireguard)
+            .into_iter()
+            .map(|finding| finding.what),
     );
-    warnings.extend(set_aside(&networks).map(|finding| finding.what));
+    warnings.extend(quarantined_writes(&networks).map(|finding| finding.what));
     warnings.extend(endpoints::conflicts(&control));
     warnings.extend(control.endpoints.given_away());
-    let minority = minority(&control.db, control.networks.ipam(), &infos).await?;
-    warnings.extend(minority.map(|finding| finding.told()));
+    let check_minority = check_minority(&control.db, control.networks.ipam(), &infos).await?;
+    warnings.extend(check_minority.map(|finding| finding.told()));
     warnings.extend(duplicates::warnings(&control.db, &infos).await?);
-    let upgrade = upgrade::shown(&control.db, &infos).await?;
+    let upgrade = upgrade::status(&control.db, &infos).await?;
     warnings.extend(setting_warnings(&control).await?);
     let node = info.node;
     Ok(Json(Status {
@@ -65,7 +71,7 @@ pub(super) async fn status(State(control): State<Arc<Control>>) -> Result<Json<S
         uptime_ms: convert::millis(control.started.elapsed()),
         members,
         networks: networks.iter().map(convert::scope).collect(),
-        keys: control.shown_keys().await?,
+        keys: control.keys_response().await?,
         local_health: node.local_health,
         clock_offset_us: node.clock_offset,
         warnings,
@@ -75,13 +81,15 @@ pub(super) async fn status(State(control): State<Arc<Control>>) -> Result<Json<S
 
 /// Warnings about keys, settings and versions.
 pub(super) async fn setting_warnings(control: &Control) -> Result<Vec<String>, Stopped> {
-    let upgrade = upgrade::shown(&control.db, &control.db.members().await?).await?;
-    let own = last_epoch(&control.db.keys().await?).into_iter().chain(open_tunnels(control));
+    let upgrade = upgrade::status(&control.db, &control.db.members().await?).await?;
+    let own = max_epoch_warning(&control.db.keys().await?)
+        .into_iter()
+        .chain(tunnel_spoofing_warning(control));
     Ok(own.chain(upgrade::warnings(&upgrade)).collect())
 }
 
 /// Warns if unprivileged users can bind the tunnels' source ports, which would let them inject frames.
-fn open_tunnels(control: &Control) -> Option<String> {
+fn tunnel_spoofing_warning(control: &Control) -> Option<String> {
     let first = unprivileged_ports().filter(|first| *first <= u32::from(SOURCE_PORTS.1))?;
     let catalog = control.networks.catalog();
     let is_overlay = |endpoint: &Endpoint| {
@@ -97,7 +105,7 @@ fn open_tunnels(control: &Control) -> Option<String> {
 
 /// Warns if the primary key has the maximum epoch. Only a forged key can reach it, and current releases
 /// reject such keys.
-fn last_epoch(keys: &KeysInfo) -> Option<String> {
+fn max_epoch_warning(keys: &KeysInfo) -> Option<String> {
     let is_last = keys.keys.iter().any(|key| key.primary && key.epoch == u64::MAX);
     is_last.then(|| {
         "the cluster key can no longer be rotated, because a forged key with the highest possible \
@@ -113,8 +121,8 @@ pub(super) async fn members(
     let members = control.db.members().await?;
     let routes = control.db.routes().await?;
     let route = |info: &MemberInfo| routes.get(&info.member.id).map(ToString::to_string);
-    let ways = control.wireguard.shown();
-    let way = |info: &MemberInfo| super::wireguard::way(&ways, info.member.id, &members);
+    let ways = control.wireguard.status();
+    let way = |info: &MemberInfo| super::wireguard::path_to(&ways, info.member.id, &members);
     let shown = |info: &MemberInfo| Member {
         route: route(info),
         way: way(info),
@@ -178,15 +186,15 @@ pub(super) async fn stats(State(control): State<Arc<Control>>) -> Result<Json<St
 }
 
 pub(super) async fn keys(State(control): State<Arc<Control>>) -> Result<Json<Keys>, Refused> {
-    Ok(Json(control.shown_keys().await?))
+    Ok(Json(control.keys_response().await?))
 }
 
 pub(super) async fn rotate_keys(
     State(control): State<Arc<Control>>,
 ) -> Result<Json<Keys>, Refused> {
     control.db.rotate_keys().await?;
-    control.note(Kind::Cluster, "keys", None, "rotation started").await;
-    Ok(Json(control.shown_keys().await?))
+    control.record_event(Kind::Cluster, "keys", None, "rotation started").await;
+    Ok(Json(control.keys_response().await?))
 }
 
 pub(super) async fn token(State(control): State<Arc<Control>>) -> Result<Json<Token>, Refused> {
@@ -203,7 +211,7 @@ pub(super) async fn token(State(control): State<Arc<Control>>) -> Result<Json<To
         token = control.db.rotate_token(Some(TOKEN_LASTS)).await?;
         tracing::info!(id = %token.id, "created a new join token because the previous token had expired");
     }
-    control.shown_token(token).await
+    control.token_response(token).await
 }
 
 pub(super) async fn rotate_token(
@@ -211,22 +219,27 @@ pub(super) async fn rotate_token(
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Json<Token>, Refused> {
     let request: RotateToken = problem::body(body)?;
-    let lasts = request.expires_after_secs.map_or(TOKEN_LASTS, Duration::from_secs);
-    let expires = Some(lasts).filter(|lasts| !lasts.is_zero());
+    let lifetime = request.expires_after_secs.map_or(TOKEN_LASTS, Duration::from_secs);
+    let expires = Some(lifetime).filter(|lifetime| !lifetime.is_zero());
     control.refuse_while_split().await?;
     let token = control.db.rotate_token(expires).await?;
     control
-        .note(Kind::Cluster, "token", None, "rotated; the previous join token is no longer valid")
+        .record_event(
+            Kind::Cluster,
+            "token",
+            None,
+            "rotated; the previous join token is no longer valid",
+        )
         .await;
-    control.shown_token(token).await
+    control.token_response(token).await
 }
 
 impl Control {
-    async fn shown_keys(&self) -> Result<Keys, Refused> {
+    async fn keys_response(&self) -> Result<Keys, Refused> {
         let mut keys = convert::keys(&self.db.keys().await?);
         let stragglers = self.db.stragglers().await?;
         if !stragglers.is_empty() {
-            let names = Names::ask_all(&self.db).await?;
+            let names = Names::load_all(&self.db).await?;
             keys.stragglers = names.all(stragglers);
         }
         Ok(keys)
@@ -235,13 +248,13 @@ impl Control {
     async fn refuse_while_split(&self) -> Result<(), Refused> {
         let is_split = self.db.are_evictions_split().await?;
         if is_split {
-            Err(Problem::new(Code::Conflict, doctor::keys::SPLIT).into())
+            Err(Problem::new(Code::Conflict, doctor::keys::SPLIT_EVICTIONS_MESSAGE).into())
         } else {
             Ok(())
         }
     }
 
-    async fn shown_token(&self, token: TokenInfo) -> Result<Json<Token>, Refused> {
+    async fn token_response(&self, token: TokenInfo) -> Result<Json<Token>, Refused> {
         let advertised = self.db.info().await?.node.member.addr;
         let address = self.wireguard.join_address().unwrap_or_else(|| advertised.to_string());
         let (id, expires_us) = (token.id.to_string(), token.expires.map(|wall| wall.0));
@@ -251,9 +264,9 @@ impl Control {
 
 pub(super) async fn reload(State(control): State<Arc<Control>>) -> Result<Json<Reloaded>, Refused> {
     let (reply, answer) = oneshot::channel();
-    control.orders.send(Order::Reload(reply)).await.map_err(|_| stopping())?;
+    control.commands.send(DaemonCommand::Reload(reply)).await.map_err(|_| stopping())?;
     let reloaded = answer.await.map_err(|_| stopping())??;
-    control.note(Kind::Host, control.db.name().as_str(), None, "settings reloaded").await;
+    control.record_event(Kind::Host, control.db.name().as_str(), None, "settings reloaded").await;
     Ok(Json(reloaded))
 }
 
@@ -261,7 +274,7 @@ pub(super) async fn settings(
     State(control): State<Arc<Control>>,
 ) -> Result<Json<Vec<Setting>>, Refused> {
     let (reply, answer) = oneshot::channel();
-    control.orders.send(Order::Settings(reply)).await.map_err(|_| stopping())?;
+    control.commands.send(DaemonCommand::Settings(reply)).await.map_err(|_| stopping())?;
     Ok(Json(answer.await.map_err(|_| stopping())?))
 }
 
@@ -270,10 +283,10 @@ fn stopping() -> Problem {
 }
 
 pub(super) async fn leave(State(control): State<Arc<Control>>) -> Result<Json<Left>, Refused> {
-    control.note(Kind::Host, control.db.name().as_str(), None, "leaving the cluster").await;
+    control.record_event(Kind::Host, control.db.name().as_str(), None, "leaving the cluster").await;
     let Json(wireguard) = super::wireguard::show(State(Arc::clone(&control))).await?;
     let (reply, answer) = oneshot::channel();
-    control.orders.send(Order::Leave(reply)).await.map_err(|_| stopping())?;
+    control.commands.send(DaemonCommand::Leave(reply)).await.map_err(|_| stopping())?;
     let mut left = answer.await.map_err(|_| stopping())??;
     left.warnings.extend(wireguard.leave_warning(&control.db.id().to_string()));
     Ok(Json(left))

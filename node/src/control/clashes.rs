@@ -11,10 +11,10 @@ use super::Control;
 
 /// Minimum interval between scans for clashes. The delay also lets rows from both sides of a partition
 /// arrive.
-const PAUSE: Duration = Duration::from_secs(2);
+const SCAN_INTERVAL: Duration = Duration::from_secs(2);
 /// Additional delay per rank. Every host sees a clash, and steps in if the preceding hosts, which may run an
 /// older release, have not repaired it.
-const STAGGER: Duration = Duration::from_secs(3);
+const DELAY_PER_RANK: Duration = Duration::from_secs(3);
 /// Upper bound on the rank, and therefore on the delay.
 const MAX_RANK: usize = 20;
 
@@ -29,7 +29,7 @@ enum Clash {
 pub(super) async fn repair(control: Arc<Control>) -> Option<()> {
     let (mut networks, mut services) = (control.networks.watch(), control.services.watch());
     loop {
-        sleep(PAUSE).await;
+        sleep(SCAN_INTERVAL).await;
         networks.mark_unchanged();
         services.mark_unchanged();
         let found = find(&control).await.ok()?;
@@ -40,7 +40,7 @@ pub(super) async fn repair(control: Arc<Control>) -> Option<()> {
             }
             continue;
         }
-        sleep(PAUSE + STAGGER * rank(&control).await.ok()?).await;
+        sleep(SCAN_INTERVAL + DELAY_PER_RANK * rank(&control).await.ok()?).await;
         if !control.networks.ipam().is_trusted() {
             continue;
         }
@@ -80,14 +80,14 @@ async fn repair_one(
                 let what = format!(
                     "was assigned the new VNI {vni}, because an older network had the same VNI"
                 );
-                control.note(Kind::Network, listed.record.name.as_str(), None, &what).await;
+                control.record_event(Kind::Network, listed.record.name.as_str(), None, &what).await;
             }
         }
         Clash::Vip(id, lost) => {
             if let Some(listed) = control.services.replace_vip(id, lost).await? {
                 let what =
                     format!("was assigned a new virtual IP, because {lost} was allocated twice");
-                control.note(Kind::Service, listed.record.name.as_str(), None, &what).await;
+                control.record_event(Kind::Service, listed.record.name.as_str(), None, &what).await;
             }
         }
         Clash::Ingress(id) => {
@@ -96,7 +96,7 @@ async fn repair_one(
             if is_unused {
                 control.networks.remove(&id.to_string()).await?;
                 let what = "removed, because an older network has the same name";
-                control.note(Kind::Network, INGRESS, None, what).await;
+                control.record_event(Kind::Network, INGRESS, None, what).await;
             }
         }
     }

@@ -17,13 +17,13 @@ use super::names::Names;
 const SECRET_TABLE: &str = "_tokens";
 
 /// The context needed to convert rows and row events to API types.
-pub(super) struct Viewer<'a> {
+pub(super) struct RowConverter<'a> {
     pub(super) names: &'a Names,
     /// Cluster time, in microseconds since the Unix epoch.
     pub(super) now_us: u64,
 }
 
-impl Viewer<'_> {
+impl RowConverter<'_> {
     pub(super) fn row(&self, network: &str, entry: &Entry, state: OwnerState) -> rows::Row {
         let owner = (entry.row.lifetime == Lifetime::Owner).then_some(entry.row.owner);
         rows::Row {
@@ -188,18 +188,18 @@ pub(super) fn keys(info: &KeysInfo) -> keys::Keys {
 }
 
 fn rotation(step: &RotationStep) -> keys::Rotation {
-    let told = |key: &dyn ToString, waiting_for: &[NodeId]| keys::RotationStep {
+    let to_api = |key: &dyn ToString, waiting_for: &[NodeId]| keys::RotationStep {
         key: key.to_string(),
         waiting_for: waiting_for.iter().map(ToString::to_string).collect(),
     };
     match step {
         RotationStep::Idle => keys::Rotation::Idle,
         RotationStep::Installing { key, waiting_for } => {
-            keys::Rotation::Installing(told(key, waiting_for))
+            keys::Rotation::Installing(to_api(key, waiting_for))
         }
-        RotationStep::Using { key, waiting_for } => keys::Rotation::Using(told(key, waiting_for)),
+        RotationStep::Using { key, waiting_for } => keys::Rotation::Using(to_api(key, waiting_for)),
         RotationStep::Removing { key, waiting_for } => {
-            keys::Rotation::Removing(told(key, waiting_for))
+            keys::Rotation::Removing(to_api(key, waiting_for))
         }
     }
 }

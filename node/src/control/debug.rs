@@ -17,7 +17,7 @@ use super::{
 };
 
 pub(super) async fn debug(State(control): State<Arc<Control>>) -> Result<Json<Debug>, Refused> {
-    let names = Names::ask(&control.db).await?;
+    let names = Names::load(&control.db).await?;
     let now_us = cluster_time(control.db.info().await?.node.clock_offset);
     let netdb::Insides { node, queues, drops, watch_events } = control.db.insides().await?;
     let queue = |queue: &netdb::Queue| Queue {
@@ -32,7 +32,7 @@ pub(super) async fn debug(State(control): State<Arc<Control>>) -> Result<Json<De
     };
     let drops: BTreeMap<String, u64> =
         drops.iter().map(|(reason, count)| (reason.name().to_owned(), count)).collect();
-    let shown = Shown { names: &names, now_us, bytes_limit: node.queue_bytes };
+    let shown = Converter { names: &names, now_us, bytes_limit: node.queue_bytes };
     Ok(Json(Debug {
         queues: queues.iter().map(queue).collect(),
         drops,
@@ -50,13 +50,13 @@ fn micros(time: Duration) -> u64 {
 }
 
 /// The context needed to convert internal state to API types.
-struct Shown<'a> {
+struct Converter<'a> {
     names: &'a Names,
     now_us: u64,
     bytes_limit: usize,
 }
 
-impl Shown<'_> {
+impl Converter<'_> {
     fn network(&self, network: &NetworkInsides) -> NetworkDebug {
         let (next_compare, interval) = network.compare;
         let child = |child: &netdb::Child| Child {

@@ -28,16 +28,16 @@ pub(super) async fn diff(
     query: Result<Query<DiffQuery>, QueryRejection>,
 ) -> Result<Json<Diff>, Refused> {
     let Query(query) = query?;
-    let names = Names::ask(&control.db).await?;
+    let names = Names::load(&control.db).await?;
     let (left, right) = (names.find(&query.left)?, names.find(&query.right)?);
     let network = match &query.network {
-        Some(name) => Some(control.scope_called(name).await?),
+        Some(name) => Some(control.resolve_scope_name(name).await?),
         None => None,
     };
     let found = control.db.diff(left, right, network.as_ref()).await;
     let found = found.map_err(|error| problem(&names, &error))?;
     let now_us = cluster_time(control.db.info().await?.node.clock_offset);
-    let shown = Shown { names: &names, now_us };
+    let shown = Converter { names: &names, now_us };
     let networks: Vec<NetworkDiff> = found.networks.iter().map(|n| shown.network(n)).collect();
     let apart = |(name, side): &(Name, netdb::Side)| {
         let attached = if *side == netdb::Side::Left { left } else { right };
@@ -53,12 +53,12 @@ pub(super) async fn diff(
 }
 
 /// A member's name, or its ID if it has none.
-fn called(names: &Names, node: NodeId) -> String {
+fn name_or_id(names: &Names, node: NodeId) -> String {
     names.of(node).map_or_else(|| node.to_string(), ToOwned::to_owned)
 }
 
 fn problem(names: &Names, error: &DiffError) -> Problem {
-    let name = |node: &NodeId| called(names, *node);
+    let name = |node: &NodeId| name_or_id(names, *node);
     match error {
         DiffError::Unknown(node) => {
             Problem::new(Code::NotFound, format!("no host has the ID {node}"))
@@ -108,18 +108,18 @@ fn problem(names: &Names, error: &DiffError) -> Problem {
 }
 
 /// The context needed to convert differences to API types.
-struct Shown<'a> {
+struct Converter<'a> {
     names: &'a Names,
     now_us: u64,
 }
 
-impl Shown<'_> {
+impl Converter<'_> {
     fn network(&self, found: &netdb::NetworkDiff) -> NetworkDiff {
         NetworkDiff {
             network: found.left.network.to_string(),
             verdict: verdict(found.verdict),
-            left: copy(&found.left),
-            right: copy(&found.right),
+            left: replica_summary(&found.left),
+            right: replica_summary(&found.right),
             writers: found.writers.iter().filter_map(|writer| self.writer(writer)).collect(),
             rows: found.rows.iter().filter_map(|row| self.row(row)).collect(),
             more: found.more,
@@ -148,8 +148,8 @@ impl Shown<'_> {
             lifetime: convert::lifetime(row.lifetime),
             key: Payload::from(&*row.key),
             owner,
-            left: standing(&found.left),
-            right: standing(&found.right),
+            left: row_status(&found.left),
+            right: row_status(&found.right),
             age_ms: self.now_us.saturating_sub(found.at) / 1000,
             on_its_way: found.on_its_way,
         })
@@ -164,7 +164,7 @@ fn verdict(verdict: netdb::Verdict) -> Verdict {
     }
 }
 
-fn copy(sum: &NetworkSum) -> NetworkCopy {
+fn replica_summary(sum: &NetworkSum) -> NetworkCopy {
     NetworkCopy {
         synced: sum.synced,
         rows: sum.rows,
@@ -173,8 +173,8 @@ fn copy(sum: &NetworkSum) -> NetworkCopy {
     }
 }
 
-fn standing(standing: &netdb::Standing) -> Standing {
-    match standing {
+fn row_status(row_status: &netdb::Standing) -> Standing {
+    match row_status {
         netdb::Standing::Held(row) => Standing::Held { dot: convert::dot(row.dot) },
         netdb::Standing::Deleted(row) => Standing::Deleted { dot: convert::dot(row.dot) },
         netdb::Standing::Gone => Standing::Gone,

@@ -25,24 +25,24 @@ use super::{Control, problem::Refused};
 use crate::dns::{Explained, SeenNetwork};
 
 /// The record type to query if the request specifies none.
-const DEFAULT_KIND: &str = "A";
+const DEFAULT_RECORD_TYPE: &str = "A";
 
 /// Backends by host and first address. DNS zones record whether a backend is ready, but not the reason.
 type Backends = BTreeMap<(NodeId, IpAddr), Backend>;
 
 /// Validates the name of a new object, which containers must be able to resolve.
-pub(super) fn askable(text: &str) -> Result<Name, Refused> {
+pub(super) fn parse_dns_name(text: &str) -> Result<Name, Refused> {
     let name = Name::new(text)?;
     check(&name).map_err(|error| Problem::new(Code::Invalid, error))?;
     Ok(name)
 }
 
 /// Builds the error for a name that differs from an existing name only in case.
-pub(super) fn other_spelling(kind: &str, there: &Name, wanted: &Name) -> Problem {
-    let told = format!(
+pub(super) fn case_conflict(kind: &str, there: &Name, wanted: &Name) -> Problem {
+    let message = format!(
         "{kind} {there} already exists, and {wanted} would have the same DNS name because DNS ignores case"
     );
-    Problem::new(Code::Exists, told)
+    Problem::new(Code::Exists, message)
         .with_hint(format!("use the spelling {there}, or choose a different name"))
 }
 
@@ -63,7 +63,7 @@ pub(super) async fn query(
 ) -> Result<Json<DnsAnswer>, Refused> {
     let Query(DnsQuery { endpoint, name, kind }) = query?;
     let sandbox = control.or_locate(&endpoint, control.endpoints.sandbox_of(&endpoint)).await?;
-    let kind = kind.as_deref().unwrap_or(DEFAULT_KIND);
+    let kind = kind.as_deref().unwrap_or(DEFAULT_RECORD_TYPE);
     let explained = control.dns.explain(sandbox, &name, kind).await.map_err(|error| {
         let what = match error {
             LookupError::Name => format!("{name:?} is not a valid DNS name"),
@@ -74,7 +74,7 @@ pub(super) async fn query(
         Problem::new(Code::Invalid, what)
     })?;
     let members = control.db.members().await?;
-    Ok(Json(shown(explained, &members, &backends(&control).await?)))
+    Ok(Json(to_api(explained, &members, &backends(&control).await?)))
 }
 
 async fn backends(control: &Control) -> Result<Backends, Refused> {
@@ -87,7 +87,7 @@ async fn backends(control: &Control) -> Result<Backends, Refused> {
     Ok(backends.collect())
 }
 
-fn shown(explained: Explained, members: &[MemberInfo], backends: &Backends) -> DnsAnswer {
+fn to_api(explained: Explained, members: &[MemberInfo], backends: &Backends) -> DnsAnswer {
     let Explained { answered, networks, parts, resolvers } = explained;
     let network = |SeenNetwork { name, synced, internal }| DnsNetwork { name, synced, internal };
     let who = |node: NodeId| {
@@ -102,7 +102,7 @@ fn shown(explained: Explained, members: &[MemberInfo], backends: &Backends) -> D
         parts.iter().filter(|(_, part)| is_vip(part)).map(|(network, _)| network.clone()).collect();
     let part = |(network, part)| {
         let has_vip = with_vip.contains(&network);
-        shown_part(network, part, has_vip, backends, who)
+        part_to_api(network, part, has_vip, backends, who)
     };
     DnsAnswer {
         status: answered.status,
@@ -114,7 +114,7 @@ fn shown(explained: Explained, members: &[MemberInfo], backends: &Backends) -> D
     }
 }
 
-fn shown_part(
+fn part_to_api(
     network: String,
     part: Part,
     has_vip: bool,

@@ -31,7 +31,7 @@ pub(super) async fn usages(db: &NetDb, only: Option<&ServiceRecord>) -> Result<U
 }
 
 pub(super) fn service_notes(usages: &Usages, record: &ServiceRecord, names: &Names) -> Vec<Note> {
-    let host = |node: &str| names.of_up(node.parse().ok()?).map(str::to_owned);
+    let host = |node: &str| names.name_if_up(node.parse().ok()?).map(str::to_owned);
     usages.notes(name_of(record), &record.network.to_string(), host)
 }
 
@@ -63,7 +63,7 @@ pub(super) async fn findings(control: &Control) -> Vec<Finding> {
         notes.push(Note { what, is_fault: false });
     }
     let of_note = |Note { what, is_fault }| Finding { is_fault, ..fault(Cause::Container, what) };
-    differences.into_iter().map(of_difference).chain(notes.into_iter().map(of_note)).collect()
+    differences.into_iter().map(mismatch_finding).chain(notes.into_iter().map(of_note)).collect()
 }
 
 /// Warnings about new containers that can't start, because another service has their port on this host.
@@ -90,7 +90,7 @@ fn blocked_containers(control: &Control, inventory: &Inventory) -> Vec<Note> {
 }
 
 async fn notes_of_own_services(control: &Control) -> Result<Vec<Note>, Stopped> {
-    let (usages, names) = (usages(&control.db, None).await?, Names::ask(&control.db).await?);
+    let (usages, names) = (usages(&control.db, None).await?, Names::load(&control.db).await?);
     let (own, mut notes) = (control.db.id().to_string(), Vec::new());
     for (_, listed) in control.services.all().iter() {
         let record = &listed.record;
@@ -104,19 +104,19 @@ async fn notes_of_own_services(control: &Control) -> Result<Vec<Note>, Stopped> 
 }
 
 /// Reports a cluster network whose settings differ from the corresponding Docker network.
-fn of_difference(Difference { name, network, what, is_used }: Difference) -> Finding {
+fn mismatch_finding(Difference { name, network, what, is_used }: Difference) -> Finding {
     let effect = if is_used {
         "Containers on this host are attached to it anyway"
     } else {
         "Containers on this host that use it cannot start"
     };
     let what = what.join("; ");
-    let told = format!(
+    let message = format!(
         "cluster network {network} does not match Docker network {name}: {what}. {effect}. \
          Recreate the Docker network on this host with the cluster's settings. To change the \
          cluster's settings instead, remove the network on all hosts and create it again"
     );
-    fault(Cause::Network, told)
+    fault(Cause::Network, message)
 }
 
 fn name_of(record: &ServiceRecord) -> &str {

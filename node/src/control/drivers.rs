@@ -29,7 +29,7 @@ use super::{
 use crate::{endpoints::Serving, planning::Shown};
 
 /// The event stream of one connected driver.
-struct Following {
+struct DriverStream {
     control: Arc<Control>,
     _serving: Serving,
     driver: String,
@@ -55,7 +55,7 @@ pub(super) async fn serve(
     let (shown, catalog) = (control.endpoints.watch(), control.networks.watch());
     let (networks, endpoints) = (BTreeMap::new(), BTreeMap::new());
     let (is_synced, ended) = (false, false);
-    let following = Following {
+    let source = DriverStream {
         control,
         _serving: serving,
         driver,
@@ -66,7 +66,7 @@ pub(super) async fn serve(
         is_synced,
         ended,
     };
-    Ok(respond(following))
+    Ok(respond(source))
 }
 
 /// Validates a driver name. Network records store it in place of an interface name, so the same limits apply.
@@ -80,16 +80,16 @@ pub(super) fn name(text: &str) -> Result<LinkName, Problem> {
     })
 }
 
-impl Source for Following {
+impl Source for DriverStream {
     async fn next(&mut self) -> Option<Bytes> {
         if self.ended {
             return None;
         }
         let mut stopping = self.control.stopping.clone();
         loop {
-            let news = self.news();
-            if !news.is_empty() {
-                return Some(news.iter().flat_map(|event| sse_event("driver", event)).collect());
+            let events = self.take_events();
+            if !events.is_empty() {
+                return Some(events.iter().flat_map(|event| sse_event("driver", event)).collect());
             }
             let changed = async {
                 tokio::select! {
@@ -110,9 +110,9 @@ impl Source for Following {
     }
 }
 
-impl Following {
+impl DriverStream {
     /// Returns events for the changes since the last call.
-    fn news(&mut self) -> Vec<DriverEvent> {
+    fn take_events(&mut self) -> Vec<DriverEvent> {
         self.shown.borrow_and_update();
         let catalog = self.catalog.borrow_and_update().clone();
         let ours = catalog.iter().filter(|(_, on)| on.record.program() == Some(&self.driver));
@@ -134,32 +134,32 @@ impl Following {
                 )
             })
             .collect();
-        let mut news = Vec::new();
+        let mut events = Vec::new();
         for (id, endpoint) in &self.endpoints {
             if !endpoints.contains_key(id) {
-                news.push(DriverEvent::EndpointGone { endpoint: Box::new(endpoint.clone()) });
+                events.push(DriverEvent::EndpointGone { endpoint: Box::new(endpoint.clone()) });
             }
         }
         for (id, network) in &self.networks {
             if !networks.contains_key(id) {
-                news.push(DriverEvent::NetworkGone { network: Box::new(network.clone()) });
+                events.push(DriverEvent::NetworkGone { network: Box::new(network.clone()) });
             }
         }
         for (id, network) in &networks {
             if self.networks.get(id) != Some(network) {
-                news.push(DriverEvent::Network { network: Box::new(network.clone()) });
+                events.push(DriverEvent::Network { network: Box::new(network.clone()) });
             }
         }
         for (id, endpoint) in &endpoints {
             if self.endpoints.get(id) != Some(endpoint) {
-                news.push(DriverEvent::Endpoint { endpoint: Box::new(endpoint.clone()) });
+                events.push(DriverEvent::Endpoint { endpoint: Box::new(endpoint.clone()) });
             }
         }
         if !std::mem::replace(&mut self.is_synced, true) {
-            news.push(DriverEvent::Synced);
+            events.push(DriverEvent::Synced);
         }
         (self.networks, self.endpoints) = (networks, endpoints);
-        news
+        events
     }
 }
 

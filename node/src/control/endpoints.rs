@@ -23,7 +23,7 @@ use netnode_plan::{
 
 use super::{
     Control,
-    dns::{aliases, askable, other_spelling},
+    dns::{aliases, case_conflict, parse_dns_name},
     docker, ipam,
     journal::{ATTACHED, is_provisional},
     networks::parse,
@@ -40,7 +40,7 @@ use crate::{
 };
 
 /// Maximum length in bytes of a caller-supplied endpoint key.
-const MAX_KEY: usize = 128;
+const MAX_KEY_BYTES: usize = 128;
 
 pub(super) async fn list(State(control): State<Arc<Control>>) -> Json<Vec<Endpoint>> {
     Json(all(&control))
@@ -48,18 +48,18 @@ pub(super) async fn list(State(control): State<Arc<Control>>) -> Json<Vec<Endpoi
 
 /// All endpoints of this host.
 pub(super) fn all(control: &Control) -> Vec<Endpoint> {
-    control.endpoints.list().iter().map(|endpoint| shown(control, endpoint)).collect()
+    control.endpoints.list().iter().map(|endpoint| to_api(control, endpoint)).collect()
 }
 
 /// The endpoints of this host on one network.
-pub(super) fn on(control: &Control, network: NetworkId) -> Vec<Endpoint> {
+pub(super) fn on_network(control: &Control, network: NetworkId) -> Vec<Endpoint> {
     let on = control.endpoints.select(|_, local| local.network == network);
-    on.iter().map(|endpoint| shown(control, endpoint)).collect()
+    on.iter().map(|endpoint| to_api(control, endpoint)).collect()
 }
 
 /// Conflicts of this host's endpoints, as warnings for the node's status.
 pub(super) fn conflicts(control: &Control) -> impl Iterator<Item = String> {
-    let all = control.endpoints.list().into_iter().map(|endpoint| shown(control, &endpoint));
+    let all = control.endpoints.list().into_iter().map(|endpoint| to_api(control, &endpoint));
     all.filter_map(|Endpoint { name, network, network_name, state, .. }| {
         let EndpointState::Conflict(why) = state else { return None };
         let network = network_name.unwrap_or(network);
@@ -73,24 +73,24 @@ pub(super) async fn attach(
 ) -> Result<(StatusCode, Json<Endpoint>), Refused> {
     let mut wanted: AttachEndpoint = body(bytes)?;
     let file = wanted.resolv_conf.take();
-    let mut wish = wish(wanted)?;
-    if let Some(Service { name, .. }) = &wish.service {
-        let (network, _) = control.networks.find(&wish.network)?;
+    let mut request = attach_request(wanted)?;
+    if let Some(Service { name, .. }) = &request.service {
+        let (network, _) = control.networks.find(&request.network)?;
         check_service(&control, name, network)?;
     }
     if let Some(path) = file {
-        wish.resolv_conf = Some((path, control.dns.resolv_conf().await?));
+        request.resolv_conf = Some((path, control.dns.resolv_conf().await?));
     }
-    let how = if wish.move_here { "moved here" } else { ATTACHED };
-    let endpoint = control.endpoints.attach(wish).await?;
+    let how = if request.move_here { "moved here" } else { ATTACHED };
+    let endpoint = control.endpoints.attach(request).await?;
     // A container may send queries as soon as it is attached, so its DNS server must be ready.
     wait_served(&control, &endpoint).await;
     control.endpoints.write_file(&endpoint).await?;
     control.endpoints.wait_forwarding_tested(&endpoint.local).await;
     // Other nodes may have reported a conflict by now.
     let latest = control.endpoints.get(endpoint.id);
-    let attached = shown(&control, &latest.unwrap_or(endpoint));
-    note(&control, &attached, &format!("{how}, {}", attached.addresses.join(" "))).await;
+    let attached = to_api(&control, &latest.unwrap_or(endpoint));
+    record_change(&control, &attached, &format!("{how}, {}", attached.addresses.join(" "))).await;
     Ok((StatusCode::CREATED, Json(attached)))
 }
 
@@ -102,7 +102,7 @@ pub(super) async fn detach(
         unknown @ Err(DetachError::Unknown(_)) => control.or_locate(&endpoint, unknown).await?,
         detached => detached?,
     }
-    control.note(Kind::Endpoint, &endpoint, Some(&network), "detached").await;
+    control.record_event(Kind::Endpoint, &endpoint, Some(&network), "detached").await;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -111,7 +111,7 @@ pub(super) async fn inspect(
     Path(endpoint): Path<String>,
 ) -> Result<Json<Endpoint>, Refused> {
     let endpoint = control.or_locate(&endpoint, control.endpoints.named(&endpoint)).await?;
-    Ok(Json(shown(&control, &endpoint)))
+    Ok(Json(to_api(&control, &endpoint)))
 }
 
 pub(super) async fn change(
@@ -130,11 +130,12 @@ pub(super) async fn change(
     let matters = is_named || serves || wanted.aliases.is_some();
     let endpoint = control.endpoints.change(&endpoint, wanted).await?;
     wait_served(&control, &endpoint).await;
-    let changed = shown(&control, &endpoint);
+    let changed = to_api(&control, &endpoint);
     if is_named && is_provisional(Kind::Endpoint, before.name.as_str()) {
-        note(&control, &changed, &format!("{ATTACHED}, {}", changed.addresses.join(" "))).await;
+        record_change(&control, &changed, &format!("{ATTACHED}, {}", changed.addresses.join(" ")))
+            .await;
     } else if matters {
-        note(&control, &changed, "changed").await;
+        record_change(&control, &changed, "changed").await;
     }
     Ok(Json(changed))
 }
@@ -151,13 +152,13 @@ pub(super) async fn remove(
     Path(endpoint): Path<String>,
 ) -> Result<StatusCode, Refused> {
     let endpoint = control.or_locate(&endpoint, control.endpoints.named(&endpoint)).await?;
-    let (detached, local) = (shown(&control, &endpoint), endpoint.local);
+    let (detached, local) = (to_api(&control, &endpoint), endpoint.local);
     control.endpoints.detach(&local.network.to_string(), &local.name).await?;
-    note(&control, &detached, "detached").await;
+    record_change(&control, &detached, "detached").await;
     Ok(StatusCode::NO_CONTENT)
 }
 
-pub(super) async fn serve(
+pub(super) async fn change_backend(
     State(control): State<Arc<Control>>,
     Path(endpoint): Path<String>,
     bytes: Result<Bytes, BytesRejection>,
@@ -167,18 +168,18 @@ pub(super) async fn serve(
     let state = state.map(|state| parse("state", &state)).transpose()?;
     let served = control.endpoints.serve(&endpoint, Served { health, state, grace_s }).await;
     let endpoint = control.or_locate(&endpoint, served).await?;
-    let changed = shown(&control, &endpoint);
+    let changed = to_api(&control, &endpoint);
     if let Some(Backend { service, health, state, .. }) = &changed.backend {
         let what = format!("is {health} and {state} as a backend of {service}");
-        note(&control, &changed, &what).await;
+        record_change(&control, &changed, &what).await;
     }
     Ok(Json(changed))
 }
 
 /// Records an endpoint change in the journal.
-async fn note(control: &Control, endpoint: &Endpoint, what: &str) {
+async fn record_change(control: &Control, endpoint: &Endpoint, what: &str) {
     let network = endpoint.network_name.as_ref().unwrap_or(&endpoint.network);
-    control.note(Kind::Endpoint, &endpoint.name, Some(network), what).await;
+    control.record_event(Kind::Endpoint, &endpoint.name, Some(network), what).await;
 }
 
 /// Checks that the endpoint is on its service's network. Any network is valid if the service does not exist
@@ -186,10 +187,10 @@ async fn note(control: &Control, endpoint: &Endpoint, what: &str) {
 fn check_service(control: &Control, name: &Name, network: NetworkId) -> Result<(), Refused> {
     let all = control.services.all();
     if all.named(name).is_none() {
-        askable(name.as_str())?;
+        parse_dns_name(name.as_str())?;
     }
     if let Some(there) = misspelt_service(control, name, network) {
-        return Err(other_spelling("service", &there, name).into());
+        return Err(case_conflict("service", &there, name).into());
     }
     let Some((_, listed)) = all.named(name).filter(|(_, of)| of.record.network != network) else {
         return Ok(());
@@ -221,17 +222,17 @@ fn service(wanted: &AttachEndpoint) -> Result<Option<Service>, Refused> {
         }
         return Ok(None);
     };
-    let task = task.as_deref().map(askable).transpose()?;
+    let task = task.as_deref().map(parse_dns_name).transpose()?;
     Ok(Some(Service { name: Name::new(service)?, task, weight: *weight }))
 }
 
 fn changes(wanted: ChangeEndpoint) -> Result<EndpointChanges, Refused> {
     let service = |name: String| (!name.is_empty()).then(|| Name::new(&name)).transpose();
     Ok(EndpointChanges {
-        name: wanted.name.as_deref().map(askable).transpose()?,
+        name: wanted.name.as_deref().map(parse_dns_name).transpose()?,
         aliases: wanted.aliases.map(aliases).transpose()?,
         service: wanted.service.map(service).transpose()?,
-        task: wanted.task.as_deref().map(askable).transpose()?,
+        task: wanted.task.as_deref().map(parse_dns_name).transpose()?,
         weight: wanted.weight,
         key: wanted.key.map(key).transpose()?,
         netns: wanted.netns,
@@ -240,9 +241,10 @@ fn changes(wanted: ChangeEndpoint) -> Result<EndpointChanges, Refused> {
 
 /// Validates an endpoint key, which is the caller's own ID for the endpoint.
 fn key(text: String) -> Result<String, Refused> {
-    if text.is_empty() || text.len() > MAX_KEY {
-        let told = format!("an endpoint key must be 1 to {MAX_KEY} bytes long, not {}", text.len());
-        return Err(Problem::new(Code::Invalid, told).into());
+    if text.is_empty() || text.len() > MAX_KEY_BYTES {
+        let message =
+            format!("an endpoint key must be 1 to {MAX_KEY_BYTES} bytes long, not {}", text.len());
+        return Err(Problem::new(Code::Invalid, message).into());
     }
     Ok(text)
 }
@@ -253,19 +255,19 @@ fn limits(
     let rates = Bandwidth::RATES_BPS;
     if let Some(bad) = ingress_bps.iter().chain(&egress_bps).find(|bps| !rates.contains(bps)) {
         let (min, max) = (rates.start(), rates.end());
-        let told =
+        let message =
             format!("a bandwidth limit must be between {min} and {max} bits per second, not {bad}");
-        return Err(Problem::new(Code::Invalid, told));
+        return Err(Problem::new(Code::Invalid, message));
     }
     Ok(firewall::Bandwidth { ingress_bps, egress_bps })
 }
 
-fn wish(wanted: AttachEndpoint) -> Result<Wish, Refused> {
+fn attach_request(wanted: AttachEndpoint) -> Result<Wish, Refused> {
     let service = service(&wanted)?;
-    let told = !(wanted.addresses.is_empty() && wanted.aliases.is_empty())
+    let has_overrides = !(wanted.addresses.is_empty() && wanted.aliases.is_empty())
         || wanted.mac.is_some()
         || service.is_some();
-    if wanted.move_here && told {
+    if wanted.move_here && has_overrides {
         let why = "cannot set IP addresses, a MAC address, aliases or a service when moving an endpoint; \
          the endpoint keeps its existing values";
         return Err(Problem::new(Code::Invalid, why).into());
@@ -275,7 +277,11 @@ fn wish(wanted: AttachEndpoint) -> Result<Wish, Refused> {
     Ok(Wish {
         network: wanted.network,
         // A moved endpoint keeps its name, even if the name would be rejected for a new endpoint.
-        name: if wanted.move_here { Name::new(&wanted.name)? } else { askable(&wanted.name)? },
+        name: if wanted.move_here {
+            Name::new(&wanted.name)?
+        } else {
+            parse_dns_name(&wanted.name)?
+        },
         aliases: aliases(wanted.aliases)?,
         addresses: addresses.collect::<Result<_, _>>()?,
         mac: wanted.mac.map(|mac| parse("mac", &mac)).transpose()?,
@@ -296,7 +302,7 @@ fn wish(wanted: AttachEndpoint) -> Result<Wish, Refused> {
     })
 }
 
-pub(super) fn shown(control: &Control, endpoint: &endpoints::Endpoint) -> Endpoint {
+pub(super) fn to_api(control: &Control, endpoint: &endpoints::Endpoint) -> Endpoint {
     let endpoints::Endpoint { id, local, hosted, mtu, .. } = endpoint;
     let catalog = control.networks.catalog();
     let network = catalog.get(local.network).map(|listed| listed.record.name.to_string());

@@ -31,18 +31,18 @@ use super::{
 };
 
 /// Maximum number of events in one poll of all hosts, and the minimum quota per host.
-const MOST: usize = 20_000;
-const LEAST: usize = 32;
+const MAX_EVENTS_PER_POLL: usize = 20_000;
+const MIN_EVENTS_PER_HOST: usize = 32;
 /// Interval between checks for rejected join attempts.
-const JOINS: Duration = Duration::from_secs(5);
+const JOIN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between polls of all hosts.
-const PERIOD: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The event stream of one client.
-struct Following {
+struct EventStream {
     control: Arc<Control>,
     /// The number of the last event of each host.
-    told: BTreeMap<NodeId, u64>,
+    cursors: BTreeMap<NodeId, u64>,
     since_us: u64,
     /// The time of the last event or heartbeat sent.
     sent: Instant,
@@ -59,12 +59,13 @@ pub(super) async fn follow(
     let EventsQuery { since_s, once } = query?.0;
     let since_us = since_s.saturating_mul(1_000_000);
     let since_us = control.now_us().await.saturating_sub(since_us);
-    let (told, sent) = (BTreeMap::new(), Instant::now());
-    let following = Following { control, told, since_us, sent, is_first: true, once, ended: false };
-    Ok(respond(following))
+    let (cursors, sent) = (BTreeMap::new(), Instant::now());
+    let source =
+        EventStream { control, cursors, since_us, sent, is_first: true, once, ended: false };
+    Ok(respond(source))
 }
 
-impl Source for Following {
+impl Source for EventStream {
     async fn next(&mut self) -> Option<Bytes> {
         if self.ended {
             return None;
@@ -74,12 +75,12 @@ impl Source for Following {
             let is_first = std::mem::take(&mut self.is_first);
             if !is_first && !self.once {
                 tokio::select! {
-                    () = sleep(PERIOD) => {}
+                    () = sleep(POLL_INTERVAL) => {}
                     () = stopped(&mut stopping) => self.ended = true,
                 }
             }
             let is_over = self.ended || (self.once && !is_first);
-            let events = if is_over { None } else { self.news().await.ok() };
+            let events = if is_over { None } else { self.poll_hosts().await.ok() };
             let Some(events) = events else {
                 self.ended = true;
                 return Some(sse_event("end", &None::<HostEvent>));
@@ -98,20 +99,21 @@ impl Source for Following {
     }
 }
 
-impl Following {
+impl EventStream {
     /// Fetches the events since the last poll from all hosts that respond.
-    async fn news(&mut self) -> Result<Vec<HostEvent>, Stopped> {
-        let (told, since_us) = (self.told.clone(), self.since_us);
-        let after = move |node| told.get(&node).copied().unwrap_or(0);
+    async fn poll_hosts(&mut self) -> Result<Vec<HostEvent>, Stopped> {
+        let (cursors, since_us) = (self.cursors.clone(), self.since_us);
+        let after = move |node| cursors.get(&node).copied().unwrap_or(0);
         let members = self.control.db.members().await?;
-        keep_members(&mut self.told, &members);
-        let limits = (since_us, (MOST / members.len().max(1)).max(LEAST));
+        retain_members(&mut self.cursors, &members);
+        let limits =
+            (since_us, (MAX_EVENTS_PER_POLL / members.len().max(1)).max(MIN_EVENTS_PER_HOST));
         let own = self.control.db.id();
         let here = self.control.journal.since(after(own), since_us, limits.1);
         let all = self.control.all_events(here, after, limits).await?;
         for (node, events) in &all {
             if let Some(last) = events.last() {
-                self.told.insert(*node, last.number);
+                self.cursors.insert(*node, last.number);
             }
         }
         let all = all.into_iter().flat_map(|(_, events)| events);
@@ -128,34 +130,34 @@ pub(crate) async fn observe(control: Arc<Control>) {
     let (mut shown, mut ends) = (control.endpoints.watch(), control.endpoints.ends());
     let mut given_away = control.endpoints.watch_given_away();
     let (mut members, mut faults) = (BTreeMap::new(), BTreeMap::new());
-    let (mut turned_away, mut joins) = (0, interval(JOINS));
+    let (mut rejected_joins, mut joins) = (0, interval(JOIN_CHECK_INTERVAL));
     loop {
         tokio::select! {
             _ = joins.tick() => {
                 let Ok(stats) = control.db.stats().await else { return };
                 let Ok(known) = control.db.members().await else { return };
-                keep_members(&mut members, &known);
-                let news = stats.transport.joins_refused.saturating_sub(turned_away);
-                turned_away = stats.transport.joins_refused;
+                retain_members(&mut members, &known);
+                let news = stats.transport.joins_refused.saturating_sub(rejected_joins);
+                rejected_joins = stats.transport.joins_refused;
                 if news > 0 {
                     let what = format!("refused {news} because the join token was invalid, expired or for a \
                      different cluster");
-                    control.note(Kind::Cluster, "joins", None, &what).await;
+                    control.record_event(Kind::Cluster, "joins", None, &what).await;
                 }
             }
             event = events.next() => match event {
                 Ok(NodeEvent::Member { node, state }) => {
                     if members.insert(node, state) != Some(state) {
-                        note_member(&control, node, state).await;
+                        record_member_state(&control, node, state).await;
                     }
                 }
                 Ok(_) | Err(EventsError::Missed(_)) => {}
                 Err(EventsError::Stopped(_)) => return,
             },
-            Ok((network, name)) = ends.recv() => note_end(&control, network, name.as_str()).await,
+            Ok((network, name)) = ends.recv() => record_sandbox_exit(&control, network, name.as_str()).await,
             Ok(report) = given_away.recv() => {
                 let network = control.networks.catalog().get(report.network).map(|on| on.record.name.to_string());
-                control.note(Kind::Endpoint, report.name.as_str(), network.as_deref(), &report.message).await;
+                control.record_event(Kind::Endpoint, report.name.as_str(), network.as_deref(), &report.message).await;
             }
             changed = shown.changed() => {
                 if changed.is_err() {
@@ -163,7 +165,7 @@ pub(crate) async fn observe(control: Arc<Control>) {
                 }
                 let may_be_faulty = control.endpoints.may_be_faulty();
                 let all = control.endpoints.select(|id, local| faults.contains_key(&id) || may_be_faulty(id, local));
-                let mut all: Vec<_> = all.iter().map(|it| (it.id, endpoints::shown(&control, it))).collect();
+                let mut all: Vec<_> = all.iter().map(|it| (it.id, endpoints::to_api(&control, it))).collect();
                 // Skip provisional names. A persistent fault is recorded later, under the container's name.
                 all.retain(|(_, it)| !(it.handed_over && is_provisional(Kind::Endpoint, &it.name)));
                 let now = all.iter().filter(|(_, it)| is_faulty(it)).map(|(id, it)| (*id, find::state(it)));
@@ -173,7 +175,7 @@ pub(crate) async fn observe(control: Arc<Control>) {
                     if was != is {
                         let what = is.map_or("works again", |fault| fault);
                         let network = endpoint.network_name.as_deref();
-                        control.note(Kind::Endpoint, &endpoint.name, network, what).await;
+                        control.record_event(Kind::Endpoint, &endpoint.name, network, what).await;
                     }
                 }
                 faults = now;
@@ -183,23 +185,23 @@ pub(crate) async fn observe(control: Arc<Control>) {
 }
 
 /// Drops the entries of hosts that are no longer in the member list.
-fn keep_members<T>(of_hosts: &mut BTreeMap<NodeId, T>, members: &[MemberInfo]) {
+fn retain_members<T>(of_hosts: &mut BTreeMap<NodeId, T>, members: &[MemberInfo]) {
     let known: BTreeSet<NodeId> = members.iter().map(|info| info.member.id).collect();
     of_hosts.retain(|node, _| known.contains(node));
 }
 
-async fn note_member(control: &Control, node: NodeId, state: MemberState) {
-    let Ok(names) = Names::ask(&control.db).await else { return };
+async fn record_member_state(control: &Control, node: NodeId, state: MemberState) {
+    let Ok(names) = Names::load(&control.db).await else { return };
     let name = names.of(node).map_or_else(|| node.short(), ToOwned::to_owned);
     let state = convert::member_state(state).as_str();
-    control.note_quietly(Kind::Host, &name, None, state, None).await;
+    control.record_without_logging(Kind::Host, &name, None, state, None).await;
 }
 
-async fn note_end(control: &Control, network: NetworkId, name: &str) {
+async fn record_sandbox_exit(control: &Control, network: NetworkId, name: &str) {
     if !is_provisional(Kind::Endpoint, name) {
         let on = control.networks.catalog().get(network).map(|it| it.record.name.to_string());
         control
-            .note_quietly(
+            .record_without_logging(
                 Kind::Endpoint,
                 name,
                 on.as_deref(),

@@ -30,21 +30,23 @@ pub(super) async fn evict(
     bytes: Result<Bytes, BytesRejection>,
 ) -> Result<Json<Evicted>, Refused> {
     let Evict { nodes, with_let_in, force, check } = body(bytes)?;
-    let names = Names::ask_all(&control.db).await?.with(control.db.former_members().await?);
+    let names = Names::load_all(&control.db).await?.with(control.db.former_members().await?);
     let wanted: BTreeSet<NodeId> =
         nodes.iter().map(|node| names.find(node)).collect::<Result<_, _>>()?;
     if check && !control.db.authority().await?.is_here {
         return Err(AuthorityError::NotHere.into());
     }
-    let let_in = let_in(&control, &wanted, with_let_in).await?;
+    let let_in = admitted_by(&control, &wanted, with_let_in).await?;
     let (out, stay) =
         if with_let_in { (&wanted | &let_in, BTreeSet::new()) } else { (wanted, let_in) };
     let members = control.db.evictions().await?.members;
-    let mut deaf = control.db.not_obeying().await?;
-    deaf.retain(|node| !out.contains(node));
-    if !force && !deaf.is_empty() {
+    let mut untrusting = control.db.not_obeying().await?;
+    untrusting.retain(|node| !out.contains(node));
+    if !force && !untrusting.is_empty() {
         let hosts = in_short(
-            deaf.iter().map(|node| names.of(*node).map_or_else(|| unnamed(*node), str::to_owned)),
+            untrusting
+                .iter()
+                .map(|node| names.of(*node).map_or_else(|| unnamed(*node), str::to_owned)),
         );
         let problem = Problem::new(
             Code::Conflict,
@@ -67,13 +69,13 @@ pub(super) async fn evict(
         control.db.evict(out, force).await?;
         let called = |who: &Who| who.name.clone().unwrap_or_else(|| who.id.clone());
         let called: Vec<String> = answer.evicted.iter().map(called).collect();
-        control.note(Kind::Cluster, &called.join(" "), None, "evicted").await;
+        control.record_event(Kind::Cluster, &called.join(" "), None, "evicted").await;
     }
     Ok(Json(answer))
 }
 
 /// Returns the members that `nodes` admitted, transitively if `all` is set.
-async fn let_in(
+async fn admitted_by(
     control: &Control,
     nodes: &BTreeSet<NodeId>,
     all: bool,
@@ -95,7 +97,7 @@ async fn let_in(
 pub(super) async fn evictions(
     State(control): State<Arc<Control>>,
 ) -> Result<Json<Evictions>, Refused> {
-    let names = Names::ask_all(&control.db).await?;
+    let names = Names::load_all(&control.db).await?;
     let EvictionsInfo { evicted, unconfirmed, .. } = control.db.evictions().await?;
     let evicted = evicted
         .into_iter()
@@ -109,7 +111,7 @@ pub(super) async fn authority(
 ) -> Result<Json<Authority>, Refused> {
     let AuthorityInfo { id, is_here, is_missing } = control.db.authority().await?;
     let id = id.map(|id| id.to_string());
-    let names = Names::ask_all(&control.db).await?;
+    let names = Names::load_all(&control.db).await?;
     let not_trusted_by = names.all(control.db.not_obeying().await?);
     let others_obey =
         names.all(if is_missing { control.db.obeying_any().await? } else { Vec::new() });

@@ -18,32 +18,32 @@ use netnode_plan::{host::publish::Published, tables::catalog::Listed};
 use super::{Control, convert, problem::Refused};
 
 /// Minimum length of an ID prefix that can match.
-const MIN_ID: usize = 4;
+const MIN_ID_PREFIX: usize = 4;
 
 /// The search text, and its value as an IP address if it parses.
-struct Wanted {
+struct SearchTerm {
     text: String,
     address: Option<IpAddr>,
 }
 
-impl Wanted {
-    fn is_called(&self, name: &str) -> bool {
+impl SearchTerm {
+    fn matches_name(&self, name: &str) -> bool {
         name.eq_ignore_ascii_case(&self.text)
     }
 
-    fn is_id(&self, id: &str) -> bool {
-        self.text.len() >= MIN_ID && id.starts_with(&self.text)
+    fn matches_id(&self, id: &str) -> bool {
+        self.text.len() >= MIN_ID_PREFIX && id.starts_with(&self.text)
     }
 
     /// Whether the text is `PORT` or `PORT/PROTOCOL` and matches the host side of a published port or range.
-    fn is_port(&self, published: &Published) -> bool {
+    fn matches_port(&self, published: &Published) -> bool {
         let front = &published.front;
         let number = self.text.strip_suffix(&format!("/{}", front.protocol)).unwrap_or(&self.text);
         number.parse().is_ok_and(|number| front.offset(number).is_some())
     }
 
     /// Whether the search address is among `addresses`, ignoring ports and prefix lengths.
-    fn is_at<'a>(&self, addresses: impl IntoIterator<Item = &'a String>) -> bool {
+    fn matches_address<'a>(&self, addresses: impl IntoIterator<Item = &'a String>) -> bool {
         let plain = |text: &str| {
             let address = text.parse().or_else(|_| text.split('/').next().unwrap_or(text).parse());
             let socket = || text.parse().map(|socket: std::net::SocketAddr| socket.ip());
@@ -66,36 +66,34 @@ pub(super) async fn find(
         .into());
     }
     let address = text.split('/').next().and_then(|address| address.parse().ok());
-    let wanted = Wanted { text, address };
+    let term = SearchTerm { text, address };
     let members = control.db.members().await?;
-    let mut found: Vec<Found> = members.iter().filter_map(|info| host(&wanted, info)).collect();
+    let mut found: Vec<Found> = members.iter().filter_map(|info| host(&term, info)).collect();
     let catalog = control.networks.catalog();
-    found.extend(
-        catalog.iter().filter_map(|(id, listed)| network(&wanted, &id.to_string(), listed)),
-    );
-    let (services, endpoints) = tokio::join!(services(&control, &wanted), control.all_endpoints());
+    found.extend(catalog.iter().filter_map(|(id, listed)| network(&term, &id.to_string(), listed)));
+    let (services, endpoints) = tokio::join!(services(&control, &term), control.all_endpoints());
     found.extend(services?);
     let AllEndpoints { endpoints, silent } = endpoints?;
-    found.extend(endpoints.into_iter().filter_map(|it| endpoint(&wanted, it)));
+    found.extend(endpoints.into_iter().filter_map(|it| endpoint(&term, it)));
     Ok(Json(AllFound { found, silent }))
 }
 
-async fn services(control: &Control, wanted: &Wanted) -> Result<Vec<Found>, Refused> {
+async fn services(control: &Control, term: &SearchTerm) -> Result<Vec<Found>, Refused> {
     let (all, catalog) = (control.services.all(), control.networks.catalog());
     let mut found = Vec::new();
     for (id, listed) in all.iter() {
         let record = &listed.record;
         let addresses: Vec<String> = record.vips.iter().map(ToString::to_string).collect();
-        let port = record.ports.iter().find(|port| wanted.is_port(&Published::from(**port)));
-        let is_match = wanted.is_called(record.name.as_str())
-            || record.aliases().any(|alias| wanted.is_called(alias))
-            || wanted.is_id(&id.to_string())
-            || wanted.is_at(&addresses)
+        let port = record.ports.iter().find(|port| term.matches_port(&Published::from(**port)));
+        let is_match = term.matches_name(record.name.as_str())
+            || record.aliases().any(|alias| term.matches_name(alias))
+            || term.matches_id(&id.to_string())
+            || term.matches_address(&addresses)
             || port.is_some();
         if !is_match {
             continue;
         }
-        let backends = control.services.standing(Some((record.network, &record.name))).await?;
+        let backends = control.services.backends(Some((record.network, &record.name))).await?;
         let state = match backends.tally(record.network, &record.name) {
             Some(tally) => format!("{}/{} ready", tally.ready, tally.all),
             None => "backends unknown".to_owned(),
@@ -115,23 +113,23 @@ fn with_port(state: String, port: Option<impl std::fmt::Display>) -> String {
     }
 }
 
-fn host(wanted: &Wanted, info: &MemberInfo) -> Option<Found> {
+fn host(term: &SearchTerm, info: &MemberInfo) -> Option<Found> {
     let (id, at) = (info.member.id.to_string(), info.member.addr.to_string());
     let name = info.name.as_ref().map_or_else(|| id.clone(), ToString::to_string);
-    let is_it = wanted.is_called(&name) || wanted.is_id(&id) || wanted.is_at([&at]);
+    let is_match = term.matches_name(&name) || term.matches_id(&id) || term.matches_address([&at]);
     let state = convert::member_state(info.state).as_str().to_owned();
     let (kind, addresses) = (Kind::Host, vec![at]);
-    is_it.then_some(Found { kind, name, host: None, network: None, addresses, state })
+    is_match.then_some(Found { kind, name, host: None, network: None, addresses, state })
 }
 
-fn network(wanted: &Wanted, id: &str, listed: &Listed) -> Option<Found> {
+fn network(term: &SearchTerm, id: &str, listed: &Listed) -> Option<Found> {
     let record = &listed.record;
     let has_it =
         |address: &IpAddr| record.subnets.iter().any(|subnet| subnet.prefix.contains(address));
-    let is_within = wanted.address.as_ref().is_some_and(has_it);
-    let is_it = wanted.is_called(record.name.as_str()) || wanted.is_id(id);
-    let state = if is_it { record.driver_name() } else { "contains the address".to_owned() };
-    (is_it || is_within).then(|| Found {
+    let is_within = term.address.as_ref().is_some_and(has_it);
+    let is_match = term.matches_name(record.name.as_str()) || term.matches_id(id);
+    let state = if is_match { record.driver_name() } else { "contains the address".to_owned() };
+    (is_match || is_within).then(|| Found {
         kind: Kind::Network,
         name: record.name.to_string(),
         host: None,
@@ -141,20 +139,20 @@ fn network(wanted: &Wanted, id: &str, listed: &Listed) -> Option<Found> {
     })
 }
 
-fn endpoint(wanted: &Wanted, HostEndpoint { host, endpoint }: HostEndpoint) -> Option<Found> {
+fn endpoint(term: &SearchTerm, HostEndpoint { host, endpoint }: HostEndpoint) -> Option<Found> {
     let Endpoint { id, name, aliases, addresses, mac, backend, key, .. } = &endpoint;
     let backend = backend.as_ref().map(|backend| [&backend.task, &backend.service]);
     let mut called = [name].into_iter().chain(aliases).chain(backend.into_iter().flatten());
     let port =
-        endpoint.published.iter().find(|port| port.parse().is_ok_and(|it| wanted.is_port(&it)));
-    let is_it = called.any(|name| wanted.is_called(name))
-        || wanted.is_id(id)
-        || wanted.is_called(mac)
-        || key.as_deref().is_some_and(|key| wanted.is_called(key) || wanted.is_id(key))
-        || wanted.is_at(addresses)
+        endpoint.published.iter().find(|port| port.parse().is_ok_and(|it| term.matches_port(&it)));
+    let is_match = called.any(|name| term.matches_name(name))
+        || term.matches_id(id)
+        || term.matches_name(mac)
+        || key.as_deref().is_some_and(|key| term.matches_name(key) || term.matches_id(key))
+        || term.matches_address(addresses)
         || port.is_some();
     let network = endpoint.network_name.clone().unwrap_or_else(|| endpoint.network.clone());
-    is_it.then(|| Found {
+    is_match.then(|| Found {
         kind: Kind::Endpoint,
         name: endpoint.name.clone(),
         host: Some(host),
@@ -184,14 +182,15 @@ mod tests {
     #[test]
     fn a_port_matches_the_host_side_of_a_range_and_its_protocol() {
         let range: Published = "8080-8089:80-89/udp".parse().unwrap();
-        let matches = |text: &str| Wanted { text: text.to_owned(), address: None }.is_port(&range);
+        let matches =
+            |text: &str| SearchTerm { text: text.to_owned(), address: None }.matches_port(&range);
         assert_eq!(["8080", "8089", "8085/udp"].map(matches), [true; 3]);
         assert_eq!(["80", "8090", "8080/tcp", "99999", "web"].map(matches), [false; 5]);
     }
 
     #[test]
     fn an_address_is_found_however_it_is_written() {
-        let wanted = |text: &str| Wanted { text: text.to_owned(), address: text.parse().ok() };
+        let term = |text: &str| SearchTerm { text: text.to_owned(), address: text.parse().ok() };
         let all = ["10.0.0.7/20", "192.0.2.1:7940", "[2001:db8::1]:7940", "fd00::2/64"];
         let all = all.map(ToOwned::to_owned);
         for (text, is_there) in [
@@ -202,9 +201,9 @@ mod tests {
             ("10.0.0.70", false),
             ("web", false),
         ] {
-            assert_eq!(wanted(text).is_at(&all), is_there, "{text}");
+            assert_eq!(term(text).matches_address(&all), is_there, "{text}");
         }
-        assert!(wanted("ab12").is_id("ab12ff") && !wanted("ab1").is_id("ab12ff"));
-        assert!(wanted("web").is_called("Web"));
+        assert!(term("ab12").matches_id("ab12ff") && !term("ab1").matches_id("ab12ff"));
+        assert!(term("web").matches_name("Web"));
     }
 }

@@ -19,9 +19,9 @@ pub(super) async fn doctor(
 ) -> Result<Json<Diagnosis>, Refused> {
     let Control { db, networks, endpoints, wireguard, services, .. } = &*control;
     let further = async {
-        let (of_containers, of_services) =
-            tokio::join!(control.of_containers(), doctor::services::examine(services));
-        [of_containers, of_services].concat()
+        let (container_findings, of_services) =
+            tokio::join!(control.container_findings(), doctor::services::examine(services));
+        [container_findings, of_services].concat()
     };
     Ok(Json(doctor::examine(db, (networks, endpoints, wireguard), further).await?))
 }
@@ -43,8 +43,8 @@ impl Control {
         let parts = (&self.networks, &self.endpoints, &self.wireguard);
         let of_host =
             doctor::passive::examine(&self.db, parts, refused_by.as_deref(), Freshness::Recent);
-        let (of_host, of_containers) = tokio::join!(of_host, self.of_containers());
-        Ok(of_host?.into_iter().chain(of_containers.into_iter().map(Into::into)).collect())
+        let (of_host, container_findings) = tokio::join!(of_host, self.container_findings());
+        Ok(of_host?.into_iter().chain(container_findings.into_iter().map(Into::into)).collect())
     }
 
     /// The containers of this host whose ports Docker publishes.
@@ -54,7 +54,7 @@ impl Control {
     }
 
     /// Returns the findings about containers, DNS and settings, which [`doctor::passive`] has no access to.
-    async fn of_containers(&self) -> Vec<Finding> {
+    async fn container_findings(&self) -> Vec<Finding> {
         let (of_endpoints, of_docker, of_ports, of_resolvers, of_settings) = tokio::join!(
             doctor::endpoints::examine(|| endpoints::all(self)),
             docker::findings(self),

@@ -28,34 +28,34 @@ use crate::{
 };
 
 /// Delay before a port that is in use is tried again.
-const RETRY: Duration = Duration::from_secs(5);
+const BIND_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// How long a port is left free after another local process listened on it, so that the process can restart.
-const RESTART: Duration = Duration::from_mins(5);
+const RESTART_GRACE: Duration = Duration::from_mins(5);
 /// How long responses in progress may take when a port is closed.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The HTTP server on one health port.
-struct Served {
+struct HealthServer {
     server: Server,
     stop: watch::Sender<bool>,
 }
 
 /// Opens and closes the health ports of services, until the node stops.
-pub(crate) async fn keep(services: Services, endpoints: Endpoints) {
+pub(crate) async fn serve(services: Services, endpoints: Endpoints) {
     let mut all = services.watch();
-    let mut open: BTreeMap<(u16, ServiceId), Served> = BTreeMap::new();
-    let mut told = BTreeSet::new();
-    let mut programs = Programs::default();
+    let mut open: BTreeMap<(u16, ServiceId), HealthServer> = BTreeMap::new();
+    let mut warned = BTreeSet::new();
+    let mut programs = ForeignListeners::default();
     loop {
-        let wanted = wanted(&all.borrow_and_update().clone());
+        let wanted = desired_ports(&all.borrow_and_update().clone());
         let gone: Vec<_> =
             open.keys().filter(|port| !wanted.contains_key(*port)).copied().collect();
-        for Served { server, stop } in gone.iter().filter_map(|port| open.remove(port)) {
+        for HealthServer { server, stop } in gone.iter().filter_map(|port| open.remove(port)) {
             stop.send_replace(true);
             // Another service may get the port next, so slow clients are cut off.
             let _ = timeout(SHUTDOWN_TIMEOUT, server.ended()).await;
         }
-        told.retain(|port| wanted.contains_key(port));
+        warned.retain(|port| wanted.contains_key(port));
         programs.0.retain(|port, _| wanted.keys().any(|(wanted, _)| wanted == port));
         let mut missing = false;
         for (port, name) in wanted {
@@ -67,11 +67,11 @@ pub(crate) async fn keep(services: Services, endpoints: Endpoints) {
                     let (stop, stopping) = watch::channel(false);
                     let router = router(name, port.1, endpoints.clone());
                     let server = Server::start(listener, router, stopping);
-                    open.insert(port, Served { server, stop });
+                    open.insert(port, HealthServer { server, stop });
                 }
                 Err(error) => {
                     missing = true;
-                    if told.insert(port) {
+                    if warned.insert(port) {
                         tracing::warn!(
                             port = port.0,
                             service = name,
@@ -81,8 +81,9 @@ pub(crate) async fn keep(services: Services, endpoints: Endpoints) {
                 }
             }
         }
-        let again =
-            async { if missing { sleep(RETRY).await } else { std::future::pending().await } };
+        let again = async {
+            if missing { sleep(BIND_RETRY_DELAY).await } else { std::future::pending().await }
+        };
         let changed = tokio::select! {
             changed = all.changed() => changed,
             () = again => Ok(()),
@@ -95,15 +96,15 @@ pub(crate) async fn keep(services: Services, endpoints: Endpoints) {
 
 /// The time at which another local process was last seen listening on each health port.
 #[derive(Default)]
-struct Programs(BTreeMap<u16, Instant>);
+struct ForeignListeners(BTreeMap<u16, Instant>);
 
-impl Programs {
+impl ForeignListeners {
     /// Listens on a port, unless a process that recently used it may be restarting.
     async fn listen(&mut self, port: u16) -> io::Result<TcpListener> {
         if listening_ports(Protocol::Tcp).contains(&port) {
             self.0.insert(port, Instant::now());
         }
-        if self.0.get(&port).is_some_and(|seen| seen.elapsed() < RESTART) {
+        if self.0.get(&port).is_some_and(|seen| seen.elapsed() < RESTART_GRACE) {
             return Err(io::ErrorKind::AddrInUse.into());
         }
         listen(port).await
@@ -118,7 +119,7 @@ async fn listen(port: u16) -> io::Result<TcpListener> {
 }
 
 /// Returns the health ports to open, excluding ports that a service has lost in a conflict.
-fn wanted(all: &All) -> BTreeMap<(u16, ServiceId), String> {
+fn desired_ports(all: &All) -> BTreeMap<(u16, ServiceId), String> {
     let ports = all.with_ports().filter_map(|(id, listed)| {
         let port: PublishedPort = listed.record.health()?;
         let lost = listed.conflicts.iter().any(|conflict| conflict.claim == Claim::Port(port));
@@ -132,8 +133,8 @@ fn router(service: String, id: ServiceId, endpoints: Endpoints) -> Router {
         let share = endpoints.shares().get(&id).copied().unwrap_or_default();
         let serves = share.v4 > 0 || share.v6 > 0;
         let status = if serves { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-        let told = json!({ "service": service, "serves": serves });
-        async move { (status, Json(told)).into_response() }
+        let body = json!({ "service": service, "serves": serves });
+        async move { (status, Json(body)).into_response() }
     })
 }
 
@@ -145,7 +146,7 @@ mod tests {
     async fn the_port_of_a_program_stays_free_for_its_restart() {
         let program = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = program.local_addr().unwrap().port();
-        let mut programs = Programs::default();
+        let mut programs = ForeignListeners::default();
         // The kernel's list may skip a socket while other sockets are being opened or closed.
         for _ in 0..3 {
             assert!(programs.listen(port).await.is_err());

@@ -17,25 +17,26 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::time::timeout;
 
 use super::{
-    Control, dashboard::report::Have, endpoints, journal::Noted, names::Names, problem::Refused,
+    Control, dashboard::report::ReportCursor, endpoints, journal::Noted, names::Names,
+    problem::Refused,
 };
 use crate::rpc::{self, Reply};
 
 const TOPIC: &str = "hosts";
 /// Maximum number of hosts queried concurrently.
-const AT_ONCE: usize = 32;
+const MAX_CONCURRENT_HOSTS: usize = 32;
 /// Maximum number of pages fetched from one host. Only a faulty host would send more.
 const MAX_PAGES: usize = 256;
 /// How long one host may take for all of its pages.
-const PATIENCE: Duration = Duration::from_secs(5);
+const HOST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Bytes reserved for the JSON that encloses the items of a page.
-const MARGIN: usize = 64;
+const PAGE_OVERHEAD: usize = 64;
 /// Maximum number of aliases sent inline with an endpoint. At maximum length, they fill half a page.
-const ALIASES_AT_ONCE: usize = 128;
+const MAX_INLINE_ALIASES: usize = 128;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Question {
+pub(super) enum HostRequest {
     /// The host's endpoints with an ID greater than `after`.
     Endpoints { after: String },
     /// The aliases of one endpoint, starting at index `from`.
@@ -49,14 +50,14 @@ pub(super) enum Question {
     /// A histogram of the time that writes took to reach the host.
     Spread,
     /// The host's dashboard report, starting at the part with index `from`.
-    Report { have: Have, from: usize },
+    Report { have: ReportCursor, from: usize },
     /// The host's paths to hosts with an ID greater than `after`.
     Ways { after: String },
 }
 
 /// An endpoint in a response, with a possibly truncated alias list.
 #[derive(Serialize, Deserialize)]
-struct Listed {
+struct PagedEndpoint {
     #[serde(flatten)]
     endpoint: Endpoint,
     /// Whether more aliases must be fetched with a separate request.
@@ -64,10 +65,10 @@ struct Listed {
     more_aliases: bool,
 }
 
-impl Listed {
+impl PagedEndpoint {
     fn first_aliases(mut endpoint: Endpoint) -> Self {
-        let more_aliases = endpoint.aliases.len() > ALIASES_AT_ONCE;
-        endpoint.aliases.truncate(ALIASES_AT_ONCE);
+        let more_aliases = endpoint.aliases.len() > MAX_INLINE_ALIASES;
+        endpoint.aliases.truncate(MAX_INLINE_ALIASES);
         Self { endpoint, more_aliases }
     }
 }
@@ -79,7 +80,7 @@ struct Page<T> {
 }
 
 /// The collected responses of all hosts.
-pub(super) struct Answers<T> {
+pub(super) struct HostResponses<T> {
     pub(super) names: Names,
     pub(super) items: Vec<(NodeId, Vec<T>)>,
     /// The members that did not respond.
@@ -95,47 +96,49 @@ pub(crate) async fn serve(control: Arc<Control>) {
 }
 
 /// Responds with one page, or with an empty body if the request is unknown or malformed (`None`).
-async fn handle(control: &Control, request: Option<Question>) -> Result<Reply, Stopped> {
+async fn handle(control: &Control, request: Option<HostRequest>) -> Result<Reply, Stopped> {
     let Some(request) = request else { return Ok(Reply::Now(Vec::new())) };
     Ok(Reply::Now(match request {
-        Question::Endpoints { after } => {
+        HostRequest::Endpoints { after } => {
             let mut own = endpoints::all(control);
             own.retain(|endpoint| endpoint.id > after);
             own.sort_by(|one, other| one.id.cmp(&other.id));
-            page(own.into_iter().map(Listed::first_aliases), true)
+            page(own.into_iter().map(PagedEndpoint::first_aliases), true)
         }
-        Question::Aliases { endpoint, from } => {
+        HostRequest::Aliases { endpoint, from } => {
             let found = endpoint.parse().ok().and_then(|id| control.endpoints.get(id));
             page(found.iter().flat_map(|it| it.local.aliases.iter()).skip(from), true)
         }
         // Omit membership events, because every host observes them directly.
-        Question::Events { after, since_us, most } => {
+        HostRequest::Events { after, since_us, most } => {
             let events = control.journal.since(after, since_us, most).into_iter();
             page(events.filter(|Noted { event, .. }| event.kind != Kind::Host), true)
         }
-        Question::Links { after } => {
+        HostRequest::Links { after } => {
             page(control.own_links().await?.into_iter().filter(|link| link.to > after), true)
         }
-        Question::Flows => page(control.own_flows(), false),
-        Question::Spread => page(control.own_spread().await?, false),
-        Question::Report { have, from } => page(control.report(have).into_iter().skip(from), true),
-        Question::Ways { after } => {
-            page(control.own_ways().await?.into_iter().filter(|way| way.link.to > after), true)
+        HostRequest::Flows => page(control.own_flows(), false),
+        HostRequest::Spread => page(control.propagation_histogram().await?, false),
+        HostRequest::Report { have, from } => {
+            page(control.report(have).into_iter().skip(from), true)
+        }
+        HostRequest::Ways { after } => {
+            page(control.own_paths().await?.into_iter().filter(|way| way.link.to > after), true)
         }
     }))
 }
 
-/// Encodes as many items as fit in one response. `go_on` is true if another request can fetch the remainder.
-fn page<T: Serialize>(items: impl IntoIterator<Item = T>, go_on: bool) -> Vec<u8> {
+/// Encodes as many items as fit in one response. `resumable` is true if another request can fetch the remainder.
+fn page<T: Serialize>(items: impl IntoIterator<Item = T>, resumable: bool) -> Vec<u8> {
     let (mut text, mut more) = (String::from("{\"items\":["), false);
     for item in items {
         // Serialising plain data cannot fail.
         let item = serde_json::to_string(&item).unwrap_or_default();
-        if item.len() + MARGIN > MAX_REQUEST {
+        if item.len() + PAGE_OVERHEAD > MAX_REQUEST {
             continue;
         }
-        if text.len() + item.len() + MARGIN > MAX_REQUEST {
-            more = go_on;
+        if text.len() + item.len() + PAGE_OVERHEAD > MAX_REQUEST {
+            more = resumable;
             break;
         }
         if !text.ends_with('[') {
@@ -151,27 +154,27 @@ fn page<T: Serialize>(items: impl IntoIterator<Item = T>, go_on: bool) -> Vec<u8
 pub(super) async fn ask_host<T: DeserializeOwned>(
     db: &NetDb,
     node: NodeId,
-    next: impl Fn(Option<&T>) -> Question,
+    next: impl Fn(Option<&T>) -> HostRequest,
 ) -> Option<Vec<T>> {
     let all = async {
         let (mut all, mut before) = (Vec::new(), Vec::new());
         for _ in 0..MAX_PAGES {
-            let question = rpc::to_json(&next(all.last()));
+            let request = rpc::to_json(&next(all.last()));
             // The cursor fails to advance only if the host is faulty.
-            if question == before {
+            if request == before {
                 break;
             }
-            let answer = db.ask(node, TOPIC, question.clone()).await.ok()?;
-            let Page { items, more } = rpc::from_json::<Page<T>>(&answer)?;
+            let response = db.ask(node, TOPIC, request.clone()).await.ok()?;
+            let Page { items, more } = rpc::from_json::<Page<T>>(&response)?;
             all.extend(items);
             if !more {
                 break;
             }
-            before = question;
+            before = request;
         }
         Some(all)
     };
-    timeout(PATIENCE, all).await.ok().flatten()
+    timeout(HOST_TIMEOUT, all).await.ok().flatten()
 }
 
 impl Control {
@@ -180,8 +183,8 @@ impl Control {
     pub(super) async fn ask_hosts<T: DeserializeOwned>(
         &self,
         own: Vec<T>,
-        next: impl Fn(NodeId, Option<&T>) -> Question,
-    ) -> Result<Answers<T>, Stopped> {
+        next: impl Fn(NodeId, Option<&T>) -> HostRequest,
+    ) -> Result<HostResponses<T>, Stopped> {
         let members = self.db.members().await?;
         let others = members
             .iter()
@@ -191,54 +194,58 @@ impl Control {
             MemberState::Failed => None,
             _ => ask_host(&self.db, node, |last| next(node, last)).await,
         };
-        let answers = rpc::ask_all(others, AT_ONCE, ask).await;
-        let mut answers: Vec<_> =
-            answers.into_iter().map(|((node, _), items)| (node, items)).collect();
-        answers.sort_by_key(|(node, _)| *node);
-        let silent = answers.iter().filter(|(_, items)| items.is_none());
+        let responses = rpc::ask_all(others, MAX_CONCURRENT_HOSTS, ask).await;
+        let mut responses: Vec<_> =
+            responses.into_iter().map(|((node, _), items)| (node, items)).collect();
+        responses.sort_by_key(|(node, _)| *node);
+        let silent = responses.iter().filter(|(_, items)| items.is_none());
         let silent = silent.map(|(node, _)| *node).collect();
-        let answers = answers.into_iter().filter_map(|(node, items)| Some((node, items?)));
-        let items = answers.chain([(self.db.id(), own)]).collect();
-        Ok(Answers { names: Names::from_members(&members), items, silent })
+        let responses = responses.into_iter().filter_map(|(node, items)| Some((node, items?)));
+        let items = responses.chain([(self.db.id(), own)]).collect();
+        Ok(HostResponses { names: Names::from_members(&members), items, silent })
     }
 
     /// The endpoints of all hosts.
     pub(super) async fn all_endpoints(&self) -> Result<AllEndpoints, Stopped> {
-        let next = |_, last: Option<&Listed>| {
+        let next = |_, last: Option<&PagedEndpoint>| {
             let after = last.map(|last| last.endpoint.id.clone()).unwrap_or_default();
-            Question::Endpoints { after }
+            HostRequest::Endpoints { after }
         };
         let own = endpoints::all(self).into_iter();
-        let own = own.map(|endpoint| Listed { endpoint, more_aliases: false }).collect();
-        let Answers { names, items, mut silent } = self.ask_hosts(own, next).await?;
+        let own = own.map(|endpoint| PagedEndpoint { endpoint, more_aliases: false }).collect();
+        let HostResponses { names, items, mut silent } = self.ask_hosts(own, next).await?;
         let whole = items.into_iter().map(async |(node, listed)| {
-            (node, timeout(PATIENCE, self.with_all_aliases(node, listed)).await.ok().flatten())
+            (node, timeout(HOST_TIMEOUT, self.with_all_aliases(node, listed)).await.ok().flatten())
         });
         let whole = join_all(whole.collect::<Vec<_>>()).await;
         silent.extend(whole.iter().filter(|(_, all)| all.is_none()).map(|(node, _)| *node));
         let mut items: Vec<_> =
             whole.into_iter().filter_map(|(of, all)| Some((of, all?))).collect();
         let ids = items.iter().flat_map(|(_, all)| all.iter().map(|it| it.id.clone())).collect();
-        let of_absent = self.endpoints_of_absent(&silent, &ids).await?;
+        let of_absent = self.endpoints_from_rows(&silent, &ids).await?;
         items.extend(of_absent.into_iter().map(|(node, endpoint)| (node, vec![endpoint])));
         let all = items.into_iter().flat_map(|(node, endpoints)| {
             let host = names.who(node);
             endpoints.into_iter().map(move |endpoint| HostEndpoint { host: host.clone(), endpoint })
         });
         let mut endpoints: Vec<HostEndpoint> = all.collect();
-        endpoints.sort_by(|one, other| order(one).cmp(&order(other)));
+        endpoints.sort_by(|one, other| sort_key(one).cmp(&sort_key(other)));
         Ok(AllEndpoints { endpoints, silent: names.all(silent) })
     }
 
     /// Fetches the remainder of truncated alias lists. Returns `None` if the host does not respond.
-    async fn with_all_aliases(&self, node: NodeId, listed: Vec<Listed>) -> Option<Vec<Endpoint>> {
+    async fn with_all_aliases(
+        &self,
+        node: NodeId,
+        listed: Vec<PagedEndpoint>,
+    ) -> Option<Vec<Endpoint>> {
         let mut all = Vec::new();
-        for Listed { mut endpoint, mut more_aliases } in listed {
+        for PagedEndpoint { mut endpoint, mut more_aliases } in listed {
             while more_aliases && endpoint.aliases.len() < MAX_ALIASES {
                 let from = endpoint.aliases.len();
-                let question = Question::Aliases { endpoint: endpoint.id.clone(), from };
-                let answer = self.db.ask(node, TOPIC, rpc::to_json(&question)).await;
-                let Page::<String> { items, more } = rpc::from_json(&answer.ok()?)?;
+                let request = HostRequest::Aliases { endpoint: endpoint.id.clone(), from };
+                let response = self.db.ask(node, TOPIC, rpc::to_json(&request)).await;
+                let Page::<String> { items, more } = rpc::from_json(&response.ok()?)?;
                 more_aliases = more && !items.is_empty();
                 endpoint.aliases.extend(items);
             }
@@ -256,12 +263,12 @@ impl Control {
         (since_us, most): (u64, usize),
     ) -> Result<Vec<(NodeId, Vec<Noted>)>, Stopped> {
         let known = after.clone();
-        let next = move |node, last: Option<&Noted>| Question::Events {
+        let next = move |node, last: Option<&Noted>| HostRequest::Events {
             after: last.map_or_else(|| after(node), |last| last.number),
             since_us,
             most,
         };
-        let Answers { names, mut items, .. } = self.ask_hosts(own, next).await?;
+        let HostResponses { names, mut items, .. } = self.ask_hosts(own, next).await?;
         for (node, events) in &mut items {
             let before = known(*node);
             events.retain(|noted| noted.number > before);
@@ -275,7 +282,7 @@ impl Control {
 }
 
 /// The sort key: host, then network, then name.
-fn order(it: &HostEndpoint) -> (&Option<String>, &str, &Option<String>, &str) {
+fn sort_key(it: &HostEndpoint) -> (&Option<String>, &str, &Option<String>, &str) {
     let HostEndpoint { host, endpoint } = it;
     (&host.name, &host.id, &endpoint.network_name, &endpoint.name)
 }

@@ -59,34 +59,34 @@ pub(super) async fn usage_of(
     network: Option<NetworkId>,
 ) -> Result<Usage, Stopped> {
     let (listed, census) = control.networks.usage(network).await?;
-    let names = Names::ask_all(&control.db).await?;
+    let names = Names::load_all(&control.db).await?;
     let spaces = listed.iter().filter_map(|one| {
-        census.spaces.get(&one.id).map(|standing| space(&one.what, standing, &names))
+        census.spaces.get(&one.id).map(|totals| space(&one.what, totals, &names))
     });
     let silent = census.silent.iter().map(|node| names.who(*node));
     Ok(Usage { spaces: spaces.collect(), silent: silent.collect() })
 }
 
-fn space(what: &What, standing: &Totals, names: &Names) -> SpaceUsage {
-    let nodes = standing.nodes.iter().map(|(node, part)| NodeUsage {
+fn space(what: &What, totals: &Totals, names: &Names) -> SpaceUsage {
+    let nodes = totals.nodes.iter().map(|(node, part)| NodeUsage {
         node: names.who(*node),
         used: part.used.to_string(),
         holds: part.holds.to_string(),
         free: part.free.map(|free| free.to_string()),
         ranges: part.ranges,
     });
-    let (kind, space, network, network_id) = called(what);
-    let percent = standing.percent();
+    let (kind, space, network, network_id) = describe_space(what);
+    let percent = totals.percent();
     SpaceUsage {
         kind,
         space,
         network,
         network_id,
-        size: standing.size.to_string(),
-        used: standing.used.to_string(),
-        free: standing.free.to_string(),
+        size: totals.size.to_string(),
+        used: totals.used.to_string(),
+        free: totals.free.to_string(),
         percent,
-        ranges: standing.ranges,
+        ranges: totals.ranges,
         warning: (Level::of(percent) > Level::Enough)
             .then(|| format!("{what} is {percent} % full")),
         nodes: nodes.collect(),
@@ -94,7 +94,7 @@ fn space(what: &What, standing: &Totals, names: &Names) -> SpaceUsage {
 }
 
 /// The kind and name of a space, and the name and ID of its network.
-fn called(what: &What) -> (SpaceKind, String, Option<String>, Option<String>) {
+fn describe_space(what: &What) -> (SpaceKind, String, Option<String>, Option<String>) {
     match what {
         What::Subnet { network, name, subnet } => {
             let network = (Some(name.to_string()), Some(network.to_string()));
@@ -110,11 +110,11 @@ pub(super) async fn reclaim(
     bytes: Result<Bytes, BytesRejection>,
 ) -> Result<Json<Takeovers>, Refused> {
     let Reclaim { nodes, check } = body(bytes)?;
-    let names = Names::ask_all(&control.db).await?;
+    let names = Names::load_all(&control.db).await?;
     let down = nodes.iter().map(|node| names.find_down(node));
     let down: Vec<NodeId> = down.collect::<Result<_, _>>()?;
     let ipam = control.networks.ipam();
-    let lost = ipam.lost_with(&down).await.map_err(|error| refused(&error, &names))?;
+    let lost = ipam.lost_with(&down).await.map_err(|error| reclaim_error(&error, &names))?;
     // Include ranges that a departed node was handing over to one of the lost nodes.
     let from: BTreeSet<NodeId> = lost.iter().map(|one| one.from).chain(down.clone()).collect();
     let inherited = |all: Vec<Takeover>| all.into_iter().filter(|one| from.contains(&one.from));
@@ -122,26 +122,26 @@ pub(super) async fn reclaim(
         // Ranges that were reclaimed a moment ago will be taken over as well.
         inherited(ipam.inherited().await?).chain(lost).collect()
     } else {
-        ipam.reclaim(&down, Heir::Anyone).await.map_err(|error| refused(&error, &names))?;
+        ipam.reclaim(&down, Heir::Anyone).await.map_err(|error| reclaim_error(&error, &names))?;
         let what = "declared permanently down; other hosts will take over the address ranges";
-        control.note(Kind::Cluster, &nodes.join(" "), None, what).await;
+        control.record_event(Kind::Cluster, &nodes.join(" "), None, what).await;
         inherited(ipam.inherited().await?).collect()
     };
     let waits_for = ipam.awaited_for(down).await?;
-    Ok(Json(shown(&control, &names, &ranges, waits_for)))
+    Ok(Json(takeovers_to_api(&control, &names, &ranges, waits_for)))
 }
 
 pub(super) async fn takeovers(
     State(control): State<Arc<Control>>,
 ) -> Result<Json<Takeovers>, Refused> {
-    let names = Names::ask_all(&control.db).await?;
+    let names = Names::load_all(&control.db).await?;
     let ranges = control.networks.ipam().inherited().await?;
     let down: Vec<NodeId> = ranges.iter().map(|range| range.from).collect();
     let waits_for = control.networks.ipam().awaited_for(down).await?;
-    Ok(Json(shown(&control, &names, &ranges, waits_for)))
+    Ok(Json(takeovers_to_api(&control, &names, &ranges, waits_for)))
 }
 
-fn shown(
+fn takeovers_to_api(
     control: &Control,
     names: &Names,
     ranges: &[Takeover],
@@ -156,7 +156,7 @@ fn shown(
     let ranges = listed.iter().flat_map(|Named { id, what }| {
         let of = sums.iter().filter(move |((space, ..), _)| space == id);
         of.map(move |((_, from, heir), (numbers, ranges))| {
-            let (kind, space, network, _) = called(what);
+            let (kind, space, network, _) = describe_space(what);
             Shown {
                 kind,
                 space,
@@ -173,11 +173,11 @@ fn shown(
 }
 
 /// The hint while other nodes may have taken over this node's ranges.
-const NOT_SYNCED: &str = "this host synchronises as soon as it reaches a host that stayed up, or a majority of the \
+const NOT_SYNCED_HINT: &str = "this host synchronises as soon as it reaches a host that stayed up, or a majority of the \
  cluster. If the other hosts are permanently down, run `netdbctl ipam reclaim --failed`";
 
 /// Converts a reclaim error to an API error, with host names instead of IDs and with a hint.
-fn refused(error: &ReclaimError, names: &Names) -> Refused {
+fn reclaim_error(error: &ReclaimError, names: &Names) -> Refused {
     let called = |node: &NodeId| names.of(*node).map_or_else(|| node.to_string(), str::to_owned);
     match error {
         ReclaimError::NotDown { node, state } => {
@@ -203,7 +203,7 @@ fn refused(error: &ReclaimError, names: &Names) -> Refused {
             Problem::new(Code::Conflict, message).with_hint(hint).into()
         }
         ReclaimError::Takeover(TakeoverError::NotSynced) => {
-            Problem::new(Code::Starting, error).with_hint(NOT_SYNCED).into()
+            Problem::new(Code::Starting, error).with_hint(NOT_SYNCED_HINT).into()
         }
         ReclaimError::Takeover(TakeoverError::Alive(node)) => {
             let message = format!(
@@ -256,7 +256,7 @@ pub(super) fn allocation_problem(why: &TakeError, of: &What, error: &dyn fmt::Di
             return Problem::new(Code::Stopping, error);
         }
         TakeError::Removed => return Problem::new(Code::NotFound, error),
-        TakeError::Refused(Refusal::NotSynced) => (Code::Starting, NOT_SYNCED.to_owned()),
+        TakeError::Refused(Refusal::NotSynced) => (Code::Starting, NOT_SYNCED_HINT.to_owned()),
         TakeError::Refused(Refusal::Unsettled(_) | Refusal::HolderUnknown | Refusal::Busy)
         | TakeError::UnknownSpace => (Code::Starting, "try again in a moment".to_owned()),
     };

@@ -37,24 +37,24 @@ use super::{Control, convert::cluster_time};
 /// Maximum number of events kept.
 const MAX_EVENTS: usize = 1024;
 /// The size of the range of event numbers reserved for each generation of the node.
-const NUMBERS: u64 = 1 << 20;
+const NUMBERS_PER_GENERATION: u64 = 1 << 20;
 /// The prefix of events that record a rejected request.
-const REFUSED: &str = "refused";
+const REFUSED_PREFIX: &str = "refused";
 /// A rejection or row write is not logged again if it matches one of this many latest events.
-const LATEST: usize = 16;
+const LOG_DEDUP_WINDOW: usize = 16;
 /// Equal events are coalesced if they occur within this time (one hour).
-const REPEATS_US: u64 = 3_600_000_000;
+const COALESCE_WINDOW_US: u64 = 3_600_000_000;
 /// The prefix of attach events. The addresses that follow it change on every container start, so coalescing
 /// ignores them.
 pub(super) const ATTACHED: &str = "attached";
 /// The prefixes of row events. These are coalesced per table regardless of key, because a client may write
 /// thousands of rows.
-const ROWS: [&str; 2] = ["wrote row", "deleted row"];
+const ROW_PREFIXES: [&str; 2] = ["wrote row", "deleted row"];
 /// Maximum number of characters of a row key shown in an event.
-const MAX_KEY: usize = 64;
+const MAX_KEY_CHARS: usize = 64;
 /// The minimum interval between file writes, and the retry delay after a failed write.
-const SAVING: Duration = Duration::from_millis(10);
-const SAVING_AGAIN: Duration = Duration::from_secs(10);
+const SAVE_INTERVAL: Duration = Duration::from_millis(10);
+const SAVE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 tokio::task_local! {
     /// The client that sent the request being handled.
@@ -80,7 +80,7 @@ impl Asker {
     }
 
     /// The user's name and program, such as `root (netdbctl)`.
-    async fn called(self) -> String {
+    async fn describe(self) -> String {
         // The lookup may block on a directory service.
         let user = task::spawn_blocking(move || User::from_uid(self.uid).ok().flatten());
         let user = match user.await {
@@ -111,7 +111,7 @@ pub(super) struct Noted {
 pub(super) struct Journal {
     events: Arc<Mutex<VecDeque<Noted>>>,
     file: Arc<Mutex<Option<JournalFile>>>,
-    has_news: Arc<Notify>,
+    has_unsaved: Arc<Notify>,
 }
 
 impl Journal {
@@ -123,13 +123,13 @@ impl Journal {
     }
 
     /// Saves new events in the background, so that requests never wait for the disk. Never returns.
-    pub(super) async fn keep_saved(self) {
+    pub(super) async fn save_continuously(self) {
         loop {
-            self.has_news.notified().await;
+            self.has_unsaved.notified().await;
             while !self.save().await {
-                sleep(SAVING_AGAIN).await;
+                sleep(SAVE_RETRY_DELAY).await;
             }
-            sleep(SAVING).await;
+            sleep(SAVE_INTERVAL).await;
         }
     }
 
@@ -160,7 +160,7 @@ impl Journal {
             |event: &HostEvent| event.repeated.map_or(event.at_us, |repeated| repeated.first_us);
         if noted.event.repeated.is_some() {
             events.retain(|old| {
-                first(&old.event) != first(&noted.event) || !is_same(&old.event, &noted.event)
+                first(&old.event) != first(&noted.event) || !can_coalesce(&old.event, &noted.event)
             });
         }
         if events.len() >= MAX_EVENTS {
@@ -175,15 +175,16 @@ impl Journal {
     /// a rejection or row write that has just occurred before.
     fn add(&self, generation: u64, mut event: HostEvent) -> bool {
         let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
-        let first = generation.saturating_mul(NUMBERS);
+        let first = generation.saturating_mul(NUMBERS_PER_GENERATION);
         let number = events.back().map_or(first, |last| first.max(last.number.saturating_add(1)));
-        let place = events.iter().rposition(|noted| is_same(&noted.event, &event));
-        let is_just_now = place.is_some_and(|place| place + LATEST >= events.len());
-        let is_news =
-            !(is_just_now && (event.what.starts_with(REFUSED) || event.kind == Kind::Table));
-        let is_recent = |noted: &Noted| noted.event.at_us.abs_diff(event.at_us) <= REPEATS_US;
-        let recent = place.filter(|place| events.get(*place).is_some_and(is_recent));
-        if let Some(Noted { event: before, .. }) = recent.and_then(|place| events.remove(place)) {
+        let index = events.iter().rposition(|noted| can_coalesce(&noted.event, &event));
+        let is_just_now = index.is_some_and(|index| index + LOG_DEDUP_WINDOW >= events.len());
+        let should_log =
+            !(is_just_now && (event.what.starts_with(REFUSED_PREFIX) || event.kind == Kind::Table));
+        let is_recent =
+            |noted: &Noted| noted.event.at_us.abs_diff(event.at_us) <= COALESCE_WINDOW_US;
+        let recent = index.filter(|index| events.get(*index).is_some_and(is_recent));
+        if let Some(Noted { event: before, .. }) = recent.and_then(|index| events.remove(index)) {
             let once = Repeated { times: 1, first_us: before.at_us };
             let Repeated { times, first_us } = before.repeated.unwrap_or(once);
             event.repeated = Some(Repeated { times: times.saturating_add(1), first_us });
@@ -192,8 +193,8 @@ impl Journal {
             events.pop_front();
         }
         events.push_back(Noted { number, event });
-        self.has_news.notify_one();
-        is_news
+        self.has_unsaved.notify_one();
+        should_log
     }
 
     /// Returns the latest `most` events with a number greater than `after` and no older than `since_us`.
@@ -208,11 +209,11 @@ impl Journal {
 }
 
 /// Whether two events describe the same change to the same object, and can be coalesced.
-fn is_same(one: &HostEvent, other: &HostEvent) -> bool {
+fn can_coalesce(one: &HostEvent, other: &HostEvent) -> bool {
     let begin = |start: &&str| one.what.starts_with(start) && other.what.starts_with(start);
     (one.kind, &one.name, &one.network, &one.by)
         == (other.kind, &other.name, &other.network, &other.by)
-        && (one.what == other.what || ROWS.iter().chain(&[ATTACHED]).any(begin))
+        && (one.what == other.what || ROW_PREFIXES.iter().chain(&[ATTACHED]).any(begin))
 }
 
 /// Whether `name` is a placeholder that the Docker plugin uses until Docker Engine reports the real name.
@@ -230,7 +231,7 @@ fn asker() -> Option<Asker> {
 }
 
 /// Middleware that records rejected changes to networks, services and endpoints.
-pub(super) async fn note_refusal(
+pub(super) async fn record_rejection(
     State(control): State<Arc<Control>>,
     request: Request,
     next: Next,
@@ -253,45 +254,52 @@ pub(super) async fn note_refusal(
         (kind, response.extensions().get())
         && !(may_be_gone && *code == Code::NotFound)
     {
-        control.note(kind, "-", None, &format!("{REFUSED}: {message}")).await;
+        control.record_event(kind, "-", None, &format!("{REFUSED_PREFIX}: {message}")).await;
     }
     response
 }
 
 impl Control {
     /// Records and logs a change made by an API request.
-    pub(super) async fn note(&self, kind: Kind, name: &str, network: Option<&str>, what: &str) {
+    pub(super) async fn record_event(
+        &self,
+        kind: Kind,
+        name: &str,
+        network: Option<&str>,
+        what: &str,
+    ) {
         let asker = asker();
         if asker.is_some_and(Asker::is_docker) && is_provisional(kind, name) {
             return tracing::debug!(name, network, "{kind} {what}");
         }
         let by = match asker {
-            Some(asker) => Some(asker.called().await),
+            Some(asker) => Some(asker.describe().await),
             None => None,
         };
-        if self.note_quietly(kind, name, network, what, by.clone()).await {
+        if self.record_without_logging(kind, name, network, what, by.clone()).await {
             tracing::info!(name, network, by, "{kind} {what}");
         }
     }
 
     /// Records that a request wrote or deleted a row. The Docker plugin's rows are internal and are skipped.
-    pub(super) async fn note_row(
+    pub(super) async fn record_row_change(
         &self,
         (network, table): (&str, &str),
         key: &[u8],
         is_delete: bool,
     ) {
         if !asker().is_some_and(Asker::is_docker) {
-            let ([wrote, deleted], key) = (ROWS, String::from_utf8_lossy(key));
-            let shown: String = key.chars().take(MAX_KEY).flat_map(char::escape_debug).collect();
-            let more = if key.chars().count() > MAX_KEY { "…" } else { "" };
+            let ([wrote, deleted], key) = (ROW_PREFIXES, String::from_utf8_lossy(key));
+            let shown: String =
+                key.chars().take(MAX_KEY_CHARS).flat_map(char::escape_debug).collect();
+            let more = if key.chars().count() > MAX_KEY_CHARS { "…" } else { "" };
             let what = format!("{} {shown}{more}", if is_delete { deleted } else { wrote });
-            self.note(Kind::Table, table, Some(network), &what).await;
+            self.record_event(Kind::Table, table, Some(network), &what).await;
         }
     }
 
     /// Records a change without logging it. Returns false for a repeat that is not worth logging.
-    pub(super) async fn note_quietly(
+    pub(super) async fn record_without_logging(
         &self,
         kind: Kind,
         name: &str,

@@ -32,7 +32,7 @@ pub(super) async fn show(
     });
     let asked: Vec<ServiceId> = asked.map(|(id, _)| id).collect();
     let explained = control.endpoints.explain(asked).await?;
-    let names = Names::ask(&control.db).await?;
+    let names = Names::load(&control.db).await?;
     let mut shown = Vec::new();
     for (id, addresses) in explained {
         if let Some(listed) = all.get(id) {

@@ -24,11 +24,11 @@ use super::{
 };
 
 /// Maximum number of writes awaiting commit. Concurrent writes share a transaction.
-const IN_FLIGHT: usize = 256;
+const MAX_IN_FLIGHT: usize = 256;
 
 /// How long the rest of a body is read after an error: a client that is cut off while it sends does not see the
 /// response.
-const DRAIN: Duration = Duration::from_secs(5);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of concurrent loads. Each load can occupy a connection indefinitely.
 pub(super) const MAX_LOADS: usize = 32;
@@ -40,20 +40,20 @@ pub(super) async fn load(
 ) -> Result<Json<Loaded>, Refused> {
     let mut lines = Lines { body: body.into_data_stream(), buffer: BytesMut::new(), number: 0 };
     let loaded = match begin(&control, query).await {
-        Ok((table, load, _place)) => {
-            let mut loading = Loading::new(table, &load);
+        Ok((table, load, _permit)) => {
+            let mut loading = BulkLoad::new(table, &load);
             let ended = loading.run(&mut lines).await;
             let loaded = loading.finish().await;
             if loaded.written > 0 {
                 let what = format!("loaded {} rows", loaded.written);
-                control.note(Kind::Table, &load.table, Some(&load.network), &what).await;
+                control.record_event(Kind::Table, &load.table, Some(&load.network), &what).await;
             }
             ended.map(|()| loaded)
         }
         Err(refused) => Err(refused),
     };
     // A client that sends for longer is cut off.
-    let _ = timeout(DRAIN, lines.drain()).await;
+    let _ = timeout(DRAIN_TIMEOUT, lines.drain()).await;
     loaded.map(Json)
 }
 
@@ -70,23 +70,23 @@ async fn begin(
         .into());
     }
     let table = control.table(&load.network, &load.table, load.lifetime).await?;
-    let place = control.loads.try_acquire().map_err(|_| {
+    let permit = control.loads.try_acquire().map_err(|_| {
         let problem = Problem::new(
             Code::Full,
             format!("the limit of {MAX_LOADS} concurrent bulk loads has been reached"),
         );
         problem.with_hint("try again when another load has finished")
     })?;
-    Ok((table, load, place))
+    Ok((table, load, permit))
 }
 
 /// A finished write: its line, its key and its result.
-type Written = (u64, Vec<u8>, Result<Receipt, WriteError>);
+type CompletedWrite = (u64, Vec<u8>, Result<Receipt, WriteError>);
 
-struct Loading {
+struct BulkLoad {
     table: Table,
     operation: Operation,
-    writes: FuturesUnordered<BoxFuture<'static, Written>>,
+    writes: FuturesUnordered<BoxFuture<'static, CompletedWrite>>,
     /// Keys of unfinished writes: two writes of one key happen in the order of their lines.
     keys: BTreeSet<Vec<u8>>,
     outcome: Outcome,
@@ -99,7 +99,7 @@ struct Outcome {
     loaded: Loaded,
 }
 
-impl Loading {
+impl BulkLoad {
     fn new(table: Table, load: &Load) -> Self {
         Self {
             table,
@@ -111,7 +111,7 @@ impl Loading {
     }
 
     async fn run(&mut self, lines: &mut Lines) -> Result<(), Refused> {
-        while self.outcome.goes_on() {
+        while self.outcome.should_continue() {
             let Some(line) = lines.next().await? else { break };
             let row: LoadRow = match serde_json::from_slice(&line) {
                 Ok(row) => row,
@@ -120,12 +120,12 @@ impl Loading {
                     continue;
                 }
             };
-            while self.outcome.goes_on()
-                && (self.writes.len() >= IN_FLIGHT || self.keys.contains(&row.key.0))
+            while self.outcome.should_continue()
+                && (self.writes.len() >= MAX_IN_FLIGHT || self.keys.contains(&row.key.0))
             {
-                self.settle_one().await;
+                self.await_one_write().await;
             }
-            if self.outcome.goes_on() {
+            if self.outcome.should_continue() {
                 self.begin(lines.number, row);
             }
         }
@@ -134,7 +134,7 @@ impl Loading {
 
     /// Waits for the writes that are under way.
     async fn finish(mut self) -> Loaded {
-        while self.settle_one().await {}
+        while self.await_one_write().await {}
         let mut loaded = self.outcome.loaded;
         loaded.refusals.sort_by_key(|refusal| refusal.line);
         loaded
@@ -151,7 +151,7 @@ impl Loading {
     }
 
     /// Waits for one write; false if there is none.
-    async fn settle_one(&mut self) -> bool {
+    async fn await_one_write(&mut self) -> bool {
         let Some((line, key, written)) = self.writes.next().await else { return false };
         self.keys.remove(&key);
         self.outcome.count(line, written);
@@ -160,7 +160,7 @@ impl Loading {
 }
 
 impl Outcome {
-    fn goes_on(&self) -> bool {
+    fn should_continue(&self) -> bool {
         self.keep_going || self.loaded.refused == 0
     }
 
@@ -259,7 +259,7 @@ mod tests {
         for line in 2..=3 {
             outcome.count(line, Err(WriteError::NotDurable { receipt, error: full() }));
         }
-        assert!(outcome.goes_on());
+        assert!(outcome.should_continue());
         outcome.count(4, Err(WriteError::Storage(full())));
         outcome.count(5, Err(WriteError::Refused(WriteRefused::Exists)));
         let Loaded { written, refused, refusals, unsaved } = outcome.loaded;

@@ -36,7 +36,7 @@ impl Control {
         if hosts.is_empty() || hosts.contains(&self.db.id()) {
             return None;
         }
-        let names = Names::ask(&self.db).await.ok()?;
+        let names = Names::load(&self.db).await.ok()?;
         let (noun, place) =
             if hosts.len() == 1 { ("host", "that host") } else { ("hosts", "one of those hosts") };
         let hosts = in_short(

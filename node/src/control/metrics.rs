@@ -34,7 +34,7 @@ pub(super) async fn metrics(
         dns: control.dns.stats(),
         path_faults: control.endpoints.path_faults(),
         endpoints: by_state(&control),
-        unserved: control.services.unserved().await?,
+        unserved: control.services.count_unavailable().await?,
         ranges: ranges.collect(),
     };
     let snapshot = Snapshot::ask(&control.db, plane, control.started.elapsed()).await?;

@@ -80,13 +80,13 @@ pub(crate) use socket::{ControlSocket, check_group};
 pub(crate) const MAX_BODY: usize = 512 * 1024;
 
 /// The path that Prometheus reads by default.
-const OPEN_METRICS: &str = "/metrics";
+const METRICS_PATH: &str = "/metrics";
 
 /// Capacity of the command channel to the daemon. Requests wait while it is full.
-pub(crate) const ORDERS: usize = 8;
+pub(crate) const COMMAND_QUEUE_SIZE: usize = 8;
 
 /// A command for the daemon's main loop, which a handler cannot execute itself.
-pub(crate) enum Order {
+pub(crate) enum DaemonCommand {
     /// Read the settings again.
     Reload(oneshot::Sender<Result<Reloaded, Problem>>),
     /// List the settings.
@@ -96,7 +96,7 @@ pub(crate) enum Order {
 }
 
 /// Handles to the daemon's components.
-pub(crate) struct Parts {
+pub(crate) struct Components {
     pub(crate) networks: Networks,
     pub(crate) services: Services,
     pub(crate) endpoints: Endpoints,
@@ -119,14 +119,14 @@ pub(crate) struct Control {
     contacts: Contacts,
     docker: Option<netnode_docker::Config>,
     journal: Journal,
-    plugin_warnings: plugin_warnings::Board,
-    examination: dashboard::report::Examination,
+    plugin_warnings: plugin_warnings::WarningStore,
+    diagnosis_cache: dashboard::report::DiagnosisCache,
     /// The time of the last probe write for measuring propagation latency.
-    wrote: Arc<Mutex<Option<Instant>>>,
+    last_probe_write: Arc<Mutex<Option<Instant>>>,
     /// Limits the number of concurrent bulk loads.
     loads: Arc<Semaphore>,
     started: Instant,
-    orders: mpsc::Sender<Order>,
+    commands: mpsc::Sender<DaemonCommand>,
     /// True once the daemon stops: long responses, such as watches, have to end.
     stopping: signal::Receiver<bool>,
 }
@@ -134,12 +134,12 @@ pub(crate) struct Control {
 impl Control {
     pub(crate) fn new(
         db: NetDb,
-        parts: Parts,
+        parts: Components,
         state_dir: &Path,
-        orders: mpsc::Sender<Order>,
+        commands: mpsc::Sender<DaemonCommand>,
         stopping: signal::Receiver<bool>,
     ) -> Arc<Self> {
-        let Parts { networks, services, endpoints, dns, wireguard, contacts, docker } = parts;
+        let Components { networks, services, endpoints, dns, wireguard, contacts, docker } = parts;
         let (started, journal) = (Instant::now(), Journal::open(state_dir, &db.id().to_string()));
         Arc::new(Self {
             db,
@@ -151,23 +151,23 @@ impl Control {
             contacts,
             docker,
             journal,
-            plugin_warnings: plugin_warnings::Board::default(),
-            examination: dashboard::report::Examination::default(),
-            wrote: Arc::default(),
+            plugin_warnings: plugin_warnings::WarningStore::default(),
+            diagnosis_cache: dashboard::report::DiagnosisCache::default(),
+            last_probe_write: Arc::default(),
             loads: Arc::new(Semaphore::new(load::MAX_LOADS)),
             started,
-            orders,
+            commands,
             stopping,
         })
     }
 
     /// Spawns the background tasks, which run until the node stops.
-    pub(crate) fn begin(self: &Arc<Self>) {
+    pub(crate) fn spawn_tasks(self: &Arc<Self>) {
         tokio::spawn(hosts::serve(Arc::clone(self)));
         tokio::spawn(why::serve(Arc::clone(self)));
         tokio::spawn(events::observe(Arc::clone(self)));
         tokio::spawn(clashes::repair(Arc::clone(self)));
-        tokio::spawn(self.journal.clone().keep_saved());
+        tokio::spawn(self.journal.clone().save_continuously());
     }
 
     /// Flushes the journal before the daemon exits.
@@ -190,15 +190,15 @@ pub(crate) fn router(control: Arc<Control>) -> Router {
         .fallback(no_such_path)
         .method_not_allowed_fallback(no_such_method)
         .layer(DefaultBodyLimit::max(MAX_BODY))
-        .layer(middleware::from_fn_with_state(Arc::clone(&control), journal::note_refusal))
-        .layer(middleware::from_fn(finish_changes))
+        .layer(middleware::from_fn_with_state(Arc::clone(&control), journal::record_rejection))
+        .layer(middleware::from_fn(run_to_completion))
         .layer(middleware::from_fn(serve::limit_body_time))
         .with_state(control)
 }
 
 /// Runs a mutating request to completion even if its client disconnects. A partial change would leak
 /// addresses and interfaces.
-async fn finish_changes(request: Request, next: Next) -> Response {
+async fn run_to_completion(request: Request, next: Next) -> Response {
     if request.method() == Method::GET {
         return next.run(request).await;
     }
@@ -215,7 +215,7 @@ async fn finish_changes(request: Request, next: Next) -> Response {
 
 /// The routes that every user of this host may read.
 pub(crate) fn metrics_router(control: Arc<Control>) -> Router {
-    let router = Router::new().route(OPEN_METRICS, get(metrics::metrics)).fallback(no_such_path);
+    let router = Router::new().route(METRICS_PATH, get(metrics::metrics)).fallback(no_such_path);
     router.method_not_allowed_fallback(no_such_method).with_state(control)
 }
 

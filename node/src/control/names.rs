@@ -20,13 +20,13 @@ struct HostName {
 }
 
 impl Names {
-    pub(super) async fn ask(db: &NetDb) -> Result<Self, Stopped> {
+    pub(super) async fn load(db: &NetDb) -> Result<Self, Stopped> {
         Ok(Self::from_members(&db.members().await?))
     }
 
     /// Also includes nodes that were admitted but never ran, or that have expired from the member list.
-    pub(super) async fn ask_all(db: &NetDb) -> Result<Self, Stopped> {
-        Ok(Self::ask(db).await?.with(db.admitted().await?))
+    pub(super) async fn load_all(db: &NetDb) -> Result<Self, Stopped> {
+        Ok(Self::load(db).await?.with(db.admitted().await?))
     }
 
     /// Adds more nodes. Previously unknown nodes are treated as down.
@@ -55,7 +55,7 @@ impl Names {
     }
 
     /// The name of a member that is up.
-    pub(super) fn of_up(&self, node: NodeId) -> Option<&str> {
+    pub(super) fn name_if_up(&self, node: NodeId) -> Option<&str> {
         self.0.get(&node).filter(|known| known.is_up)?.name.as_deref()
     }
 
@@ -83,9 +83,9 @@ impl Names {
             return Ok(id);
         }
         let mut named = self.select(|_, name| name == Some(text));
-        let is_meant = |id: &NodeId| self.0.get(id).is_some_and(|known| known.is_up == is_up);
-        if named.iter().any(is_meant) {
-            named.retain(is_meant);
+        let is_preferred = |id: &NodeId| self.0.get(id).is_some_and(|known| known.is_up == is_up);
+        if named.iter().any(is_preferred) {
+            named.retain(is_preferred);
         }
         if !named.iter().any(|id| self.0.get(id).is_some_and(|known| known.is_up)) {
             let last = named.iter().max_by_key(|id| self.0.get(id).map(|known| known.generation));

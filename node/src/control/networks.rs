@@ -27,7 +27,7 @@ use netnode_plan::{
 
 use super::{
     Control,
-    dns::{askable, other_spelling},
+    dns::{case_conflict, parse_dns_name},
     drivers, endpoints, ipam,
     problem::{Refused, body, write_problem},
 };
@@ -43,7 +43,7 @@ pub(super) async fn list(
     control.networks.tables().latest().await?;
     let catalog = control.networks.catalog();
     let mut all: Vec<Network> =
-        catalog.iter().map(|(id, listed)| among(&catalog, id, listed)).collect();
+        catalog.iter().map(|(id, listed)| with_name_conflicts(&catalog, id, listed)).collect();
     all.sort_by(|one, other| (&one.name, &one.id).cmp(&(&other.name, &other.id)));
     Ok(Json(all))
 }
@@ -73,9 +73,9 @@ pub(super) async fn create(
     let (id, listed) = match control.networks.create(request, ipv6).await {
         Ok(created) => created,
         // Another request created it meanwhile.
-        Err(error) => return answer(existing().ok_or_else(|| refusal(&control, error))?),
+        Err(error) => return answer(existing().ok_or_else(|| create_error(&control, error))?),
     };
-    control.note(Kind::Network, listed.record.name.as_str(), None, "created").await;
+    control.record_event(Kind::Network, listed.record.name.as_str(), None, "created").await;
     Ok(Json(network(id, &listed)))
 }
 
@@ -85,29 +85,29 @@ pub(super) async fn inspect(
 ) -> Result<Json<NetworkDetail>, Refused> {
     let (id, listed) = control.networks.find(&name)?;
     let Usage { spaces: usage, silent } = ipam::usage_of(&control, Some(id)).await?;
-    let endpoints = endpoints::on(&control, id);
+    let endpoints = endpoints::on_network(&control, id);
     let is_ingress = listed.record.name.as_str() == INGRESS;
     let here = control.networks.check_host(&listed.record, is_ingress).await?;
     let obstacle = here.err().map(|lan| lan.to_string());
-    let network = among(&control.networks.catalog(), id, &listed);
+    let network = with_name_conflicts(&control.networks.catalog(), id, &listed);
     Ok(Json(NetworkDetail { network, usage, silent, endpoints, obstacle }))
 }
 
 /// Converts a create error, naming the existing network if the names differ only in case.
-fn refusal(control: &Control, error: CreateError) -> Refused {
+fn create_error(control: &Control, error: CreateError) -> Refused {
     if let CreateError::Exists { name, id } | CreateError::Local(LocalError::Exists { name, id }) =
         &error
         && let Some(other) =
             control.networks.catalog().get(*id).filter(|it| it.record.name != *name)
     {
-        return other_spelling("network", &other.record.name, name).into();
+        return case_conflict("network", &other.record.name, name).into();
     }
     error.into()
 }
 
 /// Converts a network to its API type. Adds a conflict if an older network's name differs only in case,
 /// because DNS cannot distinguish the two in `NAME.NETWORK`.
-fn among(catalog: &Catalog, id: NetworkId, listed: &Listed) -> Network {
+fn with_name_conflicts(catalog: &Catalog, id: NetworkId, listed: &Listed) -> Network {
     let (mut shown, name) = (network(id, listed), &listed.record.name);
     let oldest = catalog.called_like(name).next().filter(|(_, it)| it.record.name != *name);
     shown.conflicts.extend(oldest.map(|(with, _)| NetworkConflict {
@@ -133,7 +133,7 @@ fn request(control: &Control, mut wanted: CreateNetwork) -> Result<NetworkReques
         None => parse("driver", &wanted.driver)?,
     };
     let request = NetworkRequest {
-        name: askable(&wanted.name)?,
+        name: parse_dns_name(&wanted.name)?,
         driver,
         scope: wanted.scope.map(|scope| parse("scope", &scope)).transpose()?,
         subnets: prefixes("subnets", &wanted.subnets)?,

@@ -7,7 +7,7 @@ use netnode_api::error::ErrorBody;
 use schemars::{SchemaGenerator, generate::SchemaSettings};
 use serde_json::{Map, Value, json};
 
-use super::routes::{Answer, Body, Route, Shape, routes};
+use super::routes::{Body, ResponseBody, Route, SchemaFn, routes};
 
 const ABOUT: &str = "netnode serves this API on a Unix socket, /run/netnode.sock by default. Long lists are returned \
  as one JSON object per line, and watches as server-sent events. Every error response contains an \
@@ -58,15 +58,15 @@ fn describe() -> Value {
 }
 
 fn operation(route: &Route, generator: &mut SchemaGenerator) -> Value {
-    let mut parameters: Vec<Value> = in_path(route.path);
+    let mut parameters: Vec<Value> = path_parameters(route.path);
     if let Some(query) = route.query {
-        parameters.extend(in_query(query, generator));
+        parameters.extend(query_parameters(query, generator));
     }
     let refused = generator.subschema_for::<ErrorBody>();
-    let good = match route.answer {
-        Answer::Nothing => json!({ "204": { "description": "The request succeeded." } }),
-        answer => {
-            json!({ "200": { "description": "The request succeeded.", "content": content(answer, generator) } })
+    let good = match route.response {
+        ResponseBody::Nothing => json!({ "204": { "description": "The request succeeded." } }),
+        response => {
+            json!({ "200": { "description": "The request succeeded.", "content": content(response, generator) } })
         }
     };
     let mut responses = if let Value::Object(good) = good { good } else { Map::new() };
@@ -95,18 +95,22 @@ fn operation(route: &Route, generator: &mut SchemaGenerator) -> Value {
     operation.into()
 }
 
-fn content(answer: Answer, generator: &mut SchemaGenerator) -> Value {
-    match answer {
-        Answer::Json(shape) => json!({ "application/json": { "schema": shape(generator) } }),
-        Answer::Lines(shape) => json!({ "application/x-ndjson": { "schema": shape(generator) } }),
-        Answer::Events(shape) => json!({ "text/event-stream": { "schema": shape(generator) } }),
-        Answer::Text(kind) => json!({ kind: {} }),
-        Answer::Nothing => json!({}),
+fn content(response: ResponseBody, generator: &mut SchemaGenerator) -> Value {
+    match response {
+        ResponseBody::Json(shape) => json!({ "application/json": { "schema": shape(generator) } }),
+        ResponseBody::Lines(shape) => {
+            json!({ "application/x-ndjson": { "schema": shape(generator) } })
+        }
+        ResponseBody::Events(shape) => {
+            json!({ "text/event-stream": { "schema": shape(generator) } })
+        }
+        ResponseBody::Text(kind) => json!({ kind: {} }),
+        ResponseBody::Nothing => json!({}),
     }
 }
 
 /// The parameters in a path.
-fn in_path(path: &str) -> Vec<Value> {
+fn path_parameters(path: &str) -> Vec<Value> {
     let names = path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
     let parameter = |name: &str| {
         let schema = json!({ "type": "string" });
@@ -116,7 +120,7 @@ fn in_path(path: &str) -> Vec<Value> {
 }
 
 /// The fields of a query, each as a parameter.
-fn in_query(query: Shape, generator: &mut SchemaGenerator) -> Vec<Value> {
+fn query_parameters(query: SchemaFn, generator: &mut SchemaGenerator) -> Vec<Value> {
     let schema = query(generator).to_value();
     let required: Vec<&str> = schema
         .get("required")

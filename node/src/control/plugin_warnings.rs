@@ -26,11 +26,11 @@ const MAX_SOURCES: usize = 16;
 const MAX_MESSAGES: usize = 8;
 const MAX_CHARACTERS: usize = 400;
 /// How long a warning is shown after it was last reported. Its configuration may have been deleted.
-const LIFETIME: Duration = Duration::from_hours(24);
+const WARNING_TTL: Duration = Duration::from_hours(24);
 
 /// The warnings of each source, the oldest first. Clones share them.
 #[derive(Clone, Default)]
-pub(super) struct Board(Arc<Mutex<VecDeque<(Instant, PluginWarnings)>>>);
+pub(super) struct WarningStore(Arc<Mutex<VecDeque<(Instant, PluginWarnings)>>>);
 
 pub(super) async fn set(
     State(control): State<Arc<Control>>,
@@ -39,14 +39,14 @@ pub(super) async fn set(
     Ok(Json(control.plugin_warnings.set(&body(asked)?)))
 }
 
-impl Board {
+impl WarningStore {
     fn set(&self, PluginWarnings { source, messages }: &PluginWarnings) -> PluginWarnings {
         let more = messages.len().saturating_sub(MAX_MESSAGES - 1);
-        let mut messages: Vec<String> = messages.iter().take(MAX_MESSAGES).map(cut).collect();
+        let mut messages: Vec<String> = messages.iter().take(MAX_MESSAGES).map(truncate).collect();
         if let Some(last) = messages.last_mut().filter(|_| more > 1) {
             *last = format!("… and {more} more warnings, which are shown when these are fixed");
         }
-        let new = PluginWarnings { source: cut(source), messages };
+        let new = PluginWarnings { source: truncate(source), messages };
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|(_, old)| old.source != new.source);
         if !new.messages.is_empty() {
@@ -60,7 +60,7 @@ impl Board {
 
     pub(super) fn findings(&self) -> Vec<Finding> {
         let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let current = all.iter().filter(|(at, _)| at.elapsed() < LIFETIME);
+        let current = all.iter().filter(|(at, _)| at.elapsed() < WARNING_TTL);
         let texts = current.flat_map(|(_, PluginWarnings { source, messages })| {
             messages.iter().map(move |message| format!("{source}: {message}"))
         });
@@ -68,7 +68,7 @@ impl Board {
     }
 }
 
-fn cut(text: impl AsRef<str>) -> String {
+fn truncate(text: impl AsRef<str>) -> String {
     let text = text.as_ref();
     if text.chars().count() <= MAX_CHARACTERS {
         return text.to_owned();
@@ -82,7 +82,7 @@ mod tests {
 
     #[test]
     fn warnings_are_bounded_and_can_be_withdrawn() {
-        let board = Board::default();
+        let board = WarningStore::default();
         let set = |source: usize, count| {
             let messages = vec!["é".repeat(MAX_CHARACTERS + 1); count];
             board.set(&PluginWarnings { source: source.to_string(), messages })

@@ -20,7 +20,7 @@ use super::{
     Control,
     problem::{self, Refused},
 };
-use crate::{Failure, contacts, doctor::reach::unheard};
+use crate::{Failure, contacts, doctor::reach::unresponsive};
 
 /// How long to wait for the contacted member to respond over gossip.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -46,7 +46,7 @@ pub(super) async fn rejoin(
     answer.is_connected = is_connected(&control.db, member).await?;
     let name = control.db.name_of(member).await?;
     answer.member = name.map_or_else(|| member.to_string(), |name| name.to_string());
-    control.note(Kind::Host, &answer.member, None, "contacted by netnode join").await;
+    control.record_event(Kind::Host, &answer.member, None, "contacted by netnode join").await;
     Ok(Json(answer))
 }
 
@@ -54,7 +54,8 @@ pub(super) async fn rejoin(
 async fn is_connected(db: &NetDb, member: NodeId) -> Result<bool, Stopped> {
     let deadline = Instant::now() + CONNECT_TIMEOUT;
     while Instant::now() < deadline {
-        if unheard(db, [member].into_iter()).await.is_empty() && db.name_of(member).await?.is_some()
+        if unresponsive(db, [member].into_iter()).await.is_empty()
+            && db.name_of(member).await?.is_some()
         {
             return Ok(true);
         }

@@ -27,7 +27,7 @@ pub(super) async fn remove(
     let mut away = control.networks.away(id, &listed).await?;
     let nodes = control.endpoints.nodes_on(id).await?;
     if !nodes.is_empty() {
-        return Err(used_on(&control, &name, listed.scope, &nodes).await?.into());
+        return Err(in_use_error(&control, &name, listed.scope, &nodes).await?.into());
     }
     let services = control.services.names_on(id);
     if !services.is_empty() {
@@ -40,25 +40,25 @@ pub(super) async fn remove(
     away.extend(control.networks.away(id, &listed).await?);
     let away: Vec<&str> = away.values().map(Name::as_str).collect();
     if !away.is_empty() && !force {
-        return Err(may_be_used_on(&name, &away).into());
+        return Err(maybe_in_use_error(&name, &away).into());
     }
     control.networks.remove(&name).await?;
     let what = match away.as_slice() {
         [] => "removed".to_owned(),
         away => format!("removed by force, although {} did not respond", away.join(", ")),
     };
-    control.note(Kind::Network, listed.record.name.as_str(), None, &what).await;
+    control.record_event(Kind::Network, listed.record.name.as_str(), None, &what).await;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// The error for a network that still has endpoints on these nodes.
-async fn used_on(
+async fn in_use_error(
     control: &Control,
     network: &str,
     scope: Scope,
     nodes: &BTreeSet<NodeId>,
 ) -> Result<Problem, Stopped> {
-    let names = Names::ask(&control.db).await?;
+    let names = Names::load(&control.db).await?;
     let called = nodes.iter().map(|node| names.of(*node).map_or(node.to_string(), str::to_owned));
     let on = match scope {
         Scope::Local => String::new(),
@@ -74,10 +74,10 @@ async fn used_on(
 }
 
 /// The error for a network that may have endpoints on unresponsive hosts.
-fn may_be_used_on(network: &str, away: &[&str]) -> Problem {
+fn maybe_in_use_error(network: &str, away: &[&str]) -> Problem {
     let subject = if away.len() == 1 { "the host is" } else { "the hosts are" };
     let hosts = away.join(" ");
-    let told = format!(
+    let message = format!(
         "cannot remove network {network}: it may have endpoints on {}, which cannot be reached",
         away.join(", ")
     );
@@ -86,5 +86,5 @@ fn may_be_used_on(network: &str, away: &[&str]) -> Problem {
          that still use it, run `netdbctl network rm --force {network}`. If {subject} permanently \
          down, run `netdbctl ipam reclaim {hosts}`"
     );
-    Problem::new(Code::Conflict, told).with_hint(hint)
+    Problem::new(Code::Conflict, message).with_hint(hint)
 }

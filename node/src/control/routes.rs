@@ -21,26 +21,26 @@ use super::{
 };
 
 /// Generates the JSON schema of a type.
-pub(super) type Shape = fn(&mut SchemaGenerator) -> Schema;
+pub(super) type SchemaFn = fn(&mut SchemaGenerator) -> Schema;
 
 /// The body of a request.
 #[derive(Clone, Copy)]
 pub(super) enum Body {
     /// One JSON document.
-    Json(Shape),
+    Json(SchemaFn),
     /// One JSON document per line.
-    Lines(Shape),
+    Lines(SchemaFn),
 }
 
 /// The body of a successful response.
 #[derive(Clone, Copy)]
-pub(super) enum Answer {
+pub(super) enum ResponseBody {
     /// One JSON document.
-    Json(Shape),
+    Json(SchemaFn),
     /// One JSON document per line.
-    Lines(Shape),
+    Lines(SchemaFn),
     /// Server-sent events, each with one JSON document.
-    Events(Shape),
+    Events(SchemaFn),
     /// Text with this content type.
     Text(&'static str),
     /// No body.
@@ -53,9 +53,9 @@ pub(super) struct Route {
     pub(super) path: &'static str,
     pub(super) name: &'static str,
     pub(super) summary: &'static str,
-    pub(super) query: Option<Shape>,
+    pub(super) query: Option<SchemaFn>,
     pub(super) body: Option<Body>,
-    pub(super) answer: Answer,
+    pub(super) response: ResponseBody,
     pub(super) handler: MethodRouter<Arc<Control>>,
 }
 
@@ -71,8 +71,8 @@ impl Route {
         handler: H,
     ) -> Self {
         let handler = routing::on(filter, handler);
-        let (query, body, answer) = (None, None, Answer::Nothing);
-        Self { method, path, name, summary, query, body, answer, handler }
+        let (query, body, response) = (None, None, ResponseBody::Nothing);
+        Self { method, path, name, summary, query, body, response, handler }
     }
 
     /// Adds query parameters.
@@ -90,19 +90,19 @@ impl Route {
     }
 
     fn json<T: JsonSchema>(self) -> Self {
-        Self { answer: Answer::Json(shape::<T>), ..self }
+        Self { response: ResponseBody::Json(shape::<T>), ..self }
     }
 
     fn lines<T: JsonSchema>(self) -> Self {
-        Self { answer: Answer::Lines(shape::<T>), ..self }
+        Self { response: ResponseBody::Lines(shape::<T>), ..self }
     }
 
     fn events<T: JsonSchema>(self) -> Self {
-        Self { answer: Answer::Events(shape::<T>), ..self }
+        Self { response: ResponseBody::Events(shape::<T>), ..self }
     }
 
     fn text(self, kind: &'static str) -> Self {
-        Self { answer: Answer::Text(kind), ..self }
+        Self { response: ResponseBody::Text(kind), ..self }
     }
 }
 
@@ -416,7 +416,7 @@ fn endpoint_routes() -> Vec<Route> {
             POST,
             paths::BACKEND,
             ("changeBackend", "Set the health or state of a backend on this host"),
-            endpoints::serve,
+            endpoints::change_backend,
         )
         .body::<api_endpoints::ChangeBackend>()
         .json::<api_endpoints::Endpoint>(),

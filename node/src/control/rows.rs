@@ -21,13 +21,13 @@ use netnode_api::{
 
 use super::{
     Control,
-    convert::{self, Viewer, cluster_time, operation, to_lifetime},
+    convert::{self, RowConverter, cluster_time, operation, to_lifetime},
     problem::{self, Refused},
     select::Selection,
 };
 
 /// The number of rows read and sent together, which bounds the memory held for a slow client.
-const PAGE: usize = 64;
+const ROWS_PER_PAGE: usize = 64;
 
 /// A listing in progress.
 struct List {
@@ -35,7 +35,7 @@ struct List {
     selection: Selection,
     now_us: u64,
     /// The last row that was sent, or the end.
-    place: Cursor,
+    cursor: Cursor,
 }
 
 enum Cursor {
@@ -50,7 +50,7 @@ pub(super) async fn list(
 ) -> Result<Response, Refused> {
     let selection = control.select(&query?.0).await?;
     let now_us = cluster_time(control.db.info().await?.node.clock_offset);
-    let list = List { db: control.db.clone(), selection, now_us, place: Cursor::Start };
+    let list = List { db: control.db.clone(), selection, now_us, cursor: Cursor::Start };
     let lines = stream::unfold(list, |mut list| async {
         let lines = list.next().await?;
         Some((Ok::<_, std::convert::Infallible>(lines), list))
@@ -65,11 +65,11 @@ impl List {
             let page = match self.page().await? {
                 Ok(page) => page,
                 Err(Refused(error)) => {
-                    self.place = Cursor::End;
+                    self.cursor = Cursor::End;
                     return Some(line(&ErrorBody { error }).into());
                 }
             };
-            let viewer = Viewer { names: &self.selection.names, now_us: self.now_us };
+            let viewer = RowConverter { names: &self.selection.names, now_us: self.now_us };
             let mut lines = Vec::new();
             for (network, row) in page.iter().filter(|(_, row)| self.selection.selects(row)) {
                 let row = viewer.row(network.as_str(), &row.entry, row.owner_state);
@@ -83,15 +83,15 @@ impl List {
     }
 
     async fn page(&mut self) -> Option<Result<Vec<NetworkRow>, Refused>> {
-        let after = match &self.place {
+        let after = match &self.cursor {
             Cursor::Start => None,
             Cursor::After(network, key) => Some((&**network, key)),
             Cursor::End => return None,
         };
-        match self.db.rows_page(&self.selection.filter, after, PAGE).await {
+        match self.db.rows_page(&self.selection.filter, after, ROWS_PER_PAGE).await {
             Ok(page) => {
                 let (network, row) = page.last()?;
-                self.place = Cursor::After(Arc::clone(network), row.entry.row.clone());
+                self.cursor = Cursor::After(Arc::clone(network), row.entry.row.clone());
                 Some(Ok(page))
             }
             Err(stopped) => Some(Err(stopped.into())),
@@ -108,7 +108,7 @@ pub(super) fn line(object: &impl serde::Serialize) -> Vec<u8> {
 
 /// The totals of one table.
 #[derive(Default)]
-struct Sum {
+struct TableTotals {
     rows: usize,
     bytes: usize,
     owners: std::collections::BTreeSet<NodeId>,
@@ -119,8 +119,8 @@ pub(super) async fn tables(
     query: Result<Query<RowQuery>, QueryRejection>,
 ) -> Result<Json<Vec<rows::Table>>, Refused> {
     let selection = control.select(&query?.0).await?;
-    let mut sums: BTreeMap<(Arc<Name>, Arc<str>, Lifetime), Sum> = BTreeMap::new();
-    let mut list = List { db: control.db.clone(), selection, now_us: 0, place: Cursor::Start };
+    let mut sums: BTreeMap<(Arc<Name>, Arc<str>, Lifetime), TableTotals> = BTreeMap::new();
+    let mut list = List { db: control.db.clone(), selection, now_us: 0, cursor: Cursor::Start };
     while let Some(page) = list.page().await {
         for (network, row) in page?.into_iter().filter(|(_, row)| list.selection.selects(row)) {
             let key = &row.entry.row;
@@ -133,13 +133,15 @@ pub(super) async fn tables(
         }
     }
     let table =
-        |((network, table, lifetime), sum): ((Arc<Name>, Arc<str>, Lifetime), Sum)| rows::Table {
-            network: network.to_string(),
-            table: table.to_string(),
-            lifetime: convert::lifetime(lifetime),
-            rows: sum.rows,
-            bytes: sum.bytes,
-            owners: sum.owners.len(),
+        |((network, table, lifetime), sum): ((Arc<Name>, Arc<str>, Lifetime), TableTotals)| {
+            rows::Table {
+                network: network.to_string(),
+                table: table.to_string(),
+                lifetime: convert::lifetime(lifetime),
+                rows: sum.rows,
+                bytes: sum.bytes,
+                owners: sum.owners.len(),
+            }
         };
     Ok(Json(sums.into_iter().map(table).collect()))
 }
@@ -159,7 +161,7 @@ pub(super) async fn write(
     // A write takes effect even if it could not be saved to disk.
     if matches!(written, Ok(_) | Err(WriteError::NotDurable { .. })) {
         control
-            .note_row(
+            .record_row_change(
                 (&write.network, &write.table),
                 &write.key.0,
                 write.operation == Operation::Delete,

@@ -39,7 +39,7 @@ pub(super) async fn attach(
     State(control): State<Arc<Control>>,
     Path(name): Path<String>,
 ) -> Result<Json<Scope>, Refused> {
-    let scope = control.scope_called(&name).await?;
+    let scope = control.resolve_scope_name(&name).await?;
     control.db.attach(scope.as_str()).await?;
     let infos = control.db.networks().await?;
     let info = infos.iter().find(|info| info.name == scope);
@@ -53,7 +53,7 @@ pub(super) async fn detach(
     let scope = control.scope(&name).await?;
     if scope.name().as_str() != name
         && let Ok(network) = scope.name().as_str().parse()
-        && !endpoints::on(&control, network).is_empty()
+        && !endpoints::on_network(&control, network).is_empty()
     {
         let used = format!(
             "cannot detach from scope {name}: this host still has endpoints on that network"
@@ -92,28 +92,28 @@ impl Control {
         if let Some(scope) = self.db.network(name.as_str()).await? {
             return Ok(scope);
         }
-        match self.network_called(&name) {
-            None => Err(self.absent(&name).await?.into()),
+        match self.network_named(&name) {
+            None => Err(self.not_attached_error(&name).await?.into()),
             Some((id, catalog::Scope::Cluster)) => {
                 let scope = self.db.network(&id.to_string()).await?;
                 Ok(scope.ok_or_else(|| not_attached(name.as_str()))?)
             }
-            Some((_, catalog::Scope::Local)) => Err(without_tables(&name).into()),
+            Some((_, catalog::Scope::Local)) => Err(local_network_error(&name).into()),
         }
     }
 
     /// Resolves a scope name or network name to a scope name. The scope need not be attached or even exist.
-    pub(super) async fn scope_called(&self, name: &str) -> Result<Name, Refused> {
+    pub(super) async fn resolve_scope_name(&self, name: &str) -> Result<Name, Refused> {
         let name = Name::new(name)?;
-        match self.network_called(&name) {
+        match self.network_named(&name) {
             Some(_) if self.is_scope(&name).await? => Ok(name),
             Some((id, catalog::Scope::Cluster)) => Ok(Name::new(&id.to_string())?),
-            Some((_, catalog::Scope::Local)) => Err(without_tables(&name).into()),
+            Some((_, catalog::Scope::Local)) => Err(local_network_error(&name).into()),
             None => Ok(name),
         }
     }
 
-    fn network_called(&self, name: &Name) -> Option<(NetworkId, catalog::Scope)> {
+    fn network_named(&self, name: &Name) -> Option<(NetworkId, catalog::Scope)> {
         // Require an exact name match, because `find` also matches ID prefixes.
         let (id, listed) = self.networks.find(name.as_str()).ok()?;
         (listed.record.name == *name).then_some((id, listed.scope))
@@ -126,7 +126,7 @@ impl Control {
 
     /// The error for a scope that this node is not attached to. If the scope exists nowhere, the hint says
     /// that attaching creates it.
-    async fn absent(&self, name: &Name) -> Result<Problem, Stopped> {
+    async fn not_attached_error(&self, name: &Name) -> Result<Problem, Stopped> {
         let problem = not_attached(name.as_str());
         if self.is_scope(name).await? {
             return Ok(problem);
@@ -139,7 +139,7 @@ impl Control {
     }
 }
 
-fn without_tables(network: &Name) -> Problem {
+fn local_network_error(network: &Name) -> Problem {
     let what = format!("network {network} is local to this host, so it has no tables");
     Problem::new(Code::NotFound, what)
         .with_hint(format!("run `netdbctl network inspect {network}` to list its endpoints"))

@@ -28,7 +28,7 @@ impl Selection {
 
 impl Control {
     pub(super) async fn select(&self, query: &RowQuery) -> Result<Selection, Refused> {
-        let names = Names::ask(&self.db).await?;
+        let names = Names::load(&self.db).await?;
         if query.key.is_some() && query.prefix.is_some() {
             let message = "specify either a key or a prefix, not both";
             return Err(Problem::new(Code::Invalid, message).into());

@@ -34,7 +34,7 @@ use netnode_plan::{
 
 use super::{
     Control,
-    dns::{askable, other_spelling},
+    dns::{case_conflict, parse_dns_name},
     docker,
     endpoints::state_of,
     ipam,
@@ -46,20 +46,22 @@ use crate::{
     endpoints,
     members::{in_short, unnamed},
     row_turns::TurnError,
-    services::{self, BackendsError, ChangeError, RemoveError, ServiceUpdate, VipError, Wanted},
+    services::{
+        self, BackendsError, ChangeError, NewService, RemoveError, ServiceUpdate, VipError,
+    },
 };
 
 pub(super) async fn list(
     State(control): State<Arc<Control>>,
 ) -> Result<Json<Vec<Service>>, Refused> {
-    let standing = control.services.standing(None).await?;
-    let (all, names) = (control.services.all(), Names::ask(&control.db).await?);
+    let standing = control.services.backends(None).await?;
+    let (all, names) = (control.services.all(), Names::load(&control.db).await?);
     let lost = shadowed(all.iter(), |record| standing.is_empty(record));
     let usages = docker::usages(&control.db, None).await?;
     let shown = all.iter().map(|one| service(&control, one, &standing, &names, &usages));
-    let shown = shown.map(|service| with_lost_names(&control, service, &lost));
+    let shown = shown.map(|service| with_name_conflicts(&control, service, &lost));
     let earlier = control.services.hosts_without_ranges().await?;
-    let shown = shown.map(|service| with_earlier(service, earlier.as_deref()));
+    let shown = shown.map(|service| with_range_conflict(service, earlier.as_deref()));
     let mut shown: Vec<Service> = shown.collect();
     shown.sort_by(|one, other| (&one.name, &one.id).cmp(&(&other.name, &other.id)));
     Ok(Json(shown))
@@ -69,15 +71,15 @@ pub(super) async fn create(
     State(control): State<Arc<Control>>,
     bytes: Result<Bytes, BytesRejection>,
 ) -> Result<Json<Service>, Refused> {
-    let wanted = wanted(body(bytes)?)?;
+    let wanted = parse_create(body(bytes)?)?;
     let name = wanted.name.clone();
     let created = control.services.create(wanted).await;
     if let Err(ChangeError::Exists { id, .. }) = &created
         && let Some(other) = control.services.all().get(*id).filter(|it| it.record.name != name)
     {
-        return Err(other_spelling("service", &other.record.name, &name).into());
+        return Err(case_conflict("service", &other.record.name, &name).into());
     }
-    changed(&control, created, "created").await
+    respond_to_change(&control, created, "created").await
 }
 
 pub(super) async fn inspect(
@@ -86,14 +88,14 @@ pub(super) async fn inspect(
 ) -> Result<Json<ServiceDetail>, Refused> {
     let (id, listed) = control.services.find(&text)?;
     let ServiceRecord { name, network, .. } = &listed.record;
-    let standing = control.services.standing(Some((*network, name))).await?;
-    let names = Names::ask(&control.db).await?;
+    let standing = control.services.backends(Some((*network, name))).await?;
+    let names = Names::load(&control.db).await?;
     let backends = standing.of(*network, name).map(|serving| {
         let mut all: Vec<Backend> = serving.iter().map(|one| backend(one, &names)).collect();
         all.sort_by(|one, other| (&one.task, &one.endpoint).cmp(&(&other.task, &other.endpoint)));
         all
     });
-    let service = completed(&control, (id, &listed), &standing, &names).await?;
+    let service = detailed_service(&control, (id, &listed), &standing, &names).await?;
     Ok(Json(ServiceDetail { service, backends }))
 }
 
@@ -102,9 +104,9 @@ pub(super) async fn update(
     Path(text): Path<String>,
     bytes: Result<Bytes, BytesRejection>,
 ) -> Result<Json<Service>, Refused> {
-    let change = change(body(bytes)?)?;
+    let change = parse_update(body(bytes)?)?;
     let updated = control.services.update(&text, change).await;
-    changed(&control, updated, "changed").await
+    respond_to_change(&control, updated, "changed").await
 }
 
 pub(super) async fn remove(
@@ -114,25 +116,25 @@ pub(super) async fn remove(
     let name =
         control.services.find(&text).map_or(text.clone(), |(_, of)| of.record.name.to_string());
     control.services.remove(&text).await?;
-    control.note(Kind::Service, &name, None, "removed").await;
+    control.record_event(Kind::Service, &name, None, "removed").await;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn changed(
+async fn respond_to_change(
     control: &Control,
     changed: Result<(ServiceId, Listed), ChangeError>,
     what: &str,
 ) -> Result<Json<Service>, Refused> {
     let (id, listed) = changed?;
     let ServiceRecord { name, network, .. } = &listed.record;
-    control.note(Kind::Service, name.as_str(), None, what).await;
-    let standing = control.services.standing(Some((*network, name))).await?;
-    let names = Names::ask(&control.db).await?;
-    Ok(Json(completed(control, (id, &listed), &standing, &names).await?))
+    control.record_event(Kind::Service, name.as_str(), None, what).await;
+    let standing = control.services.backends(Some((*network, name))).await?;
+    let names = Names::load(&control.db).await?;
+    Ok(Json(detailed_service(control, (id, &listed), &standing, &names).await?))
 }
 
 /// Converts one service to its API type, with the same details as in the service list.
-async fn completed(
+async fn detailed_service(
     control: &Control,
     (id, listed): (ServiceId, &Listed),
     standing: &services::Backends,
@@ -144,12 +146,12 @@ async fn completed(
         standing.is_empty(record)
     });
     let earlier = control.services.hosts_without_ranges().await?;
-    Ok(with_earlier(with_lost_names(control, service, &lost), earlier.as_deref()))
+    Ok(with_range_conflict(with_name_conflicts(control, service, &lost), earlier.as_deref()))
 }
 
 /// Marks a service with a port range as conflicting if `hosts` run an older release, which opens only the
 /// first port.
-fn with_earlier(mut service: Service, hosts: Option<&str>) -> Service {
+fn with_range_conflict(mut service: Service, hosts: Option<&str>) -> Service {
     let range = service.ports.iter().find(|port| port.count.is_some());
     if let Some((range, hosts)) = range.zip(hosts)
         && !matches!(service.state, ServiceState::Conflict(_))
@@ -163,11 +165,11 @@ fn with_earlier(mut service: Service, hosts: Option<&str>) -> Service {
     service
 }
 
-fn wanted(wanted: CreateService) -> Result<Wanted, Refused> {
+fn parse_create(wanted: CreateService) -> Result<NewService, Refused> {
     let mode = wanted.mode.map(|mode| parse("mode", &mode)).transpose()?;
     let external = external(wanted.external_traffic.as_deref())?;
-    Ok(Wanted {
-        name: askable(&wanted.name)?,
+    Ok(NewService {
+        name: parse_dns_name(&wanted.name)?,
         network: wanted.network,
         mode: mode.unwrap_or(ServiceMode::Vip),
         vips: parse_all("vips", &wanted.vips)?,
@@ -194,12 +196,12 @@ fn labels(
         check_alias(alias.trim()).map_err(|why| Problem::new(Code::Invalid, why))?;
     }
     if all.len() > MAX_LABEL {
-        let told = format!(
+        let message = format!(
             "the aliases of a service can total at most {MAX_LABEL} characters including commas, not {}",
             all.len()
         );
         let hint = "set additional aliases on the service's endpoints instead";
-        return Err(Problem::new(Code::Invalid, told).with_hint(hint).into());
+        return Err(Problem::new(Code::Invalid, message).with_hint(hint).into());
     }
     Ok(labels)
 }
@@ -208,7 +210,7 @@ fn external(wanted: Option<&str>) -> Result<Option<ExternalTraffic>, Problem> {
     wanted.map(|wanted| parse("external_traffic", wanted)).transpose()
 }
 
-fn change(wanted: UpdateService) -> Result<ServiceUpdate, Refused> {
+fn parse_update(wanted: UpdateService) -> Result<ServiceUpdate, Refused> {
     let unpublish = wanted.unpublish.iter();
     let unpublish = unpublish.map(|of| Ok((of.target, parse("protocol", &of.protocol)?)));
     Ok(ServiceUpdate {
@@ -250,11 +252,12 @@ fn service(
     let network_name = catalog.get(*network).map(|listed| listed.record.name.to_string());
     let tally = standing.tally(*network, name);
     let count = |count: usize| u64::try_from(count).unwrap_or(u64::MAX);
-    let own = backends_here(control, *network, name);
-    let (mut closed, hindered) = (closed(control, listed), hindered(control, &own, names));
+    let own = local_backends(control, *network, name);
+    let (mut closed, hindered) =
+        (closed_ports(control, listed), unready_backends(control, &own, names));
     let state = match listed.state(network_name.is_some(), tally) {
-        NodeStatus::Ready => in_conflict(&closed, &hindered)
-            .or_else(|| misled(control, listed, names))
+        NodeStatus::Ready => port_conflict(&closed, &hindered)
+            .or_else(|| misrouting_conflict(control, listed, names))
             .unwrap_or(ServiceState::Ready),
         NodeStatus::Pending(why) => ServiceState::Pending(why.to_owned()),
         NodeStatus::Conflict(conflict) => {
@@ -279,7 +282,7 @@ fn service(
         network_name,
         mode: mode.to_string(),
         vips: vips.iter().map(ToString::to_string).collect(),
-        ports: ports.iter().map(shown_port).collect(),
+        ports: ports.iter().map(port_to_api).collect(),
         labels: labels.clone(),
         prefer_local: *prefers_local,
         external_traffic: external.to_string(),
@@ -298,7 +301,7 @@ fn service(
 }
 
 /// Adds a conflict for each of the service's names that DNS resolves to a different service.
-fn with_lost_names(control: &Control, mut service: Service, lost: &Shadowed) -> Service {
+fn with_name_conflicts(control: &Control, mut service: Service, lost: &Shadowed) -> Service {
     let lost = service.id.parse().ok().and_then(|id: ServiceId| lost.get(&id));
     for (name, with) in lost.into_iter().flatten() {
         let claim = format!("the DNS name {name}");
@@ -313,7 +316,7 @@ fn with_lost_names(control: &Control, mut service: Service, lost: &Shadowed) -> 
 }
 
 /// Returns the local endpoints that are backends of the service.
-fn backends_here(
+fn local_backends(
     control: &Control,
     network: NetworkId,
     service: &Name,
@@ -326,7 +329,7 @@ fn backends_here(
 }
 
 /// The published ports of a service that this node does not open.
-fn closed(control: &Control, listed: &Listed) -> Vec<ClosedPort> {
+fn closed_ports(control: &Control, listed: &Listed) -> Vec<ClosedPort> {
     let shown = control.endpoints.watch().borrow().clone();
     let ports = listed.record.ports.iter();
     let closed = ports.filter_map(|port| {
@@ -337,7 +340,7 @@ fn closed(control: &Control, listed: &Listed) -> Vec<ClosedPort> {
 }
 
 /// Returns a conflict if hosts on an older release forward one of the service's ports to a different service.
-fn misled(control: &Control, listed: &Listed, names: &Names) -> Option<ServiceState> {
+fn misrouting_conflict(control: &Control, listed: &Listed, names: &Names) -> Option<ServiceState> {
     let shown = control.endpoints.watch().borrow().clone();
     let mut misled = listed.record.ports.iter().filter_map(|port| {
         let to = control.services.all().get(*shown.mesh.misled.get(port)?)?.record.name.clone();
@@ -355,7 +358,11 @@ fn misled(control: &Control, listed: &Listed, names: &Names) -> Option<ServiceSt
 }
 
 /// The backends of this host that are not ready.
-fn hindered(control: &Control, own: &[endpoints::Endpoint], names: &Names) -> Vec<Hindered> {
+fn unready_backends(
+    control: &Control,
+    own: &[endpoints::Endpoint],
+    names: &Names,
+) -> Vec<Hindered> {
     let shown = own.iter().map(|endpoint| Hindered {
         node: names.who(control.db.id()),
         endpoint: endpoint.local.name.to_string(),
@@ -367,7 +374,7 @@ fn hindered(control: &Control, own: &[endpoints::Endpoint], names: &Names) -> Ve
 }
 
 /// Returns a conflict if a port published by the service or by a backend is already in use on this host.
-fn in_conflict(closed: &[ClosedPort], hindered: &[Hindered]) -> Option<ServiceState> {
+fn port_conflict(closed: &[ClosedPort], hindered: &[Hindered]) -> Option<ServiceState> {
     let of_port = closed
         .iter()
         .map(|ClosedPort { port, why }| format!("port {port} is not open on this host: {why}"));
@@ -389,7 +396,7 @@ fn describe_conflict(control: &Control, conflict: &Conflict) -> String {
     format!("service {by} already uses {}", conflict.claim)
 }
 
-fn shown_port(port: &Port) -> PublishedPort {
+fn port_to_api(port: &Port) -> PublishedPort {
     PublishedPort {
         protocol: port.protocol.to_string(),
         published: port.published,
@@ -451,7 +458,7 @@ impl From<ChangeError> for Refused {
                 ipam::allocation_problem(why, of, &error).into()
             }
             ChangeError::Ingress(_)
-            | ChangeError::Misled { .. }
+            | ChangeError::Misrouted { .. }
             | ChangeError::NoRanges { .. }
             | ChangeError::Vip(VipError::Visit(_)) => with(Code::Conflict).into(),
             ChangeError::Vip(VipError::Stopped(stopped)) | ChangeError::Stopped(stopped) => {
@@ -466,7 +473,7 @@ impl From<ChangeError> for Refused {
 
 fn turn_problem(error: TurnError) -> Refused {
     match error {
-        TurnError::Busy | TurnError::Over => Problem::new(Code::Conflict, error).into(),
+        TurnError::Busy | TurnError::Expired => Problem::new(Code::Conflict, error).into(),
         TurnError::Entropy(_) => Problem::new(Code::Internal, error).into(),
         TurnError::Stopped(stopped) => stopped.into(),
     }

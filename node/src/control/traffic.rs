@@ -15,14 +15,14 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Control,
-    hosts::{Answers, Question},
+    hosts::{HostRequest, HostResponses},
     problem::Refused,
 };
 
 /// The table of the probe row, which is rewritten while a client monitors propagation latency.
-const SPREAD: &str = "spread";
+const PROBE_TABLE: &str = "spread";
 /// Minimum interval between probe writes.
-const PERIOD: Duration = Duration::from_secs(2);
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A flow that a host has measured, or the reason why the host cannot count flows.
 #[derive(Debug, Serialize, Deserialize)]
@@ -57,7 +57,7 @@ impl Control {
     }
 
     /// Returns a histogram of the time that writes took to reach this host.
-    pub(super) async fn own_spread(&self) -> Result<Vec<u64>, Stopped> {
+    pub(super) async fn propagation_histogram(&self) -> Result<Vec<u64>, Stopped> {
         let times = self.db.stats().await?.node.arrivals;
         let up_to = times.within().map(|(_, count)| count).chain([times.count()]);
         let mut before = 0;
@@ -66,12 +66,12 @@ impl Control {
 
     /// Writes a cluster-wide probe row, unless it was just written, so that an idle cluster has something to
     /// measure.
-    async fn write_something(&self) -> Result<(), Refused> {
+    async fn write_probe_row(&self) -> Result<(), Refused> {
         let is_due = {
-            let mut wrote = self.wrote.lock().await;
-            let is_due = wrote.is_none_or(|at| at.elapsed() >= PERIOD);
+            let mut last_probe_write = self.last_probe_write.lock().await;
+            let is_due = last_probe_write.is_none_or(|at| at.elapsed() >= PROBE_INTERVAL);
             if is_due {
-                *wrote = Some(Instant::now());
+                *last_probe_write = Some(Instant::now());
             }
             is_due
         };
@@ -79,17 +79,17 @@ impl Control {
             let network = self.db.network(CLUSTER_NETWORK).await?;
             let Some(network) = network else { return Ok(()) };
             // A failure only loses a sample.
-            let _ = network.table(SPREAD, Lifetime::Owner)?.upsert("written", "").await;
+            let _ = network.table(PROBE_TABLE, Lifetime::Owner)?.upsert("written", "").await;
         }
         Ok(())
     }
 }
 
 pub(super) async fn links(State(control): State<Arc<Control>>) -> Result<Json<AllLinks>, Refused> {
-    let after = |_, last: Option<&HostLink>| Question::Links {
+    let after = |_, last: Option<&HostLink>| HostRequest::Links {
         after: last.map(|last| last.to.clone()).unwrap_or_default(),
     };
-    let Answers { names, items, silent } =
+    let HostResponses { names, items, silent } =
         control.ask_hosts(control.own_links().await?, after).await?;
     let hosts = items.into_iter().map(|(node, links)| HostLinks { host: names.who(node), links });
     let mut hosts: Vec<HostLinks> = hosts.collect();
@@ -100,8 +100,8 @@ pub(super) async fn links(State(control): State<Arc<Control>>) -> Result<Json<Al
 }
 
 pub(super) async fn flows(State(control): State<Arc<Control>>) -> Result<Json<AllFlows>, Refused> {
-    let Answers { names, items, silent } =
-        control.ask_hosts(control.own_flows(), |_, _| Question::Flows).await?;
+    let HostResponses { names, items, silent } =
+        control.ask_hosts(control.own_flows(), |_, _| HostRequest::Flows).await?;
     let mut all = AllFlows::default();
     for (node, counted) in items {
         for one in counted {
@@ -113,13 +113,13 @@ pub(super) async fn flows(State(control): State<Arc<Control>>) -> Result<Json<Al
             }
         }
     }
-    all.flows = summed(all.flows);
+    all.flows = sum_flows(all.flows);
     all.silent = names.all(silent);
     Ok(Json(all))
 }
 
 /// Sums flows by network, source and destination, and sorts the busiest first.
-pub(super) fn summed(flows: Vec<Flow>) -> Vec<Flow> {
+pub(super) fn sum_flows(flows: Vec<Flow>) -> Vec<Flow> {
     let mut sums = BTreeMap::<_, Flow>::new();
     for flow in flows {
         let pair = (flow.network.clone(), flow.from.clone(), flow.to.clone());
@@ -136,9 +136,10 @@ pub(super) fn summed(flows: Vec<Flow>) -> Vec<Flow> {
 pub(super) async fn spread(
     State(control): State<Arc<Control>>,
 ) -> Result<Json<AllSpread>, Refused> {
-    control.write_something().await?;
-    let Answers { names, items, .. } =
-        control.ask_hosts(control.own_spread().await?, |_, _| Question::Spread).await?;
+    control.write_probe_row().await?;
+    let HostResponses { names, items, .. } = control
+        .ask_hosts(control.propagation_histogram().await?, |_, _| HostRequest::Spread)
+        .await?;
     let hosts =
         items.into_iter().map(|(node, counts)| HostSpread { host: names.who(node), counts });
     let bounds = Times::default();

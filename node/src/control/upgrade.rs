@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use super::{Control, convert, problem::Refused};
 
 /// Interval between checks of the protocol version.
-const PERIOD: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Logs when the cluster switches protocol version, and when this release is too old for that version.
 pub(crate) async fn watch(db: NetDb) {
@@ -23,13 +23,13 @@ pub(crate) async fn watch(db: NetDb) {
             tracing::error!("{}", too_old(agreed, speaks));
         }
         followed = Some(agreed);
-        sleep(PERIOD).await;
+        sleep(CHECK_INTERVAL).await;
     }
 }
 
 pub(super) async fn show(State(control): State<Arc<Control>>) -> Result<Json<Upgrade>, Refused> {
     let members = control.db.members().await?;
-    Ok(Json(shown(&control.db, &members).await?))
+    Ok(Json(status(&control.db, &members).await?))
 }
 
 pub(super) async fn finish(State(control): State<Arc<Control>>) -> Result<Json<Upgrade>, Refused> {
@@ -38,7 +38,7 @@ pub(super) async fn finish(State(control): State<Arc<Control>>) -> Result<Json<U
     show(State(control)).await
 }
 
-pub(super) async fn shown(db: &NetDb, members: &[MemberInfo]) -> Result<Upgrade, Stopped> {
+pub(super) async fn status(db: &NetDb, members: &[MemberInfo]) -> Result<Upgrade, Stopped> {
     let versions = db.versions().await?;
     let behind = versions.behind.into_iter().map(|(node, speaks)| {
         let info = members.iter().find(|info| info.member.id == node);

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 
 use super::{
     Control,
-    convert::{Viewer, cluster_time},
+    convert::{RowConverter, cluster_time},
     names::Names,
     problem::Refused,
     select::Selection,
@@ -28,10 +28,10 @@ use super::{
 };
 
 /// Minimum interval between reloads of the member names, which an unknown row owner triggers.
-const REFRESH: Duration = Duration::from_secs(1);
+const NAME_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A watch in progress.
-struct Watching {
+struct WatchStream {
     control: Arc<Control>,
     watch: netdb::Watch,
     selection: Selection,
@@ -48,11 +48,12 @@ pub(super) async fn watch(
     let watch = control.db.watch(selection.filter.clone()).await?;
     let clock_offset_us = control.db.info().await?.node.clock_offset;
     let refreshed = Instant::now();
-    let watching = Watching { control, watch, selection, refreshed, clock_offset_us, ended: false };
+    let watching =
+        WatchStream { control, watch, selection, refreshed, clock_offset_us, ended: false };
     Ok(respond(watching))
 }
 
-impl Source for Watching {
+impl Source for WatchStream {
     async fn next(&mut self) -> Option<Bytes> {
         if self.ended {
             return None;
@@ -73,29 +74,31 @@ impl Source for Watching {
                     self.ended = true;
                     return Some(sse_event("end", &WatchEvent::End));
                 }
-                Ok(Some(event)) if self.selects(&event) => return Some(self.tell(&event).await),
+                Ok(Some(event)) if self.selects(&event) => {
+                    return Some(self.encode_event(&event).await);
+                }
                 Ok(Some(_)) => {}
             }
         }
     }
 }
 
-impl Watching {
+impl WatchStream {
     fn selects(&self, event: &Event) -> bool {
         event.kind.entry().is_none_or(|entry| self.selection.selects_key(&entry.row.key))
     }
 
-    async fn tell(&mut self, event: &Event) -> Bytes {
+    async fn encode_event(&mut self, event: &Event) -> Bytes {
         let owner = owner(event).filter(|owner| self.selection.names.of(*owner).is_none());
-        if owner.is_some() && self.refreshed.elapsed() >= REFRESH {
+        if owner.is_some() && self.refreshed.elapsed() >= NAME_REFRESH_INTERVAL {
             self.refreshed = Instant::now();
             // This fails only if the node has stopped, which the watch reports next.
-            if let Ok(names) = Names::ask(&self.control.db).await {
+            if let Ok(names) = Names::load(&self.control.db).await {
                 self.selection.names = names;
             }
         }
         let now_us = cluster_time(self.clock_offset_us);
-        let event = Viewer { names: &self.selection.names, now_us }.event(event);
+        let event = RowConverter { names: &self.selection.names, now_us }.event(event);
         let name = match event {
             WatchEvent::Created { .. } => "created",
             WatchEvent::Updated { .. } => "updated",

@@ -20,13 +20,13 @@ use super::{
     Control,
     problem::{Refused, body, write_problem},
 };
-use crate::wireguard::{Shown, SwitchError};
+use crate::wireguard::{LinkStatus, SwitchError};
 
 pub(super) async fn show(
     State(control): State<Arc<Control>>,
 ) -> Result<Json<api::WireGuard>, Refused> {
     let (wireguard, members) = (&control.wireguard, control.db.members().await?);
-    let shown = wireguard.shown();
+    let shown = wireguard.status();
     let host = |info: &MemberInfo| {
         let announced =
             wireguard.announcement(info.member.id).filter(|host| host.stage > Stage::Off);
@@ -38,7 +38,7 @@ pub(super) async fn show(
             port: announced.as_ref().map(|host| host.port),
             is_public: announced.as_ref().is_some_and(|host| host.is_public),
             observed: observed.map(ToString::to_string).collect(),
-            way: way(&shown, info.member.id, &members),
+            way: path_to(&shown, info.member.id, &members),
         }
     };
     let waits_for = wireguard.waits_for().await?;
@@ -56,18 +56,27 @@ pub(super) async fn switch(
     asked: Result<Bytes, BytesRejection>,
 ) -> Result<Json<api::WireGuard>, Refused> {
     let api::SwitchWireGuard { on, force } = body(asked)?;
-    let is_so = control.wireguard.is_on() == on;
+    let is_unchanged = control.wireguard.is_on() == on;
     control.wireguard.switch(on, force).await?;
-    if !is_so {
+    if !is_unchanged {
         control
-            .note(Kind::Cluster, "WireGuard", None, if on { "switched on" } else { "switched off" })
+            .record_event(
+                Kind::Cluster,
+                "WireGuard",
+                None,
+                if on { "switched on" } else { "switched off" },
+            )
             .await;
     }
     show(State(control)).await
 }
 
 /// Returns the path to a member, if both hosts have a WireGuard interface.
-pub(super) fn way(shown: &Shown, node: NodeId, members: &[MemberInfo]) -> Option<api::Way> {
+pub(super) fn path_to(
+    shown: &LinkStatus,
+    node: NodeId,
+    members: &[MemberInfo],
+) -> Option<api::Way> {
     Some(match shown.ways.get(&node)? {
         Way::Direct(at) => api::Way::Direct { endpoint: at.map(|at| at.to_string()) },
         Way::By(relay, _) => api::Way::Relayed { by: who(*relay, members) },

@@ -28,13 +28,13 @@ use crate::{
 };
 
 /// How long to wait for the reconciler to exit after the node has stopped.
-const PATIENCE: Duration = Duration::from_secs(5);
+const RECONCILER_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of passes until nothing is left to remove. Another reconciliation may still be running.
-const LOOKS: u32 = 40;
+const MAX_CLEANUP_PASSES: u32 = 40;
 /// Maximum number of endpoints detached concurrently.
-const AT_ONCE: usize = 32;
+const MAX_CONCURRENT_DETACHES: usize = 32;
 /// Files in the state directory that only concern the cluster that was left.
-const FILES: [&str; 7] = [
+const CLUSTER_FILES: [&str; 7] = [
     ENDPOINTS,
     EVENTS_FILE,
     "founder",
@@ -52,12 +52,13 @@ pub(super) async fn detach_all(endpoints: &Endpoints) -> BTreeSet<String> {
     let sandboxes = all.iter().map(|endpoint| endpoint.local.netns.clone()).collect();
     // The host's own endpoint belongs to the routing mesh, which would only attach it again.
     let others = all.iter().filter(|endpoint| endpoint.local.netns != HOST);
-    let detached = stream::iter(others).for_each_concurrent(AT_ONCE, async |endpoint| {
-        let (network, name) = (endpoint.local.network.to_string(), &endpoint.local.name);
-        if let Err(error) = endpoints.detach(&network, name).await {
-            tracing::warn!(%name, "failed to detach the endpoint cleanly: {error}");
-        }
-    });
+    let detached =
+        stream::iter(others).for_each_concurrent(MAX_CONCURRENT_DETACHES, async |endpoint| {
+            let (network, name) = (endpoint.local.network.to_string(), &endpoint.local.name);
+            if let Err(error) = endpoints.detach(&network, name).await {
+                tracing::warn!(%name, "failed to detach the endpoint cleanly: {error}");
+            }
+        });
     detached.await;
     sandboxes
 }
@@ -71,8 +72,8 @@ pub(super) async fn sweep(
     let mut shown = endpoints.watch();
     // The channel closes when the planner and its reconciler have ended.
     let ended = async { while shown.changed().await.is_ok() {} };
-    let _ = timeout(PATIENCE, ended).await;
-    sweep_stopped(state_dir, endpoints.sandboxes(), sandboxes, &FILES).await
+    let _ = timeout(RECONCILER_EXIT_TIMEOUT, ended).await;
+    sweep_stopped(state_dir, endpoints.sandboxes(), sandboxes, &CLUSTER_FILES).await
 }
 
 /// Removes the kernel state of a host that remains a member. netnode must not be running.
@@ -123,7 +124,7 @@ fn sweep_kernel(
         wanted.firewalls.insert(place, Firewall::default());
     }
     let mut kernel = Linux::new(folder, held).map_err(|error| error.to_string())?;
-    for _ in 0..LOOKS {
+    for _ in 0..MAX_CLEANUP_PASSES {
         let report = match reconcile(&mut kernel, &wanted) {
             // A daemon without privileges has only served tables, and has created nothing in the kernel.
             Err(denied) if denied.is_denied() && sandboxes.is_empty() => return Ok(()),

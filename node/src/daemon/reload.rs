@@ -15,14 +15,14 @@ use crate::{
 };
 
 /// The settings in force, and the handles that change them.
-pub(super) struct Live {
+pub(super) struct LiveSettings {
     pub(super) sources: Sources,
     pub(super) resolved: Resolved,
     pub(super) logging: Logging,
     pub(super) db: NetDb,
 }
 
-impl Live {
+impl LiveSettings {
     /// Rereads the sources that were used at startup. On error, no setting changes.
     pub(super) async fn reload(&mut self) -> Result<Reloaded, Problem> {
         let wanted = self.sources.resolve().map_err(|error| {

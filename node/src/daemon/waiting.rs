@@ -8,7 +8,7 @@ use std::path::Path;
 
 use tokio::sync::watch;
 
-use super::{NO_CLUSTER, Signals, tick, watchdog};
+use super::{NO_CLUSTER_HINT, Signals, tick, watchdog};
 use crate::{
     Failure,
     control::{self, ControlSocket, Server},
@@ -24,8 +24,9 @@ pub(super) async fn wait(
 ) -> Result<(), Failure> {
     let (stop, stopping) = watch::channel(false);
     let message = format!("this host is not part of a cluster yet (state directory: {state_dir})");
-    let server = Server::start(socket, control::no_cluster_router(&message, NO_CLUSTER), stopping);
-    let status = format!("{message}; {NO_CLUSTER}");
+    let server =
+        Server::start(socket, control::no_cluster_router(&message, NO_CLUSTER_HINT), stopping);
+    let status = format!("{message}; {NO_CLUSTER_HINT}");
     tracing::info!("{status}");
     idle(&status, signals).await;
     service::stopping();
@@ -36,7 +37,10 @@ pub(super) async fn wait(
 
 /// Responds to Docker with the settings error until a stop signal arrives. Without a plugin for its networks,
 /// Docker Engine would wait and start no containers.
-pub(crate) async fn refuse_docker(plugin: &Path, why: &SettingsError) -> Result<(), Failure> {
+pub(crate) async fn serve_error_to_docker(
+    plugin: &Path,
+    why: &SettingsError,
+) -> Result<(), Failure> {
     let mut signals = Signals::listen()?;
     let status = format!("invalid configuration: {why}");
     tracing::error!("{status}");
@@ -51,7 +55,7 @@ pub(crate) async fn refuse_docker(plugin: &Path, why: &SettingsError) -> Result<
 /// Waits for a signal to stop.
 async fn idle(status: &str, signals: &mut Signals) {
     service::ready(status);
-    let mut well = watchdog();
+    let mut watchdog_timer = watchdog();
     loop {
         tokio::select! {
             _ = signals.terminate.recv() => break,
@@ -61,7 +65,7 @@ async fn idle(status: &str, signals: &mut Signals) {
                 service::reloading();
                 service::ready(status);
             }
-            () = tick(&mut well) => service::alive(),
+            () = tick(&mut watchdog_timer) => service::alive(),
         }
     }
 }

@@ -6,7 +6,7 @@ use netdb::{MemberInfo, MemberState, NetDb, NodeId, Stopped, may_name};
 use netnode_api::doctor::{Cause, Finding};
 use tokio::sync::Semaphore;
 
-use super::{OPEN_PORT, fault, is_open};
+use super::{OPEN_PORT_ADVICE, fault, is_open};
 use crate::{
     members::{called, in_short},
     rpc::{self, Reply},
@@ -14,17 +14,17 @@ use crate::{
 
 const TOPIC: &str = "connect-back";
 /// Maximum number of members asked to connect back.
-const ASKED: usize = 3;
+const MAX_TESTERS: usize = 3;
 /// Must be shorter than the requester's timeout of two seconds.
-const TRYING: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of concurrent tests for other hosts. Additional requests are ignored.
-const AT_ONCE: usize = 16;
+const MAX_CONCURRENT_TESTS: usize = 16;
 
 /// Serves connect-back requests until the node stops.
 pub(crate) async fn serve(db: NetDb) {
     let purpose = "the handler for TCP connectivity tests from other hosts";
     let Some(requests) = rpc::listen(&db, TOPIC, purpose).await else { return };
-    let permits = Arc::new(Semaphore::new(AT_ONCE));
+    let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_TESTS));
     rpc::serve(requests, |_| Some(()), |from, ()| connect_back(&db, &permits, from)).await;
 }
 
@@ -47,15 +47,15 @@ async fn connect_back(
     if !is_own || !may_name(info.node.member.addr.ip(), at.ip()) {
         return Ok(Reply::Now(Vec::new()));
     }
-    let response = async move { Some(vec![u8::from(is_open(at, TRYING).await)]) };
+    let response = async move { Some(vec![u8::from(is_open(at, CONNECT_TIMEOUT).await)]) };
     Ok(Reply::Later(permit, Box::pin(response)))
 }
 
 /// Returns a fault if all members that ran the test failed to connect.
-pub(super) async fn reached(db: &NetDb, members: &[MemberInfo]) -> Option<Finding> {
+pub(super) async fn check_inbound(db: &NetDb, members: &[MemberInfo]) -> Option<Finding> {
     let others = members.iter().filter(|info| info.member.id != db.id());
     let mut failed = Vec::new();
-    for info in others.filter(|info| info.state == MemberState::Alive).take(ASKED) {
+    for info in others.filter(|info| info.state == MemberState::Alive).take(MAX_TESTERS) {
         // Older releases do not serve this topic.
         match db.ask(info.member.id, TOPIC, Vec::new()).await.as_deref() {
             Ok([1]) => return None,
@@ -65,6 +65,6 @@ pub(super) async fn reached(db: &NetDb, members: &[MemberInfo]) -> Option<Findin
     }
     let port = db.info().await.ok()?.node.member.addr.port();
     let hosts = in_short(failed.iter().cloned());
-    let what = format!("{hosts} cannot connect to this host on TCP port {port}{OPEN_PORT}");
+    let what = format!("{hosts} cannot connect to this host on TCP port {port}{OPEN_PORT_ADVICE}");
     (!failed.is_empty()).then(|| fault(Cause::Blocked, what))
 }

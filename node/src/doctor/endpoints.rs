@@ -12,7 +12,7 @@ use super::fault;
 use crate::members::in_short;
 
 /// An endpoint that stays pending for this long is stuck, and not merely being attached.
-const SETTLING: Duration = Duration::from_secs(2);
+const PENDING_GRACE: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum number of distinct reasons listed.
 const MAX_REASONS: usize = 16;
@@ -20,14 +20,15 @@ const MAX_REASONS: usize = 16;
 /// Returns one finding per reason. Endpoints on removed networks are reported separately.
 pub(crate) async fn examine(list: impl Fn() -> Vec<Endpoint>) -> Vec<Finding> {
     let troubled = || {
-        let all = list().into_iter().filter(|one| one.network_name.is_some());
-        all.filter(|one| one.state != EndpointState::Ready).map(|one| (one.id.clone(), one))
+        let all = list().into_iter().filter(|endpoint| endpoint.network_name.is_some());
+        all.filter(|endpoint| endpoint.state != EndpointState::Ready)
+            .map(|endpoint| (endpoint.id.clone(), endpoint))
     };
     let before: BTreeMap<String, Endpoint> = troubled().collect();
     let is_pending = |(id, it): (String, Endpoint)| {
         before.contains_key(&id) && matches!(it.state, EndpointState::Pending(_))
     };
-    let end = Instant::now() + SETTLING;
+    let end = Instant::now() + PENDING_GRACE;
     while !before.is_empty() && Instant::now() < end && troubled().any(is_pending) {
         sleep(POLL_INTERVAL).await;
     }
@@ -41,13 +42,13 @@ pub(crate) async fn examine(list: impl Fn() -> Vec<Endpoint>) -> Vec<Finding> {
         reasons.entry((works, why)).or_default().push(endpoint.name);
     }
     let more = reasons.len().saturating_sub(MAX_REASONS);
-    let told = reasons.into_iter().take(MAX_REASONS).map(|((works, why), names)| {
+    let findings = reasons.into_iter().take(MAX_REASONS).map(|((works, why), names)| {
         let what = describe(names, works, &why);
         Finding { is_fault: !works, ..fault(Cause::Endpoint, what) }
     });
     let rest =
         format!("{more} more problem(s) are not shown; run `netdbctl ps` to list all endpoints");
-    told.chain((more > 0).then(|| super::warning(Cause::Endpoint, rest))).collect()
+    findings.chain((more > 0).then(|| super::warning(Cause::Endpoint, rest))).collect()
 }
 
 /// Starts with the names, because `doctor` already prints the cause, "endpoint", before the text.

@@ -29,11 +29,11 @@ use crate::{
 /// Maximum number of members used as sources of test packets. Unresponsive members come first.
 const MAX_SENDERS: usize = 4;
 /// The bridge to which Docker attaches containers whose networks have no gateway.
-const DOCKERS_GATEWAY: &str = "docker_gwbridge";
+const DOCKER_GATEWAY_BRIDGE: &str = "docker_gwbridge";
 
 /// A firewall blocks a port that other hosts need.
 #[derive(Clone, Debug)]
-pub(crate) struct Closed {
+pub(crate) struct BlockedPort {
     pub(crate) opening: Opening,
     pub(crate) dropper: Dropper,
     /// Whether the packets arrive only through the WireGuard interface.
@@ -41,7 +41,7 @@ pub(crate) struct Closed {
 }
 
 /// A port that a host has to accept.
-pub(crate) struct Need {
+pub(crate) struct RequiredPort {
     pub(crate) opening: Opening,
     /// The end of the message "FIREWALL blocks PORT, which …".
     pub(crate) purpose: &'static str,
@@ -49,7 +49,7 @@ pub(crate) struct Need {
     pub(crate) is_used: bool,
 }
 
-impl Closed {
+impl BlockedPort {
     pub(crate) fn finding(&self, purpose: &str, is_fault: bool) -> Finding {
         let what = format!("{} blocks {}, which {purpose}", self.dropper.name(), self.opening);
         Finding {
@@ -66,23 +66,23 @@ pub(super) fn repairable(what: String, command: Option<String>) -> Finding {
 }
 
 /// Returns the ports that every host needs. `is_alone` is true if no other host has joined yet.
-pub(crate) fn basic_needs(
+pub(crate) fn required_ports(
     gossip: u16,
     vxlan: &[Opening],
     is_alone: bool,
     has_overlays: bool,
-) -> Vec<Need> {
+) -> Vec<RequiredPort> {
     let purpose = if is_alone {
         "other hosts need in order to join"
     } else {
         "is required for communication between hosts"
     };
     let gossip = [Opening::Udp(gossip), Opening::Tcp(gossip)];
-    let gossip = gossip.map(|opening| Need { opening, purpose, is_used: !is_alone });
+    let gossip = gossip.map(|opening| RequiredPort { opening, purpose, is_used: !is_alone });
     let (purpose, is_used) = ("is required for overlay networks", has_overlays && !is_alone);
     gossip
         .into_iter()
-        .chain(vxlan.iter().map(|&opening| Need { opening, purpose, is_used }))
+        .chain(vxlan.iter().map(|&opening| RequiredPort { opening, purpose, is_used }))
         .collect()
 }
 
@@ -92,7 +92,7 @@ pub(super) async fn examine(
     endpoints: &Endpoints,
     catalog: &Catalog,
     freshness: Freshness,
-) -> Result<(Vec<(Closed, Finding)>, Vec<Finding>), Stopped> {
+) -> Result<(Vec<(BlockedPort, Finding)>, Vec<Finding>), Stopped> {
     let is_alone =
         db.members().await?.iter().filter(|it| it.state != MemberState::Left).count() < 2;
     let has_overlays = |encrypted| {
@@ -101,9 +101,9 @@ pub(super) async fn examine(
     };
     let [plain, sealed] = endpoints.tunnel_openings();
     let port = db.info().await?.node.member.addr.port();
-    let mut needs = basic_needs(port, &plain, is_alone, has_overlays(false));
+    let mut needs = required_ports(port, &plain, is_alone, has_overlays(false));
     let sealed = sealed.into_iter().filter(|_| has_overlays(true));
-    needs.extend(sealed.map(|opening| Need {
+    needs.extend(sealed.map(|opening| RequiredPort {
         opening,
         purpose: "is required for encrypted overlay networks",
         is_used: !is_alone,
@@ -111,10 +111,10 @@ pub(super) async fn examine(
     let tested =
         closed(db, None, needs.iter().map(|need| need.opening).collect(), freshness).await?;
     let forwarding = endpoints.test_forwarding(freshness).await?;
-    let mut findings = of_forwarding(&forwarding);
+    let mut findings = forwarding_findings(&forwarding);
     if endpoints.list().iter().any(|it| it.local.handed_over) {
         findings.extend(
-            spawn_blocking(move || of_dockers_gateway(freshness)).await.map_err(|_| Stopped)?,
+            spawn_blocking(move || check_docker_gateway(freshness)).await.map_err(|_| Stopped)?,
         );
     }
     let error =
@@ -129,13 +129,16 @@ pub(super) async fn examine(
             .retain(|it| needs.iter().take(2 + plain.len()).any(|need| need.opening == it.opening));
     }
     if !forwarding.has_bridges && forwarding.blocked.is_empty() {
-        findings.extend(future_forwarding(&closed));
+        findings.extend(predict_blocked_forwarding(&closed));
     }
     Ok((with_findings(closed, &needs), findings))
 }
 
-pub(crate) fn with_findings(closed: Vec<Closed>, needs: &[Need]) -> Vec<(Closed, Finding)> {
-    let with_finding = |closed: Closed| {
+pub(crate) fn with_findings(
+    closed: Vec<BlockedPort>,
+    needs: &[RequiredPort],
+) -> Vec<(BlockedPort, Finding)> {
+    let with_finding = |closed: BlockedPort| {
         let need = needs.iter().find(|need| need.opening == closed.opening)?;
         let finding = closed.finding(need.purpose, need.is_used);
         Some((closed, finding))
@@ -149,7 +152,7 @@ pub(crate) async fn closed(
     only: Option<NodeId>,
     openings: Vec<Opening>,
     freshness: Freshness,
-) -> Result<io::Result<Vec<Closed>>, Stopped> {
+) -> Result<io::Result<Vec<BlockedPort>>, Stopped> {
     let (own, routes) = (db.info().await?.node.member.addr.ip(), db.routes().await?);
     let mut members = db.members().await?;
     members.retain(|info| {
@@ -173,7 +176,7 @@ pub(crate) fn closed_for(
     members: &[IpAddr],
     openings: &[Opening],
     freshness: Freshness,
-) -> io::Result<Vec<Closed>> {
+) -> io::Result<Vec<BlockedPort>> {
     let senders = match own {
         _ if own.is_loopback() => return Ok(Vec::new()),
         _ if !members.is_empty() => {
@@ -190,13 +193,13 @@ pub(crate) fn closed_for(
     };
     let closed = firewall::closed(&senders, openings, freshness)?.into_iter();
     Ok(closed
-        .map(|(opening, dropper)| Closed { opening, dropper, is_inside: is_inside(own) })
+        .map(|(opening, dropper)| BlockedPort { opening, dropper, is_inside: is_inside(own) })
         .collect())
 }
 
 /// Forwarding can't be tested before the first container. But a firewall manager that blocks our ports has not been set up
 /// for netnode, and blocks forwarding by default.
-pub(crate) fn future_forwarding(closed: &[Closed]) -> Option<Finding> {
+pub(crate) fn predict_blocked_forwarding(closed: &[BlockedPort]) -> Option<Finding> {
     let manager = closed.iter().map(|it| &it.dropper).find(|dropper| dropper.is_managed())?;
     let manager = Dropper { hook: Hook::Forward, ..manager.clone() };
     let what =
@@ -204,7 +207,7 @@ pub(crate) fn future_forwarding(closed: &[Closed]) -> Option<Finding> {
     Some(Finding { is_fault: false, ..repairable(what, manager.open_forwarding(&BTreeSet::new())) })
 }
 
-fn of_forwarding(forwarding: &Forwarding) -> Vec<Finding> {
+fn forwarding_findings(forwarding: &Forwarding) -> Vec<Finding> {
     let mut droppers = BTreeMap::<String, (&Dropper, BTreeSet<Traffic>)>::new();
     for blocked in forwarding.blocked.iter().filter(|it| !it.is_ipv6_only) {
         let entry = droppers.entry(blocked.dropper.name());
@@ -255,10 +258,11 @@ fn of_forwarding(forwarding: &Forwarding) -> Vec<Finding> {
 
 /// Tests outbound traffic through Docker's gateway bridge, whose rules only Docker can restore. Blocks the
 /// thread.
-fn of_dockers_gateway(freshness: Freshness) -> Option<Finding> {
+fn check_docker_gateway(freshness: Freshness) -> Option<Finding> {
     let all = host_nets().ok()?.addresses;
-    let (link, net) =
-        all.iter().find(|(link, net)| link.as_str() == DOCKERS_GATEWAY && net.addr().is_ipv4())?;
+    let (link, net) = all
+        .iter()
+        .find(|(link, net)| link.as_str() == DOCKER_GATEWAY_BRIDGE && net.addr().is_ipv4())?;
     let client = net.hosts().find(|it| *it != net.addr())?;
     let tests = ForwardingTests::of_foreign_bridge(link, client, &outside_peers());
     let blocked = tests.blocked(&test_firewalls(&tests.packets(), freshness).ok()?).pop_first()?;

@@ -5,16 +5,18 @@ use std::net::{IpAddr, Ipv4Addr};
 use netnode_api::doctor::Finding;
 use netnode_plan::host::firewall::Opening;
 
-use super::firewall::{Need, basic_needs, closed_for, future_forwarding, with_findings};
+use super::firewall::{
+    RequiredPort, closed_for, predict_blocked_forwarding, required_ports, with_findings,
+};
 use crate::{kernel::Freshness, settings::Settings};
 
 /// The ports that other hosts will need, and that a firewall blocks. `wireguard_port` is set in a cluster with WireGuard. Blocks the thread.
 pub(crate) fn examine(settings: &Settings, wireguard_port: Option<u16>) -> Vec<Finding> {
     let (gossip, vxlan) = (settings.listen.port(), [Opening::Udp(settings.vxlan_port.get())]);
-    let mut needs = basic_needs(gossip, &vxlan, true, false);
+    let mut needs = required_ports(gossip, &vxlan, true, false);
     if let Some(port) = wireguard_port {
         needs.retain(|need| need.opening == Opening::Tcp(gossip));
-        needs.push(Need {
+        needs.push(RequiredPort {
             opening: Opening::Udp(port),
             purpose: "is required for WireGuard",
             is_used: false,
@@ -25,7 +27,7 @@ pub(crate) fn examine(settings: &Settings, wireguard_port: Option<u16>) -> Vec<F
     let openings: Vec<Opening> = needs.iter().map(|need| need.opening).collect();
     // `doctor` reports a kernel that can't be tested.
     let closed = closed_for(own, &[], &openings, Freshness::Now).unwrap_or_default();
-    let forwarding = future_forwarding(&closed);
+    let forwarding = predict_blocked_forwarding(&closed);
     with_findings(closed, &needs)
         .into_iter()
         .map(|(_, finding)| finding)

@@ -21,12 +21,12 @@ use crate::{
 };
 
 /// The warning threshold for free space in the state directory. A single network may need this much.
-const LEAST_SPACE: u64 = 256 << 20;
+const MIN_FREE_BYTES: u64 = 256 << 20;
 /// Conntrack usage thresholds in percent, for a warning and a fault. Entries expire constantly, so an
 /// overflowing table is rarely seen at 100 %.
 const CONNTRACK_LEVELS: (u64, u64) = (90, 99);
 /// Routes with a shorter prefix are treated as default routes, which VPNs often install in this form.
-const WIDEST_ROUTE: u8 = 7;
+const MIN_ROUTE_PREFIX_LEN: u8 = 7;
 
 pub(super) async fn examine(
     db: &NetDb,
@@ -43,12 +43,13 @@ pub(super) async fn examine(
     let look = move || {
         let mut findings: Vec<_> = conntrack()
             .into_iter()
-            .chain(read_only(&state_dir).or_else(|| little_space(&state_dir)))
+            .chain(read_only(&state_dir).or_else(|| low_disk_space(&state_dir)))
             .collect();
         if let Ok(nets) = host_nets() {
             findings.extend(addresses(&nets, own, &further));
             findings.extend(
-                used.iter().flat_map(|(record, has_host)| hidden(&nets, record, *has_host)),
+                used.iter()
+                    .flat_map(|(record, has_host)| shadowed_routes(&nets, record, *has_host)),
             );
         }
         findings
@@ -59,10 +60,10 @@ pub(super) async fn examine(
 /// Returns a finding if the conntrack table is full or nearly full.
 pub(super) fn conntrack() -> Option<Finding> {
     let (count, max) = conntrack_fill()?;
-    of_conntrack(count.into(), max.into())
+    conntrack_finding(count.into(), max.into())
 }
 
-fn of_conntrack(count: u64, max: u64) -> Option<Finding> {
+fn conntrack_finding(count: u64, max: u64) -> Option<Finding> {
     let (percent, (nearly, full)) = ((count * 100).checked_div(max)?, CONNTRACK_LEVELS);
     let is_fault = percent >= full;
     let (state, effect) =
@@ -91,7 +92,7 @@ fn read_only(state_dir: &Path) -> Option<Finding> {
 }
 
 /// Warns of a nearly full disk, which would soon cause table writes to fail.
-fn little_space(state_dir: &Path) -> Option<Finding> {
+fn low_disk_space(state_dir: &Path) -> Option<Finding> {
     let disk = rustix::fs::statvfs(state_dir).ok()?;
     let free = disk.f_bavail.saturating_mul(disk.f_frsize);
     let what = || {
@@ -101,7 +102,7 @@ fn little_space(state_dir: &Path) -> Option<Finding> {
             state_dir.display()
         )
     };
-    (free < LEAST_SPACE).then(|| warning(Cause::Disk, what()))
+    (free < MIN_FREE_BYTES).then(|| warning(Cause::Disk, what()))
 }
 
 /// Reports addresses that this host advertises but that are not assigned to any interface.
@@ -121,7 +122,7 @@ fn addresses(nets: &HostNets, own: IpAddr, further: &[IpAddr]) -> Vec<Finding> {
 
 /// Reports subnets that overlap the host's LANs or routes, which the network's containers then cannot reach.
 /// `has_host` is true if the host itself is attached to the network.
-fn hidden(nets: &HostNets, record: &NetworkRecord, has_host: bool) -> Vec<Finding> {
+fn shadowed_routes(nets: &HostNets, record: &NetworkRecord, has_host: bool) -> Vec<Finding> {
     // A macvlan is meant to be a part of the LAN.
     let is_on_wire = record.driver.is_on_wire();
     let hides = |subnet: IpNet| {
@@ -135,7 +136,7 @@ fn hidden(nets: &HostNets, record: &NetworkRecord, has_host: bool) -> Vec<Findin
         let routes = nets
             .routes
             .iter()
-            .filter(|route| !is_own(**route) && route.prefix_len() >= WIDEST_ROUTE);
+            .filter(|route| !is_own(**route) && route.prefix_len() >= MIN_ROUTE_PREFIX_LEN);
         let routes = routes
             .filter(|route| subnet.contains(*route) || (route.contains(&subnet) && !is_on_wire));
         let route = routes.max_by_key(|route| route.prefix_len());
@@ -156,9 +157,9 @@ mod tests {
 
     #[test]
     fn a_conntrack_table_is_a_note_before_it_is_a_fault() {
-        let level = |count| of_conntrack(count, 1000).map(|finding| finding.is_fault);
+        let level = |count| conntrack_finding(count, 1000).map(|finding| finding.is_fault);
         assert_eq!([899, 900, 989, 990].map(level), [None, Some(false), Some(false), Some(true)]);
-        assert!(of_conntrack(1000, 1000).unwrap().told().ends_with("nf_conntrack_max=2000`"));
-        assert_eq!(of_conntrack(5, 0), None, "no limit");
+        assert!(conntrack_finding(1000, 1000).unwrap().told().ends_with("nf_conntrack_max=2000`"));
+        assert_eq!(conntrack_finding(5, 0), None, "no limit");
     }
 }

@@ -13,31 +13,36 @@ use crate::{
 };
 
 /// A larger clock offset is a fault, because timestamps order concurrent writes and determine token expiry.
-const CLOCK_OFF_US: u64 = 60_000_000;
+const MAX_CLOCK_OFFSET_US: u64 = 60_000_000;
 
 /// Returns a fault if this host's clock is skewed. `offset_us` is cluster time minus local time.
 pub(super) fn clock(offset_us: i64, others: usize) -> Option<Finding> {
     // With two hosts, cluster time lies halfway between their clocks.
     let offset_us = if others == 1 { offset_us.saturating_mul(2) } else { offset_us };
     let off = Duration::from_secs(offset_us.unsigned_abs().saturating_add(500_000) / 1_000_000);
-    let (off, way) =
+    let (off, direction) =
         (humantime::format_duration(off), if offset_us > 0 { "behind" } else { "ahead of" });
     let (what, place) = match others {
         1 => (
             format!(
-                "this host's clock is {off} {way} the other host's (either clock may be wrong)"
+                "this host's clock is {off} {direction} the other host's (either clock may be wrong)"
             ),
             Place::Both,
         ),
-        _ => (format!("this host's clock is {off} {way} the rest of the cluster"), Place::Here),
+        _ => {
+            (format!("this host's clock is {off} {direction} the rest of the cluster"), Place::Here)
+        }
     };
     let command = Some("timedatectl set-ntp true".to_owned());
     let finding = Finding { command, place: Some(place), ..fault(Cause::Clock, what) };
-    (offset_us.unsigned_abs() > CLOCK_OFF_US).then_some(finding)
+    (offset_us.unsigned_abs() > MAX_CLOCK_OFFSET_US).then_some(finding)
 }
 
 /// Returns a fault for each member with the same name or address as a member that joined earlier.
-pub(super) async fn namesakes(db: &NetDb, members: &[MemberInfo]) -> Result<Vec<Finding>, Stopped> {
+pub(super) async fn duplicate_identities(
+    db: &NetDb,
+    members: &[MemberInfo],
+) -> Result<Vec<Finding>, Stopped> {
     let mut all: Vec<&MemberInfo> = members.iter().filter(|info| info.conflict).collect();
     if all.is_empty() {
         return Ok(Vec::new());

@@ -7,7 +7,7 @@ use super::{fault, warning};
 use crate::members::{called, in_short, unnamed};
 
 /// The message for conflicting evictions from two partitions, during which no join token is available.
-pub(crate) const SPLIT: &str = "different hosts were evicted on the two sides of a network partition, and no host \
+pub(crate) const SPLIT_EVICTIONS_MESSAGE: &str = "different hosts were evicted on the two sides of a network partition, and no host \
      can join until both evictions are signed again. Start a host that has the authority key, or run `netdbctl \
      authority import` on any host";
 
@@ -31,7 +31,7 @@ pub(super) async fn examine(db: &NetDb, members: &[MemberInfo]) -> Result<Vec<Fi
         ));
     }
     if db.are_evictions_split().await? {
-        faults.push(SPLIT.to_owned());
+        faults.push(SPLIT_EVICTIONS_MESSAGE.to_owned());
     }
     let EvictionsInfo { unconfirmed, authority, other_authority, .. } = db.evictions().await?;
     if let (Some(one), Some(other)) = (authority, other_authority) {

@@ -28,7 +28,7 @@ use crate::{
 /// Maximum number of ports reported.
 const MAX_FINDINGS: usize = 16;
 /// Precedes the name of the container in a finding.
-const LEADS_TO: &str = "forwards to container";
+const FORWARDS_TO: &str = "forwards to container";
 /// The timeout of a connection to a container of this host.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 
@@ -43,7 +43,7 @@ pub(crate) struct NoListener {
 }
 
 /// Returns a sandbox's listening sockets, except for netnode's and Docker's resolvers. Blocks the thread.
-pub(crate) fn of_sandbox(
+pub(crate) fn list_in_sandbox(
     sandboxes: &Sandboxes,
     sandbox: &str,
     protocol: Protocol,
@@ -136,8 +136,9 @@ pub(crate) async fn examine(
     all.sort_by_key(|(_, it)| !is_routed(it));
     all.retain(|(ports, it)| seen.insert((it.local.netns.clone(), ports.clone())));
     let look = move || {
-        let suspects =
-            all.iter().flat_map(|(ports, endpoint)| suspects(&sandboxes, endpoint, ports));
+        let suspects = all
+            .iter()
+            .flat_map(|(ports, endpoint)| ports_without_listener(&sandboxes, endpoint, ports));
         suspects.take(MAX_FINDINGS).collect::<Vec<_>>()
     };
     // The container may translate the port itself, or be a virtual machine.
@@ -152,13 +153,14 @@ pub(crate) async fn examine(
 /// Extracts the container name from a fault that [`examine`] reported.
 pub(crate) fn container_of(finding: &Finding) -> Option<&str> {
     // Hosts that run an earlier release use the second wording.
-    let parts = [LEADS_TO, "leads to container"].iter().find_map(|it| finding.what.split_once(it));
+    let parts =
+        [FORWARDS_TO, "leads to container"].iter().find_map(|it| finding.what.split_once(it));
     let (_, rest) = parts.filter(|_| finding.is_fault)?;
     Some(rest.split_once(',')?.0.trim())
 }
 
 /// The ports of an endpoint without a listener, each with the address at which TCP can confirm that.
-fn suspects(
+fn ports_without_listener(
     sandboxes: &Sandboxes,
     endpoint: &Endpoint,
     ports: &BTreeMap<(Protocol, u16), u16>,
@@ -166,7 +168,7 @@ fn suspects(
     let Some(address) = published_address(endpoint) else { return Vec::new() };
     let missing = ports.iter().filter_map(|(&(protocol, target), published)| {
         let (listeners, to) = (
-            of_sandbox(sandboxes, &endpoint.local.netns, protocol).ok()?,
+            list_in_sandbox(sandboxes, &endpoint.local.netns, protocol).ok()?,
             (address, target).into(),
         );
         Some((protocol, published, to, check(&listeners, to, protocol).err()?))
@@ -177,7 +179,7 @@ fn suspects(
     let finding = |(protocol, published, to, why): (Protocol, &u16, SocketAddr, NoListener)| {
         let (name, NoListener { is_misbound, what, advice }) = (&endpoint.local.name, why);
         let what = format!(
-            "published port {published}/{protocol} {LEADS_TO} {name}, which {what}. {advice}"
+            "published port {published}/{protocol} {FORWARDS_TO} {name}, which {what}. {advice}"
         );
         let finding =
             Finding { is_fault: is_misbound || serves_nothing, ..fault(Cause::Port, what) };

@@ -13,7 +13,7 @@ use crate::{endpoints::Endpoints, members::in_short};
 
 /// Returns a fault for each removed network that still has local endpoints.
 pub(super) fn removed(endpoints: &Endpoints) -> Vec<Finding> {
-    let told = |(network, names): (String, Vec<String>)| {
+    let finding = |(network, names): (String, Vec<String>)| {
         let names = in_short(names.into_iter());
         let what = format!(
             "this host still has endpoints ({names}) on network {network}, which was removed from the cluster, so \
@@ -22,7 +22,7 @@ pub(super) fn removed(endpoints: &Endpoints) -> Vec<Finding> {
         );
         fault(Cause::Network, what)
     };
-    endpoints.on_removed_networks().into_iter().map(told).collect()
+    endpoints.on_removed_networks().into_iter().map(finding).collect()
 }
 
 /// Returns a fault for each duplicate VNI or subnet, and a warning for each duplicate network name.
@@ -55,7 +55,7 @@ pub(super) fn conflicts(catalog: &Catalog) -> Vec<Finding> {
 }
 
 /// Returns a fault for each replica that has quarantined writes because their timestamps are in the future.
-pub(crate) fn set_aside(networks: &[NetworkInfo]) -> impl Iterator<Item = Finding> {
+pub(crate) fn quarantined_writes(networks: &[NetworkInfo]) -> impl Iterator<Item = Finding> {
     networks.iter().filter(|network| network.aside > 0).map(|NetworkInfo { name, aside, .. }| {
         let what = format!(
             "network {name} is out of sync: {aside} update(s) are on hold because their timestamps are too far in \

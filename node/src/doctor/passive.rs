@@ -6,7 +6,7 @@ use netnode_api::doctor::{Cause, Finding};
 use netnode_plan::host::firewall::{Barrier, Opening};
 use serde::{Deserialize, Serialize};
 
-use super::{back, firewall, host, of_advice, of_node, of_planned, wireguard};
+use super::{back, finding_from_advice, firewall, host, node_findings, plan_findings, wireguard};
 use crate::{endpoints::Endpoints, kernel::Freshness, networks::Networks, wireguard::WireGuard};
 
 /// A finding, as hosts report it to each other.
@@ -42,33 +42,35 @@ pub(crate) async fn examine(
     let (info, members) = (db.info().await?, db.members().await?);
     let (closed, mut findings) =
         firewall::examine(db, endpoints, &networks.catalog(), freshness).await?;
-    findings.extend(of_node(db, &info, &members, refused_by).await?);
-    findings.extend(endpoints.path_advice().iter().map(of_advice));
+    findings.extend(node_findings(db, &info, &members, refused_by).await?);
+    findings.extend(endpoints.path_advice().iter().map(finding_from_advice));
     // The closed port is the cause of these findings.
     let is_closed = |opening: &Opening| closed.iter().any(|(it, _)| it.opening == *opening);
     if is_closed(&Opening::Udp(info.node.member.addr.port())) && refused_by.is_none() {
         findings.retain(|finding| finding.cause != Cause::CutOff);
     }
     if endpoints.tunnel_openings().iter().flatten().any(is_closed) {
-        let of_paths: Vec<Finding> = endpoints.path_advice().iter().map(of_advice).collect();
+        let of_paths: Vec<Finding> =
+            endpoints.path_advice().iter().map(finding_from_advice).collect();
         findings.retain(|finding| !finding.is_safe || !of_paths.contains(finding));
     }
     findings.extend(host::examine(db, networks, endpoints).await?);
-    findings.extend(wireguard::of_link(link));
-    findings.extend(wireguard::of_firewall(link, &members, freshness).await);
-    findings.extend(of_planned(db, (networks, endpoints), &members).await?);
-    let rules =
-        closed.into_iter().map(|(firewall::Closed { opening, dropper, is_inside }, finding)| {
+    findings.extend(wireguard::link_findings(link));
+    findings.extend(wireguard::firewall_findings(link, &members, freshness).await);
+    findings.extend(plan_findings(db, (networks, endpoints), &members).await?);
+    let rules = closed.into_iter().map(
+        |(firewall::BlockedPort { opening, dropper, is_inside }, finding)| {
             let rule = dropper.barrier().map(|barrier| MissingRule { barrier, opening, is_inside });
             ReportedFinding { finding, rule }
-        });
+        },
+    );
     Ok(rules.chain(findings.into_iter().map(ReportedFinding::from)).collect())
 }
 
 /// Tests inbound TCP connectivity. Each host asks its successors in the member list, to spread the load.
-pub(crate) async fn tcp(db: &NetDb) -> Option<ReportedFinding> {
+pub(crate) async fn check_inbound_tcp(db: &NetDb) -> Option<ReportedFinding> {
     let mut members = db.members().await.ok()?;
     let own = members.iter().position(|info| info.member.id == db.id());
     members.rotate_left(own.unwrap_or_default());
-    back::reached(db, &members).await.map(ReportedFinding::from)
+    back::check_inbound(db, &members).await.map(ReportedFinding::from)
 }

@@ -7,7 +7,7 @@ use super::warning;
 use crate::{endpoints::Endpoints, planning::ports::used_ports};
 
 /// Returns a warning for each contested port.
-pub(super) fn of_programs(endpoints: &Endpoints) -> Vec<Finding> {
+pub(super) fn contested_ports(endpoints: &Endpoints) -> Vec<Finding> {
     let shown = endpoints.watch().borrow().clone();
     let notes = shown.program_ports.iter().map(|port| {
         let what = format!(

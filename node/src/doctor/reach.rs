@@ -8,8 +8,8 @@ use netnode_api::doctor::{Cause, Finding};
 use tokio::time::sleep;
 
 use super::{
-    OPEN_PORT, fault, is_open, refused,
-    remote::{self, Facts, Missing},
+    OPEN_PORT_ADVICE, fault, is_open, refused,
+    remote::{self, BlockedTransport, HostDiagnosis},
     warning,
 };
 use crate::{
@@ -18,17 +18,17 @@ use crate::{
     rpc,
 };
 
-const CONNECTING: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A member that acknowledges nothing for this long is not receiving this host's packets.
-const SILENCE: Duration = Duration::from_secs(2);
+const ACK_TIMEOUT: Duration = Duration::from_secs(2);
 /// A topic that no node serves. A reachable node refuses the request, so it works as a ping.
-pub(super) const NO_TOPIC: &str = "nothing";
+pub(super) const PING_TOPIC: &str = "nothing";
 /// Maximum number of concurrent connection attempts.
-const AT_ONCE: usize = 32;
+const MAX_CONCURRENT_CONNECTS: usize = 32;
 /// Maximum number of members tested. Unresponsive members come first.
 const MAX_MEMBERS: usize = 256;
 /// Maximum number of members asked for their own diagnosis. Members with a fault come first.
-const MAX_ASKED: usize = 48;
+const MAX_DIAGNOSED: usize = 48;
 
 /// The results of the reachability tests.
 #[derive(Default)]
@@ -42,7 +42,7 @@ pub(super) struct Reach {
     /// The IDs of the completely unreachable members.
     pub(super) down: BTreeSet<NodeId>,
     /// Causes that other members have found on their own hosts.
-    pub(super) told_by_others: Vec<Finding>,
+    pub(super) remote_findings: Vec<Finding>,
     /// The members that reject this host. Set only if no other member responds.
     pub(super) refused_by: Option<String>,
 }
@@ -67,43 +67,51 @@ pub(super) async fn reach(db: &NetDb, members: &[MemberInfo], endpoints: &Endpoi
     let doubtful = others
         .iter()
         .filter(|info| info.state == MemberState::Alive || !connected.contains(&info.member.id));
-    silent.extend(unheard(db, doubtful.map(|info| info.member.id)).await);
+    silent.extend(unresponsive(db, doubtful.map(|info| info.member.id)).await);
     // A member that answers now may have been restarting during the first attempt.
     let mut again = others.clone();
     again.retain(|info| !connected.contains(&info.member.id) && !silent.contains(&info.member.id));
     connected.extend(self::connected(db, &again).await);
-    let those = |alive: bool, open: bool| {
-        let is_so = |info: &&&MemberInfo| {
+    let select = |alive: bool, open: bool| {
+        let is_match = |info: &&&MemberInfo| {
             let is_up = !matches!(info.state, MemberState::Failed | MemberState::Suspect);
             let answers = is_up && !silent.contains(&info.member.id);
             answers == alive && connected.contains(&info.member.id) == open
         };
-        others.iter().filter(is_so).copied().collect::<Vec<_>>()
+        others.iter().filter(is_match).copied().collect::<Vec<_>>()
     };
     let (mut no_tcp, mut no_udp, down) =
-        (those(true, false), those(false, true), those(false, false));
+        (select(true, false), select(false, true), select(false, false));
     // A restarting node listens before it gossips, and may come back with an incompatible release.
     no_udp.retain(|info| info.state != MemberState::Restarting);
-    let well = those(true, true);
-    let is_alone = no_tcp.is_empty() && well.is_empty();
-    let kinds = [(&no_udp, Missing::Udp), (&no_tcp, Missing::Tcp), (&well, Missing::Nothing)];
+    let healthy = select(true, true);
+    let is_alone = no_tcp.is_empty() && healthy.is_empty();
+    let kinds = [
+        (&no_udp, BlockedTransport::Udp),
+        (&no_tcp, BlockedTransport::Tcp),
+        (&healthy, BlockedTransport::Nothing),
+    ];
     let asked = kinds
         .into_iter()
-        .flat_map(|(those, missing)| those.iter().map(move |info| (*info, missing)));
-    let asked: Vec<(&MemberInfo, Missing)> = asked.take(MAX_ASKED).collect();
+        .flat_map(|(group, missing)| group.iter().map(move |info| (*info, missing)));
+    let asked: Vec<(&MemberInfo, BlockedTransport)> = asked.take(MAX_DIAGNOSED).collect();
     let answers =
         remote::ask(db, asked.iter().map(|(info, missing)| (info.member.id, *missing))).await;
-    let refused_by =
-        refused::among(db, no_udp.iter().copied()).await.ok().flatten().filter(|_| is_alone);
+    let refused_by = refused::rejecting_hosts(db, no_udp.iter().copied())
+        .await
+        .ok()
+        .flatten()
+        .filter(|_| is_alone);
     // An open TCP port may belong to a different node or to a hung process.
-    no_udp.truncate(MAX_ASKED);
-    let mute: Vec<_> =
+    no_udp.truncate(MAX_DIAGNOSED);
+    let hung: Vec<_> =
         no_udp.extract_if(.., |info| !answers.contains_key(&info.member.id)).collect();
-    for those in [&mut no_tcp, &mut no_udp] {
-        those.retain(|info| !answers.get(&info.member.id).is_some_and(Facts::explain_loss));
+    for group in [&mut no_tcp, &mut no_udp] {
+        group
+            .retain(|info| !answers.get(&info.member.id).is_some_and(HostDiagnosis::explains_loss));
     }
-    let hanging = of_mute(&mute).filter(|_| refused_by.is_none());
-    let unreached = [of_replaced(&replaced), hanging, of_down(&down)];
+    let hanging = hung_warning(&hung).filter(|_| refused_by.is_none());
+    let unreached = [replaced_warning(&replaced), hanging, down_warning(&down)];
     Reach {
         no_tcp: blocked(&no_tcp, |port| {
             format!("cannot be reached on TCP port {port}, which is needed to join and sync")
@@ -112,43 +120,44 @@ pub(super) async fn reach(db: &NetDb, members: &[MemberInfo], endpoints: &Endpoi
             format!("can be reached on TCP port {port} but not on UDP port {port}")
         }),
         unreached: unreached.into_iter().flatten().collect(),
-        down: down.iter().chain(&mute).chain(&replaced).map(|info| info.member.id).collect(),
-        told_by_others: remote::findings(&asked, &answers, endpoints),
+        down: down.iter().chain(&hung).chain(&replaced).map(|info| info.member.id).collect(),
+        remote_findings: remote::findings(&asked, &answers, endpoints),
         refused_by,
     }
 }
 
 fn blocked(hosts: &[&MemberInfo], what: impl Fn(u16) -> String) -> Option<Finding> {
     let what = what(hosts.first()?.member.addr.port());
-    Some(fault(Cause::Blocked, format!("{} {what}{OPEN_PORT}", named(hosts))))
+    Some(fault(Cause::Blocked, format!("{} {what}{OPEN_PORT_ADVICE}", host_list(hosts))))
 }
 
-fn of_down(hosts: &[&MemberInfo]) -> Option<Finding> {
-    let what =
-        || format!("{} cannot be reached and may be switched off or disconnected", named(hosts));
+fn down_warning(hosts: &[&MemberInfo]) -> Option<Finding> {
+    let what = || {
+        format!("{} cannot be reached and may be switched off or disconnected", host_list(hosts))
+    };
     (!hosts.is_empty()).then(|| warning(Cause::Down, what()))
 }
 
-fn of_mute(hosts: &[&MemberInfo]) -> Option<Finding> {
+fn hung_warning(hosts: &[&MemberInfo]) -> Option<Finding> {
     let what = format!(
         "no response from {}, although the TCP port is open. netnode may be hung, so first run `systemctl restart \
          netnode` on each affected host. If a host was reinstalled instead, {}",
-        named(hosts),
-        how_to_give_up(hosts)?
+        host_list(hosts),
+        reclaim_advice(hosts)?
     );
     Some(warning(Cause::Down, what))
 }
 
-fn of_replaced(hosts: &[&MemberInfo]) -> Option<Finding> {
+fn replaced_warning(hosts: &[&MemberInfo]) -> Option<Finding> {
     let what = format!(
         "{} cannot be reached, and another host now uses the same address. If the host was reinstalled, {}",
-        named(hosts),
-        how_to_give_up(hosts)?
+        host_list(hosts),
+        reclaim_advice(hosts)?
     );
     Some(warning(Cause::Down, what))
 }
 
-fn how_to_give_up(hosts: &[&MemberInfo]) -> Option<String> {
+fn reclaim_advice(hosts: &[&MemberInfo]) -> Option<String> {
     match hosts {
         [] => None,
         [one] => Some(format!(
@@ -162,7 +171,7 @@ fn how_to_give_up(hosts: &[&MemberInfo]) -> Option<String> {
     }
 }
 
-fn named(found: &[&MemberInfo]) -> String {
+fn host_list(found: &[&MemberInfo]) -> String {
     in_short(found.iter().map(|info| called(info)))
 }
 
@@ -174,16 +183,19 @@ async fn connected(db: &NetDb, others: &[&MemberInfo]) -> BTreeSet<NodeId> {
     };
     let connect = async |(node, advertised)| {
         let at = routes.get(&node).copied().unwrap_or(advertised);
-        may_name(own, at.ip()) && is_open(at, CONNECTING).await
+        may_name(own, at.ip()) && is_open(at, CONNECT_TIMEOUT).await
     };
     let targets = others.iter().map(|info| (info.member.id, info.member.addr));
-    let results = rpc::ask_all(targets, AT_ONCE, connect).await;
+    let results = rpc::ask_all(targets, MAX_CONCURRENT_CONNECTS, connect).await;
     results.into_iter().filter_map(|((node, _), is_open)| is_open.then_some(node)).collect()
 }
 
 /// Pings `members` and returns the nodes that do not respond, which may have only just stopped.
-pub(crate) async fn unheard(db: &NetDb, members: impl Iterator<Item = NodeId>) -> BTreeSet<NodeId> {
-    let results = rpc::ask_all(members, rpc::UNLIMITED, |node| db.ask(node, NO_TOPIC, [])).await;
+pub(crate) async fn unresponsive(
+    db: &NetDb,
+    members: impl Iterator<Item = NodeId>,
+) -> BTreeSet<NodeId> {
+    let results = rpc::ask_all(members, rpc::UNLIMITED, |node| db.ask(node, PING_TOPIC, [])).await;
     let refused = Err(AskError::Unanswered(RequestFailure::Refused));
     results.into_iter().filter_map(|(node, result)| (result != refused).then_some(node)).collect()
 }
@@ -200,6 +212,6 @@ async fn silent(db: &NetDb) -> BTreeSet<NodeId> {
         return before;
     }
     // A single packet may be lost by chance.
-    sleep(SILENCE).await;
+    sleep(ACK_TIMEOUT).await;
     before.intersection(&look().await).copied().collect()
 }

@@ -7,7 +7,7 @@ use netdb::{Info, MemberInfo, MemberState, NetDb, Stopped};
 use netnode_api::doctor::Cause;
 use tokio::time::sleep;
 
-use super::reach::NO_TOPIC;
+use super::reach::PING_TOPIC;
 use crate::members::{called, in_short};
 
 /// If this host is isolated, names the members that rejected the probes of [`watch`].
@@ -19,11 +19,11 @@ pub(crate) async fn refused_by(
     if !info.node.isolated {
         return Ok(None);
     }
-    among(db, members.iter().filter(|info| info.state != MemberState::Left)).await
+    rejecting_hosts(db, members.iter().filter(|info| info.state != MemberState::Left)).await
 }
 
 /// Names the `members` that rejected this host's latest stream.
-pub(super) async fn among<'a>(
+pub(super) async fn rejecting_hosts<'a>(
     db: &NetDb,
     members: impl Iterator<Item = &'a MemberInfo>,
 ) -> Result<Option<String>, Stopped> {
@@ -53,7 +53,7 @@ pub(crate) async fn watch(db: NetDb, period: Duration) {
         {
             tried = (tried + 1) % members.len();
             // The response is irrelevant. The request only tests whether a stream can be opened.
-            let _ = db.ask_privately(other.member.id, NO_TOPIC, Vec::new()).await;
+            let _ = db.ask_privately(other.member.id, PING_TOPIC, Vec::new()).await;
         }
         let Ok(refusing) = refused_by(&db, &info, &members).await else { return };
         if let Some(hosts) = refusing.as_deref().filter(|_| !was_refused) {

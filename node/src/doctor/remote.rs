@@ -27,7 +27,7 @@ use crate::{
 
 const TOPIC: &str = "doctor";
 /// Maximum number of requests handled concurrently. Additional requests are ignored.
-const AT_ONCE: usize = 4;
+const MAX_CONCURRENT_REQUESTS: usize = 4;
 /// Maximum number of networks in a response, and of warnings about remote endpoints.
 const MAX_LISTED: usize = 8;
 /// Maximum number of characters quoted from another host.
@@ -36,7 +36,7 @@ const MAX_TEXT: usize = 300;
 /// The gossip transport over which the requester cannot reach the queried host.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Missing {
+pub(super) enum BlockedTransport {
     #[default]
     Nothing,
     Tcp,
@@ -46,7 +46,7 @@ pub(super) enum Missing {
 /// A host's diagnosis of itself.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Facts {
+pub(super) struct HostDiagnosis {
     /// The host's packet filters that drop the blocked transport.
     barriers: Vec<Barrier>,
     /// Whether `barriers` is unconfirmed. Older releases read firewall rules instead of testing them.
@@ -57,9 +57,9 @@ pub(super) struct Facts {
 }
 
 /// The responses of the hosts that proved their identity. Hosts on older releases have an empty diagnosis.
-pub(super) type Answers = BTreeMap<NodeId, Facts>;
+pub(super) type Diagnoses = BTreeMap<NodeId, HostDiagnosis>;
 
-impl Missing {
+impl BlockedTransport {
     fn opening(self, port: u16) -> Option<Opening> {
         match self {
             Self::Nothing => None,
@@ -69,9 +69,9 @@ impl Missing {
     }
 }
 
-impl Facts {
+impl HostDiagnosis {
     /// Whether the diagnosis explains why packets do not reach the host.
-    pub(super) fn explain_loss(&self) -> bool {
+    pub(super) fn explains_loss(&self) -> bool {
         self.conntrack_is_full || !self.barriers.is_empty()
     }
 }
@@ -80,48 +80,51 @@ impl Facts {
 pub(crate) async fn serve(db: NetDb, endpoints: Endpoints) {
     let purpose = "the handler for `netdbctl doctor` requests from other hosts";
     let Some(requests) = rpc::listen(&db, TOPIC, purpose).await else { return };
-    let permits = Arc::new(Semaphore::new(AT_ONCE));
+    let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS));
     let handle = async |from, missing| {
         let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else { return Ok(Reply::Ignore) };
         let (db, endpoints) = (db.clone(), endpoints.clone());
         let response = async move {
-            Some(rpc::to_json(&own_facts(&db, &endpoints, from, missing).await.ok()?))
+            Some(rpc::to_json(&own_diagnosis(&db, &endpoints, from, missing).await.ok()?))
         };
         Ok(Reply::Later(permit, Box::pin(response)))
     };
     rpc::serve(requests, |body| Some(rpc::from_json(body).unwrap_or_default()), handle).await;
 }
 
-async fn own_facts(
+async fn own_diagnosis(
     db: &NetDb,
     endpoints: &Endpoints,
-    asker: NodeId,
-    missing: Missing,
-) -> Result<Facts, Stopped> {
+    requester: NodeId,
+    missing: BlockedTransport,
+) -> Result<HostDiagnosis, Stopped> {
     let openings = missing.opening(db.local_addr().port()).into_iter().collect();
-    let closed = firewall::closed(db, Some(asker), openings, Freshness::Recent).await?;
+    let closed = firewall::closed(db, Some(requester), openings, Freshness::Recent).await?;
     let barriers = closed.iter().flatten().filter_map(|it| it.dropper.barrier()).collect();
     let broken = endpoints.list().into_iter().filter_map(|endpoint| match endpoint.state {
-        State::Pending(why) | State::Error(why) => Some((endpoint.local.network, cut(&why))),
+        State::Pending(why) | State::Error(why) => Some((endpoint.local.network, truncate(&why))),
         State::Ready | State::Conflict(_) => None,
     });
     let broken = broken.collect::<BTreeMap<_, _>>().into_iter().take(MAX_LISTED).collect();
     let conntrack_is_full = host::conntrack().is_some_and(|finding| finding.is_fault);
-    Ok(Facts { barriers, is_guess: false, conntrack_is_full, broken })
+    Ok(HostDiagnosis { barriers, is_guess: false, conntrack_is_full, broken })
 }
 
 /// Requests a diagnosis from each member. If UDP is blocked, the request uses a stream, whose handshake also
 /// proves which node is listening.
-pub(super) async fn ask(db: &NetDb, members: impl Iterator<Item = (NodeId, Missing)>) -> Answers {
+pub(super) async fn ask(
+    db: &NetDb,
+    members: impl Iterator<Item = (NodeId, BlockedTransport)>,
+) -> Diagnoses {
     let ask = async |(node, missing)| {
-        let question = rpc::to_json(&missing);
-        let answer = match missing {
-            Missing::Udp => db.ask_privately(node, TOPIC, question).await,
-            Missing::Tcp | Missing::Nothing => db.ask(node, TOPIC, question).await,
+        let request = rpc::to_json(&missing);
+        let response = match missing {
+            BlockedTransport::Udp => db.ask_privately(node, TOPIC, request).await,
+            BlockedTransport::Tcp | BlockedTransport::Nothing => db.ask(node, TOPIC, request).await,
         };
-        let mut facts: Facts = match answer {
+        let mut facts: HostDiagnosis = match response {
             Ok(bytes) => rpc::from_json(&bytes).unwrap_or_default(),
-            Err(AskError::Unanswered(RequestFailure::Refused)) => Facts::default(),
+            Err(AskError::Unanswered(RequestFailure::Refused)) => HostDiagnosis::default(),
             Err(_) => return None,
         };
         facts.barriers.retain(Barrier::is_sound);
@@ -134,8 +137,8 @@ pub(super) async fn ask(db: &NetDb, members: impl Iterator<Item = (NodeId, Missi
 
 /// Converts the responses to findings, grouping hosts that have the same problem.
 pub(super) fn findings(
-    asked: &[(&MemberInfo, Missing)],
-    answers: &Answers,
+    asked: &[(&MemberInfo, BlockedTransport)],
+    answers: &Diagnoses,
     endpoints: &Endpoints,
 ) -> Vec<Finding> {
     let mut filters = BTreeMap::<_, Vec<String>>::new();
@@ -154,7 +157,7 @@ pub(super) fn findings(
         full.extend(facts.conntrack_is_full.then(|| called(info)));
         let shared = facts.broken.iter().find(|(network, _)| endpoints.is_used(*network));
         if let Some((_, why)) = shared {
-            broken.entry(cut(without_remedy(why))).or_default().push(called(info));
+            broken.entry(truncate(without_remedy(why))).or_default().push(called(info));
         }
     }
     let full = (!full.is_empty()).then(|| {
@@ -188,7 +191,7 @@ pub(super) fn findings(
     full.into_iter().chain(filters).chain(broken).collect()
 }
 
-fn cut(text: &str) -> String {
+fn truncate(text: &str) -> String {
     text.chars().take(MAX_TEXT).collect()
 }
 

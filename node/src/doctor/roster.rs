@@ -14,7 +14,7 @@ use crate::{
 const HOUR_US: u64 = 3_600_000_000;
 
 /// A finding if the hosts that are down may know more about address ranges than this host, or may be the majority.
-pub(crate) async fn minority(
+pub(crate) async fn check_minority(
     db: &NetDb,
     ipam: &Ipam,
     members: &[MemberInfo],

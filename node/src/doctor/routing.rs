@@ -17,8 +17,8 @@ use crate::{
 /// Returns the findings for the latest plan.
 pub(super) async fn examine(endpoints: &Endpoints) -> Vec<Finding> {
     let shown = endpoints.watch().borrow().clone();
-    let mut findings: Vec<Finding> = shown.fit.too_early.iter().map(too_early).collect();
-    findings.extend(shown.fit.bans.iter().map(ban));
+    let mut findings: Vec<Finding> = shown.fit.too_early.iter().map(precedence_warning).collect();
+    findings.extend(shown.fit.bans.iter().map(reject_rule_warning));
     if !shown.fit.unmarked.is_empty() {
         let addresses = in_short(shown.fit.unmarked.iter().map(ToString::to_string));
         let what = format!(
@@ -36,12 +36,14 @@ pub(super) async fn examine(endpoints: &Endpoints) -> Vec<Finding> {
         findings.push(warning(Cause::Address, what));
     }
     if !shown.fit.uplinks.marks.is_empty() {
-        findings.extend(spawn_blocking(move || strict(&shown.fit)).await.unwrap_or_default());
+        findings.extend(
+            spawn_blocking(move || strict_rp_filter_warnings(&shown.fit)).await.unwrap_or_default(),
+        );
     }
     findings
 }
 
-fn too_early((rule, free): &(ForeignRule, u32)) -> Finding {
+fn precedence_warning((rule, free): &(ForeignRule, u32)) -> Finding {
     let ForeignRule { family, priority, table, .. } = rule;
     let ip = ip(*family);
     let what = format!(
@@ -51,7 +53,7 @@ fn too_early((rule, free): &(ForeignRule, u32)) -> Finding {
     warning(Cause::Routes, what)
 }
 
-fn ban(ForeignRule { family, priority, .. }: &ForeignRule) -> Finding {
+fn reject_rule_warning(ForeignRule { family, priority, .. }: &ForeignRule) -> Finding {
     let ip = ip(*family);
     let what = format!(
         "routing rule {priority} (see `{ip} rule`) rejects packets, so netnode does not insert its own rules ahead \
@@ -67,12 +69,12 @@ fn ip(family: Family) -> &'static str {
 
 /// Reports uplinks whose reverse path filter looks up clients in the main table. The fix also affects other
 /// software's packet marks, so it is left to the administrator.
-fn strict(fit: &Fit) -> Vec<Finding> {
+fn strict_rp_filter_warnings(fit: &Fit) -> Vec<Finding> {
     let addresses = host_nets().map(|nets| nets.addresses).unwrap_or_default();
     let strict = addresses.iter().filter(|(link, net)| {
         net.addr().is_ipv4() && fit.uplinks.marks.contains_key(&net.addr()) && rejects_marked(link)
     });
-    let told = strict.map(|(link, _)| {
+    let findings = strict.map(|(link, _)| {
         let what = format!(
             "interface {link} uses source-based routing with strict rp_filter, so connections to published ports are \
              dropped if the main routing table reaches the client through a different interface"
@@ -80,5 +82,5 @@ fn strict(fit: &Fit) -> Vec<Finding> {
         let command = Some(format!("sysctl -w net/ipv4/conf/{link}/src_valid_mark=1"));
         Finding { command, place: Some(Place::Here), ..warning(Cause::Routes, what) }
     });
-    told.collect()
+    findings.collect()
 }

@@ -15,7 +15,7 @@ const MAX_FINDINGS: usize = 16;
 /// A fault for each service whose backends all refuse new connections, and a note about services without backends.
 pub(crate) async fn examine(services: &Services) -> Vec<Finding> {
     // An error means that the node is stopping.
-    let Ok(known) = services.standing(None).await else { return Vec::new() };
+    let Ok(known) = services.backends(None).await else { return Vec::new() };
     let (mut findings, mut empty) = (Vec::new(), Vec::new());
     for (_, listed) in services.all().iter() {
         let (network, name) = (listed.record.network, &listed.record.name);

@@ -24,12 +24,12 @@ use super::{
 use crate::{
     kernel::{Freshness, test_firewalls},
     members::{called, in_short},
-    wireguard::{Shown, WireGuard},
+    wireguard::{LinkStatus, WireGuard},
 };
 
 /// The faults that `status` shows as well.
-pub(crate) fn of_link(wireguard: &WireGuard) -> Vec<Finding> {
-    let obstacle = wireguard.shown().obstacle;
+pub(crate) fn link_findings(wireguard: &WireGuard) -> Vec<Finding> {
+    let obstacle = wireguard.status().obstacle;
     let obstacle = obstacle.map(|why| {
         fault(
             Cause::WireGuard,
@@ -48,7 +48,7 @@ pub(super) async fn examine(
     members: &[MemberInfo],
     down: &BTreeSet<NodeId>,
 ) -> Result<Vec<Finding>, Stopped> {
-    let (shown, mut findings) = (wireguard.shown(), Vec::new());
+    let (shown, mut findings) = (wireguard.status(), Vec::new());
     let waits_for = wireguard.waits_for().await?;
     if !waits_for.is_empty() {
         let hosts = in_short(waits_for.iter().map(called));
@@ -108,7 +108,7 @@ fn without_public_host(
 
 /// Explains why the path to a host is relayed or missing. The flag is true for a fault.
 fn reason(
-    shown: &Shown,
+    shown: &LinkStatus,
     (way, other): (Way, &Announcement),
     (state, answers): (MemberState, bool),
     members: &[MemberInfo],
@@ -132,7 +132,7 @@ fn reason(
             format!(
                 "traffic is relayed through {} because {}",
                 host(relay),
-                no_direct_way(shown, other)
+                why_no_direct_path(shown, other)
             ),
         ),
         Way::None if other.is_public && !shown.reaches_public => {
@@ -155,7 +155,7 @@ fn reason(
     })
 }
 
-fn no_direct_way(shown: &Shown, other: &Announcement) -> String {
+fn why_no_direct_path(shown: &LinkStatus, other: &Announcement) -> String {
     let help = format!(
         "For a direct connection, configure one router to forward UDP port {DEFAULT_PORT}, and set `wireguard_port = \
          {DEFAULT_PORT}` and `wireguard_endpoint` on the host behind that router"
@@ -183,12 +183,12 @@ fn no_direct_way(shown: &Shown, other: &Announcement) -> String {
 }
 
 /// Findings about WireGuard traffic that this host's own firewalls block.
-pub(super) async fn of_firewall(
+pub(super) async fn firewall_findings(
     wireguard: &WireGuard,
     members: &[MemberInfo],
     freshness: Freshness,
 ) -> Vec<Finding> {
-    let shown = wireguard.shown();
+    let shown = wireguard.status();
     let own = shown.own.clone();
     if own.stage == Stage::Off || shown.obstacle.is_some() {
         return Vec::new();

@@ -15,7 +15,7 @@ use crate::rpc::{self, Reply};
 
 const TOPIC: &str = "usage";
 /// Maximum number of nodes queried concurrently.
-const AT_ONCE: usize = 64;
+const MAX_CONCURRENT_NODES: usize = 64;
 
 /// The cluster-wide usage of a set of allocation spaces.
 #[derive(Clone, Debug, Default)]
@@ -53,19 +53,19 @@ impl Ipam {
         let mut census = Census { silent, ..Census::default() };
         for ids in ids.chunks(MAX_ASKED) {
             let known = self.of_rings(ids.to_vec(), Ring::usage).await?;
-            let answers = collect_reports(&self.db, &alive, ids).await;
+            let responses = collect_reports(&self.db, &alive, ids).await;
             alive.retain(|node| {
-                let answered = answers.contains_key(node);
+                let answered = responses.contains_key(node);
                 if !answered {
                     census.silent.push(*node);
                 }
                 answered
             });
-            for (place, (id, known)) in ids.iter().zip(known).enumerate() {
+            for (index, (id, known)) in ids.iter().zip(known).enumerate() {
                 let Some(known) = known else { continue };
-                let report = |of: &Vec<Option<Report>>| of.get(place).copied().flatten();
+                let report = |of: &Vec<Option<Report>>| of.get(index).copied().flatten();
                 let reports =
-                    answers.iter().filter_map(|(node, of)| Some((*node, report(of)?))).collect();
+                    responses.iter().filter_map(|(node, of)| Some((*node, report(of)?))).collect();
                 census.spaces.insert(*id, Totals::new(&known, &reports));
             }
         }
@@ -77,9 +77,9 @@ impl Ipam {
     pub(crate) async fn of_rings<T: Send + 'static>(
         &self,
         ids: Vec<SpaceId>,
-        say: impl Fn(&Ring) -> T + Send + 'static,
+        read: impl Fn(&Ring) -> T + Send + 'static,
     ) -> Result<Vec<Option<T>>, Stopped> {
-        self.ask(move |task| ids.iter().map(|id| task.allocator.ring(*id).map(&say)).collect())
+        self.ask(move |task| ids.iter().map(|id| task.allocator.ring(*id).map(&read)).collect())
             .await
     }
 }
@@ -92,6 +92,6 @@ async fn collect_reports(
 ) -> BTreeMap<NodeId, Vec<Option<Report>>> {
     let question = usage::question(ids);
     let ask = async |node| usage::answered(&db.ask(node, TOPIC, question.clone()).await.ok()?).ok();
-    let answers = rpc::ask_all(nodes.iter().copied(), AT_ONCE, ask).await;
-    answers.into_iter().filter_map(|(node, reports)| Some((node, reports?))).collect()
+    let responses = rpc::ask_all(nodes.iter().copied(), MAX_CONCURRENT_NODES, ask).await;
+    responses.into_iter().filter_map(|(node, reports)| Some((node, reports?))).collect()
 }

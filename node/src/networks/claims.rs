@@ -93,7 +93,7 @@ impl Unique for Claim {
         }
     }
 
-    fn keeper_key(&self) -> String {
+    fn coordinator_key(&self) -> String {
         self.place().to_text()
     }
 

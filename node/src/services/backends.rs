@@ -24,9 +24,9 @@ use crate::{
 
 pub(super) const TOPIC: &str = "backends";
 /// Maximum number of nodes tried in sequence for one network.
-const MAX_ASKED: usize = 3;
+const MAX_ATTEMPTS: usize = 3;
 /// Maximum number of networks queried concurrently.
-const AT_ONCE: usize = 16;
+const MAX_CONCURRENT_NETWORKS: usize = 16;
 
 /// The backends on one network.
 #[derive(Clone, Debug, Default)]
@@ -34,7 +34,7 @@ struct NetworkBackends {
     /// The backends, keyed by service name.
     services: BTreeMap<Name, Vec<Serving>>,
     /// False if the list was truncated to fit in a response.
-    whole: bool,
+    is_complete: bool,
 }
 
 /// The backends of all services, by network, as far as they are known.
@@ -43,16 +43,16 @@ pub(crate) struct Backends(BTreeMap<NetworkId, NetworkBackends>);
 
 impl Backends {
     /// Reads the backends from the local rows, for one network or for all replicated networks.
-    async fn here(
+    async fn from_local_rows(
         db: &NetDb,
         tables: &Tables,
         only: Option<NetworkId>,
     ) -> Result<Self, BackendsError> {
-        let mut standing = Self::default();
-        for (network, all) in held(db, tables, only).await? {
-            standing.put(network, true, all);
+        let mut found = Self::default();
+        for (network, all) in local_backends(db, tables, only).await? {
+            found.put(network, true, all);
         }
-        Ok(standing)
+        Ok(found)
     }
 
     /// Returns the backends of a service, or `None` if no node reported them.
@@ -67,13 +67,13 @@ impl Backends {
 
     /// Counts a service's backends. Returns `None` if the list is unknown or truncated.
     pub(crate) fn tally(&self, network: NetworkId, service: &Name) -> Option<Tally> {
-        let whole = self.0.get(&network).is_some_and(|known| known.whole);
-        self.of(network, service).filter(|_| whole).map(backends::tally)
+        let is_complete = self.0.get(&network).is_some_and(|known| known.is_complete);
+        self.of(network, service).filter(|_| is_complete).map(backends::tally)
     }
 
-    fn put(&mut self, network: NetworkId, whole: bool, all: Vec<Serving>) {
+    fn put(&mut self, network: NetworkId, is_complete: bool, all: Vec<Serving>) {
         let known = self.0.entry(network).or_default();
-        known.whole = whole;
+        known.is_complete = is_complete;
         for serving in all {
             known.services.entry(serving.backend.service.clone()).or_default().push(serving);
         }
@@ -92,55 +92,60 @@ pub(crate) enum BackendsError {
 /// Serves backend requests from other nodes until the node stops.
 pub(super) async fn serve(db: NetDb, tables: Tables, requests: Requests) {
     let handle = async |_, (network, service): (NetworkId, Option<Name>)| {
-        let known = held(&db, &tables, Some(network)).await?;
-        let told = known.into_values().next().map(|mut all| {
+        let known = local_backends(&db, &tables, Some(network)).await?;
+        let response = known.into_values().next().map(|mut all| {
             all.retain(|one| service.as_ref().is_none_or(|s| one.backend.service == *s));
             backends::answer(&all)
         });
         // An empty response makes the requester try the next node.
-        Ok(Reply::Now(told.unwrap_or_default()))
+        Ok(Reply::Now(response.unwrap_or_default()))
     };
     rpc::serve(requests, |body| backends::asked(body).ok(), handle).await;
 }
 
 impl Services {
     /// Counts the services on this host's networks that have no ready backend.
-    pub(crate) async fn unserved(&self) -> Result<usize, BackendsError> {
-        let standing = Backends::here(&self.db, self.networks.tables(), None).await?;
-        let tally = |record: &ServiceRecord| standing.tally(record.network, &record.name);
+    pub(crate) async fn count_unavailable(&self) -> Result<usize, BackendsError> {
+        let found = Backends::from_local_rows(&self.db, self.networks.tables(), None).await?;
+        let tally = |record: &ServiceRecord| found.tally(record.network, &record.name);
         let all = self.all();
         let tallies = all.iter().filter_map(|(_, listed)| tally(&listed.record));
         Ok(tallies.filter(|tally| tally.ready == 0).count())
     }
 
     /// Returns the backends of one service or of all services, querying other nodes where necessary.
-    pub(crate) async fn standing(
+    pub(crate) async fn backends(
         &self,
         only: Option<(NetworkId, &Name)>,
     ) -> Result<Backends, BackendsError> {
-        let mut standing =
-            Backends::here(&self.db, self.networks.tables(), only.map(|(network, _)| network))
-                .await?;
+        let mut found = Backends::from_local_rows(
+            &self.db,
+            self.networks.tables(),
+            only.map(|(network, _)| network),
+        )
+        .await?;
         let all = self.all();
         let networks: BTreeSet<NetworkId> = match only {
             Some((network, _)) => [network].into(),
             None => all.iter().map(|(_, listed)| listed.record.network).collect(),
         };
-        let elsewhere = networks.into_iter().filter(|network| !standing.0.contains_key(network));
+        let elsewhere = networks.into_iter().filter(|network| !found.0.contains_key(network));
         let service = only.map(|(_, service)| service);
-        let answers =
-            rpc::ask_all(elsewhere, AT_ONCE, |network| ask(&self.db, network, service)).await;
+        let answers = rpc::ask_all(elsewhere, MAX_CONCURRENT_NETWORKS, |network| {
+            ask(&self.db, network, service)
+        })
+        .await;
         for (network, answer) in answers {
-            if let Some((whole, all)) = answer? {
-                standing.put(network, whole, all);
+            if let Some((is_complete, all)) = answer? {
+                found.put(network, is_complete, all);
             }
         }
-        Ok(standing)
+        Ok(found)
     }
 }
 
 /// Extracts the backends from the local rows of one network, or of all synchronised networks.
-async fn held(
+async fn local_backends(
     db: &NetDb,
     tables: &Tables,
     only: Option<NetworkId>,
@@ -165,18 +170,18 @@ async fn ask(
     network: NetworkId,
     service: Option<&Name>,
 ) -> Result<Option<(bool, Vec<Serving>)>, BackendsError> {
-    let nodes = attached(db, network).await?;
-    for node in nodes.iter().take(MAX_ASKED) {
+    let nodes = attached_nodes(db, network).await?;
+    for node in nodes.iter().take(MAX_ATTEMPTS) {
         let answer = db.ask(*node, TOPIC, backends::question(network, service)).await;
-        if let Ok(Ok(told)) = answer.map(|bytes| backends::answered(&bytes)) {
-            return Ok(Some(told));
+        if let Ok(Ok(response)) = answer.map(|bytes| backends::answered(&bytes)) {
+            return Ok(Some(response));
         }
     }
     Ok(nodes.is_empty().then(|| (true, Vec::new())))
 }
 
 /// The other live nodes in the scope of a network.
-async fn attached(db: &NetDb, network: NetworkId) -> Result<Vec<NodeId>, BackendsError> {
+async fn attached_nodes(db: &NetDb, network: NetworkId) -> Result<Vec<NodeId>, BackendsError> {
     let key = network.to_string();
     let filter = Filter {
         network: Some(Name::new(CLUSTER_NETWORK)?),

@@ -22,7 +22,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{
     Services, holder,
-    vips::{Taken, VipError},
+    vips::{Reservations, VipError},
 };
 use crate::{
     kernel::has_v6,
@@ -32,13 +32,13 @@ use crate::{
 };
 
 /// How long to wait for a row that another node has just written.
-const HEARING: Duration = Duration::from_secs(5);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of attempts at an update that conflicts with another host's update.
 const MAX_TRIES: u32 = 5;
 
 /// A request to create a service.
 #[derive(Clone, Debug)]
-pub(crate) struct Wanted {
+pub(crate) struct NewService {
     pub(crate) name: Name,
     /// The network's name, ID or ID prefix.
     pub(crate) network: String,
@@ -97,7 +97,7 @@ pub(crate) enum ChangeError {
         "port {port} would forward to service {by} on {hosts}, where an older netnode release cannot distinguish two \
          services with the same port number; upgrade netnode, or publish a different port"
     )]
-    Misled { port: PublishedPort, by: Name, hosts: String },
+    Misrouted { port: PublishedPort, by: Name, hosts: String },
     /// Hosts of an earlier release would open only the first port of a range.
     #[error(
         "cannot publish {port}: the netnode release on {hosts} does not support port ranges; upgrade it first"
@@ -170,7 +170,10 @@ pub(crate) enum RemoveError {
 
 impl Services {
     /// Claims the name, allocates the virtual IPs and writes the service's row.
-    pub(crate) async fn create(&self, wanted: Wanted) -> Result<(ServiceId, Listed), ChangeError> {
+    pub(crate) async fn create(
+        &self,
+        wanted: NewService,
+    ) -> Result<(ServiceId, Listed), ChangeError> {
         let (network, listed) = self.networks.find(&wanted.network)?;
         if listed.scope == Scope::Local {
             return Err(ChangeError::Local(listed.record.name));
@@ -181,8 +184,8 @@ impl Services {
         let mut id = [0; 16];
         getrandom::fill(&mut id)?;
         let id = ServiceId(id);
-        let shown = || holder(&self.shown.borrow(), &wanted.name);
-        let holder = ServiceId(self.names.claim_name(&wanted.name, id.0, shown).await?);
+        let snapshot = || holder(&self.snapshot.borrow(), &wanted.name);
+        let holder = ServiceId(self.names.claim_name(&wanted.name, id.0, snapshot).await?);
         if holder != id {
             return Err(ChangeError::Exists { name: wanted.name, id: holder });
         }
@@ -213,22 +216,22 @@ impl Services {
         text: &str,
         change: ServiceUpdate,
     ) -> Result<(ServiceId, Listed), ChangeError> {
-        let _changing = self.changing.lock().await;
+        let _guard = self.update_lock.lock().await;
         let (id, _) = self.find(text)?;
         let mut tries = 0;
         loop {
             let mut turn = self.turns.take(id.0).await?;
-            let updated = self.update_in(&mut turn, id, text, change.clone()).await;
+            let updated = self.update_in_turn(&mut turn, id, text, change.clone()).await;
             self.turns.end(turn).await;
             tries += 1;
-            if tries < MAX_TRIES && matches!(updated, Err(ChangeError::Turn(TurnError::Over))) {
+            if tries < MAX_TRIES && matches!(updated, Err(ChangeError::Turn(TurnError::Expired))) {
                 continue;
             }
             return updated;
         }
     }
 
-    async fn update_in(
+    async fn update_in_turn(
         &self,
         turn: &mut Turn,
         id: ServiceId,
@@ -237,7 +240,7 @@ impl Services {
     ) -> Result<(ServiceId, Listed), ChangeError> {
         let before = self.latest(id, text, turn.last).await?;
         let named = change.vips.clone();
-        let record = changed(before.record.clone(), change)?;
+        let record = apply_update(before.record.clone(), change)?;
         let network = self.networks.catalog().get(record.network).cloned();
         let network = network.ok_or_else(|| ChangeError::NoNetwork(record.name.clone()))?;
         self.write((id, Some((&before, turn))), record, &named, &network.record).await
@@ -250,7 +253,7 @@ impl Services {
         id: ServiceId,
         lost: IpAddr,
     ) -> Result<Option<Listed>, ChangeError> {
-        let _changing = self.changing.lock().await;
+        let _guard = self.update_lock.lock().await;
         let mut turn = self.turns.take(id.0).await?;
         let replaced = async {
             let before = self.latest(id, &id.to_string(), turn.last).await?;
@@ -276,9 +279,10 @@ impl Services {
         text: &str,
         last: Stamp,
     ) -> Result<Listed, FindOrStopped> {
-        let (mut shown, deadline) = (self.shown.clone(), Instant::now() + HEARING);
+        let (mut snapshot, deadline) =
+            (self.snapshot.clone(), Instant::now() + PROPAGATION_TIMEOUT);
         loop {
-            let listed = shown.borrow_and_update().get(id).cloned();
+            let listed = snapshot.borrow_and_update().get(id).cloned();
             let row = self.table.get_one(id.0).await?;
             let Some((row, listed)) = row.zip(listed) else {
                 return Err(FindError::Unknown { kind: "service", text: text.to_owned() }.into());
@@ -288,7 +292,7 @@ impl Services {
                 return Ok(listed);
             }
             // After the deadline, assume that the write was lost with its writer.
-            if timeout_at(deadline, shown.changed()).await.is_err() {
+            if timeout_at(deadline, snapshot.changed()).await.is_err() {
                 return Ok(listed);
             }
         }
@@ -302,46 +306,46 @@ impl Services {
         named: &[IpAddr],
         network: &NetworkRecord,
     ) -> Result<(ServiceId, Listed), ChangeError> {
-        let (mut taken, (before, turn)) = (Taken::default(), before.unzip());
+        let (mut taken, (before, turn)) = (Reservations::default(), before.unzip());
         let on = (record.network, network);
         let written = async {
             let known = record.vips.clone();
             record.vips = match record.mode {
                 ServiceMode::Vip => {
                     // Report conflicts before allocating an address.
-                    self.refuse_taken(id, before, &record)?;
-                    self.take_vips(on, named, &known, &mut taken).await?
+                    self.reject_conflicts(id, before, &record)?;
+                    self.allocate_vips(on, named, &known, &mut taken).await?
                 }
                 ServiceMode::DnsRr => named.to_vec(),
             };
             record.check()?;
             record.check_ranges()?;
-            self.refuse_taken(id, before, &record)?;
+            self.reject_conflicts(id, before, &record)?;
             let known = before.map(|before| &*before.record.ports).unwrap_or_default();
-            self.refuse_new_ranges(known, &record).await?;
+            self.reject_unsupported_ranges(known, &record).await?;
             if record.ports.iter().any(|port| port.mode == PublishMode::Ingress) {
-                self.refuse_misled(id, known, &record).await?;
+                self.reject_misrouted_port(id, known, &record).await?;
                 self.ensure_ingress().await?;
             }
             match turn {
                 None => drop(self.table.create(id.0, records::encode(&record)).await?),
                 Some(turn) => {
                     self.turns.check(turn).await?;
-                    turn.wrote(self.table.update(id.0, records::encode(&record)).await)?;
+                    turn.record_write(self.table.update(id.0, records::encode(&record)).await)?;
                 }
             }
             // Wait for this write, or for a later write from another node.
             let is_new = |there: &Listed| {
                 there.record == record || before.is_none_or(|before| there.record != before.record)
             };
-            until_shown(&self.shown, |all| all.get(id).is_some_and(is_new)).await;
+            until_shown(&self.snapshot, |all| all.get(id).is_some_and(is_new)).await;
             Ok::<(), ChangeError>(())
         };
         if let Err(error) = written.await {
             self.release(taken).await?;
             return Err(error);
         }
-        self.settle(id, &record.vips, taken).await?;
+        self.release_when_visible(id, &record.vips, taken).await?;
         let conflicts = self.all().get(id).map(|listed| listed.conflicts.clone());
         Ok((id, Listed { record, conflicts: conflicts.unwrap_or_default() }))
     }
@@ -358,14 +362,14 @@ impl Services {
         let mut catalog = self.networks.watch();
         let there = catalog.wait_for(|catalog| mesh::network(catalog).is_some());
         let exists = matches!(error, CreateError::Exists { .. });
-        if exists && matches!(timeout(HEARING, there).await, Ok(Ok(_))) {
+        if exists && matches!(timeout(PROPAGATION_TIMEOUT, there).await, Ok(Ok(_))) {
             return Ok(());
         }
         Err(ChangeError::Ingress(Box::new(error)))
     }
 
     /// Rejects a record that introduces a new conflict. Existing conflicts are tolerated.
-    fn refuse_taken(
+    fn reject_conflicts(
         &self,
         id: ServiceId,
         before: Option<&Listed>,
@@ -387,18 +391,18 @@ impl Services {
 
     /// Removes a service. Its endpoints stay attached, and its addresses are quarantined.
     pub(crate) async fn remove(&self, text: &str) -> Result<ServiceId, RemoveError> {
-        let _changing = self.changing.lock().await;
+        let _guard = self.update_lock.lock().await;
         let (id, listed) = self.find(text)?;
         // Lock the row, because an update in progress would otherwise recreate it.
         let mut turn = self.turns.take(id.0).await?;
         let removed = async {
             self.latest(id, text, turn.last).await?;
-            Ok::<(), RemoveError>(turn.wrote(self.table.delete(id.0).await)?)
+            Ok::<(), RemoveError>(turn.record_write(self.table.delete(id.0).await)?)
         };
         let removed = removed.await;
         self.turns.end(turn).await;
         removed?;
-        until_shown(&self.shown, |all| all.get(id).is_none()).await;
+        until_shown(&self.snapshot, |all| all.get(id).is_none()).await;
         self.names.forget_name(&listed.record.name, id.0).await?;
         Ok(id)
     }
@@ -410,7 +414,10 @@ impl Services {
 }
 
 /// Applies an update to a record, leaving the virtual IPs unchanged.
-fn changed(mut record: ServiceRecord, change: ServiceUpdate) -> Result<ServiceRecord, ChangeError> {
+fn apply_update(
+    mut record: ServiceRecord,
+    change: ServiceUpdate,
+) -> Result<ServiceRecord, ChangeError> {
     for (target, protocol) in change.unpublish {
         let before = record.ports.len();
         record.ports.retain(|port| (port.target, port.protocol) != (target, protocol));
@@ -470,20 +477,20 @@ mod tests {
             unlabel: vec!["a".into()],
             ..ServiceUpdate::default()
         };
-        let record = changed(service(), change).unwrap();
+        let record = apply_update(service(), change).unwrap();
         assert_eq!(record.ports, [port(8443, 443), port(80, 80)]);
         assert_eq!(record.labels.keys().collect::<Vec<_>>(), ["b", "c"]);
         assert_eq!((record.mode, record.vips.len()), (ServiceMode::Vip, 1));
         let rr = ServiceUpdate { mode: Some(ServiceMode::DnsRr), ..ServiceUpdate::default() };
-        assert_eq!(changed(service(), rr).unwrap().mode, ServiceMode::DnsRr);
+        assert_eq!(apply_update(service(), rr).unwrap().mode, ServiceMode::DnsRr);
     }
 
     #[test]
     fn what_is_not_published_can_not_be_taken_back() {
         let change =
             ServiceUpdate { unpublish: vec![(80, Protocol::Udp)], ..ServiceUpdate::default() };
-        let told = changed(service(), change).unwrap_err().to_string();
-        assert_eq!(told, "the service has no published port with target port 80/udp");
+        let message = apply_update(service(), change).unwrap_err().to_string();
+        assert_eq!(message, "the service has no published port with target port 80/udp");
     }
 
     #[test]
@@ -494,7 +501,7 @@ mod tests {
                 unpublish: vec![(target, Protocol::Tcp)],
                 ..ServiceUpdate::default()
             };
-            changed(ServiceRecord { ports: ports.clone(), ..service() }, change)
+            apply_update(ServiceRecord { ports: ports.clone(), ..service() }, change)
         };
         assert_eq!(without(9000).unwrap().ports, []);
         assert!(without(9009).unwrap_err().to_string().ends_with("its first port, 9000/tcp"));

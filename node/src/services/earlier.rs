@@ -15,14 +15,14 @@ use super::{ChangeError, Services};
 use crate::members::{called, in_short, unnamed};
 
 /// How long to wait for a host that has just joined the mesh to advertise its capabilities.
-const HEARING: Duration = Duration::from_secs(2);
-const AGAIN: Duration = Duration::from_millis(100);
+const ADVERTISEMENT_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The first protocol version whose releases support port ranges.
 const RANGES_SINCE: u8 = 4;
 
 impl Services {
     /// Rejects a new port range while any running host would open only its first port.
-    pub(super) async fn refuse_new_ranges(
+    pub(super) async fn reject_unsupported_ranges(
         &self,
         before: &[PublishedPort],
         record: &ServiceRecord,
@@ -31,10 +31,10 @@ impl Services {
         let Some(port) = ranges.find(|port| !before.contains(port)) else { return Ok(()) };
         let began = Instant::now();
         while let Some(hosts) = self.hosts_without_ranges().await? {
-            if began.elapsed() > HEARING {
+            if began.elapsed() > ADVERTISEMENT_TIMEOUT {
                 return Err(ChangeError::NoRanges { port: *port, hosts });
             }
-            sleep(AGAIN).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -56,7 +56,7 @@ impl Services {
 
     /// Rejects a new port whose number another service publishes on different addresses, while any host would
     /// forward it to that service.
-    pub(super) async fn refuse_misled(
+    pub(super) async fn reject_misrouted_port(
         &self,
         id: ServiceId,
         before: &[PublishedPort],
@@ -72,10 +72,10 @@ impl Services {
             if earlier.is_empty() {
                 return Ok(());
             }
-            if began.elapsed() > HEARING {
+            if began.elapsed() > ADVERTISEMENT_TIMEOUT {
                 break earlier;
             }
-            sleep(AGAIN).await;
+            sleep(POLL_INTERVAL).await;
         };
         let members = self.db.members().await?;
         let name = |node: NodeId| {
@@ -84,7 +84,7 @@ impl Services {
         };
         let hosts = in_short(earlier.into_iter().map(name));
         let by = all.get(with).map_or_else(|| record.name.clone(), |l| l.record.name.clone());
-        Err(ChangeError::Misled { port, by, hosts })
+        Err(ChangeError::Misrouted { port, by, hosts })
     }
 
     async fn earlier_hosts(&self) -> Result<Vec<NodeId>, ChangeError> {

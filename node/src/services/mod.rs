@@ -25,15 +25,15 @@ use netnode_plan::{
 use tokio::sync::{Mutex, watch};
 
 pub(crate) use backends::{Backends, BackendsError};
-pub(crate) use change::{ChangeError, RemoveError, ServiceUpdate, Wanted};
+pub(crate) use change::{ChangeError, NewService, RemoveError, ServiceUpdate};
 pub(crate) use vips::VipError;
 
 use crate::{name_claims::NameClaims, networks::Networks, row_turns::RowTurns, scopes::Scopes};
 
 /// The request topic for claiming service names.
-const NAMES: &str = "service-names";
+const NAMES_TOPIC: &str = "service-names";
 /// The request topic for locking a service's row.
-const TURNS: &str = "service-turns";
+const TURNS_TOPIC: &str = "service-turns";
 
 /// An error from [`Services::start`].
 #[derive(Debug, thiserror::Error)]
@@ -55,9 +55,9 @@ pub(crate) struct Services {
     names: NameClaims,
     turns: RowTurns,
     scopes: Scopes,
-    shown: watch::Receiver<Arc<All>>,
+    snapshot: watch::Receiver<Arc<All>>,
     /// Serialises this host's read-modify-write operations on service rows.
-    changing: Arc<Mutex<()>>,
+    update_lock: Arc<Mutex<()>>,
 }
 
 impl Services {
@@ -69,23 +69,32 @@ impl Services {
     ) -> Result<Self, StartError> {
         let network = db.network(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
         let table = network.table(SERVICES, Lifetime::Cluster)?;
-        let shown = networks.tables().services.clone();
-        let names = NameClaims::serve(db, NAMES, shown.clone(), holder).await?;
-        let turns = RowTurns::serve(db, TURNS).await?;
+        let snapshot = networks.tables().services.clone();
+        let names = NameClaims::serve(db, NAMES_TOPIC, snapshot.clone(), holder).await?;
+        let turns = RowTurns::serve(db, TURNS_TOPIC).await?;
         let requests = db.serve(backends::TOPIC).await?;
         tokio::spawn(backends::serve(db.clone(), networks.tables().clone(), requests));
         let (db, networks, scopes) = (db.clone(), networks.clone(), scopes.clone());
-        Ok(Self { db, table, networks, names, turns, scopes, shown, changing: Arc::default() })
+        Ok(Self {
+            db,
+            table,
+            networks,
+            names,
+            turns,
+            scopes,
+            snapshot,
+            update_lock: Arc::default(),
+        })
     }
 
     /// All services, as this node sees them now.
     pub(crate) fn all(&self) -> Arc<All> {
-        self.shown.borrow().clone()
+        self.snapshot.borrow().clone()
     }
 
     /// Subscribes to the snapshot of all services.
     pub(crate) fn watch(&self) -> watch::Receiver<Arc<All>> {
-        self.shown.clone()
+        self.snapshot.clone()
     }
 
     /// Finds a service by name, ID or ID prefix.

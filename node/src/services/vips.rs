@@ -18,7 +18,7 @@ use super::Services;
 use crate::{ipam::TakeError, members, networks::What, scopes::VisitError};
 
 /// How long to wait for a written row to appear in the snapshot.
-const PATIENCE: Duration = Duration::from_secs(5);
+const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An error from allocating a virtual IP.
 #[derive(Debug, thiserror::Error)]
@@ -32,8 +32,8 @@ pub(crate) enum VipError {
     #[error("cannot allocate a virtual IP from {of}: {why}")]
     NoAddress { of: Box<What>, why: Box<TakeError> },
     /// A requested address is in use.
-    #[error("{told}")]
-    InUse { told: String, of: Box<What>, why: Box<TakeError> },
+    #[error("{message}")]
+    InUse { message: String, of: Box<What>, why: Box<TakeError> },
     #[error(transparent)]
     Visit(#[from] VisitError),
     #[error(transparent)]
@@ -42,7 +42,7 @@ pub(crate) enum VipError {
 
 /// Addresses that are reserved for a service until its row lists them.
 #[derive(Debug, Default)]
-pub(super) struct Taken(Vec<(SpaceId, u128)>);
+pub(super) struct Reservations(Vec<(SpaceId, u128)>);
 
 impl Services {
     /// Returns the virtual IPs that conflict with an older service.
@@ -58,42 +58,44 @@ impl Services {
 
     /// Chooses an address for each IP version of the network: from `named` if possible, then from `before`,
     /// and otherwise any free address.
-    pub(super) async fn take_vips(
+    pub(super) async fn allocate_vips(
         &self,
         (network, record): (NetworkId, &NetworkRecord),
         named: &[IpAddr],
         before: &[IpAddr],
-        taken: &mut Taken,
+        taken: &mut Reservations,
     ) -> Result<Vec<IpAddr>, VipError> {
         let outside = |a: &&IpAddr| !record.subnets.iter().any(|s| s.prefix.contains(*a));
         if let Some(address) = named.iter().find(outside) {
             return Err(VipError::Outside(*address));
         }
-        let (mut vips, mut wishes) = (Vec::new(), Vec::new());
+        let (mut vips, mut requests) = (Vec::new(), Vec::new());
         for v6 in [false, true] {
             let mut of_family = named.iter().filter(|address| address.is_ipv6() == v6);
-            let wish = of_family.next().copied();
-            if let (Some(one), Some(other)) = (wish, of_family.next()) {
+            let requested = of_family.next().copied();
+            if let (Some(one), Some(other)) = (requested, of_family.next()) {
                 return Err(VipError::Two(one, *other));
             }
             let kept = before.iter().find(|address| address.is_ipv6() == v6).copied();
-            match kept.filter(|kept| wish.is_none_or(|wish| wish == *kept)) {
+            match kept.filter(|kept| requested.is_none_or(|requested| requested == *kept)) {
                 Some(kept) => vips.push(kept),
-                None => wishes.push((v6, wish)),
+                None => requests.push((v6, requested)),
             }
         }
-        wishes.retain(|(v6, _)| record.subnets.iter().any(|s| s.prefix.addr().is_ipv6() == *v6));
-        if !wishes.is_empty() {
+        requests.retain(|(v6, _)| record.subnets.iter().any(|s| s.prefix.addr().is_ipv6() == *v6));
+        if !requests.is_empty() {
             let take = async {
-                for (v6, wish) in wishes {
-                    let given = self.take_of_family((network, record), v6, wish, taken).await;
-                    if let (Some(address), Err(VipError::NoAddress { of, why })) = (wish, &given)
-                        && let Some(told) = self.who_has(network, address, why).await?
+                for (v6, requested) in requests {
+                    let allocated =
+                        self.allocate_in_family((network, record), v6, requested, taken).await;
+                    if let (Some(address), Err(VipError::NoAddress { of, why })) =
+                        (requested, &allocated)
+                        && let Some(message) = self.who_has(network, address, why).await?
                     {
                         let (of, why) = (of.clone(), why.clone());
-                        return Err(VipError::InUse { told, of, why });
+                        return Err(VipError::InUse { message, of, why });
                     }
-                    vips.extend(given?);
+                    vips.extend(allocated?);
                 }
                 Ok::<(), VipError>(())
             };
@@ -105,31 +107,34 @@ impl Services {
     }
 
     /// Allocates from the first subnet with a free address. Returns `None` if no subnet has this IP version.
-    async fn take_of_family(
+    async fn allocate_in_family(
         &self,
         (network, record): (NetworkId, &NetworkRecord),
         v6: bool,
-        wish: Option<IpAddr>,
-        taken: &mut Taken,
+        requested: Option<IpAddr>,
+        taken: &mut Reservations,
     ) -> Result<Option<IpAddr>, VipError> {
         // A subnet whose free addresses are on a restarting host is tried last.
         let (mut ready, mut waiting) = (Vec::new(), Vec::new());
-        for (place, subnet) in (0..).zip(&record.subnets) {
+        for (index, subnet) in (0..).zip(&record.subnets) {
             let prefix = subnet.prefix;
-            if prefix.addr().is_ipv6() != v6 || wish.is_some_and(|wish| !prefix.contains(&wish)) {
+            if prefix.addr().is_ipv6() != v6
+                || requested.is_some_and(|requested| !prefix.contains(&requested))
+            {
                 continue;
             }
-            let space = SpaceId::Subnet(network, place);
-            let wish =
-                wish.and_then(|wish| number_in(&prefix, wish)).map_or(Wish::Any, Wish::Exact);
-            let waits = self.networks.ipam().awaits_holder(space, wish).await?;
-            if waits { &mut waiting } else { &mut ready }.push((space, prefix, wish));
+            let space = SpaceId::Subnet(network, index);
+            let requested = requested
+                .and_then(|requested| number_in(&prefix, requested))
+                .map_or(Wish::Any, Wish::Exact);
+            let waits = self.networks.ipam().awaits_holder(space, requested).await?;
+            if waits { &mut waiting } else { &mut ready }.push((space, prefix, requested));
         }
         let mut refused = None;
-        for (space, prefix, wish) in ready.into_iter().chain(waiting) {
+        for (space, prefix, requested) in ready.into_iter().chain(waiting) {
             let name = record.name.clone();
-            let given = self.networks.ipam().take(space, wish);
-            match given.await {
+            let allocated = self.networks.ipam().take(space, requested);
+            match allocated.await {
                 Ok(number) => {
                     taken.0.push((space, number));
                     if let Some(address) = address_in(&prefix, number) {
@@ -179,7 +184,7 @@ impl Services {
     }
 
     /// Releases the reservations, after the row has been written or the operation has failed.
-    pub(super) async fn release(&self, taken: Taken) -> Result<(), Stopped> {
+    pub(super) async fn release(&self, taken: Reservations) -> Result<(), Stopped> {
         for (space, number) in taken.0 {
             self.networks.ipam().release(space, number).await?;
         }
@@ -188,15 +193,15 @@ impl Services {
 
     /// Releases the reservations once the written row is in the snapshot. On timeout, the addresses stay
     /// reserved until the next start.
-    pub(super) async fn settle(
+    pub(super) async fn release_when_visible(
         &self,
         id: ServiceId,
         vips: &[IpAddr],
-        taken: Taken,
+        taken: Reservations,
     ) -> Result<(), Stopped> {
-        let mut shown = self.shown.clone();
-        let is_shown = shown.wait_for(|all| all.get(id).is_some_and(|l| l.record.vips == vips));
-        match timeout(PATIENCE, is_shown).await {
+        let mut snapshot = self.snapshot.clone();
+        let is_shown = snapshot.wait_for(|all| all.get(id).is_some_and(|l| l.record.vips == vips));
+        match timeout(VISIBILITY_TIMEOUT, is_shown).await {
             Ok(Ok(_)) => {}
             Ok(Err(_)) => return Err(Stopped),
             Err(_) => return Ok(()),

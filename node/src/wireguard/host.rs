@@ -15,14 +15,14 @@ use netnode_plan::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::store::Outside;
+use super::store::UnderlayInfo;
 use crate::{
     kernel::{Freshness, WireGuardLink, host_nets, test_firewalls, uplinks},
     settings::{Settings, Switch},
 };
 
 /// Addresses reserved for documentation. Packets to them would take the default routes.
-const FAR: [IpAddr; 2] = [
+const DEFAULT_ROUTE_TARGETS: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
 ];
@@ -142,8 +142,8 @@ impl Host {
 
     /// Derives the uplink from the address in `outside` and the default routes, or from all interfaces if
     /// there is no default route. Blocks the thread.
-    pub(super) fn uplink(&self, outside: Outside) -> Uplink {
-        let seen = uplinks(&FAR).ok();
+    pub(super) fn uplink(&self, outside: UnderlayInfo) -> Uplink {
+        let seen = uplinks(&DEFAULT_ROUTE_TARGETS).ok();
         let routes = seen
             .iter()
             .flat_map(|seen| seen.underlays.values())

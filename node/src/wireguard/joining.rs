@@ -19,11 +19,11 @@ use tokio::{task::spawn_blocking, time::timeout};
 use super::{
     Host, WireGuard,
     publish::unix_secs,
-    store::{Outside, Remembered, Row, Stored},
+    store::{PeerName, Row, StoredState, UnderlayInfo},
 };
 use crate::{
     Failure,
-    contacts::Given,
+    contacts::ResolvedPeer,
     kernel::{Uplinks, uplinks},
     settings::Endpoint,
 };
@@ -33,11 +33,11 @@ const MAX_ROWS: usize = 256;
 /// Maximum number of stored host names.
 const MAX_NAMES: usize = 16;
 /// Timeout for identifying the member behind each join address.
-const PATIENCE: Duration = Duration::from_secs(3);
+const GREETING_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Question {
+enum JoinRequest {
     /// Requests a [`Greeting`].
     Hello,
     /// Submits the joiner's announcement. The response is an error message, or null on success.
@@ -57,50 +57,50 @@ struct Greeting {
 
 /// Serves requests from joining hosts until the node stops.
 pub(super) async fn serve(wireguard: WireGuard, mut joiners: JoinerQuestions) {
-    while let Some(question) = joiners.next().await {
-        let answer = match serde_json::from_slice(question.body()) {
-            Ok(Question::Hello) => serde_json::to_vec(&greeting(&wireguard)),
-            Ok(Question::Announce { row, dialled }) => {
+    while let Some(request) = joiners.next().await {
+        let answer = match serde_json::from_slice(request.body()) {
+            Ok(JoinRequest::Hello) => serde_json::to_vec(&greeting(&wireguard)),
+            Ok(JoinRequest::Announce { row, dialled }) => {
                 wireguard.outside.send_modify(|outside| {
                     outside.address = outside.address.or(Some(dialled));
                     if is_public(dialled) {
-                        outside.note_dialled(&wireguard.shown().own.local);
+                        outside.record_dialled(&wireguard.status().own.local);
                     }
                 });
-                serde_json::to_vec(&announce(&wireguard, &question, &row).await.err())
+                serde_json::to_vec(&announce(&wireguard, &request, &row).await.err())
             }
             Err(error) => Err(error),
         };
-        question.answer(answer.unwrap_or_default());
+        request.answer(answer.unwrap_or_default());
     }
 }
 
 fn greeting(wireguard: &WireGuard) -> Greeting {
-    let known = wireguard.known();
+    let view = wireguard.view();
     let mut hosts: Vec<_> =
-        known.directory.iter().filter(|(node, _)| known.members.contains_key(node)).collect();
+        view.directory.iter().filter(|(node, _)| view.members.contains_key(node)).collect();
     hosts.sort_by_key(|(node, host)| (*node != wireguard.db.id(), !host.is_public, host.since));
-    let rows = hosts.iter().filter_map(|(node, _)| known.directory.row(*node).cloned().map(Row));
+    let rows = hosts.iter().filter_map(|(node, _)| view.directory.row(*node).cloned().map(Row));
     // During a switch, the joiner starts without WireGuard and then follows the cluster.
-    let is_on = wireguard.is_on() && wireguard.shown().own.stage == Stage::On;
+    let is_on = wireguard.is_on() && wireguard.status().own.stage == Stage::On;
     Greeting { node: wireguard.db.id(), rows: is_on.then(|| rows.take(MAX_ROWS).collect()) }
 }
 
 async fn announce(
     wireguard: &WireGuard,
-    question: &JoinerQuestion,
+    request: &JoinerQuestion,
     Row(row): &Row,
 ) -> Result<(), String> {
     let host =
         Announcement::open(wireguard.db.cluster(), row).map_err(|error| error.to_string())?;
-    let known = wireguard.known();
-    let has_them = |(node, other): (NodeId, &Arc<Announcement>)| {
-        node != question.from() && other.addresses() == host.addresses()
+    let view = wireguard.view();
+    let has_same_addresses = |(node, other): (NodeId, &Arc<Announcement>)| {
+        node != request.from() && other.addresses() == host.addresses()
     };
-    if host.node() != question.from() || known.directory.iter().any(has_them) {
+    if host.node() != request.from() || view.directory.iter().any(has_same_addresses) {
         return Err("the key's tunnel addresses are already in use by another host; run `netnode join` again".to_owned());
     }
-    let written = wireguard.table.upsert(question.from().0, row.to_vec()).await;
+    let written = wireguard.table.upsert(request.from().0, row.to_vec()).await;
     written.map(drop).map_err(|error| error.to_string())
 }
 
@@ -108,12 +108,12 @@ async fn announce(
 pub(crate) async fn prepare(
     joiner: &Joiner,
     host: Host,
-    given: &[Given],
-) -> Result<(Vec<SocketAddr>, Option<Stored>), Failure> {
+    given: &[ResolvedPeer],
+) -> Result<(Vec<SocketAddr>, Option<StoredState>), Failure> {
     let mut addresses: Vec<SocketAddr> = given.iter().flat_map(|(_, of)| of).copied().collect();
-    let (place, greeting) = first_greeting(joiner, &addresses).await?;
+    let (index, greeting) = first_greeting(joiner, &addresses).await?;
     // Move the addresses that did not respond to the end.
-    addresses.rotate_left(place);
+    addresses.rotate_left(index);
     let (Some(Greeting { rows: Some(rows), .. }), Some(member)) =
         (greeting, addresses.first().copied())
     else {
@@ -121,9 +121,9 @@ pub(crate) async fn prepare(
     };
     let towards = |seen: Uplinks| seen.underlays.into_values().next().map(|route| route.from);
     let look = move || {
-        let outside = Outside {
+        let outside = UnderlayInfo {
             address: uplinks(&[member.ip()]).ok().and_then(towards),
-            ..Outside::default()
+            ..UnderlayInfo::default()
         };
         host.check().map(|()| (host.uplink(outside), outside, host))
     };
@@ -153,14 +153,14 @@ pub(crate) async fn prepare(
     if !is_free(own.addresses()) {
         own.redraw(is_free);
     }
-    let question = Question::Announce { row: Row(keys.sign(&own).into()), dialled: member.ip() };
-    let refusal: Option<Option<String>> = ask(joiner, member, &question).await?;
+    let request = JoinRequest::Announce { row: Row(keys.sign(&own).into()), dialled: member.ip() };
+    let refusal: Option<Option<String>> = ask(joiner, member, &request).await?;
     if let Some(why) = refusal.unwrap_or_else(|| Some("invalid response".to_owned())) {
         return Err(Failure::new(format!(
             "the host at {member} did not accept this host's WireGuard key: {why}"
         )));
     }
-    let names = join_all(given.iter().map(|given| remember(joiner, given)))
+    let names = join_all(given.iter().map(|given| identify_peer(joiner, given)))
         .await
         .into_iter()
         .flatten()
@@ -168,22 +168,32 @@ pub(crate) async fn prepare(
     let Announcement { stage, serial, since, draw, .. } = own;
     Ok((
         addresses,
-        Some(Stored { stage, serial, since, draw, outside, names, rows, ..Stored::default() }),
+        Some(StoredState {
+            stage,
+            serial,
+            since,
+            draw,
+            outside,
+            names,
+            rows,
+            ..StoredState::default()
+        }),
     ))
 }
 
 impl WireGuard {
     /// Exchanges announcements with members that this host has lost contact with, and uses the specified
     /// addresses as their endpoints. Does nothing in a cluster without WireGuard.
-    pub(crate) async fn rejoin(&self, rejoiner: &Rejoiner, given: &[Given]) {
+    pub(crate) async fn rejoin(&self, rejoiner: &Rejoiner, given: &[ResolvedPeer]) {
         for (text, addresses) in given {
             let Some((host, _)) = Endpoint::split(text) else { continue };
             for address in addresses {
-                let exchanged = timeout(PATIENCE * 2, self.exchange(rejoiner, *address)).await;
+                let exchanged =
+                    timeout(GREETING_TIMEOUT * 2, self.exchange(rejoiner, *address)).await;
                 let Ok(Some(node)) = exchanged else { continue };
                 self.names.send_modify(|names| {
                     names.retain(|old| old.host != host);
-                    names.insert(0, Remembered { host: host.to_owned(), node: Some(node) });
+                    names.insert(0, PeerName { host: host.to_owned(), node: Some(node) });
                     names.truncate(MAX_NAMES);
                 });
                 break;
@@ -193,21 +203,22 @@ impl WireGuard {
 
     /// Exchanges announcements with the member at an address. Returns its ID if it uses WireGuard.
     async fn exchange(&self, rejoiner: &Rejoiner, member: SocketAddr) -> Option<NodeId> {
-        let ask = async |question: Question| {
-            rejoiner.ask(member, &serde_json::to_vec(&question).ok()?).await.ok().flatten()
+        let ask = async |request: JoinRequest| {
+            rejoiner.ask(member, &serde_json::to_vec(&request).ok()?).await.ok().flatten()
         };
-        let Greeting { node, rows } = serde_json::from_slice(&ask(Question::Hello).await?).ok()?;
-        let known = self.known();
+        let Greeting { node, rows } =
+            serde_json::from_slice(&ask(JoinRequest::Hello).await?).ok()?;
+        let view = self.view();
         for Row(row) in rows?.into_iter().take(MAX_ROWS) {
             let Ok(host) = Announcement::open(self.db.cluster(), &row) else { continue };
-            if known.directory.get(host.node()).is_none_or(|old| old.serial < host.serial) {
+            if view.directory.get(host.node()).is_none_or(|old| old.serial < host.serial) {
                 // The write takes effect even if the disk is full. Its owner replaces a row that is out of date.
                 let _ = self.table.upsert(host.node().0, row.to_vec()).await;
             }
         }
-        if let Some(row) = known.own_row.clone() {
+        if let Some(row) = view.own_row.clone() {
             // The member already has this row, unless the member's own state is out of date.
-            let _ = ask(Question::Announce { row: Row(row), dialled: member.ip() }).await;
+            let _ = ask(JoinRequest::Announce { row: Row(row), dialled: member.ip() }).await;
         }
         Some(node)
     }
@@ -220,9 +231,9 @@ async fn first_greeting(
     addresses: &[SocketAddr],
 ) -> Result<(usize, Option<Greeting>), JoinError> {
     let mut attempts = Vec::new();
-    for (place, address) in addresses.iter().enumerate() {
-        match ask(joiner, *address, &Question::Hello).await {
-            Ok(greeting) => return Ok((place, greeting)),
+    for (index, address) in addresses.iter().enumerate() {
+        match ask(joiner, *address, &JoinRequest::Hello).await {
+            Ok(greeting) => return Ok((index, greeting)),
             Err(JoinError::NotAdmitted(Attempts(failed))) => attempts.extend(failed),
             Err(error) => return Err(error),
         }
@@ -234,18 +245,20 @@ async fn first_greeting(
     })
 }
 
-async fn remember(joiner: &Joiner, (text, addresses): &Given) -> Option<Remembered> {
-    let greeting =
-        timeout(PATIENCE, first_greeting(joiner, addresses)).await.ok().and_then(Result::ok);
+async fn identify_peer(joiner: &Joiner, (text, addresses): &ResolvedPeer) -> Option<PeerName> {
+    let greeting = timeout(GREETING_TIMEOUT, first_greeting(joiner, addresses))
+        .await
+        .ok()
+        .and_then(Result::ok);
     let node = greeting.and_then(|(_, greeting)| greeting).map(|greeting| greeting.node);
-    Some(Remembered { host: Endpoint::split(text)?.0.to_owned(), node })
+    Some(PeerName { host: Endpoint::split(text)?.0.to_owned(), node })
 }
 
 async fn ask<T: serde::de::DeserializeOwned>(
     joiner: &Joiner,
     member: SocketAddr,
-    question: &Question,
+    request: &JoinRequest,
 ) -> Result<Option<T>, JoinError> {
-    let answer = joiner.ask(member, &serde_json::to_vec(question).unwrap_or_default()).await?;
+    let answer = joiner.ask(member, &serde_json::to_vec(request).unwrap_or_default()).await?;
     Ok(answer.and_then(|answer| serde_json::from_slice(&answer).ok()))
 }

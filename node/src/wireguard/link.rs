@@ -18,7 +18,7 @@ use crate::kernel::{LinkSetup, SentCounter, WireGuardLink};
 /// Maximum size of a path message in bytes.
 const MAX_MESSAGE: usize = 256;
 /// The socket's receive buffer size in bytes. A relay receives bursts from all hosts simultaneously.
-const QUEUE: usize = 1 << 20;
+const RECEIVE_BUFFER_SIZE: usize = 1 << 20;
 
 /// Netlink sockets, opened on first use.
 #[derive(Default)]
@@ -78,7 +78,7 @@ impl Link {
     }
 
     /// Reads the peers from the kernel. Returns `None` if the interface is gone.
-    pub(super) async fn look(&self) -> io::Result<Option<Device>> {
+    pub(super) async fn read_peers(&self) -> io::Result<Option<Device>> {
         self.on_link(|link| Ok(link.look()?.map(|seen| seen.device))).await
     }
 
@@ -150,7 +150,11 @@ fn bind(at: Ipv4Addr) -> io::Result<UdpSocket> {
     socket.bind_device(Some(LINK.as_bytes()))?;
     socket.set_nonblocking(true)?;
     // A smaller buffer only causes some retransmissions.
-    let _ = nix::sys::socket::setsockopt(&socket, nix::sys::socket::sockopt::RcvBufForce, &QUEUE);
+    let _ = nix::sys::socket::setsockopt(
+        &socket,
+        nix::sys::socket::sockopt::RcvBufForce,
+        &RECEIVE_BUFFER_SIZE,
+    );
     socket.bind(&SocketAddr::from((at, MESSAGE_PORT)).into())?;
     UdpSocket::from_std(socket.into())
 }

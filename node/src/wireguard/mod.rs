@@ -43,10 +43,10 @@ use tokio::sync::watch;
 pub(crate) use host::Host;
 pub(crate) use link::remove as remove_link;
 use rows::ClusterView;
-pub(crate) use store::{FILE, Stored};
-use store::{Outside, Remembered, Store};
+pub(crate) use store::{FILE, StoredState};
+use store::{PeerName, Store, UnderlayInfo};
 pub(crate) use switch::SwitchError;
-pub(crate) use ways::Shown;
+pub(crate) use ways::LinkStatus;
 
 use crate::{
     Failure,
@@ -59,11 +59,11 @@ pub(crate) struct WireGuard {
     db: NetDb,
     table: Table,
     host: Arc<Host>,
-    known: watch::Receiver<Arc<ClusterView>>,
-    shown: watch::Receiver<Arc<Shown>>,
-    outside: watch::Sender<Outside>,
+    view: watch::Receiver<Arc<ClusterView>>,
+    status: watch::Receiver<Arc<LinkStatus>>,
+    outside: watch::Sender<UnderlayInfo>,
     /// The host names and addresses that were passed to `netnode join`.
-    names: watch::Sender<Vec<Remembered>>,
+    names: watch::Sender<Vec<PeerName>>,
     /// The additional addresses that this host advertises.
     pub(crate) further: watch::Receiver<Vec<IpAddr>>,
     is_copied: watch::Receiver<bool>,
@@ -96,7 +96,7 @@ pub(crate) fn listen_address(resolved: &Resolved) -> SocketAddr {
     (Ipv6Addr::UNSPECIFIED, listen.port()).into()
 }
 
-fn load(state_dir: &Path) -> Result<Stored, Failure> {
+fn load(state_dir: &Path) -> Result<StoredState, Failure> {
     let hint = "restore the file from a backup; if you have no backup, reinstall this host and join with `netnode \
          join --replace`";
     Store::new(state_dir).load().map_err(|error| Failure::new(error).with_hint(hint))
@@ -114,28 +114,28 @@ impl WireGuard {
         let cluster = db.network(CLUSTER_NETWORK).await.and_then(|found| found.ok_or(Stopped));
         let table =
             cluster.map_err(Failure::new)?.table(TABLE, Lifetime::Cluster).map_err(Failure::new)?;
-        let known = rows::start(db, &table, &stored).await?;
-        if let Some(own) = known.borrow().directory.get(db.id()).filter(|_| stored.serial == 0) {
+        let view = rows::start(db, &table, &stored).await?;
+        if let Some(own) = view.borrow().directory.get(db.id()).filter(|_| stored.serial == 0) {
             // The state file was lost, so recover from this host's published announcement.
             (stored.since, stored.draw) = (own.since, own.draw);
         }
         let (want, wanted) = watch::channel(stored.stage);
         let (resolve, resolved) = watch::channel(Arc::default());
-        if let Some(own) = known.borrow().directory.get(db.id())
+        if let Some(own) = view.borrow().directory.get(db.id())
             && stored.outside.was_dialled
             && stored.outside.dialled_on.is_none()
         {
             // An older release wrote the file.
-            stored.outside.note_dialled(&own.local);
+            stored.outside.record_dialled(&own.local);
         }
         let (outside, seen) = watch::channel(stored.outside);
-        let inputs = ways::Inputs { known: known.clone(), wanted, named: resolved, outside: seen };
-        let shown = ways::start(&host, &keys, &stored, inputs).await;
+        let inputs = ways::Inputs { view: view.clone(), wanted, named: resolved, outside: seen };
+        let status = ways::start(&host, &keys, &stored, inputs).await;
         let (advertise, further) = watch::channel(Vec::new());
         let (copied, is_copied) = watch::channel(false);
         let names = watch::Sender::new(stored.names.clone());
         let this =
-            Self { db: db.clone(), table, host, known, shown, outside, names, further, is_copied };
+            Self { db: db.clone(), table, host, view, status, outside, names, further, is_copied };
         let stages = stages::Stages::start(&this, want, advertise).await.map_err(Failure::new)?;
         tokio::spawn(stages.run());
         tokio::spawn(names::run(this.clone(), resolve));
@@ -151,18 +151,18 @@ impl WireGuard {
     }
 
     /// Returns the current status of this host's interface and paths.
-    pub(crate) fn shown(&self) -> Arc<Shown> {
-        Arc::clone(&self.shown.borrow())
+    pub(crate) fn status(&self) -> Arc<LinkStatus> {
+        Arc::clone(&self.status.borrow())
     }
 
     /// The announcements and members of the cluster.
-    fn known(&self) -> Arc<ClusterView> {
-        Arc::clone(&self.known.borrow())
+    fn view(&self) -> Arc<ClusterView> {
+        Arc::clone(&self.view.borrow())
     }
 
     /// Whether the cluster is configured to use WireGuard.
     pub(crate) fn is_on(&self) -> bool {
-        self.known().switch.unwrap_or_else(|| self.shown().own.stage >= Stage::Both)
+        self.view().switch.unwrap_or_else(|| self.status().own.stage >= Stage::Both)
     }
 
     /// Whether another running host announces with this node's keys.
@@ -172,11 +172,11 @@ impl WireGuard {
 
     /// If WireGuard is on, returns the address at which a new host can join: this host's or a public relay's.
     pub(crate) fn join_address(&self) -> Option<String> {
-        let (shown, known) = (self.shown(), self.known());
-        let own = Some(&shown.own).filter(|own| own.stage == Stage::On)?;
-        let mut relays = own.relays.iter().filter_map(|node| Some(&**known.directory.get(*node)?));
+        let (status, view) = (self.status(), self.view());
+        let own = Some(&status.own).filter(|own| own.stage == Stage::On)?;
+        let mut relays = own.relays.iter().filter_map(|node| Some(&**view.directory.get(*node)?));
         let member = relays.find(|relay| relay.is_public && !own.is_public).unwrap_or(own);
-        let is_its_name = |name: &&Remembered| {
+        let is_its_name = |name: &&PeerName| {
             name.node == Some(member.node()) && name.host.parse::<IpAddr>().is_err()
         };
         // A name outlasts a change of the address.
@@ -190,8 +190,8 @@ impl WireGuard {
     /// Returns the announcement of a node, which may be this node.
     pub(crate) fn announcement(&self, node: NodeId) -> Option<Announcement> {
         if node == self.db.id() {
-            return Some(self.shown().own.clone());
+            return Some(self.status().own.clone());
         }
-        self.known().directory.get(node).map(|known| Announcement::clone(known))
+        self.view().directory.get(node).map(|view| Announcement::clone(view))
     }
 }

@@ -17,22 +17,22 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{WireGuard, store::Remembered};
+use super::{WireGuard, store::PeerName};
 use crate::settings::Endpoint;
 
 /// Interval between checks of the paths.
-const PERIOD: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The lookup interval for a name: short while no public host is reachable, and long otherwise.
-const EAGER: Duration = Duration::from_secs(3);
-const CALM: Duration = Duration::from_secs(30);
-const PATIENCE: Duration = Duration::from_secs(5);
+const FAST_LOOKUP_INTERVAL: Duration = Duration::from_secs(3);
+const SLOW_LOOKUP_INTERVAL: Duration = Duration::from_secs(30);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent lookups.
-const AT_ONCE: usize = 8;
+const MAX_CONCURRENT_LOOKUPS: usize = 8;
 /// Maximum number of addresses used per name.
 const MAX_ADDRESSES: usize = 3;
 
 /// The addresses that each member's names resolve to.
-pub(super) type Named = Arc<BTreeMap<NodeId, Vec<SocketAddr>>>;
+pub(super) type ResolvedNames = Arc<BTreeMap<NodeId, Vec<SocketAddr>>>;
 
 /// A name of a member.
 struct Name {
@@ -43,13 +43,17 @@ struct Name {
 }
 
 /// Resolves names until the node stops.
-pub(super) async fn run(mut wireguard: WireGuard, tell: watch::Sender<Named>) {
+pub(super) async fn run(mut wireguard: WireGuard, sender: watch::Sender<ResolvedNames>) {
     // Each name's last lookup time and addresses. A failed lookup keeps the previous addresses.
     let mut found: BTreeMap<String, (Instant, Vec<IpAddr>)> = BTreeMap::new();
-    while wireguard.shown.wait_for(|shown| shown.own.stage > Stage::Off).await.is_ok() {
+    while wireguard.status.wait_for(|status| status.own.stage > Stage::Off).await.is_ok() {
         let names = names(&wireguard, &wireguard.names.borrow());
         found.retain(|host, _| names.iter().any(|name| name.host == *host));
-        let pause = if wireguard.shown().reaches_public { CALM } else { EAGER };
+        let pause = if wireguard.status().reaches_public {
+            SLOW_LOOKUP_INTERVAL
+        } else {
+            FAST_LOOKUP_INTERVAL
+        };
         let is_due = |name: &&Name| {
             found
                 .get(&name.host)
@@ -57,33 +61,35 @@ pub(super) async fn run(mut wireguard: WireGuard, tell: watch::Sender<Named>) {
         };
         let due: BTreeSet<String> =
             names.iter().filter(is_due).map(|name| name.host.clone()).collect();
-        let mut answers = stream::iter(due.into_iter().map(look_up)).buffer_unordered(AT_ONCE);
+        let mut answers =
+            stream::iter(due.into_iter().map(look_up)).buffer_unordered(MAX_CONCURRENT_LOOKUPS);
         while let Some((host, addresses)) = answers.next().await {
             let before = found.remove(&host).map(|(_, before)| before);
             found.insert(host, (Instant::now(), addresses.or(before).unwrap_or_default()));
-            publish(&tell, &names, &found);
+            publish(&sender, &names, &found);
         }
-        publish(&tell, &names, &found);
-        sleep(PERIOD).await;
-        if wireguard.shown.has_changed().is_err() {
+        publish(&sender, &names, &found);
+        sleep(POLL_INTERVAL).await;
+        if wireguard.status.has_changed().is_err() {
             return;
         }
     }
 }
 
-fn names(wireguard: &WireGuard, remembered: &[Remembered]) -> Vec<Name> {
-    let (known, shown) = (wireguard.known(), wireguard.shown());
+fn names(wireguard: &WireGuard, remembered: &[PeerName]) -> Vec<Name> {
+    let (view, status) = (wireguard.view(), wireguard.status());
     let mut names = Vec::new();
-    for (node, way) in &shown.ways {
-        let Some(other) = known.directory.get(*node) else { continue };
+    for (node, way) in &status.ways {
+        let Some(other) = view.directory.get(*node) else { continue };
         // A name that did not respond during the join, or whose node is gone, may refer to any public member.
-        let is_its =
-            |name: &&Remembered| match name.node.filter(|of| known.members.contains_key(of)) {
+        let may_refer_to_node =
+            |name: &&PeerName| match name.node.filter(|of| view.members.contains_key(of)) {
                 Some(of) => of == *node,
                 None => other.is_public,
             };
         let announced = other.name.as_deref().and_then(Endpoint::split);
-        let given = remembered.iter().filter(is_its).map(|name| (name.host.as_str(), None));
+        let given =
+            remembered.iter().filter(may_refer_to_node).map(|name| (name.host.as_str(), None));
         names.extend(announced.into_iter().chain(given).map(|(host, port)| Name {
             node: *node,
             host: host.to_owned(),
@@ -95,7 +101,8 @@ fn names(wireguard: &WireGuard, remembered: &[Remembered]) -> Vec<Name> {
 }
 
 async fn look_up(host: String) -> (String, Option<Vec<IpAddr>>) {
-    let answer = timeout(PATIENCE, lookup_host((host.as_str(), 0))).await.ok().and_then(Result::ok);
+    let answer =
+        timeout(LOOKUP_TIMEOUT, lookup_host((host.as_str(), 0))).await.ok().and_then(Result::ok);
     let mut addresses: Option<Vec<IpAddr>> = answer.map(|all| all.map(|at| at.ip()).collect());
     if let Some(addresses) = &mut addresses {
         // Sort, so that a reordered response does not count as a change.
@@ -107,7 +114,7 @@ async fn look_up(host: String) -> (String, Option<Vec<IpAddr>>) {
 }
 
 fn publish(
-    tell: &watch::Sender<Named>,
+    sender: &watch::Sender<ResolvedNames>,
     names: &[Name],
     found: &BTreeMap<String, (Instant, Vec<IpAddr>)>,
 ) {
@@ -116,7 +123,7 @@ fn publish(
         let addresses = found.get(host).into_iter().flat_map(|(_, addresses)| addresses);
         all.entry(*node).or_default().extend(addresses.map(|at| SocketAddr::new(*at, *port)));
     }
-    if **tell.borrow() != all {
-        tell.send_replace(Arc::new(all));
+    if **sender.borrow() != all {
+        sender.send_replace(Arc::new(all));
     }
 }

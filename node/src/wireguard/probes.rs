@@ -10,7 +10,7 @@ use std::{
 use tokio::time::Instant;
 
 /// How long a probe waits for the ICMP error.
-const TIMEOUT: Duration = Duration::from_secs(3);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The outstanding probes. The list stays short because only a few hosts are dialled at a time.
 #[derive(Default)]
@@ -27,7 +27,7 @@ impl Probes {
         let is_refused = |socket: &UdpSocket| matches!(socket.take_error(), Ok(Some(error)) if error.kind() == io::ErrorKind::ConnectionRefused);
         let refused = self.0.extract_if(.., |(_, socket, _)| is_refused(socket));
         let refused = refused.map(|(to, ..)| to).collect();
-        self.0.retain(|(.., sent)| sent.elapsed() < TIMEOUT);
+        self.0.retain(|(.., sent)| sent.elapsed() < PROBE_TIMEOUT);
         refused
     }
 }

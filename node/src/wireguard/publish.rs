@@ -15,25 +15,25 @@ use tokio::{
 
 use super::{
     WireGuard,
-    store::{Row, Store, Stored},
+    store::{Row, Store, StoredState},
 };
 
 /// Minimum interval between repairs of the row, so that a member that keeps overwriting it cannot cause a
 /// write storm.
-const REPAIR: Duration = Duration::from_secs(2);
+const REPAIR_INTERVAL: Duration = Duration::from_secs(2);
 /// Minimum interval between file writes if only other hosts' announcements have changed.
-const SAVING: Duration = Duration::from_secs(30);
+const SAVE_INTERVAL: Duration = Duration::from_secs(30);
 /// How long to wait for a write to become durable. The write itself takes effect immediately.
-const PATIENCE: Duration = Duration::from_secs(1);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 /// This many announcements for this node from another process within a minute indicate a duplicate node. A
 /// host restored from a backup sees only one.
-const RIVALS: usize = 3;
+const DUPLICATE_THRESHOLD: usize = 3;
 
 /// Publishes and saves changes until the node stops.
 pub(super) async fn run(
     wireguard: WireGuard,
     keys: Arc<Keys>,
-    (store, stored): (Store, Stored),
+    (store, stored): (Store, StoredState),
     copied: watch::Sender<bool>,
 ) {
     let (published, serial) = watch::channel(stored.serial);
@@ -50,24 +50,25 @@ async fn publish(
     copied: watch::Sender<bool>,
 ) -> Option<()> {
     let node = wireguard.db.id();
-    let (mut last, mut rivals) = (None::<(Announcement, Vec<u8>, Instant)>, Vec::<Instant>::new());
+    let (mut last, mut foreign_writes) =
+        (None::<(Announcement, Vec<u8>, Instant)>, Vec::<Instant>::new());
     loop {
-        let mut own = wireguard.shown.borrow_and_update().own.clone();
-        let known = Arc::clone(&wireguard.known.borrow_and_update());
-        let standing = known.directory.get(node).map_or(0, |standing| standing.serial);
+        let mut own = wireguard.status.borrow_and_update().own.clone();
+        let view = Arc::clone(&wireguard.view.borrow_and_update());
+        let current = view.directory.get(node).map_or(0, |current| current.serial);
         own.serial = *published.borrow();
         let is_new = last.as_ref().is_none_or(|(announced, ..)| *announced != own);
         let is_broken =
-            last.as_ref().is_some_and(|(_, row, _)| known.own_row.as_deref() != Some(row));
-        let is_due = last.as_ref().is_some_and(|(.., at)| at.elapsed() >= REPAIR);
-        let has_row = own.stage > Stage::Off || standing > 0;
+            last.as_ref().is_some_and(|(_, row, _)| view.own_row.as_deref() != Some(row));
+        let is_due = last.as_ref().is_some_and(|(.., at)| at.elapsed() >= REPAIR_INTERVAL);
+        let has_row = own.stage > Stage::Off || current > 0;
         if has_row && (is_new || is_broken && is_due) {
-            rivals.extend((last.is_some() && standing > own.serial).then(Instant::now));
-            own.serial = own.serial.max(standing).saturating_add(1).max(unix_secs());
+            foreign_writes.extend((last.is_some() && current > own.serial).then(Instant::now));
+            own.serial = own.serial.max(current).saturating_add(1).max(unix_secs());
             published.send_replace(own.serial);
             let row = keys.sign(&own);
             if let Ok(Err(error)) =
-                timeout(PATIENCE, wireguard.table.upsert(node.0, row.clone())).await
+                timeout(WRITE_TIMEOUT, wireguard.table.upsert(node.0, row.clone())).await
             {
                 tracing::debug!("failed to advertise this host's WireGuard configuration: {error}");
             }
@@ -75,12 +76,12 @@ async fn publish(
             sleep(SPACING).await;
             continue;
         }
-        rivals.retain(|at| at.elapsed() < Duration::from_mins(1));
-        copied.send_replace(rivals.len() >= RIVALS);
+        foreign_writes.retain(|at| at.elapsed() < Duration::from_mins(1));
+        copied.send_replace(foreign_writes.len() >= DUPLICATE_THRESHOLD);
         tokio::select! {
-            changed = wireguard.shown.changed() => changed.ok()?,
-            changed = wireguard.known.changed() => changed.ok()?,
-            () = sleep(REPAIR), if is_broken || !rivals.is_empty() => {}
+            changed = wireguard.status.changed() => changed.ok()?,
+            changed = wireguard.view.changed() => changed.ok()?,
+            () = sleep(REPAIR_INTERVAL), if is_broken || !foreign_writes.is_empty() => {}
         }
     }
 }
@@ -88,47 +89,47 @@ async fn publish(
 async fn save(
     mut wireguard: WireGuard,
     store: Store,
-    mut saved: Stored,
+    mut saved: StoredState,
     mut serial: watch::Receiver<u64>,
 ) -> Option<()> {
     let (store, mut saved_at) = (Arc::new(store), Instant::now());
     let mut names = wireguard.names.subscribe();
     loop {
-        let shown = Arc::clone(&wireguard.shown.borrow_and_update());
-        let known = Arc::clone(&wireguard.known.borrow_and_update());
-        let others = known.members.keys().filter(|node| **node != wireguard.db.id());
-        let stored = Stored {
-            stage: shown.own.stage,
+        let status = Arc::clone(&wireguard.status.borrow_and_update());
+        let view = Arc::clone(&wireguard.view.borrow_and_update());
+        let others = view.members.keys().filter(|node| **node != wireguard.db.id());
+        let stored = StoredState {
+            stage: status.own.stage,
             serial: *serial.borrow_and_update(),
-            since: shown.own.since,
-            draw: shown.own.draw,
-            observed: shown.own.observed.clone(),
-            has_spare_port: shown.own.port == shown.own.addresses().spare_port(),
-            outside: shown.outside,
-            mtu: Some(shown.relays_mtu),
+            since: status.own.since,
+            draw: status.own.draw,
+            observed: status.own.observed.clone(),
+            has_spare_port: status.own.port == status.own.addresses().spare_port(),
+            outside: status.outside,
+            mtu: Some(status.relays_mtu),
             names: names.borrow_and_update().clone(),
-            rows: others.filter_map(|node| known.directory.row(*node).cloned().map(Row)).collect(),
+            rows: others.filter_map(|node| view.directory.row(*node).cloned().map(Row)).collect(),
         };
         let own =
-            |of: &Stored| (of.stage, of.draw, of.has_spare_port, of.outside, of.names.clone());
+            |of: &StoredState| (of.stage, of.draw, of.has_spare_port, of.outside, of.names.clone());
         let mut is_behind = stored != saved && stored.serial > 0;
-        if is_behind && (own(&stored) != own(&saved) || saved_at.elapsed() >= SAVING) {
+        if is_behind && (own(&stored) != own(&saved) || saved_at.elapsed() >= SAVE_INTERVAL) {
             let store = Arc::clone(&store);
             match spawn_blocking(move || store.save(&stored).map(|()| stored)).await.ok()? {
                 Ok(stored) => (saved, is_behind) = (stored, false),
                 Err(error) => {
                     tracing::warn!("failed to save the WireGuard state: {error}");
-                    sleep(REPAIR).await;
+                    sleep(REPAIR_INTERVAL).await;
                 }
             }
             saved_at = Instant::now();
         }
         tokio::select! {
-            changed = wireguard.shown.changed() => changed.ok()?,
-            changed = wireguard.known.changed() => changed.ok()?,
+            changed = wireguard.status.changed() => changed.ok()?,
+            changed = wireguard.view.changed() => changed.ok()?,
             changed = serial.changed() => changed.ok()?,
             changed = names.changed() => changed.ok()?,
-            () = sleep(SAVING.saturating_sub(saved_at.elapsed())), if is_behind => {}
+            () = sleep(SAVE_INTERVAL.saturating_sub(saved_at.elapsed())), if is_behind => {}
         }
     }
 }

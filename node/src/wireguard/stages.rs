@@ -17,41 +17,41 @@ use tokio::{
 use super::WireGuard;
 
 /// The poll interval while a transition is pending.
-const PERIOD: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum time in each stage that has an interface, so that the tunnels of all hosts can adapt.
-const DWELL: Duration = Duration::from_secs(3);
+const MIN_STAGE_DURATION: Duration = Duration::from_secs(3);
 /// The time between two searches for members outside WireGuard.
-const SEARCH: Duration = Duration::from_secs(10);
+const SEARCH_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of members contacted in one search.
 const MAX_SEARCHED: usize = 4;
 
 pub(super) struct Stages {
     wireguard: WireGuard,
-    want: watch::Sender<Stage>,
+    target_stage: watch::Sender<Stage>,
     further: watch::Sender<Vec<IpAddr>>,
     /// The stage and addresses that are advertised.
     advertised: (Stage, Addresses),
-    stepped: Instant,
+    stage_entered_at: Instant,
     /// The time of the last search, and the round-robin position for the next search.
-    searched: (Instant, usize),
+    last_search: (Instant, usize),
 }
 
 impl Stages {
     /// Advertises the addresses for the host's initial stage.
     pub(super) async fn start(
         wireguard: &WireGuard,
-        want: watch::Sender<Stage>,
+        target_stage: watch::Sender<Stage>,
         further: watch::Sender<Vec<IpAddr>>,
     ) -> Result<Self, AdvertiseError> {
-        let (own, now) = (&wireguard.shown().own, Instant::now());
+        let (own, now) = (&wireguard.status().own, Instant::now());
         let advertised = (own.stage, own.addresses());
         let mut stages = Self {
             wireguard: wireguard.clone(),
-            want,
+            target_stage,
             further,
             advertised,
-            stepped: now,
-            searched: (now, 0),
+            stage_entered_at: now,
+            last_search: (now, 0),
         };
         stages.advertise(advertised).await?;
         Ok(stages)
@@ -59,13 +59,13 @@ impl Stages {
 
     /// Runs until the node stops.
     pub(super) async fn run(mut self) -> Option<()> {
-        let known = self.wireguard.known();
-        if self.advertised.0 == Stage::On && known.switch.is_none() && known.members.len() < 2 {
+        let view = self.wireguard.view();
+        if self.advertised.0 == Stage::On && view.switch.is_none() && view.members.len() < 2 {
             // The first node writes the switch row. It is needed only by hosts that lose their state file.
             let _ = self.wireguard.table.upsert(SWITCH_KEY, [1]).await;
         }
         loop {
-            let own = self.wireguard.shown.borrow_and_update().own.clone();
+            let own = self.wireguard.status.borrow_and_update().own.clone();
             if (own.stage, own.addresses()) != self.advertised {
                 match self.advertise((own.stage, own.addresses())).await {
                     Ok(()) => {
@@ -78,7 +78,8 @@ impl Stages {
             }
             let is_on = self.wireguard.is_on();
             let next = own.stage.towards(is_on);
-            let may_step = own.stage == Stage::Off || self.stepped.elapsed() >= DWELL;
+            let may_step =
+                own.stage == Stage::Off || self.stage_entered_at.elapsed() >= MIN_STAGE_DURATION;
             let wanted = match next {
                 Some(next) if may_step && self.wireguard.waits_for().await.ok()?.is_empty() => next,
                 _ => own.stage,
@@ -90,13 +91,13 @@ impl Stages {
                     .outside
                     .send_if_modified(|outside| mem::replace(&mut outside.address, used) != used);
             }
-            self.want.send_if_modified(|stage| mem::replace(stage, wanted) != wanted);
+            self.target_stage.send_if_modified(|stage| mem::replace(stage, wanted) != wanted);
             let is_searching = self.search().await.ok()?;
             let is_busy = next.is_some() || self.advertised.0 != own.stage;
             tokio::select! {
-                changed = self.wireguard.shown.changed() => changed.ok()?,
-                changed = self.wireguard.known.changed() => changed.ok()?,
-                () = sleep(if is_busy { PERIOD } else { SEARCH }), if is_busy || is_searching => {}
+                changed = self.wireguard.status.changed() => changed.ok()?,
+                changed = self.wireguard.view.changed() => changed.ok()?,
+                () = sleep(if is_busy { POLL_INTERVAL } else { SEARCH_INTERVAL }), if is_busy || is_searching => {}
             }
         }
     }
@@ -124,17 +125,17 @@ impl Stages {
         };
         db.advertise_further(further.iter().map(|at| SocketAddr::new(*at, port)).collect()).await?;
         self.further.send_replace(further);
-        (self.advertised, self.stepped) = ((stage, addresses), Instant::now());
+        (self.advertised, self.stage_entered_at) = ((stage, addresses), Instant::now());
         Ok(())
     }
 
     /// Returns the addresses at which the other members may listen outside the tunnel.
     fn outside(&self) -> Vec<SocketAddr> {
-        let (known, db) = (self.wireguard.known(), &self.wireguard.db);
-        let others = known
+        let (view, db) = (self.wireguard.view(), &self.wireguard.db);
+        let others = view
             .directory
             .iter()
-            .filter(|(node, _)| *node != db.id() && known.members.contains_key(node));
+            .filter(|(node, _)| *node != db.id() && view.members.contains_key(node));
         others
             .filter_map(|(_, other)| {
                 Some(SocketAddr::new(*other.local.first()?, other.gossip_port))
@@ -145,21 +146,21 @@ impl Stages {
     /// Searches for members outside the tunnel while none responds, because WireGuard may have been disabled
     /// while this host was down. Returns whether to keep searching.
     async fn search(&mut self) -> Result<bool, Stopped> {
-        let (known, db) = (self.wireguard.known(), &self.wireguard.db);
+        let (view, db) = (self.wireguard.view(), &self.wireguard.db);
         let is_other_up = |(node, state): (&NodeId, &MemberState)| {
             *node != db.id() && *state != MemberState::Failed
         };
-        if known.members.len() < 2 || known.members.iter().any(is_other_up) {
-            self.searched.0 = Instant::now();
+        if view.members.len() < 2 || view.members.iter().any(is_other_up) {
+            self.last_search.0 = Instant::now();
             return Ok(false);
         }
-        if self.searched.0.elapsed() >= SEARCH {
+        if self.last_search.0.elapsed() >= SEARCH_INTERVAL {
             let outside = self.outside();
-            let turn = outside.iter().cycle().skip(self.searched.1 % outside.len().max(1));
+            let turn = outside.iter().cycle().skip(self.last_search.1 % outside.len().max(1));
             for at in turn.take(MAX_SEARCHED.min(outside.len())) {
                 db.search(*at).await?;
             }
-            self.searched = (Instant::now(), self.searched.1.wrapping_add(MAX_SEARCHED));
+            self.last_search = (Instant::now(), self.last_search.1.wrapping_add(MAX_SEARCHED));
         }
         Ok(true)
     }
@@ -168,13 +169,13 @@ impl Stages {
 impl WireGuard {
     /// Returns the members that block this host's next stage transition.
     pub(crate) async fn waits_for(&self) -> Result<Vec<MemberInfo>, Stopped> {
-        let (known, own, is_on) = (self.known(), self.shown().own.stage, self.is_on());
+        let (view, own, is_on) = (self.view(), self.status().own.stage, self.is_on());
         let (mut others, routes) = (self.db.members().await?, self.db.routes().await?);
         others.retain(|info| info.member.id != self.db.id() && info.state != MemberState::Left);
         // An isolated host cannot know which stage the other hosts have reached.
         let is_alone = is_on && others.iter().all(|info| info.state == MemberState::Failed);
         others.retain(|info| {
-            let announced = known.directory.get(info.member.id);
+            let announced = view.directory.get(info.member.id);
             let at = routes.get(&info.member.id).unwrap_or(&info.member.addr).ip();
             let other = Other {
                 stage: announced.map_or(Stage::Off, |other| other.stage),

@@ -23,7 +23,7 @@ pub(crate) const FILE: &str = "wireguard.json";
 /// The contents of the file. Undocumented fields mirror this host's announcement.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Stored {
+pub(crate) struct StoredState {
     pub(super) stage: Stage,
     pub(super) serial: u64,
     pub(super) since: u64,
@@ -31,12 +31,12 @@ pub(crate) struct Stored {
     pub(super) observed: Vec<SocketAddr>,
     /// Whether the host uses its spare port, because its router did not preserve the default port.
     pub(super) has_spare_port: bool,
-    pub(super) outside: Outside,
+    pub(super) outside: UnderlayInfo,
     /// The smallest MTU among the host's relays, stored so that a restart does not change the interface's
     /// MTU.
     pub(super) mtu: Option<u32>,
     /// The host names and addresses that were passed to `netnode join`.
-    pub(super) names: Vec<Remembered>,
+    pub(super) names: Vec<PeerName>,
     /// The announcements of the other hosts.
     pub(super) rows: Vec<Row>,
 }
@@ -44,7 +44,7 @@ pub(crate) struct Stored {
 /// Facts about this host's reachability outside the tunnel that its routes do not show.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Outside {
+pub(super) struct UnderlayInfo {
     /// The local address used to reach members, which may differ from the default route's source address.
     pub(super) address: Option<IpAddr>,
     /// Whether a joining host has reached this host at a public address.
@@ -53,7 +53,7 @@ pub(super) struct Outside {
     pub(super) dialled_on: Option<IpAddr>,
 }
 
-impl Outside {
+impl UnderlayInfo {
     /// Whether the host still has the address on which a joiner reached it. A host with no addresses is
     /// assumed not to have moved.
     pub(super) fn is_dialable(self, local: &[IpAddr]) -> bool {
@@ -61,7 +61,7 @@ impl Outside {
     }
 
     /// Records that a joiner reached this host while it had the addresses `local`.
-    pub(super) fn note_dialled(&mut self, local: &[IpAddr]) {
+    pub(super) fn record_dialled(&mut self, local: &[IpAddr]) {
         // Prefer IPv4, because IPv6 prefixes change even when a host does not move.
         let own = local.iter().find(|at| at.is_ipv4()).or(local.first());
         (self.was_dialled, self.dialled_on) = (true, own.copied());
@@ -70,7 +70,7 @@ impl Outside {
 
 /// A host name or address of a member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Remembered {
+pub(super) struct PeerName {
     pub(super) host: String,
     /// `None` if the member did not respond during the join.
     pub(super) node: Option<NodeId>,
@@ -95,9 +95,9 @@ impl From<Row> for String {
     }
 }
 
-impl Stored {
+impl StoredState {
     /// Returns the initial state for the first host of a WireGuard cluster.
-    pub(crate) fn of_founder() -> Self {
+    pub(crate) fn for_first_host() -> Self {
         Self { stage: Stage::On, ..Self::default() }
     }
 
@@ -127,11 +127,11 @@ impl Store {
         Self(StateFile::new(state_dir, FILE))
     }
 
-    pub(super) fn load(&self) -> Result<Stored, StateFileError> {
+    pub(super) fn load(&self) -> Result<StoredState, StateFileError> {
         self.0.load()
     }
 
-    pub(super) fn save(&self, stored: &Stored) -> Result<(), StateFileError> {
+    pub(super) fn save(&self, stored: &StoredState) -> Result<(), StateFileError> {
         self.0.save(stored)
     }
 }
@@ -144,9 +144,9 @@ mod tests {
     fn a_host_that_was_dialled_is_public_only_where_it_was() {
         let [home, cafe, v6] =
             ["192.168.1.2", "10.0.0.7", "2001:db8::2"].map(|at| at.parse().unwrap());
-        let mut outside = Outside::default();
+        let mut outside = UnderlayInfo::default();
         assert!(!outside.is_dialable(&[home]));
-        outside.note_dialled(&[v6, home]);
+        outside.record_dialled(&[v6, home]);
         assert!(outside.is_dialable(&[home]) && outside.is_dialable(&[]));
         assert!(!outside.is_dialable(&[cafe, v6]));
     }

@@ -16,7 +16,7 @@ use crate::{
 /// The request topic for checking whether a host can create the WireGuard interface.
 pub(super) const TOPIC: &str = "wireguard-check";
 /// Maximum number of hosts queried concurrently.
-const AT_ONCE: usize = 32;
+const MAX_CONCURRENT_HOSTS: usize = 32;
 
 /// The reason why the cluster was not switched. Nothing has changed, except possibly after
 /// [`SwitchError::Write`].
@@ -47,7 +47,7 @@ pub(super) async fn serve(wireguard: WireGuard, checks: Requests) {
         let Ok(checked) = spawn_blocking(move || host.check()).await else {
             return Ok(Reply::Ignore);
         };
-        let obstacle = checked.err().or(wireguard.shown().obstacle);
+        let obstacle = checked.err().or(wireguard.status().obstacle);
         Ok(Reply::Now(rpc::to_json(&obstacle)))
     };
     rpc::serve(checks, |_| Some(()), handle).await;
@@ -72,9 +72,9 @@ impl WireGuard {
             self.check_versions(&members).await?;
             self.check_hosts(&members).await?
         } else {
-            let needing = self.needing(&members);
-            if !needing.is_empty() && !force {
-                return Err(SwitchError::Needed(needing));
+            let dependent_hosts = self.dependent_hosts(&members);
+            if !dependent_hosts.is_empty() && !force {
+                return Err(SwitchError::Needed(dependent_hosts));
             }
             members.iter().filter(|info| info.state != MemberState::Alive).map(called).collect()
         };
@@ -82,10 +82,10 @@ impl WireGuard {
             return Err(SwitchError::Silent(silent));
         }
         self.table.upsert(SWITCH_KEY, [u8::from(is_on)]).await?;
-        let mut known = self.known.clone();
-        known.wait_for(|known| known.switch.is_some()).await.map_err(|_| Stopped)?;
+        let mut view = self.view.clone();
+        view.wait_for(|view| view.switch.is_some()).await.map_err(|_| Stopped)?;
         // Use a timeout, because a concurrent request may switch in the opposite direction.
-        let seen = known.wait_for(|known| known.switch == Some(is_on));
+        let seen = view.wait_for(|view| view.switch == Some(is_on));
         let _ = tokio::time::timeout(std::time::Duration::from_secs(1), seen).await;
         Ok(())
     }
@@ -111,8 +111,10 @@ impl WireGuard {
 
     /// Checks the prerequisites on each host, and returns the hosts that did not respond.
     async fn check_hosts(&self, members: &[MemberInfo]) -> Result<Vec<String>, SwitchError> {
-        let answers =
-            rpc::ask_all(members, AT_ONCE, |info| self.db.ask(info.member.id, TOPIC, [])).await;
+        let answers = rpc::ask_all(members, MAX_CONCURRENT_HOSTS, |info| {
+            self.db.ask(info.member.id, TOPIC, [])
+        })
+        .await;
         let (mut obstacles, mut silent) = (Vec::new(), Vec::new());
         for (info, answer) in answers {
             let host = called(info);
@@ -127,11 +129,11 @@ impl WireGuard {
     }
 
     /// The hosts that are likely to be cut off without WireGuard.
-    fn needing(&self, members: &[MemberInfo]) -> Vec<String> {
-        let shown = self.shown();
+    fn dependent_hosts(&self, members: &[MemberInfo]) -> Vec<String> {
+        let status = self.status();
         // Before `Stage::On`, a host still has its original addresses.
         let needs = |info: &&MemberInfo| {
-            let is_relayed = matches!(shown.ways.get(&info.member.id), Some(Way::By(..)));
+            let is_relayed = matches!(status.ways.get(&info.member.id), Some(Way::By(..)));
             let announced = self.announcement(info.member.id);
             announced.is_some_and(|host| {
                 host.stage == Stage::On && (is_relayed || !host.observed.is_empty())

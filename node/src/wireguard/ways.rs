@@ -19,21 +19,21 @@ use tokio::{
 use super::{
     host::{Host, Obstacle, Uplink},
     link::Link,
-    names::Named,
+    names::ResolvedNames,
     probes::Probes,
     rows::ClusterView,
-    store::{Outside, Stored},
+    store::{StoredState, UnderlayInfo},
 };
 use crate::kernel::{HostChanges, LinkSetup};
 
 /// The interval for rechecking the interface and uplink without a kernel notification, and the retry delay
 /// after a failure.
-const PERIOD: Duration = Duration::from_secs(30);
-const AGAIN: Duration = Duration::from_secs(2);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The status of this host's WireGuard interface and paths.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Shown {
+pub(crate) struct LinkStatus {
     /// This host's announcement, without the current serial number.
     pub(crate) own: Announcement,
     pub(crate) ways: BTreeMap<NodeId, Way>,
@@ -45,20 +45,20 @@ pub(crate) struct Shown {
     pub(crate) has_varying_port: bool,
     /// Whether the host has a direct path to a public host.
     pub(crate) reaches_public: bool,
-    pub(super) outside: Outside,
+    pub(super) outside: UnderlayInfo,
     pub(super) relays_mtu: u32,
 }
 
 /// The channels that the task watches.
 pub(super) struct Inputs {
-    pub(super) known: watch::Receiver<Arc<ClusterView>>,
+    pub(super) view: watch::Receiver<Arc<ClusterView>>,
     /// The stage that this host is to announce.
     pub(super) wanted: watch::Receiver<Stage>,
-    pub(super) named: watch::Receiver<Named>,
-    pub(super) outside: watch::Receiver<Outside>,
+    pub(super) named: watch::Receiver<ResolvedNames>,
+    pub(super) outside: watch::Receiver<UnderlayInfo>,
 }
 
-struct Ways {
+struct PathTask {
     host: Arc<Host>,
     keys: Arc<Keys>,
     inputs: Inputs,
@@ -84,11 +84,11 @@ struct Ways {
 pub(super) async fn start(
     host: &Arc<Host>,
     keys: &Arc<Keys>,
-    stored: &Stored,
+    stored: &StoredState,
     inputs: Inputs,
-) -> watch::Receiver<Arc<Shown>> {
+) -> watch::Receiver<Arc<LinkStatus>> {
     let now = Instant::now();
-    let mut ways = Ways {
+    let mut ways = PathTask {
         host: Arc::clone(host),
         keys: Arc::clone(keys),
         inputs,
@@ -108,13 +108,13 @@ pub(super) async fn start(
     // The process may have been killed after creating the interface but before saving its stage.
     ways.has_link = stored.stage == Stage::Off && ways.link.has_key(ways.peers.own().key()).await;
     ways.follow_stage().await;
-    let (show, shown) = watch::channel(Arc::new(ways.shown()));
+    let (show, status) = watch::channel(Arc::new(ways.status()));
     tokio::spawn(ways.run(show));
-    shown
+    status
 }
 
-impl Ways {
-    async fn run(mut self, tell: watch::Sender<Arc<Shown>>) -> Option<()> {
+impl PathTask {
+    async fn run(mut self, sender: watch::Sender<Arc<LinkStatus>>) -> Option<()> {
         let mut ticks = interval(TICK);
         let mut notices = None;
         loop {
@@ -129,28 +129,28 @@ impl Ways {
                 }
                 _ = ticks.tick(), if is_wanted => {
                     self.tick().await;
-                    self.carry_out().await;
+                    self.apply_outputs().await;
                     // Let messages be read before the next tick, even if the kernel was slow (as when
                     // removing namespaces).
                     ticks.reset();
                 }
-                changed = self.inputs.known.changed() => changed.map(|()| self.follow_members()).ok()?,
+                changed = self.inputs.view.changed() => changed.map(|()| self.follow_members()).ok()?,
                 Ok(()) = self.inputs.named.changed() => self.follow_members(),
                 Ok(()) = self.inputs.outside.changed() => self.set_up_at = Instant::now(),
                 () = changed(notices.as_ref()) => self.set_up_at = Instant::now(),
                 (from, message) = self.link.receive() => {
                     self.peers.handle_message(self.now(), from, &message);
                     // A relay receives many messages, so most status updates wait for the next tick.
-                    if *self.peers.own() == tell.borrow().own {
-                        self.carry_out().await;
+                    if *self.peers.own() == sender.borrow().own {
+                        self.apply_outputs().await;
                         continue;
                     }
                 }
             }
-            self.carry_out().await;
-            let shown = self.shown();
-            if **tell.borrow() != shown {
-                tell.send_replace(Arc::new(shown));
+            self.apply_outputs().await;
+            let status = self.status();
+            if **sender.borrow() != status {
+                sender.send_replace(Arc::new(status));
             }
         }
     }
@@ -190,7 +190,8 @@ impl Ways {
             tracing::error!("the WireGuard interface is unavailable on this host: {obstacle}");
         }
         self.obstacle = obstacle;
-        self.set_up_at = Instant::now() + if obstacle.is_some() { AGAIN } else { PERIOD };
+        self.set_up_at =
+            Instant::now() + if obstacle.is_some() { RETRY_DELAY } else { RECHECK_INTERVAL };
         let wanted = *self.inputs.wanted.borrow();
         let (now, port) = (self.now(), self.setup().port);
         self.peers.update_own(now, |own| {
@@ -201,7 +202,7 @@ impl Ways {
         });
         if !self.has_link
             && obstacle.is_none()
-            && let Ok(Some(device)) = self.link.look().await
+            && let Ok(Some(device)) = self.link.read_peers().await
         {
             self.peers = Peers::new(self.peers.own().clone(), device, self.host.options.clone());
             self.has_link = true;
@@ -241,7 +242,7 @@ impl Ways {
         for at in self.probes.refused() {
             self.peers.handle_refused(at);
         }
-        match self.link.look().await {
+        match self.link.read_peers().await {
             Ok(Some(device)) if self.has_link => self.peers.handle_tick(self.now(), device),
             // The interface was removed externally, so all paths must be rediscovered.
             Ok(None) if self.has_link => (self.has_link, self.set_up_at) = (false, Instant::now()),
@@ -250,13 +251,13 @@ impl Ways {
     }
 
     fn follow_members(&mut self) {
-        let known = Arc::clone(&self.inputs.known.borrow_and_update());
+        let view = Arc::clone(&self.inputs.view.borrow_and_update());
         let named = Arc::clone(&self.inputs.named.borrow_and_update());
         if !self.has_link {
             return;
         }
-        let members = known.directory.iter().filter_map(|(node, announcement)| {
-            let state = known.members.get(&node).filter(|_| announcement.stage > Stage::Off)?;
+        let members = view.directory.iter().filter_map(|(node, announcement)| {
+            let state = view.members.get(&node).filter(|_| announcement.stage > Stage::Off)?;
             let is_live = matches!(state, MemberState::Alive | MemberState::Suspect);
             let named = named.get(&node).cloned().unwrap_or_default();
             Some((node, Member { announcement: Arc::clone(announcement), is_live, named }))
@@ -271,7 +272,7 @@ impl Ways {
     }
 
     /// Applies peer changes before sending messages, because a message may depend on a change.
-    async fn carry_out(&mut self) {
+    async fn apply_outputs(&mut self) {
         let (mut changes, mut messages) = (Vec::new(), Vec::new());
         while let Some(output) = self.peers.poll_output() {
             match output {
@@ -290,8 +291,8 @@ impl Ways {
         }
     }
 
-    fn shown(&self) -> Shown {
-        Shown {
+    fn status(&self) -> LinkStatus {
+        LinkStatus {
             own: self.peers.own().clone(),
             ways: self.peers.ways().collect(),
             obstacle: self.obstacle,

@@ -40,10 +40,10 @@ use tokio::{
     time::sleep,
 };
 
-use self::{report::HostWay, survey::Survey};
+use self::{report::HostPath, survey::Survey};
 use super::{
     Control, Server,
-    hosts::{Question, ask_host},
+    hosts::{HostRequest, ask_host},
     names::Names,
     no_such_method, no_such_path,
     problem::{Refused, body},
@@ -52,34 +52,34 @@ use super::{
 };
 
 /// Length in bytes of the access token in the dashboard URL.
-const SECRET: usize = 16;
+const TOKEN_BYTES: usize = 16;
 /// GET routes that the dashboard must not expose: the secret join token, and network driver registration.
-const KEPT_BACK: [&str; 2] = [paths::TOKEN, paths::DRIVER];
+const EXCLUDED_ROUTES: [&str; 2] = [paths::TOKEN, paths::DRIVER];
 /// Allows the page to load only its own files and to connect only to this server.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; \
+const PAGE_CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; \
     connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 /// The embedded assets, as (path, content type, body).
-const FILES: [(&str, &str, &str); 3] = [
+const ASSETS: [(&str, &str, &str); 3] = [
     ("/", "text/html; charset=utf-8", include_str!("../../../web/index.html")),
     ("/style.css", "text/css; charset=utf-8", include_str!("../../../web/style.css")),
     ("/page.js", "text/javascript; charset=utf-8", include_str!("../../../web/page.js")),
 ];
 
 /// Closes the port when the response ends.
-struct Open {
+struct Session {
     control: Arc<Control>,
     url: Option<String>,
     close: watch::Sender<bool>,
 }
 
-impl Drop for Open {
+impl Drop for Session {
     fn drop(&mut self) {
         self.close.send_replace(true);
     }
 }
 
-impl Source for Open {
+impl Source for Session {
     async fn next(&mut self) -> Option<Bytes> {
         if let Some(url) = self.url.take() {
             return Some(sse_event("dashboard", &Dashboard { url }));
@@ -103,7 +103,7 @@ pub(super) async fn open(
             .with_hint("choose a different port, or omit the port to use any free one")
     })?;
     let port = listener.local_addr().map_or(port, |address| address.port());
-    let mut secret = [0; SECRET];
+    let mut secret = [0; TOKEN_BYTES];
     getrandom::fill(&mut secret)
         .map_err(|error| Problem::new(Code::Internal, error.to_string()))?;
     let secret = Payload(secret.to_vec()).to_hex();
@@ -111,70 +111,70 @@ pub(super) async fn open(
     let url = Some(format!("http://127.0.0.1:{port}/#{secret}"));
     // The server shuts down when `closed` becomes true, so its handle is not needed.
     let _ = Server::start(listener, router(control.clone(), &secret), closed);
-    control.note(Kind::Cluster, "dashboard", None, "opened").await;
-    Ok(respond(Open { control, url, close }))
+    control.record_event(Kind::Cluster, "dashboard", None, "opened").await;
+    Ok(respond(Session { control, url, close }))
 }
 
 /// Routes the static assets and the read-only API.
 fn router(control: Arc<Control>, secret: &str) -> Router {
     let readable = routes::routes()
         .into_iter()
-        .filter(|route| route.method == "get" && !KEPT_BACK.contains(&route.path));
-    let proof: Arc<str> = format!("Bearer {secret}").into();
+        .filter(|route| route.method == "get" && !EXCLUDED_ROUTES.contains(&route.path));
+    let expected: Arc<str> = format!("Bearer {secret}").into();
     let survey = Arc::new(Mutex::new(Survey::default()));
     // These two routes are private to the page and may change with it.
     let own = Router::new()
         .route("/overview", get(move |control, since| overview(control, since, survey)))
-        .route("/ways", get(ways));
+        .route("/ways", get(host_paths));
     let api = readable
         .fold(own, |router, route| router.route(route.path, route.handler))
         .fallback(no_such_path)
         .method_not_allowed_fallback(no_such_method)
-        .layer(middleware::from_fn_with_state(proof, check))
+        .layer(middleware::from_fn_with_state(expected, require_token))
         .with_state(control);
-    let page = FILES.into_iter().fold(Router::new(), |router, (path, kind, text)| {
+    let page = ASSETS.into_iter().fold(Router::new(), |router, (path, kind, text)| {
         router.route(path, get(move || async move { ([(header::CONTENT_TYPE, kind)], text) }))
     });
-    page.fallback_service(api).layer(middleware::map_response(guarded))
+    page.fallback_service(api).layer(middleware::map_response(add_security_headers))
 }
 
 /// The version of the overview that the page last received.
 #[derive(Deserialize)]
-struct Since {
+struct OverviewQuery {
     after: u64,
 }
 
 async fn overview(
     State(control): State<Arc<Control>>,
-    Query(Since { after }): Query<Since>,
+    Query(OverviewQuery { after }): Query<OverviewQuery>,
     survey: Arc<Mutex<Survey>>,
 ) -> Result<Response, Refused> {
     Ok(Json(survey.lock().await.overview(&control, after).await?).into_response())
 }
 
 #[derive(Deserialize)]
-struct OfHost {
+struct HostQuery {
     host: String,
 }
 
 /// Returns the paths from one host to all other hosts, or an empty list if that host does not respond.
-async fn ways(
+async fn host_paths(
     State(control): State<Arc<Control>>,
-    Query(OfHost { host }): Query<OfHost>,
-) -> Result<Json<Vec<HostWay>>, Refused> {
-    let node = Names::ask(&control.db).await?.find(&host)?;
+    Query(HostQuery { host }): Query<HostQuery>,
+) -> Result<Json<Vec<HostPath>>, Refused> {
+    let node = Names::load(&control.db).await?.find(&host)?;
     if node == control.db.id() {
-        return Ok(Json(control.own_ways().await?));
+        return Ok(Json(control.own_paths().await?));
     }
-    let next = |last: Option<&HostWay>| Question::Ways {
+    let next = |last: Option<&HostPath>| HostRequest::Ways {
         after: last.map(|last| last.link.to.clone()).unwrap_or_default(),
     };
     Ok(Json(ask_host(&control.db, node, next).await.unwrap_or_default()))
 }
 
 /// Rejects requests without the access token.
-async fn check(State(proof): State<Arc<str>>, request: Request, next: Next) -> Response {
-    if is_proven(request.headers(), &proof) {
+async fn require_token(State(expected): State<Arc<str>>, request: Request, next: Next) -> Response {
+    if is_authorised(request.headers(), &expected) {
         return next.run(request).await;
     }
     let problem = Problem::new(
@@ -185,16 +185,16 @@ async fn check(State(proof): State<Arc<str>>, request: Request, next: Next) -> R
     (StatusCode::UNAUTHORIZED, refused).into_response()
 }
 
-fn is_proven(headers: &HeaderMap, proof: &str) -> bool {
+fn is_authorised(headers: &HeaderMap, expected: &str) -> bool {
     let given = headers.get(header::AUTHORIZATION).map_or(&[][..], HeaderValue::as_bytes);
     // Compare in constant time.
-    let differing = given.iter().zip(proof.as_bytes()).fold(0, |all, (a, b)| all | (a ^ b));
-    given.len() == proof.len() && differing == 0
+    let differing = given.iter().zip(expected.as_bytes()).fold(0, |all, (a, b)| all | (a ^ b));
+    given.len() == expected.len() && differing == 0
 }
 
-async fn guarded(mut response: Response) -> Response {
+async fn add_security_headers(mut response: Response) -> Response {
     for (name, value) in [
-        (header::CONTENT_SECURITY_POLICY, POLICY),
+        (header::CONTENT_SECURITY_POLICY, PAGE_CSP),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (header::REFERRER_POLICY, "no-referrer"),
         (header::CACHE_CONTROL, "no-store"),

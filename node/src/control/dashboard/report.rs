@@ -21,17 +21,17 @@ use crate::{
 };
 
 /// A request triggers a new diagnosis if the cached findings are older than this.
-const FRESH: Duration = Duration::from_secs(3);
+const REFRESH_AFTER: Duration = Duration::from_secs(3);
 /// Older findings are left over from a previous dashboard session and are not shown.
-const STALE: Duration = Duration::from_secs(40);
+const DISCARD_AFTER: Duration = Duration::from_secs(40);
 /// How long a successful inbound TCP test is cached.
-const REACHED: Duration = Duration::from_secs(20);
+const TCP_TEST_TTL: Duration = Duration::from_secs(20);
 /// Maximum number each of findings, flows and blocked hosts in one report.
 const MAX_LISTED: usize = 64;
 
 /// Describes the data that a dashboard already has from a host, so that the report can omit it.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub(in crate::control) struct Have {
+pub(in crate::control) struct ReportCursor {
     /// The hash of the host's endpoints.
     pub(super) endpoints: Option<u64>,
     /// The number of the last event received. The report contains up to `most` later events, none older than
@@ -44,7 +44,7 @@ pub(in crate::control) struct Have {
 /// One part of a report.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(in crate::control) enum Part {
+pub(in crate::control) enum ReportPart {
     /// The host has no recent findings, and a diagnosis is in progress.
     Examining,
     Finding(ReportedFinding),
@@ -56,12 +56,12 @@ pub(in crate::control) enum Part {
     Event(Noted),
     /// The endpoints have changed, and the complete list follows.
     Endpoints,
-    Endpoint(Brief),
+    Endpoint(EndpointSummary),
 }
 
 /// An endpoint as the page shows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::control) struct Brief {
+pub(in crate::control) struct EndpointSummary {
     id: String,
     name: String,
     /// Endpoints with the same namespace belong to the same container.
@@ -81,7 +81,7 @@ pub(in crate::control) struct Brief {
     note: Option<String>,
 }
 
-impl From<Endpoint> for Brief {
+impl From<Endpoint> for EndpointSummary {
     fn from(it: Endpoint) -> Self {
         let is_ready = it.state == EndpointState::Ready;
         let is_faulty =
@@ -101,7 +101,7 @@ impl From<Endpoint> for Brief {
 
 /// The path from one host to another.
 #[derive(Debug, Serialize, Deserialize)]
-pub(in crate::control) struct HostWay {
+pub(in crate::control) struct HostPath {
     #[serde(flatten)]
     pub(in crate::control) link: HostLink,
     way: Option<Way>,
@@ -109,34 +109,37 @@ pub(in crate::control) struct HostWay {
 
 /// This host's latest findings. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub(in crate::control) struct Examination(Arc<Mutex<Examined>>);
+pub(in crate::control) struct DiagnosisCache(Arc<Mutex<CachedDiagnosis>>);
 
 #[derive(Debug, Default)]
-struct Examined {
+struct CachedDiagnosis {
     latest: Option<(Instant, Vec<ReportedFinding>)>,
     is_running: bool,
     /// The time of the last successful inbound TCP test.
-    reached: Option<Instant>,
+    tcp_verified_at: Option<Instant>,
 }
 
 impl Control {
     /// Returns the parts of this host's report, each with its index for pagination.
-    pub(in crate::control) fn report(&self, have: Have) -> Vec<(usize, Part)> {
-        let mut parts: Vec<Part> = match self.findings() {
-            Some(findings) => findings.into_iter().take(MAX_LISTED).map(Part::Finding).collect(),
-            None => vec![Part::Examining],
+    pub(in crate::control) fn report(&self, have: ReportCursor) -> Vec<(usize, ReportPart)> {
+        let mut parts: Vec<ReportPart> = match self.findings() {
+            Some(findings) => {
+                findings.into_iter().take(MAX_LISTED).map(ReportPart::Finding).collect()
+            }
+            None => vec![ReportPart::Examining],
         };
         let cut_off = self.endpoints.cut_off().into_iter().take(MAX_LISTED);
-        parts.extend(cut_off.map(|node| Part::CutOff(node.to_string())));
+        parts.extend(cut_off.map(|node| ReportPart::CutOff(node.to_string())));
         let impaired = self.endpoints.impaired().into_iter().take(MAX_LISTED);
-        parts.extend(impaired.map(|node| Part::Impaired(node.to_string())));
-        parts.extend(self.own_flows().into_iter().take(MAX_LISTED).map(Part::Counted));
+        parts.extend(impaired.map(|node| ReportPart::Impaired(node.to_string())));
+        parts.extend(self.own_flows().into_iter().take(MAX_LISTED).map(ReportPart::Counted));
         let events = self.journal.since(have.event, have.since_us, have.most);
-        parts.extend(events.into_iter().map(Part::Event));
-        let own: Vec<Brief> = endpoints::all(self).into_iter().map(Brief::from).collect();
+        parts.extend(events.into_iter().map(ReportPart::Event));
+        let own: Vec<EndpointSummary> =
+            endpoints::all(self).into_iter().map(EndpointSummary::from).collect();
         if have.endpoints != Some(hash_of(&own)) {
-            parts.push(Part::Endpoints);
-            parts.extend(own.into_iter().map(Part::Endpoint));
+            parts.push(ReportPart::Endpoints);
+            parts.extend(own.into_iter().map(ReportPart::Endpoint));
         }
         parts.into_iter().enumerate().collect()
     }
@@ -144,46 +147,47 @@ impl Control {
     /// Returns the cached findings and refreshes them in the background, because a diagnosis takes seconds
     /// when endpoints are failing.
     fn findings(&self) -> Option<Vec<ReportedFinding>> {
-        let mut state = self.examined();
+        let mut state = self.cached_diagnosis();
         let age = state.latest.as_ref().map_or(Duration::MAX, |(at, _)| at.elapsed());
-        if age > FRESH && !std::mem::replace(&mut state.is_running, true) {
+        if age > REFRESH_AFTER && !std::mem::replace(&mut state.is_running, true) {
             tokio::spawn(self.clone().examine());
         }
-        state.latest.as_ref().filter(|_| age < STALE).map(|(_, findings)| findings.clone())
+        state.latest.as_ref().filter(|_| age < DISCARD_AFTER).map(|(_, findings)| findings.clone())
     }
 
     async fn examine(self) {
         let mut found = self.own_findings().await.ok();
-        let mut reached = self.examined().reached.filter(|at| at.elapsed() < REACHED);
+        let mut tcp_verified_at =
+            self.cached_diagnosis().tcp_verified_at.filter(|at| at.elapsed() < TCP_TEST_TTL);
         // Skip the inbound TCP test if a missing firewall rule would already explain a failure.
         let unexplained = found.as_mut().filter(|all| all.iter().all(|it| it.rule.is_none()));
-        if let Some(findings) = unexplained.filter(|_| reached.is_none()) {
-            let closed = doctor::passive::tcp(&self.db).await;
-            reached = closed.is_none().then(Instant::now);
+        if let Some(findings) = unexplained.filter(|_| tcp_verified_at.is_none()) {
+            let closed = doctor::passive::check_inbound_tcp(&self.db).await;
+            tcp_verified_at = closed.is_none().then(Instant::now);
             findings.extend(closed);
         }
         let latest = found.map(|mut findings| {
             findings.sort_by_key(|it| !it.finding.is_fault);
             (Instant::now(), findings)
         });
-        *self.examined() = Examined { latest, is_running: false, reached };
+        *self.cached_diagnosis() = CachedDiagnosis { latest, is_running: false, tcp_verified_at };
     }
 
-    fn examined(&self) -> MutexGuard<'_, Examined> {
-        self.examination.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn cached_diagnosis(&self) -> MutexGuard<'_, CachedDiagnosis> {
+        self.diagnosis_cache.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the paths from this host to other hosts, sorted by host ID.
-    pub(in crate::control) async fn own_ways(&self) -> Result<Vec<HostWay>, Stopped> {
-        let (shown, members) = (self.wireguard.shown(), self.db.members().await?);
+    pub(in crate::control) async fn own_paths(&self) -> Result<Vec<HostPath>, Stopped> {
+        let (shown, members) = (self.wireguard.status(), self.db.members().await?);
         let way = |link: HostLink| {
-            let way = link.to.parse().ok().and_then(|to| wireguard::way(&shown, to, &members));
-            HostWay { link, way }
+            let way = link.to.parse().ok().and_then(|to| wireguard::path_to(&shown, to, &members));
+            HostPath { link, way }
         };
         Ok(self.own_links().await?.into_iter().map(way).collect())
     }
 }
 
-pub(super) fn hash_of(endpoints: &[Brief]) -> u64 {
+pub(super) fn hash_of(endpoints: &[EndpointSummary]) -> u64 {
     SipHasher13::new().hash(&serde_json::to_vec(endpoints).unwrap_or_default())
 }

@@ -18,30 +18,30 @@ use netnode_api::{
 use serde::Serialize;
 
 use super::{
-    report::{Brief, Have, Part, hash_of},
-    verdict::{self, Found, Line, Problem},
+    report::{EndpointSummary, ReportCursor, ReportPart, hash_of},
+    verdict::{self, HostFindings, Line, Problem},
 };
 use crate::{
     control::{
         Control, convert,
-        hosts::{Answers, Question},
+        hosts::{HostRequest, HostResponses},
         journal::is_provisional,
-        traffic::{Counted, summed},
+        traffic::{Counted, sum_flows},
     },
     doctor::listeners,
 };
 
 /// The poll interval grows with the number of hosts, to keep the load constant. Beyond the maximum interval,
 /// hosts would stop counting traffic between polls.
-const FOR_EACH_HOST: Duration = Duration::from_millis(40);
-const SHORTEST: Duration = Duration::from_secs(2);
-const LONGEST: Duration = Duration::from_secs(12);
+const INTERVAL_PER_HOST: Duration = Duration::from_millis(40);
+const MIN_POLL_INTERVAL: Duration = Duration::from_secs(2);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(12);
 /// The poll interval is divided by this factor while hosts are still running their diagnosis.
-const SOON: u32 = 4;
+const FAST_POLL_DIVISOR: u32 = 4;
 /// Event limits: the history fetched initially, the number kept, and the minimum quota per host and poll.
 const HISTORY_US: u64 = 24 * 3600 * 1_000_000;
 const MAX_EVENTS: usize = 500;
-const FEWEST_EVENTS: usize = 20;
+const MIN_EVENTS_PER_HOST: usize = 20;
 /// Maximum number of flows sent to a page. The busiest flows are kept.
 const MAX_FLOWS: usize = 1_000;
 
@@ -50,16 +50,16 @@ pub(super) struct Survey {
     /// The number of completed polling rounds.
     version: u64,
     next: Option<Instant>,
-    hosts: BTreeMap<NodeId, Surveyed>,
+    hosts: BTreeMap<NodeId, HostState>,
     /// Recent events, each with the round in which it arrived.
     events: VecDeque<(u64, HostEvent)>,
-    latest: Latest,
+    latest: RoundSummary,
 }
 
 #[derive(Debug, Default)]
-struct Surveyed {
-    have: Have,
-    endpoints: Vec<Brief>,
+struct HostState {
+    have: ReportCursor,
+    endpoints: Vec<EndpointSummary>,
     /// The round in which `endpoints` last changed.
     changed: u64,
     shown: Option<Host>,
@@ -76,7 +76,7 @@ struct Host {
 }
 
 #[derive(Debug, Default, Serialize)]
-struct Latest {
+struct RoundSummary {
     problems: Vec<Problem>,
     /// Whether any host is still running its diagnosis.
     is_examining: bool,
@@ -94,18 +94,18 @@ pub(super) struct Overview<'a> {
     period_ms: u64,
     now_us: u64,
     host: String,
-    hosts: Vec<ShownHost<'a>>,
+    hosts: Vec<HostView<'a>>,
     events: Vec<&'a HostEvent>,
     #[serde(flatten)]
-    latest: &'a Latest,
+    latest: &'a RoundSummary,
 }
 
 #[derive(Serialize)]
-struct ShownHost<'a> {
+struct HostView<'a> {
     #[serde(flatten)]
     host: &'a Host,
     #[serde(skip_serializing_if = "Option::is_none")]
-    endpoints: Option<&'a [Brief]>,
+    endpoints: Option<&'a [EndpointSummary]>,
 }
 
 impl Survey {
@@ -117,16 +117,17 @@ impl Survey {
     ) -> Result<Overview<'_>, Stopped> {
         let now_us = control.now_us().await;
         if self.next.is_none_or(|next| next <= Instant::now()) {
-            self.ask(control, now_us).await?;
+            self.poll_hosts(control, now_us).await?;
         }
         let after = if after > self.version { 0 } else { after };
         let hosts = self.hosts.values().filter_map(|it| {
             let endpoints = (it.changed > after).then_some(it.endpoints.as_slice());
-            Some(ShownHost { host: it.shown.as_ref()?, endpoints })
+            Some(HostView { host: it.shown.as_ref()?, endpoints })
         });
         let events = self.events.iter().filter(|(round, _)| *round > after).map(|(_, event)| event);
-        let wait =
-            self.next.map_or(SHORTEST, |next| next.saturating_duration_since(Instant::now()));
+        let wait = self
+            .next
+            .map_or(MIN_POLL_INTERVAL, |next| next.saturating_duration_since(Instant::now()));
         Ok(Overview {
             version: self.version,
             period_ms: convert::millis(wait) + 1,
@@ -138,23 +139,28 @@ impl Survey {
         })
     }
 
-    async fn ask(&mut self, control: &Control, now_us: u64) -> Result<(), Stopped> {
+    async fn poll_hosts(&mut self, control: &Control, now_us: u64) -> Result<(), Stopped> {
         let mut members = control.db.members().await?;
         members.retain(|info| info.state != MemberState::Left);
-        let (own, most) = (control.db.id(), (MAX_EVENTS / members.len().max(1)).max(FEWEST_EVENTS));
-        let new = Have { since_us: now_us.saturating_sub(HISTORY_US), most, ..Have::default() };
+        let (own, most) =
+            (control.db.id(), (MAX_EVENTS / members.len().max(1)).max(MIN_EVENTS_PER_HOST));
+        let new = ReportCursor {
+            since_us: now_us.saturating_sub(HISTORY_US),
+            most,
+            ..ReportCursor::default()
+        };
         let have = self.hosts.iter().map(|(node, it)| {
-            (*node, Have { endpoints: it.have.endpoints, event: it.have.event, ..new })
+            (*node, ReportCursor { endpoints: it.have.endpoints, event: it.have.event, ..new })
         });
         let have = Arc::new(have.collect::<BTreeMap<_, _>>());
         let have = move |node| have.get(&node).copied().unwrap_or(new);
-        let report = control.report(Have { most: MAX_EVENTS, ..have(own) });
-        let next = move |node, last: Option<&(usize, Part)>| Question::Report {
+        let report = control.report(ReportCursor { most: MAX_EVENTS, ..have(own) });
+        let next = move |node, last: Option<&(usize, ReportPart)>| HostRequest::Report {
             have: have(node),
             from: last.map_or(0, |(place, _)| place.saturating_add(1)),
         };
-        let Answers { names, items, silent } = control.ask_hosts(report, next).await?;
-        let absent = control.endpoints_of_absent(&silent, &BTreeSet::new()).await?;
+        let HostResponses { names, items, silent } = control.ask_hosts(report, next).await?;
+        let absent = control.endpoints_from_rows(&silent, &BTreeSet::new()).await?;
 
         // There is no `await` below, so a cancelled request cannot leave a round half applied.
         self.version += 1;
@@ -173,41 +179,52 @@ impl Survey {
             down.extend((info.state == MemberState::Failed).then(|| node.to_string()));
             self.hosts.insert(
                 node,
-                Surveyed { shown: Some(host), ..before.remove(&node).unwrap_or_default() },
+                HostState { shown: Some(host), ..before.remove(&node).unwrap_or_default() },
             );
         }
-        self.take_rows(&silent, absent.into_iter().map(|(node, endpoint)| (node, endpoint.into())));
-        self.latest = Latest::default();
+        self.merge_row_endpoints(
+            &silent,
+            absent.into_iter().map(|(node, endpoint)| (node, endpoint.into())),
+        );
+        self.latest = RoundSummary::default();
         let mut found = BTreeMap::new();
         for (node, parts) in items {
             let parts = parts.into_iter().filter_map(|(_, mut part)| {
-                if let Part::Event(noted) = &mut part {
+                if let ReportPart::Event(noted) = &mut part {
                     // Attribute each event to its sender, and take membership events only from this host.
                     noted.event.host = names.who(node);
                     return (node == own || noted.event.kind != Kind::Host).then_some(part);
                 }
                 Some(part)
             });
-            found.insert(node.to_string(), self.take(node, parts));
+            found.insert(node.to_string(), self.merge_report(node, parts));
         }
         self.events.make_contiguous().sort_by_key(|(_, event)| std::cmp::Reverse(event.at_us));
         self.events.truncate(MAX_EVENTS);
-        self.latest.flows = summed(std::mem::take(&mut self.latest.flows));
+        self.latest.flows = sum_flows(std::mem::take(&mut self.latest.flows));
         self.latest.flows.truncate(MAX_FLOWS);
         self.latest.problems = verdict::problems(&own.to_string(), &found, &down);
-        let period = FOR_EACH_HOST
+        let period = INTERVAL_PER_HOST
             .saturating_mul(u32::try_from(members.len()).unwrap_or(u32::MAX))
-            .clamp(SHORTEST, LONGEST);
+            .clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
         self.next = Some(
             Instant::now()
-                + if self.latest.is_examining && self.version < 4 { period / SOON } else { period },
+                + if self.latest.is_examining && self.version < 4 {
+                    period / FAST_POLL_DIVISOR
+                } else {
+                    period
+                },
         );
         Ok(())
     }
 
     /// Uses the endpoints from replicated rows for hosts that have never sent a report.
-    fn take_rows(&mut self, silent: &[NodeId], endpoints: impl Iterator<Item = (NodeId, Brief)>) {
-        let mut all: BTreeMap<NodeId, Vec<Brief>> =
+    fn merge_row_endpoints(
+        &mut self,
+        silent: &[NodeId],
+        endpoints: impl Iterator<Item = (NodeId, EndpointSummary)>,
+    ) {
+        let mut all: BTreeMap<NodeId, Vec<EndpointSummary>> =
             silent.iter().map(|node| (*node, Vec::new())).collect();
         endpoints.for_each(|(node, endpoint)| all.entry(node).or_default().push(endpoint));
         for (node, endpoints) in all {
@@ -219,34 +236,40 @@ impl Survey {
     }
 
     /// Merges the report of one host, and returns its findings.
-    fn take(&mut self, node: NodeId, parts: impl Iterator<Item = Part>) -> Found {
-        let mut found = Found::default();
+    fn merge_report(
+        &mut self,
+        node: NodeId,
+        parts: impl Iterator<Item = ReportPart>,
+    ) -> HostFindings {
+        let mut found = HostFindings::default();
         let Some(host) = self.hosts.get_mut(&node) else { return found };
         for part in parts {
             match part {
-                Part::Examining => self.latest.is_examining = true,
-                Part::Finding(reported) => {
+                ReportPart::Examining => self.latest.is_examining = true,
+                ReportPart::Finding(reported) => {
                     let closed = listeners::container_of(&reported.finding);
                     self.latest.closed.extend(
                         closed.map(|name| Line { host: node.to_string(), what: name.into() }),
                     );
                     found.findings.push(reported);
                 }
-                Part::CutOff(other) => drop(found.cut_off.insert(other)),
-                Part::Impaired(other) => drop(found.impaired.insert(other)),
-                Part::Counted(Counted::Flow(flow)) => self.latest.flows.push(flow),
-                Part::Counted(Counted::Uncounted(what)) => {
+                ReportPart::CutOff(other) => drop(found.cut_off.insert(other)),
+                ReportPart::Impaired(other) => drop(found.impaired.insert(other)),
+                ReportPart::Counted(Counted::Flow(flow)) => self.latest.flows.push(flow),
+                ReportPart::Counted(Counted::Uncounted(what)) => {
                     self.latest.uncounted.push(Line { host: node.to_string(), what });
                 }
-                Part::Event(noted) if noted.number > host.have.event => {
+                ReportPart::Event(noted) if noted.number > host.have.event => {
                     host.have.event = noted.number;
                     if !is_provisional(noted.event.kind, &noted.event.name) {
                         self.events.push_back((self.version, noted.event));
                     }
                 }
-                Part::Event(_) => {}
-                Part::Endpoints => (host.endpoints, host.changed) = (Vec::new(), self.version),
-                Part::Endpoint(endpoint) => host.endpoints.push(endpoint),
+                ReportPart::Event(_) => {}
+                ReportPart::Endpoints => {
+                    (host.endpoints, host.changed) = (Vec::new(), self.version)
+                }
+                ReportPart::Endpoint(endpoint) => host.endpoints.push(endpoint),
             }
         }
         // Hash the received list, so that the next round repairs a change between two response pages.

@@ -54,7 +54,7 @@ fn a_week_of_crashes_leaves_other_events_alone() {
     assert_eq!((all.len(), &*all[0].event.name, all[0].event.repeated), (4, "db", None));
     assert_eq!(all[1].event.repeated, Some(Repeated { times: minutes, first_us: MINUTE_US }));
     // A repeat after a long time is a separate event.
-    journal.add(7, event(minutes * MINUTE_US + REPEATS_US + 1, "web", "detached"));
+    journal.add(7, event(minutes * MINUTE_US + COALESCE_WINDOW_US + 1, "web", "detached"));
     assert_eq!(journal.since(0, 0, usize::MAX).len(), 5);
 }
 

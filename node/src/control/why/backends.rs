@@ -14,8 +14,8 @@ use tokio::task::spawn_blocking;
 use super::{
     cluster::{Cluster, Container},
     missing,
-    probe::{Probed, from_host, millis},
-    remote::{self, Question},
+    probe::{ProbeResult, from_host, millis},
+    remote::{self, RemoteCheck},
 };
 use crate::{
     control::{Control, wireguard},
@@ -138,11 +138,11 @@ pub(super) async fn paths(
     for node in hosts {
         let route = format!("{} to {}", cluster.host(cluster.own), cluster.host(node));
         if let Some(faults) = shown.paths.by_path.get(&Path { node, encrypted }) {
-            steps.extend(faults.iter().map(|fault| of_fault(cluster, node, &route, fault)));
+            steps.extend(faults.iter().map(|fault| path_fault_step(cluster, node, &route, fault)));
             continue;
         }
         let (way, member) = (
-            wireguard::way(&control.wireguard.shown(), node, &cluster.members),
+            wireguard::path_to(&control.wireguard.status(), node, &cluster.members),
             cluster.member(node),
         );
         if member.is_none_or(|it| it.state != MemberState::Alive) {
@@ -169,7 +169,7 @@ pub(super) async fn paths(
     Ok(steps)
 }
 
-fn of_fault(
+fn path_fault_step(
     cluster: &Cluster,
     node: NodeId,
     route: &str,
@@ -197,7 +197,7 @@ pub(super) async fn listeners(
     if container.node == control.db.id() {
         return own_listeners(control, &endpoint, protocol).await;
     }
-    remote::ask(&control.db, container.node, Question::Listeners { endpoint, protocol })
+    remote::ask(&control.db, container.node, RemoteCheck::Listeners { endpoint, protocol })
         .await
         .ok()?
 }
@@ -209,7 +209,7 @@ pub(super) async fn own_listeners(
 ) -> Listeners {
     let netns = control.endpoints.get(endpoint.parse().ok()?)?.local.netns;
     let sandboxes = control.endpoints.sandboxes();
-    let all = spawn_blocking(move || listeners::of_sandbox(&sandboxes, &netns, protocol))
+    let all = spawn_blocking(move || listeners::list_in_sandbox(&sandboxes, &netns, protocol))
         .await
         .ok()?
         .ok()?;
@@ -223,15 +223,15 @@ pub(super) async fn probe_from_its_host(
     control: &Control,
     container: &Container,
     port: u16,
-) -> Option<Probed> {
+) -> Option<ProbeResult> {
     let endpoint = container.endpoint.id.clone();
     if container.node == control.db.id() {
         return probe_own(control, &endpoint, port).await;
     }
-    remote::ask(&control.db, container.node, Question::Backend { endpoint, port }).await.ok()?
+    remote::ask(&control.db, container.node, RemoteCheck::Backend { endpoint, port }).await.ok()?
 }
 
-pub(super) async fn probe_own(control: &Control, endpoint: &str, port: u16) -> Option<Probed> {
+pub(super) async fn probe_own(control: &Control, endpoint: &str, port: u16) -> Option<ProbeResult> {
     let local = control.endpoints.get(endpoint.parse().ok()?)?.local;
     let address = local.egress_link?.addresses.iter().map(ipnet::IpNet::addr).min()?;
     Some(from_host((address, port).into(), Protocol::Tcp).await)

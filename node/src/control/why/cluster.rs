@@ -101,7 +101,7 @@ impl Container {
         [name].into_iter().chain(aliases).chain(of_backend).map(String::as_str)
     }
 
-    pub(super) fn is_called(&self, name: &str) -> bool {
+    pub(super) fn has_name(&self, name: &str) -> bool {
         self.names().any(|own| own.eq_ignore_ascii_case(name))
     }
 
@@ -127,6 +127,6 @@ pub(super) fn service_names(service: &ServiceRecord) -> impl Iterator<Item = &st
     [service.name.as_str()].into_iter().chain(service.aliases())
 }
 
-pub(super) fn is_service_called(service: &ServiceRecord, name: &str) -> bool {
+pub(super) fn service_has_name(service: &ServiceRecord, name: &str) -> bool {
     service_names(service).any(|own| own.eq_ignore_ascii_case(name))
 }

@@ -19,13 +19,13 @@ use super::{
     cluster::{Cluster, Container},
     destination::Destination,
     firewall, missing, name,
-    probe::{self, Probed},
+    probe::{self, ProbeResult},
     source::Source,
 };
 use crate::{control::Control, doctor::listeners, kernel::peer_at, members::in_short};
 
 /// The port used in the firewall test when the destination has no port.
-const ANY_PORT: u16 = 443;
+const FALLBACK_PORT: u16 = 443;
 
 /// The context of one connection check, and the steps recorded so far.
 struct Checks<'a> {
@@ -56,7 +56,7 @@ pub(super) async fn check(
             Err(step) => return Ok([checks.steps, vec![step]].concat()),
         },
     };
-    let Some((address, other_version)) = checks.choose(&addresses).await else {
+    let Some((address, other_version)) = checks.choose_address(&addresses).await else {
         return Ok(checks.steps);
     };
     let mut services = cluster.services.iter().filter(|it| source.is_on(it.network));
@@ -73,7 +73,7 @@ pub(super) async fn check(
         containers.truncate(backends::MAX_BACKENDS);
         checks.named_containers(&containers, address, origin).await?;
     } else if address.is_loopback() || address.is_unspecified() {
-        checks.itself(address).await;
+        checks.check_loopback(address).await;
     } else if is_forwarded && !may_name(control.db.info().await?.node.member.addr.ip(), address) {
         let step = Step::fail(
             "connect",
@@ -87,7 +87,7 @@ pub(super) async fn check(
             .steps
             .push(step.with_advice(format!("Run this command on {}.", cluster.host(cluster.own))));
     } else {
-        checks.elsewhere(address, origin).await;
+        checks.check_external(address, origin).await;
     }
     checks.steps.extend(other_version);
     Ok(checks.steps)
@@ -96,7 +96,7 @@ pub(super) async fn check(
 impl Checks<'_> {
     /// Chooses the IPv4 address, unless only IPv6 works. Also returns a warning if a container or service is
     /// reachable over only one IP version.
-    async fn choose(&self, addresses: &[IpAddr]) -> Option<(IpAddr, Option<Step>)> {
+    async fn choose_address(&self, addresses: &[IpAddr]) -> Option<(IpAddr, Option<Step>)> {
         let first = *addresses.first()?;
         let is_inside = |at: &IpAddr| {
             self.source.locals.iter().any(|it| it.addresses.iter().any(|net| net.contains(at)))
@@ -215,7 +215,7 @@ impl Checks<'_> {
                 .zip(listeners.as_ref())
                 .map(|(port, it)| listeners::check(it, (*at, port).into(), protocol));
             match (checked, probed) {
-                (Some(Ok(())), _) | (_, Probed::Answered(_)) => listening.push(name.clone()),
+                (Some(Ok(())), _) | (_, ProbeResult::Answered(_)) => listening.push(name.clone()),
                 (Some(Err(why)), _) => {
                     self.steps.push(backends::no_listener(name, why));
                     continue;
@@ -225,7 +225,7 @@ impl Checks<'_> {
                     .extend(self.to.port.map(|_| backends::unknown_listeners(cluster, container))),
             }
             if probed.is_failure() && has_path {
-                failures.push(self.unexplained(container, (*at, probed), listeners).await);
+                failures.push(self.explain_failure(container, (*at, probed), listeners).await);
             }
         }
         self.steps
@@ -244,10 +244,10 @@ impl Checks<'_> {
     }
 
     /// Explains a connection that fails although the path works and the container listens.
-    async fn unexplained(
+    async fn explain_failure(
         &self,
         container: &Container,
-        (at, probed): (IpAddr, &Probed),
+        (at, probed): (IpAddr, &ProbeResult),
         listeners: &backends::Listeners,
     ) -> Step {
         let (name, source) = (&container.endpoint.name, &self.source.name);
@@ -281,7 +281,7 @@ impl Checks<'_> {
         };
         let listens_on_v6 =
             listeners.iter().all(|it| it.is_ipv6() || Some(it.port()) != self.to.port);
-        let advice = if *probed == Probed::Refused && listens_on_v6 && at.is_ipv4() {
+        let advice = if *probed == ProbeResult::Refused && listens_on_v6 && at.is_ipv4() {
             format!(
                 "{name} may be listening on IPv6 only. Make it listen on 0.0.0.0, or check the \
                  firewall rules inside {name} and {source}."
@@ -296,7 +296,7 @@ impl Checks<'_> {
     }
 
     /// Checks a loopback address.
-    async fn itself(&mut self, address: IpAddr) {
+    async fn check_loopback(&mut self, address: IpAddr) {
         let (probed, name) = (self.probe(address).await, &self.source.name);
         let detail = format!(
             "{} refers to {name} itself, not to its host or another container",
@@ -309,7 +309,7 @@ impl Checks<'_> {
     }
 
     /// Checks an address that belongs to no container or service on the source's networks.
-    async fn elsewhere(&mut self, address: IpAddr, origin: &str) {
+    async fn check_external(&mut self, address: IpAddr, origin: &str) {
         let (probed, source, host) = (self.probe(address).await, self.source, &self.to.host);
         let is_near = |local: &&Local| local.addresses.iter().any(|net| net.contains(&address));
         let other = self.cluster.containers.iter().find(|it| it.has_address(address));
@@ -358,11 +358,14 @@ impl Checks<'_> {
             "name",
             format!("{host}{is} is outside the networks of {}", source.name),
         ));
-        if probed == Probed::NoRoute {
+        if probed == ProbeResult::NoRoute {
             return self.steps.push(self.no_route(address));
         }
-        let traced =
-            if matches!(probed, Probed::Answered(_)) { None } else { self.trace(address).await };
+        let traced = if matches!(probed, ProbeResult::Answered(_)) {
+            None
+        } else {
+            self.trace(address).await
+        };
         let (firewall, outcome) = traced.unzip();
         self.steps.extend(firewall);
         let mut step = self.connection(address, &probed);
@@ -385,7 +388,7 @@ impl Checks<'_> {
             (Some(Outcome::Forwarded), Some(port))
                 if matches!(
                     probe::from_host((address, port).into(), self.to.protocol).await,
-                    Probed::Answered(_)
+                    ProbeResult::Answered(_)
                 ) =>
             {
                 format!(
@@ -422,7 +425,7 @@ impl Checks<'_> {
 
     /// Returns the host bridge on which the container's packets to `to` arrive, and their source address. The
     /// bridge may belong to Docker.
-    async fn exit(&self, to: SocketAddr) -> Option<(LinkName, IpAddr)> {
+    async fn egress_bridge(&self, to: SocketAddr) -> Option<(LinkName, IpAddr)> {
         let client = probe::source_address(&self.source.namespace, to).await?;
         let mut unrouted = self.source.locals.iter().filter(|it| !self.is_bridge(it.network));
         if unrouted.any(|it| it.addresses.iter().any(|net| net.addr() == client)) {
@@ -433,8 +436,8 @@ impl Checks<'_> {
 
     /// Sends a test packet through this host, as if the container had sent it.
     async fn trace(&self, to: IpAddr) -> Option<(Step, Outcome)> {
-        let (port, protocol) = (self.to.port.unwrap_or(ANY_PORT), self.to.protocol);
-        let (link, client) = self.exit((to, port).into()).await?;
+        let (port, protocol) = (self.to.port.unwrap_or(FALLBACK_PORT), self.to.protocol);
+        let (link, client) = self.egress_bridge((to, port).into()).await?;
         let host = self.cluster.host(self.cluster.own);
         let subject = format!("packets from {} to {}", self.source.name, self.to.describe(to));
         let outcome = firewall::trace(link.clone(), client, (to, port).into(), protocol).await;
@@ -456,7 +459,7 @@ impl Checks<'_> {
         Some((step, outcome))
     }
 
-    fn connection(&self, address: IpAddr, probed: &Probed) -> Step {
+    fn connection(&self, address: IpAddr, probed: &ProbeResult) -> Step {
         let detail = format!(
             "{} from {} to {} {}",
             self.kind(),
@@ -471,7 +474,7 @@ impl Checks<'_> {
         }
     }
 
-    async fn probe(&self, address: IpAddr) -> Probed {
+    async fn probe(&self, address: IpAddr) -> ProbeResult {
         probe::probe(&self.source.namespace, address, self.to.port, self.to.protocol).await
     }
 

@@ -8,14 +8,14 @@ use netnode_plan::host::firewall::Opening;
 
 use super::{
     cluster::{Cluster, Container},
-    remote::{self, Question},
+    remote::{self, RemoteCheck},
 };
 use crate::{
     control::Control, doctor::firewall::closed, kernel::Freshness, members::in_short, rpc,
 };
 
 /// Maximum number of other hosts whose Docker Engine is searched.
-const MAX_ASKED: usize = 48;
+const MAX_QUERIED_HOSTS: usize = 48;
 
 /// The step for a container on a host that doesn't answer.
 pub(super) async fn host_down(
@@ -50,7 +50,7 @@ pub(super) async fn find_in_docker(
     cluster: &Cluster,
     name: &str,
 ) -> Option<(NodeId, FoundContainer)> {
-    let hosts = [cluster.own].into_iter().chain(cluster.others().take(MAX_ASKED));
+    let hosts = [cluster.own].into_iter().chain(cluster.others().take(MAX_QUERIED_HOSTS));
     let all =
         rpc::ask_all(hosts, rpc::UNLIMITED, |node| docker_container(control, node, name)).await;
     all.into_iter()
@@ -66,7 +66,7 @@ pub(super) async fn docker_container(
     if node == control.db.id() {
         return own_container(control, name).await;
     }
-    remote::ask(&control.db, node, Question::Container(name.to_owned())).await.ok()?
+    remote::ask(&control.db, node, RemoteCheck::Container(name.to_owned())).await.ok()?
 }
 
 /// The step for a Docker container that has no endpoint.

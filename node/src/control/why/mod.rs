@@ -46,7 +46,7 @@ use netnode_api::{
 };
 use serde_json::{Value, json};
 
-use self::{cluster::Cluster, destination::Destination, remote::Question};
+use self::{cluster::Cluster, destination::Destination, remote::RemoteCheck};
 use super::{
     Control,
     problem::{Refused, body},
@@ -71,8 +71,8 @@ pub(super) async fn explain(
     let steps = match progress {
         Progress::Done(steps) => steps,
         Progress::Forward(node, request) => {
-            let answer = remote::ask(&control.db, node, Question::Explain(request)).await;
-            answer.unwrap_or_else(|silence| vec![silence.step("source", &cluster.host(node))])
+            let answer = remote::ask(&control.db, node, RemoteCheck::Explain(request)).await;
+            answer.unwrap_or_else(|error| vec![error.step("source", &cluster.host(node))])
         }
     };
     Ok(Json(steps.into()))
@@ -80,20 +80,20 @@ pub(super) async fn explain(
 
 /// Serves requests from other hosts until the node stops.
 pub(super) async fn serve(control: Arc<Control>) {
-    remote::serve(control.db.clone(), move |from, question| {
-        answer(Arc::clone(&control), from, question)
+    remote::serve(control.db.clone(), move |from, query| {
+        run_remote_check(Arc::clone(&control), from, query)
     })
     .await;
 }
 
-fn answer(
+fn run_remote_check(
     control: Arc<Control>,
     from: NodeId,
-    question: Question,
+    query: RemoteCheck,
 ) -> Pin<Box<dyn Future<Output = Value> + Send>> {
     Box::pin(async move {
-        match question {
-            Question::Explain(request) => match check(&control, &request, true).await {
+        match query {
+            RemoteCheck::Explain(request) => match check(&control, &request, true).await {
                 Ok((_, Progress::Done(steps))) => json!(steps),
                 _ => json!([Step::fail(
                     "source",
@@ -101,15 +101,17 @@ fn answer(
                     "the container or port was moved or removed during the check"
                 )]),
             },
-            Question::Listeners { endpoint, protocol } => {
+            RemoteCheck::Listeners { endpoint, protocol } => {
                 json!(backends::own_listeners(&control, &endpoint, protocol).await)
             }
-            Question::Backend { endpoint, port } => {
+            RemoteCheck::Backend { endpoint, port } => {
                 json!(backends::probe_own(&control, &endpoint, port).await)
             }
-            Question::Container(name) => json!(missing::own_container(&control, &name).await),
-            Question::Forwarding => json!(firewall::own_published_block(&control).await),
-            Question::ConnectBack { port, protocol } => {
+            RemoteCheck::Container(name) => json!(missing::own_container(&control, &name).await),
+            RemoteCheck::Forwarding => {
+                json!(firewall::firewall_blocking_published_ports(&control).await)
+            }
+            RemoteCheck::ConnectBack { port, protocol } => {
                 json!(outside::connect_back(&control, from, port, protocol).await)
             }
         }

@@ -14,7 +14,7 @@ use netnode_plan::host::planner::Local;
 use tokio::task::spawn_blocking;
 
 use super::{
-    cluster::{Cluster, Container, is_service_called, service_names},
+    cluster::{Cluster, Container, service_has_name, service_names},
     missing, probe,
     source::Source,
 };
@@ -39,7 +39,7 @@ pub(super) struct Resolved {
 
 /// The contents of the container's resolver configuration files.
 #[derive(Default)]
-struct Files {
+struct ResolverFiles {
     hosts: String,
     resolv_conf: String,
 }
@@ -64,9 +64,9 @@ pub(super) async fn resolve(
         source.locals.iter().find_map(|local| Some(local.resolv_conf.as_ref()?.path.clone()));
     let (namespace, netns) =
         (Arc::clone(&source.namespace), source.locals.first().map(|it| it.netns.clone()));
-    let read = move || Files::read(&namespace, &netns.unwrap_or_default(), written);
+    let read = move || ResolverFiles::read(&namespace, &netns.unwrap_or_default(), written);
     let files = spawn_blocking(read).await.unwrap_or_default();
-    let mut addresses = in_hosts(&files.hosts, name);
+    let mut addresses = look_up_in_hosts_file(&files.hosts, name);
     let is_from_file = !addresses.is_empty();
     if !is_from_file {
         let mut servers = resolv_conf::upstreams(&files.resolv_conf, |_| false, |_| None);
@@ -83,7 +83,7 @@ pub(super) async fn resolve(
     Ok(Resolved { addresses, is_from_file })
 }
 
-impl Files {
+impl ResolverFiles {
     /// Reads the files, blocking the thread. `written` is the path of the `resolv.conf` that netnode wrote
     /// for the container.
     fn read(namespace: &Namespace, netns: &str, written: Option<String>) -> Self {
@@ -106,7 +106,7 @@ impl Files {
 }
 
 /// The addresses of a name in a `hosts` file (hosts(5)).
-fn in_hosts(text: &str, name: &str) -> Vec<IpAddr> {
+fn look_up_in_hosts_file(text: &str, name: &str) -> Vec<IpAddr> {
     let address = |line: &str| {
         let mut words = line.split('#').next()?.split_ascii_whitespace();
         let address = words.next()?.parse().ok()?;
@@ -157,15 +157,16 @@ async fn explain(
     (name, servers): (&str, &[SocketAddr]),
     failure: &Lookup,
 ) -> Step {
-    let uses_ours = servers.first().is_some_and(|server| is_ours(control, source, *server));
+    let uses_ours =
+        servers.first().is_some_and(|server| is_netnode_resolver(control, source, *server));
     let servers = in_short(servers.iter().map(|at| at.ip().to_string()));
     let short = name.trim_end_matches('.').trim_end_matches(&format!(".{}", control.dns.domain()));
     let is_shared =
-        cluster.containers.iter().any(|it| it.is_called(short) && source.shares_network(it))
+        cluster.containers.iter().any(|it| it.has_name(short) && source.shares_network(it))
             || cluster
                 .services
                 .iter()
-                .any(|it| is_service_called(it, short) && source.is_on(it.network));
+                .any(|it| service_has_name(it, short) && source.is_on(it.network));
     if !uses_ours && (is_shared || matches!(failure, Lookup::NoAnswer)) {
         let servers = if servers.is_empty() { "no name server" } else { &servers };
         let effect = if is_shared {
@@ -189,11 +190,11 @@ async fn explain(
         return Step::fail("resolver", "resolver-blocked", format!("{} gets no response from netnode's resolver at {servers}", source.name))
             .with_advice("Check that no firewall rule inside the container blocks port 53, and run `netdbctl doctor` on its host.");
     }
-    if let Some(step) = in_cluster(control, cluster, source, short).await {
+    if let Some(step) = explain_known_name(control, cluster, source, short).await {
         return step;
     }
     if !short.contains('.') {
-        return unknown(control, cluster, source, short).await;
+        return explain_unknown_name(control, cluster, source, short).await;
     }
     explain_outside(control, source, name, (!uses_ours).then_some(&servers), failure).await
 }
@@ -245,7 +246,7 @@ async fn explain_outside(
 }
 
 /// Whether `server` is netnode's resolver, at either its listen address or a network's gateway.
-fn is_ours(control: &Control, source: &Source, server: SocketAddr) -> bool {
+fn is_netnode_resolver(control: &Control, source: &Source, server: SocketAddr) -> bool {
     let catalog = control.networks.catalog();
     let records = source.locals.iter().flat_map(Local::networks).filter_map(|id| catalog.get(id));
     let mut subnets =
@@ -254,15 +255,14 @@ fn is_ours(control: &Control, source: &Source, server: SocketAddr) -> bool {
 }
 
 /// Explains why the name of an existing container or service does not resolve.
-async fn in_cluster(
+async fn explain_known_name(
     control: &Control,
     cluster: &Cluster,
     source: &Source,
     name: &str,
 ) -> Option<Step> {
-    let named: Vec<&Container> =
-        cluster.containers.iter().filter(|it| it.is_called(name)).collect();
-    let services = || cluster.services.iter().filter(|it| is_service_called(it, name));
+    let named: Vec<&Container> = cluster.containers.iter().filter(|it| it.has_name(name)).collect();
+    let services = || cluster.services.iter().filter(|it| service_has_name(it, name));
     let shared: Vec<&Container> =
         named.iter().copied().filter(|it| source.shares_network(it)).collect();
     if let Some(first) = shared.first().filter(|_| shared.iter().all(|it| cluster.is_down(it.node)))
@@ -291,7 +291,12 @@ pub(super) fn no_common_network(source: &Source, name: &str, network: &str) -> S
 }
 
 /// Explains a single-label name that matches nothing on netnode's networks.
-async fn unknown(control: &Control, cluster: &Cluster, source: &Source, name: &str) -> Step {
+async fn explain_unknown_name(
+    control: &Control,
+    cluster: &Cluster,
+    source: &Source,
+    name: &str,
+) -> Step {
     if let Some(found) = missing::find_in_docker(control, cluster, name).await {
         return missing::in_docker(cluster, "name", &found);
     }
@@ -332,6 +337,6 @@ mod tests {
     fn a_hosts_file_may_have_comments_and_several_names() {
         let text = "# 10.0.0.1 db\r\n10.0.0.2\tcache DB # old\r\nnonsense db\n::1 db\n10.0.0.3 dbx";
         let wanted: [IpAddr; 2] = ["10.0.0.2", "::1"].map(|it| it.parse().unwrap());
-        assert_eq!(in_hosts(text, "db"), wanted);
+        assert_eq!(look_up_in_hosts_file(text, "db"), wanted);
     }
 }

@@ -22,12 +22,12 @@ use tokio::task::spawn_blocking;
 
 use super::{
     Progress, backends,
-    cluster::{Cluster, Container, is_service_called},
+    cluster::{Cluster, Container, service_has_name},
     destination::Destination,
     firewall, missing,
-    probe::{Probed, from_host},
+    probe::{ProbeResult, from_host},
     publications::{self, Publication},
-    remote::{self, Question},
+    remote::{self, RemoteCheck},
 };
 use crate::{control::Control, doctor::listeners, kernel::outside_peers, rpc};
 
@@ -43,13 +43,13 @@ pub(super) async fn check(
     to: &Destination,
     is_forwarded: bool,
 ) -> Result<Progress, Stopped> {
-    let is_named = cluster.services.iter().any(|it| is_service_called(it, &to.host))
-        || cluster.containers.iter().any(|it| it.is_called(&to.host));
+    let is_named = cluster.services.iter().any(|it| service_has_name(it, &to.host))
+        || cluster.containers.iter().any(|it| it.has_name(&to.host));
     let host = cluster.find_host(&to.host).filter(|_| !is_named);
     let forward = |node, to: Destination| {
         if cluster.is_down(node) {
             return Progress::Done(vec![
-                remote::Silence::Unreachable.step("port", &cluster.host(node)),
+                remote::RemoteError::Unreachable.step("port", &cluster.host(node)),
             ]);
         }
         Progress::Forward(node, WhyRequest::new(OUTSIDE, to.to_string()))
@@ -64,7 +64,7 @@ pub(super) async fn check(
     all.retain(|it| name.is_some() || it.node.is_none_or(|node| node == cluster.own));
     all.sort_by_key(|it| it.node.map(|node| (cluster.is_down(node), node != cluster.own)));
     if !all.iter().any(|it| it.has_port_of(to)) {
-        match dockers(control, cluster, name).await {
+        match docker_publications(control, cluster, name).await {
             Err(step) if !is_named => return Ok(Progress::Done(vec![step])),
             of_docker => all.extend(of_docker.unwrap_or_default()),
         }
@@ -98,7 +98,7 @@ pub(super) async fn check(
 
 /// Returns the ports that Docker publishes for the named container, or for all local containers. Fails with
 /// an explanatory step if no running container has that name.
-async fn dockers<'a>(
+async fn docker_publications<'a>(
     control: &Control,
     cluster: &'a Cluster,
     name: Option<&String>,
@@ -159,7 +159,7 @@ async fn examine(
         // The port forwards to the container's address on its host's bridge, which only that host knows.
         let checked = found
             .map(|all| listeners::check(&all, (Ipv4Addr::UNSPECIFIED, port.to).into(), protocol));
-        let is_confirmed = ready.len() == 1 && matches!(probed, Probed::Answered(_));
+        let is_confirmed = ready.len() == 1 && matches!(probed, ProbeResult::Answered(_));
         match checked {
             Some(Err(why)) if !is_confirmed => {
                 steps.push(backends::no_listener(&cluster.label(container), why));
@@ -171,7 +171,7 @@ async fn examine(
     let names = listening.iter().map(|it| cluster.label(it)).collect();
     steps.extend(backends::listening(names, port.to, protocol));
     if protocol == Protocol::Tcp {
-        steps.extend(silent_backends(control, cluster, &listening, port.to, &probed).await);
+        steps.extend(unreachable_backends(control, cluster, &listening, port.to, &probed).await);
     }
     let kind = if protocol == Protocol::Udp { "a datagram" } else { "a connection" };
     let detail = format!("{kind} from {client} to port {} {}", port.front.port, probed.describe());
@@ -190,17 +190,17 @@ async fn examine(
 
 /// Returns a step for each backend that listens but is unreachable from its own host. The external connection
 /// tested at most one backend.
-async fn silent_backends(
+async fn unreachable_backends(
     control: &Control,
     cluster: &Cluster,
     all: &[&Container],
     port: u16,
-    from_outside: &Probed,
+    from_outside: &ProbeResult,
 ) -> Vec<Step> {
     let attempts = all.iter().map(|it| backends::probe_from_its_host(control, it, port));
     let results = join_all(attempts.collect::<Vec<_>>()).await;
-    let step = |(container, probed): (&&Container, Option<Probed>)| {
-        let (name, probed) = (cluster.describe(container), probed.filter(Probed::is_failure)?);
+    let step = |(container, probed): (&&Container, Option<ProbeResult>)| {
+        let (name, probed) = (cluster.describe(container), probed.filter(ProbeResult::is_failure)?);
         let detail =
             format!("a connection to port {port} of {name} from that host {}", probed.describe());
         let advice = format!("Check the firewall rules inside {}.", container.endpoint.name);
@@ -285,7 +285,7 @@ async fn firewalls(
     }
     let others: BTreeSet<NodeId> =
         ready.iter().map(|it| it.node).filter(|it| *it != cluster.own).collect();
-    let ask = |node| remote::ask::<Option<String>>(&control.db, node, Question::Forwarding);
+    let ask = |node| remote::ask::<Option<String>>(&control.db, node, RemoteCheck::Forwarding);
     for (node, answer) in rpc::ask_all(others, rpc::UNLIMITED, ask).await {
         if let Ok(Some(firewall)) = answer {
             let host = cluster.host(node);
@@ -307,11 +307,12 @@ async fn connect(
     cluster: &Cluster,
     port: &Published,
     peer: Option<&Peer>,
-) -> (String, Probed) {
+) -> (String, ProbeResult) {
     let (number, protocol) = (port.front.port, port.front.protocol);
     if let Some(node) = cluster.others().next().filter(|_| port.front.bind == Bind::Any)
         && let Ok(Some(probed)) =
-            remote::ask(&control.db, node, Question::ConnectBack { port: number, protocol }).await
+            remote::ask(&control.db, node, RemoteCheck::ConnectBack { port: number, protocol })
+                .await
     {
         return (cluster.host(node), probed);
     }
@@ -329,7 +330,7 @@ pub(super) async fn connect_back(
     member: NodeId,
     port: u16,
     protocol: Protocol,
-) -> Option<Probed> {
+) -> Option<ProbeResult> {
     let address = control.db.source_of(member).await.ok()??.ip().to_canonical();
     let own = control.db.info().await.ok()?.node.member.addr.ip();
     if may_name(own, address) {

@@ -26,17 +26,17 @@ use crate::kernel::{Namespace, socket_in};
 /// Long enough for the SYN retransmissions after one and three seconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(3500);
 /// The retry interval for pings and DNS queries, and the time that a UDP probe waits for an error.
-const INTERVAL: Duration = Duration::from_secs(1);
-const PINGS: usize = 3;
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+const PING_ATTEMPTS: usize = 3;
 /// Enough attempts to outlast netnode's resolver, which reports a failure after 4.5 seconds.
-const QUESTIONS: usize = 5;
+const DNS_ATTEMPTS: usize = 5;
 /// Large enough for an EDNS response and for any ping reply.
-const ROOM: usize = 4096;
+const RECEIVE_BUFFER_SIZE: usize = 4096;
 
 /// The result of a connection or a ping.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Probed {
+pub(super) enum ProbeResult {
     /// The destination answered after this many microseconds.
     Answered(u64),
     /// An empty UDP datagram got neither an answer nor an error, which is normal.
@@ -48,7 +48,7 @@ pub(super) enum Probed {
     Failed(String),
 }
 
-impl Probed {
+impl ProbeResult {
     pub(super) fn is_failure(&self) -> bool {
         !matches!(self, Self::Answered(_) | Self::Sent)
     }
@@ -76,28 +76,28 @@ pub(super) async fn probe(
     address: IpAddr,
     port: Option<u16>,
     protocol: Protocol,
-) -> Probed {
+) -> ProbeResult {
     let result = match (port, protocol) {
         (None, _) => ping(from, address).await,
         (Some(port), Protocol::Udp) => datagram(from, (address, port).into()).await,
         (Some(port), _) => connect(from, (address, port).into()).await,
     };
     result.unwrap_or_else(|error| match error.kind() {
-        ErrorKind::ConnectionRefused => Probed::Refused,
-        ErrorKind::TimedOut => Probed::TimedOut,
-        ErrorKind::NetworkUnreachable => Probed::NoRoute,
+        ErrorKind::ConnectionRefused => ProbeResult::Refused,
+        ErrorKind::TimedOut => ProbeResult::TimedOut,
+        ErrorKind::NetworkUnreachable => ProbeResult::NoRoute,
         ErrorKind::HostUnreachable => {
-            Probed::Failed("a firewall rejected it, or no machine has that address".to_owned())
+            ProbeResult::Failed("a firewall rejected it, or no machine has that address".to_owned())
         }
-        _ => Probed::Failed(error.to_string()),
+        _ => ProbeResult::Failed(error.to_string()),
     })
 }
 
 /// Connects from the host's own namespace.
-pub(super) async fn from_host(to: SocketAddr, protocol: Protocol) -> Probed {
+pub(super) async fn from_host(to: SocketAddr, protocol: Protocol) -> ProbeResult {
     match Namespace::open(HOST) {
         Ok(host) => probe(&Arc::new(host), to.ip(), Some(to.port()), protocol).await,
-        Err(error) => Probed::Failed(error.to_string()),
+        Err(error) => ProbeResult::Failed(error.to_string()),
     }
 }
 
@@ -114,10 +114,10 @@ pub(super) async fn look_up(
     name: &str,
     kind: &str,
 ) -> io::Result<Answered> {
-    let question = Answered::question(name, kind).map_err(|_| ErrorKind::InvalidInput)?;
+    let query = Answered::question(name, kind).map_err(|_| ErrorKind::InvalidInput)?;
     let socket = connected(from, resolver, Type::DGRAM, socket2::Protocol::UDP).await?;
-    for _ in 0..QUESTIONS {
-        socket.send(&question).await?;
+    for _ in 0..DNS_ATTEMPTS {
+        socket.send(&query).await?;
         if let Some(answer) = receive(&socket).await? {
             return Ok(Answered::parse(&answer));
         }
@@ -125,22 +125,22 @@ pub(super) async fn look_up(
     Err(ErrorKind::TimedOut.into())
 }
 
-async fn connect(from: &Arc<Namespace>, to: SocketAddr) -> io::Result<Probed> {
+async fn connect(from: &Arc<Namespace>, to: SocketAddr) -> io::Result<ProbeResult> {
     let socket = open(from, to.ip(), Type::STREAM, socket2::Protocol::TCP).await?;
     let started = Instant::now();
     timeout(CONNECT_TIMEOUT, TcpSocket::from_std_stream(socket.into()).connect(to)).await??;
     Ok(answered(started))
 }
 
-async fn datagram(from: &Arc<Namespace>, to: SocketAddr) -> io::Result<Probed> {
+async fn datagram(from: &Arc<Namespace>, to: SocketAddr) -> io::Result<ProbeResult> {
     let socket = connected(from, to, Type::DGRAM, socket2::Protocol::UDP).await?;
     let started = Instant::now();
     socket.send(&[]).await?;
-    Ok(receive(&socket).await?.map_or(Probed::Sent, |_| answered(started)))
+    Ok(receive(&socket).await?.map_or(ProbeResult::Sent, |_| answered(started)))
 }
 
 /// Sends echo requests (RFC 792, RFC 4443). The kernel calculates the checksum of `ICMPv6`.
-async fn ping(from: &Arc<Namespace>, to: IpAddr) -> io::Result<Probed> {
+async fn ping(from: &Arc<Namespace>, to: IpAddr) -> io::Result<ProbeResult> {
     const PAYLOAD: &[u8] = b"netdbctl why";
     let (protocol, request, reply) = if to.is_ipv4() {
         (socket2::Protocol::ICMPV4, 8, 0)
@@ -155,28 +155,30 @@ async fn ping(from: &Arc<Namespace>, to: IpAddr) -> io::Result<Probed> {
         let start = bytes.len().checked_sub(message.len());
         bytes.ends_with(PAYLOAD) && start.and_then(|start| bytes.get(start)) == Some(&reply)
     };
-    for _ in 0..PINGS {
+    for _ in 0..PING_ATTEMPTS {
         let started = Instant::now();
         socket.send(&message).await?;
-        while let Some(bytes) = receive(&socket).await?.filter(|_| started.elapsed() < INTERVAL) {
+        while let Some(bytes) =
+            receive(&socket).await?.filter(|_| started.elapsed() < REPLY_TIMEOUT)
+        {
             if is_reply(&bytes) {
                 return Ok(answered(started));
             }
         }
     }
-    Ok(Probed::TimedOut)
+    Ok(ProbeResult::TimedOut)
 }
 
-/// The next datagram; `None` after [`INTERVAL`].
+/// The next datagram; `None` after [`REPLY_TIMEOUT`].
 async fn receive(socket: &UdpSocket) -> io::Result<Option<Vec<u8>>> {
-    let mut bytes = vec![0; ROOM];
+    let mut bytes = vec![0; RECEIVE_BUFFER_SIZE];
     let length = async {
         tokio::select! {
             length = socket.recv(&mut bytes) => length,
             _ = socket.ready(Interest::ERROR) => Err(socket.take_error()?.unwrap_or(ErrorKind::ConnectionRefused.into())),
         }
     };
-    let Ok(length) = timeout(INTERVAL, length).await else { return Ok(None) };
+    let Ok(length) = timeout(REPLY_TIMEOUT, length).await else { return Ok(None) };
     bytes.truncate(length?);
     Ok(Some(bytes))
 }
@@ -202,6 +204,6 @@ async fn open(
     spawn_blocking(move || socket_in(&from, to, kind, protocol)).await?
 }
 
-fn answered(since: Instant) -> Probed {
-    Probed::Answered(u64::try_from(since.elapsed().as_micros()).unwrap_or(u64::MAX))
+fn answered(since: Instant) -> ProbeResult {
+    ProbeResult::Answered(u64::try_from(since.elapsed().as_micros()).unwrap_or(u64::MAX))
 }

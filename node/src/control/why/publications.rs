@@ -11,7 +11,7 @@ use netnode_plan::{
 };
 
 use super::{
-    cluster::{Cluster, Container, is_service_called, service_names},
+    cluster::{Cluster, Container, service_has_name, service_names},
     destination::Destination,
     missing,
 };
@@ -39,11 +39,10 @@ impl Publication<'_> {
 
 /// Returns the ports of all services and containers, optionally filtered by name.
 pub(super) fn of_netnode<'a>(cluster: &'a Cluster, name: Option<&String>) -> Vec<Publication<'a>> {
-    let named =
-        || cluster.containers.iter().filter(|it| name.is_none_or(|name| it.is_called(name)));
+    let named = || cluster.containers.iter().filter(|it| name.is_none_or(|name| it.has_name(name)));
     let mut all = Vec::new();
     for service in &cluster.services {
-        let is_meant = name.is_none_or(|name| is_service_called(service, name))
+        let is_meant = name.is_none_or(|name| service_has_name(service, name))
             || named().any(|it| it.service() == Some(service.name.as_str()));
         for port in service.ports.iter().filter(|it| is_meant && it.mode == PublishMode::Ingress) {
             let (owner, backends) =

@@ -17,19 +17,19 @@ use crate::rpc::{self, Reply};
 
 const TOPIC: &str = "why";
 /// How long a poll is held open while the result is not ready. The requester times out after two seconds.
-const HOLD: Duration = Duration::from_millis(800);
+const LONG_POLL_TIMEOUT: Duration = Duration::from_millis(800);
 /// Maximum time for one check.
-const DEADLINE: Duration = Duration::from_secs(45);
+const JOB_TIMEOUT: Duration = Duration::from_secs(45);
 /// The number of consecutive lost requests after which a host counts as unreachable.
-const ATTEMPTS: u32 = 2;
+const MAX_LOST_REQUESTS: u32 = 2;
 /// Per-host limits on running jobs, cached jobs, and polls held open.
-const MAX_RUNNING: usize = 64;
-const MAX_REMEMBERED: usize = 1024;
-const MAX_HELD: usize = 128;
+const MAX_RUNNING_JOBS: usize = 64;
+const MAX_CACHED_JOBS: usize = 1024;
+const MAX_OPEN_POLLS: usize = 128;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Question {
+pub(super) enum RemoteCheck {
     /// Run all checks for a container or published port on the receiving host.
     Explain(WhyRequest),
     /// List the listening sockets in an endpoint's container.
@@ -46,13 +46,13 @@ pub(super) enum Question {
 
 /// The reason why a host returned no result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Silence {
+pub(super) enum RemoteError {
     /// The host runs an older release, or is busy.
     Refused,
     Unreachable,
 }
 
-impl Silence {
+impl RemoteError {
     /// The step for a check that can't continue without the answer.
     pub(super) fn step(self, check: &str, host: &str) -> Step {
         match self {
@@ -74,38 +74,38 @@ impl Silence {
 pub(super) async fn ask<T: DeserializeOwned>(
     db: &NetDb,
     node: NodeId,
-    question: Question,
-) -> Result<T, Silence> {
+    query: RemoteCheck,
+) -> Result<T, RemoteError> {
     let id = getrandom::u64().unwrap_or_default();
-    let request = rpc::to_json(&(id, question));
-    let (end, mut lost) = (Instant::now() + DEADLINE, 0);
-    while Instant::now() < end && lost < ATTEMPTS {
+    let request = rpc::to_json(&(id, query));
+    let (end, mut lost) = (Instant::now() + JOB_TIMEOUT, 0);
+    while Instant::now() < end && lost < MAX_LOST_REQUESTS {
         match db.ask(node, TOPIC, request.clone()).await {
             Ok(answer) if answer.is_empty() => lost = 0,
-            Ok(answer) => return serde_json::from_slice(&answer).map_err(|_| Silence::Refused),
-            Err(AskError::Unanswered(RequestFailure::Refused)) => return Err(Silence::Refused),
+            Ok(answer) => return serde_json::from_slice(&answer).map_err(|_| RemoteError::Refused),
+            Err(AskError::Unanswered(RequestFailure::Refused)) => return Err(RemoteError::Refused),
             Err(_) => lost += 1,
         }
     }
-    Err(Silence::Unreachable)
+    Err(RemoteError::Unreachable)
 }
 
 /// Serves requests from other hosts until the node stops. Requests beyond the limits get no response.
-pub(super) async fn serve<F>(db: NetDb, answer: impl Fn(NodeId, Question) -> F)
+pub(super) async fn serve<F>(db: NetDb, answer: impl Fn(NodeId, RemoteCheck) -> F)
 where
     F: Future<Output = Value> + Send + 'static,
 {
     let purpose = "serving `netdbctl why` requests from other hosts";
     let Some(requests) = rpc::listen(&db, TOPIC, purpose).await else { return };
     let (running, held) =
-        (Arc::new(Semaphore::new(MAX_RUNNING)), Arc::new(Semaphore::new(MAX_HELD)));
+        (Arc::new(Semaphore::new(MAX_RUNNING_JOBS)), Arc::new(Semaphore::new(MAX_OPEN_POLLS)));
     let mut jobs = BTreeMap::<(NodeId, u64), (Instant, watch::Receiver<Vec<u8>>)>::new();
-    let mut handle = move |from, (id, question)| {
+    let mut handle = move |from, (id, query)| {
         let key = (from, id);
-        jobs.retain(|_, (started, _)| started.elapsed() < DEADLINE);
-        if !jobs.contains_key(&key) && jobs.len() < MAX_REMEMBERED {
+        jobs.retain(|_, (started, _)| started.elapsed() < JOB_TIMEOUT);
+        if !jobs.contains_key(&key) && jobs.len() < MAX_CACHED_JOBS {
             let Ok(permit) = Arc::clone(&running).try_acquire_owned() else { return Reply::Ignore };
-            let ((done, result), work) = (watch::channel(Vec::new()), answer(key.0, question));
+            let ((done, result), work) = (watch::channel(Vec::new()), answer(key.0, query));
             jobs.insert(key, (Instant::now(), result));
             tokio::spawn(async move {
                 let bytes =
@@ -117,7 +117,7 @@ where
         let Some((_, mut result)) = jobs.get(&key).cloned() else { return Reply::Ignore };
         let Ok(permit) = Arc::clone(&held).try_acquire_owned() else { return Reply::Ignore };
         let response = async move {
-            let _ = timeout(HOLD, result.changed()).await;
+            let _ = timeout(LONG_POLL_TIMEOUT, result.changed()).await;
             Some(result.borrow().clone())
         };
         Reply::Later(permit, Box::pin(response))

@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// Minimum length of an ID prefix that selects a container.
-const MIN_ID: usize = 4;
+const MIN_ID_PREFIX: usize = 4;
 
 /// A container of this host.
 pub(super) struct Source {
@@ -92,7 +92,7 @@ pub(super) async fn find(
     Ok(if cluster.is_down(found.node) {
         Found::Unusable(missing::host_down(control, cluster, "source", found).await)
     } else if found.node == cluster.own {
-        here(control, cluster, found)
+        local_source(control, cluster, found)
     } else {
         Found::There(found.node, found.endpoint.id.clone())
     })
@@ -101,8 +101,8 @@ pub(super) async fn find(
 fn select<'a>(cluster: &'a Cluster, name: &str, host: Option<NodeId>) -> Option<&'a Container> {
     let candidates = cluster.containers.iter().filter(|it| host.is_none_or(|host| it.node == host));
     let candidates = candidates.filter(|it| {
-        it.is_called(name)
-            || (name.len() >= MIN_ID && it.endpoint.id.starts_with(name))
+        it.has_name(name)
+            || (name.len() >= MIN_ID_PREFIX && it.endpoint.id.starts_with(name))
             || name.parse().is_ok_and(|address| it.has_address(address))
     });
     candidates.min_by_key(|it| {
@@ -110,7 +110,7 @@ fn select<'a>(cluster: &'a Cluster, name: &str, host: Option<NodeId>) -> Option<
     })
 }
 
-fn here(control: &Control, cluster: &Cluster, found: &Container) -> Found {
+fn local_source(control: &Control, cluster: &Cluster, found: &Container) -> Found {
     let (name, netns) = (found.endpoint.name.clone(), &found.endpoint.netns);
     let namespace = control.endpoints.sandboxes().find(netns);
     let Some(namespace) =
