@@ -45,7 +45,7 @@ const STARTUP_DELAY: Duration = Duration::from_secs(15);
 /// Ends a finding about a blocked port when the responsible firewall is unknown.
 const OPEN_PORT_ADVICE: &str = ". Open the port on each host and in any firewall between the hosts";
 
-/// Runs the full diagnosis, which takes a few seconds. `additional` yields additional findings about containers
+/// Runs the full diagnosis, which takes a few seconds. `additional` yields the findings about containers
 /// and services.
 pub(crate) async fn examine(
     db: &NetDb,

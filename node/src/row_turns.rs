@@ -102,7 +102,10 @@ impl Turn {
 /// The reason why a row cannot be updated now. The row is unchanged.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 pub(crate) enum TurnError {
-    #[error("timed out after {}s waiting for other hosts to finish their updates; try again", ACQUIRE_TIMEOUT.as_secs())]
+    #[error(
+        "timed out after {}s waiting for other hosts to finish their updates; try again",
+        ACQUIRE_TIMEOUT.as_secs()
+    )]
     Busy,
     /// The turn expired before the write.
     #[error("the update conflicts with a concurrent update from another host; try again")]

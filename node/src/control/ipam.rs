@@ -173,8 +173,8 @@ fn takeovers_to_api(
 }
 
 /// The hint while other nodes may have taken over this node's ranges.
-const NOT_SYNCED_HINT: &str = "this host synchronises as soon as it reaches a host that stayed up, or a majority of the \
- cluster. If the other hosts are permanently down, run `netdbctl ipam reclaim --failed`";
+const NOT_SYNCED_HINT: &str = "this host synchronises as soon as it reaches a host that stayed up, or a majority \
+ of the cluster. If the other hosts are permanently down, run `netdbctl ipam reclaim --failed`";
 
 /// Converts a reclaim error to an API error, with host names instead of IDs and with a hint.
 fn reclaim_error(error: &ReclaimError, names: &Names) -> Refused {

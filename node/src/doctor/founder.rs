@@ -10,7 +10,8 @@ use super::firewall::{
 };
 use crate::{kernel::Freshness, settings::Settings};
 
-/// The ports that other hosts will need, and that a firewall blocks. `wireguard_port` is set in a cluster with WireGuard. Blocks the thread.
+/// Reports blocked ports that other hosts will need. `wireguard_port` is set if the cluster uses WireGuard.
+/// Blocks the thread.
 pub(crate) fn examine(settings: &Settings, wireguard_port: Option<u16>) -> Vec<Finding> {
     let (gossip, vxlan) = (settings.listen.port(), [Opening::Udp(settings.vxlan_port.get())]);
     let mut needs = required_ports(gossip, &vxlan, true, false);

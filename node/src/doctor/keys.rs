@@ -7,9 +7,9 @@ use super::{fault, warning};
 use crate::members::{called, in_short, unnamed};
 
 /// The message for conflicting evictions from two partitions, during which no join token is available.
-pub(crate) const SPLIT_EVICTIONS_MESSAGE: &str = "different hosts were evicted on the two sides of a network partition, and no host \
-     can join until both evictions are signed again. Start a host that has the authority key, or run `netdbctl \
-     authority import` on any host";
+pub(crate) const SPLIT_EVICTIONS_MESSAGE: &str = "different hosts were evicted on the two sides of a network \
+     partition, and no host can join until both evictions are signed again. Start a host that has the \
+     authority key, or run `netdbctl authority import` on any host";
 
 pub(super) async fn examine(db: &NetDb, members: &[MemberInfo]) -> Result<Vec<Finding>, Stopped> {
     let hosts = |nodes: Vec<NodeId>| {

@@ -61,17 +61,7 @@ pub(super) async fn reach(db: &NetDb, members: &[MemberInfo], endpoints: &Endpoi
         info.state == MemberState::Failed && in_use.contains(&info.member.addr)
     };
     let replaced: Vec<_> = others.extract_if(.., |info| is_replaced(info)).collect();
-    let mut connected = connected(db, &others).await;
-    let mut silent = silent(db).await;
-    // Gossip can list a member as alive without any direct contact, for example just after a join.
-    let doubtful = others
-        .iter()
-        .filter(|info| info.state == MemberState::Alive || !connected.contains(&info.member.id));
-    silent.extend(unresponsive(db, doubtful.map(|info| info.member.id)).await);
-    // A member that answers now may have been restarting during the first attempt.
-    let mut again = others.clone();
-    again.retain(|info| !connected.contains(&info.member.id) && !silent.contains(&info.member.id));
-    connected.extend(self::connected(db, &again).await);
+    let (connected, silent) = probe(db, &others).await;
     let select = |alive: bool, open: bool| {
         let is_match = |info: &&&MemberInfo| {
             let is_up = !matches!(info.state, MemberState::Failed | MemberState::Suspect);
@@ -124,6 +114,22 @@ pub(super) async fn reach(db: &NetDb, members: &[MemberInfo], endpoints: &Endpoi
         remote_findings: remote::findings(&asked, &answers, endpoints),
         refused_by,
     }
+}
+
+/// Returns the members that accept TCP connections, and the members that do not respond over UDP.
+async fn probe(db: &NetDb, others: &[&MemberInfo]) -> (BTreeSet<NodeId>, BTreeSet<NodeId>) {
+    let mut connected = connected(db, others).await;
+    let mut silent = silent(db).await;
+    // Gossip can list a member as alive without any direct contact, for example just after a join.
+    let doubtful = others
+        .iter()
+        .filter(|info| info.state == MemberState::Alive || !connected.contains(&info.member.id));
+    silent.extend(unresponsive(db, doubtful.map(|info| info.member.id)).await);
+    // A member that answers now may have been restarting during the first attempt.
+    let mut again = others.to_vec();
+    again.retain(|info| !connected.contains(&info.member.id) && !silent.contains(&info.member.id));
+    connected.extend(self::connected(db, &again).await);
+    (connected, silent)
 }
 
 fn blocked(hosts: &[&MemberInfo], what: impl Fn(u16) -> String) -> Option<Finding> {

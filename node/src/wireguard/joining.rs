@@ -166,19 +166,9 @@ pub(crate) async fn prepare(
         .flatten()
         .collect();
     let Announcement { stage, serial, since, draw, .. } = own;
-    Ok((
-        addresses,
-        Some(StoredState {
-            stage,
-            serial,
-            since,
-            draw,
-            outside,
-            names,
-            rows,
-            ..StoredState::default()
-        }),
-    ))
+    let stored =
+        StoredState { stage, serial, since, draw, outside, names, rows, ..StoredState::default() };
+    Ok((addresses, Some(stored)))
 }
 
 impl WireGuard {

@@ -204,18 +204,19 @@ impl Survey {
         self.latest.flows = sum_flows(std::mem::take(&mut self.latest.flows));
         self.latest.flows.truncate(MAX_FLOWS);
         self.latest.problems = verdict::problems(&own.to_string(), &found, &down);
-        let period = INTERVAL_PER_HOST
-            .saturating_mul(u32::try_from(members.len()).unwrap_or(u32::MAX))
-            .clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
-        self.next = Some(
-            Instant::now()
-                + if self.latest.is_examining && self.version < 4 {
-                    period / FAST_POLL_DIVISOR
-                } else {
-                    period
-                },
-        );
+        self.next = Some(Instant::now() + self.poll_interval(members.len()));
         Ok(())
+    }
+
+    fn poll_interval(&self, hosts: usize) -> Duration {
+        let interval = INTERVAL_PER_HOST
+            .saturating_mul(u32::try_from(hosts).unwrap_or(u32::MAX))
+            .clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
+        if self.latest.is_examining && self.version < 4 {
+            interval / FAST_POLL_DIVISOR
+        } else {
+            interval
+        }
     }
 
     /// Uses the endpoints from replicated rows for hosts that have never sent a report.
@@ -267,7 +268,7 @@ impl Survey {
                 }
                 ReportPart::Event(_) => {}
                 ReportPart::Endpoints => {
-                    (host.endpoints, host.changed) = (Vec::new(), self.version)
+                    (host.endpoints, host.changed) = (Vec::new(), self.version);
                 }
                 ReportPart::Endpoint(endpoint) => host.endpoints.push(endpoint),
             }
