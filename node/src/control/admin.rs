@@ -54,9 +54,9 @@ pub(super) async fn status(State(control): State<Arc<Control>>) -> Result<Json<S
     );
     warnings.extend(quarantined_writes(&networks).map(|finding| finding.what));
     warnings.extend(endpoints::conflicts(&control));
-    warnings.extend(control.endpoints.given_away());
-    let check_minority = check_minority(&control.db, control.networks.ipam(), &infos).await?;
-    warnings.extend(check_minority.map(|finding| finding.told()));
+    warnings.extend(control.endpoints.addresses.given_away());
+    let minority = check_minority(&control.db, control.networks.ipam(), &infos).await?;
+    warnings.extend(minority.map(|finding| finding.told()));
     warnings.extend(duplicates::warnings(&control.db, &infos).await?);
     let upgrade = upgrade::status(&control.db, &infos).await?;
     warnings.extend(setting_warnings(&control).await?);

@@ -55,7 +55,7 @@ pub(super) async fn repair(control: Arc<Control>) -> Option<()> {
 
 async fn find(control: &Control) -> Result<Vec<Clash>, Stopped> {
     let mut vips = control.services.lost_vips();
-    vips.extend(control.endpoints.vips_to_replace().await?);
+    vips.extend(control.endpoints.addresses.vips_to_replace().await?);
     let vnis = control.networks.with_lost_vni().into_iter().map(Clash::Vni);
     let ingress = control.networks.surplus_ingress().into_iter().map(Clash::Ingress);
     Ok(vips.into_iter().map(|(id, vip)| Clash::Vip(id, vip)).chain(vnis).chain(ingress).collect())
@@ -92,7 +92,7 @@ async fn repair_one(
         }
         Clash::Ingress(id) => {
             let is_unused = control.services.names_on(id).is_empty()
-                && control.endpoints.nodes_on(id).await?.is_empty();
+                && control.endpoints.rows.nodes_on(id).await?.is_empty();
             if is_unused {
                 control.networks.remove(&id.to_string()).await?;
                 let what = "removed, because an older network has the same name";

@@ -26,7 +26,7 @@ use super::{
     stopped,
     stream::{self, Source, respond, sse_event},
 };
-use crate::{endpoints::Serving, planning::Shown};
+use crate::planning::{Serving, Shown};
 
 /// The event stream of one connected driver.
 struct DriverStream {
@@ -47,7 +47,7 @@ pub(super) async fn serve(
     Path(driver): Path<String>,
 ) -> Result<Response, Refused> {
     let name = name(&driver)?;
-    let serving = control.endpoints.serve_driver(name.as_str()).ok_or_else(|| {
+    let serving = control.endpoints.planning.serve_driver(name.as_str()).ok_or_else(|| {
         let message =
             format!("another process is already registered as driver {driver} on this host");
         Problem::new(Code::Conflict, message).with_hint("stop that process first")

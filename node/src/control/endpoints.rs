@@ -86,7 +86,7 @@ pub(super) async fn attach(
     // A container may send queries as soon as it is attached, so its DNS server must be ready.
     wait_served(&control, &endpoint).await;
     control.endpoints.write_file(&endpoint).await?;
-    control.endpoints.wait_forwarding_tested(&endpoint.local).await;
+    control.endpoints.forwarding.wait_forwarding_tested(&endpoint.local).await;
     // Other nodes may have reported a conflict by now.
     let latest = control.endpoints.get(endpoint.id);
     let attached = to_api(&control, &latest.unwrap_or(endpoint));

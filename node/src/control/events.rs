@@ -127,8 +127,8 @@ impl EventStream {
 /// fail. Runs until the node stops.
 pub(crate) async fn observe(control: Arc<Control>) {
     let Ok(mut events) = control.db.events().await else { return };
-    let (mut shown, mut ends) = (control.endpoints.watch(), control.endpoints.ends());
-    let mut given_away = control.endpoints.watch_given_away();
+    let (mut shown, mut ends) = (control.endpoints.watch(), control.endpoints.sandboxes.ends());
+    let mut given_away = control.endpoints.addresses.watch_given_away();
     let (mut members, mut faults) = (BTreeMap::new(), BTreeMap::new());
     let (mut rejected_joins, mut joins) = (0, interval(JOIN_CHECK_INTERVAL));
     loop {

@@ -130,7 +130,7 @@ fn desired_ports(all: &All) -> BTreeMap<(u16, ServiceId), String> {
 
 fn router(service: String, id: ServiceId, endpoints: Endpoints) -> Router {
     Router::new().fallback(move || {
-        let share = endpoints.shares().get(&id).copied().unwrap_or_default();
+        let share = endpoints.rows.shares().get(&id).copied().unwrap_or_default();
         let serves = share.v4 > 0 || share.v6 > 0;
         let status = if serves { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
         let body = json!({ "service": service, "serves": serves });

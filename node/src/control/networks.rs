@@ -121,8 +121,11 @@ fn request(control: &Control, mut wanted: CreateNetwork) -> Result<NetworkReques
     if wanted.driver.is_empty() {
         Driver::Overlay.to_string().clone_into(&mut wanted.driver);
     }
-    let program =
-        control.endpoints.has_driver(&wanted.driver).then(|| drivers::name(&wanted.driver));
+    let program = control
+        .endpoints
+        .planning
+        .has_driver(&wanted.driver)
+        .then(|| drivers::name(&wanted.driver));
     let program = program.transpose()?;
     let mut aux = Vec::with_capacity(wanted.aux_addresses.len());
     for (name, address) in wanted.aux_addresses {

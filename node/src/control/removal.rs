@@ -25,7 +25,7 @@ pub(super) async fn remove(
     let (id, listed) = control.networks.find(&name)?;
     // Check for absent hosts both before and after the query, because a host may start or stop during it.
     let mut away = control.networks.away(id, &listed).await?;
-    let nodes = control.endpoints.nodes_on(id).await?;
+    let nodes = control.endpoints.rows.nodes_on(id).await?;
     if !nodes.is_empty() {
         return Err(in_use_error(&control, &name, listed.scope, &nodes).await?.into());
     }

@@ -50,7 +50,7 @@ impl Control {
     }
 
     pub(super) fn own_flows(&self) -> Vec<Counted> {
-        match self.endpoints.flows() {
+        match self.endpoints.flows.rates() {
             Ok(flows) => flows.into_iter().map(Counted::Flow).collect(),
             Err(why) => vec![Counted::Uncounted(why)],
         }

@@ -110,7 +110,7 @@ pub(super) async fn examine(
     }));
     let tested =
         closed(db, None, needs.iter().map(|need| need.opening).collect(), freshness).await?;
-    let forwarding = endpoints.test_forwarding(freshness).await?;
+    let forwarding = endpoints.forwarding.test_forwarding(freshness).await?;
     let mut findings = forwarding_findings(&forwarding);
     if endpoints.list().iter().any(|it| it.local.handed_over) {
         findings.extend(

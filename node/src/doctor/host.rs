@@ -34,7 +34,7 @@ pub(super) async fn examine(
     endpoints: &Endpoints,
 ) -> Result<Vec<Finding>, Stopped> {
     let Info { node, state_dir, .. } = db.info().await?;
-    let (own, further) = (node.member.addr.ip(), endpoints.further_addresses());
+    let (own, further) = (node.member.addr.ip(), endpoints.rows.further_addresses());
     let catalog = networks.catalog();
     let used = catalog.iter().filter(|(id, _)| endpoints.is_used(*id));
     let of_host = endpoints.list().into_iter().filter(|endpoint| endpoint.local.netns == HOST);

@@ -3,45 +3,46 @@
 //! An endpoint is on this host's disk before other nodes hear of it; an error gives back everything that was taken.
 //! The answer comes when the kernel is ready, or with the reason why it is not.
 
-use std::{io, iter, mem, net::IpAddr, sync::Arc};
+use std::{io, mem, net::IpAddr, sync::Arc};
 
 use ipnet::IpNet;
-use netdb::{AttachError as ScopeError, Lifetime, Name, NameError, Stopped, WriteError};
+use netdb::{AttachError as ScopeError, Name, NameError, NetDb, Stopped, WriteError};
 use netnode_plan::{
     host::{
         firewall::Bandwidth,
         links::{HOST, waiting_name},
-        mesh,
-        planner::{Local, Locals, State, Taken},
+        planner::{Local, Taken},
         publish::Published,
     },
     records::{
-        self, Aliases, Backend, Driver, ENDPOINTS, EndpointId, Family, GATEWAY, INGRESS, LinkName,
-        LinkNameError, Mac, NetworkId, NetworkRecord, PEER_KEY, PEERS, PeerRecord, RecordError,
+        Aliases, Backend, Driver, EndpointId, Family, GATEWAY, INGRESS, LinkName, LinkNameError,
+        Mac, NetworkId, RecordError,
     },
     tables::{
+        Rows,
         catalog::{Displaced, FindError, Listed, Overlap, Scope},
-        host_nets::{OwnLan, overlap},
+        host_nets::OwnLan,
     },
 };
-use tokio::{sync::oneshot, task, time::timeout};
+use tokio::task;
 
 use super::{
     Endpoint, Endpoints,
     moves::GoneError,
-    resolv_conf::ResolvConfError,
+    resolv_conf::{self, ResolvConfError, prepare_file},
     sandboxes::{SandboxError, check_hand_over, check_host, is_dockers},
     serving::{Service, backend_of, drain_end},
+    survey,
 };
 use crate::{
     ipam::TakeError,
     kernel::{has_ipsec, has_v6},
     networks::{CreateError, What},
     planning::{
-        AddError, Command, Edit, Removed,
+        AddError, Command, Removed,
         ports::{self, PortError},
     },
-    scopes::{self, VisitError},
+    scopes::VisitError,
     state_file::StateFileError,
 };
 
@@ -223,7 +224,7 @@ impl Endpoints {
     /// Attaches a sandbox.
     pub(crate) async fn attach(&self, wish: Wish) -> Result<Endpoint, AttachError> {
         let found = self.networks.find(&wish.network)?;
-        if self.is_ingress(found.0) {
+        if self.networks.is_ingress(found.0) {
             return Err(AttachError::Ingress);
         }
         self.plug_in(found, wish).await
@@ -235,8 +236,8 @@ impl Endpoints {
         (network, listed): (NetworkId, Listed),
         mut wish: Wish,
     ) -> Result<Endpoint, AttachError> {
-        self.kernel.clone().map_err(AttachError::Kernel)?;
-        self.started().await?;
+        self.planning.check_kernel().map_err(AttachError::Kernel)?;
+        self.gate.started().await?;
         match listed.record.driver {
             Driver::Host => return Err(AttachError::Host),
             Driver::None => return Err(AttachError::None),
@@ -252,7 +253,7 @@ impl Endpoints {
         if let Some(known) = self.with_key(wish.key.as_deref()) {
             return Ok(known);
         }
-        if let Some(id) = self.find(network, &wish.name) {
+        if let Some(id) = self.planning.find(network, &wish.name) {
             return Err(AttachError::Exists { name: wish.name, id });
         }
         // Keeps the namespace open until the endpoint does.
@@ -267,54 +268,40 @@ impl Endpoints {
         }
         self.networks.check_claims(network)?;
         self.networks.check_host(&listed.record, for_host).await??;
-        let all = self.in_sandbox(&wish.netns).into_iter();
+        let all = self.select(|_, local| local.netns == wish.netns).into_iter();
         let there = all.filter(|other| !wish.hand_over && !other.local.is_waiting());
         let there = there.flat_map(|other| other.local.all_addresses().collect::<Vec<_>>());
-        self.check_apart((network, &listed.record), there)?;
-        self.ports.release(&wish.published);
-        self.ports.leave_to_runtime(&wish.published, wish.ports_held);
+        self.networks.check_apart((network, &listed.record), there)?;
+        self.planning.release_ports(&wish.published, wish.ports_held);
         ports::check(&listed.record, &wish.published, wish.ports_held)?;
         if listed.scope == Scope::Local && wish.service.is_some() {
             return Err(AttachError::LocalService);
         }
-        let lease = self.scopes.lease(network);
-        if listed.scope == Scope::Cluster {
-            self.scopes.enter(network).await?;
-        }
+        let lease = self.rows.join(network, listed.scope).await?;
         let mut taken = Vec::new();
         let mut attached = self.attach_with(network, &listed, wish.clone(), &mut taken).await;
         if matches!(attached, Err(AttachError::NoAddress { .. }))
             && self.withdraw_ended(|_| true).await != withdrawals
         {
-            self.give_back_unused(mem::take(&mut taken)).await?;
+            self.addresses.give_back_unused(mem::take(&mut taken)).await?;
             attached = self.attach_with(network, &listed, wish, &mut taken).await;
         }
         if attached.is_err() {
-            self.give_back_unused(taken).await?;
-            drop(lease);
-            self.scopes.leave_if_idle(network).await;
+            self.addresses.give_back_unused(taken).await?;
+            self.rows.undo_join(network, lease).await;
         }
         attached
     }
 
-    /// Refuses subnets that overlap with those of the sandbox's other networks: it would have two routes to one
-    /// address. `there` are its addresses there.
-    pub(super) fn check_apart(
-        &self,
-        (network, record): (NetworkId, &NetworkRecord),
-        there: impl Iterator<Item = (NetworkId, IpNet)>,
-    ) -> Result<(), Overlap> {
-        let catalog = self.networks.catalog();
-        for (on, other) in there.filter(|(on, _)| *on != network) {
-            let mut subnets = record.subnets.iter().map(|subnet| subnet.prefix);
-            if let Some(subnet) = subnets.find(|subnet| overlap(subnet, &other))
-                && let Some(listed) = catalog.get(on)
-            {
-                let (other, name) = (other.trunc(), listed.record.name.clone());
-                return Err(Overlap { subnet, other, name });
-            }
+    /// Writes the requested resolver file of a sandbox. If that fails, the endpoint is detached again.
+    pub(crate) async fn write_file(&self, endpoint: &Endpoint) -> Result<(), AttachError> {
+        let Some(file) = &endpoint.local.resolv_conf else { return Ok(()) };
+        let Err(error) = resolv_conf::write(file).await else { return Ok(()) };
+        if let Err(left) = self.give_up(endpoint.local.network, endpoint.id).await {
+            tracing::warn!(endpoint = %endpoint.id, "failed to detach the endpoint after its resolv.conf file could \
+                 not be written: {left}");
         }
-        Ok(())
+        Err(error.into())
     }
 
     /// Refuses an encrypted network where the kernel has no IPsec.
@@ -342,10 +329,10 @@ impl Endpoints {
         let chooses = wish.interface.is_none() && waiting.is_none();
         let interface = match waiting {
             Some(waiting) => waiting,
-            None => self.interface_in(&wish.netns, wish.interface).await?,
+            None => self.sandboxes.interface_in(&wish.netns, wish.interface).await?,
         };
         let resolv_conf = match wish.resolv_conf {
-            Some((path, text)) => Some(self.prepare_file(path, text).await?),
+            Some((path, text)) => Some(prepare_file(&self.planning, path, text).await?),
             None => None,
         };
         let beside_docker = is_dockers(&wish.netns);
@@ -353,7 +340,7 @@ impl Endpoints {
             network,
             name: wish.name,
             aliases,
-            namespace: self.identity_of(&wish.netns).await,
+            namespace: self.sandboxes.identity_of(&wish.netns).await,
             netns: wish.netns,
             interface,
             addresses,
@@ -374,9 +361,9 @@ impl Endpoints {
         };
         if listed.record.driver.needs_parent() {
             // The parent may be new.
-            self.survey().await;
+            survey::survey(&self.db, &self.planning, &self.rows).await;
         }
-        self.check_egress(id, &mut local, taken).await?;
+        self.gateway.check_egress(id, &mut local, taken).await?;
         let mut entered = self.enter(id, &local, taken).await;
         // Somebody else attached the sandbox at the same moment, and was given this name.
         for _ in 0..MAX_CHOICES {
@@ -386,11 +373,12 @@ impl Endpoints {
             if !chooses {
                 break;
             }
-            local.interface = self.interface_in(&local.netns, None).await?;
+            local.interface = self.sandboxes.interface_in(&local.netns, None).await?;
             entered = self.enter(id, &local, taken).await;
         }
         entered?;
-        match self.settled(id).await {
+        self.planning.wait_endpoint(id).await;
+        match self.get(id) {
             Some(endpoint) => Ok(endpoint),
             None => Err(self.gone(id, &local).await?.into()),
         }
@@ -404,7 +392,7 @@ impl Endpoints {
         wish: &Wish,
         taken: &mut Vec<(NetworkId, IpNet)>,
     ) -> Result<Identity, AttachError> {
-        let addresses = self.take_free(network, listed, wish, taken).await?;
+        let addresses = self.addresses.take_free(network, listed, wish, taken).await?;
         let of_address = addresses.first().map(|first| Mac::of(network, first.addr()));
         let mac = match (wish.mac, of_address) {
             (Some(mac), _) => {
@@ -418,15 +406,27 @@ impl Endpoints {
             },
             (None, None) => random_mac()?,
         };
-        let (id, aliases) = (self.new_id().await?, wish.aliases.clone());
+        let (id, aliases) = (new_id(&self.db).await?, wish.aliases.clone());
         let backend = backend_of(&wish.name, wish.service.clone());
         Ok(Identity { id, addresses, mac, aliases, moves: 0, backend })
     }
 
-    pub(super) async fn new_id(&self) -> Result<EndpointId, AttachError> {
-        let mut random = [0; 8];
-        getrandom::fill(&mut random)?;
-        Ok(EndpointId::new(random, self.db.cluster_time().await?.0 / 1000))
+    /// Refuses a hardware address that another endpoint of the network has: only one of the two would get packets.
+    /// Assumes that the network's rows are here.
+    async fn check_mac(&self, network: NetworkId, mac: Mac) -> Result<(), AttachError> {
+        if !mac.is_an_interfaces() {
+            return Err(AttachError::Mac(mac));
+        }
+        let shown = self.planning.snapshot();
+        let mut here = shown.locals.values().filter(|l| l.network == network && l.mac == mac);
+        let rows = self.networks.tables().latest().await?;
+        let records = rows.of(network).into_iter().flat_map(Rows::records);
+        let mut there = records.filter(|(_, record)| record.mac == mac);
+        let holder = here.next().map(|local| local.name.clone());
+        match holder.or_else(|| there.next().map(|(_, record)| record.name.clone())) {
+            Some(holder) => Err(AttachError::MacInUse { mac, holder }),
+            None => Ok(()),
+        }
     }
 
     /// Stores an endpoint, has it planned, and publishes it. Addresses in `taken` are its own from then on.
@@ -436,15 +436,17 @@ impl Endpoints {
         local: &Local,
         taken: &mut Vec<(NetworkId, IpNet)>,
     ) -> Result<(), AttachError> {
-        let changing = self.changing.read().await;
-        self.put(id, local).await?;
+        let changing = self.gate.shared().await;
+        self.addresses.put(id, local).await?;
         taken.clear();
-        self.tell(Command::Begin).await?;
+        self.planning.tell(Command::Begin).await?;
         drop(changing);
-        self.keep_fixed(local.fixed.iter().map(|at| (local.network, *at)).collect()).await?;
+        self.addresses
+            .keep_fixed(local.fixed.iter().map(|at| (local.network, *at)).collect())
+            .await?;
         if local.moves > 0 {
             // If it was here before, its addresses may have been given back a moment ago.
-            self.keep_all(local.all_addresses()).await?;
+            self.addresses.keep_all(local.all_addresses()).await?;
         }
         let encrypted = self
             .networks
@@ -454,89 +456,29 @@ impl Endpoints {
         if local.backend.is_some() || encrypted {
             // Clients come as soon as they hear of it: the kernel must be ready for their first packet, and have the
             // keys.
-            self.settled(id).await;
+            self.planning.wait_endpoint(id).await;
         }
-        let _changing = self.changing.write().await;
+        let _changing = self.gate.exclusive().await;
         if self.get(id).is_none() {
             // Detached meanwhile.
             return Ok(());
         }
-        if !self.is_own(local.network)
-            && let Err(error) = self.publish(id, local).await
+        if !self.networks.is_own(local.network)
+            && let Err(error) = self.rows.publish(id, local).await
         {
             if let Some(Removed { left, .. }) = self.forget(id).await? {
-                self.give_back_later(left);
+                self.addresses.give_back_later(left);
             }
             return Err(error);
         }
         Ok(())
     }
+}
 
-    /// Publishes the rows of an endpoint.
-    pub(super) async fn publish(&self, id: EndpointId, local: &Local) -> Result<(), AttachError> {
-        let scope = self.db.ensure_attached(scopes::name_of(local.network)?.as_str()).await?;
-        let own = self.db.info().await?.node.member.addr.ip();
-        let shown = self.shown.borrow().clone();
-        let tunnels: Vec<IpAddr> = iter::once(own).chain(self.further_addresses()).collect();
-        let record = local.record(&tunnels, shown.tunnel_mtu);
-        let peer = PeerRecord { tunnels, mtu: shown.tunnel_mtu };
-        records::Record::check(&record).map_err(RecordError::from)?;
-        let peers = scope.table(PEERS, Lifetime::Owner)?;
-        peers.upsert(PEER_KEY, records::encode(&peer)).await?;
-        self.publish_aliases(&scope, id, &local.aliases).await?;
-        let endpoints = scope.table(ENDPOINTS, Lifetime::Owner)?;
-        endpoints.upsert(id.0, records::encode(&record)).await?;
-        Ok(())
-    }
-
-    /// Publishes all rows of this host on a network, after a start or when its address changed.
-    pub(super) async fn publish_again(
-        &self,
-        network: NetworkId,
-        locals: &Locals,
-    ) -> Result<(), AttachError> {
-        let scope = self.db.ensure_attached(scopes::name_of(network)?.as_str()).await?;
-        for (id, local) in locals.iter().filter(|(_, local)| local.network == network) {
-            self.publish(*id, local).await?;
-        }
-        if self.is_ingress(network) {
-            self.say_shares(&scope, &mut mesh::Rows::default()).await?;
-        }
-        scope.mark_complete().await?;
-        Ok(())
-    }
-
-    /// Waits until the kernel is ready for an endpoint, or can't be.
-    pub(super) async fn settled(&self, id: EndpointId) -> Option<Endpoint> {
-        let mut shown = self.shown.clone();
-        let done = shown.wait_for(|shown| {
-            matches!(
-                shown.states.get(&id),
-                Some(State::Ready | State::Error(_) | State::Conflict(_))
-            )
-        });
-        // After the timeout it continues in the background.
-        let _ = timeout(self.timings.attach_timeout, done).await;
-        self.get(id)
-    }
-
-    /// Stores an endpoint, and has it planned. Addresses that nothing has any more are given back.
-    pub(super) async fn put(&self, id: EndpointId, local: &Local) -> Result<(), AttachError> {
-        let (reply, stored) = oneshot::channel();
-        let local = Box::new(local.clone());
-        self.tell(Command::Edit(Edit::Add { id, local, reply })).await?;
-        self.give_back_later(stored.await.map_err(|_| Stopped)??);
-        Ok(())
-    }
-
-    /// Waits until the allocator knows the addresses from before the start.
-    pub(super) async fn started(&self) -> Result<(), Stopped> {
-        self.ready.clone().wait_for(|ready| *ready).await.map(|_| ()).map_err(|_| Stopped)
-    }
-
-    pub(super) async fn tell(&self, command: Command) -> Result<(), Stopped> {
-        self.commands.send(command).await.map_err(|_| Stopped)
-    }
+pub(super) async fn new_id(db: &NetDb) -> Result<EndpointId, AttachError> {
+    let mut random = [0; 8];
+    getrandom::fill(&mut random)?;
+    Ok(EndpointId::new(random, db.cluster_time().await?.0 / 1000))
 }
 
 /// A random hardware address.

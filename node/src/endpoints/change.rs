@@ -7,7 +7,7 @@ use netdb::Name;
 use netnode_plan::{
     host::{
         links::{HOST, Identity, Mark, waiting_name},
-        planner::Local,
+        planner::{Local, State},
     },
     records::{Aliases, Backend, EndpointId, LinkName},
     tables::claims::FindError,
@@ -18,7 +18,8 @@ use tokio::{
 };
 
 use super::{
-    AttachError, Endpoint, Endpoints, ServeError, sandboxes::SandboxError, serving::drain_end,
+    AttachError, Endpoint, Endpoints, ServeError, Served, sandboxes::SandboxError,
+    serving::drain_end,
 };
 use crate::kernel::{Hold, Namespace};
 
@@ -56,7 +57,7 @@ struct TakenInterface {
 impl Endpoints {
     /// Changes an endpoint of this host, named as in [`Self::serve`].
     pub(crate) async fn change(&self, text: &str, wanted: Changes) -> Result<Endpoint, ServeError> {
-        self.started().await.map_err(AttachError::from)?;
+        self.gate.started().await.map_err(AttachError::from)?;
         let id = self.resolve(text)?;
         let unknown = || FindError::Unknown { kind: "endpoint", text: text.to_owned() };
         let place = match &wanted.netns {
@@ -66,7 +67,7 @@ impl Endpoints {
             }
             None => None,
         };
-        let _changing = self.changing.write().await;
+        let _changing = self.gate.exclusive().await;
         let before = self.get(id).ok_or_else(unknown)?.local;
         let mut local = before.clone();
         if let Some(place) = &place {
@@ -75,22 +76,52 @@ impl Endpoints {
             local.interface.clone_from(&place.interface);
         }
         apply(&mut local, wanted)?;
-        self.put(id, &local).await?;
+        self.addresses.put(id, &local).await?;
         let serves_anew = local.backend.is_some() && local.backend != before.backend;
         if place.is_some() || serves_anew {
             // Clients may come as soon as they hear of it.
-            self.followed().await;
+            self.planning.followed().await;
         }
-        if !self.is_own(local.network) {
-            self.publish(id, &local).await?;
+        if !self.networks.is_own(local.network) {
+            self.rows.publish(id, &local).await?;
         }
         Ok(self.get(id).ok_or_else(unknown)?)
     }
 
-    /// The endpoint with a caller's id.
-    pub(super) fn with_key(&self, key: Option<&str>) -> Option<Endpoint> {
-        let key = key?;
-        self.select(|_, local| local.key.as_deref() == Some(key)).into_iter().next()
+    /// Changes a backend of this host: on disk first, then for the other nodes. `text` is the endpoint's name, its id,
+    /// or the start of that.
+    pub(crate) async fn serve(&self, text: &str, wanted: Served) -> Result<Endpoint, ServeError> {
+        self.gate.started().await.map_err(AttachError::from)?;
+        let _changing = self.gate.exclusive().await;
+        let id = self.resolve(text)?;
+        let unknown = || FindError::Unknown { kind: "endpoint", text: text.to_owned() };
+        let mut local = self.get(id).ok_or_else(unknown)?.local;
+        let backend = local.backend.as_mut();
+        let backend = backend.ok_or_else(|| ServeError::NoService(local.name.clone()))?;
+        let Served { health, state, grace_s } = wanted;
+        backend.health = health.unwrap_or(backend.health);
+        backend.state = state.unwrap_or(backend.state);
+        let until = drain_end(Some(&*backend), grace_s);
+        local.drained_s = if state.is_some() { until } else { local.drained_s };
+        self.addresses.put(id, &local).await?;
+        if !self.networks.is_own(local.network) {
+            self.rows.publish(id, &local).await?;
+        }
+        Ok(self.get(id).ok_or_else(unknown)?)
+    }
+
+    /// Takes the state that a driver reports of an endpoint; `false` if the endpoint is not a program's.
+    pub(crate) fn report(&self, text: &str, state: State) -> Result<bool, ServeError> {
+        let id = self.resolve(text)?;
+        let locals = self.planning.locals();
+        let catalog = self.networks.catalog();
+        let is_external = locals.get(&id).is_some_and(|local| {
+            catalog.get(local.network).is_some_and(|on| on.record.program().is_some())
+        });
+        if is_external {
+            self.planning.set_driver_state(id, state, &locals);
+        }
+        Ok(is_external)
     }
 
     /// Waits until a container runtime has put an interface into the sandbox at a path and set it up. A macvlan has none
@@ -119,10 +150,10 @@ impl Endpoints {
             if let Some(interface) = found {
                 let hold = self.live_sandbox_at(path).await?;
                 let netns = hold.name().to_owned();
-                let namespace = self.identity_of(&netns).await;
+                let namespace = self.sandboxes.identity_of(&netns).await;
                 let interface = match interface {
                     Some(interface) => interface,
-                    None => self.interface_in(&netns, None).await?,
+                    None => self.sandboxes.interface_in(&netns, None).await?,
                 };
                 return Ok(TakenInterface { netns, namespace, interface, _hold: Some(hold) });
             }

@@ -9,18 +9,9 @@ use netnode_docker::{DockerPort, Inventory, listed_as};
 use netnode_plan::{host::publish::Published, tables::services::Services};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::Endpoints;
 use crate::planning::{Command, ports::DockerPorts};
 
-impl Endpoints {
-    /// Follows Docker's ports in the background, until the node stops.
-    pub(crate) fn leave_ports_to_docker(&self, inventory: Inventory) {
-        let services = self.networks.tables().services.clone();
-        tokio::spawn(follow(inventory, services, self.commands.downgrade()));
-    }
-}
-
-async fn follow(
+pub(super) async fn follow(
     inventory: Inventory,
     mut services: watch::Receiver<Arc<Services>>,
     planning: mpsc::WeakSender<Command>,

@@ -4,7 +4,7 @@ use std::{
     collections::{BTreeMap, btree_map::Entry},
     io,
     net::IpAddr,
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant},
 };
@@ -13,10 +13,10 @@ use netnode_api::traffic::Flow;
 use netnode_plan::{host::planner::Local, records::NetworkId, tables::Rows};
 use tokio::{task::spawn_blocking, time::sleep};
 
-use super::Endpoints;
 use crate::{
     kernel::{FlowCount, FlowCounter, FlowCounters, Sandboxes},
-    planning::NAMESPACES,
+    networks::Networks,
+    planning::{NAMESPACES, PlanningClient},
 };
 
 /// Time between two readings.
@@ -31,14 +31,6 @@ const ELSEWHERE: &str = "elsewhere";
 type Counts = BTreeMap<(IpAddr, IpAddr), FlowCount>;
 type Rates = Result<Vec<Flow>, String>;
 
-/// The latest rates. Clones share them.
-#[derive(Clone, Debug)]
-pub(super) struct Flows {
-    state_dir: PathBuf,
-    sandboxes: Sandboxes,
-    state: Arc<Mutex<Option<State>>>,
-}
-
 /// There is none while nobody counts.
 #[derive(Debug)]
 struct State {
@@ -49,43 +41,58 @@ struct State {
 /// The counters of this host's networks, with what each had counted before.
 type Counters = BTreeMap<NetworkId, (FlowCounter, Counts)>;
 
-impl Flows {
-    pub(super) fn new(state_dir: &Path, sandboxes: Sandboxes) -> Self {
-        Self { state_dir: state_dir.to_owned(), sandboxes, state: Arc::default() }
-    }
-
-    fn with<T>(&self, act: impl FnOnce(&mut Option<State>) -> T) -> T {
-        act(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
-    }
+/// Samples the traffic counters on demand, and caches the latest rates.
+#[derive(Debug)]
+pub(crate) struct Flows {
+    networks: Networks,
+    planning: PlanningClient,
+    state_dir: PathBuf,
+    sandboxes: Sandboxes,
+    state: Mutex<Option<State>>,
 }
 
-impl Endpoints {
+impl Flows {
+    pub(super) fn new(
+        networks: &Networks,
+        planning: &PlanningClient,
+        state_dir: PathBuf,
+        sandboxes: Sandboxes,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            networks: networks.clone(),
+            planning: planning.clone(),
+            state_dir,
+            sandboxes,
+            state: Mutex::default(),
+        })
+    }
+
     /// What endpoints of this host send at present; the reason if the kernel can't count. The first question begins
     /// to count, so its answer is empty.
-    pub(crate) fn flows(&self) -> Rates {
+    pub(crate) fn rates(self: &Arc<Self>) -> Rates {
         let asked = Instant::now();
-        let (rates, is_new) = self.flows.with(|state| {
+        let (rates, is_new) = self.with(|state| {
             let is_new = state.is_none();
             let state = state.get_or_insert(State { asked, rates: Ok(Vec::new()) });
             state.asked = asked;
             (state.rates.clone(), is_new)
         });
         if is_new {
-            tokio::spawn(self.clone().count());
+            tokio::spawn(Arc::clone(self).count());
         }
         rates
     }
 
-    async fn count(self) {
+    async fn count(self: Arc<Self>) {
         let (mut counters, mut before) = (Counters::new(), Instant::now());
         let is_wanted = || {
-            self.flows.with(|state| {
+            self.with(|state| {
                 state.take_if(|state| state.asked.elapsed() > PATIENCE);
                 state.is_some()
             })
         };
         while is_wanted() {
-            let (flows, networks) = (self.flows.clone(), self.networks_here());
+            let (flows, networks) = (Arc::clone(&self), self.networks_here());
             let took = before.elapsed();
             before = Instant::now();
             let counted = spawn_blocking(move || {
@@ -94,7 +101,7 @@ impl Endpoints {
             });
             let Ok((counted, kept)) = counted.await else {
                 // The next question begins anew.
-                return self.flows.with(|state| *state = None);
+                return self.with(|state| *state = None);
             };
             counters = kept;
             let rates = match counted {
@@ -103,7 +110,7 @@ impl Endpoints {
                     Err(format!("the kernel's traffic counters are unavailable: {error}"))
                 }
             };
-            self.flows.with(|state| {
+            self.with(|state| {
                 if let Some(state) = state {
                     state.rates = rates;
                 }
@@ -113,7 +120,7 @@ impl Endpoints {
     }
 
     fn networks_here(&self) -> Vec<NetworkId> {
-        let shown = self.shown.borrow();
+        let shown = self.planning.snapshot();
         let mut networks: Vec<NetworkId> =
             shown.locals.values().flat_map(Local::networks).collect();
         networks.sort_unstable();
@@ -162,14 +169,18 @@ impl Endpoints {
         });
         let mut names: BTreeMap<IpAddr, String> = of_rows.collect();
         // A network of this host alone has no rows.
-        for endpoint in self.list().into_iter().filter(|it| it.local.network == network) {
-            let service = endpoint.local.backend.as_ref().map(|backend| &backend.service);
-            let name = service.unwrap_or(&endpoint.local.name);
-            for address in &endpoint.local.addresses {
+        for local in self.planning.locals().values().filter(|local| local.network == network) {
+            let service = local.backend.as_ref().map(|backend| &backend.service);
+            let name = service.unwrap_or(&local.name);
+            for address in &local.addresses {
                 names.entry(address.addr()).or_insert_with(|| name.to_string());
             }
         }
         names
+    }
+
+    fn with<T>(&self, act: impl FnOnce(&mut Option<State>) -> T) -> T {
+        act(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 

@@ -15,12 +15,11 @@ use netnode_plan::{
     },
     records::LinkName,
 };
-use tokio::{sync::oneshot, task::spawn_blocking, time::timeout};
+use tokio::{sync::Mutex, task::spawn_blocking, time::timeout};
 
-use super::Endpoints;
 use crate::{
     kernel::{Freshness, outside_peers, test_firewalls},
-    planning::{Command, Forwarding, Shown},
+    planning::{Command, Forwarding, PlanningClient, Shown},
 };
 
 /// How long the first endpoint on a bridge waits for the test.
@@ -28,15 +27,27 @@ const FIRST_TEST: Duration = Duration::from_secs(1);
 /// How long a diagnosis waits for changes of the kernel to end.
 const SETTLING: Duration = Duration::from_secs(5);
 
-impl Endpoints {
+/// Runs forwarding tests and passes their results to the planning task.
+#[derive(Debug)]
+pub(crate) struct ForwardingTester {
+    planning: PlanningClient,
+    /// Held during a test, so that an older result never replaces a newer result.
+    testing: Mutex<()>,
+}
+
+impl ForwardingTester {
+    pub(super) fn new(planning: &PlanningClient) -> Arc<Self> {
+        Arc::new(Self { planning: planning.clone(), testing: Mutex::default() })
+    }
+
     /// Tests when a bridge is new, and periodically, until the node stops. Unchanged rules are not tested again.
-    pub(super) async fn keep_forwarding_tested(self) {
-        let mut shown = self.watch();
+    pub(super) async fn keep_forwarding_tested(self: Arc<Self>, interval: Duration) {
+        let mut shown = self.planning.watch();
         loop {
             let is_due =
                 |shown: &Arc<Shown>| shown.settled && links(shown) != shown.forwarding.links;
             let has_ended = async { shown.wait_for(is_due).await.is_err() };
-            if timeout(self.timings.reconcile_period, has_ended).await == Ok(true)
+            if timeout(interval, has_ended).await == Ok(true)
                 || self.test_forwarding(Freshness::Background).await.is_err()
             {
                 return;
@@ -50,19 +61,19 @@ impl Endpoints {
         freshness: Freshness,
     ) -> Result<Arc<Forwarding>, Stopped> {
         if freshness == Freshness::Now {
-            let _ = timeout(SETTLING, self.watch().wait_for(|shown| shown.settled)).await;
+            let _ = timeout(SETTLING, self.planning.watch().wait_for(|shown| shown.settled)).await;
         }
         let _one_at_a_time = self.testing.lock().await;
-        let before = self.shown.borrow().clone();
+        let before = self.planning.snapshot();
         if !before.settled {
             return Ok(Arc::clone(&before.forwarding));
         }
         let result =
             Arc::new(spawn_blocking(move || test(&before, freshness)).await.map_err(|_| Stopped)?);
-        let (shown, updated) = oneshot::channel();
-        let command = Command::Forwarding { result: Arc::clone(&result), shown };
-        self.commands.send(command).await.map_err(|_| Stopped)?;
-        updated.await.map_err(|_| Stopped).map(|()| result)
+        self.planning
+            .request(|shown| Command::Forwarding { result: Arc::clone(&result), shown })
+            .await?;
+        Ok(result)
     }
 
     /// Waits until the bridges of a new endpoint have been tested, so that its state names a firewall that blocks it.
@@ -73,7 +84,7 @@ impl Endpoints {
             let mut bridges = local.networks().filter_map(bridge_name).filter(planned);
             bridges.all(|name| shown.forwarding.links.contains(&name))
         };
-        let _ = timeout(FIRST_TEST, self.watch().wait_for(is_tested)).await;
+        let _ = timeout(FIRST_TEST, self.planning.watch().wait_for(is_tested)).await;
     }
 }
 

@@ -1,26 +1,33 @@
 //! Links of containers on the host's gateway, by which they get out of overlays: a second interface in the container, on
 //! a bridge network of this host that is created for the first of them. [`settle`] says which containers need one.
 
-use std::{collections::BTreeMap, path::Path, time::Duration};
+use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
 use ipnet::IpNet;
-use netdb::Name;
+use netdb::{Name, NetDb};
 use netnode_plan::{
     host::planner::{EgressLink, Local, Locals, lacks_link, settle, unreached},
     records::{Driver, EndpointId, GATEWAY, NetworkId},
     tables::{
+        self,
         catalog::{Catalog, Listed, Scope},
         own_networks::LocalError,
         request::NetworkRequest,
-        services::Services,
     },
 };
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
-use super::{AttachError, Endpoints, attach::random_mac};
+use super::{
+    AttachError,
+    addresses::Addresses,
+    attach::{new_id, random_mac},
+    gate::ChangeGate,
+    sandboxes::SandboxHandles,
+};
 use crate::{
-    networks::CreateError,
-    planning::{Command, ports::PortError},
+    networks::{CreateError, Networks},
+    planning::{Command, PlanningClient, ports::PortError},
+    services::Services,
 };
 
 /// Kind of the interface in the container.
@@ -30,7 +37,39 @@ const IPV6: &str = "/proc/sys/net/ipv6";
 /// Pause before another attempt after an error.
 const AGAIN: Duration = Duration::from_secs(5);
 
-impl Endpoints {
+/// Decides which containers get an egress link, and allocates those links.
+#[derive(Debug)]
+pub(super) struct Gateway {
+    db: NetDb,
+    networks: Networks,
+    services: Services,
+    planning: PlanningClient,
+    gate: ChangeGate,
+    addresses: Arc<Addresses>,
+    sandboxes: Arc<SandboxHandles>,
+}
+
+impl Gateway {
+    pub(super) fn new(
+        db: &NetDb,
+        networks: &Networks,
+        services: &Services,
+        planning: &PlanningClient,
+        gate: &ChangeGate,
+        addresses: &Arc<Addresses>,
+        sandboxes: &Arc<SandboxHandles>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            db: db.clone(),
+            networks: networks.clone(),
+            services: services.clone(),
+            planning: planning.clone(),
+            gate: gate.clone(),
+            addresses: Arc::clone(addresses),
+            sandboxes: Arc::clone(sandboxes),
+        })
+    }
+
     /// Gives a new endpoint a link on the gateway if its container needs one with it, and notes the addresses in `taken`.
     /// Refuses ports that could not lead to their containers then.
     pub(super) async fn check_egress(
@@ -62,7 +101,7 @@ impl Endpoints {
 
     /// A new link on the gateway, if the container of an endpoint needs one without it.
     pub(super) async fn link_without(&self, id: EndpointId) -> Option<EgressLink> {
-        let sandbox = self.get(id)?.local.netns;
+        let sandbox = self.planning.local(id)?.netns;
         let mut there = self.locals_in(&sandbox);
         let gone = there.remove(&id)?;
         let catalog = self.networks.catalog();
@@ -74,7 +113,7 @@ impl Endpoints {
         let link = self.new_link(&there, &mut taken).await;
         if link.is_err() {
             // [`Self::keep_egress`] tries again, and says why.
-            let _ = self.give_back(taken).await;
+            let _ = self.addresses.give_back(taken).await;
         }
         link.ok()
     }
@@ -86,59 +125,37 @@ impl Endpoints {
         taken: &mut Vec<(NetworkId, IpNet)>,
     ) -> Result<EgressLink, AttachError> {
         let (network, listed) = self.gateway().await?;
-        let addresses = self.take_addresses(network, &listed, (&[], &[]), taken).await?;
+        let addresses = self.addresses.take_addresses(network, &listed, (&[], &[]), taken).await?;
         let catalog = self.networks.catalog();
         for local in there.values() {
             if let Some(listed) = catalog.get(local.network) {
                 let here = addresses.iter().map(|address| (network, *address));
-                self.check_apart((local.network, &listed.record), here)?;
+                self.networks.check_apart((local.network, &listed.record), here)?;
             }
         }
         let sandbox = there.values().next().map(|local| local.netns.as_str()).unwrap_or_default();
-        let foreign = self.foreign_in(sandbox).await;
+        let foreign = self.sandboxes.foreign_in(sandbox).await;
         let own = there.values().map(|local| &local.interface);
-        let interface = self.free_name(sandbox, INTERFACE, own.chain(&foreign))?;
+        let interface = self.sandboxes.free_name(sandbox, INTERFACE, own.chain(&foreign))?;
         // Links are called by the endpoint. One that moved away may have left its link here.
         let names_link =
             |local: &Local| local.egress_link.as_ref()?.id.filter(|id| there.contains_key(id));
-        let is_taken = self.locals().values().any(|local| names_link(local).is_some());
-        let id = if is_taken { Some(self.new_id().await?) } else { None };
+        let is_taken = self.planning.locals().values().any(|local| names_link(local).is_some());
+        let id = if is_taken { Some(new_id(&self.db).await?) } else { None };
         Ok(EgressLink { network, interface, addresses, mac: random_mac()?, id })
     }
 
     fn locals_in(&self, sandbox: &str) -> Locals {
-        self.locals().filtered(|_, local| local.netns == sandbox)
-    }
-
-    /// Gives addresses back once the kernel has followed the endpoints.
-    pub(super) fn give_back_later(&self, left: Vec<(NetworkId, IpNet)>) {
-        if left.is_empty() {
-            return;
-        }
-        let endpoints = self.clone();
-        tokio::spawn(async move {
-            endpoints.followed().await;
-            // The node is stopping.
-            let _ = endpoints.give_back(left).await;
-        });
-    }
-
-    /// Waits until the kernel is as the endpoints are. After the timeout it continues in the background.
-    pub(super) async fn followed(&self) {
-        let _ = timeout(
-            self.timings.attach_timeout,
-            self.shown.clone().wait_for(|shown| shown.settled),
-        )
-        .await;
+        self.planning.locals().filtered(|_, local| local.netns == sandbox)
     }
 
     /// Gives containers their links on the gateway that lack them, until the node stops: after an error, after an end
     /// between two steps, and where a container runtime has set up the interface. That has a default route of its own, and
     /// gets a link if its service publishes ports, which lead to it.
-    pub(super) async fn keep_egress(self) {
-        let (mut shown, mut services) = (self.shown.clone(), self.services.watch());
+    pub(super) async fn keep_egress(self: Arc<Self>) {
+        let (mut shown, mut services) = (self.planning.watch(), self.services.watch());
         let mut catalog = self.networks.watch();
-        if self.started().await.is_err() {
+        if self.gate.started().await.is_err() {
             return;
         }
         let (mut told, mut is_settled) = (BTreeMap::new(), false);
@@ -155,7 +172,7 @@ impl Endpoints {
             let again = !shut_in.is_empty() || !is_settled;
             if shut_in != told {
                 told.clone_from(&shut_in);
-                if self.commands.send(Command::ShutIn(shut_in)).await.is_err() {
+                if self.planning.tell(Command::ShutIn(shut_in)).await.is_err() {
                     return;
                 }
             }
@@ -173,8 +190,8 @@ impl Endpoints {
 
     /// Corrects the egress of containers: earlier releases left some without.
     async fn settle_all(&self) -> Result<(), AttachError> {
-        let _changing = self.changing.write().await;
-        let (catalog, locals) = (self.networks.catalog(), self.locals());
+        let _changing = self.gate.exclusive().await;
+        let (catalog, locals) = (self.networks.catalog(), self.planning.locals());
         let mut containers: BTreeMap<&str, Locals> = BTreeMap::new();
         for (id, local) in locals.iter() {
             containers.entry(&local.netns).or_default().insert(*id, local.clone());
@@ -183,7 +200,7 @@ impl Endpoints {
             let mut settled = there.clone();
             settle(&mut settled, sandbox, &catalog, None);
             if let Some((id, local)) = there.iter().next().filter(|_| settled != there) {
-                self.put(*id, local).await?;
+                self.addresses.put(*id, local).await?;
             }
         }
         Ok(())
@@ -193,7 +210,7 @@ impl Endpoints {
     async fn open_ways(&self) -> BTreeMap<String, String> {
         let mut shut_in = BTreeMap::new();
         let (catalog, services) = (self.networks.catalog(), self.services.all());
-        let locals = self.locals();
+        let locals = self.planning.locals();
         for (id, local) in locals.iter().filter(|(_, local)| lacks(local, &catalog, &services)) {
             if let Err(error) = self.open_way(*id).await {
                 shut_in.insert(local.netns.clone(), error.to_string());
@@ -205,7 +222,7 @@ impl Endpoints {
     async fn open_way(&self, id: EndpointId) -> Result<(), AttachError> {
         let (catalog, services) = (self.networks.catalog(), self.services.all());
         let lacking = || {
-            let there = self.get(id).map(|endpoint| endpoint.local);
+            let there = self.planning.local(id);
             let there = there.filter(|local| lacks(local, &catalog, &services))?;
             let beside = self.locals_in(&there.netns);
             let has_none = beside.values().all(|other| other.egress_link.is_none());
@@ -214,16 +231,17 @@ impl Endpoints {
         let Some((_, beside)) = lacking() else { return Ok(()) };
         let mut taken = Vec::new();
         let link = self.new_link(&beside, &mut taken).await;
-        let _changing = self.changing.write().await;
+        let _changing = self.gate.exclusive().await;
         // Something may have changed meanwhile.
         let put = match (link, lacking()) {
             (Ok(link), Some((local, _))) => self
+                .addresses
                 .put(id, &Local { egress_link: Some(link), ..local })
                 .await
                 .map(|()| taken.clear()),
             (link, _) => link.map(drop),
         };
-        self.give_back(taken).await?;
+        self.addresses.give_back(taken).await?;
         put
     }
 
@@ -247,7 +265,7 @@ impl Endpoints {
 }
 
 /// Whether a container needs a link on the gateway because of this endpoint, which has none.
-fn lacks(local: &Local, catalog: &Catalog, services: &Services) -> bool {
+fn lacks(local: &Local, catalog: &Catalog, services: &tables::services::Services) -> bool {
     if local.egress_link.is_some() || local.is_waiting() {
         return false;
     }

@@ -26,118 +26,83 @@
 //!
 //! [`planning`] stores them, and has the kernel follow.
 
-mod aliases;
+mod addresses;
 mod attach;
 mod change;
 mod detach;
 mod docker_ports;
 mod ended;
-mod external;
 mod flows;
 mod forwarding;
+mod gate;
 mod gateway;
-mod given_away;
 mod mesh;
 mod moves;
-mod numbers;
-mod own_rows;
-mod removed;
 mod resolv_conf;
+mod rows;
 mod sandboxes;
 mod serving;
+mod start;
 mod survey;
-mod wire;
 
-use std::{collections::BTreeSet, io, net::IpAddr, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
-use netdb::{Name, NetDb, NodeId, OwnerState, Stopped};
+use netdb::{NetDb, NodeId, Stopped};
 use netnode_plan::{
     host::{
+        dns::lookup_order,
         lb::Explained,
         paths::{Advice, Cause},
-        planner::{Local, Locals, State},
+        planner::{Local, State},
         publish::Published,
     },
     records::{EndpointId, NetworkId, ServiceId},
-    tables::{Rows, catalog::Scope},
+    tables::claims::{FindError, find_id},
 };
-use tokio::{
-    sync::{Mutex, RwLock, mpsc, oneshot, watch},
-    task,
-    time::sleep,
-};
+use tokio::{sync::watch, time::sleep};
 
+use addresses::Addresses;
 pub(crate) use attach::{AttachError, Wish};
 pub(crate) use change::Changes as EndpointChanges;
 pub(crate) use detach::DetachError;
-use ended::SandboxHandles;
-pub(crate) use external::Serving;
 use flows::Flows;
+use forwarding::ForwardingTester;
+use gate::ChangeGate;
+use gateway::Gateway;
 pub(crate) use moves::GoneError;
+use rows::RowPublisher;
+use sandboxes::SandboxHandles;
 pub(crate) use serving::{ServeError, Served, Service};
+use start::StartError;
 
 use crate::{
-    kernel::missing_features,
+    kernel::Sandboxes,
     networks::Networks,
-    planning::{
-        self, Command, Programs, Shown, Stored,
-        history::History,
-        ports::{self, HeldPorts},
-        store::{Resting, Store},
-    },
-    scopes::{self, Scopes, VisitError},
-    services::Services,
-    settings::{Settings, Timings},
-    state_file::StateFileError,
+    planning::{Command, PlanningClient, Shown, ports},
 };
 
-/// Period in which an isolated node looks for others.
-const ISOLATED_PERIOD: Duration = Duration::from_secs(1);
 /// How long it takes until a fault of a path is certain, with each further path, and the longest wait for that.
 const TEST: Duration = Duration::from_secs(4);
 const TEST_OF_ONE: Duration = Duration::from_millis(50);
 const MAX_TEST: Duration = Duration::from_secs(10);
-
-/// Why there are no endpoints.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum StartError {
-    #[error(transparent)]
-    Store(#[from] StateFileError),
-    #[error(transparent)]
-    Planning(#[from] planning::StartError),
-    #[error(transparent)]
-    Stopped(#[from] Stopped),
-    #[error("failed to open the network namespaces of containers: {0}")]
-    Sandboxes(#[from] io::Error),
-}
 
 /// The endpoints of this host. Clones share it.
 #[derive(Clone, Debug)]
 pub(crate) struct Endpoints {
     db: NetDb,
     networks: Networks,
-    services: Services,
-    commands: mpsc::Sender<Command>,
-    shown: watch::Receiver<Arc<Shown>>,
-    /// Why the kernel can't be changed, if so.
-    kernel: Result<(), Arc<io::Error>>,
-    /// Whether the endpoints from before the start have their addresses and rows again.
-    ready: watch::Receiver<bool>,
-    /// Held while endpoints and their rows change together. New endpoints are stored and others withdrawn side by side, with
-    /// the shared lock.
-    changing: Arc<RwLock<()>>,
-    /// Held during a test of forwarding, so that an older result never replaces a newer one.
-    testing: Arc<Mutex<()>>,
-    scopes: Scopes,
-    held: SandboxHandles,
-    flows: Flows,
-    programs: watch::Sender<Programs>,
-    ports: HeldPorts,
-    given_away: given_away::Reports,
-    history: watch::Receiver<History>,
-    /// Further addresses of this host.
-    further: watch::Receiver<Vec<IpAddr>>,
-    timings: Timings,
+    gate: ChangeGate,
+    gateway: Arc<Gateway>,
+    pub(crate) planning: PlanningClient,
+    pub(crate) addresses: Arc<Addresses>,
+    pub(crate) rows: Arc<RowPublisher>,
+    pub(crate) sandboxes: Arc<SandboxHandles>,
+    pub(crate) forwarding: Arc<ForwardingTester>,
+    pub(crate) flows: Arc<Flows>,
 }
 
 /// An endpoint as this host sees it.
@@ -157,63 +122,6 @@ pub(crate) struct Endpoint {
 }
 
 impl Endpoints {
-    /// Starts with the endpoints from when this host last ran.
-    pub(crate) async fn start(
-        db: &NetDb,
-        networks: &Networks,
-        services: &Services,
-        scopes: &Scopes,
-        settings: &Settings,
-        further: watch::Receiver<Vec<IpAddr>>,
-    ) -> Result<Self, StartError> {
-        let state_dir = &settings.state_dir;
-        let store = Store::new(state_dir, settings.address_rest);
-        let (locals, resting) = store.load().map(|(all, resting)| (Arc::new(all), resting))?;
-        let held = SandboxHandles::again(Arc::clone(&locals)).await?;
-        let history = store.history.subscribe();
-        let stored = Stored::new(store, &locals, resting.clone(), scopes);
-        let planning =
-            planning::start(db, networks.tables(), settings, &held.sandboxes, (&locals, stored));
-        let planning::Handle { commands, shown, kernel, programs, ports } = planning.await?;
-        let (get_ready, ready) = watch::channel(false);
-        let (db, changing, scopes) = (db.clone(), Arc::default(), scopes.clone());
-        let endpoints = Self {
-            db,
-            networks: networks.clone(),
-            services: services.clone(),
-            commands,
-            shown,
-            kernel,
-            ready,
-            changing,
-            testing: Arc::default(),
-            scopes,
-            flows: Flows::new(state_dir, held.sandboxes.clone()),
-            programs,
-            held,
-            ports,
-            given_away: given_away::Reports::default(),
-            history,
-            further,
-            timings: settings.timings(),
-        };
-        endpoints.clone().begin(locals, resting, get_ready);
-        Ok(endpoints)
-    }
-
-    /// Starts the tasks that run until the node stops.
-    fn begin(self, locals: Arc<Locals>, resting: Vec<Resting>, ready: watch::Sender<bool>) {
-        tokio::spawn(tell_lacks());
-        tokio::spawn(self.clone().follow_moves());
-        tokio::spawn(self.clone().yield_addresses());
-        tokio::spawn(self.clone().end_drains());
-        tokio::spawn(self.clone().take_part());
-        tokio::spawn(self.clone().keep_egress());
-        tokio::spawn(self.clone().keep_published());
-        tokio::spawn(self.clone().keep_forwarding_tested());
-        tokio::spawn(async move { self.restore(locals, resting, &ready).await });
-    }
-
     /// All endpoints of this host.
     pub(crate) fn list(&self) -> Vec<Endpoint> {
         self.select(|_, _| true)
@@ -221,24 +129,59 @@ impl Endpoints {
 
     /// Those that `is_wanted` selects.
     pub(crate) fn select(&self, is_wanted: impl Fn(EndpointId, &Local) -> bool) -> Vec<Endpoint> {
-        let shown = self.shown.borrow().clone();
+        let shown = self.planning.snapshot();
         let selected = shown.locals.iter().filter(|(id, local)| is_wanted(**id, local));
         selected.map(|(id, local)| self.of_shown(&shown, *id, local)).collect()
     }
 
-    /// Those in one sandbox.
-    fn in_sandbox(&self, sandbox: &str) -> Vec<Endpoint> {
-        self.select(|_, local| local.netns == sandbox)
+    pub(crate) fn get(&self, id: EndpointId) -> Option<Endpoint> {
+        let shown = self.planning.snapshot();
+        shown.locals.get(&id).map(|local| self.of_shown(&shown, id, local))
     }
 
-    /// All endpoints of this host as they are stored.
-    fn locals(&self) -> Arc<Locals> {
-        Arc::clone(&self.shown.borrow().locals)
+    /// One endpoint of this host, named as in [`Self::serve`], or by its caller's id.
+    pub(crate) fn named(&self, text: &str) -> Result<Endpoint, ServeError> {
+        let unknown = || FindError::Unknown { kind: "endpoint", text: text.to_owned() };
+        Ok(self.get(self.resolve(text)?).ok_or_else(unknown)?)
+    }
+
+    /// The endpoint with this key, name, id or start of an id.
+    fn resolve(&self, text: &str) -> Result<EndpointId, ServeError> {
+        if let Some(known) = self.with_key(Some(text)) {
+            return Ok(known.id);
+        }
+        let all = self.planning.locals();
+        let mut named = all.iter().filter(|(_, local)| local.name.as_str() == text);
+        match (named.next(), named.next()) {
+            (Some((only, _)), None) => Ok(*only),
+            (Some((_, one)), Some(_)) => Err(ServeError::Several(one.name.clone())),
+            (None, _) => Ok(find_id("endpoint", all.keys().copied(), text)?),
+        }
+    }
+
+    /// The endpoint with a caller's id.
+    fn with_key(&self, key: Option<&str>) -> Option<Endpoint> {
+        let key = key?;
+        self.select(|_, local| local.key.as_deref() == Some(key)).into_iter().next()
+    }
+
+    fn of_shown(&self, shown: &Shown, id: EndpointId, local: &Local) -> Endpoint {
+        let state = shown.states.get(&id).cloned();
+        let state =
+            state.unwrap_or_else(|| State::Pending("network setup has not started yet".into()));
+        let state = self.rows.state(id, state);
+        let mtu = shown.mtus.get(&local.network).copied();
+        let hosted = shown.hosted.get(&id).cloned().unwrap_or_default();
+        let namesake = shown.namesakes.get(&id).cloned();
+        let mut degraded = shown.paths.degraded.get(&id).cloned().unwrap_or_default();
+        degraded.extend(ports::lacking(&local.published));
+        degraded.extend(forwarding::describe_block(shown, local));
+        Endpoint { id, local: local.clone(), hosted, state, namesake, degraded, mtu }
     }
 
     /// Whether an endpoint may have a fault, as of now. Costs less than [`Self::get`].
     pub(crate) fn may_be_faulty(&self) -> impl Fn(EndpointId, &Local) -> bool + use<> {
-        let shown = self.shown.borrow().clone();
+        let shown = self.planning.snapshot();
         let failed = shown.states.iter();
         let failed =
             failed.filter(|(_, state)| matches!(state, State::Conflict(_) | State::Error(_)));
@@ -251,37 +194,61 @@ impl Endpoints {
         }
     }
 
-    fn of_shown(&self, shown: &Shown, id: EndpointId, local: &Local) -> Endpoint {
-        let endpoint = of_shown(shown, id, local);
-        let state = self.held.unpublished.state(id, endpoint.state);
-        Endpoint { state, ..endpoint }
-    }
-
     /// All endpoints of this host, now and whenever they change.
     pub(crate) fn watch(&self) -> watch::Receiver<Arc<Shown>> {
-        self.shown.clone()
+        self.planning.watch()
     }
 
-    pub(crate) fn get(&self, id: EndpointId) -> Option<Endpoint> {
-        let shown = self.shown.borrow().clone();
-        shown.locals.get(&id).map(|local| self.of_shown(&shown, id, local))
+    /// Open handles on the sandboxes of this host.
+    pub(crate) fn sandboxes(&self) -> Sandboxes {
+        self.sandboxes.handles().clone()
     }
 
-    /// The nodes that are up and have endpoints on a network.
-    pub(crate) async fn nodes_on(
-        &self,
-        network: NetworkId,
-    ) -> Result<BTreeSet<NodeId>, VisitError> {
-        let here = self.is_used(network).then(|| self.db.id());
-        let scope = scopes::name_of(network)?;
-        let known = self.db.known_networks().await?;
-        if !known.iter().any(|(name, nodes)| *name == scope && *nodes > 0) {
-            return Ok(here.into_iter().collect());
+    /// The networks of an endpoint's sandbox. `text` is as in [`Self::serve`]; several endpoints of one name may be in
+    /// one sandbox.
+    pub(crate) fn networks_beside(&self, text: &str) -> Result<Vec<NetworkId>, ServeError> {
+        Ok(self.sandbox_of(text)?.1)
+    }
+
+    /// The same with the path of the sandbox.
+    pub(crate) fn sandbox_of(&self, text: &str) -> Result<(String, Vec<NetworkId>), ServeError> {
+        let all = self.planning.locals();
+        let mut named = all.values().filter(|local| local.name.as_str() == text);
+        let local = match named.next() {
+            Some(first) if named.all(|other| other.netns == first.netns) => Some(first),
+            _ => all.get(&self.resolve(text)?),
+        };
+        let sandbox = local.map(|local| local.netns.clone()).unwrap_or_default();
+        let beside = all.values().filter(|local| local.netns == sandbox);
+        let networks = beside.map(|local| (local.network, local.gw_priority)).collect();
+        Ok((sandbox, lookup_order(networks, &self.networks.watch().borrow())))
+    }
+
+    /// Whether an endpoint of this host is on a network.
+    pub(crate) fn is_used(&self, network: NetworkId) -> bool {
+        self.planning.is_used(network)
+    }
+
+    /// The networks that were removed and still have endpoints here, each with its name or else its id, and theirs.
+    pub(crate) fn on_removed_networks(&self) -> Vec<(String, Vec<String>)> {
+        let catalog = self.networks.catalog();
+        let mut left: BTreeMap<NetworkId, Vec<String>> = BTreeMap::new();
+        for local in self.planning.locals().values() {
+            if catalog.get(local.network).is_none() {
+                left.entry(local.network).or_default().push(local.name.to_string());
+            }
         }
-        let tables = self.scopes.visit(network, self.networks.tables().latest()).await??;
-        let rows = tables.of(network).into_iter().flat_map(Rows::with_states);
-        let alive = rows.filter(|(.., state)| *state != OwnerState::Failed);
-        Ok(alive.map(|((node, _), ..)| node).chain(here).collect())
+        let named = |(network, mut names): (NetworkId, Vec<String>)| {
+            names.sort();
+            let name = self.networks.name_of_removed(network);
+            (name.map_or_else(|| network.to_string(), |name| name.to_string()), names)
+        };
+        left.into_iter().map(named).collect()
+    }
+
+    /// Whether the cluster has any services.
+    pub(crate) fn has_services(&self) -> bool {
+        self.networks.tables().services.borrow().iter().next().is_some()
     }
 
     /// How the virtual addresses of services are balanced here.
@@ -289,40 +256,35 @@ impl Endpoints {
         &self,
         services: Vec<ServiceId>,
     ) -> Result<Vec<(ServiceId, Vec<Explained>)>, Stopped> {
-        let (reply, answer) = oneshot::channel();
-        let asked = Command::Explain { services, reply };
-        self.commands.send(asked).await.map_err(|_| Stopped)?;
-        answer.await.map_err(|_| Stopped)
+        self.planning.request(|reply| Command::Explain { services, reply }).await
     }
 
     /// How many other hosts packets get lost on the way to or from, by cause.
     pub(crate) fn path_faults(&self) -> [(Cause, usize); Cause::ALL.len()] {
-        let shown = self.shown.borrow();
+        let shown = self.planning.snapshot();
         Cause::ALL.map(|cause| (cause, shown.paths.counts.get(&cause).copied().unwrap_or_default()))
     }
 
     /// What is wrong with the paths to other hosts, as far as their regular tests have found.
     pub(crate) fn path_advice(&self) -> Vec<Advice> {
-        self.shown.borrow().paths.advice.clone()
+        self.planning.snapshot().paths.advice.clone()
     }
 
     /// The hosts that packets of containers don't get to, or don't come from.
     pub(crate) fn cut_off(&self) -> BTreeSet<NodeId> {
-        self.shown.borrow().paths.cut_off.clone()
+        self.planning.snapshot().paths.cut_off.clone()
     }
 
     /// The hosts to which the path has a fault, though small packets pass.
     pub(crate) fn impaired(&self) -> BTreeSet<NodeId> {
-        let paths = &self.shown.borrow().paths;
+        let paths = &self.planning.snapshot().paths;
         &paths.faulty - &paths.cut_off
     }
 
     /// Tests the paths to other hosts again. Returns their number. Packet loss
     /// is measured for a few, those to `focus` first.
     pub(crate) async fn test_paths(&self, focus: BTreeSet<NodeId>) -> Result<usize, Stopped> {
-        let (reply, count) = oneshot::channel();
-        self.commands.send(Command::TestPaths { focus, reply }).await.map_err(|_| Stopped)?;
-        let count = count.await.map_err(|_| Stopped)?;
+        let count = self.planning.request(|reply| Command::TestPaths { focus, reply }).await?;
         if count > 0 {
             let more = TEST_OF_ONE.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX));
             sleep((TEST + more).min(MAX_TEST)).await;
@@ -332,136 +294,6 @@ impl Endpoints {
 
     /// What this host has to let in for plain overlays, and for encrypted ones.
     pub(crate) fn tunnel_openings(&self) -> [Vec<netnode_plan::host::firewall::Opening>; 2] {
-        self.shown.borrow().paths.openings.clone()
+        self.planning.snapshot().paths.openings.clone()
     }
-
-    /// Addresses of this host beside the one that all others can reach.
-    pub(crate) fn further_addresses(&self) -> Vec<IpAddr> {
-        self.further.borrow().clone()
-    }
-
-    /// Whether the cluster has any services.
-    pub(crate) fn has_services(&self) -> bool {
-        self.services.all().iter().next().is_some()
-    }
-
-    /// Whether an endpoint of this host is on a network.
-    pub(crate) fn is_used(&self, network: NetworkId) -> bool {
-        self.shown.borrow().locals.values().any(|local| local.is_on(network))
-    }
-
-    /// Whether a network exists on this host only, so that other nodes need no rows of it.
-    fn is_own(&self, network: NetworkId) -> bool {
-        self.networks.catalog().get(network).is_some_and(|listed| listed.scope == Scope::Local)
-    }
-
-    /// The endpoint of this host with a name on a network.
-    pub(crate) fn find(&self, network: NetworkId, name: &Name) -> Option<EndpointId> {
-        let shown = self.shown.borrow().clone();
-        let mut all = shown.locals.iter();
-        let found = all.find(|(_, local)| local.network == network && local.name == *name);
-        found.map(|(id, _)| *id)
-    }
-
-    /// Publishes the endpoints from before the start. The kernel is changed only once the rows of their networks are
-    /// here, so that traffic goes on.
-    async fn restore(
-        &self,
-        locals: Arc<Locals>,
-        resting: Vec<Resting>,
-        ready: &watch::Sender<bool>,
-    ) {
-        let networks: BTreeSet<NetworkId> = locals.values().flat_map(Local::networks).collect();
-        let of_resting = resting.iter().map(|one| one.network);
-        // All at once: the other nodes drop rows that are not published again soon after a start.
-        if self
-            .networks
-            .wait_shown(&networks.iter().copied().chain(of_resting).collect())
-            .await
-            .is_err()
-        {
-            return;
-        }
-        let in_use = locals.values().flat_map(Local::all_addresses);
-        // Addresses that were given back just before the last end are still not to be given again.
-        let resting: Vec<_> = resting.iter().map(|one| (one.network, one.address)).collect();
-        let kept = self.keep_all(in_use.chain(resting.iter().copied())).await;
-        if kept.is_err() || self.give_back_unused(resting).await.is_err() {
-            return;
-        }
-        let mut fixed: Vec<_> = self.history.borrow().fixed().collect();
-        fixed.extend(locals.values().flat_map(|it| it.fixed.iter().map(|at| (it.network, *at))));
-        if self.keep_fixed(fixed).await.is_err() {
-            return;
-        }
-        let surveyed = self.survey().await;
-        self.let_go_of_ended().await;
-        if !locals.is_empty() {
-            self.say_again().await;
-        }
-        if self.leave_unused().await.is_err() {
-            return;
-        }
-        ready.send_replace(true);
-        tokio::spawn(self.clone().keep_surveyed(surveyed));
-        tokio::spawn(self.clone().follow_sandboxes());
-        if locals.is_empty() {
-            return;
-        }
-        for network in networks.into_iter().filter(|network| !self.is_own(*network)) {
-            self.scopes.wait_synced(network).await;
-        }
-        // Errors mean that the node is stopping.
-        let _ = self.networks.tables().latest().await;
-        let _ = self.commands.send(Command::Begin).await;
-        if self.met_others().await.is_ok() {
-            let _ = self.commands.send(Command::Met).await;
-            sleep(self.timings.rows_complete_after).await;
-            let _ = self.commands.send(Command::Heard).await;
-        }
-    }
-
-    /// Leaves the scopes of networks whose last endpoint went just before the last end.
-    async fn leave_unused(&self) -> Result<(), Stopped> {
-        for scope in self.db.networks().await? {
-            if let Ok(network) = scope.name.as_str().parse() {
-                self.scopes.leave_if_idle(network).await;
-            }
-        }
-        Ok(())
-    }
-
-    /// Waits until another node is up, if there are others.
-    async fn met_others(&self) -> Result<(), Stopped> {
-        let mut waiting = Some(self.timings.alone_after);
-        while self.db.info().await?.node.isolated {
-            waiting = waiting.map(|left| left.saturating_sub(ISOLATED_PERIOD));
-            if waiting.take_if(|left| left.is_zero()).is_some() {
-                self.commands.send(Command::Alone).await.map_err(|_| Stopped)?;
-            }
-            sleep(ISOLATED_PERIOD).await;
-        }
-        Ok(())
-    }
-}
-
-/// Warns once of missing kernel features. Without the privileges to find out, an attach reports them.
-async fn tell_lacks() {
-    if let Ok(Ok(missing)) = task::spawn_blocking(missing_features).await {
-        for feature in missing {
-            tracing::warn!("{feature}");
-        }
-    }
-}
-
-fn of_shown(shown: &Shown, id: EndpointId, local: &Local) -> Endpoint {
-    let state = shown.states.get(&id).cloned();
-    let state = state.unwrap_or_else(|| State::Pending("network setup has not started yet".into()));
-    let mtu = shown.mtus.get(&local.network).copied();
-    let hosted = shown.hosted.get(&id).cloned().unwrap_or_default();
-    let namesake = shown.namesakes.get(&id).cloned();
-    let mut degraded = shown.paths.degraded.get(&id).cloned().unwrap_or_default();
-    degraded.extend(ports::lacking(&local.published));
-    degraded.extend(forwarding::describe_block(shown, local));
-    Endpoint { id, local: local.clone(), hosted, state, namesake, degraded, mtu }
 }

@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use netdb::Name;
 use netnode_plan::{
     host::planner::Local,
-    records::{Aliases, EndpointId, EndpointRecord, Mac, NetworkId},
+    records::{Aliases, EndpointId, EndpointRecord, NetworkId},
     tables::Rows,
 };
 use tokio::time::{interval, timeout};
@@ -45,7 +45,7 @@ impl Endpoints {
             looks.tick().await;
             if let Some((id, record, aliases)) = self.elsewhere(network, name).await? {
                 taken.extend(record.addresses.iter().map(|address| (network, *address)));
-                self.keep_all(taken.clone()).await?;
+                self.addresses.keep_all(taken.clone()).await?;
                 return Ok(Identity {
                     id,
                     addresses: record.addresses,
@@ -95,27 +95,9 @@ impl Endpoints {
         })
     }
 
-    /// Refuses a hardware address that another endpoint of the network has: only one of the two would get packets.
-    /// Assumes that the network's rows are here.
-    pub(super) async fn check_mac(&self, network: NetworkId, mac: Mac) -> Result<(), AttachError> {
-        if !mac.is_an_interfaces() {
-            return Err(AttachError::Mac(mac));
-        }
-        let shown = self.shown.borrow().clone();
-        let mut here = shown.locals.values().filter(|l| l.network == network && l.mac == mac);
-        let rows = self.networks.tables().latest().await?;
-        let records = rows.of(network).into_iter().flat_map(Rows::records);
-        let mut there = records.filter(|(_, record)| record.mac == mac);
-        let holder = here.next().map(|local| local.name.clone());
-        match holder.or_else(|| there.next().map(|(_, record)| record.name.clone())) {
-            Some(holder) => Err(AttachError::MacInUse { mac, holder }),
-            None => Ok(()),
-        }
-    }
-
     /// Gives up endpoints of this host that another host has taken over, until the node stops.
     pub(super) async fn follow_moves(self) {
-        let mut shown = self.shown.clone();
+        let mut shown = self.planning.watch();
         let mut again = false;
         loop {
             match timeout(if again { AGAIN } else { Duration::MAX }, shown.changed()).await {
@@ -127,7 +109,7 @@ impl Endpoints {
                 let Some(endpoint) = self.get(id) else { continue };
                 let Ok(host) = members::host_of(&self.db, to).await else { return };
                 // It may be back by now: many that go at once take a while.
-                if self.shown.borrow().moved.get(&id) != Some(&to) {
+                if self.planning.snapshot().moved.get(&id) != Some(&to) {
                     continue;
                 }
                 match self.give_up(endpoint.local.network, id).await {

@@ -27,7 +27,7 @@ use nix::{
 };
 use tokio::{task, time::timeout};
 
-use super::{AttachError, Endpoint, Endpoints};
+use crate::planning::PlanningClient;
 
 /// Most bytes that are read or written.
 const MAX_BYTES: u64 = 64 * 1024;
@@ -85,39 +85,25 @@ impl From<io::Error> for Fault {
     }
 }
 
-impl Endpoints {
-    /// Checks the file that is to be written for an endpoint.
-    pub(super) async fn prepare_file(
-        &self,
-        path: String,
-        text: String,
-    ) -> Result<ResolvConf, AttachError> {
-        let file = prepare(path, text).await?;
-        Ok(beside(file, self.locals().values().filter_map(|other| other.resolv_conf.clone())))
-    }
+/// Checks the file that is to be written for an endpoint.
+pub(super) async fn prepare_file(
+    planning: &PlanningClient,
+    path: String,
+    text: String,
+) -> Result<ResolvConf, ResolvConfError> {
+    let file = prepare(path, text).await?;
+    Ok(beside(file, planning.locals().values().filter_map(|other| other.resolv_conf.clone())))
+}
 
-    /// Writes the requested resolver file of a sandbox. If that fails, the endpoint is detached again.
-    pub(crate) async fn write_file(&self, endpoint: &Endpoint) -> Result<(), AttachError> {
-        let Some(file) = &endpoint.local.resolv_conf else { return Ok(()) };
-        let Err(error) = write(file).await else { return Ok(()) };
-        if let Err(left) = self.give_up(endpoint.local.network, endpoint.id).await {
-            tracing::warn!(endpoint = %endpoint.id, "failed to detach the endpoint after its resolv.conf file could \
-                 not be written: {left}");
-        }
-        Err(error.into())
-    }
-
-    /// Restores the file of an endpoint, unless another endpoint uses it as well.
-    pub(super) async fn put_file_back(&self, id: EndpointId) {
-        let Some(file) = self.get(id).and_then(|endpoint| endpoint.local.resolv_conf) else {
-            return;
-        };
-        let has_it =
-            |other: &Local| other.resolv_conf.as_ref().is_some_and(|it| it.path == file.path);
-        let is_shared = self.locals().iter().any(|(of, other)| *of != id && has_it(other));
-        if !is_shared && let Err(error) = put_back(&file).await {
-            tracing::warn!(endpoint = %id, "failed to restore the original resolv.conf file: {error}");
-        }
+/// Restores the file of an endpoint, unless another endpoint uses it as well.
+pub(super) async fn put_file_back(planning: &PlanningClient, id: EndpointId) {
+    let Some(file) = planning.local(id).and_then(|local| local.resolv_conf) else {
+        return;
+    };
+    let has_it = |other: &Local| other.resolv_conf.as_ref().is_some_and(|it| it.path == file.path);
+    let is_shared = planning.locals().iter().any(|(of, other)| *of != id && has_it(other));
+    if !is_shared && let Err(error) = put_back(&file).await {
+        tracing::warn!(endpoint = %id, "failed to restore the original resolv.conf file: {error}");
     }
 }
 
@@ -141,7 +127,7 @@ async fn prepare(path: String, after: String) -> Result<ResolvConf, ResolvConfEr
 }
 
 /// Writes the file. After an error the old text is restored, if possible.
-async fn write(file: &ResolvConf) -> Result<(), ResolvConfError> {
+pub(super) async fn write(file: &ResolvConf) -> Result<(), ResolvConfError> {
     let own = file.clone();
     soon(file.path.as_ref(), move || {
         let mut file = open(own.path.as_ref())?;

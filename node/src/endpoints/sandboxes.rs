@@ -1,16 +1,33 @@
 //! The sandbox at a path, and names of interfaces in it.
 
-use std::{collections::BTreeSet, io, path::Path};
-
-use netdb::Name;
-use netnode_plan::{
-    host::links::{HOST, Identity},
-    records::{Driver, LinkName, LinkNameError},
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    io,
+    path::Path,
+    sync::Arc,
 };
-use tokio::task;
 
-use super::{AttachError, Endpoints, attach::Wish, change::HAND_OVER};
-use crate::kernel::{Hold, Namespace, Sandboxes, foreign_links, is_dockers_mount};
+use netdb::{Name, Stopped};
+use netnode_plan::{
+    host::{
+        links::{HOST, Identity, Mark},
+        planner::{Local, Locals},
+    },
+    records::{Driver, EndpointId, LinkName, LinkNameError, NetworkId},
+};
+use tokio::{
+    sync::{Mutex, MutexGuard, broadcast},
+    task,
+};
+
+use super::{AttachError, StartError, attach::Wish, change::HAND_OVER};
+use crate::{
+    kernel::{Hold, Namespace, Sandboxes, foreign_links, is_dockers_mount},
+    planning::PlanningClient,
+};
+
+/// Ended endpoints that are remembered, so that detaching them afterwards is no error.
+const MAX_ENDED: usize = 1024;
 
 /// Why an endpoint can't be in a sandbox.
 #[derive(Debug, thiserror::Error)]
@@ -45,34 +62,43 @@ pub(crate) enum SandboxError {
     NotThere { name: Name, path: String },
 }
 
-impl Endpoints {
-    /// Open handles on the sandboxes of this host.
-    pub(crate) fn sandboxes(&self) -> Sandboxes {
-        self.held.sandboxes.clone()
+/// Open handles to this host's sandboxes, and the endpoints whose sandboxes ended recently.
+#[derive(Debug)]
+pub(crate) struct SandboxHandles {
+    sandboxes: Sandboxes,
+    planning: PlanningClient,
+    /// The number of withdrawals of ended sandboxes. The lock is held during a withdrawal.
+    ending: Mutex<u64>,
+    /// Recently ended endpoints, oldest first.
+    ended: Mutex<VecDeque<(NetworkId, Name)>>,
+    /// Announces each ended endpoint. A receiver that lags by [`MAX_ENDED`] misses the oldest events.
+    told: broadcast::Sender<(NetworkId, Name)>,
+}
+
+impl SandboxHandles {
+    pub(super) fn new(sandboxes: Sandboxes, planning: &PlanningClient) -> Arc<Self> {
+        Arc::new(Self {
+            sandboxes,
+            planning: planning.clone(),
+            ending: Mutex::default(),
+            ended: Mutex::default(),
+            told: broadcast::Sender::new(MAX_ENDED),
+        })
     }
 
-    /// Opens the namespace at a path, and keeps it open as a sandbox. If it is held under another name that has ended,
-    /// the endpoints of that name are withdrawn first: a new endpoint would go with them.
-    pub(super) async fn live_sandbox_at(&self, path: &str) -> Result<Hold, SandboxError> {
-        let sandbox = self.sandbox_at(path)?;
-        if sandbox.name() == path || sandbox.name() == HOST {
-            return Ok(sandbox);
-        }
-        let other_name = sandbox.name().to_owned();
-        drop(sandbox);
-        self.withdraw_ended(|local| local.netns == other_name).await;
-        self.sandbox_at(path)
+    pub(super) fn handles(&self) -> &Sandboxes {
+        &self.sandboxes
     }
 
-    fn sandbox_at(&self, path: &str) -> Result<Hold, SandboxError> {
+    pub(super) fn sandbox_at(&self, path: &str) -> Result<Hold, SandboxError> {
         let there = Namespace::open(path)
             .map_err(|error| SandboxError::Path { path: path.to_owned(), error })?;
-        self.held.sandboxes.hold(path, there).map_err(|_| SandboxError::Called(path.to_owned()))
+        self.sandboxes.hold(path, there).map_err(|_| SandboxError::Called(path.to_owned()))
     }
 
     /// Identity of a sandbox's namespace, to find it again after a restart; the host's own needs none.
     pub(super) async fn identity_of(&self, sandbox: &str) -> Option<Identity> {
-        let there = self.held.sandboxes.find(sandbox).ok().filter(|_| sandbox != HOST)?;
+        let there = self.sandboxes.find(sandbox).ok().filter(|_| sandbox != HOST)?;
         task::spawn_blocking(move || there.identity()).await.ok()?
     }
 
@@ -102,9 +128,10 @@ impl Endpoints {
         kind: &str,
         taken: impl IntoIterator<Item = &'a LinkName>,
     ) -> Result<LinkName, LinkNameError> {
-        let here = self.in_sandbox(sandbox);
+        let locals = self.planning.locals();
+        let here = locals.values().filter(|local| local.netns == sandbox);
         let mut taken: BTreeSet<&LinkName> = taken.into_iter().collect();
-        taken.extend(here.iter().flat_map(|endpoint| endpoint.local.interfaces()));
+        taken.extend(here.flat_map(Local::interfaces));
         // One more name than there are interfaces: one is free.
         let mut names = (0..=taken.len()).map(|n| format!("{kind}{n}"));
         let free = names.find(|name| taken.iter().all(|taken| taken.as_str() != name));
@@ -113,11 +140,102 @@ impl Endpoints {
 
     /// Interfaces in a sandbox that are not ours.
     pub(super) async fn foreign_in(&self, sandbox: &str) -> BTreeSet<LinkName> {
-        let there = self.held.sandboxes.find(sandbox);
+        let there = self.sandboxes.find(sandbox);
         let foreign = task::spawn_blocking(move || foreign_links(&*there?)).await;
         // A sandbox that ended meanwhile shows in the state of its endpoint.
         foreign.map(Result::unwrap_or_default).unwrap_or_default()
     }
+
+    /// The sandboxes that still exist, of `only` these or of all.
+    pub(super) async fn sandboxes_there(
+        &self,
+        only: Option<BTreeSet<String>>,
+    ) -> Result<BTreeSet<String>, Stopped> {
+        let sandboxes = self.sandboxes.clone();
+        let look =
+            move || sandboxes.look(|path| only.as_ref().is_none_or(|only| only.contains(path)));
+        let there = task::spawn_blocking(look).await.map_err(|_| Stopped)?;
+        Ok(there.into_iter().chain([HOST.to_owned()]).collect())
+    }
+
+    /// Closes the handles that are no longer needed. `there` lists the sandboxes that still exist.
+    pub(super) fn release_unused(&self, there: &BTreeSet<String>) {
+        let mut kept = None;
+        self.sandboxes.release(|sandbox| {
+            let kept: &mut BTreeSet<String> = kept.get_or_insert_with(|| {
+                let shown = self.planning.snapshot();
+                // Remaining links can only be removed while the namespace is held.
+                let left = shown.left.iter().filter(|left| there.contains(*left));
+                left.chain(shown.locals.values().map(|local| &local.netns)).cloned().collect()
+            });
+            kept.contains(sandbox)
+        });
+    }
+
+    /// Serialises withdrawals of ended sandboxes. The guard holds the number of withdrawals so far.
+    pub(super) async fn lock_withdrawals(&self) -> MutexGuard<'_, u64> {
+        self.ending.lock().await
+    }
+
+    /// Records and broadcasts that an endpoint was removed together with its sandbox.
+    pub(super) async fn record_ended(&self, network: NetworkId, name: &Name) {
+        let mut ended = self.ended.lock().await;
+        if ended.len() == MAX_ENDED {
+            ended.pop_front();
+        }
+        ended.push_back((network, name.clone()));
+        // Nobody may listen.
+        let _ = self.told.send((network, name.clone()));
+    }
+
+    /// Whether an endpoint of this name has ended with its sandbox: detaching it then is no error.
+    pub(super) async fn has_ended(&self, network: NetworkId, name: &Name) -> bool {
+        // Waits for a withdrawal in progress.
+        let _ending = self.ending.lock().await;
+        let mut ended = self.ended.lock().await;
+        let found = ended.iter().position(|(on, called)| *on == network && called == name);
+        found.and_then(|place| ended.remove(place)).is_some()
+    }
+
+    /// The networks and names of the endpoints that go with their sandboxes from now on.
+    pub(crate) fn ends(&self) -> broadcast::Receiver<(NetworkId, Name)> {
+        self.told.subscribe()
+    }
+}
+
+/// Reopens the sandboxes from before the restart that still exist.
+pub(super) async fn reopen(locals: Arc<Locals>) -> Result<Sandboxes, StartError> {
+    let sandboxes = Sandboxes::new()?;
+    let held = sandboxes.clone();
+    task::spawn_blocking(move || hold_again(&held, &locals)).await.map_err(|_| Stopped)?;
+    Ok(sandboxes)
+}
+
+/// Their paths may lead to other namespaces by now, or nowhere.
+fn hold_again(sandboxes: &Sandboxes, locals: &Locals) {
+    let mut all: BTreeMap<&str, Vec<(EndpointId, &Local)>> = BTreeMap::new();
+    for (id, local) in locals.iter().filter(|(_, local)| local.netns != HOST) {
+        all.entry(&local.netns).or_default().push((*id, local));
+    }
+    for (path, plugged) in all {
+        let Ok(there) = Namespace::open(path) else { continue };
+        if !there.is_hosts() && is_same(&there, &plugged) {
+            // A namespace that is held under another name is released here.
+            let _ = sandboxes.hold(path, there);
+        }
+    }
+}
+
+/// Whether a namespace is the one from before the start: by its identity, or, where the kernel or an older netnode has
+/// told none, by a link of ours in it.
+fn is_same(there: &Namespace, plugged: &[(EndpointId, &Local)]) -> bool {
+    let identity = there.identity();
+    if identity.is_some() && plugged.iter().any(|(_, local)| local.namespace == identity) {
+        return true;
+    }
+    let marked = there.marked_links().unwrap_or_default();
+    let of = |(id, local): &(EndpointId, &Local)| Mark::endpoint(local.network, *id);
+    plugged.iter().any(|one| marked.iter().any(|link| link.mark == of(one)))
 }
 
 /// Whether a sandbox is a Docker container. Docker calls its own interfaces ethN, also those that come later, and fails if

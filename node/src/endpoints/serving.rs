@@ -7,14 +7,12 @@ use std::{
 
 use netdb::Name;
 use netnode_plan::{
-    host::dns::lookup_order,
-    records::{Backend, BackendState, EndpointId, Health, NetworkId},
-    tables::claims::{FindError, find_id},
+    records::{Backend, BackendState, EndpointId, Health},
+    tables::claims::FindError,
 };
-
 use tokio::time::sleep;
 
-use super::{AttachError, Endpoint, Endpoints};
+use super::{AttachError, Endpoints};
 use crate::planning::store::now_s;
 
 /// Period of looks at draining backends: the clock may be set.
@@ -50,92 +48,28 @@ pub(crate) struct Served {
 /// The same by default, in seconds, as with load balancers of cloud providers.
 const GRACE_S: u64 = 300;
 
-impl Endpoints {
-    /// Changes a backend of this host: on disk first, then for the other nodes. `text` is the endpoint's name, its id,
-    /// or the start of that.
-    pub(crate) async fn serve(&self, text: &str, wanted: Served) -> Result<Endpoint, ServeError> {
-        self.started().await.map_err(AttachError::from)?;
-        let _changing = self.changing.write().await;
-        let id = self.resolve(text)?;
-        let unknown = || FindError::Unknown { kind: "endpoint", text: text.to_owned() };
-        let mut local = self.get(id).ok_or_else(unknown)?.local;
-        let backend = local.backend.as_mut();
-        let backend = backend.ok_or_else(|| ServeError::NoService(local.name.clone()))?;
-        let Served { health, state, grace_s } = wanted;
-        backend.health = health.unwrap_or(backend.health);
-        backend.state = state.unwrap_or(backend.state);
-        let until = drain_end(Some(&*backend), grace_s);
-        local.drained_s = if state.is_some() { until } else { local.drained_s };
-        self.put(id, &local).await?;
-        if !self.is_own(local.network) {
-            self.publish(id, &local).await?;
-        }
-        Ok(self.get(id).ok_or_else(unknown)?)
-    }
-
-    /// Disables backends whose draining is over, until the node stops.
-    pub(super) async fn end_drains(self) {
-        let mut shown = self.shown.clone();
-        let mut drains = Drains::default();
-        loop {
-            let locals = shown.borrow_and_update().locals.clone();
-            let ends = locals.iter().filter_map(|(id, local)| Some((*id, local.drained_s?)));
-            let (due, wait) = drains.review(ends, Instant::now(), now_s());
-            for (id, wanted) in due {
-                match self.serve(&id.to_string(), wanted).await {
-                    Ok(_) if wanted.grace_s.is_some() => {}
-                    Ok(endpoint) => {
-                        tracing::info!(name = %endpoint.local.name, "the backend's drain period has ended");
-                    }
-                    Err(error) => {
-                        tracing::warn!(endpoint = %id, "failed to finish draining the backend: {error}");
-                    }
+/// Disables backends whose draining is over, until the node stops.
+pub(super) async fn end_drains(endpoints: Endpoints) {
+    let mut shown = endpoints.watch();
+    let mut drains = Drains::default();
+    loop {
+        let locals = shown.borrow_and_update().locals.clone();
+        let ends = locals.iter().filter_map(|(id, local)| Some((*id, local.drained_s?)));
+        let (due, wait) = drains.review(ends, Instant::now(), now_s());
+        for (id, wanted) in due {
+            match endpoints.serve(&id.to_string(), wanted).await {
+                Ok(_) if wanted.grace_s.is_some() => {}
+                Ok(endpoint) => {
+                    tracing::info!(name = %endpoint.local.name, "the backend's drain period has ended");
+                }
+                Err(error) => {
+                    tracing::warn!(endpoint = %id, "failed to finish draining the backend: {error}");
                 }
             }
-            tokio::select! {
-                changed = shown.changed() => if changed.is_err() { return },
-                () = sleep(wait) => {}
-            }
         }
-    }
-
-    /// The networks of an endpoint's sandbox. `text` is as in [`Self::serve`]; several endpoints of one name may be in
-    /// one sandbox.
-    pub(crate) fn networks_beside(&self, text: &str) -> Result<Vec<NetworkId>, ServeError> {
-        Ok(self.sandbox_of(text)?.1)
-    }
-
-    /// The same with the path of the sandbox.
-    pub(crate) fn sandbox_of(&self, text: &str) -> Result<(String, Vec<NetworkId>), ServeError> {
-        let all = self.locals();
-        let mut named = all.values().filter(|local| local.name.as_str() == text);
-        let local = match named.next() {
-            Some(first) if named.all(|other| other.netns == first.netns) => Some(first),
-            _ => all.get(&self.resolve(text)?),
-        };
-        let sandbox = local.map(|local| local.netns.clone()).unwrap_or_default();
-        let beside = all.values().filter(|local| local.netns == sandbox);
-        let networks = beside.map(|local| (local.network, local.gw_priority)).collect();
-        Ok((sandbox, lookup_order(networks, &self.networks.watch().borrow())))
-    }
-
-    /// One endpoint of this host, named as in [`Self::serve`], or by its caller's id.
-    pub(crate) fn named(&self, text: &str) -> Result<Endpoint, ServeError> {
-        let unknown = || FindError::Unknown { kind: "endpoint", text: text.to_owned() };
-        Ok(self.get(self.resolve(text)?).ok_or_else(unknown)?)
-    }
-
-    /// The endpoint with this key, name, id or start of an id.
-    pub(super) fn resolve(&self, text: &str) -> Result<EndpointId, ServeError> {
-        if let Some(known) = self.with_key(Some(text)) {
-            return Ok(known.id);
-        }
-        let all = self.locals();
-        let mut named = all.iter().filter(|(_, local)| local.name.as_str() == text);
-        match (named.next(), named.next()) {
-            (Some((only, _)), None) => Ok(*only),
-            (Some((_, one)), Some(_)) => Err(ServeError::Several(one.name.clone())),
-            (None, _) => Ok(find_id("endpoint", all.keys().copied(), text)?),
+        tokio::select! {
+            changed = shown.changed() => if changed.is_err() { return },
+            () = sleep(wait) => {}
         }
     }
 }

@@ -25,11 +25,13 @@ mod routes;
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use ipnet::IpNet;
 use netdb::{
     CLUSTER_NETWORK, Filter, Lifetime, Name, NameError, NetDb, ServeError, Stopped, Table,
     WatchError, WriteError, WriteRefused,
 };
 use netnode_plan::{
+    host::mesh,
     numbers::{
         ring::{Ring, SpaceError},
         spaces::{SpaceId, vnis},
@@ -37,8 +39,8 @@ use netnode_plan::{
     },
     records::{NETWORKS, NetworkId, NetworkRecord, PoolError, ROUTES},
     tables::{
-        catalog::{Catalog, Claim, FindError, Listed, Scope, claimed_numbers},
-        host_nets::OwnLan,
+        catalog::{Catalog, Claim, FindError, Listed, Overlap, Scope, claimed_numbers},
+        host_nets::{OwnLan, overlap},
     },
 };
 use tokio::sync::{Mutex, watch};
@@ -186,6 +188,36 @@ impl Networks {
         listed
             .map(|listed| (id, listed))
             .ok_or_else(|| FindError::Unknown { kind: "network", text: text.to_owned() })
+    }
+
+    /// Whether a network exists on this host only, so that other nodes need no rows of it.
+    pub(crate) fn is_own(&self, network: NetworkId) -> bool {
+        self.catalog().get(network).is_some_and(|listed| listed.scope == Scope::Local)
+    }
+
+    /// Whether it is the ingress network, on which nodes lead published ports to each other.
+    pub(crate) fn is_ingress(&self, network: NetworkId) -> bool {
+        mesh::network(&self.catalog()).is_some_and(|(ingress, _)| ingress == network)
+    }
+
+    /// Refuses subnets that overlap with those of the sandbox's other networks: it would have two routes to one
+    /// address. `there` are its addresses there.
+    pub(crate) fn check_apart(
+        &self,
+        (network, record): (NetworkId, &NetworkRecord),
+        there: impl Iterator<Item = (NetworkId, IpNet)>,
+    ) -> Result<(), Overlap> {
+        let catalog = self.catalog();
+        for (on, other) in there.filter(|(on, _)| *on != network) {
+            let mut subnets = record.subnets.iter().map(|subnet| subnet.prefix);
+            if let Some(subnet) = subnets.find(|subnet| overlap(subnet, &other))
+                && let Some(listed) = catalog.get(on)
+            {
+                let (other, name) = (other.trunc(), listed.record.name.clone());
+                return Err(Overlap { subnet, other, name });
+            }
+        }
+        Ok(())
     }
 
     /// The spaces of a network, or all of them.

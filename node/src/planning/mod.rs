@@ -15,6 +15,7 @@
 //! | `programs` | network drivers that are programs outside of netnode |
 //! | `survey` | the state of the host, apart from our own links |
 
+mod client;
 mod edits;
 mod entrances;
 pub(crate) mod history;
@@ -33,7 +34,6 @@ mod task;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io,
     net::IpAddr,
     sync::Arc,
 };
@@ -49,12 +49,13 @@ use netnode_plan::{
 };
 use tokio::sync::{mpsc, oneshot, watch};
 
+pub(crate) use client::{PlanningClient, Serving};
 pub(crate) use edits::{AddError, Edit, Removed, Stored};
 use entrances::EntranceStore;
 use path_tests::PathTests;
 use ports::{DockerPorts, HeldPorts, Ports};
 use program_ports::ProgramPorts;
-pub(crate) use programs::Programs;
+use programs::Programs;
 use protection::Protection;
 pub(crate) use shown::{Forwarding, Shown};
 pub(crate) use survey::Survey;
@@ -101,16 +102,6 @@ pub(crate) enum Command {
     Heard,
 }
 
-/// The ends of the task for the rest of the daemon. It ends when `commands` is dropped.
-pub(crate) struct Handle {
-    pub(crate) commands: mpsc::Sender<Command>,
-    pub(crate) shown: watch::Receiver<Arc<Shown>>,
-    /// Why the kernel can't be changed, if so.
-    pub(crate) kernel: Result<(), Arc<io::Error>>,
-    pub(crate) programs: watch::Sender<Programs>,
-    pub(crate) ports: HeldPorts,
-}
-
 /// Why the task was not started.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StartError {
@@ -127,7 +118,7 @@ pub(crate) async fn start(
     settings: &Settings,
     sandboxes: &Sandboxes,
     (locals, stored): (&Arc<Locals>, Stored),
-) -> Result<Handle, StartError> {
+) -> Result<PlanningClient, StartError> {
     let state_dir = &settings.state_dir;
     let (linux, kernel) = match Linux::new(&state_dir.join(NAMESPACES), sandboxes.clone()) {
         Ok(linux) => (Some(linux), Ok(())),
@@ -163,7 +154,8 @@ pub(crate) async fn start(
         logged: Logged::default(),
     };
     tokio::spawn(planning.run());
-    Ok(Handle { commands, shown, kernel, programs, ports })
+    let attach_timeout = settings.timings().attach_timeout;
+    Ok(PlanningClient { commands, shown, kernel, programs, ports, attach_timeout })
 }
 
 /// What is known of the host before the first look.

@@ -6,9 +6,9 @@ use netnode_plan::{host::planner::State, records::EndpointId};
 
 /// What the programs have told. It outlives a program: what it has plugged in stays, while it restarts.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Programs {
-    pub(crate) serving: BTreeSet<String>,
-    pub(crate) states: BTreeMap<EndpointId, State>,
+pub(super) struct Programs {
+    pub(super) serving: BTreeSet<String>,
+    pub(super) states: BTreeMap<EndpointId, State>,
 }
 
 impl Programs {

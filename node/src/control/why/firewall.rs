@@ -72,7 +72,7 @@ pub(super) fn blocked(
 
 /// The name of the firewall that blocks connections from the routing mesh to containers of this host.
 pub(super) async fn firewall_blocking_published_ports(control: &Control) -> Option<String> {
-    let tested = control.endpoints.test_forwarding(Freshness::Recent).await.ok()?;
+    let tested = control.endpoints.forwarding.test_forwarding(Freshness::Recent).await.ok()?;
     let mut all =
         tested.blocked.iter().filter(|it| it.traffic == Traffic::Published && !it.is_ipv6_only);
     all.next().map(|it| it.dropper.name())

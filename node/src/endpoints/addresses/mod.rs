@@ -1,26 +1,138 @@
 //! Addresses of endpoints as numbers of the allocator: taken, kept over a restart, given back.
 
+mod conflicts;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
+    io,
     net::IpAddr,
+    sync::Arc,
 };
 
 use ipnet::IpNet;
-use netdb::Stopped;
+use netdb::{NetDb, Stopped};
 use netnode_plan::{
-    host::planner::Local,
+    host::planner::{Local, Locals},
     numbers::{
         ring::{self, Refusal},
         spaces::SpaceId,
     },
-    records::{NetworkId, address_in, number_in},
+    records::{EndpointId, LinkName, Mac, NetworkId, address_in, number_in},
     tables::catalog::Listed,
 };
+use tokio::{sync::watch, task};
 
-use super::{AttachError, Endpoints};
-use crate::{ipam::TakeError, members, networks::What};
+use conflicts::Reports;
 
-impl Endpoints {
+use super::{AttachError, Wish};
+use crate::{
+    ipam::TakeError,
+    kernel::holders,
+    members,
+    networks::{Networks, What},
+    planning::{Command, Edit, PlanningClient, history::History, store::Resting},
+    services::Services,
+};
+
+/// Attempts to find an address that is free on the wire.
+const MAX_TRIES: usize = 8;
+
+/// Allocates and releases the addresses of this host's endpoints.
+#[derive(Debug)]
+pub(crate) struct Addresses {
+    db: NetDb,
+    networks: Networks,
+    services: Services,
+    planning: PlanningClient,
+    history: watch::Receiver<History>,
+    given_away: Reports,
+}
+
+impl Addresses {
+    pub(super) fn new(
+        db: &NetDb,
+        networks: &Networks,
+        services: &Services,
+        planning: &PlanningClient,
+        history: watch::Receiver<History>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            db: db.clone(),
+            networks: networks.clone(),
+            services: services.clone(),
+            planning: planning.clone(),
+            history,
+            given_away: Reports::default(),
+        })
+    }
+
+    /// Registers the addresses from before the restart with the allocator.
+    pub(super) async fn restore(
+        &self,
+        locals: &Locals,
+        resting: &[Resting],
+    ) -> Result<(), Stopped> {
+        let in_use = locals.values().flat_map(Local::all_addresses);
+        // Addresses that were released just before the restart must stay quarantined.
+        let resting: Vec<_> = resting.iter().map(|entry| (entry.network, entry.address)).collect();
+        self.keep_all(in_use.chain(resting.iter().copied())).await?;
+        self.give_back_unused(resting).await?;
+        let mut fixed: Vec<_> = self.history.borrow().fixed().collect();
+        fixed.extend(locals.values().flat_map(|it| it.fixed.iter().map(|at| (it.network, *at))));
+        self.keep_fixed(fixed).await
+    }
+
+    /// Takes a free address in each subnet, free on the wire as well. A requested address that is in use is refused;
+    /// otherwise the next one is tried.
+    pub(super) async fn take_free(
+        &self,
+        network: NetworkId,
+        listed: &Listed,
+        wish: &Wish,
+        taken: &mut Vec<(NetworkId, IpNet)>,
+    ) -> Result<Vec<IpNet>, AttachError> {
+        let mut in_use = Vec::new();
+        let found = self.look_for_free(network, listed, wish, taken, &mut in_use).await;
+        match found {
+            // Given back only after another one was found: they would be offered again at once.
+            Ok(_) => self.give_back(in_use).await?,
+            Err(_) => taken.append(&mut in_use),
+        }
+        found
+    }
+
+    async fn look_for_free(
+        &self,
+        network: NetworkId,
+        listed: &Listed,
+        wish: &Wish,
+        taken: &mut Vec<(NetworkId, IpNet)>,
+        in_use: &mut Vec<(NetworkId, IpNet)>,
+    ) -> Result<Vec<IpNet>, AttachError> {
+        let previous = self.history.borrow().addresses_of(network, &wish.name);
+        let mut tries = 0;
+        loop {
+            tries += 1;
+            let before = taken.len();
+            let addresses =
+                self.take_addresses(network, listed, (&wish.addresses, &previous), taken).await?;
+            let parent = listed.record.options.parent.as_ref();
+            // The wire of a program's network is its own affair.
+            let parent = parent.filter(|_| listed.record.driver.needs_parent());
+            let Some(parent) = parent else { return Ok(addresses) };
+            let asked: Vec<IpAddr> = addresses.iter().map(IpNet::addr).collect();
+            let held = ask(&parent.name, asked).await?;
+            let Some((address, mac)) = held.first_key_value() else { return Ok(addresses) };
+            if wish.addresses.contains(address) || tries >= MAX_TRIES {
+                let parent = parent.name.clone();
+                return Err(AttachError::OnWire { address: *address, parent, mac: *mac });
+            }
+            tracing::warn!(%address, %mac, parent = %parent.name, "the address is already in use by another device \
+                 on the LAN");
+            in_use.extend(taken.drain(before..));
+        }
+    }
+
     /// Takes one address in each subnet: the requested one, else the one that the endpoint had before, else any.
     pub(super) async fn take_addresses(
         &self,
@@ -86,7 +198,7 @@ impl Endpoints {
         address: IpAddr,
         why: &TakeError,
     ) -> Result<Option<String>, Stopped> {
-        let locals = self.locals();
+        let locals = self.planning.locals();
         let mut here =
             locals.values().filter(|it| it.network == network && it.has_address(address));
         if let (TakeError::Refused(Refusal::Taken(_)), Some(Local { name, .. })) =
@@ -96,6 +208,19 @@ impl Endpoints {
             return Ok(Some(format!("{address} is in use by endpoint {name} on {host}")));
         }
         self.services.who_has(network, address, why).await
+    }
+
+    /// Stores an endpoint, and has it planned. Addresses that nothing has any more are given back.
+    pub(super) async fn put(
+        self: &Arc<Self>,
+        id: EndpointId,
+        local: &Local,
+    ) -> Result<(), AttachError> {
+        let local = Box::new(local.clone());
+        let freed =
+            self.planning.request(|reply| Command::Edit(Edit::Add { id, local, reply })).await??;
+        self.give_back_later(freed);
+        Ok(())
     }
 
     pub(super) async fn give_back(
@@ -114,10 +239,23 @@ impl Endpoints {
         addresses: impl IntoIterator<Item = (NetworkId, IpNet)>,
     ) -> Result<(), Stopped> {
         let mut unused: BTreeSet<_> = addresses.into_iter().collect();
-        for used in self.shown.borrow().locals.values().flat_map(Local::all_addresses) {
+        for used in self.planning.snapshot().locals.values().flat_map(Local::all_addresses) {
             unused.remove(&used);
         }
         self.give_back(unused).await
+    }
+
+    /// Gives addresses back once the kernel has followed the endpoints.
+    pub(super) fn give_back_later(self: &Arc<Self>, left: Vec<(NetworkId, IpNet)>) {
+        if left.is_empty() {
+            return;
+        }
+        let addresses = Arc::clone(self);
+        tokio::spawn(async move {
+            addresses.planning.followed().await;
+            // The node is stopping.
+            let _ = addresses.give_back(left).await;
+        });
     }
 
     /// The addresses in use here that are in ranges of other hosts.
@@ -169,5 +307,19 @@ impl Endpoints {
             catalog.get(network).map(|listed| listed.numbers(network, [net.addr()]))
         };
         addresses.into_iter().filter_map(number_of).flatten().collect()
+    }
+}
+
+/// Addresses in use, each with its hardware address. A parent that does not exist yet has no neighbours.
+async fn ask(
+    parent: &LinkName,
+    addresses: Vec<IpAddr>,
+) -> Result<BTreeMap<IpAddr, Mac>, AttachError> {
+    let on = parent.clone();
+    let asked = task::spawn_blocking(move || holders(&on, &addresses)).await;
+    match asked.unwrap_or_else(|lost| Err(io::Error::other(lost))) {
+        Ok(held) => Ok(held),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeMap::new()),
+        Err(error) => Err(AttachError::Wire { parent: parent.clone(), error }),
     }
 }

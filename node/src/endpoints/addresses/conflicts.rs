@@ -4,10 +4,9 @@
 //! Must never detach an endpoint whose address nothing else uses. The allocator asks for those back.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, VecDeque},
     net::IpAddr,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
+    sync::{Mutex, PoisonError},
 };
 
 use ipnet::IpNet;
@@ -17,12 +16,10 @@ use netnode_plan::{
     records::{EndpointId, NetworkId, ServiceId},
     tables::{Row, Rows, services::Claim},
 };
-use tokio::{sync::broadcast, time::timeout};
+use tokio::sync::broadcast;
 
-use super::{DetachError, Endpoints};
+use super::Addresses;
 
-/// The longest time between two checks: ranges and rows of endpoints arrive apart.
-const PERIOD: Duration = Duration::from_secs(1);
 /// The most detached endpoints that are reported; the oldest report goes first.
 const MAX_REPORTED: usize = 256;
 
@@ -45,24 +42,33 @@ struct Hidden {
 }
 
 /// Reports of detached endpoints. Clones share them.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(super) struct Reports {
-    latest: Arc<Mutex<VecDeque<Report>>>,
+    latest: Mutex<VecDeque<Report>>,
     news: broadcast::Sender<Report>,
 }
 
 impl Default for Reports {
     fn default() -> Self {
-        Self { latest: Arc::default(), news: broadcast::Sender::new(MAX_REPORTED) }
+        Self { latest: Mutex::default(), news: broadcast::Sender::new(MAX_REPORTED) }
     }
 }
 
-impl Endpoints {
+/// A local endpoint whose address now belongs to another endpoint or to a service.
+pub(crate) struct Reassigned {
+    pub(crate) id: EndpointId,
+    local: Local,
+    address: IpAddr,
+    /// A description of the new user of the address.
+    user: String,
+}
+
+impl Addresses {
     /// A line for each endpoint that was detached for this reason, until one of its name is attached, and for each that
     /// a service hides.
     pub(crate) fn given_away(&self) -> Vec<String> {
         let mut reports = self.given_away.latest.lock().unwrap_or_else(PoisonError::into_inner);
-        reports.retain(|report| self.find(report.network, &report.name).is_none());
+        reports.retain(|report| self.planning.find(report.network, &report.name).is_none());
         let hidden = self.behind_services().into_iter().map(|Hidden { endpoint, name, address, .. }| {
             format!(
                 "endpoint {endpoint} is unreachable until service {name}, which also uses {address}, is allocated a \
@@ -91,7 +97,7 @@ impl Endpoints {
 
     /// The endpoints of this host that have the virtual address of a service.
     fn behind_services(&self) -> Vec<Hidden> {
-        let (services, locals) = (self.services.all(), self.locals());
+        let (services, locals) = (self.services.all(), self.planning.locals());
         let of_local = |local: &Local| {
             let network = local.network;
             local.addresses.iter().map(IpNet::addr).find_map(|address| {
@@ -103,36 +109,18 @@ impl Endpoints {
         locals.values().filter_map(of_local).collect()
     }
 
-    /// Works until the node stops.
-    pub(super) async fn yield_addresses(self) {
-        if self.started().await.is_err() {
-            return;
-        }
-        let mut shown = self.shown.clone();
-        while self.networks.ipam().wait_borrowing().await.is_ok() {
-            let locals = Arc::clone(&shown.borrow_and_update().locals);
-            for network in locals.values().map(|local| local.network).collect::<BTreeSet<_>>() {
-                match self.yield_on(network).await {
-                    Ok(()) => {}
-                    Err(DetachError::Stopped(_)) => return,
-                    Err(error) => {
-                        tracing::warn!(%network, "failed to resolve an address conflict: {error}");
-                    }
-                }
-            }
-            if let Ok(Err(_)) = timeout(PERIOD, shown.changed()).await {
-                return;
-            }
-        }
-    }
-
-    async fn yield_on(&self, network: NetworkId) -> Result<(), DetachError> {
+    /// Returns the endpoints on `network` that must be detached, because their addresses were reassigned.
+    pub(crate) async fn reassigned_on(
+        &self,
+        network: NetworkId,
+    ) -> Result<Vec<Reassigned>, Stopped> {
         let borrowed = self.borrowed_on(network).await?;
         if borrowed.is_empty() {
-            return Ok(());
+            return Ok(Vec::new());
         }
         let users = self.other_users(network).await?;
-        let locals = self.locals();
+        let locals = self.planning.locals();
+        let mut reassigned = Vec::new();
         for (id, local) in locals.iter().filter(|(_, local)| local.network == network) {
             let lost = local.addresses.iter().map(IpNet::addr).find_map(|address| {
                 let (other, user) = users.get(&address)?;
@@ -141,31 +129,39 @@ impl Endpoints {
                 (borrowed.contains(&address) && is_later).then_some((address, user))
             });
             let Some((address, user)) = lost else { continue };
-            if self.give_up(network, *id).await?.is_none() {
-                continue;
-            }
-            let (name, catalog) = (local.name.clone(), self.networks.catalog());
-            let Some(listed) = catalog.get(network) else { continue };
-            let remedy = local.how_to_reattach(&listed.record.name, false);
-            let message = format!(
-                "endpoint {name} was detached because its address {address} was reassigned to {user} while this host \
-                 was offline. {remedy}"
-            );
-            let report = Report { network, name, message };
-            // There may be no listener.
-            let _ = self.given_away.news.send(report.clone());
-            let mut reports = self.given_away.latest.lock().unwrap_or_else(PoisonError::into_inner);
-            reports.truncate(MAX_REPORTED - 1);
-            reports.push_front(report);
+            reassigned.push(Reassigned {
+                id: *id,
+                local: local.clone(),
+                address,
+                user: user.clone(),
+            });
         }
-        Ok(())
+        Ok(reassigned)
+    }
+
+    /// Records and broadcasts why an endpoint was detached.
+    pub(crate) fn report_detached(&self, Reassigned { local, address, user, .. }: Reassigned) {
+        let network = local.network;
+        let (name, catalog) = (local.name.clone(), self.networks.catalog());
+        let Some(listed) = catalog.get(network) else { return };
+        let remedy = local.how_to_reattach(&listed.record.name, false);
+        let message = format!(
+            "endpoint {name} was detached because its address {address} was reassigned to {user} while this host \
+             was offline. {remedy}"
+        );
+        let report = Report { network, name, message };
+        // There may be no listener.
+        let _ = self.given_away.news.send(report.clone());
+        let mut reports = self.given_away.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        reports.truncate(MAX_REPORTED - 1);
+        reports.push_front(report);
     }
 
     /// Services, and endpoints of other live hosts, by their addresses.
     async fn other_users(
         &self,
         network: NetworkId,
-    ) -> Result<BTreeMap<IpAddr, (Option<EndpointId>, String)>, DetachError> {
+    ) -> Result<BTreeMap<IpAddr, (Option<EndpointId>, String)>, Stopped> {
         let mut users = BTreeMap::new();
         let rows = self.networks.tables().latest().await?;
         let records = rows.of(network).into_iter().flat_map(Rows::endpoints);

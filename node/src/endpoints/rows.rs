@@ -1,0 +1,404 @@
+//! The rows of this host are what it has: compared now and then, and published or withdrawn again where they differ.
+//!
+//! Must never publish an endpoint whose sandbox has ended, nor one that is just being attached.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    iter,
+    net::IpAddr,
+    sync::Arc,
+    time::Duration,
+};
+
+use netdb::{
+    Filter, Lifetime, NetDb, Network, NodeId, OwnerState, Stopped, Table, WriteError, WriteRefused,
+};
+use netnode_plan::{
+    host::{
+        mesh,
+        planner::{self, Local, Locals, OwnRow, State},
+    },
+    records::{
+        self, Aliases, ENDPOINT_ALIASES, ENDPOINTS, EndpointId, INGRESS_HOSTS, INGRESS_PORTS, MESH,
+        MeshRecord, NetworkId, PEER_KEY, PEERS, PeerRecord, Record, RecordError, ServiceId,
+        aliases_key,
+    },
+    tables::{Rows, catalog::Scope},
+};
+use tokio::{sync::watch, time::sleep};
+
+use super::{AttachError, gate::ChangeGate, sandboxes::SandboxHandles};
+use crate::{
+    networks::Networks,
+    planning::{Command, PlanningClient},
+    scopes::{self, Lease, Scopes, VisitError},
+    services::Services,
+};
+
+/// Writes this host's rows, and joins and leaves the gossip scopes that contain them.
+#[derive(Debug)]
+pub(crate) struct RowPublisher {
+    db: NetDb,
+    networks: Networks,
+    services: Services,
+    scopes: Scopes,
+    planning: PlanningClient,
+    gate: ChangeGate,
+    further: watch::Receiver<Vec<IpAddr>>,
+    /// The error for each endpoint whose outdated row could not be rewritten.
+    unpublished: watch::Sender<BTreeMap<EndpointId, String>>,
+}
+
+impl RowPublisher {
+    pub(super) fn new(
+        db: &NetDb,
+        networks: &Networks,
+        services: &Services,
+        scopes: &Scopes,
+        planning: &PlanningClient,
+        gate: &ChangeGate,
+        further: watch::Receiver<Vec<IpAddr>>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            db: db.clone(),
+            networks: networks.clone(),
+            services: services.clone(),
+            scopes: scopes.clone(),
+            planning: planning.clone(),
+            gate: gate.clone(),
+            further,
+            unpublished: watch::Sender::default(),
+        })
+    }
+
+    /// Joins the gossip scope of a cluster-wide network. This node stays in the scope while the lease exists.
+    pub(super) async fn join(
+        &self,
+        network: NetworkId,
+        scope: Scope,
+    ) -> Result<Lease, AttachError> {
+        let lease = self.scopes.lease(network);
+        if scope == Scope::Cluster {
+            self.scopes.enter(network).await?;
+        }
+        Ok(lease)
+    }
+
+    /// Undoes [`Self::join`] after a failed attach.
+    pub(super) async fn undo_join(&self, network: NetworkId, lease: Lease) {
+        drop(lease);
+        self.scopes.leave_if_idle(network).await;
+    }
+
+    /// Schedules leaving the scope of a network that no longer has endpoints on this host.
+    pub(super) fn leave_later_if_unused(&self, network: NetworkId) {
+        if !self.networks.is_own(network) && !self.planning.is_used(network) {
+            self.scopes.leave_later(network);
+        }
+    }
+
+    /// Leaves the scopes of networks whose last endpoint went just before the last end.
+    pub(super) async fn leave_unused(&self) -> Result<(), Stopped> {
+        for scope in self.db.networks().await? {
+            if let Ok(network) = scope.name.as_str().parse() {
+                self.scopes.leave_if_idle(network).await;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn scope(&self, network: NetworkId) -> Result<Option<Network>, VisitError> {
+        self.scopes.get(network).await
+    }
+
+    /// The nodes that are up and have endpoints on a network.
+    pub(crate) async fn nodes_on(
+        &self,
+        network: NetworkId,
+    ) -> Result<BTreeSet<NodeId>, VisitError> {
+        let here = self.planning.is_used(network).then(|| self.db.id());
+        let scope = scopes::name_of(network)?;
+        let known = self.db.known_networks().await?;
+        if !known.iter().any(|(name, nodes)| *name == scope && *nodes > 0) {
+            return Ok(here.into_iter().collect());
+        }
+        let tables = self.scopes.visit(network, self.networks.tables().latest()).await??;
+        let rows = tables.of(network).into_iter().flat_map(Rows::with_states);
+        let alive = rows.filter(|(.., state)| *state != OwnerState::Failed);
+        Ok(alive.map(|((node, _), ..)| node).chain(here).collect())
+    }
+
+    /// Addresses of this host beside the one that all others can reach.
+    pub(crate) fn further_addresses(&self) -> Vec<IpAddr> {
+        self.further.borrow().clone()
+    }
+
+    /// Publishes the rows of an endpoint.
+    pub(super) async fn publish(&self, id: EndpointId, local: &Local) -> Result<(), AttachError> {
+        let scope = self.db.ensure_attached(scopes::name_of(local.network)?.as_str()).await?;
+        let own = self.db.info().await?.node.member.addr.ip();
+        let shown = self.planning.snapshot();
+        let tunnels: Vec<IpAddr> = iter::once(own).chain(self.further_addresses()).collect();
+        let record = local.record(&tunnels, shown.tunnel_mtu);
+        let peer = PeerRecord { tunnels, mtu: shown.tunnel_mtu };
+        Record::check(&record).map_err(RecordError::from)?;
+        let peers = scope.table(PEERS, Lifetime::Owner)?;
+        peers.upsert(PEER_KEY, records::encode(&peer)).await?;
+        self.publish_aliases(&scope, id, &local.aliases).await?;
+        let endpoints = scope.table(ENDPOINTS, Lifetime::Owner)?;
+        endpoints.upsert(id.0, records::encode(&record)).await?;
+        Ok(())
+    }
+
+    /// Deletes all rows of an endpoint; they may be gone already.
+    pub(super) async fn unpublish(
+        &self,
+        scope: &Network,
+        id: EndpointId,
+    ) -> Result<(), AttachError> {
+        match scope.table(ENDPOINTS, Lifetime::Owner)?.delete(id.0).await {
+            Ok(_) | Err(WriteError::Refused(WriteRefused::NotFound)) => {}
+            Err(error) => return Err(error.into()),
+        }
+        self.publish_aliases(scope, id, &Aliases::default()).await
+    }
+
+    /// Makes the rows say these aliases. They may be large, so only those that differ are written.
+    async fn publish_aliases(
+        &self,
+        scope: &Network,
+        id: EndpointId,
+        aliases: &Aliases,
+    ) -> Result<(), AttachError> {
+        let table = scope.table(ENDPOINT_ALIASES, Lifetime::Owner)?;
+        let own = Filter { owner: Some(self.db.id()), ..table.filter(&id.0) };
+        let rows = self.db.rows(own).await?.into_iter();
+        let mut there: BTreeMap<_, _> = rows.map(|(_, row)| (row.key().to_vec(), row)).collect();
+        for (part, record) in aliases.records() {
+            let (key, value) = (aliases_key(id, part), records::encode(&record));
+            // A row from before the start goes unless it is written again.
+            let generation = self.db.info().await?.node.member.generation;
+            let row =
+                there.remove(&key).filter(|row| row.entry.dot.writer.generation == generation);
+            if row.is_none_or(|row| row.value() != value) {
+                table.upsert(key, value).await?;
+            }
+        }
+        for key in there.into_keys() {
+            match table.delete(key).await {
+                Ok(_) | Err(WriteError::Refused(WriteRefused::NotFound)) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(())
+    }
+
+    /// Publishes the rows of this host again: they have its tunnel address and MTU.
+    pub(super) async fn say_again(&self) {
+        let _changing = self.gate.exclusive().await;
+        let locals = self.planning.locals();
+        let networks: BTreeSet<NetworkId> = locals.values().map(|local| local.network).collect();
+        for network in networks.into_iter().filter(|network| !self.networks.is_own(*network)) {
+            if let Err(error) = self.publish_again(network, &locals).await {
+                tracing::warn!(%network, "failed to advertise the network's endpoints again: {error}");
+            }
+        }
+    }
+
+    /// Publishes all rows of this host on a network, after a start or when its address changed.
+    async fn publish_again(&self, network: NetworkId, locals: &Locals) -> Result<(), AttachError> {
+        let scope = self.db.ensure_attached(scopes::name_of(network)?.as_str()).await?;
+        for (id, local) in locals.iter().filter(|(_, local)| local.network == network) {
+            self.publish(*id, local).await?;
+        }
+        if self.networks.is_ingress(network) {
+            self.say_shares(&scope, &mut mesh::Rows::default()).await?;
+        }
+        scope.mark_complete().await?;
+        Ok(())
+    }
+
+    /// Weight of the backends here, for each service that has ports in the mesh.
+    pub(crate) fn shares(&self) -> BTreeMap<ServiceId, MeshRecord> {
+        let shown = self.planning.snapshot();
+        let (catalog, services) = (self.networks.catalog(), self.services.all());
+        planner::shares(&services, &catalog, &shown.locals)
+    }
+
+    /// Publishes what the other nodes have to know of the backends here, as far as it differs from what was `said`.
+    pub(super) async fn say_shares(
+        &self,
+        scope: &Network,
+        said: &mut mesh::Rows,
+    ) -> Result<(), AttachError> {
+        let shown = self.planning.snapshot();
+        let (catalog, services) = (self.networks.catalog(), self.services.all());
+        let rows = planner::mesh_rows(&services, &catalog, &shown.locals, &shown.entrances);
+        let host = shown.setup.record();
+        if host != said.host {
+            scope
+                .table(INGRESS_HOSTS, Lifetime::Owner)?
+                .upsert(PEER_KEY, records::encode(&host))
+                .await?;
+            said.host = host;
+        }
+        // A node that is told a port uses it in place of the published one.
+        let entrances = scope.table(INGRESS_PORTS, Lifetime::Owner)?;
+        say(&entrances, &rows.announced, &mut said.announced).await?;
+        say(&scope.table(MESH, Lifetime::Owner)?, &rows.shares, &mut said.shares).await
+    }
+
+    /// The state of an endpoint that is in `state` on this host.
+    pub(super) fn state(&self, id: EndpointId, state: State) -> State {
+        match self.unpublished.borrow().get(&id) {
+            Some(why) if state == State::Ready => State::Pending(format!(
+                "the endpoint's current state has not been sent to other hosts: {why}"
+            )),
+            _ => state,
+        }
+    }
+
+    /// Compares the rows of this host until the node stops.
+    pub(super) async fn keep_published(
+        self: Arc<Self>,
+        sandboxes: Arc<SandboxHandles>,
+        interval: Duration,
+    ) {
+        if self.gate.started().await.is_err() {
+            return;
+        }
+        let mut before = BTreeSet::new();
+        loop {
+            sleep(interval).await;
+            let Ok(differing) = self.differing_rows().await else { return };
+            let lasting: BTreeSet<OwnRow> = differing.intersection(&before).copied().collect();
+            before = differing;
+            let Ok(failed) = self.mend_rows(lasting, &sandboxes).await else { return };
+            self.unpublished.send_replace(failed);
+        }
+    }
+
+    async fn differing_rows(&self) -> Result<BTreeSet<OwnRow>, Stopped> {
+        let own = self.db.info().await?.node.member.addr.ip();
+        let tunnels: Vec<IpAddr> = iter::once(own).chain(self.further_addresses()).collect();
+        self.planning.request(|reply| Command::CompareRows { tunnels, reply }).await
+    }
+
+    /// Publishes or withdraws rows. Returns the endpoints for which that fails, and why.
+    async fn mend_rows(
+        &self,
+        lasting: BTreeSet<OwnRow>,
+        sandboxes: &SandboxHandles,
+    ) -> Result<BTreeMap<EndpointId, String>, Stopped> {
+        let mut failed = BTreeMap::new();
+        if lasting.is_empty() {
+            return Ok(failed);
+        }
+        let _changing = self.gate.exclusive().await;
+        // Something may have changed them while this waited.
+        let differing = self.differing_rows().await?;
+        let there = sandboxes.sandboxes_there(None).await?;
+        for row in differing.intersection(&lasting) {
+            let Err(error) = self.mend_row(*row, &there).await else { continue };
+            if let AttachError::Stopped(stopped) = error {
+                return Err(stopped);
+            }
+            tracing::warn!(?row, "failed to update one of this host's table rows: {error}");
+            if let OwnRow::Endpoint(_, id) = row {
+                failed.insert(*id, error.to_string());
+            }
+        }
+        Ok(failed)
+    }
+
+    async fn mend_row(&self, row: OwnRow, there: &BTreeSet<String>) -> Result<(), AttachError> {
+        let (OwnRow::Endpoint(network, _) | OwnRow::Peer(network) | OwnRow::Shares(network)) = row;
+        let stays = |local: &Local| local.network == network && there.contains(&local.netns);
+        let locals = self.planning.locals();
+        let mut here = locals.iter().filter(|(_, local)| stays(local));
+        match row {
+            OwnRow::Endpoint(_, id) => match here.find(|(other, _)| **other == id) {
+                Some((_, local)) => {
+                    self.publish(id, local).await?;
+                    tracing::info!(name = %local.name, endpoint = %id, "advertised the endpoint to other hosts again");
+                }
+                None => {
+                    if let Some(scope) = self.scope(network).await? {
+                        self.unpublish(&scope, id).await?;
+                    }
+                }
+            },
+            // It is published with each endpoint.
+            OwnRow::Peer(_) => match here.next() {
+                Some((id, local)) => self.publish(*id, local).await?,
+                None => self.delete(network, PEERS, PEER_KEY).await?,
+            },
+            OwnRow::Shares(_) => {
+                if let Some(scope) = self.scope(network).await? {
+                    self.say_shares(&scope, &mut self.shares_said(&scope).await?).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// What other hosts know of the backends here.
+    async fn shares_said(&self, scope: &Network) -> Result<mesh::Rows, AttachError> {
+        Ok(mesh::Rows {
+            // Unknown, and so written again.
+            host: records::AddressesRecord::default(),
+            shares: self.said(scope, MESH).await?,
+            announced: self.said(scope, INGRESS_PORTS).await?,
+        })
+    }
+
+    async fn said<T: Record>(
+        &self,
+        scope: &Network,
+        table: &str,
+    ) -> Result<BTreeMap<ServiceId, T>, AttachError> {
+        let table = scope.table(table, Lifetime::Owner)?;
+        let own = Filter { owner: Some(self.db.id()), ..table.filter(&[]) };
+        let said = self.db.rows(own).await?.into_iter().filter_map(|(_, row)| {
+            Some((ServiceId(row.key().try_into().ok()?), records::decode(row.value()).ok()?))
+        });
+        Ok(said.collect())
+    }
+
+    async fn delete(&self, network: NetworkId, table: &str, key: &[u8]) -> Result<(), AttachError> {
+        let Some(scope) = self.scope(network).await? else { return Ok(()) };
+        let table = scope.table(table, Lifetime::Owner)?;
+        match table.delete(key).await {
+            Ok(_) | Err(WriteError::Refused(WriteRefused::NotFound)) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+/// Publishes the rows of one table.
+async fn say<T>(
+    table: &Table,
+    rows: &BTreeMap<ServiceId, T>,
+    said: &mut BTreeMap<ServiceId, T>,
+) -> Result<(), AttachError>
+where
+    T: Record<Error: Into<RecordError>> + Clone + PartialEq,
+{
+    for (id, row) in rows {
+        if said.get(id) != Some(row) {
+            row.check().map_err(Into::into)?;
+            table.upsert(id.0, records::encode(row)).await?;
+            said.insert(*id, row.clone());
+        }
+    }
+    let gone: Vec<ServiceId> = said.keys().filter(|id| !rows.contains_key(*id)).copied().collect();
+    for id in gone {
+        match table.delete(id.0).await {
+            // The row went with the scope.
+            Ok(_) | Err(WriteError::Refused(_)) => {}
+            Err(error) => return Err(error.into()),
+        }
+        said.remove(&id);
+    }
+    Ok(())
+}

@@ -1,0 +1,152 @@
+//! The interface to the planning task: sending commands, reading its latest snapshot, and waiting for the kernel.
+
+use std::{io, sync::Arc, time::Duration};
+
+use netdb::{Name, Stopped};
+use netnode_plan::{
+    host::{
+        planner::{Local, Locals, State},
+        publish::Published,
+    },
+    records::{EndpointId, NetworkId},
+};
+use tokio::{
+    sync::{mpsc, oneshot, watch},
+    time::timeout,
+};
+
+use super::{Command, Programs, Shown, ports::HeldPorts};
+
+/// A handle to the planning task, which stops when the last clone is dropped.
+#[derive(Clone, Debug)]
+pub(crate) struct PlanningClient {
+    pub(super) commands: mpsc::Sender<Command>,
+    pub(super) shown: watch::Receiver<Arc<Shown>>,
+    pub(super) kernel: Result<(), Arc<io::Error>>,
+    pub(super) programs: watch::Sender<Programs>,
+    pub(super) ports: HeldPorts,
+    pub(super) attach_timeout: Duration,
+}
+
+impl PlanningClient {
+    pub(crate) fn snapshot(&self) -> Arc<Shown> {
+        self.shown.borrow().clone()
+    }
+
+    pub(crate) fn watch(&self) -> watch::Receiver<Arc<Shown>> {
+        self.shown.clone()
+    }
+
+    /// All endpoints of this host as they are stored.
+    pub(crate) fn locals(&self) -> Arc<Locals> {
+        Arc::clone(&self.shown.borrow().locals)
+    }
+
+    pub(crate) fn local(&self, id: EndpointId) -> Option<Local> {
+        self.locals().get(&id).cloned()
+    }
+
+    /// The endpoint of this host with a name on a network.
+    pub(crate) fn find(&self, network: NetworkId, name: &Name) -> Option<EndpointId> {
+        let shown = self.shown.borrow().clone();
+        let mut all = shown.locals.iter();
+        let found = all.find(|(_, local)| local.network == network && local.name == *name);
+        found.map(|(id, _)| *id)
+    }
+
+    /// Whether an endpoint of this host is on a network.
+    pub(crate) fn is_used(&self, network: NetworkId) -> bool {
+        self.shown.borrow().locals.values().any(|local| local.is_on(network))
+    }
+
+    /// Fails if this process cannot configure the kernel.
+    pub(crate) fn check_kernel(&self) -> Result<(), Arc<io::Error>> {
+        self.kernel.clone()
+    }
+
+    /// Releases netnode's reservations of `ports`, so that a new endpoint can check whether they are free. If
+    /// `held_by_runtime`, the ports are not reserved again.
+    pub(crate) fn release_ports(&self, ports: &[Published], held_by_runtime: bool) {
+        self.ports.release(ports);
+        self.ports.leave_to_runtime(ports, held_by_runtime);
+    }
+
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.commands.is_closed()
+    }
+
+    /// Returns a command sender that does not keep the task running.
+    pub(crate) fn downgrade(&self) -> mpsc::WeakSender<Command> {
+        self.commands.downgrade()
+    }
+
+    pub(crate) async fn tell(&self, command: Command) -> Result<(), Stopped> {
+        self.commands.send(command).await.map_err(|_| Stopped)
+    }
+
+    /// Sends a command that carries a reply channel, and waits for the reply.
+    pub(crate) async fn request<T>(
+        &self,
+        command: impl FnOnce(oneshot::Sender<T>) -> Command,
+    ) -> Result<T, Stopped> {
+        let (reply, response) = oneshot::channel();
+        self.tell(command(reply)).await?;
+        response.await.map_err(|_| Stopped)
+    }
+
+    /// Plans without what was removed. Returns when the plan is shown.
+    pub(crate) async fn planned(&self) -> Result<(), Stopped> {
+        self.request(Command::Plan).await
+    }
+
+    /// Waits until the kernel is as the endpoints are. After the timeout it continues in the background.
+    pub(crate) async fn followed(&self) {
+        let _ =
+            timeout(self.attach_timeout, self.shown.clone().wait_for(|shown| shown.settled)).await;
+    }
+
+    /// Waits until the kernel is ready for an endpoint, or can't be.
+    pub(crate) async fn wait_endpoint(&self, id: EndpointId) {
+        let mut shown = self.shown.clone();
+        let done = shown.wait_for(|shown| {
+            matches!(
+                shown.states.get(&id),
+                Some(State::Ready | State::Error(_) | State::Conflict(_))
+            )
+        });
+        // After the timeout it continues in the background.
+        let _ = timeout(self.attach_timeout, done).await;
+    }
+
+    /// Lets a program serve as a driver; `None` if another one does.
+    pub(crate) fn serve_driver(&self, driver: &str) -> Option<Serving> {
+        let is_new = self.programs.send_if_modified(|all| all.serving.insert(driver.to_owned()));
+        is_new.then(|| Serving { driver: driver.to_owned(), programs: self.programs.clone() })
+    }
+
+    /// Whether a program of this host serves as this driver.
+    pub(crate) fn has_driver(&self, driver: &str) -> bool {
+        self.programs.borrow().serving.contains(driver)
+    }
+
+    /// Records the state that an external driver reports, and drops the states of endpoints that are not in `locals`.
+    pub(crate) fn set_driver_state(&self, id: EndpointId, state: State, locals: &Locals) {
+        self.programs.send_modify(|programs| {
+            programs.states.retain(|id, _| locals.contains_key(id));
+            programs.states.insert(id, state);
+        });
+    }
+}
+
+/// A program serves as a driver until this is dropped.
+#[derive(Debug)]
+pub(crate) struct Serving {
+    driver: String,
+    programs: watch::Sender<Programs>,
+}
+
+impl Drop for Serving {
+    fn drop(&mut self) {
+        self.programs.send_if_modified(|programs| programs.serving.remove(&self.driver));
+    }
+}
