@@ -1,7 +1,8 @@
-//! Attaching a sandbox to a network, and detaching it.
+//! Attaches a sandbox to a network: validates the request, allocates addresses, and stores and publishes the
+//! endpoint.
 //!
-//! An endpoint is on this host's disk before other nodes hear of it; an error gives back everything that was taken.
-//! The answer comes when the kernel is ready, or with the reason why it is not.
+//! An endpoint is saved to disk before other nodes learn of it, and a failed attach releases everything that
+//! it allocated. The call returns when the kernel is ready, or with the reason why it is not.
 
 use std::{io, mem, net::IpAddr, sync::Arc};
 
@@ -46,7 +47,7 @@ use crate::{
     state_file::StateFileError,
 };
 
-/// The most times that another name is chosen for an interface.
+/// Maximum number of retries when a concurrent attach takes the chosen interface name.
 const MAX_CHOICES: usize = 64;
 
 /// A request to attach a sandbox.
@@ -58,31 +59,32 @@ pub(crate) struct Wish {
     /// Requested addresses, at most one in each subnet.
     pub(crate) addresses: Vec<IpAddr>,
     pub(crate) mac: Option<Mac>,
-    /// The path that leads to the sandbox's namespace, or [`HOST`].
+    /// The path of the sandbox's network namespace, or [`HOST`].
     pub(crate) netns: String,
     /// Requested name of the interface; by default the next ethN.
     pub(crate) interface: Option<LinkName>,
-    /// Ports of the host that lead to it.
+    /// Host ports to forward to the endpoint.
     pub(crate) published: Vec<Published>,
-    /// The service that it serves.
+    /// Makes the endpoint a backend of this service.
     pub(crate) service: Option<Service>,
-    /// The endpoint with egress that has the highest priority gets the container's default route; of equals the first.
+    /// Among a container's endpoints with egress, the highest priority gets the default route. The first
+    /// endpoint wins a tie.
     pub(crate) gw_priority: i32,
-    /// The endpoint is on another host, and moves here.
+    /// Moves an existing endpoint from another host instead of creating an endpoint.
     pub(crate) move_here: bool,
-    /// Path and text of the sandbox's resolver file.
+    /// The path of the sandbox's `resolv.conf`, and the text to write there.
     pub(crate) resolv_conf: Option<(String, String)>,
     /// The caller's own id for the endpoint.
     pub(crate) key: Option<String>,
-    /// A container runtime takes the interface from the host and puts it into the sandbox.
+    /// The container runtime will move the interface from the host into the sandbox.
     pub(crate) hand_over: bool,
-    /// The container runtime listens on the published ports, for nobody else to do so.
+    /// The container runtime reserves the published ports by listening on them.
     pub(crate) ports_held: bool,
     pub(crate) bandwidth: Bandwidth,
 }
 
 impl Wish {
-    /// A request without any option.
+    /// Creates a request with default options.
     pub(crate) fn new(network: String, name: Name, sandbox: String) -> Self {
         Self {
             network,
@@ -104,7 +106,8 @@ impl Wish {
         }
     }
 
-    /// Whether an endpoint of this host may have something that this one asks for on a network.
+    /// Whether the local endpoint `other` may hold a name, address, port, key or sandbox that this request
+    /// needs.
     fn may_collide(&self, network: NetworkId, other: &Local) -> bool {
         let has_identity = other.name.as_str().eq_ignore_ascii_case(self.name.as_str())
             || self.mac == Some(other.mac)
@@ -123,7 +126,7 @@ pub(super) struct Identity {
     pub(super) addresses: Vec<IpNet>,
     pub(super) mac: Mac,
     pub(super) aliases: Aliases,
-    /// How often it moved from one node to another.
+    /// The number of times that the endpoint has moved between nodes.
     pub(super) moves: u32,
     pub(super) backend: Option<Backend>,
 }
@@ -133,7 +136,7 @@ pub(super) struct Identity {
 pub(crate) enum AttachError {
     #[error(transparent)]
     Find(#[from] FindError),
-    /// Missing privileges, or another operating system.
+    /// The daemon lacks privileges, or is not running on Linux.
     #[error("cannot change this host's network configuration: {0}")]
     Kernel(Arc<io::Error>),
     #[error(
@@ -183,7 +186,7 @@ pub(crate) enum AttachError {
     /// A requested address that is in use.
     #[error("{told}")]
     InUse { told: String, of: What, why: TakeError },
-    /// Another host took it over meanwhile, or it was detached.
+    /// The endpoint was detached or moved to another host during the attach.
     #[error(transparent)]
     Gone(#[from] GoneError),
     #[error("address {address} is already in use by device {mac} on the LAN connected to {parent}")]
@@ -221,7 +224,7 @@ pub(crate) enum AttachError {
 }
 
 impl Endpoints {
-    /// Attaches a sandbox.
+    /// Attaches a sandbox to any network except the ingress network.
     pub(crate) async fn attach(&self, wish: Wish) -> Result<Endpoint, AttachError> {
         let found = self.networks.find(&wish.network)?;
         if self.networks.is_ingress(found.0) {
@@ -230,7 +233,7 @@ impl Endpoints {
         self.plug_in(found, wish).await
     }
 
-    /// The same for any network, the ingress network included.
+    /// Like [`Self::attach`], but also accepts the ingress network.
     pub(super) async fn plug_in(
         &self,
         (network, listed): (NetworkId, Listed),
@@ -248,7 +251,8 @@ impl Endpoints {
         if let Some(subnet) = of_v6.filter(|_| !has_v6()) {
             return Err(AttachError::NoV6(subnet.prefix));
         }
-        // Ended sandboxes are withdrawn first: a restarted container finds its name, ports and addresses free.
+        // Withdraw ended sandboxes first, so that a restarted container can reuse its name, ports and
+        // addresses.
         let withdrawals = self.withdraw_ended(|local| wish.may_collide(network, local)).await;
         if let Some(known) = self.with_key(wish.key.as_deref()) {
             return Ok(known);
@@ -256,7 +260,7 @@ impl Endpoints {
         if let Some(id) = self.planning.find(network, &wish.name) {
             return Err(AttachError::Exists { name: wish.name, id });
         }
-        // Keeps the namespace open until the endpoint does.
+        // This handle keeps the namespace open until the endpoint is stored.
         let sandbox = self.live_sandbox_at(&wish.netns).await?;
         sandbox.name().clone_into(&mut wish.netns);
         let for_host = wish.netns == HOST && !wish.hand_over;
@@ -293,7 +297,7 @@ impl Endpoints {
         attached
     }
 
-    /// Writes the requested resolver file of a sandbox. If that fails, the endpoint is detached again.
+    /// Writes the sandbox's `resolv.conf`, if requested. Detaches the endpoint if the write fails.
     pub(crate) async fn write_file(&self, endpoint: &Endpoint) -> Result<(), AttachError> {
         let Some(file) = &endpoint.local.resolv_conf else { return Ok(()) };
         let Err(error) = resolv_conf::write(file).await else { return Ok(()) };
@@ -360,12 +364,12 @@ impl Endpoints {
             bandwidth: wish.bandwidth,
         };
         if listed.record.driver.needs_parent() {
-            // The parent may be new.
+            // The parent interface may have been created since the last survey.
             survey::survey(&self.db, &self.planning, &self.rows).await;
         }
         self.gateway.check_egress(id, &mut local, taken).await?;
         let mut entered = self.enter(id, &local, taken).await;
-        // Somebody else attached the sandbox at the same moment, and was given this name.
+        // Retry if a concurrent attach to the same sandbox took the interface name.
         for _ in 0..MAX_CHOICES {
             let Err(AttachError::Add(AddError::Taken(Taken::Interface { .. }))) = entered else {
                 break;
@@ -384,7 +388,7 @@ impl Endpoints {
         }
     }
 
-    /// Identity of a new endpoint: the requested addresses or others, and a random id.
+    /// Allocates the addresses, MAC address and random ID of a new endpoint.
     async fn new_identity(
         &self,
         network: NetworkId,
@@ -399,7 +403,7 @@ impl Endpoints {
                 self.check_mac(network, mac).await?;
                 mac
             }
-            // Another endpoint may have been given this hardware address by request.
+            // Another endpoint may have requested the derived MAC address explicitly.
             (None, Some(mac)) => match self.check_mac(network, mac).await {
                 Err(AttachError::MacInUse { .. }) => random_mac()?,
                 checked => checked.map(|()| mac)?,
@@ -411,8 +415,8 @@ impl Endpoints {
         Ok(Identity { id, addresses, mac, aliases, moves: 0, backend })
     }
 
-    /// Refuses a hardware address that another endpoint of the network has: only one of the two would get packets.
-    /// Assumes that the network's rows are here.
+    /// Rejects a MAC address that is already used on the network, because only one of the two endpoints would
+    /// receive packets. The network's rows must be synchronised.
     async fn check_mac(&self, network: NetworkId, mac: Mac) -> Result<(), AttachError> {
         if !mac.is_an_interfaces() {
             return Err(AttachError::Mac(mac));
@@ -429,7 +433,7 @@ impl Endpoints {
         }
     }
 
-    /// Stores an endpoint, has it planned, and publishes it. Addresses in `taken` are its own from then on.
+    /// Stores, plans and publishes an endpoint. Clears `taken` once the stored endpoint owns those addresses.
     async fn enter(
         &self,
         id: EndpointId,
@@ -445,7 +449,7 @@ impl Endpoints {
             .keep_fixed(local.fixed.iter().map(|at| (local.network, *at)).collect())
             .await?;
         if local.moves > 0 {
-            // If it was here before, its addresses may have been given back a moment ago.
+            // An endpoint that moves back to this host may just have had its addresses released here.
             self.addresses.keep_all(local.all_addresses()).await?;
         }
         let encrypted = self
@@ -454,13 +458,13 @@ impl Endpoints {
             .get(local.network)
             .is_some_and(|listed| listed.record.options.encrypted);
         if local.backend.is_some() || encrypted {
-            // Clients come as soon as they hear of it: the kernel must be ready for their first packet, and have the
-            // keys.
+            // Clients connect as soon as the row is visible, so the kernel state and the IPsec keys must be
+            // ready first.
             self.planning.wait_endpoint(id).await;
         }
         let _changing = self.gate.exclusive().await;
         if self.get(id).is_none() {
-            // Detached meanwhile.
+            // The endpoint was detached in the meantime.
             return Ok(());
         }
         if !self.networks.is_own(local.network)
@@ -481,7 +485,6 @@ pub(super) async fn new_id(db: &NetDb) -> Result<EndpointId, AttachError> {
     Ok(EndpointId::new(random, db.cluster_time().await?.0 / 1000))
 }
 
-/// A random hardware address.
 pub(super) fn random_mac() -> Result<Mac, getrandom::Error> {
     let mut random = [0; 6];
     getrandom::fill(&mut random)?;

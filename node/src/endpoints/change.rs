@@ -1,5 +1,5 @@
-//! Changes to an endpoint that works: its names, what it serves, and the sandbox of an interface that a container
-//! runtime takes.
+//! Updates an attached endpoint: its names, its backend settings, or the sandbox into which a container
+//! runtime has moved its interface.
 
 use std::time::Duration;
 
@@ -23,21 +23,20 @@ use super::{
 };
 use crate::kernel::{Hold, Namespace};
 
-/// How long a container runtime has to put an interface into the sandbox and to set it up. Docker 20.10 takes half a
-/// second.
+/// How long a container runtime has to move an interface into the sandbox and bring it up. Docker 20.10 takes
+/// half a second.
 pub(super) const HAND_OVER: Duration = Duration::from_secs(10);
-/// Period of looks for it.
 const LOOK: Duration = Duration::from_millis(5);
 
-/// Changes to an endpoint; `None`: as it is.
+/// Changes to an endpoint. A field that is `None` is left unchanged.
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
     pub(crate) name: Option<Name>,
     pub(crate) aliases: Option<Aliases>,
-    /// The service that it serves, or none.
+    /// The service to be a backend of. `Some(None)` removes the endpoint from its service.
     #[allow(clippy::option_option, reason = "the outer one says whether it changes")]
     pub(crate) service: Option<Option<Name>>,
-    /// Its name among the backends.
+    /// The backend's name within its service.
     pub(crate) task: Option<Name>,
     pub(crate) weight: Option<u16>,
     pub(crate) key: Option<String>,
@@ -45,17 +44,17 @@ pub(crate) struct Changes {
     pub(crate) netns: Option<String>,
 }
 
-/// Where a container runtime has put an interface.
+/// The location of an interface after a container runtime has moved it.
 struct TakenInterface {
     netns: String,
     namespace: Option<Identity>,
     interface: LinkName,
-    /// Keeps the namespace open until the endpoint does.
+    /// Keeps the namespace open until the endpoint is stored.
     _hold: Option<Hold>,
 }
 
 impl Endpoints {
-    /// Changes an endpoint of this host, named as in [`Self::serve`].
+    /// Updates the local endpoint that `text` identifies (see [`Self::resolve`]).
     pub(crate) async fn change(&self, text: &str, wanted: Changes) -> Result<Endpoint, ServeError> {
         self.gate.started().await.map_err(AttachError::from)?;
         let id = self.resolve(text)?;
@@ -79,7 +78,7 @@ impl Endpoints {
         self.addresses.put(id, &local).await?;
         let serves_anew = local.backend.is_some() && local.backend != before.backend;
         if place.is_some() || serves_anew {
-            // Clients may come as soon as they hear of it.
+            // Clients may connect as soon as the row is visible.
             self.planning.followed().await;
         }
         if !self.networks.is_own(local.network) {
@@ -88,8 +87,8 @@ impl Endpoints {
         Ok(self.get(id).ok_or_else(unknown)?)
     }
 
-    /// Changes a backend of this host: on disk first, then for the other nodes. `text` is the endpoint's name, its id,
-    /// or the start of that.
+    /// Updates the health or state of the local backend that `text` identifies (see [`Self::resolve`]). The
+    /// change is saved before it is published.
     pub(crate) async fn serve(&self, text: &str, wanted: Served) -> Result<Endpoint, ServeError> {
         self.gate.started().await.map_err(AttachError::from)?;
         let _changing = self.gate.exclusive().await;
@@ -110,7 +109,8 @@ impl Endpoints {
         Ok(self.get(id).ok_or_else(unknown)?)
     }
 
-    /// Takes the state that a driver reports of an endpoint; `false` if the endpoint is not a program's.
+    /// Records the endpoint state that an external driver reports. Returns `false` if the endpoint's network
+    /// has no external driver.
     pub(crate) fn report(&self, text: &str, state: State) -> Result<bool, ServeError> {
         let id = self.resolve(text)?;
         let locals = self.planning.locals();
@@ -124,8 +124,10 @@ impl Endpoints {
         Ok(is_external)
     }
 
-    /// Waits until a container runtime has put an interface into the sandbox at a path and set it up. A macvlan has none
-    /// that could wait for it on the host: there the sandbox is enough, and it is plugged from here.
+    /// Waits until a container runtime has moved the interface into the sandbox at `path` and brought it up.
+    ///
+    /// A macvlan endpoint has no interface on the host to move. In that case this waits only for the sandbox,
+    /// and netnode creates the interface there.
     async fn find_interface(
         &self,
         id: EndpointId,
@@ -165,8 +167,8 @@ impl Endpoints {
     }
 }
 
-/// The interface with this mark in the namespace at a path, if both are there and it is up; or none, if the namespace is
-/// all that is waited for.
+/// Finds the interface with `mark` in the namespace at `path`. Returns `None` until the namespace exists and
+/// the interface is up. With `alone`, a missing interface yields `Some(None)`.
 #[allow(clippy::option_option, reason = "the outer one says whether there is more to wait for")]
 async fn interface_at(path: String, mark: Mark, alone: bool) -> Option<Option<LinkName>> {
     let look = move || {

@@ -1,5 +1,7 @@
-//! Detaching an endpoint: on disk first, then for the other nodes, then in the kernel. If the disk takes nothing, the
-//! endpoint stays, and others can reach it.
+//! Detaches endpoints, on request or because their addresses were reassigned.
+//!
+//! An endpoint is removed from disk first, then from the tables, and finally from the kernel. If the disk
+//! write fails, the endpoint stays attached and reachable.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -21,7 +23,8 @@ use crate::{
     state_file::StateFileError,
 };
 
-/// The longest time between two checks: ranges and rows of endpoints arrive apart.
+/// Maximum interval between checks for reassigned addresses. Range updates and endpoint rows arrive
+/// independently.
 const PERIOD: Duration = Duration::from_secs(1);
 
 /// Why an endpoint was not detached.
@@ -53,7 +56,8 @@ pub(crate) enum FileOrStopped {
 }
 
 impl Endpoints {
-    /// Detaches an endpoint.
+    /// Detaches an endpoint by name. Also succeeds if the endpoint was recently removed together with its
+    /// sandbox.
     pub(crate) async fn detach(&self, network: &str, name: &Name) -> Result<(), DetachError> {
         self.gate.started().await?;
         let network = match self.on_removed(network, name) {
@@ -65,13 +69,12 @@ impl Endpoints {
         {
             return Ok(());
         }
-        // It may have ended with its sandbox a moment ago.
         let has_ended = self.sandboxes.has_ended(network, name).await;
         if has_ended { Ok(()) } else { Err(DetachError::Unknown(name.clone())) }
     }
 
-    /// The removed network that is called so, or whose id begins so, and has an endpoint of this name here. A network that
-    /// has the name by now comes first, if such an endpoint is on it.
+    /// Finds a removed network, by name or ID prefix, that still has `endpoint` on this host. Returns `None`
+    /// if an existing network matches and has such an endpoint.
     fn on_removed(&self, network: &str, endpoint: &Name) -> Option<NetworkId> {
         if self
             .networks
@@ -94,7 +97,8 @@ impl Endpoints {
         found.map(|local| local.network)
     }
 
-    /// Withdraws an endpoint of this host and gives back its addresses; None if it is not here.
+    /// Withdraws a local endpoint and releases its addresses. Returns `None` if the endpoint is not on this
+    /// host.
     pub(super) async fn give_up(
         &self,
         network: NetworkId,
@@ -109,15 +113,18 @@ impl Endpoints {
         Ok(Some(local))
     }
 
-    /// Undoes [`Self::enter`], on disk first, then for the other nodes: they stop sending before the link goes.
+    /// Undoes [`Self::enter`]. Rows are deleted before replanning, so that other nodes stop sending before
+    /// the link disappears.
     async fn withdraw(
         &self,
         network: NetworkId,
         id: EndpointId,
     ) -> Result<Option<Removed>, DetachError> {
-        // Its container is never without a way out.
+        // Allocate any replacement egress link first, so that the container never loses external
+        // connectivity.
         let link = self.gateway.link_without(id).await;
-        // A resolver file may be shared: the last of its endpoints restores it.
+        // Endpoints can share a `resolv.conf`, which the last of them restores. That check needs the
+        // exclusive lock.
         let has_file =
             self.planning.locals().get(&id).is_some_and(|local| local.resolv_conf.is_some());
         let _changing = if has_file {
@@ -125,10 +132,11 @@ impl Endpoints {
         } else {
             (Some(self.gate.shared().await), None)
         };
-        // Restored while the original text is still on disk: after a crash here it is restored once more.
+        // Restore the file while its original text is still stored, so that this step can be repeated after a
+        // crash.
         put_file_back(&self.planning, id).await;
         let spare: Vec<_> = link.iter().flat_map(EgressLink::all_addresses).collect();
-        // Before the rows go: if the disk takes nothing, the endpoint stays, and others can reach it.
+        // Save before deleting the rows: if the write fails, the endpoint must stay reachable.
         let removed = self.strike(id, link).await;
         if !matches!(removed, Ok(Some(_))) {
             self.addresses.give_back(spare).await?;
@@ -136,7 +144,7 @@ impl Endpoints {
         let removed = removed?;
         let scope = self.rows.scope(network).await?;
         if let Some(scope) = &scope {
-            // Rows that stay are found by the next comparison.
+            // The periodic repair deletes any rows that remain.
             let _ = self.rows.unpublish(scope, id).await;
         }
         self.planning.planned().await?;
@@ -146,8 +154,8 @@ impl Endpoints {
         Ok(removed)
     }
 
-    /// Removes an endpoint from the disk, whose container may need this link on the gateway then. If that fails, it stays
-    /// as it was, with its resolver file. What is planned follows with [`Self::planned`].
+    /// Removes an endpoint from disk without replanning. `link` is a replacement egress link for its
+    /// container. On failure, the endpoint stays attached and its `resolv.conf` is written again.
     async fn strike(
         &self,
         id: EndpointId,
@@ -184,7 +192,8 @@ impl Endpoints {
         Ok(removed)
     }
 
-    /// Works until the node stops.
+    /// Detaches endpoints whose addresses were reassigned while this host was offline. Runs until the node
+    /// stops.
     pub(super) async fn yield_addresses(self) {
         if self.gate.started().await.is_err() {
             return;

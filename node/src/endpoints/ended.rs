@@ -1,6 +1,7 @@
-//! Endpoints of sandboxes that have ended: withdrawn at once, as if they had been detached.
+//! Detects sandboxes that have ended, and immediately withdraws their endpoints as if they had been detached.
 //!
-//! A sandbox is a network namespace. Another namespace at the same path later is another sandbox, and left alone.
+//! A sandbox is one specific network namespace. A namespace that later appears at the same path is a
+//! different sandbox, and is not touched.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -21,9 +22,9 @@ use crate::{
     planning::Removed,
 };
 
-/// Period of looks whether sandboxes are still there, without a notice.
+/// Interval between checks for ended sandboxes when no notification arrives.
 const PERIOD: Duration = Duration::from_secs(1);
-/// Least pause between two looks: on some hosts mounts and processes come and go all the time.
+/// Minimum delay between checks, because mounts and processes change constantly on some hosts.
 const PAUSE: Duration = Duration::from_millis(50);
 
 impl Endpoints {
@@ -44,8 +45,9 @@ impl Endpoints {
         }
     }
 
-    /// Opens the namespace at a path, and keeps it open as a sandbox. If it is held under another name that has ended,
-    /// the endpoints of that name are withdrawn first: a new endpoint would go with them.
+    /// Opens the namespace at `path` as a sandbox. If the namespace is registered under another path that has
+    /// ended, that path's endpoints are withdrawn first. Otherwise, a new endpoint would be removed along
+    /// with them.
     pub(super) async fn live_sandbox_at(&self, path: &str) -> Result<Hold, SandboxError> {
         let sandbox = self.sandboxes.sandbox_at(path)?;
         if sandbox.name() == path || sandbox.name() == HOST {
@@ -62,18 +64,20 @@ impl Endpoints {
         if self.sandboxes.handles().is_empty() && self.planning.locals().is_empty() {
             return;
         }
-        // Without the lock: this looks at every sandbox, and an attach would wait for it.
+        // Scan without the lock, so that attaches need not wait while every sandbox is checked.
         let Ok(there) = self.sandboxes.sandboxes_there(None).await else { return };
         self.withdraw_ended(|local| !there.contains(&local.netns)).await;
         self.sandboxes.release_unused(&there);
     }
 
-    /// Looks at the sandboxes of these endpoints, and withdraws all endpoints of those that have ended. When this returns,
-    /// their names, ports and addresses are free. Returns the number of withdrawals so far, by whichever task.
+    /// Checks the sandboxes of the endpoints that match `is_suspect`, and withdraws all endpoints of the
+    /// ended sandboxes. Their names, ports and addresses are free on return. Returns the total number of
+    /// withdrawals by all tasks.
     pub(super) async fn withdraw_ended(&self, is_suspect: impl Fn(&Local) -> bool) -> u64 {
         // An attach waits here for a withdrawal that began before it.
         let mut count = self.sandboxes.lock_withdrawals().await;
-        // Read before the look: endpoints that are attached meanwhile must not be judged by it.
+        // Take the snapshot before the scan, whose result does not apply to endpoints that are attached in
+        // the meantime.
         let locals = self.planning.locals();
         let suspects = locals.values().filter(|local| local.netns != HOST && is_suspect(local));
         let suspects: BTreeSet<String> = suspects.map(|local| local.netns.clone()).collect();
@@ -93,7 +97,7 @@ impl Endpoints {
                 "failed to remove endpoints whose network namespaces no longer exist: {error}"
             );
         }
-        // Their paths may be wanted for new sandboxes.
+        // Free the paths for reuse by new sandboxes.
         let locals = self.planning.locals();
         let is_used = |path: &str| locals.values().any(|local| local.netns == path);
         self.sandboxes.handles().release(|path| !gone.contains(path) || is_used(path));
@@ -102,7 +106,8 @@ impl Endpoints {
     }
 
     async fn let_go(&self, ended: &Locals) -> Result<(), DetachError> {
-        // A namespace without a path may still have processes: our links in it are removed first.
+        // A namespace without a path may still have processes, so keep it open until netnode's links are
+        // removed from it.
         let _held: Vec<_> =
             ended.values().map(|local| self.sandboxes.handles().keep(&local.netns)).collect();
         let mut left = Vec::new();
@@ -118,8 +123,8 @@ impl Endpoints {
         withdrawn
     }
 
-    /// Deletes all rows first, so that other nodes stop sending there. Notes addresses that nothing has any more, also of
-    /// those that went before an error.
+    /// Removes the `ended` endpoints. All rows are deleted first, so that other nodes stop sending. Freed
+    /// addresses are appended to `all_left`, even if a later step fails.
     async fn withdraw_all(
         &self,
         ended: &Locals,
@@ -128,7 +133,7 @@ impl Endpoints {
         let _changing = self.gate.exclusive().await;
         for (id, local) in ended {
             if let Some(scope) = self.rows.scope(local.network).await? {
-                // Rows that stay are found by the next comparison.
+                // The periodic repair deletes any rows that remain.
                 let _ = self.rows.unpublish(&scope, *id).await;
             }
         }

@@ -1,4 +1,5 @@
-//! Who talks to whom on this host's networks. Counters exist only while somebody asks.
+//! Measures traffic rates between endpoints and services on this host's networks. Kernel counters are
+//! installed only while a client keeps requesting the rates.
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -19,26 +20,25 @@ use crate::{
     planning::{NAMESPACES, PlanningClient},
 };
 
-/// Time between two readings.
 const PERIOD: Duration = Duration::from_secs(2);
-/// Counting ends this long after the last question.
+/// Sampling stops this long after the last request.
 const PATIENCE: Duration = Duration::from_secs(15);
-/// The most pairs that are reported, the busiest ones.
+/// Maximum number of flows to report. The busiest flows are kept.
 const MAX_FLOWS: usize = 200;
-/// What has none of the network's addresses.
+/// The label for addresses that belong to no endpoint of the network.
 const ELSEWHERE: &str = "elsewhere";
 
 type Counts = BTreeMap<(IpAddr, IpAddr), FlowCount>;
 type Rates = Result<Vec<Flow>, String>;
 
-/// There is none while nobody counts.
+/// The state of a running sampler.
 #[derive(Debug)]
 struct State {
     asked: Instant,
     rates: Rates,
 }
 
-/// The counters of this host's networks, with what each had counted before.
+/// Each network's counter and its previous reading.
 type Counters = BTreeMap<NetworkId, (FlowCounter, Counts)>;
 
 /// Samples the traffic counters on demand, and caches the latest rates.
@@ -67,8 +67,8 @@ impl Flows {
         })
     }
 
-    /// What endpoints of this host send at present; the reason if the kernel can't count. The first question begins
-    /// to count, so its answer is empty.
+    /// Returns the current sending rates of local endpoints, or the reason why the kernel cannot count. The
+    /// first call starts sampling and returns an empty list.
     pub(crate) fn rates(self: &Arc<Self>) -> Rates {
         let asked = Instant::now();
         let (rates, is_new) = self.with(|state| {
@@ -100,7 +100,7 @@ impl Flows {
                 (counted, counters)
             });
             let Ok((counted, kept)) = counted.await else {
-                // The next question begins anew.
+                // The next request restarts sampling.
                 return self.with(|state| *state = None);
             };
             counters = kept;
@@ -128,7 +128,7 @@ impl Flows {
         networks
     }
 
-    /// The busiest flows, by services instead of addresses.
+    /// Sums the counts by service or endpoint name, and returns the busiest flows as rates.
     async fn called(&self, counted: BTreeMap<NetworkId, Counts>, took: Duration) -> Vec<Flow> {
         let millis = u64::try_from(took.as_millis()).unwrap_or(u64::MAX).max(1);
         let mut flows = Vec::new();
@@ -157,9 +157,9 @@ impl Flows {
         flows
     }
 
-    /// The service or the name of each address on a network.
+    /// Maps each address on a network to its endpoint's service, or else to the endpoint's name.
     async fn names_on(&self, network: NetworkId) -> BTreeMap<IpAddr, String> {
-        // Without rows there are no names, and addresses are elsewhere.
+        // If the rows are unavailable, remote addresses are labelled `ELSEWHERE`.
         let rows = self.networks.tables().latest().await.unwrap_or_default();
         let records = rows.of(network).into_iter().flat_map(Rows::records);
         let of_rows = records.flat_map(|(_, record)| {
@@ -168,7 +168,7 @@ impl Flows {
             record.addresses.iter().map(move |address| (address.addr(), name.to_string()))
         });
         let mut names: BTreeMap<IpAddr, String> = of_rows.collect();
-        // A network of this host alone has no rows.
+        // Host-local networks have no rows.
         for local in self.planning.locals().values().filter(|local| local.network == network) {
             let service = local.backend.as_ref().map(|backend| &backend.service);
             let name = service.unwrap_or(&local.name);
@@ -184,7 +184,7 @@ impl Flows {
     }
 }
 
-/// What was sent on each network since the last reading.
+/// Returns the traffic on each network since the previous reading.
 fn read(
     flows: &Flows,
     networks: &[NetworkId],
@@ -200,14 +200,14 @@ fn read(
             Entry::Occupied(there) => there.into_mut(),
             Entry::Vacant(new) => match sockets.start(*network) {
                 Ok(counter) => new.insert((counter, Counts::new())),
-                // A macvlan has no bridge of ours, and a new network none yet.
+                // A macvlan network has no bridge, and the bridge of a new network may not exist yet.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 Err(error) => return Err(error),
             },
         };
         let now = counter.read()?;
         let since = now.iter().map(|(pair, count)| {
-            // A pair that was forgotten begins anew.
+            // The counter of an address pair restarts from zero if its entry has expired.
             let earlier = before.get(pair).filter(|earlier| earlier.bytes <= count.bytes);
             let earlier = earlier.copied().unwrap_or_default();
             let (bytes, opened) =

@@ -24,7 +24,7 @@ use crate::{
 
 /// How long the first endpoint on a bridge waits for the test.
 const FIRST_TEST: Duration = Duration::from_secs(1);
-/// How long a diagnosis waits for changes of the kernel to end.
+/// How long a diagnosis waits for pending kernel changes.
 const SETTLING: Duration = Duration::from_secs(5);
 
 /// Runs forwarding tests and passes their results to the planning task.
@@ -40,7 +40,8 @@ impl ForwardingTester {
         Arc::new(Self { planning: planning.clone(), testing: Mutex::default() })
     }
 
-    /// Tests when a bridge is new, and periodically, until the node stops. Unchanged rules are not tested again.
+    /// Runs the tests for each new bridge and periodically, until the node stops. Unchanged rules are not
+    /// tested again.
     pub(super) async fn keep_forwarding_tested(self: Arc<Self>, interval: Duration) {
         let mut shown = self.planning.watch();
         loop {
@@ -55,7 +56,8 @@ impl ForwardingTester {
         }
     }
 
-    /// Tests now, and updates the states of endpoints. While the kernel is being changed, the last result stands.
+    /// Runs the tests and updates the endpoint states. Returns the previous result while kernel changes are
+    /// pending.
     pub(crate) async fn test_forwarding(
         &self,
         freshness: Freshness,

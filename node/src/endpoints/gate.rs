@@ -22,7 +22,7 @@ impl ChangeGate {
         *self.ready.borrow()
     }
 
-    /// Waits until the allocator knows the addresses from before the start.
+    /// Waits until the addresses and rows of the stored endpoints have been restored.
     pub(super) async fn started(&self) -> Result<(), Stopped> {
         self.ready.clone().wait_for(|ready| *ready).await.map(|_| ()).map_err(|_| Stopped)
     }

@@ -1,5 +1,7 @@
-//! Links of containers on the host's gateway, by which they get out of overlays: a second interface in the container, on
-//! a bridge network of this host that is created for the first of them. [`settle`] says which containers need one.
+//! Provides external connectivity to containers on overlay networks.
+//!
+//! Such a container gets an *egress link*: a second interface on a host-local bridge network, the gateway
+//! network, which is created on first use. [`settle`] decides which containers need a link.
 
 use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
@@ -30,11 +32,10 @@ use crate::{
     services::Services,
 };
 
-/// Kind of the interface in the container.
+/// Name prefix of the egress interface in a container.
 const INTERFACE: &str = "gw";
 /// Exists if the kernel has IPv6.
 const IPV6: &str = "/proc/sys/net/ipv6";
-/// Pause before another attempt after an error.
 const AGAIN: Duration = Duration::from_secs(5);
 
 /// Decides which containers get an egress link, and allocates those links.
@@ -70,8 +71,8 @@ impl Gateway {
         })
     }
 
-    /// Gives a new endpoint a link on the gateway if its container needs one with it, and notes the addresses in `taken`.
-    /// Refuses ports that could not lead to their containers then.
+    /// Adds an egress link to a new endpoint if its container needs one, and appends the link's addresses to
+    /// `taken`. Fails if a published port would be unreachable with the resulting routes.
     pub(super) async fn check_egress(
         &self,
         id: EndpointId,
@@ -99,7 +100,7 @@ impl Gateway {
         }
     }
 
-    /// A new link on the gateway, if the container of an endpoint needs one without it.
+    /// Allocates an egress link if the container will need one after endpoint `id` is detached.
     pub(super) async fn link_without(&self, id: EndpointId) -> Option<EgressLink> {
         let sandbox = self.planning.local(id)?.netns;
         let mut there = self.locals_in(&sandbox);
@@ -112,13 +113,13 @@ impl Gateway {
         let mut taken = Vec::new();
         let link = self.new_link(&there, &mut taken).await;
         if link.is_err() {
-            // [`Self::keep_egress`] tries again, and says why.
+            // [`Self::keep_egress`] retries and reports the error.
             let _ = self.addresses.give_back(taken).await;
         }
         link.ok()
     }
 
-    /// Takes addresses on the gateway for a container with these endpoints.
+    /// Allocates an egress link for the container whose endpoints are `there`.
     async fn new_link(
         &self,
         there: &Locals,
@@ -137,7 +138,8 @@ impl Gateway {
         let foreign = self.sandboxes.foreign_in(sandbox).await;
         let own = there.values().map(|local| &local.interface);
         let interface = self.sandboxes.free_name(sandbox, INTERFACE, own.chain(&foreign))?;
-        // Links are called by the endpoint. One that moved away may have left its link here.
+        // A link is named after its endpoint's ID. That name may still be used by a link that the endpoint
+        // left behind when it moved away.
         let names_link =
             |local: &Local| local.egress_link.as_ref()?.id.filter(|id| there.contains_key(id));
         let is_taken = self.planning.locals().values().any(|local| names_link(local).is_some());
@@ -149,9 +151,11 @@ impl Gateway {
         self.planning.locals().filtered(|_, local| local.netns == sandbox)
     }
 
-    /// Gives containers their links on the gateway that lack them, until the node stops: after an error, after an end
-    /// between two steps, and where a container runtime has set up the interface. That has a default route of its own, and
-    /// gets a link if its service publishes ports, which lead to it.
+    /// Adds missing egress links until the node stops. A link can be missing after an error or an interrupted
+    /// operation.
+    ///
+    /// A container whose interface was set up by its runtime already has a default route. It gets a link only
+    /// if its service publishes ports, which are forwarded through that link.
     pub(super) async fn keep_egress(self: Arc<Self>) {
         let (mut shown, mut services) = (self.planning.watch(), self.services.watch());
         let mut catalog = self.networks.watch();
@@ -162,7 +166,7 @@ impl Gateway {
         loop {
             shown.mark_unchanged();
             services.mark_unchanged();
-            // The network that a default route leads over may have been removed.
+            // The network that carries a default route may have been removed.
             is_settled &= !catalog.has_changed().unwrap_or(false);
             catalog.mark_unchanged();
             if !is_settled {
@@ -188,7 +192,8 @@ impl Gateway {
         }
     }
 
-    /// Corrects the egress of containers: earlier releases left some without.
+    /// Recomputes the egress of every container, because earlier releases left some containers without
+    /// egress.
     async fn settle_all(&self) -> Result<(), AttachError> {
         let _changing = self.gate.exclusive().await;
         let (catalog, locals) = (self.networks.catalog(), self.planning.locals());
@@ -206,7 +211,7 @@ impl Gateway {
         Ok(())
     }
 
-    /// Returns the containers that can't have a link, and why.
+    /// Adds all missing egress links, and returns the error for each sandbox where that failed.
     async fn open_ways(&self) -> BTreeMap<String, String> {
         let mut shut_in = BTreeMap::new();
         let (catalog, services) = (self.networks.catalog(), self.services.all());
@@ -232,7 +237,7 @@ impl Gateway {
         let mut taken = Vec::new();
         let link = self.new_link(&beside, &mut taken).await;
         let _changing = self.gate.exclusive().await;
-        // Something may have changed meanwhile.
+        // Check again under the lock, because the endpoints may have changed.
         let put = match (link, lacking()) {
             (Ok(link), Some((local, _))) => self
                 .addresses
@@ -256,7 +261,8 @@ impl Gateway {
         match self.networks.create(request, Path::new(IPV6).exists()).await {
             Ok(created) => Ok(created),
             Err(error @ CreateError::Local(LocalError::Exists { .. })) => {
-                // Another attach created it meanwhile; or the name belongs to a network without egress.
+                // Either a concurrent attach created the network, or the name belongs to a network without
+                // egress.
                 find().ok_or(AttachError::Gateway(error))
             }
             Err(error) => Err(AttachError::Gateway(error)),
@@ -264,7 +270,7 @@ impl Gateway {
     }
 }
 
-/// Whether a container needs a link on the gateway because of this endpoint, which has none.
+/// Whether this endpoint needs an egress link and has none.
 fn lacks(local: &Local, catalog: &Catalog, services: &tables::services::Services) -> bool {
     if local.egress_link.is_some() || local.is_waiting() {
         return false;
@@ -273,7 +279,7 @@ fn lacks(local: &Local, catalog: &Catalog, services: &tables::services::Services
         let service = local.backend.as_ref().and_then(|own| services.named(&own.service));
         service.is_some_and(|(_, of)| !of.record.ports.is_empty())
     };
-    // A container runtime sets the default route of the interfaces that it takes.
+    // A container runtime sets the default route on interfaces that are handed over to it.
     let leading = || Local { default_route: true, ..local.clone() };
     lacks_link(local, catalog)
         || (local.handed_over && publishes() && lacks_link(&leading(), catalog))

@@ -1,4 +1,5 @@
-//! This node's part in the routing mesh: its endpoint on the ingress network, and the weights of its backends there.
+//! Keeps this node in the routing mesh while any service publishes ports there. A member has an endpoint on
+//! the ingress network, and advertises the weights of its backends.
 
 use std::time::Duration;
 
@@ -14,12 +15,11 @@ use crate::{scopes, services::Services};
 
 /// Name of the interface on the host.
 const INTERFACE: &str = "nn-ingress";
-/// Pause before another attempt after an error.
 const AGAIN: Duration = Duration::from_secs(5);
-/// Digits of the node's id in the name of its endpoint.
+/// Number of digits of the node ID in the name of the ingress endpoint.
 const ID_DIGITS: usize = 12;
 
-/// Why this node does not take part.
+/// Why this node could not join or leave the mesh.
 #[derive(Debug, thiserror::Error)]
 enum PartError {
     #[error(transparent)]
@@ -41,7 +41,7 @@ impl MeshMembership {
         Self { endpoints, services, said: mesh::Rows::default() }
     }
 
-    /// Takes part as long as a service has ports in the mesh, until the node stops.
+    /// Updates the membership whenever endpoints, services or networks change, until the node stops.
     pub(super) async fn run(mut self) {
         let (mut shown, mut services) = (self.endpoints.planning.watch(), self.services.watch());
         let mut catalog = self.endpoints.networks.watch();
@@ -95,7 +95,8 @@ impl MeshMembership {
         match here {
             None if !is_needed => return Ok(()),
             None => {
-                // First, since a node with an endpoint there and without this row is taken for one of an earlier release.
+                // Write this row first: peers assume that a node with an ingress endpoint but without the row
+                // runs an earlier release.
                 let attached = self.endpoints.db.ensure_attached(name.as_str()).await;
                 let table =
                     attached.map_err(AttachError::from)?.table(INGRESS_PORTS, Lifetime::Owner);

@@ -1,30 +1,21 @@
-//! The endpoints of this host: sandboxes attached to networks, and their rows for other nodes.
+//! The endpoints of this host. An endpoint connects a sandbox (a network namespace) to a network.
 //!
-//! | module | what it owns |
+//! [`Endpoints`] implements the operations that involve several components: `start`, `attach`, `change`,
+//! `detach`, `moves` between hosts, and the cleanup of `ended` sandboxes. Each component owns its state:
+//!
+//! | Component | Responsibility |
 //! | --- | --- |
-//! | `aliases` | rows with the aliases that an endpoint's own row can't hold |
-//! | `attach` | attaching: addresses, rows, waiting for the kernel |
-//! | `change` | changes to an endpoint that works |
-//! | `detach` | detaching, in an order that loses nothing |
-//! | `ended` | endpoints of sandboxes that have ended |
-//! | `docker_ports` | ports of services that Docker publishes on this host |
-//! | `external` | requests of network drivers that are programs outside of netnode |
-//! | `flows` | who talks to whom, counted while somebody asks |
-//! | `forwarding` | tests of the host's other firewalls |
-//! | `gateway` | links of containers on the host's gateway, for egress from overlays |
-//! | `given_away` | endpoints whose addresses went to others while this host was away |
-//! | `mesh` | this node's part in the routing mesh |
-//! | `moves` | endpoints that move between hosts |
-//! | `numbers` | addresses as numbers of the allocator |
-//! | `own_rows` | rows of this host, kept as what it has |
-//! | `removed` | endpoints that outlast their network |
-//! | `resolv_conf` | the resolver file of a sandbox |
-//! | `sandboxes` | the sandbox at a path, and names of interfaces in it |
-//! | `serving` | backends: health, draining |
-//! | `survey` | when the host is read again, and rows that follow its address |
-//! | `wire` | addresses in use on the wire of a macvlan |
+//! | [`PlanningClient`] | access to the task that stores endpoints and plans the kernel state |
+//! | [`ChangeGate`] | ordering of concurrent changes |
+//! | [`Addresses`] | address allocation and conflicts |
+//! | [`RowPublisher`] | gossip scopes and this host's rows |
+//! | [`SandboxHandles`] | open namespaces and interface names |
+//! | [`Gateway`] | egress links for containers on overlays |
+//! | [`ForwardingTester`] | tests of the host's other firewalls |
+//! | [`Flows`] | traffic rates |
 //!
-//! [`planning`] stores them, and has the kernel follow.
+//! Further background tasks join the routing `mesh`, drain `backends`, `survey` the host's configuration and
+//! follow `docker_ports`.
 
 mod addresses;
 mod attach;
@@ -85,12 +76,12 @@ use crate::{
     planning::{Command, PlanningClient, Shown, ports},
 };
 
-/// How long it takes until a fault of a path is certain, with each further path, and the longest wait for that.
+/// The time needed to confirm a path fault: a base time plus a time per path, up to a maximum.
 const TEST: Duration = Duration::from_secs(4);
 const TEST_OF_ONE: Duration = Duration::from_millis(50);
 const MAX_TEST: Duration = Duration::from_secs(10);
 
-/// The endpoints of this host. Clones share it.
+/// A cloneable handle for attaching, changing, detaching and querying this host's endpoints.
 #[derive(Clone, Debug)]
 pub(crate) struct Endpoints {
     db: NetDb,
@@ -105,17 +96,18 @@ pub(crate) struct Endpoints {
     pub(crate) flows: Arc<Flows>,
 }
 
-/// An endpoint as this host sees it.
+/// A local endpoint with its current state.
 #[derive(Clone, Debug)]
 pub(crate) struct Endpoint {
     pub(crate) id: EndpointId,
     pub(crate) local: Local,
-    /// Ports of this host that lead to it because its service publishes them.
+    /// Host ports that are forwarded to the endpoint because its service publishes them.
     pub(crate) hosted: Vec<Published>,
     pub(crate) state: State,
     /// Another endpoint of its network that has the same name.
     pub(crate) namesake: Option<String>,
-    /// Hosts that it can't talk to, or not well, and what to do; ports that the kernel can't publish.
+    /// Warnings about faulty paths to other hosts, blocking firewalls, and ports that the kernel cannot
+    /// publish.
     pub(crate) degraded: Vec<String>,
     /// MTU in bytes, if known.
     pub(crate) mtu: Option<u32>,
@@ -127,7 +119,7 @@ impl Endpoints {
         self.select(|_, _| true)
     }
 
-    /// Those that `is_wanted` selects.
+    /// Returns the local endpoints that match `is_wanted`.
     pub(crate) fn select(&self, is_wanted: impl Fn(EndpointId, &Local) -> bool) -> Vec<Endpoint> {
         let shown = self.planning.snapshot();
         let selected = shown.locals.iter().filter(|(id, local)| is_wanted(**id, local));
@@ -139,13 +131,13 @@ impl Endpoints {
         shown.locals.get(&id).map(|local| self.of_shown(&shown, id, local))
     }
 
-    /// One endpoint of this host, named as in [`Self::serve`], or by its caller's id.
+    /// Returns the local endpoint that `text` identifies (see [`Self::resolve`]).
     pub(crate) fn named(&self, text: &str) -> Result<Endpoint, ServeError> {
         let unknown = || FindError::Unknown { kind: "endpoint", text: text.to_owned() };
         Ok(self.get(self.resolve(text)?).ok_or_else(unknown)?)
     }
 
-    /// The endpoint with this key, name, id or start of an id.
+    /// Finds a local endpoint by its key, name, ID or ID prefix, in that order.
     fn resolve(&self, text: &str) -> Result<EndpointId, ServeError> {
         if let Some(known) = self.with_key(Some(text)) {
             return Ok(known.id);
@@ -159,7 +151,7 @@ impl Endpoints {
         }
     }
 
-    /// The endpoint with a caller's id.
+    /// Finds a local endpoint by the key that its creator supplied.
     fn with_key(&self, key: Option<&str>) -> Option<Endpoint> {
         let key = key?;
         self.select(|_, local| local.key.as_deref() == Some(key)).into_iter().next()
@@ -179,7 +171,8 @@ impl Endpoints {
         Endpoint { id, local: local.clone(), hosted, state, namesake, degraded, mtu }
     }
 
-    /// Whether an endpoint may have a fault, as of now. Costs less than [`Self::get`].
+    /// Returns a predicate for endpoints that may have a fault in the current snapshot. This is cheaper than
+    /// [`Self::get`].
     pub(crate) fn may_be_faulty(&self) -> impl Fn(EndpointId, &Local) -> bool + use<> {
         let shown = self.planning.snapshot();
         let failed = shown.states.iter();
@@ -194,7 +187,7 @@ impl Endpoints {
         }
     }
 
-    /// All endpoints of this host, now and whenever they change.
+    /// Subscribes to snapshots of the local endpoints and their states.
     pub(crate) fn watch(&self) -> watch::Receiver<Arc<Shown>> {
         self.planning.watch()
     }
@@ -204,13 +197,13 @@ impl Endpoints {
         self.sandboxes.handles().clone()
     }
 
-    /// The networks of an endpoint's sandbox. `text` is as in [`Self::serve`]; several endpoints of one name may be in
-    /// one sandbox.
+    /// Like [`Self::sandbox_of`], but returns only the networks.
     pub(crate) fn networks_beside(&self, text: &str) -> Result<Vec<NetworkId>, ServeError> {
         Ok(self.sandbox_of(text)?.1)
     }
 
-    /// The same with the path of the sandbox.
+    /// Returns the path of an endpoint's sandbox, and that sandbox's networks in DNS lookup order. `text` is
+    /// interpreted as in [`Self::resolve`], but may name several endpoints of one sandbox.
     pub(crate) fn sandbox_of(&self, text: &str) -> Result<(String, Vec<NetworkId>), ServeError> {
         let all = self.planning.locals();
         let mut named = all.values().filter(|local| local.name.as_str() == text);
@@ -229,7 +222,8 @@ impl Endpoints {
         self.planning.is_used(network)
     }
 
-    /// The networks that were removed and still have endpoints here, each with its name or else its id, and theirs.
+    /// Lists the removed networks (by name, or else by ID) that still have local endpoints, with the names of
+    /// those endpoints. This happens if a network is removed by force while this host is unreachable.
     pub(crate) fn on_removed_networks(&self) -> Vec<(String, Vec<String>)> {
         let catalog = self.networks.catalog();
         let mut left: BTreeMap<NetworkId, Vec<String>> = BTreeMap::new();
@@ -251,7 +245,7 @@ impl Endpoints {
         self.networks.tables().services.borrow().iter().next().is_some()
     }
 
-    /// How the virtual addresses of services are balanced here.
+    /// Describes how this host load-balances the virtual IPs of `services`.
     pub(crate) async fn explain(
         &self,
         services: Vec<ServiceId>,
@@ -259,18 +253,18 @@ impl Endpoints {
         self.planning.request(|reply| Command::Explain { services, reply }).await
     }
 
-    /// How many other hosts packets get lost on the way to or from, by cause.
+    /// Counts the hosts with a faulty path to or from this host, by cause.
     pub(crate) fn path_faults(&self) -> [(Cause, usize); Cause::ALL.len()] {
         let shown = self.planning.snapshot();
         Cause::ALL.map(|cause| (cause, shown.paths.counts.get(&cause).copied().unwrap_or_default()))
     }
 
-    /// What is wrong with the paths to other hosts, as far as their regular tests have found.
+    /// The faults that the periodic path tests have found, with suggested fixes.
     pub(crate) fn path_advice(&self) -> Vec<Advice> {
         self.planning.snapshot().paths.advice.clone()
     }
 
-    /// The hosts that packets of containers don't get to, or don't come from.
+    /// The hosts with which container traffic fails in at least one direction.
     pub(crate) fn cut_off(&self) -> BTreeSet<NodeId> {
         self.planning.snapshot().paths.cut_off.clone()
     }
@@ -281,8 +275,8 @@ impl Endpoints {
         &paths.faulty - &paths.cut_off
     }
 
-    /// Tests the paths to other hosts again. Returns their number. Packet loss
-    /// is measured for a few, those to `focus` first.
+    /// Retests the paths to other hosts, waits for the results, and returns the number of paths. Packet loss
+    /// is measured on only a few paths, starting with the hosts in `focus`.
     pub(crate) async fn test_paths(&self, focus: BTreeSet<NodeId>) -> Result<usize, Stopped> {
         let count = self.planning.request(|reply| Command::TestPaths { focus, reply }).await?;
         if count > 0 {
@@ -292,7 +286,8 @@ impl Endpoints {
         Ok(count)
     }
 
-    /// What this host has to let in for plain overlays, and for encrypted ones.
+    /// The inbound traffic that this host must allow for unencrypted and for encrypted overlays, in that
+    /// order.
     pub(crate) fn tunnel_openings(&self) -> [Vec<netnode_plan::host::firewall::Opening>; 2] {
         self.planning.snapshot().paths.openings.clone()
     }

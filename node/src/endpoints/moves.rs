@@ -1,4 +1,5 @@
-//! Endpoints that move between hosts: taken over from another host, given up when another host has taken over.
+//! Moves endpoints between hosts. The new host publishes the endpoint with a higher move counter, and the old
+//! host detaches its copy when it sees that row.
 
 use std::time::Duration;
 
@@ -14,11 +15,11 @@ use tokio::time::{interval, timeout};
 use super::{AttachError, Endpoints, attach::Identity};
 use crate::members;
 
-/// How long a row may take from its writer to this node, and how often it is looked for meanwhile. Hosts that are new to a
-/// network may first have their rows from each other.
+/// How long to wait for an endpoint's row, and how many times to check. Hosts that have just joined a network
+/// may at first synchronise only with each other.
 const ON_THE_WAY: Duration = Duration::from_secs(3);
 const LOOKS: u32 = 30;
-/// Pause before an endpoint is given up again that could not be, as on a full disk.
+/// Delay before retrying a failed detach, for example on a full disk.
 const AGAIN: Duration = Duration::from_secs(5);
 
 /// Why an endpoint that was being attached is not here any more.
@@ -31,15 +32,16 @@ pub(crate) enum GoneError {
 }
 
 impl Endpoints {
-    /// Identity of an endpoint of another host, to continue here: unchanged, but with a higher move counter. Assumes
-    /// that the network's rows are here.
+    /// Returns the identity of a remote endpoint with its move counter incremented, and reserves its
+    /// addresses. The network's rows must be synchronised.
     pub(super) async fn taken_over(
         &self,
         network: NetworkId,
         name: &Name,
         taken: &mut Vec<(NetworkId, IpNet)>,
     ) -> Result<Identity, AttachError> {
-        // Two hosts may take it over at once: its old row is gone then, and that of its new host is still on its way.
+        // During concurrent moves, the old row may already be deleted while the new host's row has not
+        // arrived yet.
         let mut looks = interval(ON_THE_WAY / LOOKS);
         for _ in 0..LOOKS {
             looks.tick().await;
@@ -59,8 +61,8 @@ impl Endpoints {
         Err(AttachError::NotThere(name.clone()))
     }
 
-    /// The endpoint of another host with this name, once all its aliases are here. Rows of failed nodes count: a host that
-    /// is down for good is a reason to move.
+    /// Finds a remote endpoint by name, once all its aliases have arrived. Includes the rows of failed nodes,
+    /// because a permanent failure is a reason to move an endpoint.
     async fn elsewhere(
         &self,
         network: NetworkId,
@@ -76,7 +78,7 @@ impl Endpoints {
         }))
     }
 
-    /// Why an endpoint that was being attached here is gone.
+    /// Determines why an endpoint disappeared during its attach.
     pub(super) async fn gone(
         &self,
         id: EndpointId,
@@ -95,7 +97,7 @@ impl Endpoints {
         })
     }
 
-    /// Gives up endpoints of this host that another host has taken over, until the node stops.
+    /// Detaches local endpoints that have moved to another host, until the node stops.
     pub(super) async fn follow_moves(self) {
         let mut shown = self.planning.watch();
         let mut again = false;
@@ -108,7 +110,7 @@ impl Endpoints {
             for (id, to) in moved {
                 let Some(endpoint) = self.get(id) else { continue };
                 let Ok(host) = members::host_of(&self.db, to).await else { return };
-                // It may be back by now: many that go at once take a while.
+                // The endpoint may have moved back while the previous endpoints were being detached.
                 if self.planning.snapshot().moved.get(&id) != Some(&to) {
                     continue;
                 }

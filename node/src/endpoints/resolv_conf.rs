@@ -1,8 +1,9 @@
-//! The `resolv.conf` of a sandbox: written once its names are answered, restored when its endpoint goes.
+//! Writes a sandbox's `resolv.conf` once its DNS server is running, and restores the file when the endpoint
+//! is detached.
 //!
-//! It is written in place: a container may have the file mounted, and would keep the old one if it were replaced. The
-//! path comes from outside, and a container may be able to change folders on the way: no link is followed anywhere,
-//! nothing is waited for, and anything but a small text file is left alone.
+//! The file is written in place, because a container with a bind mount would not see a replacement. The path
+//! is untrusted, and a container may be able to modify its directories. This module therefore follows no
+//! symbolic links, never blocks indefinitely, and touches only small text files.
 
 use std::{
     ffi::OsStr,
@@ -29,13 +30,13 @@ use tokio::{task, time::timeout};
 
 use crate::planning::PlanningClient;
 
-/// Most bytes that are read or written.
+/// Maximum size of a file that is read or written.
 const MAX_BYTES: u64 = 64 * 1024;
 /// The host's own resolver file, by which netnode finds upstream resolvers (resolv.conf(5)).
 const OF_HOST: &str = "/etc/resolv.conf";
 /// Mode of a new file: processes of the container that read it are often not root.
 const MODE: u32 = 0o644;
-/// Most time that a file system may take for one file.
+/// Timeout for one operation on a file.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// Why a file is not written.
@@ -107,7 +108,7 @@ pub(super) async fn put_file_back(planning: &PlanningClient, id: EndpointId) {
     }
 }
 
-/// Writes a file again that was restored for an endpoint which stays after all, unless somebody has changed it meanwhile.
+/// Writes the file again after a failed detach has restored it, unless it was modified in the meantime.
 pub(super) async fn keep(file: &ResolvConf) -> Result<(), ResolvConfError> {
     let own = file.clone();
     soon(file.path.as_ref(), move || {
@@ -139,7 +140,7 @@ pub(super) async fn write(file: &ResolvConf) -> Result<(), ResolvConfError> {
     .await
 }
 
-/// Restores the old text, unless somebody has changed the file meanwhile.
+/// Restores the original text, unless the file was modified in the meantime.
 pub(super) async fn put_back(file: &ResolvConf) -> Result<(), ResolvConfError> {
     let own = file.clone();
     soon(file.path.as_ref(), move || match look(own.path.as_ref()) {
@@ -147,13 +148,13 @@ pub(super) async fn put_back(file: &ResolvConf) -> Result<(), ResolvConfError> {
             restore(&own)
         }
         Err(fault @ (Fault::Io(_) | Fault::ReadOnly | Fault::Link(_))) => Err(fault),
-        // It was replaced, or went with its container.
+        // The file was replaced, or was deleted with its container.
         _ => Ok(()),
     })
     .await
 }
 
-/// For another endpoint with the same file: the first one to write it knows the original text.
+/// If another endpoint has already overwritten the same file, copies the original text from that endpoint.
 fn beside(mut file: ResolvConf, others: impl Iterator<Item = ResolvConf>) -> ResolvConf {
     let mut same = others.filter(|other| other.path == file.path);
     if let Some(first) = same.find(|other| file.before.as_ref() == Some(&other.after)) {
@@ -175,24 +176,24 @@ fn restore(file: &ResolvConf) -> Result<(), Fault> {
     }
 }
 
-/// The folder with links in `/` and `/var` followed, such as `/var/run` and, on some systems, `/home`. No container can change
-/// those.
+/// Resolves symbolic links directly under `/` and `/var`, such as `/var/run` and, on some systems, `/home`.
+/// Containers cannot change these links.
 fn without_links_of_system(folder: &Path) -> PathBuf {
     let depth = if folder.starts_with("/var") { 3 } else { 2 };
     let start: PathBuf = folder.components().take(depth).collect();
     let rest = folder.components().skip(depth);
-    // What is missing is told by whoever opens it.
+    // A missing directory is reported when it is opened.
     fs::canonicalize(&start).unwrap_or(start).components().chain(rest).collect()
 }
 
-/// A file in a folder that is held open: whatever happens on the way there, it stays the same folder.
+/// A file name in an open directory. Later changes to the path cannot redirect access to another directory.
 struct FileInFolder<'a> {
     folder: OwnedFd,
     name: &'a OsStr,
 }
 
 impl<'a> FileInFolder<'a> {
-    /// Goes from the root to the folder without following a link, but those of the system.
+    /// Opens the parent directory one component at a time, following no symbolic links except the system's.
     fn of(path: &'a Path) -> Result<Self, Fault> {
         if !path.is_absolute() {
             return Err(Fault::Relative);
@@ -206,7 +207,7 @@ impl<'a> FileInFolder<'a> {
             way.push(part);
             let next = fcntl::openat(&folder, part.as_os_str(), how, Mode::empty());
             folder = next.map_err(io::Error::from).map_err(|error| {
-                // Only for the message: the link has not been followed.
+                // This check only improves the error message. The link has not been followed.
                 let is_link = fs::symlink_metadata(&way).is_ok_and(|is| is.is_symlink());
                 if is_link { Fault::Link(way.clone()) } else { error.into() }
             })?;
@@ -214,13 +215,13 @@ impl<'a> FileInFolder<'a> {
         Ok(Self { folder, name })
     }
 
-    /// A path that leads to the file by the open folder.
+    /// A path to the file through the directory's file descriptor.
     fn path(&self) -> PathBuf {
         Path::new("/proc/self/fd").join(self.folder.as_raw_fd().to_string()).join(self.name)
     }
 }
 
-/// Works on a file in a thread that may block, with a timeout.
+/// Runs a file operation on a blocking thread, with a timeout.
 async fn soon<T: Send + 'static>(
     path: &Path,
     work: impl FnOnce() -> Result<T, Fault> + Send + 'static,
@@ -233,7 +234,8 @@ async fn soon<T: Send + 'static>(
     done.map_err(|fault| ResolvConfError { path: path.to_owned(), fault })
 }
 
-/// Text and inode of a file that can be written; `None` if there is none yet.
+/// Checks that a file may be overwritten, and returns its text and inode. Returns `None` if it does not
+/// exist.
 fn look(path: &Path) -> Result<Option<(String, u64)>, Fault> {
     let place = FileInFolder::of(path)?;
     let path = &place.path();
@@ -241,7 +243,7 @@ fn look(path: &Path) -> Result<Option<(String, u64)>, Fault> {
     match fs::symlink_metadata(path) {
         Ok(is) if is.is_dir() => return Err(Fault::Directory),
         Ok(is) if !is.is_file() => return Err(Fault::NotPlain),
-        // Root could write it all the same, against the intention of its owner.
+        // Root could write the file anyway, but that is not what its owner intended.
         Ok(is) if is.permissions().readonly() => return Err(Fault::ReadOnly),
         Ok(is) if is.len() > MAX_BYTES => return Err(Fault::TooLarge),
         Ok(is) if is_of_host(is.dev(), is.ino()) => return Err(Fault::OfHost),

@@ -1,6 +1,7 @@
-//! The rows of this host are what it has: compared now and then, and published or withdrawn again where they differ.
+//! Advertises this host's endpoints, tunnel addresses and mesh backends in the replicated tables.
 //!
-//! Must never publish an endpoint whose sandbox has ended, nor one that is just being attached.
+//! A background task periodically compares the rows with the local endpoints and repairs differences. That
+//! task must never publish an endpoint whose sandbox has ended, or whose attach is still in progress.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -97,7 +98,7 @@ impl RowPublisher {
         }
     }
 
-    /// Leaves the scopes of networks whose last endpoint went just before the last end.
+    /// Leaves the scopes of networks whose last endpoint was detached just before the restart.
     pub(super) async fn leave_unused(&self) -> Result<(), Stopped> {
         for scope in self.db.networks().await? {
             if let Ok(network) = scope.name.as_str().parse() {
@@ -128,7 +129,7 @@ impl RowPublisher {
         Ok(alive.map(|((node, _), ..)| node).chain(here).collect())
     }
 
-    /// Addresses of this host beside the one that all others can reach.
+    /// This host's additional addresses, apart from the primary address that all nodes can reach.
     pub(crate) fn further_addresses(&self) -> Vec<IpAddr> {
         self.further.borrow().clone()
     }
@@ -163,7 +164,11 @@ impl RowPublisher {
         self.publish_aliases(scope, id, &Aliases::default()).await
     }
 
-    /// Makes the rows say these aliases. They may be large, so only those that differ are written.
+    /// Updates the rows for aliases that do not fit into the endpoint's row. They may be large, so unchanged
+    /// rows are skipped.
+    ///
+    /// These rows are written before the endpoint's row and deleted after it, so that a host that takes over
+    /// the endpoint finds all aliases.
     async fn publish_aliases(
         &self,
         scope: &Network,
@@ -176,7 +181,7 @@ impl RowPublisher {
         let mut there: BTreeMap<_, _> = rows.map(|(_, row)| (row.key().to_vec(), row)).collect();
         for (part, record) in aliases.records() {
             let (key, value) = (aliases_key(id, part), records::encode(&record));
-            // A row from before the start goes unless it is written again.
+            // A row from before the restart expires unless it is written again.
             let generation = self.db.info().await?.node.member.generation;
             let row =
                 there.remove(&key).filter(|row| row.entry.dot.writer.generation == generation);
@@ -193,7 +198,7 @@ impl RowPublisher {
         Ok(())
     }
 
-    /// Publishes the rows of this host again: they have its tunnel address and MTU.
+    /// Publishes this host's rows on all networks again, with the current tunnel addresses and MTU.
     pub(super) async fn say_again(&self) {
         let _changing = self.gate.exclusive().await;
         let locals = self.planning.locals();
@@ -218,14 +223,14 @@ impl RowPublisher {
         Ok(())
     }
 
-    /// Weight of the backends here, for each service that has ports in the mesh.
+    /// The weight of the local backends of each service that has ports in the mesh.
     pub(crate) fn shares(&self) -> BTreeMap<ServiceId, MeshRecord> {
         let shown = self.planning.snapshot();
         let (catalog, services) = (self.networks.catalog(), self.services.all());
         planner::shares(&services, &catalog, &shown.locals)
     }
 
-    /// Publishes what the other nodes have to know of the backends here, as far as it differs from what was `said`.
+    /// Writes the mesh rows that differ from `said`, and updates `said` to match.
     pub(super) async fn say_shares(
         &self,
         scope: &Network,
@@ -242,13 +247,13 @@ impl RowPublisher {
                 .await?;
             said.host = host;
         }
-        // A node that is told a port uses it in place of the published one.
+        // Other nodes use an advertised ingress port instead of the published port.
         let entrances = scope.table(INGRESS_PORTS, Lifetime::Owner)?;
         say(&entrances, &rows.announced, &mut said.announced).await?;
         say(&scope.table(MESH, Lifetime::Owner)?, &rows.shares, &mut said.shares).await
     }
 
-    /// The state of an endpoint that is in `state` on this host.
+    /// Downgrades a ready endpoint to pending if its row could not be written.
     pub(super) fn state(&self, id: EndpointId, state: State) -> State {
         match self.unpublished.borrow().get(&id) {
             Some(why) if state == State::Ready => State::Pending(format!(
@@ -258,7 +263,7 @@ impl RowPublisher {
         }
     }
 
-    /// Compares the rows of this host until the node stops.
+    /// Repairs rows that are wrong in two consecutive comparisons, until the node stops.
     pub(super) async fn keep_published(
         self: Arc<Self>,
         sandboxes: Arc<SandboxHandles>,
@@ -284,7 +289,8 @@ impl RowPublisher {
         self.planning.request(|reply| Command::CompareRows { tunnels, reply }).await
     }
 
-    /// Publishes or withdraws rows. Returns the endpoints for which that fails, and why.
+    /// Rewrites or deletes the given rows. Returns the error for each endpoint whose row could not be
+    /// repaired.
     async fn mend_rows(
         &self,
         lasting: BTreeSet<OwnRow>,
@@ -295,7 +301,7 @@ impl RowPublisher {
             return Ok(failed);
         }
         let _changing = self.gate.exclusive().await;
-        // Something may have changed them while this waited.
+        // The rows may have changed while this task waited for the lock.
         let differing = self.differing_rows().await?;
         let there = sandboxes.sandboxes_there(None).await?;
         for row in differing.intersection(&lasting) {
@@ -328,7 +334,7 @@ impl RowPublisher {
                     }
                 }
             },
-            // It is published with each endpoint.
+            // Publishing any endpoint also writes the peer row.
             OwnRow::Peer(_) => match here.next() {
                 Some((id, local)) => self.publish(*id, local).await?,
                 None => self.delete(network, PEERS, PEER_KEY).await?,
@@ -342,10 +348,10 @@ impl RowPublisher {
         Ok(())
     }
 
-    /// What other hosts know of the backends here.
+    /// Reads this host's mesh rows back from the tables.
     async fn shares_said(&self, scope: &Network) -> Result<mesh::Rows, AttachError> {
         Ok(mesh::Rows {
-            // Unknown, and so written again.
+            // The host row is not read, so it is written again.
             host: records::AddressesRecord::default(),
             shares: self.said(scope, MESH).await?,
             announced: self.said(scope, INGRESS_PORTS).await?,
@@ -375,7 +381,7 @@ impl RowPublisher {
     }
 }
 
-/// Publishes the rows of one table.
+/// Writes the difference between `rows` and `said` to a table, and updates `said`.
 async fn say<T>(
     table: &Table,
     rows: &BTreeMap<ServiceId, T>,
@@ -394,7 +400,7 @@ where
     let gone: Vec<ServiceId> = said.keys().filter(|id| !rows.contains_key(*id)).copied().collect();
     for id in gone {
         match table.delete(id.0).await {
-            // The row went with the scope.
+            // A refusal means that the row was already dropped together with the scope.
             Ok(_) | Err(WriteError::Refused(_)) => {}
             Err(error) => return Err(error.into()),
         }

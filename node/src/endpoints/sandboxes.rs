@@ -1,4 +1,5 @@
-//! The sandbox at a path, and names of interfaces in it.
+//! Keeps the network namespaces of endpoints open, identifies them after a restart, and chooses interface
+//! names in them.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -26,7 +27,7 @@ use crate::{
     planning::PlanningClient,
 };
 
-/// Ended endpoints that are remembered, so that detaching them afterwards is no error.
+/// Maximum number of ended endpoints to remember, so that a later request to detach them succeeds.
 const MAX_ENDED: usize = 1024;
 
 /// Why an endpoint can't be in a sandbox.
@@ -96,14 +97,15 @@ impl SandboxHandles {
         self.sandboxes.hold(path, there).map_err(|_| SandboxError::Called(path.to_owned()))
     }
 
-    /// Identity of a sandbox's namespace, to find it again after a restart; the host's own needs none.
+    /// Returns the identity by which a sandbox's namespace is recognised after a restart. The host's
+    /// namespace needs none.
     pub(super) async fn identity_of(&self, sandbox: &str) -> Option<Identity> {
         let there = self.sandboxes.find(sandbox).ok().filter(|_| sandbox != HOST)?;
         task::spawn_blocking(move || there.identity()).await.ok()?
     }
 
-    /// Name of a new interface in a sandbox: the requested one, or the first free ethN. On the host, where ethN may be
-    /// its own links, and in Docker's containers it is nnN.
+    /// Returns the requested interface name, or else the first free `ethN`. The default is `nnN` on the host
+    /// and in Docker containers, where other software assigns `ethN`.
     pub(super) async fn interface_in(
         &self,
         sandbox: &str,
@@ -121,7 +123,8 @@ impl SandboxHandles {
         Ok(self.free_name(sandbox, kind, &foreign)?)
     }
 
-    /// The first free name of a kind for an interface in a sandbox, where others are `taken` as well.
+    /// Returns the first numbered name with the prefix `kind` that is neither in `taken` nor used by an
+    /// endpoint in the sandbox.
     pub(super) fn free_name<'a>(
         &self,
         sandbox: &str,
@@ -132,21 +135,21 @@ impl SandboxHandles {
         let here = locals.values().filter(|local| local.netns == sandbox);
         let mut taken: BTreeSet<&LinkName> = taken.into_iter().collect();
         taken.extend(here.flat_map(Local::interfaces));
-        // One more name than there are interfaces: one is free.
+        // There is one more candidate than there are interfaces, so a free name exists.
         let mut names = (0..=taken.len()).map(|n| format!("{kind}{n}"));
         let free = names.find(|name| taken.iter().all(|taken| taken.as_str() != name));
         LinkName::new(&free.unwrap_or_default())
     }
 
-    /// Interfaces in a sandbox that are not ours.
+    /// Lists the interfaces in a sandbox that netnode does not manage.
     pub(super) async fn foreign_in(&self, sandbox: &str) -> BTreeSet<LinkName> {
         let there = self.sandboxes.find(sandbox);
         let foreign = task::spawn_blocking(move || foreign_links(&*there?)).await;
-        // A sandbox that ended meanwhile shows in the state of its endpoint.
+        // If the sandbox has ended in the meantime, the endpoint's state reports that.
         foreign.map(Result::unwrap_or_default).unwrap_or_default()
     }
 
-    /// The sandboxes that still exist, of `only` these or of all.
+    /// Returns the sandboxes that still exist. `only` restricts the check to the given paths.
     pub(super) async fn sandboxes_there(
         &self,
         only: Option<BTreeSet<String>>,
@@ -184,11 +187,11 @@ impl SandboxHandles {
             ended.pop_front();
         }
         ended.push_back((network, name.clone()));
-        // Nobody may listen.
+        // There may be no subscriber.
         let _ = self.told.send((network, name.clone()));
     }
 
-    /// Whether an endpoint of this name has ended with its sandbox: detaching it then is no error.
+    /// Returns whether the endpoint was recently removed together with its sandbox, and consumes that record.
     pub(super) async fn has_ended(&self, network: NetworkId, name: &Name) -> bool {
         // Waits for a withdrawal in progress.
         let _ending = self.ending.lock().await;
@@ -197,7 +200,7 @@ impl SandboxHandles {
         found.and_then(|place| ended.remove(place)).is_some()
     }
 
-    /// The networks and names of the endpoints that go with their sandboxes from now on.
+    /// Subscribes to the networks and names of endpoints that are removed because their sandboxes ended.
     pub(crate) fn ends(&self) -> broadcast::Receiver<(NetworkId, Name)> {
         self.told.subscribe()
     }
@@ -211,7 +214,7 @@ pub(super) async fn reopen(locals: Arc<Locals>) -> Result<Sandboxes, StartError>
     Ok(sandboxes)
 }
 
-/// Their paths may lead to other namespaces by now, or nowhere.
+/// Opens the sandboxes of stored endpoints, skipping paths that no longer refer to the same namespace.
 fn hold_again(sandboxes: &Sandboxes, locals: &Locals) {
     let mut all: BTreeMap<&str, Vec<(EndpointId, &Local)>> = BTreeMap::new();
     for (id, local) in locals.iter().filter(|(_, local)| local.netns != HOST) {
@@ -220,14 +223,14 @@ fn hold_again(sandboxes: &Sandboxes, locals: &Locals) {
     for (path, plugged) in all {
         let Ok(there) = Namespace::open(path) else { continue };
         if !there.is_hosts() && is_same(&there, &plugged) {
-            // A namespace that is held under another name is released here.
+            // This drops the handle if the namespace is already open under another path.
             let _ = sandboxes.hold(path, there);
         }
     }
 }
 
-/// Whether a namespace is the one from before the start: by its identity, or, where the kernel or an older netnode has
-/// told none, by a link of ours in it.
+/// Whether a namespace is the one that these endpoints used before the restart. If the kernel or an earlier
+/// release provided no namespace identity, the links of the endpoints identify it.
 fn is_same(there: &Namespace, plugged: &[(EndpointId, &Local)]) -> bool {
     let identity = there.identity();
     if identity.is_some() && plugged.iter().any(|(_, local)| local.namespace == identity) {
@@ -238,15 +241,15 @@ fn is_same(there: &Namespace, plugged: &[(EndpointId, &Local)]) -> bool {
     plugged.iter().any(|one| marked.iter().any(|link| link.mark == of(one)))
 }
 
-/// Whether a sandbox is a Docker container. Docker calls its own interfaces ethN, also those that come later, and fails if
-/// one has the name already.
+/// Whether a sandbox is a Docker container. Docker names its interfaces `ethN`, including interfaces that it
+/// adds later, and fails if the name is taken.
 pub(super) fn is_dockers(sandbox: &str) -> bool {
     let process = sandbox.strip_suffix("/ns/net").filter(|path| path.starts_with("/proc/"));
     process.is_some_and(|process| Path::new(process).join("root/.dockerenv").exists())
         || is_dockers_mount(sandbox)
 }
 
-/// Refuses options that are a container runtime's to set if it takes the interface.
+/// Rejects options that the container runtime controls when the interface is handed over.
 pub(super) fn check_hand_over(wish: &Wish) -> Result<(), SandboxError> {
     if wish.netns != HOST {
         return Err(SandboxError::NotOnHost);

@@ -1,4 +1,4 @@
-//! Backends of services on this host: health, draining, disabling.
+//! Settings of this host's service backends, and the task that disables a backend when its drain period ends.
 
 use std::{
     collections::BTreeMap,
@@ -15,12 +15,13 @@ use tokio::time::sleep;
 use super::{AttachError, Endpoints};
 use crate::planning::store::now_s;
 
-/// Period of looks at draining backends: the clock may be set.
+/// Maximum interval between checks of draining backends, to detect changes of the system clock.
 const LOOK: Duration = Duration::from_mins(1);
-/// A stored end of draining that is further off, in seconds, is from before the clock was set.
+/// A stored drain deadline that is off by more seconds than this indicates a change of the system clock.
 const MAX_DRIFT_S: u64 = 5;
 
-/// Why a backend was not changed. A change that was stored but not published is published soon.
+/// Why an endpoint could not be found or changed. A change that was stored but not published is published
+/// later.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ServeError {
     #[error(transparent)]
@@ -31,7 +32,7 @@ pub(crate) enum ServeError {
     Several(Name),
     #[error("endpoint {0} is not a backend of any service")]
     NoService(Name),
-    /// It can't be stored or published.
+    /// The change could not be stored or published.
     #[error(transparent)]
     Attach(Box<AttachError>),
 }
@@ -41,11 +42,11 @@ pub(crate) enum ServeError {
 pub(crate) struct Served {
     pub(crate) health: Option<Health>,
     pub(crate) state: Option<BackendState>,
-    /// How long connections may continue while it drains, in seconds.
+    /// How long existing connections may continue while the backend drains, in seconds.
     pub(crate) grace_s: Option<u64>,
 }
 
-/// The same by default, in seconds, as with load balancers of cloud providers.
+/// The default drain period in seconds, which matches the load balancers of cloud providers.
 const GRACE_S: u64 = 300;
 
 /// Disables backends whose draining is over, until the node stops.
@@ -74,13 +75,15 @@ pub(super) async fn end_drains(endpoints: Endpoints) {
     }
 }
 
-/// Draining backends by their stored end: when each was first seen, and the seconds that it had left then. The monotonic
-/// clock counts these, so setting the host's clock neither cuts connections nor keeps them.
+/// Maps each draining backend and its stored deadline to the time when it was first seen and the seconds that
+/// remained then. The countdown uses the monotonic clock, so changing the system clock neither shortens nor
+/// extends a drain.
 #[derive(Default)]
 struct Drains(BTreeMap<(EndpointId, u64), (Instant, u64)>);
 
 impl Drains {
-    /// The backends to disable or to store with a corrected end, and the time until the next look.
+    /// Returns the updates that disable backends or correct their deadlines, and the delay until the next
+    /// check.
     fn review(
         &mut self,
         ends: impl IntoIterator<Item = (EndpointId, u64)>,
@@ -114,7 +117,8 @@ impl From<AttachError> for ServeError {
     }
 }
 
-/// When draining ends for a backend that begins to drain now: seconds since the Unix epoch.
+/// The deadline of a drain that starts now, in seconds since the Unix epoch. `None` if the backend is not
+/// draining.
 pub(super) fn drain_end(backend: Option<&Backend>, grace_s: Option<u64>) -> Option<u64> {
     let drains = backend.is_some_and(|backend| backend.state == BackendState::Draining);
     drains.then(|| now_s().saturating_add(grace_s.unwrap_or(GRACE_S)))
@@ -128,7 +132,7 @@ pub(super) fn backend_of(name: &Name, service: Option<Service>) -> Option<Backen
     })
 }
 
-/// A request to serve a service.
+/// A request to make an endpoint a backend of a service.
 #[derive(Clone, Debug)]
 pub(crate) struct Service {
     pub(crate) name: Name,

@@ -37,10 +37,10 @@ use crate::{
     state_file::StateFileError,
 };
 
-/// Period in which an isolated node looks for others.
+/// How often an isolated node checks whether it has reached another node.
 const ISOLATED_PERIOD: Duration = Duration::from_secs(1);
 
-/// Why there are no endpoints.
+/// Why endpoint management failed to start.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StartError {
     #[error(transparent)]
@@ -54,7 +54,7 @@ pub(crate) enum StartError {
 }
 
 impl Endpoints {
-    /// Starts with the endpoints from when this host last ran.
+    /// Loads the stored endpoints and starts all tasks. Addresses and rows are restored in the background.
     pub(crate) async fn start(
         db: &NetDb,
         networks: &Networks,
@@ -114,8 +114,8 @@ impl Endpoints {
         tokio::spawn(docker_ports::follow(inventory, services, self.planning.downgrade()));
     }
 
-    /// Sandboxes that were in use when netnode last ran, and their paths. Their resolver files are restored: nobody
-    /// answers there any more.
+    /// Prepares the cleanup of a stopped daemon, and returns handles to its sandboxes and their paths.
+    /// Restores their `resolv.conf` files, because the DNS servers are no longer running.
     pub(crate) async fn left_behind(
         state_dir: &Path,
     ) -> Result<(Sandboxes, BTreeSet<String>), StartError> {
@@ -142,8 +142,8 @@ impl Endpoints {
         tokio::spawn(Arc::clone(&self.forwarding).keep_forwarding_tested(timings.reconcile_period));
     }
 
-    /// Publishes the endpoints from before the start. The kernel is changed only once the rows of their networks are
-    /// here, so that traffic goes on.
+    /// Restores the addresses and rows of the stored endpoints. To avoid interrupting traffic, the kernel is
+    /// not changed until the rows of their networks have arrived.
     async fn restore(
         self,
         locals: Arc<Locals>,
@@ -155,7 +155,8 @@ impl Endpoints {
     ) {
         let networks: BTreeSet<NetworkId> = locals.values().flat_map(Local::networks).collect();
         let of_resting = resting.iter().map(|one| one.network);
-        // All at once: the other nodes drop rows that are not published again soon after a start.
+        // Wait for all networks together, because other nodes drop rows that are not republished soon after a
+        // restart.
         if self
             .networks
             .wait_shown(&networks.iter().copied().chain(of_resting).collect())
@@ -201,7 +202,8 @@ impl Endpoints {
         }
     }
 
-    /// Waits until another node is up, if there are others.
+    /// Waits until this node is no longer isolated, and notifies the planner if that takes longer than
+    /// `alone_after`.
     async fn met_others(&self, alone_after: Duration) -> Result<(), Stopped> {
         let mut waiting = Some(alone_after);
         while self.db.info().await?.node.isolated {
@@ -215,7 +217,8 @@ impl Endpoints {
     }
 }
 
-/// Warns once of missing kernel features. Without the privileges to find out, an attach reports them.
+/// Logs a warning for each missing kernel feature. If the check lacks privileges, attaches report the
+/// features instead.
 async fn tell_lacks() {
     if let Ok(Ok(missing)) = task::spawn_blocking(missing_features).await {
         for feature in missing {

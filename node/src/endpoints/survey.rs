@@ -1,6 +1,8 @@
-//! State of the host apart from our own links: read when members, links, addresses or rules change, and periodically, since the
-//! kernel sends no notice of a changed MTU on a route. Ports that services publish at an address of the host are tried
-//! again then.
+//! Keeps the planner informed of the host's own network configuration.
+//!
+//! The configuration is read when members, links, addresses or rules change. It is also read periodically,
+//! because the kernel sends no notification when a route's MTU changes. Each survey retries the ports that
+//! services publish on a specific host address.
 
 use std::{collections::BTreeMap, future, net::IpAddr, sync::Arc, time::Duration};
 
@@ -17,12 +19,12 @@ use crate::{
     planning::{Command, PlanningClient, Survey},
 };
 
-/// Members that join together cause one look, and so do changes of links and addresses.
+/// Delay that combines a burst of membership, link or address changes into one survey.
 const DEBOUNCE: Duration = Duration::from_millis(100);
-/// The shortest time between two looks because of links and addresses: containers of others bring some.
+/// Minimum interval between surveys for link and address changes, which unrelated containers also cause.
 const SPACING: Duration = Duration::from_millis(500);
 
-/// Looks until the node stops. After a change of address or MTU, this host's rows are published again.
+/// Surveys the host until the node stops, and republishes this host's rows when its addresses or MTU change.
 pub(super) async fn keep_surveyed(
     db: NetDb,
     planning: PlanningClient,
@@ -69,7 +71,8 @@ pub(super) async fn keep_surveyed(
     }
 }
 
-/// Looks, and tells the planner. Returns when the new plan is shown.
+/// Reads the host's configuration and sends it to the planner. Returns once the snapshot reflects the new
+/// plan.
 pub(super) async fn survey(
     db: &NetDb,
     planning: &PlanningClient,
@@ -97,7 +100,7 @@ pub(super) async fn survey(
     Some(survey)
 }
 
-/// Waits for a change of links or addresses; for ever if the kernel doesn't tell.
+/// Waits for a link or address change. Never returns if kernel notifications are unavailable.
 async fn changed(changes: Option<&HostChanges>) {
     match changes {
         Some(changes) if changes.next().await.is_ok() => {}

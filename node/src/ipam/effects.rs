@@ -1,4 +1,5 @@
-//! Writes rows, in order, and asks other nodes, as the allocator says. Results come back in any order.
+//! Performs the allocator's I/O in the background. Range rows are written in order, but results may arrive in
+//! any order.
 
 use netdb::{NetDb, NodeId, Request, Table};
 use netnode_plan::numbers::allocator::{RANGES, Ticket};
@@ -6,7 +7,7 @@ use tokio::{sync::oneshot, task::JoinSet};
 
 use super::task::Command;
 
-/// What is under way.
+/// The writes, requests and responses that are in flight.
 pub(super) struct Effects {
     db: NetDb,
     table: Table,
@@ -20,24 +21,24 @@ impl Effects {
         Self { db, table, under_way: JoinSet::new(), last_write: None }
     }
 
-    /// The next result, to be handed in; waits for ever if nothing is under way. Nothing is lost when the future is
-    /// dropped.
+    /// Returns the next result to pass to the allocator, and stays pending if nothing is in flight. This
+    /// method is cancel-safe.
     pub(super) async fn next(&mut self) -> Option<Command> {
         match self.under_way.join_next().await {
-            // A panic has been reported where it happened; the allocator asks again.
+            // A panic has already been reported, and the allocator retries.
             Some(result) => result.ok().flatten(),
             None => std::future::pending().await,
         }
     }
 
-    /// Writes a row (`None`: deletes it) after all that were to be written before.
+    /// Writes a range row after all earlier writes have finished. A value of `None` deletes the row.
     pub(super) fn write(&mut self, write: Ticket, key: Vec<u8>, value: Option<Vec<u8>>) {
         let table = self.table.clone();
         let (written, wait) = oneshot::channel();
         let before = self.last_write.replace(wait);
         self.under_way.spawn(async move {
             if let Some(before) = before {
-                // An error means that it ended, which is as good.
+                // An error also means that the previous write has ended.
                 let _ = before.await;
             }
             let taken = match value {
@@ -55,7 +56,7 @@ impl Effects {
         });
     }
 
-    /// Writes a row of another table (`None`: deletes it).
+    /// Writes a row to an auxiliary table, in no particular order. A value of `None` deletes the row.
     pub(super) fn annotate(&mut self, table: &Table, key: Vec<u8>, value: Option<Vec<u8>>) {
         let table = table.clone();
         self.under_way.spawn(async move {
@@ -68,7 +69,7 @@ impl Effects {
         });
     }
 
-    /// Asks another node.
+    /// Sends a request to another node's allocator.
     pub(super) fn ask(&mut self, ask: Ticket, to: NodeId, question: Vec<u8>) {
         let db = self.db.clone();
         self.under_way.spawn(async move {
@@ -80,10 +81,10 @@ impl Effects {
         });
     }
 
-    /// Answers what another node asked.
+    /// Responds to a request from another node's allocator.
     pub(super) fn answer(&mut self, request: Request, answer: Vec<u8>) {
         self.under_way.spawn(async move {
-            // The node is stopping.
+            // An error means that the node is stopping.
             let _ = request.answer(answer).await;
             None
         });

@@ -1,7 +1,7 @@
-//! Nodes that are down for good, because an administrator says so. As long as they don't answer they count as nodes
-//! that left, and no node waits for them.
+//! Tracks *lost* nodes, which an administrator has declared permanently down. While unreachable, they are
+//! treated as having left, so no node waits for them.
 //!
-//! Must never count a node as lost that answers. One that is back deletes its row itself.
+//! A reachable node must never count as lost. A node that returns deletes its own row.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use super::{Ipam, StartError};
 /// Lost nodes by id, with the names that they had.
 pub(super) type Lost = BTreeMap<NodeId, String>;
 
-/// Lost nodes, now and whenever they change, until this node ends.
+/// Starts a task that tracks the lost nodes until this node stops.
 pub(super) async fn follow(db: &NetDb) -> Result<watch::Receiver<Lost>, StartError> {
     let table = table(db).await?;
     let (rows, (show, lost)) = (table.watch().await?, watch::channel(read(&table).await?));
@@ -27,21 +27,21 @@ pub(super) async fn follow(db: &NetDb) -> Result<watch::Receiver<Lost>, StartErr
 }
 
 impl Ipam {
-    /// Calls nodes lost.
+    /// Declares `nodes` lost, except for nodes that have returned or left.
     pub(super) async fn call_lost(&self, nodes: &[NodeId]) -> Result<(), Stopped> {
         let table = table(&self.db).await?;
         let roster = self.db.roster().await?;
-        // Rows of nodes that the cluster has forgotten go here, so that they don't pile up.
+        // Delete the rows of nodes that are no longer in the roster, so that they do not accumulate.
         for node in read(&table).await?.keys().filter(|node| !roster.nodes.contains_key(node)) {
             // The next call tries again.
             let _ = table.delete(node.0).await;
         }
-        // A node that joined and never ran is known by its admission alone.
+        // A node that joined but never ran appears only in the admission records.
         let mut down: BTreeMap<_, _> = self.db.admitted().await?.into_iter().collect();
         for MemberInfo { member, name, state, .. } in self.db.members().await? {
             match name.filter(|_| state == MemberState::Failed) {
                 Some(name) => down.insert(member.id, name),
-                // It is back, or left and is not waited for anyway.
+                // The node has returned, or has left and is not waited for anyway.
                 None => down.remove(&member.id),
             };
         }

@@ -1,15 +1,17 @@
-//! IPAM without a quorum: addresses in subnets, subnets out of pools, VNIs.
+//! Allocates addresses, subnets and VNIs without a quorum.
 //!
-//! | module | what it owns |
+//! This is the I/O shell of [`netnode_plan::numbers::allocator`], which makes all decisions. The allocator
+//! treats each subnet or pool as a *space* of numbers, and divides the space into ranges that nodes own.
+//!
+//! | Module | Responsibility |
 //! | --- | --- |
-//! | `census` | how full spaces are, by asking every node for its part |
 //! | `task` | the task that runs the allocator |
-//! | `effects` | writing rows and asking other nodes, in the background and in order |
-//! | `moving` | ranges that go to other nodes: taken over, or handed over before this one leaves |
-//! | `lost` | nodes that are down for good |
-//! | `replace` | a host that was installed anew, until it has the ranges of its old node |
-//!
-//! All decisions are those of [`netnode_plan::numbers::allocator`].
+//! | `effects` | row writes and requests to other nodes, in the background |
+//! | `census` | usage statistics collected from all nodes |
+//! | `transfer` | reclaiming ranges, and handing them over before leaving |
+//! | `lost` | nodes that are permanently down |
+//! | `replace` | taking over the old ranges of a reinstalled host |
+//! | `space_name` | display names of spaces |
 
 mod census;
 mod effects;
@@ -38,9 +40,9 @@ use lost::Lost;
 pub(crate) use moving::{Handover, ReclaimError};
 use task::{AllocatorStatus, Command, Task};
 
-/// Commands that wait for the allocator; beyond that their senders wait.
+/// Capacity of the command queue. Senders wait when it is full.
 const MAX_COMMANDS: usize = 64;
-/// How long a new space may take until it is on disk.
+/// How long to wait for a new space to be persisted.
 const FOUNDING: Duration = Duration::from_secs(5);
 
 /// The reason why the task does not start.
@@ -56,7 +58,7 @@ pub(crate) enum StartError {
     Stopped(#[from] Stopped),
 }
 
-/// The reason why a number was not given.
+/// Why an allocation failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum TakeError {
     #[error(transparent)]
@@ -64,19 +66,19 @@ pub(crate) enum TakeError {
     /// This node does not know the space.
     #[error("this host has not received the pool from the cluster yet")]
     UnknownSpace,
-    /// The space was closed before the number was given.
+    /// The space was closed while the request was pending.
     #[error("the network was removed during the request")]
     Removed,
     #[error(transparent)]
     Stopped(#[from] Stopped),
 }
 
-/// A handle of the task that gives numbers. Clones share the task; it ends with the last of them.
+/// A handle to the allocator task, which stops when the last clone is dropped.
 #[derive(Clone, Debug)]
 pub(crate) struct Ipam {
     db: NetDb,
     commands: mpsc::Sender<Command>,
-    /// Nodes that are down for good.
+    /// Nodes that are permanently down.
     lost: watch::Receiver<Lost>,
     standing: watch::Receiver<AllocatorStatus>,
 }
@@ -94,7 +96,7 @@ impl Ipam {
         Ok(ipam)
     }
 
-    /// Waits until this node allocates: when it is in sync, or three seconds after its start.
+    /// Waits until this node can allocate, which is once it is in sync, or three seconds after startup.
     pub(crate) async fn wait_allocating(&self) {
         // An error means that the node has stopped, which the next request reports.
         let _ = self.standing.clone().wait_for(|standing| standing.is_allocating).await;
@@ -105,18 +107,17 @@ impl Ipam {
         self.standing.borrow().is_trusted
     }
 
-    /// Waits until this node knows for certain that it uses numbers in ranges of others.
+    /// Waits until this node is in sync and uses numbers from the ranges of other nodes.
     pub(crate) async fn wait_borrowing(&self) -> Result<(), Stopped> {
         let mut standing = self.standing.clone();
         standing.wait_for(|is| is.is_trusted && is.borrows).await.map(drop).map_err(|_| Stopped)
     }
 
-    /// The cluster that the numbers are of.
     pub(crate) fn cluster(&self) -> ClusterId {
         self.db.cluster()
     }
 
-    /// Takes part in a space that people call so.
+    /// Starts participating in a space. `called` identifies the space in messages.
     pub(crate) async fn open(
         &self,
         id: SpaceId,
@@ -128,8 +129,8 @@ impl Ipam {
         self.tell(move |task| _ = task.allocator.open(task.now(), id, called, space, role)).await
     }
 
-    /// Founds a space, and waits until that is on disk: a record that names the space then always finds its holder,
-    /// after a crash as well.
+    /// Creates a space and waits until it is persisted, so that a record never refers to a space without an
+    /// owner, even after a crash.
     pub(crate) async fn found(
         &self,
         id: SpaceId,
@@ -143,17 +144,17 @@ impl Ipam {
         Ok(())
     }
 
-    /// Takes no part in a space any more; `erase` deletes the rows of its ranges, because it is gone.
+    /// Stops participating in a space. With `erase`, also deletes the rows of its ranges.
     pub(crate) async fn close(&self, id: SpaceId, erase: bool) -> Result<(), Stopped> {
         self.tell(move |task| task.close(id, erase)).await
     }
 
-    /// Takes a number. It is reserved for the caller until a row that other nodes see says that it is in use.
+    /// Allocates a number, which stays reserved for the caller until a replicated row marks it as in use.
     pub(crate) async fn take(&self, id: SpaceId, wish: Wish) -> Result<u128, TakeError> {
         self.take_with(id, move |_| wish).await
     }
 
-    /// Takes the number that a container had before if that is free on this node, and otherwise any.
+    /// Allocates `previous` if it is free on this node, and otherwise any number.
     pub(crate) async fn take_again(&self, id: SpaceId, previous: u128) -> Result<u128, TakeError> {
         self.take_with(id, move |ring| ring.wish_for_previous(previous)).await
     }
@@ -168,7 +169,7 @@ impl Ipam {
             task.take(id, task.allocator.ring(id).map_or(Wish::Any, wish), taker);
         })
         .await?;
-        // A space that is closed takes the requests for its numbers along, and so does a node that stops.
+        // Pending requests are dropped when their space is closed or the node stops.
         let gone = |_| if self.commands.is_closed() { Stopped.into() } else { TakeError::Removed };
         answer.await.map_err(gone)?
     }
@@ -179,23 +180,23 @@ impl Ipam {
             .await
     }
 
-    /// Says that these numbers are in use on this node: since before it started, or by an endpoint that moved here.
+    /// Marks numbers as in use on this node, after a restart or when an endpoint has moved here.
     pub(crate) async fn keep(&self, id: SpaceId, numbers: Vec<u128>) -> Result<(), Stopped> {
         self.tell(move |task| task.allocator.keep(task.now(), id, numbers)).await
     }
 
-    /// Keeps a number that a user requested on this node, also after its release.
+    /// Keeps an explicitly requested number on this node, even after its release.
     pub(crate) async fn keep_fixed(&self, id: SpaceId, number: u128) -> Result<(), Stopped> {
         self.tell(move |task| task.allocator.keep_fixed(task.now(), id, number)).await
     }
 
-    /// Gives a number back; it rests a while.
+    /// Releases a number into quarantine.
     pub(crate) async fn release(&self, id: SpaceId, number: u128) -> Result<(), Stopped> {
         self.tell(move |task| task.allocator.release(task.now(), id, number)).await
     }
 
-    /// Sets the users of single numbers: `None` if the source knows no user of a number any more. Costs what changes,
-    /// however many numbers are in use.
+    /// Updates which node uses each given number. `None` means that the source no longer has a user for the
+    /// number. The cost depends only on the number of changes.
     pub(crate) async fn change_users(
         &self,
         id: SpaceId,
@@ -205,13 +206,13 @@ impl Ipam {
         self.tell(move |task| task.allocator.change_users(task.now(), id, by, changes)).await
     }
 
-    /// Asks the task something; it always answers, unless it is gone.
+    /// Runs a closure on the allocator task and returns its result.
     async fn ask<T: Send + 'static>(
         &self,
         question: impl FnOnce(&mut Task) -> T + Send + 'static,
     ) -> Result<T, Stopped> {
         let (reply, answer) = oneshot::channel();
-        // Nobody may wait for it any more.
+        // The caller may have been cancelled.
         self.tell(move |task| drop(reply.send(question(task)))).await?;
         answer.await.map_err(|_| Stopped)
     }
@@ -248,7 +249,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let (db, ipam) = start(&folder).await;
         let (id, space) = subnet(1);
-        // Nobody has made it, so nobody gives the number.
+        // No node has created the space, so the request stays pending.
         ipam.open(id, &"the VNIs", space, Role::Member).await.unwrap();
         let (taken, closed) = tokio::join!(ipam.take(id, Wish::Exact(2)), ipam.close(id, false));
         assert_eq!((taken, closed), (Err(TakeError::Removed), Ok(())));
@@ -270,7 +271,7 @@ mod tests {
         let usage = ipam.of_rings(vec![id], Ring::usage).await.unwrap();
         let users = usage[0].as_ref().map(|usage| usage.users.clone());
         assert_eq!(users, Some(BTreeMap::from([(NodeId([4; 16]), 2), (NodeId([7; 16]), 1)])));
-        // The first number rests.
+        // The first number is quarantined.
         assert_eq!(ipam.take(id, Wish::Any).await, Ok(5));
         db.stop(netdb::Farewell::ShuttingDown).await.unwrap();
     }

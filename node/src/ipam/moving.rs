@@ -1,5 +1,5 @@
-//! Ranges that go to other nodes: those of hosts that are down for good, and this node's own before it
-//! leaves.
+//! Transfers ranges between nodes: reclaims them from hosts that are permanently down, and hands over this
+//! node's ranges before it leaves.
 
 use std::time::Duration;
 
@@ -15,20 +15,20 @@ use tokio::time::{Instant, sleep};
 
 use super::{Ipam, task::departing};
 
-/// How long a node that leaves waits for others to take its ranges: as long as its client waits, less the time that
-/// leaving itself takes.
+/// How long a leaving node waits for other nodes to accept its ranges. This is the client's timeout minus the
+/// time needed to leave.
 const PATIENCE: Duration = Duration::from_secs(15);
-/// How long it stays at least, if others are there: by then they have heard that it leaves.
+/// Minimum time that a leaving node stays, so that its announcement reaches the other nodes.
 const HEARD: Duration = Duration::from_millis(300);
-/// How long it stays at most to decline ranges that it is promised. Older releases don't take them back.
+/// Maximum time that a leaving node stays to decline ranges promised to it. Older releases do not withdraw
+/// such promises.
 const DECLINED: Duration = Duration::from_secs(2);
-/// How often it looks whether they have.
 const LOOK: Duration = Duration::from_millis(50);
 
 /// The reason why ranges are not taken over. Nothing changed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ReclaimError {
-    /// The node answers, or may answer in a moment.
+    /// The node is reachable, or may soon be reachable again.
     #[error(
         "host {node} is {state}; you can reclaim address ranges only from a host that is permanently down"
     )]
@@ -42,24 +42,24 @@ pub(crate) enum ReclaimError {
 /// The result of handing over.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Handover {
-    /// Ranges that others took.
+    /// The number of ranges that other nodes accepted.
     pub(crate) taken: usize,
-    /// Ranges that no node took in time.
+    /// The number of ranges that no node accepted in time.
     pub(crate) left: usize,
     /// Whether there is another node in the cluster at all.
     pub(crate) others: bool,
 }
 
 impl Ipam {
-    /// What would be taken over if these nodes were called down for good.
+    /// Returns the ranges that [`Self::reclaim`] would transfer, without changing anything.
     pub(crate) async fn lost_with(&self, down: &[NodeId]) -> Result<Vec<Takeover>, ReclaimError> {
         self.check_down(down).await?;
         let nodes = down.to_vec();
         Ok(self.ask(move |task| task.allocator.lost_with(&nodes)).await??)
     }
 
-    /// Names heirs for all ranges of these nodes, which are down for good. The heirs take them once all other nodes
-    /// have been here for a while. From now on the lost nodes count as nodes that left.
+    /// Assigns successors to all ranges of the `down` nodes, which are treated as having left from now on.
+    /// The successors take over once all other nodes have been reachable for some time.
     pub(crate) async fn reclaim(&self, down: &[NodeId], heir: Heir) -> Result<(), ReclaimError> {
         self.check_down(down).await?;
         let nodes = down.to_vec();
@@ -67,17 +67,18 @@ impl Ipam {
         Ok(self.call_lost(down).await?)
     }
 
-    /// The members that heirs of these nodes wait for.
+    /// The members that must be reachable before the ranges of the `lost` nodes can be taken over.
     pub(crate) async fn awaited_for(&self, lost: Vec<NodeId>) -> Result<Vec<NodeId>, Stopped> {
         self.ask(move |task| task.allocator.awaited_for(&lost)).await
     }
 
-    /// Ranges that wait for their heirs.
+    /// Ranges that have a successor but have not been taken over yet.
     pub(crate) async fn inherited(&self) -> Result<Vec<Takeover>, Stopped> {
         self.ask(|task| task.allocator.inherited()).await
     }
 
-    /// A ring only looks whether a node answers now; one that restarts or is late comes back.
+    /// Rejects nodes that are alive, suspected or restarting. The ring checks only current reachability, but
+    /// such nodes may return.
     async fn check_down(&self, down: &[NodeId]) -> Result<(), ReclaimError> {
         for MemberInfo { member, state, .. } in self.db.members().await? {
             let state = match state {
@@ -93,7 +94,7 @@ impl Ipam {
         Ok(())
     }
 
-    /// Gives nothing more, and hands all ranges over to live nodes that stay.
+    /// Stops allocating, and hands all ranges over to live nodes that are not leaving.
     pub(crate) async fn hand_over(&self) -> Result<Handover, Stopped> {
         let begun = Instant::now();
         let network = self.db.network(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
@@ -102,9 +103,10 @@ impl Ipam {
         loop {
             let (left, is_promised) = self.leave().await?;
             let others = self.others_that_stay(&network).await?;
-            // No node is here that could take them.
+            // Give up if no reachable node could accept the ranges.
             let hopeless = others.iter().all(|state| *state == MemberState::Failed);
-            // Nodes that had not heard yet may have chosen this one for theirs, and have to choose another.
+            // Nodes that had not received the announcement may have offered their ranges to this node, and
+            // must choose another.
             let passed = begun.elapsed();
             let waits = passed < HEARD || (is_promised && passed < DECLINED);
             if hopeless || (left == 0 && !waits) || passed >= PATIENCE {
@@ -115,11 +117,11 @@ impl Ipam {
         }
     }
 
-    /// Tells the others that this node is about to leave.
+    /// Announces that this node is about to leave.
     async fn announce(&self, network: &Network) {
         let Ok(table) = network.table(DEPARTING, Lifetime::Owner) else { return };
         if let Err(error) = table.upsert(DEPARTING_KEY, b"").await {
-            // Then others that leave as well hear it when they ask.
+            // Other leaving nodes still find out when they send this node a request.
             tracing::warn!("failed to notify the other hosts that this host is leaving: {error}");
         }
     }
@@ -134,7 +136,8 @@ impl Ipam {
         Ok(others.map(|info| info.state).collect())
     }
 
-    /// How many ranges this node still has, and whether others promise it some.
+    /// Advances the handover. Returns the number of remaining ranges, and whether other nodes have promised
+    /// ranges to this node.
     async fn leave(&self) -> Result<(usize, bool), Stopped> {
         self.ask(|task| {
             let left = task.allocator.leave(task.now());

@@ -1,5 +1,5 @@
-//! A host that was installed anew. `netnode join --replace` notes the old node, and the new one takes over its ranges,
-//! however often it is restarted meanwhile.
+//! Transfers the ranges of a reinstalled host to its new node. `netnode join --replace` records the old node
+//! in a file, so that the takeover continues across restarts.
 
 use std::{
     fs,
@@ -15,15 +15,14 @@ use tokio::time::sleep;
 use super::{Ipam, ReclaimError};
 use crate::state_file::remove_file;
 
-/// The file in the state directory that names the old node, while anything is to be taken over.
+/// The file in the state directory that names the old node until the takeover is complete.
 const FILE: &str = "replaces";
-/// How often the state of the takeover is looked at.
 const LOOK: Duration = Duration::from_secs(1);
-/// How many looks in a row have to find nothing left: networks, and with them their ranges, become known one by one
-/// after a start.
+/// The number of consecutive polls that must find no remaining ranges. After startup, networks and their
+/// ranges arrive gradually.
 const QUIET: u32 = 5;
 
-/// Notes the node whose place this one takes.
+/// Records which node this node replaces.
 pub(crate) fn note(state_dir: &Path, old: &str) -> io::Result<()> {
     let mut file = fs::File::create(state_dir.join(FILE))?;
     file.write_all(old.as_bytes())?;
@@ -31,13 +30,13 @@ pub(crate) fn note(state_dir: &Path, old: &str) -> io::Result<()> {
     fs::File::open(state_dir)?.sync_all()
 }
 
-/// Drops a note that is left from another cluster, or from a join that was killed.
+/// Deletes a record left over from another cluster or an interrupted join.
 pub(crate) fn forget(state_dir: &Path) -> io::Result<()> {
     remove_file(&state_dir.join(FILE))?;
     fs::File::open(state_dir)?.sync_all()
 }
 
-/// Goes on with a takeover in the background, if one was begun.
+/// Resumes the recorded takeover, if any, in the background.
 pub(crate) fn begin(db: &NetDb, ipam: &Ipam, state_dir: &Path) {
     let path = state_dir.join(FILE);
     if let Ok(old) = fs::read_to_string(&path) {
@@ -51,7 +50,8 @@ struct Replace {
     db: NetDb,
     ipam: Ipam,
     path: PathBuf,
-    /// The old node, once it is known which that is: it may be forgotten before all is done.
+    /// The ID of the old node. It is cached because the node may leave the member list before the takeover
+    /// completes.
     node: Option<NodeId>,
     /// The last message that was logged.
     told: String,
@@ -83,7 +83,7 @@ impl Replace {
         }
     }
 
-    /// Whether nothing is left to take over, as far as this node knows.
+    /// Advances the takeover, and returns whether no known ranges remain.
     async fn step(&mut self, old: &str) -> Result<bool, Stopped> {
         let node = match self.find(old).await? {
             Ok(node) => *self.node.insert(node),
@@ -94,7 +94,7 @@ impl Replace {
         };
         let lost = match self.ipam.lost_with(&[node]).await {
             Ok(lost) => lost,
-            // After a start every node has to wait a moment.
+            // This error is expected shortly after startup.
             Err(ReclaimError::Takeover(TakeoverError::NotSynced)) => return Ok(false),
             Err(ReclaimError::Stopped(stopped)) => return Err(stopped),
             Err(error) => {
@@ -105,7 +105,7 @@ impl Replace {
             }
         };
         if !lost.is_empty() {
-            // A refusal is met again at the next look.
+            // The next poll reports any refusal.
             let _ = self.ipam.reclaim(&[node], Heir::Me).await;
             tracing::info!("taking over {} address ranges from host {old}", lost.len());
             return Ok(false);
@@ -113,7 +113,7 @@ impl Replace {
         Ok(!self.ipam.inherited().await?.iter().any(|range| range.from == node))
     }
 
-    /// The old node: a member, or one that is down for good and forgotten.
+    /// Finds the old node among the members, or else among the lost nodes.
     async fn find(&self, old: &str) -> Result<Result<NodeId, String>, Stopped> {
         if let Some(node) = self.node {
             return Ok(Ok(node));
@@ -128,7 +128,7 @@ impl Replace {
         Ok(forgotten.map_or(found, Ok))
     }
 
-    /// Logs a message once, not at every look.
+    /// Logs a warning unless it repeats the previous warning.
     fn tell(&mut self, what: &str) {
         if self.told != what {
             what.clone_into(&mut self.told);
@@ -137,7 +137,8 @@ impl Replace {
     }
 }
 
-/// The node with this name, other than this one: the new node may have the name of the old.
+/// Finds a node by ID, name or ID prefix. The search skips `me`, because the new node may have the old node's
+/// name.
 fn find(members: &[MemberInfo], me: NodeId, text: &str) -> Result<NodeId, String> {
     if let Ok(id) = text.parse() {
         return Ok(id);

@@ -1,5 +1,5 @@
-//! The task that runs the [`Allocator`]: hands in what the table, the cluster, other nodes and the clock say, and does
-//! what the allocator says. Must decide nothing about numbers itself.
+//! The task that runs the [`Allocator`]. It feeds in rows, membership changes, requests and time, and
+//! executes the outputs. The task must not make allocation decisions itself.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,19 +29,19 @@ use tokio::{
 
 use super::{StartError, TakeError, effects::Effects, lost::Lost};
 
-/// The caller that waits for a number.
+/// The reply channel of an allocation request.
 pub(super) type Taker = oneshot::Sender<Result<u128, TakeError>>;
 /// A call that a handle makes on the task.
 pub(super) type Command = Box<dyn FnOnce(&mut Task) + Send>;
 
-/// This node's standing in the cluster, for the handles.
+/// The allocator's status, which handles can watch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct AllocatorStatus {
-    /// It allocates from its ranges.
+    /// Whether this node allocates from its ranges.
     pub(super) is_allocating: bool,
-    /// It may rely on what it knows, and changes ranges.
+    /// Whether this node is sufficiently in sync to change ranges.
     pub(super) is_trusted: bool,
-    /// It uses numbers that are in ranges of other nodes.
+    /// Whether this node uses numbers from the ranges of other nodes.
     pub(super) borrows: bool,
 }
 
@@ -51,7 +51,7 @@ pub(super) struct Task {
     /// The network of the cluster itself.
     network: Network,
     commands: mpsc::Receiver<Command>,
-    /// Changes when a node is down for good, or is no longer.
+    /// Wakes the task when the set of permanently down nodes changes.
     lost: watch::Receiver<Lost>,
     standing: watch::Sender<AllocatorStatus>,
     table: Table,
@@ -60,9 +60,9 @@ pub(super) struct Task {
     loans: Watch,
     inherited: Table,
     inheritances: Watch,
-    /// Absences as the majority records them.
+    /// Watches the records that the majority keeps of absent nodes.
     absences: Watch,
-    /// When the cluster was handed in last.
+    /// When the membership was last passed to the allocator.
     looked: Instant,
     /// Nodes that are about to leave.
     departing: Watch,
@@ -82,7 +82,7 @@ impl Task {
         lost: watch::Receiver<Lost>,
         standing: watch::Sender<AllocatorStatus>,
     ) -> Result<Self, StartError> {
-        // Every node is attached to it, from its first moment to its last.
+        // Every node is attached to the cluster network for as long as it runs.
         let network = db.network(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
         let table = network.table(RANGES, Lifetime::Cluster)?;
         let events = db.events().await?;
@@ -121,7 +121,7 @@ impl Task {
         })
     }
 
-    /// Works until the last handle or the node is gone.
+    /// Runs until the last handle is dropped or the node stops.
     pub(super) async fn run(mut self) {
         let mut went = self.look_around().await;
         while went.is_ok() && self.drain().await.is_ok() {
@@ -129,7 +129,7 @@ impl Task {
         }
     }
 
-    /// Hands in the next thing that happens.
+    /// Waits for the next input and passes it to the allocator.
     async fn step(&mut self) -> Result<(), Stopped> {
         let due = self.started + Duration::from_micros(self.allocator.poll_timeout().0);
         tokio::select! {
@@ -186,7 +186,8 @@ impl Task {
         }
     }
 
-    /// Tells the allocator how the cluster looks. An event may be older than what is read here, never newer.
+    /// Passes the current membership to the allocator. This state is at least as recent as the event that
+    /// triggered the call.
     async fn look_around(&mut self) -> Result<(), Stopped> {
         let members = self.db.members().await?;
         let roster = Arc::new(self.db.roster().await?);
@@ -211,7 +212,7 @@ impl Task {
         Ok(())
     }
 
-    /// Reads all rows of the table, and follows it from there.
+    /// Reloads all ranges and restarts the watch on their table.
     async fn read_ranges(&mut self) -> Result<(), Stopped> {
         self.read_borrowed().await?;
         self.read_inherited().await?;
@@ -222,7 +223,7 @@ impl Task {
                 Ok(())
             }
             Err(WatchError::Stopped(stopped)) => Err(stopped),
-            // It is tried again when something changes in the cluster.
+            // The next change in the cluster triggers a retry.
             Err(error @ WatchError::TooMany(_)) => {
                 tracing::warn!("failed to transfer address ranges: {error}");
                 Ok(())
@@ -230,7 +231,7 @@ impl Task {
         }
     }
 
-    /// Does what the allocator says.
+    /// Executes all pending outputs of the allocator, and publishes its status.
     async fn drain(&mut self) -> Result<(), Stopped> {
         while let Some(output) = self.allocator.poll_output() {
             match output {
@@ -246,7 +247,7 @@ impl Task {
                         self.allocator.release(self.now(), space, number);
                     }
                 }
-                // The caller may have given up.
+                // The caller may have been cancelled.
                 Output::Refused { taker, why } => drop(taker.send(Err(why.into()))),
                 Output::Founded(space) => {
                     if let Some(founder) = self.founders.remove(&space) {
@@ -269,7 +270,8 @@ impl Task {
         Ok(())
     }
 
-    /// Takes part in a space; `founder` hears when it is on disk, or that it was open before.
+    /// Creates a space. `founder` is notified once the space is persisted, or is dropped if the space was
+    /// already open.
     pub(super) fn found(
         &mut self,
         id: SpaceId,
@@ -289,20 +291,20 @@ impl Task {
 
     pub(super) fn take(&mut self, id: SpaceId, wish: Wish, taker: Taker) {
         if let Err(taker) = self.allocator.take(self.now(), id, wish, taker) {
-            // The caller may have given up.
+            // The caller may have been cancelled.
             let _ = taker.send(Err(TakeError::UnknownSpace));
         }
     }
 }
 
-/// Waits for a change of a table that is read whole, and passes over those that came with it.
+/// Waits for an event and discards any queued events, because the caller rereads the whole table.
 async fn settled(watch: &mut Watch) -> Result<(), Stopped> {
     watch.next().await.ok_or(Stopped)?;
     while watch.next().now_or_never().flatten().is_some() {}
     Ok(())
 }
 
-/// The nodes that say that they are about to leave the cluster.
+/// The nodes that have announced that they are leaving the cluster.
 pub(super) async fn departing(network: &Network) -> Result<BTreeSet<NodeId>, Stopped> {
     // The name is valid.
     let table = network.table(DEPARTING, Lifetime::Owner).map_err(|_| Stopped)?;
@@ -310,7 +312,7 @@ pub(super) async fn departing(network: &Network) -> Result<BTreeSet<NodeId>, Sto
     Ok(rows.into_iter().map(|row| row.entry.row.owner).collect())
 }
 
-/// All rows of a table, and its changes from there on.
+/// Returns a watch for future changes to a table, and the table's current rows.
 async fn snapshot(
     table: &Table,
 ) -> Result<(Watch, impl Iterator<Item = Arc<Entry>> + use<>), WatchError> {

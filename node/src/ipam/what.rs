@@ -1,4 +1,4 @@
-//! Names of the allocator's spaces, for people.
+//! Names of the allocator's spaces, for messages and usage reports.
 
 use std::fmt;
 
@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use netdb::Name;
 use netnode_plan::records::{NetworkId, Pool};
 
-/// The name of a space.
+/// Identifies a subnet or pool to the user.
 #[derive(Clone, Debug)]
 pub(crate) enum What {
     /// Addresses of a network's subnet.

@@ -1,4 +1,5 @@
-//! Hosts that don't answer, and may have endpoints on a network: what is left of their rows says so.
+//! Uses the remaining rows of unreachable hosts to determine whether they may still have endpoints on a
+//! network.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,11 +17,11 @@ use crate::scopes::{self, VisitError};
 const NODES: &str = "_nodes";
 
 impl Networks {
-    /// The hosts that don't answer, or have just started, and may have endpoints on a network, with their names. Those that
-    /// left, were evicted or given up don't count.
+    /// Returns the unreachable or starting hosts that may have endpoints on a network. Hosts that have left,
+    /// been evicted or expired are excluded.
     ///
-    /// Rows of a failed node are remembered for a day. After that, a node may be on each network that it holds addresses
-    /// of: it keeps those until somebody takes them over.
+    /// The rows of a failed node are kept for a day. After that, the node is assumed to use every network in
+    /// which it owns address ranges, until those ranges are reclaimed.
     pub(crate) async fn away(
         &self,
         id: NetworkId,
@@ -41,8 +42,9 @@ impl Networks {
         let attached = self.written(ATTACHMENTS, scopes::name_of(id)?.as_str()).await?;
         let holders = self.holders(id, listed).await?;
         away.retain(|node, _| match (remembered.get(node), attached.get(node)) {
-            // One that starts writes its own record after those of its networks, and the latter again once its endpoints
-            // are published. Those of others that are up were looked for already.
+            // A starting node writes its node record after its attachment rows, and rewrites those rows once
+            // its endpoints are published. The caller has already checked the endpoints of all other live
+            // nodes.
             (Some(own), Some(there)) => state(node) != Some(MemberState::Alive) || there < own,
             (Some(_), None) => false,
             (None, _) => state(node) != Some(MemberState::Alive) && holders.contains(node),
@@ -50,7 +52,7 @@ impl Networks {
         Ok(away)
     }
 
-    /// The nodes with a row in one of their own tables, failed ones among them, and the write that it is from.
+    /// Returns each node that owns a row under `key`, including failed nodes, with the dot of that write.
     async fn written(&self, table: &str, key: &str) -> Result<BTreeMap<NodeId, Dot>, VisitError> {
         let filter = Filter {
             network: Some(Name::new(CLUSTER_NETWORK)?),
@@ -64,7 +66,7 @@ impl Networks {
         Ok(rows.map(|(_, row)| (row.entry.row.owner, row.entry.dot)).collect())
     }
 
-    /// The nodes that hold addresses of a network.
+    /// The nodes that own address ranges in a network.
     async fn holders(
         &self,
         id: NetworkId,

@@ -1,7 +1,5 @@
-//! Creating a network: its name is claimed, a subnet and a VNI are chosen if need be, then its row is written.
-//!
-//! An error gives back everything that was taken before it. Networks of this host alone are created by the task that
-//! has them.
+//! Creates a network: claims its name, allocates subnets and a VNI if needed, and writes its row. A failure
+//! releases everything that was allocated. Host-local networks are saved to disk instead of a table.
 
 use std::time::Duration;
 
@@ -31,10 +29,10 @@ use crate::{ipam::TakeError, own_writes::until_shown, state_file::StateFileError
 pub(crate) enum CreateError {
     #[error(transparent)]
     Request(#[from] RequestError),
-    /// Its subnet has no usable numbers.
+    /// A subnet has no usable addresses.
     #[error(transparent)]
     Space(#[from] SpaceError),
-    /// It is not possible on this host.
+    /// The host-local network cannot be created on this host.
     #[error(transparent)]
     Local(#[from] LocalError),
     #[error(transparent)]
@@ -45,25 +43,24 @@ pub(crate) enum CreateError {
     /// Two networks with one VNI would get each other's packets.
     #[error("VNI {vni} is already in use by network {name}")]
     Vni { vni: u32, name: Name },
-    /// The row of the network that has it is not here yet.
+    /// Another network holds the claim, but its row has not arrived yet.
     #[error("network {by}, which is currently being created, already uses {claim}")]
     Claimed { claim: Claim, by: NetworkId },
-    /// Two networks would give the same addresses on one wire.
+    /// Two networks would allocate the same addresses on one LAN.
     #[error(transparent)]
     Overlaps(#[from] Overlap),
-    /// This host has an address in one of its subnets.
+    /// This host has an address in one of the network's subnets.
     #[error(transparent)]
     OwnLan(#[from] OwnLan),
-    /// It has no address for an endpoint.
+    /// A subnet has no address left for endpoints.
     #[error(transparent)]
     NoRoom(#[from] NoRoom),
-    /// The allocator gave no subnet or VNI.
+    /// No subnet or VNI could be allocated.
     #[error("cannot allocate from {of}: {why}")]
     Nothing { of: Box<What>, why: TakeError },
     /// This node has just joined.
     #[error("this host has not received the cluster's subnet pools yet")]
     NoPools,
-    /// The system has no random numbers.
     #[error("failed to generate a random ID: {0}")]
     Entropy(#[from] getrandom::Error),
     #[error(transparent)]
@@ -72,7 +69,8 @@ pub(crate) enum CreateError {
     Stopped(#[from] Stopped),
 }
 
-/// Subnets that are tried for one without a route of any host, before one with a route is taken.
+/// Maximum number of attempts to allocate a subnet that overlaps no host's routes, before accepting an
+/// overlap.
 const MAX_TRIES: u32 = 16;
 /// No further subnet is tried after this time. Each try can wait five seconds for a host that does not answer.
 const CHOICE_TIMEOUT: Duration = Duration::from_secs(8);
@@ -80,17 +78,17 @@ const CHOICE_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long a node that has just joined waits for the cluster's pools.
 const HEARING: Duration = Duration::from_secs(5);
 
-/// Numbers that are reserved for a network until its row is written.
+/// Allocations and claims to roll back if the network's row is not written.
 #[derive(Default)]
 struct Taken {
     numbers: Vec<(SpaceId, u128)>,
     claims: Vec<Claim>,
-    /// Subnets whose addresses the allocator has opened.
+    /// The number of subnets whose address spaces have been created.
     founded: u8,
 }
 
 impl Networks {
-    /// Creates a network; with `ipv6` also a subnet of IPv6, if none is named.
+    /// Creates a network. With `ipv6`, also allocates an IPv6 subnet unless the request specifies one.
     pub(crate) async fn create(
         &self,
         request: NetworkRequest,
@@ -138,7 +136,7 @@ impl Networks {
         ipv6: bool,
     ) -> Result<NetworkRecord, CreateError> {
         let name = request.name.clone();
-        // Networks of this host alone are unknown to the node that guards the name.
+        // The coordinator for the name does not know this host's local networks.
         if let Some(id) = self.catalog().in_the_way(&name, Some(Scope::Local)) {
             return Err(CreateError::Exists { name, id });
         }
@@ -199,7 +197,7 @@ impl Networks {
         Ok(record)
     }
 
-    /// A subnet without a route of any host; if there is none, one that only wide routes lead into.
+    /// Allocates a subnet that overlaps no host's routes or, failing that, only routes with short prefixes.
     async fn subnet(
         &self,
         space: SpaceId,
@@ -207,7 +205,7 @@ impl Networks {
         plugs_host: bool,
         taken: &mut Taken,
     ) -> Result<IpNet, CreateError> {
-        // Just after a start the pools are still on their way, and so are the ranges that numbers come from.
+        // Shortly after startup, the pools and their ranges may not have arrived yet.
         let mut known = self.pools.clone();
         let known = timeout(HEARING, known.wait_for(Option::is_some)).await;
         let pools = known.ok().and_then(|known| *known.ok()?).ok_or(CreateError::NoPools)?;
@@ -226,7 +224,7 @@ impl Networks {
         pool.subnet(number).ok_or_else(|| nothing(&of, TakeError::UnknownSpace))
     }
 
-    /// The numbers of the subnets with the fewest routes on all hosts, as far as this node knows.
+    /// The pool indices of the subnets that overlap the fewest known routes of all hosts.
     fn choices(&self, pool: &Pool, host: &HostNets, plugs_host: bool) -> Vec<u128> {
         let (catalog, reached) = (self.catalog(), self.reached.borrow().clone());
         let prefixes = |scope| {
@@ -241,8 +239,8 @@ impl Networks {
         )
     }
 
-    /// Takes one of the `choices` instead of a number. Near ones are probably in this node's own range, far ones in
-    /// others'.
+    /// Tries to allocate one of `choices` instead of `number`, at exponentially increasing distances. Nearby
+    /// choices are probably in this node's range, and distant choices in the ranges of other nodes.
     async fn better(&self, space: SpaceId, number: u128, choices: &[u128]) -> Option<u128> {
         let next = choices.partition_point(|choice| *choice < number);
         let steps = (0..MAX_TRIES).map(|tried| (1_usize << tried) - 1);
@@ -272,7 +270,7 @@ impl Networks {
         Ok(number)
     }
 
-    /// Opens the addresses of a new subnet: all of them are this node's at first.
+    /// Creates the address space of a new subnet, which this node initially owns entirely.
     async fn found(&self, space: SpaceId, what: &What, subnet: &Subnet) -> Result<(), CreateError> {
         Ok(self.ipam.found(space, what, spaces::addresses(subnet)?).await?)
     }

@@ -1,18 +1,16 @@
-//! The networks of the cluster and of this host: creating, finding and removing them, and what this host
-//! has to know of each.
+//! Creates, finds and removes cluster-wide and host-local networks. Rows are keyed by random IDs, and names
+//! are only labels for users.
 //!
-//! | module | what it owns |
+//! | Module | Responsibility |
 //! | --- | --- |
-//! | `away` | hosts that don't answer, and may have endpoints on a network |
-//! | `claims` | VNIs and subnets that only one network can have |
-//! | `create` | from a request to a row: name, subnets and VNI claimed, then written |
-//! | `named` | what people call the spaces of numbers |
-//! | `own` | the networks of this host alone, on disk |
-//! | `pools` | where subnets come from that nobody named |
-//! | `renumber` | networks that clash after a partition |
-//! | `routes` | what hosts reach by themselves, so that subnets are chosen beside it |
-//!
-//! A name decides nothing but what people call a network: rows are keyed by random ids.
+//! | `create` | turning a request into a network record |
+//! | `claims` | cluster-wide uniqueness of VNIs and subnets |
+//! | `pools` | the pools from which subnets are allocated by default |
+//! | `routes` | host routes that new subnets should avoid |
+//! | `local` | persisting host-local networks |
+//! | `renumber` | resolving clashes after a partition |
+//! | `spaces` | listing subnets and pools for usage reports |
+//! | `unreachable` | unreachable hosts that may still use a network |
 
 mod away;
 mod claims;
@@ -61,10 +59,10 @@ use crate::{
     tables::{self, Tables},
 };
 
-/// What nodes ask each other for names under.
+/// The request topic for claims to network names.
 const NAMES: &str = "network-names";
 
-/// Why there are no networks.
+/// Why network management failed to start.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StartError {
     #[error(transparent)]
@@ -100,14 +98,14 @@ pub(crate) enum RemoveError {
     Stopped(#[from] Stopped),
 }
 
-/// The networks as this host sees them. Clones share it.
+/// A cloneable handle to the networks that this host knows.
 #[derive(Clone, Debug)]
 pub(crate) struct Networks {
     db: NetDb,
     table: Table,
     ipam: Ipam,
     pools: PoolsWatch,
-    /// What all hosts reach by themselves.
+    /// The routes that each host has published.
     reached: watch::Receiver<routes::Told>,
     /// Locked from the check of a new network until it is in the catalog.
     own: Arc<Mutex<Own>>,
@@ -118,8 +116,8 @@ pub(crate) struct Networks {
 }
 
 impl Networks {
-    /// Takes part in the networks of a running node. Who made the cluster has a `founding`: at first all
-    /// numbers are its own.
+    /// Starts the allocator and the tables task. `founding` is set on the node that created the cluster,
+    /// which initially owns all pools.
     pub(crate) async fn start(
         db: &NetDb,
         founding: Option<Founding>,
@@ -149,12 +147,12 @@ impl Networks {
         &self.tables
     }
 
-    /// The allocator of their numbers.
+    /// The allocator of addresses, subnets and VNIs.
     pub(crate) fn ipam(&self) -> &Ipam {
         &self.ipam
     }
 
-    /// All networks, now and whenever they change.
+    /// Subscribes to the catalog of networks.
     pub(crate) fn watch(&self) -> watch::Receiver<Arc<Catalog>> {
         self.tables.catalog.clone()
     }
@@ -164,8 +162,8 @@ impl Networks {
         self.tables.catalog.borrow().clone()
     }
 
-    /// After a start: waits until these are among all networks. Of those that are not on disk, each was removed that this
-    /// node has not heard of once it may rely on what it knows.
+    /// Waits after startup until `networks` are in the catalog or the catalog is up to date. A network that
+    /// is still missing then has been removed.
     pub(crate) async fn wait_shown(&self, networks: &BTreeSet<NetworkId>) -> Result<(), Stopped> {
         let catalog = self.catalog();
         if networks.iter().all(|id| catalog.get(*id).is_some()) {
@@ -175,12 +173,12 @@ impl Networks {
         self.tables.latest().await.map(drop)
     }
 
-    /// The name that a network had which was removed since this node's start.
+    /// The name of a network that has been removed since this node started.
     pub(crate) fn name_of_removed(&self, network: NetworkId) -> Option<Name> {
         self.tables.name_of_removed(network)
     }
 
-    /// A network by its name, its id, or the start of that.
+    /// Finds a network by name, ID or ID prefix.
     pub(crate) fn find(&self, text: &str) -> Result<(NetworkId, Listed), FindError> {
         let catalog = self.catalog();
         let id = catalog.find(text)?;
@@ -190,18 +188,18 @@ impl Networks {
             .ok_or_else(|| FindError::Unknown { kind: "network", text: text.to_owned() })
     }
 
-    /// Whether a network exists on this host only, so that other nodes need no rows of it.
+    /// Whether a network is host-local, in which case its endpoints have no rows.
     pub(crate) fn is_own(&self, network: NetworkId) -> bool {
         self.catalog().get(network).is_some_and(|listed| listed.scope == Scope::Local)
     }
 
-    /// Whether it is the ingress network, on which nodes lead published ports to each other.
+    /// Whether `network` is the ingress network, which carries the traffic of the routing mesh.
     pub(crate) fn is_ingress(&self, network: NetworkId) -> bool {
         mesh::network(&self.catalog()).is_some_and(|(ingress, _)| ingress == network)
     }
 
-    /// Refuses subnets that overlap with those of the sandbox's other networks: it would have two routes to one
-    /// address. `there` are its addresses there.
+    /// Rejects a network whose subnets overlap a sandbox's addresses on other networks (`there`), because the
+    /// sandbox would have two routes to one address.
     pub(crate) fn check_apart(
         &self,
         (network, record): (NetworkId, &NetworkRecord),
@@ -220,12 +218,12 @@ impl Networks {
         Ok(())
     }
 
-    /// The spaces of a network, or all of them.
+    /// Lists the allocator's spaces for one network, or all spaces.
     pub(crate) fn named(&self, network: Option<NetworkId>) -> Vec<Named> {
         named::list(&self.catalog(), *self.pools.borrow(), network)
     }
 
-    /// How full all spaces are, in percent, as far as this host knows; and what each is.
+    /// The utilisation of every space in percent, based only on local data.
     pub(crate) async fn fill(&self) -> Result<Vec<(What, u8)>, Stopped> {
         let named = self.named(None);
         let ids = named.iter().map(|named| named.id).collect();
@@ -236,7 +234,7 @@ impl Networks {
             .collect())
     }
 
-    /// How full the spaces of a network are, or of all networks and the pools besides; and what each is.
+    /// Collects usage from all nodes, for the subnets of one network or for all subnets and pools.
     pub(crate) async fn usage(
         &self,
         network: Option<NetworkId>,
@@ -255,7 +253,7 @@ impl Networks {
             return Ok(id);
         }
         match self.table.delete(id.0).await {
-            // Somebody else removes it at the same time.
+            // A concurrent request has removed the network.
             Err(WriteError::Refused(WriteRefused::NotFound)) => {
                 return Err(FindError::Unknown { kind: "network", text: text.to_owned() }.into());
             }
@@ -270,7 +268,8 @@ impl Networks {
         Ok(id)
     }
 
-    /// Why a network can't be on this host, if it is so; `plugs_host`: the host itself is to be an endpoint.
+    /// Checks a network for conflicts with this host's own subnets. `plugs_host` means that the host itself
+    /// will be an endpoint.
     pub(crate) async fn check_host(
         &self,
         record: &NetworkRecord,
@@ -279,14 +278,15 @@ impl Networks {
         Ok(routes::of_host(&self.db).await?.check(record, plugs_host))
     }
 
-    /// Changes a network of this host alone on disk, then in the catalog. Returns what it is then.
+    /// Changes a host-local network on disk and then in the catalog. Returns the new record, or `None` after
+    /// a removal.
     async fn change_own<E: Send + 'static>(
         &self,
         id: NetworkId,
         change: impl FnOnce(&mut Own) -> Result<Option<NetworkRecord>, E> + Send + 'static,
     ) -> Result<Result<Option<NetworkRecord>, E>, Stopped> {
         let (own, tables) = (Arc::clone(&self.own), self.tables.clone());
-        // A task of its own: the caller may go away between the two steps.
+        // Spawn a task, so that cancelling the caller cannot separate the two steps.
         let changing = tokio::spawn(async move {
             let mut own = own.lock().await;
             let changed = change(&mut own);
@@ -299,7 +299,7 @@ impl Networks {
     }
 }
 
-/// The network of the cluster that has a name, in any case: what this host alone calls so is nobody else's business.
+/// Finds the cluster-wide network with this name, ignoring case. Host-local names do not affect other hosts.
 fn holder(catalog: &Catalog, name: &Name) -> Option<[u8; 16]> {
     catalog.in_the_way(name, Some(Scope::Cluster)).map(|id| id.0)
 }

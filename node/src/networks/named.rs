@@ -1,4 +1,4 @@
-//! The allocator's spaces, listed with their names.
+//! Lists the allocator's spaces with their display names, for usage reports.
 
 use netnode_plan::{
     numbers::spaces::SpaceId,
@@ -15,7 +15,8 @@ pub(crate) struct Named {
     pub(crate) what: What,
 }
 
-/// The spaces of one network; or those of all networks, sorted by name, and the pools.
+/// Lists the spaces of the network `only`. If that is `None`, lists the spaces of all networks by name,
+/// followed by the pools.
 pub(super) fn list(catalog: &Catalog, pools: Option<Pools>, only: Option<NetworkId>) -> Vec<Named> {
     let mut networks: Vec<_> =
         catalog.iter().filter(|(id, _)| only.is_none_or(|only| only == *id)).collect();

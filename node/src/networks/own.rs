@@ -1,4 +1,4 @@
-//! This host's own networks, on disk.
+//! Persists host-local networks, which are not replicated to other nodes.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::state_file::{StateFile, StateFileError};
 
-/// In the state directory.
+/// File name in the state directory.
 const FILE: &str = "networks.json";
 
 /// The content of the file: a list, since an id can't be a key in JSON.
@@ -16,13 +16,13 @@ struct Content {
     networks: Vec<(NetworkId, NetworkRecord)>,
 }
 
-/// The same without copies of what is written.
+/// A borrowed form of [`Content`] for serialisation.
 #[derive(Serialize)]
 struct Written<'a> {
     networks: Vec<(NetworkId, &'a NetworkRecord)>,
 }
 
-/// This host's own networks, as they are on disk.
+/// The host-local networks and the file that stores them.
 #[derive(Debug)]
 pub(super) struct Own {
     file: StateFile,
@@ -50,7 +50,7 @@ impl Own {
         Ok(())
     }
 
-    /// Removes a network and returns what it was.
+    /// Removes a network and returns its record.
     pub(super) fn remove(
         &mut self,
         id: NetworkId,
@@ -61,7 +61,7 @@ impl Own {
         Ok(self.networks.remove(&id))
     }
 
-    /// Writes all networks, with this one as it is to be.
+    /// Saves all networks, with network `id` replaced by `record`, or omitted if that is `None`.
     fn save(&self, id: NetworkId, record: Option<&NetworkRecord>) -> Result<(), StateFileError> {
         let others = self.networks.iter().filter(|(other, _)| **other != id);
         let others = others.map(|(other, record)| (*other, record));

@@ -1,5 +1,5 @@
-//! Where subnets come from that nobody named: said by who made the cluster, and the same on every node for
-//! good, since a number stands for another subnet in another pool.
+//! The pools that supply a subnet when a request specifies none. The node that creates the cluster sets the
+//! pools permanently, because subnets are allocated by their index in a pool.
 
 use std::{net::Ipv4Addr, time::Duration};
 
@@ -21,17 +21,17 @@ use crate::{
 const POOL4: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 0, 0, 0), 8);
 const POOL4_LEN: u8 = 20;
 const POOL6_LEN: u8 = 64;
-/// The same for networks of one host, which needs no ways to the others': 256 of 4,094 endpoints each.
+/// The pool for host-local networks: 256 subnets of 4,094 endpoints each. These subnets are not routed
+/// between hosts.
 const LOCAL_POOL4: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(172, 16, 0, 0), 12);
 
-/// How soon a row that was not written is tried again.
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// What settings say of the pools: who makes the cluster decides.
+/// The configured pools, which take effect only on the node that creates the cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Founding {
     pub(crate) v4: Option<Pool>,
-    /// A /48 of the cluster's own if it is not said.
+    /// Defaults to a unique local /48 derived from the cluster ID.
     pub(crate) v6: Option<Pool>,
 }
 
@@ -52,7 +52,7 @@ impl Founding {
         Ok(Pools { v4, v6 })
     }
 
-    /// Settings that are not so are told.
+    /// Warns about settings that differ from the cluster's pools.
     fn compare(self, Pools { v4, v6 }: Pools) {
         for (name, said, is) in [("subnet_pool", self.v4, v4), ("subnet_pool_v6", self.v6, v6)] {
             if let Some(said) = said.filter(|said| *said != is) {
@@ -65,7 +65,7 @@ impl Founding {
     }
 }
 
-/// Where networks of this host alone get theirs.
+/// The subnet pools for host-local networks.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LocalPools {
     pub(super) v4: Pool,
@@ -79,7 +79,7 @@ impl LocalPools {
     }
 }
 
-/// A /48 of IPv6 of somebody's own (RFC 4193): the global id comes from the owner's random id.
+/// Derives a unique local /48 prefix (RFC 4193) from a random cluster or node ID.
 fn unique_local(id: [u8; 16]) -> IpNet {
     let mut address = [0; 16];
     address[0] = 0xfd;
@@ -89,8 +89,8 @@ fn unique_local(id: [u8; 16]) -> IpNet {
     Ipv6Net::new_assert(address.into(), 48).into()
 }
 
-/// Says the pools if this node made the cluster, and waits for them in the background if it did not. `said`
-/// is what this node's settings say.
+/// Publishes the pools if this node created the cluster, and otherwise waits for them in the background.
+/// `said` is this node's configuration, which is only compared with the pools.
 pub(super) async fn keep_up(
     network: &Network,
     ipam: &Ipam,
@@ -127,7 +127,7 @@ pub(super) async fn keep_up(
                     Ok(()) | Err(StartError::Stopped(_)) => {}
                     Err(error) => tracing::warn!("cannot allocate subnets: {error}"),
                 }
-                // Who waits for it finds the spaces open.
+                // Notify waiters only now that the spaces are open.
                 sender.send_replace(Some(pools));
                 return;
             }
@@ -136,7 +136,7 @@ pub(super) async fn keep_up(
     Ok(receiver)
 }
 
-/// Writes the rows, however long that takes: a table that is full has room at some time.
+/// Writes the pool rows, and retries indefinitely, because a full table may have room later.
 async fn say(table: Table, pools: Pools) {
     for (key, pool) in [(POOL4_KEY, pools.v4), (POOL6_KEY, pools.v6)] {
         let mut told = false;

@@ -1,4 +1,4 @@
-//! Networks that were created on two sides of a partition, and clash once the sides have met.
+//! Resolves clashes between networks that were created on different sides of a partition.
 
 use netnode_plan::{
     host::mesh,
@@ -34,7 +34,7 @@ impl Networks {
         others.map(|(id, _)| id).collect()
     }
 
-    /// Gives a network a new VNI, and returns it. `None` if the network no longer needs one.
+    /// Allocates a new VNI for a network. Returns `None` if the network no longer needs one.
     pub(crate) async fn replace_vni(&self, id: NetworkId) -> Result<Option<u32>, CreateError> {
         let taken = self.ipam.take(SpaceId::Vni, Wish::Any).await;
         let number = taken.map_err(|why| CreateError::Nothing { of: Box::new(What::Vni), why })?;

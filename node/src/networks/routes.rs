@@ -1,5 +1,5 @@
-//! Subnets that hosts have routes to. Those within the pools are published, so that all nodes choose other subnets for
-//! networks.
+//! Publishes the host routes that overlap the subnet pools, so that every node can avoid them when it
+//! allocates a subnet.
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
@@ -17,9 +17,8 @@ use tokio::{
 use super::pools::PoolsWatch;
 use crate::kernel::{host_nets, swarm_nets};
 
-/// Period of reading the routes of this host. They are also read when a subnet is chosen.
+/// Interval for reading this host's routes. They are also read whenever a subnet is allocated.
 const PERIOD: Duration = Duration::from_mins(1);
-/// Most time for reading them.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// The published routes of each node.
@@ -36,7 +35,7 @@ pub(super) fn tell(db: NetDb, table: Table, mut pools: PoolsWatch) {
                 let reached = host.routes.iter().copied().chain(host.needed());
                 let record = RoutesRecord::new(reached, &[pools.v4, pools.v6]);
                 if told.as_ref() != Some(&record) {
-                    // After an error it is tried again next time.
+                    // A failed write is retried in the next iteration.
                     if table.upsert(ROUTES_KEY, encode(&record)).await.is_ok() {
                         told = Some(record);
                     }
@@ -72,7 +71,7 @@ fn take(told: &mut BTreeMap<NodeId, RoutesRecord>, event: &Event) {
     }
 }
 
-/// The routes of this host now; none if the kernel can't be read.
+/// Reads this host's routes. The result has no routes if the kernel cannot be read.
 pub(super) async fn of_host(db: &NetDb) -> Result<HostNets, Stopped> {
     let tunnel: IpAddr = db.info().await?.node.member.addr.ip();
     let looked = timeout(PATIENCE, task::spawn_blocking(host_nets)).await;
@@ -87,7 +86,8 @@ pub(super) async fn of_host(db: &NetDb) -> Result<HostNets, Stopped> {
     Ok(HostNets { tunnel: Some(tunnel), ..host })
 }
 
-/// The same, with the subnets of Docker swarm among the routes: a container may be on its networks and on ours.
+/// Like [`of_host`], but adds the subnets of Docker Swarm, because a container may be on both Swarm and
+/// netnode networks.
 pub(super) async fn with_swarm(db: &NetDb) -> Result<HostNets, Stopped> {
     let mut host = of_host(db).await?;
     if let Ok(Ok(nets)) = timeout(PATIENCE, task::spawn_blocking(swarm_nets)).await {

@@ -46,7 +46,7 @@ impl PlanningClient {
         self.locals().get(&id).cloned()
     }
 
-    /// The endpoint of this host with a name on a network.
+    /// Finds a local endpoint by network and name.
     pub(crate) fn find(&self, network: NetworkId, name: &Name) -> Option<EndpointId> {
         let shown = self.shown.borrow().clone();
         let mut all = shown.locals.iter();
@@ -94,18 +94,19 @@ impl PlanningClient {
         response.await.map_err(|_| Stopped)
     }
 
-    /// Plans without what was removed. Returns when the plan is shown.
+    /// Replans after a removal. Returns once the snapshot reflects the new plan.
     pub(crate) async fn planned(&self) -> Result<(), Stopped> {
         self.request(Command::Plan).await
     }
 
-    /// Waits until the kernel is as the endpoints are. After the timeout it continues in the background.
+    /// Waits until the kernel matches the current plan. After a timeout, reconciliation continues in the
+    /// background.
     pub(crate) async fn followed(&self) {
         let _ =
             timeout(self.attach_timeout, self.shown.clone().wait_for(|shown| shown.settled)).await;
     }
 
-    /// Waits until the kernel is ready for an endpoint, or can't be.
+    /// Waits until an endpoint is ready or has failed.
     pub(crate) async fn wait_endpoint(&self, id: EndpointId) {
         let mut shown = self.shown.clone();
         let done = shown.wait_for(|shown| {
@@ -114,17 +115,17 @@ impl PlanningClient {
                 Some(State::Ready | State::Error(_) | State::Conflict(_))
             )
         });
-        // After the timeout it continues in the background.
+        // After a timeout, the setup continues in the background.
         let _ = timeout(self.attach_timeout, done).await;
     }
 
-    /// Lets a program serve as a driver; `None` if another one does.
+    /// Registers an external driver. Returns `None` if the name is already registered.
     pub(crate) fn serve_driver(&self, driver: &str) -> Option<Serving> {
         let is_new = self.programs.send_if_modified(|all| all.serving.insert(driver.to_owned()));
         is_new.then(|| Serving { driver: driver.to_owned(), programs: self.programs.clone() })
     }
 
-    /// Whether a program of this host serves as this driver.
+    /// Whether an external driver with this name is registered on this host.
     pub(crate) fn has_driver(&self, driver: &str) -> bool {
         self.programs.borrow().serving.contains(driver)
     }
@@ -138,7 +139,7 @@ impl PlanningClient {
     }
 }
 
-/// A program serves as a driver until this is dropped.
+/// Keeps an external driver registered until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Serving {
     driver: String,

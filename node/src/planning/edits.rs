@@ -1,4 +1,5 @@
-//! Adding and removing endpoints of this host: checked one by one, saved together, and only then planned.
+//! Adds and removes local endpoints. The edits of a batch are validated individually, saved in one write, and
+//! then planned.
 
 use std::{collections::BTreeSet, mem, sync::Arc};
 
@@ -18,16 +19,17 @@ use crate::{
     state_file::StateFileError,
 };
 
-/// Addresses that nothing has any more.
+/// Addresses that are no longer in use after an edit.
 type Freed = Vec<(NetworkId, IpNet)>;
 type AddReply = oneshot::Sender<Result<Freed, AddError>>;
 type RemoveReply = oneshot::Sender<Result<Option<Removed>, StateFileError>>;
 
 /// A change to the endpoints of this host.
 pub(crate) enum Edit {
-    /// Adds an endpoint, or replaces what was known of it. Answered when it is planned.
+    /// Adds or replaces an endpoint. The reply is sent after replanning.
     Add { id: EndpointId, local: Box<Local>, reply: AddReply },
-    /// Removes an endpoint from the disk. Its container may need this link on the gateway then. The plan follows on request.
+    /// Removes an endpoint from disk without replanning. `link` is a replacement egress link for its
+    /// container.
     Remove { id: EndpointId, link: Option<Box<EgressLink>>, reply: RemoveReply },
     /// Removes an endpoint whose sandbox has ended, even if the disk can't be written. The next start would remove it again.
     RemoveEnded { id: EndpointId, reply: RemoveReply },
@@ -45,22 +47,22 @@ pub(crate) enum AddError {
 /// An endpoint that was removed.
 pub(crate) struct Removed {
     pub(crate) local: Local,
-    /// Addresses that nothing has any more.
+    /// Addresses that are no longer in use.
     pub(crate) left: Freed,
 }
 
-/// The file of the endpoints, and the scopes that they need.
+/// The endpoint store, and leases on the gossip scopes that the stored endpoints need.
 pub(crate) struct Stored {
     store: Store,
-    /// Addresses of endpoints that went a moment ago.
+    /// Quarantined addresses of recently detached endpoints.
     pub(super) resting: Vec<Resting>,
     scopes: Scopes,
-    /// Keep the tables of the networks here that endpoints of this host are on.
+    /// Keep this node in the scope of each network that has local endpoints.
     leases: Vec<Lease>,
 }
 
 impl Stored {
-    /// With what was loaded from the store.
+    /// `locals` and `resting` are the result of [`Store::load`].
     pub(crate) fn new(
         store: Store,
         locals: &Locals,
@@ -70,8 +72,8 @@ impl Stored {
         Self { store, resting, scopes: scopes.clone(), leases: leases(scopes, locals) }
     }
 
-    /// Replaces the endpoints on disk. Nothing has the addresses in `left` any more. If `is_forced`, the change takes effect
-    /// without the disk, and the next write stores it.
+    /// Saves the endpoints and quarantines the addresses in `left`. If `is_forced`, the change takes effect
+    /// even if the write fails, and the next write stores it.
     fn save(
         &mut self,
         locals: &Locals,
@@ -99,23 +101,23 @@ fn leases(scopes: &Scopes, locals: &Locals) -> Vec<Lease> {
 }
 
 impl Planning {
-    /// Makes these edits. If the disk can't be written, only ended endpoints are removed.
+    /// Applies a batch of edits. If the disk write fails, only the removals of ended endpoints take effect.
     pub(super) fn edit(&mut self, mut edits: Vec<Edit>) {
         let ended = edits.extract_if(.., |edit| matches!(edit, Edit::RemoveEnded { .. })).collect();
         self.edit_together(ended, true);
         self.edit_together(edits, false);
     }
 
-    /// Makes edits with one write to the disk: all of them, or none.
+    /// Applies edits atomically, with one disk write.
     fn edit_together(&mut self, edits: Vec<Edit>, is_forced: bool) {
         if edits.is_empty() {
             return;
         }
-        // The network of a new endpoint may be as new.
+        // The network of a new endpoint may only just have been created.
         self.take_tables();
         let mut locals = Locals::clone(self.planner.locals());
         let (mut added, mut removed) = (Vec::new(), Vec::new());
-        // Askers may be gone by the time of their answers.
+        // Send errors are ignored, because the callers may have been cancelled.
         for edit in edits {
             match edit {
                 Edit::Add { id, local, reply } => match self.add(&locals, id, *local) {
@@ -155,7 +157,8 @@ impl Planning {
         }
     }
 
-    /// The egress of containers is settled in the same step, whatever the caller knew of it.
+    /// Adds an endpoint to a copy of `present`. Recomputes its container's egress, because the caller's view
+    /// may be outdated.
     fn add(
         &self,
         present: &Locals,

@@ -1,5 +1,5 @@
-//! The ports by which other nodes hand this host connections to published ports, on disk: a node that starts again leads
-//! each of them where it led before, since the others go on using them until they are told.
+//! Persists the ingress ports, to which other nodes forward mesh connections for this host's backends. A
+//! restarted node must keep the same mapping, because other nodes use it until they receive an update.
 
 use std::path::Path;
 
@@ -17,7 +17,7 @@ struct Content {
     ports: Vec<(Target, u16)>,
 }
 
-/// The file.
+/// The file of ingress ports, and its last saved contents.
 #[derive(Debug)]
 pub(super) struct EntranceStore {
     file: StateFile,
@@ -25,7 +25,7 @@ pub(super) struct EntranceStore {
 }
 
 impl EntranceStore {
-    /// Reads what was saved last. Without it the ports are chosen anew.
+    /// Loads the saved ports. If that fails, the planner allocates new ports.
     pub(super) fn load(state_dir: &Path) -> Self {
         let file = StateFile::new(state_dir, FILE);
         let content: Content = file.load().unwrap_or_else(|error| {
@@ -41,7 +41,8 @@ impl EntranceStore {
         &self.saved
     }
 
-    /// Saves ports that are new. Others are announced no longer, and do no harm in the file.
+    /// Saves the ports if any are new. Obsolete entries in the file are harmless, because they are no longer
+    /// advertised.
     pub(super) fn keep(&mut self, ports: &IngressPorts) {
         if ports.iter().all(|(target, port)| self.saved.get(target) == Some(port)) {
             return;

@@ -1,4 +1,4 @@
-//! The addresses that endpoints of this host had before they were detached.
+//! Remembers the addresses of detached endpoints, so that an endpoint that is attached again can reuse them.
 
 use std::{collections::VecDeque, net::IpAddr};
 
@@ -7,7 +7,7 @@ use netdb::Name;
 use netnode_plan::{host::planner::Local, records::NetworkId};
 use serde::{Deserialize, Serialize};
 
-/// The most endpoints that are remembered. The history is written with every attach, so it stays small.
+/// Maximum number of entries. The history is saved on every attach, so it must stay small.
 const MAX_ENTRIES: usize = 256;
 
 /// Detached endpoints, the oldest first.
@@ -27,7 +27,7 @@ struct Entry {
 impl History {
     /// Adds an endpoint, in place of earlier ones with its name or one of its addresses.
     pub(super) fn add(&mut self, local: &Local) {
-        // Docker asks for an address before it says which container that is for.
+        // Docker requests an address before it identifies the container.
         if local.handed_over && local.fixed.is_empty() {
             return;
         }

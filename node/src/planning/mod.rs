@@ -1,19 +1,19 @@
-//! The task that stores the endpoints of this host, plans them with the tables, and hands each plan to the kernel's
-//! reconciler, to IPsec and to the tests of paths. It publishes how every endpoint is doing.
+//! The task that stores this host's endpoints and computes the desired kernel state from them and the tables.
+//! The task passes each plan to the reconciler, the IPsec driver and the path tests, and publishes the state
+//! of every endpoint.
 //!
-//! | module | what it owns |
+//! | Module | Responsibility |
 //! | --- | --- |
-//! | `task` | the loop, and the way of a new plan |
-//! | `edits` | adding and removing endpoints |
-//! | `store` | this host's endpoints on disk |
-//! | `shown` | what the task publishes |
-//! | `states`, `outcome` | states of endpoints, by the plan and the reconciler's report |
-//! | `ports`, `program_ports` | which ports can be published, and those that a program had first |
-//! | `entrances` | ports by which other nodes reach this host's backends, on disk |
-//! | `remembered` | backends that the kernel has from before the start |
-//! | `protection`, `path_tests` | the ends of the drivers for IPsec and for tests of paths |
-//! | `programs` | network drivers that are programs outside of netnode |
-//! | `survey` | the state of the host, apart from our own links |
+//! | `client`, `snapshot` | the interface to the rest of the daemon |
+//! | `task` | the event loop and the distribution of plans |
+//! | `edits`, `store`, `history` | adding, removing and persisting endpoints |
+//! | `states`, `outcome` | deriving endpoint states from the plan and the reconciler's report |
+//! | `ports`, `process_ports` | reserving published ports, and sharing them with host processes |
+//! | `ingress_ports` | persisting the internal ports of the routing mesh |
+//! | `recovery` | reading backends from the kernel after a restart |
+//! | `encryption`, `path_tests` | clients of the IPsec and path test drivers |
+//! | `external_drivers` | states reported by external network drivers |
+//! | `survey` | the host's own network configuration |
 
 mod client;
 mod edits;
@@ -67,38 +67,38 @@ use crate::{
     tables::Tables,
 };
 
-/// Namespaces of networks, below the state directory.
+/// The subdirectory of the state directory that holds the namespaces of networks.
 pub(crate) const NAMESPACES: &str = "namespaces";
-/// Commands that wait for the task. Senders wait when it is full.
+/// Capacity of the command queue. Senders wait when it is full.
 const MAX_COMMANDS: usize = 128;
 
 /// Requests to the task.
 pub(crate) enum Command {
     /// Adds or removes an endpoint.
     Edit(Edit),
-    /// Plans what was removed.
+    /// Replans, which applies earlier removals.
     Plan(oneshot::Sender<()>),
-    /// These sandboxes can't have a link on the gateway, and why.
+    /// Sets the error for each sandbox whose egress link could not be created.
     ShutIn(BTreeMap<String, String>),
-    /// The rows of this host that differ from what it has.
+    /// Returns this host's rows that do not match its endpoints.
     CompareRows { tunnels: Vec<IpAddr>, reply: oneshot::Sender<BTreeSet<OwnRow>> },
     /// Docker publishes these ports of services on this host, so they must not be held.
     DockerPorts { ports: DockerPorts, released: oneshot::Sender<()> },
-    /// From now on the kernel is changed.
+    /// Allows plans to be applied to the kernel.
     Begin,
-    /// The host is like this.
+    /// Updates the host's own network configuration.
     Survey { survey: Survey, shown: oneshot::Sender<()> },
-    /// How the virtual addresses of these services are balanced here.
+    /// Describes how this host load-balances the virtual IPs of these services.
     Explain { services: Vec<ServiceId>, reply: oneshot::Sender<Vec<(ServiceId, Vec<Explained>)>> },
-    /// No other node answers: they count as failed.
+    /// No other node is reachable, so all other nodes count as failed.
     Alone,
-    /// Another node is up, or there is none: what it knows of these networks is here.
+    /// Another node is up and its rows have arrived, or the cluster has no other nodes.
     Met,
-    /// Test all paths to other hosts again; answers with their number.
+    /// Retests all paths to other hosts, and returns the number of paths.
     TestPaths { focus: BTreeSet<NodeId>, reply: oneshot::Sender<usize> },
     /// The latest tests of the host's other firewalls had this result.
     Forwarding { result: Arc<Forwarding>, shown: oneshot::Sender<()> },
-    /// The others have said what they have: what no row backs is stale from now on.
+    /// Other nodes have had time to publish their rows, so kernel state without a row is now stale.
     Heard,
 }
 
@@ -158,7 +158,7 @@ pub(crate) async fn start(
     Ok(PlanningClient { commands, shown, kernel, programs, ports, attach_timeout })
 }
 
-/// What is known of the host before the first look.
+/// The description of the host that the planner uses until the first survey.
 async fn host(db: &NetDb, settings: &Settings) -> Result<Host, Stopped> {
     let names_at = settings.dns_listen.filter(|_| settings.dns_gateways == Switch::On);
     Ok(Host {

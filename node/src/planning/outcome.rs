@@ -1,4 +1,4 @@
-//! State of an endpoint by the reconciler's last report.
+//! Derives the state of an endpoint from the pending and failed actions in the reconciler's report.
 
 #[cfg(test)]
 mod tests;
@@ -55,12 +55,12 @@ pub(super) fn state_of(wanted: &Desired, report: &Report, id: EndpointId, local:
     }
 }
 
-/// The id by which its link on the gateway is called, if that is another one.
+/// The ID after which the endpoint's egress link is named, if that differs from the endpoint's ID.
 fn link_id(local: &Local) -> Option<EndpointId> {
     local.egress_link.as_ref()?.id
 }
 
-/// Whether a pending action concerns an endpoint, and not others of this host.
+/// Whether a pending action affects this endpoint.
 fn is_for(action: &Action, wanted: &Desired, id: EndpointId, local: &Local) -> bool {
     let on = |network: NetworkId| local.networks().any(|on| on == network);
     let there = |at: &Netns| match at {
@@ -90,7 +90,8 @@ fn wanted_link<'a>(wanted: &'a Desired, at: &Netns, name: &LinkName) -> Option<&
     wanted.links.get(at)?.get(name)
 }
 
-/// The error for an action that the kernel refused, with a remedy where there is one; other actions are tried again.
+/// Converts a rejected action to an endpoint state, with a suggested fix if one is known. Unrecognised
+/// failures are reported as pending, because they are retried.
 fn refused(Failure { action, error }: &Failure, wanted: &Desired) -> State {
     let is = |code: Errno| error.raw_os_error() == Some(code as i32);
     if let Action::Change { at, name, change: LinkChange::Up } = action

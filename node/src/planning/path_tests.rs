@@ -1,4 +1,5 @@
-//! What the tests of paths are told of this host's overlays, and what their faults mean for its endpoints.
+//! Passes the planned overlay paths to the path test driver, and turns its faults into warnings for
+//! endpoints.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,23 +31,24 @@ use crate::{
 /// The faults of paths, for the rest of the daemon.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PathFaults {
-    /// Hosts that endpoints can't talk to, or not well, and what to do.
+    /// For each affected endpoint, warnings about faulty paths with suggested fixes.
     pub(crate) degraded: BTreeMap<EndpointId, Vec<String>>,
-    /// Hosts that packets don't get to, or don't come from.
+    /// Hosts with which traffic fails in at least one direction.
     pub(crate) cut_off: BTreeSet<NodeId>,
     /// Hosts to which the path has any fault.
     pub(crate) faulty: BTreeSet<NodeId>,
-    /// The faults with what to do.
+    /// Descriptions of the faults, with suggested fixes.
     pub(crate) advice: Vec<Advice>,
-    /// The same for each path.
+    /// The advice for each individual path.
     pub(crate) by_path: BTreeMap<Path, Vec<Advice>>,
-    /// What this host has to let in for plain overlays, and for encrypted ones.
+    /// The inbound traffic that this host must allow for unencrypted and for encrypted overlays, in that
+    /// order.
     pub(crate) openings: [Vec<Opening>; 2],
-    /// How many hosts each cause concerns.
+    /// The number of affected hosts for each cause.
     pub(crate) counts: BTreeMap<Cause, usize>,
 }
 
-/// The planner's end of the tests.
+/// The channels to and from the path test driver.
 pub(super) struct PathTests {
     wants: watch::Sender<Wants>,
     pub(super) faults: watch::Receiver<Arc<Faults>>,
@@ -58,7 +60,7 @@ impl PathTests {
         settings: &Settings,
         sandboxes: &Sandboxes,
     ) -> Result<Self, ServeError> {
-        // Where the kernel can't be reached, endpoints say so.
+        // The error is ignored, because endpoints already report a lack of kernel access.
         let sockets =
             PathSockets::new(&settings.state_dir.join(NAMESPACES), sandboxes.clone()).ok();
         let (wants, wanted) = watch::channel(Wants::default());
@@ -66,8 +68,8 @@ impl PathTests {
         Ok(Self { wants, faults: paths::start(db, sockets, wanted, period).await? })
     }
 
-    /// Has the paths of the planned overlays tested. New ones wait until the kernel is `settled`, and encrypted ones for
-    /// their keys: there are none yet with the hosts in `apart`.
+    /// Updates the set of tested paths. New paths are added once the kernel is `settled`. Encrypted paths to
+    /// the hosts in `apart` are skipped, because their keys are missing.
     pub(super) fn test(&self, planner: &Planner, settled: bool, apart: &BTreeSet<IpAddr>) {
         let plan = planner.latest();
         let networks = plan.desired.links.keys().filter_map(|place| match place {
@@ -95,13 +97,14 @@ impl PathTests {
         });
     }
 
-    /// Has all paths tested again. Returns their number. Packet loss is measured for a few, those to `focus` first.
+    /// Retests all paths and returns their number. Packet loss is measured on only a few paths, starting with
+    /// the hosts in `focus`.
     pub(super) fn test_all(&self, focus: BTreeSet<NodeId>) -> usize {
         self.wants.send_modify(|wants| (wants.tests, wants.focus) = (wants.tests + 1, focus));
         self.wants.borrow().ways.len()
     }
 
-    /// The faults that are known.
+    /// Summarises the current faults for the snapshot.
     pub(super) fn found(&self, planner: &Planner) -> PathFaults {
         // A second borrow during the first would deadlock with a writer that comes in between.
         let (faults, host) = (Arc::clone(&self.faults.borrow()), planner.host());
@@ -118,7 +121,7 @@ impl PathTests {
         }
     }
 
-    /// The hosts that packets don't get to, or don't come from.
+    /// The hosts with which traffic fails in at least one direction.
     pub(super) fn cut_off(&self) -> BTreeSet<NodeId> {
         cut_off(&self.faults.borrow())
     }
@@ -164,7 +167,7 @@ fn of_network(planner: &Planner, network: NetworkId, faults: &Faults) -> Vec<Str
     advice.iter().map(Advice::to_string).collect()
 }
 
-/// What people can do about these paths. Hosts with the same trouble are named together.
+/// Describes faults and their fixes, grouping hosts that have the same fault.
 fn advice<'a>(host: &Host, faults: impl Iterator<Item = (Path, &'a Fault)>) -> Vec<Advice> {
     let mut alike: Vec<(bool, &Fault, Vec<NodeId>)> = Vec::new();
     let said = |encrypted, fault: &Fault| describe(fault, "", &openings(host, encrypted));
@@ -201,7 +204,7 @@ fn named(host: &Host, nodes: &[NodeId]) -> String {
     in_short(nodes.iter().map(name))
 }
 
-/// What hosts have to let in for overlays.
+/// The inbound traffic that hosts must allow for overlays.
 fn openings(host: &Host, encrypted: bool) -> Vec<Opening> {
     if encrypted {
         vec![Opening::Esp, Opening::Udp(host.sealed_port)]

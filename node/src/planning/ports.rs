@@ -1,9 +1,13 @@
-//! Published ports: which an endpoint may have, and whether another process of this host has them.
+//! Validates published ports, detects conflicts with host processes, and reserves the ports.
 //!
-//! A port that leads to endpoints needs no socket. It is held by one all the same: another process would listen there in
-//! vain, and a container engine would lead the port to a container of its own. Ports that a program had first are the
-//! exception: see `program_ports`. So are ranges, which would take a socket for each port, and ports of SCTP:
-//! such a socket loads the kernel's module for it, which breaks programs that speak SCTP by raw sockets.
+//! Forwarding needs no socket, but netnode binds one anyway. Otherwise, another process could listen on the
+//! port and receive nothing, or a container engine could forward the port to its own container. These ports
+//! are not reserved:
+//!
+//! - Ports that a host process used first (see `process_ports`).
+//! - Ranges, which would need a socket for each port.
+//! - SCTP ports. An SCTP socket loads the kernel module, which breaks applications that implement SCTP on raw
+//!   sockets.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,10 +33,11 @@ use socket2::{Domain, Socket, Type};
 use super::{entrances::EntranceStore, program_ports::ProgramPorts, task::Planning};
 use crate::kernel::{missing_sctp, server_ports};
 
-/// Ports that are held, with up to two sockets each. Those beyond work as well, but others can take them.
+/// Maximum number of reserved ports, with up to two sockets each. Additional ports work, but other processes
+/// can bind them.
 const MAX_HELD: usize = 1024;
 
-/// How often ports are tried that another process has: nobody tells when it ends.
+/// Interval for retrying ports that another process uses. There is no notification when a port becomes free.
 pub(super) const AGAIN: Duration = Duration::from_secs(1);
 
 /// Why ports can't be published.
@@ -68,7 +73,8 @@ pub(crate) enum PortError {
     InUse { port: Published, error: io::Error },
 }
 
-/// Whether an endpoint of such a network may publish these ports. If its runtime holds them, somebody listens there.
+/// Checks that an endpoint on `network` can publish `ports`. If they are `held` by its container runtime,
+/// they need not be free.
 pub(crate) fn check(
     network: &NetworkRecord,
     ports: &[Published],
@@ -102,13 +108,13 @@ pub(crate) fn check(
     if held { Ok(()) } else { ports.iter().try_for_each(is_free) }
 }
 
-/// What this kernel lacks for some of these ports. The endpoint works without them.
+/// Describes a missing kernel feature that some of these ports need. The endpoint works without those ports.
 pub(crate) fn lacking(ports: &[Published]) -> Option<String> {
     let has_sctp = ports.iter().any(|port| port.front.protocol == Protocol::Sctp);
     has_sctp.then(missing_sctp)?.map(|feature| feature.to_string())
 }
 
-/// Whether no process of this host listens there: it would get no connections any more.
+/// Fails if a host process listens on the port, because publishing would divert its connections.
 fn is_free(port: &Published) -> Result<(), PortError> {
     attempt(port).map_err(|error| PortError::InUse { port: port.clone(), error })
 }
@@ -116,7 +122,7 @@ fn is_free(port: &Published) -> Result<(), PortError> {
 /// The published ports of this host, as the planning task keeps them.
 pub(super) struct Ports {
     pub(super) held: HeldPorts,
-    /// Ports that can't be had at the moment.
+    /// Ports that are currently unavailable.
     pub(super) busy: Busy,
     pub(super) of_programs: ProgramPorts,
     /// See [`DockerPorts::possible`].
@@ -127,27 +133,27 @@ pub(super) struct Ports {
 /// The ports of services that are left to Docker on this host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DockerPorts {
-    /// Docker publishes them for a container of their service.
+    /// Ports that Docker publishes for a container of the same service.
     pub(crate) published: BTreeSet<Published>,
-    /// Their service has a new container whose ports are not known yet.
+    /// Ports of services that have a new container whose Docker ports are not known yet.
     pub(crate) possible: BTreeSet<Published>,
 }
 
 impl Planning {
-    /// Tries the ports that the next plan would like to have. Which can't be had, and why.
+    /// Probes the ports that the next plan needs, and returns the unavailable ports with the reasons.
     pub(super) fn try_ports(&self) -> Busy {
         let tried = self.planner.ports_to_try();
         self.ports.held.release(&tried);
         tried.into_iter().filter_map(|port| Some((port.clone(), hindrance(&port)?))).collect()
     }
 
-    /// Whether a port opens as soon as another process gives it free, or closes as soon as that is back.
+    /// Whether any port must be polled, because a host process may release it or bind it again.
     pub(super) fn waits_for_ports(&self) -> bool {
         let is_in_use = |why: &Hindrance| matches!(why, Hindrance::InUse(_));
         !self.ports.of_programs.all().is_empty() || self.ports.busy.values().any(is_in_use)
     }
 
-    /// Looks at those ports again. Returns whether a new plan is needed.
+    /// Probes the ports that are shared with host processes. Returns whether a new plan is needed.
     pub(super) fn retry_ports(&mut self) -> bool {
         for port in self.ports.of_programs.listened_on(&self.ports.busy) {
             if attempt(&port).is_err() {
@@ -157,9 +163,9 @@ impl Planning {
         self.try_ports() != self.ports.busy
     }
 
-    /// Treats these ports as those of a program, for as long as Docker publishes them.
+    /// Treats these ports as belonging to a host process for as long as Docker publishes them.
     pub(super) fn leave_to_docker(&mut self, DockerPorts { published, possible }: DockerPorts) {
-        // Docker may be about to bind them, and saving takes a while.
+        // Release the ports first: Docker may be about to bind them, and saving is slow.
         self.ports.held.release(published.iter().chain(&possible));
         self.ports.possibly_dockers = possible;
         self.ports.of_programs.set_dockers(published);
@@ -170,13 +176,13 @@ impl Planning {
         self.shown.send_modify(|shown| Arc::make_mut(shown).program_ports = program_ports);
     }
 
-    /// Holds the ports that the kernel leads to endpoints, if they are new ones or some were released.
+    /// Reserves the forwarded ports, if the plan has changed or reservations are missing.
     pub(super) fn hold_ports(&self, are_new: bool) {
         let wanted = self.reconciler.wants.borrow();
         if (are_new || self.ports.held.lacks())
             && let Some(host) = wanted.firewalls.get(&Netns::Host)
         {
-            // Nobody else gets to those on the link of the mesh.
+            // Ingress ports are on the mesh link, which other processes do not use.
             let open = host.published.iter().filter(|(front, _)| !host.is_entrance(front));
             let left = self.ports.of_programs.all().iter().chain(&self.ports.possibly_dockers);
             let left: BTreeSet<_> = left.map(|port| number(&port.front)).collect();
@@ -185,7 +191,7 @@ impl Planning {
     }
 }
 
-/// Why this host can't have a port, if so.
+/// Returns the reason why a port is unavailable on this host, if any.
 fn hindrance(port: &Published) -> Option<Hindrance> {
     let error = attempt(port).err()?;
     Some(match error.kind() {
@@ -196,16 +202,16 @@ fn hindrance(port: &Published) -> Option<Hindrance> {
     })
 }
 
-/// Binds the port for a moment.
+/// Checks that a port is free by binding it briefly.
 pub(super) fn attempt(port: &Published) -> io::Result<()> {
     bind_once(port, false)
 }
 
-/// The same; `anywhere`: the address need not be this host's.
+/// Like [`attempt`]. With `anywhere`, the address need not be assigned to this host.
 fn bind_once(port: &Published, anywhere: bool) -> io::Result<()> {
     let Front { bind, protocol, port: number, .. } = &port.front;
     if !has_socket(&port.front) {
-        // Port 0 is always free: this tells whether the host has the address.
+        // Port 0 is always free, so this only checks that the host has the address.
         let front = Front { bind: bind.clone(), protocol: Protocol::Udp, port: 0, count: 1 };
         bind_once(&Published { front, to: 0 }, anywhere)?;
         return used_ports(port).next().map_or(Ok(()), |used| {
@@ -216,7 +222,7 @@ fn bind_once(port: &Published, anywhere: bool) -> io::Result<()> {
     let listen = |address: IpAddr| {
         let socket = socket(address, *protocol)?;
         if *protocol == Protocol::Tcp {
-            // Connections that have just ended are in nobody's way.
+            // Connections in `TIME_WAIT` are not a conflict.
             socket.set_reuse_address(true)?;
         }
         if address.is_ipv4() {
@@ -240,9 +246,10 @@ fn bind_once(port: &Published, anywhere: bool) -> io::Result<()> {
     }
 }
 
-/// The ports of a range that programs of this host have. Only those with a socket are tried, however long the range is.
+/// Returns the ports in a range that host processes use. Only ports with a server socket are probed, however
+/// large the range is.
 pub(crate) fn used_ports(range: &Published) -> impl Iterator<Item = Published> {
-    // A shifted range is single ports in the packet filter.
+    // A range that maps to different port numbers is installed as single ports in the packet filter.
     let with_loopback = !range.front.skips_loopback() || range.to != range.front.port;
     let inside = server_ports(range.front.protocol, with_loopback)
         .into_iter()
@@ -253,12 +260,12 @@ pub(crate) fn used_ports(range: &Published) -> impl Iterator<Item = Published> {
     })
 }
 
-/// Whether a port is tried and held by a socket.
+/// Whether a socket is used to probe and reserve this port.
 fn has_socket(front: &Front) -> bool {
     !front.is_range() && front.protocol != Protocol::Sctp
 }
 
-/// A socket for one IP version: somebody else may have the port in the other one.
+/// Creates a socket for a single IP version, because another process may use the port in the other version.
 fn socket(address: IpAddr, protocol: Protocol) -> io::Result<Socket> {
     let kind = match protocol {
         Protocol::Tcp => Type::STREAM,
@@ -272,29 +279,29 @@ fn socket(address: IpAddr, protocol: Protocol) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Sockets that hold the ports which lead to endpoints. Clones share them.
+/// Sockets that reserve the forwarded ports. Clones share the sockets.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct HeldPorts(Arc<Mutex<PortSockets>>);
 
 #[derive(Debug, Default)]
 struct PortSockets {
-    /// Each with whether it is held for IPv4 and for IPv6.
+    /// The sockets of each port, and whether the port is reserved for IPv4 and for IPv6.
     sockets: BTreeMap<Front, ([bool; 2], Vec<Socket>)>,
     /// Ports that container runtimes hold themselves, as Podman does.
     of_runtimes: BTreeSet<(Protocol, u16)>,
-    /// Some were released, or are at an address that this host doesn't have at the moment.
+    /// Whether a reservation was released, or failed because this host does not currently have the address.
     lacks: bool,
 }
 
 impl HeldPorts {
-    /// Holds these ports and no others, as far as they can be had.
+    /// Reserves the `wanted` ports where possible, and releases all other ports.
     pub(super) fn settle<'a>(&self, wanted: impl Iterator<Item = (&'a Front, &'a Backs)>) {
         let wanted = wanted.filter(|(front, _)| has_socket(front));
         let wanted: BTreeMap<&Front, [bool; 2]> =
             wanted.map(|(front, backs)| (front, versions(backs))).collect();
         let PortSockets { sockets, of_runtimes, lacks } = &mut *self.held();
         *lacks = false;
-        // First, since a port may be wanted at other addresses than before.
+        // Release first, because a port may now be needed on different addresses.
         sockets.retain(|front, (versions, _)| wanted.get(front) == Some(versions));
         for (front, versions) in wanted {
             if sockets.len() < MAX_HELD
@@ -309,7 +316,7 @@ impl HeldPorts {
         }
     }
 
-    /// Gives these ports free, to find out whether anybody else has them; [`HeldPorts::settle`] holds them again.
+    /// Releases ports so that they can be probed. [`HeldPorts::settle`] reserves them again.
     pub(crate) fn release<'a>(&self, ports: impl IntoIterator<Item = &'a Published>) {
         let PortSockets { sockets, lacks, .. } = &mut *self.held();
         for port in ports {
@@ -319,7 +326,8 @@ impl HeldPorts {
         }
     }
 
-    /// Notes whether a container runtime holds these ports itself: then they stay free.
+    /// Records whether a container runtime reserves these ports itself, in which case netnode does not bind
+    /// them.
     pub(crate) fn leave_to_runtime(&self, ports: &[Published], holds: bool) {
         let of_runtimes = &mut self.held().of_runtimes;
         for port in ports.iter().filter(|port| has_socket(&port.front)) {
@@ -332,12 +340,12 @@ impl HeldPorts {
         }
     }
 
-    /// Whether some are to be held that are not.
+    /// Whether any reservation needs to be retried.
     pub(super) fn lacks(&self) -> bool {
         self.held().lacks
     }
 
-    /// The data is valid after a panic as well: each change is one step.
+    /// Ignores poisoning: each change is a single step, so the data stays valid after a panic.
     fn held(&self) -> MutexGuard<'_, PortSockets> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -347,13 +355,13 @@ fn number(front: &Front) -> (Protocol, u16) {
     (front.protocol, front.port)
 }
 
-/// The IP versions in which a port leads somewhere. One that leads nowhere at the moment counts for both.
+/// Whether a port has IPv4 and IPv6 backends. A port without any backends counts for both versions.
 fn versions(backs: &Backs) -> [bool; 2] {
     let leads_nowhere = *backs == Backs::default();
     [leads_nowhere || !backs.v4.is_empty(), leads_nowhere || !backs.v6.is_empty()]
 }
 
-/// Binds a port without listening: a connection that nothing leads on is refused as ever.
+/// Binds a port without listening, so that connections that are not forwarded are still refused.
 fn hold(front: &Front, [v4, v6]: [bool; 2]) -> io::Result<Vec<Socket>> {
     let all = [(v4, Ipv4Addr::UNSPECIFIED.into()), (v6, Ipv6Addr::UNSPECIFIED.into())];
     let all = all.into_iter().filter_map(|(is_held, address)| is_held.then_some(address));
@@ -497,7 +505,7 @@ mod tests {
         let listener = TcpListener::bind("0.0.0.0:0").unwrap();
         let number = listener.local_addr().unwrap().port();
         let port: Published = format!("192.0.2.77:{number}:80").parse().unwrap();
-        // Whoever listens at all addresses would have it.
+        // A listener on the wildcard address also covers this address.
         assert_eq!(hindrance(&port), Some(Hindrance::NoAddress { is_free: false }));
         drop(listener);
         assert_eq!(hindrance(&port), Some(Hindrance::NoAddress { is_free: true }));

@@ -1,9 +1,10 @@
-//! Ports that a service publishes and a program of this host had first. They are on disk, since netnode may start
-//! before that program.
+//! Tracks published service ports that a host process used first. The list is saved, because netnode may
+//! start before that process.
 //!
-//! Such a port leads to the service while the program is away, but is never held: the program can start again at any
-//! time, and gets its clients back. It is forgotten when no service publishes it. Of a range, just the ports that
-//! programs had are kept: clients of the host may get any other one for a moment, which must not close the range.
+//! Such a port is forwarded to the service while the process is stopped, but is never reserved, so the
+//! process can restart at any time and receive its traffic again. An entry is dropped when no service
+//! publishes the port. Within a range, only the ports that processes used are tracked: any other port may
+//! briefly serve as a client's source port, which must not disable the range.
 
 use std::{collections::BTreeSet, path::Path};
 
@@ -22,7 +23,8 @@ use crate::{kernel::listening_ports, state_file::StateFile};
 
 /// Name in the state directory.
 const FILE: &str = "program-ports.json";
-/// The most ports that are kept of one range. A program with further ones finds the range open if it starts later.
+/// Maximum number of tracked ports per range. If a process starts later on an untracked port, the range stays
+/// forwarded.
 const MAX_OF_RANGE: usize = 64;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -30,7 +32,7 @@ struct Content {
     ports: BTreeSet<Published>,
 }
 
-/// The ports, and their file.
+/// The persistent set of published ports that belong to host processes.
 #[derive(Debug)]
 pub(super) struct ProgramPorts {
     file: StateFile,
@@ -100,7 +102,7 @@ impl ProgramPorts {
         }
     }
 
-    /// The ports that were free, and on whose number something listens now.
+    /// Returns the tracked ports that were free and now have a listener.
     pub(super) fn listened_on(&self, busy: &Busy) -> Vec<Published> {
         let mut found = Vec::new();
         for protocol in [Protocol::Tcp, Protocol::Udp] {

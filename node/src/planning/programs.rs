@@ -1,10 +1,11 @@
-//! Programs that serve as network drivers on this host, and the states that they report.
+//! Tracks external network drivers, which are separate processes, and the endpoint states that they report.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use netnode_plan::{host::planner::State, records::EndpointId};
 
-/// What the programs have told. It outlives a program: what it has plugged in stays, while it restarts.
+/// The registered drivers and their reports. Reports outlive a registration, because endpoints stay attached
+/// while their driver restarts.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Programs {
     pub(super) serving: BTreeSet<String>,
@@ -12,7 +13,7 @@ pub(super) struct Programs {
 }
 
 impl Programs {
-    /// The state of an endpoint of a driver.
+    /// Returns the reported state of an endpoint, or the reason why `driver` has not reported yet.
     pub(super) fn state_of(&self, id: EndpointId, driver: &str) -> State {
         match self.states.get(&id) {
             Some(state) => state.clone(),

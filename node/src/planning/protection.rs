@@ -1,4 +1,5 @@
-//! What the IPsec driver is told of this host's encrypted overlays, and what its progress means for their endpoints.
+//! Passes the planned encrypted tunnels to the IPsec driver, and derives endpoint states from the driver's
+//! progress.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,7 @@ use tokio::sync::watch;
 
 use crate::drivers::ipsec::{self, Progress, Wants};
 
-/// The planner's end of the IPsec driver.
+/// The channels to and from the IPsec driver.
 pub(super) struct Protection {
     wants: watch::Sender<Wants>,
     pub(super) progress: watch::Receiver<Progress>,
@@ -27,11 +28,11 @@ impl Protection {
         Ok(Self { wants, progress })
     }
 
-    /// Has the tunnels of encrypted overlays protected. `settled`: the kernel is as the plan wants it.
+    /// Sends the planned encrypted tunnels to the driver. `settled` means that the kernel matches the plan.
     pub(super) fn protect(&self, planner: &Planner, settled: bool) {
         let (sealed, host) = (&planner.latest().sealed, planner.host());
         let wants = if sealed.is_empty() {
-            // Protection ends when the last tunnel that needs it is gone from the kernel, not before.
+            // Keep IPsec enabled until the last encrypted tunnel has been removed from the kernel.
             if !settled {
                 return;
             }
@@ -51,7 +52,8 @@ impl Protection {
         });
     }
 
-    /// Endpoints of encrypted overlays wait for keys with every node that is up.
+    /// Returns the states of endpoints on encrypted overlays for which IPsec has failed, or keys with a live
+    /// node are missing.
     pub(super) fn faults(&self, planner: &Planner) -> BTreeMap<EndpointId, State> {
         let progress = self.progress.borrow();
         let mut faults = BTreeMap::new();

@@ -1,5 +1,5 @@
-//! Backends that the packet filters of sandboxes have from before the start: those of other hosts go on until one of these
-//! is heard.
+//! Recovers service backends from the packet filters of sandboxes after a restart, so that remote backends
+//! stay in use until another host is reachable.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -18,12 +18,12 @@ use tokio::task;
 use super::store::Resting;
 use crate::kernel::{Kernel, Linux};
 
-/// The most sandboxes of one network that are read until one has backends: all have the same, but for one that was just
-/// being attached.
+/// Maximum number of sandboxes per network to search for backends. All sandboxes have the same backends,
+/// unless an attach was interrupted.
 const MAX_READ: usize = 3;
 
-/// A planner that knows them, and whether other hosts reach backends here by ports of this host's own. Both are read
-/// before anything is changed.
+/// Creates a planner with the recovered backends, and returns whether the kernel still forwards ingress
+/// ports. Must run before the kernel is changed.
 pub(super) async fn start(
     host: Host,
     kernel: Option<Linux>,
@@ -57,7 +57,7 @@ fn look(
         let of_ended = resting.iter().map(|one| (one.network, one.address));
         let own = locals.values().flat_map(Local::all_addresses).chain(of_ended);
         let own = own.filter(|(on, _)| *on == network).map(|(_, net)| net.addr()).collect();
-        // One that has ended can't be read.
+        // Skip sandboxes that have ended.
         let mut read = sandboxes.into_iter().filter_map(|sandbox| {
             let found = kernel.firewall(&Netns::of_sandbox(sandbox)).ok()?;
             Some(firewall::slots(&found))

@@ -20,37 +20,37 @@ use netnode_plan::{
 
 use super::path_tests::PathFaults;
 
-/// The endpoints of this host, for the rest of the daemon.
+/// A consistent view of this host's endpoints and of the plan for them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Shown {
     pub(crate) locals: Arc<Locals>,
-    /// Of endpoints that a report was about.
+    /// The state of each endpoint that a reconciler report has covered.
     pub(crate) states: Arc<BTreeMap<EndpointId, State>>,
     /// MTU of each overlay on this node, in bytes.
     pub(crate) mtus: BTreeMap<NetworkId, u32>,
-    /// Bytes of an inner packet that this node's underlay lets through a tunnel.
+    /// Maximum size in bytes of an inner packet in this node's tunnels.
     pub(crate) tunnel_mtu: u32,
-    /// Whether the kernel is as it should be, as far as it can be.
+    /// Whether the plan is fully applied, apart from actions that the kernel rejected.
     pub(crate) settled: bool,
-    /// Sandboxes that something of ours may still be in.
+    /// Sandboxes that may still contain netnode's links or rules.
     pub(crate) left: BTreeSet<String>,
-    /// Endpoints of this host that another node has by now.
+    /// Local endpoints that have moved, with their new nodes.
     pub(crate) moved: BTreeMap<EndpointId, NodeId>,
-    /// Endpoints of this host that share their name with one of another host, and with which.
+    /// Local endpoints whose name is also used on another host, with a description of the other endpoint.
     pub(crate) namesakes: BTreeMap<EndpointId, String>,
-    /// Ports of this host that lead to endpoints since their services publish them.
+    /// Host ports that are forwarded to each endpoint because its service publishes them.
     pub(crate) hosted: BTreeMap<EndpointId, Vec<Published>>,
-    /// Ports of services that a program of this host had first.
+    /// Published service ports that a host process was using first.
     pub(crate) program_ports: BTreeSet<Published>,
-    /// Ports of the mesh.
+    /// The planned ports of the routing mesh.
     pub(crate) mesh: MeshPorts,
-    /// Where others can hand connections to this host, since the kernel leads them on.
+    /// The ingress ports that the kernel already forwards, and that can therefore be advertised.
     pub(crate) entrances: IngressPorts,
     /// Faults of paths to other hosts.
     pub(crate) paths: PathFaults,
-    /// The host's own setup.
+    /// The host's own addresses, routing rules and `br_netfilter` settings.
     pub(crate) setup: Arc<HostSetup>,
-    /// How our links fit in with its routing rules.
+    /// How netnode's links interact with the host's routing rules.
     pub(crate) fit: Arc<Fit>,
     /// The planned state of the kernel.
     pub(crate) desired: Arc<Desired>,
@@ -60,9 +60,9 @@ pub(crate) struct Shown {
 /// The result of testing the host's other firewalls with forwarded packets.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Forwarding {
-    /// Our links that were tested.
+    /// The links that were tested.
     pub(crate) links: BTreeSet<LinkName>,
-    /// Whether a bridge with access to the outside is among them.
+    /// Whether `links` includes a bridge with external connectivity.
     pub(crate) has_bridges: bool,
     pub(crate) blocked: BTreeSet<Blocked>,
     /// Why the tests are impossible on this host.
@@ -70,10 +70,10 @@ pub(crate) struct Forwarding {
 }
 
 impl Shown {
-    /// Before anything was planned.
+    /// The snapshot before the first plan.
     pub(super) fn first(planner: &Planner, has_entrances: bool) -> Arc<Self> {
         let (locals, tunnel_mtu) = (Arc::clone(planner.locals()), planner.host().tunnel_mtu());
-        // Others are told only what the kernel has had since this host last ran.
+        // Advertise the saved ingress ports only if the kernel still has their rules.
         let entrances = planner.latest().mesh.entrances.clone();
         let entrances = if has_entrances { entrances } else { IngressPorts::new() };
         Arc::new(Self { locals, tunnel_mtu, entrances, ..Self::default() })

@@ -1,5 +1,5 @@
-//! How the endpoints of this host are doing: by the plan, by the reconciler's last report, and by the keys of encrypted
-//! overlays.
+//! Updates the snapshot between plans. Endpoint states combine the plan, the reconciler's latest report and
+//! the progress of IPsec.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,13 +15,13 @@ use super::{Forwarding, Shown, outcome::state_of, task::Planning};
 use crate::drivers::{reconcile::Report, reconciler::Comparison};
 
 impl Planning {
-    /// The driver of an endpoint's network, if it is a program.
+    /// The name of the external driver of an endpoint's network, if any.
     fn driver_of(&self, local: &Local) -> Option<&str> {
         let on = self.planner.catalog().get(local.network)?;
         on.record.program()
     }
 
-    /// Whether it is on a bridge of this host that packets pass from and to elsewhere.
+    /// Whether an endpoint is on a non-internal bridge, and therefore needs IP forwarding.
     fn leads_out(&self, local: &Local) -> bool {
         let catalog = self.planner.catalog();
         let mut records = local.networks().filter_map(|on| Some(&catalog.get(on)?.record));
@@ -36,18 +36,18 @@ impl Planning {
             .filter(|told| Arc::ptr_eq(&told.wanted, &self.reconciler.wants.borrow()))
     }
 
-    /// Whether the kernel is as it should be, with nothing left to do.
+    /// Whether the kernel fully matches the current plan.
     pub(super) fn is_settled(&self) -> bool {
         self.report().is_some_and(|told| told.report.as_ref().is_ok_and(Report::is_settled))
     }
 
-    /// Has the tunnels of the present plan protected and tested.
+    /// Passes the tunnels of the current plan to the IPsec driver and the path tests.
     pub(super) fn protect(&self, settled: bool) {
         self.protection.protect(&self.planner, settled);
         self.paths.test(&self.planner, settled, &self.protection.progress.borrow().apart);
     }
 
-    /// Shows which hosts endpoints can't talk to.
+    /// Updates the path faults in the snapshot.
     pub(super) fn tell_degraded(&self) {
         let paths = self.paths.found(&self.planner);
         self.shown.send_if_modified(|shown| {
@@ -59,7 +59,7 @@ impl Planning {
         });
     }
 
-    /// Shows which traffic other firewalls block.
+    /// Updates the result of the forwarding tests in the snapshot.
     pub(super) fn tell_forwarding(&self, forwarding: Arc<Forwarding>) {
         self.shown.send_if_modified(|shown| {
             let is_new = shown.forwarding != forwarding;
@@ -70,7 +70,7 @@ impl Planning {
         });
     }
 
-    /// Logs what is wrong with paths, and when that is over.
+    /// Logs new and resolved path faults.
     pub(super) fn log_paths(&mut self) {
         let advice = self.shown.borrow().paths.advice.clone();
         for news in advice.iter().filter(|advice| !self.logged.paths.contains(advice)) {
@@ -82,8 +82,8 @@ impl Planning {
         self.logged.paths = advice;
     }
 
-    /// Shows where others can hand connections to this host: they do so as soon as they are told, and a kernel that doesn't
-    /// lead them on refuses them.
+    /// Updates the snapshot with the ingress ports that the kernel forwards. Other nodes use a port as soon
+    /// as it is advertised, so advertising it earlier would cause refused connections.
     pub(super) fn tell_entrances(&self) {
         let Some(Comparison { wanted, report: Ok(report) }) = &self.reconciler.last else { return };
         let host = wanted.firewalls.get(&Netns::Host).filter(|_| report.is_at_its_end());
@@ -101,7 +101,7 @@ impl Planning {
         });
     }
 
-    /// Shows how endpoints are doing, if the kernel was compared with the present plan.
+    /// Updates the endpoint states in the snapshot, if the reconciler has reported on the current plan.
     pub(super) fn tell_states(&mut self) {
         self.protect(self.is_settled());
         let programs = self.programs.borrow_and_update().clone();

@@ -1,4 +1,5 @@
-//! The endpoints of this host on disk: written before an address is used, read before one is given.
+//! Persists this host's endpoints. The file is written before an address is used, and is loaded before any
+//! address is allocated.
 
 use std::{
     path::Path,
@@ -20,7 +21,7 @@ use crate::state_file::{StateFile, StateFileError};
 /// Name in the state directory.
 const FILE: &str = "endpoints.json";
 
-/// An address that was given back, and is not given again for a while, also after a restart.
+/// A released address that must not be reallocated yet, even after a restart.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Resting {
     pub(crate) network: NetworkId,
@@ -30,7 +31,7 @@ pub(crate) struct Resting {
 }
 
 impl Resting {
-    /// Addresses that nothing has from now on.
+    /// Starts the quarantine of `addresses` at the current time.
     pub(super) fn from_now(addresses: &[(NetworkId, IpNet)]) -> impl Iterator<Item = Self> {
         let since_s = now_s();
         addresses.iter().map(move |(network, address)| Self {
@@ -56,11 +57,11 @@ struct Content {
     history: History,
 }
 
-/// The file.
+/// The endpoints file, with a cache of each endpoint's JSON.
 #[derive(Debug)]
 pub(crate) struct Store {
     file: StateFile,
-    /// How long an address is not given again.
+    /// How long a released address is quarantined.
     rest: Duration,
     /// The endpoints as they were written last, and the JSON of each.
     saved: Locals,
@@ -79,7 +80,7 @@ impl Store {
         }
     }
 
-    /// The endpoints from when this host last ran.
+    /// Loads the endpoints and the addresses that are still quarantined.
     pub(crate) fn load(&self) -> Result<(Locals, Vec<Resting>), StateFileError> {
         let Content { mut endpoints, mut resting, history } = self.file.load()?;
         self.history.send_replace(history);
@@ -91,7 +92,8 @@ impl Store {
         Ok((endpoints.into_iter().collect(), resting))
     }
 
-    /// Drops addresses that can be given again. A clock that was set back keeps none for ever.
+    /// Drops addresses whose quarantine has expired. Uses the absolute time difference, so that setting the
+    /// clock back cannot prolong a quarantine indefinitely.
     pub(super) fn wake(&self, resting: &mut Vec<Resting>) {
         let (now_s, rest_s) = (now_s(), self.rest.as_secs());
         resting.retain(|address| now_s.abs_diff(address.since_s) < rest_s);
@@ -205,7 +207,7 @@ mod tests {
         }
         store.save(&other, &[]).unwrap();
         assert_eq!(store.load().unwrap().0, other);
-        // The clock was set back since: draining doesn't wait for it.
+        // Setting the clock back after the save must not prolong draining.
         let file = fs::File::open(folder.path().join(FILE)).unwrap();
         file.set_modified(SystemTime::now() + Duration::from_hours(3)).unwrap();
         assert!(store.load().unwrap().0.values().all(|local| local.drained_s == Some(0)));

@@ -1,4 +1,5 @@
-//! The state of the host apart from our own links, as the kernel has it.
+//! Reads the part of the host's network configuration that netnode does not manage, as an input to the
+//! planner.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -10,25 +11,26 @@ use netnode_plan::{
 
 use crate::kernel::{KernelError, Underlay, Uplinks, host_setup, uplinks};
 
-/// State of the host.
+/// The host's own network configuration at one point in time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Survey {
     /// Source address and MTU of tunnels.
     pub(crate) underlay: Underlay,
-    /// Addresses of this host beside that one.
+    /// This host's additional addresses.
     pub(crate) further: Vec<IpAddr>,
-    /// Where other nodes answer, if that is a further address of theirs.
+    /// The address in use for each node that is reached through one of its additional addresses.
     pub(crate) routes: BTreeMap<NodeId, IpAddr>,
     /// The source address of packets to each host.
     pub(crate) sources: BTreeMap<IpAddr, IpAddr>,
-    /// Links of the host that are not ours, each with its MTU in bytes.
+    /// The MTU in bytes of each host link that netnode does not manage.
     pub(crate) foreign: BTreeMap<LinkName, u32>,
-    /// Its addresses, routing rules and `br_netfilter`.
+    /// The host's addresses, routing rules and `br_netfilter` settings.
     pub(crate) setup: HostSetup,
 }
 
 impl Survey {
-    /// The route to other nodes, and the links that are not ours.
+    /// Reads the configuration from the kernel, including the routes to `others`. The caller fills in
+    /// `further` and `routes`.
     pub(crate) fn read(own: IpAddr, others: &[IpAddr]) -> Result<Self, KernelError> {
         let others: Vec<IpAddr> =
             others.iter().copied().filter(|address| address.is_ipv4() == own.is_ipv4()).collect();

@@ -1,4 +1,4 @@
-//! The loop of the planning task, and the way of a new plan to everybody who needs it.
+//! The event loop of the planning task, which replans when an input changes and distributes each new plan.
 
 use std::{collections::BTreeSet, mem, sync::Arc, time::Duration};
 
@@ -39,28 +39,28 @@ pub(super) struct Planning {
     pub(super) stored: Stored,
     pub(super) reconciler: Reconciler,
     pub(super) protection: Protection,
-    /// Network drivers that are programs outside of netnode.
     pub(super) programs: watch::Receiver<Programs>,
     pub(super) paths: PathTests,
     pub(super) ports: Ports,
     pub(super) logged: Logged,
 }
 
-/// The planning task's end of the kernel's reconciler.
+/// The channels to and from the reconciler task.
 pub(super) struct Reconciler {
-    /// Until the first plan: a reconciler that was told nothing would remove everything.
+    /// The reconciler's inputs until it starts. Starting without a plan would remove everything from the
+    /// kernel.
     unstarted: Option<(Linux, mpsc::Sender<Comparison>)>,
-    /// The rows from before the start are here: plans may reach the kernel.
+    /// Whether plans may be applied. After a restart, this waits for the rows of other nodes.
     begun: bool,
     /// The interval between two full comparisons.
     period: Duration,
     pub(super) wants: DesiredSender,
     reports: mpsc::Receiver<Comparison>,
-    /// Its last report.
+    /// The most recent report.
     pub(super) last: Option<Comparison>,
 }
 
-/// Faults that the log has already.
+/// Faults that have already been logged.
 #[derive(Default)]
 pub(super) struct Logged {
     conflicts: BTreeSet<(EndpointId, String)>,
@@ -68,7 +68,7 @@ pub(super) struct Logged {
 }
 
 impl Reconciler {
-    /// Without a kernel it never starts.
+    /// If `kernel` is `None`, the reconciler never starts.
     pub(super) fn new(kernel: Option<Linux>, period: Duration) -> Self {
         let (report, reports) = mpsc::channel(MAX_COMMANDS);
         let unstarted = kernel.map(|kernel| (kernel, report));
@@ -93,7 +93,7 @@ impl Reconciler {
 }
 
 impl Planning {
-    /// Works until the last handle or the node is gone.
+    /// Runs until the last client is dropped or the node stops.
     pub(super) async fn run(mut self) {
         self.take_tables();
         let mut commands = Vec::new();
@@ -141,17 +141,18 @@ impl Planning {
         }
     }
 
-    /// Endpoints that come or go at the same time are saved together. Each asker waits for its answer, so the order of
-    /// commands that are here at once doesn't matter.
+    /// Handles a batch of commands, and saves all its edits together. Each caller waits for its reply, so the
+    /// order within a batch does not matter.
     fn handle_commands(&mut self, commands: Vec<Command>) {
         let edits =
             commands.into_iter().filter_map(|command| self.handle_command(command)).collect();
         self.edit(edits);
     }
 
-    /// Answers come when what was asked for is planned, and no longer shown as settled. An edit is returned.
+    /// Handles a command, or returns it for batching if it is an edit. Replies are sent after replanning, so
+    /// that callers never see an outdated `settled` flag.
     fn handle_command(&mut self, command: Command) -> Option<Edit> {
-        // The asker may be gone by the time of the answer.
+        // Send errors are ignored, because the caller may have been cancelled.
         match command {
             Command::Edit(edit) => return Some(edit),
             Command::ShutIn(sandboxes) => {
@@ -169,7 +170,7 @@ impl Planning {
             Command::CompareRows { tunnels, reply } => {
                 let _ = reply.send(self.planner.differing_rows(&tunnels));
             }
-            // Not the first endpoint: plans reach the kernel already.
+            // Every attach sends this command, but only the first has an effect.
             Command::Begin if self.reconciler.begun => {}
             Command::Begin => {
                 self.reconciler.begun = true;
@@ -190,7 +191,7 @@ impl Planning {
                 let host = self.planner.host().clone();
                 let Survey { underlay, further, routes, sources, foreign: links, setup, .. } =
                     survey;
-                // The WireGuard link needs its guards on a host without endpoints, too.
+                // The WireGuard link needs its firewall rules even on a host without endpoints.
                 self.reconciler.begun |= setup.has_wireguard() && self.planner.locals().is_empty();
                 self.planner.handle_setup(setup);
                 let tunnels =
@@ -217,7 +218,8 @@ impl Planning {
         self.replan();
     }
 
-    /// Hands the planner the latest snapshots. They are not marked as seen: the loop still wakes up to plan for them.
+    /// Passes the latest tables to the planner without marking them as seen, so that the loop still wakes up
+    /// to replan.
     pub(super) fn take_tables(&mut self) {
         let Tables { catalog, services, rows, .. } = &self.tables;
         self.planner.handle_catalog(catalog.borrow().clone());
@@ -226,7 +228,7 @@ impl Planning {
         self.planner.handle_tables(&rows);
     }
 
-    /// Makes a new plan if there is reason to, and hands it on.
+    /// Computes and distributes a new plan if an input has changed.
     pub(super) fn replan(&mut self) {
         let begins = self.reconciler.begun && self.reconciler.unstarted.is_some();
         if !self.planner.is_stale() && !begins {
@@ -273,7 +275,7 @@ impl Planning {
         });
     }
 
-    /// Logs new conflicts and faults of paths, once it is known what people call the other hosts.
+    /// Logs new conflicts and path faults, after looking up the names of the hosts involved.
     async fn tell_conflicts(&mut self) -> Result<(), Stopped> {
         let others = |planner: &Planner| -> BTreeSet<NodeId> {
             planner.latest().rivals.values().flatten().map(|rival| rival.node).collect()

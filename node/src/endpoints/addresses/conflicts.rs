@@ -1,7 +1,9 @@
-//! Endpoints whose addresses went to others while this host was given up, or since its backup was made. They are
-//! detached: being older, they would take the packets of the new users.
+//! Finds local endpoints whose addresses were reassigned while this host was considered dead, or after its
+//! backup was made. These endpoints must be detached: the older endpoint wins a conflict, so they would take
+//! traffic from the new users.
 //!
-//! Must never detach an endpoint whose address nothing else uses. The allocator asks for those back.
+//! An endpoint must never be detached if nothing else uses its address. The allocator requests such addresses
+//! back.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -20,7 +22,7 @@ use tokio::sync::broadcast;
 
 use super::Addresses;
 
-/// The most detached endpoints that are reported; the oldest report goes first.
+/// Maximum number of reports to keep. The oldest report is dropped first.
 const MAX_REPORTED: usize = 256;
 
 /// An endpoint that was detached, and the message for its user.
@@ -41,7 +43,7 @@ struct Hidden {
     address: IpAddr,
 }
 
-/// Reports of detached endpoints. Clones share them.
+/// Recent reports of detached endpoints, and the channel that announces new reports.
 #[derive(Debug)]
 pub(super) struct Reports {
     latest: Mutex<VecDeque<Report>>,
@@ -64,8 +66,8 @@ pub(crate) struct Reassigned {
 }
 
 impl Addresses {
-    /// A line for each endpoint that was detached for this reason, until one of its name is attached, and for each that
-    /// a service hides.
+    /// Returns a warning for each endpoint that lost its address and has not been attached again, and for
+    /// each endpoint whose address is also a virtual IP.
     pub(crate) fn given_away(&self) -> Vec<String> {
         let mut reports = self.given_away.latest.lock().unwrap_or_else(PoisonError::into_inner);
         reports.retain(|report| self.planning.find(report.network, &report.name).is_none());
@@ -78,13 +80,13 @@ impl Addresses {
         reports.iter().map(|report| report.message.clone()).chain(hidden).collect()
     }
 
-    /// The endpoints that are detached for this reason from now on.
+    /// Subscribes to reports of endpoints that are detached because their addresses were reassigned.
     pub(crate) fn watch_given_away(&self) -> broadcast::Receiver<Report> {
         self.given_away.news.subscribe()
     }
 
-    /// The virtual addresses that endpoints of this host have too, in ranges that this host holds. Their services have to
-    /// yield. In a range of another host the endpoint yields.
+    /// Returns the virtual IPs that must be replaced because they clash with local endpoints in this host's
+    /// ranges. In another host's range, the endpoint is detached instead.
     pub(crate) async fn vips_to_replace(&self) -> Result<Vec<(ServiceId, IpAddr)>, Stopped> {
         let mut found = Vec::new();
         for Hidden { network, service, address, .. } in self.behind_services() {
@@ -124,7 +126,8 @@ impl Addresses {
         for (id, local) in locals.iter().filter(|(_, local)| local.network == network) {
             let lost = local.addresses.iter().map(IpNet::addr).find_map(|address| {
                 let (other, user) = users.get(&address)?;
-                // An older endpoint wins anyway, and this one shows the conflict.
+                // If the other endpoint is older, it wins anyway, and the local endpoint reports the
+                // conflict.
                 let is_later = other.is_none_or(|other| other.attached_ms() > id.attached_ms());
                 (borrowed.contains(&address) && is_later).then_some((address, user))
             });
@@ -157,7 +160,7 @@ impl Addresses {
         reports.push_front(report);
     }
 
-    /// Services, and endpoints of other live hosts, by their addresses.
+    /// Indexes a network's services and the endpoints of other live hosts by address.
     async fn other_users(
         &self,
         network: NetworkId,

@@ -1,4 +1,8 @@
-//! Addresses of endpoints as numbers of the allocator: taken, kept over a restart, given back.
+//! Allocates endpoint addresses through [`crate::ipam`], which identifies an address by its offset in a
+//! subnet.
+//!
+//! On macvlan networks, each address is also probed on the LAN, because devices outside the cluster may use
+//! the same subnet.
 
 mod conflicts;
 
@@ -34,7 +38,7 @@ use crate::{
     services::Services,
 };
 
-/// Attempts to find an address that is free on the wire.
+/// Maximum number of attempts to find an address that is free on the LAN.
 const MAX_TRIES: usize = 8;
 
 /// Allocates and releases the addresses of this host's endpoints.
@@ -82,8 +86,8 @@ impl Addresses {
         self.keep_fixed(fixed).await
     }
 
-    /// Takes a free address in each subnet, free on the wire as well. A requested address that is in use is refused;
-    /// otherwise the next one is tried.
+    /// Allocates an address in each subnet, skipping addresses that are in use on the LAN. Fails if a
+    /// requested address is in use.
     pub(super) async fn take_free(
         &self,
         network: NetworkId,
@@ -94,7 +98,7 @@ impl Addresses {
         let mut in_use = Vec::new();
         let found = self.look_for_free(network, listed, wish, taken, &mut in_use).await;
         match found {
-            // Given back only after another one was found: they would be offered again at once.
+            // Release the skipped addresses only now, or the allocator would have offered them again.
             Ok(_) => self.give_back(in_use).await?,
             Err(_) => taken.append(&mut in_use),
         }
@@ -117,7 +121,7 @@ impl Addresses {
             let addresses =
                 self.take_addresses(network, listed, (&wish.addresses, &previous), taken).await?;
             let parent = listed.record.options.parent.as_ref();
-            // The wire of a program's network is its own affair.
+            // An external driver is responsible for its own LAN.
             let parent = parent.filter(|_| listed.record.driver.needs_parent());
             let Some(parent) = parent else { return Ok(addresses) };
             let asked: Vec<IpAddr> = addresses.iter().map(IpNet::addr).collect();
@@ -133,7 +137,8 @@ impl Addresses {
         }
     }
 
-    /// Takes one address in each subnet: the requested one, else the one that the endpoint had before, else any.
+    /// Allocates one address in each subnet, and appends it to `taken`. Uses the requested address if there
+    /// is one, and otherwise prefers the endpoint's previous address.
     pub(super) async fn take_addresses(
         &self,
         network: NetworkId,
@@ -190,8 +195,8 @@ impl Addresses {
         Ok(addresses)
     }
 
-    /// The holder of a requested address that can't be given, in words for people. Endpoints of this host are known
-    /// before their rows.
+    /// Describes the current user of a requested address, for an error message. Checks local endpoints first,
+    /// because their rows may not exist yet.
     async fn who_has(
         &self,
         network: NetworkId,
@@ -210,7 +215,7 @@ impl Addresses {
         self.services.who_has(network, address, why).await
     }
 
-    /// Stores an endpoint, and has it planned. Addresses that nothing has any more are given back.
+    /// Stores and plans an endpoint, and releases the addresses that this change frees.
     pub(super) async fn put(
         self: &Arc<Self>,
         id: EndpointId,
@@ -233,7 +238,7 @@ impl Addresses {
         Ok(())
     }
 
-    /// The same without addresses that an endpoint of this host has again.
+    /// Like [`Self::give_back`], but skips addresses that a local endpoint is using.
     pub(super) async fn give_back_unused(
         &self,
         addresses: impl IntoIterator<Item = (NetworkId, IpNet)>,
@@ -245,7 +250,7 @@ impl Addresses {
         self.give_back(unused).await
     }
 
-    /// Gives addresses back once the kernel has followed the endpoints.
+    /// Releases addresses in the background, once the kernel matches the current plan.
     pub(super) fn give_back_later(self: &Arc<Self>, left: Vec<(NetworkId, IpNet)>) {
         if left.is_empty() {
             return;
@@ -253,7 +258,7 @@ impl Addresses {
         let addresses = Arc::clone(self);
         tokio::spawn(async move {
             addresses.planning.followed().await;
-            // The node is stopping.
+            // An error means that the node is stopping.
             let _ = addresses.give_back(left).await;
         });
     }
@@ -274,7 +279,7 @@ impl Addresses {
         Ok(addresses.collect())
     }
 
-    /// Tells the allocator of addresses in use, as far as their networks are known.
+    /// Marks addresses as in use on this node. Addresses of unknown networks are ignored.
     pub(super) async fn keep_all(
         &self,
         addresses: impl IntoIterator<Item = (NetworkId, IpNet)>,
@@ -289,7 +294,7 @@ impl Addresses {
         Ok(())
     }
 
-    /// Keeps addresses that users requested on this host, also while no endpoint has them.
+    /// Keeps explicitly requested addresses on this host, even while no endpoint uses them.
     pub(super) async fn keep_fixed(&self, fixed: Vec<(NetworkId, IpAddr)>) -> Result<(), Stopped> {
         for (space, number) in self.numbers(fixed.into_iter().map(|(on, at)| (on, at.into()))) {
             self.networks.ipam().keep_fixed(space, number).await?;
@@ -297,7 +302,7 @@ impl Addresses {
         Ok(())
     }
 
-    /// The numbers of addresses; addresses of unknown networks have none.
+    /// Converts addresses to the allocator's spaces and offsets, skipping unknown networks.
     fn numbers(
         &self,
         addresses: impl IntoIterator<Item = (NetworkId, IpNet)>,
@@ -310,7 +315,8 @@ impl Addresses {
     }
 }
 
-/// Addresses in use, each with its hardware address. A parent that does not exist yet has no neighbours.
+/// Probes the LAN on `parent`, and returns the MAC address for each address in use. The result is empty if
+/// the parent interface does not exist yet.
 async fn ask(
     parent: &LinkName,
     addresses: Vec<IpAddr>,

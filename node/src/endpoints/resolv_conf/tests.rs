@@ -1,4 +1,4 @@
-//! Files as they are found, and as they are left.
+//! Tests of checking, writing and restoring `resolv.conf` files.
 
 use std::os::unix::fs::symlink;
 
@@ -30,7 +30,7 @@ fn read(path: &Path) -> String {
 #[tokio::test]
 async fn what_was_there_is_put_back_into_the_same_file() {
     let (_folder, path) = folder();
-    // Longer than ours, and shorter: neither leaves a rest of the other.
+    // Whether the original text is longer or shorter, no trailing bytes may remain.
     for before in ["nameserver 192.0.2.1\nsearch example.org a.rather.long.name.example\n", "", "#"]
     {
         fs::write(&path, before).unwrap();
@@ -55,7 +55,7 @@ async fn one_that_was_not_there_goes_and_everybody_may_read_it() {
     assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, MODE);
     put_back(&file).await.unwrap();
     assert!(!path.exists());
-    // Somebody was faster.
+    // Restoring succeeds even if the file has already been removed.
     put_back(&file).await.unwrap();
 }
 
@@ -69,7 +69,7 @@ async fn what_somebody_has_changed_stays() {
     fs::write(&path, &changed).unwrap();
     put_back(&file).await.unwrap();
     assert_eq!(read(&path), changed);
-    // By the path of a process that has ended it is another container's, which has ours in it as well.
+    // After a process exits, its path may refer to another container's file with the same text.
     write(&file).await.unwrap();
     let other = path.with_extension("other");
     fs::write(&other, OURS).unwrap();
@@ -138,7 +138,8 @@ async fn what_became_a_link_meanwhile_is_not_followed() {
     assert_eq!(read(&other), "kept");
 }
 
-/// A container that has a folder on the way mounted can put a link in its place at any time.
+/// A container that has mounted a parent directory can replace a directory in the path with a symbolic link
+/// at any time.
 #[tokio::test]
 async fn a_folder_that_became_a_link_meanwhile_is_not_followed() {
     let (folder, _) = folder();
@@ -167,7 +168,7 @@ async fn of_two_that_wrote_it_both_know_what_was_there_first() {
     assert_eq!(second, first);
     put_back(&second).await.unwrap();
     assert_eq!(read(&path), "first");
-    // Written anew by somebody else, it is theirs.
+    // A file that another process has rewritten is left alone.
     write(&first).await.unwrap();
     fs::write(&path, "theirs").unwrap();
     let third = beside(prepared(&path).await, [first].into_iter());

@@ -1,4 +1,4 @@
-//! What of a comparison is said of which endpoint.
+//! Tests that reconciler failures are attributed to the right endpoint.
 
 use netdb::Name;
 use netnode_plan::{
@@ -29,7 +29,8 @@ fn local((network, _): (NetworkId, EndpointId), sandbox: &str) -> Local {
     }
 }
 
-/// Of two endpoints on macvlans, each in its sandbox, the link of the second can't be made.
+/// Returns the states of two macvlan endpoints in separate sandboxes, after creating the second link failed
+/// with `error`.
 fn after(error: Errno) -> [State; 2] {
     let kind = Kind::Macvlan { parent: name("eth9"), mode: MacvlanMode::Bridge };
     let both = [(MINE, "/run/mine"), (OTHER, "/run/other")];
