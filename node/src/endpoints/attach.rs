@@ -29,10 +29,10 @@ use tokio::task;
 
 use super::{
     Endpoint, Endpoints,
+    backends::{Service, backend_of, drain_end},
     moves::GoneError,
     resolv_conf::{self, ResolvConfError, prepare_file},
-    sandboxes::{SandboxError, check_hand_over, check_host, is_dockers},
-    serving::{Service, backend_of, drain_end},
+    sandboxes::{SandboxError, check_hand_over, check_host, is_docker_container},
     survey,
 };
 use crate::{
@@ -48,7 +48,7 @@ use crate::{
 };
 
 /// Maximum number of retries when a concurrent attach takes the chosen interface name.
-const MAX_CHOICES: usize = 64;
+const MAX_NAME_RETRIES: usize = 64;
 
 /// A request to attach a sandbox.
 #[derive(Clone, Debug)]
@@ -225,73 +225,74 @@ pub(crate) enum AttachError {
 
 impl Endpoints {
     /// Attaches a sandbox to any network except the ingress network.
-    pub(crate) async fn attach(&self, wish: Wish) -> Result<Endpoint, AttachError> {
-        let found = self.networks.find(&wish.network)?;
+    pub(crate) async fn attach(&self, request: Wish) -> Result<Endpoint, AttachError> {
+        let found = self.networks.find(&request.network)?;
         if self.networks.is_ingress(found.0) {
             return Err(AttachError::Ingress);
         }
-        self.plug_in(found, wish).await
+        self.attach_to(found, request).await
     }
 
     /// Like [`Self::attach`], but also accepts the ingress network.
-    pub(super) async fn plug_in(
+    pub(super) async fn attach_to(
         &self,
         (network, listed): (NetworkId, Listed),
-        mut wish: Wish,
+        mut request: Wish,
     ) -> Result<Endpoint, AttachError> {
         self.planning.check_kernel().map_err(AttachError::Kernel)?;
-        self.gate.started().await?;
+        self.gate.wait_open().await?;
         match listed.record.driver {
             Driver::Host => return Err(AttachError::Host),
             Driver::None => return Err(AttachError::None),
             _ if listed.record.options.encrypted => self.check_ipsec().await?,
             _ => {}
         }
-        let of_v6 = listed.record.subnets.iter().find(|subnet| subnet.prefix.addr().is_ipv6());
-        if let Some(subnet) = of_v6.filter(|_| !has_v6()) {
+        let v6_subnet = listed.record.subnets.iter().find(|subnet| subnet.prefix.addr().is_ipv6());
+        if let Some(subnet) = v6_subnet.filter(|_| !has_v6()) {
             return Err(AttachError::NoV6(subnet.prefix));
         }
         // Withdraw ended sandboxes first, so that a restarted container can reuse its name, ports and
         // addresses.
-        let withdrawals = self.withdraw_ended(|local| wish.may_collide(network, local)).await;
-        if let Some(known) = self.with_key(wish.key.as_deref()) {
-            return Ok(known);
+        let withdrawals = self.withdraw_ended(|local| request.may_collide(network, local)).await;
+        if let Some(existing) = self.find_by_key(request.key.as_deref()) {
+            return Ok(existing);
         }
-        if let Some(id) = self.planning.find(network, &wish.name) {
-            return Err(AttachError::Exists { name: wish.name, id });
+        if let Some(id) = self.planning.find(network, &request.name) {
+            return Err(AttachError::Exists { name: request.name, id });
         }
         // This handle keeps the namespace open until the endpoint is stored.
-        let sandbox = self.live_sandbox_at(&wish.netns).await?;
-        sandbox.name().clone_into(&mut wish.netns);
-        let for_host = wish.netns == HOST && !wish.hand_over;
+        let sandbox = self.open_live_sandbox(&request.netns).await?;
+        sandbox.name().clone_into(&mut request.netns);
+        let for_host = request.netns == HOST && !request.hand_over;
         if for_host {
-            check_host(listed.record.driver, &wish)?;
+            check_host(listed.record.driver, &request)?;
         }
-        if wish.hand_over {
-            check_hand_over(&wish)?;
+        if request.hand_over {
+            check_hand_over(&request)?;
         }
         self.networks.check_claims(network)?;
         self.networks.check_host(&listed.record, for_host).await??;
-        let all = self.select(|_, local| local.netns == wish.netns).into_iter();
-        let there = all.filter(|other| !wish.hand_over && !other.local.is_waiting());
+        let all = self.select(|_, local| local.netns == request.netns).into_iter();
+        let there = all.filter(|other| !request.hand_over && !other.local.is_waiting());
         let there = there.flat_map(|other| other.local.all_addresses().collect::<Vec<_>>());
-        self.networks.check_apart((network, &listed.record), there)?;
-        self.planning.release_ports(&wish.published, wish.ports_held);
-        ports::check(&listed.record, &wish.published, wish.ports_held)?;
-        if listed.scope == Scope::Local && wish.service.is_some() {
+        self.networks.check_no_overlap((network, &listed.record), there)?;
+        self.planning.release_ports(&request.published, request.ports_held);
+        ports::check(&listed.record, &request.published, request.ports_held)?;
+        if listed.scope == Scope::Local && request.service.is_some() {
             return Err(AttachError::LocalService);
         }
         let lease = self.rows.join(network, listed.scope).await?;
-        let mut taken = Vec::new();
-        let mut attached = self.attach_with(network, &listed, wish.clone(), &mut taken).await;
+        let mut allocated = Vec::new();
+        let mut attached =
+            self.create_endpoint(network, &listed, request.clone(), &mut allocated).await;
         if matches!(attached, Err(AttachError::NoAddress { .. }))
             && self.withdraw_ended(|_| true).await != withdrawals
         {
-            self.addresses.give_back_unused(mem::take(&mut taken)).await?;
-            attached = self.attach_with(network, &listed, wish, &mut taken).await;
+            self.addresses.release_unused(mem::take(&mut allocated)).await?;
+            attached = self.create_endpoint(network, &listed, request, &mut allocated).await;
         }
         if attached.is_err() {
-            self.addresses.give_back_unused(taken).await?;
+            self.addresses.release_unused(allocated).await?;
             self.rows.undo_join(network, lease).await;
         }
         attached
@@ -301,9 +302,9 @@ impl Endpoints {
     pub(crate) async fn write_file(&self, endpoint: &Endpoint) -> Result<(), AttachError> {
         let Some(file) = &endpoint.local.resolv_conf else { return Ok(()) };
         let Err(error) = resolv_conf::write(file).await else { return Ok(()) };
-        if let Err(left) = self.give_up(endpoint.local.network, endpoint.id).await {
+        if let Err(cleanup) = self.detach_by_id(endpoint.local.network, endpoint.id).await {
             tracing::warn!(endpoint = %endpoint.id, "failed to detach the endpoint after its resolv.conf file could \
-                 not be written: {left}");
+                 not be written: {cleanup}");
         }
         Err(error.into())
     }
@@ -311,80 +312,81 @@ impl Endpoints {
     /// Refuses an encrypted network where the kernel has no IPsec.
     async fn check_ipsec(&self) -> Result<(), AttachError> {
         let underlay = Family::of(self.db.info().await?.node.member.addr.ip());
-        let has = task::spawn_blocking(move || has_ipsec(underlay)).await.map_err(|_| Stopped)?;
+        let is_supported =
+            task::spawn_blocking(move || has_ipsec(underlay)).await.map_err(|_| Stopped)?;
         // Missing privileges are reported by the attach itself.
-        if has.unwrap_or(true) { Ok(()) } else { Err(AttachError::NoIpsec) }
+        if is_supported.unwrap_or(true) { Ok(()) } else { Err(AttachError::NoIpsec) }
     }
 
-    async fn attach_with(
+    async fn create_endpoint(
         &self,
         network: NetworkId,
         listed: &Listed,
-        wish: Wish,
-        taken: &mut Vec<(NetworkId, IpNet)>,
+        request: Wish,
+        allocated: &mut Vec<(NetworkId, IpNet)>,
     ) -> Result<Endpoint, AttachError> {
-        let known = if wish.move_here {
-            self.taken_over(network, &wish.name, taken).await?
+        let identity = if request.move_here {
+            self.take_over_identity(network, &request.name, allocated).await?
         } else {
-            self.new_identity(network, listed, &wish, taken).await?
+            self.new_identity(network, listed, &request, allocated).await?
         };
-        let Identity { id, addresses, mac, aliases, moves, backend } = known;
-        let waiting = waiting_name(id).filter(|_| wish.hand_over);
-        let chooses = wish.interface.is_none() && waiting.is_none();
+        let Identity { id, addresses, mac, aliases, moves, backend } = identity;
+        let waiting = waiting_name(id).filter(|_| request.hand_over);
+        let is_auto_named = request.interface.is_none() && waiting.is_none();
         let interface = match waiting {
             Some(waiting) => waiting,
-            None => self.sandboxes.interface_in(&wish.netns, wish.interface).await?,
+            None => self.sandboxes.choose_interface(&request.netns, request.interface).await?,
         };
-        let resolv_conf = match wish.resolv_conf {
+        let resolv_conf = match request.resolv_conf {
             Some((path, text)) => Some(prepare_file(&self.planning, path, text).await?),
             None => None,
         };
-        let beside_docker = is_dockers(&wish.netns);
+        let beside_docker = is_docker_container(&request.netns);
         let mut local = Local {
             network,
-            name: wish.name,
+            name: request.name,
             aliases,
-            namespace: self.sandboxes.identity_of(&wish.netns).await,
-            netns: wish.netns,
+            namespace: self.sandboxes.identity_of(&request.netns).await,
+            netns: request.netns,
             interface,
             addresses,
             mac,
             default_route: false,
-            gw_priority: wish.gw_priority,
+            gw_priority: request.gw_priority,
             moves,
-            published: wish.published,
+            published: request.published,
             egress_link: None,
             drained_s: drain_end(backend.as_ref(), None),
             backend,
             resolv_conf,
-            key: wish.key,
-            handed_over: wish.hand_over,
+            key: request.key,
+            handed_over: request.hand_over,
             beside_docker,
-            fixed: wish.addresses,
-            bandwidth: wish.bandwidth,
+            fixed: request.addresses,
+            bandwidth: request.bandwidth,
         };
         if listed.record.driver.needs_parent() {
             // The parent interface may have been created since the last survey.
             survey::survey(&self.db, &self.planning, &self.rows).await;
         }
-        self.gateway.check_egress(id, &mut local, taken).await?;
-        let mut entered = self.enter(id, &local, taken).await;
+        self.gateway.prepare_egress(id, &mut local, allocated).await?;
+        let mut stored = self.store_and_publish(id, &local, allocated).await;
         // Retry if a concurrent attach to the same sandbox took the interface name.
-        for _ in 0..MAX_CHOICES {
-            let Err(AttachError::Add(AddError::Taken(Taken::Interface { .. }))) = entered else {
+        for _ in 0..MAX_NAME_RETRIES {
+            let Err(AttachError::Add(AddError::Taken(Taken::Interface { .. }))) = stored else {
                 break;
             };
-            if !chooses {
+            if !is_auto_named {
                 break;
             }
-            local.interface = self.sandboxes.interface_in(&local.netns, None).await?;
-            entered = self.enter(id, &local, taken).await;
+            local.interface = self.sandboxes.choose_interface(&local.netns, None).await?;
+            stored = self.store_and_publish(id, &local, allocated).await;
         }
-        entered?;
+        stored?;
         self.planning.wait_endpoint(id).await;
         match self.get(id) {
             Some(endpoint) => Ok(endpoint),
-            None => Err(self.gone(id, &local).await?.into()),
+            None => Err(self.explain_disappearance(id, &local).await?.into()),
         }
     }
 
@@ -393,12 +395,12 @@ impl Endpoints {
         &self,
         network: NetworkId,
         listed: &Listed,
-        wish: &Wish,
-        taken: &mut Vec<(NetworkId, IpNet)>,
+        request: &Wish,
+        allocated: &mut Vec<(NetworkId, IpNet)>,
     ) -> Result<Identity, AttachError> {
-        let addresses = self.addresses.take_free(network, listed, wish, taken).await?;
-        let of_address = addresses.first().map(|first| Mac::of(network, first.addr()));
-        let mac = match (wish.mac, of_address) {
+        let addresses = self.addresses.allocate_probed(network, listed, request, allocated).await?;
+        let derived_mac = addresses.first().map(|first| Mac::of(network, first.addr()));
+        let mac = match (request.mac, derived_mac) {
             (Some(mac), _) => {
                 self.check_mac(network, mac).await?;
                 mac
@@ -410,8 +412,8 @@ impl Endpoints {
             },
             (None, None) => random_mac()?,
         };
-        let (id, aliases) = (new_id(&self.db).await?, wish.aliases.clone());
-        let backend = backend_of(&wish.name, wish.service.clone());
+        let (id, aliases) = (new_id(&self.db).await?, request.aliases.clone());
+        let backend = backend_of(&request.name, request.service.clone());
         Ok(Identity { id, addresses, mac, aliases, moves: 0, backend })
     }
 
@@ -421,36 +423,37 @@ impl Endpoints {
         if !mac.is_an_interfaces() {
             return Err(AttachError::Mac(mac));
         }
-        let shown = self.planning.snapshot();
-        let mut here = shown.locals.values().filter(|l| l.network == network && l.mac == mac);
+        let snapshot = self.planning.snapshot();
+        let mut local_users =
+            snapshot.locals.values().filter(|l| l.network == network && l.mac == mac);
         let rows = self.networks.tables().latest().await?;
         let records = rows.of(network).into_iter().flat_map(Rows::records);
         let mut there = records.filter(|(_, record)| record.mac == mac);
-        let holder = here.next().map(|local| local.name.clone());
+        let holder = local_users.next().map(|local| local.name.clone());
         match holder.or_else(|| there.next().map(|(_, record)| record.name.clone())) {
             Some(holder) => Err(AttachError::MacInUse { mac, holder }),
             None => Ok(()),
         }
     }
 
-    /// Stores, plans and publishes an endpoint. Clears `taken` once the stored endpoint owns those addresses.
-    async fn enter(
+    /// Stores, plans and publishes an endpoint. Clears `allocated` once the stored endpoint owns those addresses.
+    async fn store_and_publish(
         &self,
         id: EndpointId,
         local: &Local,
-        taken: &mut Vec<(NetworkId, IpNet)>,
+        allocated: &mut Vec<(NetworkId, IpNet)>,
     ) -> Result<(), AttachError> {
         let changing = self.gate.shared().await;
-        self.addresses.put(id, local).await?;
-        taken.clear();
-        self.planning.tell(Command::Begin).await?;
+        self.addresses.store_endpoint(id, local).await?;
+        allocated.clear();
+        self.planning.send(Command::StartReconciling).await?;
         drop(changing);
         self.addresses
             .keep_fixed(local.fixed.iter().map(|at| (local.network, *at)).collect())
             .await?;
         if local.moves > 0 {
             // An endpoint that moves back to this host may just have had its addresses released here.
-            self.addresses.keep_all(local.all_addresses()).await?;
+            self.addresses.mark_in_use(local.all_addresses()).await?;
         }
         let encrypted = self
             .networks
@@ -467,11 +470,11 @@ impl Endpoints {
             // The endpoint was detached in the meantime.
             return Ok(());
         }
-        if !self.networks.is_own(local.network)
+        if !self.networks.is_host_local(local.network)
             && let Err(error) = self.rows.publish(id, local).await
         {
-            if let Some(Removed { left, .. }) = self.forget(id).await? {
-                self.addresses.give_back_later(left);
+            if let Some(Removed { freed, .. }) = self.remove(id).await? {
+                self.addresses.release_later(freed);
             }
             return Err(error);
         }

@@ -18,15 +18,15 @@ use tokio::{
 };
 
 use super::{
-    AttachError, Endpoint, Endpoints, ServeError, Served, sandboxes::SandboxError,
-    serving::drain_end,
+    AttachError, Endpoint, Endpoints, ServeError, Served, backends::drain_end,
+    sandboxes::SandboxError,
 };
 use crate::kernel::{Hold, Namespace};
 
 /// How long a container runtime has to move an interface into the sandbox and bring it up. Docker 20.10 takes
 /// half a second.
-pub(super) const HAND_OVER: Duration = Duration::from_secs(10);
-const LOOK: Duration = Duration::from_millis(5);
+pub(super) const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(10);
+const HAND_OVER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Changes to an endpoint. A field that is `None` is left unchanged.
 #[derive(Debug, Default)]
@@ -45,7 +45,7 @@ pub(crate) struct Changes {
 }
 
 /// The location of an interface after a container runtime has moved it.
-struct TakenInterface {
+struct MovedInterface {
     netns: String,
     namespace: Option<Identity>,
     interface: LinkName,
@@ -56,10 +56,10 @@ struct TakenInterface {
 impl Endpoints {
     /// Updates the local endpoint that `text` identifies (see [`Self::resolve`]).
     pub(crate) async fn change(&self, text: &str, wanted: Changes) -> Result<Endpoint, ServeError> {
-        self.gate.started().await.map_err(AttachError::from)?;
+        self.gate.wait_open().await.map_err(AttachError::from)?;
         let id = self.resolve(text)?;
         let unknown = || FindError::Unknown { kind: "endpoint", text: text.to_owned() };
-        let place = match &wanted.netns {
+        let moved = match &wanted.netns {
             Some(path) => {
                 let local = self.get(id).ok_or_else(unknown)?.local;
                 Some(self.find_interface(id, &local, path).await?)
@@ -69,19 +69,19 @@ impl Endpoints {
         let _changing = self.gate.exclusive().await;
         let before = self.get(id).ok_or_else(unknown)?.local;
         let mut local = before.clone();
-        if let Some(place) = &place {
-            local.netns.clone_from(&place.netns);
-            local.namespace.clone_from(&place.namespace);
-            local.interface.clone_from(&place.interface);
+        if let Some(moved) = &moved {
+            local.netns.clone_from(&moved.netns);
+            local.namespace.clone_from(&moved.namespace);
+            local.interface.clone_from(&moved.interface);
         }
         apply(&mut local, wanted)?;
-        self.addresses.put(id, &local).await?;
-        let serves_anew = local.backend.is_some() && local.backend != before.backend;
-        if place.is_some() || serves_anew {
+        self.addresses.store_endpoint(id, &local).await?;
+        let backend_changed = local.backend.is_some() && local.backend != before.backend;
+        if moved.is_some() || backend_changed {
             // Clients may connect as soon as the row is visible.
-            self.planning.followed().await;
+            self.planning.wait_reconciled().await;
         }
-        if !self.networks.is_own(local.network) {
+        if !self.networks.is_host_local(local.network) {
             self.rows.publish(id, &local).await?;
         }
         Ok(self.get(id).ok_or_else(unknown)?)
@@ -90,7 +90,7 @@ impl Endpoints {
     /// Updates the health or state of the local backend that `text` identifies (see [`Self::resolve`]). The
     /// change is saved before it is published.
     pub(crate) async fn serve(&self, text: &str, wanted: Served) -> Result<Endpoint, ServeError> {
-        self.gate.started().await.map_err(AttachError::from)?;
+        self.gate.wait_open().await.map_err(AttachError::from)?;
         let _changing = self.gate.exclusive().await;
         let id = self.resolve(text)?;
         let unknown = || FindError::Unknown { kind: "endpoint", text: text.to_owned() };
@@ -102,8 +102,8 @@ impl Endpoints {
         backend.state = state.unwrap_or(backend.state);
         let until = drain_end(Some(&*backend), grace_s);
         local.drained_s = if state.is_some() { until } else { local.drained_s };
-        self.addresses.put(id, &local).await?;
-        if !self.networks.is_own(local.network) {
+        self.addresses.store_endpoint(id, &local).await?;
+        if !self.networks.is_host_local(local.network) {
             self.rows.publish(id, &local).await?;
         }
         Ok(self.get(id).ok_or_else(unknown)?)
@@ -133,52 +133,56 @@ impl Endpoints {
         id: EndpointId,
         local: &Local,
         path: &str,
-    ) -> Result<TakenInterface, AttachError> {
+    ) -> Result<MovedInterface, AttachError> {
         let name = || local.name.clone();
         if !local.handed_over {
             return Err(SandboxError::NotHandedOver(name()).into());
         }
         if let Some(interface) = waiting_name(id).filter(|_| path == HOST) {
             let netns = HOST.to_owned();
-            return Ok(TakenInterface { netns, namespace: None, interface, _hold: None });
+            return Ok(MovedInterface { netns, namespace: None, interface, _hold: None });
         }
         let catalog = self.networks.catalog();
         let record = catalog.get(local.network).map(|listed| &listed.record);
-        let is_ours = record.is_some_and(|record| record.driver.is_on_wire());
+        let namespace_suffices = record.is_some_and(|record| record.driver.is_on_wire());
         let mark = Mark::endpoint(local.network, id);
-        let deadline = Instant::now() + HAND_OVER;
+        let deadline = Instant::now() + HAND_OVER_TIMEOUT;
         loop {
-            let found = interface_at(path.to_owned(), mark, is_ours).await;
+            let found = interface_at(path.to_owned(), mark, namespace_suffices).await;
             if let Some(interface) = found {
-                let hold = self.live_sandbox_at(path).await?;
+                let hold = self.open_live_sandbox(path).await?;
                 let netns = hold.name().to_owned();
                 let namespace = self.sandboxes.identity_of(&netns).await;
                 let interface = match interface {
                     Some(interface) => interface,
-                    None => self.sandboxes.interface_in(&netns, None).await?,
+                    None => self.sandboxes.choose_interface(&netns, None).await?,
                 };
-                return Ok(TakenInterface { netns, namespace, interface, _hold: Some(hold) });
+                return Ok(MovedInterface { netns, namespace, interface, _hold: Some(hold) });
             }
             if Instant::now() > deadline {
                 return Err(SandboxError::NotThere { name: name(), path: path.to_owned() }.into());
             }
-            sleep(LOOK).await;
+            sleep(HAND_OVER_POLL_INTERVAL).await;
         }
     }
 }
 
 /// Finds the interface with `mark` in the namespace at `path`. Returns `None` until the namespace exists and
-/// the interface is up. With `alone`, a missing interface yields `Some(None)`.
+/// the interface is up. With `namespace_suffices`, a missing interface yields `Some(None)`.
 #[allow(clippy::option_option, reason = "the outer one says whether there is more to wait for")]
-async fn interface_at(path: String, mark: Mark, alone: bool) -> Option<Option<LinkName>> {
-    let look = move || {
-        let there = Namespace::open(&path).ok().filter(|there| !there.is_hosts())?;
-        let links = there.marked_links().ok()?;
+async fn interface_at(
+    path: String,
+    mark: Mark,
+    namespace_suffices: bool,
+) -> Option<Option<LinkName>> {
+    let find = move || {
+        let namespace = Namespace::open(&path).ok().filter(|namespace| !namespace.is_hosts())?;
+        let links = namespace.marked_links().ok()?;
         let found = links.into_iter().find(|link| link.mark == mark && link.up);
         let found = found.map(|link| link.name);
-        (alone || found.is_some()).then_some(found)
+        (namespace_suffices || found.is_some()).then_some(found)
     };
-    task::spawn_blocking(look).await.ok()?
+    task::spawn_blocking(find).await.ok()?
 }
 
 fn apply(local: &mut Local, wanted: Changes) -> Result<(), ServeError> {
@@ -187,25 +191,25 @@ fn apply(local: &mut Local, wanted: Changes) -> Result<(), ServeError> {
     if let Some(aliases) = aliases {
         local.aliases = aliases;
     }
-    let called = name.unwrap_or_else(|| local.name.clone());
+    let new_name = name.unwrap_or_else(|| local.name.clone());
     if let Some(service) = service {
         let serves = |backend: &Backend| Some(&backend.service) == service.as_ref();
         if !local.backend.as_ref().is_some_and(serves) {
-            local.backend = service.map(|service| Backend::new(service, called.clone()));
+            local.backend = service.map(|service| Backend::new(service, new_name.clone()));
             local.drained_s = drain_end(local.backend.as_ref(), None);
         }
     }
     match &mut local.backend {
         Some(backend) => {
             if backend.task == local.name {
-                backend.task.clone_from(&called);
+                backend.task.clone_from(&new_name);
             }
             backend.task = task.unwrap_or_else(|| backend.task.clone());
             backend.weight = weight.unwrap_or(backend.weight);
         }
-        None if task.is_some() || weight.is_some() => return Err(ServeError::NoService(called)),
+        None if task.is_some() || weight.is_some() => return Err(ServeError::NoService(new_name)),
         None => {}
     }
-    local.name = called;
+    local.name = new_name;
     Ok(())
 }

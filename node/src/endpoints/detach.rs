@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use super::{
     AttachError, Endpoints,
-    resolv_conf::{keep, put_file_back},
+    resolv_conf::{reapply, restore_unless_shared},
 };
 use crate::{
     planning::{Command, Edit, Removed},
@@ -25,7 +25,7 @@ use crate::{
 
 /// Maximum interval between checks for reassigned addresses. Range updates and endpoint rows arrive
 /// independently.
-const PERIOD: Duration = Duration::from_secs(1);
+const REASSIGNMENT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why an endpoint was not detached.
 #[derive(Debug, thiserror::Error)]
@@ -48,7 +48,7 @@ pub(crate) enum DetachError {
 
 /// Why an endpoint was not removed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum FileOrStopped {
+pub(crate) enum RemoveError {
     #[error(transparent)]
     File(#[from] StateFileError),
     #[error(transparent)]
@@ -59,13 +59,13 @@ impl Endpoints {
     /// Detaches an endpoint by name. Also succeeds if the endpoint was recently removed together with its
     /// sandbox.
     pub(crate) async fn detach(&self, network: &str, name: &Name) -> Result<(), DetachError> {
-        self.gate.started().await?;
-        let network = match self.on_removed(network, name) {
+        self.gate.wait_open().await?;
+        let network = match self.find_removed_network(network, name) {
             Some(removed) => removed,
             None => self.networks.find(network)?.0,
         };
         if let Some(id) = self.planning.find(network, name)
-            && self.give_up(network, id).await?.is_some()
+            && self.detach_by_id(network, id).await?.is_some()
         {
             return Ok(());
         }
@@ -75,7 +75,7 @@ impl Endpoints {
 
     /// Finds a removed network, by name or ID prefix, that still has `endpoint` on this host. Returns `None`
     /// if an existing network matches and has such an endpoint.
-    fn on_removed(&self, network: &str, endpoint: &Name) -> Option<NetworkId> {
+    fn find_removed_network(&self, network: &str, endpoint: &Name) -> Option<NetworkId> {
         if self
             .networks
             .find(network)
@@ -84,7 +84,7 @@ impl Endpoints {
             return None;
         }
         let catalog = self.networks.catalog();
-        let is_called = |id: NetworkId| {
+        let matches_network = |id: NetworkId| {
             let name = self.networks.name_of_removed(id);
             id.to_string().starts_with(network) || name.is_some_and(|name| name.as_str() == network)
         };
@@ -92,28 +92,28 @@ impl Endpoints {
         let found = all.values().find(|local| {
             local.name == *endpoint
                 && catalog.get(local.network).is_none()
-                && is_called(local.network)
+                && matches_network(local.network)
         });
         found.map(|local| local.network)
     }
 
     /// Withdraws a local endpoint and releases its addresses. Returns `None` if the endpoint is not on this
     /// host.
-    pub(super) async fn give_up(
+    pub(super) async fn detach_by_id(
         &self,
         network: NetworkId,
         id: EndpointId,
     ) -> Result<Option<Local>, DetachError> {
-        let Some(Removed { local, left }) = self.withdraw(network, id).await? else {
+        let Some(Removed { local, freed }) = self.withdraw(network, id).await? else {
             return Ok(None);
         };
-        self.planning.followed().await;
-        self.addresses.give_back_unused(left).await?;
+        self.planning.wait_reconciled().await;
+        self.addresses.release_unused(freed).await?;
         self.rows.leave_later_if_unused(network);
         Ok(Some(local))
     }
 
-    /// Undoes [`Self::enter`]. Rows are deleted before replanning, so that other nodes stop sending before
+    /// Undoes [`Self::store_and_publish`]. Rows are deleted before replanning, so that other nodes stop sending before
     /// the link disappears.
     async fn withdraw(
         &self,
@@ -122,7 +122,7 @@ impl Endpoints {
     ) -> Result<Option<Removed>, DetachError> {
         // Allocate any replacement egress link first, so that the container never loses external
         // connectivity.
-        let link = self.gateway.link_without(id).await;
+        let link = self.gateway.replacement_link(id).await;
         // Endpoints can share a `resolv.conf`, which the last of them restores. That check needs the
         // exclusive lock.
         let has_file =
@@ -134,12 +134,12 @@ impl Endpoints {
         };
         // Restore the file while its original text is still stored, so that this step can be repeated after a
         // crash.
-        put_file_back(&self.planning, id).await;
+        restore_unless_shared(&self.planning, id).await;
         let spare: Vec<_> = link.iter().flat_map(EgressLink::all_addresses).collect();
         // Save before deleting the rows: if the write fails, the endpoint must stay reachable.
-        let removed = self.strike(id, link).await;
+        let removed = self.remove_from_disk(id, link).await;
         if !matches!(removed, Ok(Some(_))) {
-            self.addresses.give_back(spare).await?;
+            self.addresses.release(spare).await?;
         }
         let removed = removed?;
         let scope = self.rows.scope(network).await?;
@@ -147,7 +147,7 @@ impl Endpoints {
             // The periodic repair deletes any rows that remain.
             let _ = self.rows.unpublish(scope, id).await;
         }
-        self.planning.planned().await?;
+        self.planning.replan().await?;
         if let Some(scope) = scope.filter(|_| !self.planning.is_used(network)) {
             let _ = scope.table(PEERS, Lifetime::Owner)?.delete(PEER_KEY).await;
         }
@@ -156,17 +156,17 @@ impl Endpoints {
 
     /// Removes an endpoint from disk without replanning. `link` is a replacement egress link for its
     /// container. On failure, the endpoint stays attached and its `resolv.conf` is written again.
-    async fn strike(
+    async fn remove_from_disk(
         &self,
         id: EndpointId,
         link: Option<EgressLink>,
-    ) -> Result<Option<Removed>, FileOrStopped> {
+    ) -> Result<Option<Removed>, RemoveError> {
         let link = link.map(Box::new);
         let removed =
             self.planning.request(|reply| Command::Edit(Edit::Remove { id, link, reply })).await?;
         if removed.is_err()
             && let Some(file) = self.planning.local(id).and_then(|local| local.resolv_conf)
-            && let Err(error) = keep(&file).await
+            && let Err(error) = reapply(&file).await
         {
             tracing::warn!(endpoint = %id, "the endpoint is still attached, but its resolv.conf file could not be \
                  rewritten: {error}");
@@ -175,34 +175,34 @@ impl Endpoints {
     }
 
     /// Removes an endpoint whose sandbox has ended from the plan, and from the disk if that can be written.
-    pub(super) async fn forget_ended(
+    pub(super) async fn remove_ended(
         &self,
         id: EndpointId,
-    ) -> Result<Option<Removed>, FileOrStopped> {
+    ) -> Result<Option<Removed>, RemoveError> {
         let removed =
             self.planning.request(|reply| Command::Edit(Edit::RemoveEnded { id, reply })).await??;
-        self.planning.planned().await?;
+        self.planning.replan().await?;
         Ok(removed)
     }
 
     /// Removes an endpoint from the disk, and from the plan.
-    pub(super) async fn forget(&self, id: EndpointId) -> Result<Option<Removed>, FileOrStopped> {
-        let removed = self.strike(id, None).await?;
-        self.planning.planned().await?;
+    pub(super) async fn remove(&self, id: EndpointId) -> Result<Option<Removed>, RemoveError> {
+        let removed = self.remove_from_disk(id, None).await?;
+        self.planning.replan().await?;
         Ok(removed)
     }
 
     /// Detaches endpoints whose addresses were reassigned while this host was offline. Runs until the node
     /// stops.
-    pub(super) async fn yield_addresses(self) {
-        if self.gate.started().await.is_err() {
+    pub(super) async fn detach_reassigned(self) {
+        if self.gate.wait_open().await.is_err() {
             return;
         }
-        let mut shown = self.planning.watch();
+        let mut snapshot = self.planning.watch();
         while self.networks.ipam().wait_borrowing().await.is_ok() {
-            let locals = Arc::clone(&shown.borrow_and_update().locals);
+            let locals = Arc::clone(&snapshot.borrow_and_update().locals);
             for network in locals.values().map(|local| local.network).collect::<BTreeSet<_>>() {
-                match self.yield_on(network).await {
+                match self.detach_reassigned_on(network).await {
                     Ok(()) => {}
                     Err(DetachError::Stopped(_)) => return,
                     Err(error) => {
@@ -210,15 +210,15 @@ impl Endpoints {
                     }
                 }
             }
-            if let Ok(Err(_)) = timeout(PERIOD, shown.changed()).await {
+            if let Ok(Err(_)) = timeout(REASSIGNMENT_POLL_INTERVAL, snapshot.changed()).await {
                 return;
             }
         }
     }
 
-    async fn yield_on(&self, network: NetworkId) -> Result<(), DetachError> {
+    async fn detach_reassigned_on(&self, network: NetworkId) -> Result<(), DetachError> {
         for endpoint in self.addresses.reassigned_on(network).await? {
-            if self.give_up(network, endpoint.id).await?.is_some() {
+            if self.detach_by_id(network, endpoint.id).await?.is_some() {
                 self.addresses.report_detached(endpoint);
             }
         }
@@ -226,20 +226,20 @@ impl Endpoints {
     }
 }
 
-impl From<FileOrStopped> for DetachError {
-    fn from(error: FileOrStopped) -> Self {
+impl From<RemoveError> for DetachError {
+    fn from(error: RemoveError) -> Self {
         match error {
-            FileOrStopped::File(error) => error.into(),
-            FileOrStopped::Stopped(stopped) => stopped.into(),
+            RemoveError::File(error) => error.into(),
+            RemoveError::Stopped(stopped) => stopped.into(),
         }
     }
 }
 
-impl From<FileOrStopped> for AttachError {
-    fn from(error: FileOrStopped) -> Self {
+impl From<RemoveError> for AttachError {
+    fn from(error: RemoveError) -> Self {
         match error {
-            FileOrStopped::File(error) => error.into(),
-            FileOrStopped::Stopped(stopped) => stopped.into(),
+            RemoveError::File(error) => error.into(),
+            RemoveError::Stopped(stopped) => stopped.into(),
         }
     }
 }

@@ -16,13 +16,13 @@ pub(super) async fn follow(
     mut services: watch::Receiver<Arc<Services>>,
     planning: mpsc::WeakSender<Command>,
 ) -> Option<()> {
-    let (mut versions, mut left) = (inventory.ports_version(), DockerPorts::default());
+    let (mut versions, mut last_sent) = (inventory.ports_version(), DockerPorts::default());
     loop {
         let version = *versions.borrow_and_update();
-        let (of_docker, all) = (inventory.read().ports(), services.borrow_and_update().clone());
-        let ports = shared_ports(&of_docker, &all);
-        if ports != left {
-            left.clone_from(&ports);
+        let (docker_ports, all) = (inventory.read().ports(), services.borrow_and_update().clone());
+        let ports = shared_ports(&docker_ports, &all);
+        if ports != last_sent {
+            last_sent.clone_from(&ports);
             let (released, done) = oneshot::channel();
             planning.upgrade()?.send(Command::DockerPorts { ports, released }).await.ok()?;
             done.await.ok()?;
@@ -30,18 +30,18 @@ pub(super) async fn follow(
         inventory.set_released(version);
         tokio::select! {
             changed = versions.changed() => changed.ok()?,
-            changed = services.changed(), if !of_docker.is_empty() => changed.ok()?,
+            changed = services.changed(), if !docker_ports.is_empty() => changed.ok()?,
         }
     }
 }
 
 /// The ports of services that Docker publishes, or may publish, for their own containers.
-fn shared_ports(of_docker: &[DockerPort], services: &Services) -> DockerPorts {
+fn shared_ports(docker_ports: &[DockerPort], services: &Services) -> DockerPorts {
     let mut shared = DockerPorts::default();
     let records = services.iter().map(|(_, listed)| &listed.record);
-    for record in records.filter(|record| !of_docker.is_empty() && !record.ports.is_empty()) {
+    for record in records.filter(|record| !docker_ports.is_empty() && !record.ports.is_empty()) {
         let name = listed_as(record.name.as_str(), &record.labels);
-        for DockerPort { port, .. } in of_docker.iter().filter(|it| it.service == name) {
+        for DockerPort { port, .. } in docker_ports.iter().filter(|it| it.service == name) {
             let own = record.ports.iter().map(|own| Published::from(*own));
             let Some(port) = port else {
                 shared.possible.extend(own);

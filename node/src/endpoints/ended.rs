@@ -16,29 +16,29 @@ use netnode_plan::{
 };
 use tokio::time::{sleep, timeout};
 
-use super::{DetachError, Endpoints, resolv_conf::put_file_back, sandboxes::SandboxError};
+use super::{DetachError, Endpoints, resolv_conf::restore_unless_shared, sandboxes::SandboxError};
 use crate::{
     kernel::{Ends, Hold},
     planning::Removed,
 };
 
 /// Interval between checks for ended sandboxes when no notification arrives.
-const PERIOD: Duration = Duration::from_secs(1);
+const SANDBOX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum delay between checks, because mounts and processes change constantly on some hosts.
-const PAUSE: Duration = Duration::from_millis(50);
+const MIN_SCAN_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Endpoints {
     /// Withdraws endpoints of ended sandboxes, until the node stops.
     pub(super) async fn follow_sandboxes(self) {
         let mut ends = Ends::new(self.sandboxes.handles());
         while !self.planning.is_stopped() {
-            self.let_go_of_ended().await;
-            let Ok(told) = &mut ends else {
-                sleep(PERIOD).await;
+            self.clean_up_ended().await;
+            let Ok(notifications) = &mut ends else {
+                sleep(SANDBOX_POLL_INTERVAL).await;
                 continue;
             };
-            match timeout(PERIOD, told.next()).await {
-                Ok(Ok(())) => sleep(PAUSE).await,
+            match timeout(SANDBOX_POLL_INTERVAL, notifications.next()).await {
+                Ok(Ok(())) => sleep(MIN_SCAN_INTERVAL).await,
                 Ok(Err(error)) => ends = Err(error),
                 Err(_) => {}
             }
@@ -48,26 +48,26 @@ impl Endpoints {
     /// Opens the namespace at `path` as a sandbox. If the namespace is registered under another path that has
     /// ended, that path's endpoints are withdrawn first. Otherwise, a new endpoint would be removed along
     /// with them.
-    pub(super) async fn live_sandbox_at(&self, path: &str) -> Result<Hold, SandboxError> {
-        let sandbox = self.sandboxes.sandbox_at(path)?;
+    pub(super) async fn open_live_sandbox(&self, path: &str) -> Result<Hold, SandboxError> {
+        let sandbox = self.sandboxes.open(path)?;
         if sandbox.name() == path || sandbox.name() == HOST {
             return Ok(sandbox);
         }
         let other_name = sandbox.name().to_owned();
         drop(sandbox);
         self.withdraw_ended(|local| local.netns == other_name).await;
-        self.sandboxes.sandbox_at(path)
+        self.sandboxes.open(path)
     }
 
     /// Withdraws the endpoints of all sandboxes that have ended, and releases the sandboxes that are not needed any more.
-    pub(super) async fn let_go_of_ended(&self) {
+    pub(super) async fn clean_up_ended(&self) {
         if self.sandboxes.handles().is_empty() && self.planning.locals().is_empty() {
             return;
         }
         // Scan without the lock, so that attaches need not wait while every sandbox is checked.
-        let Ok(there) = self.sandboxes.sandboxes_there(None).await else { return };
-        self.withdraw_ended(|local| !there.contains(&local.netns)).await;
-        self.sandboxes.release_unused(&there);
+        let Ok(existing) = self.sandboxes.existing(None).await else { return };
+        self.withdraw_ended(|local| !existing.contains(&local.netns)).await;
+        self.sandboxes.release_unused(&existing);
     }
 
     /// Checks the sandboxes of the endpoints that match `is_suspect`, and withdraws all endpoints of the
@@ -84,15 +84,15 @@ impl Endpoints {
         if suspects.is_empty() {
             return *count;
         }
-        let Ok(there) = self.sandboxes.sandboxes_there(Some(suspects.clone())).await else {
+        let Ok(existing) = self.sandboxes.existing(Some(suspects.clone())).await else {
             return *count;
         };
-        let gone = &suspects - &there;
+        let gone = &suspects - &existing;
         let ended = locals.filtered(|_, local| gone.contains(&local.netns));
         if ended.is_empty() {
             return *count;
         }
-        if let Err(error) = self.let_go(&ended).await {
+        if let Err(error) = self.detach_ended(&ended).await {
             tracing::warn!(
                 "failed to remove endpoints whose network namespaces no longer exist: {error}"
             );
@@ -105,17 +105,17 @@ impl Endpoints {
         *count
     }
 
-    async fn let_go(&self, ended: &Locals) -> Result<(), DetachError> {
+    async fn detach_ended(&self, ended: &Locals) -> Result<(), DetachError> {
         // A namespace without a path may still have processes, so keep it open until netnode's links are
         // removed from it.
         let _held: Vec<_> =
             ended.values().map(|local| self.sandboxes.handles().keep(&local.netns)).collect();
-        let mut left = Vec::new();
-        let withdrawn = self.withdraw_all(ended, &mut left).await;
+        let mut freed = Vec::new();
+        let withdrawn = self.withdraw_all(ended, &mut freed).await;
         if self.gate.is_open() {
-            self.planning.followed().await;
+            self.planning.wait_reconciled().await;
         }
-        self.addresses.give_back(left).await?;
+        self.addresses.release(freed).await?;
         let networks: BTreeSet<NetworkId> = ended.values().map(|local| local.network).collect();
         for network in networks {
             self.rows.leave_later_if_unused(network);
@@ -124,11 +124,11 @@ impl Endpoints {
     }
 
     /// Removes the `ended` endpoints. All rows are deleted first, so that other nodes stop sending. Freed
-    /// addresses are appended to `all_left`, even if a later step fails.
+    /// addresses are appended to `all_freed`, even if a later step fails.
     async fn withdraw_all(
         &self,
         ended: &Locals,
-        all_left: &mut Vec<(NetworkId, IpNet)>,
+        all_freed: &mut Vec<(NetworkId, IpNet)>,
     ) -> Result<(), DetachError> {
         let _changing = self.gate.exclusive().await;
         for (id, local) in ended {
@@ -138,9 +138,9 @@ impl Endpoints {
             }
         }
         for (id, local) in ended {
-            put_file_back(&self.planning, *id).await;
-            let Some(Removed { left, .. }) = self.forget_ended(*id).await? else { continue };
-            all_left.extend(left);
+            restore_unless_shared(&self.planning, *id).await;
+            let Some(Removed { freed, .. }) = self.remove_ended(*id).await? else { continue };
+            all_freed.extend(freed);
             let (name, sandbox) = (&local.name, &local.netns);
             tracing::info!(%name, endpoint = %id, sandbox, "removed an endpoint because its network namespace no \
                  longer exists");

@@ -20,21 +20,21 @@ use crate::{
     planning::{NAMESPACES, PlanningClient},
 };
 
-const PERIOD: Duration = Duration::from_secs(2);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// Sampling stops this long after the last request.
-const PATIENCE: Duration = Duration::from_secs(15);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum number of flows to report. The busiest flows are kept.
 const MAX_FLOWS: usize = 200;
 /// The label for addresses that belong to no endpoint of the network.
-const ELSEWHERE: &str = "elsewhere";
+const EXTERNAL_LABEL: &str = "elsewhere";
 
 type Counts = BTreeMap<(IpAddr, IpAddr), FlowCount>;
 type Rates = Result<Vec<Flow>, String>;
 
 /// The state of a running sampler.
 #[derive(Debug)]
-struct State {
-    asked: Instant,
+struct Sampling {
+    last_request: Instant,
     rates: Rates,
 }
 
@@ -48,7 +48,7 @@ pub(crate) struct Flows {
     planning: PlanningClient,
     state_dir: PathBuf,
     sandboxes: Sandboxes,
-    state: Mutex<Option<State>>,
+    state: Mutex<Option<Sampling>>,
 }
 
 impl Flows {
@@ -70,30 +70,30 @@ impl Flows {
     /// Returns the current sending rates of local endpoints, or the reason why the kernel cannot count. The
     /// first call starts sampling and returns an empty list.
     pub(crate) fn rates(self: &Arc<Self>) -> Rates {
-        let asked = Instant::now();
-        let (rates, is_new) = self.with(|state| {
+        let last_request = Instant::now();
+        let (rates, is_new) = self.with_state(|state| {
             let is_new = state.is_none();
-            let state = state.get_or_insert(State { asked, rates: Ok(Vec::new()) });
-            state.asked = asked;
+            let state = state.get_or_insert(Sampling { last_request, rates: Ok(Vec::new()) });
+            state.last_request = last_request;
             (state.rates.clone(), is_new)
         });
         if is_new {
-            tokio::spawn(Arc::clone(self).count());
+            tokio::spawn(Arc::clone(self).sample());
         }
         rates
     }
 
-    async fn count(self: Arc<Self>) {
+    async fn sample(self: Arc<Self>) {
         let (mut counters, mut before) = (Counters::new(), Instant::now());
         let is_wanted = || {
-            self.with(|state| {
-                state.take_if(|state| state.asked.elapsed() > PATIENCE);
+            self.with_state(|state| {
+                state.take_if(|state| state.last_request.elapsed() > IDLE_TIMEOUT);
                 state.is_some()
             })
         };
         while is_wanted() {
             let (flows, networks) = (Arc::clone(&self), self.networks_here());
-            let took = before.elapsed();
+            let elapsed = before.elapsed();
             before = Instant::now();
             let counted = spawn_blocking(move || {
                 let counted = read(&flows, &networks, &mut counters);
@@ -101,51 +101,56 @@ impl Flows {
             });
             let Ok((counted, kept)) = counted.await else {
                 // The next request restarts sampling.
-                return self.with(|state| *state = None);
+                return self.with_state(|state| *state = None);
             };
             counters = kept;
             let rates = match counted {
-                Ok(counted) => Ok(self.called(counted, took).await),
+                Ok(counted) => Ok(self.summarise(counted, elapsed).await),
                 Err(error) => {
                     Err(format!("the kernel's traffic counters are unavailable: {error}"))
                 }
             };
-            self.with(|state| {
+            self.with_state(|state| {
                 if let Some(state) = state {
                     state.rates = rates;
                 }
             });
-            sleep(PERIOD).await;
+            sleep(SAMPLE_INTERVAL).await;
         }
     }
 
     fn networks_here(&self) -> Vec<NetworkId> {
-        let shown = self.planning.snapshot();
+        let snapshot = self.planning.snapshot();
         let mut networks: Vec<NetworkId> =
-            shown.locals.values().flat_map(Local::networks).collect();
+            snapshot.locals.values().flat_map(Local::networks).collect();
         networks.sort_unstable();
         networks.dedup();
         networks
     }
 
     /// Sums the counts by service or endpoint name, and returns the busiest flows as rates.
-    async fn called(&self, counted: BTreeMap<NetworkId, Counts>, took: Duration) -> Vec<Flow> {
-        let millis = u64::try_from(took.as_millis()).unwrap_or(u64::MAX).max(1);
+    async fn summarise(
+        &self,
+        counted: BTreeMap<NetworkId, Counts>,
+        elapsed: Duration,
+    ) -> Vec<Flow> {
+        let millis = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX).max(1);
         let mut flows = Vec::new();
         for (network, counts) in counted {
             let names = self.names_on(network).await;
-            let name = |address| names.get(address).map_or(ELSEWHERE, |name| name);
+            let name = |address| names.get(address).map_or(EXTERNAL_LABEL, |name| name);
             let mut sums: BTreeMap<(&str, &str), FlowCount> = BTreeMap::new();
             for ((from, to), count) in &counts {
                 let sum = sums.entry((name(from), name(to))).or_default();
                 sum.bytes += count.bytes;
                 sum.opened += count.opened;
             }
-            let called = self.networks.catalog().get(network).map(|it| it.record.name.to_string());
-            let called = called.unwrap_or_else(|| network.to_string());
+            let network_name =
+                self.networks.catalog().get(network).map(|it| it.record.name.to_string());
+            let network_name = network_name.unwrap_or_else(|| network.to_string());
             let busy = sums.into_iter().filter(|(_, sum)| sum.bytes > 0);
             flows.extend(busy.map(|((from, to), sum)| Flow {
-                network: called.clone(),
+                network: network_name.clone(),
                 from: from.to_owned(),
                 to: to.to_owned(),
                 bytes_per_s: sum.bytes.saturating_mul(1000) / millis,
@@ -159,7 +164,7 @@ impl Flows {
 
     /// Maps each address on a network to its endpoint's service, or else to the endpoint's name.
     async fn names_on(&self, network: NetworkId) -> BTreeMap<IpAddr, String> {
-        // If the rows are unavailable, remote addresses are labelled `ELSEWHERE`.
+        // If the rows are unavailable, remote addresses are labelled `EXTERNAL_LABEL`.
         let rows = self.networks.tables().latest().await.unwrap_or_default();
         let records = rows.of(network).into_iter().flat_map(Rows::records);
         let of_rows = records.flat_map(|(_, record)| {
@@ -179,7 +184,7 @@ impl Flows {
         names
     }
 
-    fn with<T>(&self, act: impl FnOnce(&mut Option<State>) -> T) -> T {
+    fn with_state<T>(&self, act: impl FnOnce(&mut Option<Sampling>) -> T) -> T {
         act(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
@@ -197,7 +202,7 @@ fn read(
     let mut sent = BTreeMap::new();
     for network in networks {
         let (counter, before) = match counters.entry(*network) {
-            Entry::Occupied(there) => there.into_mut(),
+            Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(new) => match sockets.start(*network) {
                 Ok(counter) => new.insert((counter, Counts::new())),
                 // A macvlan network has no bridge, and the bridge of a new network may not exist yet.

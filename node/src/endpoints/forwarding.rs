@@ -23,9 +23,9 @@ use crate::{
 };
 
 /// How long the first endpoint on a bridge waits for the test.
-const FIRST_TEST: Duration = Duration::from_secs(1);
+const FIRST_TEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a diagnosis waits for pending kernel changes.
-const SETTLING: Duration = Duration::from_secs(5);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs forwarding tests and passes their results to the planning task.
 #[derive(Debug)]
@@ -42,12 +42,13 @@ impl ForwardingTester {
 
     /// Runs the tests for each new bridge and periodically, until the node stops. Unchanged rules are not
     /// tested again.
-    pub(super) async fn keep_forwarding_tested(self: Arc<Self>, interval: Duration) {
-        let mut shown = self.planning.watch();
+    pub(super) async fn test_periodically(self: Arc<Self>, interval: Duration) {
+        let mut snapshot = self.planning.watch();
         loop {
-            let is_due =
-                |shown: &Arc<Shown>| shown.settled && links(shown) != shown.forwarding.links;
-            let has_ended = async { shown.wait_for(is_due).await.is_err() };
+            let is_due = |snapshot: &Arc<Shown>| {
+                snapshot.settled && links(snapshot) != snapshot.forwarding.links
+            };
+            let has_ended = async { snapshot.wait_for(is_due).await.is_err() };
             if timeout(interval, has_ended).await == Ok(true)
                 || self.test_forwarding(Freshness::Background).await.is_err()
             {
@@ -63,7 +64,11 @@ impl ForwardingTester {
         freshness: Freshness,
     ) -> Result<Arc<Forwarding>, Stopped> {
         if freshness == Freshness::Now {
-            let _ = timeout(SETTLING, self.planning.watch().wait_for(|shown| shown.settled)).await;
+            let _ = timeout(
+                SETTLE_TIMEOUT,
+                self.planning.watch().wait_for(|snapshot| snapshot.settled),
+            )
+            .await;
         }
         let _one_at_a_time = self.testing.lock().await;
         let before = self.planning.snapshot();
@@ -73,26 +78,27 @@ impl ForwardingTester {
         let result =
             Arc::new(spawn_blocking(move || test(&before, freshness)).await.map_err(|_| Stopped)?);
         self.planning
-            .request(|shown| Command::Forwarding { result: Arc::clone(&result), shown })
+            .request(|reply| Command::Forwarding { result: Arc::clone(&result), reply })
             .await?;
         Ok(result)
     }
 
     /// Waits until the bridges of a new endpoint have been tested, so that its state names a firewall that blocks it.
     pub(crate) async fn wait_forwarding_tested(&self, local: &Local) {
-        let is_tested = |shown: &Arc<Shown>| {
-            let planned =
-                |name: &LinkName| host(shown).is_some_and(|it| it.bridges.contains_key(name));
+        let is_tested = |snapshot: &Arc<Shown>| {
+            let planned = |name: &LinkName| {
+                host_firewall(snapshot).is_some_and(|it| it.bridges.contains_key(name))
+            };
             let mut bridges = local.networks().filter_map(bridge_name).filter(planned);
-            bridges.all(|name| shown.forwarding.links.contains(&name))
+            bridges.all(|name| snapshot.forwarding.links.contains(&name))
         };
-        let _ = timeout(FIRST_TEST, self.planning.watch().wait_for(is_tested)).await;
+        let _ = timeout(FIRST_TEST_TIMEOUT, self.planning.watch().wait_for(is_tested)).await;
     }
 }
 
 /// Describes the firewall that blocks an endpoint's access to the outside.
-pub(super) fn describe_block(shown: &Shown, local: &Local) -> Option<String> {
-    let mut all = shown
+pub(super) fn describe_block(snapshot: &Shown, local: &Local) -> Option<String> {
+    let mut all = snapshot
         .forwarding
         .blocked
         .iter()
@@ -105,18 +111,18 @@ pub(super) fn describe_block(shown: &Shown, local: &Local) -> Option<String> {
     ))
 }
 
-fn host(shown: &Shown) -> Option<&Firewall> {
-    shown.desired.firewalls.get(&Netns::Host)
+fn host_firewall(snapshot: &Shown) -> Option<&Firewall> {
+    snapshot.desired.firewalls.get(&Netns::Host)
 }
 
-fn links(shown: &Shown) -> BTreeSet<LinkName> {
-    let Some(host) = host(shown) else { return BTreeSet::new() };
+fn links(snapshot: &Shown) -> BTreeSet<LinkName> {
+    let Some(host) = host_firewall(snapshot) else { return BTreeSet::new() };
     host.bridges.keys().chain(host.mesh.iter().map(|mesh| &mesh.link)).cloned().collect()
 }
 
-fn test(shown: &Shown, freshness: Freshness) -> Forwarding {
-    let links = links(shown);
-    let Some(host) = host(shown).filter(|_| !links.is_empty()) else {
+fn test(snapshot: &Shown, freshness: Freshness) -> Forwarding {
+    let links = links(snapshot);
+    let Some(host) = host_firewall(snapshot).filter(|_| !links.is_empty()) else {
         return Forwarding::default();
     };
     let tests = ForwardingTests::new(host, &outside_peers());

@@ -23,7 +23,7 @@ impl ChangeGate {
     }
 
     /// Waits until the addresses and rows of the stored endpoints have been restored.
-    pub(super) async fn started(&self) -> Result<(), Stopped> {
+    pub(super) async fn wait_open(&self) -> Result<(), Stopped> {
         self.ready.clone().wait_for(|ready| *ready).await.map(|_| ()).map_err(|_| Stopped)
     }
 

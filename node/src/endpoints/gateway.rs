@@ -33,10 +33,10 @@ use crate::{
 };
 
 /// Name prefix of the egress interface in a container.
-const INTERFACE: &str = "gw";
+const INTERFACE_PREFIX: &str = "gw";
 /// Exists if the kernel has IPv6.
-const IPV6: &str = "/proc/sys/net/ipv6";
-const AGAIN: Duration = Duration::from_secs(5);
+const IPV6_SYSCTL_DIR: &str = "/proc/sys/net/ipv6";
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Decides which containers get an egress link, and allocates those links.
 #[derive(Debug)]
@@ -72,76 +72,77 @@ impl Gateway {
     }
 
     /// Adds an egress link to a new endpoint if its container needs one, and appends the link's addresses to
-    /// `taken`. Fails if a published port would be unreachable with the resulting routes.
-    pub(super) async fn check_egress(
+    /// `allocated`. Fails if a published port would be unreachable with the resulting routes.
+    pub(super) async fn prepare_egress(
         &self,
         id: EndpointId,
         local: &mut Local,
-        taken: &mut Vec<(NetworkId, IpNet)>,
+        allocated: &mut Vec<(NetworkId, IpNet)>,
     ) -> Result<(), AttachError> {
         let catalog = self.networks.catalog();
         let sandbox = local.netns.clone();
-        let mut there = self.locals_in(&sandbox);
-        there.insert(id, local.clone());
-        settle(&mut there, &sandbox, &catalog, None);
-        if there.values().any(|local| lacks_link(local, &catalog)) {
-            local.egress_link = Some(self.new_link(&there, taken).await?);
-            there.insert(id, local.clone());
-            settle(&mut there, &sandbox, &catalog, None);
+        let mut container = self.locals_in(&sandbox);
+        container.insert(id, local.clone());
+        settle(&mut container, &sandbox, &catalog, None);
+        if container.values().any(|local| lacks_link(local, &catalog)) {
+            local.egress_link = Some(self.new_link(&container, allocated).await?);
+            container.insert(id, local.clone());
+            settle(&mut container, &sandbox, &catalog, None);
         }
-        match unreached(&there, &catalog) {
+        match unreached(&container, &catalog) {
             None => Ok(()),
             Some((_, port, None)) => Err(PortError::Family(port).into()),
-            Some((of, _, Some(_))) if of == id => Err(PortError::NoWayOut.into()),
+            Some((of, _, Some(_))) if of == id => Err(PortError::NoDefaultRoute.into()),
             Some((of, ..)) => {
-                let name = there.get(&of).map_or(&local.name, |other| &other.name);
-                Err(PortError::WayOutInUse(name.clone()).into())
+                let name = container.get(&of).map_or(&local.name, |other| &other.name);
+                Err(PortError::DefaultRouteInUse(name.clone()).into())
             }
         }
     }
 
     /// Allocates an egress link if the container will need one after endpoint `id` is detached.
-    pub(super) async fn link_without(&self, id: EndpointId) -> Option<EgressLink> {
+    pub(super) async fn replacement_link(&self, id: EndpointId) -> Option<EgressLink> {
         let sandbox = self.planning.local(id)?.netns;
-        let mut there = self.locals_in(&sandbox);
-        let gone = there.remove(&id)?;
+        let mut container = self.locals_in(&sandbox);
+        let gone = container.remove(&id)?;
         let catalog = self.networks.catalog();
-        settle(&mut there, &sandbox, &catalog, gone.egress_link.clone().map(|link| (id, link)));
-        if !there.values().any(|local| lacks_link(local, &catalog)) {
+        settle(&mut container, &sandbox, &catalog, gone.egress_link.clone().map(|link| (id, link)));
+        if !container.values().any(|local| lacks_link(local, &catalog)) {
             return None;
         }
-        let mut taken = Vec::new();
-        let link = self.new_link(&there, &mut taken).await;
+        let mut allocated = Vec::new();
+        let link = self.new_link(&container, &mut allocated).await;
         if link.is_err() {
-            // [`Self::keep_egress`] retries and reports the error.
-            let _ = self.addresses.give_back(taken).await;
+            // [`Self::maintain_links`] retries and reports the error.
+            let _ = self.addresses.release(allocated).await;
         }
         link.ok()
     }
 
-    /// Allocates an egress link for the container whose endpoints are `there`.
+    /// Allocates an egress link for the container whose endpoints are `container`.
     async fn new_link(
         &self,
-        there: &Locals,
-        taken: &mut Vec<(NetworkId, IpNet)>,
+        container: &Locals,
+        allocated: &mut Vec<(NetworkId, IpNet)>,
     ) -> Result<EgressLink, AttachError> {
-        let (network, listed) = self.gateway().await?;
-        let addresses = self.addresses.take_addresses(network, &listed, (&[], &[]), taken).await?;
+        let (network, listed) = self.ensure_network().await?;
+        let addresses = self.addresses.allocate(network, &listed, (&[], &[]), allocated).await?;
         let catalog = self.networks.catalog();
-        for local in there.values() {
+        for local in container.values() {
             if let Some(listed) = catalog.get(local.network) {
                 let here = addresses.iter().map(|address| (network, *address));
-                self.networks.check_apart((local.network, &listed.record), here)?;
+                self.networks.check_no_overlap((local.network, &listed.record), here)?;
             }
         }
-        let sandbox = there.values().next().map(|local| local.netns.as_str()).unwrap_or_default();
-        let foreign = self.sandboxes.foreign_in(sandbox).await;
-        let own = there.values().map(|local| &local.interface);
-        let interface = self.sandboxes.free_name(sandbox, INTERFACE, own.chain(&foreign))?;
+        let sandbox =
+            container.values().next().map(|local| local.netns.as_str()).unwrap_or_default();
+        let foreign = self.sandboxes.foreign_interfaces(sandbox).await;
+        let own = container.values().map(|local| &local.interface);
+        let interface = self.sandboxes.free_name(sandbox, INTERFACE_PREFIX, own.chain(&foreign))?;
         // A link is named after its endpoint's ID. That name may still be used by a link that the endpoint
         // left behind when it moved away.
         let names_link =
-            |local: &Local| local.egress_link.as_ref()?.id.filter(|id| there.contains_key(id));
+            |local: &Local| local.egress_link.as_ref()?.id.filter(|id| container.contains_key(id));
         let is_taken = self.planning.locals().values().any(|local| names_link(local).is_some());
         let id = if is_taken { Some(new_id(&self.db).await?) } else { None };
         Ok(EgressLink { network, interface, addresses, mac: random_mac()?, id })
@@ -156,35 +157,35 @@ impl Gateway {
     ///
     /// A container whose interface was set up by its runtime already has a default route. It gets a link only
     /// if its service publishes ports, which are forwarded through that link.
-    pub(super) async fn keep_egress(self: Arc<Self>) {
-        let (mut shown, mut services) = (self.planning.watch(), self.services.watch());
+    pub(super) async fn maintain_links(self: Arc<Self>) {
+        let (mut snapshot, mut services) = (self.planning.watch(), self.services.watch());
         let mut catalog = self.networks.watch();
-        if self.gate.started().await.is_err() {
+        if self.gate.wait_open().await.is_err() {
             return;
         }
-        let (mut told, mut is_settled) = (BTreeMap::new(), false);
+        let (mut reported, mut is_settled) = (BTreeMap::new(), false);
         loop {
-            shown.mark_unchanged();
+            snapshot.mark_unchanged();
             services.mark_unchanged();
             // The network that carries a default route may have been removed.
             is_settled &= !catalog.has_changed().unwrap_or(false);
             catalog.mark_unchanged();
             if !is_settled {
-                is_settled = self.settle_all().await.is_ok();
+                is_settled = self.recompute_egress().await.is_ok();
             }
-            let shut_in = self.open_ways().await;
-            let again = !shut_in.is_empty() || !is_settled;
-            if shut_in != told {
-                told.clone_from(&shut_in);
-                if self.planning.tell(Command::ShutIn(shut_in)).await.is_err() {
+            let errors = self.add_missing_links().await;
+            let needs_retry = !errors.is_empty() || !is_settled;
+            if errors != reported {
+                reported.clone_from(&errors);
+                if self.planning.send(Command::EgressErrors(errors)).await.is_err() {
                     return;
                 }
             }
             let changed = tokio::select! {
-                changed = shown.changed() => changed,
+                changed = snapshot.changed() => changed,
                 changed = services.changed() => changed,
                 changed = catalog.changed() => changed,
-                () = sleep(AGAIN), if again => Ok(()),
+                () = sleep(RETRY_DELAY), if needs_retry => Ok(()),
             };
             if changed.is_err() {
                 return;
@@ -194,71 +195,72 @@ impl Gateway {
 
     /// Recomputes the egress of every container, because earlier releases left some containers without
     /// egress.
-    async fn settle_all(&self) -> Result<(), AttachError> {
+    async fn recompute_egress(&self) -> Result<(), AttachError> {
         let _changing = self.gate.exclusive().await;
         let (catalog, locals) = (self.networks.catalog(), self.planning.locals());
         let mut containers: BTreeMap<&str, Locals> = BTreeMap::new();
         for (id, local) in locals.iter() {
             containers.entry(&local.netns).or_default().insert(*id, local.clone());
         }
-        for (sandbox, there) in containers {
-            let mut settled = there.clone();
+        for (sandbox, container) in containers {
+            let mut settled = container.clone();
             settle(&mut settled, sandbox, &catalog, None);
-            if let Some((id, local)) = there.iter().next().filter(|_| settled != there) {
-                self.addresses.put(*id, local).await?;
+            if let Some((id, local)) = container.iter().next().filter(|_| settled != container) {
+                self.addresses.store_endpoint(*id, local).await?;
             }
         }
         Ok(())
     }
 
     /// Adds all missing egress links, and returns the error for each sandbox where that failed.
-    async fn open_ways(&self) -> BTreeMap<String, String> {
-        let mut shut_in = BTreeMap::new();
+    async fn add_missing_links(&self) -> BTreeMap<String, String> {
+        let mut errors = BTreeMap::new();
         let (catalog, services) = (self.networks.catalog(), self.services.all());
         let locals = self.planning.locals();
-        for (id, local) in locals.iter().filter(|(_, local)| lacks(local, &catalog, &services)) {
-            if let Err(error) = self.open_way(*id).await {
-                shut_in.insert(local.netns.clone(), error.to_string());
+        for (id, local) in locals.iter().filter(|(_, local)| needs_link(local, &catalog, &services))
+        {
+            if let Err(error) = self.add_missing_link(*id).await {
+                errors.insert(local.netns.clone(), error.to_string());
             }
         }
-        shut_in
+        errors
     }
 
-    async fn open_way(&self, id: EndpointId) -> Result<(), AttachError> {
+    async fn add_missing_link(&self, id: EndpointId) -> Result<(), AttachError> {
         let (catalog, services) = (self.networks.catalog(), self.services.all());
         let lacking = || {
-            let there = self.planning.local(id);
-            let there = there.filter(|local| lacks(local, &catalog, &services))?;
-            let beside = self.locals_in(&there.netns);
-            let has_none = beside.values().all(|other| other.egress_link.is_none());
-            has_none.then_some((there, beside))
+            let container = self.planning.local(id);
+            let container = container.filter(|local| needs_link(local, &catalog, &services))?;
+            let siblings = self.locals_in(&container.netns);
+            let has_none = siblings.values().all(|other| other.egress_link.is_none());
+            has_none.then_some((container, siblings))
         };
-        let Some((_, beside)) = lacking() else { return Ok(()) };
-        let mut taken = Vec::new();
-        let link = self.new_link(&beside, &mut taken).await;
+        let Some((_, siblings)) = lacking() else { return Ok(()) };
+        let mut allocated = Vec::new();
+        let link = self.new_link(&siblings, &mut allocated).await;
         let _changing = self.gate.exclusive().await;
         // Check again under the lock, because the endpoints may have changed.
         let put = match (link, lacking()) {
             (Ok(link), Some((local, _))) => self
                 .addresses
-                .put(id, &Local { egress_link: Some(link), ..local })
+                .store_endpoint(id, &Local { egress_link: Some(link), ..local })
                 .await
-                .map(|()| taken.clear()),
+                .map(|()| allocated.clear()),
             (link, _) => link.map(drop),
         };
-        self.addresses.give_back(taken).await?;
+        self.addresses.release(allocated).await?;
         put
     }
 
-    async fn gateway(&self) -> Result<(NetworkId, Listed), AttachError> {
-        let is_one =
+    async fn ensure_network(&self) -> Result<(NetworkId, Listed), AttachError> {
+        let is_gateway =
             |listed: &Listed| listed.scope == Scope::Local && listed.record.driver.is_routed();
-        let find = || self.networks.find(GATEWAY).ok().filter(|(_, listed)| is_one(listed));
+        let find = || self.networks.find(GATEWAY).ok().filter(|(_, listed)| is_gateway(listed));
         if let Some(found) = find() {
             return Ok(found);
         }
         let request = NetworkRequest::new(Name::new(GATEWAY)?, Driver::Bridge);
-        match self.networks.create(request, Path::new(IPV6).exists()).await {
+        match self.networks.create(request, Path::new(IPV6_SYSCTL_DIR).exists()).await {
             Ok(created) => Ok(created),
             Err(error @ CreateError::Local(LocalError::Exists { .. })) => {
                 // Either a concurrent attach created the network, or the name belongs to a network without
@@ -271,7 +273,7 @@ impl Gateway {
 }
 
 /// Whether this endpoint needs an egress link and has none.
-fn lacks(local: &Local, catalog: &Catalog, services: &tables::services::Services) -> bool {
+fn needs_link(local: &Local, catalog: &Catalog, services: &tables::services::Services) -> bool {
     if local.egress_link.is_some() || local.is_waiting() {
         return false;
     }
@@ -280,7 +282,7 @@ fn lacks(local: &Local, catalog: &Catalog, services: &tables::services::Services
         service.is_some_and(|(_, of)| !of.record.ports.is_empty())
     };
     // A container runtime sets the default route on interfaces that are handed over to it.
-    let leading = || Local { default_route: true, ..local.clone() };
+    let with_default_route = || Local { default_route: true, ..local.clone() };
     lacks_link(local, catalog)
-        || (local.handed_over && publishes() && lacks_link(&leading(), catalog))
+        || (local.handed_over && publishes() && lacks_link(&with_default_route(), catalog))
 }

@@ -15,13 +15,13 @@ use crate::{scopes, services::Services};
 
 /// Name of the interface on the host.
 const INTERFACE: &str = "nn-ingress";
-const AGAIN: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Number of digits of the node ID in the name of the ingress endpoint.
 const ID_DIGITS: usize = 12;
 
 /// Why this node could not join or leave the mesh.
 #[derive(Debug, thiserror::Error)]
-enum PartError {
+enum MembershipError {
     #[error(transparent)]
     Attach(#[from] AttachError),
     #[error(transparent)]
@@ -33,43 +33,43 @@ pub(super) struct MeshMembership {
     endpoints: Endpoints,
     services: Services,
     /// The mesh rows that this task has written.
-    said: mesh::Rows,
+    published: mesh::Rows,
 }
 
 impl MeshMembership {
     pub(super) fn new(endpoints: Endpoints, services: Services) -> Self {
-        Self { endpoints, services, said: mesh::Rows::default() }
+        Self { endpoints, services, published: mesh::Rows::default() }
     }
 
     /// Updates the membership whenever endpoints, services or networks change, until the node stops.
     pub(super) async fn run(mut self) {
-        let (mut shown, mut services) = (self.endpoints.planning.watch(), self.services.watch());
+        let (mut snapshot, mut services) = (self.endpoints.planning.watch(), self.services.watch());
         let mut catalog = self.endpoints.networks.watch();
-        let mut told = String::new();
-        if self.endpoints.gate.started().await.is_err() {
+        let mut last_error = String::new();
+        if self.endpoints.gate.wait_open().await.is_err() {
             return;
         }
         loop {
-            shown.mark_unchanged();
+            snapshot.mark_unchanged();
             services.mark_unchanged();
             catalog.mark_unchanged();
-            let went = self.update_membership().await;
-            let why = went.as_ref().err().map(ToString::to_string).unwrap_or_default();
-            if why != told && !why.is_empty() {
+            let result = self.update_membership().await;
+            let why = result.as_ref().err().map(ToString::to_string).unwrap_or_default();
+            if why != last_error && !why.is_empty() {
                 tracing::warn!("this host cannot participate in the routing mesh: {why}");
             }
-            told = why;
-            let again = async {
-                match went {
+            last_error = why;
+            let retry = async {
+                match result {
                     Ok(()) => std::future::pending().await,
-                    Err(_) => sleep(AGAIN).await,
+                    Err(_) => sleep(RETRY_DELAY).await,
                 }
             };
             let changed = tokio::select! {
-                changed = shown.changed() => changed,
+                changed = snapshot.changed() => changed,
                 changed = services.changed() => changed,
                 changed = catalog.changed() => changed,
-                () = again => Ok(()),
+                () = retry => Ok(()),
             };
             if changed.is_err() {
                 return;
@@ -77,14 +77,14 @@ impl MeshMembership {
         }
     }
 
-    async fn update_membership(&mut self) -> Result<(), PartError> {
+    async fn update_membership(&mut self) -> Result<(), MembershipError> {
         let catalog = self.endpoints.networks.catalog();
         let Some((network, listed)) = mesh::network(&catalog) else {
-            self.said = mesh::Rows::default();
+            self.published = mesh::Rows::default();
             return Ok(());
         };
         if self.detach_stale(network).await? {
-            self.said = mesh::Rows::default();
+            self.published = mesh::Rows::default();
         }
         let services = self.services.all();
         // A loopback address can't be reached from other hosts.
@@ -104,25 +104,28 @@ impl MeshMembership {
                 let table = table.map_err(AttachError::from)?;
                 table.upsert(ANNOUNCES.0, announces).await.map_err(AttachError::from)?;
                 self.endpoints
-                    .plug_in((network, listed.clone()), self.wish().map_err(AttachError::from)?)
+                    .attach_to(
+                        (network, listed.clone()),
+                        self.attach_request().map_err(AttachError::from)?,
+                    )
                     .await?;
             }
             Some(endpoint) if !is_needed => {
-                self.said = mesh::Rows::default();
-                self.endpoints.give_up(network, endpoint.id).await?;
+                self.published = mesh::Rows::default();
+                self.endpoints.detach_by_id(network, endpoint.id).await?;
                 return Ok(());
             }
             Some(_) => {}
         }
         let scope =
             self.endpoints.db.ensure_attached(name.as_str()).await.map_err(AttachError::from)?;
-        Ok(self.endpoints.rows.say_shares(&scope, &mut self.said).await?)
+        Ok(self.endpoints.rows.publish_mesh_rows(&scope, &mut self.published).await?)
     }
 
     /// Detaches this host's endpoint if a partition has made it useless: another host created the ingress network first, or
     /// has the endpoint's address. Returns whether there was such an endpoint.
-    async fn detach_stale(&self, ingress: NetworkId) -> Result<bool, PartError> {
-        let name = self.wish().map_err(AttachError::from)?.name;
+    async fn detach_stale(&self, ingress: NetworkId) -> Result<bool, MembershipError> {
+        let name = self.attach_request().map_err(AttachError::from)?.name;
         let mut is_detached = false;
         for own in self.endpoints.select(|_, local| local.name == name && local.netns == HOST) {
             let network = own.local.network;
@@ -135,14 +138,14 @@ impl MeshMembership {
                     .map_err(AttachError::from)?
                     .is_empty();
             if network != ingress || has_lost_address {
-                self.endpoints.give_up(network, own.id).await?;
+                self.endpoints.detach_by_id(network, own.id).await?;
                 is_detached = true;
             }
         }
         Ok(is_detached)
     }
 
-    fn wish(&self) -> Result<Wish, NameError> {
+    fn attach_request(&self) -> Result<Wish, NameError> {
         let id = self.endpoints.db.id().to_string();
         let name = format!("node-{}", id.get(..ID_DIGITS).unwrap_or(&id));
         // The constant is a valid name.

@@ -19,6 +19,7 @@
 
 mod addresses;
 mod attach;
+mod backends;
 mod change;
 mod detach;
 mod docker_ports;
@@ -32,7 +33,6 @@ mod moves;
 mod resolv_conf;
 mod rows;
 mod sandboxes;
-mod serving;
 mod start;
 mod survey;
 
@@ -58,6 +58,7 @@ use tokio::{sync::watch, time::sleep};
 
 use addresses::Addresses;
 pub(crate) use attach::{AttachError, Wish};
+pub(crate) use backends::{ServeError, Served, Service};
 pub(crate) use change::Changes as EndpointChanges;
 pub(crate) use detach::DetachError;
 use flows::Flows;
@@ -67,7 +68,6 @@ use gateway::Gateway;
 pub(crate) use moves::GoneError;
 use rows::RowPublisher;
 use sandboxes::SandboxHandles;
-pub(crate) use serving::{ServeError, Served, Service};
 use start::StartError;
 
 use crate::{
@@ -77,9 +77,9 @@ use crate::{
 };
 
 /// The time needed to confirm a path fault: a base time plus a time per path, up to a maximum.
-const TEST: Duration = Duration::from_secs(4);
-const TEST_OF_ONE: Duration = Duration::from_millis(50);
-const MAX_TEST: Duration = Duration::from_secs(10);
+const PATH_TEST_BASE_TIME: Duration = Duration::from_secs(4);
+const PATH_TEST_TIME_PER_PATH: Duration = Duration::from_millis(50);
+const MAX_PATH_TEST_TIME: Duration = Duration::from_secs(10);
 
 /// A cloneable handle for attaching, changing, detaching and querying this host's endpoints.
 #[derive(Clone, Debug)]
@@ -121,14 +121,14 @@ impl Endpoints {
 
     /// Returns the local endpoints that match `is_wanted`.
     pub(crate) fn select(&self, is_wanted: impl Fn(EndpointId, &Local) -> bool) -> Vec<Endpoint> {
-        let shown = self.planning.snapshot();
-        let selected = shown.locals.iter().filter(|(id, local)| is_wanted(**id, local));
-        selected.map(|(id, local)| self.of_shown(&shown, *id, local)).collect()
+        let snapshot = self.planning.snapshot();
+        let selected = snapshot.locals.iter().filter(|(id, local)| is_wanted(**id, local));
+        selected.map(|(id, local)| self.describe(&snapshot, *id, local)).collect()
     }
 
     pub(crate) fn get(&self, id: EndpointId) -> Option<Endpoint> {
-        let shown = self.planning.snapshot();
-        shown.locals.get(&id).map(|local| self.of_shown(&shown, id, local))
+        let snapshot = self.planning.snapshot();
+        snapshot.locals.get(&id).map(|local| self.describe(&snapshot, id, local))
     }
 
     /// Returns the local endpoint that `text` identifies (see [`Self::resolve`]).
@@ -139,51 +139,51 @@ impl Endpoints {
 
     /// Finds a local endpoint by its key, name, ID or ID prefix, in that order.
     fn resolve(&self, text: &str) -> Result<EndpointId, ServeError> {
-        if let Some(known) = self.with_key(Some(text)) {
+        if let Some(known) = self.find_by_key(Some(text)) {
             return Ok(known.id);
         }
         let all = self.planning.locals();
         let mut named = all.iter().filter(|(_, local)| local.name.as_str() == text);
         match (named.next(), named.next()) {
             (Some((only, _)), None) => Ok(*only),
-            (Some((_, one)), Some(_)) => Err(ServeError::Several(one.name.clone())),
+            (Some((_, first)), Some(_)) => Err(ServeError::Several(first.name.clone())),
             (None, _) => Ok(find_id("endpoint", all.keys().copied(), text)?),
         }
     }
 
     /// Finds a local endpoint by the key that its creator supplied.
-    fn with_key(&self, key: Option<&str>) -> Option<Endpoint> {
+    fn find_by_key(&self, key: Option<&str>) -> Option<Endpoint> {
         let key = key?;
         self.select(|_, local| local.key.as_deref() == Some(key)).into_iter().next()
     }
 
-    fn of_shown(&self, shown: &Shown, id: EndpointId, local: &Local) -> Endpoint {
-        let state = shown.states.get(&id).cloned();
+    fn describe(&self, snapshot: &Shown, id: EndpointId, local: &Local) -> Endpoint {
+        let state = snapshot.states.get(&id).cloned();
         let state =
             state.unwrap_or_else(|| State::Pending("network setup has not started yet".into()));
-        let state = self.rows.state(id, state);
-        let mtu = shown.mtus.get(&local.network).copied();
-        let hosted = shown.hosted.get(&id).cloned().unwrap_or_default();
-        let namesake = shown.namesakes.get(&id).cloned();
-        let mut degraded = shown.paths.degraded.get(&id).cloned().unwrap_or_default();
-        degraded.extend(ports::lacking(&local.published));
-        degraded.extend(forwarding::describe_block(shown, local));
+        let state = self.rows.effective_state(id, state);
+        let mtu = snapshot.mtus.get(&local.network).copied();
+        let hosted = snapshot.hosted.get(&id).cloned().unwrap_or_default();
+        let namesake = snapshot.namesakes.get(&id).cloned();
+        let mut degraded = snapshot.paths.degraded.get(&id).cloned().unwrap_or_default();
+        degraded.extend(ports::missing_support(&local.published));
+        degraded.extend(forwarding::describe_block(snapshot, local));
         Endpoint { id, local: local.clone(), hosted, state, namesake, degraded, mtu }
     }
 
     /// Returns a predicate for endpoints that may have a fault in the current snapshot. This is cheaper than
     /// [`Self::get`].
     pub(crate) fn may_be_faulty(&self) -> impl Fn(EndpointId, &Local) -> bool + use<> {
-        let shown = self.planning.snapshot();
-        let failed = shown.states.iter();
+        let snapshot = self.planning.snapshot();
+        let failed = snapshot.states.iter();
         let failed =
             failed.filter(|(_, state)| matches!(state, State::Conflict(_) | State::Error(_)));
-        let faulty = failed.map(|(id, _)| id).chain(shown.paths.degraded.keys());
+        let faulty = failed.map(|(id, _)| id).chain(snapshot.paths.degraded.keys());
         let faulty: BTreeSet<EndpointId> = faulty.copied().collect();
         move |id, local| {
             faulty.contains(&id)
-                || ports::lacking(&local.published).is_some()
-                || forwarding::describe_block(&shown, local).is_some()
+                || ports::missing_support(&local.published).is_some()
+                || forwarding::describe_block(&snapshot, local).is_some()
         }
     }
 
@@ -212,8 +212,8 @@ impl Endpoints {
             _ => all.get(&self.resolve(text)?),
         };
         let sandbox = local.map(|local| local.netns.clone()).unwrap_or_default();
-        let beside = all.values().filter(|local| local.netns == sandbox);
-        let networks = beside.map(|local| (local.network, local.gw_priority)).collect();
+        let siblings = all.values().filter(|local| local.netns == sandbox);
+        let networks = siblings.map(|local| (local.network, local.gw_priority)).collect();
         Ok((sandbox, lookup_order(networks, &self.networks.watch().borrow())))
     }
 
@@ -255,8 +255,9 @@ impl Endpoints {
 
     /// Counts the hosts with a faulty path to or from this host, by cause.
     pub(crate) fn path_faults(&self) -> [(Cause, usize); Cause::ALL.len()] {
-        let shown = self.planning.snapshot();
-        Cause::ALL.map(|cause| (cause, shown.paths.counts.get(&cause).copied().unwrap_or_default()))
+        let snapshot = self.planning.snapshot();
+        Cause::ALL
+            .map(|cause| (cause, snapshot.paths.counts.get(&cause).copied().unwrap_or_default()))
     }
 
     /// The faults that the periodic path tests have found, with suggested fixes.
@@ -280,8 +281,9 @@ impl Endpoints {
     pub(crate) async fn test_paths(&self, focus: BTreeSet<NodeId>) -> Result<usize, Stopped> {
         let count = self.planning.request(|reply| Command::TestPaths { focus, reply }).await?;
         if count > 0 {
-            let more = TEST_OF_ONE.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX));
-            sleep((TEST + more).min(MAX_TEST)).await;
+            let more =
+                PATH_TEST_TIME_PER_PATH.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX));
+            sleep((PATH_TEST_BASE_TIME + more).min(MAX_PATH_TEST_TIME)).await;
         }
         Ok(count)
     }

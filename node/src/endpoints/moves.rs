@@ -17,10 +17,10 @@ use crate::members;
 
 /// How long to wait for an endpoint's row, and how many times to check. Hosts that have just joined a network
 /// may at first synchronise only with each other.
-const ON_THE_WAY: Duration = Duration::from_secs(3);
-const LOOKS: u32 = 30;
+const ROW_ARRIVAL_TIMEOUT: Duration = Duration::from_secs(3);
+const ROW_POLLS: u32 = 30;
 /// Delay before retrying a failed detach, for example on a full disk.
-const AGAIN: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Why an endpoint that was being attached is not here any more.
 #[derive(Debug, thiserror::Error)]
@@ -34,20 +34,20 @@ pub(crate) enum GoneError {
 impl Endpoints {
     /// Returns the identity of a remote endpoint with its move counter incremented, and reserves its
     /// addresses. The network's rows must be synchronised.
-    pub(super) async fn taken_over(
+    pub(super) async fn take_over_identity(
         &self,
         network: NetworkId,
         name: &Name,
-        taken: &mut Vec<(NetworkId, IpNet)>,
+        allocated: &mut Vec<(NetworkId, IpNet)>,
     ) -> Result<Identity, AttachError> {
         // During concurrent moves, the old row may already be deleted while the new host's row has not
         // arrived yet.
-        let mut looks = interval(ON_THE_WAY / LOOKS);
-        for _ in 0..LOOKS {
-            looks.tick().await;
-            if let Some((id, record, aliases)) = self.elsewhere(network, name).await? {
-                taken.extend(record.addresses.iter().map(|address| (network, *address)));
-                self.addresses.keep_all(taken.clone()).await?;
+        let mut polls = interval(ROW_ARRIVAL_TIMEOUT / ROW_POLLS);
+        for _ in 0..ROW_POLLS {
+            polls.tick().await;
+            if let Some((id, record, aliases)) = self.find_remote(network, name).await? {
+                allocated.extend(record.addresses.iter().map(|address| (network, *address)));
+                self.addresses.mark_in_use(allocated.clone()).await?;
                 return Ok(Identity {
                     id,
                     addresses: record.addresses,
@@ -63,7 +63,7 @@ impl Endpoints {
 
     /// Finds a remote endpoint by name, once all its aliases have arrived. Includes the rows of failed nodes,
     /// because a permanent failure is a reason to move an endpoint.
-    async fn elsewhere(
+    async fn find_remote(
         &self,
         network: NetworkId,
         name: &Name,
@@ -79,7 +79,7 @@ impl Endpoints {
     }
 
     /// Determines why an endpoint disappeared during its attach.
-    pub(super) async fn gone(
+    pub(super) async fn explain_disappearance(
         &self,
         id: EndpointId,
         local: &Local,
@@ -99,14 +99,16 @@ impl Endpoints {
 
     /// Detaches local endpoints that have moved to another host, until the node stops.
     pub(super) async fn follow_moves(self) {
-        let mut shown = self.planning.watch();
-        let mut again = false;
+        let mut snapshot = self.planning.watch();
+        let mut needs_retry = false;
         loop {
-            match timeout(if again { AGAIN } else { Duration::MAX }, shown.changed()).await {
+            match timeout(if needs_retry { RETRY_DELAY } else { Duration::MAX }, snapshot.changed())
+                .await
+            {
                 Ok(Err(_)) => return,
-                Ok(Ok(())) | Err(_) => again = false,
+                Ok(Ok(())) | Err(_) => needs_retry = false,
             }
-            let moved = shown.borrow_and_update().moved.clone();
+            let moved = snapshot.borrow_and_update().moved.clone();
             for (id, to) in moved {
                 let Some(endpoint) = self.get(id) else { continue };
                 let Ok(host) = members::host_of(&self.db, to).await else { return };
@@ -114,7 +116,7 @@ impl Endpoints {
                 if self.planning.snapshot().moved.get(&id) != Some(&to) {
                     continue;
                 }
-                match self.give_up(endpoint.local.network, id).await {
+                match self.detach_by_id(endpoint.local.network, id).await {
                     Ok(_) => {
                         let name = &endpoint.local.name;
                         tracing::info!(%name, endpoint = %id, node = %to, "endpoint moved to {host}");
@@ -122,7 +124,7 @@ impl Endpoints {
                     Err(error) => {
                         tracing::warn!(endpoint = %id, "failed to clean up an endpoint that moved to another host: \
                              {error}");
-                        again = true;
+                        needs_retry = true;
                     }
                 }
             }

@@ -33,11 +33,11 @@ use crate::planning::PlanningClient;
 /// Maximum size of a file that is read or written.
 const MAX_BYTES: u64 = 64 * 1024;
 /// The host's own resolver file, by which netnode finds upstream resolvers (resolv.conf(5)).
-const OF_HOST: &str = "/etc/resolv.conf";
+const HOST_RESOLV_CONF: &str = "/etc/resolv.conf";
 /// Mode of a new file: processes of the container that read it are often not root.
 const MODE: u32 = 0o644;
 /// Timeout for one operation on a file.
-const PATIENCE: Duration = Duration::from_secs(5);
+const FILE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a file is not written.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -58,11 +58,11 @@ enum Fault {
     #[error("the path is a directory; specify a file")]
     Directory,
     #[error("the path is not a regular file (symbolic links are not followed)")]
-    NotPlain,
+    NotRegular,
     #[error(
         "cannot overwrite the host's own resolv.conf, from which netnode reads its upstream resolvers"
     )]
-    OfHost,
+    HostFile,
     #[error("the file is read-only")]
     ReadOnly,
     #[error("the file is larger than {MAX_BYTES} bytes, the limit for a resolv.conf file")]
@@ -70,7 +70,7 @@ enum Fault {
     #[error("the file is not valid UTF-8 text")]
     NotText,
     #[error("the file system is not responding")]
-    Slow,
+    TimedOut,
     #[error(transparent)]
     Io(Arc<io::Error>),
 }
@@ -93,28 +93,31 @@ pub(super) async fn prepare_file(
     text: String,
 ) -> Result<ResolvConf, ResolvConfError> {
     let file = prepare(path, text).await?;
-    Ok(beside(file, planning.locals().values().filter_map(|other| other.resolv_conf.clone())))
+    Ok(inherit_original(
+        file,
+        planning.locals().values().filter_map(|other| other.resolv_conf.clone()),
+    ))
 }
 
 /// Restores the file of an endpoint, unless another endpoint uses it as well.
-pub(super) async fn put_file_back(planning: &PlanningClient, id: EndpointId) {
+pub(super) async fn restore_unless_shared(planning: &PlanningClient, id: EndpointId) {
     let Some(file) = planning.local(id).and_then(|local| local.resolv_conf) else {
         return;
     };
     let has_it = |other: &Local| other.resolv_conf.as_ref().is_some_and(|it| it.path == file.path);
     let is_shared = planning.locals().iter().any(|(of, other)| *of != id && has_it(other));
-    if !is_shared && let Err(error) = put_back(&file).await {
+    if !is_shared && let Err(error) = restore_if_unchanged(&file).await {
         tracing::warn!(endpoint = %id, "failed to restore the original resolv.conf file: {error}");
     }
 }
 
 /// Writes the file again after a failed detach has restored it, unless it was modified in the meantime.
-pub(super) async fn keep(file: &ResolvConf) -> Result<(), ResolvConfError> {
+pub(super) async fn reapply(file: &ResolvConf) -> Result<(), ResolvConfError> {
     let own = file.clone();
-    soon(file.path.as_ref(), move || {
+    run_blocking(file.path.as_ref(), move || {
         let path = Path::new(&own.path);
-        let is_restored = look(path)?.map(|(text, _)| text) == own.before;
-        if is_restored { fill(&mut open(path)?, &own.after) } else { Ok(()) }
+        let is_restored = read_checked(path)?.map(|(text, _)| text) == own.before;
+        if is_restored { overwrite(&mut open(path)?, &own.after) } else { Ok(()) }
     })
     .await
 }
@@ -122,7 +125,7 @@ pub(super) async fn keep(file: &ResolvConf) -> Result<(), ResolvConfError> {
 /// Reads the present file and checks that it can be written. Writes nothing.
 async fn prepare(path: String, after: String) -> Result<ResolvConf, ResolvConfError> {
     let at = PathBuf::from(&path);
-    let found = soon(&at.clone(), move || look(&at)).await?;
+    let found = run_blocking(&at.clone(), move || read_checked(&at)).await?;
     let (before, inode) = found.unzip();
     Ok(ResolvConf { path, before, inode, after })
 }
@@ -130,9 +133,9 @@ async fn prepare(path: String, after: String) -> Result<ResolvConf, ResolvConfEr
 /// Writes the file. After an error the old text is restored, if possible.
 pub(super) async fn write(file: &ResolvConf) -> Result<(), ResolvConfError> {
     let own = file.clone();
-    soon(file.path.as_ref(), move || {
+    run_blocking(file.path.as_ref(), move || {
         let mut file = open(own.path.as_ref())?;
-        fill(&mut file, &own.after).inspect_err(|_| {
+        overwrite(&mut file, &own.after).inspect_err(|_| {
             // The first error is the one to report.
             let _ = restore(&own);
         })
@@ -141,9 +144,9 @@ pub(super) async fn write(file: &ResolvConf) -> Result<(), ResolvConfError> {
 }
 
 /// Restores the original text, unless the file was modified in the meantime.
-pub(super) async fn put_back(file: &ResolvConf) -> Result<(), ResolvConfError> {
+pub(super) async fn restore_if_unchanged(file: &ResolvConf) -> Result<(), ResolvConfError> {
     let own = file.clone();
-    soon(file.path.as_ref(), move || match look(own.path.as_ref()) {
+    run_blocking(file.path.as_ref(), move || match read_checked(own.path.as_ref()) {
         Ok(Some((is, inode))) if is == own.after && own.inode.is_none_or(|of| of == inode) => {
             restore(&own)
         }
@@ -155,7 +158,7 @@ pub(super) async fn put_back(file: &ResolvConf) -> Result<(), ResolvConfError> {
 }
 
 /// If another endpoint has already overwritten the same file, copies the original text from that endpoint.
-fn beside(mut file: ResolvConf, others: impl Iterator<Item = ResolvConf>) -> ResolvConf {
+fn inherit_original(mut file: ResolvConf, others: impl Iterator<Item = ResolvConf>) -> ResolvConf {
     let mut same = others.filter(|other| other.path == file.path);
     if let Some(first) = same.find(|other| file.before.as_ref() == Some(&other.after)) {
         file.before = first.before;
@@ -171,14 +174,14 @@ fn beside(mut file: ResolvConf, others: impl Iterator<Item = ResolvConf>) -> Res
 fn restore(file: &ResolvConf) -> Result<(), Fault> {
     let path = Path::new(&file.path);
     match &file.before {
-        Some(before) => fill(&mut open(path)?, before),
+        Some(before) => overwrite(&mut open(path)?, before),
         None => Ok(fs::remove_file(FileInFolder::of(path)?.path())?),
     }
 }
 
 /// Resolves symbolic links directly under `/` and `/var`, such as `/var/run` and, on some systems, `/home`.
 /// Containers cannot change these links.
-fn without_links_of_system(folder: &Path) -> PathBuf {
+fn resolve_system_links(folder: &Path) -> PathBuf {
     let depth = if folder.starts_with("/var") { 3 } else { 2 };
     let start: PathBuf = folder.components().take(depth).collect();
     let rest = folder.components().skip(depth);
@@ -199,17 +202,17 @@ impl<'a> FileInFolder<'a> {
             return Err(Fault::Relative);
         }
         let name = path.file_name().ok_or(Fault::Directory)?;
-        let parent = without_links_of_system(path.parent().unwrap_or(path));
-        let how = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-        let mut folder = fcntl::open("/", how, Mode::empty()).map_err(io::Error::from)?;
-        let mut way = PathBuf::from("/");
+        let parent = resolve_system_links(path.parent().unwrap_or(path));
+        let options = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
+        let mut folder = fcntl::open("/", options, Mode::empty()).map_err(io::Error::from)?;
+        let mut walked = PathBuf::from("/");
         for part in parent.components().filter(|part| *part != Component::RootDir) {
-            way.push(part);
-            let next = fcntl::openat(&folder, part.as_os_str(), how, Mode::empty());
+            walked.push(part);
+            let next = fcntl::openat(&folder, part.as_os_str(), options, Mode::empty());
             folder = next.map_err(io::Error::from).map_err(|error| {
                 // This check only improves the error message. The link has not been followed.
-                let is_link = fs::symlink_metadata(&way).is_ok_and(|is| is.is_symlink());
-                if is_link { Fault::Link(way.clone()) } else { error.into() }
+                let is_link = fs::symlink_metadata(&walked).is_ok_and(|is| is.is_symlink());
+                if is_link { Fault::Link(walked.clone()) } else { error.into() }
             })?;
         }
         Ok(Self { folder, name })
@@ -222,37 +225,37 @@ impl<'a> FileInFolder<'a> {
 }
 
 /// Runs a file operation on a blocking thread, with a timeout.
-async fn soon<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     path: &Path,
     work: impl FnOnce() -> Result<T, Fault> + Send + 'static,
 ) -> Result<T, ResolvConfError> {
-    let done = match timeout(PATIENCE, task::spawn_blocking(work)).await {
+    let done = match timeout(FILE_TIMEOUT, task::spawn_blocking(work)).await {
         Ok(Ok(done)) => done,
         Ok(Err(lost)) => Err(io::Error::other(lost).into()),
-        Err(_) => Err(Fault::Slow),
+        Err(_) => Err(Fault::TimedOut),
     };
     done.map_err(|fault| ResolvConfError { path: path.to_owned(), fault })
 }
 
 /// Checks that a file may be overwritten, and returns its text and inode. Returns `None` if it does not
 /// exist.
-fn look(path: &Path) -> Result<Option<(String, u64)>, Fault> {
+fn read_checked(path: &Path) -> Result<Option<(String, u64)>, Fault> {
     let place = FileInFolder::of(path)?;
     let path = &place.path();
     // Opening a pipe or a device may have side effects.
     match fs::symlink_metadata(path) {
         Ok(is) if is.is_dir() => return Err(Fault::Directory),
-        Ok(is) if !is.is_file() => return Err(Fault::NotPlain),
+        Ok(is) if !is.is_file() => return Err(Fault::NotRegular),
         // Root could write the file anyway, but that is not what its owner intended.
         Ok(is) if is.permissions().readonly() => return Err(Fault::ReadOnly),
         Ok(is) if is.len() > MAX_BYTES => return Err(Fault::TooLarge),
-        Ok(is) if is_of_host(is.dev(), is.ino()) => return Err(Fault::OfHost),
+        Ok(is) if is_host_file(is.dev(), is.ino()) => return Err(Fault::HostFile),
         Ok(_) => {}
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error.into()),
     }
     let mut text = Vec::new();
-    let file = plain(OpenOptions::new().read(true).write(true), path)?;
+    let file = open_regular(OpenOptions::new().read(true).write(true), path)?;
     let inode = file.metadata()?.ino();
     file.take(MAX_BYTES + 1).read_to_end(&mut text)?;
     if text.len() as u64 > MAX_BYTES {
@@ -261,15 +264,15 @@ fn look(path: &Path) -> Result<Option<(String, u64)>, Fault> {
     String::from_utf8(text).map(|text| Some((text, inode))).map_err(|_| Fault::NotText)
 }
 
-fn is_of_host(device: u64, inode: u64) -> bool {
-    fs::metadata(OF_HOST).is_ok_and(|own| (own.dev(), own.ino()) == (device, inode))
+fn is_host_file(device: u64, inode: u64) -> bool {
+    fs::metadata(HOST_RESOLV_CONF).is_ok_and(|own| (own.dev(), own.ino()) == (device, inode))
 }
 
 /// Opens a regular file. It may have been replaced since it was checked.
-fn plain(how: &mut OpenOptions, path: &Path) -> Result<File, Fault> {
+fn open_regular(options: &mut OpenOptions, path: &Path) -> Result<File, Fault> {
     let flags = OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK | OFlag::O_NOCTTY;
-    let file = how.custom_flags(flags.bits()).open(path)?;
-    if file.metadata()?.is_file() { Ok(file) } else { Err(Fault::NotPlain) }
+    let file = options.custom_flags(flags.bits()).open(path)?;
+    if file.metadata()?.is_file() { Ok(file) } else { Err(Fault::NotRegular) }
 }
 
 /// Opens the file for writing, and creates it if need be.
@@ -277,7 +280,7 @@ fn open(path: &Path) -> Result<File, Fault> {
     let place = FileInFolder::of(path)?;
     let path = &place.path();
     let new = fs::symlink_metadata(path).is_err();
-    let file = plain(OpenOptions::new().write(true).create(true).truncate(false), path)?;
+    let file = open_regular(OpenOptions::new().write(true).create(true).truncate(false), path)?;
     if new {
         file.set_permissions(Permissions::from_mode(MODE))?;
     }
@@ -285,7 +288,7 @@ fn open(path: &Path) -> Result<File, Fault> {
 }
 
 /// Replaces the text. The file is never empty in between: a process may read it at any time.
-fn fill(file: &mut File, text: &str) -> Result<(), Fault> {
+fn overwrite(file: &mut File, text: &str) -> Result<(), Fault> {
     file.write_all(text.as_bytes())?;
     file.set_len(text.len() as u64)?;
     Ok(file.sync_all()?)

@@ -93,7 +93,7 @@ impl RowPublisher {
 
     /// Schedules leaving the scope of a network that no longer has endpoints on this host.
     pub(super) fn leave_later_if_unused(&self, network: NetworkId) {
-        if !self.networks.is_own(network) && !self.planning.is_used(network) {
+        if !self.networks.is_host_local(network) && !self.planning.is_used(network) {
             self.scopes.leave_later(network);
         }
     }
@@ -138,10 +138,10 @@ impl RowPublisher {
     pub(super) async fn publish(&self, id: EndpointId, local: &Local) -> Result<(), AttachError> {
         let scope = self.db.ensure_attached(scopes::name_of(local.network)?.as_str()).await?;
         let own = self.db.info().await?.node.member.addr.ip();
-        let shown = self.planning.snapshot();
+        let snapshot = self.planning.snapshot();
         let tunnels: Vec<IpAddr> = iter::once(own).chain(self.further_addresses()).collect();
-        let record = local.record(&tunnels, shown.tunnel_mtu);
-        let peer = PeerRecord { tunnels, mtu: shown.tunnel_mtu };
+        let record = local.record(&tunnels, snapshot.tunnel_mtu);
+        let peer = PeerRecord { tunnels, mtu: snapshot.tunnel_mtu };
         Record::check(&record).map_err(RecordError::from)?;
         let peers = scope.table(PEERS, Lifetime::Owner)?;
         peers.upsert(PEER_KEY, records::encode(&peer)).await?;
@@ -178,18 +178,18 @@ impl RowPublisher {
         let table = scope.table(ENDPOINT_ALIASES, Lifetime::Owner)?;
         let own = Filter { owner: Some(self.db.id()), ..table.filter(&id.0) };
         let rows = self.db.rows(own).await?.into_iter();
-        let mut there: BTreeMap<_, _> = rows.map(|(_, row)| (row.key().to_vec(), row)).collect();
+        let mut existing: BTreeMap<_, _> = rows.map(|(_, row)| (row.key().to_vec(), row)).collect();
         for (part, record) in aliases.records() {
             let (key, value) = (aliases_key(id, part), records::encode(&record));
             // A row from before the restart expires unless it is written again.
             let generation = self.db.info().await?.node.member.generation;
             let row =
-                there.remove(&key).filter(|row| row.entry.dot.writer.generation == generation);
+                existing.remove(&key).filter(|row| row.entry.dot.writer.generation == generation);
             if row.is_none_or(|row| row.value() != value) {
                 table.upsert(key, value).await?;
             }
         }
-        for key in there.into_keys() {
+        for key in existing.into_keys() {
             match table.delete(key).await {
                 Ok(_) | Err(WriteError::Refused(WriteRefused::NotFound)) => {}
                 Err(error) => return Err(error.into()),
@@ -199,25 +199,30 @@ impl RowPublisher {
     }
 
     /// Publishes this host's rows on all networks again, with the current tunnel addresses and MTU.
-    pub(super) async fn say_again(&self) {
+    pub(super) async fn republish_all(&self) {
         let _changing = self.gate.exclusive().await;
         let locals = self.planning.locals();
         let networks: BTreeSet<NetworkId> = locals.values().map(|local| local.network).collect();
-        for network in networks.into_iter().filter(|network| !self.networks.is_own(*network)) {
-            if let Err(error) = self.publish_again(network, &locals).await {
+        for network in networks.into_iter().filter(|network| !self.networks.is_host_local(*network))
+        {
+            if let Err(error) = self.republish_network(network, &locals).await {
                 tracing::warn!(%network, "failed to advertise the network's endpoints again: {error}");
             }
         }
     }
 
     /// Publishes all rows of this host on a network, after a start or when its address changed.
-    async fn publish_again(&self, network: NetworkId, locals: &Locals) -> Result<(), AttachError> {
+    async fn republish_network(
+        &self,
+        network: NetworkId,
+        locals: &Locals,
+    ) -> Result<(), AttachError> {
         let scope = self.db.ensure_attached(scopes::name_of(network)?.as_str()).await?;
         for (id, local) in locals.iter().filter(|(_, local)| local.network == network) {
             self.publish(*id, local).await?;
         }
         if self.networks.is_ingress(network) {
-            self.say_shares(&scope, &mut mesh::Rows::default()).await?;
+            self.publish_mesh_rows(&scope, &mut mesh::Rows::default()).await?;
         }
         scope.mark_complete().await?;
         Ok(())
@@ -225,36 +230,36 @@ impl RowPublisher {
 
     /// The weight of the local backends of each service that has ports in the mesh.
     pub(crate) fn shares(&self) -> BTreeMap<ServiceId, MeshRecord> {
-        let shown = self.planning.snapshot();
+        let snapshot = self.planning.snapshot();
         let (catalog, services) = (self.networks.catalog(), self.services.all());
-        planner::shares(&services, &catalog, &shown.locals)
+        planner::shares(&services, &catalog, &snapshot.locals)
     }
 
-    /// Writes the mesh rows that differ from `said`, and updates `said` to match.
-    pub(super) async fn say_shares(
+    /// Writes the mesh rows that differ from `published`, and updates `published` to match.
+    pub(super) async fn publish_mesh_rows(
         &self,
         scope: &Network,
-        said: &mut mesh::Rows,
+        published: &mut mesh::Rows,
     ) -> Result<(), AttachError> {
-        let shown = self.planning.snapshot();
+        let snapshot = self.planning.snapshot();
         let (catalog, services) = (self.networks.catalog(), self.services.all());
-        let rows = planner::mesh_rows(&services, &catalog, &shown.locals, &shown.entrances);
-        let host = shown.setup.record();
-        if host != said.host {
+        let rows = planner::mesh_rows(&services, &catalog, &snapshot.locals, &snapshot.entrances);
+        let host = snapshot.setup.record();
+        if host != published.host {
             scope
                 .table(INGRESS_HOSTS, Lifetime::Owner)?
                 .upsert(PEER_KEY, records::encode(&host))
                 .await?;
-            said.host = host;
+            published.host = host;
         }
         // Other nodes use an advertised ingress port instead of the published port.
         let entrances = scope.table(INGRESS_PORTS, Lifetime::Owner)?;
-        say(&entrances, &rows.announced, &mut said.announced).await?;
-        say(&scope.table(MESH, Lifetime::Owner)?, &rows.shares, &mut said.shares).await
+        sync_table(&entrances, &rows.announced, &mut published.announced).await?;
+        sync_table(&scope.table(MESH, Lifetime::Owner)?, &rows.shares, &mut published.shares).await
     }
 
     /// Downgrades a ready endpoint to pending if its row could not be written.
-    pub(super) fn state(&self, id: EndpointId, state: State) -> State {
+    pub(super) fn effective_state(&self, id: EndpointId, state: State) -> State {
         match self.unpublished.borrow().get(&id) {
             Some(why) if state == State::Ready => State::Pending(format!(
                 "the endpoint's current state has not been sent to other hosts: {why}"
@@ -264,21 +269,21 @@ impl RowPublisher {
     }
 
     /// Repairs rows that are wrong in two consecutive comparisons, until the node stops.
-    pub(super) async fn keep_published(
+    pub(super) async fn repair_periodically(
         self: Arc<Self>,
         sandboxes: Arc<SandboxHandles>,
         interval: Duration,
     ) {
-        if self.gate.started().await.is_err() {
+        if self.gate.wait_open().await.is_err() {
             return;
         }
         let mut before = BTreeSet::new();
         loop {
             sleep(interval).await;
             let Ok(differing) = self.differing_rows().await else { return };
-            let lasting: BTreeSet<OwnRow> = differing.intersection(&before).copied().collect();
+            let persistent: BTreeSet<OwnRow> = differing.intersection(&before).copied().collect();
             before = differing;
-            let Ok(failed) = self.mend_rows(lasting, &sandboxes).await else { return };
+            let Ok(failed) = self.repair_rows(persistent, &sandboxes).await else { return };
             self.unpublished.send_replace(failed);
         }
     }
@@ -291,21 +296,21 @@ impl RowPublisher {
 
     /// Rewrites or deletes the given rows. Returns the error for each endpoint whose row could not be
     /// repaired.
-    async fn mend_rows(
+    async fn repair_rows(
         &self,
-        lasting: BTreeSet<OwnRow>,
+        persistent: BTreeSet<OwnRow>,
         sandboxes: &SandboxHandles,
     ) -> Result<BTreeMap<EndpointId, String>, Stopped> {
         let mut failed = BTreeMap::new();
-        if lasting.is_empty() {
+        if persistent.is_empty() {
             return Ok(failed);
         }
         let _changing = self.gate.exclusive().await;
         // The rows may have changed while this task waited for the lock.
         let differing = self.differing_rows().await?;
-        let there = sandboxes.sandboxes_there(None).await?;
-        for row in differing.intersection(&lasting) {
-            let Err(error) = self.mend_row(*row, &there).await else { continue };
+        let existing = sandboxes.existing(None).await?;
+        for row in differing.intersection(&persistent) {
+            let Err(error) = self.repair_row(*row, &existing).await else { continue };
             if let AttachError::Stopped(stopped) = error {
                 return Err(stopped);
             }
@@ -317,9 +322,13 @@ impl RowPublisher {
         Ok(failed)
     }
 
-    async fn mend_row(&self, row: OwnRow, there: &BTreeSet<String>) -> Result<(), AttachError> {
+    async fn repair_row(
+        &self,
+        row: OwnRow,
+        existing: &BTreeSet<String>,
+    ) -> Result<(), AttachError> {
         let (OwnRow::Endpoint(network, _) | OwnRow::Peer(network) | OwnRow::Shares(network)) = row;
-        let stays = |local: &Local| local.network == network && there.contains(&local.netns);
+        let stays = |local: &Local| local.network == network && existing.contains(&local.netns);
         let locals = self.planning.locals();
         let mut here = locals.iter().filter(|(_, local)| stays(local));
         match row {
@@ -341,7 +350,7 @@ impl RowPublisher {
             },
             OwnRow::Shares(_) => {
                 if let Some(scope) = self.scope(network).await? {
-                    self.say_shares(&scope, &mut self.shares_said(&scope).await?).await?;
+                    self.publish_mesh_rows(&scope, &mut self.read_mesh_rows(&scope).await?).await?;
                 }
             }
         }
@@ -349,26 +358,26 @@ impl RowPublisher {
     }
 
     /// Reads this host's mesh rows back from the tables.
-    async fn shares_said(&self, scope: &Network) -> Result<mesh::Rows, AttachError> {
+    async fn read_mesh_rows(&self, scope: &Network) -> Result<mesh::Rows, AttachError> {
         Ok(mesh::Rows {
             // The host row is not read, so it is written again.
             host: records::AddressesRecord::default(),
-            shares: self.said(scope, MESH).await?,
-            announced: self.said(scope, INGRESS_PORTS).await?,
+            shares: self.read_own_rows(scope, MESH).await?,
+            announced: self.read_own_rows(scope, INGRESS_PORTS).await?,
         })
     }
 
-    async fn said<T: Record>(
+    async fn read_own_rows<T: Record>(
         &self,
         scope: &Network,
         table: &str,
     ) -> Result<BTreeMap<ServiceId, T>, AttachError> {
         let table = scope.table(table, Lifetime::Owner)?;
         let own = Filter { owner: Some(self.db.id()), ..table.filter(&[]) };
-        let said = self.db.rows(own).await?.into_iter().filter_map(|(_, row)| {
+        let published = self.db.rows(own).await?.into_iter().filter_map(|(_, row)| {
             Some((ServiceId(row.key().try_into().ok()?), records::decode(row.value()).ok()?))
         });
-        Ok(said.collect())
+        Ok(published.collect())
     }
 
     async fn delete(&self, network: NetworkId, table: &str, key: &[u8]) -> Result<(), AttachError> {
@@ -381,30 +390,31 @@ impl RowPublisher {
     }
 }
 
-/// Writes the difference between `rows` and `said` to a table, and updates `said`.
-async fn say<T>(
+/// Writes the difference between `rows` and `published` to a table, and updates `published`.
+async fn sync_table<T>(
     table: &Table,
     rows: &BTreeMap<ServiceId, T>,
-    said: &mut BTreeMap<ServiceId, T>,
+    published: &mut BTreeMap<ServiceId, T>,
 ) -> Result<(), AttachError>
 where
     T: Record<Error: Into<RecordError>> + Clone + PartialEq,
 {
     for (id, row) in rows {
-        if said.get(id) != Some(row) {
+        if published.get(id) != Some(row) {
             row.check().map_err(Into::into)?;
             table.upsert(id.0, records::encode(row)).await?;
-            said.insert(*id, row.clone());
+            published.insert(*id, row.clone());
         }
     }
-    let gone: Vec<ServiceId> = said.keys().filter(|id| !rows.contains_key(*id)).copied().collect();
+    let gone: Vec<ServiceId> =
+        published.keys().filter(|id| !rows.contains_key(*id)).copied().collect();
     for id in gone {
         match table.delete(id.0).await {
             // A refusal means that the row was already dropped together with the scope.
             Ok(_) | Err(WriteError::Refused(_)) => {}
             Err(error) => return Err(error.into()),
         }
-        said.remove(&id);
+        published.remove(&id);
     }
     Ok(())
 }

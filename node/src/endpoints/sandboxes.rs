@@ -21,7 +21,7 @@ use tokio::{
     task,
 };
 
-use super::{AttachError, StartError, attach::Wish, change::HAND_OVER};
+use super::{AttachError, StartError, attach::Wish, change::HAND_OVER_TIMEOUT};
 use crate::{
     kernel::{Hold, Namespace, Sandboxes, foreign_links, is_dockers_mount},
     planning::PlanningClient,
@@ -39,7 +39,7 @@ pub(crate) enum SandboxError {
         "{0} is still registered for the network namespace of an earlier process; specify the new namespace by a \
          different path, such as /proc/PID/task/PID/ns/net"
     )]
-    Called(String),
+    PathInUse(String),
     #[error(
         "interface {interface} already exists in {path} and is not managed by netnode; choose a different interface name"
     )]
@@ -49,17 +49,17 @@ pub(crate) enum SandboxError {
     )]
     HostOnBridge,
     #[error("an endpoint in the host's own network namespace cannot have {0}")]
-    OfHost(&'static str),
+    UnsupportedOnHost(&'static str),
     #[error("netns must be `host` when the interface is handed over to a container runtime")]
     NotOnHost,
     #[error("cannot set {0} when the interface is handed over to a container runtime")]
-    OfRuntime(&'static str),
+    SetByRuntime(&'static str),
     #[error(
         "the interface of endpoint {0} is not managed by a container runtime; to move the endpoint, detach it and \
          attach it in the other network namespace"
     )]
     NotHandedOver(Name),
-    #[error("the interface of endpoint {name} did not come up in {path} within {}s", HAND_OVER.as_secs())]
+    #[error("the interface of endpoint {name} did not come up in {path} within {}s", HAND_OVER_TIMEOUT.as_secs())]
     NotThere { name: Name, path: String },
 }
 
@@ -69,11 +69,11 @@ pub(crate) struct SandboxHandles {
     sandboxes: Sandboxes,
     planning: PlanningClient,
     /// The number of withdrawals of ended sandboxes. The lock is held during a withdrawal.
-    ending: Mutex<u64>,
+    withdrawals: Mutex<u64>,
     /// Recently ended endpoints, oldest first.
     ended: Mutex<VecDeque<(NetworkId, Name)>>,
     /// Announces each ended endpoint. A receiver that lags by [`MAX_ENDED`] misses the oldest events.
-    told: broadcast::Sender<(NetworkId, Name)>,
+    ended_events: broadcast::Sender<(NetworkId, Name)>,
 }
 
 impl SandboxHandles {
@@ -81,9 +81,9 @@ impl SandboxHandles {
         Arc::new(Self {
             sandboxes,
             planning: planning.clone(),
-            ending: Mutex::default(),
+            withdrawals: Mutex::default(),
             ended: Mutex::default(),
-            told: broadcast::Sender::new(MAX_ENDED),
+            ended_events: broadcast::Sender::new(MAX_ENDED),
         })
     }
 
@@ -91,10 +91,10 @@ impl SandboxHandles {
         &self.sandboxes
     }
 
-    pub(super) fn sandbox_at(&self, path: &str) -> Result<Hold, SandboxError> {
+    pub(super) fn open(&self, path: &str) -> Result<Hold, SandboxError> {
         let there = Namespace::open(path)
             .map_err(|error| SandboxError::Path { path: path.to_owned(), error })?;
-        self.sandboxes.hold(path, there).map_err(|_| SandboxError::Called(path.to_owned()))
+        self.sandboxes.hold(path, there).map_err(|_| SandboxError::PathInUse(path.to_owned()))
     }
 
     /// Returns the identity by which a sandbox's namespace is recognised after a restart. The host's
@@ -106,29 +106,29 @@ impl SandboxHandles {
 
     /// Returns the requested interface name, or else the first free `ethN`. The default is `nnN` on the host
     /// and in Docker containers, where other software assigns `ethN`.
-    pub(super) async fn interface_in(
+    pub(super) async fn choose_interface(
         &self,
         sandbox: &str,
-        wished: Option<LinkName>,
+        requested: Option<LinkName>,
     ) -> Result<LinkName, AttachError> {
-        let foreign = self.foreign_in(sandbox).await;
-        if let Some(interface) = wished {
+        let foreign = self.foreign_interfaces(sandbox).await;
+        if let Some(interface) = requested {
             return if foreign.contains(&interface) {
                 Err(SandboxError::Taken { path: sandbox.to_owned(), interface }.into())
             } else {
                 Ok(interface)
             };
         }
-        let kind = if sandbox == HOST || is_dockers(sandbox) { "nn" } else { "eth" };
-        Ok(self.free_name(sandbox, kind, &foreign)?)
+        let prefix = if sandbox == HOST || is_docker_container(sandbox) { "nn" } else { "eth" };
+        Ok(self.free_name(sandbox, prefix, &foreign)?)
     }
 
-    /// Returns the first numbered name with the prefix `kind` that is neither in `taken` nor used by an
+    /// Returns the first numbered name with the prefix `prefix` that is neither in `taken` nor used by an
     /// endpoint in the sandbox.
     pub(super) fn free_name<'a>(
         &self,
         sandbox: &str,
-        kind: &str,
+        prefix: &str,
         taken: impl IntoIterator<Item = &'a LinkName>,
     ) -> Result<LinkName, LinkNameError> {
         let locals = self.planning.locals();
@@ -136,13 +136,13 @@ impl SandboxHandles {
         let mut taken: BTreeSet<&LinkName> = taken.into_iter().collect();
         taken.extend(here.flat_map(Local::interfaces));
         // There is one more candidate than there are interfaces, so a free name exists.
-        let mut names = (0..=taken.len()).map(|n| format!("{kind}{n}"));
+        let mut names = (0..=taken.len()).map(|n| format!("{prefix}{n}"));
         let free = names.find(|name| taken.iter().all(|taken| taken.as_str() != name));
         LinkName::new(&free.unwrap_or_default())
     }
 
     /// Lists the interfaces in a sandbox that netnode does not manage.
-    pub(super) async fn foreign_in(&self, sandbox: &str) -> BTreeSet<LinkName> {
+    pub(super) async fn foreign_interfaces(&self, sandbox: &str) -> BTreeSet<LinkName> {
         let there = self.sandboxes.find(sandbox);
         let foreign = task::spawn_blocking(move || foreign_links(&*there?)).await;
         // If the sandbox has ended in the meantime, the endpoint's state reports that.
@@ -150,14 +150,14 @@ impl SandboxHandles {
     }
 
     /// Returns the sandboxes that still exist. `only` restricts the check to the given paths.
-    pub(super) async fn sandboxes_there(
+    pub(super) async fn existing(
         &self,
         only: Option<BTreeSet<String>>,
     ) -> Result<BTreeSet<String>, Stopped> {
         let sandboxes = self.sandboxes.clone();
-        let look =
+        let scan =
             move || sandboxes.look(|path| only.as_ref().is_none_or(|only| only.contains(path)));
-        let there = task::spawn_blocking(look).await.map_err(|_| Stopped)?;
+        let there = task::spawn_blocking(scan).await.map_err(|_| Stopped)?;
         Ok(there.into_iter().chain([HOST.to_owned()]).collect())
     }
 
@@ -166,10 +166,10 @@ impl SandboxHandles {
         let mut kept = None;
         self.sandboxes.release(|sandbox| {
             let kept: &mut BTreeSet<String> = kept.get_or_insert_with(|| {
-                let shown = self.planning.snapshot();
+                let snapshot = self.planning.snapshot();
                 // Remaining links can only be removed while the namespace is held.
-                let left = shown.left.iter().filter(|left| there.contains(*left));
-                left.chain(shown.locals.values().map(|local| &local.netns)).cloned().collect()
+                let left = snapshot.left.iter().filter(|left| there.contains(*left));
+                left.chain(snapshot.locals.values().map(|local| &local.netns)).cloned().collect()
             });
             kept.contains(sandbox)
         });
@@ -177,7 +177,7 @@ impl SandboxHandles {
 
     /// Serialises withdrawals of ended sandboxes. The guard holds the number of withdrawals so far.
     pub(super) async fn lock_withdrawals(&self) -> MutexGuard<'_, u64> {
-        self.ending.lock().await
+        self.withdrawals.lock().await
     }
 
     /// Records and broadcasts that an endpoint was removed together with its sandbox.
@@ -188,13 +188,13 @@ impl SandboxHandles {
         }
         ended.push_back((network, name.clone()));
         // There may be no subscriber.
-        let _ = self.told.send((network, name.clone()));
+        let _ = self.ended_events.send((network, name.clone()));
     }
 
     /// Returns whether the endpoint was recently removed together with its sandbox, and consumes that record.
     pub(super) async fn has_ended(&self, network: NetworkId, name: &Name) -> bool {
         // Waits for a withdrawal in progress.
-        let _ending = self.ending.lock().await;
+        let _ending = self.withdrawals.lock().await;
         let mut ended = self.ended.lock().await;
         let found = ended.iter().position(|(on, called)| *on == network && called == name);
         found.and_then(|place| ended.remove(place)).is_some()
@@ -202,7 +202,7 @@ impl SandboxHandles {
 
     /// Subscribes to the networks and names of endpoints that are removed because their sandboxes ended.
     pub(crate) fn ends(&self) -> broadcast::Receiver<(NetworkId, Name)> {
-        self.told.subscribe()
+        self.ended_events.subscribe()
     }
 }
 
@@ -210,19 +210,19 @@ impl SandboxHandles {
 pub(super) async fn reopen(locals: Arc<Locals>) -> Result<Sandboxes, StartError> {
     let sandboxes = Sandboxes::new()?;
     let held = sandboxes.clone();
-    task::spawn_blocking(move || hold_again(&held, &locals)).await.map_err(|_| Stopped)?;
+    task::spawn_blocking(move || reopen_matching(&held, &locals)).await.map_err(|_| Stopped)?;
     Ok(sandboxes)
 }
 
 /// Opens the sandboxes of stored endpoints, skipping paths that no longer refer to the same namespace.
-fn hold_again(sandboxes: &Sandboxes, locals: &Locals) {
+fn reopen_matching(sandboxes: &Sandboxes, locals: &Locals) {
     let mut all: BTreeMap<&str, Vec<(EndpointId, &Local)>> = BTreeMap::new();
     for (id, local) in locals.iter().filter(|(_, local)| local.netns != HOST) {
         all.entry(&local.netns).or_default().push((*id, local));
     }
-    for (path, plugged) in all {
+    for (path, endpoints) in all {
         let Ok(there) = Namespace::open(path) else { continue };
-        if !there.is_hosts() && is_same(&there, &plugged) {
+        if !there.is_hosts() && is_same_namespace(&there, &endpoints) {
             // This drops the handle if the namespace is already open under another path.
             let _ = sandboxes.hold(path, there);
         }
@@ -231,49 +231,49 @@ fn hold_again(sandboxes: &Sandboxes, locals: &Locals) {
 
 /// Whether a namespace is the one that these endpoints used before the restart. If the kernel or an earlier
 /// release provided no namespace identity, the links of the endpoints identify it.
-fn is_same(there: &Namespace, plugged: &[(EndpointId, &Local)]) -> bool {
+fn is_same_namespace(there: &Namespace, endpoints: &[(EndpointId, &Local)]) -> bool {
     let identity = there.identity();
-    if identity.is_some() && plugged.iter().any(|(_, local)| local.namespace == identity) {
+    if identity.is_some() && endpoints.iter().any(|(_, local)| local.namespace == identity) {
         return true;
     }
     let marked = there.marked_links().unwrap_or_default();
     let of = |(id, local): &(EndpointId, &Local)| Mark::endpoint(local.network, *id);
-    plugged.iter().any(|one| marked.iter().any(|link| link.mark == of(one)))
+    endpoints.iter().any(|endpoint| marked.iter().any(|link| link.mark == of(endpoint)))
 }
 
 /// Whether a sandbox is a Docker container. Docker names its interfaces `ethN`, including interfaces that it
 /// adds later, and fails if the name is taken.
-pub(super) fn is_dockers(sandbox: &str) -> bool {
+pub(super) fn is_docker_container(sandbox: &str) -> bool {
     let process = sandbox.strip_suffix("/ns/net").filter(|path| path.starts_with("/proc/"));
     process.is_some_and(|process| Path::new(process).join("root/.dockerenv").exists())
         || is_dockers_mount(sandbox)
 }
 
 /// Rejects options that the container runtime controls when the interface is handed over.
-pub(super) fn check_hand_over(wish: &Wish) -> Result<(), SandboxError> {
-    if wish.netns != HOST {
+pub(super) fn check_hand_over(request: &Wish) -> Result<(), SandboxError> {
+    if request.netns != HOST {
         return Err(SandboxError::NotOnHost);
     }
     let set = [
-        (wish.interface.is_some(), "the interface name"),
-        (!wish.published.is_empty(), "published ports"),
-        (wish.resolv_conf.is_some(), "the resolv.conf file"),
+        (request.interface.is_some(), "the interface name"),
+        (!request.published.is_empty(), "published ports"),
+        (request.resolv_conf.is_some(), "the resolv.conf file"),
     ];
     set.into_iter()
         .find(|(is_set, _)| *is_set)
-        .map_or(Ok(()), |(_, what)| Err(SandboxError::OfRuntime(what)))
+        .map_or(Ok(()), |(_, what)| Err(SandboxError::SetByRuntime(what)))
 }
 
 /// Refuses options that make no sense in the host's own namespace.
-pub(super) fn check_host(driver: Driver, wish: &Wish) -> Result<(), SandboxError> {
+pub(super) fn check_host(driver: Driver, request: &Wish) -> Result<(), SandboxError> {
     if driver.is_routed() {
         return Err(SandboxError::HostOnBridge);
     }
-    if !wish.published.is_empty() {
-        return Err(SandboxError::OfHost("published ports"));
+    if !request.published.is_empty() {
+        return Err(SandboxError::UnsupportedOnHost("published ports"));
     }
-    if wish.resolv_conf.is_some() {
-        return Err(SandboxError::OfHost("a managed resolv.conf file"));
+    if request.resolv_conf.is_some() {
+        return Err(SandboxError::UnsupportedOnHost("a managed resolv.conf file"));
     }
     Ok(())
 }

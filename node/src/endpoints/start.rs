@@ -13,23 +13,23 @@ use tokio::{sync::watch, task, time::sleep};
 use super::{
     Endpoints,
     addresses::Addresses,
-    docker_ports,
+    backends, docker_ports,
     flows::Flows,
     forwarding::ForwardingTester,
     gate::ChangeGate,
     gateway::Gateway,
     mesh::MeshMembership,
-    resolv_conf::put_back,
+    resolv_conf::restore_if_unchanged,
     rows::RowPublisher,
     sandboxes::{self, SandboxHandles},
-    serving, survey,
+    survey,
 };
 use crate::{
     kernel::{Sandboxes, missing_features},
     networks::Networks,
     planning::{
-        self, Command, Stored,
-        store::{Resting, Store},
+        self, Command, StoredEndpoints,
+        store::{QuarantinedAddress, Store},
     },
     scopes::Scopes,
     services::Services,
@@ -38,7 +38,7 @@ use crate::{
 };
 
 /// How often an isolated node checks whether it has reached another node.
-const ISOLATED_PERIOD: Duration = Duration::from_secs(1);
+const ISOLATION_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why endpoint management failed to start.
 #[derive(Debug, thiserror::Error)]
@@ -65,10 +65,11 @@ impl Endpoints {
     ) -> Result<Self, StartError> {
         let state_dir = &settings.state_dir;
         let store = Store::new(state_dir, settings.address_rest);
-        let (locals, resting) = store.load().map(|(all, resting)| (Arc::new(all), resting))?;
+        let (locals, quarantined) =
+            store.load().map(|(all, quarantined)| (Arc::new(all), quarantined))?;
         let held = sandboxes::reopen(Arc::clone(&locals)).await?;
         let history = store.history.subscribe();
-        let stored = Stored::new(store, &locals, resting.clone(), scopes);
+        let stored = StoredEndpoints::new(store, &locals, quarantined.clone(), scopes);
         let planning =
             planning::start(db, networks.tables(), settings, &held, (&locals, stored)).await?;
         let (open_gate, ready) = watch::channel(false);
@@ -96,10 +97,10 @@ impl Endpoints {
             sandboxes,
         };
         let timings = settings.timings();
-        endpoints.begin(services, &timings);
+        endpoints.spawn_tasks(services, &timings);
         tokio::spawn(endpoints.clone().restore(
             locals,
-            resting,
+            quarantined,
             open_gate,
             scopes.clone(),
             further,
@@ -121,7 +122,7 @@ impl Endpoints {
     ) -> Result<(Sandboxes, BTreeSet<String>), StartError> {
         let (locals, _) = Store::new(state_dir, Duration::ZERO).load()?;
         for file in locals.values().filter_map(|local| local.resolv_conf.as_ref()) {
-            if let Err(error) = put_back(file).await {
+            if let Err(error) = restore_if_unchanged(file).await {
                 tracing::warn!("failed to restore the original resolv.conf file: {error}");
             }
         }
@@ -130,16 +131,18 @@ impl Endpoints {
     }
 
     /// Starts the tasks that run until the node stops.
-    fn begin(&self, services: &Services, timings: &Timings) {
-        tokio::spawn(tell_lacks());
+    fn spawn_tasks(&self, services: &Services, timings: &Timings) {
+        tokio::spawn(warn_missing_features());
         tokio::spawn(self.clone().follow_moves());
-        tokio::spawn(self.clone().yield_addresses());
-        tokio::spawn(serving::end_drains(self.clone()));
+        tokio::spawn(self.clone().detach_reassigned());
+        tokio::spawn(backends::end_drains(self.clone()));
         tokio::spawn(MeshMembership::new(self.clone(), services.clone()).run());
-        tokio::spawn(Arc::clone(&self.gateway).keep_egress());
+        tokio::spawn(Arc::clone(&self.gateway).maintain_links());
         let sandboxes = Arc::clone(&self.sandboxes);
-        tokio::spawn(Arc::clone(&self.rows).keep_published(sandboxes, timings.own_rows_period));
-        tokio::spawn(Arc::clone(&self.forwarding).keep_forwarding_tested(timings.reconcile_period));
+        tokio::spawn(
+            Arc::clone(&self.rows).repair_periodically(sandboxes, timings.own_rows_period),
+        );
+        tokio::spawn(Arc::clone(&self.forwarding).test_periodically(timings.reconcile_period));
     }
 
     /// Restores the addresses and rows of the stored endpoints. To avoid interrupting traffic, the kernel is
@@ -147,37 +150,37 @@ impl Endpoints {
     async fn restore(
         self,
         locals: Arc<Locals>,
-        resting: Vec<Resting>,
+        quarantined: Vec<QuarantinedAddress>,
         ready: watch::Sender<bool>,
         scopes: Scopes,
         further: watch::Receiver<Vec<IpAddr>>,
         timings: Timings,
     ) {
         let networks: BTreeSet<NetworkId> = locals.values().flat_map(Local::networks).collect();
-        let of_resting = resting.iter().map(|one| one.network);
+        let quarantined_on = quarantined.iter().map(|entry| entry.network);
         // Wait for all networks together, because other nodes drop rows that are not republished soon after a
         // restart.
         if self
             .networks
-            .wait_shown(&networks.iter().copied().chain(of_resting).collect())
+            .wait_in_catalog(&networks.iter().copied().chain(quarantined_on).collect())
             .await
             .is_err()
         {
             return;
         }
-        if self.addresses.restore(&locals, &resting).await.is_err() {
+        if self.addresses.restore(&locals, &quarantined).await.is_err() {
             return;
         }
         let surveyed = survey::survey(&self.db, &self.planning, &self.rows).await;
-        self.let_go_of_ended().await;
+        self.clean_up_ended().await;
         if !locals.is_empty() {
-            self.rows.say_again().await;
+            self.rows.republish_all().await;
         }
         if self.rows.leave_unused().await.is_err() {
             return;
         }
         ready.send_replace(true);
-        tokio::spawn(survey::keep_surveyed(
+        tokio::spawn(survey::watch_host(
             self.db.clone(),
             self.planning.clone(),
             Arc::clone(&self.rows),
@@ -189,29 +192,30 @@ impl Endpoints {
         if locals.is_empty() {
             return;
         }
-        for network in networks.into_iter().filter(|network| !self.networks.is_own(*network)) {
+        for network in networks.into_iter().filter(|network| !self.networks.is_host_local(*network))
+        {
             scopes.wait_synced(network).await;
         }
         // Errors mean that the node is stopping.
         let _ = self.networks.tables().latest().await;
-        let _ = self.planning.tell(Command::Begin).await;
-        if self.met_others(timings.alone_after).await.is_ok() {
-            let _ = self.planning.tell(Command::Met).await;
+        let _ = self.planning.send(Command::StartReconciling).await;
+        if self.wait_for_peers(timings.alone_after).await.is_ok() {
+            let _ = self.planning.send(Command::PeersReached).await;
             sleep(timings.rows_complete_after).await;
-            let _ = self.planning.tell(Command::Heard).await;
+            let _ = self.planning.send(Command::RowsComplete).await;
         }
     }
 
     /// Waits until this node is no longer isolated, and notifies the planner if that takes longer than
     /// `alone_after`.
-    async fn met_others(&self, alone_after: Duration) -> Result<(), Stopped> {
+    async fn wait_for_peers(&self, alone_after: Duration) -> Result<(), Stopped> {
         let mut waiting = Some(alone_after);
         while self.db.info().await?.node.isolated {
-            waiting = waiting.map(|left| left.saturating_sub(ISOLATED_PERIOD));
+            waiting = waiting.map(|left| left.saturating_sub(ISOLATION_POLL_INTERVAL));
             if waiting.take_if(|left| left.is_zero()).is_some() {
-                self.planning.tell(Command::Alone).await?;
+                self.planning.send(Command::Isolated).await?;
             }
-            sleep(ISOLATED_PERIOD).await;
+            sleep(ISOLATION_POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -219,7 +223,7 @@ impl Endpoints {
 
 /// Logs a warning for each missing kernel feature. If the check lacks privileges, attaches report the
 /// features instead.
-async fn tell_lacks() {
+async fn warn_missing_features() {
     if let Ok(Ok(missing)) = task::spawn_blocking(missing_features).await {
         for feature in missing {
             tracing::warn!("{feature}");

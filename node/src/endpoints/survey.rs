@@ -22,10 +22,10 @@ use crate::{
 /// Delay that combines a burst of membership, link or address changes into one survey.
 const DEBOUNCE: Duration = Duration::from_millis(100);
 /// Minimum interval between surveys for link and address changes, which unrelated containers also cause.
-const SPACING: Duration = Duration::from_millis(500);
+const MIN_SURVEY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Surveys the host until the node stops, and republishes this host's rows when its addresses or MTU change.
-pub(super) async fn keep_surveyed(
+pub(super) async fn watch_host(
     db: NetDb,
     planning: PlanningClient,
     rows: Arc<RowPublisher>,
@@ -40,7 +40,7 @@ pub(super) async fn keep_surveyed(
             "failed to watch this host's addresses, so changes will be detected with a delay: {error}"
         );
     }
-    let mut looked = Instant::now();
+    let mut last_survey = Instant::now();
     loop {
         tokio::select! {
             event = events.next() => match event {
@@ -52,20 +52,20 @@ pub(super) async fn keep_surveyed(
             },
             () = changed(changes.as_ref().ok()) => {
                 sleep(DEBOUNCE).await;
-                sleep_until(looked + SPACING).await;
+                sleep_until(last_survey + MIN_SURVEY_INTERVAL).await;
             }
             Ok(()) = further.changed() => {}
-            () = sleep_until(looked + interval) => {}
+            () = sleep_until(last_survey + interval) => {}
         }
         if planning.is_stopped() {
             return;
         }
-        looked = Instant::now();
+        last_survey = Instant::now();
         let now = survey(&db, &planning, &rows).await;
         if let (Some(before), Some(now)) = (&before, &now)
             && (before.underlay, &before.further) != (now.underlay, &now.further)
         {
-            rows.say_again().await;
+            rows.republish_all().await;
         }
         before = now.or(before);
     }
@@ -85,18 +85,18 @@ pub(super) async fn survey(
     let routes = db.routes().await.ok()?;
     let routes: BTreeMap<NodeId, IpAddr> =
         routes.into_iter().map(|(node, at)| (node, at.ip())).collect();
-    let answers = |member: &Member| routes.get(&member.id).copied();
+    let route_to = |member: &Member| routes.get(&member.id).copied();
     let others: Vec<IpAddr> =
-        others.map(|info| answers(&info.member).unwrap_or(info.member.addr.ip())).collect();
-    let looked = task::spawn_blocking(move || Survey::read(own, &others)).await.ok()?;
-    let survey = match looked {
+        others.map(|info| route_to(&info.member).unwrap_or(info.member.addr.ip())).collect();
+    let result = task::spawn_blocking(move || Survey::read(own, &others)).await.ok()?;
+    let survey = match result {
         Ok(survey) => Survey { routes, further: rows.further_addresses(), ..survey },
         Err(error) => {
             tracing::debug!("failed to read the host's network configuration: {error}");
             return None;
         }
     };
-    planning.request(|shown| Command::Survey { survey: survey.clone(), shown }).await.ok()?;
+    planning.request(|reply| Command::Survey { survey: survey.clone(), reply }).await.ok()?;
     Some(survey)
 }
 

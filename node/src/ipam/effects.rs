@@ -11,20 +11,20 @@ use super::task::Command;
 pub(super) struct Effects {
     db: NetDb,
     table: Table,
-    under_way: JoinSet<Option<Command>>,
+    in_flight: JoinSet<Option<Command>>,
     /// Resolves when the last row is written.
     last_write: Option<oneshot::Receiver<()>>,
 }
 
 impl Effects {
     pub(super) fn new(db: NetDb, table: Table) -> Self {
-        Self { db, table, under_way: JoinSet::new(), last_write: None }
+        Self { db, table, in_flight: JoinSet::new(), last_write: None }
     }
 
     /// Returns the next result to pass to the allocator, and stays pending if nothing is in flight. This
     /// method is cancel-safe.
     pub(super) async fn next(&mut self) -> Option<Command> {
-        match self.under_way.join_next().await {
+        match self.in_flight.join_next().await {
             // A panic has already been reported, and the allocator retries.
             Some(result) => result.ok().flatten(),
             None => std::future::pending().await,
@@ -36,7 +36,7 @@ impl Effects {
         let table = self.table.clone();
         let (written, wait) = oneshot::channel();
         let before = self.last_write.replace(wait);
-        self.under_way.spawn(async move {
+        self.in_flight.spawn(async move {
             if let Some(before) = before {
                 // An error also means that the previous write has ended.
                 let _ = before.await;
@@ -59,7 +59,7 @@ impl Effects {
     /// Writes a row to an auxiliary table, in no particular order. A value of `None` deletes the row.
     pub(super) fn annotate(&mut self, table: &Table, key: Vec<u8>, value: Option<Vec<u8>>) {
         let table = table.clone();
-        self.under_way.spawn(async move {
+        self.in_flight.spawn(async move {
             // Nothing waits for these rows, and the allocator compares them with its state later.
             let _ = match value {
                 Some(value) => table.upsert(&key, value).await,
@@ -72,7 +72,7 @@ impl Effects {
     /// Sends a request to another node's allocator.
     pub(super) fn ask(&mut self, ask: Ticket, to: NodeId, question: Vec<u8>) {
         let db = self.db.clone();
-        self.under_way.spawn(async move {
+        self.in_flight.spawn(async move {
             let answer = db.ask(to, RANGES, question).await.ok();
             let result: Command = Box::new(move |task| {
                 task.allocator.handle_answer(task.now(), ask, answer.as_deref());
@@ -83,7 +83,7 @@ impl Effects {
 
     /// Responds to a request from another node's allocator.
     pub(super) fn answer(&mut self, request: Request, answer: Vec<u8>) {
-        self.under_way.spawn(async move {
+        self.in_flight.spawn(async move {
             // An error means that the node is stopping.
             let _ = request.answer(answer).await;
             None

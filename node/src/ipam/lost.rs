@@ -14,21 +14,21 @@ use tokio::sync::watch;
 use super::{Ipam, StartError};
 
 /// Lost nodes by id, with the names that they had.
-pub(super) type Lost = BTreeMap<NodeId, String>;
+pub(super) type LostNodes = BTreeMap<NodeId, String>;
 
 /// Starts a task that tracks the lost nodes until this node stops.
-pub(super) async fn follow(db: &NetDb) -> Result<watch::Receiver<Lost>, StartError> {
+pub(super) async fn follow(db: &NetDb) -> Result<watch::Receiver<LostNodes>, StartError> {
     let table = table(db).await?;
-    let (rows, (show, lost)) = (table.watch().await?, watch::channel(read(&table).await?));
+    let (rows, (sender, lost)) = (table.watch().await?, watch::channel(read(&table).await?));
     let known = lost.borrow().keys().copied().collect();
     db.set_lost(known).await?;
-    tokio::spawn(keep_up(db.clone(), table, rows, show));
+    tokio::spawn(track(db.clone(), table, rows, sender));
     Ok(lost)
 }
 
 impl Ipam {
     /// Declares `nodes` lost, except for nodes that have returned or left.
-    pub(super) async fn call_lost(&self, nodes: &[NodeId]) -> Result<(), Stopped> {
+    pub(super) async fn mark_lost(&self, nodes: &[NodeId]) -> Result<(), Stopped> {
         let table = table(&self.db).await?;
         let roster = self.db.roster().await?;
         // Delete the rows of nodes that are no longer in the roster, so that they do not accumulate.
@@ -60,7 +60,7 @@ async fn table(db: &NetDb) -> Result<Table, Stopped> {
     network.table(LOST, Lifetime::Cluster).map_err(|_| Stopped)
 }
 
-async fn read(table: &Table) -> Result<Lost, Stopped> {
+async fn read(table: &Table) -> Result<LostNodes, Stopped> {
     let of_row = |Row { entry, .. }: Row| {
         let node = NodeId((*entry.row.key).try_into().ok()?);
         let name = entry.value.as_ref().map(|value| String::from_utf8_lossy(value).into_owned());
@@ -69,7 +69,7 @@ async fn read(table: &Table) -> Result<Lost, Stopped> {
     Ok(table.list(b"").await?.into_iter().filter_map(of_row).collect())
 }
 
-async fn keep_up(db: NetDb, table: Table, mut rows: Watch, show: watch::Sender<Lost>) {
+async fn track(db: NetDb, table: Table, mut rows: Watch, sender: watch::Sender<LostNodes>) {
     loop {
         let Ok(lost) = read(&table).await else { return };
         if lost.contains_key(&db.id()) {
@@ -80,10 +80,10 @@ async fn keep_up(db: NetDb, table: Table, mut rows: Watch, show: watch::Sender<L
         if db.set_lost(lost.keys().copied().collect()).await.is_err() {
             return;
         }
-        show.send_if_modified(|shown| {
-            let news = *shown != lost;
-            *shown = lost;
-            news
+        sender.send_if_modified(|current| {
+            let is_changed = *current != lost;
+            *current = lost;
+            is_changed
         });
         if rows.next().await.is_none() {
             return;

@@ -16,10 +16,10 @@
 mod census;
 mod effects;
 mod lost;
-mod moving;
 pub(crate) mod replace;
+mod space_name;
 mod task;
-mod what;
+mod transfer;
 
 use std::{fmt, time::Duration};
 
@@ -29,21 +29,21 @@ use netnode_plan::numbers::{
     ring::{Config, Refusal, Ring, Space, Wish},
     spaces::SpaceId,
 };
+pub(crate) use space_name::What;
 use tokio::{
     sync::{mpsc, oneshot, watch},
     time::timeout,
 };
-pub(crate) use what::What;
 
 pub(crate) use census::Census;
-use lost::Lost;
-pub(crate) use moving::{Handover, ReclaimError};
+use lost::LostNodes;
 use task::{AllocatorStatus, Command, Task};
+pub(crate) use transfer::{Handover, ReclaimError};
 
 /// Capacity of the command queue. Senders wait when it is full.
 const MAX_COMMANDS: usize = 64;
 /// How long to wait for a new space to be persisted.
-const FOUNDING: Duration = Duration::from_secs(5);
+const CREATE_SPACE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The reason why the task does not start.
 #[derive(Debug, thiserror::Error)]
@@ -79,8 +79,8 @@ pub(crate) struct Ipam {
     db: NetDb,
     commands: mpsc::Sender<Command>,
     /// Nodes that are permanently down.
-    lost: watch::Receiver<Lost>,
-    standing: watch::Receiver<AllocatorStatus>,
+    lost: watch::Receiver<LostNodes>,
+    status: watch::Receiver<AllocatorStatus>,
 }
 
 impl Ipam {
@@ -88,10 +88,10 @@ impl Ipam {
     pub(crate) async fn start(db: &NetDb, config: Config) -> Result<Self, StartError> {
         let (commands, queue) = mpsc::channel(MAX_COMMANDS);
         let lost = lost::follow(db).await?;
-        let (tell, standing) = watch::channel(AllocatorStatus::default());
-        let task = Task::open(db.clone(), config, queue, lost.clone(), tell).await?;
+        let (status_sender, status) = watch::channel(AllocatorStatus::default());
+        let task = Task::open(db.clone(), config, queue, lost.clone(), status_sender).await?;
         tokio::spawn(task.run());
-        let ipam = Self { db: db.clone(), commands, lost, standing };
+        let ipam = Self { db: db.clone(), commands, lost, status };
         census::serve(&ipam).await?;
         Ok(ipam)
     }
@@ -99,79 +99,83 @@ impl Ipam {
     /// Waits until this node can allocate, which is once it is in sync, or three seconds after startup.
     pub(crate) async fn wait_allocating(&self) {
         // An error means that the node has stopped, which the next request reports.
-        let _ = self.standing.clone().wait_for(|standing| standing.is_allocating).await;
+        let _ = self.status.clone().wait_for(|status| status.is_allocating).await;
     }
 
     /// Whether this node is in sync with enough of the cluster to change ranges.
     pub(crate) fn is_trusted(&self) -> bool {
-        self.standing.borrow().is_trusted
+        self.status.borrow().is_trusted
     }
 
     /// Waits until this node is in sync and uses numbers from the ranges of other nodes.
     pub(crate) async fn wait_borrowing(&self) -> Result<(), Stopped> {
-        let mut standing = self.standing.clone();
-        standing.wait_for(|is| is.is_trusted && is.borrows).await.map(drop).map_err(|_| Stopped)
+        let mut status = self.status.clone();
+        status.wait_for(|is| is.is_trusted && is.borrows).await.map(drop).map_err(|_| Stopped)
     }
 
     pub(crate) fn cluster(&self) -> ClusterId {
         self.db.cluster()
     }
 
-    /// Starts participating in a space. `called` identifies the space in messages.
+    /// Starts participating in a space. `name` identifies the space in messages.
     pub(crate) async fn open(
         &self,
         id: SpaceId,
-        called: &impl fmt::Display,
+        name: &impl fmt::Display,
         space: Space,
         role: Role,
     ) -> Result<(), Stopped> {
-        let called = called.to_string();
-        self.tell(move |task| _ = task.allocator.open(task.now(), id, called, space, role)).await
+        let name = name.to_string();
+        self.send(move |task| _ = task.allocator.open(task.now(), id, name, space, role)).await
     }
 
     /// Creates a space and waits until it is persisted, so that a record never refers to a space without an
     /// owner, even after a crash.
-    pub(crate) async fn found(
+    pub(crate) async fn create_space(
         &self,
         id: SpaceId,
-        called: &impl fmt::Display,
+        name: &impl fmt::Display,
         space: Space,
     ) -> Result<(), Stopped> {
-        let (called, (founder, on_disk)) = (called.to_string(), oneshot::channel());
-        self.tell(move |task| task.found(id, called, space, founder)).await?;
+        let (name, (created, on_disk)) = (name.to_string(), oneshot::channel());
+        self.send(move |task| task.create_space(id, name, space, created)).await?;
         // An error means that the space was closed, or was open before.
-        let _ = timeout(FOUNDING, on_disk).await;
+        let _ = timeout(CREATE_SPACE_TIMEOUT, on_disk).await;
         Ok(())
     }
 
     /// Stops participating in a space. With `erase`, also deletes the rows of its ranges.
     pub(crate) async fn close(&self, id: SpaceId, erase: bool) -> Result<(), Stopped> {
-        self.tell(move |task| task.close(id, erase)).await
+        self.send(move |task| task.close(id, erase)).await
     }
 
     /// Allocates a number, which stays reserved for the caller until a replicated row marks it as in use.
     pub(crate) async fn take(&self, id: SpaceId, wish: Wish) -> Result<u128, TakeError> {
-        self.take_with(id, move |_| wish).await
+        self.allocate_with(id, move |_| wish).await
     }
 
     /// Allocates `previous` if it is free on this node, and otherwise any number.
-    pub(crate) async fn take_again(&self, id: SpaceId, previous: u128) -> Result<u128, TakeError> {
-        self.take_with(id, move |ring| ring.wish_for_previous(previous)).await
+    pub(crate) async fn allocate_preferring(
+        &self,
+        id: SpaceId,
+        previous: u128,
+    ) -> Result<u128, TakeError> {
+        self.allocate_with(id, move |ring| ring.wish_for_previous(previous)).await
     }
 
-    async fn take_with(
+    async fn allocate_with(
         &self,
         id: SpaceId,
         wish: impl FnOnce(&Ring) -> Wish + Send + 'static,
     ) -> Result<u128, TakeError> {
-        let (taker, answer) = oneshot::channel();
-        self.tell(move |task| {
-            task.take(id, task.allocator.ring(id).map_or(Wish::Any, wish), taker);
+        let (reply, response) = oneshot::channel();
+        self.send(move |task| {
+            task.take(id, task.allocator.ring(id).map_or(Wish::Any, wish), reply);
         })
         .await?;
         // Pending requests are dropped when their space is closed or the node stops.
         let gone = |_| if self.commands.is_closed() { Stopped.into() } else { TakeError::Removed };
-        answer.await.map_err(gone)?
+        response.await.map_err(gone)?
     }
 
     /// Whether [`Self::take`] may have to wait for a host that is restarting or suspected.
@@ -182,17 +186,17 @@ impl Ipam {
 
     /// Marks numbers as in use on this node, after a restart or when an endpoint has moved here.
     pub(crate) async fn keep(&self, id: SpaceId, numbers: Vec<u128>) -> Result<(), Stopped> {
-        self.tell(move |task| task.allocator.keep(task.now(), id, numbers)).await
+        self.send(move |task| task.allocator.keep(task.now(), id, numbers)).await
     }
 
     /// Keeps an explicitly requested number on this node, even after its release.
     pub(crate) async fn keep_fixed(&self, id: SpaceId, number: u128) -> Result<(), Stopped> {
-        self.tell(move |task| task.allocator.keep_fixed(task.now(), id, number)).await
+        self.send(move |task| task.allocator.keep_fixed(task.now(), id, number)).await
     }
 
     /// Releases a number into quarantine.
     pub(crate) async fn release(&self, id: SpaceId, number: u128) -> Result<(), Stopped> {
-        self.tell(move |task| task.allocator.release(task.now(), id, number)).await
+        self.send(move |task| task.allocator.release(task.now(), id, number)).await
     }
 
     /// Updates which node uses each given number. `None` means that the source no longer has a user for the
@@ -203,21 +207,21 @@ impl Ipam {
         by: Source,
         changes: Vec<(u128, Option<NodeId>)>,
     ) -> Result<(), Stopped> {
-        self.tell(move |task| task.allocator.change_users(task.now(), id, by, changes)).await
+        self.send(move |task| task.allocator.change_users(task.now(), id, by, changes)).await
     }
 
     /// Runs a closure on the allocator task and returns its result.
     async fn ask<T: Send + 'static>(
         &self,
-        question: impl FnOnce(&mut Task) -> T + Send + 'static,
+        query: impl FnOnce(&mut Task) -> T + Send + 'static,
     ) -> Result<T, Stopped> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         // The caller may have been cancelled.
-        self.tell(move |task| drop(reply.send(question(task)))).await?;
-        answer.await.map_err(|_| Stopped)
+        self.send(move |task| drop(reply.send(query(task)))).await?;
+        response.await.map_err(|_| Stopped)
     }
 
-    async fn tell(&self, command: impl FnOnce(&mut Task) + Send + 'static) -> Result<(), Stopped> {
+    async fn send(&self, command: impl FnOnce(&mut Task) + Send + 'static) -> Result<(), Stopped> {
         self.commands.send(Box::new(command)).await.map_err(|_| Stopped)
     }
 }

@@ -17,10 +17,10 @@ use crate::state_file::remove_file;
 
 /// The file in the state directory that names the old node until the takeover is complete.
 const FILE: &str = "replaces";
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of consecutive polls that must find no remaining ranges. After startup, networks and their
 /// ranges arrive gradually.
-const QUIET: u32 = 5;
+const REQUIRED_IDLE_POLLS: u32 = 5;
 
 /// Records which node this node replaces.
 pub(crate) fn note(state_dir: &Path, old: &str) -> io::Result<()> {
@@ -40,13 +40,18 @@ pub(crate) fn forget(state_dir: &Path) -> io::Result<()> {
 pub(crate) fn begin(db: &NetDb, ipam: &Ipam, state_dir: &Path) {
     let path = state_dir.join(FILE);
     if let Ok(old) = fs::read_to_string(&path) {
-        let task =
-            Replace { db: db.clone(), ipam: ipam.clone(), path, node: None, told: String::new() };
+        let task = Replacement {
+            db: db.clone(),
+            ipam: ipam.clone(),
+            path,
+            node: None,
+            last_warning: String::new(),
+        };
         tokio::spawn(task.run(old.trim().to_owned()));
     }
 }
 
-struct Replace {
+struct Replacement {
     db: NetDb,
     ipam: Ipam,
     path: PathBuf,
@@ -54,25 +59,25 @@ struct Replace {
     /// completes.
     node: Option<NodeId>,
     /// The last message that was logged.
-    told: String,
+    last_warning: String,
 }
 
-impl Replace {
+impl Replacement {
     /// Ends when everything is taken over, or the node is stopped.
     async fn run(mut self, old: String) {
-        let mut quiet = 0;
+        let mut idle_polls = 0;
         loop {
             match self.step(&old).await {
-                Ok(found_nothing) => quiet = if found_nothing { quiet + 1 } else { 0 },
+                Ok(found_nothing) => idle_polls = if found_nothing { idle_polls + 1 } else { 0 },
                 Err(Stopped) => return,
             }
-            if quiet >= QUIET {
+            if idle_polls >= REQUIRED_IDLE_POLLS {
                 break;
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
         if let Some(node) = self.node
-            && self.ipam.call_lost(&[node]).await.is_err()
+            && self.ipam.mark_lost(&[node]).await.is_err()
         {
             return;
         }
@@ -88,7 +93,7 @@ impl Replace {
         let node = match self.find(old).await? {
             Ok(node) => *self.node.insert(node),
             Err(why) => {
-                self.tell(&format!("cannot replace host {old}: {why}"));
+                self.warn_once(&format!("cannot replace host {old}: {why}"));
                 return Ok(false);
             }
         };
@@ -98,7 +103,7 @@ impl Replace {
             Err(ReclaimError::Takeover(TakeoverError::NotSynced)) => return Ok(false),
             Err(ReclaimError::Stopped(stopped)) => return Err(stopped),
             Err(error) => {
-                self.tell(&format!(
+                self.warn_once(&format!(
                     "cannot take over the address ranges of host {old} yet: {error}"
                 ));
                 return Ok(false);
@@ -129,10 +134,10 @@ impl Replace {
     }
 
     /// Logs a warning unless it repeats the previous warning.
-    fn tell(&mut self, what: &str) {
-        if self.told != what {
-            what.clone_into(&mut self.told);
-            tracing::warn!("{what}");
+    fn warn_once(&mut self, message: &str) {
+        if self.last_warning != message {
+            message.clone_into(&mut self.last_warning);
+            tracing::warn!("{message}");
         }
     }
 }

@@ -27,10 +27,10 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use super::{StartError, TakeError, effects::Effects, lost::Lost};
+use super::{StartError, TakeError, effects::Effects, lost::LostNodes};
 
 /// The reply channel of an allocation request.
-pub(super) type Taker = oneshot::Sender<Result<u128, TakeError>>;
+pub(super) type AllocationReply = oneshot::Sender<Result<u128, TakeError>>;
 /// A call that a handle makes on the task.
 pub(super) type Command = Box<dyn FnOnce(&mut Task) + Send>;
 
@@ -46,24 +46,24 @@ pub(super) struct AllocatorStatus {
 }
 
 pub(super) struct Task {
-    pub(super) allocator: Allocator<Request, Taker>,
+    pub(super) allocator: Allocator<Request, AllocationReply>,
     db: NetDb,
     /// The network of the cluster itself.
     network: Network,
     commands: mpsc::Receiver<Command>,
     /// Wakes the task when the set of permanently down nodes changes.
-    lost: watch::Receiver<Lost>,
-    standing: watch::Sender<AllocatorStatus>,
+    lost: watch::Receiver<LostNodes>,
+    status: watch::Sender<AllocatorStatus>,
     table: Table,
     ranges: Watch,
     borrowed: Table,
-    loans: Watch,
+    borrowed_changes: Watch,
     inherited: Table,
-    inheritances: Watch,
+    inherited_changes: Watch,
     /// Watches the records that the majority keeps of absent nodes.
     absences: Watch,
     /// When the membership was last passed to the allocator.
-    looked: Instant,
+    last_refresh: Instant,
     /// Nodes that are about to leave.
     departing: Watch,
     events: Events,
@@ -71,7 +71,7 @@ pub(super) struct Task {
     effects: Effects,
     started: Instant,
     /// Callers that wait until a new space is on disk.
-    founders: BTreeMap<SpaceId, oneshot::Sender<()>>,
+    pending_creations: BTreeMap<SpaceId, oneshot::Sender<()>>,
 }
 
 impl Task {
@@ -79,8 +79,8 @@ impl Task {
         db: NetDb,
         config: Config,
         commands: mpsc::Receiver<Command>,
-        lost: watch::Receiver<Lost>,
-        standing: watch::Sender<AllocatorStatus>,
+        lost: watch::Receiver<LostNodes>,
+        status: watch::Sender<AllocatorStatus>,
     ) -> Result<Self, StartError> {
         // Every node is attached to the cluster network for as long as it runs.
         let network = db.network(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
@@ -91,9 +91,9 @@ impl Task {
         let (ranges, rows) = snapshot(&table).await?;
         let departing = network.table(DEPARTING, Lifetime::Owner)?.watch().await?;
         let borrowed = network.table(BORROWED, Lifetime::Cluster)?;
-        let loans = borrowed.watch().await?;
+        let borrowed_changes = borrowed.watch().await?;
         let inherited = network.table(INHERITED, Lifetime::Cluster)?;
-        let inheritances = inherited.watch().await?;
+        let inherited_changes = inherited.watch().await?;
         let absences = network.table(ABSENT, Lifetime::Cluster)?.watch().await?;
         let mut allocator = Allocator::new(db.id(), config, Time::default());
         allocator.handle_ranges(Time::default(), rows);
@@ -103,29 +103,29 @@ impl Task {
             network,
             commands,
             lost,
-            standing,
+            status,
             table,
             ranges,
             borrowed,
-            loans,
+            borrowed_changes,
             inherited,
-            inheritances,
+            inherited_changes,
             absences,
-            looked: Instant::now(),
+            last_refresh: Instant::now(),
             departing,
             events,
             requests,
             effects,
             started: Instant::now(),
-            founders: BTreeMap::new(),
+            pending_creations: BTreeMap::new(),
         })
     }
 
     /// Runs until the last handle is dropped or the node stops.
     pub(super) async fn run(mut self) {
-        let mut went = self.look_around().await;
-        while went.is_ok() && self.drain().await.is_ok() {
-            went = self.step().await;
+        let mut result = self.refresh_membership().await;
+        while result.is_ok() && self.drain().await.is_ok() {
+            result = self.step().await;
         }
     }
 
@@ -140,25 +140,25 @@ impl Task {
             }
             event = self.departing.next() => {
                 event.ok_or(Stopped)?;
-                self.look_around().await?;
+                self.refresh_membership().await?;
             }
-            went = settled(&mut self.absences) => {
-                went?;
-                self.look_around().await?;
+            result = wait_changed(&mut self.absences) => {
+                result?;
+                self.refresh_membership().await?;
             }
-            went = settled(&mut self.loans) => {
-                went?;
+            result = wait_changed(&mut self.borrowed_changes) => {
+                result?;
                 self.read_borrowed().await?;
             }
-            went = settled(&mut self.inheritances) => {
-                went?;
+            result = wait_changed(&mut self.inherited_changes) => {
+                result?;
                 self.read_inherited().await?;
             }
-            () = sleep_until(self.looked + ROSTER_PERIOD) => self.look_around().await?,
+            () = sleep_until(self.last_refresh + ROSTER_PERIOD) => self.refresh_membership().await?,
             event = self.events.next() => self.node_event(event).await?,
             changed = self.lost.changed() => {
                 changed.map_err(|_| Stopped)?;
-                self.look_around().await?;
+                self.refresh_membership().await?;
             }
             request = self.requests.next() => {
                 let request = request.ok_or(Stopped)?;
@@ -180,7 +180,7 @@ impl Task {
         match event {
             Ok(NodeEvent::Synced(network)) if network.as_str() != CLUSTER_NETWORK => Ok(()),
             Ok(NodeEvent::Member { .. } | NodeEvent::Synced(_) | NodeEvent::Reborn(_))
-            | Err(EventsError::Missed(_)) => self.look_around().await,
+            | Err(EventsError::Missed(_)) => self.refresh_membership().await,
             Ok(_) => Ok(()),
             Err(EventsError::Stopped(stopped)) => Err(stopped),
         }
@@ -188,11 +188,11 @@ impl Task {
 
     /// Passes the current membership to the allocator. This state is at least as recent as the event that
     /// triggered the call.
-    async fn look_around(&mut self) -> Result<(), Stopped> {
+    async fn refresh_membership(&mut self) -> Result<(), Stopped> {
         let members = self.db.members().await?;
         let roster = Arc::new(self.db.roster().await?);
         let cluster = self.network.info().await?;
-        self.looked = Instant::now();
+        self.last_refresh = Instant::now();
         let states = members.iter().map(|info| (info.member.id, info.state));
         self.allocator.handle_cluster(self.now(), cluster.as_ref(), states, roster);
         let departing = departing(&self.network).await?;
@@ -250,8 +250,8 @@ impl Task {
                 // The caller may have been cancelled.
                 Output::Refused { taker, why } => drop(taker.send(Err(why.into()))),
                 Output::Founded(space) => {
-                    if let Some(founder) = self.founders.remove(&space) {
-                        let _ = founder.send(());
+                    if let Some(created) = self.pending_creations.remove(&space) {
+                        let _ = created.send(());
                     }
                 }
                 Output::Warn { called, used, size } => {
@@ -266,30 +266,30 @@ impl Task {
             is_trusted: self.allocator.is_trusted(),
             borrows: self.allocator.borrows(),
         };
-        self.standing.send_if_modified(|told| mem::replace(told, now) != now);
+        self.status.send_if_modified(|current| mem::replace(current, now) != now);
         Ok(())
     }
 
-    /// Creates a space. `founder` is notified once the space is persisted, or is dropped if the space was
+    /// Creates a space. `created` is notified once the space is persisted, or is dropped if the space was
     /// already open.
-    pub(super) fn found(
+    pub(super) fn create_space(
         &mut self,
         id: SpaceId,
         called: String,
         space: Space,
-        founder: oneshot::Sender<()>,
+        created: oneshot::Sender<()>,
     ) {
         if self.allocator.open(self.now(), id, called, space, Role::Creator) {
-            self.founders.insert(id, founder);
+            self.pending_creations.insert(id, created);
         }
     }
 
     pub(super) fn close(&mut self, id: SpaceId, erase: bool) {
-        self.founders.remove(&id);
+        self.pending_creations.remove(&id);
         self.allocator.close(id, erase);
     }
 
-    pub(super) fn take(&mut self, id: SpaceId, wish: Wish, taker: Taker) {
+    pub(super) fn take(&mut self, id: SpaceId, wish: Wish, taker: AllocationReply) {
         if let Err(taker) = self.allocator.take(self.now(), id, wish, taker) {
             // The caller may have been cancelled.
             let _ = taker.send(Err(TakeError::UnknownSpace));
@@ -298,7 +298,7 @@ impl Task {
 }
 
 /// Waits for an event and discards any queued events, because the caller rereads the whole table.
-async fn settled(watch: &mut Watch) -> Result<(), Stopped> {
+async fn wait_changed(watch: &mut Watch) -> Result<(), Stopped> {
     watch.next().await.ok_or(Stopped)?;
     while watch.next().now_or_never().flatten().is_some() {}
     Ok(())

@@ -21,7 +21,7 @@ use netnode_plan::{
 
 use tokio::time::{Instant, timeout};
 
-use super::{Networks, What, holder, own::Own, pools::LocalPools, routes};
+use super::{Networks, What, holder, local::LocalNetworks, pools::LocalPools, routes};
 use crate::{ipam::TakeError, own_writes::until_shown, state_file::StateFileError};
 
 /// Why a network was not created. Nothing changed.
@@ -71,20 +71,20 @@ pub(crate) enum CreateError {
 
 /// Maximum number of attempts to allocate a subnet that overlaps no host's routes, before accepting an
 /// overlap.
-const MAX_TRIES: u32 = 16;
+const MAX_SUBNET_ATTEMPTS: u32 = 16;
 /// No further subnet is tried after this time. Each try can wait five seconds for a host that does not answer.
 const CHOICE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// How long a node that has just joined waits for the cluster's pools.
-const HEARING: Duration = Duration::from_secs(5);
+const POOLS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Allocations and claims to roll back if the network's row is not written.
 #[derive(Default)]
-struct Taken {
+struct Reservations {
     numbers: Vec<(SpaceId, u128)>,
     claims: Vec<Claim>,
     /// The number of subnets whose address spaces have been created.
-    founded: u8,
+    created_spaces: u8,
 }
 
 impl Networks {
@@ -102,34 +102,35 @@ impl Networks {
         };
         let scope = request.scope()?;
         let record = match scope {
-            Scope::Cluster => self.create_shared(id, request, ipv6).await?,
-            Scope::Local => self.create_own(id, request, ipv6).await?,
+            Scope::Cluster => self.create_cluster_wide(id, request, ipv6).await?,
+            Scope::Local => self.create_local(id, request, ipv6).await?,
         };
         Ok((id, Listed { scope, record, conflicts: Vec::new() }))
     }
 
-    async fn create_own(
+    async fn create_local(
         &self,
         id: NetworkId,
         request: NetworkRequest,
         ipv6: bool,
     ) -> Result<NetworkRecord, CreateError> {
-        let (LocalPools { v4, v6 }, host) = (self.local_pools, routes::with_swarm(&self.db).await?);
+        let (LocalPools { v4, v6 }, host) =
+            (self.local_pools, routes::read_with_swarm(&self.db).await?);
         let (created_us, networks) = (self.db.cluster_time().await?.0, self.clone());
-        let create = move |own: &mut Own| -> Result<_, CreateError> {
+        let create = move |local: &mut LocalNetworks| -> Result<_, CreateError> {
             let pools = SubnetPools { v4, v6, host };
             let record =
                 own_networks::record(request, ipv6, &pools, &networks.catalog(), created_us)?;
             for subnet in &record.subnets {
                 spaces::addresses(subnet)?;
             }
-            own.insert(id, record.clone())?;
+            local.insert(id, record.clone())?;
             Ok(Some(record))
         };
-        Ok(self.change_own(id, create).await??.ok_or(Stopped)?)
+        Ok(self.change_local(id, create).await??.ok_or(Stopped)?)
     }
 
-    async fn create_shared(
+    async fn create_cluster_wide(
         &self,
         id: NetworkId,
         request: NetworkRequest,
@@ -145,52 +146,56 @@ impl Networks {
         if holder != id {
             return Err(CreateError::Exists { name, id: holder });
         }
-        let mut taken = Taken::default();
-        let created = self.fill_and_write(id, request, ipv6, &mut taken).await;
+        let mut reserved = Reservations::default();
+        let created = self.allocate_and_write(id, request, ipv6, &mut reserved).await;
         if created.is_err() {
             self.names.forget_name(&name, id.0).await?;
-            self.forget_numbers(id, taken.claims).await?;
-            for place in 0..taken.founded {
-                self.ipam.close(SpaceId::Subnet(id, place), true).await?;
+            self.forget_numbers(id, reserved.claims).await?;
+            for index in 0..reserved.created_spaces {
+                self.ipam.close(SpaceId::Subnet(id, index), true).await?;
             }
-            for (space, number) in taken.numbers {
+            for (space, number) in reserved.numbers {
                 self.ipam.release(space, number).await?;
             }
         }
         created
     }
 
-    async fn fill_and_write(
+    async fn allocate_and_write(
         &self,
         id: NetworkId,
         mut request: NetworkRequest,
         ipv6: bool,
-        taken: &mut Taken,
+        reserved: &mut Reservations,
     ) -> Result<NetworkRecord, CreateError> {
-        let host = routes::with_swarm(&self.db).await?;
+        let host = routes::read_with_swarm(&self.db).await?;
         let is_ingress = request.name.as_str() == INGRESS;
         let addressed = request.is_addressed();
         let wants4 = addressed && request.subnets.is_empty();
         let wants6 = ipv6 && !request.names_subnet(true);
         if wants4 {
-            request.subnets.push(self.subnet(SpaceId::Pool4, &host, is_ingress, taken).await?);
+            request
+                .subnets
+                .push(self.allocate_subnet(SpaceId::Pool4, &host, is_ingress, reserved).await?);
         }
         if addressed && wants6 {
-            request.subnets.push(self.subnet(SpaceId::Pool6, &host, is_ingress, taken).await?);
+            request
+                .subnets
+                .push(self.allocate_subnet(SpaceId::Pool6, &host, is_ingress, reserved).await?);
         }
         let mut record = request.into_record(self.db.cluster_time().await?.0)?;
         record.subnets.iter().try_for_each(spaces::check_room)?;
         host.check(&record, is_ingress)?;
         if record.driver.is_tunnelled() && record.options.vni.is_none() {
-            let vni = self.number(&What::Vni, SpaceId::Vni, taken).await?;
+            let vni = self.allocate_number(&What::Vni, SpaceId::Vni, reserved).await?;
             record.options.vni = u32::try_from(vni).ok();
         }
-        self.claim_numbers(id, &record, &mut taken.claims).await?;
-        for (place, subnet) in (0..).zip(&record.subnets) {
+        self.claim_numbers(id, &record, &mut reserved.claims).await?;
+        for (index, subnet) in (0..).zip(&record.subnets) {
             let (name, prefix) = (record.name.clone(), subnet.prefix);
             let what = What::Subnet { network: id, name, subnet: prefix };
-            self.found(SpaceId::Subnet(id, place), &what, subnet).await?;
-            taken.founded = place + 1;
+            self.create_space(SpaceId::Subnet(id, index), &what, subnet).await?;
+            reserved.created_spaces = index + 1;
         }
         self.table.create(id.0, records::encode(&record)).await?;
         until_shown(&self.tables.catalog, |catalog| catalog.get(id).is_some()).await;
@@ -198,41 +203,41 @@ impl Networks {
     }
 
     /// Allocates a subnet that overlaps no host's routes or, failing that, only routes with short prefixes.
-    async fn subnet(
+    async fn allocate_subnet(
         &self,
         space: SpaceId,
         host: &HostNets,
-        plugs_host: bool,
-        taken: &mut Taken,
+        attaches_host: bool,
+        reserved: &mut Reservations,
     ) -> Result<IpNet, CreateError> {
         // Shortly after startup, the pools and their ranges may not have arrived yet.
         let mut known = self.pools.clone();
-        let known = timeout(HEARING, known.wait_for(Option::is_some)).await;
+        let known = timeout(POOLS_TIMEOUT, known.wait_for(Option::is_some)).await;
         let pools = known.ok().and_then(|known| *known.ok()?).ok_or(CreateError::NoPools)?;
         let pool = if space == SpaceId::Pool4 { pools.v4 } else { pools.v6 };
         let of = What::Pool(pool);
-        let mut number = self.number(&of, space, taken).await?;
-        let choices = self.choices(&pool, host, plugs_host);
+        let mut number = self.allocate_number(&of, space, reserved).await?;
+        let choices = self.choices(&pool, host, attaches_host);
         if choices.binary_search(&number).is_err()
-            && let Some(better) = self.better(space, number, &choices).await
+            && let Some(better) = self.allocate_alternative(space, number, &choices).await
         {
-            taken.numbers.retain(|given| *given != (space, number));
-            taken.numbers.push((space, better));
+            reserved.numbers.retain(|given| *given != (space, number));
+            reserved.numbers.push((space, better));
             self.ipam.release(space, number).await?;
             number = better;
         }
-        pool.subnet(number).ok_or_else(|| nothing(&of, TakeError::UnknownSpace))
+        pool.subnet(number).ok_or_else(|| allocation_error(&of, TakeError::UnknownSpace))
     }
 
     /// The pool indices of the subnets that overlap the fewest known routes of all hosts.
-    fn choices(&self, pool: &Pool, host: &HostNets, plugs_host: bool) -> Vec<u128> {
-        let (catalog, reached) = (self.catalog(), self.reached.borrow().clone());
+    fn choices(&self, pool: &Pool, host: &HostNets, attaches_host: bool) -> Vec<u128> {
+        let (catalog, host_routes) = (self.catalog(), self.host_routes.borrow().clone());
         let prefixes = |scope| {
             let of = catalog.iter().filter(move |(_, listed)| listed.scope == scope);
             of.flat_map(|(_, listed)| &listed.record.subnets).map(|subnet| subnet.prefix)
         };
-        let lans = host.lans().filter(|_| plugs_host);
-        let routes = reached.values().flat_map(|of| &of.routes).chain(&host.routes).copied();
+        let lans = host.lans().filter(|_| attaches_host);
+        let routes = host_routes.values().flat_map(|of| &of.routes).chain(&host.routes).copied();
         pool.choices(
             prefixes(Scope::Cluster).chain(host.needed()).chain(lans),
             routes.chain(prefixes(Scope::Local)),
@@ -241,9 +246,14 @@ impl Networks {
 
     /// Tries to allocate one of `choices` instead of `number`, at exponentially increasing distances. Nearby
     /// choices are probably in this node's range, and distant choices in the ranges of other nodes.
-    async fn better(&self, space: SpaceId, number: u128, choices: &[u128]) -> Option<u128> {
+    async fn allocate_alternative(
+        &self,
+        space: SpaceId,
+        number: u128,
+        choices: &[u128],
+    ) -> Option<u128> {
         let next = choices.partition_point(|choice| *choice < number);
-        let steps = (0..MAX_TRIES).map(|tried| (1_usize << tried) - 1);
+        let steps = (0..MAX_SUBNET_ATTEMPTS).map(|tried| (1_usize << tried) - 1);
         let deadline = Instant::now() + CHOICE_TIMEOUT;
         for step in steps.take_while(|step| *step < choices.len() && Instant::now() < deadline) {
             let choice = choices.iter().cycle().nth(next + step).copied()?;
@@ -258,24 +268,29 @@ impl Networks {
         None
     }
 
-    async fn number(
+    async fn allocate_number(
         &self,
         of: &What,
         space: SpaceId,
-        taken: &mut Taken,
+        reserved: &mut Reservations,
     ) -> Result<u128, CreateError> {
         let number = self.ipam.take(space, Wish::Any).await;
-        let number = number.map_err(|why| nothing(of, why))?;
-        taken.numbers.push((space, number));
+        let number = number.map_err(|why| allocation_error(of, why))?;
+        reserved.numbers.push((space, number));
         Ok(number)
     }
 
     /// Creates the address space of a new subnet, which this node initially owns entirely.
-    async fn found(&self, space: SpaceId, what: &What, subnet: &Subnet) -> Result<(), CreateError> {
-        Ok(self.ipam.found(space, what, spaces::addresses(subnet)?).await?)
+    async fn create_space(
+        &self,
+        space: SpaceId,
+        what: &What,
+        subnet: &Subnet,
+    ) -> Result<(), CreateError> {
+        Ok(self.ipam.create_space(space, what, spaces::addresses(subnet)?).await?)
     }
 }
 
-fn nothing(of: &What, why: TakeError) -> CreateError {
+fn allocation_error(of: &What, why: TakeError) -> CreateError {
     CreateError::Nothing { of: Box::new(of.clone()), why }
 }

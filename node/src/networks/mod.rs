@@ -12,14 +12,14 @@
 //! | `spaces` | listing subnets and pools for usage reports |
 //! | `unreachable` | unreachable hosts that may still use a network |
 
-mod away;
 mod claims;
 mod create;
-mod named;
-mod own;
+mod local;
 mod pools;
 mod renumber;
 mod routes;
+mod spaces;
+mod unreachable;
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -45,10 +45,10 @@ use tokio::sync::{Mutex, watch};
 
 pub(crate) use crate::ipam::What;
 pub(crate) use create::CreateError;
-pub(crate) use named::Named;
-use own::Own;
+use local::LocalNetworks;
 pub(crate) use pools::Founding;
 use pools::{LocalPools, PoolsWatch};
+pub(crate) use spaces::Named;
 
 use crate::{
     ipam::{self, Census, Ipam, Role},
@@ -60,7 +60,7 @@ use crate::{
 };
 
 /// The request topic for claims to network names.
-const NAMES: &str = "network-names";
+const NAME_CLAIMS_TOPIC: &str = "network-names";
 
 /// Why network management failed to start.
 #[derive(Debug, thiserror::Error)]
@@ -106,9 +106,9 @@ pub(crate) struct Networks {
     ipam: Ipam,
     pools: PoolsWatch,
     /// The routes that each host has published.
-    reached: watch::Receiver<routes::Told>,
+    host_routes: watch::Receiver<routes::RoutesByNode>,
     /// Locked from the check of a new network until it is in the catalog.
-    own: Arc<Mutex<Own>>,
+    local: Arc<Mutex<LocalNetworks>>,
     local_pools: LocalPools,
     names: NameClaims,
     numbers: NameClaims<Claim>,
@@ -126,20 +126,21 @@ impl Networks {
         let network = db.network(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
         let table = network.table(NETWORKS, Lifetime::Cluster)?;
         let ipam = Ipam::start(db, settings.to_ring_config()).await?;
-        let pools = pools::keep_up(&network, &ipam, founding, settings.into()).await?;
+        let pools = pools::start(&network, &ipam, founding, settings.into()).await?;
         let role = if founding.is_some() { Role::Founder } else { Role::Member };
         ipam.open(SpaceId::Vni, &What::Vni, vnis()?, role).await?;
         let routes = network.table(ROUTES, Lifetime::Owner)?;
         let of_hosts = db.watch(Filter { include_failed: true, ..routes.filter(&[]) }).await?;
-        let reached = routes::hear(of_hosts);
-        routes::tell(db.clone(), routes, pools.clone());
-        let (own, local_pools) = (Own::load(&settings.state_dir)?, LocalPools::of(db.id())?);
-        let tables = Tables::start(db, &ipam, pools.clone(), own.all()).await?;
-        let (own, catalog) = (Arc::new(Mutex::new(own)), &tables.catalog);
-        let names = NameClaims::serve(db, NAMES, catalog.clone(), holder).await?;
+        let host_routes = routes::subscribe(of_hosts);
+        routes::spawn_publisher(db.clone(), routes, pools.clone());
+        let (local, local_pools) =
+            (LocalNetworks::load(&settings.state_dir)?, LocalPools::of(db.id())?);
+        let tables = Tables::start(db, &ipam, pools.clone(), local.all()).await?;
+        let (local, catalog) = (Arc::new(Mutex::new(local)), &tables.catalog);
+        let names = NameClaims::serve(db, NAME_CLAIMS_TOPIC, catalog.clone(), holder).await?;
         let numbers = NameClaims::serve(db, claims::TOPIC, catalog.clone(), claims::holder).await?;
         let db = db.clone();
-        Ok(Self { db, table, ipam, pools, reached, own, local_pools, names, numbers, tables })
+        Ok(Self { db, table, ipam, pools, host_routes, local, local_pools, names, numbers, tables })
     }
 
     /// The snapshots of the tables.
@@ -164,7 +165,10 @@ impl Networks {
 
     /// Waits after startup until `networks` are in the catalog or the catalog is up to date. A network that
     /// is still missing then has been removed.
-    pub(crate) async fn wait_shown(&self, networks: &BTreeSet<NetworkId>) -> Result<(), Stopped> {
+    pub(crate) async fn wait_in_catalog(
+        &self,
+        networks: &BTreeSet<NetworkId>,
+    ) -> Result<(), Stopped> {
         let catalog = self.catalog();
         if networks.iter().all(|id| catalog.get(*id).is_some()) {
             return Ok(());
@@ -189,7 +193,7 @@ impl Networks {
     }
 
     /// Whether a network is host-local, in which case its endpoints have no rows.
-    pub(crate) fn is_own(&self, network: NetworkId) -> bool {
+    pub(crate) fn is_host_local(&self, network: NetworkId) -> bool {
         self.catalog().get(network).is_some_and(|listed| listed.scope == Scope::Local)
     }
 
@@ -198,15 +202,15 @@ impl Networks {
         mesh::network(&self.catalog()).is_some_and(|(ingress, _)| ingress == network)
     }
 
-    /// Rejects a network whose subnets overlap a sandbox's addresses on other networks (`there`), because the
+    /// Rejects a network whose subnets overlap a sandbox's addresses on other networks (`existing`), because the
     /// sandbox would have two routes to one address.
-    pub(crate) fn check_apart(
+    pub(crate) fn check_no_overlap(
         &self,
         (network, record): (NetworkId, &NetworkRecord),
-        there: impl Iterator<Item = (NetworkId, IpNet)>,
+        existing: impl Iterator<Item = (NetworkId, IpNet)>,
     ) -> Result<(), Overlap> {
         let catalog = self.catalog();
-        for (on, other) in there.filter(|(on, _)| *on != network) {
+        for (on, other) in existing.filter(|(on, _)| *on != network) {
             let mut subnets = record.subnets.iter().map(|subnet| subnet.prefix);
             if let Some(subnet) = subnets.find(|subnet| overlap(subnet, &other))
                 && let Some(listed) = catalog.get(on)
@@ -220,7 +224,7 @@ impl Networks {
 
     /// Lists the allocator's spaces for one network, or all spaces.
     pub(crate) fn named(&self, network: Option<NetworkId>) -> Vec<Named> {
-        named::list(&self.catalog(), *self.pools.borrow(), network)
+        spaces::list(&self.catalog(), *self.pools.borrow(), network)
     }
 
     /// The utilisation of every space in percent, based only on local data.
@@ -249,7 +253,7 @@ impl Networks {
     pub(crate) async fn remove(&self, text: &str) -> Result<NetworkId, RemoveError> {
         let (id, listed) = self.find(text)?;
         if listed.scope == Scope::Local {
-            self.change_own(id, move |own| own.remove(id).map(|_| None)).await??;
+            self.change_local(id, move |local| local.remove(id).map(|_| None)).await??;
             return Ok(id);
         }
         match self.table.delete(id.0).await {
@@ -262,34 +266,34 @@ impl Networks {
         until_shown(&self.tables.catalog, |catalog| catalog.get(id).is_none()).await;
         self.names.forget_name(&listed.record.name, id.0).await?;
         self.forget_numbers(id, claimed_numbers(&listed.record)).await?;
-        for (place, _) in (0..).zip(&listed.record.subnets) {
-            self.ipam.close(SpaceId::Subnet(id, place), true).await?;
+        for (index, _) in (0..).zip(&listed.record.subnets) {
+            self.ipam.close(SpaceId::Subnet(id, index), true).await?;
         }
         Ok(id)
     }
 
-    /// Checks a network for conflicts with this host's own subnets. `plugs_host` means that the host itself
+    /// Checks a network for conflicts with this host's own subnets. `attaches_host` means that the host itself
     /// will be an endpoint.
     pub(crate) async fn check_host(
         &self,
         record: &NetworkRecord,
-        plugs_host: bool,
+        attaches_host: bool,
     ) -> Result<Result<(), OwnLan>, Stopped> {
-        Ok(routes::of_host(&self.db).await?.check(record, plugs_host))
+        Ok(routes::read_host(&self.db).await?.check(record, attaches_host))
     }
 
     /// Changes a host-local network on disk and then in the catalog. Returns the new record, or `None` after
     /// a removal.
-    async fn change_own<E: Send + 'static>(
+    async fn change_local<E: Send + 'static>(
         &self,
         id: NetworkId,
-        change: impl FnOnce(&mut Own) -> Result<Option<NetworkRecord>, E> + Send + 'static,
+        change: impl FnOnce(&mut LocalNetworks) -> Result<Option<NetworkRecord>, E> + Send + 'static,
     ) -> Result<Result<Option<NetworkRecord>, E>, Stopped> {
-        let (own, tables) = (Arc::clone(&self.own), self.tables.clone());
+        let (local, tables) = (Arc::clone(&self.local), self.tables.clone());
         // Spawn a task, so that cancelling the caller cannot separate the two steps.
         let changing = tokio::spawn(async move {
-            let mut own = own.lock().await;
-            let changed = change(&mut own);
+            let mut local = local.lock().await;
+            let changed = change(&mut local);
             if let Ok(record) = &changed {
                 tables.put_own_network(id, record.clone()).await?;
             }

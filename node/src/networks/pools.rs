@@ -25,7 +25,7 @@ const POOL6_LEN: u8 = 64;
 /// between hosts.
 const LOCAL_POOL4: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(172, 16, 0, 0), 12);
 
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The configured pools, which take effect only on the node that creates the cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -53,12 +53,14 @@ impl Founding {
     }
 
     /// Warns about settings that differ from the cluster's pools.
-    fn compare(self, Pools { v4, v6 }: Pools) {
-        for (name, said, is) in [("subnet_pool", self.v4, v4), ("subnet_pool_v6", self.v6, v6)] {
-            if let Some(said) = said.filter(|said| *said != is) {
-                let (said, is) = (said.to_setting(), is.to_setting());
+    fn warn_if_ignored(self, Pools { v4, v6 }: Pools) {
+        for (name, configured, actual) in
+            [("subnet_pool", self.v4, v4), ("subnet_pool_v6", self.v6, v6)]
+        {
+            if let Some(configured) = configured.filter(|configured| *configured != actual) {
+                let (configured, actual) = (configured.to_setting(), actual.to_setting());
                 tracing::warn!(
-                    "ignoring {name} = {said}: this setting was fixed at {is} when the cluster was created"
+                    "ignoring {name} = {configured}: this setting was fixed at {actual} when the cluster was created"
                 );
             }
         }
@@ -90,29 +92,29 @@ fn unique_local(id: [u8; 16]) -> IpNet {
 }
 
 /// Publishes the pools if this node created the cluster, and otherwise waits for them in the background.
-/// `said` is this node's configuration, which is only compared with the pools.
-pub(super) async fn keep_up(
+/// `configured` is this node's configuration, which is only compared with the pools.
+pub(super) async fn start(
     network: &Network,
     ipam: &Ipam,
     founding: Option<Founding>,
-    said: Founding,
+    configured: Founding,
 ) -> Result<PoolsWatch, StartError> {
     let table = network.table(POOLS, Lifetime::Cluster)?;
     let mut watch = table.watch().await?;
-    let mut rows = Rows::default();
+    let mut rows = PoolRows::default();
     for row in table.list([]).await? {
-        rows.take(&row.entry);
+        rows.update(&row.entry);
     }
     let mut known = rows.pools();
     if let Some(founding) = founding.filter(|_| known.is_none()) {
         let pools = founding.pools(ipam.cluster())?;
         known = Some(pools);
-        tokio::spawn(say(table, pools));
+        tokio::spawn(publish(table, pools));
     }
     let (sender, receiver) = watch::channel(known);
     if let Some(pools) = known {
         let role = if founding.is_some() { Role::Founder } else { Role::Member };
-        said.compare(pools);
+        configured.warn_if_ignored(pools);
         open(ipam, pools, role).await?;
         return Ok(receiver);
     }
@@ -120,9 +122,9 @@ pub(super) async fn keep_up(
     tokio::spawn(async move {
         while let Some(event) = watch.next().await {
             let Some(entry) = event.kind.standing() else { continue };
-            rows.take(entry);
+            rows.update(entry);
             if let Some(pools) = rows.pools() {
-                said.compare(pools);
+                configured.warn_if_ignored(pools);
                 match open(&ipam, pools, Role::Member).await {
                     Ok(()) | Err(StartError::Stopped(_)) => {}
                     Err(error) => tracing::warn!("cannot allocate subnets: {error}"),
@@ -137,22 +139,22 @@ pub(super) async fn keep_up(
 }
 
 /// Writes the pool rows, and retries indefinitely, because a full table may have room later.
-async fn say(table: Table, pools: Pools) {
+async fn publish(table: Table, pools: Pools) {
     for (key, pool) in [(POOL4_KEY, pools.v4), (POOL6_KEY, pools.v6)] {
-        let mut told = false;
+        let mut has_warned = false;
         while let Err(error) = table.create(key, records::encode(&pool)).await {
             match error {
                 WriteError::Refused(WriteRefused::Exists) => break,
                 WriteError::Stopped(_) => return,
-                error if !told => {
+                error if !has_warned => {
                     tracing::warn!(
                         "failed to advertise subnet pool {pool} to other hosts: {error}"
                     );
                 }
                 _ => {}
             }
-            told = true;
-            sleep(AGAIN).await;
+            has_warned = true;
+            sleep(RETRY_DELAY).await;
         }
     }
 }
@@ -166,13 +168,13 @@ async fn open(ipam: &Ipam, pools: Pools, role: Role) -> Result<(), StartError> {
 
 /// The two rows of the table.
 #[derive(Debug, Default)]
-struct Rows {
+struct PoolRows {
     v4: Option<Pool>,
     v6: Option<Pool>,
 }
 
-impl Rows {
-    fn take(&mut self, entry: &Entry) {
+impl PoolRows {
+    fn update(&mut self, entry: &Entry) {
         let slot = match &*entry.row.key {
             POOL4_KEY => &mut self.v4,
             POOL6_KEY => &mut self.v6,

@@ -18,64 +18,64 @@ use super::pools::PoolsWatch;
 use crate::kernel::{host_nets, swarm_nets};
 
 /// Interval for reading this host's routes. They are also read whenever a subnet is allocated.
-const PERIOD: Duration = Duration::from_mins(1);
-const PATIENCE: Duration = Duration::from_secs(5);
+const ROUTES_POLL_INTERVAL: Duration = Duration::from_mins(1);
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The published routes of each node.
-pub(super) type Told = Arc<BTreeMap<NodeId, RoutesRecord>>;
+pub(super) type RoutesByNode = Arc<BTreeMap<NodeId, RoutesRecord>>;
 
 /// Publishes the routes of this host until the node stops.
-pub(super) fn tell(db: NetDb, table: Table, mut pools: PoolsWatch) {
+pub(super) fn spawn_publisher(db: NetDb, table: Table, mut pools: PoolsWatch) {
     tokio::spawn(async move {
-        let mut told = None;
+        let mut published = None;
         loop {
             let known = *pools.borrow();
             if let Some(pools) = known {
-                let Ok(host) = with_swarm(&db).await else { return };
-                let reached = host.routes.iter().copied().chain(host.needed());
-                let record = RoutesRecord::new(reached, &[pools.v4, pools.v6]);
-                if told.as_ref() != Some(&record) {
+                let Ok(host) = read_with_swarm(&db).await else { return };
+                let host_routes = host.routes.iter().copied().chain(host.needed());
+                let record = RoutesRecord::new(host_routes, &[pools.v4, pools.v6]);
+                if published.as_ref() != Some(&record) {
                     // A failed write is retried in the next iteration.
                     if table.upsert(ROUTES_KEY, encode(&record)).await.is_ok() {
-                        told = Some(record);
+                        published = Some(record);
                     }
                 }
             }
             // An error means that the pools are known and their task has ended.
-            match timeout(PERIOD, pools.changed()).await {
+            match timeout(ROUTES_POLL_INTERVAL, pools.changed()).await {
                 Ok(Ok(())) | Err(_) => {}
-                Ok(Err(_)) => sleep(PERIOD).await,
+                Ok(Err(_)) => sleep(ROUTES_POLL_INTERVAL).await,
             }
         }
     });
 }
 
 /// Follows the routes of all nodes until this one stops.
-pub(super) fn hear(mut rows: Watch) -> watch::Receiver<Told> {
-    let (sender, receiver) = watch::channel(Told::default());
+pub(super) fn subscribe(mut rows: Watch) -> watch::Receiver<RoutesByNode> {
+    let (sender, receiver) = watch::channel(RoutesByNode::default());
     tokio::spawn(async move {
         while let Some(event) = rows.next().await {
-            sender.send_modify(|told| take(Arc::make_mut(told), &event));
+            sender.send_modify(|published| apply_event(Arc::make_mut(published), &event));
         }
     });
     receiver
 }
 
-fn take(told: &mut BTreeMap<NodeId, RoutesRecord>, event: &Event) {
+fn apply_event(published: &mut BTreeMap<NodeId, RoutesRecord>, event: &Event) {
     let Some(entry) = event.kind.entry() else { return };
     let standing = event.kind.standing().and_then(|standing| standing.value.as_ref());
     match standing.map(|value| decode(value)) {
-        Some(Ok(record)) => drop(told.insert(entry.row.owner, record)),
+        Some(Ok(record)) => drop(published.insert(entry.row.owner, record)),
         Some(Err(error)) => tracing::warn!("ignoring an invalid route record: {error}"),
-        None => drop(told.remove(&entry.row.owner)),
+        None => drop(published.remove(&entry.row.owner)),
     }
 }
 
 /// Reads this host's routes. The result has no routes if the kernel cannot be read.
-pub(super) async fn of_host(db: &NetDb) -> Result<HostNets, Stopped> {
+pub(super) async fn read_host(db: &NetDb) -> Result<HostNets, Stopped> {
     let tunnel: IpAddr = db.info().await?.node.member.addr.ip();
-    let looked = timeout(PATIENCE, task::spawn_blocking(host_nets)).await;
-    let host = match looked {
+    let result = timeout(READ_TIMEOUT, task::spawn_blocking(host_nets)).await;
+    let host = match result {
         Ok(Ok(Ok(host))) => host,
         Ok(Ok(Err(error))) => {
             tracing::debug!("{error}");
@@ -86,11 +86,11 @@ pub(super) async fn of_host(db: &NetDb) -> Result<HostNets, Stopped> {
     Ok(HostNets { tunnel: Some(tunnel), ..host })
 }
 
-/// Like [`of_host`], but adds the subnets of Docker Swarm, because a container may be on both Swarm and
+/// Like [`read_host`], but adds the subnets of Docker Swarm, because a container may be on both Swarm and
 /// netnode networks.
-pub(super) async fn with_swarm(db: &NetDb) -> Result<HostNets, Stopped> {
-    let mut host = of_host(db).await?;
-    if let Ok(Ok(nets)) = timeout(PATIENCE, task::spawn_blocking(swarm_nets)).await {
+pub(super) async fn read_with_swarm(db: &NetDb) -> Result<HostNets, Stopped> {
+    let mut host = read_host(db).await?;
+    if let Ok(Ok(nets)) = timeout(READ_TIMEOUT, task::spawn_blocking(swarm_nets)).await {
         host.routes.extend(nets);
     }
     Ok(host)

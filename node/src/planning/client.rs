@@ -15,31 +15,31 @@ use tokio::{
     time::timeout,
 };
 
-use super::{Command, Programs, Shown, ports::HeldPorts};
+use super::{Command, ExternalDrivers, Shown, ports::HeldPorts};
 
 /// A handle to the planning task, which stops when the last clone is dropped.
 #[derive(Clone, Debug)]
 pub(crate) struct PlanningClient {
     pub(super) commands: mpsc::Sender<Command>,
-    pub(super) shown: watch::Receiver<Arc<Shown>>,
+    pub(super) snapshot: watch::Receiver<Arc<Shown>>,
     pub(super) kernel: Result<(), Arc<io::Error>>,
-    pub(super) programs: watch::Sender<Programs>,
+    pub(super) drivers: watch::Sender<ExternalDrivers>,
     pub(super) ports: HeldPorts,
     pub(super) attach_timeout: Duration,
 }
 
 impl PlanningClient {
     pub(crate) fn snapshot(&self) -> Arc<Shown> {
-        self.shown.borrow().clone()
+        self.snapshot.borrow().clone()
     }
 
     pub(crate) fn watch(&self) -> watch::Receiver<Arc<Shown>> {
-        self.shown.clone()
+        self.snapshot.clone()
     }
 
     /// All endpoints of this host as they are stored.
     pub(crate) fn locals(&self) -> Arc<Locals> {
-        Arc::clone(&self.shown.borrow().locals)
+        Arc::clone(&self.snapshot.borrow().locals)
     }
 
     pub(crate) fn local(&self, id: EndpointId) -> Option<Local> {
@@ -48,15 +48,15 @@ impl PlanningClient {
 
     /// Finds a local endpoint by network and name.
     pub(crate) fn find(&self, network: NetworkId, name: &Name) -> Option<EndpointId> {
-        let shown = self.shown.borrow().clone();
-        let mut all = shown.locals.iter();
+        let snapshot = self.snapshot.borrow().clone();
+        let mut all = snapshot.locals.iter();
         let found = all.find(|(_, local)| local.network == network && local.name == *name);
         found.map(|(id, _)| *id)
     }
 
     /// Whether an endpoint of this host is on a network.
     pub(crate) fn is_used(&self, network: NetworkId) -> bool {
-        self.shown.borrow().locals.values().any(|local| local.is_on(network))
+        self.snapshot.borrow().locals.values().any(|local| local.is_on(network))
     }
 
     /// Fails if this process cannot configure the kernel.
@@ -80,7 +80,7 @@ impl PlanningClient {
         self.commands.downgrade()
     }
 
-    pub(crate) async fn tell(&self, command: Command) -> Result<(), Stopped> {
+    pub(crate) async fn send(&self, command: Command) -> Result<(), Stopped> {
         self.commands.send(command).await.map_err(|_| Stopped)
     }
 
@@ -90,28 +90,31 @@ impl PlanningClient {
         command: impl FnOnce(oneshot::Sender<T>) -> Command,
     ) -> Result<T, Stopped> {
         let (reply, response) = oneshot::channel();
-        self.tell(command(reply)).await?;
+        self.send(command(reply)).await?;
         response.await.map_err(|_| Stopped)
     }
 
     /// Replans after a removal. Returns once the snapshot reflects the new plan.
-    pub(crate) async fn planned(&self) -> Result<(), Stopped> {
+    pub(crate) async fn replan(&self) -> Result<(), Stopped> {
         self.request(Command::Plan).await
     }
 
     /// Waits until the kernel matches the current plan. After a timeout, reconciliation continues in the
     /// background.
-    pub(crate) async fn followed(&self) {
-        let _ =
-            timeout(self.attach_timeout, self.shown.clone().wait_for(|shown| shown.settled)).await;
+    pub(crate) async fn wait_reconciled(&self) {
+        let _ = timeout(
+            self.attach_timeout,
+            self.snapshot.clone().wait_for(|snapshot| snapshot.settled),
+        )
+        .await;
     }
 
     /// Waits until an endpoint is ready or has failed.
     pub(crate) async fn wait_endpoint(&self, id: EndpointId) {
-        let mut shown = self.shown.clone();
-        let done = shown.wait_for(|shown| {
+        let mut snapshot = self.snapshot.clone();
+        let done = snapshot.wait_for(|snapshot| {
             matches!(
-                shown.states.get(&id),
+                snapshot.states.get(&id),
                 Some(State::Ready | State::Error(_) | State::Conflict(_))
             )
         });
@@ -121,20 +124,20 @@ impl PlanningClient {
 
     /// Registers an external driver. Returns `None` if the name is already registered.
     pub(crate) fn serve_driver(&self, driver: &str) -> Option<Serving> {
-        let is_new = self.programs.send_if_modified(|all| all.serving.insert(driver.to_owned()));
-        is_new.then(|| Serving { driver: driver.to_owned(), programs: self.programs.clone() })
+        let is_new = self.drivers.send_if_modified(|all| all.registered.insert(driver.to_owned()));
+        is_new.then(|| Serving { driver: driver.to_owned(), drivers: self.drivers.clone() })
     }
 
     /// Whether an external driver with this name is registered on this host.
     pub(crate) fn has_driver(&self, driver: &str) -> bool {
-        self.programs.borrow().serving.contains(driver)
+        self.drivers.borrow().registered.contains(driver)
     }
 
     /// Records the state that an external driver reports, and drops the states of endpoints that are not in `locals`.
     pub(crate) fn set_driver_state(&self, id: EndpointId, state: State, locals: &Locals) {
-        self.programs.send_modify(|programs| {
-            programs.states.retain(|id, _| locals.contains_key(id));
-            programs.states.insert(id, state);
+        self.drivers.send_modify(|drivers| {
+            drivers.states.retain(|id, _| locals.contains_key(id));
+            drivers.states.insert(id, state);
         });
     }
 }
@@ -143,11 +146,11 @@ impl PlanningClient {
 #[derive(Debug)]
 pub(crate) struct Serving {
     driver: String,
-    programs: watch::Sender<Programs>,
+    drivers: watch::Sender<ExternalDrivers>,
 }
 
 impl Drop for Serving {
     fn drop(&mut self) {
-        self.programs.send_if_modified(|programs| programs.serving.remove(&self.driver));
+        self.drivers.send_if_modified(|drivers| drivers.registered.remove(&self.driver));
     }
 }

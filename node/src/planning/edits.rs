@@ -11,7 +11,7 @@ use netnode_plan::{
 use tokio::sync::oneshot;
 
 use super::{
-    store::{Resting, Store},
+    store::{QuarantinedAddress, Store},
     task::Planning,
 };
 use crate::{
@@ -48,48 +48,48 @@ pub(crate) enum AddError {
 pub(crate) struct Removed {
     pub(crate) local: Local,
     /// Addresses that are no longer in use.
-    pub(crate) left: Freed,
+    pub(crate) freed: Freed,
 }
 
 /// The endpoint store, and leases on the gossip scopes that the stored endpoints need.
-pub(crate) struct Stored {
+pub(crate) struct StoredEndpoints {
     store: Store,
     /// Quarantined addresses of recently detached endpoints.
-    pub(super) resting: Vec<Resting>,
+    pub(super) quarantined: Vec<QuarantinedAddress>,
     scopes: Scopes,
     /// Keep this node in the scope of each network that has local endpoints.
     leases: Vec<Lease>,
 }
 
-impl Stored {
-    /// `locals` and `resting` are the result of [`Store::load`].
+impl StoredEndpoints {
+    /// `locals` and `quarantined` are the result of [`Store::load`].
     pub(crate) fn new(
         store: Store,
         locals: &Locals,
-        resting: Vec<Resting>,
+        quarantined: Vec<QuarantinedAddress>,
         scopes: &Scopes,
     ) -> Self {
-        Self { store, resting, scopes: scopes.clone(), leases: leases(scopes, locals) }
+        Self { store, quarantined, scopes: scopes.clone(), leases: leases(scopes, locals) }
     }
 
-    /// Saves the endpoints and quarantines the addresses in `left`. If `is_forced`, the change takes effect
+    /// Saves the endpoints and quarantines the addresses in `freed`. If `is_forced`, the change takes effect
     /// even if the write fails, and the next write stores it.
     fn save(
         &mut self,
         locals: &Locals,
-        left: &Freed,
+        freed: &Freed,
         is_forced: bool,
     ) -> Result<(), StateFileError> {
-        let mut resting = self.resting.clone();
-        self.store.wake(&mut resting);
-        resting.extend(Resting::from_now(left));
-        match self.store.save(locals, &resting) {
+        let mut quarantined = self.quarantined.clone();
+        self.store.expire_quarantine(&mut quarantined);
+        quarantined.extend(QuarantinedAddress::from_now(freed));
+        match self.store.save(locals, &quarantined) {
             Err(error) if is_forced => tracing::warn!(
                 "failed to remove a detached endpoint from the state directory: {error}"
             ),
             saved => saved?,
         }
-        (self.resting, self.leases) = (resting, leases(&self.scopes, locals));
+        (self.quarantined, self.leases) = (quarantined, leases(&self.scopes, locals));
         Ok(())
     }
 }
@@ -104,26 +104,26 @@ impl Planning {
     /// Applies a batch of edits. If the disk write fails, only the removals of ended endpoints take effect.
     pub(super) fn edit(&mut self, mut edits: Vec<Edit>) {
         let ended = edits.extract_if(.., |edit| matches!(edit, Edit::RemoveEnded { .. })).collect();
-        self.edit_together(ended, true);
-        self.edit_together(edits, false);
+        self.apply_batch(ended, true);
+        self.apply_batch(edits, false);
     }
 
     /// Applies edits atomically, with one disk write.
-    fn edit_together(&mut self, edits: Vec<Edit>, is_forced: bool) {
+    fn apply_batch(&mut self, edits: Vec<Edit>, is_forced: bool) {
         if edits.is_empty() {
             return;
         }
         // The network of a new endpoint may only just have been created.
-        self.take_tables();
+        self.load_tables();
         let mut locals = Locals::clone(self.planner.locals());
         let (mut added, mut removed) = (Vec::new(), Vec::new());
         // Send errors are ignored, because the callers may have been cancelled.
         for edit in edits {
             match edit {
                 Edit::Add { id, local, reply } => match self.add(&locals, id, *local) {
-                    Ok((with_it, left)) => {
-                        locals = with_it;
-                        added.push((reply, left));
+                    Ok((updated, freed)) => {
+                        locals = updated;
+                        added.push((reply, freed));
                     }
                     Err(taken) => drop(reply.send(Err(taken.into()))),
                 },
@@ -135,25 +135,25 @@ impl Planning {
                 }
             }
         }
-        for Removed { local, .. } in removed.iter().flat_map(|(_, one)| one) {
+        for Removed { local, .. } in removed.iter().flat_map(|(_, entry)| entry) {
             self.stored.store.history.send_modify(|history| history.add(local));
         }
-        let of_removed = removed.iter().flat_map(|(_, one)| one).flat_map(|one| &one.left);
-        let left: Freed =
-            added.iter().flat_map(|(_, left)| left).chain(of_removed).copied().collect();
-        let is_edited = !added.is_empty() || removed.iter().any(|(_, one)| one.is_some());
-        let saved = if is_edited { self.stored.save(&locals, &left, is_forced) } else { Ok(()) };
+        let of_removed = removed.iter().flat_map(|(_, entry)| entry).flat_map(|entry| &entry.freed);
+        let freed: Freed =
+            added.iter().flat_map(|(_, freed)| freed).chain(of_removed).copied().collect();
+        let is_edited = !added.is_empty() || removed.iter().any(|(_, entry)| entry.is_some());
+        let saved = if is_edited { self.stored.save(&locals, &freed, is_forced) } else { Ok(()) };
         if is_edited && saved.is_ok() {
             self.planner.handle_locals(Arc::new(locals));
         }
         if !added.is_empty() {
             self.replan();
         }
-        for (reply, left) in added {
-            drop(reply.send(saved.clone().map(|()| left).map_err(AddError::from)));
+        for (reply, freed) in added {
+            drop(reply.send(saved.clone().map(|()| freed).map_err(AddError::from)));
         }
-        for (reply, one) in removed {
-            drop(reply.send(saved.clone().map(|()| one)));
+        for (reply, entry) in removed {
+            drop(reply.send(saved.clone().map(|()| entry)));
         }
     }
 
@@ -169,7 +169,7 @@ impl Planning {
         let before = locals.remove(&id).map(Arc::unwrap_or_clone);
         let (catalog, sandbox) = (Arc::clone(self.planner.catalog()), local.netns.clone());
         let mut spare = None;
-        let mut left = match before {
+        let mut freed = match before {
             Some(before) if before.netns == sandbox => {
                 local.default_route = before.default_route;
                 if before.egress_link.is_some() && before.egress_link != local.egress_link {
@@ -186,8 +186,8 @@ impl Planning {
         };
         self.planner.check(present, id, &Local { egress_link: None, ..local.clone() })?;
         locals.insert(id, local);
-        left.extend(settle(&mut locals, &sandbox, &catalog, spare.map(|link| (id, link))));
-        Ok((locals, left.iter().flat_map(EgressLink::all_addresses).collect()))
+        freed.extend(settle(&mut locals, &sandbox, &catalog, spare.map(|link| (id, link))));
+        Ok((locals, freed.iter().flat_map(EgressLink::all_addresses).collect()))
     }
 
     fn remove(
@@ -198,9 +198,9 @@ impl Planning {
     ) -> Option<Removed> {
         let mut local = Arc::unwrap_or_clone(locals.remove(&id)?);
         let links = [local.egress_link.take(), link].into_iter().flatten().map(|link| (id, link));
-        let left = settle(locals, &local.netns, self.planner.catalog(), links);
-        let mut left: Vec<_> = left.iter().flat_map(EgressLink::all_addresses).collect();
-        left.extend(local.all_addresses());
-        Some(Removed { local, left })
+        let freed = settle(locals, &local.netns, self.planner.catalog(), links);
+        let mut freed: Vec<_> = freed.iter().flat_map(EgressLink::all_addresses).collect();
+        freed.extend(local.all_addresses());
+        Some(Removed { local, freed })
     }
 }

@@ -17,16 +17,16 @@
 
 mod client;
 mod edits;
-mod entrances;
+mod encryption;
+mod external_drivers;
 pub(crate) mod history;
+mod ingress_ports;
 mod outcome;
 mod path_tests;
 pub(crate) mod ports;
-mod program_ports;
-mod programs;
-mod protection;
-mod remembered;
-mod shown;
+mod process_ports;
+mod recovery;
+mod snapshot;
 mod states;
 pub(crate) mod store;
 mod survey;
@@ -50,16 +50,16 @@ use netnode_plan::{
 use tokio::sync::{mpsc, oneshot, watch};
 
 pub(crate) use client::{PlanningClient, Serving};
-pub(crate) use edits::{AddError, Edit, Removed, Stored};
-use entrances::EntranceStore;
+pub(crate) use edits::{AddError, Edit, Removed, StoredEndpoints};
+use encryption::IpsecClient;
+use external_drivers::ExternalDrivers;
+use ingress_ports::IngressPortStore;
 use path_tests::PathTests;
 use ports::{DockerPorts, HeldPorts, Ports};
-use program_ports::ProgramPorts;
-use programs::Programs;
-use protection::Protection;
-pub(crate) use shown::{Forwarding, Shown};
+use process_ports::ProcessPorts;
+pub(crate) use snapshot::{Forwarding, Shown};
 pub(crate) use survey::Survey;
-use task::{Logged, Planning, Reconciler};
+use task::{LoggedFaults, Planning, Reconciler};
 
 use crate::{
     kernel::{Linux, Sandboxes},
@@ -79,27 +79,27 @@ pub(crate) enum Command {
     /// Replans, which applies earlier removals.
     Plan(oneshot::Sender<()>),
     /// Sets the error for each sandbox whose egress link could not be created.
-    ShutIn(BTreeMap<String, String>),
+    EgressErrors(BTreeMap<String, String>),
     /// Returns this host's rows that do not match its endpoints.
     CompareRows { tunnels: Vec<IpAddr>, reply: oneshot::Sender<BTreeSet<OwnRow>> },
     /// Docker publishes these ports of services on this host, so they must not be held.
     DockerPorts { ports: DockerPorts, released: oneshot::Sender<()> },
     /// Allows plans to be applied to the kernel.
-    Begin,
+    StartReconciling,
     /// Updates the host's own network configuration.
-    Survey { survey: Survey, shown: oneshot::Sender<()> },
+    Survey { survey: Survey, reply: oneshot::Sender<()> },
     /// Describes how this host load-balances the virtual IPs of these services.
     Explain { services: Vec<ServiceId>, reply: oneshot::Sender<Vec<(ServiceId, Vec<Explained>)>> },
     /// No other node is reachable, so all other nodes count as failed.
-    Alone,
+    Isolated,
     /// Another node is up and its rows have arrived, or the cluster has no other nodes.
-    Met,
+    PeersReached,
     /// Retests all paths to other hosts, and returns the number of paths.
     TestPaths { focus: BTreeSet<NodeId>, reply: oneshot::Sender<usize> },
     /// The latest tests of the host's other firewalls had this result.
-    Forwarding { result: Arc<Forwarding>, shown: oneshot::Sender<()> },
+    Forwarding { result: Arc<Forwarding>, reply: oneshot::Sender<()> },
     /// Other nodes have had time to publish their rows, so kernel state without a row is now stale.
-    Heard,
+    RowsComplete,
 }
 
 /// Why the task was not started.
@@ -117,7 +117,7 @@ pub(crate) async fn start(
     tables: &Tables,
     settings: &Settings,
     sandboxes: &Sandboxes,
-    (locals, stored): (&Arc<Locals>, Stored),
+    (locals, stored): (&Arc<Locals>, StoredEndpoints),
 ) -> Result<PlanningClient, StartError> {
     let state_dir = &settings.state_dir;
     let (linux, kernel) = match Linux::new(&state_dir.join(NAMESPACES), sandboxes.clone()) {
@@ -126,36 +126,36 @@ pub(crate) async fn start(
     };
     let host = host(db, settings).await?;
     let (mut planner, linux, has_entrances) =
-        remembered::start(host, linux, locals, &stored.resting).await?;
-    let entrances = EntranceStore::load(state_dir);
+        recovery::start(host, linux, locals, &stored.quarantined).await?;
+    let entrances = IngressPortStore::load(state_dir);
     planner.handle_entrances(entrances.saved().clone());
     let (commands, queue) = mpsc::channel(MAX_COMMANDS);
-    let (show, shown) = watch::channel(Shown::first(&planner, has_entrances));
-    let (programs, ports) = (watch::Sender::default(), HeldPorts::default());
-    let of_programs = ProgramPorts::load(state_dir);
+    let (publisher, snapshot) = watch::channel(Shown::initial(&planner, has_entrances));
+    let (drivers, ports) = (watch::Sender::default(), HeldPorts::default());
+    let host_processes = ProcessPorts::load(state_dir);
     let planning = Planning {
         planner,
         db: db.clone(),
         tables: tables.clone(),
         commands: queue,
-        shown: show,
+        snapshot: publisher,
         stored,
         reconciler: Reconciler::new(linux, settings.timings().reconcile_period),
-        protection: Protection::start(db).await?,
-        programs: programs.subscribe(),
+        ipsec: IpsecClient::start(db).await?,
+        drivers: drivers.subscribe(),
         paths: PathTests::start(db, settings, sandboxes).await?,
         ports: Ports {
             held: ports.clone(),
             busy: Busy::new(),
-            of_programs,
-            possibly_dockers: BTreeSet::new(),
+            host_processes,
+            docker_candidates: BTreeSet::new(),
             entrances,
         },
-        logged: Logged::default(),
+        logged: LoggedFaults::default(),
     };
     tokio::spawn(planning.run());
     let attach_timeout = settings.timings().attach_timeout;
-    Ok(PlanningClient { commands, shown, kernel, programs, ports, attach_timeout })
+    Ok(PlanningClient { commands, snapshot, kernel, drivers, ports, attach_timeout })
 }
 
 /// The description of the host that the planner uses until the first survey.

@@ -31,7 +31,7 @@ pub(super) fn state_of(wanted: &Desired, report: &Report, id: EndpointId, local:
     let links = [Some(id), link_id(local)];
     let ports = links.into_iter().flatten().filter_map(port_name);
     let ours: BTreeSet<LinkName> = bridges.chain(ports).collect();
-    let hinders = |obstacle: &&Obstacle| match obstacle {
+    let blocks = |obstacle: &&Obstacle| match obstacle {
         Obstacle::Foreign { at: Netns::Sandbox(path), name } => {
             *path == local.netns && local.interfaces().any(|own| own == name)
         }
@@ -42,15 +42,15 @@ pub(super) fn state_of(wanted: &Desired, report: &Report, id: EndpointId, local:
         }
         Obstacle::SandboxGone(path) => *path == local.netns,
     };
-    if let Some(obstacle) = report.obstacles.iter().find(hinders) {
+    if let Some(obstacle) = report.obstacles.iter().find(blocks) {
         return State::Error(obstacle.to_string());
     }
-    let is_for = |action: &Action| is_for(action, wanted, id, local);
-    if !report.pending.iter().any(is_for) {
+    let affects = |action: &Action| affects(action, wanted, id, local);
+    if !report.pending.iter().any(affects) {
         return State::Ready;
     }
-    match report.failures.iter().find(|failure| is_for(&failure.action)) {
-        Some(failure) => refused(failure, wanted),
+    match report.failures.iter().find(|failure| affects(&failure.action)) {
+        Some(failure) => state_of_failure(failure, wanted),
         None => State::Pending("network setup is still in progress".into()),
     }
 }
@@ -61,9 +61,9 @@ fn link_id(local: &Local) -> Option<EndpointId> {
 }
 
 /// Whether a pending action affects this endpoint.
-fn is_for(action: &Action, wanted: &Desired, id: EndpointId, local: &Local) -> bool {
+fn affects(action: &Action, wanted: &Desired, id: EndpointId, local: &Local) -> bool {
     let on = |network: NetworkId| local.networks().any(|on| on == network);
-    let there = |at: &Netns| match at {
+    let uses_namespace = |at: &Netns| match at {
         Netns::Host => true,
         Netns::Network(network) => on(*network),
         Netns::Sandbox(path) => *path == local.netns,
@@ -73,15 +73,15 @@ fn is_for(action: &Action, wanted: &Desired, id: EndpointId, local: &Local) -> b
         Action::AddLink { at, name, .. } | Action::Change { at, name, .. } => {
             let link = wanted_link(wanted, at, name);
             // `lo` is never in a plan.
-            link.map_or(*at != Netns::Host && there(at), |link| {
+            link.map_or(*at != Netns::Host && uses_namespace(at), |link| {
                 let of = link.mark.endpoint;
                 on(link.mark.network) && (of.is_none() || of == Some(id) || of == link_id(local))
             })
         }
-        Action::RemoveLink { at, .. } => *at != Netns::Host && there(at),
+        Action::RemoveLink { at, .. } => *at != Netns::Host && uses_namespace(at),
         Action::Filter { at, .. }
         | Action::EndFlows { at, .. }
-        | Action::FlushConntrack { at, .. } => there(at),
+        | Action::FlushConntrack { at, .. } => uses_namespace(at),
         Action::Policy(_) => true,
     }
 }
@@ -92,7 +92,7 @@ fn wanted_link<'a>(wanted: &'a Desired, at: &Netns, name: &LinkName) -> Option<&
 
 /// Converts a rejected action to an endpoint state, with a suggested fix if one is known. Unrecognised
 /// failures are reported as pending, because they are retried.
-fn refused(Failure { action, error }: &Failure, wanted: &Desired) -> State {
+fn state_of_failure(Failure { action, error }: &Failure, wanted: &Desired) -> State {
     let is = |code: Errno| error.raw_os_error() == Some(code as i32);
     if let Action::Change { at, name, change: LinkChange::Up } = action
         && is(Errno::EADDRINUSE)

@@ -50,7 +50,7 @@ pub(crate) struct PathFaults {
 
 /// The channels to and from the path test driver.
 pub(super) struct PathTests {
-    wants: watch::Sender<Wants>,
+    desired: watch::Sender<Wants>,
     pub(super) faults: watch::Receiver<Arc<Faults>>,
 }
 
@@ -63,9 +63,9 @@ impl PathTests {
         // The error is ignored, because endpoints already report a lack of kernel access.
         let sockets =
             PathSockets::new(&settings.state_dir.join(NAMESPACES), sandboxes.clone()).ok();
-        let (wants, wanted) = watch::channel(Wants::default());
+        let (desired, wanted) = watch::channel(Wants::default());
         let period = settings.timings().path_test_period;
-        Ok(Self { wants, faults: paths::start(db, sockets, wanted, period).await? })
+        Ok(Self { desired, faults: paths::start(db, sockets, wanted, period).await? })
     }
 
     /// Updates the set of tested paths. New paths are added once the kernel is `settled`. Encrypted paths to
@@ -77,22 +77,22 @@ impl PathTests {
             _ => None,
         });
         let host = planner.host();
-        let mut wants = Wants {
+        let mut desired = Wants {
             ways: plan.ways.clone(),
             networks: networks.collect(),
             openings: [openings(host, false), openings(host, true)],
             source: Some(host.tunnels.local),
-            tests: self.wants.borrow().tests,
-            focus: self.wants.borrow().focus.clone(),
+            tests: self.desired.borrow().tests,
+            focus: self.desired.borrow().focus.clone(),
         };
-        wants.ways.retain(|path, way| !path.encrypted || !apart.contains(&way.tunnel));
-        self.wants.send_if_modified(|told| {
+        desired.ways.retain(|path, way| !path.encrypted || !apart.contains(&way.tunnel));
+        self.desired.send_if_modified(|current| {
             if !settled {
-                wants.networks.retain(|network| told.networks.contains(network));
-                wants.ways.retain(|path, _| told.ways.contains_key(path));
+                desired.networks.retain(|network| current.networks.contains(network));
+                desired.ways.retain(|path, _| current.ways.contains_key(path));
             }
-            let is_new = *told != wants;
-            *told = wants;
+            let is_new = *current != desired;
+            *current = desired;
             is_new
         });
     }
@@ -100,12 +100,13 @@ impl PathTests {
     /// Retests all paths and returns their number. Packet loss is measured on only a few paths, starting with
     /// the hosts in `focus`.
     pub(super) fn test_all(&self, focus: BTreeSet<NodeId>) -> usize {
-        self.wants.send_modify(|wants| (wants.tests, wants.focus) = (wants.tests + 1, focus));
-        self.wants.borrow().ways.len()
+        self.desired
+            .send_modify(|desired| (desired.tests, desired.focus) = (desired.tests + 1, focus));
+        self.desired.borrow().ways.len()
     }
 
     /// Summarises the current faults for the snapshot.
-    pub(super) fn found(&self, planner: &Planner) -> PathFaults {
+    pub(super) fn summary(&self, planner: &Planner) -> PathFaults {
         // A second borrow during the first would deadlock with a writer that comes in between.
         let (faults, host) = (Arc::clone(&self.faults.borrow()), planner.host());
         let of_path =
@@ -149,15 +150,15 @@ fn degraded(planner: &Planner, faults: &Faults) -> BTreeMap<EndpointId, Vec<Stri
     }
     let mut of_networks: BTreeMap<NetworkId, Vec<String>> = BTreeMap::new();
     let locals = planner.locals();
-    let of = |network| of_network(planner, network, faults);
-    let told = locals.iter().filter_map(|(id, local)| {
-        let told = of_networks.entry(local.network).or_insert_with(|| of(local.network));
-        (!told.is_empty()).then(|| (*id, told.clone()))
+    let of = |network| network_warnings(planner, network, faults);
+    let current = locals.iter().filter_map(|(id, local)| {
+        let current = of_networks.entry(local.network).or_insert_with(|| of(local.network));
+        (!current.is_empty()).then(|| (*id, current.clone()))
     });
-    told.collect()
+    current.collect()
 }
 
-fn of_network(planner: &Planner, network: NetworkId, faults: &Faults) -> Vec<String> {
+fn network_warnings(planner: &Planner, network: NetworkId, faults: &Faults) -> Vec<String> {
     let Some(listed) = planner.catalog().get(network) else { return Vec::new() };
     let encrypted = listed.record.options.encrypted;
     let peers = planner.tables().of(network).map(Rows::peers).unwrap_or_default();
@@ -169,19 +170,19 @@ fn of_network(planner: &Planner, network: NetworkId, faults: &Faults) -> Vec<Str
 
 /// Describes faults and their fixes, grouping hosts that have the same fault.
 fn advice<'a>(host: &Host, faults: impl Iterator<Item = (Path, &'a Fault)>) -> Vec<Advice> {
-    let mut alike: Vec<(bool, &Fault, Vec<NodeId>)> = Vec::new();
-    let said = |encrypted, fault: &Fault| describe(fault, "", &openings(host, encrypted));
+    let mut groups: Vec<(bool, &Fault, Vec<NodeId>)> = Vec::new();
+    let description = |encrypted, fault: &Fault| describe(fault, "", &openings(host, encrypted));
     for (Path { node, encrypted }, fault) in faults {
-        let own = said(encrypted, fault);
-        match alike.iter_mut().find(|(e, f, _)| *e == encrypted && said(*e, f) == own) {
+        let own = description(encrypted, fault);
+        match groups.iter_mut().find(|(e, f, _)| *e == encrypted && description(*e, f) == own) {
             Some((_, _, nodes)) => nodes.push(node),
-            None => alike.push((encrypted, fault, vec![node])),
+            None => groups.push((encrypted, fault, vec![node])),
         }
     }
-    let told = alike.into_iter().flat_map(|(encrypted, fault, nodes)| {
-        describe(fault, &named(host, &nodes), &openings(host, encrypted))
+    let current = groups.into_iter().flat_map(|(encrypted, fault, nodes)| {
+        describe(fault, &host_names(host, &nodes), &openings(host, encrypted))
     });
-    told.collect()
+    current.collect()
 }
 
 fn describe(
@@ -199,7 +200,7 @@ fn describe(
     vec![Advice { cause: Cause::Between, what, remedy: None }]
 }
 
-fn named(host: &Host, nodes: &[NodeId]) -> String {
+fn host_names(host: &Host, nodes: &[NodeId]) -> String {
     let name = |node: &NodeId| host.names.get(node).cloned().unwrap_or_else(|| unnamed(*node));
     in_short(nodes.iter().map(name))
 }
@@ -236,11 +237,11 @@ mod tests {
         };
         let ((writer, faults), (done, ended)) =
             (watch::channel(Arc::default()), mpsc::sync_channel(1));
-        let tests = PathTests { wants: watch::channel(Wants::default()).0, faults };
+        let tests = PathTests { desired: watch::channel(Wants::default()).0, faults };
         thread::spawn(move || while writer.send(Arc::default()).is_ok() {});
         thread::spawn(move || {
             let planner = Planner::new(host, Arc::default());
-            done.send((0..20_000).all(|_| tests.found(&planner).faulty.is_empty())).unwrap();
+            done.send((0..20_000).all(|_| tests.summary(&planner).faulty.is_empty())).unwrap();
         });
         assert_eq!(ended.recv_timeout(Duration::from_secs(30)), Ok(true));
     }

@@ -30,15 +30,15 @@ use netnode_plan::{
 use nix::net::if_::if_nametoindex;
 use socket2::{Domain, Socket, Type};
 
-use super::{entrances::EntranceStore, program_ports::ProgramPorts, task::Planning};
+use super::{ingress_ports::IngressPortStore, process_ports::ProcessPorts, task::Planning};
 use crate::kernel::{missing_sctp, server_ports};
 
 /// Maximum number of reserved ports, with up to two sockets each. Additional ports work, but other processes
 /// can bind them.
-const MAX_HELD: usize = 1024;
+const MAX_RESERVED_PORTS: usize = 1024;
 
 /// Interval for retrying ports that another process uses. There is no notification when a port becomes free.
-pub(super) const AGAIN: Duration = Duration::from_secs(1);
+pub(super) const PORT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why ports can't be published.
 #[derive(Debug, thiserror::Error)]
@@ -48,7 +48,7 @@ pub(crate) enum PortError {
     #[error(transparent)]
     Range(#[from] RangeError),
     #[error("{0} and {1} publish the same host port")]
-    Twice(Published, Published),
+    Duplicate(Published, Published),
     #[error(
         "the {0} driver does not support published ports; connect directly to the endpoint's address"
     )]
@@ -59,12 +59,12 @@ pub(crate) enum PortError {
         "cannot publish ports because the container's default route uses a different network; set a higher \
          --gw-priority on this endpoint"
     )]
-    NoWayOut,
+    NoDefaultRoute,
     #[error(
         "this endpoint would take over the container's default route, which endpoint {0} needs for its published \
          ports; set a lower --gw-priority on this endpoint"
     )]
-    WayOutInUse(Name),
+    DefaultRouteInUse(Name),
     #[error("cannot publish {0}: interface {1} does not exist on this host")]
     NoLink(Published, LinkName),
     #[error("cannot publish {0}: the endpoint has no address of the same IP version")]
@@ -93,9 +93,9 @@ pub(crate) fn check(
     if network.options.internal {
         return Err(PortError::Internal);
     }
-    for (place, port) in ports.iter().enumerate() {
-        if let Some(other) = ports.iter().take(place).find(|other| other.clashes(port)) {
-            return Err(PortError::Twice(other.clone(), port.clone()));
+    for (index, port) in ports.iter().enumerate() {
+        if let Some(other) = ports.iter().take(index).find(|other| other.clashes(port)) {
+            return Err(PortError::Duplicate(other.clone(), port.clone()));
         }
     }
     for port in ports {
@@ -109,14 +109,14 @@ pub(crate) fn check(
 }
 
 /// Describes a missing kernel feature that some of these ports need. The endpoint works without those ports.
-pub(crate) fn lacking(ports: &[Published]) -> Option<String> {
+pub(crate) fn missing_support(ports: &[Published]) -> Option<String> {
     let has_sctp = ports.iter().any(|port| port.front.protocol == Protocol::Sctp);
     has_sctp.then(missing_sctp)?.map(|feature| feature.to_string())
 }
 
 /// Fails if a host process listens on the port, because publishing would divert its connections.
 fn is_free(port: &Published) -> Result<(), PortError> {
-    attempt(port).map_err(|error| PortError::InUse { port: port.clone(), error })
+    probe(port).map_err(|error| PortError::InUse { port: port.clone(), error })
 }
 
 /// The published ports of this host, as the planning task keeps them.
@@ -124,10 +124,10 @@ pub(super) struct Ports {
     pub(super) held: HeldPorts,
     /// Ports that are currently unavailable.
     pub(super) busy: Busy,
-    pub(super) of_programs: ProgramPorts,
+    pub(super) host_processes: ProcessPorts,
     /// See [`DockerPorts::possible`].
-    pub(super) possibly_dockers: BTreeSet<Published>,
-    pub(super) entrances: EntranceStore,
+    pub(super) docker_candidates: BTreeSet<Published>,
+    pub(super) entrances: IngressPortStore,
 }
 
 /// The ports of services that are left to Docker on this host.
@@ -141,7 +141,7 @@ pub(crate) struct DockerPorts {
 
 impl Planning {
     /// Probes the ports that the next plan needs, and returns the unavailable ports with the reasons.
-    pub(super) fn try_ports(&self) -> Busy {
+    pub(super) fn probe_ports(&self) -> Busy {
         let tried = self.planner.ports_to_try();
         self.ports.held.release(&tried);
         tried.into_iter().filter_map(|port| Some((port.clone(), hindrance(&port)?))).collect()
@@ -150,50 +150,50 @@ impl Planning {
     /// Whether any port must be polled, because a host process may release it or bind it again.
     pub(super) fn waits_for_ports(&self) -> bool {
         let is_in_use = |why: &Hindrance| matches!(why, Hindrance::InUse(_));
-        !self.ports.of_programs.all().is_empty() || self.ports.busy.values().any(is_in_use)
+        !self.ports.host_processes.all().is_empty() || self.ports.busy.values().any(is_in_use)
     }
 
     /// Probes the ports that are shared with host processes. Returns whether a new plan is needed.
     pub(super) fn retry_ports(&mut self) -> bool {
-        for port in self.ports.of_programs.listened_on(&self.ports.busy) {
-            if attempt(&port).is_err() {
+        for port in self.ports.host_processes.listened_on(&self.ports.busy) {
+            if probe(&port).is_err() {
                 self.planner.handle_port_in_use(&port);
             }
         }
-        self.try_ports() != self.ports.busy
+        self.probe_ports() != self.ports.busy
     }
 
     /// Treats these ports as belonging to a host process for as long as Docker publishes them.
     pub(super) fn leave_to_docker(&mut self, DockerPorts { published, possible }: DockerPorts) {
         // Release the ports first: Docker may be about to bind them, and saving is slow.
         self.ports.held.release(published.iter().chain(&possible));
-        self.ports.possibly_dockers = possible;
-        self.ports.of_programs.set_dockers(published);
-        let (busy, services) = (self.try_ports(), self.tables.services.borrow().clone());
-        self.ports.of_programs.update(&busy, &services);
+        self.ports.docker_candidates = possible;
+        self.ports.host_processes.set_docker_ports(published);
+        let (busy, services) = (self.probe_ports(), self.tables.services.borrow().clone());
+        self.ports.host_processes.update(&busy, &services);
         self.hold_ports(true);
-        let program_ports = self.ports.of_programs.except_dockers();
-        self.shown.send_modify(|shown| Arc::make_mut(shown).program_ports = program_ports);
+        let program_ports = self.ports.host_processes.without_docker_ports();
+        self.snapshot.send_modify(|snapshot| Arc::make_mut(snapshot).program_ports = program_ports);
     }
 
     /// Reserves the forwarded ports, if the plan has changed or reservations are missing.
     pub(super) fn hold_ports(&self, are_new: bool) {
-        let wanted = self.reconciler.wants.borrow();
-        if (are_new || self.ports.held.lacks())
+        let wanted = self.reconciler.desired.borrow();
+        if (are_new || self.ports.held.is_incomplete())
             && let Some(host) = wanted.firewalls.get(&Netns::Host)
         {
             // Ingress ports are on the mesh link, which other processes do not use.
             let open = host.published.iter().filter(|(front, _)| !host.is_entrance(front));
-            let left = self.ports.of_programs.all().iter().chain(&self.ports.possibly_dockers);
+            let left = self.ports.host_processes.all().iter().chain(&self.ports.docker_candidates);
             let left: BTreeSet<_> = left.map(|port| number(&port.front)).collect();
-            self.ports.held.settle(open.filter(|(front, _)| !left.contains(&number(front))));
+            self.ports.held.reserve(open.filter(|(front, _)| !left.contains(&number(front))));
         }
     }
 }
 
 /// Returns the reason why a port is unavailable on this host, if any.
 fn hindrance(port: &Published) -> Option<Hindrance> {
-    let error = attempt(port).err()?;
+    let error = probe(port).err()?;
     Some(match error.kind() {
         io::ErrorKind::AddrNotAvailable => {
             Hindrance::NoAddress { is_free: bind_once(port, true).is_ok() }
@@ -203,20 +203,20 @@ fn hindrance(port: &Published) -> Option<Hindrance> {
 }
 
 /// Checks that a port is free by binding it briefly.
-pub(super) fn attempt(port: &Published) -> io::Result<()> {
+pub(super) fn probe(port: &Published) -> io::Result<()> {
     bind_once(port, false)
 }
 
-/// Like [`attempt`]. With `anywhere`, the address need not be assigned to this host.
-fn bind_once(port: &Published, anywhere: bool) -> io::Result<()> {
+/// Like [`probe`]. With `freebind`, the address need not be assigned to this host.
+fn bind_once(port: &Published, freebind: bool) -> io::Result<()> {
     let Front { bind, protocol, port: number, .. } = &port.front;
     if !has_socket(&port.front) {
         // Port 0 is always free, so this only checks that the host has the address.
         let front = Front { bind: bind.clone(), protocol: Protocol::Udp, port: 0, count: 1 };
-        bind_once(&Published { front, to: 0 }, anywhere)?;
+        bind_once(&Published { front, to: 0 }, freebind)?;
         return used_ports(port).next().map_or(Ok(()), |used| {
-            let told = format!("another process is using port {}", used.front.port);
-            Err(io::Error::new(io::ErrorKind::AddrInUse, told))
+            let message = format!("another process is using port {}", used.front.port);
+            Err(io::Error::new(io::ErrorKind::AddrInUse, message))
         });
     }
     let listen = |address: IpAddr| {
@@ -226,9 +226,9 @@ fn bind_once(port: &Published, anywhere: bool) -> io::Result<()> {
             socket.set_reuse_address(true)?;
         }
         if address.is_ipv4() {
-            socket.set_freebind_v4(anywhere)?;
+            socket.set_freebind_v4(freebind)?;
         } else {
-            socket.set_freebind_v6(anywhere)?;
+            socket.set_freebind_v6(freebind)?;
         }
         socket.bind(&SocketAddr::new(address, *number).into())?;
         if *protocol == Protocol::Tcp { socket.listen(1) } else { Ok(()) }
@@ -288,65 +288,65 @@ struct PortSockets {
     /// The sockets of each port, and whether the port is reserved for IPv4 and for IPv6.
     sockets: BTreeMap<Front, ([bool; 2], Vec<Socket>)>,
     /// Ports that container runtimes hold themselves, as Podman does.
-    of_runtimes: BTreeSet<(Protocol, u16)>,
+    runtime_ports: BTreeSet<(Protocol, u16)>,
     /// Whether a reservation was released, or failed because this host does not currently have the address.
-    lacks: bool,
+    is_incomplete: bool,
 }
 
 impl HeldPorts {
     /// Reserves the `wanted` ports where possible, and releases all other ports.
-    pub(super) fn settle<'a>(&self, wanted: impl Iterator<Item = (&'a Front, &'a Backs)>) {
+    pub(super) fn reserve<'a>(&self, wanted: impl Iterator<Item = (&'a Front, &'a Backs)>) {
         let wanted = wanted.filter(|(front, _)| has_socket(front));
         let wanted: BTreeMap<&Front, [bool; 2]> =
-            wanted.map(|(front, backs)| (front, versions(backs))).collect();
-        let PortSockets { sockets, of_runtimes, lacks } = &mut *self.held();
-        *lacks = false;
+            wanted.map(|(front, backs)| (front, ip_versions(backs))).collect();
+        let PortSockets { sockets, runtime_ports, is_incomplete } = &mut *self.lock();
+        *is_incomplete = false;
         // Release first, because a port may now be needed on different addresses.
         sockets.retain(|front, (versions, _)| wanted.get(front) == Some(versions));
         for (front, versions) in wanted {
-            if sockets.len() < MAX_HELD
+            if sockets.len() < MAX_RESERVED_PORTS
                 && !sockets.contains_key(front)
-                && !of_runtimes.contains(&number(front))
+                && !runtime_ports.contains(&number(front))
             {
                 match hold(front, versions) {
                     Ok(bound) => drop(sockets.insert(front.clone(), (versions, bound))),
-                    Err(error) => *lacks |= error.kind() == io::ErrorKind::AddrNotAvailable,
+                    Err(error) => *is_incomplete |= error.kind() == io::ErrorKind::AddrNotAvailable,
                 }
             }
         }
     }
 
-    /// Releases ports so that they can be probed. [`HeldPorts::settle`] reserves them again.
+    /// Releases ports so that they can be probed. [`HeldPorts::reserve`] reserves them again.
     pub(crate) fn release<'a>(&self, ports: impl IntoIterator<Item = &'a Published>) {
-        let PortSockets { sockets, lacks, .. } = &mut *self.held();
+        let PortSockets { sockets, is_incomplete, .. } = &mut *self.lock();
         for port in ports {
             let before = sockets.len();
             sockets.retain(|front, _| !front.shares_number(&port.front));
-            *lacks |= sockets.len() < before;
+            *is_incomplete |= sockets.len() < before;
         }
     }
 
     /// Records whether a container runtime reserves these ports itself, in which case netnode does not bind
     /// them.
     pub(crate) fn leave_to_runtime(&self, ports: &[Published], holds: bool) {
-        let of_runtimes = &mut self.held().of_runtimes;
+        let runtime_ports = &mut self.lock().runtime_ports;
         for port in ports.iter().filter(|port| has_socket(&port.front)) {
             let port = number(&port.front);
             if holds {
-                of_runtimes.insert(port);
+                runtime_ports.insert(port);
             } else {
-                of_runtimes.remove(&port);
+                runtime_ports.remove(&port);
             }
         }
     }
 
     /// Whether any reservation needs to be retried.
-    pub(super) fn lacks(&self) -> bool {
-        self.held().lacks
+    pub(super) fn is_incomplete(&self) -> bool {
+        self.lock().is_incomplete
     }
 
     /// Ignores poisoning: each change is a single step, so the data stays valid after a panic.
-    fn held(&self) -> MutexGuard<'_, PortSockets> {
+    fn lock(&self) -> MutexGuard<'_, PortSockets> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -356,9 +356,9 @@ fn number(front: &Front) -> (Protocol, u16) {
 }
 
 /// Whether a port has IPv4 and IPv6 backends. A port without any backends counts for both versions.
-fn versions(backs: &Backs) -> [bool; 2] {
-    let leads_nowhere = *backs == Backs::default();
-    [leads_nowhere || !backs.v4.is_empty(), leads_nowhere || !backs.v6.is_empty()]
+fn ip_versions(backs: &Backs) -> [bool; 2] {
+    let has_no_backends = *backs == Backs::default();
+    [has_no_backends || !backs.v4.is_empty(), has_no_backends || !backs.v6.is_empty()]
 }
 
 /// Binds a port without listening, so that connections that are not forwarded are still refused.
@@ -412,18 +412,18 @@ mod tests {
 
     #[test]
     fn what_can_not_be_published_is_told() {
-        let told = |driver, internal, texts: &[&str]| {
+        let message = |driver, internal, texts: &[&str]| {
             check(&network(driver, internal), &ports(texts), false).unwrap_err().to_string()
         };
-        assert!(told(Driver::Macvlan, false, &["9:9"]).contains("not support published ports"));
-        assert!(told(Driver::Bridge, true, &["9:9"]).contains("internal"));
+        assert!(message(Driver::Macvlan, false, &["9:9"]).contains("not support published ports"));
+        assert!(message(Driver::Bridge, true, &["9:9"]).contains("internal"));
         assert_eq!(
-            told(Driver::Bridge, false, &["9:9", "127.0.0.1:9:8"]),
+            message(Driver::Bridge, false, &["9:9", "127.0.0.1:9:8"]),
             "9:9/tcp and 127.0.0.1:9:8/tcp publish the same host port"
         );
         let many = vec![ports(&["9:9"])[0].clone(); MAX_PUBLISHED + 1];
-        let told = check(&network(Driver::Bridge, false), &many, false).unwrap_err().to_string();
-        assert_eq!(told, "too many published ports: 257 (maximum 256)");
+        let message = check(&network(Driver::Bridge, false), &many, false).unwrap_err().to_string();
+        assert_eq!(message, "too many published ports: 257 (maximum 256)");
         assert!(check(&network(Driver::Macvlan, true), &[], false).is_ok());
     }
 
@@ -448,8 +448,8 @@ mod tests {
         let number = socket.local_addr().unwrap().port();
         let around = format!("{}-{number}", number - 1);
         let at = |address: &str| format!("{address}:{around}:{around}/udp").parse().unwrap();
-        let told = attempt(&at("127.0.0.77")).unwrap_err().to_string();
-        assert_eq!(told, format!("another process is using port {number}"));
+        let message = probe(&at("127.0.0.77")).unwrap_err().to_string();
+        assert_eq!(message, format!("another process is using port {number}"));
         let is_used = |address| used_ports(&at(address)).any(|used| used.front.port == number);
         assert!(!is_used("127.0.0.78"));
         socket.connect(socket.local_addr().unwrap()).unwrap();
@@ -465,38 +465,38 @@ mod tests {
         let wanted: BTreeMap<_, _> =
             ports.iter().map(|port| (port.front.clone(), Backs::default())).collect();
         let held = HeldPorts::default();
-        let settle = |wanted: &BTreeMap<Front, Backs>| held.settle(wanted.iter());
-        settle(&wanted);
+        let reserve = |wanted: &BTreeMap<Front, Backs>| held.reserve(wanted.iter());
+        reserve(&wanted);
         drop(listener);
-        assert!(attempt(&ports[0]).is_ok(), "somebody had it");
-        assert!(attempt(&ports[1]).is_err());
-        settle(&wanted);
-        assert!(ports.iter().all(|port| attempt(port).is_err()));
+        assert!(probe(&ports[0]).is_ok(), "somebody had it");
+        assert!(probe(&ports[1]).is_err());
+        reserve(&wanted);
+        assert!(ports.iter().all(|port| probe(port).is_err()));
         held.release(&ports[..1]);
-        assert!(attempt(&ports[0]).is_ok() && held.lacks());
-        settle(&wanted);
-        assert!(attempt(&ports[0]).is_err() && !held.lacks());
+        assert!(probe(&ports[0]).is_ok() && held.is_incomplete());
+        reserve(&wanted);
+        assert!(probe(&ports[0]).is_err() && !held.is_incomplete());
         // Some runtimes hold the ports of their containers themselves.
         held.leave_to_runtime(&ports[..1], true);
         held.release(&ports[..1]);
-        settle(&wanted);
-        assert!(attempt(&ports[0]).is_ok() && attempt(&ports[1]).is_err());
-        settle(&BTreeMap::new());
-        assert!(attempt(&ports[1]).is_ok());
+        reserve(&wanted);
+        assert!(probe(&ports[0]).is_ok() && probe(&ports[1]).is_err());
+        reserve(&BTreeMap::new());
+        assert!(probe(&ports[1]).is_ok());
     }
     #[test]
     fn a_port_of_one_ip_version_is_free_in_the_other() {
         let listener = TcpListener::bind("0.0.0.0:0").unwrap();
         let number = listener.local_addr().unwrap().port();
         let [v4, v6] = [format!("0.0.0.0:{number}:80"), format!("[::]:{number}:80")];
-        let free = |text: &str| attempt(&text.parse().unwrap()).is_ok();
+        let free = |text: &str| probe(&text.parse().unwrap()).is_ok();
         assert!(!free(&v4) && free(&v6));
         drop(listener);
         let held = HeldPorts::default();
         let front = Front { bind: Bind::Any, protocol: Protocol::Tcp, port: number, count: 1 };
         let backs =
             Backs { v4: vec!["192.0.2.1:80".parse().unwrap()], v6: vec![], hash_seed: None };
-        held.settle([(&front, &backs)].into_iter());
+        held.reserve([(&front, &backs)].into_iter());
         assert!(!free(&v4) && free(&v6));
     }
 
@@ -510,7 +510,7 @@ mod tests {
         drop(listener);
         assert_eq!(hindrance(&port), Some(Hindrance::NoAddress { is_free: true }));
         let held = HeldPorts::default();
-        held.settle([(&port.front, &Backs::default())].into_iter());
-        assert!(held.lacks(), "it is held once the address is here");
+        held.reserve([(&port.front, &Backs::default())].into_iter());
+        assert!(held.is_incomplete(), "it is held once the address is here");
     }
 }

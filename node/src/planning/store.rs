@@ -23,14 +23,14 @@ const FILE: &str = "endpoints.json";
 
 /// A released address that must not be reallocated yet, even after a restart.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Resting {
+pub(crate) struct QuarantinedAddress {
     pub(crate) network: NetworkId,
     pub(crate) address: IpNet,
     /// Seconds since the Unix epoch.
     since_s: u64,
 }
 
-impl Resting {
+impl QuarantinedAddress {
     /// Starts the quarantine of `addresses` at the current time.
     pub(super) fn from_now(addresses: &[(NetworkId, IpNet)]) -> impl Iterator<Item = Self> {
         let since_s = now_s();
@@ -52,7 +52,7 @@ struct Content {
     /// A list, since an id can't be a key in JSON.
     endpoints: Vec<(EndpointId, Local)>,
     #[serde(default)]
-    resting: Vec<Resting>,
+    resting: Vec<QuarantinedAddress>,
     #[serde(default)]
     history: History,
 }
@@ -62,60 +62,60 @@ struct Content {
 pub(crate) struct Store {
     file: StateFile,
     /// How long a released address is quarantined.
-    rest: Duration,
+    quarantine: Duration,
     /// The endpoints as they were written last, and the JSON of each.
     saved: Locals,
-    texts: CowMap<EndpointId, String>,
+    json_cache: CowMap<EndpointId, String>,
     pub(crate) history: watch::Sender<History>,
 }
 
 impl Store {
-    pub(crate) fn new(state_dir: &Path, rest: Duration) -> Self {
+    pub(crate) fn new(state_dir: &Path, quarantine: Duration) -> Self {
         Self {
             file: StateFile::new(state_dir, FILE),
-            rest,
+            quarantine,
             saved: Locals::new(),
-            texts: CowMap::new(),
+            json_cache: CowMap::new(),
             history: watch::Sender::default(),
         }
     }
 
     /// Loads the endpoints and the addresses that are still quarantined.
-    pub(crate) fn load(&self) -> Result<(Locals, Vec<Resting>), StateFileError> {
+    pub(crate) fn load(&self) -> Result<(Locals, Vec<QuarantinedAddress>), StateFileError> {
         let Content { mut endpoints, mut resting, history } = self.file.load()?;
         self.history.send_replace(history);
         let ahead_s = self.file.saved_ahead().as_secs();
         for end_s in endpoints.iter_mut().filter_map(|(_, local)| local.drained_s.as_mut()) {
             *end_s = end_s.saturating_sub(ahead_s);
         }
-        self.wake(&mut resting);
+        self.expire_quarantine(&mut resting);
         Ok((endpoints.into_iter().collect(), resting))
     }
 
     /// Drops addresses whose quarantine has expired. Uses the absolute time difference, so that setting the
     /// clock back cannot prolong a quarantine indefinitely.
-    pub(super) fn wake(&self, resting: &mut Vec<Resting>) {
-        let (now_s, rest_s) = (now_s(), self.rest.as_secs());
-        resting.retain(|address| now_s.abs_diff(address.since_s) < rest_s);
+    pub(super) fn expire_quarantine(&self, resting: &mut Vec<QuarantinedAddress>) {
+        let (now_s, quarantine_s) = (now_s(), self.quarantine.as_secs());
+        resting.retain(|address| now_s.abs_diff(address.since_s) < quarantine_s);
     }
 
     /// Replaces the file; durable when this returns. Only endpoints that changed are serialised again.
     pub(super) fn save(
         &mut self,
         endpoints: &Locals,
-        resting: &[Resting],
+        resting: &[QuarantinedAddress],
     ) -> Result<(), StateFileError> {
-        let mut texts = self.texts.clone();
+        let mut json_cache = self.json_cache.clone();
         self.file.save_fields(|json| {
             for (id, _, local) in endpoints.changes_since(&self.saved) {
                 match local {
-                    Some(local) => texts.insert(*id, serde_json::to_string(&(id, local))?),
-                    None => drop(texts.remove(id)),
+                    Some(local) => json_cache.insert(*id, serde_json::to_string(&(id, local))?),
+                    None => drop(json_cache.remove(id)),
                 }
             }
-            json.reserve(texts.values().map(|text| text.len() + 1).sum());
+            json.reserve(json_cache.values().map(|text| text.len() + 1).sum());
             json.push_str(r#""endpoints":["#);
-            for (nth, text) in texts.values().enumerate() {
+            for (nth, text) in json_cache.values().enumerate() {
                 json.push_str(if nth == 0 { "" } else { "," });
                 json.push_str(text);
             }
@@ -125,7 +125,7 @@ impl Store {
             json.push_str(&serde_json::to_string(&*self.history.borrow())?);
             Ok(())
         })?;
-        (self.saved, self.texts) = (endpoints.clone(), texts);
+        (self.saved, self.json_cache) = (endpoints.clone(), json_cache);
         Ok(())
     }
 }
@@ -142,7 +142,7 @@ mod tests {
 
     use super::*;
 
-    const FILE_OF_IT: &str = r##"{"path":"/run/api/resolv.conf","before":"# none\n","after":"nameserver 127.0.0.11\n"}"##;
+    const RESOLV_CONF: &str = r##"{"path":"/run/api/resolv.conf","before":"# none\n","after":"nameserver 127.0.0.11\n"}"##;
 
     const NAMESPACE: &str = r#"{"boot":"0b1c","cookie":7}"#;
 
@@ -153,8 +153,8 @@ mod tests {
     #[test]
     fn what_is_saved_is_loaded() {
         let folder = tempfile::tempdir().unwrap();
-        let rest_s = 60;
-        let mut store = Store::new(folder.path(), Duration::from_secs(rest_s));
+        let quarantine_s = 60;
+        let mut store = Store::new(folder.path(), Duration::from_secs(quarantine_s));
         assert_eq!(store.load().unwrap(), (Locals::new(), Vec::new()));
         let local = Local {
             namespace: Some(serde_json::from_str(NAMESPACE).unwrap()),
@@ -173,7 +173,7 @@ mod tests {
             }),
             backend: Some(Backend::new(name("api"), name("api.1"))),
             drained_s: Some(7),
-            resolv_conf: Some(serde_json::from_str(FILE_OF_IT).unwrap()),
+            resolv_conf: Some(serde_json::from_str(RESOLV_CONF).unwrap()),
             key: Some("docker:7".into()),
             handed_over: true,
             ..Local::new(
@@ -191,12 +191,13 @@ mod tests {
         assert_eq!(local.networks().count(), local.interfaces().count());
         assert_eq!(local.all_addresses().count(), 2);
         let addresses: Vec<_> = local.all_addresses().collect();
-        let mut resting: Vec<Resting> = Resting::from_now(&addresses).collect();
+        let mut resting: Vec<QuarantinedAddress> =
+            QuarantinedAddress::from_now(&addresses).collect();
         assert_eq!(resting.len(), 2);
         let all: Locals = [(EndpointId([9; 16]), local)].into();
         store.save(&all, &resting).unwrap();
         assert_eq!(store.load().unwrap(), (all.clone(), resting.clone()));
-        for at in [now_s() - rest_s, now_s() + 2 * rest_s] {
+        for at in [now_s() - quarantine_s, now_s() + 2 * quarantine_s] {
             resting[0].since_s = at;
             store.save(&all, &resting).unwrap();
             assert_eq!(store.load().unwrap(), (all.clone(), resting[1..].to_vec()));

@@ -18,10 +18,10 @@ use tokio::{
 };
 
 use super::{
-    Command, Edit, MAX_COMMANDS, Programs, Shown, Stored, Survey,
+    Command, Edit, ExternalDrivers, MAX_COMMANDS, Shown, StoredEndpoints, Survey,
+    encryption::IpsecClient,
     path_tests::PathTests,
-    ports::{AGAIN, Ports},
-    protection::Protection,
+    ports::{PORT_RETRY_INTERVAL, Ports},
 };
 use crate::{
     drivers::reconciler::{self, Comparison, DesiredSender},
@@ -35,14 +35,14 @@ pub(super) struct Planning {
     pub(super) db: NetDb,
     pub(super) tables: Tables,
     pub(super) commands: mpsc::Receiver<Command>,
-    pub(super) shown: watch::Sender<Arc<Shown>>,
-    pub(super) stored: Stored,
+    pub(super) snapshot: watch::Sender<Arc<Shown>>,
+    pub(super) stored: StoredEndpoints,
     pub(super) reconciler: Reconciler,
-    pub(super) protection: Protection,
-    pub(super) programs: watch::Receiver<Programs>,
+    pub(super) ipsec: IpsecClient,
+    pub(super) drivers: watch::Receiver<ExternalDrivers>,
     pub(super) paths: PathTests,
     pub(super) ports: Ports,
-    pub(super) logged: Logged,
+    pub(super) logged: LoggedFaults,
 }
 
 /// The channels to and from the reconciler task.
@@ -51,10 +51,10 @@ pub(super) struct Reconciler {
     /// kernel.
     unstarted: Option<(Linux, mpsc::Sender<Comparison>)>,
     /// Whether plans may be applied. After a restart, this waits for the rows of other nodes.
-    begun: bool,
+    is_enabled: bool,
     /// The interval between two full comparisons.
     period: Duration,
-    pub(super) wants: DesiredSender,
+    pub(super) desired: DesiredSender,
     reports: mpsc::Receiver<Comparison>,
     /// The most recent report.
     pub(super) last: Option<Comparison>,
@@ -62,7 +62,7 @@ pub(super) struct Reconciler {
 
 /// Faults that have already been logged.
 #[derive(Default)]
-pub(super) struct Logged {
+pub(super) struct LoggedFaults {
     conflicts: BTreeSet<(EndpointId, String)>,
     pub(super) paths: Vec<Advice>,
 }
@@ -74,35 +74,40 @@ impl Reconciler {
         let unstarted = kernel.map(|kernel| (kernel, report));
         Self {
             unstarted,
-            begun: false,
+            is_enabled: false,
             period,
-            wants: DesiredSender::default(),
+            desired: DesiredSender::default(),
             reports,
             last: None,
         }
     }
 
     fn start_if_due(&mut self) {
-        let begun = self.begun;
-        let Some((kernel, reports)) = self.unstarted.take_if(|_| begun) else { return };
-        tokio::spawn(reconciler::run(kernel, self.wants.subscribe(), self.period, move |report| {
-            // Queue full: the next report supersedes this one.
-            let _ = reports.try_send(report);
-        }));
+        let is_enabled = self.is_enabled;
+        let Some((kernel, reports)) = self.unstarted.take_if(|_| is_enabled) else { return };
+        tokio::spawn(reconciler::run(
+            kernel,
+            self.desired.subscribe(),
+            self.period,
+            move |report| {
+                // Queue full: the next report supersedes this one.
+                let _ = reports.try_send(report);
+            },
+        ));
     }
 }
 
 impl Planning {
     /// Runs until the last client is dropped or the node stops.
     pub(super) async fn run(mut self) {
-        self.take_tables();
+        self.load_tables();
         let mut commands = Vec::new();
-        let mut again = interval(AGAIN);
-        again.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut port_retry = interval(PORT_RETRY_INTERVAL);
+        port_retry.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let waits_for_ports = self.waits_for_ports();
             let tables = &mut self.tables;
-            let went = tokio::select! {
+            let running = tokio::select! {
                 count = self.commands.recv_many(&mut commands, MAX_COMMANDS) => {
                     self.handle_commands(mem::take(&mut commands));
                     (count > 0).then_some(())
@@ -110,32 +115,32 @@ impl Planning {
                 changed = tables.rows.changed() => changed.ok().map(|()| self.follow_tables()),
                 changed = tables.services.changed() => changed.ok().map(|()| self.follow_tables()),
                 changed = tables.catalog.changed() => changed.ok().map(|()| self.follow_tables()),
-                Some(told) = self.reconciler.reports.recv() => {
-                    self.reconciler.last = Some(told);
-                    self.tell_entrances();
-                    self.tell_states();
+                Some(report) = self.reconciler.reports.recv() => {
+                    self.reconciler.last = Some(report);
+                    self.publish_ingress_ports();
+                    self.publish_states();
                     Some(())
                 }
-                Ok(()) = self.protection.progress.changed() => {
-                    self.tell_states();
+                Ok(()) = self.ipsec.progress.changed() => {
+                    self.publish_states();
                     Some(())
                 }
-                Ok(()) = self.programs.changed() => {
-                    self.tell_states();
+                Ok(()) = self.drivers.changed() => {
+                    self.publish_states();
                     Some(())
                 }
-                _ = again.tick(), if waits_for_ports => {
+                _ = port_retry.tick(), if waits_for_ports => {
                     if self.retry_ports() { self.replan() } else { self.hold_ports(false) }
                     Some(())
                 }
                 Ok(()) = self.paths.faults.changed() => {
                     self.planner.handle_cut_off(self.paths.cut_off());
                     self.replan();
-                    self.tell_degraded();
+                    self.publish_path_faults();
                     Some(())
                 }
             };
-            if went.is_none() || self.tell_conflicts().await.is_err() {
+            if running.is_none() || self.log_conflicts().await.is_err() {
                 return;
             }
         }
@@ -155,7 +160,7 @@ impl Planning {
         // Send errors are ignored, because the caller may have been cancelled.
         match command {
             Command::Edit(edit) => return Some(edit),
-            Command::ShutIn(sandboxes) => {
+            Command::EgressErrors(sandboxes) => {
                 self.planner.handle_shut_in(sandboxes);
                 self.replan();
             }
@@ -171,41 +176,42 @@ impl Planning {
                 let _ = reply.send(self.planner.differing_rows(&tunnels));
             }
             // Every attach sends this command, but only the first has an effect.
-            Command::Begin if self.reconciler.begun => {}
-            Command::Begin => {
-                self.reconciler.begun = true;
+            Command::StartReconciling if self.reconciler.is_enabled => {}
+            Command::StartReconciling => {
+                self.reconciler.is_enabled = true;
                 self.follow_tables();
             }
             Command::Explain { services, reply } => {
                 drop(reply.send(self.planner.explain(services)));
             }
-            Command::Alone => {
+            Command::Isolated => {
                 self.planner.handle_alone();
                 self.replan();
             }
-            Command::Met => {
+            Command::PeersReached => {
                 self.planner.handle_met();
                 self.replan();
             }
-            Command::Survey { survey, shown } => {
+            Command::Survey { survey, reply } => {
                 let host = self.planner.host().clone();
                 let Survey { underlay, further, routes, sources, foreign: links, setup, .. } =
                     survey;
                 // The WireGuard link needs its firewall rules even on a host without endpoints.
-                self.reconciler.begun |= setup.has_wireguard() && self.planner.locals().is_empty();
+                self.reconciler.is_enabled |=
+                    setup.has_wireguard() && self.planner.locals().is_empty();
                 self.planner.handle_setup(setup);
                 let tunnels =
                     Tunnels { further, ..host.tunnels }.moved(underlay.from, routes, sources);
                 self.planner.handle_host(Host { tunnels, uplink_mtu: underlay.mtu, links, ..host });
                 self.replan();
-                let _ = shown.send(());
+                let _ = reply.send(());
             }
             Command::TestPaths { focus, reply } => drop(reply.send(self.paths.test_all(focus))),
-            Command::Forwarding { result, shown } => {
-                self.tell_forwarding(result);
-                let _ = shown.send(());
+            Command::Forwarding { result, reply } => {
+                self.publish_forwarding(result);
+                let _ = reply.send(());
             }
-            Command::Heard => {
+            Command::RowsComplete => {
                 self.planner.handle_heard();
                 self.replan();
             }
@@ -214,13 +220,13 @@ impl Planning {
     }
 
     fn follow_tables(&mut self) {
-        self.take_tables();
+        self.load_tables();
         self.replan();
     }
 
     /// Passes the latest tables to the planner without marking them as seen, so that the loop still wakes up
     /// to replan.
-    pub(super) fn take_tables(&mut self) {
+    pub(super) fn load_tables(&mut self) {
         let Tables { catalog, services, rows, .. } = &self.tables;
         self.planner.handle_catalog(catalog.borrow().clone());
         self.planner.handle_services(services.borrow().clone());
@@ -230,26 +236,26 @@ impl Planning {
 
     /// Computes and distributes a new plan if an input has changed.
     pub(super) fn replan(&mut self) {
-        let begins = self.reconciler.begun && self.reconciler.unstarted.is_some();
+        let begins = self.reconciler.is_enabled && self.reconciler.unstarted.is_some();
         if !self.planner.is_stale() && !begins {
             self.hold_ports(false);
             return;
         }
-        self.ports.busy = self.try_ports();
-        self.ports.of_programs.update(&self.ports.busy, &self.tables.services.borrow());
+        self.ports.busy = self.probe_ports();
+        self.ports.host_processes.update(&self.ports.busy, &self.tables.services.borrow());
         let plan = self.planner.plan(&self.ports.busy);
-        self.ports.entrances.keep(&plan.mesh.entrances);
-        let before = Arc::clone(&self.reconciler.wants.borrow());
+        self.ports.entrances.save_if_new(&plan.mesh.entrances);
+        let before = Arc::clone(&self.reconciler.desired.borrow());
         let is_new = before != plan.desired;
-        if self.reconciler.begun && is_new {
-            self.reconciler.wants.send_replace(Arc::clone(&plan.desired));
+        if self.reconciler.is_enabled && is_new {
+            self.reconciler.desired.send_replace(Arc::clone(&plan.desired));
         }
         self.hold_ports(is_new);
         self.reconciler.start_if_due();
         let settled = self.is_settled();
-        self.protect(settled);
+        self.update_tunnels(settled);
         let plan = self.planner.latest();
-        let news = Shown {
+        let next = Shown {
             locals: Arc::clone(self.planner.locals()),
             mtus: plan.mtus.clone(),
             setup: Arc::clone(self.planner.setup()),
@@ -259,24 +265,25 @@ impl Planning {
             moved: plan.moved.clone(),
             namesakes: self.planner.namesakes(),
             hosted: plan.ports.given.clone(),
-            program_ports: self.ports.of_programs.except_dockers(),
+            program_ports: self.ports.host_processes.without_docker_ports(),
             mesh: plan.mesh.clone(),
             states: Arc::default(),
             entrances: IngressPorts::new(),
             settled: !is_new,
-            paths: self.paths.found(&self.planner),
+            paths: self.paths.summary(&self.planner),
             desired: Arc::clone(&plan.desired),
-            forwarding: Arc::clone(&self.shown.borrow().forwarding),
+            forwarding: Arc::clone(&self.snapshot.borrow().forwarding),
         };
-        self.shown.send_modify(|shown| {
-            let (states, settled) = (Arc::clone(&shown.states), shown.settled && news.settled);
-            let entrances = shown.entrances.clone();
-            *shown = Arc::new(Shown { states, settled, entrances, ..news });
+        self.snapshot.send_modify(|snapshot| {
+            let (states, settled) =
+                (Arc::clone(&snapshot.states), snapshot.settled && next.settled);
+            let entrances = snapshot.entrances.clone();
+            *snapshot = Arc::new(Shown { states, settled, entrances, ..next });
         });
     }
 
     /// Logs new conflicts and path faults, after looking up the names of the hosts involved.
-    async fn tell_conflicts(&mut self) -> Result<(), Stopped> {
+    async fn log_conflicts(&mut self) -> Result<(), Stopped> {
         let others = |planner: &Planner| -> BTreeSet<NodeId> {
             planner.latest().rivals.values().flatten().map(|rival| rival.node).collect()
         };
@@ -289,17 +296,17 @@ impl Planning {
             let names = unknown.chain(known).collect();
             self.planner.handle_host(Host { names, ..self.planner.host().clone() });
             self.replan();
-            self.tell_degraded();
+            self.publish_path_faults();
         }
         let rivals = self.planner.latest().rivals.iter();
-        let told: BTreeSet<(EndpointId, String)> = rivals
+        let current: BTreeSet<(EndpointId, String)> = rivals
             .flat_map(|(id, of)| of.iter().map(|rival| (*id, self.planner.describe(rival))))
             .collect();
-        for (id, why) in told.difference(&self.logged.conflicts) {
+        for (id, why) in current.difference(&self.logged.conflicts) {
             let name = self.planner.locals().get(id).map(|local| local.name.to_string());
             tracing::warn!(endpoint = name, %id, "endpoint conflict: {why}");
         }
-        self.logged.conflicts = told;
+        self.logged.conflicts = current;
         self.log_paths();
         Ok(())
     }

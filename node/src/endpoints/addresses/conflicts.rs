@@ -34,7 +34,7 @@ pub(crate) struct Report {
 }
 
 /// An endpoint and a service with the same address.
-struct Hidden {
+struct VipClash {
     network: NetworkId,
     endpoint: Name,
     service: ServiceId,
@@ -47,12 +47,12 @@ struct Hidden {
 #[derive(Debug)]
 pub(super) struct Reports {
     latest: Mutex<VecDeque<Report>>,
-    news: broadcast::Sender<Report>,
+    events: broadcast::Sender<Report>,
 }
 
 impl Default for Reports {
     fn default() -> Self {
-        Self { latest: Mutex::default(), news: broadcast::Sender::new(MAX_REPORTED) }
+        Self { latest: Mutex::default(), events: broadcast::Sender::new(MAX_REPORTED) }
     }
 }
 
@@ -69,9 +69,9 @@ impl Addresses {
     /// Returns a warning for each endpoint that lost its address and has not been attached again, and for
     /// each endpoint whose address is also a virtual IP.
     pub(crate) fn given_away(&self) -> Vec<String> {
-        let mut reports = self.given_away.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reports = self.reports.latest.lock().unwrap_or_else(PoisonError::into_inner);
         reports.retain(|report| self.planning.find(report.network, &report.name).is_none());
-        let hidden = self.behind_services().into_iter().map(|Hidden { endpoint, name, address, .. }| {
+        let hidden = self.vip_clashes().into_iter().map(|VipClash { endpoint, name, address, .. }| {
             format!(
                 "endpoint {endpoint} is unreachable until service {name}, which also uses {address}, is allocated a \
                  new virtual IP"
@@ -82,14 +82,14 @@ impl Addresses {
 
     /// Subscribes to reports of endpoints that are detached because their addresses were reassigned.
     pub(crate) fn watch_given_away(&self) -> broadcast::Receiver<Report> {
-        self.given_away.news.subscribe()
+        self.reports.events.subscribe()
     }
 
     /// Returns the virtual IPs that must be replaced because they clash with local endpoints in this host's
     /// ranges. In another host's range, the endpoint is detached instead.
     pub(crate) async fn vips_to_replace(&self) -> Result<Vec<(ServiceId, IpAddr)>, Stopped> {
         let mut found = Vec::new();
-        for Hidden { network, service, address, .. } in self.behind_services() {
+        for VipClash { network, service, address, .. } in self.vip_clashes() {
             if !self.borrowed_on(network).await?.contains(&address) {
                 found.push((service, address));
             }
@@ -98,14 +98,14 @@ impl Addresses {
     }
 
     /// The endpoints of this host that have the virtual address of a service.
-    fn behind_services(&self) -> Vec<Hidden> {
+    fn vip_clashes(&self) -> Vec<VipClash> {
         let (services, locals) = (self.services.all(), self.planning.locals());
         let of_local = |local: &Local| {
             let network = local.network;
             local.addresses.iter().map(IpNet::addr).find_map(|address| {
                 let service = services.holder(&Claim::Vip(network, address))?;
                 let name = services.get(service)?.record.name.clone();
-                Some(Hidden { network, endpoint: local.name.clone(), service, name, address })
+                Some(VipClash { network, endpoint: local.name.clone(), service, name, address })
             })
         };
         locals.values().filter_map(of_local).collect()
@@ -154,8 +154,8 @@ impl Addresses {
         );
         let report = Report { network, name, message };
         // There may be no listener.
-        let _ = self.given_away.news.send(report.clone());
-        let mut reports = self.given_away.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        let _ = self.reports.events.send(report.clone());
+        let mut reports = self.reports.latest.lock().unwrap_or_else(PoisonError::into_inner);
         reports.truncate(MAX_REPORTED - 1);
         reports.push_front(report);
     }

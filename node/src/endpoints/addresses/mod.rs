@@ -34,12 +34,12 @@ use crate::{
     kernel::holders,
     members,
     networks::{Networks, What},
-    planning::{Command, Edit, PlanningClient, history::History, store::Resting},
+    planning::{Command, Edit, PlanningClient, history::History, store::QuarantinedAddress},
     services::Services,
 };
 
 /// Maximum number of attempts to find an address that is free on the LAN.
-const MAX_TRIES: usize = 8;
+const MAX_PROBE_ATTEMPTS: usize = 8;
 
 /// Allocates and releases the addresses of this host's endpoints.
 #[derive(Debug)]
@@ -49,7 +49,7 @@ pub(crate) struct Addresses {
     services: Services,
     planning: PlanningClient,
     history: watch::Receiver<History>,
-    given_away: Reports,
+    reports: Reports,
 }
 
 impl Addresses {
@@ -66,7 +66,7 @@ impl Addresses {
             services: services.clone(),
             planning: planning.clone(),
             history,
-            given_away: Reports::default(),
+            reports: Reports::default(),
         })
     }
 
@@ -74,13 +74,14 @@ impl Addresses {
     pub(super) async fn restore(
         &self,
         locals: &Locals,
-        resting: &[Resting],
+        quarantined: &[QuarantinedAddress],
     ) -> Result<(), Stopped> {
         let in_use = locals.values().flat_map(Local::all_addresses);
         // Addresses that were released just before the restart must stay quarantined.
-        let resting: Vec<_> = resting.iter().map(|entry| (entry.network, entry.address)).collect();
-        self.keep_all(in_use.chain(resting.iter().copied())).await?;
-        self.give_back_unused(resting).await?;
+        let quarantined: Vec<_> =
+            quarantined.iter().map(|entry| (entry.network, entry.address)).collect();
+        self.mark_in_use(in_use.chain(quarantined.iter().copied())).await?;
+        self.release_unused(quarantined).await?;
         let mut fixed: Vec<_> = self.history.borrow().fixed().collect();
         fixed.extend(locals.values().flat_map(|it| it.fixed.iter().map(|at| (it.network, *at))));
         self.keep_fixed(fixed).await
@@ -88,63 +89,63 @@ impl Addresses {
 
     /// Allocates an address in each subnet, skipping addresses that are in use on the LAN. Fails if a
     /// requested address is in use.
-    pub(super) async fn take_free(
+    pub(super) async fn allocate_probed(
         &self,
         network: NetworkId,
         listed: &Listed,
-        wish: &Wish,
-        taken: &mut Vec<(NetworkId, IpNet)>,
+        request: &Wish,
+        allocated: &mut Vec<(NetworkId, IpNet)>,
     ) -> Result<Vec<IpNet>, AttachError> {
         let mut in_use = Vec::new();
-        let found = self.look_for_free(network, listed, wish, taken, &mut in_use).await;
+        let found = self.probe_candidates(network, listed, request, allocated, &mut in_use).await;
         match found {
             // Release the skipped addresses only now, or the allocator would have offered them again.
-            Ok(_) => self.give_back(in_use).await?,
-            Err(_) => taken.append(&mut in_use),
+            Ok(_) => self.release(in_use).await?,
+            Err(_) => allocated.append(&mut in_use),
         }
         found
     }
 
-    async fn look_for_free(
+    async fn probe_candidates(
         &self,
         network: NetworkId,
         listed: &Listed,
-        wish: &Wish,
-        taken: &mut Vec<(NetworkId, IpNet)>,
+        request: &Wish,
+        allocated: &mut Vec<(NetworkId, IpNet)>,
         in_use: &mut Vec<(NetworkId, IpNet)>,
     ) -> Result<Vec<IpNet>, AttachError> {
-        let previous = self.history.borrow().addresses_of(network, &wish.name);
+        let previous = self.history.borrow().addresses_of(network, &request.name);
         let mut tries = 0;
         loop {
             tries += 1;
-            let before = taken.len();
+            let before = allocated.len();
             let addresses =
-                self.take_addresses(network, listed, (&wish.addresses, &previous), taken).await?;
+                self.allocate(network, listed, (&request.addresses, &previous), allocated).await?;
             let parent = listed.record.options.parent.as_ref();
             // An external driver is responsible for its own LAN.
             let parent = parent.filter(|_| listed.record.driver.needs_parent());
             let Some(parent) = parent else { return Ok(addresses) };
-            let asked: Vec<IpAddr> = addresses.iter().map(IpNet::addr).collect();
-            let held = ask(&parent.name, asked).await?;
+            let probed: Vec<IpAddr> = addresses.iter().map(IpNet::addr).collect();
+            let held = probe_lan(&parent.name, probed).await?;
             let Some((address, mac)) = held.first_key_value() else { return Ok(addresses) };
-            if wish.addresses.contains(address) || tries >= MAX_TRIES {
+            if request.addresses.contains(address) || tries >= MAX_PROBE_ATTEMPTS {
                 let parent = parent.name.clone();
                 return Err(AttachError::OnWire { address: *address, parent, mac: *mac });
             }
             tracing::warn!(%address, %mac, parent = %parent.name, "the address is already in use by another device \
                  on the LAN");
-            in_use.extend(taken.drain(before..));
+            in_use.extend(allocated.drain(before..));
         }
     }
 
-    /// Allocates one address in each subnet, and appends it to `taken`. Uses the requested address if there
+    /// Allocates one address in each subnet, and appends it to `allocated`. Uses the requested address if there
     /// is one, and otherwise prefers the endpoint's previous address.
-    pub(super) async fn take_addresses(
+    pub(super) async fn allocate(
         &self,
         network: NetworkId,
         listed: &Listed,
         (named, previous): (&[IpAddr], &[IpAddr]),
-        taken: &mut Vec<(NetworkId, IpNet)>,
+        allocated: &mut Vec<(NetworkId, IpNet)>,
     ) -> Result<Vec<IpNet>, AttachError> {
         let ipam = self.networks.ipam();
         let mut addresses = Vec::new();
@@ -160,36 +161,36 @@ impl Addresses {
                 return Err(AttachError::TwoInOne { first, second, subnet });
             }
         }
-        for (place, subnet) in (0..).zip(subnets) {
+        for (index, subnet) in (0..).zip(subnets) {
             let prefix = subnet.prefix;
-            let wished = named.iter().find(|address| prefix.contains(*address)).copied();
-            let number = wished.and_then(|address| number_in(&prefix, address));
+            let requested = named.iter().find(|address| prefix.contains(*address)).copied();
+            let number = requested.and_then(|address| number_in(&prefix, address));
             let previous = previous.iter().find_map(|address| number_in(&prefix, *address));
             let name = listed.record.name.clone();
-            let none = |why| {
+            let to_error = |why| {
                 let of = What::Subnet { network, name: name.clone(), subnet: prefix };
-                match wished {
+                match requested {
                     Some(address) => AttachError::Named { address, of, why },
                     None => AttachError::NoAddress { of, why },
                 }
             };
-            let space = SpaceId::Subnet(network, place);
-            let given = match (number, previous) {
+            let space = SpaceId::Subnet(network, index);
+            let result = match (number, previous) {
                 (Some(number), _) => ipam.take(space, ring::Wish::Exact(number)).await,
-                (None, Some(previous)) => ipam.take_again(space, previous).await,
+                (None, Some(previous)) => ipam.allocate_preferring(space, previous).await,
                 (None, None) => ipam.take(space, ring::Wish::Any).await,
             };
-            if let (Some(address), Err(why)) = (wished, &given)
-                && let Some(told) = self.who_has(network, address, why).await?
+            if let (Some(address), Err(why)) = (requested, &result)
+                && let Some(told) = self.describe_user(network, address, why).await?
             {
                 let (of, why) = (What::Subnet { network, name, subnet: prefix }, why.clone());
                 return Err(AttachError::InUse { told, of, why });
             }
-            let number = given.map_err(none)?;
+            let number = result.map_err(to_error)?;
             let address = address_in(&prefix, number)
                 .and_then(|address| IpNet::new(address, prefix.prefix_len()).ok())
-                .ok_or_else(|| none(TakeError::UnknownSpace))?;
-            taken.push((network, address));
+                .ok_or_else(|| to_error(TakeError::UnknownSpace))?;
+            allocated.push((network, address));
             addresses.push(address);
         }
         Ok(addresses)
@@ -197,7 +198,7 @@ impl Addresses {
 
     /// Describes the current user of a requested address, for an error message. Checks local endpoints first,
     /// because their rows may not exist yet.
-    async fn who_has(
+    async fn describe_user(
         &self,
         network: NetworkId,
         address: IpAddr,
@@ -216,7 +217,7 @@ impl Addresses {
     }
 
     /// Stores and plans an endpoint, and releases the addresses that this change frees.
-    pub(super) async fn put(
+    pub(super) async fn store_endpoint(
         self: &Arc<Self>,
         id: EndpointId,
         local: &Local,
@@ -224,11 +225,11 @@ impl Addresses {
         let local = Box::new(local.clone());
         let freed =
             self.planning.request(|reply| Command::Edit(Edit::Add { id, local, reply })).await??;
-        self.give_back_later(freed);
+        self.release_later(freed);
         Ok(())
     }
 
-    pub(super) async fn give_back(
+    pub(super) async fn release(
         &self,
         addresses: impl IntoIterator<Item = (NetworkId, IpNet)>,
     ) -> Result<(), Stopped> {
@@ -238,8 +239,8 @@ impl Addresses {
         Ok(())
     }
 
-    /// Like [`Self::give_back`], but skips addresses that a local endpoint is using.
-    pub(super) async fn give_back_unused(
+    /// Like [`Self::release`], but skips addresses that a local endpoint is using.
+    pub(super) async fn release_unused(
         &self,
         addresses: impl IntoIterator<Item = (NetworkId, IpNet)>,
     ) -> Result<(), Stopped> {
@@ -247,19 +248,19 @@ impl Addresses {
         for used in self.planning.snapshot().locals.values().flat_map(Local::all_addresses) {
             unused.remove(&used);
         }
-        self.give_back(unused).await
+        self.release(unused).await
     }
 
     /// Releases addresses in the background, once the kernel matches the current plan.
-    pub(super) fn give_back_later(self: &Arc<Self>, left: Vec<(NetworkId, IpNet)>) {
-        if left.is_empty() {
+    pub(super) fn release_later(self: &Arc<Self>, freed: Vec<(NetworkId, IpNet)>) {
+        if freed.is_empty() {
             return;
         }
         let addresses = Arc::clone(self);
         tokio::spawn(async move {
-            addresses.planning.followed().await;
+            addresses.planning.wait_reconciled().await;
             // An error means that the node is stopping.
-            let _ = addresses.give_back(left).await;
+            let _ = addresses.release(freed).await;
         });
     }
 
@@ -270,7 +271,7 @@ impl Addresses {
     ) -> Result<BTreeSet<IpAddr>, Stopped> {
         let catalog = self.networks.catalog();
         let subnets = catalog.get(network).map_or(&[][..], |listed| &listed.record.subnets);
-        let spaces = (0..).zip(subnets).map(|(place, _)| SpaceId::Subnet(network, place));
+        let spaces = (0..).zip(subnets).map(|(index, _)| SpaceId::Subnet(network, index));
         let borrowed = |ring: &ring::Ring| ring.borrowed().collect::<Vec<_>>();
         let numbers = self.networks.ipam().of_rings(spaces.collect(), borrowed).await?;
         let addresses = subnets.iter().zip(numbers).flat_map(|(subnet, numbers)| {
@@ -280,7 +281,7 @@ impl Addresses {
     }
 
     /// Marks addresses as in use on this node. Addresses of unknown networks are ignored.
-    pub(super) async fn keep_all(
+    pub(super) async fn mark_in_use(
         &self,
         addresses: impl IntoIterator<Item = (NetworkId, IpNet)>,
     ) -> Result<(), Stopped> {
@@ -317,13 +318,13 @@ impl Addresses {
 
 /// Probes the LAN on `parent`, and returns the MAC address for each address in use. The result is empty if
 /// the parent interface does not exist yet.
-async fn ask(
+async fn probe_lan(
     parent: &LinkName,
     addresses: Vec<IpAddr>,
 ) -> Result<BTreeMap<IpAddr, Mac>, AttachError> {
     let on = parent.clone();
-    let asked = task::spawn_blocking(move || holders(&on, &addresses)).await;
-    match asked.unwrap_or_else(|lost| Err(io::Error::other(lost))) {
+    let probed = task::spawn_blocking(move || holders(&on, &addresses)).await;
+    match probed.unwrap_or_else(|lost| Err(io::Error::other(lost))) {
         Ok(held) => Ok(held),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeMap::new()),
         Err(error) => Err(AttachError::Wire { parent: parent.clone(), error }),

@@ -39,7 +39,7 @@ async fn what_was_there_is_put_back_into_the_same_file() {
         assert_eq!(read(&path), before);
         write(&file).await.unwrap();
         assert_eq!(read(&path), OURS);
-        put_back(&file).await.unwrap();
+        restore_if_unchanged(&file).await.unwrap();
         assert_eq!(read(&path), before);
         assert_eq!(fs::metadata(&path).unwrap().ino(), inode);
     }
@@ -53,10 +53,10 @@ async fn one_that_was_not_there_goes_and_everybody_may_read_it() {
     write(&file).await.unwrap();
     assert_eq!(read(&path), OURS);
     assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, MODE);
-    put_back(&file).await.unwrap();
+    restore_if_unchanged(&file).await.unwrap();
     assert!(!path.exists());
     // Restoring succeeds even if the file has already been removed.
-    put_back(&file).await.unwrap();
+    restore_if_unchanged(&file).await.unwrap();
 }
 
 #[tokio::test]
@@ -67,14 +67,14 @@ async fn what_somebody_has_changed_stays() {
     write(&file).await.unwrap();
     let changed = format!("{OURS}search example.org\n");
     fs::write(&path, &changed).unwrap();
-    put_back(&file).await.unwrap();
+    restore_if_unchanged(&file).await.unwrap();
     assert_eq!(read(&path), changed);
     // After a process exits, its path may refer to another container's file with the same text.
     write(&file).await.unwrap();
     let other = path.with_extension("other");
     fs::write(&other, OURS).unwrap();
     fs::rename(&other, &path).unwrap();
-    put_back(&file).await.unwrap();
+    restore_if_unchanged(&file).await.unwrap();
     assert_eq!(read(&path), OURS);
 }
 
@@ -108,8 +108,10 @@ async fn what_can_not_be_written_is_named_and_left_alone() {
     assert_eq!(read(&at("locked")), "nameserver 192.0.2.1\n");
     assert!(refused(Path::new("etc/resolv.conf")).await.contains("must be absolute"));
     assert!(refused(Path::new("/")).await.contains("a directory"));
-    if Path::new(OF_HOST).is_file() && !fs::symlink_metadata(OF_HOST).unwrap().is_symlink() {
-        assert!(refused(Path::new(OF_HOST)).await.contains("the host's own"));
+    if Path::new(HOST_RESOLV_CONF).is_file()
+        && !fs::symlink_metadata(HOST_RESOLV_CONF).unwrap().is_symlink()
+    {
+        assert!(refused(Path::new(HOST_RESOLV_CONF)).await.contains("the host's own"));
     }
 }
 
@@ -120,7 +122,7 @@ async fn a_large_file_is_not_overwritten() {
     fs::write(&path, text(MAX_BYTES)).unwrap();
     let file = prepared(&path).await;
     write(&file).await.unwrap();
-    put_back(&file).await.unwrap();
+    restore_if_unchanged(&file).await.unwrap();
     assert_eq!(read(&path), text(MAX_BYTES));
     fs::write(&path, text(MAX_BYTES + 1)).unwrap();
     assert!(refused(&path).await.contains("larger than 65536 bytes"));
@@ -154,7 +156,7 @@ async fn a_folder_that_became_a_link_meanwhile_is_not_followed() {
     write(&file).await.unwrap_err();
     assert_eq!(read(&other.join("resolv.conf")), "kept");
     fs::write(other.join("resolv.conf"), OURS).unwrap();
-    put_back(&file).await.unwrap_err();
+    restore_if_unchanged(&file).await.unwrap_err();
     assert_eq!(read(&other.join("resolv.conf")), OURS);
 }
 
@@ -164,16 +166,16 @@ async fn of_two_that_wrote_it_both_know_what_was_there_first() {
     fs::write(&path, "first").unwrap();
     let first = prepared(&path).await;
     write(&first).await.unwrap();
-    let second = beside(prepared(&path).await, [first.clone()].into_iter());
+    let second = inherit_original(prepared(&path).await, [first.clone()].into_iter());
     assert_eq!(second, first);
-    put_back(&second).await.unwrap();
+    restore_if_unchanged(&second).await.unwrap();
     assert_eq!(read(&path), "first");
     // A file that another process has rewritten is left alone.
     write(&first).await.unwrap();
     fs::write(&path, "theirs").unwrap();
-    let third = beside(prepared(&path).await, [first].into_iter());
+    let third = inherit_original(prepared(&path).await, [first].into_iter());
     write(&third).await.unwrap();
-    put_back(&third).await.unwrap();
+    restore_if_unchanged(&third).await.unwrap();
     assert_eq!(read(&path), "theirs");
 }
 
@@ -187,5 +189,5 @@ fn a_shared_file_keeps_the_header_of_an_earlier_release() {
     };
     let first = file(None, "old");
     let second = file(Some(first.after.clone()), "new");
-    assert_eq!(beside(second, [first.clone()].into_iter()), first);
+    assert_eq!(inherit_original(second, [first.clone()].into_iter()), first);
 }

@@ -31,7 +31,7 @@ fn local((network, _): (NetworkId, EndpointId), sandbox: &str) -> Local {
 
 /// Returns the states of two macvlan endpoints in separate sandboxes, after creating the second link failed
 /// with `error`.
-fn after(error: Errno) -> [State; 2] {
+fn states_after(error: Errno) -> [State; 2] {
     let kind = Kind::Macvlan { parent: name("eth9"), mode: MacvlanMode::Bridge };
     let both = [(MINE, "/run/mine"), (OTHER, "/run/other")];
     let mut wanted = Desired::default();
@@ -52,26 +52,26 @@ fn after(error: Errno) -> [State; 2] {
 
 #[test]
 fn who_can_not_be_plugged_in_keeps_nobody_else_from_being_ready() {
-    let [mine, other] = after(Errno::ENODEV);
+    let [mine, other] = states_after(Errno::ENODEV);
     assert_eq!(mine, State::Ready);
-    let told = "the network's parent interface eth9 does not exist on this host";
-    assert_eq!(other, State::Error(told.into()));
+    let message = "the network's parent interface eth9 does not exist on this host";
+    assert_eq!(other, State::Error(message.into()));
 }
 
 #[test]
 fn what_the_kernel_refuses_is_said_in_words() {
-    let [_, State::Error(told)] = after(Errno::EOPNOTSUPP) else { panic!("no error") };
+    let [_, State::Error(message)] = states_after(Errno::EOPNOTSUPP) else { panic!("no error") };
     assert!(
-        told.starts_with("this host's kernel does not support macvlan (CONFIG_MACVLAN)"),
-        "{told}"
+        message.starts_with("this host's kernel does not support macvlan (CONFIG_MACVLAN)"),
+        "{message}"
     );
-    let [_, State::Error(told)] = after(Errno::EBUSY) else { panic!("no error") };
-    assert!(told.contains("eth9 belongs to a bridge"), "{told}");
-    let [_, State::Error(told)] = after(Errno::EXFULL) else { panic!("no error") };
-    assert!(told.starts_with("the bridge is full: Linux allows 1,023 ports"), "{told}");
-    let [_, State::Pending(told)] = after(Errno::EINVAL) else { panic!("not pending") };
+    let [_, State::Error(message)] = states_after(Errno::EBUSY) else { panic!("no error") };
+    assert!(message.contains("eth9 belongs to a bridge"), "{message}");
+    let [_, State::Error(message)] = states_after(Errno::EXFULL) else { panic!("no error") };
+    assert!(message.starts_with("the bridge is full: Linux allows 1,023 ports"), "{message}");
+    let [_, State::Pending(message)] = states_after(Errno::EINVAL) else { panic!("not pending") };
     assert_eq!(
-        told,
+        message,
         "failed to create interface eth0 in /run/other: Invalid argument (os error 22)"
     );
 }
@@ -87,6 +87,6 @@ fn a_port_of_tunnels_that_is_in_use_is_said() {
     let failures = vec![Failure { action: up.clone(), error: Errno::EADDRINUSE.into() }];
     let report = Report { pending: vec![up], failures, ..Report::default() };
     let state = state_of(&wanted, &report, MINE.1, &local(MINE, "/run/mine"));
-    let State::Pending(told) = state else { panic!("{state:?}") };
-    assert!(told.starts_with("UDP port 4789 is already in use on this host"), "{told}");
+    let State::Pending(message) = state else { panic!("{state:?}") };
+    assert!(message.starts_with("UDP port 4789 is already in use on this host"), "{message}");
 }

@@ -25,7 +25,7 @@ use crate::{kernel::listening_ports, state_file::StateFile};
 const FILE: &str = "program-ports.json";
 /// Maximum number of tracked ports per range. If a process starts later on an untracked port, the range stays
 /// forwarded.
-const MAX_OF_RANGE: usize = 64;
+const MAX_PORTS_PER_RANGE: usize = 64;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Content {
@@ -34,16 +34,16 @@ struct Content {
 
 /// The persistent set of published ports that belong to host processes.
 #[derive(Debug)]
-pub(super) struct ProgramPorts {
+pub(super) struct ProcessPorts {
     file: StateFile,
     content: Content,
     /// The ports that Docker publishes for containers of their own service.
-    of_docker: BTreeSet<Published>,
+    docker_ports: BTreeSet<Published>,
     /// Saving failed, and is tried again.
     is_unsaved: bool,
 }
 
-impl ProgramPorts {
+impl ProcessPorts {
     pub(super) fn load(state_dir: &Path) -> Self {
         let file = StateFile::new(state_dir, FILE);
         let content = file.load().unwrap_or_else(|error| {
@@ -51,7 +51,7 @@ impl ProgramPorts {
                  of stopped processes: {error}");
             Content::default()
         });
-        Self { file, content, of_docker: BTreeSet::new(), is_unsaved: false }
+        Self { file, content, docker_ports: BTreeSet::new(), is_unsaved: false }
     }
 
     pub(super) fn all(&self) -> &BTreeSet<Published> {
@@ -59,16 +59,16 @@ impl ProgramPorts {
     }
 
     /// The ports that `doctor` warns of. Docker's plugin has its own note for the others.
-    pub(super) fn except_dockers(&self) -> BTreeSet<Published> {
-        self.all() - &self.of_docker
+    pub(super) fn without_docker_ports(&self) -> BTreeSet<Published> {
+        self.all() - &self.docker_ports
     }
 
     /// Replaces Docker's ports, and forgets those that Docker no longer publishes. [`Self::update`] applies and saves this.
-    pub(super) fn set_dockers(&mut self, ports: BTreeSet<Published>) {
-        for withdrawn in self.of_docker.difference(&ports) {
+    pub(super) fn set_docker_ports(&mut self, ports: BTreeSet<Published>) {
+        for withdrawn in self.docker_ports.difference(&ports) {
             self.is_unsaved |= self.content.ports.remove(withdrawn);
         }
-        self.of_docker = ports;
+        self.docker_ports = ports;
     }
 
     /// Adds the ports that were found in use, and drops those that no service publishes.
@@ -76,8 +76,8 @@ impl ProgramPorts {
         let in_use = busy.iter().filter(|(_, why)| **why != Hindrance::NoAddress { is_free: true });
         let (ranges, mut known): (Vec<_>, Vec<_>) =
             in_use.map(|(port, _)| port.clone()).partition(|port| port.front.is_range());
-        known.extend(self.all().iter().chain(&self.of_docker).cloned());
-        known.extend(ranges.iter().flat_map(|range| used_ports(range).take(MAX_OF_RANGE)));
+        known.extend(self.all().iter().chain(&self.docker_ports).cloned());
+        known.extend(ranges.iter().flat_map(|range| used_ports(range).take(MAX_PORTS_PER_RANGE)));
         if known.is_empty() && !self.is_unsaved {
             return;
         }
@@ -86,7 +86,7 @@ impl ProgramPorts {
         for port in published.map(|port| Published::from(*port)) {
             let inside = known.iter().filter(|known| known.clashes(&port));
             ports.extend(
-                inside.filter_map(|known| port.single(known.front.port)).take(MAX_OF_RANGE),
+                inside.filter_map(|known| port.single(known.front.port)).take(MAX_PORTS_PER_RANGE),
             );
         }
         if ports != self.content.ports || self.is_unsaved {

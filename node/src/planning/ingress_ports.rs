@@ -19,12 +19,12 @@ struct Content {
 
 /// The file of ingress ports, and its last saved contents.
 #[derive(Debug)]
-pub(super) struct EntranceStore {
+pub(super) struct IngressPortStore {
     file: StateFile,
     saved: IngressPorts,
 }
 
-impl EntranceStore {
+impl IngressPortStore {
     /// Loads the saved ports. If that fails, the planner allocates new ports.
     pub(super) fn load(state_dir: &Path) -> Self {
         let file = StateFile::new(state_dir, FILE);
@@ -43,7 +43,7 @@ impl EntranceStore {
 
     /// Saves the ports if any are new. Obsolete entries in the file are harmless, because they are no longer
     /// advertised.
-    pub(super) fn keep(&mut self, ports: &IngressPorts) {
+    pub(super) fn save_if_new(&mut self, ports: &IngressPorts) {
         if ports.iter().all(|(target, port)| self.saved.get(target) == Some(port)) {
             return;
         }
@@ -72,13 +72,13 @@ mod tests {
             port,
             range: None,
         };
-        let mut store = EntranceStore::load(folder.path());
+        let mut store = IngressPortStore::load(folder.path());
         assert_eq!(store.saved(), &IngressPorts::new());
         let both = [(target(80), 50_000), (target(81), 50_001)].into();
-        store.keep(&both);
-        store.keep(&[(target(80), 50_000)].into());
-        assert_eq!(EntranceStore::load(folder.path()).saved(), &both);
+        store.save_if_new(&both);
+        store.save_if_new(&[(target(80), 50_000)].into());
+        assert_eq!(IngressPortStore::load(folder.path()).saved(), &both);
         std::fs::write(folder.path().join(FILE), "{").unwrap();
-        assert_eq!(EntranceStore::load(folder.path()).saved(), &IngressPorts::new());
+        assert_eq!(IngressPortStore::load(folder.path()).saved(), &IngressPorts::new());
     }
 }

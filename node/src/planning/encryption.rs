@@ -16,22 +16,22 @@ use tokio::sync::watch;
 use crate::drivers::ipsec::{self, Progress, Wants};
 
 /// The channels to and from the IPsec driver.
-pub(super) struct Protection {
-    wants: watch::Sender<Wants>,
+pub(super) struct IpsecClient {
+    desired: watch::Sender<Wants>,
     pub(super) progress: watch::Receiver<Progress>,
 }
 
-impl Protection {
+impl IpsecClient {
     pub(super) async fn start(db: &NetDb) -> Result<Self, ServeError> {
-        let (wants, wanted) = watch::channel(Wants::default());
+        let (desired, wanted) = watch::channel(Wants::default());
         let progress = ipsec::start(db, wanted).await?;
-        Ok(Self { wants, progress })
+        Ok(Self { desired, progress })
     }
 
     /// Sends the planned encrypted tunnels to the driver. `settled` means that the kernel matches the plan.
-    pub(super) fn protect(&self, planner: &Planner, settled: bool) {
+    pub(super) fn update_tunnels(&self, planner: &Planner, settled: bool) {
         let (sealed, host) = (&planner.latest().sealed, planner.host());
-        let wants = if sealed.is_empty() {
+        let desired = if sealed.is_empty() {
             // Keep IPsec enabled until the last encrypted tunnel has been removed from the kernel.
             if !settled {
                 return;
@@ -45,9 +45,9 @@ impl Protection {
                 settled: settled && planner.is_heard(),
             })
         };
-        self.wants.send_if_modified(|told| {
-            let is_new = *told != wants;
-            *told = wants;
+        self.desired.send_if_modified(|current| {
+            let is_new = *current != desired;
+            *current = desired;
             is_new
         });
     }

@@ -15,12 +15,12 @@ use netnode_plan::{
 };
 use tokio::task;
 
-use super::store::Resting;
+use super::store::QuarantinedAddress;
 use crate::kernel::{Kernel, Linux};
 
 /// Maximum number of sandboxes per network to search for backends. All sandboxes have the same backends,
 /// unless an attach was interrupted.
-const MAX_READ: usize = 3;
+const MAX_SANDBOXES_READ: usize = 3;
 
 /// Creates a planner with the recovered backends, and returns whether the kernel still forwards ingress
 /// ports. Must run before the kernel is changed.
@@ -28,13 +28,13 @@ pub(super) async fn start(
     host: Host,
     kernel: Option<Linux>,
     locals: &Arc<Locals>,
-    resting: &[Resting],
+    quarantined: &[QuarantinedAddress],
 ) -> Result<(Planner, Option<Linux>, bool), Stopped> {
     let mut planner = Planner::new(host, Arc::clone(locals));
     let Some(mut kernel) = kernel else { return Ok((planner, None, false)) };
-    let (locals, resting) = (Arc::clone(locals), resting.to_vec());
+    let (locals, quarantined) = (Arc::clone(locals), quarantined.to_vec());
     let reading = task::spawn_blocking(move || {
-        let found = look(&mut kernel, &locals, &resting);
+        let found = read_backends(&mut kernel, &locals, &quarantined);
         let host = kernel.firewall(&Netns::Host);
         (kernel, found, host.is_ok_and(|host| firewall::has_entrances(&host)))
     });
@@ -43,10 +43,10 @@ pub(super) async fn start(
     Ok((planner, Some(kernel), has_entrances))
 }
 
-fn look(
+fn read_backends(
     kernel: &mut impl Kernel,
     locals: &Locals,
-    resting: &[Resting],
+    quarantined: &[QuarantinedAddress],
 ) -> BTreeMap<NetworkId, Remembered> {
     let mut sandboxes: BTreeMap<NetworkId, Vec<&str>> = BTreeMap::new();
     for local in locals.values().filter(|local| !local.is_waiting()) {
@@ -54,7 +54,7 @@ fn look(
     }
     let mut all = BTreeMap::new();
     for (network, sandboxes) in sandboxes {
-        let of_ended = resting.iter().map(|one| (one.network, one.address));
+        let of_ended = quarantined.iter().map(|entry| (entry.network, entry.address));
         let own = locals.values().flat_map(Local::all_addresses).chain(of_ended);
         let own = own.filter(|(on, _)| *on == network).map(|(_, net)| net.addr()).collect();
         // Skip sandboxes that have ended.
@@ -62,7 +62,8 @@ fn look(
             let found = kernel.firewall(&Netns::of_sandbox(sandbox)).ok()?;
             Some(firewall::slots(&found))
         });
-        if let Some(slots) = read.by_ref().take(MAX_READ).find(|slots| !slots.is_empty()) {
+        if let Some(slots) = read.by_ref().take(MAX_SANDBOXES_READ).find(|slots| !slots.is_empty())
+        {
             all.insert(network, Remembered::new(slots, own));
         }
     }

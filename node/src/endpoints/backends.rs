@@ -16,7 +16,7 @@ use super::{AttachError, Endpoints};
 use crate::planning::store::now_s;
 
 /// Maximum interval between checks of draining backends, to detect changes of the system clock.
-const LOOK: Duration = Duration::from_mins(1);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_mins(1);
 /// A stored drain deadline that is off by more seconds than this indicates a change of the system clock.
 const MAX_DRIFT_S: u64 = 5;
 
@@ -47,14 +47,14 @@ pub(crate) struct Served {
 }
 
 /// The default drain period in seconds, which matches the load balancers of cloud providers.
-const GRACE_S: u64 = 300;
+const DEFAULT_GRACE_S: u64 = 300;
 
 /// Disables backends whose draining is over, until the node stops.
 pub(super) async fn end_drains(endpoints: Endpoints) {
-    let mut shown = endpoints.watch();
+    let mut snapshot = endpoints.watch();
     let mut drains = Drains::default();
     loop {
-        let locals = shown.borrow_and_update().locals.clone();
+        let locals = snapshot.borrow_and_update().locals.clone();
         let ends = locals.iter().filter_map(|(id, local)| Some((*id, local.drained_s?)));
         let (due, wait) = drains.review(ends, Instant::now(), now_s());
         for (id, wanted) in due {
@@ -69,7 +69,7 @@ pub(super) async fn end_drains(endpoints: Endpoints) {
             }
         }
         tokio::select! {
-            changed = shown.changed() => if changed.is_err() { return },
+            changed = snapshot.changed() => if changed.is_err() { return },
             () = sleep(wait) => {}
         }
     }
@@ -91,7 +91,7 @@ impl Drains {
         now_s: u64,
     ) -> (Vec<(EndpointId, Served)>, Duration) {
         let before = std::mem::take(&mut self.0);
-        let (mut changes, mut wait) = (Vec::new(), LOOK);
+        let (mut changes, mut wait) = (Vec::new(), DRAIN_POLL_INTERVAL);
         for (id, end_s) in ends {
             let stored_s = end_s.saturating_sub(now_s);
             let (since, had_s) = before.get(&(id, end_s)).copied().unwrap_or((now, stored_s));
@@ -121,7 +121,7 @@ impl From<AttachError> for ServeError {
 /// draining.
 pub(super) fn drain_end(backend: Option<&Backend>, grace_s: Option<u64>) -> Option<u64> {
     let drains = backend.is_some_and(|backend| backend.state == BackendState::Draining);
-    drains.then(|| now_s().saturating_add(grace_s.unwrap_or(GRACE_S)))
+    drains.then(|| now_s().saturating_add(grace_s.unwrap_or(DEFAULT_GRACE_S)))
 }
 
 /// The backend of a new endpoint.

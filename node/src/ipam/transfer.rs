@@ -17,13 +17,13 @@ use super::{Ipam, task::departing};
 
 /// How long a leaving node waits for other nodes to accept its ranges. This is the client's timeout minus the
 /// time needed to leave.
-const PATIENCE: Duration = Duration::from_secs(15);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(15);
 /// Minimum time that a leaving node stays, so that its announcement reaches the other nodes.
-const HEARD: Duration = Duration::from_millis(300);
+const ANNOUNCEMENT_DELAY: Duration = Duration::from_millis(300);
 /// Maximum time that a leaving node stays to decline ranges promised to it. Older releases do not withdraw
 /// such promises.
-const DECLINED: Duration = Duration::from_secs(2);
-const LOOK: Duration = Duration::from_millis(50);
+const DECLINE_TIMEOUT: Duration = Duration::from_secs(2);
+const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The reason why ranges are not taken over. Nothing changed.
 #[derive(Debug, thiserror::Error)]
@@ -64,7 +64,7 @@ impl Ipam {
         self.check_down(down).await?;
         let nodes = down.to_vec();
         self.ask(move |task| task.allocator.reclaim(task.now(), &nodes, heir)).await??;
-        Ok(self.call_lost(down).await?)
+        Ok(self.mark_lost(down).await?)
     }
 
     /// The members that must be reachable before the ranges of the `lost` nodes can be taken over.
@@ -102,18 +102,18 @@ impl Ipam {
         let (held, _) = self.leave().await?;
         loop {
             let (left, is_promised) = self.leave().await?;
-            let others = self.others_that_stay(&network).await?;
+            let others = self.remaining_members(&network).await?;
             // Give up if no reachable node could accept the ranges.
-            let hopeless = others.iter().all(|state| *state == MemberState::Failed);
+            let has_no_successor = others.iter().all(|state| *state == MemberState::Failed);
             // Nodes that had not received the announcement may have offered their ranges to this node, and
             // must choose another.
             let passed = begun.elapsed();
-            let waits = passed < HEARD || (is_promised && passed < DECLINED);
-            if hopeless || (left == 0 && !waits) || passed >= PATIENCE {
+            let waits = passed < ANNOUNCEMENT_DELAY || (is_promised && passed < DECLINE_TIMEOUT);
+            if has_no_successor || (left == 0 && !waits) || passed >= HANDOVER_TIMEOUT {
                 let (taken, others) = (held.saturating_sub(left), !others.is_empty());
                 return Ok(Handover { taken, left, others });
             }
-            sleep(LOOK).await;
+            sleep(HANDOVER_POLL_INTERVAL).await;
         }
     }
 
@@ -126,7 +126,7 @@ impl Ipam {
         }
     }
 
-    async fn others_that_stay(&self, network: &Network) -> Result<Vec<MemberState>, Stopped> {
+    async fn remaining_members(&self, network: &Network) -> Result<Vec<MemberState>, Stopped> {
         let (me, departing) = (self.db.id(), departing(network).await?);
         let members = self.db.members().await?.into_iter();
         let others = members.filter(|info| {

@@ -71,7 +71,7 @@ pub(crate) struct Forwarding {
 
 impl Shown {
     /// The snapshot before the first plan.
-    pub(super) fn first(planner: &Planner, has_entrances: bool) -> Arc<Self> {
+    pub(super) fn initial(planner: &Planner, has_entrances: bool) -> Arc<Self> {
         let (locals, tunnel_mtu) = (Arc::clone(planner.locals()), planner.host().tunnel_mtu());
         // Advertise the saved ingress ports only if the kernel still has their rules.
         let entrances = planner.latest().mesh.entrances.clone();

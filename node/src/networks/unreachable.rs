@@ -38,14 +38,16 @@ impl Networks {
         if away.is_empty() || listed.scope == Scope::Local {
             return Ok(BTreeMap::new());
         }
-        let remembered = self.written(NODES, "").await?;
-        let attached = self.written(ATTACHMENTS, scopes::name_of(id)?.as_str()).await?;
+        let remembered = self.row_owners(NODES, "").await?;
+        let attached = self.row_owners(ATTACHMENTS, scopes::name_of(id)?.as_str()).await?;
         let holders = self.holders(id, listed).await?;
         away.retain(|node, _| match (remembered.get(node), attached.get(node)) {
             // A starting node writes its node record after its attachment rows, and rewrites those rows once
             // its endpoints are published. The caller has already checked the endpoints of all other live
             // nodes.
-            (Some(own), Some(there)) => state(node) != Some(MemberState::Alive) || there < own,
+            (Some(node_record), Some(attachment)) => {
+                state(node) != Some(MemberState::Alive) || attachment < node_record
+            }
             (Some(_), None) => false,
             (None, _) => state(node) != Some(MemberState::Alive) && holders.contains(node),
         });
@@ -53,7 +55,11 @@ impl Networks {
     }
 
     /// Returns each node that owns a row under `key`, including failed nodes, with the dot of that write.
-    async fn written(&self, table: &str, key: &str) -> Result<BTreeMap<NodeId, Dot>, VisitError> {
+    async fn row_owners(
+        &self,
+        table: &str,
+        key: &str,
+    ) -> Result<BTreeMap<NodeId, Dot>, VisitError> {
         let filter = Filter {
             network: Some(Name::new(CLUSTER_NETWORK)?),
             table: Some(Name::new(table)?),
@@ -72,7 +78,7 @@ impl Networks {
         id: NetworkId,
         listed: &Listed,
     ) -> Result<BTreeSet<NodeId>, VisitError> {
-        let spaces = (0..).zip(&listed.record.subnets).map(|(place, _)| SpaceId::Subnet(id, place));
+        let spaces = (0..).zip(&listed.record.subnets).map(|(index, _)| SpaceId::Subnet(id, index));
         let known = self.ipam.of_rings(spaces.collect(), Ring::usage).await?;
         Ok(known.into_iter().flatten().flat_map(|usage| usage.holders.into_keys()).collect())
     }

@@ -23,10 +23,10 @@ pub(super) fn list(catalog: &Catalog, pools: Option<Pools>, only: Option<Network
     networks.sort_by(|(a, one), (b, other)| (&one.record.name, a).cmp(&(&other.record.name, b)));
     let mut all = Vec::new();
     for (network, listed) in networks {
-        for (place, subnet) in (0..).zip(&listed.record.subnets) {
+        for (index, subnet) in (0..).zip(&listed.record.subnets) {
             let (name, subnet) = (listed.record.name.clone(), subnet.prefix);
             let what = What::Subnet { network, name, subnet };
-            all.push(Named { id: SpaceId::Subnet(network, place), what });
+            all.push(Named { id: SpaceId::Subnet(network, index), what });
         }
     }
     if only.is_none() {

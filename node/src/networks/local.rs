@@ -18,18 +18,18 @@ struct Content {
 
 /// A borrowed form of [`Content`] for serialisation.
 #[derive(Serialize)]
-struct Written<'a> {
+struct ContentRef<'a> {
     networks: Vec<(NetworkId, &'a NetworkRecord)>,
 }
 
 /// The host-local networks and the file that stores them.
 #[derive(Debug)]
-pub(super) struct Own {
+pub(super) struct LocalNetworks {
     file: StateFile,
     networks: BTreeMap<NetworkId, NetworkRecord>,
 }
 
-impl Own {
+impl LocalNetworks {
     pub(super) fn load(state_dir: &Path) -> Result<Self, StateFileError> {
         let file = StateFile::new(state_dir, FILE);
         let Content { networks } = file.load()?;
@@ -66,7 +66,7 @@ impl Own {
         let others = self.networks.iter().filter(|(other, _)| **other != id);
         let others = others.map(|(other, record)| (*other, record));
         let networks = others.chain(record.map(|record| (id, record))).collect();
-        self.file.save(&Written { networks })
+        self.file.save(&ContentRef { networks })
     }
 }
 
@@ -90,7 +90,7 @@ mod tests {
             created_us: 7,
         };
         let id = NetworkId([1; 16]);
-        let load = || Own::load(folder.path()).unwrap();
+        let load = || LocalNetworks::load(folder.path()).unwrap();
         load().insert(id, record.clone()).unwrap();
         assert_eq!(load().all(), &BTreeMap::from([(id, record.clone())]));
         assert_eq!(load().remove(id).unwrap(), Some(record));
