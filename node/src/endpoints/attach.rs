@@ -373,10 +373,8 @@ impl Endpoints {
         let mut stored = self.store_and_publish(id, &local, allocated).await;
         // Retry if a concurrent attach to the same sandbox took the interface name.
         for _ in 0..MAX_NAME_RETRIES {
-            let Err(AttachError::Add(AddError::Taken(Taken::Interface { .. }))) = stored else {
-                break;
-            };
-            if !is_auto_named {
+            let Err(AttachError::Add(AddError::Taken(taken))) = &stored else { break };
+            if !is_auto_named || !matches!(taken, Taken::Interface { .. }) {
                 break;
             }
             local.interface = self.sandboxes.choose_interface(&local.netns, None).await?;
