@@ -33,7 +33,7 @@ use crate::{
     endpoints::Endpoints,
     ipam::{Handover, Ipam, replace},
     logging::Logging,
-    members::{called, in_short},
+    members::{host_label, short_list},
     networks::Networks,
     scopes::Scopes,
     service,
@@ -185,7 +185,7 @@ async fn start_components(
     let services = Services::start(db, &networks, &scopes).await;
     let services = services
         .map_err(|error| Failure::new(format!("failed to initialise services: {error}")))?;
-    replace::begin(db, networks.ipam(), state_dir);
+    replace::resume(db, networks.ipam(), state_dir);
     let further = wireguard.further.clone();
     let endpoints = Endpoints::start(db, &networks, &services, &scopes, settings, further).await;
     let endpoints = endpoints
@@ -257,7 +257,7 @@ async fn unnotified_members_warning(db: &NetDb) -> Option<String> {
         format!(
             "could not notify {} that this host is leaving. If a host comes back after all the hosts that it knew \
              have left, run `netnode join` on it again",
-            in_short(down.into_iter().map(called))
+            short_list(down.into_iter().map(host_label))
         )
     })
 }

@@ -142,7 +142,13 @@ async fn plan_findings(
     findings.extend(routing::examine(endpoints).await);
     findings.extend(networks::removed(endpoints));
     findings.extend(roster::check_minority(db, networks.ipam(), members).await?);
-    findings.extend(endpoints.addresses.given_away().into_iter().map(|told| warning(Cause::Network, told)));
+    findings.extend(
+        endpoints
+            .addresses
+            .conflict_warnings()
+            .into_iter()
+            .map(|told| warning(Cause::Network, told)),
+    );
     findings.extend(networks::conflicts(&networks.catalog()));
     findings.extend(networks::quarantined_writes(&db.networks().await?));
     findings.extend(ports::contested_ports(endpoints));

@@ -158,7 +158,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         Err(Failure { message, hint, code }) => {
             let mut to = io::stderr().lock();
             // If standard error is closed, the exit code still reports the failure.
-            let _ = writeln!(to, "netnode: error: {}", settings::harmless(&message));
+            let _ = writeln!(to, "netnode: error: {}", settings::escape_message(&message));
             if let Some(hint) = hint {
                 let _ = writeln!(to, "  hint: {hint}");
             }
@@ -171,9 +171,9 @@ fn run(command_line: CommandLine) -> Result<(), Failure> {
     let CommandLine { action, sources } = command_line;
     let resolved = match sources.resolve() {
         Err(error) if action == Action::Run => {
-            let socket = sources.said_of("socket").unwrap_or_else(|| DEFAULT_SOCKET.to_owned());
+            let socket = sources.raw_value("socket").unwrap_or_else(|| DEFAULT_SOCKET.to_owned());
             save_start_failure(socket.as_ref(), &Failure::new(&error));
-            let plugin = sources.said_of("docker_plugin").filter(|path| !path.is_empty());
+            let plugin = sources.raw_value("docker_plugin").filter(|path| !path.is_empty());
             let Some(plugin) = plugin.filter(|_| service::is_managed()) else {
                 return Err(error.into());
             };
@@ -188,7 +188,7 @@ fn run(command_line: CommandLine) -> Result<(), Failure> {
         Action::ConfigCheck => {
             let group = resolved.settings.socket_group.as_deref();
             let found = group.map_or(Ok(()), control::check_group);
-            found.map_err(|error| resolved.impossible("socket_group", error))?;
+            found.map_err(|error| resolved.error_for("socket_group", error))?;
             setup::config_check(&resolved, out)
         }
         Action::ConfigShow { json } => setup::config_show(&resolved, json, out),

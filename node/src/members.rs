@@ -3,29 +3,29 @@
 use netdb::{MemberInfo, NetDb, NodeId, Stopped};
 
 /// Looks up a node and formats it as "host NAME".
-pub(crate) async fn host_of(db: &NetDb, node: NodeId) -> Result<String, Stopped> {
+pub(crate) async fn look_up_host_label(db: &NetDb, node: NodeId) -> Result<String, Stopped> {
     let members = db.members().await?;
     let info = members.iter().find(|info| info.member.id == node);
-    Ok(info.map_or_else(|| unnamed(node), called))
+    Ok(info.map_or_else(|| host_id_label(node), host_label))
 }
 
 /// Formats a member as "host NAME", falling back to its address and ID.
-pub(crate) fn called(info: &MemberInfo) -> String {
+pub(crate) fn host_label(info: &MemberInfo) -> String {
     let (id, address) = (info.member.id, info.member.addr);
     match &info.name {
         Some(name) => format!("host {name}"),
-        None if address.port() == 0 => unnamed(id),
+        None if address.port() == 0 => host_id_label(id),
         None => format!("host {} (ID {id})", address.ip().to_canonical()),
     }
 }
 
 /// Formats a node whose name is unknown as "host ID".
-pub(crate) fn unnamed(node: NodeId) -> String {
+pub(crate) fn host_id_label(node: NodeId) -> String {
     format!("host {node}")
 }
 
 /// Joins the first few names into an English list, such as "a, b, c and 2 more".
-pub(crate) fn in_short(names: impl ExactSizeIterator<Item = String>) -> String {
+pub(crate) fn short_list(names: impl ExactSizeIterator<Item = String>) -> String {
     const MAX_LISTED: usize = 3;
     let more = names.len().saturating_sub(MAX_LISTED);
     let names: Vec<String> = names.take(MAX_LISTED).collect();
@@ -46,7 +46,7 @@ mod tests {
 
     #[test]
     fn lists_read_as_english() {
-        let list = |names: &[&str]| in_short(names.iter().map(ToString::to_string));
+        let list = |names: &[&str]| short_list(names.iter().map(ToString::to_string));
         assert_eq!(list(&[]), "");
         assert_eq!(list(&["host a"]), "host a");
         assert_eq!(list(&["host a", "host c"]), "hosts a and c");

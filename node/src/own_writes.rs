@@ -9,7 +9,7 @@ use tokio::{sync::watch, time::timeout};
 const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Waits until the snapshot satisfies `is_visible`.
-pub(crate) async fn until_shown<T>(
+pub(crate) async fn wait_until_visible<T>(
     snapshots: &watch::Receiver<Arc<T>>,
     mut is_visible: impl FnMut(&T) -> bool,
 ) {

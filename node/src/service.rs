@@ -58,7 +58,7 @@ pub(crate) fn is_managed() -> bool {
 
 /// Asks the service manager to keep these sockets open until the next start. It does so if the unit allows it
 /// (`FileDescriptorStoreMax=`).
-pub(crate) fn keep(name: &str, files: &[BorrowedFd<'_>]) {
+pub(crate) fn store_fds(name: &str, files: &[BorrowedFd<'_>]) {
     // Without `FDPOLL=0`, systemd closes a socket that reports an error, which other processes can trigger.
     let states = [NotifyState::FdStore, NotifyState::FdName(name), NotifyState::Custom("FDPOLL=0")];
     if let Err(error) = sd_notify::notify_with_fds(&states, files) {
@@ -67,13 +67,13 @@ pub(crate) fn keep(name: &str, files: &[BorrowedFd<'_>]) {
 }
 
 /// Removes the sockets with this name from systemd's file descriptor store.
-pub(crate) fn let_go(name: &str) {
+pub(crate) fn remove_stored_fds(name: &str) {
     notify(&[NotifyState::FdStoreRemove, NotifyState::FdName(name)]);
 }
 
 /// Returns the sockets stored by the previous run, by name. Call this only once, because it takes ownership
 /// of all inherited descriptors.
-pub(crate) fn kept() -> BTreeMap<String, Vec<OwnedFd>> {
+pub(crate) fn take_stored_fds() -> BTreeMap<String, Vec<OwnedFd>> {
     let mut kept = BTreeMap::<_, Vec<_>>::new();
     let taken = inherited_fds(|name, file| kept.entry(name).or_default().push(file));
     if let Err(error) = taken {

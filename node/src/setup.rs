@@ -30,7 +30,7 @@ use crate::{
     Failure, contacts,
     doctor::founder,
     ipam::replace,
-    networks::Founding,
+    networks::PoolSettings,
     service::{self, UNIT},
     settings::{self, DEFAULT_CONFIG, Resolved},
     state_file::remove_file,
@@ -105,14 +105,14 @@ pub(crate) async fn init(
     resolved.check_founding()?;
     warn(resolved);
     let config = resolved.settings.to_node_config();
-    let (dir, founding) = (config.state_dir.clone(), Founding::from(&resolved.settings));
+    let (dir, founding) = (config.state_dir.clone(), PoolSettings::from(&resolved.settings));
     if wireguard {
         Host::from(&resolved.settings).check().map_err(|obstacle| {
             Failure::new(format!("cannot enable WireGuard on this host: {obstacle}"))
         })?;
     }
     let prepare = move || {
-        replace::forget(&dir)?;
+        replace::clear(&dir)?;
         remove_file(&dir.join(contacts::FILE))?;
         StoredState::prepare(wireguard.then(StoredState::for_first_host).as_ref(), &dir)?;
         mark_founder(&dir, founding)
@@ -142,7 +142,7 @@ pub(crate) async fn init(
          token is valid for 24 hours. Keep it secret.",
     );
     for finding in &closed {
-        note(&format!("warning: {}.", settings::harmless(&finding.what)));
+        note(&format!("warning: {}.", settings::escape_message(&finding.what)));
     }
     if closed.iter().any(|finding| finding.is_safe) {
         note(&format!("Run `{FIX}` on this host to add the required firewall rules."));
@@ -206,7 +206,7 @@ struct Founder {
     subnet_pool_v6: Option<String>,
 }
 
-fn mark_founder(state_dir: &Path, Founding { v4, v6 }: Founding) -> io::Result<()> {
+fn mark_founder(state_dir: &Path, PoolSettings { v4, v6 }: PoolSettings) -> io::Result<()> {
     let text = |pool: Pool| pool.to_setting();
     let founder = Founder { subnet_pool: v4.map(text), subnet_pool_v6: v6.map(text) };
     let mut file = fs::File::create(state_dir.join(FOUNDER_FILE))?;
@@ -221,13 +221,13 @@ fn prepare_member(state_dir: &Path, replaces: Option<NodeId>) -> io::Result<()> 
     remove_file(&state_dir.join(FOUNDER_FILE))?;
     match replaces {
         // Store the ID, because the new node may have the same name as the old node.
-        Some(old) => replace::note(state_dir, &old.to_string()),
-        None => replace::forget(state_dir),
+        Some(old) => replace::record(state_dir, &old.to_string()),
+        None => replace::clear(state_dir),
     }
 }
 
 /// Returns the initial cluster settings, if this node created its cluster.
-pub(crate) fn founding(state_dir: &Path) -> Result<Option<Founding>, Failure> {
+pub(crate) fn founding(state_dir: &Path) -> Result<Option<PoolSettings>, Failure> {
     let path = state_dir.join(FOUNDER_FILE);
     let unusable = |what: &dyn std::fmt::Display| {
         Failure::new(format!("failed to load {}: {what}", path.display()))
@@ -244,7 +244,7 @@ pub(crate) fn founding(state_dir: &Path) -> Result<Option<Founding>, Failure> {
         text.map(|text| text.parse()).transpose().map_err(|error: ParsePoolError| unusable(&error))
     };
     let (v4, v6) = (pool(founder.subnet_pool)?, pool(founder.subnet_pool_v6)?);
-    Ok(Some(Founding { v4, v6 }))
+    Ok(Some(PoolSettings { v4, v6 }))
 }
 
 pub(crate) async fn join(
@@ -336,7 +336,7 @@ async fn rejoin(
         error => Failure::new(error),
     })?;
     note_warnings(&rejoined.warnings);
-    let member = settings::harmless(&rejoined.member);
+    let member = settings::escape_message(&rejoined.member);
     if !rejoined.is_connected {
         let failure =
             Failure::new(format!("{member} accepted the token but is not responding over UDP yet"));
@@ -356,7 +356,7 @@ async fn print_faults(socket: &Path) {
     let is_down = |finding: &&Finding| finding.cause == Cause::Down && found.members == 0;
     for finding in found.findings.iter().filter(|it| it.is_fault || it.is_safe || is_down(it)) {
         let text = if finding.is_safe { finding.what.clone() } else { finding.told() };
-        note(&format!("warning: {}.", settings::harmless(&text)));
+        note(&format!("warning: {}.", settings::escape_message(&text)));
     }
     if found.findings.iter().any(|finding| finding.is_safe) {
         note(&format!("Run `{FIX}` on this host to add the required firewall rules."));
@@ -384,7 +384,7 @@ fn warn(resolved: &Resolved) {
 
 fn note_warnings(warnings: &[impl std::fmt::Display]) {
     for warning in warnings {
-        note(&format!("warning: {}", settings::harmless(&warning.to_string())));
+        note(&format!("warning: {}", settings::escape_message(&warning.to_string())));
     }
 }
 

@@ -27,7 +27,7 @@ use netnode_plan::{
 };
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::ipam::{Ipam, Role, What};
+use crate::ipam::{Ipam, Role, SpaceName};
 
 /// The tables to watch: cluster tables in the cluster scope, and owner tables in each network's scope.
 const CLUSTER_TABLES: [&str; 2] = [NETWORKS, SERVICES];
@@ -243,7 +243,7 @@ impl Reader {
         };
         for (index, subnet) in (0..).zip(&listed.record.subnets) {
             let name = listed.record.name.clone();
-            let what = What::Subnet { network, name, subnet: subnet.prefix };
+            let what = SpaceName::Subnet { network, name, subnet: subnet.prefix };
             match spaces::addresses(subnet) {
                 Ok(space) => {
                     self.ipam.open(SpaceId::Subnet(network, index), &what, space, role).await?;

@@ -22,7 +22,7 @@ use tokio::sync::oneshot;
 use super::{
     Control, DaemonCommand, convert, endpoints,
     names::Names,
-    problem::{self, Refused},
+    problem::{self, ApiError},
     upgrade,
 };
 use crate::{
@@ -35,7 +35,7 @@ use crate::{
     kernel::unprivileged_ports,
 };
 
-pub(super) async fn status(State(control): State<Arc<Control>>) -> Result<Json<Status>, Refused> {
+pub(super) async fn status(State(control): State<Arc<Control>>) -> Result<Json<Status>, ApiError> {
     let info = control.db.info().await?;
     let infos = control.db.members().await?;
     let networks = control.db.networks().await?;
@@ -54,7 +54,7 @@ pub(super) async fn status(State(control): State<Arc<Control>>) -> Result<Json<S
     );
     warnings.extend(quarantined_writes(&networks).map(|finding| finding.what));
     warnings.extend(endpoints::conflicts(&control));
-    warnings.extend(control.endpoints.addresses.given_away());
+    warnings.extend(control.endpoints.addresses.conflict_warnings());
     let minority = check_minority(&control.db, control.networks.ipam(), &infos).await?;
     warnings.extend(minority.map(|finding| finding.told()));
     warnings.extend(duplicates::warnings(&control.db, &infos).await?);
@@ -116,7 +116,7 @@ fn max_epoch_warning(keys: &KeysInfo) -> Option<String> {
 
 pub(super) async fn members(
     State(control): State<Arc<Control>>,
-) -> Result<Json<Vec<Member>>, Refused> {
+) -> Result<Json<Vec<Member>>, ApiError> {
     let this = control.db.id();
     let members = control.db.members().await?;
     let routes = control.db.routes().await?;
@@ -131,7 +131,7 @@ pub(super) async fn members(
     Ok(Json(members.iter().map(shown).collect()))
 }
 
-pub(super) async fn stats(State(control): State<Arc<Control>>) -> Result<Json<Stats>, Refused> {
+pub(super) async fn stats(State(control): State<Arc<Control>>) -> Result<Json<Stats>, ApiError> {
     let stats = control.db.stats().await?;
     let (node, gossip, storage) = (&stats.node, &stats.gossip, &stats.storage);
     let (members, link) = (&gossip.membership, &gossip.link);
@@ -185,19 +185,19 @@ pub(super) async fn stats(State(control): State<Arc<Control>>) -> Result<Json<St
     Ok(Json(Stats { counters }))
 }
 
-pub(super) async fn keys(State(control): State<Arc<Control>>) -> Result<Json<Keys>, Refused> {
+pub(super) async fn keys(State(control): State<Arc<Control>>) -> Result<Json<Keys>, ApiError> {
     Ok(Json(control.keys_response().await?))
 }
 
 pub(super) async fn rotate_keys(
     State(control): State<Arc<Control>>,
-) -> Result<Json<Keys>, Refused> {
+) -> Result<Json<Keys>, ApiError> {
     control.db.rotate_keys().await?;
     control.record_event(Kind::Cluster, "keys", None, "rotation started").await;
     Ok(Json(control.keys_response().await?))
 }
 
-pub(super) async fn token(State(control): State<Arc<Control>>) -> Result<Json<Token>, Refused> {
+pub(super) async fn token(State(control): State<Arc<Control>>) -> Result<Json<Token>, ApiError> {
     let missing = || {
         let message = "this host has not received the cluster's current join token yet (the token changes when \
          a host leaves)";
@@ -217,7 +217,7 @@ pub(super) async fn token(State(control): State<Arc<Control>>) -> Result<Json<To
 pub(super) async fn rotate_token(
     State(control): State<Arc<Control>>,
     body: Result<Bytes, BytesRejection>,
-) -> Result<Json<Token>, Refused> {
+) -> Result<Json<Token>, ApiError> {
     let request: RotateToken = problem::body(body)?;
     let lifetime = request.expires_after_secs.map_or(TOKEN_LASTS, Duration::from_secs);
     let expires = Some(lifetime).filter(|lifetime| !lifetime.is_zero());
@@ -235,7 +235,7 @@ pub(super) async fn rotate_token(
 }
 
 impl Control {
-    async fn keys_response(&self) -> Result<Keys, Refused> {
+    async fn keys_response(&self) -> Result<Keys, ApiError> {
         let mut keys = convert::keys(&self.db.keys().await?);
         let stragglers = self.db.stragglers().await?;
         if !stragglers.is_empty() {
@@ -245,7 +245,7 @@ impl Control {
         Ok(keys)
     }
 
-    async fn refuse_while_split(&self) -> Result<(), Refused> {
+    async fn refuse_while_split(&self) -> Result<(), ApiError> {
         let is_split = self.db.are_evictions_split().await?;
         if is_split {
             Err(Problem::new(Code::Conflict, doctor::keys::SPLIT_EVICTIONS_MESSAGE).into())
@@ -254,7 +254,7 @@ impl Control {
         }
     }
 
-    async fn token_response(&self, token: TokenInfo) -> Result<Json<Token>, Refused> {
+    async fn token_response(&self, token: TokenInfo) -> Result<Json<Token>, ApiError> {
         let advertised = self.db.info().await?.node.member.addr;
         let address = self.wireguard.join_address().unwrap_or_else(|| advertised.to_string());
         let (id, expires_us) = (token.id.to_string(), token.expires.map(|wall| wall.0));
@@ -262,7 +262,9 @@ impl Control {
     }
 }
 
-pub(super) async fn reload(State(control): State<Arc<Control>>) -> Result<Json<Reloaded>, Refused> {
+pub(super) async fn reload(
+    State(control): State<Arc<Control>>,
+) -> Result<Json<Reloaded>, ApiError> {
     let (reply, answer) = oneshot::channel();
     control.commands.send(DaemonCommand::Reload(reply)).await.map_err(|_| stopping())?;
     let reloaded = answer.await.map_err(|_| stopping())??;
@@ -272,7 +274,7 @@ pub(super) async fn reload(State(control): State<Arc<Control>>) -> Result<Json<R
 
 pub(super) async fn settings(
     State(control): State<Arc<Control>>,
-) -> Result<Json<Vec<Setting>>, Refused> {
+) -> Result<Json<Vec<Setting>>, ApiError> {
     let (reply, answer) = oneshot::channel();
     control.commands.send(DaemonCommand::Settings(reply)).await.map_err(|_| stopping())?;
     Ok(Json(answer.await.map_err(|_| stopping())?))
@@ -282,7 +284,7 @@ fn stopping() -> Problem {
     Problem::new(Code::Stopping, "netnode is stopping")
 }
 
-pub(super) async fn leave(State(control): State<Arc<Control>>) -> Result<Json<Left>, Refused> {
+pub(super) async fn leave(State(control): State<Arc<Control>>) -> Result<Json<Left>, ApiError> {
     control.record_event(Kind::Host, control.db.name().as_str(), None, "leaving the cluster").await;
     let Json(wireguard) = super::wireguard::show(State(Arc::clone(&control))).await?;
     let (reply, answer) = oneshot::channel();

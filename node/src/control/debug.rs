@@ -13,10 +13,10 @@ use super::{
     Control,
     convert::{self, cluster_time},
     names::Names,
-    problem::Refused,
+    problem::ApiError,
 };
 
-pub(super) async fn debug(State(control): State<Arc<Control>>) -> Result<Json<Debug>, Refused> {
+pub(super) async fn debug(State(control): State<Arc<Control>>) -> Result<Json<Debug>, ApiError> {
     let names = Names::load(&control.db).await?;
     let now_us = cluster_time(control.db.info().await?.node.clock_offset);
     let netdb::Insides { node, queues, drops, watch_events } = control.db.insides().await?;

@@ -20,13 +20,13 @@ use super::{
     Control,
     convert::{self, cluster_time},
     names::Names,
-    problem::Refused,
+    problem::ApiError,
 };
 
 pub(super) async fn diff(
     State(control): State<Arc<Control>>,
     query: Result<Query<DiffQuery>, QueryRejection>,
-) -> Result<Json<Diff>, Refused> {
+) -> Result<Json<Diff>, ApiError> {
     let Query(query) = query?;
     let names = Names::load(&control.db).await?;
     let (left, right) = (names.find(&query.left)?, names.find(&query.right)?);

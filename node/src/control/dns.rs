@@ -21,8 +21,8 @@ use netnode_plan::{
     records::{Alias, Aliases},
 };
 
-use super::{Control, problem::Refused};
-use crate::dns::{Explained, SeenNetwork};
+use super::{Control, problem::ApiError};
+use crate::dns::{AttachedNetwork, ExplainedLookup};
 
 /// The record type to query if the request specifies none.
 const DEFAULT_RECORD_TYPE: &str = "A";
@@ -31,7 +31,7 @@ const DEFAULT_RECORD_TYPE: &str = "A";
 type Backends = BTreeMap<(NodeId, IpAddr), Backend>;
 
 /// Validates the name of a new object, which containers must be able to resolve.
-pub(super) fn parse_dns_name(text: &str) -> Result<Name, Refused> {
+pub(super) fn parse_dns_name(text: &str) -> Result<Name, ApiError> {
     let name = Name::new(text)?;
     check(&name).map_err(|error| Problem::new(Code::Invalid, error))?;
     Ok(name)
@@ -60,7 +60,7 @@ pub(super) fn aliases(texts: Vec<String>) -> Result<Aliases, Problem> {
 pub(super) async fn query(
     State(control): State<Arc<Control>>,
     query: Result<Query<DnsQuery>, QueryRejection>,
-) -> Result<Json<DnsAnswer>, Refused> {
+) -> Result<Json<DnsAnswer>, ApiError> {
     let Query(DnsQuery { endpoint, name, kind }) = query?;
     let sandbox = control.or_locate(&endpoint, control.endpoints.sandbox_of(&endpoint)).await?;
     let kind = kind.as_deref().unwrap_or(DEFAULT_RECORD_TYPE);
@@ -77,7 +77,7 @@ pub(super) async fn query(
     Ok(Json(to_api(explained, &members, &backends(&control).await?)))
 }
 
-async fn backends(control: &Control) -> Result<Backends, Refused> {
+async fn backends(control: &Control) -> Result<Backends, ApiError> {
     let tables = control.networks.tables().latest().await?;
     let records = tables.iter().flat_map(|(_, rows)| rows.records());
     let backends = records.filter_map(|(place, record)| {
@@ -87,9 +87,10 @@ async fn backends(control: &Control) -> Result<Backends, Refused> {
     Ok(backends.collect())
 }
 
-fn to_api(explained: Explained, members: &[MemberInfo], backends: &Backends) -> DnsAnswer {
-    let Explained { answered, networks, parts, resolvers } = explained;
-    let network = |SeenNetwork { name, synced, internal }| DnsNetwork { name, synced, internal };
+fn to_api(explained: ExplainedLookup, members: &[MemberInfo], backends: &Backends) -> DnsAnswer {
+    let ExplainedLookup { answered, networks, parts, resolvers } = explained;
+    let network =
+        |AttachedNetwork { name, synced, internal }| DnsNetwork { name, synced, internal };
     let who = |node: NodeId| {
         let member = members.iter().find(|info| info.member.id == node);
         Who {

@@ -22,18 +22,18 @@ use tokio::{sync::watch, time::timeout};
 use super::{
     Control, endpoints,
     networks::network,
-    problem::{Refused, body},
+    problem::{ApiError, body},
     stopped,
     stream::{self, Source, respond, sse_event},
 };
-use crate::planning::{Serving, Shown};
+use crate::planning::{DriverRegistration, EndpointsSnapshot};
 
 /// The event stream of one connected driver.
 struct DriverStream {
     control: Arc<Control>,
-    _serving: Serving,
+    _serving: DriverRegistration,
     driver: String,
-    shown: watch::Receiver<Arc<Shown>>,
+    shown: watch::Receiver<Arc<EndpointsSnapshot>>,
     catalog: watch::Receiver<Arc<Catalog>>,
     /// The networks and endpoints last sent to the driver, by ID.
     networks: BTreeMap<String, Network>,
@@ -45,9 +45,9 @@ struct DriverStream {
 pub(super) async fn serve(
     State(control): State<Arc<Control>>,
     Path(driver): Path<String>,
-) -> Result<Response, Refused> {
+) -> Result<Response, ApiError> {
     let name = name(&driver)?;
-    let serving = control.endpoints.planning.serve_driver(name.as_str()).ok_or_else(|| {
+    let serving = control.endpoints.planning.register_driver(name.as_str()).ok_or_else(|| {
         let message =
             format!("another process is already registered as driver {driver} on this host");
         Problem::new(Code::Conflict, message).with_hint("stop that process first")
@@ -167,14 +167,14 @@ pub(super) async fn report(
     State(control): State<Arc<Control>>,
     Path(endpoint): Path<String>,
     bytes: Result<Bytes, BytesRejection>,
-) -> Result<Json<Endpoint>, Refused> {
+) -> Result<Json<Endpoint>, ApiError> {
     let state = match body(bytes)? {
         EndpointState::Ready => planner::State::Ready,
         EndpointState::Pending(why) => planner::State::Pending(why),
         EndpointState::Conflict(why) => planner::State::Conflict(why),
         EndpointState::Error(why) => planner::State::Error(why),
     };
-    if !control.endpoints.report(&endpoint, state)? {
+    if !control.endpoints.report_driver_state(&endpoint, state)? {
         let message = format!(
             "cannot set the state of endpoint {endpoint}: its network uses a built-in driver"
         );

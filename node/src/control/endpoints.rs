@@ -27,13 +27,13 @@ use super::{
     docker, ipam,
     journal::{ATTACHED, is_provisional},
     networks::parse,
-    problem::{Refused, body, write_problem},
+    problem::{ApiError, body, write_problem},
 };
 use crate::{
     dns::NoResolvConf,
     endpoints::{
-        self, AttachError, DetachError, EndpointChanges, GoneError, ServeError, Served, Service,
-        Wish,
+        self, AttachError, AttachRequest, BackendRequest, BackendUpdate, DetachError,
+        EndpointChanges, GoneError, UpdateError,
     },
     planning::{AddError, ports::PortError},
     settings::DEFAULT_DNS,
@@ -70,11 +70,11 @@ pub(super) fn conflicts(control: &Control) -> impl Iterator<Item = String> {
 pub(super) async fn attach(
     State(control): State<Arc<Control>>,
     bytes: Result<Bytes, BytesRejection>,
-) -> Result<(StatusCode, Json<Endpoint>), Refused> {
+) -> Result<(StatusCode, Json<Endpoint>), ApiError> {
     let mut wanted: AttachEndpoint = body(bytes)?;
     let file = wanted.resolv_conf.take();
     let mut request = attach_request(wanted)?;
-    if let Some(Service { name, .. }) = &request.service {
+    if let Some(BackendRequest { name, .. }) = &request.service {
         let (network, _) = control.networks.find(&request.network)?;
         check_service(&control, name, network)?;
     }
@@ -85,7 +85,7 @@ pub(super) async fn attach(
     let endpoint = control.endpoints.attach(request).await?;
     // A container may send queries as soon as it is attached, so its DNS server must be ready.
     wait_served(&control, &endpoint).await;
-    control.endpoints.write_file(&endpoint).await?;
+    control.endpoints.write_resolv_conf(&endpoint).await?;
     control.endpoints.forwarding.wait_forwarding_tested(&endpoint.local).await;
     // Other nodes may have reported a conflict by now.
     let latest = control.endpoints.get(endpoint.id);
@@ -97,7 +97,7 @@ pub(super) async fn attach(
 pub(super) async fn detach(
     State(control): State<Arc<Control>>,
     Path((network, endpoint)): Path<(String, String)>,
-) -> Result<StatusCode, Refused> {
+) -> Result<StatusCode, ApiError> {
     match control.endpoints.detach(&network, &Name::new(&endpoint)?).await {
         unknown @ Err(DetachError::Unknown(_)) => control.or_locate(&endpoint, unknown).await?,
         detached => detached?,
@@ -109,8 +109,8 @@ pub(super) async fn detach(
 pub(super) async fn inspect(
     State(control): State<Arc<Control>>,
     Path(endpoint): Path<String>,
-) -> Result<Json<Endpoint>, Refused> {
-    let endpoint = control.or_locate(&endpoint, control.endpoints.named(&endpoint)).await?;
+) -> Result<Json<Endpoint>, ApiError> {
+    let endpoint = control.or_locate(&endpoint, control.endpoints.lookup(&endpoint)).await?;
     Ok(Json(to_api(&control, &endpoint)))
 }
 
@@ -118,9 +118,9 @@ pub(super) async fn change(
     State(control): State<Arc<Control>>,
     Path(endpoint): Path<String>,
     bytes: Result<Bytes, BytesRejection>,
-) -> Result<Json<Endpoint>, Refused> {
+) -> Result<Json<Endpoint>, ApiError> {
     let wanted = changes(body(bytes)?)?;
-    let before = control.or_locate(&endpoint, control.endpoints.named(&endpoint)).await?.local;
+    let before = control.or_locate(&endpoint, control.endpoints.lookup(&endpoint)).await?.local;
     if let Some(Some(service)) = &wanted.service {
         check_service(&control, service, before.network)?;
     }
@@ -150,8 +150,8 @@ async fn wait_served(control: &Control, endpoint: &endpoints::Endpoint) {
 pub(super) async fn remove(
     State(control): State<Arc<Control>>,
     Path(endpoint): Path<String>,
-) -> Result<StatusCode, Refused> {
-    let endpoint = control.or_locate(&endpoint, control.endpoints.named(&endpoint)).await?;
+) -> Result<StatusCode, ApiError> {
+    let endpoint = control.or_locate(&endpoint, control.endpoints.lookup(&endpoint)).await?;
     let (detached, local) = (to_api(&control, &endpoint), endpoint.local);
     control.endpoints.detach(&local.network.to_string(), &local.name).await?;
     record_change(&control, &detached, "detached").await;
@@ -162,11 +162,12 @@ pub(super) async fn change_backend(
     State(control): State<Arc<Control>>,
     Path(endpoint): Path<String>,
     bytes: Result<Bytes, BytesRejection>,
-) -> Result<Json<Endpoint>, Refused> {
+) -> Result<Json<Endpoint>, ApiError> {
     let ChangeBackend { health, state, grace_s } = body(bytes)?;
     let health = health.map(|health| parse("health", &health)).transpose()?;
     let state = state.map(|state| parse("state", &state)).transpose()?;
-    let served = control.endpoints.serve(&endpoint, Served { health, state, grace_s }).await;
+    let served =
+        control.endpoints.update_backend(&endpoint, BackendUpdate { health, state, grace_s }).await;
     let endpoint = control.or_locate(&endpoint, served).await?;
     let changed = to_api(&control, &endpoint);
     if let Some(Backend { service, health, state, .. }) = &changed.backend {
@@ -184,7 +185,7 @@ async fn record_change(control: &Control, endpoint: &Endpoint, what: &str) {
 
 /// Checks that the endpoint is on its service's network. Any network is valid if the service does not exist
 /// yet.
-fn check_service(control: &Control, name: &Name, network: NetworkId) -> Result<(), Refused> {
+fn check_service(control: &Control, name: &Name, network: NetworkId) -> Result<(), ApiError> {
     let all = control.services.all();
     if all.named(name).is_none() {
         parse_dns_name(name.as_str())?;
@@ -212,7 +213,7 @@ fn misspelt_service(control: &Control, name: &Name, network: NetworkId) -> Optio
     all.named(name).is_none().then(|| other.record.name.clone())
 }
 
-fn service(wanted: &AttachEndpoint) -> Result<Option<Service>, Refused> {
+fn service(wanted: &AttachEndpoint) -> Result<Option<BackendRequest>, ApiError> {
     let AttachEndpoint { service, task, weight, .. } = wanted;
     let Some(service) = service else {
         if task.is_some() || weight.is_some() {
@@ -223,10 +224,10 @@ fn service(wanted: &AttachEndpoint) -> Result<Option<Service>, Refused> {
         return Ok(None);
     };
     let task = task.as_deref().map(parse_dns_name).transpose()?;
-    Ok(Some(Service { name: Name::new(service)?, task, weight: *weight }))
+    Ok(Some(BackendRequest { name: Name::new(service)?, task, weight: *weight }))
 }
 
-fn changes(wanted: ChangeEndpoint) -> Result<EndpointChanges, Refused> {
+fn changes(wanted: ChangeEndpoint) -> Result<EndpointChanges, ApiError> {
     let service = |name: String| (!name.is_empty()).then(|| Name::new(&name)).transpose();
     Ok(EndpointChanges {
         name: wanted.name.as_deref().map(parse_dns_name).transpose()?,
@@ -240,7 +241,7 @@ fn changes(wanted: ChangeEndpoint) -> Result<EndpointChanges, Refused> {
 }
 
 /// Validates an endpoint key, which is the caller's own ID for the endpoint.
-fn key(text: String) -> Result<String, Refused> {
+fn key(text: String) -> Result<String, ApiError> {
     if text.is_empty() || text.len() > MAX_KEY_BYTES {
         let message =
             format!("an endpoint key must be 1 to {MAX_KEY_BYTES} bytes long, not {}", text.len());
@@ -262,7 +263,7 @@ fn limits(
     Ok(firewall::Bandwidth { ingress_bps, egress_bps })
 }
 
-fn attach_request(wanted: AttachEndpoint) -> Result<Wish, Refused> {
+fn attach_request(wanted: AttachEndpoint) -> Result<AttachRequest, ApiError> {
     let service = service(&wanted)?;
     let has_overrides = !(wanted.addresses.is_empty() && wanted.aliases.is_empty())
         || wanted.mac.is_some()
@@ -274,7 +275,7 @@ fn attach_request(wanted: AttachEndpoint) -> Result<Wish, Refused> {
     }
     let addresses = wanted.addresses.iter().map(|address| parse("addresses", address));
     let published = wanted.published.iter().map(|port| Ok(port.parse()?));
-    Ok(Wish {
+    Ok(AttachRequest {
         network: wanted.network,
         // A moved endpoint keeps its name, even if the name would be rejected for a new endpoint.
         name: if wanted.move_here {
@@ -290,7 +291,7 @@ fn attach_request(wanted: AttachEndpoint) -> Result<Wish, Refused> {
             .interface
             .map(|name| parse::<LinkName>("interface", &name))
             .transpose()?,
-        published: published.collect::<Result<_, Refused>>()?,
+        published: published.collect::<Result<_, ApiError>>()?,
         service,
         gw_priority: wanted.gw_priority,
         move_here: wanted.move_here,
@@ -366,13 +367,13 @@ pub(super) fn state_of(control: &Control, endpoint: &endpoints::Endpoint) -> End
     }
 }
 
-impl From<PublishError> for Refused {
+impl From<PublishError> for ApiError {
     fn from(error: PublishError) -> Self {
         Problem::new(Code::Invalid, error).into()
     }
 }
 
-impl From<AttachError> for Refused {
+impl From<AttachError> for ApiError {
     fn from(error: AttachError) -> Self {
         let with = |code| Problem::new(code, &error);
         match &error {
@@ -382,17 +383,17 @@ impl From<AttachError> for Refused {
             AttachError::Exists { .. }
             | AttachError::Port(PortError::InUse { .. })
             | AttachError::Add(AddError::Taken(_))
-            | AttachError::OnWire { .. }
+            | AttachError::InUseOnLan { .. }
             | AttachError::MacInUse { .. } => with(Code::Exists).into(),
             AttachError::NoAddress { of, why }
-            | AttachError::Named { of, why, .. }
+            | AttachError::AddressUnavailable { of, why, .. }
             | AttachError::InUse { of, why, .. } => {
                 ipam::allocation_problem(why, of, &error).into()
             }
             AttachError::Gone(GoneError::TakenOver { .. }) => with(Code::Conflict)
                 .with_hint("use --move to move the endpoint back to this host")
                 .into(),
-            AttachError::NotThere(_) => {
+            AttachError::NotFound(_) => {
                 with(Code::NotFound).with_hint("omit --move to create a new endpoint").into()
             }
             AttachError::NoV6(_) => with(Code::Conflict)
@@ -408,8 +409,8 @@ impl From<AttachError> for Refused {
             | AttachError::None
             | AttachError::Ingress
             | AttachError::Sandbox(_)
-            | AttachError::Outside(_)
-            | AttachError::TwoInOne { .. }
+            | AttachError::OutsideSubnets(_)
+            | AttachError::TwoInSubnet { .. }
             | AttachError::LocalService
             | AttachError::Port(_)
             | AttachError::Mac(_)
@@ -417,7 +418,7 @@ impl From<AttachError> for Refused {
             | AttachError::Interface(_)
             | AttachError::Name(_)
             | AttachError::Record(_) => with(Code::Invalid).into(),
-            AttachError::Entropy(_) | AttachError::Wire { .. } => with(Code::Internal).into(),
+            AttachError::Entropy(_) | AttachError::LanProbe { .. } => with(Code::Internal).into(),
             AttachError::File(_) | AttachError::Add(AddError::File(_)) => {
                 with(Code::Storage).into()
             }
@@ -434,7 +435,7 @@ impl From<AttachError> for Refused {
     }
 }
 
-impl From<NoResolvConf> for Refused {
+impl From<NoResolvConf> for ApiError {
     fn from(error: NoResolvConf) -> Self {
         match error {
             NoResolvConf::Off | NoResolvConf::Port(_) => Problem::new(Code::Conflict, error)
@@ -445,23 +446,23 @@ impl From<NoResolvConf> for Refused {
     }
 }
 
-impl From<ServeError> for Refused {
-    fn from(error: ServeError) -> Self {
+impl From<UpdateError> for ApiError {
+    fn from(error: UpdateError) -> Self {
         let with = |code| Problem::new(code, &error);
         match error {
-            ServeError::Find(error) => error.into(),
-            ServeError::Several(_) => with(Code::Conflict)
+            UpdateError::Find(error) => error.into(),
+            UpdateError::Ambiguous(_) => with(Code::Conflict)
                 .with_hint("specify the endpoint by its ID, which `netdbctl ps --json` shows")
                 .into(),
-            ServeError::NoService(_) => with(Code::Conflict)
+            UpdateError::NoService(_) => with(Code::Conflict)
                 .with_hint("to make the endpoint a backend, attach it with --service")
                 .into(),
-            ServeError::Attach(error) => (*error).into(),
+            UpdateError::Attach(error) => (*error).into(),
         }
     }
 }
 
-impl From<DetachError> for Refused {
+impl From<DetachError> for ApiError {
     fn from(error: DetachError) -> Self {
         let with = |code| Problem::new(code, &error);
         match &error {

@@ -25,7 +25,7 @@ use super::{
     Control, convert, endpoints, find,
     journal::is_provisional,
     names::Names,
-    problem::Refused,
+    problem::ApiError,
     stopped,
     stream::{self, Source, respond, sse_event},
 };
@@ -55,7 +55,7 @@ struct EventStream {
 pub(super) async fn follow(
     State(control): State<Arc<Control>>,
     query: Result<Query<EventsQuery>, QueryRejection>,
-) -> Result<Response, Refused> {
+) -> Result<Response, ApiError> {
     let EventsQuery { since_s, once } = query?.0;
     let since_us = since_s.saturating_mul(1_000_000);
     let since_us = control.now_us().await.saturating_sub(since_us);
@@ -127,8 +127,9 @@ impl EventStream {
 /// fail. Runs until the node stops.
 pub(crate) async fn observe(control: Arc<Control>) {
     let Ok(mut events) = control.db.events().await else { return };
-    let (mut shown, mut ends) = (control.endpoints.watch(), control.endpoints.sandboxes.ends());
-    let mut given_away = control.endpoints.addresses.watch_given_away();
+    let (mut shown, mut ends) =
+        (control.endpoints.watch(), control.endpoints.sandboxes.watch_ended());
+    let mut given_away = control.endpoints.addresses.watch_reassigned();
     let (mut members, mut faults) = (BTreeMap::new(), BTreeMap::new());
     let (mut rejected_joins, mut joins) = (0, interval(JOIN_CHECK_INTERVAL));
     loop {

@@ -21,14 +21,14 @@ use netnode_api::{
 use super::{
     Control,
     names::Names,
-    problem::{Refused, body},
+    problem::{ApiError, body},
 };
-use crate::members::{in_short, unnamed};
+use crate::members::{host_id_label, short_list};
 
 pub(super) async fn evict(
     State(control): State<Arc<Control>>,
     bytes: Result<Bytes, BytesRejection>,
-) -> Result<Json<Evicted>, Refused> {
+) -> Result<Json<Evicted>, ApiError> {
     let Evict { nodes, with_let_in, force, check } = body(bytes)?;
     let names = Names::load_all(&control.db).await?.with(control.db.former_members().await?);
     let wanted: BTreeSet<NodeId> =
@@ -43,10 +43,10 @@ pub(super) async fn evict(
     let mut untrusting = control.db.not_obeying().await?;
     untrusting.retain(|node| !out.contains(node));
     if !force && !untrusting.is_empty() {
-        let hosts = in_short(
+        let hosts = short_list(
             untrusting
                 .iter()
-                .map(|node| names.of(*node).map_or_else(|| unnamed(*node), str::to_owned)),
+                .map(|node| names.of(*node).map_or_else(|| host_id_label(*node), str::to_owned)),
         );
         let problem = Problem::new(
             Code::Conflict,
@@ -96,7 +96,7 @@ async fn admitted_by(
 
 pub(super) async fn evictions(
     State(control): State<Arc<Control>>,
-) -> Result<Json<Evictions>, Refused> {
+) -> Result<Json<Evictions>, ApiError> {
     let names = Names::load_all(&control.db).await?;
     let EvictionsInfo { evicted, unconfirmed, .. } = control.db.evictions().await?;
     let evicted = evicted
@@ -108,7 +108,7 @@ pub(super) async fn evictions(
 
 pub(super) async fn authority(
     State(control): State<Arc<Control>>,
-) -> Result<Json<Authority>, Refused> {
+) -> Result<Json<Authority>, ApiError> {
     let AuthorityInfo { id, is_here, is_missing } = control.db.authority().await?;
     let id = id.map(|id| id.to_string());
     let names = Names::load_all(&control.db).await?;
@@ -120,7 +120,7 @@ pub(super) async fn authority(
 
 pub(super) async fn create_authority(
     State(control): State<Arc<Control>>,
-) -> Result<Json<Authority>, Refused> {
+) -> Result<Json<Authority>, ApiError> {
     let id = control.db.create_authority().await?;
     tracing::info!(%id, "created the authority key");
     authority(State(control)).await
@@ -129,7 +129,7 @@ pub(super) async fn create_authority(
 pub(super) async fn export_authority(
     State(control): State<Arc<Control>>,
     bytes: Result<Bytes, BytesRejection>,
-) -> Result<Json<ExportedAuthority>, Refused> {
+) -> Result<Json<ExportedAuthority>, ApiError> {
     let ExportAuthority { passphrase } = body(bytes)?;
     let text = control.db.export_authority(&passphrase).await?;
     tracing::info!("exported the authority key");
@@ -139,7 +139,7 @@ pub(super) async fn export_authority(
 pub(super) async fn import_authority(
     State(control): State<Arc<Control>>,
     bytes: Result<Bytes, BytesRejection>,
-) -> Result<Json<Authority>, Refused> {
+) -> Result<Json<Authority>, ApiError> {
     let ImportAuthority { text, passphrase } = body(bytes)?;
     control.db.import_authority(&text, &passphrase).await?;
     tracing::info!("imported the authority key");
@@ -149,7 +149,7 @@ pub(super) async fn import_authority(
 pub(super) async fn trust_authority(
     State(control): State<Arc<Control>>,
     bytes: Result<Bytes, BytesRejection>,
-) -> Result<Json<Authority>, Refused> {
+) -> Result<Json<Authority>, ApiError> {
     let TrustAuthority { id } = body(bytes)?;
     let hint = "to get the public key, run `netdbctl authority show` on the host that has the authority key";
     let id = id.parse().map_err(|error| Problem::new(Code::Invalid, error).with_hint(hint))?;
@@ -160,13 +160,13 @@ pub(super) async fn trust_authority(
 
 pub(super) async fn forget_authority(
     State(control): State<Arc<Control>>,
-) -> Result<Json<Authority>, Refused> {
+) -> Result<Json<Authority>, ApiError> {
     control.db.forget_authority().await?;
     tracing::info!("deleted the authority key from this host");
     authority(State(control)).await
 }
 
-impl From<AuthorityError> for Refused {
+impl From<AuthorityError> for ApiError {
     fn from(error: AuthorityError) -> Self {
         let with = |code| Problem::new(code, &error);
         match error {
@@ -188,7 +188,7 @@ impl From<AuthorityError> for Refused {
     }
 }
 
-impl From<EvictError> for Refused {
+impl From<EvictError> for ApiError {
     fn from(error: EvictError) -> Self {
         let with = |code| Problem::new(code, &error);
         match error {

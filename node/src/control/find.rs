@@ -15,7 +15,7 @@ use netnode_api::{
 };
 use netnode_plan::{host::publish::Published, tables::catalog::Listed};
 
-use super::{Control, convert, problem::Refused};
+use super::{Control, convert, problem::ApiError};
 
 /// Minimum length of an ID prefix that can match.
 const MIN_ID_PREFIX: usize = 4;
@@ -56,7 +56,7 @@ impl SearchTerm {
 pub(super) async fn find(
     State(control): State<Arc<Control>>,
     query: Result<Query<FindQuery>, QueryRejection>,
-) -> Result<Json<AllFound>, Refused> {
+) -> Result<Json<AllFound>, ApiError> {
     let text = query?.0.what.trim().to_lowercase();
     if text.is_empty() {
         return Err(Problem::new(
@@ -78,7 +78,7 @@ pub(super) async fn find(
     Ok(Json(AllFound { found, silent }))
 }
 
-async fn services(control: &Control, term: &SearchTerm) -> Result<Vec<Found>, Refused> {
+async fn services(control: &Control, term: &SearchTerm) -> Result<Vec<Found>, ApiError> {
     let (all, catalog) = (control.services.all(), control.networks.catalog());
     let mut found = Vec::new();
     for (id, listed) in all.iter() {

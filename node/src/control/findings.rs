@@ -8,7 +8,7 @@ use netdb::Stopped;
 use netnode_api::doctor::{Cause, Diagnosis, Finding};
 use netnode_docker::FoundContainer;
 
-use super::{Control, admin, docker, endpoints, problem::Refused};
+use super::{Control, admin, docker, endpoints, problem::ApiError};
 use crate::{
     doctor::{self, passive::ReportedFinding, refused::refused_by, warning},
     kernel::Freshness,
@@ -16,7 +16,7 @@ use crate::{
 
 pub(super) async fn doctor(
     State(control): State<Arc<Control>>,
-) -> Result<Json<Diagnosis>, Refused> {
+) -> Result<Json<Diagnosis>, ApiError> {
     let Control { db, networks, endpoints, wireguard, services, .. } = &*control;
     let further = async {
         let (container_findings, of_services) =
@@ -28,7 +28,7 @@ pub(super) async fn doctor(
 
 pub(super) async fn list(
     State(control): State<Arc<Control>>,
-) -> Result<Json<Vec<Finding>>, Refused> {
+) -> Result<Json<Vec<Finding>>, ApiError> {
     let (of_host, of_services) =
         tokio::join!(control.own_findings(), doctor::services::examine(&control.services));
     let of_host = of_host?.into_iter().map(|it| it.finding);

@@ -17,8 +17,8 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::time::timeout;
 
 use super::{
-    Control, dashboard::report::ReportCursor, endpoints, journal::Noted, names::Names,
-    problem::Refused,
+    Control, dashboard::report::ReportCursor, endpoints, journal::JournalEntry, names::Names,
+    problem::ApiError,
 };
 use crate::rpc::{self, Reply};
 
@@ -112,7 +112,7 @@ async fn handle(control: &Control, request: Option<HostRequest>) -> Result<Reply
         // Omit membership events, because every host observes them directly.
         HostRequest::Events { after, since_us, most } => {
             let events = control.journal.since(after, since_us, most).into_iter();
-            page(events.filter(|Noted { event, .. }| event.kind != Kind::Host), true)
+            page(events.filter(|JournalEntry { event, .. }| event.kind != Kind::Host), true)
         }
         HostRequest::Links { after } => {
             page(control.own_links().await?.into_iter().filter(|link| link.to > after), true)
@@ -258,12 +258,12 @@ impl Control {
     /// events.
     pub(super) async fn all_events(
         &self,
-        own: Vec<Noted>,
+        own: Vec<JournalEntry>,
         after: impl Fn(NodeId) -> u64 + Clone + Send + Sync + 'static,
         (since_us, most): (u64, usize),
-    ) -> Result<Vec<(NodeId, Vec<Noted>)>, Stopped> {
+    ) -> Result<Vec<(NodeId, Vec<JournalEntry>)>, Stopped> {
         let known = after.clone();
-        let next = move |node, last: Option<&Noted>| HostRequest::Events {
+        let next = move |node, last: Option<&JournalEntry>| HostRequest::Events {
             after: last.map_or_else(|| after(node), |last| last.number),
             since_us,
             most,
@@ -289,7 +289,7 @@ fn sort_key(it: &HostEndpoint) -> (&Option<String>, &str, &Option<String>, &str)
 
 pub(super) async fn list(
     State(control): State<Arc<Control>>,
-) -> Result<Json<AllEndpoints>, Refused> {
+) -> Result<Json<AllEndpoints>, ApiError> {
     Ok(Json(control.all_endpoints().await?))
 }
 

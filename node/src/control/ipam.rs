@@ -34,17 +34,17 @@ use netnode_plan::{
 use super::{
     Control,
     names::Names,
-    problem::{Refused, body},
+    problem::{ApiError, body},
 };
 use crate::{
-    ipam::{ReclaimError, TakeError, Takeover},
-    networks::{Named, What},
+    ipam::{AllocateError, ReclaimError, Takeover},
+    networks::{NamedSpace, SpaceName},
 };
 
 pub(super) async fn usage(
     State(control): State<Arc<Control>>,
     query: Result<Query<UsageQuery>, QueryRejection>,
-) -> Result<Json<Usage>, Refused> {
+) -> Result<Json<Usage>, ApiError> {
     let Query(UsageQuery { network }) = query?;
     let network = match network {
         Some(network) => Some(control.networks.find(&network)?.0),
@@ -67,7 +67,7 @@ pub(super) async fn usage_of(
     Ok(Usage { spaces: spaces.collect(), silent: silent.collect() })
 }
 
-fn space(what: &What, totals: &Totals, names: &Names) -> SpaceUsage {
+fn space(what: &SpaceName, totals: &Totals, names: &Names) -> SpaceUsage {
     let nodes = totals.nodes.iter().map(|(node, part)| NodeUsage {
         node: names.who(*node),
         used: part.used.to_string(),
@@ -94,50 +94,50 @@ fn space(what: &What, totals: &Totals, names: &Names) -> SpaceUsage {
 }
 
 /// The kind and name of a space, and the name and ID of its network.
-fn describe_space(what: &What) -> (SpaceKind, String, Option<String>, Option<String>) {
+fn describe_space(what: &SpaceName) -> (SpaceKind, String, Option<String>, Option<String>) {
     match what {
-        What::Subnet { network, name, subnet } => {
+        SpaceName::Subnet { network, name, subnet } => {
             let network = (Some(name.to_string()), Some(network.to_string()));
             (SpaceKind::Subnet, subnet.to_string(), network.0, network.1)
         }
-        What::Pool(pool) => (SpaceKind::Pool, pool.to_string(), None, None),
-        What::Vni => (SpaceKind::Vni, "VNI".to_owned(), None, None),
+        SpaceName::Pool(pool) => (SpaceKind::Pool, pool.to_string(), None, None),
+        SpaceName::Vni => (SpaceKind::Vni, "VNI".to_owned(), None, None),
     }
 }
 
 pub(super) async fn reclaim(
     State(control): State<Arc<Control>>,
     bytes: Result<Bytes, BytesRejection>,
-) -> Result<Json<Takeovers>, Refused> {
+) -> Result<Json<Takeovers>, ApiError> {
     let Reclaim { nodes, check } = body(bytes)?;
     let names = Names::load_all(&control.db).await?;
     let down = nodes.iter().map(|node| names.find_down(node));
     let down: Vec<NodeId> = down.collect::<Result<_, _>>()?;
     let ipam = control.networks.ipam();
-    let lost = ipam.lost_with(&down).await.map_err(|error| reclaim_error(&error, &names))?;
+    let lost = ipam.preview_reclaim(&down).await.map_err(|error| reclaim_error(&error, &names))?;
     // Include ranges that a departed node was handing over to one of the lost nodes.
     let from: BTreeSet<NodeId> = lost.iter().map(|one| one.from).chain(down.clone()).collect();
     let inherited = |all: Vec<Takeover>| all.into_iter().filter(|one| from.contains(&one.from));
     let ranges: Vec<Takeover> = if check {
         // Ranges that were reclaimed a moment ago will be taken over as well.
-        inherited(ipam.inherited().await?).chain(lost).collect()
+        inherited(ipam.pending_takeovers().await?).chain(lost).collect()
     } else {
         ipam.reclaim(&down, Heir::Anyone).await.map_err(|error| reclaim_error(&error, &names))?;
         let what = "declared permanently down; other hosts will take over the address ranges";
         control.record_event(Kind::Cluster, &nodes.join(" "), None, what).await;
-        inherited(ipam.inherited().await?).collect()
+        inherited(ipam.pending_takeovers().await?).collect()
     };
-    let waits_for = ipam.awaited_for(down).await?;
+    let waits_for = ipam.takeover_blockers(down).await?;
     Ok(Json(takeovers_to_api(&control, &names, &ranges, waits_for)))
 }
 
 pub(super) async fn takeovers(
     State(control): State<Arc<Control>>,
-) -> Result<Json<Takeovers>, Refused> {
+) -> Result<Json<Takeovers>, ApiError> {
     let names = Names::load_all(&control.db).await?;
-    let ranges = control.networks.ipam().inherited().await?;
+    let ranges = control.networks.ipam().pending_takeovers().await?;
     let down: Vec<NodeId> = ranges.iter().map(|range| range.from).collect();
-    let waits_for = control.networks.ipam().awaited_for(down).await?;
+    let waits_for = control.networks.ipam().takeover_blockers(down).await?;
     Ok(Json(takeovers_to_api(&control, &names, &ranges, waits_for)))
 }
 
@@ -152,8 +152,8 @@ fn takeovers_to_api(
         let sum = sums.entry((*space, *from, *heir)).or_default();
         *sum = (sum.0 + numbers, sum.1 + 1);
     }
-    let listed = control.networks.named(None);
-    let ranges = listed.iter().flat_map(|Named { id, what }| {
+    let listed = control.networks.spaces(None);
+    let ranges = listed.iter().flat_map(|NamedSpace { id, what }| {
         let of = sums.iter().filter(move |((space, ..), _)| space == id);
         of.map(move |((_, from, heir), (numbers, ranges))| {
             let (kind, space, network, _) = describe_space(what);
@@ -177,7 +177,7 @@ const NOT_SYNCED_HINT: &str = "this host synchronises as soon as it reaches a ho
  of the cluster. If the other hosts are permanently down, run `netdbctl ipam reclaim --failed`";
 
 /// Converts a reclaim error to an API error, with host names instead of IDs and with a hint.
-fn reclaim_error(error: &ReclaimError, names: &Names) -> Refused {
+fn reclaim_error(error: &ReclaimError, names: &Names) -> ApiError {
     let called = |node: &NodeId| names.of(*node).map_or_else(|| node.to_string(), str::to_owned);
     match error {
         ReclaimError::NotDown { node, state } => {
@@ -217,23 +217,27 @@ fn reclaim_error(error: &ReclaimError, names: &Names) -> Refused {
 }
 
 /// Builds the API error for a failed address, subnet or VNI allocation.
-pub(super) fn allocation_problem(why: &TakeError, of: &What, error: &dyn fmt::Display) -> Problem {
+pub(super) fn allocation_problem(
+    why: &AllocateError,
+    of: &SpaceName,
+    error: &dyn fmt::Display,
+) -> Problem {
     let usage = match of {
-        What::Subnet { name, .. } => format!("`netdbctl ipam usage {name} --nodes`"),
-        What::Pool(_) | What::Vni => "`netdbctl ipam usage`".to_owned(),
+        SpaceName::Subnet { name, .. } => format!("`netdbctl ipam usage {name} --nodes`"),
+        SpaceName::Pool(_) | SpaceName::Vni => "`netdbctl ipam usage`".to_owned(),
     };
     let (code, hint) = match why {
-        TakeError::Refused(Refusal::Full(_)) => {
+        AllocateError::Refused(Refusal::Full(_)) => {
             let more = match of {
-                What::Subnet { .. } => {
+                SpaceName::Subnet { .. } => {
                     "detach unused endpoints, or create a network with a larger --subnet"
                 }
-                What::Pool(_) => "use --subnet to specify a subnet outside the pool",
-                What::Vni => "use --opt vni=N to specify a VNI below the automatic range",
+                SpaceName::Pool(_) => "use --subnet to specify a subnet outside the pool",
+                SpaceName::Vni => "use --opt vni=N to specify a VNI below the automatic range",
             };
             (Code::Full, format!("{more}; run {usage} to see the current usage"))
         }
-        TakeError::Refused(Refusal::Silent { .. } | Refusal::HolderSilent(_)) => {
+        AllocateError::Refused(Refusal::Silent { .. } | Refusal::HolderSilent(_)) => {
             let hint =
                 "If a host is permanently down, free its ranges with `netdbctl ipam reclaim`";
             (
@@ -244,21 +248,21 @@ pub(super) fn allocation_problem(why: &TakeError, of: &What, error: &dyn fmt::Di
                 ),
             )
         }
-        TakeError::Refused(Refusal::Taken(_)) => (
+        AllocateError::Refused(Refusal::Taken(_)) => (
             Code::Exists,
             "specify a different address, or omit it to allocate one automatically".to_owned(),
         ),
-        TakeError::Refused(Refusal::Reserved | Refusal::OutOfRange(_)) => (
+        AllocateError::Refused(Refusal::Reserved | Refusal::OutOfRange(_)) => (
             Code::Invalid,
             "specify a different address, or omit it to allocate one automatically".to_owned(),
         ),
-        TakeError::Refused(Refusal::Leaving) | TakeError::Stopped(_) => {
+        AllocateError::Refused(Refusal::Leaving) | AllocateError::Stopped(_) => {
             return Problem::new(Code::Stopping, error);
         }
-        TakeError::Removed => return Problem::new(Code::NotFound, error),
-        TakeError::Refused(Refusal::NotSynced) => (Code::Starting, NOT_SYNCED_HINT.to_owned()),
-        TakeError::Refused(Refusal::Unsettled(_) | Refusal::HolderUnknown | Refusal::Busy)
-        | TakeError::UnknownSpace => (Code::Starting, "try again in a moment".to_owned()),
+        AllocateError::Removed => return Problem::new(Code::NotFound, error),
+        AllocateError::Refused(Refusal::NotSynced) => (Code::Starting, NOT_SYNCED_HINT.to_owned()),
+        AllocateError::Refused(Refusal::Unsettled(_) | Refusal::HolderUnknown | Refusal::Busy)
+        | AllocateError::UnknownSpace => (Code::Starting, "try again in a moment".to_owned()),
     };
     Problem::new(code, error).with_hint(hint)
 }
@@ -271,13 +275,13 @@ mod tests {
 
     #[test]
     fn a_full_subnet_is_named_with_its_use_and_what_to_do() {
-        let of = What::Subnet {
+        let of = SpaceName::Subnet {
             network: NetworkId([7; 16]),
             name: netdb::Name::new("web").unwrap(),
             subnet: "10.9.0.0/29".parse().unwrap(),
         };
         let figures = Figures { size: 5, used: 5, here: 8, elsewhere: 0 };
-        let why = TakeError::Refused(Refusal::Full(figures));
+        let why = AllocateError::Refused(Refusal::Full(figures));
         let error = crate::endpoints::AttachError::NoAddress { of: of.clone(), why: why.clone() };
         let problem = allocation_problem(&why, &of, &error);
         assert_eq!(problem.code, Code::Full);

@@ -58,17 +58,17 @@ const SAVE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 tokio::task_local! {
     /// The client that sent the request being handled.
-    pub(super) static ASKER: Option<Asker>;
+    pub(super) static CALLER: Option<Caller>;
 }
 
 /// A process at the other end of the control socket.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Asker {
+pub(crate) struct Caller {
     uid: Uid,
     pid: Option<i32>,
 }
 
-impl Asker {
+impl Caller {
     pub(super) fn of(stream: &UnixStream) -> Option<Self> {
         let peer = stream.peer_cred().ok()?;
         Some(Self { uid: Uid::from_raw(peer.uid()), pid: peer.pid() })
@@ -101,7 +101,7 @@ impl Asker {
 
 /// An event and its sequence number, which serves as a polling cursor. Numbers increase even across restarts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Noted {
+pub(super) struct JournalEntry {
     pub(super) number: u64,
     pub(super) event: HostEvent,
 }
@@ -109,7 +109,7 @@ pub(super) struct Noted {
 /// A handle to the journal. Clones share the same events.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Journal {
-    events: Arc<Mutex<VecDeque<Noted>>>,
+    events: Arc<Mutex<VecDeque<JournalEntry>>>,
     file: Arc<Mutex<Option<JournalFile>>>,
     has_unsaved: Arc<Notify>,
 }
@@ -150,7 +150,7 @@ impl Journal {
 
     /// Adds an event from the file, replacing any earlier event that was coalesced into it. Returns the
     /// highest number so far.
-    fn restore(&self, noted: Noted) -> u64 {
+    fn restore(&self, noted: JournalEntry) -> u64 {
         let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
         let last = events.back().map_or(0, |last| last.number);
         if noted.number <= last {
@@ -182,9 +182,11 @@ impl Journal {
         let should_log =
             !(is_just_now && (event.what.starts_with(REFUSED_PREFIX) || event.kind == Kind::Table));
         let is_recent =
-            |noted: &Noted| noted.event.at_us.abs_diff(event.at_us) <= COALESCE_WINDOW_US;
+            |noted: &JournalEntry| noted.event.at_us.abs_diff(event.at_us) <= COALESCE_WINDOW_US;
         let recent = index.filter(|index| events.get(*index).is_some_and(is_recent));
-        if let Some(Noted { event: before, .. }) = recent.and_then(|index| events.remove(index)) {
+        if let Some(JournalEntry { event: before, .. }) =
+            recent.and_then(|index| events.remove(index))
+        {
             let once = Repeated { times: 1, first_us: before.at_us };
             let Repeated { times, first_us } = before.repeated.unwrap_or(once);
             event.repeated = Some(Repeated { times: times.saturating_add(1), first_us });
@@ -192,17 +194,17 @@ impl Journal {
         if events.len() >= MAX_EVENTS {
             events.pop_front();
         }
-        events.push_back(Noted { number, event });
+        events.push_back(JournalEntry { number, event });
         self.has_unsaved.notify_one();
         should_log
     }
 
     /// Returns the latest `most` events with a number greater than `after` and no older than `since_us`.
-    pub(super) fn since(&self, after: u64, since_us: u64, most: usize) -> Vec<Noted> {
+    pub(super) fn since(&self, after: u64, since_us: u64, most: usize) -> Vec<JournalEntry> {
         let events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
         let first = events.partition_point(|noted| noted.number <= after);
         let all = events.range(first..).filter(|noted| noted.event.at_us >= since_us);
-        let all: Vec<Noted> = all.cloned().collect();
+        let all: Vec<JournalEntry> = all.cloned().collect();
         let passed_over = all.len().saturating_sub(most);
         all.into_iter().skip(passed_over).collect()
     }
@@ -226,8 +228,8 @@ pub(super) fn is_provisional(kind: Kind, name: &str) -> bool {
     }
 }
 
-fn asker() -> Option<Asker> {
-    ASKER.try_with(|asker| *asker).ok().flatten()
+fn caller() -> Option<Caller> {
+    CALLER.try_with(|caller| *caller).ok().flatten()
 }
 
 /// Middleware that records rejected changes to networks, services and endpoints.
@@ -242,7 +244,7 @@ pub(super) async fn record_rejection(
     // Docker plugin attempts changes to test whether an endpoint exists.
     let by_key = path.strip_prefix(paths::ENDPOINTS).is_some_and(|rest| rest.contains("%3A"));
     let may_be_gone =
-        asker().is_some_and(Asker::is_docker) || (by_key && request.method() == Method::DELETE);
+        caller().is_some_and(Caller::is_docker) || (by_key && request.method() == Method::DELETE);
     let response = next.run(request).await;
     let kind = [
         (paths::ENDPOINTS, Kind::Endpoint),
@@ -268,12 +270,12 @@ impl Control {
         network: Option<&str>,
         what: &str,
     ) {
-        let asker = asker();
-        if asker.is_some_and(Asker::is_docker) && is_provisional(kind, name) {
+        let caller = caller();
+        if caller.is_some_and(Caller::is_docker) && is_provisional(kind, name) {
             return tracing::debug!(name, network, "{kind} {what}");
         }
-        let by = match asker {
-            Some(asker) => Some(asker.describe().await),
+        let by = match caller {
+            Some(caller) => Some(caller.describe().await),
             None => None,
         };
         if self.record_without_logging(kind, name, network, what, by.clone()).await {
@@ -288,7 +290,7 @@ impl Control {
         key: &[u8],
         is_delete: bool,
     ) {
-        if !asker().is_some_and(Asker::is_docker) {
+        if !caller().is_some_and(Caller::is_docker) {
             let ([wrote, deleted], key) = (ROW_PREFIXES, String::from_utf8_lossy(key));
             let shown: String =
                 key.chars().take(MAX_KEY_CHARS).flat_map(char::escape_debug).collect();

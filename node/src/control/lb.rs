@@ -16,14 +16,14 @@ use netnode_plan::{
     records::{ServiceId, ServiceRecord},
 };
 
-use super::{Control, names::Names, problem::Refused};
+use super::{Control, names::Names, problem::ApiError};
 
 pub(super) async fn show(
     State(control): State<Arc<Control>>,
     query: Result<Query<LbQuery>, QueryRejection>,
-) -> Result<Json<Vec<VirtualAddress>>, Refused> {
+) -> Result<Json<Vec<VirtualAddress>>, ApiError> {
     let Query(LbQuery { endpoint, service }) = query?;
-    let networks = endpoint.map(|text| control.endpoints.networks_beside(&text)).transpose()?;
+    let networks = endpoint.map(|text| control.endpoints.sandbox_networks(&text)).transpose()?;
     let only = service.map(|text| control.services.find(&text)).transpose()?.map(|(id, _)| id);
     let all = control.services.all();
     let asked = all.iter().filter(|(id, listed)| {

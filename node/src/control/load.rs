@@ -20,7 +20,7 @@ use tokio::{sync::SemaphorePermit, time::timeout};
 
 use super::{
     Control, MAX_BODY, convert,
-    problem::{self, Refused},
+    problem::{self, ApiError},
 };
 
 /// Maximum number of writes awaiting commit. Concurrent writes share a transaction.
@@ -37,7 +37,7 @@ pub(super) async fn load(
     State(control): State<Arc<Control>>,
     query: Result<Query<Load>, QueryRejection>,
     body: Body,
-) -> Result<Json<Loaded>, Refused> {
+) -> Result<Json<Loaded>, ApiError> {
     let mut lines = Lines { body: body.into_data_stream(), buffer: BytesMut::new(), number: 0 };
     let loaded = match begin(&control, query).await {
         Ok((table, load, _permit)) => {
@@ -60,7 +60,7 @@ pub(super) async fn load(
 async fn begin(
     control: &Control,
     query: Result<Query<Load>, QueryRejection>,
-) -> Result<(Table, Load, SemaphorePermit<'_>), Refused> {
+) -> Result<(Table, Load, SemaphorePermit<'_>), ApiError> {
     let Query(load) = query?;
     if load.operation == Operation::Delete {
         return Err(Problem::new(
@@ -110,7 +110,7 @@ impl BulkLoad {
         }
     }
 
-    async fn run(&mut self, lines: &mut Lines) -> Result<(), Refused> {
+    async fn run(&mut self, lines: &mut Lines) -> Result<(), ApiError> {
         while self.outcome.should_continue() {
             let Some(line) = lines.next().await? else { break };
             let row: LoadRow = match serde_json::from_slice(&line) {
@@ -199,7 +199,7 @@ struct Lines {
 
 impl Lines {
     /// The next line that is not blank; `None` at the end of the body.
-    async fn next(&mut self) -> Result<Option<BytesMut>, Refused> {
+    async fn next(&mut self) -> Result<Option<BytesMut>, ApiError> {
         loop {
             let Some(line) = self.next_line().await? else { return Ok(None) };
             self.number += 1;
@@ -209,7 +209,7 @@ impl Lines {
         }
     }
 
-    async fn next_line(&mut self) -> Result<Option<BytesMut>, Refused> {
+    async fn next_line(&mut self) -> Result<Option<BytesMut>, ApiError> {
         let mut searched = 0;
         loop {
             let unsearched = self.buffer.get(searched..).unwrap_or_default();

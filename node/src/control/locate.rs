@@ -7,18 +7,18 @@ use std::collections::BTreeSet;
 use netdb::{Name, NodeId};
 use netnode_api::error::{Code, Problem};
 
-use super::{Control, names::Names, problem::Refused};
-use crate::members::in_short;
+use super::{Control, names::Names, problem::ApiError};
+use crate::members::short_list;
 
 impl Control {
     /// Replaces a "not found" error with the endpoint's location, if this host's tables contain it.
     pub(super) async fn or_locate<T>(
         &self,
         endpoint: &str,
-        result: Result<T, impl Into<Refused>>,
-    ) -> Result<T, Refused> {
+        result: Result<T, impl Into<ApiError>>,
+    ) -> Result<T, ApiError> {
         match result.map_err(Into::into) {
-            Err(Refused(problem)) if problem.code == Code::NotFound => {
+            Err(ApiError(problem)) if problem.code == Code::NotFound => {
                 Err(self.located(endpoint).await.unwrap_or(problem).into())
             }
             other => other,
@@ -39,7 +39,7 @@ impl Control {
         let names = Names::load(&self.db).await.ok()?;
         let (noun, place) =
             if hosts.len() == 1 { ("host", "that host") } else { ("hosts", "one of those hosts") };
-        let hosts = in_short(
+        let hosts = short_list(
             hosts.iter().map(|id| names.of(*id).map_or_else(|| id.short(), str::to_owned)),
         );
         let problem = Problem::new(Code::NotFound, format!("endpoint {name} is on {noun} {hosts}"));

@@ -6,10 +6,10 @@ use axum::{extract::State, http::header, response::IntoResponse};
 use netnode_api::endpoints::EndpointState;
 use netnode_plan::numbers::usage::Level;
 
-use super::{Control, endpoints, problem::Refused};
+use super::{Control, endpoints, problem::ApiError};
 use crate::{
-    metrics::{self, Plane, Snapshot},
-    networks::What,
+    metrics::{self, DataPlaneStats, Snapshot},
+    networks::SpaceName,
 };
 
 const LEVELS: [Level; 3] = [Level::Enough, Level::Filling, Level::Scarce];
@@ -17,20 +17,20 @@ const KINDS: [&str; 3] = ["subnet", "pool", "vni"];
 
 pub(super) async fn metrics(
     State(control): State<Arc<Control>>,
-) -> Result<impl IntoResponse, Refused> {
+) -> Result<impl IntoResponse, ApiError> {
     let mut fill: BTreeMap<(&str, Level), usize> = BTreeMap::new();
-    for (what, percent) in control.networks.fill().await? {
+    for (what, percent) in control.networks.utilisation().await? {
         let kind = match what {
-            What::Subnet { .. } => "subnet",
-            What::Pool(_) => "pool",
-            What::Vni => "vni",
+            SpaceName::Subnet { .. } => "subnet",
+            SpaceName::Pool(_) => "pool",
+            SpaceName::Vni => "vni",
         };
         *fill.entry((kind, Level::of(percent))).or_default() += 1;
     }
     let count = |kind, level| fill.get(&(kind, level)).copied().unwrap_or_default();
     let ranges =
         KINDS.into_iter().flat_map(|kind| LEVELS.map(|level| (kind, level, count(kind, level))));
-    let plane = Plane {
+    let plane = DataPlaneStats {
         dns: control.dns.stats(),
         path_faults: control.endpoints.path_faults(),
         endpoints: by_state(&control),

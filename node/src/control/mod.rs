@@ -70,9 +70,9 @@ use crate::{
     wireguard::WireGuard,
 };
 pub(crate) use journal::FILE as EVENTS_FILE;
-use journal::{ASKER, Journal};
+use journal::{CALLER, Journal};
 pub(crate) use openapi::text as openapi;
-use problem::Refused;
+use problem::ApiError;
 pub(crate) use serve::Server;
 pub(crate) use socket::{ControlSocket, check_group};
 
@@ -202,14 +202,14 @@ async fn run_to_completion(request: Request, next: Next) -> Response {
     if request.method() == Method::GET {
         return next.run(request).await;
     }
-    let asker = ASKER.try_with(|asker| *asker).ok().flatten();
-    let ended = tokio::spawn(ASKER.scope(asker, next.run(request))).await;
+    let caller = CALLER.try_with(|caller| *caller).ok().flatten();
+    let ended = tokio::spawn(CALLER.scope(caller, next.run(request))).await;
     ended.unwrap_or_else(|error| {
         let problem = Problem::new(
             Code::Internal,
             format!("the request was interrupted by an internal error: {error}"),
         );
-        Refused::from(problem).into_response()
+        ApiError::from(problem).into_response()
     })
 }
 
@@ -222,15 +222,15 @@ pub(crate) fn metrics_router(control: Arc<Control>) -> Router {
 /// Builds a router that rejects every request, for a host that has not joined a cluster.
 pub(crate) fn no_cluster_router(message: &str, hint: &str) -> Router {
     let problem = Problem::new(Code::Starting, message).with_hint(hint);
-    Router::new().fallback(move || async { Refused::from(problem) })
+    Router::new().fallback(move || async { ApiError::from(problem) })
 }
 
-async fn no_such_path(uri: Uri) -> Refused {
+async fn no_such_path(uri: Uri) -> ApiError {
     let problem = Problem::new(Code::NotFound, format!("unknown API path {}", uri.path()));
     problem.with_hint("install the same version of netdbctl and netnode").into()
 }
 
-async fn no_such_method(method: Method, uri: Uri) -> Refused {
+async fn no_such_method(method: Method, uri: Uri) -> ApiError {
     Problem::new(Code::NotFound, format!("method {method} is not supported for {}", uri.path()))
         .into()
 }

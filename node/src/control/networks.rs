@@ -29,7 +29,7 @@ use super::{
     Control,
     dns::{case_conflict, parse_dns_name},
     drivers, endpoints, ipam,
-    problem::{Refused, body, write_problem},
+    problem::{ApiError, body, write_problem},
 };
 use crate::{
     networks::{CreateError, RemoveError},
@@ -38,7 +38,7 @@ use crate::{
 
 pub(super) async fn list(
     State(control): State<Arc<Control>>,
-) -> Result<Json<Vec<Network>>, Refused> {
+) -> Result<Json<Vec<Network>>, ApiError> {
     // A client that was notified by a table watch must find the change in this list.
     control.networks.tables().latest().await?;
     let catalog = control.networks.catalog();
@@ -51,7 +51,7 @@ pub(super) async fn list(
 pub(super) async fn create(
     State(control): State<Arc<Control>>,
     bytes: Result<Bytes, BytesRejection>,
-) -> Result<Json<Network>, Refused> {
+) -> Result<Json<Network>, ApiError> {
     let wanted: CreateNetwork = body(bytes)?;
     let (ipv6, or_existing) = (wanted.ipv6, wanted.or_existing);
     let request = request(&control, wanted.clone())?;
@@ -82,7 +82,7 @@ pub(super) async fn create(
 pub(super) async fn inspect(
     State(control): State<Arc<Control>>,
     Path(name): Path<String>,
-) -> Result<Json<NetworkDetail>, Refused> {
+) -> Result<Json<NetworkDetail>, ApiError> {
     let (id, listed) = control.networks.find(&name)?;
     let Usage { spaces: usage, silent } = ipam::usage_of(&control, Some(id)).await?;
     let endpoints = endpoints::on_network(&control, id);
@@ -94,7 +94,7 @@ pub(super) async fn inspect(
 }
 
 /// Converts a create error, naming the existing network if the names differ only in case.
-fn create_error(control: &Control, error: CreateError) -> Refused {
+fn create_error(control: &Control, error: CreateError) -> ApiError {
     if let CreateError::Exists { name, id } | CreateError::Local(LocalError::Exists { name, id }) =
         &error
         && let Some(other) =
@@ -117,7 +117,7 @@ fn with_name_conflicts(catalog: &Catalog, id: NetworkId, listed: &Listed) -> Net
     shown
 }
 
-fn request(control: &Control, mut wanted: CreateNetwork) -> Result<NetworkRequest, Refused> {
+fn request(control: &Control, mut wanted: CreateNetwork) -> Result<NetworkRequest, ApiError> {
     if wanted.driver.is_empty() {
         Driver::Overlay.to_string().clone_into(&mut wanted.driver);
     }
@@ -212,7 +212,7 @@ fn subnet(record: &SubnetRecord) -> Subnet {
     }
 }
 
-impl From<FindError> for Refused {
+impl From<FindError> for ApiError {
     fn from(error: FindError) -> Self {
         let code = match error {
             FindError::Unknown { .. } => Code::NotFound,
@@ -228,7 +228,7 @@ impl From<FindError> for Refused {
     }
 }
 
-impl From<CreateError> for Refused {
+impl From<CreateError> for ApiError {
     fn from(error: CreateError) -> Self {
         match error {
             CreateError::Write(error) => write_problem(&error).into(),
@@ -261,7 +261,7 @@ impl From<CreateError> for Refused {
             CreateError::NoPools => {
                 Problem::new(Code::Starting, error).with_hint("try again in a moment").into()
             }
-            CreateError::Nothing { ref of, ref why } => {
+            CreateError::Allocation { ref of, ref why } => {
                 ipam::allocation_problem(why, of, &error).into()
             }
             CreateError::Entropy(_) => Problem::new(Code::Internal, error).into(),
@@ -269,7 +269,7 @@ impl From<CreateError> for Refused {
     }
 }
 
-impl From<VisitError> for Refused {
+impl From<VisitError> for ApiError {
     fn from(error: VisitError) -> Self {
         match error {
             VisitError::Stopped(stopped) => stopped.into(),
@@ -280,7 +280,7 @@ impl From<VisitError> for Refused {
     }
 }
 
-impl From<RemoveError> for Refused {
+impl From<RemoveError> for ApiError {
     fn from(error: RemoveError) -> Self {
         match error {
             RemoveError::Find(error) => error.into(),

@@ -16,7 +16,7 @@ use netnode_api::doctor::{Cause, Finding, PluginWarnings};
 
 use super::{
     Control,
-    problem::{Refused, body},
+    problem::{ApiError, body},
 };
 use crate::doctor::warning;
 
@@ -35,7 +35,7 @@ pub(super) struct WarningStore(Arc<Mutex<VecDeque<(Instant, PluginWarnings)>>>);
 pub(super) async fn set(
     State(control): State<Arc<Control>>,
     asked: Result<Bytes, BytesRejection>,
-) -> Result<Json<PluginWarnings>, Refused> {
+) -> Result<Json<PluginWarnings>, ApiError> {
     Ok(Json(control.plugin_warnings.set(&body(asked)?)))
 }
 

@@ -16,9 +16,9 @@ use serde::de::DeserializeOwned;
 
 /// The error type of API handlers, which renders a [`Problem`] as an HTTP response.
 #[derive(Debug)]
-pub(crate) struct Refused(pub(crate) Problem);
+pub(crate) struct ApiError(pub(crate) Problem);
 
-impl IntoResponse for Refused {
+impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let status = StatusCode::from_u16(self.0.code.status());
         let status = status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
@@ -29,14 +29,16 @@ impl IntoResponse for Refused {
     }
 }
 
-impl From<Problem> for Refused {
+impl From<Problem> for ApiError {
     fn from(problem: Problem) -> Self {
         Self(problem)
     }
 }
 
 /// Parses a JSON request body. An empty body is treated as `{}`.
-pub(crate) fn body<T: DeserializeOwned>(body: Result<Bytes, BytesRejection>) -> Result<T, Refused> {
+pub(crate) fn body<T: DeserializeOwned>(
+    body: Result<Bytes, BytesRejection>,
+) -> Result<T, ApiError> {
     let bytes = body.map_err(|rejection| {
         let code = match rejection.status() {
             StatusCode::PAYLOAD_TOO_LARGE => Code::TooLarge,
@@ -49,19 +51,19 @@ pub(crate) fn body<T: DeserializeOwned>(body: Result<Bytes, BytesRejection>) -> 
     Ok(serde_json::from_slice(text).map_err(problem)?)
 }
 
-impl From<QueryRejection> for Refused {
+impl From<QueryRejection> for ApiError {
     fn from(rejection: QueryRejection) -> Self {
         Problem::new(Code::Invalid, rejection.body_text()).into()
     }
 }
 
-impl From<NameError> for Refused {
+impl From<NameError> for ApiError {
     fn from(error: NameError) -> Self {
         Problem::new(Code::Invalid, format!("invalid name: {error}")).into()
     }
 }
 
-impl From<Stopped> for Refused {
+impl From<Stopped> for ApiError {
     fn from(_: Stopped) -> Self {
         Problem::new(Code::Stopping, "netnode is stopping").into()
     }
@@ -108,7 +110,7 @@ fn refused_write_problem(refused: &WriteRefused) -> Problem {
     }
 }
 
-impl From<AttachError> for Refused {
+impl From<AttachError> for ApiError {
     fn from(error: AttachError) -> Self {
         match error {
             AttachError::Name(error) => error.into(),
@@ -130,7 +132,7 @@ fn attach_problem(refused: &AttachRefused) -> Problem {
     }
 }
 
-impl<E: std::error::Error + Into<Self>> From<ChangeError<E>> for Refused {
+impl<E: std::error::Error + Into<Self>> From<ChangeError<E>> for ApiError {
     fn from(error: ChangeError<E>) -> Self {
         match error {
             ChangeError::Refused(refused) => refused.into(),
@@ -140,7 +142,7 @@ impl<E: std::error::Error + Into<Self>> From<ChangeError<E>> for Refused {
     }
 }
 
-impl From<RotateError> for Refused {
+impl From<RotateError> for ApiError {
     fn from(refused: RotateError) -> Self {
         match refused {
             RotateError::Starting => starting(refused).into(),
@@ -149,7 +151,7 @@ impl From<RotateError> for Refused {
     }
 }
 
-impl From<UpgradeError> for Refused {
+impl From<UpgradeError> for ApiError {
     fn from(refused: UpgradeError) -> Self {
         match refused {
             UpgradeError::Starting => starting(refused).into(),
@@ -162,23 +164,23 @@ impl From<UpgradeError> for Refused {
     }
 }
 
-impl From<netdb::Never> for Refused {
+impl From<netdb::Never> for ApiError {
     fn from(never: netdb::Never) -> Self {
         match never {}
     }
 }
 
-fn not_durable(error: &StorageError) -> Refused {
+fn not_durable(error: &StorageError) -> ApiError {
     storage(format!("the change was applied but could not be saved to disk yet: {error}")).into()
 }
 
-impl From<StopError> for Refused {
+impl From<StopError> for ApiError {
     fn from(error: StopError) -> Self {
         Problem::new(Code::Storage, error).into()
     }
 }
 
-impl From<WatchError> for Refused {
+impl From<WatchError> for ApiError {
     fn from(error: WatchError) -> Self {
         match error {
             WatchError::TooMany(_) => Problem::new(Code::Full, error).into(),

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     Control,
-    problem::{self, Refused},
+    problem::{self, ApiError},
 };
 use crate::{Failure, contacts, doctor::reach::unresponsive};
 
@@ -30,7 +30,7 @@ const CONNECT_PERIOD: Duration = Duration::from_millis(200);
 pub(super) async fn rejoin(
     State(control): State<Arc<Control>>,
     bytes: Result<Bytes, BytesRejection>,
-) -> Result<Json<Rejoined>, Refused> {
+) -> Result<Json<Rejoined>, ApiError> {
     let Rejoin { token, peers, .. } = problem::body(bytes)?;
     let rejoiner = control.db.rejoiner(&token).map_err(|error| refusal(error.into()))?;
     let resolved = contacts::resolve_all(&peers).await;
@@ -70,7 +70,7 @@ async fn is_connected(db: &NetDb, member: NodeId) -> Result<bool, Stopped> {
     Ok(false)
 }
 
-fn refusal(error: RejoinError) -> Refused {
+fn refusal(error: RejoinError) -> ApiError {
     let problem = match error {
         RejoinError::Join(error @ JoinError::AlreadyMember(_)) => {
             problem_of(Code::Conflict, error.into())

@@ -14,17 +14,17 @@ use netnode_api::{
 };
 use netnode_plan::tables::catalog::Scope;
 
-use super::{Control, names::Names, problem::Refused};
+use super::{Control, names::Names, problem::ApiError};
 
 pub(super) async fn remove(
     State(control): State<Arc<Control>>,
     Path(name): Path<String>,
     query: Result<Query<RemoveNetwork>, QueryRejection>,
-) -> Result<StatusCode, Refused> {
+) -> Result<StatusCode, ApiError> {
     let Query(RemoveNetwork { force }) = query?;
     let (id, listed) = control.networks.find(&name)?;
     // Check for absent hosts both before and after the query, because a host may start or stop during it.
-    let mut away = control.networks.away(id, &listed).await?;
+    let mut away = control.networks.unreachable_users(id, &listed).await?;
     let nodes = control.endpoints.rows.nodes_on(id).await?;
     if !nodes.is_empty() {
         return Err(in_use_error(&control, &name, listed.scope, &nodes).await?.into());
@@ -37,7 +37,7 @@ pub(super) async fn remove(
         let hint = "remove the services first with `netdbctl service rm`";
         return Err(Problem::new(Code::Conflict, used).with_hint(hint).into());
     }
-    away.extend(control.networks.away(id, &listed).await?);
+    away.extend(control.networks.unreachable_users(id, &listed).await?);
     let away: Vec<&str> = away.values().map(Name::as_str).collect();
     if !away.is_empty() && !force {
         return Err(maybe_in_use_error(&name, &away).into());

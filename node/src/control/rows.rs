@@ -22,7 +22,7 @@ use netnode_api::{
 use super::{
     Control,
     convert::{self, RowConverter, cluster_time, operation, to_lifetime},
-    problem::{self, Refused},
+    problem::{self, ApiError},
     select::Selection,
 };
 
@@ -47,7 +47,7 @@ enum Cursor {
 pub(super) async fn list(
     State(control): State<Arc<Control>>,
     query: Result<Query<RowQuery>, QueryRejection>,
-) -> Result<Response, Refused> {
+) -> Result<Response, ApiError> {
     let selection = control.select(&query?.0).await?;
     let now_us = cluster_time(control.db.info().await?.node.clock_offset);
     let list = List { db: control.db.clone(), selection, now_us, cursor: Cursor::Start };
@@ -64,7 +64,7 @@ impl List {
         loop {
             let page = match self.page().await? {
                 Ok(page) => page,
-                Err(Refused(error)) => {
+                Err(ApiError(error)) => {
                     self.cursor = Cursor::End;
                     return Some(line(&ErrorBody { error }).into());
                 }
@@ -82,7 +82,7 @@ impl List {
         }
     }
 
-    async fn page(&mut self) -> Option<Result<Vec<NetworkRow>, Refused>> {
+    async fn page(&mut self) -> Option<Result<Vec<NetworkRow>, ApiError>> {
         let after = match &self.cursor {
             Cursor::Start => None,
             Cursor::After(network, key) => Some((&**network, key)),
@@ -117,7 +117,7 @@ struct TableTotals {
 pub(super) async fn tables(
     State(control): State<Arc<Control>>,
     query: Result<Query<RowQuery>, QueryRejection>,
-) -> Result<Json<Vec<rows::Table>>, Refused> {
+) -> Result<Json<Vec<rows::Table>>, ApiError> {
     let selection = control.select(&query?.0).await?;
     let mut sums: BTreeMap<(Arc<Name>, Arc<str>, Lifetime), TableTotals> = BTreeMap::new();
     let mut list = List { db: control.db.clone(), selection, now_us: 0, cursor: Cursor::Start };
@@ -149,7 +149,7 @@ pub(super) async fn tables(
 pub(super) async fn write(
     State(control): State<Arc<Control>>,
     body: Result<Bytes, BytesRejection>,
-) -> Result<Json<rows::Receipt>, Refused> {
+) -> Result<Json<rows::Receipt>, ApiError> {
     let write: Write = problem::body(body)?;
     if write.value.is_none() && write.operation != Operation::Delete {
         let message = format!("a value is required to {} a row", write.operation.as_str());
@@ -179,7 +179,7 @@ impl Control {
         network: &str,
         table: &str,
         lifetime: rows::Lifetime,
-    ) -> Result<netdb::Table, Refused> {
+    ) -> Result<netdb::Table, ApiError> {
         Ok(self.scope(network).await?.table(table, to_lifetime(lifetime))?)
     }
 }

@@ -19,10 +19,10 @@ use netnode_plan::{records::NetworkId, tables::catalog};
 
 use super::{
     Control, convert, endpoints,
-    problem::{Refused, not_attached},
+    problem::{ApiError, not_attached},
 };
 
-pub(super) async fn list(State(control): State<Arc<Control>>) -> Result<Json<Scopes>, Refused> {
+pub(super) async fn list(State(control): State<Arc<Control>>) -> Result<Json<Scopes>, ApiError> {
     let infos = control.db.networks().await?;
     let attached: BTreeSet<&Name> = infos.iter().map(|info| &info.name).collect();
     let known = control.db.known_networks().await?;
@@ -38,7 +38,7 @@ pub(super) async fn list(State(control): State<Arc<Control>>) -> Result<Json<Sco
 pub(super) async fn attach(
     State(control): State<Arc<Control>>,
     Path(name): Path<String>,
-) -> Result<Json<Scope>, Refused> {
+) -> Result<Json<Scope>, ApiError> {
     let scope = control.resolve_scope_name(&name).await?;
     control.db.attach(scope.as_str()).await?;
     let infos = control.db.networks().await?;
@@ -49,7 +49,7 @@ pub(super) async fn attach(
 pub(super) async fn detach(
     State(control): State<Arc<Control>>,
     Path(name): Path<String>,
-) -> Result<StatusCode, Refused> {
+) -> Result<StatusCode, ApiError> {
     let scope = control.scope(&name).await?;
     if scope.name().as_str() != name
         && let Ok(network) = scope.name().as_str().parse()
@@ -69,7 +69,7 @@ pub(super) async fn detach(
 pub(super) async fn complete(
     State(control): State<Arc<Control>>,
     Path(name): Path<String>,
-) -> Result<StatusCode, Refused> {
+) -> Result<StatusCode, ApiError> {
     control.scope(&name).await?.mark_complete().await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -77,7 +77,7 @@ pub(super) async fn complete(
 pub(super) async fn peers(
     State(control): State<Arc<Control>>,
     Path(name): Path<String>,
-) -> Result<Json<Vec<Member>>, Refused> {
+) -> Result<Json<Vec<Member>>, ApiError> {
     let peers: BTreeSet<_> = control.scope(&name).await?.peers().await?.into_iter().collect();
     let this = control.db.id();
     let members = control.db.members().await?;
@@ -87,7 +87,7 @@ pub(super) async fn peers(
 
 impl Control {
     /// Finds an attached scope by scope name or network name.
-    pub(super) async fn scope(&self, name: &str) -> Result<netdb::Network, Refused> {
+    pub(super) async fn scope(&self, name: &str) -> Result<netdb::Network, ApiError> {
         let name = Name::new(name)?;
         if let Some(scope) = self.db.network(name.as_str()).await? {
             return Ok(scope);
@@ -103,7 +103,7 @@ impl Control {
     }
 
     /// Resolves a scope name or network name to a scope name. The scope need not be attached or even exist.
-    pub(super) async fn resolve_scope_name(&self, name: &str) -> Result<Name, Refused> {
+    pub(super) async fn resolve_scope_name(&self, name: &str) -> Result<Name, ApiError> {
         let name = Name::new(name)?;
         match self.network_named(&name) {
             Some(_) if self.is_scope(&name).await? => Ok(name),

@@ -6,7 +6,7 @@ use netnode_api::{
     rows::RowQuery,
 };
 
-use super::{Control, convert::to_lifetime, names::Names, problem::Refused};
+use super::{Control, convert::to_lifetime, names::Names, problem::ApiError};
 
 /// A row filter, with the member names needed to display the results.
 pub(super) struct Selection {
@@ -27,7 +27,7 @@ impl Selection {
 }
 
 impl Control {
-    pub(super) async fn select(&self, query: &RowQuery) -> Result<Selection, Refused> {
+    pub(super) async fn select(&self, query: &RowQuery) -> Result<Selection, ApiError> {
         let names = Names::load(&self.db).await?;
         if query.key.is_some() && query.prefix.is_some() {
             let message = "specify either a key or a prefix, not both";

@@ -35,8 +35,8 @@ use tokio::{
 
 use super::{
     ControlSocket,
-    journal::{ASKER, Asker},
-    problem::Refused,
+    journal::{CALLER, Caller},
+    problem::ApiError,
     stopped,
 };
 
@@ -70,7 +70,7 @@ pub(crate) trait Listen: Send + 'static {
     const NAME: &str;
     type Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static;
     /// The user at the other end, where that is known.
-    fn asker(_stream: &Self::Stream) -> Option<Asker> {
+    fn caller(_stream: &Self::Stream) -> Option<Caller> {
         None
     }
     fn accept(&self) -> impl Future<Output = io::Result<Self::Stream>> + Send;
@@ -79,8 +79,8 @@ pub(crate) trait Listen: Send + 'static {
 impl Listen for ControlSocket {
     const NAME: &str = "the control socket";
     type Stream = UnixStream;
-    fn asker(stream: &UnixStream) -> Option<Asker> {
-        Asker::of(stream)
+    fn caller(stream: &UnixStream) -> Option<Caller> {
+        Caller::of(stream)
     }
     async fn accept(&self) -> io::Result<UnixStream> {
         Ok(self.listener.accept().await?.0)
@@ -130,9 +130,9 @@ async fn serve<L: Listen>(listener: L, router: Router, mut stopping: signal::Rec
         };
         match accepted {
             Ok(stream) if connections.len() < MAX_CONNECTIONS => {
-                let asker = L::asker(&stream);
+                let caller = L::caller(&stream);
                 let served = connection(stream, router.clone(), HEAD_TIMEOUT, stopping.clone());
-                connections.spawn(ASKER.scope(asker, served));
+                connections.spawn(CALLER.scope(caller, served));
             }
             Ok(stream) if refused.len() < MAX_REFUSED => {
                 refused.spawn(connection(
@@ -175,7 +175,7 @@ pub(super) async fn limit_body_time(request: Request, next: Next) -> Response {
     next.run(request.map(limited)).await
 }
 
-fn too_many(name: &str) -> Refused {
+fn too_many(name: &str) -> ApiError {
     let message = format!("too many connections to {name} (the limit is {MAX_CONNECTIONS})");
     Problem::new(Code::Full, message)
         .with_hint("close unused connections, such as running watches")

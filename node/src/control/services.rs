@@ -40,11 +40,11 @@ use super::{
     ipam,
     names::Names,
     networks::{parse, parse_all},
-    problem::{Refused, body, write_problem},
+    problem::{ApiError, body, write_problem},
 };
 use crate::{
     endpoints,
-    members::{in_short, unnamed},
+    members::{host_id_label, short_list},
     row_turns::TurnError,
     services::{
         self, BackendsError, ChangeError, NewService, RemoveError, ServiceUpdate, VipError,
@@ -53,7 +53,7 @@ use crate::{
 
 pub(super) async fn list(
     State(control): State<Arc<Control>>,
-) -> Result<Json<Vec<Service>>, Refused> {
+) -> Result<Json<Vec<Service>>, ApiError> {
     let standing = control.services.backends(None).await?;
     let (all, names) = (control.services.all(), Names::load(&control.db).await?);
     let lost = shadowed(all.iter(), |record| standing.is_empty(record));
@@ -70,7 +70,7 @@ pub(super) async fn list(
 pub(super) async fn create(
     State(control): State<Arc<Control>>,
     bytes: Result<Bytes, BytesRejection>,
-) -> Result<Json<Service>, Refused> {
+) -> Result<Json<Service>, ApiError> {
     let wanted = parse_create(body(bytes)?)?;
     let name = wanted.name.clone();
     let created = control.services.create(wanted).await;
@@ -85,7 +85,7 @@ pub(super) async fn create(
 pub(super) async fn inspect(
     State(control): State<Arc<Control>>,
     Path(text): Path<String>,
-) -> Result<Json<ServiceDetail>, Refused> {
+) -> Result<Json<ServiceDetail>, ApiError> {
     let (id, listed) = control.services.find(&text)?;
     let ServiceRecord { name, network, .. } = &listed.record;
     let standing = control.services.backends(Some((*network, name))).await?;
@@ -103,7 +103,7 @@ pub(super) async fn update(
     State(control): State<Arc<Control>>,
     Path(text): Path<String>,
     bytes: Result<Bytes, BytesRejection>,
-) -> Result<Json<Service>, Refused> {
+) -> Result<Json<Service>, ApiError> {
     let change = parse_update(body(bytes)?)?;
     let updated = control.services.update(&text, change).await;
     respond_to_change(&control, updated, "changed").await
@@ -112,7 +112,7 @@ pub(super) async fn update(
 pub(super) async fn remove(
     State(control): State<Arc<Control>>,
     Path(text): Path<String>,
-) -> Result<StatusCode, Refused> {
+) -> Result<StatusCode, ApiError> {
     let name =
         control.services.find(&text).map_or(text.clone(), |(_, of)| of.record.name.to_string());
     control.services.remove(&text).await?;
@@ -124,7 +124,7 @@ async fn respond_to_change(
     control: &Control,
     changed: Result<(ServiceId, Listed), ChangeError>,
     what: &str,
-) -> Result<Json<Service>, Refused> {
+) -> Result<Json<Service>, ApiError> {
     let (id, listed) = changed?;
     let ServiceRecord { name, network, .. } = &listed.record;
     control.record_event(Kind::Service, name.as_str(), None, what).await;
@@ -139,7 +139,7 @@ async fn detailed_service(
     (id, listed): (ServiceId, &Listed),
     standing: &services::Backends,
     names: &Names,
-) -> Result<Service, Refused> {
+) -> Result<Service, ApiError> {
     let usages = docker::usages(&control.db, Some(&listed.record)).await?;
     let service = service(control, (id, listed), standing, names, &usages);
     let lost = shadowed(control.services.all().on(listed.record.network), |record| {
@@ -165,7 +165,7 @@ fn with_range_conflict(mut service: Service, hosts: Option<&str>) -> Service {
     service
 }
 
-fn parse_create(wanted: CreateService) -> Result<NewService, Refused> {
+fn parse_create(wanted: CreateService) -> Result<NewService, ApiError> {
     let mode = wanted.mode.map(|mode| parse("mode", &mode)).transpose()?;
     let external = external(wanted.external_traffic.as_deref())?;
     Ok(NewService {
@@ -186,7 +186,7 @@ fn parse_create(wanted: CreateService) -> Result<NewService, Refused> {
 fn labels(
     mut labels: BTreeMap<String, String>,
     aliases: &[String],
-) -> Result<BTreeMap<String, String>, Refused> {
+) -> Result<BTreeMap<String, String>, ApiError> {
     if !aliases.is_empty() {
         labels.insert(ALIASES.to_owned(), aliases.join(","));
     }
@@ -210,7 +210,7 @@ fn external(wanted: Option<&str>) -> Result<Option<ExternalTraffic>, Problem> {
     wanted.map(|wanted| parse("external_traffic", wanted)).transpose()
 }
 
-fn parse_update(wanted: UpdateService) -> Result<ServiceUpdate, Refused> {
+fn parse_update(wanted: UpdateService) -> Result<ServiceUpdate, ApiError> {
     let unpublish = wanted.unpublish.iter();
     let unpublish = unpublish.map(|of| Ok((of.target, parse("protocol", &of.protocol)?)));
     Ok(ServiceUpdate {
@@ -349,9 +349,9 @@ fn misrouting_conflict(control: &Control, listed: &Listed, names: &Names) -> Opt
     let (port, to) = misled.next()?;
     let host = |node: &NodeId| match names.of(*node) {
         Some(name) => format!("host {name}"),
-        None => unnamed(*node),
+        None => host_id_label(*node),
     };
-    let hosts = in_short(shown.mesh.earlier.iter().map(host));
+    let hosts = short_list(shown.mesh.earlier.iter().map(host));
     Some(ServiceState::Conflict(format!(
         "port {port} is wrongly forwarded to service {to} on {hosts}; upgrade netnode there"
     )))
@@ -427,7 +427,7 @@ fn backend(serving: &Serving, names: &Names) -> Backend {
     }
 }
 
-impl From<BackendsError> for Refused {
+impl From<BackendsError> for ApiError {
     fn from(error: BackendsError) -> Self {
         match error {
             BackendsError::Name(error) => error.into(),
@@ -436,7 +436,7 @@ impl From<BackendsError> for Refused {
     }
 }
 
-impl From<ChangeError> for Refused {
+impl From<ChangeError> for ApiError {
     fn from(error: ChangeError) -> Self {
         let with = |code| Problem::new(code, &error);
         match &error {
@@ -471,7 +471,7 @@ impl From<ChangeError> for Refused {
     }
 }
 
-fn turn_problem(error: TurnError) -> Refused {
+fn turn_problem(error: TurnError) -> ApiError {
     match error {
         TurnError::Busy | TurnError::Expired => Problem::new(Code::Conflict, error).into(),
         TurnError::Entropy(_) => Problem::new(Code::Internal, error).into(),
@@ -479,7 +479,7 @@ fn turn_problem(error: TurnError) -> Refused {
     }
 }
 
-impl From<RemoveError> for Refused {
+impl From<RemoveError> for ApiError {
     fn from(error: RemoveError) -> Self {
         match error {
             RemoveError::Find(error) => error.into(),

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     Control,
     hosts::{HostRequest, HostResponses},
-    problem::Refused,
+    problem::ApiError,
 };
 
 /// The table of the probe row, which is rewritten while a client monitors propagation latency.
@@ -66,7 +66,7 @@ impl Control {
 
     /// Writes a cluster-wide probe row, unless it was just written, so that an idle cluster has something to
     /// measure.
-    async fn write_probe_row(&self) -> Result<(), Refused> {
+    async fn write_probe_row(&self) -> Result<(), ApiError> {
         let is_due = {
             let mut last_probe_write = self.last_probe_write.lock().await;
             let is_due = last_probe_write.is_none_or(|at| at.elapsed() >= PROBE_INTERVAL);
@@ -85,7 +85,7 @@ impl Control {
     }
 }
 
-pub(super) async fn links(State(control): State<Arc<Control>>) -> Result<Json<AllLinks>, Refused> {
+pub(super) async fn links(State(control): State<Arc<Control>>) -> Result<Json<AllLinks>, ApiError> {
     let after = |_, last: Option<&HostLink>| HostRequest::Links {
         after: last.map(|last| last.to.clone()).unwrap_or_default(),
     };
@@ -99,7 +99,7 @@ pub(super) async fn links(State(control): State<Arc<Control>>) -> Result<Json<Al
     Ok(Json(AllLinks { hosts, silent: names.all(silent) }))
 }
 
-pub(super) async fn flows(State(control): State<Arc<Control>>) -> Result<Json<AllFlows>, Refused> {
+pub(super) async fn flows(State(control): State<Arc<Control>>) -> Result<Json<AllFlows>, ApiError> {
     let HostResponses { names, items, silent } =
         control.ask_hosts(control.own_flows(), |_, _| HostRequest::Flows).await?;
     let mut all = AllFlows::default();
@@ -135,7 +135,7 @@ pub(super) fn sum_flows(flows: Vec<Flow>) -> Vec<Flow> {
 
 pub(super) async fn spread(
     State(control): State<Arc<Control>>,
-) -> Result<Json<AllSpread>, Refused> {
+) -> Result<Json<AllSpread>, ApiError> {
     control.write_probe_row().await?;
     let HostResponses { names, items, .. } = control
         .ask_hosts(control.propagation_histogram().await?, |_, _| HostRequest::Spread)

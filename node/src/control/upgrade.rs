@@ -7,7 +7,7 @@ use netdb::{MemberInfo, MemberState, NetDb, Stopped, VersionsInfo};
 use netnode_api::upgrade::{BehindHost, Upgrade};
 use tokio::time::sleep;
 
-use super::{Control, convert, problem::Refused};
+use super::{Control, convert, problem::ApiError};
 
 /// Interval between checks of the protocol version.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -27,12 +27,12 @@ pub(crate) async fn watch(db: NetDb) {
     }
 }
 
-pub(super) async fn show(State(control): State<Arc<Control>>) -> Result<Json<Upgrade>, Refused> {
+pub(super) async fn show(State(control): State<Arc<Control>>) -> Result<Json<Upgrade>, ApiError> {
     let members = control.db.members().await?;
     Ok(Json(status(&control.db, &members).await?))
 }
 
-pub(super) async fn finish(State(control): State<Arc<Control>>) -> Result<Json<Upgrade>, Refused> {
+pub(super) async fn finish(State(control): State<Arc<Control>>) -> Result<Json<Upgrade>, ApiError> {
     let version = control.db.finish_upgrade().await?;
     tracing::info!(version, "requested a switch to the next protocol version");
     show(State(control)).await

@@ -21,7 +21,7 @@ use super::{
     Control,
     convert::{RowConverter, cluster_time},
     names::Names,
-    problem::Refused,
+    problem::ApiError,
     select::Selection,
     stopped,
     stream::{self, Source, respond, sse_event},
@@ -43,7 +43,7 @@ struct WatchStream {
 pub(super) async fn watch(
     State(control): State<Arc<Control>>,
     query: Result<Query<RowQuery>, QueryRejection>,
-) -> Result<Response, Refused> {
+) -> Result<Response, ApiError> {
     let selection = control.select(&query?.0).await?;
     let watch = control.db.watch(selection.filter.clone()).await?;
     let clock_offset_us = control.db.info().await?.node.clock_offset;

@@ -18,13 +18,13 @@ use netnode_plan::wireguard::{Stage, Way};
 
 use super::{
     Control,
-    problem::{Refused, body, write_problem},
+    problem::{ApiError, body, write_problem},
 };
 use crate::wireguard::{LinkStatus, SwitchError};
 
 pub(super) async fn show(
     State(control): State<Arc<Control>>,
-) -> Result<Json<api::WireGuard>, Refused> {
+) -> Result<Json<api::WireGuard>, ApiError> {
     let (wireguard, members) = (&control.wireguard, control.db.members().await?);
     let shown = wireguard.status();
     let host = |info: &MemberInfo| {
@@ -54,7 +54,7 @@ pub(super) async fn show(
 pub(super) async fn switch(
     State(control): State<Arc<Control>>,
     asked: Result<Bytes, BytesRejection>,
-) -> Result<Json<api::WireGuard>, Refused> {
+) -> Result<Json<api::WireGuard>, ApiError> {
     let api::SwitchWireGuard { on, force } = body(asked)?;
     let is_unchanged = control.wireguard.is_on() == on;
     control.wireguard.switch(on, force).await?;
@@ -99,7 +99,7 @@ fn stage(stage: Stage) -> api::Stage {
     }
 }
 
-impl From<SwitchError> for Refused {
+impl From<SwitchError> for ApiError {
     fn from(error: SwitchError) -> Self {
         let (code, hint) = match &error {
             SwitchError::Older(_) => (

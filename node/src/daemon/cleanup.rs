@@ -84,7 +84,7 @@ pub(crate) async fn clean_up(settings: &Settings) -> Result<(), Failure> {
     }
     // This fails if a netnode is running.
     let _socket = ControlSocket::bind(&settings.socket, None).await.map_err(Failure::new)?;
-    let (held, sandboxes) = Endpoints::left_behind(state_dir).await.map_err(Failure::new)?;
+    let (held, sandboxes) = Endpoints::prepare_cleanup(state_dir).await.map_err(Failure::new)?;
     let swept = sweep_stopped(state_dir, held, sandboxes, &[ENDPOINTS]).await;
     swept.map_err(|why| Failure::new(format!("cleanup of this host is incomplete: {why}")))
 }

@@ -27,7 +27,7 @@ use super::{
     servers::{Sandboxes, Servers},
     store::NameStore,
 };
-use crate::{planning::Shown, tables::Tables};
+use crate::{planning::EndpointsSnapshot, tables::Tables};
 
 /// Interval between checks of all sandboxes.
 const SANDBOX_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -39,7 +39,7 @@ const SYNCED_QUEUE_LEN: usize = 64;
 pub(super) struct Follower {
     pub(super) db: NetDb,
     pub(super) tables: Tables,
-    pub(super) local_state: watch::Receiver<Arc<Shown>>,
+    pub(super) local_state: watch::Receiver<Arc<EndpointsSnapshot>>,
     pub(super) store: Arc<NameStore>,
     pub(super) servers: Servers,
     pub(super) hostnames: Hostnames,

@@ -43,7 +43,7 @@ use crate::{
 };
 use follow::{Follower, LastInputs};
 use hostnames::Hostnames;
-pub(crate) use query::{Explained, SeenNetwork};
+pub(crate) use query::{AttachedNetwork, ExplainedLookup};
 use servers::Servers;
 use store::NameStore;
 use worker::Worker;

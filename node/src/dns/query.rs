@@ -10,7 +10,7 @@ use super::{Dns, store::SandboxNames};
 
 /// A network that a sandbox is on.
 #[derive(Clone, Debug)]
-pub(crate) struct SeenNetwork {
+pub(crate) struct AttachedNetwork {
     pub(crate) name: String,
     pub(crate) synced: bool,
     pub(crate) internal: bool,
@@ -18,9 +18,9 @@ pub(crate) struct SeenNetwork {
 
 /// A DNS response, with the inputs that produced it.
 #[derive(Clone, Debug)]
-pub(crate) struct Explained {
+pub(crate) struct ExplainedLookup {
     pub(crate) answered: Answered,
-    pub(crate) networks: Vec<SeenNetwork>,
+    pub(crate) networks: Vec<AttachedNetwork>,
     /// The endpoints and services that match the name, each with its network.
     pub(crate) parts: Vec<(String, Part)>,
     /// The upstream resolvers that the sandbox may use.
@@ -34,7 +34,7 @@ impl Dns {
         sandbox: (String, Vec<NetworkId>),
         name: &str,
         kind: &str,
-    ) -> Result<Explained, LookupError> {
+    ) -> Result<ExplainedLookup, LookupError> {
         let names = Arc::new(SandboxNames::new(&self.store, &self.settings, sandbox, 0));
         let client = Client::new(Arc::clone(&names) as _, self.forwarder.clone());
         let answered = client.look_up(name, kind).await?;
@@ -48,6 +48,6 @@ impl Dns {
         });
         let may_forward = netnode_dns::Names::may_forward(&*names);
         let resolvers = if may_forward { self.forwarder.upstreams() } else { Vec::new() };
-        Ok(Explained { answered, networks: names.attached_networks(), parts, resolvers })
+        Ok(ExplainedLookup { answered, networks: names.attached_networks(), parts, resolvers })
     }
 }

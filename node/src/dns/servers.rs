@@ -108,7 +108,7 @@ impl Servers {
         worker: Worker,
         status_tx: watch::Sender<ServerStatuses>,
     ) -> Self {
-        let mut saved = service::kept();
+        let mut saved = service::take_stored_fds();
         match handover::take(&settings.handover_file) {
             Ok(more) => saved.extend(more),
             Err(error) => {
@@ -137,7 +137,7 @@ impl Servers {
     ) {
         if self.saved_until < Instant::now() || self.settings.listen.is_none() {
             for (name, _) in mem::take(&mut self.saved) {
-                service::let_go(&name);
+                service::remove_stored_fds(&name);
             }
         }
         let Some(at) = self.settings.listen else { return };
@@ -238,7 +238,7 @@ impl Servers {
     /// Stops a sandbox's server, and removes its sockets from the service manager's descriptor store.
     fn stop(&mut self, path: &str) {
         if let Some(server) = self.running.remove(path) {
-            service::let_go(&fd_store_name(server.namespace));
+            service::remove_stored_fds(&fd_store_name(server.namespace));
         }
     }
 }
@@ -283,7 +283,7 @@ fn open(
         }
     }
     // Port 53 is redirected to the old sockets for as long as the service manager holds them.
-    service::let_go(name);
+    service::remove_stored_fds(name);
     let mut tries = REDIRECT_RETRIES;
     let opened = loop {
         match open_dns_sockets(netns, at) {
@@ -294,7 +294,7 @@ fn open(
             opened => break opened?,
         }
     };
-    service::keep(name, &opened.files());
+    service::store_fds(name, &opened.files());
     with_copies(opened)
 }
 

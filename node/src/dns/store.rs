@@ -27,7 +27,7 @@ use tokio::{sync::watch, time::Instant};
 use super::{
     Settings,
     docker::{self, Container, DescribedContainer},
-    query::SeenNetwork,
+    query::AttachedNetwork,
 };
 
 /// How long after a sandbox's creation its queries wait for Docker to describe it. Docker never describes
@@ -254,13 +254,13 @@ impl SandboxNames {
     }
 
     /// Describes the attached networks for diagnostics.
-    pub(super) fn attached_networks(&self) -> Vec<SeenNetwork> {
+    pub(super) fn attached_networks(&self) -> Vec<AttachedNetwork> {
         let data = self.store.read();
         let synced = self.store.synced.borrow();
         let seen = |(id, _): &(NetworkId, bool)| {
             let Network { name, internal, .. } = data.networks.get(id)?;
             let (name, internal) = (name.clone(), *internal);
-            Some(SeenNetwork { name, synced: synced.contains(id), internal })
+            Some(AttachedNetwork { name, synced: synced.contains(id), internal })
         };
         self.networks().iter().filter_map(seen).collect()
     }

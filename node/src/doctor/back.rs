@@ -8,7 +8,7 @@ use tokio::sync::Semaphore;
 
 use super::{OPEN_PORT_ADVICE, fault, is_open};
 use crate::{
-    members::{called, in_short},
+    members::{host_label, short_list},
     rpc::{self, Reply},
 };
 
@@ -59,12 +59,12 @@ pub(super) async fn check_inbound(db: &NetDb, members: &[MemberInfo]) -> Option<
         // Older releases do not serve this topic.
         match db.ask(info.member.id, TOPIC, Vec::new()).await.as_deref() {
             Ok([1]) => return None,
-            Ok([0]) => failed.push(called(info)),
+            Ok([0]) => failed.push(host_label(info)),
             _ => {}
         }
     }
     let port = db.info().await.ok()?.node.member.addr.port();
-    let hosts = in_short(failed.iter().cloned());
+    let hosts = short_list(failed.iter().cloned());
     let what = format!("{hosts} cannot connect to this host on TCP port {port}{OPEN_PORT_ADVICE}");
     (!failed.is_empty()).then(|| fault(Cause::Blocked, what))
 }

@@ -9,7 +9,7 @@ use netnode_api::{
 use tokio::time::{Instant, sleep};
 
 use super::fault;
-use crate::members::in_short;
+use crate::members::short_list;
 
 /// An endpoint that stays pending for this long is stuck, and not merely being attached.
 const PENDING_GRACE: Duration = Duration::from_secs(2);
@@ -55,7 +55,7 @@ pub(crate) async fn examine(list: impl Fn() -> Vec<Endpoint>) -> Vec<Finding> {
 fn describe(names: Vec<String>, works: bool, why: &str) -> String {
     let verb = if names.len() == 1 { "is" } else { "are" };
     let state = if works { "working, but with a conflict" } else { "not working" };
-    format!("{} {verb} {state}: {why}", in_short(names.into_iter()))
+    format!("{} {verb} {state}: {why}", short_list(names.into_iter()))
 }
 
 #[cfg(test)]

@@ -184,11 +184,11 @@ pub(crate) fn closed_for(
         }
         IpAddr::V4(inside) if is_inside(own) => {
             let neighbour = Ipv4Addr::from_bits(inside.to_bits() ^ 1);
-            Senders::Strangers(peer_at(neighbour.into()).into_iter().collect())
+            Senders::NonMembers(peer_at(neighbour.into()).into_iter().collect())
         }
         _ => {
             let peers = outside_peers().into_iter();
-            Senders::Strangers(peers.filter(|it| it.own.is_ipv4() == own.is_ipv4()).collect())
+            Senders::NonMembers(peers.filter(|it| it.own.is_ipv4() == own.is_ipv4()).collect())
         }
     };
     let closed = firewall::closed(&senders, openings, freshness)?.into_iter();

@@ -7,7 +7,7 @@ use netnode_api::doctor::{Cause, Finding, Place};
 
 use super::fault;
 use crate::{
-    members::{called, in_short},
+    members::{host_label, short_list},
     service::UNIT,
     settings::DEFAULT_CONFIG,
 };
@@ -56,7 +56,7 @@ pub(super) async fn duplicate_identities(
         let (id, at) = (info.member.id, info.member.addr);
         let first: &MemberInfo = addresses.entry(at).or_insert(info);
         if first.member.id != id {
-            let (one, other) = (called(first), called(info));
+            let (one, other) = (host_label(first), host_label(info));
             let what = format!(
                 "{one} and {other} both advertise {at}; set `advertise` to a different address on each host"
             );
@@ -88,10 +88,10 @@ pub(super) fn unusable_addresses(own: SocketAddr, members: &[MemberInfo]) -> Opt
         let addr = info.member.addr;
         info.state != MemberState::Left && addr.port() != 0 && !may_name(own.ip(), addr.ip())
     };
-    let named = |info: &MemberInfo| format!("{} ({})", called(info), info.member.addr.ip());
+    let named = |info: &MemberInfo| format!("{} ({})", host_label(info), info.member.addr.ip());
     let hosts: Vec<String> = members.iter().filter(is_unusable).map(named).collect();
     (!hosts.is_empty()).then(|| {
-        let hosts = in_short(hosts.into_iter());
+        let hosts = short_list(hosts.into_iter());
         let what = format!(
             "cannot use the address advertised by {hosts}: loopback, link-local and cloud metadata addresses do not \
              work between hosts. On each affected host, set `advertise` to an address that all hosts can reach"

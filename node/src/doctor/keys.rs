@@ -4,7 +4,7 @@ use netdb::{EvictionsInfo, MemberInfo, NetDb, NodeId, Stopped};
 use netnode_api::doctor::{Cause, Finding};
 
 use super::{fault, warning};
-use crate::members::{called, in_short, unnamed};
+use crate::members::{host_id_label, host_label, short_list};
 
 /// The message for conflicting evictions from two partitions, during which no join token is available.
 pub(crate) const SPLIT_EVICTIONS_MESSAGE: &str = "different hosts were evicted on the two sides of a network \
@@ -14,8 +14,8 @@ pub(crate) const SPLIT_EVICTIONS_MESSAGE: &str = "different hosts were evicted o
 pub(super) async fn examine(db: &NetDb, members: &[MemberInfo]) -> Result<Vec<Finding>, Stopped> {
     let hosts = |nodes: Vec<NodeId>| {
         let info = |node| members.iter().find(|info| info.member.id == node);
-        let name = |node: &NodeId| info(*node).map_or_else(|| unnamed(*node), called);
-        (!nodes.is_empty()).then(|| in_short(nodes.iter().map(name)))
+        let name = |node: &NodeId| info(*node).map_or_else(|| host_id_label(*node), host_label);
+        (!nodes.is_empty()).then(|| short_list(nodes.iter().map(name)))
     };
     let mut faults = Vec::new();
     if let Some(hosts) = hosts(db.stragglers().await?) {

@@ -20,7 +20,7 @@ use super::{fault, is_open};
 use crate::{
     endpoints::{Endpoint, Endpoints},
     kernel::{Sandboxes, listeners_in},
-    members::in_short,
+    members::short_list,
     services::Services,
     settings::DEFAULT_DNS,
 };
@@ -69,7 +69,8 @@ pub(crate) fn check(
         return Ok(());
     }
     if !on_port.is_empty() {
-        let what = format!("listens only on {}", in_short(on_port.iter().map(ToString::to_string)));
+        let what =
+            format!("listens only on {}", short_list(on_port.iter().map(ToString::to_string)));
         let advice = format!(
             "Configure the application to listen on {}",
             if to.is_ipv4() { "0.0.0.0" } else { "::" }
@@ -86,7 +87,7 @@ pub(crate) fn check(
             "Check that the application has started, and check the container's logs",
         )
     } else {
-        let others = in_short(others.iter().map(ToString::to_string));
+        let others = short_list(others.iter().map(ToString::to_string));
         (
             format!("listens on {others} instead of port {port}"),
             "Use a port that the application listens on, or reconfigure the application",

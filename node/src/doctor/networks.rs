@@ -9,12 +9,12 @@ use netnode_plan::{
 };
 
 use super::{fault, warning};
-use crate::{endpoints::Endpoints, members::in_short};
+use crate::{endpoints::Endpoints, members::short_list};
 
 /// Returns a fault for each removed network that still has local endpoints.
 pub(super) fn removed(endpoints: &Endpoints) -> Vec<Finding> {
     let finding = |(network, names): (String, Vec<String>)| {
-        let names = in_short(names.into_iter());
+        let names = short_list(names.into_iter());
         let what = format!(
             "this host still has endpoints ({names}) on network {network}, which was removed from the cluster, so \
              they have no connectivity on that network. Recreate the network, then restart the containers or \

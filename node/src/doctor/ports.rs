@@ -9,7 +9,7 @@ use crate::{endpoints::Endpoints, planning::ports::used_ports};
 /// Returns a warning for each contested port.
 pub(super) fn contested_ports(endpoints: &Endpoints) -> Vec<Finding> {
     let shown = endpoints.watch().borrow().clone();
-    let notes = shown.program_ports.iter().map(|port| {
+    let notes = shown.process_ports.iter().map(|port| {
         let what = format!(
             "a service publishes {port}, but a process on this host was already using that port. Clients reach the \
              service only while that process is not listening. Move the process or the service to another port. If \
@@ -21,7 +21,7 @@ pub(super) fn contested_ports(endpoints: &Endpoints) -> Vec<Finding> {
     let open = shown.mesh.open.iter().map(|port| Published::from(*port));
     let open = open.chain(shown.hosted.values().flatten().cloned());
     let shadowed = open.filter(|port| port.front.is_range()).filter_map(|range| {
-        let used = used_ports(&range).find(|used| !shown.program_ports.contains(used))?.front.port;
+        let used = used_ports(&range).find(|used| !shown.process_ports.contains(used))?.front.port;
         let what = format!(
             "a process on this host listens on port {used}, but its traffic goes to a service that publishes \
              {range}. Move the process or the service to a different port"

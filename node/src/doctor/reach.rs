@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     endpoints::Endpoints,
-    members::{called, in_short},
+    members::{host_label, short_list},
     rpc,
 };
 
@@ -178,7 +178,7 @@ fn reclaim_advice(hosts: &[&MemberInfo]) -> Option<String> {
 }
 
 fn host_list(found: &[&MemberInfo]) -> String {
-    in_short(found.iter().map(|info| called(info)))
+    short_list(found.iter().map(|info| host_label(info)))
 }
 
 /// Returns the members in `others` that accept TCP connections.

@@ -21,7 +21,7 @@ use super::{fault, firewall, host, warning};
 use crate::{
     endpoints::Endpoints,
     kernel::Freshness,
-    members::{called, in_short},
+    members::{host_label, short_list},
     rpc::{self, Reply},
 };
 
@@ -151,17 +151,17 @@ pub(super) fn findings(
                 filters
                     .entry((opening.to_string(), barrier.name(), facts.is_guess, command))
                     .or_default()
-                    .push(called(info));
+                    .push(host_label(info));
             }
         }
-        full.extend(facts.conntrack_is_full.then(|| called(info)));
+        full.extend(facts.conntrack_is_full.then(|| host_label(info)));
         let shared = facts.broken.iter().find(|(network, _)| endpoints.is_used(*network));
         if let Some((_, why)) = shared {
-            broken.entry(truncate(without_remedy(why))).or_default().push(called(info));
+            broken.entry(truncate(without_remedy(why))).or_default().push(host_label(info));
         }
     }
     let full = (!full.is_empty()).then(|| {
-        let hosts = in_short(full.into_iter());
+        let hosts = short_list(full.into_iter());
         let what = format!(
             "the connection tracking table is full on {hosts}, so new connections are dropped"
         );
@@ -169,7 +169,7 @@ pub(super) fn findings(
         Finding { command, place, ..fault(Cause::Conntrack, what) }
     });
     let filters = filters.into_iter().map(|((opening, firewall, is_guess, command), hosts)| {
-        let hosts = in_short(hosts.into_iter());
+        let hosts = short_list(hosts.into_iter());
         let what = if is_guess {
             format!("either {firewall} on {hosts} or a firewall between the hosts blocks {opening}")
         } else {
@@ -182,7 +182,7 @@ pub(super) fn findings(
         }
     });
     let broken = broken.into_iter().take(MAX_LISTED).map(|(why, hosts)| {
-        let hosts = in_short(hosts.into_iter());
+        let hosts = short_list(hosts.into_iter());
         warning(
             Cause::Endpoint,
             format!("some endpoints on {hosts} are not working ({why}). For details, run `netdbctl doctor` on {hosts}"),

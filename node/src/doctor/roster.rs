@@ -8,7 +8,7 @@ use netnode_plan::numbers::{ring::Ring, spaces::SpaceId};
 use super::{fault, warning};
 use crate::{
     ipam::Ipam,
-    members::{called, in_short},
+    members::{host_label, short_list},
 };
 
 const HOUR_US: u64 = 3_600_000_000;
@@ -20,15 +20,15 @@ pub(crate) async fn check_minority(
     members: &[MemberInfo],
 ) -> Result<Option<Finding>, Stopped> {
     let failed = members.iter().filter(|info| info.state == MemberState::Failed);
-    let failed: Vec<String> = failed.map(called).collect();
+    let failed: Vec<String> = failed.map(host_label).collect();
     if failed.is_empty() {
         return Ok(None);
     }
-    let failed = in_short(failed.into_iter());
+    let failed = short_list(failed.into_iter());
     let help =
         "If the unreachable hosts are permanently down, run `netdbctl ipam reclaim --failed`";
     let what = if !ipam.is_trusted() {
-        if ipam.of_rings(vec![SpaceId::Vni], Ring::holdings).await? == [Some(0)] {
+        if ipam.map_rings(vec![SpaceId::Vni], Ring::holdings).await? == [Some(0)] {
             let what = format!(
                 "containers cannot start because this host has no address ranges yet and cannot reach {failed} to \
                  obtain any. Bring one of the unreachable hosts online briefly"

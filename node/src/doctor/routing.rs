@@ -11,7 +11,7 @@ use super::warning;
 use crate::{
     endpoints::Endpoints,
     kernel::{host_nets, rejects_marked},
-    members::in_short,
+    members::short_list,
 };
 
 /// Returns the findings for the latest plan.
@@ -20,7 +20,7 @@ pub(super) async fn examine(endpoints: &Endpoints) -> Vec<Finding> {
     let mut findings: Vec<Finding> = shown.fit.too_early.iter().map(precedence_warning).collect();
     findings.extend(shown.fit.bans.iter().map(reject_rule_warning));
     if !shown.fit.unmarked.is_empty() {
-        let addresses = in_short(shown.fit.unmarked.iter().map(ToString::to_string));
+        let addresses = short_list(shown.fit.unmarked.iter().map(ToString::to_string));
         let what = format!(
             "too many addresses on this host have their own routing rules, so replies from published ports on \
              {addresses} use the main routing table. Assign the same priority to all rules that use the same table"

@@ -7,7 +7,7 @@ use netnode_plan::{
 };
 
 use super::{fault, warning};
-use crate::{members::in_short, services::Services};
+use crate::{members::short_list, services::Services};
 
 /// Maximum number of services reported individually.
 const MAX_FINDINGS: usize = 16;
@@ -25,7 +25,7 @@ pub(crate) async fn examine(services: &Services) -> Vec<Finding> {
         match known.of(network, name).unwrap_or_default() {
             [] => empty.push(name.to_string()),
             backends => {
-                let reasons = in_short(backends.iter().map(describe));
+                let reasons = short_list(backends.iter().map(describe));
                 findings.push(fault(
                     Cause::Container,
                     format!("service {name} has no ready backend ({reasons})"),
@@ -36,7 +36,8 @@ pub(crate) async fn examine(services: &Services) -> Vec<Finding> {
     findings.truncate(MAX_FINDINGS);
     if !empty.is_empty() {
         let subject = if empty.len() == 1 { "service" } else { "services" };
-        let what = format!("no backends are attached to {subject} {}", in_short(empty.into_iter()));
+        let what =
+            format!("no backends are attached to {subject} {}", short_list(empty.into_iter()));
         findings.push(warning(Cause::Container, what));
     }
     findings

@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     kernel::{Freshness, test_firewalls},
-    members::{called, in_short},
+    members::{host_label, short_list},
     wireguard::{LinkStatus, WireGuard},
 };
 
@@ -51,7 +51,7 @@ pub(super) async fn examine(
     let (shown, mut findings) = (wireguard.status(), Vec::new());
     let waits_for = wireguard.waits_for().await?;
     if !waits_for.is_empty() {
-        let hosts = in_short(waits_for.iter().map(called));
+        let hosts = short_list(waits_for.iter().map(host_label));
         let what = format!(
             "the switch to or from WireGuard is waiting for {hosts}. Run `netdbctl wireguard status` on each \
              affected host to check its interface and its paths to other hosts"
@@ -74,11 +74,11 @@ pub(super) async fn examine(
         let reason =
             reason.or_else(|| self::reason(&shown, (*way, &other), (info.state, answers), members));
         if let Some(reason) = reason {
-            reasons.entry(reason).or_default().push(called(info));
+            reasons.entry(reason).or_default().push(host_label(info));
         }
     }
     findings.extend(reasons.into_iter().map(|((is_fault, reason), hosts)| {
-        let what = format!("{}: {reason}", in_short(hosts.into_iter()));
+        let what = format!("{}: {reason}", short_list(hosts.into_iter()));
         Finding { is_fault, ..fault(Cause::WireGuard, what) }
     }));
     Ok(findings)
@@ -113,8 +113,9 @@ fn reason(
     (state, answers): (MemberState, bool),
     members: &[MemberInfo],
 ) -> Option<(bool, String)> {
-    let host =
-        |node| members.iter().find(|info| info.member.id == node).map(called).unwrap_or_default();
+    let host = |node| {
+        members.iter().find(|info| info.member.id == node).map(host_label).unwrap_or_default()
+    };
     let port = other.port;
     Some(match way {
         Way::By(relay, _) if !answers => {

@@ -16,7 +16,7 @@ pub(crate) enum Senders {
     Members(Vec<Peer>),
     /// Sample addresses of hosts that may join. One accepted address is enough, because a firewall may allow
     /// only the LAN.
-    Strangers(Vec<Peer>),
+    NonMembers(Vec<Peer>),
 }
 
 /// Returns the openings that a firewall blocks. A UDP port that follows [`Opening::Esp`] is tested as
@@ -26,7 +26,7 @@ pub(crate) fn closed(
     openings: &[Opening],
     freshness: Freshness,
 ) -> io::Result<Vec<(Opening, Dropper)>> {
-    let (Senders::Members(peers) | Senders::Strangers(peers)) = senders;
+    let (Senders::Members(peers) | Senders::NonMembers(peers)) = senders;
     let mut packets = Vec::new();
     let mut kind = PacketKind::First;
     for opening in openings {
@@ -46,7 +46,7 @@ pub(crate) fn closed(
     let closed = results.filter_map(|(opening, outcomes)| {
         let dropper = outcomes.iter().find_map(Outcome::foreign_dropper)?;
         let is_enough =
-            matches!(senders, Senders::Strangers(_)) && outcomes.iter().any(Outcome::has_passed);
+            matches!(senders, Senders::NonMembers(_)) && outcomes.iter().any(Outcome::has_passed);
         (!is_enough).then(|| (*opening, dropper.clone()))
     });
     Ok(closed.collect())

@@ -26,19 +26,19 @@ use crate::kernel::{Xfrm, is_roots_port};
 /// The topic of requests between nodes.
 const TOPIC: &str = "ipsec";
 /// Period at which the kernel's state is read.
-const PERIOD: Duration = Duration::from_secs(10);
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval between comparisons while there is nothing to encrypt.
-const IDLE_PERIOD: Duration = Duration::from_hours(1);
-/// Initial delay before a key request is retried. It doubles up to [`PERIOD`].
-const RETRY: Duration = Duration::from_millis(100);
+const IDLE_INTERVAL: Duration = Duration::from_hours(1);
+/// Initial delay before a key request is retried. It doubles up to [`RECONCILE_INTERVAL`].
+const KEY_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Maximum number of concurrent key requests, each of which may need a handshake.
-const MAX_ASKED: usize = 32;
+const MAX_KEY_REQUESTS: usize = 32;
 /// Maximum number of attempts to find an unused random SPI.
 const MAX_SPI_TRIES: usize = 4;
 
 /// The traffic that has to be encrypted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Wants {
+pub(crate) enum DesiredEncryption {
     /// Not known yet: the kernel's state stays as it is.
     #[default]
     Unknown,
@@ -60,53 +60,55 @@ pub(crate) struct Progress {
 /// Starts the key exchange, which runs until the sender of `wants` is gone.
 pub(crate) async fn start(
     db: &NetDb,
-    wants: watch::Receiver<Wants>,
+    wants: watch::Receiver<DesiredEncryption>,
 ) -> Result<watch::Receiver<Progress>, ServeError> {
     let requests = db.serve(TOPIC).await?;
-    let (progress, told) = watch::channel(Progress::default());
+    let (progress, receiver) = watch::channel(Progress::default());
     let exchange = KeyExchange {
         db: db.clone(),
         wants,
         progress,
         members: Members::new(),
         history: History::default(),
-        life: None,
+        incarnation: None,
         seen: Seen::default(),
-        looked: None,
-        asking: JoinSet::new(),
+        last_read: None,
+        in_flight: JoinSet::new(),
         asked: BTreeMap::new(),
     };
     tokio::spawn(exchange.run(requests));
-    Ok(told)
+    Ok(receiver)
 }
 
 struct KeyExchange {
     db: NetDb,
-    wants: watch::Receiver<Wants>,
+    wants: watch::Receiver<DesiredEncryption>,
     progress: watch::Sender<Progress>,
     members: Members,
     history: History,
     /// This node's generation and revision at the last check, and whether a clone of the node was running.
-    life: Option<(Generation, u16, bool)>,
+    incarnation: Option<(Generation, u16, bool)>,
     /// The kernel's state as it was read last, with all changes since.
     seen: Seen,
-    looked: Option<Instant>,
-    asking: JoinSet<(IpAddr, NodeId, Result<Vec<u8>, AskError>)>,
+    last_read: Option<Instant>,
+    in_flight: JoinSet<(IpAddr, NodeId, Result<Vec<u8>, AskError>)>,
     /// The retry state for each peer that has not yet provided keys.
-    asked: BTreeMap<IpAddr, Asked>,
+    asked: BTreeMap<IpAddr, KeyRequestState>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Asked {
+struct KeyRequestState {
     at: Instant,
     times: u32,
     /// Whether a request is still awaiting its response.
     open: bool,
 }
 
-impl Asked {
+impl KeyRequestState {
     fn is_due(&self) -> bool {
-        !self.open && self.at.elapsed() >= RETRY.saturating_mul(1 << self.times.min(7)).min(PERIOD)
+        !self.open
+            && self.at.elapsed()
+                >= KEY_RETRY_DELAY.saturating_mul(1 << self.times.min(7)).min(RECONCILE_INTERVAL)
     }
 }
 
@@ -116,9 +118,9 @@ impl KeyExchange {
             let pause = match self.compare().await {
                 Ok(pause) => pause,
                 Err(error) => {
-                    self.looked = None;
+                    self.last_read = None;
                     self.update_progress(|progress| progress.fault = Some(error.to_string()));
-                    PERIOD
+                    RECONCILE_INTERVAL
                 }
             };
             tokio::select! {
@@ -129,7 +131,7 @@ impl KeyExchange {
                     Some(request) => self.handle_request(request).await,
                     None => return,
                 },
-                Some(Ok((at, node, answer))) = self.asking.join_next() => {
+                Some(Ok((at, node, answer))) = self.in_flight.join_next() => {
                     self.handle_answer(at, node, answer).await;
                 }
                 () = sleep(pause) => {}
@@ -140,29 +142,30 @@ impl KeyExchange {
     /// Brings the kernel's state up to date, and asks other nodes for missing keys. Returns the time until the next
     /// comparison.
     async fn compare(&mut self) -> io::Result<Duration> {
-        let news = self.wants.has_changed().unwrap_or_default();
+        let has_changed = self.wants.has_changed().unwrap_or_default();
         let wants = self.wants.borrow_and_update().clone();
         let wanted = match &wants {
-            Wants::Unknown => return Ok(PERIOD),
-            Wants::Nothing => None,
-            Wants::Tunnels(wanted) => Some(wanted),
+            DesiredEncryption::Unknown => return Ok(RECONCILE_INTERVAL),
+            DesiredEncryption::Nothing => None,
+            DesiredEncryption::Tunnels(wanted) => Some(wanted),
         };
-        let is_due = self.looked.is_none_or(|at| at.elapsed() >= PERIOD);
+        let is_due = self.last_read.is_none_or(|at| at.elapsed() >= RECONCILE_INTERVAL);
         if is_due {
             self.seen = blocking(|xfrm| xfrm.look()).await?;
-            self.looked = Some(Instant::now());
+            self.last_read = Some(Instant::now());
         }
-        if news || is_due {
+        if has_changed || is_due {
             self.find_members(wanted).await;
-            self.look_for_copy(wanted).await?;
+            self.check_for_clone(wanted).await?;
         }
         let plan = ipsec::plan(wanted, &self.members, &self.history, &self.seen, now_s());
         self.act(plan.changes).await?;
         self.asked.retain(|at, asked| asked.open || plan.ask.contains_key(at));
         // A user who had taken the port first would get what was encrypted for the tunnels.
-        let has_tunnel = !plan.ask.is_empty() && wanted.is_some_and(|wanted| holds(wanted.port));
+        let has_tunnel =
+            !plan.ask.is_empty() && wanted.is_some_and(|wanted| is_tunnel_port(wanted.port));
         for (at, node) in plan.ask.iter().filter(|_| has_tunnel) {
-            if self.asked.get(at).is_none_or(Asked::is_due)
+            if self.asked.get(at).is_none_or(KeyRequestState::is_due)
                 && let Some(Wanted { tunnels, .. }) = wanted
             {
                 self.ask(tunnels.from(*at), *at, *node);
@@ -170,9 +173,9 @@ impl KeyExchange {
         }
         self.update_progress(|progress| *progress = Progress { apart: plan.apart, fault: None });
         Ok(match (wanted, plan.ask.is_empty()) {
-            (None, _) if self.seen == Seen::default() => IDLE_PERIOD,
-            (_, true) => PERIOD,
-            (_, false) => RETRY,
+            (None, _) if self.seen == Seen::default() => IDLE_INTERVAL,
+            (_, true) => RECONCILE_INTERVAL,
+            (_, false) => KEY_RETRY_DELAY,
         })
     }
 
@@ -192,16 +195,16 @@ impl KeyExchange {
     /// Renews the keys if this machine may have been resumed from a memory snapshot, which would reuse
     /// nonces. The signs are that peers consider the node down, hold newer writes from it, or see a clone of
     /// it. A clone that has fenced itself cannot renew its keys, and drops them instead.
-    async fn look_for_copy(&mut self, wanted: Option<&Wanted>) -> io::Result<()> {
+    async fn check_for_clone(&mut self, wanted: Option<&Wanted>) -> io::Result<()> {
         // An error means that the node is stopping.
         let (Ok(info), Ok(twin)) = (self.db.info().await, self.db.duplicate().await) else {
             return Ok(());
         };
-        let life = (info.node.member.generation, info.node.member.revision, twin.is_some());
-        if self.life.replace(life).is_some_and(|before| before != life) {
+        let incarnation = (info.node.member.generation, info.node.member.revision, twin.is_some());
+        if self.incarnation.replace(incarnation).is_some_and(|before| before != incarnation) {
             self.history.note_copy(&self.seen);
         }
-        match wanted.filter(|_| twin.is_some_and(|(_, stands_aside)| stands_aside)) {
+        match wanted.filter(|_| twin.is_some_and(|(_, is_fenced)| is_fenced)) {
             Some(wanted) => self.act(self.seen.without_sending(&wanted.tunnels.advertised())).await,
             None => Ok(()),
         }
@@ -237,13 +240,13 @@ impl KeyExchange {
     /// Requests outbound keys from a node. At the concurrency limit, the request is left to a later
     /// comparison.
     fn ask(&mut self, local: IpAddr, at: IpAddr, node: NodeId) {
-        if self.asking.len() >= MAX_ASKED {
+        if self.in_flight.len() >= MAX_KEY_REQUESTS {
             return;
         }
         let times = self.asked.get(&at).map_or(0, |asked| asked.times.saturating_add(1));
-        self.asked.insert(at, Asked { at: Instant::now(), times, open: true });
+        self.asked.insert(at, KeyRequestState { at: Instant::now(), times, open: true });
         let (db, question) = (self.db.clone(), self.seen.question(local, at).encode());
-        self.asking.spawn(async move {
+        self.in_flight.spawn(async move {
             // The request is private, because only these two nodes may see the keys.
             (at, node, db.ask_privately(node, TOPIC, question).await)
         });
@@ -260,7 +263,7 @@ impl KeyExchange {
                 None
             }
         };
-        let Wants::Tunnels(wanted) = self.wants.borrow().clone() else { return };
+        let DesiredEncryption::Tunnels(wanted) = self.wants.borrow().clone() else { return };
         let local = wanted.tunnels.from(at);
         // The address may be another node's by now.
         if let Some(answer) = answer
@@ -270,7 +273,7 @@ impl KeyExchange {
             let changes = self.seen.renewed(local, at, answer);
             if let Err(error) = self.act(changes).await {
                 tracing::warn!(%at, "failed to install new IPsec keys: {error}");
-                self.looked = None;
+                self.last_read = None;
             }
         }
     }
@@ -280,13 +283,13 @@ impl KeyExchange {
         let asker = request.from();
         let question = Question::decode(request.body()).ok().filter(|_| request.is_private());
         let wants = self.wants.borrow().clone();
-        let (Wants::Tunnels(wanted), Some(question)) = (wants, question) else {
+        let (DesiredEncryption::Tunnels(wanted), Some(question)) = (wants, question) else {
             return refuse(request).await;
         };
         let (at, now_s) = (question.from, now_s());
         let local = wanted.tunnels.from(at);
         self.history.note_own_word(asker, at);
-        if !holds(wanted.port) {
+        if !is_tunnel_port(wanted.port) {
             tracing::debug!(%asker, port = wanted.port, "rejected an IPsec key request: no tunnel uses this port yet");
             return refuse(request).await;
         }
@@ -301,7 +304,7 @@ impl KeyExchange {
             Ok(answer) => drop(request.answer(answer.encode()).await),
             Err(error) => {
                 tracing::warn!(from = %at, "failed to create IPsec keys: {error}");
-                self.looked = None;
+                self.last_read = None;
                 refuse(request).await;
             }
         }
@@ -341,7 +344,7 @@ impl KeyExchange {
 }
 
 /// Whether the port is bound by a kernel tunnel rather than by an unprivileged process.
-fn holds(port: u16) -> bool {
+fn is_tunnel_port(port: u16) -> bool {
     // Where `/proc` can't be read, nothing else here works either.
     is_roots_port(port).unwrap_or(false)
 }

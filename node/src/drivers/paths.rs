@@ -28,17 +28,17 @@ use crate::kernel::{Freshness, PathSocket, PathSockets, host_nets, peer_at};
 /// The topic of requests between nodes.
 const TOPIC: &str = "paths";
 /// Delay before responding to a request, because test packets may still be in flight.
-const GRACE: Duration = Duration::from_millis(100);
+const RESPONSE_DELAY: Duration = Duration::from_millis(100);
 /// Delay before retrying a socket that failed to open.
-const RETRY: Duration = Duration::from_secs(1);
+const SOCKET_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Capacity of the channel for received packets. Additional packets are queued in the kernel.
 const MAX_PACKETS: usize = 256;
 /// Maximum number of pending requests in each direction.
-const MAX_QUESTIONS: usize = 64;
+const MAX_PENDING_REQUESTS: usize = 64;
 
 /// The paths to test, as published by the planning task.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Wants {
+pub(crate) struct TestTargets {
     /// The paths to other hosts.
     pub(crate) ways: BTreeMap<Path, Way>,
     /// The overlays that this host is on. Peers may send test packets over any of them.
@@ -75,13 +75,13 @@ type Received = (NetworkId, Option<(Packet, bool)>);
 pub(crate) async fn start(
     db: &NetDb,
     sockets: Option<PathSockets>,
-    wants: watch::Receiver<Wants>,
+    wants: watch::Receiver<TestTargets>,
     period: Duration,
 ) -> Result<watch::Receiver<Arc<Faults>>, ServeError> {
     let requests = db.serve(TOPIC).await?;
-    let (faults, told) = watch::channel(Arc::default());
+    let (faults, faults_rx) = watch::channel(Arc::default());
     let (packets, received) = mpsc::channel(MAX_PACKETS);
-    let tests = Tests {
+    let tests = PathTester {
         db: db.clone(),
         paths: Paths::new(db.id()).with_period(period),
         losses: LossTests::new(db.id(), period),
@@ -91,21 +91,21 @@ pub(crate) async fn start(
         open: BTreeMap::new(),
         opened: Instant::now(),
         no_offload: false,
-        repeated: 0,
+        handled_tests: 0,
         packets,
         asking: JoinSet::new(),
         answering: JoinSet::new(),
         started: Instant::now(),
     };
     tokio::spawn(tests.run(requests, received));
-    Ok(told)
+    Ok(faults_rx)
 }
 
-struct Tests {
+struct PathTester {
     db: NetDb,
     paths: Paths,
     losses: LossTests,
-    wants: watch::Receiver<Wants>,
+    wants: watch::Receiver<TestTargets>,
     faults: watch::Sender<Arc<Faults>>,
     /// `None` if the kernel can't be reached: then nothing is tested.
     sockets: Option<Arc<PathSockets>>,
@@ -114,8 +114,8 @@ struct Tests {
     opened: Instant,
     /// Network cards write wrong checksums into tunnels, so the kernel calculates them.
     no_offload: bool,
-    /// The last handled value of [`Wants::tests`].
-    repeated: u64,
+    /// The last handled value of [`TestTargets::tests`].
+    handled_tests: u64,
     packets: mpsc::Sender<Received>,
     asking: JoinSet<(Path, Result<Vec<u8>, AskError>)>,
     answering: JoinSet<(Request, End)>,
@@ -134,12 +134,12 @@ impl Drop for Socket {
     }
 }
 
-impl Tests {
+impl PathTester {
     async fn run(mut self, mut requests: Requests, mut received: mpsc::Receiver<Received>) {
         loop {
             let due = self.paths.poll_timeout().into_iter().chain(self.losses.poll_timeout()).min();
             let due = due.map(|at| self.started + Duration::from_micros(at.0));
-            let retry = self.lacks_socket().then(|| self.opened + RETRY);
+            let retry = self.lacks_socket().then(|| self.opened + SOCKET_RETRY_DELAY);
             let next = due.into_iter().chain(retry).min();
             tokio::select! {
                 // Handle received packets before timeouts, which would count them as lost.
@@ -185,8 +185,8 @@ impl Tests {
             let retried = self.paths.take_retried();
             self.measure_loss(retried);
             if self.paths.take_changed() | self.losses.take_changed() {
-                self.spare_network_cards().await;
-                self.tell().await;
+                self.disable_faulty_offload().await;
+                self.publish_faults().await;
             }
         }
     }
@@ -204,7 +204,8 @@ impl Tests {
     /// networks.
     async fn open_sockets(&mut self) {
         let Some(sockets) = self.sockets.clone() else { return };
-        let Wants { mut ways, networks, tests, focus, .. } = self.wants.borrow_and_update().clone();
+        let TestTargets { mut ways, networks, tests, focus, .. } =
+            self.wants.borrow_and_update().clone();
         self.open.retain(|network, _| networks.contains(network));
         let missing: Vec<NetworkId> =
             networks.into_iter().filter(|network| !self.open.contains_key(network)).collect();
@@ -238,7 +239,7 @@ impl Tests {
         ways.retain(|_, way| self.open.contains_key(&way.network));
         self.paths.handle_ways(self.now(), &ways);
         self.losses.handle_ways(&ways);
-        if std::mem::replace(&mut self.repeated, tests) != tests {
+        if std::mem::replace(&mut self.handled_tests, tests) != tests {
             self.paths.test_all(self.now());
             let mut paths: Vec<Path> = ways.into_keys().collect();
             paths.sort_by_key(|path| !focus.contains(&path.node));
@@ -279,11 +280,14 @@ impl Tests {
         let question = self.paths.handle_question(now, from, request.body());
         // Without an answer nothing is concluded.
         let Some((encrypted, is_missing)) = question else { return };
-        if self.answering.len() < MAX_QUESTIONS {
+        if self.answering.len() < MAX_PENDING_REQUESTS {
             let wants = self.wants.borrow().clone();
             self.answering.spawn(async move {
-                sleep(GRACE).await;
-                (request, own_end(wants, Path { node: from, encrypted }, is_missing).await)
+                sleep(RESPONSE_DELAY).await;
+                (
+                    request,
+                    diagnose_local_end(wants, Path { node: from, encrypted }, is_missing).await,
+                )
             });
         }
     }
@@ -308,13 +312,13 @@ impl Tests {
     fn ask(&mut self, path: Path, question: Vec<u8>) {
         let db = self.db.clone();
         let ask = async move |node: NodeId| db.ask(node, TOPIC, question).await;
-        if self.asking.len() < MAX_QUESTIONS {
+        if self.asking.len() < MAX_PENDING_REQUESTS {
             self.asking.spawn(async move { (path, ask(path.node).await) });
         }
     }
 
     /// Disables checksum offload if outgoing packets arrive corrupted, and repeats the tests.
-    async fn spare_network_cards(&mut self) {
+    async fn disable_faulty_offload(&mut self) {
         let is_damaged = |fault: &paths::Fault| fault.troubles.to == Some(Trouble::Damaged);
         let Some(sockets) = self.sockets.clone().filter(|_| !self.no_offload) else { return };
         if !self.paths.faults().any(|(_, fault)| is_damaged(fault)) {
@@ -332,7 +336,7 @@ impl Tests {
         self.paths.handle_mended(self.now());
     }
 
-    async fn tell(&self) {
+    async fn publish_faults(&self) {
         let found: Vec<_> =
             self.paths.faults().map(|(path, found)| (path, found.clone())).collect();
         let kind = |path: Path, found: &paths::Fault| {
@@ -344,7 +348,7 @@ impl Tests {
             let kind = kind(path, &found);
             if let Entry::Vacant(entry) = ends.entry(kind) {
                 let wants = self.wants.borrow().clone();
-                entry.insert(own_end(wants, path, kind.1).await);
+                entry.insert(diagnose_local_end(wants, path, kind.1).await);
             }
             let here = ends.get(&kind).cloned().unwrap_or_default();
             faults.insert(path, Fault { found, here, loss_percent: None });
@@ -366,8 +370,8 @@ fn stop_offload(sockets: &PathSockets, network: NetworkId) {
 
 /// Collects diagnostics for the local end of a path. If inbound packets are missing, looks for a firewall
 /// that drops them.
-async fn own_end(wants: Wants, path: Path, is_missing: bool) -> End {
-    let Wants { openings: [plain, sealed], ways, source, .. } = wants;
+async fn diagnose_local_end(wants: TestTargets, path: Path, is_missing: bool) -> End {
+    let TestTargets { openings: [plain, sealed], ways, source, .. } = wants;
     let openings = if path.encrypted { sealed } else { plain };
     let sender = ways.get(&path).map(|way| way.tunnel).filter(|_| is_missing);
     let look = move || {

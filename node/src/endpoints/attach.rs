@@ -29,16 +29,16 @@ use tokio::task;
 
 use super::{
     Endpoint, Endpoints,
-    backends::{Service, backend_of, drain_end},
+    backends::{BackendRequest, backend_of, drain_end},
     moves::GoneError,
     resolv_conf::{self, ResolvConfError, prepare_file},
     sandboxes::{SandboxError, check_hand_over, check_host, is_docker_container},
     survey,
 };
 use crate::{
-    ipam::TakeError,
+    ipam::AllocateError,
     kernel::{has_ipsec, has_v6},
-    networks::{CreateError, What},
+    networks::{CreateError, SpaceName},
     planning::{
         AddError, Command, Removed,
         ports::{self, PortError},
@@ -52,7 +52,7 @@ const MAX_NAME_RETRIES: usize = 64;
 
 /// A request to attach a sandbox.
 #[derive(Clone, Debug)]
-pub(crate) struct Wish {
+pub(crate) struct AttachRequest {
     pub(crate) network: String,
     pub(crate) name: Name,
     pub(crate) aliases: Aliases,
@@ -66,7 +66,7 @@ pub(crate) struct Wish {
     /// Host ports to forward to the endpoint.
     pub(crate) published: Vec<Published>,
     /// Makes the endpoint a backend of this service.
-    pub(crate) service: Option<Service>,
+    pub(crate) service: Option<BackendRequest>,
     /// Among a container's endpoints with egress, the highest priority gets the default route. The first
     /// endpoint wins a tie.
     pub(crate) gw_priority: i32,
@@ -83,7 +83,7 @@ pub(crate) struct Wish {
     pub(crate) bandwidth: Bandwidth,
 }
 
-impl Wish {
+impl AttachRequest {
     /// Creates a request with default options.
     pub(crate) fn new(network: String, name: Name, sandbox: String) -> Self {
         Self {
@@ -170,29 +170,29 @@ pub(crate) enum AttachError {
     #[error(
         "cannot move endpoint {0}: no other host has an endpoint with that name on the network"
     )]
-    NotThere(Name),
+    NotFound(Name),
     #[error("services require a cluster-wide network, but this network is local to this host")]
     LocalService,
     #[error("address {0} is not in any of the network's subnets")]
-    Outside(IpAddr),
+    OutsideSubnets(IpAddr),
     #[error(
         "{first} and {second} are both in {subnet}, but an endpoint can have only one address per subnet"
     )]
-    TwoInOne { first: IpAddr, second: IpAddr, subnet: IpNet },
+    TwoInSubnet { first: IpAddr, second: IpAddr, subnet: IpNet },
     #[error("cannot allocate an address from {of}: {why}")]
-    NoAddress { of: What, why: TakeError },
+    NoAddress { of: SpaceName, why: AllocateError },
     #[error("cannot allocate address {address} from {of}: {why}")]
-    Named { address: IpAddr, of: What, why: TakeError },
+    AddressUnavailable { address: IpAddr, of: SpaceName, why: AllocateError },
     /// A requested address that is in use.
-    #[error("{told}")]
-    InUse { told: String, of: What, why: TakeError },
+    #[error("{message}")]
+    InUse { message: String, of: SpaceName, why: AllocateError },
     /// The endpoint was detached or moved to another host during the attach.
     #[error(transparent)]
     Gone(#[from] GoneError),
     #[error("address {address} is already in use by device {mac} on the LAN connected to {parent}")]
-    OnWire { address: IpAddr, parent: LinkName, mac: Mac },
+    InUseOnLan { address: IpAddr, parent: LinkName, mac: Mac },
     #[error("failed to check for address conflicts on interface {parent}: {error}")]
-    Wire { parent: LinkName, error: io::Error },
+    LanProbe { parent: LinkName, error: io::Error },
     #[error("{0} is not a valid unicast MAC address")]
     Mac(Mac),
     #[error("MAC address {mac} is already in use by endpoint {holder} on that network")]
@@ -225,7 +225,7 @@ pub(crate) enum AttachError {
 
 impl Endpoints {
     /// Attaches a sandbox to any network except the ingress network.
-    pub(crate) async fn attach(&self, request: Wish) -> Result<Endpoint, AttachError> {
+    pub(crate) async fn attach(&self, request: AttachRequest) -> Result<Endpoint, AttachError> {
         let found = self.networks.find(&request.network)?;
         if self.networks.is_ingress(found.0) {
             return Err(AttachError::Ingress);
@@ -237,7 +237,7 @@ impl Endpoints {
     pub(super) async fn attach_to(
         &self,
         (network, listed): (NetworkId, Listed),
-        mut request: Wish,
+        mut request: AttachRequest,
     ) -> Result<Endpoint, AttachError> {
         self.planning.check_kernel().map_err(AttachError::Kernel)?;
         self.gate.wait_open().await?;
@@ -299,7 +299,7 @@ impl Endpoints {
     }
 
     /// Writes the sandbox's `resolv.conf`, if requested. Detaches the endpoint if the write fails.
-    pub(crate) async fn write_file(&self, endpoint: &Endpoint) -> Result<(), AttachError> {
+    pub(crate) async fn write_resolv_conf(&self, endpoint: &Endpoint) -> Result<(), AttachError> {
         let Some(file) = &endpoint.local.resolv_conf else { return Ok(()) };
         let Err(error) = resolv_conf::write(file).await else { return Ok(()) };
         if let Err(cleanup) = self.detach_by_id(endpoint.local.network, endpoint.id).await {
@@ -322,7 +322,7 @@ impl Endpoints {
         &self,
         network: NetworkId,
         listed: &Listed,
-        request: Wish,
+        request: AttachRequest,
         allocated: &mut Vec<(NetworkId, IpNet)>,
     ) -> Result<Endpoint, AttachError> {
         let identity = if request.move_here {
@@ -393,7 +393,7 @@ impl Endpoints {
         &self,
         network: NetworkId,
         listed: &Listed,
-        request: &Wish,
+        request: &AttachRequest,
         allocated: &mut Vec<(NetworkId, IpNet)>,
     ) -> Result<Identity, AttachError> {
         let addresses = self.addresses.allocate_probed(network, listed, request, allocated).await?;

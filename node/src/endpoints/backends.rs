@@ -23,13 +23,13 @@ const MAX_DRIFT_S: u64 = 5;
 /// Why an endpoint could not be found or changed. A change that was stored but not published is published
 /// later.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ServeError {
+pub(crate) enum UpdateError {
     #[error(transparent)]
     Find(#[from] FindError),
     #[error(
         "endpoint {0} exists on several networks on this host; specify the network or the endpoint ID"
     )]
-    Several(Name),
+    Ambiguous(Name),
     #[error("endpoint {0} is not a backend of any service")]
     NoService(Name),
     /// The change could not be stored or published.
@@ -39,7 +39,7 @@ pub(crate) enum ServeError {
 
 /// Changes to a backend.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Served {
+pub(crate) struct BackendUpdate {
     pub(crate) health: Option<Health>,
     pub(crate) state: Option<BackendState>,
     /// How long existing connections may continue while the backend drains, in seconds.
@@ -58,7 +58,7 @@ pub(super) async fn end_drains(endpoints: Endpoints) {
         let ends = locals.iter().filter_map(|(id, local)| Some((*id, local.drained_s?)));
         let (due, wait) = drains.review(ends, Instant::now(), now_s());
         for (id, wanted) in due {
-            match endpoints.serve(&id.to_string(), wanted).await {
+            match endpoints.update_backend(&id.to_string(), wanted).await {
                 Ok(_) if wanted.grace_s.is_some() => {}
                 Ok(endpoint) => {
                     tracing::info!(name = %endpoint.local.name, "the backend's drain period has ended");
@@ -89,7 +89,7 @@ impl Drains {
         ends: impl IntoIterator<Item = (EndpointId, u64)>,
         now: Instant,
         now_s: u64,
-    ) -> (Vec<(EndpointId, Served)>, Duration) {
+    ) -> (Vec<(EndpointId, BackendUpdate)>, Duration) {
         let before = std::mem::take(&mut self.0);
         let (mut changes, mut wait) = (Vec::new(), DRAIN_POLL_INTERVAL);
         for (id, end_s) in ends {
@@ -97,7 +97,8 @@ impl Drains {
             let (since, had_s) = before.get(&(id, end_s)).copied().unwrap_or((now, stored_s));
             self.0.insert((id, end_s), (since, had_s));
             let left = Duration::from_secs(had_s).saturating_sub(now.duration_since(since));
-            let to = |state, grace_s| (id, Served { state: Some(state), grace_s, health: None });
+            let to =
+                |state, grace_s| (id, BackendUpdate { state: Some(state), grace_s, health: None });
             if left.is_zero() {
                 changes.push(to(BackendState::Disabled, None));
                 continue;
@@ -111,7 +112,7 @@ impl Drains {
     }
 }
 
-impl From<AttachError> for ServeError {
+impl From<AttachError> for UpdateError {
     fn from(error: AttachError) -> Self {
         Self::Attach(Box::new(error))
     }
@@ -125,8 +126,8 @@ pub(super) fn drain_end(backend: Option<&Backend>, grace_s: Option<u64>) -> Opti
 }
 
 /// The backend of a new endpoint.
-pub(super) fn backend_of(name: &Name, service: Option<Service>) -> Option<Backend> {
-    service.map(|Service { name: service, task, weight }| Backend {
+pub(super) fn backend_of(name: &Name, service: Option<BackendRequest>) -> Option<Backend> {
+    service.map(|BackendRequest { name: service, task, weight }| Backend {
         weight: weight.unwrap_or(Backend::DEFAULT_WEIGHT),
         ..Backend::new(service, task.unwrap_or_else(|| name.clone()))
     })
@@ -134,7 +135,7 @@ pub(super) fn backend_of(name: &Name, service: Option<Service>) -> Option<Backen
 
 /// A request to make an endpoint a backend of a service.
 #[derive(Clone, Debug)]
-pub(crate) struct Service {
+pub(crate) struct BackendRequest {
     pub(crate) name: Name,
     /// Name of this backend within the service; by default that of the endpoint.
     pub(crate) task: Option<Name>,

@@ -18,7 +18,7 @@ use tokio::{
 };
 
 use super::{
-    AttachError, Endpoint, Endpoints, ServeError, Served, backends::drain_end,
+    AttachError, BackendUpdate, Endpoint, Endpoints, UpdateError, backends::drain_end,
     sandboxes::SandboxError,
 };
 use crate::kernel::{Hold, Namespace};
@@ -55,7 +55,11 @@ struct MovedInterface {
 
 impl Endpoints {
     /// Updates the local endpoint that `text` identifies (see [`Self::resolve`]).
-    pub(crate) async fn change(&self, text: &str, wanted: Changes) -> Result<Endpoint, ServeError> {
+    pub(crate) async fn change(
+        &self,
+        text: &str,
+        wanted: Changes,
+    ) -> Result<Endpoint, UpdateError> {
         self.gate.wait_open().await.map_err(AttachError::from)?;
         let id = self.resolve(text)?;
         let unknown = || FindError::Unknown { kind: "endpoint", text: text.to_owned() };
@@ -89,15 +93,19 @@ impl Endpoints {
 
     /// Updates the health or state of the local backend that `text` identifies (see [`Self::resolve`]). The
     /// change is saved before it is published.
-    pub(crate) async fn serve(&self, text: &str, wanted: Served) -> Result<Endpoint, ServeError> {
+    pub(crate) async fn update_backend(
+        &self,
+        text: &str,
+        wanted: BackendUpdate,
+    ) -> Result<Endpoint, UpdateError> {
         self.gate.wait_open().await.map_err(AttachError::from)?;
         let _changing = self.gate.exclusive().await;
         let id = self.resolve(text)?;
         let unknown = || FindError::Unknown { kind: "endpoint", text: text.to_owned() };
         let mut local = self.get(id).ok_or_else(unknown)?.local;
         let backend = local.backend.as_mut();
-        let backend = backend.ok_or_else(|| ServeError::NoService(local.name.clone()))?;
-        let Served { health, state, grace_s } = wanted;
+        let backend = backend.ok_or_else(|| UpdateError::NoService(local.name.clone()))?;
+        let BackendUpdate { health, state, grace_s } = wanted;
         backend.health = health.unwrap_or(backend.health);
         backend.state = state.unwrap_or(backend.state);
         let until = drain_end(Some(&*backend), grace_s);
@@ -111,7 +119,11 @@ impl Endpoints {
 
     /// Records the endpoint state that an external driver reports. Returns `false` if the endpoint's network
     /// has no external driver.
-    pub(crate) fn report(&self, text: &str, state: State) -> Result<bool, ServeError> {
+    pub(crate) fn report_driver_state(
+        &self,
+        text: &str,
+        state: State,
+    ) -> Result<bool, UpdateError> {
         let id = self.resolve(text)?;
         let locals = self.planning.locals();
         let catalog = self.networks.catalog();
@@ -160,7 +172,7 @@ impl Endpoints {
                 return Ok(MovedInterface { netns, namespace, interface, _hold: Some(hold) });
             }
             if Instant::now() > deadline {
-                return Err(SandboxError::NotThere { name: name(), path: path.to_owned() }.into());
+                return Err(SandboxError::NotFound { name: name(), path: path.to_owned() }.into());
             }
             sleep(HAND_OVER_POLL_INTERVAL).await;
         }
@@ -185,7 +197,7 @@ async fn interface_at(
     task::spawn_blocking(find).await.ok()?
 }
 
-fn apply(local: &mut Local, wanted: Changes) -> Result<(), ServeError> {
+fn apply(local: &mut Local, wanted: Changes) -> Result<(), UpdateError> {
     let Changes { name, aliases, service, task, weight, key, netns: _ } = wanted;
     local.key = key.or_else(|| local.key.take());
     if let Some(aliases) = aliases {
@@ -207,7 +219,7 @@ fn apply(local: &mut Local, wanted: Changes) -> Result<(), ServeError> {
             backend.task = task.unwrap_or_else(|| backend.task.clone());
             backend.weight = weight.unwrap_or(backend.weight);
         }
-        None if task.is_some() || weight.is_some() => return Err(ServeError::NoService(new_name)),
+        None if task.is_some() || weight.is_some() => return Err(UpdateError::NoService(new_name)),
         None => {}
     }
     local.name = new_name;

@@ -19,7 +19,7 @@ use tokio::{sync::Mutex, task::spawn_blocking, time::timeout};
 
 use crate::{
     kernel::{Freshness, outside_peers, test_firewalls},
-    planning::{Command, Forwarding, PlanningClient, Shown},
+    planning::{Command, EndpointsSnapshot, Forwarding, PlanningClient},
 };
 
 /// How long the first endpoint on a bridge waits for the test.
@@ -45,7 +45,7 @@ impl ForwardingTester {
     pub(super) async fn test_periodically(self: Arc<Self>, interval: Duration) {
         let mut snapshot = self.planning.watch();
         loop {
-            let is_due = |snapshot: &Arc<Shown>| {
+            let is_due = |snapshot: &Arc<EndpointsSnapshot>| {
                 snapshot.settled && links(snapshot) != snapshot.forwarding.links
             };
             let has_ended = async { snapshot.wait_for(is_due).await.is_err() };
@@ -85,7 +85,7 @@ impl ForwardingTester {
 
     /// Waits until the bridges of a new endpoint have been tested, so that its state names a firewall that blocks it.
     pub(crate) async fn wait_forwarding_tested(&self, local: &Local) {
-        let is_tested = |snapshot: &Arc<Shown>| {
+        let is_tested = |snapshot: &Arc<EndpointsSnapshot>| {
             let planned = |name: &LinkName| {
                 host_firewall(snapshot).is_some_and(|it| it.bridges.contains_key(name))
             };
@@ -97,7 +97,7 @@ impl ForwardingTester {
 }
 
 /// Describes the firewall that blocks an endpoint's access to the outside.
-pub(super) fn describe_block(snapshot: &Shown, local: &Local) -> Option<String> {
+pub(super) fn describe_block(snapshot: &EndpointsSnapshot, local: &Local) -> Option<String> {
     let mut all = snapshot
         .forwarding
         .blocked
@@ -111,16 +111,16 @@ pub(super) fn describe_block(snapshot: &Shown, local: &Local) -> Option<String> 
     ))
 }
 
-fn host_firewall(snapshot: &Shown) -> Option<&Firewall> {
+fn host_firewall(snapshot: &EndpointsSnapshot) -> Option<&Firewall> {
     snapshot.desired.firewalls.get(&Netns::Host)
 }
 
-fn links(snapshot: &Shown) -> BTreeSet<LinkName> {
+fn links(snapshot: &EndpointsSnapshot) -> BTreeSet<LinkName> {
     let Some(host) = host_firewall(snapshot) else { return BTreeSet::new() };
     host.bridges.keys().chain(host.mesh.iter().map(|mesh| &mesh.link)).cloned().collect()
 }
 
-fn test(snapshot: &Shown, freshness: Freshness) -> Forwarding {
+fn test(snapshot: &EndpointsSnapshot, freshness: Freshness) -> Forwarding {
     let links = links(snapshot);
     let Some(host) = host_firewall(snapshot).filter(|_| !links.is_empty()) else {
         return Forwarding::default();

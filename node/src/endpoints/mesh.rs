@@ -10,7 +10,7 @@ use netnode_plan::{
 };
 use tokio::time::sleep;
 
-use super::{AttachError, DetachError, Endpoints, attach::Wish};
+use super::{AttachError, DetachError, Endpoints, attach::AttachRequest};
 use crate::{scopes, services::Services};
 
 /// Name of the interface on the host.
@@ -145,11 +145,14 @@ impl MeshMembership {
         Ok(is_detached)
     }
 
-    fn attach_request(&self) -> Result<Wish, NameError> {
+    fn attach_request(&self) -> Result<AttachRequest, NameError> {
         let id = self.endpoints.db.id().to_string();
         let name = format!("node-{}", id.get(..ID_DIGITS).unwrap_or(&id));
         // The constant is a valid name.
         let interface = LinkName::new(INTERFACE).ok();
-        Ok(Wish { interface, ..Wish::new(INGRESS.into(), Name::new(&name)?, HOST.into()) })
+        Ok(AttachRequest {
+            interface,
+            ..AttachRequest::new(INGRESS.into(), Name::new(&name)?, HOST.into())
+        })
     }
 }

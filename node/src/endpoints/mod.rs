@@ -57,8 +57,8 @@ use netnode_plan::{
 use tokio::{sync::watch, time::sleep};
 
 use addresses::Addresses;
-pub(crate) use attach::{AttachError, Wish};
-pub(crate) use backends::{ServeError, Served, Service};
+pub(crate) use attach::{AttachError, AttachRequest};
+pub(crate) use backends::{BackendRequest, BackendUpdate, UpdateError};
 pub(crate) use change::Changes as EndpointChanges;
 pub(crate) use detach::DetachError;
 use flows::Flows;
@@ -73,7 +73,7 @@ use start::StartError;
 use crate::{
     kernel::Sandboxes,
     networks::Networks,
-    planning::{Command, PlanningClient, Shown, ports},
+    planning::{Command, EndpointsSnapshot, PlanningClient, ports},
 };
 
 /// The time needed to confirm a path fault: a base time plus a time per path, up to a maximum.
@@ -132,13 +132,13 @@ impl Endpoints {
     }
 
     /// Returns the local endpoint that `text` identifies (see [`Self::resolve`]).
-    pub(crate) fn named(&self, text: &str) -> Result<Endpoint, ServeError> {
+    pub(crate) fn lookup(&self, text: &str) -> Result<Endpoint, UpdateError> {
         let unknown = || FindError::Unknown { kind: "endpoint", text: text.to_owned() };
         Ok(self.get(self.resolve(text)?).ok_or_else(unknown)?)
     }
 
     /// Finds a local endpoint by its key, name, ID or ID prefix, in that order.
-    fn resolve(&self, text: &str) -> Result<EndpointId, ServeError> {
+    fn resolve(&self, text: &str) -> Result<EndpointId, UpdateError> {
         if let Some(known) = self.find_by_key(Some(text)) {
             return Ok(known.id);
         }
@@ -146,7 +146,7 @@ impl Endpoints {
         let mut named = all.iter().filter(|(_, local)| local.name.as_str() == text);
         match (named.next(), named.next()) {
             (Some((only, _)), None) => Ok(*only),
-            (Some((_, first)), Some(_)) => Err(ServeError::Several(first.name.clone())),
+            (Some((_, first)), Some(_)) => Err(UpdateError::Ambiguous(first.name.clone())),
             (None, _) => Ok(find_id("endpoint", all.keys().copied(), text)?),
         }
     }
@@ -157,7 +157,7 @@ impl Endpoints {
         self.select(|_, local| local.key.as_deref() == Some(key)).into_iter().next()
     }
 
-    fn describe(&self, snapshot: &Shown, id: EndpointId, local: &Local) -> Endpoint {
+    fn describe(&self, snapshot: &EndpointsSnapshot, id: EndpointId, local: &Local) -> Endpoint {
         let state = snapshot.states.get(&id).cloned();
         let state =
             state.unwrap_or_else(|| State::Pending("network setup has not started yet".into()));
@@ -188,7 +188,7 @@ impl Endpoints {
     }
 
     /// Subscribes to snapshots of the local endpoints and their states.
-    pub(crate) fn watch(&self) -> watch::Receiver<Arc<Shown>> {
+    pub(crate) fn watch(&self) -> watch::Receiver<Arc<EndpointsSnapshot>> {
         self.planning.watch()
     }
 
@@ -198,13 +198,13 @@ impl Endpoints {
     }
 
     /// Like [`Self::sandbox_of`], but returns only the networks.
-    pub(crate) fn networks_beside(&self, text: &str) -> Result<Vec<NetworkId>, ServeError> {
+    pub(crate) fn sandbox_networks(&self, text: &str) -> Result<Vec<NetworkId>, UpdateError> {
         Ok(self.sandbox_of(text)?.1)
     }
 
     /// Returns the path of an endpoint's sandbox, and that sandbox's networks in DNS lookup order. `text` is
     /// interpreted as in [`Self::resolve`], but may name several endpoints of one sandbox.
-    pub(crate) fn sandbox_of(&self, text: &str) -> Result<(String, Vec<NetworkId>), ServeError> {
+    pub(crate) fn sandbox_of(&self, text: &str) -> Result<(String, Vec<NetworkId>), UpdateError> {
         let all = self.planning.locals();
         let mut named = all.values().filter(|local| local.name.as_str() == text);
         let local = match named.next() {

@@ -58,7 +58,7 @@ impl Endpoints {
                 });
             }
         }
-        Err(AttachError::NotThere(name.clone()))
+        Err(AttachError::NotFound(name.clone()))
     }
 
     /// Finds a remote endpoint by name, once all its aliases have arrived. Includes the rows of failed nodes,
@@ -90,9 +90,10 @@ impl Endpoints {
         let elsewhere = places.filter(|((owner, of), _)| *of == id && *owner != self.db.id());
         let latest = elsewhere.max_by_key(|((owner, _), record)| (record.moves, *owner));
         Ok(match latest {
-            Some(((owner, _), _)) => {
-                GoneError::TakenOver { name, host: members::host_of(&self.db, *owner).await? }
-            }
+            Some(((owner, _), _)) => GoneError::TakenOver {
+                name,
+                host: members::look_up_host_label(&self.db, *owner).await?,
+            },
             None => GoneError::Detached(name),
         })
     }
@@ -111,7 +112,7 @@ impl Endpoints {
             let moved = snapshot.borrow_and_update().moved.clone();
             for (id, to) in moved {
                 let Some(endpoint) = self.get(id) else { continue };
-                let Ok(host) = members::host_of(&self.db, to).await else { return };
+                let Ok(host) = members::look_up_host_label(&self.db, to).await else { return };
                 // The endpoint may have moved back while the previous endpoints were being detached.
                 if self.planning.snapshot().moved.get(&id) != Some(&to) {
                     continue;

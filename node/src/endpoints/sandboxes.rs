@@ -21,7 +21,7 @@ use tokio::{
     task,
 };
 
-use super::{AttachError, StartError, attach::Wish, change::HAND_OVER_TIMEOUT};
+use super::{AttachError, StartError, attach::AttachRequest, change::HAND_OVER_TIMEOUT};
 use crate::{
     kernel::{Hold, Namespace, Sandboxes, foreign_links, is_dockers_mount},
     planning::PlanningClient,
@@ -60,7 +60,7 @@ pub(crate) enum SandboxError {
     )]
     NotHandedOver(Name),
     #[error("the interface of endpoint {name} did not come up in {path} within {}s", HAND_OVER_TIMEOUT.as_secs())]
-    NotThere { name: Name, path: String },
+    NotFound { name: Name, path: String },
 }
 
 /// Open handles to this host's sandboxes, and the endpoints whose sandboxes ended recently.
@@ -201,7 +201,7 @@ impl SandboxHandles {
     }
 
     /// Subscribes to the networks and names of endpoints that are removed because their sandboxes ended.
-    pub(crate) fn ends(&self) -> broadcast::Receiver<(NetworkId, Name)> {
+    pub(crate) fn watch_ended(&self) -> broadcast::Receiver<(NetworkId, Name)> {
         self.ended_events.subscribe()
     }
 }
@@ -250,7 +250,7 @@ pub(super) fn is_docker_container(sandbox: &str) -> bool {
 }
 
 /// Rejects options that the container runtime controls when the interface is handed over.
-pub(super) fn check_hand_over(request: &Wish) -> Result<(), SandboxError> {
+pub(super) fn check_hand_over(request: &AttachRequest) -> Result<(), SandboxError> {
     if request.netns != HOST {
         return Err(SandboxError::NotOnHost);
     }
@@ -265,7 +265,7 @@ pub(super) fn check_hand_over(request: &Wish) -> Result<(), SandboxError> {
 }
 
 /// Refuses options that make no sense in the host's own namespace.
-pub(super) fn check_host(driver: Driver, request: &Wish) -> Result<(), SandboxError> {
+pub(super) fn check_host(driver: Driver, request: &AttachRequest) -> Result<(), SandboxError> {
     if driver.is_routed() {
         return Err(SandboxError::HostOnBridge);
     }

@@ -117,7 +117,7 @@ impl Endpoints {
 
     /// Prepares the cleanup of a stopped daemon, and returns handles to its sandboxes and their paths.
     /// Restores their `resolv.conf` files, because the DNS servers are no longer running.
-    pub(crate) async fn left_behind(
+    pub(crate) async fn prepare_cleanup(
         state_dir: &Path,
     ) -> Result<(Sandboxes, BTreeSet<String>), StartError> {
         let (locals, _) = Store::new(state_dir, Duration::ZERO).load()?;

@@ -32,7 +32,7 @@ pub(super) async fn serve(ipam: &Ipam) -> Result<(), ServeError> {
     let ipam = ipam.clone();
     tokio::spawn(async move {
         let handle =
-            async |_, ids| Ok(Reply::Now(usage::answer(&ipam.of_rings(ids, Ring::report).await?)));
+            async |_, ids| Ok(Reply::Now(usage::answer(&ipam.map_rings(ids, Ring::report).await?)));
         rpc::serve(requests, |body| usage::asked(body).ok(), handle).await;
     });
     Ok(())
@@ -52,7 +52,7 @@ impl Ipam {
         }
         let mut census = Census { silent, ..Census::default() };
         for ids in ids.chunks(MAX_ASKED) {
-            let known = self.of_rings(ids.to_vec(), Ring::usage).await?;
+            let known = self.map_rings(ids.to_vec(), Ring::usage).await?;
             let responses = collect_reports(&self.db, &alive, ids).await;
             alive.retain(|node| {
                 let answered = responses.contains_key(node);
@@ -74,7 +74,7 @@ impl Ipam {
 
     /// Applies a function to the ring of each space in `ids`. The result is `None` for a space that is not
     /// open.
-    pub(crate) async fn of_rings<T: Send + 'static>(
+    pub(crate) async fn map_rings<T: Send + 'static>(
         &self,
         ids: Vec<SpaceId>,
         read: impl Fn(&Ring) -> T + Send + 'static,

@@ -29,7 +29,7 @@ use netnode_plan::numbers::{
     ring::{Config, Refusal, Ring, Space, Wish},
     spaces::SpaceId,
 };
-pub(crate) use space_name::What;
+pub(crate) use space_name::SpaceName;
 use tokio::{
     sync::{mpsc, oneshot, watch},
     time::timeout,
@@ -60,7 +60,7 @@ pub(crate) enum StartError {
 
 /// Why an allocation failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum TakeError {
+pub(crate) enum AllocateError {
     #[error(transparent)]
     Refused(#[from] Refusal),
     /// This node does not know the space.
@@ -150,7 +150,7 @@ impl Ipam {
     }
 
     /// Allocates a number, which stays reserved for the caller until a replicated row marks it as in use.
-    pub(crate) async fn take(&self, id: SpaceId, wish: Wish) -> Result<u128, TakeError> {
+    pub(crate) async fn allocate(&self, id: SpaceId, wish: Wish) -> Result<u128, AllocateError> {
         self.allocate_with(id, move |_| wish).await
     }
 
@@ -159,7 +159,7 @@ impl Ipam {
         &self,
         id: SpaceId,
         previous: u128,
-    ) -> Result<u128, TakeError> {
+    ) -> Result<u128, AllocateError> {
         self.allocate_with(id, move |ring| ring.wish_for_previous(previous)).await
     }
 
@@ -167,25 +167,26 @@ impl Ipam {
         &self,
         id: SpaceId,
         wish: impl FnOnce(&Ring) -> Wish + Send + 'static,
-    ) -> Result<u128, TakeError> {
+    ) -> Result<u128, AllocateError> {
         let (reply, response) = oneshot::channel();
         self.send(move |task| {
             task.take(id, task.allocator.ring(id).map_or(Wish::Any, wish), reply);
         })
         .await?;
         // Pending requests are dropped when their space is closed or the node stops.
-        let gone = |_| if self.commands.is_closed() { Stopped.into() } else { TakeError::Removed };
+        let gone =
+            |_| if self.commands.is_closed() { Stopped.into() } else { AllocateError::Removed };
         response.await.map_err(gone)?
     }
 
-    /// Whether [`Self::take`] may have to wait for a host that is restarting or suspected.
+    /// Whether [`Self::allocate`] may have to wait for a host that is restarting or suspected.
     pub(crate) async fn awaits_holder(&self, id: SpaceId, wish: Wish) -> Result<bool, Stopped> {
         self.ask(move |task| task.allocator.ring(id).is_some_and(|ring| ring.awaits_holder(wish)))
             .await
     }
 
     /// Marks numbers as in use on this node, after a restart or when an endpoint has moved here.
-    pub(crate) async fn keep(&self, id: SpaceId, numbers: Vec<u128>) -> Result<(), Stopped> {
+    pub(crate) async fn mark_in_use(&self, id: SpaceId, numbers: Vec<u128>) -> Result<(), Stopped> {
         self.send(move |task| task.allocator.keep(task.now(), id, numbers)).await
     }
 
@@ -255,8 +256,9 @@ mod tests {
         let (id, space) = subnet(1);
         // No node has created the space, so the request stays pending.
         ipam.open(id, &"the VNIs", space, Role::Member).await.unwrap();
-        let (taken, closed) = tokio::join!(ipam.take(id, Wish::Exact(2)), ipam.close(id, false));
-        assert_eq!((taken, closed), (Err(TakeError::Removed), Ok(())));
+        let (taken, closed) =
+            tokio::join!(ipam.allocate(id, Wish::Exact(2)), ipam.close(id, false));
+        assert_eq!((taken, closed), (Err(AllocateError::Removed), Ok(())));
         db.stop(netdb::Farewell::ShuttingDown).await.unwrap();
     }
 
@@ -272,11 +274,11 @@ mod tests {
         ipam.change_users(id, Source::Services, vec![(2, user(7))]).await.unwrap();
         let changes = vec![(1, None), (2, None), (3, user(4)), (4, user(4)), (5, None)];
         ipam.change_users(id, Source::Endpoints, changes).await.unwrap();
-        let usage = ipam.of_rings(vec![id], Ring::usage).await.unwrap();
+        let usage = ipam.map_rings(vec![id], Ring::usage).await.unwrap();
         let users = usage[0].as_ref().map(|usage| usage.users.clone());
         assert_eq!(users, Some(BTreeMap::from([(NodeId([4; 16]), 2), (NodeId([7; 16]), 1)])));
         // The first number is quarantined.
-        assert_eq!(ipam.take(id, Wish::Any).await, Ok(5));
+        assert_eq!(ipam.allocate(id, Wish::Any).await, Ok(5));
         db.stop(netdb::Farewell::ShuttingDown).await.unwrap();
     }
 }

@@ -23,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const REQUIRED_IDLE_POLLS: u32 = 5;
 
 /// Records which node this node replaces.
-pub(crate) fn note(state_dir: &Path, old: &str) -> io::Result<()> {
+pub(crate) fn record(state_dir: &Path, old: &str) -> io::Result<()> {
     let mut file = fs::File::create(state_dir.join(FILE))?;
     file.write_all(old.as_bytes())?;
     file.sync_all()?;
@@ -31,13 +31,13 @@ pub(crate) fn note(state_dir: &Path, old: &str) -> io::Result<()> {
 }
 
 /// Deletes a record left over from another cluster or an interrupted join.
-pub(crate) fn forget(state_dir: &Path) -> io::Result<()> {
+pub(crate) fn clear(state_dir: &Path) -> io::Result<()> {
     remove_file(&state_dir.join(FILE))?;
     fs::File::open(state_dir)?.sync_all()
 }
 
 /// Resumes the recorded takeover, if any, in the background.
-pub(crate) fn begin(db: &NetDb, ipam: &Ipam, state_dir: &Path) {
+pub(crate) fn resume(db: &NetDb, ipam: &Ipam, state_dir: &Path) {
     let path = state_dir.join(FILE);
     if let Ok(old) = fs::read_to_string(&path) {
         let task = Replacement {
@@ -97,7 +97,7 @@ impl Replacement {
                 return Ok(false);
             }
         };
-        let lost = match self.ipam.lost_with(&[node]).await {
+        let lost = match self.ipam.preview_reclaim(&[node]).await {
             Ok(lost) => lost,
             // This error is expected shortly after startup.
             Err(ReclaimError::Takeover(TakeoverError::NotSynced)) => return Ok(false),
@@ -115,7 +115,7 @@ impl Replacement {
             tracing::info!("taking over {} address ranges from host {old}", lost.len());
             return Ok(false);
         }
-        Ok(!self.ipam.inherited().await?.iter().any(|range| range.from == node))
+        Ok(!self.ipam.pending_takeovers().await?.iter().any(|range| range.from == node))
     }
 
     /// Finds the old node among the members, or else among the lost nodes.

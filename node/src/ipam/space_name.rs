@@ -8,7 +8,7 @@ use netnode_plan::records::{NetworkId, Pool};
 
 /// Identifies a subnet or pool to the user.
 #[derive(Clone, Debug)]
-pub(crate) enum What {
+pub(crate) enum SpaceName {
     /// Addresses of a network's subnet.
     Subnet { network: NetworkId, name: Name, subnet: IpNet },
     /// Subnets for networks that are created without one.
@@ -17,7 +17,7 @@ pub(crate) enum What {
     Vni,
 }
 
-impl fmt::Display for What {
+impl fmt::Display for SpaceName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Subnet { name, subnet, .. } => write!(f, "subnet {subnet} of network {name}"),

@@ -27,10 +27,10 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use super::{StartError, TakeError, effects::Effects, lost::LostNodes};
+use super::{AllocateError, StartError, effects::Effects, lost::LostNodes};
 
 /// The reply channel of an allocation request.
-pub(super) type AllocationReply = oneshot::Sender<Result<u128, TakeError>>;
+pub(super) type AllocationReply = oneshot::Sender<Result<u128, AllocateError>>;
 /// A call that a handle makes on the task.
 pub(super) type Command = Box<dyn FnOnce(&mut Task) + Send>;
 
@@ -292,7 +292,7 @@ impl Task {
     pub(super) fn take(&mut self, id: SpaceId, wish: Wish, taker: AllocationReply) {
         if let Err(taker) = self.allocator.take(self.now(), id, wish, taker) {
             // The caller may have been cancelled.
-            let _ = taker.send(Err(TakeError::UnknownSpace));
+            let _ = taker.send(Err(AllocateError::UnknownSpace));
         }
     }
 }

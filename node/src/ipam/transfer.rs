@@ -52,7 +52,10 @@ pub(crate) struct Handover {
 
 impl Ipam {
     /// Returns the ranges that [`Self::reclaim`] would transfer, without changing anything.
-    pub(crate) async fn lost_with(&self, down: &[NodeId]) -> Result<Vec<Takeover>, ReclaimError> {
+    pub(crate) async fn preview_reclaim(
+        &self,
+        down: &[NodeId],
+    ) -> Result<Vec<Takeover>, ReclaimError> {
         self.check_down(down).await?;
         let nodes = down.to_vec();
         Ok(self.ask(move |task| task.allocator.lost_with(&nodes)).await??)
@@ -68,12 +71,15 @@ impl Ipam {
     }
 
     /// The members that must be reachable before the ranges of the `lost` nodes can be taken over.
-    pub(crate) async fn awaited_for(&self, lost: Vec<NodeId>) -> Result<Vec<NodeId>, Stopped> {
+    pub(crate) async fn takeover_blockers(
+        &self,
+        lost: Vec<NodeId>,
+    ) -> Result<Vec<NodeId>, Stopped> {
         self.ask(move |task| task.allocator.awaited_for(&lost)).await
     }
 
     /// Ranges that have a successor but have not been taken over yet.
-    pub(crate) async fn inherited(&self) -> Result<Vec<Takeover>, Stopped> {
+    pub(crate) async fn pending_takeovers(&self) -> Result<Vec<Takeover>, Stopped> {
         self.ask(|task| task.allocator.inherited()).await
     }
 

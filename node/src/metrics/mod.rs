@@ -34,12 +34,12 @@ pub(crate) struct Snapshot {
     pub(crate) networks: Vec<NetworkInfo>,
     pub(crate) keys: KeysInfo,
     pub(crate) stats: Stats,
-    pub(crate) plane: Plane,
+    pub(crate) plane: DataPlaneStats,
 }
 
 /// Data plane statistics.
 #[derive(Clone, Debug)]
-pub(crate) struct Plane {
+pub(crate) struct DataPlaneStats {
     pub(crate) dns: netnode_dns::Stats,
     /// The number of hosts to or from which container traffic is lost, by cause.
     pub(crate) path_faults: [(Cause, usize); Cause::ALL.len()],
@@ -52,7 +52,11 @@ pub(crate) struct Plane {
 }
 
 impl Snapshot {
-    pub(crate) async fn ask(db: &NetDb, plane: Plane, uptime: Duration) -> Result<Self, Stopped> {
+    pub(crate) async fn ask(
+        db: &NetDb,
+        plane: DataPlaneStats,
+        uptime: Duration,
+    ) -> Result<Self, Stopped> {
         Ok(Self {
             uptime,
             info: db.info().await?,

@@ -210,7 +210,7 @@ fn snapshot(n: &mut Numbers) -> Snapshot {
             info(member, MemberState::Alive),
         ],
         networks: vec![network],
-        plane: Plane {
+        plane: DataPlaneStats {
             dns: dns(n),
             path_faults: Cause::ALL.map(|cause| (cause, n.few())),
             endpoints: ["a", "b", "c", "d", "e"].map(|state| (state, n.few())),

@@ -21,8 +21,8 @@ use netnode_plan::{
 
 use tokio::time::{Instant, timeout};
 
-use super::{Networks, What, holder, local::LocalNetworks, pools::LocalPools, routes};
-use crate::{ipam::TakeError, own_writes::until_shown, state_file::StateFileError};
+use super::{Networks, SpaceName, holder, local::LocalNetworks, pools::LocalPools, routes};
+use crate::{ipam::AllocateError, own_writes::wait_until_visible, state_file::StateFileError};
 
 /// Why a network was not created. Nothing changed.
 #[derive(Debug, thiserror::Error)]
@@ -57,7 +57,7 @@ pub(crate) enum CreateError {
     NoRoom(#[from] NoRoom),
     /// No subnet or VNI could be allocated.
     #[error("cannot allocate from {of}: {why}")]
-    Nothing { of: Box<What>, why: TakeError },
+    Allocation { of: Box<SpaceName>, why: AllocateError },
     /// This node has just joined.
     #[error("this host has not received the cluster's subnet pools yet")]
     NoPools,
@@ -187,18 +187,18 @@ impl Networks {
         record.subnets.iter().try_for_each(spaces::check_room)?;
         host.check(&record, is_ingress)?;
         if record.driver.is_tunnelled() && record.options.vni.is_none() {
-            let vni = self.allocate_number(&What::Vni, SpaceId::Vni, reserved).await?;
+            let vni = self.allocate_number(&SpaceName::Vni, SpaceId::Vni, reserved).await?;
             record.options.vni = u32::try_from(vni).ok();
         }
         self.claim_numbers(id, &record, &mut reserved.claims).await?;
         for (index, subnet) in (0..).zip(&record.subnets) {
             let (name, prefix) = (record.name.clone(), subnet.prefix);
-            let what = What::Subnet { network: id, name, subnet: prefix };
+            let what = SpaceName::Subnet { network: id, name, subnet: prefix };
             self.create_space(SpaceId::Subnet(id, index), &what, subnet).await?;
             reserved.created_spaces = index + 1;
         }
         self.table.create(id.0, records::encode(&record)).await?;
-        until_shown(&self.tables.catalog, |catalog| catalog.get(id).is_some()).await;
+        wait_until_visible(&self.tables.catalog, |catalog| catalog.get(id).is_some()).await;
         Ok(record)
     }
 
@@ -215,7 +215,7 @@ impl Networks {
         let known = timeout(POOLS_TIMEOUT, known.wait_for(Option::is_some)).await;
         let pools = known.ok().and_then(|known| *known.ok()?).ok_or(CreateError::NoPools)?;
         let pool = if space == SpaceId::Pool4 { pools.v4 } else { pools.v6 };
-        let of = What::Pool(pool);
+        let of = SpaceName::Pool(pool);
         let mut number = self.allocate_number(&of, space, reserved).await?;
         let choices = self.choices(&pool, host, attaches_host);
         if choices.binary_search(&number).is_err()
@@ -226,7 +226,7 @@ impl Networks {
             self.ipam.release(space, number).await?;
             number = better;
         }
-        pool.subnet(number).ok_or_else(|| allocation_error(&of, TakeError::UnknownSpace))
+        pool.subnet(number).ok_or_else(|| allocation_error(&of, AllocateError::UnknownSpace))
     }
 
     /// The pool indices of the subnets that overlap the fewest known routes of all hosts.
@@ -261,7 +261,7 @@ impl Networks {
             if self.ipam.awaits_holder(space, Wish::Exact(choice)).await.ok()? {
                 continue;
             }
-            if let Ok(given) = self.ipam.take(space, Wish::Exact(choice)).await {
+            if let Ok(given) = self.ipam.allocate(space, Wish::Exact(choice)).await {
                 return Some(given);
             }
         }
@@ -270,11 +270,11 @@ impl Networks {
 
     async fn allocate_number(
         &self,
-        of: &What,
+        of: &SpaceName,
         space: SpaceId,
         reserved: &mut Reservations,
     ) -> Result<u128, CreateError> {
-        let number = self.ipam.take(space, Wish::Any).await;
+        let number = self.ipam.allocate(space, Wish::Any).await;
         let number = number.map_err(|why| allocation_error(of, why))?;
         reserved.numbers.push((space, number));
         Ok(number)
@@ -284,13 +284,13 @@ impl Networks {
     async fn create_space(
         &self,
         space: SpaceId,
-        what: &What,
+        what: &SpaceName,
         subnet: &Subnet,
     ) -> Result<(), CreateError> {
         Ok(self.ipam.create_space(space, what, spaces::addresses(subnet)?).await?)
     }
 }
 
-fn allocation_error(of: &What, why: TakeError) -> CreateError {
-    CreateError::Nothing { of: Box::new(of.clone()), why }
+fn allocation_error(of: &SpaceName, why: AllocateError) -> CreateError {
+    CreateError::Allocation { of: Box::new(of.clone()), why }
 }

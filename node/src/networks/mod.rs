@@ -43,17 +43,17 @@ use netnode_plan::{
 };
 use tokio::sync::{Mutex, watch};
 
-pub(crate) use crate::ipam::What;
+pub(crate) use crate::ipam::SpaceName;
 pub(crate) use create::CreateError;
 use local::LocalNetworks;
-pub(crate) use pools::Founding;
+pub(crate) use pools::PoolSettings;
 use pools::{LocalPools, PoolsWatch};
-pub(crate) use spaces::Named;
+pub(crate) use spaces::NamedSpace;
 
 use crate::{
     ipam::{self, Census, Ipam, Role},
     name_claims::NameClaims,
-    own_writes::until_shown,
+    own_writes::wait_until_visible,
     settings::Settings,
     state_file::StateFileError,
     tables::{self, Tables},
@@ -120,7 +120,7 @@ impl Networks {
     /// which initially owns all pools.
     pub(crate) async fn start(
         db: &NetDb,
-        founding: Option<Founding>,
+        founding: Option<PoolSettings>,
         settings: &Settings,
     ) -> Result<Self, StartError> {
         let network = db.network(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
@@ -128,7 +128,7 @@ impl Networks {
         let ipam = Ipam::start(db, settings.to_ring_config()).await?;
         let pools = pools::start(&network, &ipam, founding, settings.into()).await?;
         let role = if founding.is_some() { Role::Founder } else { Role::Member };
-        ipam.open(SpaceId::Vni, &What::Vni, vnis()?, role).await?;
+        ipam.open(SpaceId::Vni, &SpaceName::Vni, vnis()?, role).await?;
         let routes = network.table(ROUTES, Lifetime::Owner)?;
         let of_hosts = db.watch(Filter { include_failed: true, ..routes.filter(&[]) }).await?;
         let host_routes = routes::subscribe(of_hosts);
@@ -223,15 +223,15 @@ impl Networks {
     }
 
     /// Lists the allocator's spaces for one network, or all spaces.
-    pub(crate) fn named(&self, network: Option<NetworkId>) -> Vec<Named> {
+    pub(crate) fn spaces(&self, network: Option<NetworkId>) -> Vec<NamedSpace> {
         spaces::list(&self.catalog(), *self.pools.borrow(), network)
     }
 
     /// The utilisation of every space in percent, based only on local data.
-    pub(crate) async fn fill(&self) -> Result<Vec<(What, u8)>, Stopped> {
-        let named = self.named(None);
+    pub(crate) async fn utilisation(&self) -> Result<Vec<(SpaceName, u8)>, Stopped> {
+        let named = self.spaces(None);
         let ids = named.iter().map(|named| named.id).collect();
-        let known = self.ipam.of_rings(ids, Ring::fill).await?;
+        let known = self.ipam.map_rings(ids, Ring::fill).await?;
         let known = named.into_iter().zip(known);
         Ok(known
             .filter_map(|(named, fill)| fill.map(|(u, s)| (named.what, percent(u, s))))
@@ -242,8 +242,8 @@ impl Networks {
     pub(crate) async fn usage(
         &self,
         network: Option<NetworkId>,
-    ) -> Result<(Vec<Named>, Census), Stopped> {
-        let named = self.named(network);
+    ) -> Result<(Vec<NamedSpace>, Census), Stopped> {
+        let named = self.spaces(network);
         let ids: Vec<SpaceId> = named.iter().map(|named| named.id).collect();
         let census = self.ipam.census(&ids).await?;
         Ok((named, census))
@@ -263,7 +263,7 @@ impl Networks {
             }
             deleted => deleted.map(drop)?,
         }
-        until_shown(&self.tables.catalog, |catalog| catalog.get(id).is_none()).await;
+        wait_until_visible(&self.tables.catalog, |catalog| catalog.get(id).is_none()).await;
         self.names.forget_name(&listed.record.name, id.0).await?;
         self.forget_numbers(id, claimed_numbers(&listed.record)).await?;
         for (index, _) in (0..).zip(&listed.record.subnets) {

@@ -11,7 +11,7 @@ use netnode_plan::{
 };
 use tokio::{sync::watch, time::sleep};
 
-use super::{StartError, What};
+use super::{SpaceName, StartError};
 use crate::{
     ipam::{Ipam, Role},
     settings::Settings,
@@ -29,7 +29,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The configured pools, which take effect only on the node that creates the cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Founding {
+pub(crate) struct PoolSettings {
     pub(crate) v4: Option<Pool>,
     /// Defaults to a unique local /48 derived from the cluster ID.
     pub(crate) v6: Option<Pool>,
@@ -38,14 +38,14 @@ pub(crate) struct Founding {
 /// The pools, once they are known here.
 pub(super) type PoolsWatch = watch::Receiver<Option<Pools>>;
 
-impl From<&Settings> for Founding {
+impl From<&Settings> for PoolSettings {
     fn from(settings: &Settings) -> Self {
         let (v4, v6) = (settings.subnet_pool, settings.subnet_pool_v6);
         Self { v4: v4.map(|pool| pool.0), v6: v6.map(|pool| pool.0) }
     }
 }
 
-impl Founding {
+impl PoolSettings {
     fn pools(self, ClusterId(cluster): ClusterId) -> Result<Pools, PoolError> {
         let v4 = self.v4.map_or_else(|| Pool::new(POOL4.into(), POOL4_LEN), Ok)?;
         let v6 = self.v6.map_or_else(|| Pool::new(unique_local(cluster), POOL6_LEN), Ok)?;
@@ -96,8 +96,8 @@ fn unique_local(id: [u8; 16]) -> IpNet {
 pub(super) async fn start(
     network: &Network,
     ipam: &Ipam,
-    founding: Option<Founding>,
-    configured: Founding,
+    founding: Option<PoolSettings>,
+    configured: PoolSettings,
 ) -> Result<PoolsWatch, StartError> {
     let table = network.table(POOLS, Lifetime::Cluster)?;
     let mut watch = table.watch().await?;
@@ -161,7 +161,7 @@ async fn publish(table: Table, pools: Pools) {
 
 async fn open(ipam: &Ipam, pools: Pools, role: Role) -> Result<(), StartError> {
     for (id, pool) in [(SpaceId::Pool4, pools.v4), (SpaceId::Pool6, pools.v6)] {
-        ipam.open(id, &What::Pool(pool), pool.space()?, role).await?;
+        ipam.open(id, &SpaceName::Pool(pool), pool.space()?, role).await?;
     }
     Ok(())
 }
@@ -200,7 +200,7 @@ mod tests {
     fn every_cluster_has_its_own_unique_local_prefix() {
         let prefix = unique_local([0x12; 16]);
         assert_eq!(prefix.to_string(), "fd12:1212:1212::/48");
-        let pools = Founding::default().pools(ClusterId([0xff; 16])).unwrap();
+        let pools = PoolSettings::default().pools(ClusterId([0xff; 16])).unwrap();
         assert_eq!(pools.v4.to_setting(), "10.0.0.0/8/20");
         assert_eq!(pools.v6.to_setting(), "fdff:ffff:ffff::/48/64");
     }
@@ -208,7 +208,7 @@ mod tests {
     #[test]
     fn who_makes_the_cluster_may_say_otherwise() {
         let v4 = "172.20.0.0/14/24".parse().ok();
-        let pools = Founding { v4, v6: None }.pools(ClusterId([0; 16])).unwrap();
+        let pools = PoolSettings { v4, v6: None }.pools(ClusterId([0; 16])).unwrap();
         assert_eq!(Some(pools.v4), v4);
     }
 }

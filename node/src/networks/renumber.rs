@@ -7,8 +7,8 @@ use netnode_plan::{
     tables::catalog::Listed,
 };
 
-use super::{CreateError, Networks, What};
-use crate::own_writes::until_shown;
+use super::{CreateError, Networks, SpaceName};
+use crate::own_writes::wait_until_visible;
 
 /// Whether an older network has this one's VNI, and netnode may choose another.
 fn has_lost_vni(listed: &Listed) -> bool {
@@ -36,8 +36,9 @@ impl Networks {
 
     /// Allocates a new VNI for a network. Returns `None` if the network no longer needs one.
     pub(crate) async fn replace_vni(&self, id: NetworkId) -> Result<Option<u32>, CreateError> {
-        let taken = self.ipam.take(SpaceId::Vni, Wish::Any).await;
-        let number = taken.map_err(|why| CreateError::Nothing { of: Box::new(What::Vni), why })?;
+        let taken = self.ipam.allocate(SpaceId::Vni, Wish::Any).await;
+        let number =
+            taken.map_err(|why| CreateError::Allocation { of: Box::new(SpaceName::Vni), why })?;
         let written = self.write_vni(id, u32::try_from(number).ok()).await;
         // From now on the row keeps the number in use.
         self.ipam.release(SpaceId::Vni, number).await?;
@@ -49,7 +50,7 @@ impl Networks {
         let Some(Listed { mut record, .. }) = listed else { return Ok(None) };
         let lost = std::mem::replace(&mut record.options.vni, vni);
         self.table.update(id.0, records::encode(&record)).await?;
-        until_shown(&self.tables.catalog, |catalog| {
+        wait_until_visible(&self.tables.catalog, |catalog| {
             catalog.get(id).is_none_or(|listed| listed.record.options.vni != lost)
         })
         .await;

@@ -22,7 +22,7 @@ impl Networks {
     ///
     /// The rows of a failed node are kept for a day. After that, the node is assumed to use every network in
     /// which it owns address ranges, until those ranges are reclaimed.
-    pub(crate) async fn away(
+    pub(crate) async fn unreachable_users(
         &self,
         id: NetworkId,
         listed: &Listed,
@@ -79,7 +79,7 @@ impl Networks {
         listed: &Listed,
     ) -> Result<BTreeSet<NodeId>, VisitError> {
         let spaces = (0..).zip(&listed.record.subnets).map(|(index, _)| SpaceId::Subnet(id, index));
-        let known = self.ipam.of_rings(spaces.collect(), Ring::usage).await?;
+        let known = self.ipam.map_rings(spaces.collect(), Ring::usage).await?;
         Ok(known.into_iter().flatten().flat_map(|usage| usage.holders.into_keys()).collect())
     }
 }

@@ -15,13 +15,13 @@ use tokio::{
     time::timeout,
 };
 
-use super::{Command, ExternalDrivers, Shown, ports::HeldPorts};
+use super::{Command, EndpointsSnapshot, ExternalDrivers, ports::HeldPorts};
 
 /// A handle to the planning task, which stops when the last clone is dropped.
 #[derive(Clone, Debug)]
 pub(crate) struct PlanningClient {
     pub(super) commands: mpsc::Sender<Command>,
-    pub(super) snapshot: watch::Receiver<Arc<Shown>>,
+    pub(super) snapshot: watch::Receiver<Arc<EndpointsSnapshot>>,
     pub(super) kernel: Result<(), Arc<io::Error>>,
     pub(super) drivers: watch::Sender<ExternalDrivers>,
     pub(super) ports: HeldPorts,
@@ -29,11 +29,11 @@ pub(crate) struct PlanningClient {
 }
 
 impl PlanningClient {
-    pub(crate) fn snapshot(&self) -> Arc<Shown> {
+    pub(crate) fn snapshot(&self) -> Arc<EndpointsSnapshot> {
         self.snapshot.borrow().clone()
     }
 
-    pub(crate) fn watch(&self) -> watch::Receiver<Arc<Shown>> {
+    pub(crate) fn watch(&self) -> watch::Receiver<Arc<EndpointsSnapshot>> {
         self.snapshot.clone()
     }
 
@@ -123,9 +123,12 @@ impl PlanningClient {
     }
 
     /// Registers an external driver. Returns `None` if the name is already registered.
-    pub(crate) fn serve_driver(&self, driver: &str) -> Option<Serving> {
+    pub(crate) fn register_driver(&self, driver: &str) -> Option<DriverRegistration> {
         let is_new = self.drivers.send_if_modified(|all| all.registered.insert(driver.to_owned()));
-        is_new.then(|| Serving { driver: driver.to_owned(), drivers: self.drivers.clone() })
+        is_new.then(|| DriverRegistration {
+            driver: driver.to_owned(),
+            drivers: self.drivers.clone(),
+        })
     }
 
     /// Whether an external driver with this name is registered on this host.
@@ -144,12 +147,12 @@ impl PlanningClient {
 
 /// Keeps an external driver registered until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Serving {
+pub(crate) struct DriverRegistration {
     driver: String,
     drivers: watch::Sender<ExternalDrivers>,
 }
 
-impl Drop for Serving {
+impl Drop for DriverRegistration {
     fn drop(&mut self) {
         self.drivers.send_if_modified(|drivers| drivers.registered.remove(&self.driver));
     }

@@ -13,17 +13,17 @@ use netnode_plan::{
 };
 use tokio::sync::watch;
 
-use crate::drivers::ipsec::{self, Progress, Wants};
+use crate::drivers::ipsec::{self, DesiredEncryption, Progress};
 
 /// The channels to and from the IPsec driver.
 pub(super) struct IpsecClient {
-    desired: watch::Sender<Wants>,
+    desired: watch::Sender<DesiredEncryption>,
     pub(super) progress: watch::Receiver<Progress>,
 }
 
 impl IpsecClient {
     pub(super) async fn start(db: &NetDb) -> Result<Self, ServeError> {
-        let (desired, wanted) = watch::channel(Wants::default());
+        let (desired, wanted) = watch::channel(DesiredEncryption::default());
         let progress = ipsec::start(db, wanted).await?;
         Ok(Self { desired, progress })
     }
@@ -36,9 +36,9 @@ impl IpsecClient {
             if !settled {
                 return;
             }
-            Wants::Nothing
+            DesiredEncryption::Nothing
         } else {
-            Wants::Tunnels(Wanted {
+            DesiredEncryption::Tunnels(Wanted {
                 port: host.sealed_port,
                 tunnels: host.tunnels.clone(),
                 peers: sealed.values().flatten().map(|(claim, live)| (*claim, *live)).collect(),

@@ -49,7 +49,7 @@ use netnode_plan::{
 };
 use tokio::sync::{mpsc, oneshot, watch};
 
-pub(crate) use client::{PlanningClient, Serving};
+pub(crate) use client::{DriverRegistration, PlanningClient};
 pub(crate) use edits::{AddError, Edit, Removed, StoredEndpoints};
 use encryption::IpsecClient;
 use external_drivers::ExternalDrivers;
@@ -57,7 +57,7 @@ use ingress_ports::IngressPortStore;
 use path_tests::PathTests;
 use ports::{DockerPorts, HeldPorts, Ports};
 use process_ports::ProcessPorts;
-pub(crate) use snapshot::{Forwarding, Shown};
+pub(crate) use snapshot::{EndpointsSnapshot, Forwarding};
 pub(crate) use survey::Survey;
 use task::{LoggedFaults, Planning, Reconciler};
 
@@ -130,7 +130,7 @@ pub(crate) async fn start(
     let entrances = IngressPortStore::load(state_dir);
     planner.handle_entrances(entrances.saved().clone());
     let (commands, queue) = mpsc::channel(MAX_COMMANDS);
-    let (publisher, snapshot) = watch::channel(Shown::initial(&planner, has_entrances));
+    let (publisher, snapshot) = watch::channel(EndpointsSnapshot::initial(&planner, has_entrances));
     let (drivers, ports) = (watch::Sender::default(), HeldPorts::default());
     let host_processes = ProcessPorts::load(state_dir);
     let planning = Planning {

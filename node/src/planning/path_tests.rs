@@ -22,9 +22,9 @@ use tokio::sync::watch;
 
 use super::NAMESPACES;
 use crate::{
-    drivers::paths::{self, Fault, Faults, Wants},
+    drivers::paths::{self, Fault, Faults, TestTargets},
     kernel::{PathSockets, Sandboxes},
-    members::{in_short, unnamed},
+    members::{host_id_label, short_list},
     settings::Settings,
 };
 
@@ -50,7 +50,7 @@ pub(crate) struct PathFaults {
 
 /// The channels to and from the path test driver.
 pub(super) struct PathTests {
-    desired: watch::Sender<Wants>,
+    desired: watch::Sender<TestTargets>,
     pub(super) faults: watch::Receiver<Arc<Faults>>,
 }
 
@@ -63,7 +63,7 @@ impl PathTests {
         // The error is ignored, because endpoints already report a lack of kernel access.
         let sockets =
             PathSockets::new(&settings.state_dir.join(NAMESPACES), sandboxes.clone()).ok();
-        let (desired, wanted) = watch::channel(Wants::default());
+        let (desired, wanted) = watch::channel(TestTargets::default());
         let period = settings.timings().path_test_period;
         Ok(Self { desired, faults: paths::start(db, sockets, wanted, period).await? })
     }
@@ -77,7 +77,7 @@ impl PathTests {
             _ => None,
         });
         let host = planner.host();
-        let mut desired = Wants {
+        let mut desired = TestTargets {
             ways: plan.ways.clone(),
             networks: networks.collect(),
             openings: [openings(host, false), openings(host, true)],
@@ -201,8 +201,9 @@ fn describe(
 }
 
 fn host_names(host: &Host, nodes: &[NodeId]) -> String {
-    let name = |node: &NodeId| host.names.get(node).cloned().unwrap_or_else(|| unnamed(*node));
-    in_short(nodes.iter().map(name))
+    let name =
+        |node: &NodeId| host.names.get(node).cloned().unwrap_or_else(|| host_id_label(*node));
+    short_list(nodes.iter().map(name))
 }
 
 /// The inbound traffic that hosts must allow for overlays.
@@ -237,7 +238,7 @@ mod tests {
         };
         let ((writer, faults), (done, ended)) =
             (watch::channel(Arc::default()), mpsc::sync_channel(1));
-        let tests = PathTests { desired: watch::channel(Wants::default()).0, faults };
+        let tests = PathTests { desired: watch::channel(TestTargets::default()).0, faults };
         thread::spawn(move || while writer.send(Arc::default()).is_ok() {});
         thread::spawn(move || {
             let planner = Planner::new(host, Arc::default());

@@ -172,8 +172,8 @@ impl Planning {
         let (busy, services) = (self.probe_ports(), self.tables.services.borrow().clone());
         self.ports.host_processes.update(&busy, &services);
         self.hold_ports(true);
-        let program_ports = self.ports.host_processes.without_docker_ports();
-        self.snapshot.send_modify(|snapshot| Arc::make_mut(snapshot).program_ports = program_ports);
+        let process_ports = self.ports.host_processes.without_docker_ports();
+        self.snapshot.send_modify(|snapshot| Arc::make_mut(snapshot).process_ports = process_ports);
     }
 
     /// Reserves the forwarded ports, if the plan has changed or reservations are missing.

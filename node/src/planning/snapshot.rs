@@ -22,7 +22,7 @@ use super::path_tests::PathFaults;
 
 /// A consistent view of this host's endpoints and of the plan for them.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Shown {
+pub(crate) struct EndpointsSnapshot {
     pub(crate) locals: Arc<Locals>,
     /// The state of each endpoint that a reconciler report has covered.
     pub(crate) states: Arc<BTreeMap<EndpointId, State>>,
@@ -41,7 +41,7 @@ pub(crate) struct Shown {
     /// Host ports that are forwarded to each endpoint because its service publishes them.
     pub(crate) hosted: BTreeMap<EndpointId, Vec<Published>>,
     /// Published service ports that a host process was using first.
-    pub(crate) program_ports: BTreeSet<Published>,
+    pub(crate) process_ports: BTreeSet<Published>,
     /// The planned ports of the routing mesh.
     pub(crate) mesh: MeshPorts,
     /// The ingress ports that the kernel already forwards, and that can therefore be advertised.
@@ -69,7 +69,7 @@ pub(crate) struct Forwarding {
     pub(crate) error: Option<String>,
 }
 
-impl Shown {
+impl EndpointsSnapshot {
     /// The snapshot before the first plan.
     pub(super) fn initial(planner: &Planner, has_entrances: bool) -> Arc<Self> {
         let (locals, tunnel_mtu) = (Arc::clone(planner.locals()), planner.host().tunnel_mtu());

@@ -11,7 +11,7 @@ use netnode_plan::host::{
     planner::{Local, State},
 };
 
-use super::{Forwarding, Shown, outcome::state_of, task::Planning};
+use super::{EndpointsSnapshot, Forwarding, outcome::state_of, task::Planning};
 use crate::drivers::{reconcile::Report, reconciler::Comparison};
 
 impl Planning {
@@ -54,7 +54,8 @@ impl Planning {
         self.snapshot.send_if_modified(|snapshot| {
             let is_new = snapshot.paths != paths;
             if is_new {
-                *snapshot = Arc::new(Shown { paths, ..Shown::clone(snapshot) });
+                *snapshot =
+                    Arc::new(EndpointsSnapshot { paths, ..EndpointsSnapshot::clone(snapshot) });
             }
             is_new
         });
@@ -65,7 +66,10 @@ impl Planning {
         self.snapshot.send_if_modified(|snapshot| {
             let is_new = snapshot.forwarding != forwarding;
             if is_new {
-                *snapshot = Arc::new(Shown { forwarding, ..Shown::clone(snapshot) });
+                *snapshot = Arc::new(EndpointsSnapshot {
+                    forwarding,
+                    ..EndpointsSnapshot::clone(snapshot)
+                });
             }
             is_new
         });
@@ -96,7 +100,8 @@ impl Planning {
         self.snapshot.send_if_modified(|snapshot| {
             let is_new = snapshot.entrances != entrances;
             if is_new {
-                *snapshot = Arc::new(Shown { entrances, ..Shown::clone(snapshot) });
+                *snapshot =
+                    Arc::new(EndpointsSnapshot { entrances, ..EndpointsSnapshot::clone(snapshot) });
             }
             is_new
         });
@@ -133,7 +138,12 @@ impl Planning {
         }
         let left = self.planner.left().clone();
         self.snapshot.send_modify(|snapshot| {
-            *snapshot = Arc::new(Shown { states, settled, left, ..Shown::clone(snapshot) });
+            *snapshot = Arc::new(EndpointsSnapshot {
+                states,
+                settled,
+                left,
+                ..EndpointsSnapshot::clone(snapshot)
+            });
         });
     }
 }

@@ -18,7 +18,7 @@ use tokio::{
 };
 
 use super::{
-    Command, Edit, ExternalDrivers, MAX_COMMANDS, Shown, StoredEndpoints, Survey,
+    Command, Edit, EndpointsSnapshot, ExternalDrivers, MAX_COMMANDS, StoredEndpoints, Survey,
     encryption::IpsecClient,
     path_tests::PathTests,
     ports::{PORT_RETRY_INTERVAL, Ports},
@@ -26,7 +26,7 @@ use super::{
 use crate::{
     drivers::reconciler::{self, Comparison, DesiredSender},
     kernel::Linux,
-    members::{called, unnamed},
+    members::{host_id_label, host_label},
     tables::Tables,
 };
 
@@ -35,7 +35,7 @@ pub(super) struct Planning {
     pub(super) db: NetDb,
     pub(super) tables: Tables,
     pub(super) commands: mpsc::Receiver<Command>,
-    pub(super) snapshot: watch::Sender<Arc<Shown>>,
+    pub(super) snapshot: watch::Sender<Arc<EndpointsSnapshot>>,
     pub(super) stored: StoredEndpoints,
     pub(super) reconciler: Reconciler,
     pub(super) ipsec: IpsecClient,
@@ -255,7 +255,7 @@ impl Planning {
         let settled = self.is_settled();
         self.update_tunnels(settled);
         let plan = self.planner.latest();
-        let next = Shown {
+        let next = EndpointsSnapshot {
             locals: Arc::clone(self.planner.locals()),
             mtus: plan.mtus.clone(),
             setup: Arc::clone(self.planner.setup()),
@@ -265,7 +265,7 @@ impl Planning {
             moved: plan.moved.clone(),
             namesakes: self.planner.namesakes(),
             hosted: plan.ports.given.clone(),
-            program_ports: self.ports.host_processes.without_docker_ports(),
+            process_ports: self.ports.host_processes.without_docker_ports(),
             mesh: plan.mesh.clone(),
             states: Arc::default(),
             entrances: IngressPorts::new(),
@@ -278,7 +278,7 @@ impl Planning {
             let (states, settled) =
                 (Arc::clone(&snapshot.states), snapshot.settled && next.settled);
             let entrances = snapshot.entrances.clone();
-            *snapshot = Arc::new(Shown { states, settled, entrances, ..next });
+            *snapshot = Arc::new(EndpointsSnapshot { states, settled, entrances, ..next });
         });
     }
 
@@ -291,8 +291,8 @@ impl Planning {
         nodes.extend(self.paths.faults.borrow().keys().map(|path| path.node));
         if nodes.iter().any(|node| !self.planner.host().names.contains_key(node)) {
             let members = self.db.members().await?;
-            let known = members.iter().map(|info| (info.member.id, called(info)));
-            let unknown = nodes.into_iter().map(|node| (node, unnamed(node)));
+            let known = members.iter().map(|info| (info.member.id, host_label(info)));
+            let unknown = nodes.into_iter().map(|node| (node, host_id_label(node)));
             let names = unknown.chain(known).collect();
             self.planner.handle_host(Host { names, ..self.planner.host().clone() });
             self.replan();

@@ -27,7 +27,7 @@ use super::{
 use crate::{
     kernel::has_v6,
     networks::CreateError,
-    own_writes::until_shown,
+    own_writes::wait_until_visible,
     row_turns::{Stamp, Turn, TurnError},
 };
 
@@ -338,7 +338,7 @@ impl Services {
             let is_new = |there: &Listed| {
                 there.record == record || before.is_none_or(|before| there.record != before.record)
             };
-            until_shown(&self.snapshot, |all| all.get(id).is_some_and(is_new)).await;
+            wait_until_visible(&self.snapshot, |all| all.get(id).is_some_and(is_new)).await;
             Ok::<(), ChangeError>(())
         };
         if let Err(error) = written.await {
@@ -402,7 +402,7 @@ impl Services {
         let removed = removed.await;
         self.turns.end(turn).await;
         removed?;
-        until_shown(&self.snapshot, |all| all.get(id).is_none()).await;
+        wait_until_visible(&self.snapshot, |all| all.get(id).is_none()).await;
         self.names.forget_name(&listed.record.name, id.0).await?;
         Ok(id)
     }

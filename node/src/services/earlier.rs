@@ -12,7 +12,7 @@ use netnode_plan::{
 use tokio::time::{Instant, sleep};
 
 use super::{ChangeError, Services};
-use crate::members::{called, in_short, unnamed};
+use crate::members::{host_id_label, host_label, short_list};
 
 /// How long to wait for a host that has just joined the mesh to advertise its capabilities.
 const ADVERTISEMENT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -51,7 +51,7 @@ impl Services {
             !matches!(info.state, MemberState::Failed | MemberState::Left)
                 && behind.iter().any(|(node, _)| *node == info.member.id)
         });
-        Ok((!members.is_empty()).then(|| in_short(members.iter().map(called))))
+        Ok((!members.is_empty()).then(|| short_list(members.iter().map(host_label))))
     }
 
     /// Rejects a new port whose number another service publishes on different addresses, while any host would
@@ -80,9 +80,9 @@ impl Services {
         let members = self.db.members().await?;
         let name = |node: NodeId| {
             let info = members.iter().find(|info| info.member.id == node);
-            info.map_or_else(|| unnamed(node), called)
+            info.map_or_else(|| host_id_label(node), host_label)
         };
-        let hosts = in_short(earlier.into_iter().map(name));
+        let hosts = short_list(earlier.into_iter().map(name));
         let by = all.get(with).map_or_else(|| record.name.clone(), |l| l.record.name.clone());
         Err(ChangeError::Misrouted { port, by, hosts })
     }

@@ -15,7 +15,7 @@ use netnode_plan::{
 use tokio::time::timeout;
 
 use super::Services;
-use crate::{ipam::TakeError, members, networks::What, scopes::VisitError};
+use crate::{ipam::AllocateError, members, networks::SpaceName, scopes::VisitError};
 
 /// How long to wait for a written row to appear in the snapshot.
 const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -30,10 +30,10 @@ pub(crate) enum VipError {
     )]
     Two(IpAddr, IpAddr),
     #[error("cannot allocate a virtual IP from {of}: {why}")]
-    NoAddress { of: Box<What>, why: Box<TakeError> },
+    NoAddress { of: Box<SpaceName>, why: Box<AllocateError> },
     /// A requested address is in use.
     #[error("{message}")]
-    InUse { message: String, of: Box<What>, why: Box<TakeError> },
+    InUse { message: String, of: Box<SpaceName>, why: Box<AllocateError> },
     #[error(transparent)]
     Visit(#[from] VisitError),
     #[error(transparent)]
@@ -90,7 +90,7 @@ impl Services {
                         self.allocate_in_family((network, record), v6, requested, taken).await;
                     if let (Some(address), Err(VipError::NoAddress { of, why })) =
                         (requested, &allocated)
-                        && let Some(message) = self.who_has(network, address, why).await?
+                        && let Some(message) = self.describe_holder(network, address, why).await?
                     {
                         let (of, why) = (of.clone(), why.clone());
                         return Err(VipError::InUse { message, of, why });
@@ -133,7 +133,7 @@ impl Services {
         let mut refused = None;
         for (space, prefix, requested) in ready.into_iter().chain(waiting) {
             let name = record.name.clone();
-            let allocated = self.networks.ipam().take(space, requested);
+            let allocated = self.networks.ipam().allocate(space, requested);
             match allocated.await {
                 Ok(number) => {
                     taken.0.push((space, number));
@@ -142,7 +142,7 @@ impl Services {
                     }
                 }
                 Err(why) => {
-                    let of = Box::new(What::Subnet { network, name, subnet: prefix });
+                    let of = Box::new(SpaceName::Subnet { network, name, subnet: prefix });
                     refused.get_or_insert(VipError::NoAddress { of, why: Box::new(why) });
                 }
             }
@@ -151,16 +151,16 @@ impl Services {
     }
 
     /// Builds a message that names the endpoint, service or host that holds a requested address.
-    pub(crate) async fn who_has(
+    pub(crate) async fn describe_holder(
         &self,
         network: NetworkId,
         address: IpAddr,
-        why: &TakeError,
+        why: &AllocateError,
     ) -> Result<Option<String>, Stopped> {
         let node = match why {
-            TakeError::Refused(Refusal::Taken(node)) => *node,
-            TakeError::Refused(Refusal::HolderSilent(node)) => {
-                let host = members::host_of(&self.db, *node).await?;
+            AllocateError::Refused(Refusal::Taken(node)) => *node,
+            AllocateError::Refused(Refusal::HolderSilent(node)) => {
+                let host = members::look_up_host_label(&self.db, *node).await?;
                 return Ok(Some(format!(
                     "cannot allocate {address}: it is in a range owned by {host}, which is not responding"
                 )));
@@ -171,14 +171,14 @@ impl Services {
         let rows = self.networks.tables().latest().await?;
         let endpoint = rows.of(network).into_iter().flat_map(Rows::records).find(|(_, r)| has(r));
         if let Some(((node, _), record)) = endpoint {
-            let (name, host) = (&record.name, members::host_of(&self.db, *node).await?);
+            let (name, host) = (&record.name, members::look_up_host_label(&self.db, *node).await?);
             return Ok(Some(format!("{address} is in use by endpoint {name} on {host}")));
         }
         let all = self.all();
         let service = all.on(network).find(|(_, of)| of.record.vips.contains(&address));
         let by = match service {
             Some((_, service)) => format!("service {}", service.record.name),
-            None => members::host_of(&self.db, node).await?,
+            None => members::look_up_host_label(&self.db, node).await?,
         };
         Ok(Some(format!("{address} is in use by {by}")))
     }

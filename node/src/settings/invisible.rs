@@ -37,7 +37,7 @@ pub(super) fn escape(text: &str) -> String {
 }
 
 /// Escapes control and invisible characters in a message, keeping its line breaks.
-pub(crate) fn harmless(message: &str) -> String {
+pub(crate) fn escape_message(message: &str) -> String {
     message.split('\n').map(escape).collect::<Vec<_>>().join("\n")
 }
 
@@ -72,6 +72,6 @@ mod tests {
         assert_eq!(in_line("mtu\t= "), None);
         assert!(in_line("name = “a”").unwrap().ends_with("(U+201C); replace it with \""));
         assert_eq!(escape("a\u{a0}b c"), "a\\u{a0}b c");
-        assert_eq!(harmless("a\u{9b}2J\n\u{1b}b"), "a\\u{9b}2J\n\\u{1b}b");
+        assert_eq!(escape_message("a\u{9b}2J\n\u{1b}b"), "a\\u{9b}2J\n\\u{1b}b");
     }
 }

@@ -40,7 +40,7 @@ pub use advertise::Further;
 pub use dns::{DnsAddress, Domain, Resolvers};
 pub use endpoint::Endpoint;
 pub use error::{Problem, SettingsError};
-pub(crate) use invisible::harmless;
+pub(crate) use invisible::escape_message;
 pub use labels::Labels;
 pub(crate) use show::{file_line, list, unknown_to_service};
 use table::{SETTINGS, Setting};
@@ -296,7 +296,7 @@ impl Resolved {
     }
 
     /// Builds the error for a setting that cannot be applied on this host.
-    pub(crate) fn impossible(&self, name: &str, what: impl fmt::Display) -> SettingsError {
+    pub(crate) fn error_for(&self, name: &str, what: impl fmt::Display) -> SettingsError {
         SettingsError::Problems(vec![self.problem(name, what.to_string())])
     }
 
@@ -335,7 +335,7 @@ impl Sources {
 
     /// Returns the unparsed value of one setting, even if other settings are invalid or the file is
     /// unreadable.
-    pub(crate) fn said_of(&self, name: &str) -> Option<String> {
+    pub(crate) fn raw_value(&self, name: &str) -> Option<String> {
         let usual = || self.usual_config.as_ref().filter(|path| path.exists());
         let file = self.config.as_ref().or_else(usual);
         let in_file = file.and_then(|path| file::read(path, &mut Vec::new()).ok());

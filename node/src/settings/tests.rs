@@ -44,7 +44,7 @@ fn one_setting_is_known_if_others_are_wrong() {
     let plugin = |file: &str, variables: &[_]| {
         let sources = sources(file, variables, &[]);
         assert!(sources.resolve().is_err());
-        sources.said_of("docker_plugin")
+        sources.raw_value("docker_plugin")
     };
     let variable = [("NETNODE_DOCKER_PLUGIN", "/v")];
     assert_eq!(plugin("mtu = 1\ndocker_plugin = \"/f\"\n", &[]).as_deref(), Some("/f"));

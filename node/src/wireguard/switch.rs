@@ -9,7 +9,7 @@ use tokio::task::spawn_blocking;
 
 use super::{WireGuard, host::Obstacle};
 use crate::{
-    members::called,
+    members::host_label,
     rpc::{self, Reply},
 };
 
@@ -76,7 +76,7 @@ impl WireGuard {
             if !dependent_hosts.is_empty() && !force {
                 return Err(SwitchError::Needed(dependent_hosts));
             }
-            members.iter().filter(|info| info.state != MemberState::Alive).map(called).collect()
+            members.iter().filter(|info| info.state != MemberState::Alive).map(host_label).collect()
         };
         if !silent.is_empty() && !force {
             return Err(SwitchError::Silent(silent));
@@ -101,7 +101,7 @@ impl WireGuard {
                 .iter()
                 .any(|(node, speaks)| *node == info.member.id && *speaks < SINCE_VERSION)
         };
-        let older: Vec<String> = members.iter().filter(is_older).map(called).collect();
+        let older: Vec<String> = members.iter().filter(is_older).map(host_label).collect();
         Err(if older.is_empty() {
             SwitchError::Version(versions.agreed)
         } else {
@@ -117,7 +117,7 @@ impl WireGuard {
         .await;
         let (mut obstacles, mut silent) = (Vec::new(), Vec::new());
         for (info, answer) in answers {
-            let host = called(info);
+            let host = host_label(info);
             match answer.ok().and_then(|answer| rpc::from_json::<Option<Obstacle>>(&answer)) {
                 Some(obstacle) => {
                     obstacles.extend(obstacle.map(|obstacle| format!("on {host}, {obstacle}")));
@@ -139,6 +139,6 @@ impl WireGuard {
                 host.stage == Stage::On && (is_relayed || !host.observed.is_empty())
             })
         };
-        members.iter().filter(needs).map(called).collect()
+        members.iter().filter(needs).map(host_label).collect()
     }
 }

@@ -46,7 +46,7 @@ use super::{
     hosts::{HostRequest, ask_host},
     names::Names,
     no_such_method, no_such_path,
-    problem::{Refused, body},
+    problem::{ApiError, body},
     routes, stopped,
     stream::{self, Source, respond, sse_event},
 };
@@ -95,7 +95,7 @@ impl Source for Session {
 pub(super) async fn open(
     State(control): State<Arc<Control>>,
     bytes: Result<Bytes, BytesRejection>,
-) -> Result<Response, Refused> {
+) -> Result<Response, ApiError> {
     let OpenDashboard { port } = body(bytes)?;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.map_err(|error| {
         let message = format!("failed to open the dashboard on 127.0.0.1:{port}: {error}");
@@ -148,7 +148,7 @@ async fn overview(
     State(control): State<Arc<Control>>,
     Query(OverviewQuery { after }): Query<OverviewQuery>,
     survey: Arc<Mutex<Survey>>,
-) -> Result<Response, Refused> {
+) -> Result<Response, ApiError> {
     Ok(Json(survey.lock().await.overview(&control, after).await?).into_response())
 }
 
@@ -161,7 +161,7 @@ struct HostQuery {
 async fn host_paths(
     State(control): State<Arc<Control>>,
     Query(HostQuery { host }): Query<HostQuery>,
-) -> Result<Json<Vec<HostPath>>, Refused> {
+) -> Result<Json<Vec<HostPath>>, ApiError> {
     let node = Names::load(&control.db).await?.find(&host)?;
     if node == control.db.id() {
         return Ok(Json(control.own_paths().await?));
@@ -181,7 +181,7 @@ async fn require_token(State(expected): State<Arc<str>>, request: Request, next:
         Code::Invalid,
         "the access token in the dashboard link is missing or has expired",
     );
-    let refused = Refused::from(problem.with_hint("run `netdbctl dashboard` to get a new link"));
+    let refused = ApiError::from(problem.with_hint("run `netdbctl dashboard` to get a new link"));
     (StatusCode::UNAUTHORIZED, refused).into_response()
 }
 

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
 use crate::{
-    control::{Control, endpoints, find, journal::Noted, traffic::Counted, wireguard},
+    control::{Control, endpoints, find, journal::JournalEntry, traffic::Counted, wireguard},
     doctor::{self, passive::ReportedFinding},
 };
 
@@ -53,7 +53,7 @@ pub(in crate::control) enum ReportPart {
     /// Some container packets to or from the node with this ID are lost or corrupted.
     Impaired(String),
     Counted(Counted),
-    Event(Noted),
+    Event(JournalEntry),
     /// The endpoints have changed, and the complete list follows.
     Endpoints,
     Endpoint(EndpointSummary),

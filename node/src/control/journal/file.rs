@@ -12,7 +12,7 @@ use std::{
 
 use netnode_api::files::{self, Fsync};
 
-use super::{Journal, MAX_EVENTS, Noted};
+use super::{Journal, JournalEntry, MAX_EVENTS};
 
 /// The journal's file name in the state directory.
 pub(crate) const FILE: &str = "events.jsonl";
@@ -37,7 +37,7 @@ impl JournalFile {
         let path = state_dir.join(FILE);
         let lines = File::open(&path).map(|file| BufReader::new(file.take(MAX_BYTES)).split(b'\n'));
         let events = lines.into_iter().flatten().map_while(Result::ok);
-        let events = events.filter_map(|line| serde_json::from_slice::<Noted>(&line).ok());
+        let events = events.filter_map(|line| serde_json::from_slice::<JournalEntry>(&line).ok());
         let saved = events
             .filter(|noted| noted.event.host.id == node)
             .map(|noted| journal.restore(noted))

@@ -20,7 +20,7 @@ use super::{
 use crate::{
     control::{Control, wireguard},
     doctor::listeners::{self, NoListener},
-    members::in_short,
+    members::short_list,
 };
 
 /// Maximum number of backends checked, and of listeners that a host reports.
@@ -53,7 +53,7 @@ pub(super) fn reasons(cluster: &Cluster, all: &[&Container]) -> String {
     if all.is_empty() {
         "the service has no backends".to_owned()
     } else {
-        in_short(reasons.into_iter())
+        short_list(reasons.into_iter())
     }
 }
 
@@ -90,7 +90,7 @@ pub(super) async fn ready<'a>(
         _ => {
             steps.push(Step::ok(
                 "backends",
-                format!("{count}: {}", in_short(ready.iter().map(|it| cluster.describe(it)))),
+                format!("{count}: {}", short_list(ready.iter().map(|it| cluster.describe(it)))),
             ));
             steps.extend(
                 (ready.len() < all.len()).then(|| Step::warn("backends", reasons(cluster, all))),
@@ -252,7 +252,7 @@ pub(super) fn listening(names: Vec<String>, port: u16, protocol: Protocol) -> Op
     (!names.is_empty()).then(|| {
         Step::ok(
             "listener",
-            format!("{} {verb} on port {port}/{protocol}", in_short(names.into_iter())),
+            format!("{} {verb} on port {port}/{protocol}", short_list(names.into_iter())),
         )
     })
 }

@@ -9,7 +9,7 @@ use netnode_plan::records::{INGRESS, ServiceRecord};
 
 use crate::{
     control::Control,
-    members::{called, unnamed},
+    members::{host_id_label, host_label},
 };
 
 pub(super) struct Cluster {
@@ -46,7 +46,7 @@ impl Cluster {
 
     /// Names a host, as in "host b".
     pub(super) fn host(&self, node: NodeId) -> String {
-        self.member(node).map_or_else(|| unnamed(node), called)
+        self.member(node).map_or_else(|| host_id_label(node), host_label)
     }
 
     pub(super) fn is_down(&self, node: NodeId) -> bool {

@@ -22,7 +22,7 @@ use super::{
     probe::{self, ProbeResult},
     source::Source,
 };
-use crate::{control::Control, doctor::listeners, kernel::peer_at, members::in_short};
+use crate::{control::Control, doctor::listeners, kernel::peer_at, members::short_list};
 
 /// The port used in the firewall test when the destination has no port.
 const FALLBACK_PORT: u16 = 443;
@@ -166,7 +166,7 @@ impl Checks<'_> {
             return Ok(());
         }
         let (names, network) =
-            (in_short(all.iter().map(|it| self.cluster.describe(it))), first.network());
+            (short_list(all.iter().map(|it| self.cluster.describe(it))), first.network());
         self.steps.push(Step::ok(
             "name",
             format!(

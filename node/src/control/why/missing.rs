@@ -11,7 +11,7 @@ use super::{
     remote::{self, RemoteCheck},
 };
 use crate::{
-    control::Control, doctor::firewall::closed, kernel::Freshness, members::in_short, rpc,
+    control::Control, doctor::firewall::closed, kernel::Freshness, members::short_list, rpc,
 };
 
 /// Maximum number of other hosts whose Docker Engine is searched.
@@ -92,7 +92,7 @@ pub(super) fn in_docker(
             fail("no-common-network", &format!("uses network mode {mode}"))
         }
         _ => {
-            let networks = in_short(found.networks.iter().cloned());
+            let networks = short_list(found.networks.iter().cloned());
             fail(
                 "no-common-network",
                 &format!("is only on networks that netnode does not manage: {networks}"),

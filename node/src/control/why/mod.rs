@@ -49,7 +49,7 @@ use serde_json::{Value, json};
 use self::{cluster::Cluster, destination::Destination, remote::RemoteCheck};
 use super::{
     Control,
-    problem::{Refused, body},
+    problem::{ApiError, body},
 };
 
 /// Maximum argument length in bytes: a DNS name (RFC 1035, section 2.3.4) plus a host or port.
@@ -65,7 +65,7 @@ enum Progress {
 pub(super) async fn explain(
     State(control): State<Arc<Control>>,
     bytes: Result<Bytes, BytesRejection>,
-) -> Result<Json<Explanation>, Refused> {
+) -> Result<Json<Explanation>, ApiError> {
     let request: WhyRequest = body(bytes)?;
     let (cluster, progress) = check(&control, &request, false).await?;
     let steps = match progress {
@@ -123,7 +123,7 @@ async fn check(
     control: &Control,
     request: &WhyRequest,
     is_forwarded: bool,
-) -> Result<(Cluster, Progress), Refused> {
+) -> Result<(Cluster, Progress), ApiError> {
     if request.from.is_empty() || request.from.len().max(request.to.len()) > MAX_TEXT {
         let message = format!("FROM and TO must be 1 to {MAX_TEXT} characters long");
         return Err(Problem::new(Code::Invalid, message).into());

@@ -22,7 +22,7 @@ use crate::{
     control::Control,
     doctor::resolvers::ADVICE,
     kernel::{Namespace, ProcessRoot},
-    members::in_short,
+    members::short_list,
 };
 
 /// Maximum number of search domains and name servers tried, as in musl and glibc.
@@ -159,7 +159,7 @@ async fn explain(
 ) -> Step {
     let uses_ours =
         servers.first().is_some_and(|server| is_netnode_resolver(control, source, *server));
-    let servers = in_short(servers.iter().map(|at| at.ip().to_string()));
+    let servers = short_list(servers.iter().map(|at| at.ip().to_string()));
     let short = name.trim_end_matches('.').trim_end_matches(&format!(".{}", control.dns.domain()));
     let is_shared =
         cluster.containers.iter().any(|it| it.has_name(short) && source.shares_network(it))
@@ -221,7 +221,7 @@ async fn explain_outside(
         )
         .with_advice("Attach the container to a non-internal network as well.");
     }
-    let upstreams = in_short(upstreams.iter().map(|at| at.ip().to_string()));
+    let upstreams = short_list(upstreams.iter().map(|at| at.ip().to_string()));
     let asked = match foreign {
         None => format!("the upstream resolver {upstreams}"),
         Some(servers) => format!("the resolver {servers}"),
@@ -317,7 +317,7 @@ async fn explain_unknown_name(
     }
     let similar = missing::most_similar(name, known).map(|it| format!("Did you mean {it}?"));
     let down = (!down.is_empty()).then(|| {
-        format!("The container may be on a host that is down: {}.", in_short(down.into_iter()))
+        format!("The container may be on a host that is down: {}.", short_list(down.into_iter()))
     });
     let hints: Vec<String> = down.into_iter().chain(similar).collect();
     if hints.is_empty() {

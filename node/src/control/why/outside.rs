@@ -232,7 +232,7 @@ fn port_step(
             closed(&format!("the port is published only on {at}"))
                 .with_advice("Publish the port without the loopback address.")
         }
-        _ if shown.program_ports.contains(&found.port) => {
+        _ if shown.process_ports.contains(&found.port) => {
             closed("another process on the host was already using the port")
                 .with_advice("Publish a different port, or move that process to another port.")
         }

@@ -15,7 +15,7 @@ use super::{
     destination::Destination,
     missing,
 };
-use crate::members::in_short;
+use crate::members::short_list;
 
 /// A published port and the containers that it forwards to.
 pub(super) struct Publication<'a> {
@@ -120,7 +120,7 @@ pub(super) fn unpublished(
     } else {
         format!(
             "Published ports: {}. External clients must use the first port of each pair.",
-            in_short(others.into_iter())
+            short_list(others.into_iter())
         )
     };
     Step::fail("port", "not-published", format!("{subject} doesn't publish {port}"))

@@ -15,9 +15,9 @@ use super::{
     missing,
 };
 use crate::{
-    control::{Control, problem::Refused},
+    control::{Control, problem::ApiError},
     kernel::Namespace,
-    members::in_short,
+    members::short_list,
 };
 
 /// Minimum length of an ID prefix that selects a container.
@@ -59,7 +59,7 @@ pub(super) async fn find(
     control: &Control,
     cluster: &Cluster,
     text: &str,
-) -> Result<Found, Refused> {
+) -> Result<Found, ApiError> {
     let (name, host) = text.split_once('@').map_or((text, None), |(name, host)| (name, Some(host)));
     let no_host = |host| {
         Problem::new(Code::NotFound, format!("host {host} not found"))
@@ -122,7 +122,7 @@ fn local_source(control: &Control, cluster: &Cluster, found: &Container) -> Foun
     let all =
         cluster.containers.iter().filter(|it| it.node == found.node && it.endpoint.netns == *netns);
     let all: Vec<&Container> = all.collect();
-    let networks = in_short(all.iter().map(|it| it.network().to_owned()));
+    let networks = short_list(all.iter().map(|it| it.network().to_owned()));
     let plural = if all.len() > 1 { "s" } else { "" };
     let mut steps = vec![Step::ok(
         "source",

@@ -68,7 +68,7 @@ pub(crate) struct Reassigned {
 impl Addresses {
     /// Returns a warning for each endpoint that lost its address and has not been attached again, and for
     /// each endpoint whose address is also a virtual IP.
-    pub(crate) fn given_away(&self) -> Vec<String> {
+    pub(crate) fn conflict_warnings(&self) -> Vec<String> {
         let mut reports = self.reports.latest.lock().unwrap_or_else(PoisonError::into_inner);
         reports.retain(|report| self.planning.find(report.network, &report.name).is_none());
         let hidden = self.vip_clashes().into_iter().map(|VipClash { endpoint, name, address, .. }| {
@@ -81,7 +81,7 @@ impl Addresses {
     }
 
     /// Subscribes to reports of endpoints that are detached because their addresses were reassigned.
-    pub(crate) fn watch_given_away(&self) -> broadcast::Receiver<Report> {
+    pub(crate) fn watch_reassigned(&self) -> broadcast::Receiver<Report> {
         self.reports.events.subscribe()
     }
 

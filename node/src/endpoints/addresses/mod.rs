@@ -28,12 +28,12 @@ use tokio::{sync::watch, task};
 
 use conflicts::Reports;
 
-use super::{AttachError, Wish};
+use super::{AttachError, AttachRequest};
 use crate::{
-    ipam::TakeError,
+    ipam::AllocateError,
     kernel::holders,
     members,
-    networks::{Networks, What},
+    networks::{Networks, SpaceName},
     planning::{Command, Edit, PlanningClient, history::History, store::QuarantinedAddress},
     services::Services,
 };
@@ -93,7 +93,7 @@ impl Addresses {
         &self,
         network: NetworkId,
         listed: &Listed,
-        request: &Wish,
+        request: &AttachRequest,
         allocated: &mut Vec<(NetworkId, IpNet)>,
     ) -> Result<Vec<IpNet>, AttachError> {
         let mut in_use = Vec::new();
@@ -110,7 +110,7 @@ impl Addresses {
         &self,
         network: NetworkId,
         listed: &Listed,
-        request: &Wish,
+        request: &AttachRequest,
         allocated: &mut Vec<(NetworkId, IpNet)>,
         in_use: &mut Vec<(NetworkId, IpNet)>,
     ) -> Result<Vec<IpNet>, AttachError> {
@@ -130,7 +130,7 @@ impl Addresses {
             let Some((address, mac)) = held.first_key_value() else { return Ok(addresses) };
             if request.addresses.contains(address) || tries >= MAX_PROBE_ATTEMPTS {
                 let parent = parent.name.clone();
-                return Err(AttachError::OnWire { address: *address, parent, mac: *mac });
+                return Err(AttachError::InUseOnLan { address: *address, parent, mac: *mac });
             }
             tracing::warn!(%address, %mac, parent = %parent.name, "the address is already in use by another device \
                  on the LAN");
@@ -152,13 +152,13 @@ impl Addresses {
         let subnets = &listed.record.subnets;
         let outside = |address: &&IpAddr| !subnets.iter().any(|s| s.prefix.contains(*address));
         if let Some(address) = named.iter().find(outside) {
-            return Err(AttachError::Outside(*address));
+            return Err(AttachError::OutsideSubnets(*address));
         }
         for subnet in subnets.iter().map(|subnet| subnet.prefix) {
             let mut here = named.iter().filter(|address| subnet.contains(*address));
             if let (Some(first), Some(second)) = (here.next(), here.next()) {
                 let (first, second) = (*first, *second);
-                return Err(AttachError::TwoInOne { first, second, subnet });
+                return Err(AttachError::TwoInSubnet { first, second, subnet });
             }
         }
         for (index, subnet) in (0..).zip(subnets) {
@@ -168,28 +168,28 @@ impl Addresses {
             let previous = previous.iter().find_map(|address| number_in(&prefix, *address));
             let name = listed.record.name.clone();
             let to_error = |why| {
-                let of = What::Subnet { network, name: name.clone(), subnet: prefix };
+                let of = SpaceName::Subnet { network, name: name.clone(), subnet: prefix };
                 match requested {
-                    Some(address) => AttachError::Named { address, of, why },
+                    Some(address) => AttachError::AddressUnavailable { address, of, why },
                     None => AttachError::NoAddress { of, why },
                 }
             };
             let space = SpaceId::Subnet(network, index);
             let result = match (number, previous) {
-                (Some(number), _) => ipam.take(space, ring::Wish::Exact(number)).await,
+                (Some(number), _) => ipam.allocate(space, ring::Wish::Exact(number)).await,
                 (None, Some(previous)) => ipam.allocate_preferring(space, previous).await,
-                (None, None) => ipam.take(space, ring::Wish::Any).await,
+                (None, None) => ipam.allocate(space, ring::Wish::Any).await,
             };
             if let (Some(address), Err(why)) = (requested, &result)
-                && let Some(told) = self.describe_user(network, address, why).await?
+                && let Some(message) = self.describe_user(network, address, why).await?
             {
-                let (of, why) = (What::Subnet { network, name, subnet: prefix }, why.clone());
-                return Err(AttachError::InUse { told, of, why });
+                let (of, why) = (SpaceName::Subnet { network, name, subnet: prefix }, why.clone());
+                return Err(AttachError::InUse { message, of, why });
             }
             let number = result.map_err(to_error)?;
             let address = address_in(&prefix, number)
                 .and_then(|address| IpNet::new(address, prefix.prefix_len()).ok())
-                .ok_or_else(|| to_error(TakeError::UnknownSpace))?;
+                .ok_or_else(|| to_error(AllocateError::UnknownSpace))?;
             allocated.push((network, address));
             addresses.push(address);
         }
@@ -202,18 +202,18 @@ impl Addresses {
         &self,
         network: NetworkId,
         address: IpAddr,
-        why: &TakeError,
+        why: &AllocateError,
     ) -> Result<Option<String>, Stopped> {
         let locals = self.planning.locals();
         let mut here =
             locals.values().filter(|it| it.network == network && it.has_address(address));
-        if let (TakeError::Refused(Refusal::Taken(_)), Some(Local { name, .. })) =
+        if let (AllocateError::Refused(Refusal::Taken(_)), Some(Local { name, .. })) =
             (why, here.next())
         {
-            let host = members::host_of(&self.db, self.db.id()).await?;
+            let host = members::look_up_host_label(&self.db, self.db.id()).await?;
             return Ok(Some(format!("{address} is in use by endpoint {name} on {host}")));
         }
-        self.services.who_has(network, address, why).await
+        self.services.describe_holder(network, address, why).await
     }
 
     /// Stores and plans an endpoint, and releases the addresses that this change frees.
@@ -273,7 +273,7 @@ impl Addresses {
         let subnets = catalog.get(network).map_or(&[][..], |listed| &listed.record.subnets);
         let spaces = (0..).zip(subnets).map(|(index, _)| SpaceId::Subnet(network, index));
         let borrowed = |ring: &ring::Ring| ring.borrowed().collect::<Vec<_>>();
-        let numbers = self.networks.ipam().of_rings(spaces.collect(), borrowed).await?;
+        let numbers = self.networks.ipam().map_rings(spaces.collect(), borrowed).await?;
         let addresses = subnets.iter().zip(numbers).flat_map(|(subnet, numbers)| {
             numbers.into_iter().flatten().filter_map(|number| address_in(&subnet.prefix, number))
         });
@@ -290,7 +290,7 @@ impl Addresses {
             by_space.entry(space).or_default().push(number);
         }
         for (space, numbers) in by_space {
-            self.networks.ipam().keep(space, numbers).await?;
+            self.networks.ipam().mark_in_use(space, numbers).await?;
         }
         Ok(())
     }
@@ -327,6 +327,6 @@ async fn probe_lan(
     match probed.unwrap_or_else(|lost| Err(io::Error::other(lost))) {
         Ok(held) => Ok(held),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeMap::new()),
-        Err(error) => Err(AttachError::Wire { parent: parent.clone(), error }),
+        Err(error) => Err(AttachError::LanProbe { parent: parent.clone(), error }),
     }
 }
