@@ -13,7 +13,10 @@ use ipnet::IpNet;
 use super::{Action, LinkChange};
 use crate::{
     collect::CollectSmall,
-    host::links::{Kind, Link, Netns, SeenLink},
+    host::{
+        checksum::checksum,
+        links::{Kind, Link, Netns, SeenLink},
+    },
     records::{LinkName, Mac},
 };
 
@@ -157,17 +160,6 @@ fn advertisement(address: Ipv6Addr, Mac(mac): Mac) -> Vec<u8> {
     let pseudo = [&from[..], &to, &[0, 0], &length, &[0, 0, 0, ICMPV6], &unsummed].concat();
     let header = [&[0x60, 0, 0, 0][..], &length, &[ICMPV6, 255], &from, &to].concat();
     [&ALL_NODES_MAC[..], &mac, &IPV6, &header, &message(checksum(&pseudo))].concat()
-}
-
-/// The Internet checksum (RFC 1071) of an even number of bytes.
-fn checksum(bytes: &[u8]) -> [u8; 2] {
-    let words =
-        bytes.chunks_exact(2).filter_map(|word| Some(u16::from_be_bytes(word.try_into().ok()?)));
-    let mut sum: u32 = words.map(u32::from).sum();
-    while let Ok(carry @ 1..) = u16::try_from(sum >> 16) {
-        sum = (sum & 0xffff) + u32::from(carry);
-    }
-    (!u16::try_from(sum).unwrap_or(u16::MAX)).to_be_bytes()
 }
 
 #[cfg(test)]
