@@ -10,7 +10,7 @@
 //! ```toml
 //! [dependencies]
 //! anyhow = "1" # or any crate that prints errors with `Display`
-//! netdb = { git = "URL" } # the repository's URL, or `path`; nothing is released yet
+//! netdb = { git = "URL" } # the repository's URL, or `path`; it is not on crates.io
 //! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
 //! ```
 //!
