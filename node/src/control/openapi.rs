@@ -149,7 +149,7 @@ mod tests {
 
     #[test]
     fn every_response_has_the_description_that_openapi_requires() {
-        let document: Value = serde_json::from_str(&text()).unwrap();
+        let document: Value = serde_json::from_str(text()).unwrap();
         for (path, methods) in document["paths"].as_object().unwrap() {
             for operation in methods.as_object().unwrap().values() {
                 let mut responses = operation["responses"].as_object().unwrap().values();
