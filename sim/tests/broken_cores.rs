@@ -64,7 +64,7 @@ const OTHERS: [Break; 10] = [
     },
     Break {
         what: "in sync: a node that started alone stays in sync when others return",
-        file: "netdb/core/src/node/networks.rs",
+        file: "netdb/core/src/node/store/peers.rs",
         rule: "here.all(|peer| peer == self.id || known.binary_search(&peer).is_ok())",
         broken: "here.all(|peer| peer == self.id || known.len() < usize::MAX)",
         shows: "addresses-away",
@@ -99,7 +99,7 @@ const OTHERS: [Break; 10] = [
     },
     Break {
         what: "keyring: the old key is removed while others still use it",
-        file: "netdb/core/src/node/rotation.rs",
+        file: "netdb/core/src/node/keys/rotation.rs",
         rule: "if step.is_finished() && keyring",
         broken: "if step.stage >= KeyStage::Use && keyring",
         shows: "rotation",

@@ -1,4 +1,9 @@
-//! Founding a cluster, letting nodes in, and processing the welcome on the joiner's side.
+//! Founding and joining a cluster: join tokens, the welcome for a joiner, and introductions.
+//!
+//! From protocol version 3, packets need the public keys of their sender, which are in its admission. A
+//! node whose admission has not arrived yet presents that row itself, in an introduction. Only the
+//! cluster key authenticates an introduction, so it is accepted only under keys that no former member
+//! holds, and is validated before it is stored.
 
 use alloc::{string::ToString, vec::Vec};
 use core::{net::SocketAddr, time::Duration};
@@ -6,7 +11,7 @@ use core::{net::SocketAddr, time::Duration};
 use netdb_gossip_core::{
     codec,
     evictions::Evictions,
-    gossip::{Member, MemberState as Seen},
+    gossip::{Agreement, Member, MemberState as Seen},
     identity::{ClusterId, Generation, Name, NodeId, PublicIdentity},
     keyring::Keyring,
     packet::{FIRST_VERSION, LAST_VERSION, SIGNED_SINCE},
@@ -17,30 +22,29 @@ use rand::CryptoRng;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    DiskOp, MemberState, Node, Refusal, TokenAnswer, TokenInfo,
+    CLUSTER_NETWORK, DiskOp, Node, Refusal, TokenAnswer, TokenInfo,
     disk::{self, ClusterRecord, Disk},
-    io::CLUSTER_NETWORK,
-    signing::Since,
+    env::Phase,
+    predecessor::{self, NoPredecessor},
+    store::SignedSince,
 };
 use crate::{
-    clock::MAX_AHEAD,
+    clock::{Clock, MAX_AHEAD},
     entry::{Dot, Entry, Lifetime, MAX_VALUE, RowKey, Writer},
     presence::Presence,
-    records::{self, AdmittedRecord, KeyRecord, KeyStage, ProtocolRecord, TokenRecord},
+    records::{
+        self, AdmittedRecord, CURRENT_TOKEN, KeyRecord, KeyStage, ProtocolRecord, TOKEN_TERMS,
+        TokenRecord, TokenTermRecord,
+    },
     replica::Replica,
     wire::{Batch, BatchBuilder},
 };
 
-/// The most peers in a welcome; the joiner learns of the rest by gossip.
-const MAX_WELCOME_PEERS: usize = 2048;
-
-/// The most peers of a welcome that a member contacts when it joins again.
+/// The maximum number of peers that a member contacts when it joins again.
 const MAX_REJOIN_PEERS: usize = 16;
-
-/// How long a join token is valid unless somebody says otherwise.
+/// The default validity period of a join token.
 pub const TOKEN_LASTS: Duration = Duration::from_hours(24);
 
-/// The request of a joiner.
 #[derive(Debug, Serialize, Deserialize)]
 struct JoinRequest {
     name: Name,
@@ -48,7 +52,7 @@ struct JoinRequest {
     wall: Wall,
 }
 
-/// The answer to an admitted joiner.
+/// The response to an accepted join request.
 #[derive(Debug, Serialize, Deserialize)]
 struct Welcome {
     cluster: ClusterId,
@@ -69,7 +73,7 @@ struct Welcome {
 pub struct Adopted {
     /// Changes to commit to disk before the first start.
     pub ops: Vec<DiskOp>,
-    /// The cluster.
+    /// The ID of the joined cluster.
     pub cluster: ClusterId,
     /// How far the joiner's clock is ahead of cluster time, in microseconds, if it is off by more than
     /// a minute.
@@ -100,8 +104,8 @@ impl Node {
         Self::found_at(FIRST_VERSION, cluster, entropy, identity, name, now)
     }
 
-    /// Founds a new cluster of one node that follows this version of the protocol, or the nearest one that exists: the
-    /// changes to commit to its disk before the first start.
+    /// Founds a cluster of one node with this protocol version, or the nearest that exists. Returns the
+    /// changes to commit to disk before the first start.
     pub fn found_at(
         version: u8,
         cluster: ClusterId,
@@ -124,7 +128,7 @@ impl Node {
         let rows = [
             (records::ADMITTED, id.0.to_vec(), records::encode(&admitted)),
             (records::KEYS, keyring.primary().id().0.to_vec(), records::encode(&key)),
-            (records::TOKENS, records::CURRENT_TOKEN.to_vec(), records::encode(&token)),
+            (records::TOKENS, CURRENT_TOKEN.to_vec(), records::encode(&token)),
         ];
         let protocol = records::encode(&ProtocolRecord { version: version.min(LAST_VERSION) });
         let protocol = (records::PROTOCOL, records::AGREED.to_vec(), protocol);
@@ -134,7 +138,7 @@ impl Node {
         disk.put_generation(generation);
         if version >= SIGNED_SINCE {
             // These rows are signed at the first start.
-            disk.put_signing(Since::Founding);
+            disk.put_signing(SignedSince::Founding);
         }
         let writer = Writer { node: id, lifetime: Lifetime::Cluster, generation, attachment: 1 };
         let mut replica = Replica::new(Duration::MAX, usize::MAX);
@@ -165,7 +169,7 @@ impl Node {
             codec::decode_prefix(welcome).map_err(|_| JoinRejected)?;
         let record = ClusterRecord { cluster: welcome.cluster, node: welcome.you };
         let mut disk = first_disk(record, &welcome.keyring, &welcome.peers);
-        disk.put_generation(disk::believed(welcome.generation, welcome.wall));
+        disk.put_generation(disk::plausible_generation(welcome.generation, welcome.wall));
         if !later.is_empty() {
             let (evictions, later): (Evictions, _) =
                 codec::decode_prefix(later).map_err(|_| JoinRejected)?;
@@ -177,7 +181,7 @@ impl Node {
         let network = Name::new(CLUSTER_NETWORK).map_err(|_| JoinRejected)?;
         let unpacked = welcome.admitted.unpack_signed(|table| table.into());
         let (rows, manifests) = unpacked.map_err(|_| JoinRejected)?;
-        // A joiner believes the member that lets it in, and keeps the signatures for others.
+        // A joiner trusts the member that admits it, and keeps the signatures to pass them on.
         for manifest in manifests {
             let keys = manifest.keys.ok_or(JoinRejected)?;
             manifest.accept(keys, &rows);
@@ -203,9 +207,9 @@ impl Node {
         })
     }
 
-    /// Handles the welcome that this node got for a [join request](Self::join_request) although it is a member already. It
-    /// learns the keys, members and addresses that it has missed, and keeps its own state. Returns the member that answered,
-    /// or `None` if that node was evicted or has left.
+    /// Handles the welcome that this node got for a [join request](Self::join_request) although it is a
+    /// member already. It learns the keys, members and addresses that it has missed, and keeps its own state.
+    /// Returns the member that answered, or `None` if that node was evicted or has left.
     ///
     /// # Errors
     /// The welcome does not decode, or is not meant for this node. Or this node is still starting.
@@ -213,60 +217,46 @@ impl Node {
         let (Welcome { cluster, you, keyring, admitted, peers, .. }, later) =
             codec::decode_prefix(welcome).map_err(|_| JoinRejected)?;
         let from = peers.first().ok_or(JoinRejected)?.id;
-        if (cluster, you) != (self.cluster, self.id) || self.is_starting() {
+        if (cluster, you) != (self.env.cluster, self.env.id) || self.env.is_starting() {
             return Err(JoinRejected);
         }
         if !later.is_empty() {
-            // First, because the admissions of later members are checked against them.
+            // Evictions come first, because the admissions of later members are checked against them.
             let (evictions, _): (Evictions, _) =
                 codec::decode_prefix(later).map_err(|_| JoinRejected)?;
-            let (told, secret) = evictions.to_tell();
-            self.learn_evictions(now, told, secret);
+            let (known, secret) = evictions.to_tell();
+            self.learn_evictions(now, known, secret);
         }
-        if self.is_dismissed(from) {
+        if self.members.is_dismissed(&self.store, from) {
             return Ok(None);
         }
         self.handle_keys(now, from, keyring, admitted);
         for peer in peers.into_iter().take(MAX_REJOIN_PEERS) {
-            if peer.id == self.id || !self.admits(peer.id) || !self.gossip.may_contact(peer.addr) {
+            if peer.id == self.env.id
+                || !self.members.admits(peer.id)
+                || !self.env.gossip.may_contact(peer.addr)
+            {
                 continue;
             }
-            if self.gossip.member(peer.id).is_none() {
-                // It counts as a member at once, or this node could take itself for the last one.
-                self.gossip.contact(now, &[(peer, Seen::Alive)]);
+            if self.env.gossip.member(peer.id).is_none() {
+                // Count the peer immediately, or this node could conclude that it is the last member.
+                self.env.gossip.contact(now, &[(peer, Seen::Alive)]);
             }
-            self.gossip.announce_at(peer.id, peer.addr);
+            self.env.gossip.announce_at(peer.id, peer.addr);
         }
         self.drain_gossip(now);
         Ok(Some(from))
     }
 
-    fn token_record(&self) -> Option<(Token, Option<Wall>)> {
-        let record = self.current_record(records::TOKENS).filter(|_| !self.evictions.are_split());
-        let (_, record): (_, TokenRecord) = record?;
-        let secret = self.evictions.token_secret(record.secret);
-        Some((Token::new(self.cluster, secret), self.token_expiry()))
-    }
-
-    /// The answer about a token id that a joiner presents.
+    /// Looks up the token ID that a joiner presents.
     pub fn token_answer(&self, id: TokenId, wall: Wall) -> TokenAnswer {
-        let now = wall.offset_by(self.gossip.cluster_offset());
-        match self.token_record() {
-            Some((token, expires)) if token.id() == id => {
-                if expires.is_some_and(|at| at <= now) {
-                    TokenAnswer::Expired
-                } else {
-                    TokenAnswer::Psk(*token.psk())
-                }
-            }
-            _ => TokenAnswer::Unknown,
-        }
+        self.store.token_answer(&self.env, &self.members, id, wall)
     }
 
     /// The token with which nodes join; `None` until the cluster's tables have arrived, and while evictions are
     /// [split](Self::are_evictions_split).
     pub fn token(&self) -> Option<TokenInfo> {
-        let (token, expires) = self.token_record()?;
+        let (token, expires) = self.store.token_record(&self.env, &self.members)?;
         Some(TokenInfo { text: token.to_text().to_string(), id: token.id(), expires })
     }
 
@@ -274,33 +264,19 @@ impl Node {
     /// the commit that makes it durable.
     pub fn rotate_token(&mut self, now: Now, lasts: Option<Duration>) -> (TokenInfo, u64) {
         let mut secret = [0; 16];
-        self.gossip.entropy().fill_bytes(&mut secret);
-        let token = Token::new(self.cluster, self.evictions.token_secret(secret));
-        let expires = lasts.map(|lasts| self.cluster_time(now) + lasts);
+        self.env.gossip.entropy().fill_bytes(&mut secret);
+        let token = Token::new(self.env.cluster, self.members.evictions().token_secret(secret));
+        let expires = lasts.map(|lasts| self.env.cluster_time(now) + lasts);
         let record = TokenRecord { secret, expires: expires.map(|at| at.0) };
         let value = records::encode(&record);
-        self.write_record(now, records::TOKENS, records::CURRENT_TOKEN, Some(value));
+        self.write_record(now, records::TOKENS, CURRENT_TOKEN, Some(value));
         self.begin_token_term(now);
         let info = TokenInfo { text: token.to_text().to_string(), id: token.id(), expires };
-        (info, self.disk.next_commit())
+        (info, self.env.disk.next_commit())
     }
 
-    /// Replaces the token with one that expires at the same time.
-    pub(super) fn replace_token_secret(&mut self, now: Now) {
-        let Some((_, mut record)) = self.current_record::<TokenRecord>(records::TOKENS) else {
-            return;
-        };
-        self.gossip.entropy().fill_bytes(&mut record.secret);
-        self.write_record(
-            now,
-            records::TOKENS,
-            records::CURRENT_TOKEN,
-            Some(records::encode(&record)),
-        );
-    }
-
-    /// Admits a node that has proven its token. Returns the welcome, to be sent to that node alone, or
-    /// the answer to a question that it asks before joining (see [`Node::predecessor_request`]).
+    /// Admits a node that has proven its token. Returns the welcome, which must be sent to that node only, or
+    /// the response to a [`Node::predecessor_request`].
     ///
     /// # Errors
     /// See [`Refusal`]; nothing changed then.
@@ -310,16 +286,18 @@ impl Node {
         identity: &PublicIdentity,
         request: &[u8],
     ) -> Result<Vec<u8>, Refusal> {
-        if let Some(answer) = self.answer_predecessor(identity.node_id(), request) {
+        if let Some(answer) =
+            predecessor::answer_predecessor(&self.members, &self.store, identity.node_id(), request)
+        {
             return Ok(answer);
         }
-        let (joiner, request) = self.let_in(now, identity, request)?;
-        let peers = self.welcome_peers(joiner);
-        Ok(self.welcome(now, joiner, &request, self.admitted_batch(), peers))
+        let (joiner, request) = self.admit_joiner(now, identity, request)?;
+        let peers = self.members.welcome_peers(&self.env, joiner);
+        Ok(self.welcome(now, joiner, &request, self.store.admitted_batch(), peers))
     }
 
-    /// The same for a node that starts alone: the welcome names no other member and no other admission.
-    /// For nodes that [take over](Node::take_over) the state of another one.
+    /// Like [`Node::admit`], but the welcome lists no other member or admission. For nodes that [take
+    /// over](Node::take_over) the state of another node.
     ///
     /// # Errors
     /// See [`Refusal`]; nothing changed then.
@@ -329,41 +307,78 @@ impl Node {
         identity: &PublicIdentity,
         request: &[u8],
     ) -> Result<Vec<u8>, Refusal> {
-        let (joiner, request) = self.let_in(now, identity, request)?;
-        let mut admitted = self.batch_with_version(BatchBuilder::new(MAX_VALUE));
+        let (joiner, request) = self.admit_joiner(now, identity, request)?;
+        let mut admitted = self.store.batch_with_version(BatchBuilder::new(MAX_VALUE));
         let row = RowKey::shared(records::ADMITTED, &joiner.0);
-        let network = self.networks.get(&*self.cluster_name);
+        let network = self.store.cluster_network();
         if let Some(entry) = network.and_then(|network| network.replica.get(&row)) {
             admitted.add(entry, Duration::ZERO);
         }
         Ok(self.welcome(now, joiner, &request, admitted.finish(), Vec::new()))
     }
 
-    fn let_in(
+    /// Replaces the key agreement, for simulators (see [`Agreement`]).
+    pub fn set_agreement(&mut self, agreement: Agreement) {
+        self.env.gossip.set_agreement(agreement);
+    }
+
+    /// Announces this node at a broadcast address, in case all other members have new addresses.
+    pub fn search(&mut self, now: Now, addr: SocketAddr) {
+        if self.env.phase != Phase::Running {
+            return;
+        }
+        if self.env.is_authenticated() {
+            self.introduce(now, (None, addr), true);
+        } else {
+            self.env.gossip.search(addr);
+        }
+        self.drain_gossip(now);
+    }
+
+    /// Encodes the request with which a joiner looks up the node that it replaces.
+    pub fn predecessor_request(old: &str) -> Vec<u8> {
+        predecessor::encode_request(old)
+    }
+
+    /// Decodes the response to a [`Node::predecessor_request`].
+    ///
+    /// # Errors
+    /// The response is malformed.
+    pub fn predecessor_answer(
+        answer: &[u8],
+    ) -> Result<Result<NodeId, NoPredecessor>, JoinRejected> {
+        codec::decode(answer).map_err(|_| JoinRejected)
+    }
+
+    /// Replaces the token with one that expires at the same time.
+    pub(super) fn replace_token_secret(&mut self, now: Now) {
+        let Some((_, mut record)) = self.store.current_record::<TokenRecord>(records::TOKENS)
+        else {
+            return;
+        };
+        self.env.gossip.entropy().fill_bytes(&mut record.secret);
+        self.write_record(now, records::TOKENS, CURRENT_TOKEN, Some(records::encode(&record)));
+    }
+
+    fn admit_joiner(
         &mut self,
         now: Now,
         identity: &PublicIdentity,
         request: &[u8],
     ) -> Result<(NodeId, JoinRequest), Refusal> {
-        if self.is_starting() || self.gossip.is_silent() {
+        if self.env.is_starting() || self.env.gossip.is_silent() {
             return Err(Refusal::Starting);
         }
         let request: JoinRequest = codec::decode(request).map_err(|_| Refusal::Malformed)?;
         let id = identity.node_id();
-        if self.evictions.is_out(id) {
-            return Err(Refusal::Evicted);
-        }
-        let others = || self.counted().filter(|node| *node != id).count();
-        if self.admitted.len() >= self.config.max_members && others() >= self.config.max_members {
-            return Err(Refusal::Full(self.config.max_members));
-        }
+        self.members.check_joiner(&self.env, id)?;
         let record =
             AdmittedRecord { identity: *identity, name: request.name.clone(), admitted: true };
-        if self.admission(id).is_none_or(|known| known != record) {
-            let value = self.admission_of(&record);
+        if self.members.admission(id).is_none_or(|known| known != record) {
+            let value = self.members.encode_admission(&record);
             self.write_record(now, records::ADMITTED, &id.0, Some(value));
         }
-        self.sign_waiting();
+        self.store.sign_pending(&mut self.env);
         Ok((id, request))
     }
 
@@ -375,44 +390,97 @@ impl Node {
         admitted: Batch,
         peers: Vec<Member>,
     ) -> Vec<u8> {
-        let generation = self.presences.get(joiner).map_or(Generation(0), |p| p.member.generation);
+        let generation =
+            self.members.presences().get(joiner).map_or(Generation(0), |p| p.member.generation);
         let mut welcome = codec::encode(&Welcome {
-            cluster: self.cluster,
+            cluster: self.env.cluster,
             you: joiner,
-            keyring: self.gossip.keyring().clone(),
+            keyring: self.env.gossip.keyring().clone(),
             admitted,
             peers,
-            wall: self.cluster_time(now),
+            wall: self.env.cluster_time(now),
             generation,
-            name_taken: self.name_is_taken(&request.name, joiner),
+            name_taken: self.members.name_is_taken(&request.name, joiner),
         });
-        // A joiner that does not know what follows does not speak this version either.
-        if self.proves() {
-            welcome.extend(codec::encode::<Evictions>(&self.evictions));
-            welcome.extend(self.signing.since.iter().flat_map(codec::encode::<Since>));
+        // Every joiner that supports this protocol version can decode the trailing fields.
+        if self.env.is_authenticated() {
+            welcome.extend(codec::encode::<Evictions>(self.members.evictions()));
+            welcome.extend(self.store.signed_since().iter().flat_map(codec::encode::<SignedSince>));
         }
         welcome
     }
 
-    fn welcome_peers(&self, joiner: NodeId) -> Vec<Member> {
-        let me = *self.gossip.me();
-        let others = self
-            .gossip
-            .members()
-            .filter(|(m, state)| m.id != joiner && m.id != me.id && *state == Seen::Alive);
-        // No row tells of these voters any more. Without them, a joiner would take a minority for the cluster.
-        let is_untold = |node: &NodeId| {
-            *node != joiner && !self.is_heard(*node) && !self.absences.records.contains_key(node)
-        };
-        let failed = self.states().filter(|(n, s)| *s == MemberState::Failed && is_untold(n));
-        let failed = failed.filter_map(|(node, _)| self.last_known(node));
-        let all = core::iter::once(me).chain(others.map(|(m, _)| *m)).chain(failed);
-        all.take(MAX_WELCOME_PEERS).collect()
+    /// Restarts the validity period of a token that is dated in the future.
+    pub(super) fn correct_token_term(&mut self, now: Now) {
+        let Some(term) = self.store.token_term() else { return };
+        if term.from < term.until && self.members.is_in_future(&self.env, now, term.from) {
+            let from = self.env.cluster_time(now).0;
+            let until = from.saturating_add(term.until - term.from);
+            self.write_token_term(now, TokenTermRecord { from, until, ..term });
+        }
     }
 
-    fn name_is_taken(&self, name: &Name, joiner: NodeId) -> bool {
-        let is_up = |node| self.presences.get(node).is_some_and(Presence::is_up);
-        self.presences.named(name).any(|node| node != joiner && is_up(node))
+    /// Records the start of a new token whose row inherited a stamp from the future.
+    fn begin_token_term(&mut self, now: Now) {
+        let time = self.env.cluster_time(now);
+        if let Some(term) = self.store.token_term().filter(|term| Clock::is_ahead(time, term.from))
+        {
+            self.write_token_term(now, TokenTermRecord { from: time.0, ..term });
+        }
+    }
+
+    fn write_token_term(&mut self, now: Now, term: TokenTermRecord) {
+        self.write_record(now, TOKEN_TERMS, CURRENT_TOKEN, Some(records::encode(&term)));
+    }
+
+    /// Supplies the public keys that the gossip layer is waiting for, or requests them from their node.
+    pub(super) fn keys_wanted(&mut self, now: Now, of: NodeId, addr: Option<SocketAddr>) {
+        if let Some(record) = self.members.admission(of) {
+            self.env.gossip.meet(now, &record.identity);
+        } else if let Some(addr) = addr {
+            self.introduce(now, (Some(of), addr), true);
+        }
+    }
+
+    fn introduce(&mut self, now: Now, to: (Option<NodeId>, SocketAddr), asks: bool) {
+        self.store.sign_pending(&mut self.env);
+        let row = RowKey::shared(records::ADMITTED, &self.env.id.0);
+        let Some(network) = self.store.cluster_network() else { return };
+        let Some(entry) = network.replica.get(&row) else { return };
+        let mut batch = BatchBuilder::new(self.env.gossip.max_frame());
+        batch.add(entry, Duration::ZERO);
+        let body = codec::encode(&batch.finish());
+        self.env.gossip.introduce(now, to, asks, &body);
+    }
+
+    /// Handles an introduction, in which a node presents its own admission.
+    pub(super) fn handle_introduction(
+        &mut self,
+        now: Now,
+        (from, addr): (NodeId, SocketAddr),
+        asks: bool,
+        body: &[u8],
+    ) {
+        let cluster = self.env.cluster_name.clone();
+        let batch: Option<Batch> = codec::decode(body).ok();
+        let rows = batch
+            .and_then(|batch| self.unpack(now, None, &cluster, batch))
+            .map(|checked| checked.rows);
+        let row = rows
+            .into_iter()
+            .flatten()
+            .next()
+            .filter(|row| self.members.is_newcomer(&self.env, from, &row.entry));
+        self.handle_rows(now, from, &cluster, row.into_iter().collect());
+        let Some(record) = self.members.admission(from) else { return };
+        self.env.gossip.meet(now, &record.identity);
+        if asks {
+            self.introduce(now, (Some(from), addr), false);
+        }
+        if !self.members.presences().get(from).is_some_and(Presence::is_up) {
+            // The node may have a new address that was never announced.
+            self.env.gossip.announce_at(from, addr);
+        }
     }
 }
 

@@ -14,55 +14,88 @@ use netdb_gossip_core::{
     time::{Now, Time},
 };
 
-use super::{Node, NodeEvent, timers::Timer};
+use super::{NodeEvent, env::Env, membership::Membership, timers::Timer};
+use crate::{presence::Presence, records::NodeRecord};
 
-/// The most claims waiting to be confirmed; further ones are checked when they are seen again.
+/// The maximum number of unconfirmed claims; further ones are checked when they are seen again.
 const MAX_WAITING: usize = 64;
+
+/// Suspected conflicts that are waiting to be confirmed.
+#[derive(Debug, Default)]
+pub(crate) struct Conflicts {
+    claims: Vec<Claim>,
+}
 
 /// A name or address claimed by two nodes that seem to be alive.
 #[derive(Debug)]
-pub(super) struct Claim {
+struct Claim {
     due: Time,
     claimed: String,
     nodes: [NodeId; 2],
 }
 
-impl Node {
-    /// Checks later whether both nodes are alive and still claim this.
-    pub(super) fn check_claim_later(&mut self, now: Now, claimed: String, nodes: [NodeId; 2]) {
+impl Conflicts {
+    /// Schedules a check that both nodes are alive and still claim the name or address.
+    pub(crate) fn check_claim_later(
+        &mut self,
+        env: &mut Env,
+        now: Now,
+        claimed: String,
+        nodes: [NodeId; 2],
+    ) {
         let is_known = |claim: &Claim| claim.claimed == claimed && claim.nodes == nodes;
         if self.claims.len() < MAX_WAITING && !self.claims.iter().any(is_known) {
-            let due = now.mono + self.time_to_fail();
+            let due = now.mono + time_to_fail(env);
             self.claims.push(Claim { due, claimed, nodes });
-            self.timers.set(due, Timer::Claims);
+            env.timers.set(due, Timer::Claims);
         }
     }
 
-    /// The time in which a dead member is certainly detected.
-    fn time_to_fail(&self) -> Duration {
-        (self.config.gossip.probe_period + self.config.gossip.suspicion) * 2
-    }
-
-    fn still_claims(&self, node: NodeId, claimed: &str) -> bool {
-        let Some(known) = self.presences.get(node).filter(|known| known.is_up()) else {
-            return false;
-        };
-        let name = known.record.as_ref().map(|(_, record)| record.name.as_str());
-        name == Some(claimed) || known.member.addr.to_string() == claimed
-    }
-
-    pub(super) fn claims_due(&mut self, now: Now) {
+    pub(crate) fn claims_due(&mut self, env: &mut Env, members: &Membership, now: Now) {
         let claims = core::mem::take(&mut self.claims);
         let (due, later): (Vec<Claim>, Vec<Claim>) =
             claims.into_iter().partition(|claim| claim.due <= now.mono);
         self.claims = later;
         if let Some(next) = self.claims.iter().map(|claim| claim.due).min() {
-            self.timers.set(next, Timer::Claims);
+            env.timers.set(next, Timer::Claims);
         }
         for Claim { claimed, nodes, .. } in due {
-            if nodes.iter().all(|node| self.still_claims(*node, &claimed)) {
-                self.emit(NodeEvent::Conflict { claimed, nodes });
+            if nodes.iter().all(|node| still_claims(members, *node, &claimed)) {
+                env.emit(NodeEvent::Conflict { claimed, nodes });
             }
         }
     }
+
+    pub(crate) fn check_name_conflict(
+        &mut self,
+        env: &mut Env,
+        members: &Membership,
+        now: Now,
+        record: &NodeRecord,
+    ) {
+        let id = record.member.id;
+        if members.presences().record(id).is_some_and(|known| known.name == record.name) {
+            return;
+        }
+        let is_up = |node: NodeId| members.presences().get(node).is_some_and(Presence::is_up);
+        let other =
+            members.presences().named(&record.name).find(|node| *node != id && is_up(*node));
+        if let Some(other) = other {
+            let claimed = record.name.to_string();
+            self.check_claim_later(env, now, claimed, [id.min(other), id.max(other)]);
+        }
+    }
+}
+
+/// The time in which a dead member is certainly detected.
+fn time_to_fail(env: &Env) -> Duration {
+    (env.config.gossip.probe_period + env.config.gossip.suspicion) * 2
+}
+
+fn still_claims(members: &Membership, node: NodeId, claimed: &str) -> bool {
+    let Some(known) = members.presences().get(node).filter(|known| known.is_up()) else {
+        return false;
+    };
+    let name = known.record.as_ref().map(|(_, record)| record.name.as_str());
+    name == Some(claimed) || known.member.addr.to_string() == claimed
 }

@@ -1,6 +1,6 @@
-//! A node's internal state, for finding out why it does something.
+//! Read-only views of a node's members and internal state, for status output and debugging.
 //!
-//! Must never change anything, nor return more than [`MAX_SHOWN`] items of a list.
+//! [`Insides`] lists at most [`MAX_SHOWN`] writers, deferred entries and timers.
 
 use alloc::{sync::Arc, vec::Vec};
 use core::time::Duration;
@@ -8,14 +8,27 @@ use core::time::Duration;
 use netdb_gossip_core::{
     gossip::LinkInfo,
     identity::{Name, NodeId},
-    relay::{self, Span},
-    time::Now,
+    time::{Now, micros},
 };
 
-use super::{Node, network::Network, timers::Timer};
-use crate::entry::{Entry, Lifetime, Writer};
+use super::{
+    MemberInfo, MemberState, Node, NodeInfo,
+    context::cx,
+    outbox,
+    roster::Roster,
+    store::{Network, PROPAGATION_TIME},
+    timers::Timer,
+};
+use crate::{
+    digest::Progress,
+    entry::{Entry, Lifetime, Writer},
+    wire::{
+        self, Message,
+        inspect::{Answer, Question},
+    },
+};
 
-/// The most writers, set-aside entries and timers returned; their total number is returned as well.
+/// The maximum number of writers, deferred entries and timers returned; totals are returned as well.
 pub const MAX_SHOWN: usize = 1000;
 
 /// The internal state of a node.
@@ -23,7 +36,7 @@ pub const MAX_SHOWN: usize = 1000;
 pub struct Insides {
     /// Writes that have not been sent yet.
     pub outgoing: Outgoing,
-    /// The most bytes that may be queued for one peer.
+    /// The maximum number of bytes queued for one peer.
     pub queue_bytes: usize,
     /// The next timers, earliest first.
     pub timers: Vec<Due>,
@@ -40,20 +53,20 @@ pub struct Insides {
 /// Writes that have not been sent yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Outgoing {
-    /// Those that leave with the next packets.
+    /// Writes that will be sent with the next packets.
     pub waiting: usize,
-    /// Those that wait until the attachments of other nodes are known.
+    /// Writes that wait until the attachments of other nodes are known.
     pub early: usize,
-    /// The most that may wait.
+    /// The maximum for `early`.
     pub limit: usize,
 }
 
-/// A timer.
+/// A pending timer.
 #[derive(Clone, Debug)]
 pub struct Due {
-    /// Its purpose.
+    /// A description of the timer's purpose.
     pub what: &'static str,
-    /// The network it is for, if any.
+    /// The network that the timer belongs to, if any.
     pub network: Option<Name>,
     /// Time until it is due; zero if it is overdue.
     pub within: Duration,
@@ -62,7 +75,7 @@ pub struct Due {
 /// The internal state of one network.
 #[derive(Clone, Debug)]
 pub struct NetworkInsides {
-    /// Its name.
+    /// The network's name.
     pub name: Name,
     /// Whether this copy is in sync.
     pub synced: bool,
@@ -82,7 +95,7 @@ pub struct NetworkInsides {
     pub retired: usize,
     /// Writes stamped too far ahead, the nearest first.
     pub aside: Vec<Arc<Entry>>,
-    /// The number of such writes.
+    /// The total number of writes stamped too far ahead.
     pub aside_count: usize,
     /// The peers to which this node sends its own writes.
     pub children: Vec<Child>,
@@ -97,7 +110,7 @@ pub struct NetworkInsides {
 /// The progress of one writer.
 #[derive(Clone, Copy, Debug)]
 pub struct WriterInsides {
-    /// The writer.
+    /// The writer that these sequences belong to.
     pub writer: Writer,
     /// Everything through this sequence was received.
     pub contiguous: u64,
@@ -110,61 +123,112 @@ pub struct WriterInsides {
 /// A peer that gets this node's writes directly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Child {
-    /// The peer.
+    /// The peer's ID.
     pub node: NodeId,
-    /// How many others it forwards them to.
+    /// The number of nodes to which the peer forwards the writes.
     pub passes_on_to: usize,
-    /// Whether it is responsive. Only such a peer is chosen to forward writes, if there is one.
+    /// Whether the peer is responsive. Responsive peers are preferred for forwarding.
     pub trusted: bool,
 }
 
 /// A running pull of rows from a peer.
 #[derive(Clone, Copy, Debug)]
 pub struct PullInsides {
-    /// The peer.
+    /// The peer that serves the pull.
     pub from: NodeId,
     /// Whether everything was requested.
     pub all: bool,
-    /// Time until it is given up if no chunk arrives.
+    /// Time until the pull is cancelled if no chunk arrives.
     pub patience: Duration,
 }
 
 impl Node {
     /// The node's internal state.
     pub fn insides(&self, now: Now) -> Insides {
-        let timers = self.timers.iter().take(MAX_SHOWN).map(|(at, timer)| {
+        let timers = self.env.timers.iter().take(MAX_SHOWN).map(|(at, timer)| {
             let (what, network) = describe(timer);
             Due { what, network, within: at.since(now.mono) }
         });
-        let link = |id: NodeId| Some((id, self.gossip.link(id)?));
+        let link = |id: NodeId| Some((id, self.env.gossip.link(id)?));
         Insides {
-            outgoing: self.outbox.shown(),
-            queue_bytes: self.config.gossip.queue_bytes,
+            outgoing: self.outbox.summary(),
+            queue_bytes: self.env.config.gossip.queue_bytes,
             timers: timers.collect(),
-            timer_count: self.timers.iter().count(),
+            timer_count: self.env.timers.iter().count(),
             next_deadline: self.poll_timeout().map(|at| at.since(now.mono)),
-            networks: self.networks.values().map(|n| self.network_insides(now, n)).collect(),
-            links: self.gossip.members().filter_map(|(member, _)| link(member.id)).collect(),
+            networks: self.store.iter().map(|n| self.network_insides(now, n)).collect(),
+            links: self.env.gossip.members().filter_map(|(member, _)| link(member.id)).collect(),
+        }
+    }
+
+    /// Asks a member. The answer comes as [`Output::Answer`](super::Output::Answer) with the same
+    /// number, if at all. False if it is certain that none will come.
+    pub fn ask(&mut self, to: NodeId, id: u64, question: Question) -> bool {
+        !self.env.is_starting()
+            && cx!(self).send_on_stream(to, wire::encode(&Message::Question(id, question)))
+    }
+
+    /// The stamp before which every write has had time to arrive.
+    pub fn settled_before(&self, now: Now) -> u64 {
+        self.env.cluster_time(now).0.saturating_sub(micros(PROPAGATION_TIME))
+    }
+
+    /// This node's answer to a question.
+    pub fn answer(&self, question: &Question) -> Answer {
+        self.store.answer(&self.members, question)
+    }
+
+    /// Whether a node is attached to a network, as far as this one knows.
+    pub fn is_attached(&self, network: &Name, node: NodeId) -> bool {
+        self.members.is_attached(network, node)
+    }
+
+    /// The state of every known node, this one included, by id.
+    pub fn states(&self) -> impl Iterator<Item = (NodeId, MemberState)> {
+        self.members.states()
+    }
+
+    /// Every known node, this one included.
+    pub fn members(&self) -> Vec<MemberInfo> {
+        self.members.list(&self.env)
+    }
+
+    /// Summary of the cluster and this node.
+    pub fn info(&self) -> NodeInfo {
+        NodeInfo {
+            cluster: self.env.cluster,
+            member: *self.env.gossip.me(),
+            name: self.env.name.clone(),
+            local_health: self.env.gossip.local_health(),
+            clock_offset: self.env.gossip.cluster_offset(),
+            isolated: self.members.is_isolated(&self.env, &self.store),
+        }
+    }
+
+    /// The members and former members. The cost is linear in their number.
+    pub fn roster(&self, now: Now) -> Roster {
+        let outcome = self.members.tally().outcome();
+        Roster {
+            nodes: self.members.roster_entries(&self.env, &self.store, now),
+            has_majority: outcome.is_gt(),
+            lease_ends: self.lease.lease_ends(&self.env).filter(|_| outcome.is_lt()),
+            is_fenced: self.lease.is_fenced(&self.env, &self.members, now, outcome),
         }
     }
 
     fn network_insides(&self, now: Now, network: &Network) -> NetworkInsides {
         let replica = &network.replica;
         let digest = replica.digest();
-        let shown = |(writer, progress): (&Writer, &crate::digest::Progress)| WriterInsides {
+        let shown = |(writer, progress): (&Writer, &Progress)| WriterInsides {
             writer: *writer,
             contiguous: progress.contiguous(),
             gap: progress.first_gap(),
             purged: progress.purged(),
         };
-        let pull = |pull: &super::network::PullState| PullInsides {
-            from: pull.from,
-            all: pull.all,
-            patience: pull.deadline.since(now.mono),
-        };
+        let (compare, pull, gap) = self.repair.progress(now, &network.name).unwrap_or_default();
         NetworkInsides {
             name: (*network.name).clone(),
-            synced: self.is_in_sync(network),
+            synced: self.store.is_in_sync(&self.members, network),
             attachment: network.attachment,
             written: network.written(Lifetime::Owner) + network.written(Lifetime::Cluster),
             received: digest.hash(),
@@ -174,26 +238,20 @@ impl Node {
             retired: digest.retired().count(),
             aside: replica.aside().take(MAX_SHOWN).cloned().collect(),
             aside_count: replica.aside().count(),
-            children: self.children(&network.name),
-            compare: (network.schedule.at.since(now.mono), network.schedule.interval),
-            pull: network.pull.as_ref().map(pull),
-            gap: network.gap.map(|(at, from)| (from, at.since(now.mono))),
+            children: outbox::children(&self.env, &self.members, &network.name),
+            compare,
+            pull,
+            gap,
         }
     }
 
-    /// The peers to which a write of this node would be sent now.
-    fn children(&self, name: &Name) -> Vec<Child> {
-        let mut members = self.peers(name);
-        members.retain(|node| *node != self.id);
-        let trusted = |node| self.is_trusted(node);
-        let span = Span::all_but(self.id);
-        let hops = relay::split(span, &members, self.id, self.config.fanout, trusted);
-        let child = |hop: relay::Hop| {
-            let covers = |node: &&NodeId| hop.rest.is_some_and(|rest| rest.contains(**node));
-            let others = members.iter().filter(|node| **node != hop.to).filter(covers);
-            Child { node: hop.to, passes_on_to: others.count(), trusted: trusted(hop.to) }
+    pub(super) fn handle_question(&mut self, now: Now, from: NodeId, id: u64, question: &Question) {
+        let answer = if self.question_limit.admit(now.mono) {
+            self.store.answer(&self.members, question)
+        } else {
+            Answer::Busy
         };
-        hops.into_iter().map(child).collect()
+        cx!(self).send_on_stream(from, wire::encode(&Message::Answer(id, answer)));
     }
 }
 
@@ -220,7 +278,7 @@ fn describe(timer: &Timer) -> (&'static str, Option<Name>) {
         Timer::Claims => ("check conflicting claims", None),
         Timer::Dismissed => ("close streams to removed hosts", None),
         Timer::Generation => ("start the next generation", None),
-        Timer::Roll => ("restore erased admissions", None),
+        Timer::Admissions => ("restore erased admissions", None),
         Timer::Evictions => ("announce evictions", None),
     }
 }

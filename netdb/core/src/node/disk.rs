@@ -14,9 +14,8 @@ use netdb_gossip_core::{
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{
-    io::{CLUSTER_NETWORK, DiskOp, StartError},
-    retired::Marked,
-    signing::Since,
+    CLUSTER_NETWORK, DiskOp, StartError,
+    store::{MarkedWriters, SignedSince},
 };
 use crate::{
     entry::{
@@ -39,7 +38,7 @@ mod kind {
     pub(super) const ATTACHMENT: u8 = b'a';
     pub(super) const ROW: u8 = b'r';
     pub(super) const WRITER: u8 = b'w';
-    pub(super) const HOME: u8 = b'h';
+    pub(super) const LAST_ADDRESS: u8 = b'h';
     pub(super) const EVICTIONS: u8 = b'e';
     pub(super) const LEASE: u8 = b'l';
     pub(super) const MARKED: u8 = b'm';
@@ -94,19 +93,19 @@ pub(super) struct LoadedWriter {
 }
 
 /// The decoded content of a disk.
-pub(super) struct Loaded {
+pub(crate) struct Loaded {
     pub(super) cluster: ClusterRecord,
     pub(super) generation: Generation,
     pub(super) clock: u64,
     pub(super) keyring: Keyring,
     /// The address at which the node last took part; older releases did not store it.
     pub(super) last_addr: Option<SocketAddr>,
-    /// Nothing, in clusters without evictions.
+    /// Empty in clusters without evictions.
     pub(super) evictions: Evictions,
     /// The last renewal of the lease.
     pub(super) lease: Option<Wall>,
-    pub(super) marked: Option<Marked>,
-    pub(super) signing: Option<Since>,
+    pub(super) marked: Option<MarkedWriters>,
+    pub(super) signing: Option<SignedSince>,
     /// The manifests that rows may need; the rows have theirs already.
     pub(super) manifests: Vec<(Name, Arc<Manifest>)>,
     pub(super) latest: Vec<(Name, Arc<Manifest>)>,
@@ -147,7 +146,7 @@ impl Disk {
         self.put(alloc::vec![kind::CLUSTER], &record);
     }
 
-    /// Makes the disk belong to no cluster.
+    /// Removes the records that tie the disk to a cluster.
     pub(super) fn remove_cluster(&mut self) {
         self.pending.insert(alloc::vec![kind::CLUSTER], None);
         self.pending.insert(alloc::vec![kind::KEYRING], None);
@@ -159,7 +158,7 @@ impl Disk {
         self.put(alloc::vec![kind::EVICTIONS], evictions);
     }
 
-    pub(super) fn put_signing(&mut self, since: Since) {
+    pub(super) fn put_signing(&mut self, since: SignedSince) {
         self.put(alloc::vec![kind::SIGNING], &since);
     }
 
@@ -181,7 +180,7 @@ impl Disk {
         self.put(alloc::vec![kind::LEASE], &renewed);
     }
 
-    pub(super) fn put_marked(&mut self, marked: Option<&Marked>) {
+    pub(super) fn put_marked(&mut self, marked: Option<&MarkedWriters>) {
         self.pending.insert(alloc::vec![kind::MARKED], marked.map(codec::encode));
     }
 
@@ -194,7 +193,7 @@ impl Disk {
     }
 
     pub(super) fn put_last_addr(&mut self, addr: SocketAddr) {
-        self.put(alloc::vec![kind::HOME], &addr);
+        self.put(alloc::vec![kind::LAST_ADDRESS], &addr);
     }
 
     pub(super) fn put_keyring(&mut self, keyring: &Keyring) {
@@ -282,8 +281,8 @@ fn row_key(network: &Name, row: &RowKey) -> Vec<u8> {
 }
 
 impl DiskOp {
-    /// Whether the record is about the cluster and not about this node, so that all nodes with the same
-    /// knowledge store the same.
+    /// Whether the record describes the cluster rather than this node, so that it is identical on all nodes
+    /// that are in sync.
     pub fn is_common(&self) -> bool {
         let Some((kind, rest)) = self.key.split_first() else { return false };
         let network = || codec::decode_prefix::<Name>(rest).map(|(network, _)| network);
@@ -323,7 +322,10 @@ pub(super) fn load(disk: Vec<(Vec<u8>, Vec<u8>)>, now: Wall) -> Result<Loaded, S
         match *kind {
             kind::PEER => {
                 let peer: Member = codec::decode(&value).map_err(damaged("peer record"))?;
-                peers.push(Member { generation: believed(peer.generation, now), ..peer });
+                peers.push(Member {
+                    generation: plausible_generation(peer.generation, now),
+                    ..peer
+                });
             }
             kind::ATTACHMENT => {
                 let loaded = load_attachment(rest, &value);
@@ -358,17 +360,17 @@ pub(super) fn load(disk: Vec<(Vec<u8>, Vec<u8>)>, now: Wall) -> Result<Loaded, S
     };
     let signing =
         single.contains_key(&kind::SIGNING).then(|| record(&single, kind::SIGNING, "version"));
-    give_manifests(&rows, &manifests);
+    link_manifests(&rows, &manifests);
     Ok(Loaded {
         evictions,
         signing: signing.transpose()?,
         manifests,
         latest,
         cluster: record(&single, kind::CLUSTER, "cluster identity")?,
-        generation: believed(record(&single, kind::GENERATION, "generation")?, now),
+        generation: plausible_generation(record(&single, kind::GENERATION, "generation")?, now),
         clock: record(&single, kind::CLOCK, "clock reading")?,
         keyring: record(&single, kind::KEYRING, "keyring")?,
-        last_addr: single.get(&kind::HOME).and_then(|bytes| codec::decode(bytes).ok()),
+        last_addr: single.get(&kind::LAST_ADDRESS).and_then(|bytes| codec::decode(bytes).ok()),
         lease: single.get(&kind::LEASE).and_then(|bytes| codec::decode(bytes).ok()),
         marked: single.get(&kind::MARKED).and_then(|bytes| codec::decode(bytes).ok()),
         peers,
@@ -390,8 +392,8 @@ fn load_manifest(key: &[u8], value: &[u8]) -> Result<(Name, Arc<Manifest>), Star
     Ok((network, Arc::new(codec::decode(value).map_err(&what)?)))
 }
 
-/// Gives each row the manifest that lists it.
-fn give_manifests(rows: &BTreeMap<Name, Vec<LoadedRow>>, manifests: &[(Name, Arc<Manifest>)]) {
+/// Links each row to the manifest that lists it.
+fn link_manifests(rows: &BTreeMap<Name, Vec<LoadedRow>>, manifests: &[(Name, Arc<Manifest>)]) {
     let mut listed = BTreeMap::new();
     for (network, manifest) in manifests {
         let writer = &manifest.statement.writer;
@@ -406,9 +408,9 @@ fn give_manifests(rows: &BTreeMap<Name, Vec<LoadedRow>>, manifests: &[(Name, Arc
     }
 }
 
-/// A generation from a disk or a welcome. One that no node can have reached was forged, and counts as
-/// none: peers refuse it, and tell the node if it has to take a higher one.
-pub(super) fn believed(generation: Generation, now: Wall) -> Generation {
+/// Validates a generation from a disk or a welcome. An impossibly high value was forged and becomes zero:
+/// peers would reject it, and they notify the node if it needs a higher generation.
+pub(super) fn plausible_generation(generation: Generation, now: Wall) -> Generation {
     if generation <= Generation::highest_at(now) { generation } else { Generation(0) }
 }
 

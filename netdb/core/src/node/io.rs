@@ -24,10 +24,10 @@ pub use crate::{presence::MemberState, watch::WatchId};
 /// The name of the built-in network that every node is attached to.
 pub const CLUSTER_NETWORK: &str = "_cluster";
 
-/// The most bytes of one stream message.
+/// The maximum size of a stream message in bytes.
 pub const MAX_STREAM_MESSAGE: usize = 1 << 20;
 
-/// The parts that a node starts from.
+/// The inputs needed to start a node.
 pub struct Setup {
     /// Timings and limits, already validated.
     pub config: Config,
@@ -78,7 +78,7 @@ pub struct DiskOp {
 pub enum Output {
     /// Send a datagram.
     Packet {
-        /// Destination.
+        /// The destination address.
         to: SocketAddr,
         /// The sealed packet.
         bytes: Vec<u8>,
@@ -95,37 +95,37 @@ pub enum Output {
     /// Close the streams to a peer that failed: after a restart it does not know them, and messages
     /// written to them would be lost.
     Disconnect {
-        /// The peer.
+        /// The peer whose streams are closed.
         peer: NodeId,
     },
     /// Make these changes durable, all or none, in the order of the ids; then call `handle_committed`.
     Commit {
-        /// Grows by one.
+        /// The commit's ID; IDs are consecutive.
         id: u64,
-        /// The changes.
+        /// The records to write or remove.
         ops: Vec<DiskOp>,
     },
     /// An event for callers that may be waiting for it.
     Event(NodeEvent),
     /// The answer of a member to [`Node::ask`](super::Node::ask).
     Answer {
-        /// The member.
+        /// The member that answered.
         from: NodeId,
-        /// The number of the question.
+        /// The ID that was passed with the question.
         id: u64,
-        /// The answer.
+        /// The content of the answer.
         answer: Answer,
     },
-    /// A request of another node, or of this one: answer it with
-    /// [`Node::respond`](super::Node::respond), soon. It may arrive more than once.
+    /// A request from another node or from this one. Call [`Node::respond`](super::Node::respond) promptly. A
+    /// request may arrive more than once.
     Request {
         /// The requesting node.
         from: NodeId,
-        /// The number of the request, needed for the answer.
+        /// The request's ID, to be passed with the response.
         id: u64,
-        /// The topic.
+        /// The topic, which selects the handler.
         topic: Name,
-        /// The content.
+        /// The opaque payload.
         body: Vec<u8>,
         /// Whether the request came on a stream: no third node can have read or forged it, or can read
         /// the answer.
@@ -137,7 +137,7 @@ pub enum Output {
         from: NodeId,
         /// The number that [`Node::request`](super::Node::request) returned.
         id: u64,
-        /// The answer, or why there is none.
+        /// The response, or the reason why there is none.
         answer: Result<Vec<u8>, RequestFailure>,
     },
 }
@@ -151,16 +151,15 @@ pub enum NodeEvent {
     Synced(Name),
     /// A member appeared, left, or changed its state or address.
     Member {
-        /// The member.
+        /// The member's ID.
         node: NodeId,
-        /// Its state now.
+        /// The member's new state.
         state: MemberState,
     },
     /// A key was installed, made primary or removed, or a rotation reached its next step.
     Keys,
-    /// Two live nodes claim one name or address; both keep working. Or another node runs with this
-    /// node's own keys: then both ids are this node's, and one of the two stands aside (see
-    /// [`Node::duplicate`](super::Node::duplicate)).
+    /// Two live nodes claim one name or address; both keep working. If both IDs are this node's, another node
+    /// runs with its keys and one of the two is on standby (see [`Node::duplicate`](super::Node::duplicate)).
     Conflict {
         /// The claimed name or address; or the address of the other node with this node's keys.
         claimed: String,
@@ -177,9 +176,9 @@ pub enum NodeEvent {
 pub struct MemberInfo {
     /// Id, generation and address.
     pub member: Member,
-    /// Its name, once its record has arrived.
+    /// The member's name, once its record has arrived.
     pub name: Option<Name>,
-    /// Its state.
+    /// The member's liveness state.
     pub state: MemberState,
     /// Smoothed round-trip time, if measured.
     pub rtt: Option<Duration>,
@@ -190,16 +189,16 @@ pub struct MemberInfo {
 /// An attached network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NetworkInfo {
-    /// Its name.
+    /// The network's name.
     pub name: Name,
     /// Whether this node's copy holds all rows that its peers hold.
     pub synced: bool,
-    /// It is in sync with no node, or only with nodes that had just started as well: absent nodes may
-    /// have more.
+    /// Whether the replica is in sync only with nodes that had just started too, or with none. Absent nodes
+    /// may have more rows.
     pub alone: bool,
     /// Live rows held, those of failed nodes included.
     pub entries: usize,
-    /// Their keys and values in bytes.
+    /// The size of the live rows' keys and values in bytes.
     pub bytes: usize,
     /// Tombstones kept.
     pub tombstones: usize,
@@ -207,7 +206,7 @@ pub struct NetworkInfo {
     pub aside: usize,
     /// Hash over the held rows: equal on all nodes that agree.
     pub hash: u64,
-    /// Other live nodes attached to it.
+    /// The number of other live nodes attached to the network.
     pub peers: usize,
 }
 
@@ -229,11 +228,11 @@ pub enum Operation {
 pub struct Write {
     /// An attached network.
     pub network: Name,
-    /// The table.
+    /// The table's name, which must not start with an underscore.
     pub table: Name,
     /// The table's lifetime.
     pub lifetime: Lifetime,
-    /// 1 to 256 bytes.
+    /// The row's key, 1 to 256 bytes.
     pub key: Vec<u8>,
     /// The kind of write.
     pub operation: Operation,
@@ -281,9 +280,9 @@ pub enum WriteError {
         "network {network} is full: the limit is {limit} rows; delete rows or raise the `max_entries` setting"
     )]
     TooManyEntries {
-        /// The network.
+        /// The network that is full.
         network: Name,
-        /// The limit.
+        /// The value of `max_entries`.
         limit: usize,
     },
     /// The network's limit of bytes is reached.
@@ -291,9 +290,9 @@ pub enum WriteError {
         "network {network} is full: the limit is {limit} bytes; delete rows or raise the `max_bytes` setting"
     )]
     TooManyBytes {
-        /// The network.
+        /// The network that is full.
         network: Name,
-        /// The limit.
+        /// The value of `max_bytes`.
         limit: usize,
     },
 }
@@ -304,35 +303,35 @@ pub enum AttachError {
     /// The node's generation is not on disk yet.
     #[error("this host is still starting; try again in a moment")]
     Starting,
-    /// Already attached.
+    /// The node is already attached to the network.
     #[error("this host is already attached to network {0}")]
     Attached(Name),
-    /// Not attached.
+    /// The node is not attached to the network.
     #[error("this host is not attached to network {0}")]
     NotAttached(Name),
     /// The built-in network, or another name that starts with an underscore.
     #[error("network {0} is built in and can't be attached or detached")]
     Reserved(Name),
-    /// Too many networks.
+    /// The node is attached to [`MAX_NETWORKS`] networks.
     #[error(
         "this host is already attached to the maximum of {0} networks; detach from a network first"
     )]
     TooMany(usize),
 }
 
-/// The most networks a node may be attached to.
+/// The maximum number of networks that a node can attach to.
 pub const MAX_NETWORKS: usize = 4096;
 
 /// A key of the keyring, for display.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyInfo {
-    /// Random id.
+    /// The key's random ID.
     pub id: KeyId,
     /// Grows by one with each rotation.
     pub epoch: u64,
     /// Whether this node seals packets with it.
     pub primary: bool,
-    /// Live nodes that hold it according to their records, this one included.
+    /// The number of live nodes that hold the key according to their records, this node included.
     pub held_by: usize,
 }
 
@@ -386,7 +385,7 @@ pub enum RotateError {
         "a key rotation is already in progress; run `netdbctl keys list` to see which hosts it is waiting for"
     )]
     UnderWay,
-    /// Epochs are 64 bits wide and grow by one: only an insider can have made this key.
+    /// The 64-bit epoch is exhausted, which only a key forged by a member can cause.
     #[error(
         "the cluster key can't be rotated because its epoch counter has reached the maximum; create a new cluster"
     )]
@@ -405,12 +404,12 @@ pub enum UpgradeError {
     /// The node does not take part yet, or is leaving.
     #[error("this host is still starting; try again in a moment")]
     Starting,
-    /// No node speaks a higher version.
+    /// No node supports a higher version.
     #[error(
         "the cluster already uses protocol version {0}, the highest version that its hosts support"
     )]
     Finished(u8),
-    /// These live nodes speak no higher version.
+    /// These live nodes don't support a higher version.
     #[error(
         "some running hosts don't support a newer protocol version; upgrade netnode on those hosts first"
     )]
@@ -422,13 +421,13 @@ pub enum UpgradeError {
 pub struct TokenInfo {
     /// The token, to be given to joiners.
     pub text: String,
-    /// Its public id, safe to log.
+    /// The token's public ID, which is safe to log.
     pub id: TokenId,
-    /// When it expires, if ever.
+    /// When the token expires, if ever.
     pub expires: Option<Wall>,
 }
 
-/// The answer about a token id that a joiner presents.
+/// The result of looking up the token ID that a joiner presents.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TokenAnswer {
     /// The token is valid; this is its pre-shared key.
@@ -458,14 +457,14 @@ pub enum Refusal {
     Starting,
 }
 
-/// How a node ends.
+/// The reason why a node stops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Farewell {
-    /// It will be back soon: peers keep its rows in view for the hold time.
+    /// The node will be back soon: peers keep its rows visible for the hold time.
     Restarting,
-    /// Its host shuts down: its rows are withdrawn, the node stays admitted.
+    /// The host shuts down: the node's rows are withdrawn, but it stays admitted.
     ShuttingDown,
-    /// It leaves for good: its rows are withdrawn and its admission ends.
+    /// The node leaves permanently: its rows are withdrawn and its admission ends.
     Leaving,
 }
 
@@ -501,23 +500,23 @@ pub struct NodeStats {
     pub malformed: u64,
     /// Requests over a limit or from unknown nodes, and answers without an open request.
     pub requests_dropped: u64,
-    /// Admissions written again after somebody else erased them.
+    /// Admissions restored after another member erased them.
     pub admissions_restored: u64,
-    /// Rows of peers that there was no room for.
+    /// Rows from peers that were rejected because the network was full.
     pub rows_refused: u64,
-    /// Reports of packets under unknown keys that led to no exchange of keyrings, because the last ones
-    /// had been in vain.
+    /// Packets under unknown keys that triggered no keyring exchange, because too many recent exchanges were
+    /// useless.
     pub unproven_ignored: u64,
 }
 
 /// Summary of the cluster and this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeInfo {
-    /// The cluster.
+    /// The cluster's ID.
     pub cluster: ClusterId,
     /// This node, with its present generation.
     pub member: Member,
-    /// Its name.
+    /// This node's name.
     pub name: Name,
     /// Lifeguard's local health score: 0 is healthy, 8 is worst.
     pub local_health: u8,

@@ -1,35 +1,30 @@
-//! A node's lease on what it owns: it ends before a majority elsewhere can give the node up.
+//! The lease component: a node's claim to its resources, which expires before a majority elsewhere can give
+//! the node up.
 //!
-//! The lease is renewed while no other side can be the majority. It is on disk and goes by the wall clock, so neither a
-//! restart nor a suspended host prolongs it.
+//! The lease is renewed while no other partition can be the majority. It is stored on disk and uses the wall
+//! clock, so neither a restart nor a suspended host prolongs it.
 
 use alloc::sync::Arc;
-use core::{cmp::Ordering, time::Duration};
+use core::cmp::Ordering;
 
-use netdb_gossip_core::{
-    identity::NodeId,
-    time::{Now, Wall, micros},
-};
+use netdb_gossip_core::time::{Now, Wall, micros};
 
-use super::Node;
-use crate::{
-    config::GIVE_UP_AFTER,
-    entry::{Lifetime, RowKey},
-    records::{self, LeaseRecord},
-};
+use super::{context::Context, env::Env, membership::Membership};
+use crate::config::GIVE_UP_AFTER;
 
-/// The lease ends this part of `give_up_after` early: clocks differ, and a partition is noticed late.
-const MARGIN_PART: u32 = 8;
-/// The stored renewal is at most this part of `give_up_after` old.
-const STORED_PART: u32 = 32;
+/// The lease ends early by `give_up_after` divided by this, because clocks differ and partitions are detected
+/// late.
+const MARGIN_DIVISOR: u32 = 8;
+/// The stored renewal lags by at most `give_up_after` divided by this.
+const SAVE_INTERVAL_DIVISOR: u32 = 32;
 
 #[derive(Debug)]
-pub(super) struct Lease {
+pub(crate) struct Lease {
     /// Cluster time of the last renewal.
     renewed: Wall,
-    /// The same on disk.
+    /// The renewal time on disk.
     stored: Option<Wall>,
-    /// It was renewed since the start, or since it last ran out.
+    /// Whether the lease was renewed since start-up, or since it last expired.
     is_running: bool,
     state: State,
 }
@@ -38,89 +33,81 @@ pub(super) struct Lease {
 enum State {
     Held,
     Ended,
-    /// The majority is here again, and its tables are being fetched.
+    /// The majority is reachable again, and its tables are being fetched.
     CatchingUp,
 }
 
 impl Lease {
-    pub(super) fn resume(stored: Option<Wall>, now: Wall) -> Self {
+    pub(crate) fn resume(stored: Option<Wall>, now: Wall) -> Self {
         Self { renewed: stored.unwrap_or(now), stored, is_running: false, state: State::Held }
     }
-}
 
-impl Node {
-    pub(super) fn lease_ends(&self) -> Option<Wall> {
-        // Whatever the version of the protocol here: the majority may have moved on.
-        let after = self.config.give_up_after?;
-        Some(self.lease.renewed + after.saturating_sub(after / MARGIN_PART))
+    pub(crate) fn lease_ends(&self, env: &Env) -> Option<Wall> {
+        // The local protocol version is irrelevant, because the majority may have upgraded.
+        let after = env.config.give_up_after?;
+        Some(self.renewed + after.saturating_sub(after / MARGIN_DIVISOR))
     }
 
-    /// Whether the lease is over, with this outcome of the tally.
-    pub(super) fn is_fenced(&self, now: Now, outcome: Ordering) -> bool {
-        self.lease.state != State::Held || self.has_lease_ended(now, outcome)
+    /// Whether the lease has expired, given the `outcome` of the majority count.
+    pub(crate) fn is_fenced(
+        &self,
+        env: &Env,
+        members: &Membership,
+        now: Now,
+        outcome: Ordering,
+    ) -> bool {
+        self.state != State::Held || self.has_lease_ended(env, members, now, outcome)
     }
 
-    fn has_lease_ended(&self, now: Now, outcome: Ordering) -> bool {
-        // A host that wakes from a suspend takes all others for alive.
-        let has_slept = self.lease.is_running && !self.saved_peers.is_empty();
+    fn has_lease_ended(
+        &self,
+        env: &Env,
+        members: &Membership,
+        now: Now,
+        outcome: Ordering,
+    ) -> bool {
+        // A host that resumes from suspend still sees all peers as alive.
+        let has_slept = self.is_running && !members.saved_peers().is_empty();
         (outcome.is_lt() || has_slept)
-            && self.lease_ends().is_some_and(|end| end <= self.cluster_time(now))
+            && self.lease_ends(env).is_some_and(|end| end <= env.cluster_time(now))
     }
 
-    pub(super) fn review_lease(&mut self, now: Now) {
-        // Counting costs as much as there are members, and as a rule all are here.
-        let all_here = self.presences.alive().len() >= self.admitted.len();
-        let outcome = if all_here { Ordering::Greater } else { self.tally().outcome() };
-        let cluster = Arc::clone(&self.cluster_name);
-        if self.has_lease_ended(now, outcome) {
-            (self.lease.state, self.lease.is_running) = (State::Ended, false);
+    /// Renews or ends the lease. Returns whether the majority is back, so that the cluster network must be
+    /// compared.
+    pub(crate) fn review_lease(&mut self, cx: &mut Context<'_>, now: Now) -> bool {
+        // The tally is linear in the number of members, so skip it when all are alive.
+        let all_here = cx.members.presences().alive().len() >= cx.members.admitted().len();
+        let outcome = if all_here { Ordering::Greater } else { cx.members.tally().outcome() };
+        let cluster = Arc::clone(&cx.env.cluster_name);
+        if self.has_lease_ended(cx.env, cx.members, now, outcome) {
+            (self.state, self.is_running) = (State::Ended, false);
         }
-        if self.lease.state == State::Ended && outcome.is_ge() {
-            self.lease.state = State::CatchingUp;
-            self.mark_behind(&cluster);
-            self.compare_soon(now, &cluster);
+        let must_catch_up = self.state == State::Ended && outcome.is_ge();
+        if must_catch_up {
+            self.state = State::CatchingUp;
+            cx.store.mark_behind(&cluster);
         }
-        let time = self.cluster_time(now);
+        let time = cx.env.cluster_time(now);
         let is_counted = outcome.is_ge()
-            && self.is_synced(&cluster)
-            && !self.absences.records.contains_key(&self.id);
+            && cx.store.is_synced(cx.members, &cluster)
+            && !cx.members.absent().contains_key(&cx.env.id);
         // A renewal in the future is from before the clock was set back.
-        if is_counted || self.config.give_up_after.is_none() || time < self.lease.renewed {
-            (self.lease.renewed, self.lease.is_running) = (time, true);
+        if is_counted || cx.env.config.give_up_after.is_none() || time < self.renewed {
+            (self.renewed, self.is_running) = (time, true);
         }
-        let renewed = self.lease.renewed;
-        let step = self.config.give_up_after.unwrap_or(GIVE_UP_AFTER) / STORED_PART;
-        if self.lease.stored.is_none_or(|stored| stored.0.abs_diff(renewed.0) >= micros(step)) {
-            self.lease.stored = Some(renewed);
-            self.disk.put_lease(renewed);
+        let renewed = self.renewed;
+        let step = cx.env.config.give_up_after.unwrap_or(GIVE_UP_AFTER) / SAVE_INTERVAL_DIVISOR;
+        if self.stored.is_none_or(|stored| stored.0.abs_diff(renewed.0) >= micros(step)) {
+            self.stored = Some(renewed);
+            cx.env.disk.put_lease(renewed);
         }
+        must_catch_up
     }
 
-    /// Publishes this node's `give_up_after`, unless it is the default.
-    pub(super) fn publish_lease(&mut self, now: Now) {
-        let own = self.config.give_up_after;
-        if own != Some(GIVE_UP_AFTER) || self.lease_of(self.id) != own {
-            let record = records::encode(&LeaseRecord { give_up_after: own });
-            self.write_record(now, records::LEASES, records::SELF_KEY, Some(record));
-        }
-    }
-
-    /// The `give_up_after` that a node obeys, as far as its rows are here.
-    pub(super) fn lease_of(&self, node: NodeId) -> Option<Duration> {
-        let row = RowKey::within(records::LEASES.into(), Lifetime::Owner, records::SELF_KEY, node);
-        let cluster = self.networks.get(&*self.cluster_name);
-        let value = cluster.and_then(|cluster| cluster.replica.get(&row)?.value.as_ref());
-        match value.and_then(|value| records::decode(value).ok()) {
-            Some(LeaseRecord { give_up_after }) => give_up_after,
-            None if self.is_heard(node) => Some(GIVE_UP_AFTER),
-            None => self.config.give_up_after,
-        }
-    }
-
-    /// Handles that the cluster network is in sync.
-    pub(super) fn caught_up(&mut self) {
-        if self.lease.state == State::CatchingUp {
-            self.lease.state = State::Held;
+    /// Reinstates an expired lease once the cluster network is in sync with the majority.
+    pub(crate) fn caught_up(&mut self) {
+        if self.state == State::CatchingUp {
+            self.state = State::Held;
         }
     }
 }

@@ -13,21 +13,21 @@ use netdb_gossip_core::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{Adopted, JoinRejected, Node};
+use super::{admission::Adopted, membership::Membership, store::Store};
 use crate::records::{self, AdmittedRecord};
 
-/// The most names listed in an error.
+/// The maximum number of names listed in an error.
 const MAX_LISTED: usize = 32;
 
-/// A question sent in place of a join request. A join request begins with the joiner's name; this one's
-/// is empty, so members of older releases refuse it as malformed and admit no node.
+/// A lookup sent in place of a join request. A join request begins with the joiner's name, which is empty
+/// here, so older releases reject the lookup as malformed and admit no node.
 #[derive(Debug, Serialize, Deserialize)]
-struct Question {
+struct PredecessorRequest {
     no_name: String,
     old: String,
 }
 
-/// A node that may be meant.
+/// A node that could be the predecessor.
 #[derive(Clone, Debug)]
 struct Candidate {
     node: NodeId,
@@ -36,7 +36,7 @@ struct Candidate {
     generation: Generation,
 }
 
-/// Why no predecessor was found. Joiners of older releases decode it: it gets no new variant.
+/// Why no predecessor was found. Older releases decode this type, so variants must not be added.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum NoPredecessor {
     /// No member that is down has this name or id.
@@ -57,55 +57,48 @@ pub enum NoPredecessor {
     },
 }
 
-impl Node {
-    /// The question that a joiner sends to find the node it replaces.
-    pub fn predecessor_request(old: &str) -> Vec<u8> {
-        codec::encode(&Question { no_name: String::new(), old: old.to_string() })
-    }
+/// The response, if `request` is a predecessor lookup. The requester is excluded: it may have the same
+/// name, and be admitted already by an interrupted join.
+pub(crate) fn answer_predecessor(
+    members: &Membership,
+    store: &Store,
+    asker: NodeId,
+    request: &[u8],
+) -> Option<Vec<u8>> {
+    let PredecessorRequest { no_name, old } = codec::decode(request).ok()?;
+    let mut candidates = candidates(members, store);
+    candidates.retain(|candidate| candidate.node != asker);
+    no_name.is_empty().then(|| codec::encode(&find(&candidates, &old)))
+}
 
-    /// Decodes the answer to that question.
-    ///
-    /// # Errors
-    /// It does not decode.
-    pub fn predecessor_answer(
-        answer: &[u8],
-    ) -> Result<Result<NodeId, NoPredecessor>, JoinRejected> {
-        codec::decode(answer).map_err(|_| JoinRejected)
-    }
-
-    /// The answer, if `request` is such a question. The asking node is never the answer: it may have
-    /// the same name, and be admitted already by a join that was interrupted.
-    pub(super) fn answer_predecessor(&self, asker: NodeId, request: &[u8]) -> Option<Vec<u8>> {
-        let Question { no_name, old } = codec::decode(request).ok()?;
-        let mut candidates = self.candidates();
-        candidates.retain(|one| one.node != asker);
-        no_name.is_empty().then(|| codec::encode(&find(&candidates, &old)))
-    }
-
-    fn candidates(&self) -> Vec<Candidate> {
-        let mut all = BTreeMap::new();
-        for record in self.record_rows(records::ADMITTED) {
-            let record = record.value.as_ref().and_then(|value| records::decode(value).ok());
-            let record: Option<AdmittedRecord> = record;
-            if let Some(record) = record.filter(|record| record.admitted) {
-                let candidate = admitted(&record);
-                all.insert(candidate.node, candidate);
-            }
+fn candidates(members: &Membership, store: &Store) -> Vec<Candidate> {
+    let mut all = BTreeMap::new();
+    for record in store.record_rows(records::ADMITTED) {
+        let record = record.value.as_ref().and_then(|value| records::decode(value).ok());
+        let record: Option<AdmittedRecord> = record;
+        if let Some(record) = record.filter(|record| record.admitted) {
+            let candidate = admitted(&record);
+            all.insert(candidate.node, candidate);
         }
-        for (node, presence) in self.presences.iter() {
-            let (is_up, generation) = (presence.is_up(), presence.member.generation);
-            // The current name counts, not the one at the time of joining.
-            let name = presence.record.as_ref().map(|(_, record)| record.name.clone());
-            let known = all.remove(node).map(|known: Candidate| known.names);
-            let names = name.map(|name| Vec::from([name])).or(known).unwrap_or_default();
-            all.insert(*node, Candidate { node: *node, names, is_up, generation });
-        }
-        all.into_values().collect()
     }
+    for (node, presence) in members.presences().iter() {
+        let (is_up, generation) = (presence.is_up(), presence.member.generation);
+        // The current name counts, not the one at the time of joining.
+        let name = presence.record.as_ref().map(|(_, record)| record.name.clone());
+        let known = all.remove(node).map(|known: Candidate| known.names);
+        let names = name.map(|name| Vec::from([name])).or(known).unwrap_or_default();
+        all.insert(*node, Candidate { node: *node, names, is_up, generation });
+    }
+    all.into_values().collect()
+}
+
+/// Encodes a lookup of the node with the name or ID `old`.
+pub(super) fn encode_request(old: &str) -> Vec<u8> {
+    codec::encode(&PredecessorRequest { no_name: String::new(), old: old.to_string() })
 }
 
 impl Adopted {
-    /// Finds the predecessor among the nodes in the welcome, for members that don't know the question.
+    /// Finds the predecessor among the nodes in the welcome, for members that don't support the lookup.
     ///
     /// # Errors
     /// See [`NoPredecessor`].
@@ -120,25 +113,26 @@ fn admitted(record: &AdmittedRecord) -> Candidate {
     Candidate { node, names, is_up: false, generation: Generation(0) }
 }
 
-/// The node with this id or name, or the only id that begins with the text. Of several with one name,
-/// the latest that ran: a host may have been reinstalled more than once. One that is up is never meant, or a mistyped name
-/// would wait for the next failure of a host that is well.
+/// Finds a node by ID, name or unique ID prefix. Of several nodes with one name, the latest wins, because a
+/// host may have been reinstalled repeatedly. A live node never matches, or a mistyped name would replace a
+/// healthy host at its next failure.
 fn find(all: &[Candidate], old: &str) -> Result<NodeId, NoPredecessor> {
     let unknown = || NoPredecessor::Unknown { old: old.to_string(), members: listed(all) };
-    let down = || all.iter().filter(|one| !one.is_up);
+    let down = || all.iter().filter(|candidate| !candidate.is_up);
     let id: Option<NodeId> = old.parse().ok();
-    let named = |one: &&Candidate| one.names.iter().any(|name| name.as_str() == old);
-    // Its failure may not have been noticed yet, and then an older node of the name is not meant either.
-    let is_up = all.iter().any(|one| one.is_up && named(&one));
-    let last = down().filter(named).filter(|_| !is_up).max_by_key(|one| one.generation);
-    if let Some(found) = down().find(|one| Some(one.node) == id).or(last) {
+    let named = |candidate: &&Candidate| candidate.names.iter().any(|name| name.as_str() == old);
+    // A live node of this name may have failed undetected, so an older namesake must not match either.
+    let is_up = all.iter().any(|candidate| candidate.is_up && named(&candidate));
+    let last = down().filter(named).filter(|_| !is_up).max_by_key(|candidate| candidate.generation);
+    if let Some(found) = down().find(|candidate| Some(candidate.node) == id).or(last) {
         return Ok(found.node);
     }
-    if all.iter().any(|one| named(&one)) {
+    if all.iter().any(|candidate| named(&candidate)) {
         return Err(unknown());
     }
     let start = old.to_lowercase();
-    let begins = |one: &&Candidate| !old.is_empty() && one.node.to_string().starts_with(&start);
+    let begins =
+        |candidate: &&Candidate| !old.is_empty() && candidate.node.to_string().starts_with(&start);
     let found: Vec<&Candidate> = all.iter().filter(begins).collect();
     match found.as_slice() {
         [only] if !only.is_up => Ok(only.node),
@@ -152,11 +146,11 @@ fn find(all: &[Candidate], old: &str) -> Result<NodeId, NoPredecessor> {
 
 fn listed(all: &[Candidate]) -> String {
     let mut is_up = BTreeMap::<&Name, bool>::new();
-    for one in all {
-        one.names.iter().for_each(|name| *is_up.entry(name).or_default() |= one.is_up);
+    for candidate in all {
+        candidate.names.iter().for_each(|name| *is_up.entry(name).or_default() |= candidate.is_up);
     }
-    let told = |(name, is_up)| alloc::format!("{name}{}", if is_up { " (up)" } else { "" });
-    let mut names: Vec<String> = is_up.into_iter().map(told).collect();
+    let label = |(name, is_up)| alloc::format!("{name}{}", if is_up { " (up)" } else { "" });
+    let mut names: Vec<String> = is_up.into_iter().map(label).collect();
     let more = names.len().saturating_sub(MAX_LISTED);
     names.truncate(MAX_LISTED);
     let names = names.join(", ");
@@ -192,7 +186,7 @@ mod tests {
 
     #[test]
     fn the_question_is_no_request_to_join() {
-        let request = Node::predecessor_request("b");
+        let request = encode_request("b");
         assert!(codec::decode::<Name>(&request[..1]).is_err(), "older members refuse it");
     }
 }

@@ -1,5 +1,6 @@
-//! What only simulations need. Thousands of nodes start as a settled cluster: the owner tells one node the
-//! members and their writes, and the others adopt that state. And a member can be made to lie.
+//! Hooks for simulations: starting thousands of nodes as a converged cluster, and making a member misbehave.
+//!
+//! The simulator loads the members and their writes into one node, and the other nodes adopt that state.
 
 use alloc::{sync::Arc, vec::Vec};
 use core::time::Duration;
@@ -10,7 +11,7 @@ use netdb_gossip_core::{
     time::Now,
 };
 
-use super::{MemberState, Node, Phase, timers::Timer};
+use super::{MemberState, Node, context::cx, env::Phase, timers::Timer};
 use crate::{
     digest::Progress,
     entry::{Dot, Entry, Lifetime, Writer},
@@ -18,19 +19,20 @@ use crate::{
 };
 
 impl Node {
-    /// Writes any row of the node's own tables, as a member with a changed program could.
+    /// Writes any row of an internal table, as a malicious member could.
     pub fn write_own_table(&mut self, now: Now, table: &str, key: &[u8], value: Option<Vec<u8>>) {
         self.write_record(now, table, key, value);
     }
 
-    /// Says this to another node, whether it is true or not.
+    /// Sends an arbitrary message to another node.
     pub fn say(&mut self, now: Now, to: NodeId, message: &Message) {
-        self.send(now, to, message);
+        cx!(self).send(now, to, message);
     }
 
     /// Signs any write with this node's key, whether it is its own or not.
     pub fn sign_for(&self, network: &Name, entry: &Arc<Entry>) {
-        self.manifest_for(
+        self.store.manifest_for(
+            &self.env,
             network,
             (entry.dot.writer, entry.dot.sequence),
             core::slice::from_ref(entry),
@@ -38,9 +40,10 @@ impl Node {
         );
     }
 
-    /// Forgets these writes and holds those, known or not, as a member that lies about its copy. Watchers are not told.
+    /// Removes the `hidden` writes from a replica and inserts the `shown` ones, as a malicious member could.
+    /// Watchers are not notified.
     pub fn falsify(&mut self, now: Now, network: &Name, hidden: &[Dot], shown: &[Arc<Entry>]) {
-        let Some(network) = self.networks.get_mut(network) else { return };
+        let Some(network) = self.store.get_mut(network) else { return };
         for dot in hidden {
             network.replica.remove(dot);
         }
@@ -62,28 +65,28 @@ impl Node {
         writes: &[Arc<Entry>],
         received: &[(Writer, u64)],
     ) {
-        let known = self.networks.get(network).map(|network| Arc::clone(&network.name));
-        let Some(name) = known.filter(|_| !self.is_starting()) else { return };
-        let others = members.iter().filter(|member| member.id != self.id);
+        let known = self.store.get(network).map(|network| Arc::clone(&network.name));
+        let Some(name) = known.filter(|_| !self.env.is_starting()) else { return };
+        let others = members.iter().filter(|member| member.id != self.env.id);
         let others: Vec<_> = others.map(|member| (*member, Seen::Alive)).collect();
-        self.gossip.contact(now, &others);
+        self.env.gossip.contact(now, &others);
         self.drain_gossip(now);
         for entry in writes {
             if self.handle_row(now, &name, entry, Duration::ZERO) {
                 self.expect_replacement(now, &name, entry.dot.writer.node);
             }
         }
-        for (writer, sequence) in received.iter().filter(|(writer, _)| writer.node != self.id) {
-            if let Some(network) = self.networks.get_mut(&name)
+        for (writer, sequence) in received.iter().filter(|(writer, _)| writer.node != self.env.id) {
+            if let Some(network) = self.store.get_mut(&name)
                 && network.replica.digest_mut().advance(writer, *sequence)
                 && writer.lifetime == Lifetime::Cluster
             {
-                self.unsaved.insert((Arc::clone(&name), *writer));
+                self.store.mark_unsaved(&name, *writer);
             }
         }
         // Now rather than at the next housekeeping: every node that adopts this state would have to
         // repeat it.
-        self.retire_writers(&name);
+        self.store.retire_writers(&self.members, &name);
     }
 
     /// Adopts what `other` knows of the cluster: members, attachments, and all rows of the cluster
@@ -93,49 +96,42 @@ impl Node {
     /// Returns false and does nothing while this node is starting, or if `other` does not know it
     /// exactly as it is, with all that it wrote.
     pub fn take_over(&mut self, now: Now, other: &Self) -> bool {
-        let name = Arc::clone(&self.cluster_name);
-        let (Some(network), Some(known)) =
-            (self.networks.get_mut(&name), other.networks.get(&name))
+        let name = Arc::clone(&self.env.cluster_name);
+        let (Some(network), Some(known)) = (self.store.get_mut(&name), other.store.get(&name))
         else {
             return false;
         };
         let (own, theirs) = (network.replica.digest(), known.replica.digest());
         let holds =
             |(writer, own): (&Writer, &Progress)| theirs.contiguous(writer) >= own.contiguous();
-        let starting = matches!(self.phase, Phase::Starting { .. });
-        let whole = own.writers_of(self.id).all(holds);
-        if starting || !whole || !self.gossip.take_over(now, &other.gossip) {
+        let starting = matches!(self.env.phase, Phase::Starting { .. });
+        let whole = own.writers_of(self.env.id).all(holds);
+        if starting || !whole || !self.env.gossip.take_over(now, &other.env.gossip) {
             return false;
         }
-        network.replica = known.replica.clone();
-        network.replaced = known.replaced.clone();
-        self.presences = other.presences.clone();
-        self.admitted = other.admitted.clone();
-        self.roll = other.roll.clone();
-        self.absences.clone_from(&other.absences);
-        self.attachments = other.attachments.clone();
-        self.saved_peers = other.saved_peers.clone();
+        network.share_rows(known);
+        self.members.share_members(&other.members);
+        self.keys.share_leaves(&other.keys);
         self.follow_version(now, other.protocol_version());
-        self.clock.observe(self.cluster_time(now), other.clock.last());
-        let names: Vec<_> = self.networks.keys().cloned().collect();
+        self.store.observe_clock(&self.env, now, &other.store);
+        let names = self.store.names();
         for name in &names {
-            self.forget_targets(name);
-            self.compare_soon(now, name);
+            self.store.forget_targets(name);
+            self.repair.compare_soon(&mut self.env, now, name);
         }
-        self.timers.set(now.mono, Timer::Keys);
+        self.env.timers.set(now.mono, Timer::Keys);
         true
     }
 
     /// Whether this node certainly shows the same view of a network as `other`, because they share all
     /// state behind it. False says nothing: equal states may be separate copies.
     pub fn shares_view(&self, other: &Self, network: &Name) -> bool {
-        let replicas = self.networks.get(network).zip(other.networks.get(network));
+        let replicas = self.store.get(network).zip(other.store.get(network));
         // A node always shows its own rows; another one shows them by the owner's state.
-        let alive = |node| self.presences.state(node) == MemberState::Alive;
+        let alive = |node| self.members.presences().state(node) == MemberState::Alive;
         replicas.is_some_and(|(here, there)| here.replica.is(&there.replica))
-            && self.presences.is(&other.presences)
-            && self.attachments.is(&other.attachments)
-            && alive(self.id)
-            && alive(other.id)
+            && self.members.is_shared_with(&other.members)
+            && alive(self.env.id)
+            && alive(other.env.id)
     }
 }

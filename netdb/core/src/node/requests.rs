@@ -1,9 +1,8 @@
-//! Requests from one node to another, each with one answer: for decisions that rows alone can't make.
+//! The requests component: request and response between two nodes, for decisions that rows alone can't make.
 //!
-//! A request travels in an acknowledged frame if it fits and may be read by every member, else on a
-//! stream, and so does its answer. It may arrive more than once, which its handler must tolerate, and
-//! it always ends: answered, refused or timed out. Must never interpret topics or bodies: they are the
-//! owner's.
+//! A request travels in an acknowledged frame if it fits and every member may read it, and otherwise on a
+//! stream; so does its response. Handlers must tolerate duplicates. Every request ends with a response, a
+//! refusal or a timeout. Topics and bodies are opaque to the node.
 
 use alloc::{collections::BTreeMap, vec::Vec};
 use core::time::Duration;
@@ -13,19 +12,24 @@ use netdb_gossip_core::{
     time::{Now, Time},
 };
 
-use super::{Channel, Node, Output, Phase, timers::Timer};
+use super::{
+    Output,
+    context::{Channel, Context},
+    env::{Env, Phase},
+    timers::Timer,
+};
 use crate::wire::{self, Message};
 
-/// The most bytes of a request or an answer.
+/// The maximum size of a request or response in bytes.
 pub const MAX_REQUEST: usize = 64 * 1024;
-/// The most open requests of this node, to all nodes.
+/// The maximum number of pending outgoing requests.
 pub const MAX_REQUESTS: usize = 4096;
-/// The most open requests of this node to one other.
+/// The maximum number of pending outgoing requests to one node.
 pub const MAX_REQUESTS_TO: usize = 64;
-/// The most requests of one other node waiting for an answer here; further ones are refused.
+/// The maximum number of pending incoming requests from one node; further requests are refused.
 pub const MAX_SERVED_FROM: usize = 64;
-/// How long to wait for an answer: longer than a frame is retransmitted, shorter than people's
-/// patience.
+/// How long to wait for a response: longer than a frame is retransmitted, but short enough for interactive
+/// use.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why a request was not sent. Nothing happened.
@@ -45,7 +49,7 @@ pub enum RequestError {
     Unreachable(NodeId),
 }
 
-/// Why a request has no answer. The other side may have handled it all the same.
+/// Why a request got no response. The other node may still have handled it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RequestFailure {
     /// The other node does not serve the topic, or has too many open requests of this node.
@@ -61,27 +65,27 @@ pub enum RequestFailure {
     TimedOut,
 }
 
-/// An open request of this node.
+/// An outgoing request that awaits its response.
 #[derive(Clone, Copy, Debug)]
-struct Open {
+struct OutgoingRequest {
     to: NodeId,
     until: Time,
     channel: Channel,
 }
 
-/// A request that this node has to answer.
+/// An incoming request that awaits this node's response.
 #[derive(Clone, Copy, Debug)]
-struct Served {
+struct IncomingRequest {
     until: Time,
     channel: Channel,
 }
 
-/// Requests in both directions.
+/// The pending requests in both directions.
 #[derive(Debug, Default)]
-pub(super) struct Requests {
+pub(crate) struct Requests {
     last: u64,
-    open: BTreeMap<u64, Open>,
-    served: BTreeMap<(NodeId, u64), Served>,
+    open: BTreeMap<u64, OutgoingRequest>,
+    served: BTreeMap<(NodeId, u64), IncomingRequest>,
 }
 
 impl Requests {
@@ -92,169 +96,138 @@ impl Requests {
     fn served_from(&self, node: NodeId) -> usize {
         self.served.range((node, 0)..=(node, u64::MAX)).count()
     }
-}
 
-impl Node {
-    /// Sends a request to a node, or to this one. The result comes as [`Output::Response`] with the
-    /// returned number.
-    ///
-    /// # Errors
-    /// See [`RequestError`].
-    pub fn request(
+    pub(crate) fn request_by(
         &mut self,
-        now: Now,
-        to: NodeId,
-        topic: &Name,
-        body: Vec<u8>,
-    ) -> Result<u64, RequestError> {
-        self.request_by(now, to, topic, body, Channel::Frame)
-    }
-
-    /// The same, but no third node can read or forge request or answer: both travel on streams, never
-    /// under the key that all members share.
-    ///
-    /// # Errors
-    /// See [`RequestError`].
-    pub fn request_privately(
-        &mut self,
-        now: Now,
-        to: NodeId,
-        topic: &Name,
-        body: Vec<u8>,
-    ) -> Result<u64, RequestError> {
-        self.request_by(now, to, topic, body, Channel::Stream)
-    }
-
-    fn request_by(
-        &mut self,
+        cx: &mut Context<'_>,
         now: Now,
         to: NodeId,
         topic: &Name,
         body: Vec<u8>,
         channel: Channel,
     ) -> Result<u64, RequestError> {
-        if self.is_starting() || self.is_leaving() || matches!(self.phase, Phase::Reborn { .. }) {
+        if cx.env.is_starting()
+            || cx.env.is_leaving()
+            || matches!(cx.env.phase, Phase::Reborn { .. })
+        {
             return Err(RequestError::NotRunning);
         }
         if body.len() > MAX_REQUEST {
             return Err(RequestError::TooLarge(body.len()));
         }
-        let requests = &mut self.requests;
-        if requests.open.len() >= MAX_REQUESTS || requests.open_to(to) >= MAX_REQUESTS_TO {
+        if self.open.len() >= MAX_REQUESTS || self.open_to(to) >= MAX_REQUESTS_TO {
             return Err(RequestError::Busy);
         }
-        requests.last += 1;
-        let id = requests.last;
-        requests.open.insert(id, Open { to, until: now.mono + REQUEST_TIMEOUT, channel });
-        if to == self.id {
-            self.handle_request(now, to, id, topic.clone(), body, channel);
-        } else if !self.send_on(now, to, &Message::Request(id, topic.clone(), body), channel) {
-            self.requests.open.remove(&id);
+        self.last += 1;
+        let id = self.last;
+        self.open.insert(id, OutgoingRequest { to, until: now.mono + REQUEST_TIMEOUT, channel });
+        if to == cx.env.id {
+            self.handle_request(cx, now, (to, id), topic.clone(), body, channel);
+        } else if !cx.send_on(now, to, &Message::Request(id, topic.clone(), body), channel) {
+            self.open.remove(&id);
             return Err(RequestError::Unreachable(to));
         }
-        self.timers.set(now.mono + REQUEST_TIMEOUT, Timer::Requests);
+        cx.env.timers.set(now.mono + REQUEST_TIMEOUT, Timer::Requests);
         Ok(id)
     }
 
-    /// Answers a request that came as [`Output::Request`]; `None` means that its topic is not served.
-    /// Ignored after the request timed out.
-    pub fn respond(&mut self, now: Now, to: NodeId, id: u64, body: Option<Vec<u8>>) {
-        let Some(Served { channel, .. }) = self.requests.served.remove(&(to, id)) else { return };
-        // An answer over the limit counts as no answer.
-        let body = body.filter(|body| body.len() <= MAX_REQUEST);
-        if to == self.id {
-            self.handle_response(to, id, body, channel);
-        } else {
-            self.send_on(now, to, &Message::Response(id, body), channel);
-        }
-    }
-
-    /// Sends on the given channel. A message for a frame that does not fit one takes a stream.
-    fn send_on(&mut self, now: Now, to: NodeId, message: &Message, channel: Channel) -> bool {
-        match channel {
-            Channel::Frame => self.send(now, to, message),
-            Channel::Stream => self.send_on_stream(to, wire::encode(message)),
-        }
-    }
-
-    pub(super) fn handle_request(
+    /// See [`Node::respond`](crate::node::Node::respond).
+    pub(crate) fn respond(
         &mut self,
+        cx: &mut Context<'_>,
         now: Now,
-        from: NodeId,
+        to: NodeId,
         id: u64,
+        body: Option<Vec<u8>>,
+    ) {
+        let Some(IncomingRequest { channel, .. }) = self.served.remove(&(to, id)) else { return };
+        // An oversized response becomes a refusal.
+        let body = body.filter(|body| body.len() <= MAX_REQUEST);
+        if to == cx.env.id {
+            self.handle_response(cx.env, to, id, body, channel);
+        } else {
+            cx.send_on(now, to, &Message::Response(id, body), channel);
+        }
+    }
+
+    pub(crate) fn handle_request(
+        &mut self,
+        cx: &mut Context<'_>,
+        now: Now,
+        (from, id): (NodeId, u64),
         topic: Name,
         body: Vec<u8>,
         channel: Channel,
     ) {
         // Any holder of the key can send frames; only admitted nodes are served.
-        if body.len() > MAX_REQUEST || !self.admits(from) {
-            self.stats.requests_dropped += 1;
+        if body.len() > MAX_REQUEST || !cx.members.admits(from) {
+            cx.env.stats.requests_dropped += 1;
             return;
         }
-        if self.requests.served.contains_key(&(from, id)) {
+        if self.served.contains_key(&(from, id)) {
             return;
         }
-        if self.requests.served_from(from) >= MAX_SERVED_FROM || self.is_leaving() {
-            self.stats.requests_dropped += 1;
-            self.send_on(now, from, &Message::Response(id, None), channel);
+        if self.served_from(from) >= MAX_SERVED_FROM || cx.env.is_leaving() {
+            cx.env.stats.requests_dropped += 1;
+            cx.send_on(now, from, &Message::Response(id, None), channel);
             return;
         }
         let until = now.mono + REQUEST_TIMEOUT;
-        self.requests.served.insert((from, id), Served { until, channel });
-        self.timers.set(now.mono + REQUEST_TIMEOUT, Timer::Requests);
+        self.served.insert((from, id), IncomingRequest { until, channel });
+        cx.env.timers.set(now.mono + REQUEST_TIMEOUT, Timer::Requests);
         let private = channel == Channel::Stream;
-        self.outputs.push_back(Output::Request { from, id, topic, body, private });
+        cx.env.outputs.push_back(Output::Request { from, id, topic, body, private });
     }
 
-    /// Handles an answer; only the first one, from the node that was asked, counts.
-    pub(super) fn handle_response(
+    /// Handles a response. Only the first one from the request's recipient is accepted.
+    pub(crate) fn handle_response(
         &mut self,
+        env: &mut Env,
         from: NodeId,
         id: u64,
         body: Option<Vec<u8>>,
         channel: Channel,
     ) {
-        let open = self.requests.open.get(&id);
+        let open = self.open.get(&id);
         let expected = open.is_some_and(|open| {
             open.to == from && (channel == Channel::Stream || open.channel == Channel::Frame)
         });
         if !expected || body.as_ref().is_some_and(|body| body.len() > MAX_REQUEST) {
-            self.stats.requests_dropped += 1;
+            env.stats.requests_dropped += 1;
             return;
         }
-        self.requests.open.remove(&id);
+        self.open.remove(&id);
         let answer = body.ok_or(RequestFailure::Refused);
-        self.outputs.push_back(Output::Response { from, id, answer });
+        env.outputs.push_back(Output::Response { from, id, answer });
     }
 
     /// Ends all requests to a node that failed or can't be reached.
-    pub(super) fn fail_requests(&mut self, to: NodeId) {
-        for (id, _) in self.requests.open.extract_if(.., |_, open| open.to == to) {
+    pub(crate) fn fail_requests(&mut self, env: &mut Env, to: NodeId) {
+        for (id, _) in self.open.extract_if(.., |_, open| open.to == to) {
             let answer = Err(RequestFailure::Unreachable);
-            self.outputs.push_back(Output::Response { from: to, id, answer });
+            env.outputs.push_back(Output::Response { from: to, id, answer });
         }
     }
 
-    /// Ends the request in a frame that was given up.
-    pub(super) fn request_lost(&mut self, to: NodeId, frame: &[u8]) {
+    /// Fails the request in a frame that could not be delivered.
+    pub(crate) fn request_lost(&mut self, env: &mut Env, to: NodeId, frame: &[u8]) {
         let Ok(Message::Request(id, ..)) = wire::decode(frame) else { return };
-        if self.requests.open.get(&id).is_some_and(|open| open.to == to) {
-            self.requests.open.remove(&id);
+        if self.open.get(&id).is_some_and(|open| open.to == to) {
+            self.open.remove(&id);
             let answer = Err(RequestFailure::Unreachable);
-            self.outputs.push_back(Output::Response { from: to, id, answer });
+            env.outputs.push_back(Output::Response { from: to, id, answer });
         }
     }
 
-    pub(super) fn requests_due(&mut self, now: Now) {
-        let requests = &mut self.requests;
-        for (id, open) in requests.open.extract_if(.., |_, open| open.until <= now.mono) {
+    pub(crate) fn requests_due(&mut self, env: &mut Env, now: Now) {
+        for (id, open) in self.open.extract_if(.., |_, open| open.until <= now.mono) {
             let answer = Err(RequestFailure::TimedOut);
-            self.outputs.push_back(Output::Response { from: open.to, id, answer });
+            env.outputs.push_back(Output::Response { from: open.to, id, answer });
         }
-        requests.served.retain(|_, served| served.until > now.mono);
-        let open = requests.open.values().map(|open| open.until);
-        if let Some(next) = open.chain(requests.served.values().map(|served| served.until)).min() {
-            self.timers.set(next, Timer::Requests);
+        self.served.retain(|_, served| served.until > now.mono);
+        let open = self.open.values().map(|open| open.until);
+        if let Some(next) = open.chain(self.served.values().map(|served| served.until)).min() {
+            env.timers.set(next, Timer::Requests);
         }
     }
 }

@@ -1,28 +1,105 @@
-//! Writing, merging and reading rows.
+//! The write path: attaching to networks, writing and merging rows, and passing each change on.
 
 use alloc::{sync::Arc, vec::Vec};
-use core::{ops::Bound, time::Duration};
+use core::time::Duration;
 
 use netdb_gossip_core::{
-    identity::{Generation, Name, NodeId},
+    identity::{Name, NodeId},
     relay::Span,
     time::Now,
 };
 
 use super::{
-    Node, Operation, Phase, Receipt, Write, WriteError, io::CLUSTER_NETWORK, push::Outgoing,
-    timers::Timer,
+    AttachError, CLUSTER_NETWORK, NetworkInfo, Node, Operation, Receipt, WatchId, Write,
+    WriteError, env::Phase, outbox::QueuedWrite, store::Merged, timers::Timer,
 };
 use crate::{
-    clock::{Clock, HORIZON, MAX_AHEAD},
-    entry::{Entry, Lifetime, MAX_KEY, MAX_VALUE, RowKey},
-    records,
-    replica::{Change, Replica},
+    clock::{Clock, HORIZON},
+    entry::{Entry, Lifetime, RowKey, Writer},
+    records::{self, AttachmentRecord},
+    replica::Change,
     view::{DeleteReason, Filter, Row},
     wire::Unpacked,
 };
 
 impl Node {
+    /// Marks this node's `Owner` rows in a network as complete: older rows that were not written again
+    /// leave every view.
+    ///
+    /// # Errors
+    /// The node is not attached to the network, or is starting.
+    pub fn mark_complete(&mut self, now: Now, name: &Name) -> Result<(), AttachError> {
+        if self.env.is_starting() {
+            return Err(AttachError::Starting);
+        }
+        if name.as_str() == CLUSTER_NETWORK || !self.store.contains(name) {
+            return Err(AttachError::NotAttached(name.clone()));
+        }
+        self.set_complete(now, name);
+        Ok(())
+    }
+
+    /// Attaches to a network: fetches its tables from the attached nodes, and keeps them in sync.
+    ///
+    /// # Errors
+    /// See [`AttachError`]; nothing changed then.
+    pub fn attach(&mut self, now: Now, name: &Name) -> Result<(), AttachError> {
+        self.may_attach(name)?;
+        let name = self.store.create_network(&mut self.env, name)?;
+        self.repair.add_network(&self.env, now, Arc::clone(&name));
+        self.publish_attachment(now, &name);
+        self.env.timers.set(now.mono, Timer::Compare(name));
+        Ok(())
+    }
+
+    /// Detaches from a network: its rows leave this node's views, and this node's rows leave all
+    /// others.
+    ///
+    /// # Errors
+    /// See [`AttachError`]; nothing changed then.
+    pub fn detach(&mut self, now: Now, name: &Name) -> Result<(), AttachError> {
+        self.may_attach(name)?;
+        if !self.store.contains(name) {
+            return Err(AttachError::NotAttached(name.clone()));
+        }
+        self.store.sign_pending(&mut self.env);
+        self.write_record(now, records::ATTACHMENTS, name.as_str().as_bytes(), None);
+        self.store.delete_network(&mut self.env, &self.members, name);
+        self.repair.remove_network(name);
+        Ok(())
+    }
+
+    /// The networks that this node is attached to.
+    pub fn networks(&self) -> Vec<NetworkInfo> {
+        self.store.describe_all(&self.members)
+    }
+
+    /// Describes a network, if this node is attached to it.
+    pub fn network(&self, name: &Name) -> Option<NetworkInfo> {
+        self.store.describe_one(&self.members, name)
+    }
+
+    /// The contiguous sequence received of each writer that is exchanged.
+    pub fn received(&self, name: &Name) -> Vec<(Writer, u64)> {
+        self.store.received(name)
+    }
+
+    /// All networks of the cluster, with the number of attached nodes.
+    pub fn known_networks(&self) -> Vec<(Name, usize)> {
+        self.members.known_networks()
+    }
+
+    /// The live nodes attached to a network, this one included.
+    pub fn peers(&self, name: &Name) -> Vec<NodeId> {
+        self.members.peers(name)
+    }
+
+    /// Whether this node's copy holds all rows that its peers hold. Without peers it does, until one
+    /// appears.
+    pub fn is_synced(&self, name: &Name) -> bool {
+        self.store.is_synced(&self.members, name)
+    }
+
     /// Writes one row. It is sent to the peers when the outputs are drained next. Acknowledge a
     /// `Cluster` write to its caller when [`Receipt::commit`] is durable.
     ///
@@ -30,50 +107,75 @@ impl Node {
     /// See [`WriteError`]; nothing changed then.
     pub fn write(&mut self, now: Now, write: &Write) -> Result<Receipt, WriteError> {
         // No writes under a generation that an earlier run of this node may have used.
-        if matches!(self.phase, Phase::Starting { .. } | Phase::Reborn { .. }) {
+        if matches!(self.env.phase, Phase::Starting { .. } | Phase::Reborn { .. }) {
             return Err(WriteError::Starting);
         }
         if write.table.as_str().starts_with('_') {
             return Err(WriteError::Reserved(write.table.clone()));
         }
         let not_attached = || WriteError::NotAttached(write.network.clone());
-        let network = self.networks.get(&write.network).ok_or_else(not_attached)?;
-        let row = network.replica.row(&write.table, write.lifetime, &write.key, self.id);
-        self.check(write, &network.replica, &row)?;
-        self.count_added(write, &row);
+        let network = self.store.get(&write.network).ok_or_else(not_attached)?;
+        let row = network.replica.row(&write.table, write.lifetime, &write.key, self.env.id);
+        self.store.check_write(&self.env, &self.members, write, &network.replica, &row)?;
+        self.store.count_added(&self.env, write, &row);
         let value = (write.operation != Operation::Delete).then(|| Arc::clone(&write.value));
         let (entry, commit) =
             self.write_row(now, &write.network, row, value, None).ok_or_else(not_attached)?;
         Ok(Receipt { dot: entry.dot, at: entry.at, commit })
     }
 
-    fn check(&self, write: &Write, replica: &Replica, row: &RowKey) -> Result<(), WriteError> {
-        if !(1..=MAX_KEY).contains(&write.key.len()) {
-            return Err(WriteError::KeyLength(write.key.len()));
-        }
-        if write.operation != Operation::Delete && write.value.len() > MAX_VALUE {
-            return Err(WriteError::ValueTooLarge(write.value.len()));
-        }
-        let standing = replica.get(row).filter(|entry| !entry.is_tombstone());
-        // A row written in an earlier generation is still in view for a while, but does not exist in
-        // this one.
-        let generation = self.gossip.me().generation;
-        let written = standing.filter(|entry| {
-            row.lifetime == Lifetime::Cluster || entry.dot.writer.generation == generation
-        });
-        match write.operation {
-            Operation::Create if written.is_some() => return Err(WriteError::Exists),
-            Operation::Update | Operation::Delete if standing.is_none() => {
-                return Err(WriteError::NotFound);
-            }
-            Operation::Delete => return Ok(()),
-            _ => {}
-        }
-        let size = row.table.len() + row.key.len() + write.value.len();
-        self.check_room(write, replica, (size, standing.map(|entry| entry.size())))
+    /// All selected rows, sorted by network, table, lifetime, key and owner.
+    pub fn rows(&self, filter: &Filter) -> Vec<(Arc<Name>, Row)> {
+        self.store.rows(&self.members, filter)
     }
 
-    /// Writes a row of the node's own tables in the cluster network; `None` deletes it.
+    /// At most `limit` selected rows after `after`.
+    pub fn rows_page(
+        &self,
+        filter: &Filter,
+        after: Option<(&Name, &RowKey)>,
+        limit: usize,
+    ) -> Vec<(Arc<Name>, Row)> {
+        self.store.rows_page(&self.members, filter, after, limit)
+    }
+
+    /// Watches rows: first the existing ones, then
+    /// [`SnapshotEnd`](crate::view::EventKind::SnapshotEnd), then changes. Fetch events with
+    /// [`poll_watch`](Self::poll_watch) once at the start, and after each
+    /// [`NodeEvent::WatchReady`](super::NodeEvent::WatchReady).
+    pub fn watch(&mut self, _now: Now, filter: Filter) -> WatchId {
+        self.store.add_watch(&self.members, filter)
+    }
+
+    /// Writes the record of this node's attachment to a network.
+    pub(super) fn publish_attachment(&mut self, now: Now, name: &Name) {
+        let Some(network) = self.store.get(name) else { return };
+        let record =
+            AttachmentRecord { attachment: network.attachment, complete: network.complete };
+        let value = records::encode(&record);
+        self.write_record(now, records::ATTACHMENTS, name.as_str().as_bytes(), Some(value));
+    }
+
+    pub(super) fn set_complete(&mut self, now: Now, name: &Name) {
+        let Some(network) = self.store.get_mut(name) else { return };
+        if network.complete.is_none() {
+            network.complete = Some(network.written(Lifetime::Owner));
+            self.publish_attachment(now, name);
+            self.check_replacement(now, name, self.env.id);
+        }
+    }
+
+    fn may_attach(&self, name: &Name) -> Result<(), AttachError> {
+        if self.env.is_starting() {
+            Err(AttachError::Starting)
+        } else if name.as_str().starts_with('_') {
+            Err(AttachError::Reserved(name.clone()))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Writes a row of an internal table in the cluster network; `None` deletes it.
     pub(super) fn write_record(
         &mut self,
         now: Now,
@@ -90,8 +192,8 @@ impl Node {
             _ => Lifetime::Cluster,
         };
         let Ok(table) = Name::new(table) else { return };
-        let row = RowKey::of(&table, lifetime, key, self.id);
-        let cluster = Arc::clone(&self.cluster_name);
+        let row = RowKey::of(&table, lifetime, key, self.env.id);
+        let cluster = Arc::clone(&self.env.cluster_name);
         let _ = self.write_row(now, &cluster, row, value.map(Arc::from), None);
     }
 
@@ -105,41 +207,17 @@ impl Node {
         value: Option<Arc<[u8]>>,
         at: Option<u64>,
     ) -> Option<(Arc<Entry>, Option<u64>)> {
-        let cluster_time = self.cluster_time(now);
-        let generation = self.gossip.me().generation;
         let lifetime = row.lifetime;
-        let network = self.networks.get_mut(name)?;
-        let replaces = || network.replica.get(&row).map_or(0, |standing| standing.at);
-        let floor = if lifetime == Lifetime::Cluster { replaces() } else { 0 };
-        let row = RowKey { table: network.replica.intern(&row.table), ..row };
-        let at = at.unwrap_or_else(|| self.clock.tick(cluster_time, floor));
-        let dot = network.next_dot(self.id, generation, lifetime);
-        let entry = Arc::new(Entry::new(row, dot, at, value));
-        // A node trusts its own clock: its write takes effect at once.
-        let written = Arc::clone(&entry);
-        let applied =
-            network.replica.apply_believed(now.mono, cluster_time, written, Duration::ZERO);
-        let name = Arc::clone(&network.name);
-        let old = applied.change.as_ref().and_then(|change| change.old.as_deref());
-        self.sign_later(&name, &entry, old);
-        self.compare_written(now, &name);
-        let commit = (lifetime == Lifetime::Cluster).then(|| self.disk.next_commit());
-        if let Some(change) = applied.change {
+        let (name, entry, change) = self.store.apply_own(&self.env, now, name, row, value, at)?;
+        self.repair.compare_written(&mut self.env, now, &name);
+        let commit = (lifetime == Lifetime::Cluster).then(|| self.env.disk.next_commit());
+        if let Some(change) = change {
             self.row_changed(now, &name, &change, DeleteReason::Deleted);
         }
-        let span = Span::all_but(self.id);
+        let span = Span::all_but(self.env.id);
         let write = Unpacked { entry: Arc::clone(&entry), age: Duration::ZERO };
-        self.outbox.push(Outgoing::news(name, span, write));
+        self.outbox.push(QueuedWrite::new(name, span, write));
         Some((entry, commit))
-    }
-
-    /// The writes of this node in a network and `generation`, including tombstones of `Cluster` rows.
-    pub(super) fn own_rows(&self, name: &Name, generation: Generation) -> Vec<Arc<Entry>> {
-        let Some(network) = self.networks.get(name) else { return Vec::new() };
-        let [own, shared] = [Lifetime::Owner, Lifetime::Cluster]
-            .map(|lifetime| network.writer(self.id, generation, lifetime));
-        let own = network.replica.dots(&own, 0, u64::MAX).filter(|e| !e.is_tombstone());
-        own.chain(network.replica.dots(&shared, 0, u64::MAX)).cloned().collect()
     }
 
     /// Writes these rows again under the current generation.
@@ -160,19 +238,20 @@ impl Node {
         rows: Vec<Unpacked>,
     ) -> bool {
         let mut fresh = Vec::new();
-        let here_us = self.cluster_time(now).0;
-        let synced = self.is_synced(name);
+        let here_us = self.env.cluster_time(now).0;
+        let synced = self.store.is_synced(&self.members, name);
         for Unpacked { entry, age } in rows {
             if self.handle_row(now, name, &entry, age) {
-                self.stats.entries_fresh += 1;
+                self.env.stats.entries_fresh += 1;
                 if synced {
-                    self.stats
+                    self.env
+                        .stats
                         .arrivals
                         .add(Duration::from_micros(here_us.saturating_sub(entry.at)));
                 }
                 fresh.push(entry);
             } else {
-                self.stats.entries_known += 1;
+                self.env.stats.entries_known += 1;
             }
         }
         let runs = fresh.chunk_by(|one, next| one.dot.writer.node == next.dot.writer.node);
@@ -180,8 +259,8 @@ impl Node {
             self.expect_replacement(now, name, entry.dot.writer.node);
         }
         if !fresh.is_empty() {
-            self.compare_written(now, name);
-            self.watch_gaps(now, from, name, &fresh);
+            self.repair.compare_written(&mut self.env, now, name);
+            self.repair.watch_gaps(&mut self.env, &self.store, now, from, name, &fresh);
         }
         !fresh.is_empty()
     }
@@ -193,69 +272,43 @@ impl Node {
         entry: &Arc<Entry>,
         age: Duration,
     ) -> bool {
-        // Later only a manifest shows that, since anybody can write an unsigned row.
-        if entry.dot.writer.node == self.id && !self.signing.is_on() {
-            self.notice_own(now, name, &entry.dot);
+        // Once rows are signed, only a manifest is evidence, because any member can forge an unsigned row.
+        if entry.dot.writer.node == self.env.id && !self.store.is_signing() {
+            self.incarnation.check_own_dot(&mut self.env, &mut self.store, now, name, &entry.dot);
         }
-        let cluster_time = self.cluster_time(now);
-        if !self.is_believable(now, entry.dot.writer.generation) {
-            self.stats.malformed += 1;
-            return false;
+        match self.store.merge(&mut self.env, &self.members, now, name, entry, age) {
+            Merged::Rejected => false,
+            Merged::Known => {
+                self.handle_known(now, name, entry, age);
+                false
+            }
+            Merged::Applied { fresh, change } => {
+                if let Some(change) = change {
+                    self.row_changed(now, name, &change, DeleteReason::Deleted);
+                }
+                fresh
+            }
         }
-        if self.is_outdated(name, &entry.dot.writer) || !self.may_write(&entry.dot.writer) {
-            return false;
-        }
-        if !entry.is_signed() {
-            self.note_unsigned(&entry.dot.writer);
-        }
-        let Some(replica) = self.networks.get(name).map(|n| &n.replica) else { return false };
-        let (has_room, is_known) =
-            (self.has_room(replica, entry), replica.digest().covers(&entry.dot));
-        if has_room && is_known {
-            self.handle_known(now, name, entry, age);
-            return false;
-        }
-        let Some(network) = self.networks.get_mut(name) else { return false };
-        if !has_room {
-            network.refuse(now.mono, entry.dot.writer);
-            self.stats.rows_refused += 1;
-            return false;
-        }
-        if entry.row.lifetime == Lifetime::Cluster {
-            self.clock.observe(cluster_time, entry.at);
-        }
-        let age = Clock::tombstone_age(cluster_time, entry, age);
-        // The write is in effect on its node: waiting for the time of a wrong clock would hide it here.
-        let applied = if Clock::is_ahead(cluster_time + HORIZON, entry.at) {
-            network.replica.apply(now.mono, cluster_time, Arc::clone(entry), age)
-        } else {
-            network.replica.apply_believed(now.mono, cluster_time, Arc::clone(entry), age)
-        };
-        if applied.refused {
-            network.refuse(now.mono, entry.dot.writer);
-        }
-        if applied.fresh && entry.row.lifetime == Lifetime::Cluster {
-            self.unsaved.insert((Arc::clone(name), entry.dot.writer));
-        }
-        if applied.aside {
-            self.watch_aside(now, name);
-        }
-        if let Some(change) = applied.change {
-            self.row_changed(now, name, &change, DeleteReason::Deleted);
-        }
-        applied.fresh
     }
 
-    /// Handles a write whose dot is known. If the held one says something else, its writer has run twice from one memory or
-    /// lies, or an unsigned row was changed on its way. All nodes keep the same of the two.
+    /// Handles a write whose dot is known. If the stored write differs, its writer was cloned from a memory
+    /// snapshot or is malicious, or an unsigned row was altered in transit. All nodes pick the same winner.
     fn handle_known(&mut self, now: Now, name: &Arc<Name>, entry: &Arc<Entry>, age: Duration) {
-        let (me, cluster_time) = (*self.gossip.me(), self.cluster_time(now));
-        let network = self.networks.get_mut(name).filter(|_| self.signing.is_on());
+        let (me, cluster_time) = (*self.env.gossip.me(), self.env.cluster_time(now));
+        let is_signing = self.store.is_signing();
+        let network = self.store.get_mut(name).filter(|_| is_signing);
         let Some(network) = network else { return };
         let is_own = entry.dot.writer == network.writer(me.id, me.generation, entry.row.lifetime);
         let rank = |entry: &Entry| (entry.is_signed(), entry.leaf());
         let wins = match network.replica.rival(entry) {
-            Some(_) if is_own => return self.take_generation_above(now, me.generation),
+            Some(_) if is_own => {
+                return self.incarnation.take_generation_above(
+                    &mut self.env,
+                    &mut self.store,
+                    now,
+                    me.generation,
+                );
+            }
             Some(held) => {
                 rank(entry) > rank(held) && !Clock::is_ahead(cluster_time + HORIZON, entry.at)
             }
@@ -271,7 +324,7 @@ impl Node {
         }
     }
 
-    /// Acts on a changed row: disk, the node's own records, watchers.
+    /// Passes a changed row to the disk, the watchers and the handlers of internal tables.
     pub(super) fn row_changed(
         &mut self,
         now: Now,
@@ -279,147 +332,23 @@ impl Node {
         change: &Change,
         reason: DeleteReason,
     ) {
-        self.save_row(now, name, change);
+        self.store.save_row(&mut self.env, now, name, change);
         if change.new.as_ref().is_some_and(|new| new.is_tombstone()) {
-            self.schedule_purge(name);
+            self.store.schedule_purge(&mut self.env, name);
         }
-        self.show_change(name, change, reason);
+        self.store.notify_change(&mut self.env, &self.members, name, change, reason);
         if name.as_str() == CLUSTER_NETWORK {
             self.record_changed(now, change);
         }
     }
 
-    fn save_row(&mut self, now: Now, name: &Arc<Name>, change: &Change) {
-        let cluster_time = self.cluster_time(now);
-        let Some(entry) = change.entry().filter(|e| e.row.lifetime == Lifetime::Cluster) else {
-            return;
-        };
-        let Some(network) = self.networks.get(name) else { return };
-        self.unsaved.insert((Arc::clone(name), entry.dot.writer));
-        match &change.new {
-            Some(new) => {
-                let age = network.replica.age(now.mono, new);
-                self.disk.put_row(name, new, age, cluster_time);
-            }
-            None => self.disk.remove_row(name, &entry.row),
-        }
-        self.disk.put_clock(self.clock.last());
-        if let Some(old) = &change.old {
-            self.release_manifest(name, old);
-        }
-    }
-
-    /// Removes the manifest of a `Cluster` row from the disk, if that was the last one to need it.
-    fn release_manifest(&mut self, name: &Name, gone: &Entry) {
-        if let Some((manifest, network)) = gone.manifest().zip(self.networks.get(name))
-            && !network.replica.holds_any_of(manifest)
-        {
-            self.disk.remove_manifest(name, manifest);
-        }
-    }
-
-    /// Adds the progress of changed writers to the commit that contains their rows.
-    pub(super) fn save_writers(&mut self) {
-        for (name, writer) in core::mem::take(&mut self.unsaved) {
-            let Some(network) = self.networks.get(&name) else { continue };
-            let replica = &network.replica;
-            if let Some(progress) = replica.digest().progress(&writer) {
-                let (contiguous, purged) = (replica.durable(&writer), progress.purged());
-                let retired = replica.digest().is_retired(&writer);
-                self.disk.put_writer(&name, &writer, contiguous, purged, retired);
-                if let Some(latest) = replica.digest().manifest(&writer) {
-                    self.disk.put_latest(&name, latest);
-                }
-            }
-        }
-    }
-
-    /// Purges tombstones that are due.
-    pub(super) fn purge_due(&mut self, now: Now, name: &Arc<Name>) {
-        let cluster_time = self.cluster_time(now);
-        let Some(network) = self.networks.get_mut(name) else { return };
-        for entry in network.replica.purge_at(now.mono, cluster_time) {
-            if entry.row.lifetime == Lifetime::Cluster {
-                self.disk.remove_row(name, &entry.row);
-                self.release_manifest(name, &entry);
-                self.unsaved.insert((Arc::clone(name), entry.dot.writer));
-            }
-        }
-        self.schedule_purge(name);
-    }
-
-    /// Sets the timer of the next purge.
-    pub(super) fn schedule_purge(&mut self, name: &Arc<Name>) {
-        if let Some(due) = self.networks.get(name).and_then(|n| n.replica.next_purge()) {
-            self.timers.set(due, Timer::Purge(Arc::clone(name)));
-        }
-    }
-
-    /// Applies set-aside writes whose time has come.
+    /// Applies future-dated writes that have become due.
     pub(super) fn release_due(&mut self, now: Now, name: &Arc<Name>) {
-        let cluster_time = self.cluster_time(now);
-        let Some(network) = self.networks.get_mut(name) else { return };
+        let cluster_time = self.env.cluster_time(now);
+        let Some(network) = self.store.get_mut(name) else { return };
         for change in network.replica.release_aside(now.mono, cluster_time + HORIZON) {
             self.row_changed(now, name, &change, DeleteReason::Deleted);
         }
-        self.watch_aside(now, name);
-    }
-
-    /// Sets the timer for the first set-aside write, at most a minute ahead, since cluster time may be
-    /// corrected meanwhile.
-    fn watch_aside(&mut self, now: Now, name: &Arc<Name>) {
-        let Some(network) = self.networks.get(name) else { return };
-        if let Some(first) = network.replica.aside().next() {
-            let ahead = first.at.saturating_sub(self.cluster_time(now).0);
-            let wait = Duration::from_micros(ahead).saturating_sub(HORIZON + MAX_AHEAD);
-            self.timers.set(now.mono + wait.min(MAX_AHEAD), Timer::Release(Arc::clone(name)));
-        }
-    }
-
-    /// All selected rows, sorted by network, table, lifetime, key and owner.
-    pub fn rows(&self, filter: &Filter) -> Vec<(Arc<Name>, Row)> {
-        self.rows_page(filter, None, usize::MAX)
-    }
-
-    /// At most `limit` selected rows after `after`.
-    pub fn rows_page(
-        &self,
-        filter: &Filter,
-        after: Option<(&Name, &RowKey)>,
-        limit: usize,
-    ) -> Vec<(Arc<Name>, Row)> {
-        let mut page = Vec::new();
-        let first = filter.first();
-        for (name, network) in &self.networks {
-            if filter.network.as_ref().is_some_and(|wanted| *wanted != **name) {
-                continue;
-            }
-            let start = match after {
-                Some((last, _)) if **name < *last => continue,
-                Some((last, row)) if **name == *last && first.as_ref().is_none_or(|f| f <= row) => {
-                    Bound::Excluded(row)
-                }
-                _ => first.as_ref().map_or(Bound::Unbounded, Bound::Included),
-            };
-            let rows = network.replica.rows_from(start);
-            for entry in rows.take_while(|entry| !filter.is_past(&entry.row)) {
-                if page.len() >= limit {
-                    return page;
-                }
-                if let Some(row) = self.selected(filter, name, entry) {
-                    page.push((Arc::clone(name), row));
-                }
-            }
-        }
-        page
-    }
-
-    /// The row as seen by a reader, if the filter selects it.
-    fn selected(&self, filter: &Filter, name: &Name, entry: &Arc<Entry>) -> Option<Row> {
-        if entry.is_tombstone() || !filter.selects_row(&entry.row) {
-            return None;
-        }
-        let owner_state = self.owner_state(name, entry)?;
-        filter.shows(owner_state).then(|| Row { entry: Arc::clone(entry), owner_state })
+        self.store.schedule_release(&mut self.env, now, name);
     }
 }

@@ -4,11 +4,13 @@ mod absences;
 mod budget;
 mod bulk;
 mod clocks;
+mod components;
 mod diff;
 mod evictions;
 mod forged;
 mod growth;
 mod hosts;
+mod internals;
 mod laws;
 mod learn;
 mod leaves;
@@ -19,14 +21,27 @@ mod signatures;
 mod stragglers;
 mod versions;
 
-use alloc::{string::ToString, vec::Vec};
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    string::ToString,
+    sync::Arc,
+    vec::Vec,
+};
 use core::time::Duration;
 
-use netdb_gossip_core::{keyring::Key, packet::DropReason};
+use netdb_gossip_core::{
+    gossip::Member,
+    identity::{ClusterId, Generation, Identity, PublicIdentity},
+    keyring::Key,
+    packet::DropReason,
+};
+use rand::SeedableRng;
+use rand_chacha::ChaCha8Rng;
 
 use self::net::{DELAY, Net, name};
-use super::*;
+use super::{disk::Disk, *};
 use crate::{
+    config::Config,
     entry::{Dot, Entry, Lifetime, Writer},
     records::{self, KeyRecord, KeyStage},
     sync,
@@ -392,7 +407,7 @@ fn a_delete_on_its_way_does_not_count_as_known() {
     net.write(0, Lifetime::Cluster, "k", Operation::Delete, b"").unwrap();
     net.cut.clear();
     let network = name("net");
-    let theirs = sync::held_items(&net.node(1).networks.get(&network).unwrap().replica);
+    let theirs = sync::held_items(&net.node(1).store.get(&network).unwrap().replica);
     let part = Part { from: 0, through: u64::MAX, content: PartContent::Items(theirs) };
     let peer = net.id(1);
     net.call(0, |node, now| node.handle_held(now, peer, &network, [part].into()));
@@ -427,7 +442,7 @@ fn a_delete_behind_a_gap_that_nobody_can_fill_reaches_the_others() {
     net.run(Duration::from_secs(3));
     let peer = net.id(1);
     net.call(0, |node, now| {
-        let network = node.networks.get(&name("net")).unwrap();
+        let network = node.store.get(&name("net")).unwrap();
         let (network, replica) = (Arc::clone(&network.name), &network.replica);
         let standing = replica.rows_from(core::ops::Bound::Unbounded).next().unwrap();
         // The earlier writes were lost with their writer.
@@ -573,7 +588,8 @@ fn rows_of_a_node_that_fails_amid_its_restart_are_remembered() {
     net.start(1);
     net.run(Duration::from_secs(1));
     net.cut.extend([(0, 1), (1, 0), (2, 1), (1, 2)]);
-    let failed = |net: &Net| net.node(0).presences.state(net.id(1)) == MemberState::Failed;
+    let failed =
+        |net: &Net| net.node(0).members.presences().state(net.id(1)) == MemberState::Failed;
     net.until(Duration::from_secs(8), failed);
     net.run(net.config.replace_after);
     assert!(failed(&net) && net.values(0).is_empty());
@@ -617,9 +633,9 @@ fn a_node_that_retired_a_writer_earlier_is_in_sync() {
     let network = Arc::new(name("net"));
     net.call(0, |node, now| {
         let far = Time(now.mono.0 + 100_000_000_000);
-        node.networks.get_mut(&network).unwrap().replica.purge(far);
+        node.store.get_mut(&network).unwrap().replica.purge(far);
         node.retire_writers(&network);
-        node.networks.get_mut(&network).unwrap().sync = network::Sync::Behind;
+        node.store.get_mut(&network).unwrap().update_sync(store::SyncState::Behind);
     });
     let counted = [0, 1].map(|i| net.node(i).received(&network).len());
     assert!(counted[0] < counted[1], "{counted:?}");

@@ -13,15 +13,15 @@ pub(super) enum Timer {
     Compare(Arc<Name>),
     /// Request missing sequences of a network.
     Gap(Arc<Name>),
-    /// Give up a pull without progress.
+    /// Cancel a stalled pull.
     Pull(Arc<Name>),
     /// Drop replaced rows, even if the new set is incomplete.
     Replace(Arc<Name>),
     /// Purge a network's tombstones.
     Purge(Arc<Name>),
-    /// Apply set-aside writes whose time has come.
+    /// Apply future-dated writes that have become due.
     Release(Arc<Name>),
-    /// Hold rows against the inventories of their owners.
+    /// Check rows against the inventories of their owners.
     Audit(Arc<Name>),
     /// End the hold time of a restarting node.
     Hold,
@@ -37,7 +37,7 @@ pub(super) enum Timer {
     Requests,
     /// Purge long-failed nodes, and retire writers.
     Housekeeping,
-    /// Ask about a duplicate of this node.
+    /// Probe a duplicate of this node.
     Duplicate,
     /// End the streams of nodes that are no longer admitted.
     Dismissed,
@@ -45,9 +45,9 @@ pub(super) enum Timer {
     Generation,
     /// Check claims of one name or address by two nodes.
     Claims,
-    /// Write admissions again that somebody else erased.
-    Roll,
-    /// Tell evictions to nodes that don't know them all.
+    /// Restore admissions that another member has erased.
+    Admissions,
+    /// Send the evictions to nodes that lack some.
     Evictions,
     /// Send the waiting writes.
     Flush,

@@ -16,7 +16,7 @@ fn expiry(net: &Net, host: usize) -> Wall {
 }
 
 fn epoch(net: &Net) -> u64 {
-    net.node(0).gossip.keyring().highest_epoch()
+    net.node(0).env.gossip.keyring().highest_epoch()
 }
 
 #[test]

@@ -47,7 +47,7 @@ pub(super) fn epochs(net: &Net, index: usize) -> Vec<u64> {
 
 /// Whether a node sees another one as a member that answers.
 pub(super) fn sees(net: &Net, at: usize, of: usize) -> bool {
-    net.node(at).presences.state(net.id(of)) == MemberState::Alive
+    net.node(at).members.presences().state(net.id(of)) == MemberState::Alive
         && net.node(at).admits(net.id(of))
 }
 
@@ -60,7 +60,7 @@ fn who_is_evicted_is_out_at_once_and_for_good() {
     let took = net.until(SECOND * 2, |net| (0..4).all(|i| net.values(i).len() == 4));
     assert!(took < SECOND, "{took:?}");
     for index in 0..4 {
-        assert_eq!(net.node(index).presences.state(out), MemberState::Left, "n{index}");
+        assert_eq!(net.node(index).members.presences().state(out), MemberState::Left, "n{index}");
         assert!(net.hosts[index].disconnected.contains(&out));
     }
     net.until(SECOND * 20, |net| {
@@ -105,7 +105,7 @@ fn an_eviction_is_refused_where_it_would_do_harm() {
     assert_eq!(missing, Err(EvictError::NoMember(stranger)));
     let other = Authority::from_bytes(&[2; 32]);
     assert_eq!(net.call(0, |node, now| node.obey(now, authority().id())), Ok(authority().id()));
-    let refused = net.call(0, |node, now| node.evict(now, &other, &[node.id].into(), false));
+    let refused = net.call(0, |node, now| node.evict(now, &other, &[node.env.id].into(), false));
     assert_eq!(refused, Err(EvictError::OtherAuthority(authority().id())), "the first counts");
 }
 
@@ -152,7 +152,7 @@ fn a_key_waits_for_the_news_that_it_was_made_for() {
         net.cut.extend([(a, b), (b, a)]);
     }
     evict(&mut net, 0, &[3]).unwrap();
-    let (id, record) = net.node(0).newest_key().unwrap();
+    let (id, record) = keys::newest_key(&net.node(0).env, &net.node(0).store).unwrap();
     let sealed = net.node(0).record_rows(records::SEALED_KEYS);
     let (from, cluster) = (net.id(1), Arc::from(name(CLUSTER_NETWORK)));
     let rows = sealed.into_iter().map(|entry| Unpacked { entry, age: Duration::ZERO }).collect();
@@ -160,7 +160,10 @@ fn a_key_waits_for_the_news_that_it_was_made_for() {
     let forged = records::encode(&record);
     net.call(3, |node, now| node.write_record(now, records::KEYS, &id.0, Some(forged)));
     net.run(SECOND * 3);
-    assert!(net.node(2).newest_key().is_some_and(|(newest, _)| newest == id));
+    assert!(
+        keys::newest_key(&net.node(2).env, &net.node(2).store)
+            .is_some_and(|(newest, _)| newest == id)
+    );
     assert_eq!((epochs(&net, 2), epochs(&net, 3)), (vec![1], vec![1]));
     net.cut.clear();
     net.until(MINUTE, |net| all_know(net, &[0, 1, 2]) && epochs(net, 2) == epochs(net, 0));
@@ -210,7 +213,7 @@ fn no_member_deletes_the_rows_of_a_live_one() {
     let gone: Vec<Gone> = rows.iter().map(|entry| Gone { dot: entry.dot, by: None }).collect();
     net.hosts[2].node = None;
     let failed = net.id(2);
-    net.until(MINUTE, |net| net.node(0).presences.state(failed) == MemberState::Failed);
+    net.until(MINUTE, |net| net.node(0).members.presences().state(failed) == MemberState::Failed);
     for from in [liar, net.id(3)] {
         net.call(0, |node, now| node.handle_gone(now, from, &network, &gone));
         net.call(0, |node, now| node.handle_forgotten(now, &network, &gone));
@@ -229,7 +232,7 @@ fn no_member_deletes_the_rows_of_a_live_one() {
 fn a_full_network_takes_no_more_rows_of_one_peer() {
     let mut net = Net::with(2, |config| config.max_entries = 20);
     net.attach_all();
-    net.hosts[1].node.as_mut().unwrap().config.max_entries = 1_000;
+    net.hosts[1].node.as_mut().unwrap().env.config.max_entries = 1_000;
     for n in 0..100 {
         net.write(1, Lifetime::Owner, &n.to_string(), Operation::Create, b"1").unwrap();
     }
@@ -254,7 +257,7 @@ fn a_newcomer_presents_its_own_admission() {
     // Who shows none is no member, though it holds the cluster's key.
     let stranger = Identity::generate(&mut net::entropy(5)).node_id();
     let (empty, addr) = (codec::encode(&Batch::default()), net.hosts[2].addr);
-    net.call(0, |node, now| node.introduced(now, (stranger, addr), true, &empty));
+    net.call(0, |node, now| node.handle_introduction(now, (stranger, addr), true, &empty));
     assert!(!net.node(0).admits(stranger));
 }
 
@@ -310,7 +313,7 @@ fn after_evictions_on_both_sides_no_evicted_node_knows_a_secret_that_counts() {
     net.run(MINUTE);
     for (index, out) in (0..4).flat_map(|index| [(index, 4), (index, 5)]) {
         let (node, out) = (net.node(index), net.node(out));
-        assert_ne!(node.evictions.to_tell().1, out.evictions.to_tell().1);
+        assert_ne!(node.members.evictions().to_tell().1, out.members.evictions().to_tell().1);
         assert_eq!(node.token().unwrap().id, net.node(0).token().unwrap().id);
         assert!(
             node.gossip().keyring().iter().all(|k| out.gossip().keyring().get(k.id()).is_none())

@@ -72,7 +72,7 @@ fn no_generation_makes_the_packets_of_its_node_stale_for_good() {
 fn a_record_of_a_generation_that_can_not_be_counts_for_nothing() {
     let mut net = Net::new(2);
     let (id, from) = (net.id(1), net.id(0));
-    let record = net.node(0).presences.record(id).unwrap().clone();
+    let record = net.node(0).members.presences().record(id).unwrap().clone();
     let mut sequence = 1_000;
     let mut tell = |generation, of| {
         sequence += 1;
@@ -84,9 +84,9 @@ fn a_record_of_a_generation_that_can_not_be_counts_for_nothing() {
         let value = Some(records::encode(&record).into());
         let entry = Arc::new(Entry::new(row, Dot { writer, sequence }, 1, value));
         net.call(0, |node, now| {
-            let cluster = Arc::clone(&node.cluster_name);
+            let cluster = Arc::clone(&node.env.cluster_name);
             node.handle_rows(now, from, &cluster, [Unpacked { entry, age: Duration::ZERO }].into());
-            (node.presences.state(id), node.stats().malformed)
+            (node.members.presences().state(id), node.stats().malformed)
         })
     };
     assert_eq!(tell(MAX_GENERATION, MAX_GENERATION), (MemberState::Alive, 1));
@@ -139,12 +139,12 @@ fn packets_under_unknown_keys_lead_to_few_exchanges() {
         announce(&mut net, 0, 1, Generation(1), unknown);
         net.run(Duration::from_secs(1));
     }
-    assert_eq!(asked(&net), u64::from(keyrings::MAX_UNPROVEN));
-    assert_eq!(net.node(0).stats().unproven_ignored, 60 - u64::from(keyrings::MAX_UNPROVEN));
+    assert_eq!(asked(&net), u64::from(keys::MAX_USELESS_EXCHANGES));
+    assert_eq!(net.node(0).stats().unproven_ignored, 60 - u64::from(keys::MAX_USELESS_EXCHANGES));
     net.run(Duration::from_mins(5));
     announce(&mut net, 0, 1, Generation(1), Keyring::generate(&mut entropy(6)));
     net.run(Duration::from_secs(1));
-    assert_eq!(asked(&net), u64::from(keyrings::MAX_UNPROVEN) + 1);
+    assert_eq!(asked(&net), u64::from(keys::MAX_USELESS_EXCHANGES) + 1);
 }
 
 #[test]

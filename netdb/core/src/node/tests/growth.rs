@@ -16,7 +16,7 @@ fn stored(net: &Net, host: usize, text: &str) -> usize {
 
 fn attach(net: &mut Net, network: &str) -> u32 {
     net.call(0, |node, now| node.attach(now, &name(network))).unwrap();
-    net.node(0).networks[&name(network)].attachment
+    net.node(0).store.get(&name(network)).unwrap().attachment
 }
 
 #[test]
@@ -63,7 +63,7 @@ fn detached_networks_are_forgotten_and_their_numbers_not_used_again() {
             net.start(0);
         }
     }
-    assert_eq!((stored(&net, 0, "job-"), net.node(0).own_attachments.len()), (0, 1));
+    assert_eq!((stored(&net, 0, "job-"), net.node(0).store.attachment_records()), (0, 1));
 }
 
 #[test]

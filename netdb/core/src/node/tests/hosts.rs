@@ -12,7 +12,7 @@ fn at(last: u8) -> SocketAddr {
 
 /// The address of a node as another one sees it, if it is alive there.
 fn seen(net: &Net, by: usize, id: NodeId) -> Option<SocketAddr> {
-    let known = net.node(by).presences.get(id)?;
+    let known = net.node(by).members.presences().get(id)?;
     (known.state() == MemberState::Alive).then_some(known.member.addr)
 }
 
@@ -33,7 +33,7 @@ fn a_new_address_is_told_at_once_and_called_after_a_restart() {
     let told = [NodeEvent::Member { node: id, state: MemberState::Alive }];
     assert!(net.hosts.iter().all(|host| host.events == told), "nobody failed meanwhile");
     // The node's record, which joiners get, has the new address too.
-    let record = net.node(0).presences.record(id).unwrap();
+    let record = net.node(0).members.presences().record(id).unwrap();
     assert_eq!(record.member.addr, at(101));
     let disk: Vec<_> = net.hosts[0].disk.clone().into_iter().collect();
     assert!(stored_peers(&disk).contains(&at(101)));

@@ -152,7 +152,7 @@ fn run(net: &mut Net, history: &mut History, step: Step) {
 
 /// The `Cluster` writes that a node holds, deletes included.
 fn received(net: &Net, index: usize) -> BTreeSet<Dot> {
-    let network = net.node(index).networks.get(&name("net"));
+    let network = net.node(index).store.get(&name("net"));
     let rows = network.into_iter().flat_map(|n| n.replica.rows_from(Bound::Unbounded));
     rows.map(|entry| entry.dot).collect()
 }
@@ -172,7 +172,7 @@ fn write(net: &mut Net, history: &mut History, node: usize, key: u8, operation: 
     let key = format!("key{key}");
     let network = name("net");
     let row = RowKey::of(&name("t"), Lifetime::Cluster, key.as_bytes(), net.id(node));
-    let before = net.node(node).networks.get(&network).and_then(|n| n.replica.get(&row)).cloned();
+    let before = net.node(node).store.get(&network).and_then(|n| n.replica.get(&row)).cloned();
     let value = format!("{:?}", net.now);
     let written = net.write(node, Lifetime::Cluster, &key, operation, value.as_bytes());
     if let Ok(receipt) = written {

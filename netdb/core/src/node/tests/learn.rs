@@ -29,17 +29,17 @@ fn preloaded_rows_are_held_and_not_forwarded() {
         node.learn(now, &[stranger], &network, &[Arc::clone(&entry)], &received);
     });
     let held = |net: &Net, index: usize| {
-        let replica = &net.node(index).networks.get(&network).unwrap().replica;
+        let replica = &net.node(index).store.get(&network).unwrap().replica;
         (replica.dot(&dot).cloned(), replica.digest().contiguous(&theirs))
     };
     let (known, sequence) = held(&net, 0);
     assert!(Arc::ptr_eq(&known.unwrap(), &entry) && sequence == 3, "whole, without the first two");
     let (_, seen) = net.node(0).gossip().member(stranger.id).unwrap();
     assert_eq!(seen, gossip::MemberState::Alive);
-    let digest = net.node(0).networks.get(&network).unwrap().replica.digest();
+    let digest = net.node(0).store.get(&network).unwrap().replica.digest();
     assert_eq!(digest.contiguous(&own), 0, "of its own writes it knows best");
     net.run(DELAY * 5);
     assert_eq!(held(&net, 1), (None, 0));
     net.call(0, |node, now| node.learn(now, &[], &name("other"), &[entry], &[]));
-    assert!(!net.node(0).networks.contains_key(&name("other")));
+    assert!(!net.node(0).store.contains(&name("other")));
 }

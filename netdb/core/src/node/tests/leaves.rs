@@ -39,10 +39,10 @@ fn introduce(net: &mut Net, key: &Key, seed: u64, writer: NodeId) -> bool {
     );
     let mut draft = Draft::new(1400, id, Generation(1), 0).of_version(LAST_VERSION);
     assert!(draft.push(9, &[&[0], codec::encode(&batch.finish()).as_slice()].concat()));
-    let tag = ClusterTag::of(net.node(0).cluster);
+    let tag = ClusterTag::of(net.node(0).env.cluster);
     let mut packet = draft.seal(key, tag, None, &mut net::entropy(seed));
     net.call(0, |node, now| node.handle_packet(now, ([192, 0, 2, 1], 1).into(), &mut packet));
-    net.node(0).networks[&name(CLUSTER_NETWORK)].replica.get(&row).is_some()
+    net.node(0).store.get(&name(CLUSTER_NETWORK)).unwrap().replica.get(&row).is_some()
 }
 
 fn primary(net: &Net, index: usize) -> Key {
@@ -116,7 +116,9 @@ fn a_node_that_left_can_be_evicted() {
     let mut net = members(4);
     leave(&mut net, 3);
     evict(&mut net, 0, &[3]).unwrap();
-    net.until(SECOND * 5, |net| (0..3).all(|index| net.node(index).evictions.is_out(net.id(3))));
+    net.until(SECOND * 5, |net| {
+        (0..3).all(|index| net.node(index).members.evictions().is_out(net.id(3)))
+    });
 }
 
 #[test]
@@ -127,7 +129,7 @@ fn a_restart_brings_no_grace_for_old_versions() {
     net.start(0);
     let mut draft = Draft::new(1400, victim, Generation(net.now().wall.unix_secs()), 1 << 40);
     assert!(draft.push(5, b"lie"));
-    let (tag, to, from) = (ClusterTag::of(net.node(0).cluster), net.id(0), net.hosts[1].addr);
+    let (tag, to, from) = (ClusterTag::of(net.node(0).env.cluster), net.id(0), net.hosts[1].addr);
     let mut packet = draft.seal(&primary(&net, 1), tag, Some(to), &mut net::entropy(1));
     net.call(0, |node, now| node.handle_packet(now, from, &mut packet));
     assert_eq!(net.node(0).gossip().stats().outdated, 1);
@@ -144,7 +146,7 @@ fn nothing_is_sent_to_loopback_or_metadata_on_a_members_word() {
         net.call(0, Node::rotate).ok();
         net.run(SECOND * 20);
         assert_eq!(net.node(0).last_known(net.id(2)).unwrap().addr, addr);
-        net.call(0, |node, now| node.ask_keys(now, node.last_at(addr).unwrap()));
+        net.call(0, |node, now| node.exchange_keyrings(now, node.last_member_at(addr).unwrap()));
         assert!(!net.contacted.contains(&addr), "{addr}");
     }
     assert!(sees(&net, 0, 1));

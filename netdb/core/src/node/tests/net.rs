@@ -11,14 +11,17 @@ use alloc::{
 use core::{net::SocketAddr, ops::Range, time::Duration};
 
 use netdb_gossip_core::{
-    identity::{Identity, Name, NodeId},
+    identity::{ClusterId, Identity, Name, NodeId},
     packet::{FIRST_VERSION, LAST_VERSION},
     time::{Now, Time, Wall},
 };
 
 use proptest::test_runner::Config as ProptestConfig;
+use rand::SeedableRng;
+use rand_chacha::ChaCha8Rng;
 
 use crate::{
+    config::Config,
     entry::{Dot, Entry, Lifetime},
     node::*,
     view::Filter,
@@ -214,7 +217,7 @@ impl Net {
             disk: host.disk.clone().into_iter().collect(),
         };
         let mut node = Node::start(setup, now).unwrap();
-        node.versions.speaks = host.speaks;
+        node.versions = Versions::new(host.speaks);
         host.node = Some(node);
         self.drain(index);
     }
@@ -312,7 +315,7 @@ impl Net {
             if self.hosts[target].node.is_some() {
                 self.call(target, |node, now| match arrival {
                     // An old release drops packets of versions that it does not know.
-                    Arrival::Packet { bytes, .. } if bytes[0] > node.versions.speaks => {}
+                    Arrival::Packet { bytes, .. } if bytes[0] > node.versions.supported() => {}
                     Arrival::Packet { from, mut bytes } => {
                         node.handle_packet(now, from, &mut bytes);
                     }
@@ -391,14 +394,14 @@ impl Net {
 
     /// The rows of another node that a node holds.
     pub(super) fn owned(&self, index: usize, owner: usize) -> Vec<Arc<Entry>> {
-        let network = self.node(index).networks.get(&name("net")).unwrap();
+        let network = self.node(index).store.get(&name("net")).unwrap();
         network.replica.owned_by(self.id(owner)).cloned().collect()
     }
 
     /// Sends rows to a node, as a peer that lags behind would.
     pub(super) fn tell(&mut self, index: usize, rows: &[Arc<Entry>]) {
         self.call(index, |node, now| {
-            let network = node.networks.get_mut(&name("net")).unwrap();
+            let network = node.store.get_mut(&name("net")).unwrap();
             let (name, digest) = (Arc::clone(&network.name), network.replica.digest_mut());
             for entry in rows {
                 digest.revive(&entry.dot.writer);

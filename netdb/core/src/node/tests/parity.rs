@@ -117,7 +117,7 @@ fn fail(net: &mut Net, index: usize) {
     net.cut.extend(others.iter().flat_map(|other| [(index, *other), (*other, index)]));
     let id = net.id(index);
     net.until(secs(20), |net| {
-        others.iter().all(|i| net.node(*i).presences.state(id) == MemberState::Failed)
+        others.iter().all(|i| net.node(*i).members.presences().state(id) == MemberState::Failed)
     });
 }
 
@@ -132,7 +132,7 @@ fn heal(net: &mut Net) {
 
 /// All writes that a node holds of a network, deletes included.
 fn held(net: &Net, index: usize, network: &str) -> Vec<Arc<Entry>> {
-    let network = net.node(index).networks.get(&name(network)).unwrap();
+    let network = net.node(index).store.get(&name(network)).unwrap();
     network.replica.rows_from(Bound::Unbounded).cloned().collect()
 }
 
@@ -150,7 +150,7 @@ fn written(net: &Net, index: usize, network: &str, table: &str, key: &str) -> Ar
 fn tell(net: &mut Net, index: usize, network: &str, entries: &[Arc<Entry>]) {
     let from = net.id((index + 2) % net.hosts.len());
     net.call(index, |node, now| {
-        let network: Arc<Name> = Arc::clone(&node.networks.get(&name(network)).unwrap().name);
+        let network: Arc<Name> = Arc::clone(&node.store.get(&name(network)).unwrap().name);
         let age = Duration::ZERO;
         let rows = entries.iter().map(|entry| Unpacked { entry: Arc::clone(entry), age });
         node.handle_rows(now, from, &network, rows.collect());

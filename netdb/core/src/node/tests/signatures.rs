@@ -61,15 +61,15 @@ fn fetch_from_liar(net: &mut Net) {
         node.attach(now, &name("net")).unwrap();
         node.fetch_all_if_empty(now, &name("net"), liar);
     });
-    net.until(SECOND, |net| net.node(0).networks[&name("net")].pull.is_none());
+    net.until(SECOND, |net| !net.node(0).repair.is_pulling(&name("net")));
 }
 
 #[test]
 fn no_member_makes_another_leave() {
     for mut net in clusters(|_| {}) {
         let (id, cluster) = (net.id(OWNER), name(CLUSTER_NETWORK));
-        let record = net.node(0).presences.record(id).unwrap().clone();
-        let (writer, _) = net.node(0).current_stream(&cluster, id).unwrap();
+        let record = net.node(0).members.presences().record(id).unwrap().clone();
+        let (writer, _) = net.node(0).current_writer(&cluster, id).unwrap();
         let left =
             records::encode(&records::NodeRecord { status: records::NodeStatus::Left, ..record });
         let row = RowKey::of(&name(records::NODES), Lifetime::Owner, records::SELF_KEY, id);
@@ -81,7 +81,7 @@ fn no_member_makes_another_leave() {
             for to in [0, OWNER] {
                 push(&mut net, (LIAR, to), CLUSTER_NETWORK, batch(&entry));
             }
-            assert_eq!(net.node(0).presences.state(id), MemberState::Alive);
+            assert_eq!(net.node(0).members.presences().state(id), MemberState::Alive);
             // A host that was taken back to an older release sends unsigned rows, too.
             assert_eq!(forgers(&net, 0).len(), usize::from(is_signed));
         }
@@ -155,7 +155,7 @@ fn rows_that_are_held_back_or_brought_back_are_mended_by_their_owner() {
         assert_eq!(net.values(0), [(b"deleted".to_vec(), b"true".to_vec())]);
         net.until(DELAY * 20, |net| net.values(0) == net.values(OWNER));
         net.run(SECOND);
-        assert!(net.node(0).networks[&name("net")].audits.is_empty());
+        assert!(!net.node(0).repair.has_audits(&name("net")));
     }
 }
 
@@ -203,7 +203,7 @@ fn a_full_network_leaves_each_member_its_share() {
         for n in 0..100_u8 {
             let stranger = Identity::generate(&mut net::entropy(n.into()));
             let own = core::mem::replace(
-                &mut net.hosts[LIAR].node.as_mut().unwrap().identity,
+                &mut net.hosts[LIAR].node.as_mut().unwrap().env.identity,
                 stranger.clone(),
             );
             for lifetime in [Lifetime::Owner, Lifetime::Cluster] {
@@ -214,14 +214,14 @@ fn a_full_network_leaves_each_member_its_share() {
                 };
                 let row = RowKey::of(&name("t"), lifetime, &[b'x', n], node);
                 let entry = Arc::new(Entry::new(row, dot, 1, Some(vec![0; 2_500].into())));
-                net.hosts[LIAR].node.as_mut().unwrap().keys = stranger.public();
+                net.hosts[LIAR].node.as_mut().unwrap().env.keys = stranger.public();
                 net.node(LIAR).sign_for(&name("net"), &entry);
                 (0..2).for_each(|to| push(&mut net, (LIAR, to), "net", batch(&entry)));
             }
             let liar = net.hosts[LIAR].node.as_mut().unwrap();
-            (liar.keys, liar.identity) = (own.public(), own);
+            (liar.env.keys, liar.env.identity) = (own.public(), own);
         }
-        let replica = &net.node(0).networks[&name("net")].replica;
+        let replica = &net.node(0).store.get(&name("net")).unwrap().replica;
         assert!(replica.live() > 30 && replica.bytes() >= 128 * 1024);
         assert_eq!(
             replica.rows_from(core::ops::Bound::Unbounded).filter(|e| e.owner().is_some()).count(),
@@ -249,7 +249,7 @@ fn who_fetches_all_rows_checks_one_signature_for_each_owner() {
         let signatures: BTreeSet<_> =
             net.owned(0, OWNER).iter().map(|e| e.manifest().unwrap().signature).collect();
         assert_eq!((net.values(0).len(), signatures.len()), (200, 1));
-        assert!(net.node(0).networks[&name("net")].audits.is_empty());
+        assert!(!net.node(0).repair.has_audits(&name("net")));
         // It can prove each of them to others, also when the inventory is outdated.
         put(&mut net, OWNER, "k7", "changed");
         net.run(SECOND);
@@ -394,12 +394,12 @@ fn the_keys_of_a_former_member_count_for_all_its_manifests_in_a_batch() {
         net.write(OWNER, Lifetime::Cluster, key, Operation::Create, b"1").unwrap();
         net.run(SECOND);
     }
-    let replica = &net.node(0).networks[&name("net")].replica;
+    let replica = &net.node(0).store.get(&name("net")).unwrap().replica;
     let what = sync::serve::everything(replica).unwrap();
     let pull = wire::Pull { network: name("net"), id: 1, what };
     let batch = sync::serve::serve(replica, 0, true, net.now().mono, pull).batch;
     let (now, node) = (net.now(), net.hosts[LIAR].node.as_mut().unwrap());
-    node.admitted = Shared::default();
-    node.networks.remove(&name("net"));
+    node.members = Membership::default();
+    node.store.delete_network(&mut node.env, &node.members, &name("net"));
     assert_eq!(node.unpack(now, None, &name("net"), batch).unwrap().rows.len(), 3);
 }

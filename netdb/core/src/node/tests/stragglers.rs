@@ -17,7 +17,8 @@ fn rotate_without_one(net: &mut Net) -> Key {
     net.no_streams.insert(3);
     net.call(0, |node, now| {
         node.rotate(now).unwrap();
-        let row = records::sealed_key_row(node.newest_key().unwrap().0, stuck);
+        let row =
+            records::sealed_key_row(keys::newest_key(&node.env, &node.store).unwrap().0, stuck);
         node.write_record(now, records::SEALED_KEYS, &row, None);
     });
     net.run(SECOND);
@@ -74,7 +75,7 @@ fn keys_that_nobody_has_hold_up_no_rotation() {
     net.run(SECOND);
     assert_eq!(net.call(0, Node::rotate), Err(RotateError::UnderWay));
     despite(&mut net, MINUTE * 6, |net, round| {
-        let epoch = net.node(3).highest_epoch() + 1;
+        let epoch = keys::highest_epoch(&net.node(3).env, &net.node(3).store) + 1;
         announce(net, KeyId([round; 8]), epoch);
     });
     let asked = net.node(0).stats().sent.iter().find(|(kind, _)| kind.name() == "keys_wanted");

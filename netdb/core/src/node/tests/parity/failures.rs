@@ -75,7 +75,7 @@ fn a_failed_node_that_left_is_forgotten_without_another_event() {
     net.call(1, |node, now| node.farewell(now, Farewell::Leaving));
     let word = written(&net, 1, CLUSTER_NETWORK, records::NODES, "self");
     tell(&mut net, 0, CLUSTER_NETWORK, &[word]);
-    assert_eq!(net.node(0).presences.state(net.id(1)), MemberState::Left);
+    assert_eq!(net.node(0).members.presences().state(net.id(1)), MemberState::Left);
     assert_eq!(counts(&net, 0), (0, 0));
     assert_eq!(net.node(0).known_networks(), [(name("net"), 2)]);
     net.run(secs(3));
@@ -111,7 +111,7 @@ fn rows_of_a_failed_node_are_purged_in_time_and_news_again_with_it() {
     net.run(secs(60));
     assert_eq!(counts(&net, 0), (0, 0));
     assert_eq!(net.node(0).known_networks(), [(name("net"), 2)]);
-    assert!(net.node(0).presences.get(net.id(1)).is_none());
+    assert!(net.node(0).members.presences().get(net.id(1)).is_none());
     assert!(drain_events(&mut net, 0, watch).is_empty(), "told when it failed");
     heal(&mut net);
     net.until(secs(5), |net| (0..3).all(|i| shown(net, i) == ["k=v"]));
@@ -127,7 +127,7 @@ fn rows_return_whoever_has_purged_them_meanwhile() {
         (0..NODES).for_each(|i| put(&mut net, i, &format!("k{i}"), "v"));
         net.run(secs(3));
         for i in (0..NODES).filter(|i| purging >> i & 1 == 1) {
-            net.hosts[i].node.as_mut().unwrap().config.purge_failed_after = secs(60);
+            net.hosts[i].node.as_mut().unwrap().env.config.purge_failed_after = secs(60);
         }
         fail(&mut net, 1);
         net.run(secs(100));
@@ -224,7 +224,7 @@ fn a_node_at_the_address_of_a_dead_one_evicts_nobody() {
     let living = ["0=v", "2=v", "3=v"].map(String::from);
     net.until(secs(20), |net| {
         [0, 2, 3].iter().all(|i| {
-            let presences = &net.node(*i).presences;
+            let presences = net.node(*i).members.presences();
             let mut shown = shown(net, *i);
             shown.sort();
             presences.state(dead) == MemberState::Failed

@@ -111,10 +111,8 @@ fn a_sync_whose_peer_dies_is_asked_of_another() {
     }
     net.until(secs(5), |net| counts(net, 1).0 == 3000);
     attach(&mut net, 2, "net");
-    let asked = |net: &Net| {
-        let network = net.node(2).networks.get(&name("net"))?;
-        network.pull.as_ref().map(|pull| pull.from)
-    };
+    let asked =
+        |net: &Net| net.node(2).repair.progress(net.now(), &name("net"))?.1.map(|pull| pull.from);
     net.until(secs(1), |net| asked(net).is_some());
     let peer = (0..2).find(|i| Some(net.id(*i)) == asked(&net)).unwrap();
     net.hosts[peer].node = None;
@@ -147,7 +145,7 @@ fn syncs_asked_for_at_once_are_one() {
     let served = (0..4).filter(|i| net.node(*i).stats().chunks_served > before[*i]).count();
     assert_eq!(served, 1, "nodes that sent all of it");
     net.run(secs(10));
-    assert!(net.node(4).networks.get(&name("net")).unwrap().pull.is_none());
+    assert!(!net.node(4).repair.is_pulling(&name("net")));
 }
 
 #[test]
@@ -181,7 +179,7 @@ fn events_of_writes_out_of_order_are_those_of_the_newest() {
     let mut net = Net::new(2);
     net.attach_all();
     let generation = net.node(1).gossip().me().generation;
-    let network = net.node(1).networks.get(&name("net")).unwrap();
+    let network = net.node(1).store.get(&name("net")).unwrap();
     let writer = network.writer(net.id(1), generation, Lifetime::Owner);
     let entry = |sequence, key: &str, value: Option<&str>| {
         let row = RowKey::of(&name("t"), Lifetime::Owner, key.as_bytes(), writer.node);

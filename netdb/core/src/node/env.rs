@@ -1,0 +1,129 @@
+//! The environment that all components share: the node's identity and settings, and the queues for its
+//! effects.
+
+use alloc::{collections::VecDeque, sync::Arc, vec::Vec};
+use core::net::SocketAddr;
+
+use netdb_gossip_core::{
+    gossip::Gossip,
+    identity::{ClusterId, Generation, Identity, Name, NodeId, PublicIdentity},
+    packet::PROVEN_SINCE,
+    time::{Now, Time, Wall},
+};
+use rand::Rng;
+use rand_chacha::ChaCha8Rng;
+use serde::Serialize;
+
+use super::{NodeEvent, NodeStats, Output, disk::Disk, timers::Timers};
+use crate::{config::Config, records, wire};
+
+/// The ratio of `max_members` to the number of former members that are remembered.
+const MEMBERS_PER_FORMER: usize = 10;
+/// The lower bound of the limit on remembered former members.
+const MIN_FORMER: usize = 16;
+
+/// The facts that every component reads, and the sinks that every component writes to.
+pub(crate) struct Env {
+    pub(super) config: Config,
+    pub(super) identity: Identity,
+    /// The public half of `identity`.
+    pub(super) keys: PublicIdentity,
+    pub(super) id: NodeId,
+    pub(super) name: Name,
+    pub(super) cluster: ClusterId,
+    /// The name of the built-in cluster network.
+    pub(super) cluster_name: Arc<Name>,
+    pub(super) phase: Phase,
+    /// The cluster's protocol version, which may be higher than this node supports.
+    pub(super) version: u8,
+    pub(super) gossip: Gossip,
+    /// An address at which streams to failed members are opened instead of their last known one, and until when.
+    pub(super) trial_address: Option<(SocketAddr, Time)>,
+    pub(super) rng: ChaCha8Rng,
+    pub(super) timers: Timers,
+    pub(super) disk: Disk,
+    pub(super) outputs: VecDeque<Output>,
+    pub(super) stats: NodeStats,
+}
+
+/// The phase of a node between its start and its end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Phase {
+    /// The new generation is not on disk yet, so nothing is sent.
+    Starting { commit: u64 },
+    /// The node is probing for a duplicate of itself and sends nothing else. The next probe is due at `next`.
+    Looking { next: Time },
+    /// The node takes part in the cluster.
+    Running,
+    /// A new generation is being committed, because peers have writes under this node's ID that it never
+    /// made.
+    Reborn { commit: u64, generation: Generation },
+    /// The node is stopping. If it also leaves the gossip membership, `departs` is the deadline for that.
+    Leaving { departs: Option<Time> },
+}
+
+impl Env {
+    /// Whether the node does not take part yet: its generation is not durable, or a duplicate may be
+    /// running.
+    pub(crate) fn is_starting(&self) -> bool {
+        matches!(self.phase, Phase::Starting { .. } | Phase::Looking { .. })
+    }
+
+    pub(crate) fn is_leaving(&self) -> bool {
+        matches!(self.phase, Phase::Leaving { .. })
+    }
+
+    /// See [`Node::cluster_time`](crate::node::Node::cluster_time).
+    pub(crate) fn cluster_time(&self, now: Now) -> Wall {
+        now.wall.offset_by(self.gossip.cluster_offset())
+    }
+
+    pub(crate) fn random_byte(&mut self) -> u8 {
+        self.rng.next_u32().to_le_bytes()[0]
+    }
+
+    /// Picks one of `peers` at random.
+    pub(crate) fn pick(&mut self, peers: &[NodeId]) -> Option<NodeId> {
+        let count = u32::try_from(peers.len()).ok().filter(|count| *count > 0)?;
+        let index = usize::try_from(self.rng.next_u32() % count).ok()?;
+        peers.get(index).copied()
+    }
+
+    pub(crate) fn emit(&mut self, event: NodeEvent) {
+        self.outputs.push_back(Output::Event(event));
+    }
+
+    /// How many nodes that left or were given up are remembered.
+    pub(crate) fn max_former(&self) -> usize {
+        (self.config.max_members / MEMBERS_PER_FORMER).max(MIN_FORMER)
+    }
+
+    /// Whether this generation is possible. One that was forged near the end of the range would leave
+    /// no room for later ones.
+    pub(crate) fn is_plausible(&self, now: Now, generation: Generation) -> bool {
+        generation <= Generation::highest_at(self.cluster_time(now))
+    }
+
+    /// Whether packets authenticate their sender in this cluster, and rows may carry proofs.
+    pub(crate) fn is_authenticated(&self) -> bool {
+        self.version >= PROVEN_SINCE
+    }
+
+    /// Encodes a record, followed by `proof` from protocol version 3.
+    pub(crate) fn encode_proven<T: Serialize, L: Serialize>(
+        &self,
+        record: &T,
+        proof: &L,
+    ) -> Vec<u8> {
+        if self.is_authenticated() {
+            records::encode_with(record, proof)
+        } else {
+            records::encode(record)
+        }
+    }
+
+    /// The bytes of a packet that are left for the writes of a push.
+    pub(crate) fn packet_room(&self, network: &Name) -> usize {
+        self.gossip.max_frame().saturating_sub(wire::push_overhead(network))
+    }
+}

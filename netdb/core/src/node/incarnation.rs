@@ -1,0 +1,257 @@
+//! The incarnation component: detects that this node's state directory was copied or restored from a backup.
+//!
+//! If peers have writes under this node's ID that it never made, the node takes a new generation.
+//!
+//! Two running nodes with one identity would keep displacing each other, so one goes on standby and neither
+//! sends nor accepts anything. A node that starts at a new address first probes its previous one. A response
+//! means that it is the copy, and it stays on standby until it is restarted, so that the original can safely
+//! reboot. If two active nodes meet, the one that started with the later generation is on standby until the
+//! other has stopped.
+
+use core::{net::SocketAddr, time::Duration};
+
+use netdb_gossip_core::{
+    gossip::Duplicate,
+    identity::{Generation, Name},
+    time::{Now, Time},
+};
+
+use super::{
+    Output,
+    env::{Env, Phase},
+    membership::Membership,
+    store::Store,
+    timers::Timer,
+};
+use crate::{entry::Dot, wire::Reached};
+
+/// The interval between probes of a duplicate.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// How many probes are sent to the address of a suspected duplicate.
+const PROBE_ATTEMPTS: u32 = 3;
+/// A duplicate that is silent for this long has stopped. A restart takes less time.
+const DUPLICATE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The minimum interval between new generations. A persistent cause will be detected again.
+const MIN_GENERATION_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Why this node is on standby.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Standby {
+    /// The duplicate started first. Standby ends when the duplicate stops.
+    Later,
+    /// This node is the copy. Standby lasts until it is restarted.
+    Copy,
+}
+
+/// Evidence of other runs of this node, past or concurrent.
+#[derive(Debug, Default)]
+pub(crate) struct Incarnation {
+    /// The duplicate that answered last, and when.
+    confirmed: Option<(Duplicate, Time)>,
+    /// The address of a suspected duplicate, and the number of probes left.
+    suspected: Option<(SocketAddr, u32)>,
+    standby: Option<Standby>,
+    /// The highest generation of this node that others know.
+    highest_seen: Generation,
+    /// When this node last took a new generation while running.
+    renewed_at: Option<Time>,
+    /// The address at which this node last took part in the cluster.
+    last_addr: Option<SocketAddr>,
+}
+
+impl Incarnation {
+    pub(crate) fn new(last_addr: Option<SocketAddr>) -> Self {
+        Self { last_addr, ..Self::default() }
+    }
+
+    /// Checks a peer's digest for writes under this node's ID that this node never made.
+    pub(crate) fn check_own_progress(
+        &mut self,
+        env: &mut Env,
+        store: &mut Store,
+        now: Now,
+        name: &Name,
+        theirs: &[Reached],
+    ) {
+        // With signatures, a digest proves nothing: this node pulls the writes and checks their manifest.
+        let me = Some(env.id).filter(|_| !store.is_signing());
+        for reached in theirs.iter().filter(|reached| Some(reached.writer.node) == me) {
+            self.check_own_dot(
+                env,
+                store,
+                now,
+                name,
+                &Dot { writer: reached.writer, sequence: reached.contiguous },
+            );
+        }
+    }
+
+    /// Starts probing this node's previous address for a duplicate. Returns `false` if the address has not
+    /// changed.
+    pub(crate) fn start_probing(&mut self, env: &mut Env, now: Now) -> bool {
+        let addr = self.last_addr.filter(|addr| *addr != env.gossip.me().addr);
+        let Some(addr) = addr else { return false };
+        env.gossip.set_silent(true);
+        self.suspected = Some((addr, PROBE_ATTEMPTS));
+        env.phase = Phase::Looking { next: now.mono };
+        true
+    }
+
+    /// Sends the next start-up probe. Returns `false` once all attempts are used up.
+    pub(crate) fn probe_again(&mut self, env: &mut Env, now: Now) -> bool {
+        match &mut self.suspected {
+            Some((addr, left)) if *left > 0 => {
+                *left -= 1;
+                let addr = *addr;
+                env.gossip.ask_duplicate(addr);
+                env.phase = Phase::Looking { next: now.mono + env.config.gossip.probe_timeout };
+                true
+            }
+            _ => {
+                self.suspected = None;
+                env.gossip.set_silent(false);
+                false
+            }
+        }
+    }
+
+    /// Stores this node's address, which a node started from a copy of the disk will probe.
+    pub(crate) fn save_own_addr(&mut self, env: &mut Env) {
+        let addr = env.gossip.me().addr;
+        if self.last_addr != Some(addr) && !env.gossip.is_silent() {
+            self.last_addr = Some(addr);
+            env.disk.put_last_addr(addr);
+        }
+    }
+
+    /// Probes an address at which a peer has seen this node's ID. It is an old address or that of a
+    /// duplicate.
+    pub(crate) fn suspect_duplicate(&mut self, env: &mut Env, now: Now, addr: SocketAddr) {
+        self.suspected = Some((addr, PROBE_ATTEMPTS));
+        env.timers.set(now.mono, Timer::Duplicate);
+    }
+
+    /// Records a duplicate's response, and decides whether this node goes on standby.
+    pub(crate) fn record_duplicate(
+        &mut self,
+        env: &mut Env,
+        members: &Membership,
+        now: Now,
+        other: Duplicate,
+    ) {
+        self.confirmed = Some((other, now.mono));
+        self.suspected = None;
+        env.timers.set(now.mono + PROBE_INTERVAL, Timer::Duplicate);
+        let was_on_standby = env.gossip.is_silent();
+        let own = (env.gossip.began(), env.gossip.me().addr);
+        if matches!(env.phase, Phase::Looking { .. }) {
+            if other.takes_part {
+                self.standby = Some(Standby::Copy);
+            }
+        } else if other.takes_part && !was_on_standby && own > (other.began, other.addr) {
+            self.standby = Some(Standby::Later);
+            env.gossip.set_silent(true);
+            let all =
+                members.presences().iter().map(|(node, _)| Output::Disconnect { peer: *node });
+            env.outputs.extend(all);
+        }
+    }
+
+    /// Probes the known or suspected duplicate again, and ends standby once it has stopped.
+    pub(crate) fn duplicates_due(&mut self, env: &mut Env, store: &mut Store, now: Now) {
+        if let Some((addr, left)) = self.suspected.take().filter(|(_, left)| *left > 0) {
+            self.suspected = Some((addr, left - 1));
+            env.gossip.ask_duplicate(addr);
+        }
+        if let Some((other, heard)) = self.confirmed {
+            env.gossip.ask_duplicate(other.addr);
+            if now.mono.since(heard) >= DUPLICATE_TIMEOUT && self.standby != Some(Standby::Copy) {
+                self.confirmed = None;
+                self.return_to_cluster(env, store, now);
+            }
+        }
+        if self.confirmed.is_some() || self.suspected.is_some() {
+            env.timers.set(now.mono + PROBE_INTERVAL, Timer::Duplicate);
+        }
+    }
+
+    fn return_to_cluster(&mut self, env: &mut Env, store: &mut Store, now: Now) {
+        if self.standby.take().is_some() {
+            env.gossip.set_silent(false);
+            self.renewed_at = None;
+            self.take_generation_above(env, store, now, self.highest_seen);
+        }
+    }
+
+    /// Remembers the generation `seen`. Returns whether this node is on standby, and so can't take a new
+    /// generation yet.
+    fn defer_if_on_standby(&mut self, env: &Env, seen: Generation) -> bool {
+        self.highest_seen = self.highest_seen.max(seen);
+        env.gossip.is_silent()
+    }
+
+    /// See [`Node::duplicate`](crate::node::Node::duplicate).
+    pub(crate) fn duplicate(&self, env: &Env) -> Option<(SocketAddr, bool)> {
+        self.confirmed.map(|(other, _)| (other.addr, env.gossip.is_silent()))
+    }
+
+    /// Handles a dot of this node that a peer has. If this node never made it, an older copy of its
+    /// disk was restored, or its disk was copied: a new generation keeps the two histories apart.
+    pub(crate) fn check_own_dot(
+        &mut self,
+        env: &mut Env,
+        store: &mut Store,
+        now: Now,
+        name: &Name,
+        dot: &Dot,
+    ) {
+        let Some(network) = store.get(name) else { return };
+        let mine = network.writer(env.id, env.gossip.me().generation, dot.writer.lifetime);
+        let foreign = dot.writer > mine
+            || (dot.writer == mine && dot.sequence > network.written(dot.writer.lifetime));
+        if dot.writer.node == env.id && foreign {
+            self.take_generation_above(env, store, now, dot.writer.generation);
+        }
+    }
+
+    /// Continues under a generation above `seen`, once that is on disk.
+    pub(crate) fn take_generation_above(
+        &mut self,
+        env: &mut Env,
+        store: &mut Store,
+        now: Now,
+        seen: Generation,
+    ) {
+        if !env.is_plausible(now, seen) || self.defer_if_on_standby(env, seen) {
+            return;
+        }
+        if let Some(last) =
+            self.renewed_at.filter(|last| now.mono < *last + MIN_GENERATION_INTERVAL)
+        {
+            // Peers report each generation only once.
+            env.timers.set(last + MIN_GENERATION_INTERVAL, Timer::Generation);
+            return;
+        }
+        if env.phase != Phase::Running {
+            return;
+        }
+        self.renewed_at = Some(now.mono);
+        // The tables may be as outdated as the generation was.
+        let names = store.names();
+        for name in &names {
+            store.mark_behind(name);
+        }
+        let above = seen.0.max(env.gossip.me().generation.0).saturating_add(1);
+        let generation = Generation(above);
+        env.disk.put_generation(generation);
+        env.phase = Phase::Reborn { commit: env.disk.next_commit(), generation };
+    }
+
+    /// Takes the new generation that had to wait for the [`MIN_GENERATION_INTERVAL`].
+    pub(crate) fn generation_due(&mut self, env: &mut Env, store: &mut Store, now: Now) {
+        let seen = self.highest_seen;
+        if seen >= env.gossip.me().generation {
+            self.take_generation_above(env, store, now, seen);
+        }
+    }
+}

@@ -1,0 +1,220 @@
+//! Exchanging keyrings on streams, with nodes that missed a rotation.
+
+use alloc::vec::Vec;
+use core::{net::SocketAddr, time::Duration};
+
+use netdb_gossip_core::{
+    identity::NodeId,
+    keyring::Keyring,
+    packet::SIGNED_SINCE,
+    time::{Now, Time},
+};
+
+use super::Keys;
+use crate::{
+    node::{context::Context, env::Env, membership::Membership, timers::Timer},
+    wire::{self, BatchBuilder, Include, Message},
+};
+
+/// The minimum interval between keyring requests.
+const MIN_REQUEST_INTERVAL: Duration = Duration::from_millis(500);
+/// The maximum interval between requests for an announced key.
+const MAX_REQUEST_INTERVAL: Duration = Duration::from_secs(30);
+/// How often all live nodes together contact a failed node that lacks the current key.
+const CONTACT_INTERVAL: Duration = Duration::from_secs(2);
+/// The maximum interval between one node's attempts to contact failed nodes.
+const MAX_CONTACT_INTERVAL: Duration = Duration::from_mins(5);
+/// The maximum number of useless exchanges that packets under unknown keys can trigger per
+/// [`EXCHANGE_WINDOW`].
+///
+/// Anyone can forge such a packet, and an exchange costs up to a megabyte. Genuine packets mean that one side
+/// has missed a rotation, so their exchanges don't count.
+pub(crate) const MAX_USELESS_EXCHANGES: u32 = 8;
+/// The window over which useless exchanges are counted.
+const EXCHANGE_WINDOW: Duration = Duration::from_mins(5);
+/// How long failed members are contacted at an unknown address that sent a packet under an unknown key.
+const ADDRESS_TRIAL_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The rate limits of keyring exchanges.
+#[derive(Debug, Default)]
+pub(super) struct Exchanges {
+    asked_at: Option<Time>,
+    /// When this node last contacted failed nodes that lack the current key.
+    contacted_at: Option<Time>,
+    /// The number of useless exchanges in the current window, and the start of the window.
+    useless: (u32, Time),
+    /// The last unknown address that sent a packet under an unknown key, and when.
+    unknown_sender: Option<(SocketAddr, Time)>,
+}
+
+impl Keys {
+    /// Handles a packet under an unknown key. Either side may have missed a rotation, so they exchange
+    /// keyrings on an authenticated stream.
+    ///
+    /// The packet does not identify its sender. An unknown address may belong to any failed member, so these
+    /// members are contacted there in turn.
+    pub(crate) fn handle_unknown_key(&mut self, cx: &mut Context<'_>, now: Now, from: SocketAddr) {
+        let known = cx.members.last_member_at(from);
+        if known.is_some() {
+            cx.env.trial_address = None;
+        } else {
+            if !cx.env.gossip.may_contact(from) {
+                return;
+            }
+            self.exchanges.unknown_sender = Some((from, now.mono));
+            if cx.env.trial_address.is_some() || cx.members.failed_members().is_empty() {
+                return;
+            }
+        }
+        let (count, since) = self.exchanges.useless;
+        if count == 0 || now.mono >= since + EXCHANGE_WINDOW {
+            self.exchanges.useless = (0, now.mono);
+        } else if count >= MAX_USELESS_EXCHANGES {
+            cx.env.stats.unproven_ignored += 1;
+            return;
+        }
+        if let Some(node) = known {
+            self.exchanges.useless.0 += u32::from(self.exchange_keyrings(cx, now, node));
+        } else {
+            self.exchanges.useless.0 += 1;
+            cx.env.trial_address = Some((from, now.mono + ADDRESS_TRIAL_TIMEOUT));
+            self.try_new_address(cx, now);
+        }
+    }
+
+    /// Contacts one of the failed members at the trial address, until the trial expires.
+    pub(crate) fn try_new_address(&mut self, cx: &mut Context<'_>, now: Now) {
+        cx.env.trial_address.take_if(|(_, until)| *until <= now.mono);
+        if cx.env.trial_address.is_some() {
+            if let Some(node) = cx.members.pick_to_contact(cx.env, &cx.members.failed_members()) {
+                self.exchange_keyrings(cx, now, node);
+            }
+            cx.env.timers.set(now.mono + MIN_REQUEST_INTERVAL * 2, Timer::Keys);
+        }
+    }
+
+    /// See [`Node::unknown_sender`](crate::node::Node::unknown_sender).
+    pub(crate) fn unknown_sender(&self, members: &Membership, now: Now) -> Option<SocketAddr> {
+        let (addr, at) =
+            self.exchanges.unknown_sender.filter(|_| members.evictions().is_empty())?;
+        (now.mono < at + EXCHANGE_WINDOW && members.last_member_at(addr).is_none()).then_some(addr)
+    }
+
+    /// Exchanges keyrings with a node, subject to a global rate limit. Returns whether the request was sent.
+    pub(crate) fn exchange_keyrings(
+        &mut self,
+        cx: &mut Context<'_>,
+        now: Now,
+        node: NodeId,
+    ) -> bool {
+        if self.exchanges.asked_at.is_some_and(|at| now.mono < at + MIN_REQUEST_INTERVAL) {
+            return false;
+        }
+        self.exchanges.asked_at = Some(now.mono);
+        send_keys(cx, node);
+        cx.send_on_stream(node, wire::encode(&Message::KeysWanted))
+    }
+
+    /// Requests an announced key that has been missing `since` then. Backs off, because the key may not
+    /// exist.
+    pub(super) fn request_missing_key(&mut self, cx: &mut Context<'_>, now: Now, since: Time) {
+        let pause =
+            (now.mono.since(since) / 4).clamp(MIN_REQUEST_INTERVAL * 2, MAX_REQUEST_INTERVAL);
+        if let Some(at) =
+            self.exchanges.asked_at.filter(|at| *at >= since && now.mono < *at + pause)
+        {
+            return cx.env.timers.set(at + pause, Timer::Keys);
+        }
+        let peers: Vec<NodeId> = cx.members.live().filter(|node| *node != cx.env.id).collect();
+        if let Some(peer) = cx.env.pick(&peers) {
+            self.exchange_keyrings(cx, now, peer);
+        }
+        cx.env.timers.set(now.mono + pause, Timer::Keys);
+    }
+
+    /// Asks stored peers for their keyring if none is alive: they may have rotated it meanwhile.
+    pub(crate) fn exchange_if_isolated(&mut self, cx: &mut Context<'_>, now: Now) {
+        if cx.members.has_live_peers() {
+            return;
+        }
+        let peers: Vec<NodeId> = cx
+            .members
+            .saved_peers()
+            .iter()
+            .map(|m| m.id)
+            .filter(|node| *node != cx.env.id)
+            .collect();
+        if let Some(peer) = cx.members.pick_to_contact(cx.env, &peers) {
+            self.exchange_keyrings(cx, now, peer);
+            cx.env.timers.set(now.mono + MIN_REQUEST_INTERVAL * 4, Timer::Keys);
+        }
+    }
+
+    /// Sends the keyring to failed nodes that lack the current key: they can't read this node's
+    /// announcements, and may be back without a live node to ask. All live nodes together do this about
+    /// every two seconds.
+    pub(crate) fn contact_outdated(&mut self, cx: &mut Context<'_>, now: Now) {
+        let primary = cx.env.gossip.keyring().primary().id();
+        let lacks = |node: &NodeId| {
+            cx.members
+                .presences()
+                .record(*node)
+                .is_none_or(|record| !record.keys.contains(&primary))
+        };
+        let admitted = |node: &NodeId| cx.members.admitted().contains(node);
+        let outdated: Vec<NodeId> =
+            cx.members.presences().failed().filter(admitted).filter(lacks).collect();
+        if outdated.is_empty() {
+            return;
+        }
+        let live = u32::try_from(cx.members.live().count()).unwrap_or(u32::MAX);
+        let every = CONTACT_INTERVAL.saturating_mul(live).min(MAX_CONTACT_INTERVAL);
+        let at = self.exchanges.contacted_at.map_or(now.mono + every, |called| called + every);
+        if now.mono < at {
+            self.exchanges.contacted_at.get_or_insert(now.mono);
+            cx.env.timers.set(at, Timer::Keys);
+            return;
+        }
+        self.exchanges.contacted_at = Some(now.mono);
+        if let Some(node) = cx.env.pick(&outdated) {
+            self.exchange_keyrings(cx, now, node);
+        }
+        cx.env.timers.set(now.mono + every, Timer::Keys);
+    }
+
+    /// Exempts an exchange from [`MAX_USELESS_EXCHANGES`], because one side did lack a key.
+    pub(crate) fn refund_exchange(&mut self) {
+        self.exchanges.useless.0 = self.exchanges.useless.0.saturating_sub(1);
+    }
+
+    /// Stores a keyring that has changed from `before`.
+    pub(crate) fn save_keyring(&mut self, env: &mut Env, before: &Keyring) {
+        if env.gossip.keyring().iter().any(|key| before.get(key.id()).is_none()) {
+            // This node did lack a key, which explains the packets that it could not read.
+            self.exchanges.useless.0 = 0;
+        }
+        env.disk.put_keyring(env.gossip.keyring());
+    }
+}
+
+/// Sends the keyring to an admitted node, together with the admission rows.
+pub(crate) fn send_keys(cx: &mut Context<'_>, to: NodeId) {
+    if !cx.members.admitted().contains(&to) {
+        return;
+    }
+    // Evictions travel ahead of the keys that were made for them: the receiver may hand these on.
+    cx.send_evictions(to);
+    if cx.members.has_other_authority(to) {
+        return;
+    }
+    let keyring = cx.env.gossip.keyring().clone();
+    if cx.store.is_upgraded() && !cx.store.is_supported_by(to, SIGNED_SINCE) {
+        // An older release can't read a message with manifests, and has to learn that it is too old.
+        let version = cx.store.batch_with_version(BatchBuilder::new(0).including(Include::None));
+        let keys = Message::Keys { keyring: keyring.clone(), admitted: version.finish() };
+        cx.send_on_stream(to, wire::encode(&keys));
+    }
+    cx.store.sign_pending(cx.env);
+    let admitted = cx.store.admitted_batch();
+    cx.send_on_stream(to, wire::encode(&Message::Keys { keyring, admitted }));
+}

@@ -1,0 +1,340 @@
+//! Key rotation in three stages: install, use, remove. A stage begins when every live node has confirmed the
+//! previous one, or after a timeout.
+//!
+//! The state is in the cluster network, so any node can continue a rotation. The node that ranks first for
+//! the key (by rendezvous hashing over the live nodes) announces the next stage; if it does not, the next in
+//! rank does.
+//!
+//! Any member can write these tables. A node therefore follows only keys that it has held, never returns to
+//! an earlier stage, and bounds every wait.
+
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use netdb_gossip_core::{
+    identity::NodeId,
+    keyring::{Key, KeyId},
+    time::{Now, Time, micros},
+};
+
+use super::{
+    Keys,
+    sealed::{depth_of_key, install_sealed, newest_key},
+};
+use crate::{
+    node::{
+        KeyInfo, KeysInfo, NodeEvent, RotationStep,
+        context::Context,
+        env::Env,
+        membership::{Membership, TURN_TIMEOUT},
+        store::Store,
+        timers::Timer,
+    },
+    records::KeyStage,
+};
+
+/// How long a step of a key rotation waits for live nodes that don't confirm the one before.
+pub const STRAGGLER_WAIT: Duration = Duration::from_mins(1);
+/// How often the keyring is checked when no event triggers a check.
+pub(crate) const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// How long keyring and announced keys may disagree before this node makes a new key.
+const ABANDONED_AFTER: Duration = Duration::from_mins(2);
+/// How long after a leave the key changes, so that several leaves make one rotation.
+const LEAVE_ROTATION_DELAY: Duration = Duration::from_secs(10);
+
+/// The next thing that the node has to do for a rotation.
+pub(crate) enum RotationAction {
+    /// Generate and announce a new key.
+    NewKey,
+    /// Announce this stage for the step's key.
+    Advance(Step, KeyStage),
+    /// The rotation is complete: check whether the next one is due.
+    Finished(Step),
+}
+
+/// This node's view of the rotation.
+#[derive(Debug, Default)]
+pub(super) struct Rotation {
+    step: Option<Step>,
+    /// When the keyring and the announced keys began to [disagree](Keys::keys_disagree).
+    disagree_since: Option<Time>,
+    /// When this node noticed that a former member may hold the current key.
+    exposed_since: Option<Time>,
+    /// A key that is dated in the future, and the cluster time at which this node noticed that.
+    misdated: Option<(KeyId, u64)>,
+}
+
+/// The newest announced key that this node has held, at the furthest stage that it has seen.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Step {
+    pub(crate) id: KeyId,
+    pub(crate) epoch: u64,
+    pub(crate) stage: KeyStage,
+    /// When the key was made, by cluster time.
+    made_at: u64,
+    /// The depth of the evictions that its maker knew.
+    pub(crate) depth: u64,
+    /// When this node learnt of the stage.
+    since: Time,
+    /// When this node learnt of the first key since the last finished rotation.
+    begun: Time,
+}
+
+impl Step {
+    fn rank(&self) -> (u64, KeyId) {
+        (self.epoch, self.id)
+    }
+
+    fn is_finished(&self) -> bool {
+        self.stage == KeyStage::RemoveOlder
+    }
+}
+
+impl Keys {
+    pub(crate) fn is_rotating(&self, env: &Env, store: &Store, now: Now) -> bool {
+        self.awaits_key(env, store, now)
+            || self.rotation.step.is_some_and(|step| !step.is_finished())
+    }
+
+    /// Brings the keyring up to the announced stage, and requests an announced key that is missing.
+    pub(crate) fn update_keyring(&mut self, cx: &mut Context<'_>, now: Now) {
+        install_sealed(cx);
+        self.follow_step(cx, now);
+        if let Some(step) = self.rotation.step {
+            apply_step(cx.env, step);
+        }
+        let since = self.rotation.disagree_since.unwrap_or(now.mono);
+        self.rotation.disagree_since = self.keys_disagree(cx.env, cx.store).then_some(since);
+        if self.lacks_newest(cx.env, cx.store) {
+            self.request_missing_key(cx, now, since);
+        }
+    }
+
+    fn follow_step(&mut self, cx: &mut Context<'_>, now: Now) {
+        let (keyring, since) = (cx.env.gossip.keyring(), now.mono);
+        let held = cx.store.key_records().into_iter().filter_map(|(id, record)| {
+            let (epoch, stage) = (keyring.get(id)?.epoch(), record.stage);
+            Some(Step { id, epoch, stage, made_at: record.made_at, depth: 0, since, begun: since })
+        });
+        let Some(mut next) = held.max_by_key(Step::rank) else { return };
+        next.depth = depth_of_key(cx.env, cx.members, cx.store, next.id);
+        if let Some(step) = &mut self.rotation.step {
+            if next.id == step.id {
+                // The sealed copy may come later than the key.
+                step.depth = next.depth;
+                // Rewriting the row with a later date must not postpone the next rotation.
+                step.made_at = step.made_at.min(next.made_at);
+                next.made_at = step.made_at;
+            }
+            if (next.rank(), next.stage) <= (step.rank(), step.stage) {
+                return;
+            }
+            if !step.is_finished() {
+                next.begun = step.begun;
+            }
+            if next.id != step.id {
+                (self.rotation.disagree_since, self.rotation.exposed_since) = (None, None);
+            }
+        }
+        self.rotation.step = Some(next);
+        cx.env.emit(NodeEvent::Keys);
+    }
+
+    /// Whether the newest announced key is one that this node has never held.
+    fn lacks_newest(&self, env: &Env, store: &Store) -> bool {
+        let followed = self.rotation.step.map(|step| step.rank());
+        newest_key(env, store).is_some_and(|(id, record)| {
+            Some((record.epoch, id)) > followed && env.gossip.keyring().get(id).is_none()
+        })
+    }
+
+    /// Whether a key is announced that this node lacks, or it uses one that is not announced. Among honest
+    /// nodes the missing key or row is on its way.
+    fn keys_disagree(&self, env: &Env, store: &Store) -> bool {
+        let keyring = env.gossip.keyring();
+        let is_held =
+            |step: Step| keyring.get(step.id).is_some() && keyring.primary().rank() <= step.rank();
+        self.lacks_newest(env, store) || !self.rotation.step.is_some_and(is_held)
+    }
+
+    /// Whether this node waits for a newer key than the one that it follows, or for the row of such a key.
+    fn awaits_key(&self, env: &Env, store: &Store, now: Now) -> bool {
+        let is_recent = |since| now.mono < since + ABANDONED_AFTER;
+        let primary = env.gossip.keyring().primary().rank();
+        self.rotation.disagree_since.is_some_and(is_recent)
+            && (self.lacks_newest(env, store)
+                || self.rotation.step.is_some_and(|step| step.rank() < primary))
+    }
+
+    /// Decides what this node has to do for the rotation now.
+    pub(crate) fn next_action(&self, cx: &mut Context<'_>, now: Now) -> Option<RotationAction> {
+        if self.awaits_key(cx.env, cx.store, now) {
+            return None;
+        }
+        let Some(step) = self.rotation.step else { return self.replace_abandoned(cx, now) };
+        if cx.env.is_authenticated() && step.depth < cx.members.evictions().depth() {
+            // The key's creator did not know of an eviction, so an evicted node may hold the key.
+            let at = step.since.max(cx.members.evictions().since()) + TURN_TIMEOUT;
+            return is_turn(cx.env, cx.members, now, at, &step.id.0)
+                .then_some(RotationAction::NewKey);
+        }
+        let (stage, after) = match step.stage {
+            KeyStage::Install => (KeyStage::Use, Duration::ZERO),
+            KeyStage::Use => (KeyStage::RemoveOlder, cx.env.config.key_retire_after),
+            KeyStage::RemoveOlder if self.rotation.disagree_since.is_some() => {
+                return self.replace_abandoned(cx, now);
+            }
+            KeyStage::RemoveOlder => return Some(RotationAction::Finished(step)),
+        };
+        let is_confirmed = unconfirmed_by(cx.env, cx.members, step.id, step.stage).is_empty();
+        let wait = if is_confirmed { Duration::ZERO } else { STRAGGLER_WAIT };
+        // Keys that replace each other before they are in use share the time of one rotation.
+        let latest = step.begun + STRAGGLER_WAIT * 3 + cx.env.config.key_retire_after;
+        let at = (step.since + after + wait).min(latest.max(step.since));
+        is_turn(cx.env, cx.members, now, at, &step.id.0)
+            .then_some(RotationAction::Advance(step, stage))
+    }
+
+    /// Whether this node should begin the next rotation, because the key is exposed or has expired.
+    pub(crate) fn is_rotation_due(&mut self, cx: &mut Context<'_>, now: Now, step: Step) -> bool {
+        let since = self.rotation.exposed_since.unwrap_or(now.mono);
+        self.rotation.exposed_since =
+            (step.epoch <= self.exposed_epoch(cx.env, cx.store)).then_some(since);
+        let is_due = self.rotation.exposed_since.is_some()
+            && is_turn(cx.env, cx.members, now, since + LEAVE_ROTATION_DELAY, &step.id.0);
+        is_due || self.is_expired(cx.env, cx.members, now, step)
+    }
+
+    /// Asks for a new key if the keyring and the announced keys have disagreed for too long.
+    fn replace_abandoned(&self, cx: &mut Context<'_>, now: Now) -> Option<RotationAction> {
+        let since = self.rotation.disagree_since?;
+        let is_informed = (cx.members.has_live_peers() || cx.members.admitted().len() <= 1)
+            && cx.store.is_cluster_synced(cx.members);
+        let primary = cx.env.gossip.keyring().primary().id();
+        (is_informed && is_turn(cx.env, cx.members, now, since + ABANDONED_AFTER, &primary.0))
+            .then_some(RotationAction::NewKey)
+    }
+
+    /// Whether the key has expired and it is this node's turn to replace it.
+    fn is_expired(
+        &mut self,
+        env: &mut Env,
+        members: &Membership,
+        now: Now,
+        Step { id, made_at, .. }: Step,
+    ) -> bool {
+        let Some(every) = env.config.key_rotation else { return false };
+        let time = env.cluster_time(now).0;
+        let left = |due: u64| due.saturating_sub(time);
+        let noticed = self.rotation.misdated.take().filter(|(key, at)| *key == id && *at <= time);
+        let due = if members.is_in_future(env, now, made_at) {
+            // A clock was set back, so the key's age is unknown.
+            self.rotation.misdated.insert(noticed.unwrap_or((id, time))).1
+        } else {
+            made_at.saturating_add(micros(every))
+        };
+        // Leave a distant deadline to the next idle check, because the clock may be corrected meanwhile.
+        if left(due) > micros(IDLE_CHECK_INTERVAL) {
+            return false;
+        }
+        let left = left(due.saturating_add(micros(members.turn_delay(&id.0))));
+        if left > 0 {
+            env.timers.set(now.mono + Duration::from_micros(left), Timer::Keys);
+        }
+        left == 0
+    }
+
+    /// See [`Node::stragglers`](crate::node::Node::stragglers).
+    pub(crate) fn stragglers(
+        &self,
+        env: &Env,
+        members: &Membership,
+        store: &Store,
+        now: Now,
+    ) -> Vec<NodeId> {
+        let Some(step) = self.rotation.step.filter(|_| !self.keys_disagree(env, store)) else {
+            return Vec::new();
+        };
+        let is_over = |since| now.mono >= since + STRAGGLER_WAIT;
+        let mut late = Vec::new();
+        if is_over(step.since) {
+            late = unconfirmed_by(env, members, step.id, step.stage.min(KeyStage::Use));
+        } else if is_over(step.begun) && step.stage > KeyStage::Install {
+            let before = if step.is_finished() { KeyStage::Use } else { KeyStage::Install };
+            late = unconfirmed_by(env, members, step.id, before);
+        }
+        late.retain(|node| members.presences().record(*node).is_some());
+        late
+    }
+}
+
+fn apply_step(env: &mut Env, step: Step) {
+    let keyring = env.gossip.keyring_mut();
+    if step.stage >= KeyStage::Use {
+        // Refused if a higher key is in use already; the step is obsolete then.
+        let _ = keyring.use_key(step.id);
+    }
+    if step.is_finished() && keyring.primary().rank() >= step.rank() {
+        let older: Vec<KeyId> =
+            keyring.iter().filter(|key| key.rank() < step.rank()).map(Key::id).collect();
+        for key in older {
+            let _ = keyring.remove(key);
+        }
+    }
+}
+
+/// Whether it is this node's turn for a decision that is due `at`. If not, the timer is set for it.
+fn is_turn(env: &mut Env, members: &Membership, now: Now, at: Time, about: &[u8]) -> bool {
+    let at = if now.mono < at { at } else { at + members.turn_delay(about) };
+    if now.mono < at {
+        env.timers.set(at, Timer::Keys);
+    }
+    now.mono >= at
+}
+
+/// Live nodes that have not confirmed a step.
+fn unconfirmed_by(env: &Env, members: &Membership, id: KeyId, stage: KeyStage) -> Vec<NodeId> {
+    let confirmed = |node: &NodeId| {
+        if *node == env.id {
+            return match stage {
+                KeyStage::Install => env.gossip.keyring().get(id).is_some(),
+                KeyStage::Use => env.gossip.keyring().primary().id() == id,
+                KeyStage::RemoveOlder => env.gossip.keyring().iter().count() == 1,
+            };
+        }
+        members.presences().record(*node).is_some_and(|record| match stage {
+            KeyStage::Install => record.keys.contains(&id),
+            KeyStage::Use => record.primary == id,
+            KeyStage::RemoveOlder => record.keys == [id],
+        })
+    };
+    members.live().filter(|node| !confirmed(node)).collect()
+}
+
+/// See [`Node::keys`](crate::node::Node::keys).
+pub(crate) fn info(env: &Env, members: &Membership, store: &Store) -> KeysInfo {
+    let live: Vec<NodeId> = members.live().collect();
+    let keyring = env.gossip.keyring();
+    let held_by = |id: KeyId| {
+        let others = live.iter().filter(|node| **node != env.id);
+        let records = others.filter_map(|node| members.presences().record(*node));
+        1 + records.filter(|record| record.keys.contains(&id)).count()
+    };
+    let primary = keyring.primary().id();
+    let info = |key: &Key| KeyInfo {
+        id: key.id(),
+        epoch: key.epoch(),
+        primary: key.id() == primary,
+        held_by: held_by(key.id()),
+    };
+    let rotation = newest_key(env, store).map_or(RotationStep::Idle, |(key, record)| {
+        let waiting_for = unconfirmed_by(env, members, key, record.stage);
+        match record.stage {
+            KeyStage::Install => RotationStep::Installing { key, waiting_for },
+            KeyStage::Use => RotationStep::Using { key, waiting_for },
+            KeyStage::RemoveOlder if waiting_for.is_empty() => RotationStep::Idle,
+            KeyStage::RemoveOlder => RotationStep::Removing { key, waiting_for },
+        }
+    });
+    KeysInfo { keys: keyring.iter().map(info).collect(), rotation, live: live.len() }
+}

@@ -1,0 +1,123 @@
+//! Reading announced keys, and installing those that are sealed to this node or sent by a peer.
+//!
+//! The [rotation](super::rotation) takes a key through its stages.
+
+use netdb_gossip_core::{
+    codec,
+    keyring::{Key, KeyId, Keyring, KeyringError},
+    sealed::open_sealed,
+};
+
+use crate::{
+    entry::RowKey,
+    node::{context::Context, env::Env, membership::Membership, store::Store},
+    records::{self, KeyRecord},
+};
+
+/// The purpose that sealed keys are bound to.
+pub(crate) const SEAL_CONTEXT: &[u8] = b"netdb rotation";
+/// The maximum number of rotations that a node can have missed; records with higher epochs are ignored.
+///
+/// A rotation lasts at least `key_retire_after`, a minute by default, so this is two years of continuous
+/// rotation. Exhausting the epochs in such steps takes 2^43 consecutive forged keys.
+const MAX_EPOCHS_MISSED: u64 = 1 << 20;
+/// How far a key's epoch may exceed all known epochs. This is more than for a record, because a new key
+/// follows the highest record that its creator accepted.
+const MAX_KEY_AHEAD: u64 = 2 * MAX_EPOCHS_MISSED;
+
+/// Removes implausible keys from a peer's keyring and merges the rest. Returns `false` if the keyring is
+/// rejected.
+pub(crate) fn merge_keyring(cx: &mut Context<'_>, keyring: &mut Keyring) -> bool {
+    let max_epoch = cx.env.gossip.keyring().highest_epoch().saturating_add(MAX_KEY_AHEAD);
+    if keyring.primary().epoch() > max_epoch {
+        cx.env.stats.malformed += 1;
+        return false;
+    }
+    keyring.forget_above(max_epoch);
+    // An honest node neither removes a key above its primary nor holds an unannounced one.
+    let announced = cx.store.key_records();
+    keyring.forget_newer_unless(|key| announced.iter().any(|(id, _)| *id == key.id()));
+    let held = cx.env.gossip.keyring();
+    let mut new = keyring.iter().map(Key::id).filter(|id| held.get(*id).is_none());
+    if new.any(|id| {
+        unseal(cx.env, cx.store, id)
+            .is_some_and(|(_, depth)| depth > cx.members.evictions().depth())
+    }) {
+        // The evictions that caused this key were lost in transit. Both will be sent again.
+        return false;
+    }
+    cx.env.gossip.keyring_mut().merge(keyring);
+    true
+}
+
+/// The highest epoch that is announced or held.
+pub(crate) fn highest_epoch(env: &Env, store: &Store) -> u64 {
+    let announced = newest_key(env, store).map_or(0, |(_, record)| record.epoch);
+    announced.max(env.gossip.keyring().highest_epoch())
+}
+
+/// The depth of the evictions that a key's creator knew. Any member can write the key's row, so the value
+/// sealed with the key takes precedence.
+pub(super) fn depth_of_key(env: &Env, members: &Membership, store: &Store, id: KeyId) -> u64 {
+    if !members.evictions().is_empty()
+        && let Some((_, depth)) = unseal(env, store, id)
+    {
+        return depth;
+    }
+    let row = RowKey::shared(records::KEYS, &id.0);
+    let entry = store.cluster_network().and_then(|n| n.replica.get(&row));
+    let value = entry.and_then(|entry| entry.value.as_deref());
+    let decoded = value.map(records::decode_with::<KeyRecord, u64>);
+    decoded.and_then(Result::ok).and_then(|(_, depth)| depth).unwrap_or(0)
+}
+
+/// The newest announced key. Epochs grow by one, so one far above all known keys is forged.
+pub(crate) fn newest_key(env: &Env, store: &Store) -> Option<(KeyId, KeyRecord)> {
+    let max_epoch = env.gossip.keyring().highest_epoch().saturating_add(MAX_EPOCHS_MISSED);
+    let records = store.key_records().into_iter().filter(|(_, r)| r.epoch <= max_epoch);
+    records.max_by_key(|(id, record)| (record.epoch, *id))
+}
+
+/// A key that was sealed to this node, and the depth of the evictions that its maker knew.
+fn unseal(env: &Env, store: &Store, id: KeyId) -> Option<(Key, u64)> {
+    let row = records::sealed_key_row(id, env.id);
+    let cluster = store.cluster_network()?;
+    let row = RowKey::shared(records::SEALED_KEYS, &row);
+    let sealed = cluster.replica.get(&row)?.value.clone()?;
+    let secret = open_sealed(&env.identity, SEAL_CONTEXT, &sealed).ok()?;
+    let (key, depth): (Key, _) = codec::decode_prefix(&secret).ok()?;
+    let depth = if depth.is_empty() { 0 } else { codec::decode(depth).ok()? };
+    (key.id() == id).then_some((key, depth))
+}
+
+/// Installs the announced keys that are sealed to this node.
+pub(super) fn install_sealed(cx: &mut Context<'_>) {
+    let max_epoch = cx.env.gossip.keyring().highest_epoch().saturating_add(MAX_KEY_AHEAD);
+    for (id, _) in cx.store.key_records() {
+        // Wait for the eviction that caused a key, or this node could pass the key to the evicted node.
+        if cx.env.gossip.keyring().get(id).is_none()
+            && let Some((key, depth)) = unseal(cx.env, cx.store, id)
+            && depth <= cx.members.evictions().depth()
+            && key.epoch() <= max_epoch
+        {
+            install(cx.env.gossip.keyring_mut(), key);
+        }
+    }
+}
+
+/// Removes keys with forged epochs, which earlier releases accepted, from a stored keyring.
+pub(crate) fn without_forged_keys(mut keyring: Keyring) -> Keyring {
+    keyring.forget_above(keyring.primary().epoch().saturating_add(MAX_KEY_AHEAD));
+    keyring
+}
+
+/// Installs a key, dropping the oldest if the keyring is full, so that unfinished rotations can't block the
+/// next.
+fn install(keyring: &mut Keyring, key: Key) {
+    if keyring.install(key.clone()) == Err(KeyringError::Full)
+        && let Some(oldest) = keyring.iter().skip(1).last().map(Key::id)
+    {
+        let _ = keyring.remove(oldest);
+        let _ = keyring.install(key);
+    }
+}

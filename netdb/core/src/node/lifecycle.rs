@@ -1,0 +1,428 @@
+//! The life of a node: starting from its disk, publishing its records, changing generation or address,
+//! and stopping.
+
+use alloc::{collections::VecDeque, string::ToString, sync::Arc, vec::Vec};
+use core::{net::SocketAddr, time::Duration};
+
+use netdb_gossip_core::{
+    gossip::{Duplicate, Gossip, Member, Setup as GossipSetup},
+    identity::{Generation, Name},
+    keyring::Key,
+    packet::{FIRST_VERSION, SIGNED_SINCE},
+    time::Now,
+};
+use rand::{RngExt, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+
+use super::{
+    CLUSTER_NETWORK, Farewell, Node, NodeEvent, NodeStats, Output, Setup, StartError,
+    conflicts::Conflicts,
+    context::cx,
+    disk::{self, Disk, Loaded},
+    env::{Env, Phase},
+    incarnation::Incarnation,
+    keys::{Keys, without_forged_keys},
+    lease::Lease,
+    membership::Membership,
+    outbox::Outbox,
+    repair::Repair,
+    requests::Requests,
+    store::{RateLimit, Store},
+    timers::{Timer, Timers},
+    versions::Versions,
+};
+use crate::{
+    config::Config,
+    entry::{Lifetime, RowKey},
+    records::{self, ADDRESSES, AddressesRecord, NodeRecord, NodeStatus, SELF_KEY},
+    replica::Change,
+};
+
+pub(super) const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(10);
+/// How long the farewell may take to reach the peers before the node leaves anyway.
+pub(super) const FAREWELL_TIMEOUT: Duration = Duration::from_millis(500);
+
+impl Node {
+    /// Starts a node from its disk. Its first output is the commit of its generation; until that is
+    /// durable it sends nothing and refuses commands.
+    ///
+    /// # Errors
+    /// See [`StartError`].
+    pub fn start(setup: Setup, now: Now) -> Result<Self, StartError> {
+        let loaded = disk::load(setup.disk, now.wall)?;
+        let id = setup.identity.node_id();
+        if loaded.cluster.node != id {
+            return Err(StartError::Damaged { what: "cluster identity (wrong host ID)" });
+        }
+        let generation = next_generation(loaded.generation, now, setup.seed);
+        let mut disk = Disk::default();
+        disk.put_generation(generation);
+        let of_gossip = GossipSetup {
+            config: setup.config.gossip.clone(),
+            cluster: loaded.cluster.cluster,
+            member: Member { id, generation, revision: 0, addr: setup.addr },
+            keyring: without_forged_keys(loaded.keyring.clone()),
+            seed: setup.seed,
+            entropy: setup.entropy,
+        };
+        let mut gossip = Gossip::new(of_gossip, now);
+        gossip.hear_newcomers_under(Vec::new());
+        gossip.set_identity(setup.identity.clone());
+        let env = Env {
+            config: setup.config,
+            keys: setup.identity.public(),
+            identity: setup.identity,
+            id,
+            name: setup.name,
+            cluster: loaded.cluster.cluster,
+            cluster_name: cluster_name()?,
+            phase: Phase::Starting { commit: disk.next_commit() },
+            version: FIRST_VERSION,
+            gossip,
+            trial_address: None,
+            rng: decision_rng(setup.seed ^ 0x6e_6574_6462),
+            timers: Timers::default(),
+            disk,
+            outputs: VecDeque::new(),
+            stats: NodeStats::default(),
+        };
+        let mut node = Self {
+            members: Membership::new(id, loaded.evictions.clone(), &loaded.peers),
+            store: Store::new(&env, &loaded),
+            outbox: Outbox::default(),
+            repair: Repair::default(),
+            keys: Keys::default(),
+            versions: Versions::default(),
+            requests: Requests::default(),
+            lease: Lease::resume(loaded.lease, now.wall),
+            incarnation: Incarnation::new(loaded.last_addr),
+            conflicts: Conflicts::default(),
+            question_limit: RateLimit::default(),
+            further: Vec::new(),
+            env,
+        };
+        node.load(now, loaded);
+        Ok(node)
+    }
+
+    /// Changes this node's address and announces it to all members, even those that seem down.
+    pub fn change_address(&mut self, now: Now, addr: SocketAddr) {
+        if self.env.is_starting() || self.env.is_leaving() || addr == self.env.gossip.me().addr {
+            return;
+        }
+        self.env.gossip.change_address(now, addr);
+        self.incarnation.save_own_addr(&mut self.env);
+        self.drain_gossip(now);
+        let me = *self.env.gossip.me();
+        self.members.observe_self(&self.env, &mut self.store, now);
+        self.publish_self(now, NodeStatus::Active);
+        // Streams opened from the old address are dead, and would take minutes to notice it.
+        let others =
+            self.members.presences().iter().map(|(node, _)| *node).filter(|node| *node != me.id);
+        let cuts: Vec<Output> = others.map(|peer| Output::Disconnect { peer }).collect();
+        self.env.outputs.extend(cuts);
+        self.env
+            .emit(NodeEvent::Member { node: me.id, state: self.members.presences().state(me.id) });
+    }
+
+    /// Sets this node's additional addresses, such as those in a private network. Other nodes prefer the
+    /// first that responds over the main address.
+    pub fn set_further_addresses(&mut self, now: Now, further: Vec<SocketAddr>) {
+        self.further = further;
+        if !self.env.is_starting() && !self.env.is_leaving() {
+            self.publish_further(now);
+        }
+    }
+
+    /// Addresses of other members, responsive ones first, for finding the route that packets to them
+    /// take.
+    pub fn peer_addresses(&self) -> Vec<SocketAddr> {
+        self.members.peer_addresses()
+    }
+
+    /// Whether this node is cut off: it knows other members, and none of them answers.
+    pub fn is_isolated(&self) -> bool {
+        self.members.is_isolated(&self.env, &self.store)
+    }
+
+    /// The address of another running node with this node's identity, and whether this node is on standby.
+    pub fn duplicate(&self) -> Option<(SocketAddr, bool)> {
+        self.incarnation.duplicate(&self.env)
+    }
+
+    /// Announces to the peers that this node is stopping. Drain the outputs, wait (with a timeout) until
+    /// [`is_drained`](Self::is_drained), then stop calling.
+    pub fn farewell(&mut self, now: Now, how: Farewell) {
+        if self.env.is_starting() || self.env.is_leaving() {
+            return;
+        }
+        let status = match how {
+            Farewell::Restarting => NodeStatus::Restarting,
+            Farewell::ShuttingDown => NodeStatus::ShuttingDown,
+            Farewell::Leaving => NodeStatus::Left,
+        };
+        match how {
+            Farewell::Restarting => {}
+            Farewell::ShuttingDown => self.withdraw_rows(now),
+            // Ends the admission first: peers then drop all rows of this node as "left the cluster". If
+            // its attachments went first, watchers would be told that it only left its networks.
+            Farewell::Leaving => self.end_own_admission(now),
+        }
+        self.publish_self(now, status);
+        // The list of peers may have changed a moment ago.
+        self.members.save_peers(&mut self.env);
+        if how == Farewell::Leaving {
+            self.env.disk.remove_cluster();
+        }
+        self.outbox.flush_outbox(cx!(self), now);
+        // Peers ignore a member that has left, so it leaves the membership only after the farewell has
+        // arrived.
+        let departs = (how != Farewell::Restarting).then(|| now.mono + FAREWELL_TIMEOUT);
+        self.env.phase = Phase::Leaving { departs };
+        self.env.timers.set(now.mono + FAREWELL_TIMEOUT, Timer::Depart);
+    }
+
+    /// Whether the farewell is complete: every frame was acknowledged or has timed out.
+    pub fn is_drained(&self) -> bool {
+        self.env.phase == Phase::Leaving { departs: None } && self.are_queues_empty()
+    }
+
+    /// Applies new timings and limits.
+    pub fn reconfigure(&mut self, now: Now, config: Config) {
+        let names = self.store.names();
+        self.store.set_limits(&config);
+        let before = core::mem::replace(&mut self.env.config, config);
+        if before.give_up_after != self.env.config.give_up_after && self.env.phase == Phase::Running
+        {
+            self.publish_lease(now);
+        }
+        for name in &names {
+            self.store.schedule_purge(&mut self.env, name);
+        }
+        self.env.timers.set(now.mono, Timer::Keys);
+    }
+
+    fn load(&mut self, now: Now, loaded: Loaded) {
+        self.store.restore(&mut self.env, &self.members, now, loaded);
+        for name in self.store.names() {
+            self.repair.add_network(&self.env, now, name);
+        }
+        self.members.load_admissions(&self.env, &self.store);
+    }
+
+    /// Takes part in the cluster, once the generation is durable.
+    fn begin(&mut self, now: Now) {
+        self.env.phase = Phase::Running;
+        self.repair.await_stored_peers(&mut self.env, now);
+        self.env.timers.set(now.mono + HOUSEKEEPING_INTERVAL, Timer::Housekeeping);
+        self.env.timers.set(now.mono, Timer::Keys);
+        self.env.timers.set(now.mono, Timer::Versions);
+        self.members.observe_self(&self.env, &mut self.store, now);
+        if self.store.is_signing() {
+            // A member may have lowered the version in the protocol row.
+            self.follow_version(now, SIGNED_SINCE);
+            self.store.sign_stored(&mut self.env, &self.members, now);
+            self.publish_signing(now);
+        }
+        let rows: Vec<_> = self.store.own_records();
+        for change in rows {
+            self.record_changed(now, &change);
+        }
+        self.env.gossip.end_grace();
+        self.expel(now);
+        self.env.timers.set(now.mono, Timer::Evictions);
+        // Peers may have left just before this node stopped.
+        self.members.drop_peers_that_left(&mut self.env, &self.store);
+        self.publish_everything(now);
+        if self.env.gossip.is_silent() {
+            return;
+        }
+        self.incarnation.save_own_addr(&mut self.env);
+        self.contact_saved_peers(now);
+    }
+
+    /// Ends the wait for stored peers: if none has responded, this node is alone.
+    pub(super) fn boot_due(&mut self, now: Now) {
+        if self.repair.is_boot_over(now) {
+            let names = self.store.names();
+            for name in names {
+                self.check_alone(now, &name);
+            }
+        }
+    }
+
+    /// Publishes the additional addresses. Like older releases, a node without any publishes nothing.
+    fn publish_further(&mut self, now: Now) {
+        let own = RowKey::within(ADDRESSES.into(), Lifetime::Owner, SELF_KEY, self.env.id);
+        let cluster = self.store.cluster_network();
+        let standing = cluster.and_then(|cluster| cluster.replica.get(&own)).is_some();
+        let record = AddressesRecord { further: self.further.clone() };
+        let value = (!record.further.is_empty()).then(|| records::encode(&record));
+        if standing || value.is_some() {
+            self.write_record(now, ADDRESSES, SELF_KEY, value);
+        }
+    }
+
+    /// Handles a change of another node's additional addresses.
+    pub(super) fn further_changed(&mut self, change: &Change) {
+        let Some(node) = change.entry().map(|entry| entry.dot.writer.node) else { return };
+        let value = change.new.as_ref().and_then(|new| new.value.as_ref());
+        let record: Option<AddressesRecord> = value.and_then(|value| records::decode(value).ok());
+        let mut further = record.map(|record| record.further).unwrap_or_default();
+        further.retain(|to| self.env.gossip.may_contact(*to));
+        if node != self.env.id {
+            self.env.gossip.set_further(node, further);
+        }
+    }
+
+    /// Continues start-up after the first commit, probing for a duplicate first if necessary.
+    pub(super) fn probe_or_begin(&mut self, now: Now) {
+        if self.incarnation.start_probing(&mut self.env, now) {
+            self.probe_due(now);
+        } else {
+            self.begin(now);
+        }
+    }
+
+    /// Sends the next probe, or finishes start-up if no duplicate has responded.
+    pub(super) fn probe_due(&mut self, now: Now) {
+        if !self.incarnation.probe_again(&mut self.env, now) {
+            self.begin(now);
+        }
+    }
+
+    /// Handles the authenticated response of a duplicate.
+    pub(super) fn handle_duplicate(&mut self, now: Now, other: Duplicate) {
+        let is_new =
+            self.incarnation.duplicate(&self.env).is_none_or(|(known, _)| known != other.addr);
+        self.incarnation.record_duplicate(&mut self.env, &self.members, now, other);
+        if self.is_looking() {
+            if !other.takes_part {
+                return;
+            }
+            self.begin(now);
+        }
+        if is_new {
+            let claimed = other.addr.to_string();
+            self.env.emit(NodeEvent::Conflict { claimed, nodes: [self.env.id, self.env.id] });
+        }
+    }
+
+    fn are_queues_empty(&self) -> bool {
+        self.members.presences().iter().all(|(node, _)| self.env.gossip.queued(*node) == 0)
+    }
+
+    /// Leaves the gossip membership once the farewell was acknowledged or has timed out.
+    pub(super) fn depart(&mut self, now: Now) {
+        let Phase::Leaving { departs: Some(at) } = self.env.phase else { return };
+        if now.mono >= at || self.are_queues_empty() {
+            self.env.phase = Phase::Leaving { departs: None };
+            self.env.gossip.leave(now);
+        }
+    }
+
+    /// Withdraws this node's attachments, so that its rows leave every view. The next start uses new
+    /// attachment numbers: a peer that missed the farewell can't bring the old rows back then.
+    fn withdraw_rows(&mut self, now: Now) {
+        let names = self.store.names();
+        for name in names.iter().filter(|name| name.as_str() != CLUSTER_NETWORK) {
+            self.write_record(now, records::ATTACHMENTS, name.as_str().as_bytes(), None);
+            self.store.renumber_attachment(&mut self.env, name);
+        }
+    }
+
+    /// Publishes this node's attachments and record, and marks the set as complete.
+    fn publish_everything(&mut self, now: Now) {
+        let names = self.store.names();
+        for name in names.iter().filter(|name| name.as_str() != CLUSTER_NETWORK) {
+            self.publish_attachment(now, name);
+            self.store.expect_own_replacement(&mut self.env, now, name);
+        }
+        // These rows must precede the node record, which marks the set as complete.
+        self.publish_version(now);
+        self.publish_further(now);
+        self.publish_lease(now);
+        self.publish_self(now, NodeStatus::Active);
+        for name in names {
+            self.env.timers.set(now.mono, Timer::Compare(Arc::clone(&name)));
+            self.expect_replacement(now, &name, self.env.id);
+        }
+    }
+
+    /// Writes this node's own record, if it changed.
+    pub(super) fn publish_self(&mut self, now: Now, status: NodeStatus) {
+        let Some(complete) = self.store.complete_records() else { return };
+        let keyring = self.env.gossip.keyring();
+        let record = NodeRecord {
+            name: self.env.name.clone(),
+            member: *self.env.gossip.me(),
+            status,
+            complete,
+            keys: keyring.iter().map(Key::id).collect(),
+            primary: keyring.primary().id(),
+        };
+        let known = self.members.presences().get(self.env.id).and_then(|p| p.record.as_ref());
+        let generation = record.member.generation;
+        if known.is_some_and(|(g, known)| *g == generation && *known == record) {
+            return;
+        }
+        self.write_record(now, records::NODES, SELF_KEY, Some(records::encode(&record)));
+    }
+
+    /// Publishes all rows of this node again under a new generation that has just been committed.
+    pub(super) fn resume_as(&mut self, now: Now, generation: Generation) {
+        self.env.phase = Phase::Running;
+        self.store.sign_pending(&mut self.env);
+        let former = self.env.gossip.me().generation;
+        self.env.gossip.renew(now, generation);
+        self.drain_gossip(now);
+        self.members.observe_self(&self.env, &mut self.store, now);
+        let names = self.store.names();
+        for name in &names {
+            let mut own = self.store.own_rows(name, former);
+            // The node's own records are published separately.
+            own.retain(|e| e.row.lifetime == Lifetime::Cluster || name.as_str() != CLUSTER_NETWORK);
+            let Some(network) = self.store.get_mut(name) else { continue };
+            let was_complete = network.complete.is_some() && name.as_str() != CLUSTER_NETWORK;
+            network.restart_writers();
+            self.write_again(now, name, own);
+            let network = self.store.get_mut(name).filter(|_| was_complete);
+            if let Some(network) = network {
+                network.complete = Some(network.written(Lifetime::Owner));
+            }
+        }
+        self.publish_everything(now);
+        for name in &names {
+            self.check_replacement(now, name, self.env.id);
+        }
+        self.env.emit(NodeEvent::Reborn(generation));
+    }
+}
+
+/// The deterministic generator for protocol decisions.
+fn decision_rng(seed: u64) -> ChaCha8Rng {
+    ChaCha8Rng::seed_from_u64(seed)
+}
+
+fn cluster_name() -> Result<Arc<Name>, StartError> {
+    let damaged = |_| StartError::Damaged { what: "name of the cluster network" };
+    Name::new(CLUSTER_NETWORK).map(Arc::new).map_err(damaged)
+}
+
+/// The generation to start with, given the `last` one on disk.
+///
+/// Two starts from one backup need different generations, or their writes would replace each other. The clock
+/// normally ensures that; if it is behind, a random step does.
+fn next_generation(last: Generation, now: Now, seed: u64) -> Generation {
+    /// How many seconds quick restarts may push the generation ahead of a correct clock.
+    const AHEAD_S: u64 = 60;
+    /// The maximum random step. A corrected clock overtakes it in about an hour.
+    const MAX_STEP: u64 = 4_096;
+    // A clock beyond all plausible generations would make peers reject the node.
+    let clock = Some(now.wall.unix_secs()).filter(|secs| *secs < Generation::MAX_AHEAD);
+    let clock = clock.unwrap_or_default();
+    // After a generation that was forged near the bound, a step could lead beyond it.
+    let is_behind = last.0.saturating_sub(clock) > AHEAD_S && last.0 < Generation::MAX_AHEAD / 2;
+    let step = if is_behind { decision_rng(seed).random_range(1..=MAX_STEP) } else { 1 };
+    Generation(last.0.saturating_add(step).max(clock))
+}

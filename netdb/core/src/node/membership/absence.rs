@@ -1,0 +1,267 @@
+//! Absent members: recording absences, giving members up, and forgetting the oldest former members.
+//!
+//! No change is based on one node's view. The node whose turn it is first holds a roll call: it compares the
+//! cluster network with all live peers, and writes only after a majority has confirmed an identical replica.
+
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    vec::Vec,
+};
+use core::time::Duration;
+
+use netdb_gossip_core::{
+    identity::NodeId,
+    time::{Now, Time, Wall, micros},
+};
+
+use super::Membership;
+use crate::{
+    clock::{Clock, MAX_AHEAD},
+    config::GIVE_UP_AFTER,
+    entry::{Lifetime, RowKey},
+    node::{
+        MemberState,
+        env::{Env, Phase},
+        store::Store,
+    },
+    records::{self, AbsenceRecord, LeaseRecord},
+    replica::Change,
+};
+
+/// The first version of the protocol in which nodes are given up and forgotten without an administrator.
+pub(crate) const GIVE_UP_MIN_VERSION: u8 = 4;
+/// How long a member is down before that is recorded.
+const ABSENCE_RECORD_DELAY: Duration = Duration::from_secs(10);
+/// The maximum number of changes per roll call.
+const MAX_CHANGES: usize = 256;
+/// Hashed with each node's id to rank the nodes.
+const RANKING_KEY: &[u8] = b"absences";
+
+/// The absent and former members known to this node.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Absences {
+    /// The rows of [`records::ABSENT`].
+    pub(super) records: BTreeMap<NodeId, AbsenceRecord>,
+    /// Nodes that have left the cluster, with the timestamp of each leave.
+    pub(super) left: BTreeMap<NodeId, u64>,
+    /// Nodes that an administrator declared lost.
+    pub(super) lost: BTreeSet<NodeId>,
+    /// Monotonic arrival times of fresh records, so that a wall-clock jump can't shorten these absences.
+    received_at: BTreeMap<NodeId, Time>,
+    /// When the pending changes became due.
+    due_since: Option<Time>,
+    /// The nodes that have answered the open roll call.
+    answered: Option<BTreeSet<NodeId>>,
+}
+
+/// A change of the roster.
+pub(crate) enum RosterChange {
+    Record(AbsenceRecord),
+    /// Deletes the absence record, because the node is back or is no longer a member.
+    Clear,
+    /// Deletes the admission.
+    Forget,
+}
+
+impl Membership {
+    /// See [`Node::set_lost`](crate::node::Node::set_lost).
+    pub(crate) fn set_lost(&mut self, nodes: BTreeSet<NodeId>) {
+        if self.absences.lost != nodes {
+            self.absences.lost = nodes;
+            self.presences.mark_moved();
+        }
+    }
+
+    /// Handles a changed row of the table of absences.
+    pub(crate) fn absence_changed(&mut self, env: &Env, now: Now, change: &Change) {
+        let key = change.entry().and_then(|entry| (*entry.row.key).try_into().ok());
+        let Some(node) = key.map(NodeId) else { return };
+        let value = change.new.as_ref().and_then(|new| new.value.as_ref());
+        let record: Option<AbsenceRecord> = value.and_then(|value| records::decode(value).ok());
+        self.absences.received_at.remove(&node);
+        self.presences.mark_moved();
+        let Some(record) = record else {
+            self.absences.records.remove(&node);
+            return;
+        };
+        if env.cluster_time(now).0.abs_diff(record.recorded_at) < micros(MAX_AHEAD) {
+            self.absences.received_at.insert(node, now.mono);
+        }
+        self.absences.records.insert(node, record);
+    }
+
+    /// Opens a roll call if changes are due and it is this node's turn. `is_supported` checks that all
+    /// members support the required protocol version.
+    pub(crate) fn begin_roll_call(
+        &mut self,
+        env: &Env,
+        store: &Store,
+        now: Now,
+        is_supported: impl FnOnce(&Self) -> bool,
+    ) -> bool {
+        self.absences.answered = None;
+        let may_decide = env.phase == Phase::Running
+            && store.is_cluster_synced(self)
+            && !self.changes_due(env, store, now).is_empty()
+            && is_supported(self)
+            && self.tally().outcome().is_gt();
+        if !may_decide {
+            self.absences.due_since = None;
+            return false;
+        }
+        let since = *self.absences.due_since.get_or_insert(now.mono);
+        if now.mono < since + self.turn_delay(RANKING_KEY) {
+            return false;
+        }
+        self.absences.answered = Some(BTreeSet::new());
+        true
+    }
+
+    /// Counts a response to the roll call. Returns the changes to write, once a majority has responded.
+    pub(crate) fn count_response(
+        &mut self,
+        env: &Env,
+        store: &Store,
+        now: Now,
+        from: NodeId,
+    ) -> Vec<(NodeId, RosterChange)> {
+        let Some(mut answered) = self.absences.answered.take() else { return Vec::new() };
+        let mut due = Vec::new();
+        answered.insert(from);
+        let has_majority = self.tally_of(|node| answered.contains(&node)).outcome().is_gt();
+        if has_majority && env.phase == Phase::Running {
+            self.absences.due_since = None;
+            due = self.changes_due(env, store, now);
+            // A returning node regains its vote only after it has caught up.
+            let is_behind = |node| self.admits(node) && !answered.contains(&node);
+            let waiting = |(node, due): &mut (_, RosterChange)| {
+                matches!(due, RosterChange::Clear) && is_behind(*node)
+            };
+            let waiting = due.extract_if(.., waiting).count();
+            due.truncate(MAX_CHANGES);
+            if waiting == 0 {
+                return due;
+            }
+        }
+        self.absences.answered = Some(answered);
+        due
+    }
+
+    fn changes_due(&self, env: &Env, store: &Store, now: Now) -> Vec<(NodeId, RosterChange)> {
+        let records = &self.absences.records;
+        let recorded = records.iter().filter_map(|(node, record)| {
+            Some((*node, self.due_for_recorded(env, store, now, *node, record)?))
+        });
+        let mut due: Vec<_> = recorded.collect();
+        if self.presences.alive().len() != self.admitted.len() {
+            let others = self.admitted.iter().filter(|node| !records.contains_key(node));
+            let down = others.filter(|node| self.is_down_for_a_while(env, store, now, **node));
+            due.extend(down.map(|node| {
+                (*node, RosterChange::Record(self.absence_of(env, store, now, *node)))
+            }));
+        }
+        due.extend(
+            self.oldest_former(env, store).into_iter().map(|node| (node, RosterChange::Forget)),
+        );
+        due
+    }
+
+    fn due_for_recorded(
+        &self,
+        env: &Env,
+        store: &Store,
+        now: Now,
+        node: NodeId,
+        record: &AbsenceRecord,
+    ) -> Option<RosterChange> {
+        if !self.admits(node) || self.presences.state(node) != MemberState::Failed {
+            return Some(RosterChange::Clear);
+        }
+        let time = env.cluster_time(now);
+        let generation = record.member.map(|member| member.generation);
+        let ran_since = self.presences.record(node).map(|own| own.member.generation) > generation;
+        if !record.given_up && (ran_since || Clock::is_ahead(time, record.recorded_at)) {
+            return Some(RosterChange::Record(self.absence_of(env, store, now, node)));
+        }
+        if record.given_up || env.version < GIVE_UP_MIN_VERSION {
+            return None;
+        }
+        let after = env.config.give_up_after?.max(record.give_up_after?);
+        let is_over = match self.absences.received_at.get(&node) {
+            Some(since) => now.mono >= *since + after,
+            None => time >= Wall(record.recorded_at) + after,
+        };
+        is_over.then(|| RosterChange::Record(AbsenceRecord { given_up: true, ..record.clone() }))
+    }
+
+    fn is_down_for_a_while(&self, env: &Env, store: &Store, now: Now, node: NodeId) -> bool {
+        if let Some(presence) = self.presences.get(node) {
+            return presence.failed_for(now.mono) >= ABSENCE_RECORD_DELAY;
+        }
+        // The node may have joined a moment ago, and be about to start.
+        let time = env.cluster_time(now).0;
+        store
+            .stamp_in(records::ADMITTED, node)
+            .is_some_and(|at| time.abs_diff(at) > micros(MAX_AHEAD))
+    }
+
+    fn absence_of(&self, env: &Env, store: &Store, now: Now, node: NodeId) -> AbsenceRecord {
+        let time = env.cluster_time(now);
+        let own = self.presences.record(node).map(|own| own.member);
+        AbsenceRecord {
+            name: self.name_of(node),
+            member: own.or_else(|| self.last_known(node)),
+            since: self.down_since(env, now, node).unwrap_or(time).0,
+            recorded_at: time.0,
+            given_up: false,
+            give_up_after: self.lease_of(env, store, node),
+        }
+    }
+
+    /// The former members beyond the limit.
+    fn oldest_former(&self, env: &Env, store: &Store) -> Vec<NodeId> {
+        let Absences { records, left, .. } = &*self.absences;
+        if records.len() + left.len() <= env.max_former() {
+            return Vec::new();
+        }
+        let given_up = records.iter().filter(|(n, _)| self.is_given_up(**n) && self.admits(**n));
+        // Oldest first, so that their resources have long been taken over.
+        let given_up =
+            given_up.filter_map(|(n, _)| Some((store.stamp_in(records::ABSENT, *n)?, *n)));
+        let mut former: Vec<_> = given_up.chain(left.iter().map(|(n, at)| (*at, *n))).collect();
+        let surplus = former.len().saturating_sub(env.max_former());
+        if surplus > 0 {
+            former.sort_unstable();
+        }
+        let oldest = former.into_iter().take(surplus).map(|(_, node)| node);
+        oldest.filter(|node| self.may_forget(env, *node)).collect()
+    }
+
+    /// Whether a node's admission may be deleted. Any member can claim that another was given up, so this
+    /// node also requires that it holds no record published by that node.
+    pub(super) fn may_forget(&self, env: &Env, node: NodeId) -> bool {
+        env.version >= GIVE_UP_MIN_VERSION && node != self.id && !self.has_record(node)
+    }
+
+    /// Whether to leave a returning peer to an older live member. A node that joined during the peer's
+    /// absence can't distinguish the peer's deleted rows from new ones.
+    pub(crate) fn joined_during_absence_of(&self, store: &Store, peer: NodeId) -> bool {
+        let Some(absence) = self.absences.records.get(&peer) else { return false };
+        let is_older =
+            |node| store.stamp_in(records::ADMITTED, node).is_some_and(|at| at <= absence.since);
+        let mut voters = self.live().filter(|node| !self.absences.records.contains_key(node));
+        !is_older(self.id) && voters.any(is_older)
+    }
+
+    /// A node's `give_up_after` setting, as far as its rows are known.
+    pub(crate) fn lease_of(&self, env: &Env, store: &Store, node: NodeId) -> Option<Duration> {
+        let row = RowKey::within(records::LEASES.into(), Lifetime::Owner, records::SELF_KEY, node);
+        let cluster = store.cluster_network();
+        let value = cluster.and_then(|cluster| cluster.replica.get(&row)?.value.as_ref());
+        match value.and_then(|value| records::decode(value).ok()) {
+            Some(LeaseRecord { give_up_after }) => give_up_after,
+            None if self.has_record(node) => Some(GIVE_UP_AFTER),
+            None => env.config.give_up_after,
+        }
+    }
+}

@@ -1,0 +1,283 @@
+//! Admissions: which nodes are members of the cluster.
+//!
+//! From protocol version 3, an admission ends only with the node's own signature or an eviction. Any member
+//! can write these rows, so if one erases another's admission, the others keep the last valid value and
+//! restore it. From version 4, the admissions of the oldest former members are [deleted](super::absence).
+
+use alloc::{collections::BTreeMap, sync::Arc, vec::Vec};
+
+use netdb_gossip_core::{
+    authority::is_signed,
+    identity::{ClusterId, Name, NodeId, PublicIdentity},
+    time::{Now, Time},
+};
+
+use super::Membership;
+use crate::{
+    entry::{Entry, RowKey},
+    node::{
+        MemberState, Output, Refusal, env::Env, lifecycle::FAREWELL_TIMEOUT, store::Store,
+        timers::Timer,
+    },
+    records::{self, AdmissionProof, AdmittedRecord},
+    replica::Change,
+};
+
+/// The maximum size in bytes of an admission in an introduction; keys, name and voucher take less.
+const MAX_ADMISSION: usize = 512;
+
+/// The last valid admission of each node, as encoded in its row.
+pub(super) type Admissions = BTreeMap<NodeId, Arc<[u8]>>;
+
+/// The meaning of an admission row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum AdmissionStatus {
+    /// The node is a member.
+    Member,
+    /// The node has ended its admission.
+    Left,
+    /// The row is deleted, malformed or lacks a valid proof.
+    Invalid,
+}
+
+impl Membership {
+    /// When the streams to a node whose admission has just ended will be closed.
+    pub(crate) fn grace_end(&self, node: NodeId) -> Option<Time> {
+        self.dismissed.get(&node).copied()
+    }
+
+    /// Refuses a joiner that was evicted, or that would exceed `max_members`.
+    pub(crate) fn check_joiner(&self, env: &Env, id: NodeId) -> Result<(), Refusal> {
+        if self.evictions.is_out(id) {
+            return Err(Refusal::Evicted);
+        }
+        let others = || self.current_members().filter(|node| *node != id).count();
+        if self.admitted.len() >= env.config.max_members && others() >= env.config.max_members {
+            return Err(Refusal::Full(env.config.max_members));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn may_own(&self, env: &Env, store: &Store, node: NodeId) -> bool {
+        self.admits(node)
+            || node == self.id
+            || (!self.evictions.is_out(node) && self.has_left(env, store, node))
+    }
+
+    /// Whether a row is the valid admission of a node that is not known yet. Its writer may be a member that this
+    /// node has missed, or this node itself before it was restored from a backup.
+    pub(crate) fn is_newcomer(&self, env: &Env, node: NodeId, entry: &Entry) -> bool {
+        let is_valid =
+            |value: &[u8]| value.len() <= MAX_ADMISSION && self.is_admission(env, node, value);
+        entry.row == RowKey::shared(records::ADMITTED, &node.0)
+            && !self.admits(node)
+            && entry.value.as_deref().is_some_and(is_valid)
+    }
+
+    /// See [`Node::former_members`](crate::node::Node::former_members).
+    pub(crate) fn former_members(&self, store: &Store) -> Vec<(NodeId, Name)> {
+        let all = store.names_at_admission().into_iter();
+        all.filter(|(node, _)| self.absences.left.contains_key(node)).collect()
+    }
+
+    /// See [`Node::is_admitted`](crate::node::Node::is_admitted).
+    pub(crate) fn is_admitted(&self, identity: &PublicIdentity) -> bool {
+        self.admission(identity.node_id()).is_some_and(|record| record.identity == *identity)
+    }
+
+    /// Whether a valid admission of `node` is known.
+    pub(crate) fn admits(&self, node: NodeId) -> bool {
+        self.admissions.contains_key(&node)
+    }
+
+    /// Whether a node's admission has ended. False for an unknown node, which may be admitted.
+    pub(crate) fn is_dismissed(&self, store: &Store, node: NodeId) -> bool {
+        let row = RowKey::shared(records::ADMITTED, &node.0);
+        let network = store.cluster_network();
+        let is_known = || network.is_some_and(|network| network.replica.get(&row).is_some());
+        !self.admits(node) && (self.evictions.is_out(node) || is_known())
+    }
+
+    /// Whether a node has left permanently or was evicted. This survives a restart.
+    pub(super) fn has_left(&self, env: &Env, store: &Store, node: NodeId) -> bool {
+        if self.admits(node) {
+            return false;
+        }
+        let row = RowKey::shared(records::ADMITTED, &node.0);
+        let network = store.cluster_network();
+        let value = network.and_then(|network| network.replica.get(&row)?.value.as_ref());
+        self.evictions.is_out(node)
+            || value.is_some_and(|value| {
+                self.classify_admission(env, node, value) == AdmissionStatus::Left
+            })
+    }
+
+    pub(crate) fn admission(&self, node: NodeId) -> Option<AdmittedRecord> {
+        records::decode(self.admissions.get(&node)?).ok()
+    }
+
+    /// Reads the stored admissions.
+    pub(crate) fn load_admissions(&mut self, env: &Env, store: &Store) {
+        for entry in store.record_rows(records::ADMITTED) {
+            let node = (&*entry.row.key).try_into().map(NodeId);
+            if let (Ok(node), Some(value)) = (node, &entry.value)
+                && self.classify_admission(env, node, value) == AdmissionStatus::Member
+            {
+                self.admissions.insert(node, Arc::clone(value));
+            }
+        }
+    }
+
+    fn classify_admission(&self, env: &Env, node: NodeId, value: &[u8]) -> AdmissionStatus {
+        let Ok((record, proof)) = records::decode_with::<AdmittedRecord, AdmissionProof>(value)
+        else {
+            return AdmissionStatus::Invalid;
+        };
+        let AdmissionProof { voucher, farewell: signature } = proof.unwrap_or_default();
+        let identity = &record.identity;
+        if identity.node_id() != node {
+            return AdmissionStatus::Invalid;
+        }
+        if record.admitted {
+            let is_member = self.evictions.admits(identity, voucher);
+            return if is_member { AdmissionStatus::Member } else { AdmissionStatus::Invalid };
+        }
+        let signed = || is_signed(&identity.sign, &farewell(env.cluster, node), &signature);
+        if !env.is_authenticated() || signed() {
+            AdmissionStatus::Left
+        } else {
+            AdmissionStatus::Invalid
+        }
+    }
+
+    /// Whether the last valid admission of a node still counts, after an eviction.
+    pub(super) fn is_vouched_for(&self, env: &Env, node: NodeId) -> bool {
+        self.admissions.get(&node).is_some_and(|value| self.is_admission(env, node, value))
+    }
+
+    /// Whether the content of a row makes a node a member.
+    fn is_admission(&self, env: &Env, node: NodeId, value: &[u8]) -> bool {
+        self.classify_admission(env, node, value) == AdmissionStatus::Member
+    }
+
+    /// Applies a changed admission row. Returns whether a failed node was forgotten, so that its rows must be
+    /// purged.
+    pub(crate) fn apply_admission(
+        &mut self,
+        env: &mut Env,
+        now: Now,
+        node: NodeId,
+        change: &Change,
+    ) -> bool {
+        let value = change.new.as_ref().and_then(|new| new.value.as_ref());
+        let status = value
+            .map_or(AdmissionStatus::Invalid, |value| self.classify_admission(env, node, value));
+        match change.new.as_ref().filter(|_| status == AdmissionStatus::Left) {
+            Some(row) => self.absences.left.insert(node, row.at),
+            None => self.absences.left.remove(&node),
+        };
+        if status == AdmissionStatus::Left {
+            // Stop introductions immediately, because more packets may arrive before the keys timer fires.
+            env.gossip.hear_newcomers_under(Vec::new());
+        }
+        match (status, value) {
+            (AdmissionStatus::Member, Some(value)) => {
+                self.admissions.insert(node, Arc::clone(value));
+                self.erased.remove(&node);
+            }
+            (AdmissionStatus::Invalid, None) if self.may_forget(env, node) => {
+                self.admissions.remove(&node);
+                return self.presences.state(node) == MemberState::Failed;
+            }
+            (AdmissionStatus::Invalid, _)
+                if env.is_authenticated() && self.admits(node) && !self.evictions.is_out(node) =>
+            {
+                self.erased.entry(node).or_insert(now.mono);
+                env.timers.set(now.mono, Timer::Admissions);
+            }
+            _ => drop(self.admissions.remove(&node)),
+        }
+        false
+    }
+
+    /// Acts on the beginning or the end of a node's admission.
+    pub(crate) fn update_admitted(&mut self, env: &mut Env, now: Now, node: NodeId) {
+        if self.admits(node) {
+            self.admitted.insert(node);
+            self.dismissed.remove(&node);
+            if env.gossip.is_unmet(node)
+                && let Some(record) = self.admission(node)
+            {
+                env.gossip.meet(now, &record.identity);
+            }
+        } else if self.admitted.remove(&node) && node != self.id {
+            // The last writes of a leaving node may still be on their way.
+            let end = now.mono + FAREWELL_TIMEOUT;
+            self.dismissed.insert(node, end);
+            env.timers.set(end, Timer::Dismissed);
+        }
+    }
+
+    /// Ends the streams of nodes that are no longer admitted, and forgets the secrets shared with them.
+    pub(crate) fn dismissed_due(&mut self, env: &mut Env, now: Now) {
+        let due: Vec<NodeId> = self
+            .dismissed
+            .extract_if(.., |_, end| *end <= now.mono)
+            .map(|(peer, _)| peer)
+            .collect();
+        for peer in due {
+            env.gossip.part(peer);
+            env.outputs.push_back(Output::Disconnect { peer });
+        }
+        if let Some(next) = self.dismissed.values().min() {
+            env.timers.set(*next, Timer::Dismissed);
+        }
+    }
+
+    /// The nodes whose admission another member has erased, and when.
+    pub(crate) fn erased_admissions(&self) -> Vec<(NodeId, Time)> {
+        self.erased.iter().map(|(node, since)| (*node, *since)).collect()
+    }
+
+    /// Returns an erased admission if it is this node's turn to restore it. Otherwise sets the timer.
+    pub(crate) fn take_erased(
+        &mut self,
+        env: &mut Env,
+        now: Now,
+        node: NodeId,
+        since: Time,
+    ) -> Option<Vec<u8>> {
+        let at = since + self.turn_delay(&node.0);
+        if at > now.mono {
+            env.timers.set(at, Timer::Admissions);
+            return None;
+        }
+        self.erased.remove(&node);
+        self.admissions.get(&node).map(|value| value.to_vec())
+    }
+
+    /// The row value that ends this node's own admission.
+    pub(crate) fn signed_leave(&self, env: &Env) -> Option<Vec<u8>> {
+        let record = self.admission(self.id)?;
+        let record = AdmittedRecord { admitted: false, ..record };
+        let signature = env.identity.sign(&farewell(env.cluster, self.id));
+        let proof = AdmissionProof { voucher: None, farewell: signature.to_vec() };
+        Some(env.encode_proven(&record, &proof))
+    }
+
+    /// Encodes the row value that admits a node, with a voucher if one is required.
+    pub(crate) fn encode_admission(&self, record: &AdmittedRecord) -> Vec<u8> {
+        match self.evictions.voucher(&record.identity) {
+            None => records::encode(record),
+            voucher => {
+                let proof = AdmissionProof { voucher, farewell: Vec::new() };
+                records::encode_with(record, &proof)
+            }
+        }
+    }
+}
+
+/// The message that a leaving node signs.
+fn farewell(cluster: ClusterId, node: NodeId) -> Vec<u8> {
+    [b"netdb leave v1", cluster.0.as_slice(), &node.0].concat()
+}

@@ -1,0 +1,147 @@
+//! Deciding whether this partition is the majority, and which node's turn it is to act.
+//!
+//! A node is a member from its admission until it leaves, is evicted or is given up, however long it is down.
+//! The majority is dynamic (Jajodia and Mutchler, "Dynamic Voting", SIGMOD 1987): a member whose absence a
+//! majority has recorded has no vote, so dead hosts can't come to outnumber the live ones.
+
+use alloc::collections::{BTreeMap, BTreeSet};
+use core::{cmp::Ordering, time::Duration};
+
+use netdb_gossip_core::{
+    identity::NodeId,
+    time::{Now, Wall, micros},
+};
+
+use super::Membership;
+use crate::{
+    clock::{Clock, MAX_AHEAD},
+    node::{MemberState, env::Env, roster::RosterEntry, store::Store},
+    presence::Presence,
+    records, rendezvous,
+};
+
+/// How long a node waits for each higher-ranked node before it takes a step itself.
+pub(crate) const TURN_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The number of reachable nodes compared with the number of unreachable nodes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Tally {
+    /// Among members whose absence is not recorded.
+    voters: Ordering,
+    /// Among all members.
+    members: Ordering,
+}
+
+impl Tally {
+    /// `Greater` on one side of a partition at most. All members break a tie of the voters.
+    pub(crate) fn outcome(self) -> Ordering {
+        self.voters.then(self.members)
+    }
+}
+
+impl Membership {
+    /// Whether more than half of the voters or of all members are reachable, this node included.
+    pub(crate) fn is_majority_reachable(&self) -> bool {
+        let tally = self.tally();
+        tally.voters.is_gt() || tally.members.is_gt()
+    }
+
+    /// Whether a stored time is in the future, by a clock that the peers confirm. A host that boots in 1970
+    /// must not expire the cluster's token and keys.
+    pub(crate) fn is_in_future(&self, env: &Env, now: Now, at: u64) -> bool {
+        let is_checked = env.gossip.has_clock_offsets() || self.admitted.len() <= 1;
+        let agrees = env.gossip.cluster_offset().unsigned_abs() <= micros(MAX_AHEAD);
+        is_checked && agrees && Clock::is_ahead(env.cluster_time(now), at)
+    }
+
+    /// How long this node waits for the live nodes that rank before it for the decision `about`.
+    pub(crate) fn turn_delay(&self, about: &[u8]) -> Duration {
+        self.turn_delay_among(about, self.live())
+    }
+
+    /// Like [`Self::turn_delay`], but only `nodes` are ranked.
+    pub(crate) fn turn_delay_among(
+        &self,
+        about: &[u8],
+        nodes: impl Iterator<Item = NodeId>,
+    ) -> Duration {
+        let own = rendezvous::bid(about, &self.id);
+        let before = nodes.filter(|node| rendezvous::bid(about, node) > own).count();
+        TURN_TIMEOUT * u32::try_from(before).unwrap_or(u32::MAX)
+    }
+
+    /// The members and former members.
+    pub(crate) fn roster_entries(
+        &self,
+        env: &Env,
+        store: &Store,
+        now: Now,
+    ) -> BTreeMap<NodeId, RosterEntry> {
+        let rows = store.record_rows(records::ADMITTED);
+        let entries = rows.iter().filter_map(|row| {
+            let node = NodeId((*row.row.key).try_into().ok()?);
+            let has_left = self.absences.left.contains_key(&node);
+            let record = self.absences.records.get(&node);
+            let entry = RosterEntry {
+                admitted_at: Wall(row.at),
+                down_since: record
+                    .map(|r| Wall(r.since))
+                    .or_else(|| self.down_since(env, now, node)),
+                recorded_at: record.map(|record| Wall(record.recorded_at)),
+                is_given_up: self.is_given_up(node),
+                has_left,
+            };
+            (has_left || self.admits(node)).then_some((node, entry))
+        });
+        entries.collect()
+    }
+
+    /// When this node saw another one fail. Rounded, since the offset of cluster time changes all the time.
+    pub(super) fn down_since(&self, env: &Env, now: Now, node: NodeId) -> Option<Wall> {
+        let failed = self.presences.get(node).filter(|p| p.state() == MemberState::Failed)?;
+        let since = env.cluster_time(now).0.saturating_sub(micros(failed.failed_for(now.mono)));
+        Some(Wall(since - since % 1_000_000))
+    }
+
+    /// Whether a node is down, and was given up by the majority or by an administrator.
+    pub(super) fn is_given_up(&self, node: NodeId) -> bool {
+        let record = self.absences.records.get(&node);
+        (self.absences.lost.contains(&node) || record.is_some_and(|record| record.given_up))
+            && node != self.id
+            && self.presences.state(node) == MemberState::Failed
+    }
+
+    /// Admitted nodes that were not given up.
+    pub(crate) fn current_members(&self) -> impl Iterator<Item = NodeId> {
+        self.admitted.iter().copied().filter(|node| !self.is_given_up(*node))
+    }
+
+    /// Members that have been down for so long that their presence is purged.
+    pub(super) fn long_absent(&self) -> BTreeSet<NodeId> {
+        let saved = self.saved_peers.iter().map(|peer| peer.id);
+        let known = saved.chain(self.absences.records.keys().copied());
+        let unseen = known.filter(|node| *node != self.id && self.presences.get(*node).is_none());
+        unseen.filter(|node| self.admits(*node) && !self.is_given_up(*node)).collect()
+    }
+
+    /// Compares the reachable members with the unreachable ones.
+    pub(crate) fn tally(&self) -> Tally {
+        self.tally_of(|node| self.is_reachable(node))
+    }
+
+    pub(crate) fn is_reachable(&self, node: NodeId) -> bool {
+        self.presences.get(node).is_some_and(Presence::is_up) && self.has_record(node)
+    }
+
+    pub(super) fn tally_of(&self, is_reachable: impl Fn(NodeId) -> bool) -> Tally {
+        let (mut voters, mut members) = (0_i64, 0_i64);
+        for (node, _) in self.states().filter(|(_, state)| *state != MemberState::Left) {
+            let vote = if node == self.id || is_reachable(node) { 1 } else { -1 };
+            members += vote;
+            if !self.absences.records.contains_key(&node) {
+                voters += vote;
+            }
+        }
+        Tally { voters: voters.cmp(&0), members: members.cmp(&0) }
+    }
+}

@@ -1,0 +1,273 @@
+//! The outbox component: batches writes and pushes them to peers.
+//!
+//! The outbox carries this node's own writes, and those that it relays to a span of the ring of node IDs. Lost pushes
+//! are left to the repair component.
+
+mod relayed;
+
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    vec::Vec,
+};
+use core::time::Duration;
+
+use netdb_gossip_core::{
+    codec,
+    identity::{Name, NodeId},
+    relay::{self, Hop, Span},
+    time::{Now, Time},
+};
+
+use self::relayed::RelayedPushes;
+use crate::{
+    entry::{Lifetime, Writer},
+    node::{
+        context::Context,
+        debug::{Child, Outgoing},
+        env::Env,
+        membership::Membership,
+        timers::Timer,
+    },
+    wire::{self, Batch, BatchBuilder, Include, MANIFEST_COST, Push, Unpacked},
+};
+
+/// The maximum number of writes that wait until other nodes' attachments are known; comparisons find the
+/// rest.
+const MAX_EARLY: usize = 65_536;
+/// Writes within this time share packets, unless they fill one sooner.
+const BATCH_DELAY: Duration = Duration::from_millis(1);
+/// The size of a stream probe in bytes: more than a jumbo frame, so that the probe finds a wrong MTU.
+const PROBE_BYTES: usize = 10_000;
+/// The maximum number of peers whose streams are probed in one call.
+const MAX_PROBES: usize = 64;
+
+/// A write waiting to be sent.
+#[derive(Debug)]
+pub(crate) struct QueuedWrite {
+    network: Arc<Name>,
+    span: Span,
+    /// A node to bypass, because it failed to acknowledge the write.
+    except: Option<NodeId>,
+    write: Unpacked,
+}
+
+/// The destination that writes have to share to travel together.
+type Route = (Arc<Name>, Span, Option<NodeId>);
+
+impl QueuedWrite {
+    /// A write to be sent to all nodes in `span`.
+    pub(crate) fn new(network: Arc<Name>, span: Span, write: Unpacked) -> Self {
+        Self { network, span, except: None, write }
+    }
+}
+
+/// Writes waiting to be sent.
+#[derive(Debug, Default)]
+pub(crate) struct Outbox {
+    waiting: Vec<QueuedWrite>,
+    /// Writes that wait until the cluster network is in sync, and with it the attachments.
+    early: Vec<QueuedWrite>,
+    /// Approximate size of the waiting writes, and of the last one.
+    bytes: usize,
+    last: usize,
+    /// The earliest time at which an unfilled packet leaves.
+    open_at: Time,
+    relayed_pushes: RelayedPushes,
+}
+
+impl Outbox {
+    pub(crate) fn push(&mut self, outgoing: QueuedWrite) {
+        let before = self.waiting.last().map(|before| &*before.write.entry);
+        self.last = BatchBuilder::cost_among(&outgoing.write.entry, before);
+        self.bytes += self.last;
+        self.waiting.push(outgoing);
+    }
+
+    /// The queue's state for debugging.
+    pub(crate) fn summary(&self) -> Outgoing {
+        let (waiting, early) = (self.waiting.len(), self.early.len());
+        Outgoing { waiting, early, limit: MAX_EARLY }
+    }
+
+    /// Moves the early writes to the queue, once the attachments are known.
+    pub(crate) fn release_early(&mut self) {
+        for outgoing in core::mem::take(&mut self.early) {
+            self.push(outgoing);
+        }
+    }
+
+    /// Sends the waiting writes if they fill a packet, or if nothing was sent a moment ago.
+    pub(crate) fn flush_when_due(&mut self, cx: &mut Context<'_>, now: Now) {
+        let Self { waiting, bytes, last, open_at, .. } = &*self;
+        let Some(first) = waiting.first() else { return };
+        let overhead =
+            wire::push_overhead(&first.network) + BatchBuilder::overhead(&first.write.entry);
+        let signature = if cx.store.is_signing() { MANIFEST_COST } else { 0 };
+        let full = overhead + signature + bytes + last > cx.env.gossip.max_frame();
+        if now.mono >= *open_at || full {
+            self.flush_outbox(cx, now);
+        } else {
+            cx.env.timers.set(*open_at, Timer::Flush);
+        }
+    }
+
+    /// Sends the waiting writes, grouped by destination. Writes of other networks wait while the
+    /// cluster network is not in sync, because the attachments of other nodes are not known yet.
+    pub(crate) fn flush_outbox(&mut self, cx: &mut Context<'_>, now: Now) {
+        cx.store.sign_pending(cx.env);
+        let mut routes: BTreeMap<Route, Vec<Unpacked>> = BTreeMap::new();
+        let knows_attachments = cx.store.is_cluster_synced(cx.members);
+        self.bytes = 0;
+        self.open_at = now.mono + BATCH_DELAY;
+        for out in core::mem::take(&mut self.waiting) {
+            if !knows_attachments && out.network != cx.env.cluster_name {
+                if self.early.len() < MAX_EARLY {
+                    self.early.push(out);
+                }
+                continue;
+            }
+            let route = (out.network, out.span, out.except);
+            routes.entry(route).or_default().push(out.write);
+        }
+        for ((name, span, except), writes) in routes {
+            let targets = cx.store.targets(cx.members, &name);
+            let others: Vec<NodeId>;
+            let members: &[NodeId] = match except {
+                None => &targets,
+                Some(lost) => {
+                    others = targets.iter().copied().filter(|node| *node != lost).collect();
+                    &others
+                }
+            };
+            let trusted = |node| cx.members.is_trusted(cx.env, node);
+            let hops = relay::split(span, members, cx.env.id, cx.env.config.fanout, trusted);
+            if !hops.is_empty() {
+                send_along(cx, now, &name, &writes, &hops);
+            }
+        }
+    }
+
+    /// Queues a peer's writes for the nodes in `span`, unless the same push was relayed recently.
+    pub(crate) fn relay(
+        &mut self,
+        env: &mut Env,
+        from: NodeId,
+        name: &Arc<Name>,
+        span: Span,
+        rows: &[Unpacked],
+    ) {
+        if self.relayed_pushes.is_first((from, name, span), rows) {
+            env.stats.entries_relayed += u64::try_from(rows.len()).unwrap_or(0);
+            for row in rows {
+                self.push(QueuedWrite::new(Arc::clone(name), span, row.clone()));
+            }
+        }
+    }
+
+    /// Queues writes for the nodes in `span`, bypassing the peer that failed to acknowledge them.
+    pub(crate) fn reroute(
+        &mut self,
+        name: &Arc<Name>,
+        span: Span,
+        failed: NodeId,
+        rows: Vec<Unpacked>,
+    ) {
+        for write in rows {
+            self.push(QueuedWrite { network: Arc::clone(name), span, except: Some(failed), write });
+        }
+    }
+}
+
+/// The peers to which a write of this node would be sent now.
+pub(crate) fn children(env: &Env, members: &Membership, name: &Name) -> Vec<Child> {
+    let mut peers = members.peers(name);
+    peers.retain(|node| *node != env.id);
+    let trusted = |node| members.is_trusted(env, node);
+    let span = Span::all_but(env.id);
+    let hops = relay::split(span, &peers, env.id, env.config.fanout, trusted);
+    let child = |hop: Hop| {
+        let covers = |node: &&NodeId| hop.rest.is_some_and(|rest| rest.contains(**node));
+        let others = peers.iter().filter(|node| **node != hop.to).filter(covers);
+        Child { node: hop.to, passes_on_to: others.count(), trusted: trusted(hop.to) }
+    };
+    hops.into_iter().map(child).collect()
+}
+
+/// See [`Node::probe_streams`](crate::node::Node::probe_streams).
+pub(crate) fn probe_streams(cx: &mut Context<'_>, network: &Name) -> usize {
+    let padding = Batch::padding(Writer::first_of(cx.env.id, Lifetime::Owner), PROBE_BYTES);
+    let message = wire::encode_push(network, None, &codec::encode(&padding));
+    let peers = cx.store.targets(cx.members, network);
+    for peer in peers.iter().take(MAX_PROBES) {
+        cx.send_on_stream(*peer, message.clone());
+    }
+    peers.len().min(MAX_PROBES)
+}
+
+/// Sends writes to some nodes, each with the span that it has to forward them to.
+pub(crate) fn send_along(
+    cx: &mut Context<'_>,
+    now: Now,
+    name: &Name,
+    writes: &[Unpacked],
+    hops: &[Hop],
+) {
+    let room = cx.env.packet_room(name);
+    for batch in batches(writes, room) {
+        let bytes = codec::encode(&batch);
+        for hop in hops {
+            let message = wire::encode_push(name, hop.rest, &bytes);
+            if bytes.len() <= room {
+                cx.send_bytes(now, hop.to, message, true);
+            } else {
+                cx.send_on_stream(hop.to, message);
+            }
+        }
+    }
+}
+
+/// Asks another node to deliver a push to a peer: only the path from here may be broken.
+pub(crate) fn relay_via_peer(cx: &mut Context<'_>, now: Now, to: NodeId, push: &Push) {
+    let targets = cx.store.targets(cx.members, &push.network);
+    let others =
+        targets.iter().copied().filter(|node| *node != to && cx.members.is_trusted(cx.env, *node));
+    let others: Vec<NodeId> = others.collect();
+    let Some(other) = cx.env.pick(&others) else { return };
+    cx.env.stats.takeovers += 1;
+    let message =
+        wire::encode_push(&push.network, Some(Span::only(to)), &codec::encode(&push.batch));
+    cx.send_bytes(now, other, message, true);
+}
+
+/// Packs writes into batches. Writes under one manifest stay together, and unsigned writes fill frames. An
+/// oversized write gets its own batch.
+fn batches(writes: &[Unpacked], room: usize) -> Vec<Batch> {
+    let new = |room| BatchBuilder::new(room).including(Include::WithoutKeys);
+    let (mut batches, mut signed) = (Vec::new(), BTreeMap::new());
+    let mut unsigned = new(room);
+    let mut seen = BTreeSet::new();
+    for Unpacked { entry, age } in writes {
+        if let Some(manifest) = entry.manifest() {
+            // Two peers may have asked this node to relay the same write within a millisecond.
+            if !seen.insert(entry.leaf()) {
+                continue;
+            }
+            let at =
+                *signed.entry((manifest.signature, manifest.leaves.len())).or_insert(batches.len());
+            if at == batches.len() {
+                batches.push(new(usize::MAX));
+            }
+            batches.get_mut(at).map(|batch| batch.add(entry, *age));
+        } else if BatchBuilder::cost_alone(entry) > room {
+            let mut alone = new(room);
+            alone.add(entry, *age);
+            batches.push(alone);
+        } else if !unsigned.add(entry, *age) {
+            batches.push(core::mem::replace(&mut unsigned, new(room)));
+            unsigned.add(entry, *age);
+        }
+    }
+    batches.extend(Some(unsigned).filter(|batch| !batch.is_empty()));
+    batches.into_iter().map(BatchBuilder::finish).collect()
+}

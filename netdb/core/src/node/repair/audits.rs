@@ -1,0 +1,137 @@
+//! Audits: checking the local copy of an owner's rows against the inventory that the owner has signed.
+//!
+//! A peer can't deliver overwritten writes, so it only claims that nothing is missing up to some sequence.
+//! The claim is accepted up to a sequence that the owner has signed, and then audited. If the peer withheld a
+//! row or sent a deleted one, this node compares its rows with the owner directly.
+
+use alloc::{collections::BTreeMap, sync::Arc, vec::Vec};
+use core::time::Duration;
+
+use netdb_gossip_core::{
+    identity::{Name, NodeId},
+    time::{Now, Time},
+};
+
+use super::Repair;
+use crate::{
+    entry::{Lifetime, Writer},
+    node::{context::Context, env::Env, store::Store, timers::Timer},
+    presence::Presence,
+    replica::Replica,
+};
+
+/// The initial delay before an audit is repeated. It doubles up to [`MAX_BACKOFF`].
+const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
+/// The maximum number of owners queried per round; the rest wait for [`INITIAL_BACKOFF`].
+const MAX_OWNERS_PER_ROUND: usize = 16;
+
+/// Writers whose audit has not passed yet, with the time of the next attempt and the backoff after it.
+pub(super) type Audits = BTreeMap<Writer, (Time, Duration)>;
+
+enum Outcome {
+    Passed,
+    /// There is no inventory that could still matter.
+    Obsolete,
+    Failed,
+    /// Writes are in flight, so the inventory and the replica are at different sequences.
+    Inconclusive,
+}
+
+impl Repair {
+    /// Audits a writer whose rows were changed on the basis of another node's claim.
+    pub(crate) fn audit_soon(
+        &mut self,
+        env: &mut Env,
+        store: &Store,
+        now: Now,
+        name: &Arc<Name>,
+        writer: Writer,
+    ) {
+        let Some((network, state)) = store.get(name).zip(self.networks.get_mut(name)) else {
+            return;
+        };
+        if writer.lifetime == Lifetime::Cluster || writer.node == env.id {
+            return;
+        }
+        if matches!(audit(&network.replica, &writer), Outcome::Passed | Outcome::Obsolete) {
+            state.audits.remove(&writer);
+        } else {
+            state.audits.insert(writer, (now.mono, INITIAL_BACKOFF));
+            env.timers.set(now.mono, Timer::Audit(Arc::clone(name)));
+        }
+    }
+
+    /// Repeats the open audits of an owner that is back.
+    pub(crate) fn audit_returned(
+        &mut self,
+        env: &mut Env,
+        store: &Store,
+        now: Now,
+        name: &Arc<Name>,
+        node: NodeId,
+    ) {
+        let first = Writer::first_of(node, Lifetime::Owner);
+        let audits = self.networks.get(name).into_iter().flat_map(|n| n.audits.range(first..));
+        let open = audits.map(|(writer, _)| *writer).take_while(|writer| writer.node == node);
+        for writer in open.collect::<Vec<_>>() {
+            self.audit_soon(env, store, now, name, writer);
+        }
+    }
+
+    /// Runs the audits that are due. Returns the writers that passed, and the live owners whose audit failed.
+    pub(crate) fn run_audits(
+        &mut self,
+        cx: &mut Context<'_>,
+        now: Now,
+        name: &Arc<Name>,
+    ) -> Option<(Vec<Writer>, Vec<NodeId>)> {
+        let (network, state) = (cx.store.get(name)?, self.networks.get_mut(name)?);
+        let (mut passed, mut failed) = (Vec::new(), Vec::new());
+        for (writer, (at, pause)) in state.audits.iter_mut().filter(|(_, (at, _))| *at <= now.mono)
+        {
+            if failed.len() == MAX_OWNERS_PER_ROUND {
+                *at = now.mono + INITIAL_BACKOFF;
+                continue;
+            }
+            (*at, *pause) = (now.mono + *pause, (*pause * 2).min(MAX_BACKOFF));
+            let is_up = cx.members.presences().get(writer.node).is_some_and(Presence::is_up);
+            match audit(&network.replica, writer) {
+                Outcome::Passed | Outcome::Obsolete => passed.push(*writer),
+                Outcome::Failed if is_up => failed.push(writer.node),
+                Outcome::Failed | Outcome::Inconclusive => {}
+            }
+        }
+        for writer in &passed {
+            state.audits.remove(writer);
+        }
+        if let Some(next) = state.audits.values().map(|(at, _)| *at).min() {
+            cx.env.timers.set(next, Timer::Audit(Arc::clone(name)));
+        }
+        Some((passed, failed))
+    }
+
+    /// Whether a writer has an audit that has not passed yet.
+    pub(crate) fn is_auditing(&self, name: &Name, writer: &Writer) -> bool {
+        self.networks.get(name).is_some_and(|state| state.audits.contains_key(writer))
+    }
+}
+
+fn audit(replica: &Replica, writer: &Writer) -> Outcome {
+    let digest = replica.digest();
+    let mut writers = digest.writers_of(writer.node).map(|(other, _)| other);
+    // The rows of a later writer gradually replace those of this writer.
+    let is_replaced = writers.any(|other| other.lifetime == Lifetime::Owner && other > writer);
+    let latest = digest.manifest(writer).filter(|_| !is_replaced && !digest.is_abandoned(writer));
+    let Some(statement) = latest.map(|latest| latest.statement) else { return Outcome::Obsolete };
+    match statement.inventory.filter(|_| statement.through == digest.contiguous(writer)) {
+        None => Outcome::Inconclusive,
+        Some(signed) if signed == replica.inventory(writer, statement.through) => Outcome::Passed,
+        Some(_) => Outcome::Failed,
+    }
+}
+
+/// Whether this copy of a writer's rows is the latest that the writer is known to have signed.
+pub(crate) fn is_as_signed(replica: &Replica, writer: &Writer) -> bool {
+    matches!(audit(replica, writer), Outcome::Passed)
+}

@@ -1,0 +1,356 @@
+//! Comparing networks with peers, and narrowing down the differences.
+
+use alloc::{collections::BTreeSet, sync::Arc, vec::Vec};
+use core::time::Duration;
+
+use netdb_gossip_core::{
+    gossip::Member,
+    identity::{Name, NodeId},
+    time::{Now, micros},
+};
+
+use super::{
+    Repair,
+    held::{compare_held, send_held},
+    schedule::Schedule,
+};
+use crate::{
+    config::Config,
+    digest::MAX_SEQUENCE,
+    entry::{Lifetime, Writer},
+    node::{
+        CLUSTER_NETWORK,
+        context::Context,
+        env::Env,
+        membership::Membership,
+        store::{PROPAGATION_TIME, Store, SyncState},
+        timers::Timer,
+    },
+    sync::{self, narrow},
+    wire::{self, Compare, Message, Part, PartContent, PullWhat, Reached, Want},
+};
+
+/// How long a node waits for one of its stored peers before it assumes that it is alone.
+const BOOT_WAIT: Duration = Duration::from_secs(2);
+/// The maximum number of networks in one comparison message.
+const MAX_COMPARED: usize = 64;
+
+impl Repair {
+    /// Starts the period in which a stored peer may still respond.
+    pub(crate) fn await_stored_peers(&mut self, env: &mut Env, now: Now) {
+        self.boot_until = now.mono + BOOT_WAIT;
+        env.timers.set(self.boot_until, Timer::Boot);
+    }
+
+    /// Whether the wait for stored peers has ended.
+    pub(crate) fn is_boot_over(&self, now: Now) -> bool {
+        now.mono >= self.boot_until
+    }
+
+    /// Compares a network with a random peer, if there is any.
+    pub(crate) fn compare_with_any(&mut self, cx: &mut Context<'_>, now: Now, name: &Arc<Name>) {
+        let Some(peer) = self.pick_peer(cx, name) else {
+            self.reschedule(cx, now, name);
+            return;
+        };
+        self.compare_with(cx, now, name, peer);
+    }
+
+    /// Whether a network's comparison is due. Sets the timer again if it fired early.
+    pub(crate) fn is_compare_due(&self, env: &mut Env, now: Now, name: &Arc<Name>) -> bool {
+        let Some(at) = self.networks.get(name).map(|state| state.schedule.at) else { return false };
+        if at > now.mono {
+            env.timers.set(at, Timer::Compare(Arc::clone(name)));
+        }
+        at <= now.mono
+    }
+
+    /// Picks a random peer: first those that returned from a partition, then those not compared with
+    /// lately, and unsuspected ones if there are any.
+    fn pick_peer(&mut self, cx: &mut Context<'_>, name: &Name) -> Option<NodeId> {
+        let returned = core::mem::take(&mut self.networks.get_mut(name)?.returned);
+        if let Some(peer) = cx.env.pick(&returned)
+            && cx.store.targets(cx.members, name).contains(&peer)
+        {
+            return Some(peer);
+        }
+        let alive = cx.store.alive_targets(cx.members, name);
+        let peers = if alive.is_empty() { cx.store.targets(cx.members, name) } else { alive };
+        let due = self.networks.get(name)?.compared.due(&peers);
+        cx.env.pick(&due)
+    }
+
+    /// Compares a network with a peer, together with other networks that are due about now and shared
+    /// with it.
+    pub(crate) fn compare_with(
+        &mut self,
+        cx: &mut Context<'_>,
+        now: Now,
+        name: &Arc<Name>,
+        peer: NodeId,
+    ) {
+        let mut names = alloc::vec![Arc::clone(name)];
+        let soon = now.mono + cx.env.config.compare_interval / 2;
+        for (other, network) in &self.networks {
+            let due = network.schedule.at <= soon && cx.store.is_synced(cx.members, other);
+            let room = names.len() < MAX_COMPARED;
+            if due && other != name && room && cx.members.is_attached(other, peer) {
+                names.push(Arc::clone(other));
+            }
+        }
+        for name in &names {
+            self.reschedule(cx, now, name);
+            self.note_compared(name, peer);
+        }
+        if self.fetch_all_if_empty(cx, now, name, peer) {
+            return;
+        }
+        let items: Vec<Compare> = names
+            .iter()
+            .filter_map(|n| compare_item(cx.env, cx.members, cx.store, now, n))
+            .collect();
+        cx.env.stats.compares += 1;
+        cx.send(now, peer, &Message::Compare(items));
+    }
+
+    fn note_compared(&mut self, name: &Name, peer: NodeId) {
+        if let Some(network) = self.networks.get_mut(name) {
+            network.compared.note(peer);
+        }
+    }
+
+    fn reschedule(&mut self, cx: &mut Context<'_>, now: Now, name: &Name) {
+        let (spread, synced) = (cx.env.random_byte(), cx.store.is_synced(cx.members, name));
+        self.plan_compare(cx.env, name, |schedule, _| schedule.advance(now.mono, synced, spread));
+    }
+
+    /// Schedules a comparison after a write, once that has had time to arrive everywhere.
+    pub(crate) fn compare_written(&mut self, env: &mut Env, now: Now, name: &Name) {
+        self.plan_compare(env, name, |schedule, config| schedule.written(now.mono, config));
+    }
+
+    /// Schedules comparisons with a node that has returned from a partition, and so may have writes that this
+    /// node lacks.
+    pub(crate) fn compare_returned(&mut self, cx: &mut Context<'_>, now: Now, node: NodeId) {
+        let names = cx.store.names();
+        for name in names {
+            if cx.members.is_attached(&name, node) {
+                if let Some(network) = self.networks.get_mut(&name) {
+                    network.returned.push(node);
+                }
+                self.plan_compare(cx.env, &name, |schedule, config| {
+                    schedule.returned(now.mono, config);
+                });
+            }
+        }
+    }
+
+    /// Schedules a comparison soon, and another once writes have had time to arrive.
+    pub(crate) fn compare_soon(&mut self, env: &mut Env, now: Now, name: &Name) {
+        self.plan_compare(env, name, |schedule, config| schedule.hurry(now.mono, config));
+    }
+
+    /// Changes the schedule of a network's next comparison.
+    pub(super) fn plan_compare(
+        &mut self,
+        env: &mut Env,
+        name: &Name,
+        plan: impl FnOnce(&mut Schedule, &Config),
+    ) {
+        if let Some(network) = self.networks.get_mut(name) {
+            plan(&mut network.schedule, &env.config);
+            let at = network.schedule.at;
+            env.timers.put(at, Timer::Compare(Arc::clone(&network.name)));
+        }
+    }
+
+    /// The new sync state of a network that is known to have no peers.
+    pub(crate) fn sync_if_alone(
+        &self,
+        cx: &mut Context<'_>,
+        now: Now,
+        name: &Name,
+    ) -> Option<SyncState> {
+        cx.store.check_new_peers(cx.members, name);
+        let (certain, only) = if name.as_str() == CLUSTER_NETWORK {
+            let only = cx.members.saved_peers().is_empty();
+            (only || now.mono >= self.boot_until, only)
+        } else {
+            (cx.store.is_cluster_synced(cx.members), cx.store.is_whole(&cx.env.cluster_name))
+        };
+        let known = cx.store.is_synced(cx.members, name) && !only;
+        let is_alone = certain
+            && !known
+            && !cx.store.is_whole(name)
+            && cx.store.targets(cx.members, name).is_empty();
+        is_alone.then(|| if only { SyncState::Whole } else { SyncState::Among(Arc::default()) })
+    }
+
+    pub(crate) fn handle_compare(
+        &mut self,
+        cx: &mut Context<'_>,
+        now: Now,
+        from: NodeId,
+        items: Vec<Compare>,
+    ) {
+        let mut same = Vec::new();
+        let mut seen = BTreeSet::new();
+        for item in items.into_iter().take(MAX_COMPARED) {
+            self.note_compared(&item.network, from);
+            if !seen.insert(item.network.clone()) {
+                cx.env.stats.malformed += 1;
+                continue;
+            }
+            let Some(network) = cx.store.get(&item.network) else {
+                cx.send(now, from, &Message::NotAttached(item.network));
+                continue;
+            };
+            let replica = &network.replica;
+            let as_of = replica.recent().as_of(item.cutoff, replica.digest(), replica.hash());
+            if as_of.received != item.received {
+                let items = sync::received_items(replica, item.cutoff);
+                let parts = begin(&items, item.received);
+                let Compare { network, cutoff, .. } = item;
+                self.record_difference(cx.env, now, &network);
+                cx.send(now, from, &Message::Received { network, cutoff, parts });
+            } else if as_of.held != item.held {
+                let by_content = cx.store.is_signing();
+                let parts = begin(&sync::contents(replica, by_content), item.held);
+                self.record_difference(cx.env, now, &item.network);
+                send_held(cx, now, from, &item.network, (parts, by_content));
+            } else {
+                self.record_match(cx, now, &item.network);
+                let whole = cx.store.is_whole(&item.network);
+                same.push((item.network, whole));
+            }
+        }
+        if !same.is_empty() {
+            // Sent once: if it is lost, the peer compares again.
+            cx.send_bytes(now, from, wire::encode(&Message::Same(same)), false);
+        }
+    }
+
+    /// Counts a difference and brings the next comparison forward.
+    pub(crate) fn record_difference(&mut self, env: &mut Env, now: Now, name: &Name) {
+        env.stats.differences += 1;
+        self.plan_compare(env, name, |schedule, config| {
+            schedule.record_difference(now.mono, config);
+        });
+    }
+
+    /// Delays the next comparison after one that found no difference, whichever side began it.
+    pub(crate) fn record_match(&mut self, cx: &mut Context<'_>, now: Now, name: &Name) {
+        if cx.store.is_synced(cx.members, name) {
+            self.plan_compare(cx.env, name, |schedule, config| schedule.relax(now.mono, config));
+        }
+    }
+
+    /// Pulls the writes that a peer's digest has and this node lacks. `silent` means that no further ranges
+    /// were sent to the peer.
+    pub(crate) fn pull_missing(
+        &mut self,
+        cx: &mut Context<'_>,
+        now: Now,
+        from: NodeId,
+        name: &Name,
+        theirs: &[Reached],
+        silent: bool,
+    ) {
+        let wants = missing_ranges(cx, now, name, theirs);
+        if !wants.is_empty() {
+            self.pull(cx, now, from, name, PullWhat::Ranges(wants));
+        } else if silent && !expects_repair(cx.store, now, name, theirs) {
+            // Neither side will fetch anything, yet the digests differ: compare the rows as well, in
+            // case they differ too.
+            compare_held(cx, now, from, name);
+        }
+    }
+
+    /// Handles a node that returns under a generation whose rows were purged: they count as new. Its
+    /// record in the cluster network is one of them, so that writer can't wait for the record.
+    pub(crate) fn expect_purged_rows(&mut self, cx: &mut Context<'_>, now: Now, member: Member) {
+        let Member { id: node, generation, .. } = member;
+        let writer = Writer { node, lifetime: Lifetime::Owner, generation, attachment: 1 };
+        let names = cx.store.names();
+        for name in names {
+            let current = match name.as_str() {
+                CLUSTER_NETWORK => Some(writer),
+                _ => cx.members.current_writer(&name, node).map(|(current, _)| current),
+            };
+            if let Some(current) = current.filter(|c| c.generation == generation) {
+                self.expect_writer(cx.env, cx.store, now, &name, &current);
+            }
+        }
+    }
+
+    /// Reactivates a writer whose node was considered gone. If its rows were dropped (after a long failure,
+    /// or while its attachment was unknown), they are fetched again.
+    pub(crate) fn expect_writer(
+        &mut self,
+        env: &mut Env,
+        store: &mut Store,
+        now: Now,
+        name: &Name,
+        current: &Writer,
+    ) {
+        let Some(network) = store.get_mut(name) else { return };
+        let digest = network.replica.digest_mut();
+        let dropped = digest.is_abandoned(current);
+        digest.revive(current);
+        if dropped {
+            self.compare_soon(env, now, name);
+        }
+    }
+}
+
+fn compare_item(
+    env: &Env,
+    members: &Membership,
+    store: &Store,
+    now: Now,
+    name: &Name,
+) -> Option<Compare> {
+    let network = store.get(name)?;
+    let replica = &network.replica;
+    // A copy that is not in sync yet may lack recent writes too, so they are not left out.
+    let settled = env.cluster_time(now).0.saturating_sub(micros(PROPAGATION_TIME));
+    let cutoff = if store.is_in_sync(members, network) { settled } else { u64::MAX };
+    let as_of = replica.recent().as_of(cutoff, replica.digest(), replica.hash());
+    let (received, held) = (as_of.received, as_of.held);
+    Some(Compare { network: name.clone(), cutoff, received, held })
+}
+
+/// The ranges that this node lacks of the writers that a peer knows.
+fn missing_ranges(cx: &mut Context<'_>, now: Now, name: &Name, theirs: &[Reached]) -> Vec<Want> {
+    cx.store.revive(cx.members, name, theirs);
+    let Some(network) = cx.store.get(name) else { return Vec::new() };
+    let digest = network.replica.digest();
+    let want = |reached: &Reached| {
+        let after = digest.contiguous(&reached.writer);
+        let through = reached.contiguous.min(MAX_SEQUENCE);
+        let lacking =
+            after < through && cx.store.is_wanted(cx.env, cx.members, now, name, &reached.writer);
+        lacking.then_some(Want { writer: reached.writer, after, through })
+    };
+    theirs.iter().filter_map(want).collect()
+}
+
+/// Whether pulls will resolve a difference between the digests: the peer fetches the ranges that it
+/// lacks, or this node does once it has room.
+fn expects_repair(store: &Store, now: Now, name: &Name, theirs: &[Reached]) -> bool {
+    let Some(network) = store.get(name) else { return false };
+    let digest = network.replica.digest();
+    let behind = |reached: &Reached| {
+        let known = digest.contiguous(&reached.writer);
+        known > reached.contiguous && !digest.is_retired(&reached.writer)
+    };
+    theirs.iter().any(|r| behind(r) || network.refuses(now.mono, &r.writer))
+}
+
+/// The first subranges for a peer whose hash over everything is `theirs`.
+fn begin<T: narrow::Item>(items: &[T], theirs: u64) -> Vec<Part<T>> {
+    // The hashes as of the cutoff differ, even if the current ones happen to be equal.
+    let whole = Part { from: 0, through: u64::MAX, content: PartContent::Hash(theirs) };
+    let parts = narrow::answer(items, alloc::vec![whole]).answer;
+    if parts.is_empty() { alloc::vec![narrow::whole(items)] } else { parts }
+}

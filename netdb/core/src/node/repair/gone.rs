@@ -1,0 +1,144 @@
+//! Deciding whether to accept a peer's report that a row is deleted, when no tombstone proves it.
+//!
+//! Tombstones expire, so a node that was away for longer learns of deletions from such reports. A row of a
+//! live owner is removed only if the owner confirms, and a row of an absent owner only if a second peer does.
+//! Any member may delete `Cluster` rows. From protocol version 6, only the owner's report removes a visible
+//! row, and other removals are [audited](super::audits).
+
+use alloc::{collections::BTreeMap, sync::Arc, vec::Vec};
+use core::time::Duration;
+
+use netdb_gossip_core::{
+    identity::{Name, NodeId},
+    time::{Now, Time},
+};
+
+use super::Repair;
+use crate::{
+    entry::{Dot, Entry, Lifetime, Writer},
+    node::{MemberState, context::Context, env::Env, membership::Membership, store::Store},
+    view::OwnerState,
+    wire::{Holding, Message, Part, PartContent},
+};
+
+/// After this time one peer's report is enough, because peers that were also away may never confirm it.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_mins(1);
+/// How long reports about the signed rows of a failed owner are ignored, capped at half of
+/// `purge_failed_after`. Later, peers may have purged the rows, or a tombstone that this node never received.
+const FAILED_OWNER_GRACE: Duration = Duration::from_mins(10);
+/// The maximum number of unconfirmed reports per network; further rows wait for the next comparison.
+const MAX_GONE_REPORTS: usize = 4096;
+
+/// Rows of absent owners that only one peer has reported as deleted, with that peer and the time.
+pub(super) type GoneReports = BTreeMap<Dot, (NodeId, Time)>;
+
+/// The decision about a row that a peer reports as deleted.
+pub(crate) enum GoneVerdict {
+    Remove,
+    Keep,
+    Ask(NodeId),
+}
+
+impl Repair {
+    /// Forgets the unconfirmed report about a row that is being removed.
+    pub(crate) fn clear_report(&mut self, name: &Name, dot: &Dot) {
+        if let Some(network) = self.networks.get_mut(name) {
+            network.gone_reports.remove(dot);
+        }
+    }
+
+    pub(crate) fn judge_gone(
+        &mut self,
+        cx: &mut Context<'_>,
+        now: Now,
+        from: NodeId,
+        name: &Arc<Name>,
+        entry: &Entry,
+    ) -> GoneVerdict {
+        let (dot, owner) = (entry.dot, entry.dot.writer.node);
+        let is_present = cx.members.presences().up().binary_search(&owner).is_ok();
+        let stream = cx.members.current_writer(name, owner).map(|(current, _)| current);
+        if from == owner || entry.row.lifetime == Lifetime::Cluster {
+            return GoneVerdict::Remove;
+        }
+        if entry.is_tombstone() {
+            return if cx.store.is_signing() { GoneVerdict::Keep } else { GoneVerdict::Remove };
+        }
+        if is_protected(cx.members, cx.store, name, owner) {
+            return if owner == cx.env.id { GoneVerdict::Keep } else { GoneVerdict::Ask(owner) };
+        }
+        if is_present {
+            // An owner no longer knows the rows of its former generations and attachments.
+            let is_current = stream == Some(dot.writer);
+            return if is_current { GoneVerdict::Ask(owner) } else { GoneVerdict::Remove };
+        }
+        let others = cx.store.targets(cx.members, name);
+        let others: Vec<NodeId> = others.iter().copied().filter(|peer| *peer != from).collect();
+        let Some(witness) = cx.env.pick(&others) else { return GoneVerdict::Remove };
+        let Some(network) = self.networks.get_mut(name) else { return GoneVerdict::Keep };
+        let reports = &mut network.gone_reports;
+        match reports.get(&dot) {
+            Some((first, at)) if *first != from || now.mono >= *at + CONFIRMATION_TIMEOUT => {
+                GoneVerdict::Remove
+            }
+            Some(_) => GoneVerdict::Ask(witness),
+            None => {
+                // Expire old reports that were never repeated.
+                if reports.len() >= MAX_GONE_REPORTS {
+                    reports.retain(|_, (_, at)| now.mono < *at + CONFIRMATION_TIMEOUT * 2);
+                }
+                if reports.len() >= MAX_GONE_REPORTS {
+                    return GoneVerdict::Keep;
+                }
+                reports.insert(dot, (from, now.mono));
+                GoneVerdict::Ask(witness)
+            }
+        }
+    }
+}
+
+/// Whether only the owner's own report may remove its rows, because they are visible and signed.
+pub(crate) fn is_protected(members: &Membership, store: &Store, name: &Name, node: NodeId) -> bool {
+    let state = members.node_state(name, node);
+    store.is_signing() && state.is_some_and(|state| state != OwnerState::Failed)
+}
+
+/// Whether this is the current writer of a member that signs, and has failed a short while ago.
+pub(crate) fn has_just_failed(
+    env: &Env,
+    members: &Membership,
+    store: &Store,
+    now: Now,
+    name: &Name,
+    writer: &Writer,
+) -> bool {
+    let limit = FAILED_OWNER_GRACE.min(env.config.purge_failed_after / 2);
+    let failed = members.presences().get(writer.node).filter(|p| p.state() == MemberState::Failed);
+    let digest = store.get(name).map(|network| network.replica.digest());
+    failed.is_some_and(|failed| failed.failed_for(now.mono) < limit)
+        && members.admits(writer.node)
+        && digest.is_some_and(|digest| digest.manifest(writer).is_some())
+        && members.current_writer(name, writer.node).is_some_and(|(current, _)| current == *writer)
+}
+
+/// Asks a node to confirm that rows are deleted. It responds with `Gone` for those that are.
+pub(crate) fn ask_whether_held(
+    cx: &mut Context<'_>,
+    now: Now,
+    node: NodeId,
+    name: &Name,
+    mut held: Vec<Holding>,
+) {
+    held.sort_unstable_by_key(|holding| holding.place);
+    let part = |holding: Holding| {
+        let content = PartContent::Items(Vec::from([holding]));
+        Part { from: holding.place, through: holding.place, content }
+    };
+    let parts = held.into_iter().map(part).collect();
+    cx.send(now, node, &Message::Held { network: name.clone(), parts });
+}
+
+/// Whether a dot may name a later write of a signed `Owner` row.
+pub(crate) fn is_later(dot: &Dot, entry: &Entry) -> bool {
+    entry.is_signed() && entry.owner() == Some(dot.writer.node) && *dot > entry.dot
+}

@@ -1,0 +1,182 @@
+//! Narrowing down a difference in held rows with a peer, and repairing each row that differs.
+
+use alloc::{sync::Arc, vec::Vec};
+
+use netdb_gossip_core::{
+    identity::{Name, NodeId},
+    relay::Hop,
+    time::{Now, micros},
+};
+
+use super::Repair;
+use crate::{
+    clock::Clock,
+    entry::{Dot, Entry},
+    node::{
+        context::Context,
+        env::Env,
+        membership::Membership,
+        outbox,
+        store::{PROPAGATION_TIME, Store},
+    },
+    replica::Replica,
+    sync::{self, narrow},
+    wire::{Content, Gone, Holding, Message, Part, PartContent, PullWhat, Unpacked},
+};
+
+/// The maximum number of tombstones beyond a sequence gap that are sent in one response.
+const MAX_OVERTAKING: usize = 64;
+
+/// Ranges of rows, and whether their stamps and values are compared too.
+type Parts = (Vec<Part<Content>>, bool);
+
+/// The actions for rows that only the peer holds.
+struct Repairs {
+    gone: Vec<Gone>,
+    forgotten: Vec<Gone>,
+    wanted: Vec<Dot>,
+    overtaking: Vec<Unpacked>,
+}
+
+impl Repair {
+    pub(crate) fn handle_held(
+        &mut self,
+        cx: &mut Context<'_>,
+        now: Now,
+        from: NodeId,
+        name: &Name,
+        parts: Vec<Part<Holding>>,
+    ) {
+        let parts = parts.into_iter().map(|part| part.map(|holding| Content { holding, hash: 0 }));
+        self.handle_contents(cx, now, from, name, (parts.collect(), false));
+    }
+
+    pub(crate) fn handle_contents(
+        &mut self,
+        cx: &mut Context<'_>,
+        now: Now,
+        from: NodeId,
+        name: &Name,
+        (parts, by_content): Parts,
+    ) {
+        cx.store.sign_pending(cx.env);
+        let Some(network) = cx.store.get(name) else { return };
+        let replica = &network.replica;
+        let in_full = parts.iter().all(|part| matches!(part.content, PartContent::Hash(_)));
+        let found = narrow::answer(&sync::contents(replica, by_content), parts);
+        if in_full && found.answer.is_empty() {
+            // The digests differ, but neither side lacks a row: one of them has retired a finished
+            // writer earlier.
+            let same = alloc::vec![(name.clone(), network.is_whole())];
+            cx.send(now, from, &Message::Same(same));
+            return;
+        }
+        let Repairs { gone, forgotten, wanted, mut overtaking } = plan_repairs(
+            cx.env,
+            cx.members,
+            cx.store,
+            now,
+            name,
+            replica,
+            (found.theirs, by_content),
+        );
+        overtaking.truncate(MAX_OVERTAKING);
+        let hop = Hop { to: from, rest: None };
+        outbox::send_along(cx, now, name, &overtaking, &[hop]);
+        self.record_difference(cx.env, now, name);
+        if !found.answer.is_empty() {
+            send_held(cx, now, from, name, (found.answer, by_content));
+        }
+        for (gone, forgotten) in [(gone, false), (forgotten, true)] {
+            if !gone.is_empty() {
+                cx.send(now, from, &Message::Gone { network: name.clone(), gone, forgotten });
+            }
+        }
+        if !wanted.is_empty() {
+            self.pull(cx, now, from, name, PullWhat::Dots(wanted));
+        }
+    }
+}
+
+/// Decides what to do about rows that only the peer holds.
+fn plan_repairs(
+    env: &Env,
+    members: &Membership,
+    store: &Store,
+    now: Now,
+    name: &Name,
+    replica: &Replica,
+    (theirs, by_content): (Vec<Content>, bool),
+) -> Repairs {
+    let settled_before = env.cluster_time(now).0.saturating_sub(micros(PROPAGATION_TIME));
+    let (mut gone, mut forgotten) = (Vec::new(), Vec::new());
+    let (mut wanted, mut overtaking) = (Vec::new(), Vec::new());
+    for Content { holding: Holding { place, dot }, hash } in theirs {
+        let is_rival =
+            |held: &Arc<Entry>| by_content && (held.place(), held.content()) != (place, hash);
+        if !replica.digest().covers(&dot) || replica.dot(&dot).is_some_and(is_rival) {
+            if store.is_wanted(env, members, now, name, &dot.writer) {
+                wanted.push(dot);
+            }
+            continue;
+        }
+        if replica.digest().is_abandoned(&dot.writer)
+            && !store.is_outdated(members, name, &dot.writer)
+        {
+            forgotten.push(Gone { dot, by: None });
+            continue;
+        }
+        // The write was received here but is not held, so it was deleted or overwritten.
+        let Some(standing) = replica.standing(place) else {
+            gone.push(Gone { dot, by: None });
+            continue;
+        };
+        if standing.is_signed()
+            && standing.owner().is_some()
+            && !standing.is_tombstone()
+            && standing.dot < dot
+        {
+            // A peer has withheld the later write.
+            wanted.push(dot);
+            continue;
+        }
+        if Clock::is_recent(settled_before, standing.at) {
+            // The newer write is probably still in flight to the peer.
+            continue;
+        }
+        // Digests cover contiguous sequences only, so a deletion beyond a gap has to be sent.
+        let counted = standing.dot.sequence <= replica.digest().contiguous(&standing.dot.writer);
+        if counted || !standing.is_tombstone() {
+            gone.push(Gone { dot, by: Some(standing.dot) });
+        } else {
+            let age = replica.age(now.mono, standing);
+            overtaking.push(Unpacked { entry: Arc::clone(standing), age });
+        }
+    }
+    Repairs { gone, forgotten, wanted, overtaking }
+}
+
+pub(super) fn send_held(
+    cx: &mut Context<'_>,
+    now: Now,
+    to: NodeId,
+    name: &Name,
+    (parts, by_content): Parts,
+) {
+    let network = name.clone();
+    let message = if by_content {
+        Message::Contents { network, parts }
+    } else {
+        let parts = parts.into_iter().map(|part| part.map(|content| content.holding));
+        Message::Held { network, parts: parts.collect() }
+    };
+    cx.send(now, to, &message);
+}
+
+/// Compares all held rows, because tombstones may have been purged.
+pub(crate) fn compare_held(cx: &mut Context<'_>, now: Now, peer: NodeId, name: &Name) {
+    let Some(network) = cx.store.get(name) else { return };
+    let content = PartContent::Hash(network.replica.hash());
+    let parts = alloc::vec![Part { from: 0, through: u64::MAX, content }];
+    send_held(cx, now, peer, name, (parts, cx.store.is_signing()));
+}

@@ -1,0 +1,419 @@
+//! Fetching rows from a peer in chunks, serving such pulls, and asking for missing sequences.
+
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    vec::Vec,
+};
+use core::{mem, time::Duration};
+
+use netdb_gossip_core::{
+    identity::{Name, NodeId},
+    time::{Now, Time},
+};
+
+use super::Repair;
+use crate::{
+    digest::Progress,
+    entry::{Entry, Lifetime, Writer, manifest::Manifest},
+    node::{context::Context, env::Env, store::Store, timers::Timer},
+    sync::serve,
+    wire::{self, Message, Pull, PullWhat, Reached, Want},
+};
+
+/// How long a pull waits for its next chunk before it is cancelled.
+const PULL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The maximum number of ranges or dots in one pull; the next comparison finds the rest.
+const MAX_WANTS: usize = 8192;
+/// The maximum number of writers that the chunks of one pull may mention.
+const MAX_WRITERS: usize = 1 << 17;
+/// The maximum number of writers whose gaps are requested in one pull.
+const MAX_GAPS: usize = 64;
+/// How long after a bulk push gaps are not requested. Packets overtake stream messages, so the missing
+/// writes are probably on their way.
+const BULK_LAG: Duration = Duration::from_millis(200);
+
+/// The contribution of one merged chunk to the [`PullState`].
+#[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
+pub(crate) struct ChunkSummary {
+    pub(crate) complete: Vec<Reached>,
+    pub(crate) manifests: Vec<Arc<Manifest>>,
+    pub(crate) skipped: Vec<Writer>,
+    pub(crate) has_new_writes: bool,
+    pub(crate) purged: bool,
+    pub(crate) synced: bool,
+    pub(crate) is_last: bool,
+}
+
+/// The work that remains after a completed pull.
+pub(crate) struct PullOutcome {
+    pub(crate) from: NodeId,
+    /// The nodes whose writers may have advanced.
+    pub(crate) nodes: BTreeSet<NodeId>,
+    /// Whether the held rows may still differ, because tombstones were purged or writes refused.
+    pub(crate) compare_rows: bool,
+    /// If the peer's entire replica was fetched: whether the peer was in sync itself.
+    pub(crate) peer_is_whole: Option<bool>,
+    pub(crate) compare_again: bool,
+}
+
+/// A running pull.
+#[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
+pub(crate) struct PullState {
+    id: u64,
+    pub(super) from: NodeId,
+    pub(super) deadline: Time,
+    /// Whether everything was requested.
+    pub(super) all: bool,
+    /// The ID of the peer's replica, known after the first chunk.
+    copy: Option<u64>,
+    /// Progress that counts once all chunks have arrived.
+    complete: BTreeMap<Writer, u64>,
+    /// The latest manifest received for each writer, which proves its progress.
+    manifests: BTreeMap<Writer, Arc<Manifest>>,
+    /// Writers with rows that were rejected.
+    skipped: BTreeSet<Writer>,
+    /// Whether a chunk has brought a new write.
+    has_new_writes: bool,
+    purged: bool,
+    /// Whether the peer was not in sync itself.
+    unconfirmed: bool,
+}
+
+impl Repair {
+    /// Cancels a pull from a peer that turns out to have detached.
+    pub(crate) fn handle_not_attached(
+        &mut self,
+        env: &mut Env,
+        now: Now,
+        from: NodeId,
+        name: &Name,
+    ) {
+        let waiting = self
+            .networks
+            .get_mut(name)
+            .filter(|network| network.pull.as_ref().is_some_and(|pull| pull.from == from));
+        if let Some(network) = waiting {
+            network.pull = None;
+            self.plan_compare(env, name, |schedule, _| schedule.at = now.mono);
+        }
+    }
+
+    /// Fetches everything if this copy is empty. Returns whether the copy is empty.
+    pub(crate) fn fetch_all_if_empty(
+        &mut self,
+        cx: &mut Context<'_>,
+        now: Now,
+        name: &Name,
+        peer: NodeId,
+    ) -> bool {
+        let own = cx.env.id;
+        let Some(network) = cx.store.get(name) else { return true };
+        let empty = !cx.store.is_in_sync(cx.members, network)
+            && network.replica.digest().writers().all(|(writer, _)| writer.node == own);
+        if empty {
+            self.pull(cx, now, peer, name, PullWhat::All(None));
+        }
+        empty
+    }
+
+    /// Requests rows from a peer, unless a pull is running already.
+    pub(crate) fn pull(
+        &mut self,
+        cx: &mut Context<'_>,
+        now: Now,
+        peer: NodeId,
+        name: &Name,
+        mut what: PullWhat,
+    ) {
+        match &mut what {
+            PullWhat::Ranges(wants) => wants.truncate(MAX_WANTS),
+            PullWhat::Dots(dots) => dots.truncate(MAX_WANTS),
+            PullWhat::All(_) => {}
+        }
+        if self.networks.get(name).is_none_or(|network| network.pull.is_some()) {
+            return;
+        }
+        if *name == *cx.env.cluster_name && cx.members.joined_during_absence_of(cx.store, peer) {
+            return;
+        }
+        let all = matches!(what, PullWhat::All(_));
+        self.next_pull += 1;
+        let id = self.next_pull;
+        let message = Message::Pull(Pull { network: name.clone(), id, what });
+        // The request opens a stream if the peer may be unable to open one for its answer: the peer is not known as
+        // admitted, or a firewall blocks incoming connections.
+        let network = self.networks.get_mut(name);
+        let timed_out = network.is_some_and(|network| mem::take(&mut network.pull_timed_out));
+        let sent = if cx.members.admits(peer) && !timed_out {
+            cx.send(now, peer, &message)
+        } else {
+            cx.send_on_stream(peer, wire::encode(&message))
+        };
+        if !sent {
+            return;
+        }
+        if let Some(network) = cx.store.get_mut(name) {
+            network.sweep_refusals(now.mono);
+        }
+        let deadline = now.mono + PULL_TIMEOUT;
+        if let Some(network) = self.networks.get_mut(name) {
+            network.pull = Some(PullState {
+                id,
+                from: peer,
+                deadline,
+                all,
+                copy: None,
+                complete: BTreeMap::new(),
+                manifests: BTreeMap::new(),
+                skipped: BTreeSet::new(),
+                has_new_writes: false,
+                purged: false,
+                unconfirmed: false,
+            });
+            cx.env.timers.set(deadline, Timer::Pull(Arc::clone(&network.name)));
+        }
+    }
+
+    /// Adds a merged chunk to the running pull. Returns the pull if this chunk has completed it.
+    pub(crate) fn record_chunk(
+        &mut self,
+        env: &mut Env,
+        store: &Store,
+        now: Now,
+        name: &Name,
+        id: u64,
+        summary: ChunkSummary,
+    ) -> Option<PullState> {
+        let ChunkSummary { complete, manifests, skipped, has_new_writes, purged, synced, is_last } =
+            summary;
+        let state = self.networks.get_mut(name)?;
+        let pull = state.pull.as_mut()?;
+        // In a full pull in row order, the first chunk states the progress of the whole pull. A repeated
+        // first chunk may claim more, but that includes rows which the pull has already passed.
+        if !pull.all || store.is_signing() || pull.complete.is_empty() {
+            for Reached { writer, contiguous } in complete {
+                let reached = pull.complete.entry(writer).or_default();
+                *reached = contiguous.max(*reached);
+            }
+        }
+        for manifest in manifests {
+            let latest =
+                pull.manifests.entry(manifest.statement.writer).or_insert(Arc::clone(&manifest));
+            if manifest.through() > latest.through() {
+                *latest = manifest;
+            }
+        }
+        pull.skipped.extend(skipped);
+        pull.has_new_writes |= has_new_writes;
+        pull.purged |= purged;
+        pull.unconfirmed |= !synced;
+        if pull.complete.len().max(pull.manifests.len()).max(pull.skipped.len()) > MAX_WRITERS {
+            self.drop_pull(env, now, name, id);
+            return None;
+        }
+        state.pull.take_if(|_| is_last)
+    }
+
+    /// Whether a chunk belongs to the running pull; if so, requests the rest.
+    pub(crate) fn advance_pull(
+        &mut self,
+        cx: &mut Context<'_>,
+        now: Now,
+        from: NodeId,
+        name: &Name,
+        (id, copy): (u64, u64),
+        more: Option<PullWhat>,
+    ) -> bool {
+        let Some(network) = self.networks.get_mut(name) else { return false };
+        let Some(pull) = network.pull.as_mut().filter(|p| p.id == id && p.from == from) else {
+            return false;
+        };
+        if *pull.copy.get_or_insert(copy) != copy {
+            // The peer has recreated its replica, so the chunks are inconsistent.
+            self.drop_pull(cx.env, now, name, id);
+            return false;
+        }
+        pull.deadline = now.mono + PULL_TIMEOUT;
+        if let Some(what) = more {
+            let network = name.clone();
+            cx.send(now, from, &Message::Pull(Pull { network, id, what }));
+        }
+        true
+    }
+
+    /// Cancels a pull; the next comparison finds the writes that are still missing.
+    pub(crate) fn drop_pull(&mut self, env: &mut Env, now: Now, name: &Name, id: u64) {
+        let Some(network) = self.networks.get_mut(name) else { return };
+        if network.pull.take_if(|pull| pull.id == id).is_some() {
+            self.plan_compare(env, name, |schedule, config| {
+                schedule.at = now.mono + config.compare_interval / 4;
+            });
+        }
+    }
+
+    /// Advances the digest by the progress that a completed pull has delivered.
+    pub(crate) fn apply_progress(
+        &mut self,
+        cx: &mut Context<'_>,
+        now: Now,
+        name: &Arc<Name>,
+        pull: &PullState,
+    ) -> PullOutcome {
+        let (mut nodes, mut refused, mut has_new_writes) =
+            (BTreeSet::new(), false, pull.has_new_writes);
+        for (writer, claimed) in &pull.complete {
+            if cx.store.is_outdated(cx.members, name, writer)
+                || pull.skipped.contains(writer)
+                || !cx.store.may_write(cx.env, cx.members, writer)
+            {
+                continue;
+            }
+            // If some of the pull's writes were refused, it does not complete their writer.
+            if cx.store.get(name).is_some_and(|network| network.refuses(now.mono, writer)) {
+                refused = true;
+                continue;
+            }
+            has_new_writes |= self.accept_progress(cx, now, name, pull, (writer, *claimed));
+            nodes.insert(writer.node);
+        }
+        let is_full_copy = pull.all && pull.skipped.is_empty();
+        PullOutcome {
+            from: pull.from,
+            nodes,
+            compare_rows: pull.purged || refused,
+            peer_is_whole: is_full_copy.then_some(!pull.unconfirmed),
+            // A peer that claims writes but delivers none must not monopolise this node's comparisons.
+            compare_again: has_new_writes || is_full_copy || !cx.store.is_signing(),
+        }
+    }
+
+    /// Accepts a peer's claim that a writer is complete up to a sequence, capped at the sequence that the
+    /// writer has signed. Returns whether the digest advanced.
+    fn accept_progress(
+        &mut self,
+        cx: &mut Context<'_>,
+        now: Now,
+        name: &Arc<Name>,
+        pull: &PullState,
+        (writer, claimed): (&Writer, u64),
+    ) -> bool {
+        let (me, takes_unsigned) =
+            (*cx.env.gossip.me(), cx.store.accepts_unsigned(cx.env, cx.members, now, name, writer));
+        let Some(network) = cx.store.get_mut(name) else { return false };
+        let (digest, manifest) = (network.replica.digest(), pull.manifests.get(writer));
+        let signed = manifest.into_iter().chain(digest.manifest(writer)).map(|m| m.through()).max();
+        let reached = match signed {
+            None if takes_unsigned => claimed,
+            signed => claimed.min(signed.unwrap_or(0)),
+        };
+        // This node knows its current writer best; of its past ones, peers may know more.
+        if reached == 0 || *writer == network.writer(me.id, me.generation, writer.lifetime) {
+            return false;
+        }
+        let digest = network.replica.digest_mut();
+        let has_advanced = digest.advance(writer, reached);
+        if let Some(manifest) = manifest {
+            digest.note_manifest(manifest);
+        }
+        if writer.lifetime == Lifetime::Cluster {
+            cx.store.mark_unsaved(name, *writer);
+        } else if has_advanced && signed.is_some() {
+            self.audit_soon(cx.env, cx.store, now, name, *writer);
+        } else if has_advanced {
+            cx.store.note_unsigned(writer);
+        }
+        has_advanced
+    }
+
+    pub(crate) fn pull_due(&mut self, env: &mut Env, now: Now, name: &Arc<Name>) {
+        let Some(network) = self.networks.get_mut(name) else { return };
+        let Some(PullState { id, deadline, .. }) = network.pull else { return };
+        if deadline <= now.mono {
+            network.pull_timed_out = true;
+            self.drop_pull(env, now, name, id);
+        } else {
+            env.timers.set(deadline, Timer::Pull(Arc::clone(name)));
+        }
+    }
+
+    /// Cancels pulls from a peer that can't be reached on streams, so that other peers are tried.
+    pub(crate) fn abandon_pulls(&mut self, env: &mut Env, now: Now, peer: NodeId) {
+        let asked = self.networks.values().filter_map(|network| {
+            let pull = network.pull.as_ref().filter(|pull| pull.from == peer)?;
+            Some((Arc::clone(&network.name), pull.id))
+        });
+        for (name, id) in asked.collect::<Vec<_>>() {
+            self.drop_pull(env, now, &name, id);
+        }
+    }
+
+    /// After writes that arrived beyond a gap: schedules a request for the missing ones to the peer
+    /// that sent them.
+    pub(crate) fn watch_gaps(
+        &mut self,
+        env: &mut Env,
+        store: &Store,
+        now: Now,
+        from: NodeId,
+        name: &Arc<Name>,
+        fresh: &[Arc<Entry>],
+    ) {
+        // Bounded, because a slow peer's round trip says nothing about the others.
+        let longest = env.config.gossip.probe_timeout;
+        let rtt = env.gossip.rtt(from).unwrap_or_default().min(longest);
+        let Some((network, state)) = store.get(name).zip(self.networks.get_mut(name)) else {
+            return;
+        };
+        let digest = network.replica.digest();
+        let ahead = |e: &Arc<Entry>| e.dot.sequence > digest.contiguous(&e.dot.writer);
+        if state.pull.is_none() && state.gap.is_none() && fresh.iter().any(ahead) {
+            // Twice the round trip gives reordered packets time to arrive.
+            let at = now.mono + rtt * 2 + env.config.gossip.min_rto;
+            state.gap = Some((at, from));
+            env.timers.set(at, Timer::Gap(Arc::clone(name)));
+        }
+    }
+
+    pub(crate) fn gap_due(&mut self, cx: &mut Context<'_>, now: Now, name: &Arc<Name>) {
+        let Some((network, state)) = cx.store.get(name).zip(self.networks.get_mut(name)) else {
+            return;
+        };
+        let Some((at, from)) = state.gap else { return };
+        let at = at.max(state.gaps_wait_until);
+        if at > now.mono {
+            cx.env.timers.set(at, Timer::Gap(Arc::clone(name)));
+            return;
+        }
+        state.gap = None;
+        let digest = network.replica.digest();
+        let gap = |(writer, progress): (&_, &Progress)| {
+            let (after, through) = progress.first_gap()?;
+            Some(Want { writer: *writer, after, through })
+        };
+        let wants: Vec<Want> = digest.writers().filter_map(gap).take(MAX_GAPS).collect();
+        if !wants.is_empty() {
+            self.pull(cx, now, from, name, PullWhat::Ranges(wants));
+        }
+    }
+
+    /// Postpones requests for missing writes, because a bulk push is arriving.
+    pub(crate) fn defer_gaps(&mut self, now: Now, name: &Name) {
+        if let Some(state) = self.networks.get_mut(name) {
+            state.gaps_wait_until = now.mono + BULK_LAG;
+        }
+    }
+}
+
+pub(crate) fn handle_pull(cx: &mut Context<'_>, now: Now, from: NodeId, mut pull: Pull) {
+    cx.store.sign_pending(cx.env);
+    let Some(network) = cx.store.get(&pull.network) else { return };
+    if cx.store.is_signing() && matches!(pull.what, PullWhat::All(None)) {
+        pull.what = serve::everything(&network.replica).unwrap_or(pull.what);
+    }
+    let whole = network.is_whole();
+    let chunk = serve::serve(&network.replica, network.copy, whole, now.mono, pull);
+    cx.env.stats.chunks_served += 1;
+    cx.send(now, from, &Message::Chunk(chunk));
+}

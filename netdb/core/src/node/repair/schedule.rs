@@ -1,0 +1,160 @@
+//! When a network is compared next, and which peers are eligible.
+
+use alloc::{borrow::Cow, collections::VecDeque, vec::Vec};
+use core::time::Duration;
+
+use netdb_gossip_core::{identity::NodeId, time::Time};
+
+use crate::{config::Config, node::store::PROPAGATION_TIME};
+
+/// Recently compared peers. Others get their turn first: with random choice alone, a write whose push
+/// was lost everywhere could stay unknown to one of a few peers for a long time.
+#[derive(Debug, Default)]
+pub(super) struct RecentPeers(VecDeque<NodeId>);
+
+/// The schedule of a network's comparisons.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Schedule {
+    pub(super) at: Time,
+    pub(super) interval: Duration,
+    /// The interval stays short until this time, because the network is changing.
+    busy_until: Time,
+}
+
+impl RecentPeers {
+    /// The maximum number of peers remembered. With more than twice as many, random choice is fair enough.
+    const MAX: usize = 8;
+
+    /// Notes a comparison with `peer`.
+    pub(super) fn note(&mut self, peer: NodeId) {
+        self.0.retain(|known| *known != peer);
+        if self.0.len() == Self::MAX {
+            self.0.pop_front();
+        }
+        self.0.push_back(peer);
+    }
+
+    /// The peers that have not been compared recently; empty only if `peers` is.
+    pub(super) fn due<'a>(&self, peers: &'a [NodeId]) -> Cow<'a, [NodeId]> {
+        if peers.len() > 2 * Self::MAX {
+            return Cow::Borrowed(peers);
+        }
+        let known = self.0.iter().rev().filter(|peer| peers.contains(peer));
+        let had: Vec<&NodeId> = known.take(peers.len().saturating_sub(1)).collect();
+        peers.iter().filter(|peer| !had.contains(peer)).copied().collect()
+    }
+}
+
+impl Schedule {
+    /// A schedule whose first comparison is due immediately.
+    pub(super) fn new(now: Time, config: &Config) -> Self {
+        Self { at: now, interval: config.compare_interval, busy_until: now }
+    }
+
+    /// After a write: compares once it has had time to arrive; before, it would not count.
+    pub(super) fn written(&mut self, now: Time, config: &Config) {
+        let settled = now + PROPAGATION_TIME + config.compare_interval / 8;
+        self.busy_until = self.busy_until.max(settled);
+        self.interval = config.compare_interval;
+        self.at = self.at.min(settled);
+    }
+
+    /// After a node returned from a partition: compares soon, since others may return as well, and
+    /// again later, because the latest writes on either side don't count yet.
+    pub(super) fn returned(&mut self, now: Time, config: &Config) {
+        self.busy_until = self.busy_until.max(now + PROPAGATION_TIME + config.compare_interval / 8);
+        self.interval = config.compare_interval;
+        self.at = self.at.min(now + config.compare_interval / 4);
+    }
+
+    /// Schedules a comparison soon, and another once writes have had time to arrive.
+    pub(super) fn hurry(&mut self, now: Time, config: &Config) {
+        self.busy_until = now + PROPAGATION_TIME + config.compare_interval * 2;
+        self.interval = config.compare_interval;
+        self.at = self.at.min(now + config.compare_interval);
+    }
+
+    /// After a difference: compares soon, since other peers may differ as well.
+    pub(super) fn record_difference(&mut self, now: Time, config: &Config) {
+        self.hurry(now, config);
+        self.at = self.at.min(now + config.compare_interval / 2);
+    }
+
+    /// Schedules the next comparison when one begins, with `spread` in `0..=255` against lockstep.
+    /// Sooner while the network is not in sync, in case this comparison fails.
+    pub(super) fn advance(&mut self, now: Time, synced: bool, spread: u8) {
+        let interval = if synced { self.interval } else { self.interval / 4 };
+        let jitter = interval / 8 * u32::from(spread) / 255;
+        self.at = now + interval - jitter;
+    }
+
+    /// After a comparison without a difference: doubles the interval.
+    pub(super) fn relax(&mut self, now: Time, config: &Config) {
+        if now >= self.busy_until {
+            self.interval = (self.interval * 2).min(config.compare_interval_max);
+            self.at = self.at.max(now + self.interval - self.interval / 8);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::vec::Vec;
+    use core::time::Duration;
+
+    use netdb_gossip_core::{identity::NodeId, time::Time};
+
+    use super::{PROPAGATION_TIME, RecentPeers, Schedule};
+    use crate::config::Config;
+
+    fn nodes(count: u8) -> Vec<NodeId> {
+        (0..count).map(|n| NodeId([n; 16])).collect()
+    }
+
+    #[test]
+    fn all_of_few_peers_have_their_turn_before_one_has_two() {
+        let peers = nodes(5);
+        let mut compared = RecentPeers::default();
+        compared.note(NodeId([9; 16]));
+        for _ in 0..3 {
+            let mut had = Vec::new();
+            for _ in &peers {
+                let due = compared.due(&peers).into_owned();
+                assert!(due.iter().all(|peer| !had.contains(peer)), "{due:?} after {had:?}");
+                let next = due[due.len() / 2];
+                compared.note(next);
+                had.push(next);
+            }
+        }
+    }
+
+    #[test]
+    fn after_a_return_the_last_writes_are_compared_as_well() {
+        let config = Config::lan();
+        let mut schedule = Schedule {
+            at: Time::default() + config.compare_interval_max,
+            interval: config.compare_interval_max,
+            busy_until: Time::default(),
+        };
+        schedule.returned(Time::default(), &config);
+        let first = schedule.at;
+        assert!(first < Time::default() + PROPAGATION_TIME);
+        schedule.advance(first, true, 0);
+        schedule.relax(first + Duration::from_millis(2), &config);
+        assert!(schedule.at > Time::default() + PROPAGATION_TIME);
+        assert!(schedule.at <= first + config.compare_interval);
+    }
+
+    #[test]
+    fn there_is_always_somebody_to_compare_with() {
+        let mut compared = RecentPeers::default();
+        let (one, many) = (nodes(1), nodes(99));
+        for peer in &many {
+            compared.note(*peer);
+        }
+        compared.note(one[0]);
+        assert_eq!(*compared.due(&one), one);
+        assert_eq!(*compared.due(&many), many);
+        assert!(compared.due(&[]).is_empty());
+    }
+}

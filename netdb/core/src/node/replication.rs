@@ -1,0 +1,459 @@
+//! Applying pushes and the results of repairs to the store, and dropping the rows of replaced writers.
+
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    vec::Vec,
+};
+
+use netdb_gossip_core::{
+    identity::{Name, NodeId},
+    relay::Span,
+    time::{Now, micros},
+};
+
+use super::{
+    CLUSTER_NETWORK, Node, NodeEvent,
+    context::{Channel, cx},
+    outbox,
+    repair::{self, ChunkSummary, GoneVerdict, PullState, is_as_signed, is_later},
+    store::{PROPAGATION_TIME, SyncState, VerifiedBatch},
+};
+use crate::{
+    clock::Clock,
+    entry::{Dot, Lifetime, Writer},
+    presence::Presence,
+    sync::{self, narrow},
+    view::DeleteReason,
+    wire::{self, Batch, Chunk, Gone, Holding, Message, Part, PullWhat, Push, Reached},
+};
+
+/// The maximum size in bytes of the writes under one signature in a bulk push.
+const MAX_BULK_BYTES: usize = 64 * 1024;
+
+impl Node {
+    /// Members that have sent this node a forged row within the last day.
+    pub fn forgers(&self, now: Now) -> Vec<NodeId> {
+        self.store.forgers(&self.members, now)
+    }
+
+    /// Sends the writes that this node has made in a network since its outputs were last drained, in bulk: up
+    /// to 128 of them share one signature and one stream message. Otherwise each packet of writes has its own
+    /// signature.
+    ///
+    /// This costs all nodes much less CPU time. But no node routes around a lost stream message, so its
+    /// writes arrive only with the next comparison, and only on a stream. Use it for many writes, after
+    /// [`Node::probe_streams`] has succeeded.
+    pub fn send_in_bulk(&mut self, now: Now, network: &Name) {
+        self.store.sign_pending_in(&mut self.env, network, MAX_BULK_BYTES);
+        self.outbox.flush_outbox(cx!(self), now);
+    }
+
+    /// Sends a large stream message without any effect to the peers of a network, at most 64. Returns the
+    /// number of these peers. If the transport delivers all of the messages, it can probably carry bulk
+    /// writes too.
+    pub fn probe_streams(&mut self, network: &Name) -> usize {
+        outbox::probe_streams(cx!(self), network)
+    }
+
+    pub(super) fn audits_due(&mut self, now: Now, name: &Arc<Name>) {
+        let Some((passed, failed)) = self.repair.run_audits(cx!(self), now, name) else { return };
+        for writer in passed {
+            self.expect_replacement(now, name, writer.node);
+        }
+        for owner in failed {
+            self.env.stats.differences += 1;
+            repair::compare_held(cx!(self), now, owner, name);
+        }
+    }
+
+    /// Compares a network that is due, and with the same peer all others that are due soon.
+    pub(super) fn compare_due(&mut self, now: Now, name: &Arc<Name>) {
+        if self.repair.is_compare_due(&mut self.env, now, name) {
+            self.check_alone(now, name);
+            self.repair.compare_with_any(cx!(self), now, name);
+        }
+    }
+
+    /// Counts a network without peers as in sync, once it is certain that there are none. If peers were
+    /// there, or may be attached without this node knowing, that holds only until one of them appears.
+    pub(super) fn check_alone(&mut self, now: Now, name: &Name) {
+        if let Some(sync) = self.repair.sync_if_alone(cx!(self), now, name) {
+            self.set_sync(name, sync);
+        }
+    }
+
+    /// Handles a replica's agreement with a peer. If the peer is not in sync itself, more peers are
+    /// consulted; if all have just started, their common state is accepted.
+    fn handle_agreement(&mut self, name: &Name, peer_is_whole: bool) {
+        if peer_is_whole {
+            return self.set_sync(name, SyncState::Whole);
+        }
+        if let Some(sync) = self.store.count_agreement(&self.members, name) {
+            self.set_sync(name, sync);
+        }
+    }
+
+    pub(super) fn handle_same(&mut self, now: Now, from: NodeId, names: &[(Name, bool)]) {
+        for (name, whole) in names {
+            self.handle_agreement(name, *whole);
+            self.repair.record_match(cx!(self), now, name);
+            if name.as_str() == CLUSTER_NETWORK {
+                self.answer_roll_call(now, from);
+            }
+        }
+    }
+
+    pub(super) fn handle_received(
+        &mut self,
+        now: Now,
+        from: NodeId,
+        name: &Name,
+        cutoff: u64,
+        parts: Vec<Part<Reached>>,
+    ) {
+        let Some(network) = self.store.get(name) else { return };
+        let items = sync::received_items(&network.replica, cutoff);
+        let found = narrow::answer(&items, parts);
+        self.repair.record_difference(&mut self.env, now, name);
+        let silent = found.answer.is_empty();
+        if !silent {
+            let message = Message::Received { network: name.clone(), cutoff, parts: found.answer };
+            cx!(self).send(now, from, &message);
+        }
+        self.incarnation.check_own_progress(
+            &mut self.env,
+            &mut self.store,
+            now,
+            name,
+            &found.theirs,
+        );
+        self.repair.pull_missing(cx!(self), now, from, name, &found.theirs, silent);
+    }
+
+    /// Verifies a batch, and checks its manifests for writes under this node's ID that this node never made.
+    pub(super) fn unpack(
+        &mut self,
+        now: Now,
+        from: Option<NodeId>,
+        network: &Name,
+        batch: Batch,
+    ) -> Option<VerifiedBatch> {
+        let checked = self.store.verify(&mut self.env, &self.members, now, from, network, batch)?;
+        let own = self.env.keys;
+        for manifest in checked.manifests.iter().filter(|manifest| manifest.keys == own) {
+            let dot = Dot { writer: manifest.statement.writer, sequence: manifest.through() };
+            self.incarnation.check_own_dot(
+                &mut self.env,
+                &mut self.store,
+                now,
+                &checked.network,
+                &dot,
+            );
+        }
+        Some(checked)
+    }
+
+    /// Handles writes that a peer knows to be deleted or replaced. This node decides itself about its
+    /// own current `Owner` rows.
+    pub(super) fn handle_gone(&mut self, now: Now, from: NodeId, name: &Name, gone: &[Gone]) {
+        let Some(network) = self.store.get(name) else { return };
+        let name = Arc::clone(&network.name);
+        let own = network.writer(self.env.id, self.env.gossip.me().generation, Lifetime::Owner);
+        let mut unconfirmed: BTreeMap<NodeId, Vec<Holding>> = BTreeMap::new();
+        let (mut to_audit, mut as_signed) = (BTreeSet::new(), BTreeMap::new());
+        let mut held_back = Vec::new();
+        for Gone { dot, by } in gone {
+            if dot.writer == own {
+                self.rewrite_row(now, &name, dot);
+                continue;
+            }
+            let Some(network) = self.store.get(&name) else { return };
+            if by.is_some_and(|by| !network.replica.digest().covers(&by)) {
+                // The replacement has not arrived yet, and neither may older writes of the row.
+                continue;
+            }
+            let Some(entry) = network.replica.dot(dot).cloned() else { continue };
+            if let Some(by) = by.filter(|by| is_later(by, &entry)) {
+                // The later write would have replaced the row here too, so it was withheld.
+                held_back.push(by);
+                continue;
+            }
+            if from != dot.writer.node
+                && repair::has_just_failed(
+                    &self.env,
+                    &self.members,
+                    &self.store,
+                    now,
+                    &name,
+                    &dot.writer,
+                )
+                && *as_signed
+                    .entry(dot.writer)
+                    .or_insert_with(|| is_as_signed(&network.replica, &dot.writer))
+            {
+                continue;
+            }
+            match self.repair.judge_gone(cx!(self), now, from, &name, &entry) {
+                GoneVerdict::Keep => {}
+                GoneVerdict::Ask(witness) => {
+                    let holding = Holding { place: entry.place(), dot: *dot };
+                    unconfirmed.entry(witness).or_default().push(holding);
+                }
+                GoneVerdict::Remove => {
+                    let Some(network) = self.store.get_mut(&name) else { return };
+                    self.repair.clear_report(&name, dot);
+                    if let Some(change) = network.replica.remove(dot) {
+                        self.env.stats.rows_gone += 1;
+                        self.row_changed(now, &name, &change, DeleteReason::Deleted);
+                        to_audit.extend(Some(dot.writer).filter(|writer| writer.node != from));
+                    }
+                }
+            }
+        }
+        if !held_back.is_empty() {
+            self.repair.pull(cx!(self), now, from, &name, PullWhat::Dots(held_back));
+        }
+        for writer in to_audit {
+            self.repair.audit_soon(&mut self.env, &self.store, now, &name, writer);
+        }
+        for (witness, held) in unconfirmed {
+            repair::ask_whether_held(cx!(self), now, witness, &name, held);
+        }
+        self.store.retire_writers(&self.members, &name);
+    }
+
+    /// Handles a peer's report that it has purged the rows of a long-failed node. If that node is absent here
+    /// too, the rows are dropped, and count as new when it returns. Otherwise the peer will learn that the
+    /// node is alive.
+    pub(super) fn handle_forgotten(&mut self, now: Now, name: &Name, gone: &[Gone]) {
+        let Some(network) = self.store.get(name) else { return };
+        let name = Arc::clone(&network.name);
+        let writers: BTreeSet<Writer> = gone.iter().map(|gone| gone.dot.writer).collect();
+        for writer in writers.iter().filter(|writer| writer.lifetime == Lifetime::Owner) {
+            if self.members.is_finished(&name, writer)
+                && !repair::is_protected(&self.members, &self.store, &name, writer.node)
+                && !repair::has_just_failed(
+                    &self.env,
+                    &self.members,
+                    &self.store,
+                    now,
+                    &name,
+                    writer,
+                )
+            {
+                let this = |known: &Writer| known == writer;
+                self.drop_writers(now, &name, writer.node, this, DeleteReason::OwnerLeft);
+            }
+        }
+    }
+
+    /// Rewrites a row of this node that a peer wrongly reports as deleted, so that it gets a new dot. Happens
+    /// at most once per [`PROPAGATION_TIME`].
+    fn rewrite_row(&mut self, now: Now, name: &Arc<Name>, dot: &Dot) {
+        let settled = self.env.cluster_time(now).0.saturating_sub(micros(PROPAGATION_TIME));
+        let Some(network) = self.store.get(name) else { return };
+        let standing = network
+            .replica
+            .dot(dot)
+            .filter(|e| !e.is_tombstone() && !Clock::is_recent(settled, e.at));
+        if let Some(entry) = standing.cloned() {
+            self.write_again(now, name, alloc::vec![entry]);
+        }
+    }
+
+    /// Drops rows of a node's `Owner` writers before `keep`, or all of them.
+    pub(super) fn drop_rows(
+        &mut self,
+        now: Now,
+        name: &Arc<Name>,
+        node: NodeId,
+        keep: Option<Writer>,
+        reason: DeleteReason,
+    ) {
+        self.store.end_replacement(name, node, keep);
+        let stale = |writer: &Writer| keep.is_none_or(|keep| *writer < keep);
+        self.drop_writers(now, name, node, stale, reason);
+    }
+
+    /// Drops the rows of those `Owner` writers of a node that are `stale`.
+    fn drop_writers(
+        &mut self,
+        now: Now,
+        name: &Arc<Name>,
+        node: NodeId,
+        stale: impl Fn(&Writer) -> bool,
+        reason: DeleteReason,
+    ) {
+        let Some(network) = self.store.get_mut(name) else { return };
+        for change in network.replica.drop_owner(node, stale) {
+            self.row_changed(now, name, &change, reason);
+        }
+    }
+
+    /// Drops a node's rows in a network after its attachment ended, up to the generation that ended.
+    /// Rows of a later generation stay, hidden, until its own attachment is known: a tombstone among
+    /// them may be all that keeps a late row from returning.
+    pub(super) fn drop_detached(&mut self, now: Now, name: &Arc<Name>, ended: &Writer) {
+        self.store.end_replacement(name, ended.node, None);
+        let over = |writer: &Writer| writer.generation <= ended.generation;
+        self.drop_writers(now, name, ended.node, over, DeleteReason::Detached);
+    }
+
+    /// Drops rows from before a node left a network, which may have arrived late. Only rows of the same
+    /// attachment wait for their replacement.
+    pub(super) fn drop_left_behind(&mut self, now: Now, name: &Name, current: Writer) {
+        let Some(network) = self.store.get(name) else { return };
+        let name = Arc::clone(&network.name);
+        let stale = |writer: &Writer| writer.is_left_behind_by(&current);
+        self.drop_writers(now, &name, current.node, stale, DeleteReason::Detached);
+    }
+
+    /// If a node still has rows of an older generation, schedules their removal for when its new set is
+    /// complete, or after a timeout.
+    pub(super) fn expect_replacement(&mut self, now: Now, name: &Arc<Name>, node: NodeId) {
+        if !self.check_replacement(now, name, node) {
+            self.store.schedule_replacement(&mut self.env, &self.members, now, name, node);
+        }
+    }
+
+    /// Drops a node's older rows if its new set is complete and has arrived. True if nothing is left to
+    /// wait for.
+    pub(super) fn check_replacement(&mut self, now: Now, name: &Name, node: NodeId) -> bool {
+        let Some((current, complete)) = self.members.current_writer(name, node) else {
+            return true;
+        };
+        let Some(network) = self.store.get(name) else { return true };
+        let name = Arc::clone(&network.name);
+        if network.has_replaced_before(&current) {
+            return true;
+        }
+        let reached = network.replica.digest().contiguous(&current);
+        match complete {
+            Some(sequence) if reached >= sequence && !self.repair.is_auditing(&name, &current) => {
+                self.drop_rows(now, &name, node, Some(current), DeleteReason::Deleted);
+                true
+            }
+            _ => false,
+        }
+    }
+
+    pub(super) fn replace_due(&mut self, now: Now, name: &Arc<Name>) {
+        for node in self.store.due_replacements(&mut self.env, now, name) {
+            if node != self.env.id
+                && !self.members.presences().get(node).is_some_and(Presence::is_up)
+            {
+                // Keep the rows of a failed node. After its return, its new set gets the full time
+                // again.
+                self.store.end_replacement(name, node, None);
+                continue;
+            }
+            match self.members.current_writer(name, node) {
+                Some((_, None)) if node == self.env.id => self.set_complete(now, name),
+                Some((keep, None)) => {
+                    self.drop_rows(now, name, node, Some(keep), DeleteReason::Deleted);
+                }
+                // The owner has completed its new set, and the next comparison fetches the missing rows.
+                Some((_, Some(_))) => {
+                    self.store.end_replacement(name, node, None);
+                    self.expect_replacement(now, name, node);
+                }
+                None => {}
+            }
+        }
+    }
+
+    fn set_sync(&mut self, name: &Name, sync: SyncState) {
+        if self.store.get_mut(name).is_some_and(|network| network.update_sync(sync)) {
+            if *name == *self.env.cluster_name {
+                self.outbox.release_early();
+                self.lease.caught_up();
+            }
+            self.env.emit(NodeEvent::Synced(name.clone()));
+        }
+    }
+
+    pub(super) fn handle_chunk(&mut self, now: Now, from: NodeId, chunk: Chunk) {
+        let Chunk { network, id, copy, batch, complete, synced, purged, more } = chunk;
+        let is_last = more.is_none();
+        // Request the next chunk before processing this one.
+        let expected = self.repair.advance_pull(cx!(self), now, from, &network, (id, copy), more);
+        let Some(checked) = self.unpack(now, Some(from), &network, batch) else {
+            self.repair.drop_pull(&mut self.env, now, &network, id);
+            return;
+        };
+        let VerifiedBatch { network: name, mut rows, manifests, mut skipped } = checked;
+        // Merge admissions first, because `Owner` rows are accepted only from admitted nodes.
+        rows.sort_by_key(|row| row.entry.row.lifetime == Lifetime::Owner);
+        let owned =
+            rows.split_off(rows.partition_point(|row| row.entry.row.lifetime == Lifetime::Cluster));
+        let mut has_new_writes = self.handle_rows(now, from, &name, rows);
+        skipped.extend(
+            owned
+                .iter()
+                .map(|row| row.entry.dot.writer)
+                .filter(|w| !self.store.may_write(&self.env, &self.members, w)),
+        );
+        has_new_writes |= self.handle_rows(now, from, &name, owned);
+        if has_new_writes {
+            // Other peers may lack the same rows.
+            self.repair.compare_soon(&mut self.env, now, &name);
+        }
+        let summary =
+            ChunkSummary { complete, manifests, skipped, has_new_writes, purged, synced, is_last };
+        if expected
+            && let Some(pull) =
+                self.repair.record_chunk(&mut self.env, &self.store, now, &name, id, summary)
+        {
+            self.finish_pull(now, &name, &pull);
+        }
+    }
+
+    /// Applies the progress of a completed pull, and starts any follow-up comparison.
+    fn finish_pull(&mut self, now: Now, name: &Arc<Name>, pull: &PullState) {
+        let outcome = self.repair.apply_progress(cx!(self), now, name, pull);
+        for node in outcome.nodes {
+            self.expect_replacement(now, name, node);
+        }
+        if outcome.compare_rows {
+            repair::compare_held(cx!(self), now, outcome.from, name);
+        }
+        if let Some(peer_is_whole) = outcome.peer_is_whole {
+            self.handle_agreement(name, peer_is_whole);
+        }
+        if outcome.compare_again {
+            self.repair.compare_with(cx!(self), now, name, outcome.from);
+        }
+    }
+
+    /// Handles a push, and forwards all of its writes to its span. Even writes that this node knew
+    /// already (by comparing, or from another peer) may be new there. A repeated push is not forwarded
+    /// again.
+    pub(super) fn handle_push(&mut self, now: Now, from: NodeId, push: Push, channel: Channel) {
+        let checked = self.unpack(now, Some(from), &push.network, push.batch);
+        let Some(VerifiedBatch { network: name, rows, .. }) = checked else { return };
+        if channel == Channel::Stream && rows.len() > 1 {
+            self.repair.defer_gaps(now, &name);
+        }
+        if let Some(span) = push.span {
+            self.outbox.relay(&mut self.env, from, &name, span, &rows);
+        }
+        self.handle_rows(now, from, &name, rows);
+    }
+
+    /// Handles a frame that a peer did not confirm in time: another node tries to reach that peer, and
+    /// others take over the span that it should have forwarded to.
+    pub(super) fn route_around(&mut self, now: Now, to: NodeId, frame: &[u8]) {
+        let Ok(Message::Push(push)) = wire::decode(frame) else { return };
+        // This was the second path to that peer already.
+        if push.span == Some(Span::only(to)) {
+            return;
+        }
+        outbox::relay_via_peer(cx!(self), now, to, &push);
+        let Some(span) = push.span else { return };
+        let checked = self.unpack(now, None, &push.network, push.batch);
+        let Some(VerifiedBatch { network: name, rows, .. }) = checked else { return };
+        self.env.stats.takeovers += 1;
+        self.outbox.reroute(&name, span, to, rows);
+    }
+}

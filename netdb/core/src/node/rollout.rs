@@ -1,0 +1,369 @@
+//! Cluster-wide changes that proceed in stages: key rotations and protocol upgrades.
+//!
+//! The `keys` and `versions` components decide when a stage is due. This module writes the rows that
+//! announce it.
+
+use alloc::{sync::Arc, vec::Vec};
+use core::net::SocketAddr;
+
+use netdb_gossip_core::{
+    codec,
+    identity::{Name, NodeId},
+    keyring::{Key, KeyId, Keyring},
+    packet::SIGNED_SINCE,
+    sealed::seal_to,
+    time::Now,
+};
+
+use super::{
+    KeysInfo, Node, NodeEvent, RotateError, UpgradeError,
+    context::cx,
+    env::Phase,
+    keys::{self, IDLE_CHECK_INTERVAL, RotationAction, SEAL_CONTEXT, Step},
+    store::StandInSignature,
+    timers::Timer,
+    versions::VersionsInfo,
+};
+use crate::{
+    entry::{Lifetime, RowKey},
+    records::{self, AdmittedRecord, KeyRecord, KeyStage, LeaveRecord, NodeStatus, ProtocolRecord},
+    wire::Batch,
+};
+
+/// The table of tombstones that are written only for their signature.
+const SIGNING: &str = "_signing";
+
+impl Node {
+    /// The address of a node that seems to belong to this cluster, although this node knows neither it nor
+    /// its key. It sent a packet within the last five minutes. Anybody can forge such a packet, so this is
+    /// only a hint for the user.
+    ///
+    /// `None` in a cluster with evictions, because evicted nodes send such packets too.
+    pub fn unknown_sender(&self, now: Now) -> Option<SocketAddr> {
+        self.keys.unknown_sender(&self.members, now)
+    }
+
+    /// Begins a rotation to a new key.
+    ///
+    /// # Errors
+    /// See [`RotateError`].
+    pub fn rotate(&mut self, now: Now) -> Result<(), RotateError> {
+        if self.env.is_starting() {
+            return Err(RotateError::Starting);
+        }
+        self.apply_rotation(now);
+        if self.keys.is_rotating(&self.env, &self.store, now) {
+            return Err(RotateError::UnderWay);
+        }
+        self.make_key(now)
+    }
+
+    /// Live nodes that have not adopted the newest key within [`STRAGGLER_WAIT`](super::STRAGGLER_WAIT). The
+    /// rotation continues without them; they fetch the key when they receive a packet sealed with it.
+    pub fn stragglers(&self, now: Now) -> Vec<NodeId> {
+        self.keys.stragglers(&self.env, &self.members, &self.store, now)
+    }
+
+    /// The keys that this node holds, and the progress of the rotation.
+    pub fn keys(&self) -> KeysInfo {
+        keys::info(&self.env, &self.members, &self.store)
+    }
+
+    /// Replaces how rows are signed, for simulators (see [`StandInSignature`]).
+    pub fn set_signature(&mut self, stand_in: StandInSignature) {
+        self.store.set_signature(stand_in);
+    }
+
+    /// Moves the cluster immediately to the highest version that all live nodes support. Packets of absent
+    /// nodes that don't support it are refused until their hosts are upgraded. Returns that version.
+    ///
+    /// # Errors
+    /// See [`UpgradeError`]; nothing changed then.
+    pub fn finish_upgrade(&mut self, now: Now) -> Result<u8, UpgradeError> {
+        if self.env.phase != Phase::Running {
+            return Err(UpgradeError::Starting);
+        }
+        let lowest = self.versions.upgrade_target(&self.env, &self.members, &self.store, now)?;
+        self.write_protocol(now, lowest);
+        Ok(lowest)
+    }
+
+    /// The protocol version that the cluster follows; a joiner must support it.
+    pub fn protocol_version(&self) -> u8 {
+        self.env.version
+    }
+
+    /// The protocol versions in the cluster, and the nodes that delay the next one.
+    pub fn versions(&self, now: Now) -> VersionsInfo {
+        self.versions.info(&self.env, &self.members, &self.store, now)
+    }
+
+    pub(super) fn handle_keys(
+        &mut self,
+        now: Now,
+        from: NodeId,
+        mut keyring: Keyring,
+        admitted: Batch,
+    ) {
+        if self.members.has_other_authority(from) {
+            return;
+        }
+        let cluster = Arc::clone(&self.env.cluster_name);
+        if !self.members.joined_during_absence_of(&self.store, from)
+            && let Some(checked) = self.unpack(now, Some(from), &cluster, admitted)
+        {
+            self.handle_rows(now, from, &cluster, checked.rows);
+        }
+        let before = self.env.gossip.keyring().clone();
+        if !keys::merge_keyring(cx!(self), &mut keyring) {
+            return;
+        }
+        self.keyring_changed(now, &before);
+        self.env.timers.set(now.mono, Timer::Keys);
+        if keyring != before {
+            self.keys.refund_exchange();
+        }
+        if *self.env.gossip.keyring() != before {
+            // Writes sealed with a key that this node lacked were lost to it, as in a partition.
+            self.repair.compare_returned(cx!(self), now, from);
+        }
+        if let Some(addr) = self.members.trial_address_of(&self.env, from) {
+            self.env.gossip.announce_at(from, addr);
+        } else if !self.members.has_live_peers() {
+            // A missing key no longer isolates this node, so contact all stored peers immediately.
+            self.contact_saved_peers(now);
+        } else if self.env.gossip.member(from).is_none()
+            && let Some(peer) = self.members.last_known(from)
+        {
+            self.env.gossip.announce_at(from, peer.addr);
+        }
+    }
+
+    /// Generates the next key, seals it to every member and announces it.
+    pub(super) fn make_key(&mut self, now: Now) -> Result<(), RotateError> {
+        // Nodes rotate only to the key with the highest epoch.
+        let epoch = keys::highest_epoch(&self.env, &self.store)
+            .checked_add(1)
+            .ok_or(RotateError::NoEpochLeft)?;
+        // The new key is sealed to admitted nodes only, so this node has to be one to open it.
+        if !self.members.admitted().contains(&self.env.id) {
+            return Err(RotateError::NotAdmitted);
+        }
+        let key = Key::generate(epoch, self.env.gossip.entropy());
+        let depth = self.members.evictions().depth();
+        let secret = if self.env.is_authenticated() {
+            codec::encode(&(&key, depth))
+        } else {
+            codec::encode(&key)
+        };
+        let record = |node: NodeId| Some((node, self.members.admission(node)?));
+        // Absent nodes fetch the keyring when they return.
+        let is_absent =
+            |node| self.members.absent().contains_key(&node) && !self.members.is_reachable(node);
+        let present = self.members.current_members().filter(|node| !is_absent(*node));
+        let admitted: Vec<(NodeId, AdmittedRecord)> = present.filter_map(record).collect();
+        for (node, record) in admitted {
+            let sealed =
+                seal_to(&record.identity, SEAL_CONTEXT, &secret, self.env.gossip.entropy());
+            if let Ok(sealed) = sealed {
+                let row = records::sealed_key_row(key.id(), node);
+                self.write_record(now, records::SEALED_KEYS, &row, Some(sealed));
+            }
+        }
+        self.write_stage(now, key.id(), epoch, KeyStage::Install, depth);
+        self.env.timers.set(now.mono, Timer::Keys);
+        Ok(())
+    }
+
+    /// Announces the stage of a key whose creator knew evictions of this `depth`.
+    fn write_stage(&mut self, now: Now, id: KeyId, epoch: u64, stage: KeyStage, depth: u64) {
+        let known = self.store.key_records().into_iter().find(|(known, _)| *known == id);
+        let made_at = known.map_or(self.env.cluster_time(now).0, |(_, record)| record.made_at);
+        let record = KeyRecord { epoch, stage, made_at };
+        let value = self.env.encode_proven(&record, &depth);
+        self.write_record(now, records::KEYS, &id.0, Some(value));
+    }
+
+    /// Stores and publishes the keyring if it changed.
+    fn keyring_changed(&mut self, now: Now, before: &Keyring) {
+        if self.env.gossip.keyring() != before {
+            self.keys.save_keyring(&mut self.env, before);
+            if !self.env.is_leaving() {
+                self.publish_self(now, NodeStatus::Active);
+            }
+            self.env.emit(NodeEvent::Keys);
+        }
+    }
+
+    /// Acknowledges new leaves, once the streams to those nodes are closed and it is this node's turn.
+    fn acknowledge_leaves(&mut self, now: Now) {
+        let Some(leaves) = self.keys.due_leaves(cx!(self), &self.versions, now) else { return };
+        self.replace_token_secret(now);
+        let epoch = keys::highest_epoch(&self.env, &self.store);
+        for (node, left_at) in leaves {
+            let record = records::encode(&LeaveRecord { left_at, epoch });
+            self.write_record(now, records::LEAVES, &node.0, Some(record));
+        }
+    }
+
+    /// Applies the rotation's state, takes the next step if it is this node's turn, and begins a
+    /// rotation that is due.
+    pub(super) fn keys_due(&mut self, now: Now) {
+        if self.env.is_leaving() {
+            return;
+        }
+        self.apply_rotation(now);
+        self.acknowledge_leaves(now);
+        self.advance_rotation(now);
+        self.keys.limit_introductions(cx!(self));
+        self.correct_token_term(now);
+        self.keys.try_new_address(cx!(self), now);
+        self.keys.exchange_if_isolated(cx!(self), now);
+        self.keys.contact_outdated(cx!(self), now);
+        self.env.timers.set(now.mono + IDLE_CHECK_INTERVAL, Timer::Keys);
+    }
+
+    fn apply_rotation(&mut self, now: Now) {
+        let before = self.env.gossip.keyring().clone();
+        self.keys.update_keyring(cx!(self), now);
+        self.keyring_changed(now, &before);
+    }
+
+    fn advance_rotation(&mut self, now: Now) {
+        match self.keys.next_action(cx!(self), now) {
+            None => {}
+            Some(RotationAction::NewKey) => {
+                let _ = self.make_key(now);
+            }
+            Some(RotationAction::Advance(step, stage)) => {
+                self.write_stage(now, step.id, step.epoch, stage, step.depth);
+                if stage == KeyStage::RemoveOlder {
+                    self.clear_sealed(now, step.id);
+                }
+                self.env.timers.set(now.mono, Timer::Keys);
+            }
+            Some(RotationAction::Finished(step)) => {
+                self.restore_stage(now, step);
+                if self.keys.is_rotation_due(cx!(self), now, step) {
+                    let _ = self.make_key(now);
+                }
+            }
+        }
+    }
+
+    /// Deletes the rows of all keys but `id`.
+    fn clear_sealed(&mut self, now: Now, id: KeyId) {
+        for entry in self.store.record_rows(records::SEALED_KEYS) {
+            if !entry.row.key.starts_with(&id.0) {
+                self.write_record(now, records::SEALED_KEYS, &entry.row.key, None);
+            }
+        }
+        for (key, _) in self.store.key_records().into_iter().filter(|(key, _)| *key != id) {
+            self.write_record(now, records::KEYS, &key.0, None);
+        }
+    }
+
+    /// Writes the last stage again if a late or hostile write has replaced it: nodes that missed it keep the
+    /// old key.
+    fn restore_stage(&mut self, now: Now, step: Step) {
+        let mut rows = self.store.key_records().into_iter();
+        if !rows.any(|(id, record)| id == step.id && record.stage == step.stage)
+            && keys::highest_epoch(&self.env, &self.store) == step.epoch
+            && self.members.turn_delay(&step.id.0).is_zero()
+        {
+            self.write_stage(now, step.id, step.epoch, step.stage, step.depth);
+        }
+    }
+
+    /// Begins to sign when a running cluster reaches that version. This node's rows and tombstones are
+    /// written again, so that others have a signature for each. Watchers see no event, since no value
+    /// changes.
+    fn begin_signing(&mut self, now: Now) {
+        if self.store.is_signing() || self.env.version.min(self.versions.supported()) < SIGNED_SINCE
+        {
+            return;
+        }
+        self.store.enable_signing(&mut self.env, now);
+        let generation = self.env.gossip.me().generation;
+        for name in self.store.names() {
+            let Some(network) = self.store.get_mut(&name) else { continue };
+            network.begin_signing(true);
+            if matches!(self.env.phase, Phase::Leaving { .. }) {
+                continue;
+            }
+            let owner = network.writer(self.env.id, generation, Lifetime::Owner);
+            let held = network.replica.dots(&owner, 0, u64::MAX);
+            let (tombstones, live): (Vec<_>, Vec<_>) =
+                held.cloned().partition(|e| e.is_tombstone());
+            // Peers accept a writer's progress only up to a manifest.
+            let needs_one = network.written(Lifetime::Owner) > 0 && live.is_empty();
+            self.write_again(now, &name, tombstones);
+            self.write_again(now, &name, self.store.own_rows(&name, generation));
+            if let Some(table) = Name::new(SIGNING).ok().filter(|_| needs_one) {
+                let row = RowKey::of(&table, Lifetime::Owner, records::SELF_KEY, self.env.id);
+                let _ = self.write_row(now, &name, row, None, None);
+            }
+        }
+        self.publish_signing(now);
+    }
+
+    /// Signs a `Cluster` write, whose manifest others keep on disk: they know after a restart too that this
+    /// node signs. A tombstone is enough for that, and leaves no row.
+    pub(super) fn publish_signing(&mut self, now: Now) {
+        if self.store.is_recently_upgraded(&self.env, now) {
+            let id = self.env.id;
+            self.write_record(now, SIGNING, &id.0, None);
+        }
+    }
+
+    /// Publishes the highest version that this node supports. Like the earliest releases, a node that
+    /// supports only the first version publishes nothing.
+    pub(super) fn publish_version(&mut self, now: Now) {
+        if let Some(record) = self.versions.record_to_publish(&self.env) {
+            let record = self.env.encode_proven(&record, &self.members.known_evictions());
+            self.write_record(now, records::VERSIONS, records::SELF_KEY, Some(record));
+        }
+    }
+
+    /// Handles a changed row of the protocol table.
+    pub(super) fn protocol_changed(&mut self, now: Now) {
+        let version = self.store.stored_version();
+        self.follow_version(now, version);
+        if version < self.env.version {
+            self.env.timers.set(now.mono, Timer::Versions);
+        }
+    }
+
+    /// Follows a new version of the cluster, as far as this node supports it. The version never goes
+    /// down.
+    pub(super) fn follow_version(&mut self, now: Now, version: u8) {
+        if version > self.env.version {
+            if self.versions.raise(&mut self.env, now, version) {
+                // From this version on, the record also advertises the known evictions.
+                self.publish_version(now);
+            }
+            self.begin_signing(now);
+        }
+    }
+
+    /// Handles a packet of a version that the cluster no longer accepts. A node that only missed the
+    /// change learns of it with the keyring; one whose release is too old is told as well, but rarely.
+    pub(super) fn handle_outdated(&mut self, now: Now, node: NodeId) {
+        if self.versions.note_outdated(&self.env, &self.members, &self.store, now, node) {
+            self.keys.exchange_keyrings(cx!(self), now, node);
+        }
+    }
+
+    /// Moves the cluster to the next version if that is due and it is this node's turn.
+    pub(super) fn versions_due(&mut self, now: Now) {
+        if let Some(version) = self.versions.version_to_write(cx!(self), now) {
+            self.write_protocol(now, version);
+        }
+    }
+
+    fn write_protocol(&mut self, now: Now, version: u8) {
+        let record = records::encode(&ProtocolRecord { version });
+        self.write_record(now, records::PROTOCOL, records::AGREED, Some(record));
+        self.follow_version(now, version);
+    }
+}

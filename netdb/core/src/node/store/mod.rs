@@ -1,0 +1,318 @@
+//! The store component: the replicas of the attached networks, with their persistence, signatures and watches.
+//!
+//! The store sends no messages. It returns changed rows to the node, which passes them to the other
+//! components.
+
+mod inspect;
+mod network;
+mod peers;
+mod quota;
+mod records;
+mod retired;
+mod rows;
+mod signing;
+mod token;
+mod verify;
+mod watches;
+mod writers;
+
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    vec::Vec,
+};
+use core::{ops::Bound, time::Duration};
+
+use netdb_gossip_core::{
+    identity::{Name, NodeId},
+    time::{Now, Wall},
+};
+use rand::Rng;
+
+use self::signing::Signing;
+pub use self::signing::StandInSignature;
+pub(crate) use self::{
+    inspect::RateLimit,
+    network::{Network, PROPAGATION_TIME, SyncState},
+    retired::MarkedWriters,
+    rows::Merged,
+    signing::SignedSince,
+    verify::VerifiedBatch,
+};
+use crate::{
+    clock::Clock,
+    config::Config,
+    entry::{Entry, Lifetime, Writer, manifest::Manifest},
+    node::{
+        AttachError, MAX_NETWORKS,
+        disk::{Attachment, Loaded, LoadedRow, LoadedWriter},
+        env::Env,
+        membership::Membership,
+    },
+    replica::Change,
+    view::DeleteReason,
+    watch::Watchers,
+};
+
+/// The reserved name under which one record stands for all attachments that have ended.
+const DETACHED: &str = "_detached";
+
+/// The rows of all attached networks.
+pub(crate) struct Store {
+    /// This node's ID.
+    id: NodeId,
+    cluster_name: Arc<Name>,
+    networks: BTreeMap<Arc<Name>, Network>,
+    /// This node's attachments, and one record for all past ones.
+    own_attachments: BTreeMap<Name, Attachment>,
+    clock: Clock,
+    /// `Cluster` writers whose progress is not on disk yet, by network.
+    unsaved: BTreeSet<(Arc<Name>, Writer)>,
+    /// Retired writers that will be forgotten once no absent node can hold their rows.
+    marked: Option<MarkedWriters>,
+    signing: Signing,
+    watchers: Watchers,
+}
+
+impl Store {
+    /// Creates a store without networks; [`Self::restore`] loads them.
+    pub(crate) fn new(env: &Env, loaded: &Loaded) -> Self {
+        Self {
+            id: env.id,
+            cluster_name: Arc::clone(&env.cluster_name),
+            networks: BTreeMap::new(),
+            own_attachments: loaded.attachments.clone(),
+            clock: Clock::resume(loaded.clock),
+            unsaved: BTreeSet::new(),
+            marked: loaded.marked.clone(),
+            signing: Signing::new(loaded.signing),
+            watchers: Watchers::default(),
+        }
+    }
+
+    pub(crate) fn get(&self, name: &Name) -> Option<&Network> {
+        self.networks.get(name)
+    }
+
+    pub(crate) fn get_mut(&mut self, name: &Name) -> Option<&mut Network> {
+        self.networks.get_mut(name)
+    }
+
+    pub(crate) fn contains(&self, name: &Name) -> bool {
+        self.networks.contains_key(name)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Network> {
+        self.networks.values()
+    }
+
+    #[cfg(test)]
+    pub(crate) fn attachment_records(&self) -> usize {
+        self.own_attachments.len()
+    }
+
+    /// The built-in network that holds the internal tables.
+    pub(crate) fn cluster_network(&self) -> Option<&Network> {
+        self.networks.get(&*self.cluster_name)
+    }
+
+    /// A snapshot of the names of the attached networks, for loops that modify the store.
+    pub(crate) fn names(&self) -> Vec<Arc<Name>> {
+        self.networks.keys().cloned().collect()
+    }
+
+    /// Opens the networks that this node was attached to, and loads their rows.
+    pub(crate) fn restore(
+        &mut self,
+        env: &mut Env,
+        members: &Membership,
+        now: Now,
+        loaded: Loaded,
+    ) {
+        let Loaded { mut rows, mut writers, attachments, manifests, latest, .. } = loaded;
+        if !members.saved_peers().is_empty() {
+            // Only the clock at boot says that these tombstones have expired. If it is wrong, peers still
+            // have them and would discard a new row with a lower timestamp, so their lifetime restarts.
+            let life = env.config.tombstone_life;
+            for row in rows.values_mut().flatten().filter(|row| row.age >= life) {
+                row.age = Duration::ZERO;
+            }
+        }
+        let cluster = Arc::clone(&self.cluster_name);
+        // Earlier releases keep a record of every network that was ever attached.
+        for (name, _) in attachments.iter().filter(|(_, a)| !a.attached) {
+            self.forget_attachment(env, name);
+        }
+        let attached = attachments.into_iter().filter(|(_, a)| a.attached);
+        let attached = attached.map(|(name, _)| Arc::new(name));
+        for name in core::iter::once(cluster).chain(attached) {
+            let network = self.open_network(env, &name);
+            let rows = rows.remove(&*name).unwrap_or_default();
+            let writers = writers.remove(&*name).unwrap_or_default();
+            let mut surplus: Vec<_> = writers.iter().map(|stored| stored.writer).collect();
+            let expired = load_network(network, now, rows, writers);
+            // The digest keeps a limited number of retired writers, and so does the disk.
+            surplus.retain(|writer| network.replica.digest().progress(writer).is_none());
+            for writer in &surplus {
+                env.disk.remove_writer(&name, writer);
+            }
+            for expired in expired {
+                env.disk.remove_row(&name, &expired.row);
+                self.unsaved.insert((Arc::clone(&name), expired.dot.writer));
+            }
+            self.schedule_purge(env, &name);
+        }
+        // Earlier releases leave expired tombstones behind when they detach.
+        for (name, rows) in rows {
+            for row in rows {
+                env.disk.remove_row(&name, &row.entry.row);
+            }
+        }
+        self.restore_manifests(env, manifests, latest);
+    }
+
+    fn restore_manifests(
+        &mut self,
+        env: &mut Env,
+        of_rows: Vec<(Name, Arc<Manifest>)>,
+        latest: Vec<(Name, Arc<Manifest>)>,
+    ) {
+        for (name, manifest) in of_rows {
+            if !self.networks.get(&name).is_some_and(|n| n.replica.holds_any_of(&manifest)) {
+                env.disk.remove_manifest(&name, &manifest);
+            }
+        }
+        for (name, manifest) in latest {
+            if let Some(network) = self.networks.get_mut(&name) {
+                network.replica.digest_mut().note_manifest(&manifest);
+            }
+        }
+    }
+
+    /// Makes the next start use a new attachment number for a network.
+    pub(crate) fn renumber_attachment(&mut self, env: &mut Env, name: &Arc<Name>) {
+        if let Some(attachment) = self.own_attachments.get_mut(&**name) {
+            attachment.number += 1;
+            env.disk.put_attachment(name, *attachment);
+        }
+    }
+
+    /// Applies new tombstone limits to all networks.
+    pub(crate) fn set_limits(&mut self, config: &Config) {
+        for network in self.networks.values_mut() {
+            network.replica.reconfigure(config.tombstone_life, config.max_tombstones);
+        }
+    }
+
+    /// Opens an empty network under a new attachment number. Returns its shared name.
+    pub(crate) fn create_network(
+        &mut self,
+        env: &mut Env,
+        name: &Name,
+    ) -> Result<Arc<Name>, AttachError> {
+        if self.networks.contains_key(name) {
+            return Err(AttachError::Attached(name.clone()));
+        }
+        if self.networks.len() >= MAX_NETWORKS {
+            return Err(AttachError::TooMany(MAX_NETWORKS));
+        }
+        let number = self.last_detached() + 1;
+        let record = Attachment { number, attached: true };
+        self.own_attachments.insert(name.clone(), record);
+        env.disk.put_attachment(name, record);
+        let name = Arc::new(name.clone());
+        self.open_network(env, &name);
+        Ok(name)
+    }
+
+    /// Removes a network from memory and disk, and reports its rows to watchers as deleted.
+    pub(crate) fn delete_network(&mut self, env: &mut Env, members: &Membership, name: &Name) {
+        let Some(network) = self.networks.get(name) else { return };
+        let name = Arc::clone(&network.name);
+        let rows: Vec<_> = network.replica.rows_from(Bound::Unbounded).cloned().collect();
+        for entry in rows {
+            if entry.row.lifetime == Lifetime::Cluster {
+                env.disk.remove_row(&name, &entry.row);
+                entry.manifest().into_iter().for_each(|own| env.disk.remove_manifest(&name, own));
+            }
+            let change = Change { old: Some(entry), new: None };
+            self.notify_change(env, members, &name, &change, DeleteReason::Detached);
+        }
+        if let Some(network) = self.networks.remove(&name) {
+            for (writer, _) in network.replica.digest().writers() {
+                env.disk.remove_writer(&name, writer);
+            }
+            for (writer, _) in network.replica.digest().retired() {
+                env.disk.remove_writer(&name, writer);
+            }
+        }
+        self.forget_attachment(env, &name);
+    }
+
+    /// The highest number of all attachments that have ended.
+    fn last_detached(&self) -> u32 {
+        let record = Name::new(DETACHED).ok().and_then(|name| self.own_attachments.get(&name));
+        record.map_or(0, |record| record.number)
+    }
+
+    /// Forgets an attachment that has ended. Later ones, to whichever network, get higher numbers.
+    fn forget_attachment(&mut self, env: &mut Env, name: &Name) {
+        let Some(detached) = Name::new(DETACHED).ok().filter(|own| own != name) else { return };
+        let Some(Attachment { number, .. }) = self.own_attachments.remove(name) else { return };
+        env.disk.remove_attachment(name);
+        if number > self.last_detached() {
+            let record = Attachment { number, attached: false };
+            env.disk.put_attachment(&detached, record);
+            self.own_attachments.insert(detached, record);
+        }
+    }
+
+    /// Creates the state of a network under its current attachment number.
+    fn open_network(&mut self, env: &mut Env, name: &Arc<Name>) -> &mut Network {
+        let number = self.own_attachments.get(&**name).map_or(1, |a| a.number);
+        let copy = env.rng.next_u64();
+        let mut network = Network::new(Arc::clone(name), number, copy, &env.config);
+        if self.is_signing() {
+            network.begin_signing(self.is_upgraded());
+        }
+        self.networks.entry(Arc::clone(name)).or_insert(network)
+    }
+
+    /// See [`Node::received`](crate::node::Node::received).
+    pub(crate) fn received(&self, name: &Name) -> Vec<(Writer, u64)> {
+        let Some(network) = self.networks.get(name) else { return Vec::new() };
+        let writers = network.replica.digest().writers();
+        writers.map(|(writer, progress)| (*writer, progress.contiguous())).collect()
+    }
+
+    /// Advances the write clock to that of `other`. For simulations.
+    pub(crate) fn observe_clock(&mut self, env: &Env, now: Now, other: &Self) {
+        self.clock.observe(env.cluster_time(now), other.clock.last());
+    }
+}
+
+/// Loads a network. Returns the tombstones that expired on disk.
+fn load_network(
+    network: &mut Network,
+    now: Now,
+    rows: Vec<LoadedRow>,
+    writers: Vec<LoadedWriter>,
+) -> Vec<Arc<Entry>> {
+    let mut expired = Vec::new();
+    for LoadedRow { entry, age } in rows {
+        let age = Clock::tombstone_age(now.wall, &entry, age);
+        // Writes accepted once are accepted again, whatever the clock says at boot.
+        network.replica.apply(now.mono, Wall(u64::MAX), Arc::clone(&entry), age);
+        if entry.is_tombstone() && network.replica.get(&entry.row).is_none() {
+            expired.push(entry);
+        }
+    }
+    for LoadedWriter { writer, contiguous, purged, retired } in writers {
+        let digest = network.replica.digest_mut();
+        digest.restore(writer, contiguous, purged);
+        if retired {
+            digest.retire(&writer);
+        }
+    }
+    expired
+}

@@ -1,0 +1,187 @@
+//! The state of one attached network.
+
+use alloc::{collections::BTreeMap, sync::Arc};
+use core::time::Duration;
+
+use netdb_gossip_core::{
+    copy_on_write::Shared,
+    identity::{Generation, Name, NodeId},
+    time::Time,
+};
+
+use super::signing::OwnWrites;
+use crate::{
+    config::Config,
+    entry::{Dot, Lifetime, Writer},
+    replica::Replica,
+};
+
+/// The time in which a write reaches all nodes. Comparisons ignore more recent writes.
+pub(crate) const PROPAGATION_TIME: Duration = Duration::from_secs(1);
+/// How long a writer is excluded from pulls after one of its writes was refused.
+const REFUSAL_BACKOFF: Duration = Duration::from_secs(30);
+
+/// The local replica of a network, and the state of its writers.
+#[derive(Debug)]
+pub(crate) struct Network {
+    pub(crate) name: Arc<Name>,
+    pub(crate) replica: Shared<Replica>,
+    /// The number of this attachment.
+    pub(crate) attachment: u32,
+    /// The last sequences of this node's `Owner` and `Cluster` writers.
+    written: [u64; 2],
+    /// This node's unsigned writes, and its inventory.
+    pub(super) own: OwnWrites,
+    /// Whether its `Cluster` writer is marked as [signing](Writer::signing).
+    is_upgraded: bool,
+    /// The `Cluster` rows and bytes that this node has added since the network became full.
+    pub(super) added: crate::replica::Usage,
+    /// The sequence from which this node's `Owner` rows are complete.
+    pub(crate) complete: Option<u64>,
+    pub(super) sync: SyncState,
+    /// Agreements with, or full fetches from, peers that were not in sync themselves.
+    pub(super) unsynced_agreements: u32,
+    /// Nodes whose older generation is still visible, with the deadline for dropping it.
+    pub(super) replacing: BTreeMap<NodeId, Time>,
+    /// The first `Owner` writer of each node that counts; rows of older ones are stale.
+    pub(super) replaced: Shared<BTreeMap<NodeId, Writer>>,
+    /// Writers with a recently refused write, and until when they are excluded from pulls.
+    refused: BTreeMap<Writer, Time>,
+    /// A random ID of this replica, which changes when the replica is recreated.
+    pub(crate) copy: u64,
+    /// The live nodes attached to the network, this one excluded.
+    pub(super) peers: CachedNodes,
+    /// The subset of `peers` that is not suspected.
+    pub(super) alive: CachedNodes,
+}
+
+/// How complete a copy of a network is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum SyncState {
+    /// Peers may hold more.
+    Behind,
+    /// In sync with these peers, sorted by id: none, or nodes that had just started as well. Absent
+    /// nodes may hold more, so the copy is behind again once one of them appears.
+    Among(Arc<[NodeId]>),
+    /// In sync with a peer that was in sync itself, or no other node can hold more.
+    Whole,
+}
+
+/// A cached list of nodes, valid until the set of live nodes changes.
+#[derive(Debug, Default)]
+pub(super) struct CachedNodes(Option<(u64, Arc<[NodeId]>)>);
+
+impl Network {
+    pub(super) fn new(name: Arc<Name>, attachment: u32, copy: u64, config: &Config) -> Self {
+        Self {
+            name,
+            replica: Shared::new(Replica::new(config.tombstone_life, config.max_tombstones)),
+            attachment,
+            written: [0; 2],
+            own: OwnWrites::default(),
+            is_upgraded: false,
+            added: crate::replica::Usage::default(),
+            complete: None,
+            sync: SyncState::Behind,
+            unsynced_agreements: 0,
+            replacing: BTreeMap::new(),
+            replaced: Shared::default(),
+            refused: BTreeMap::new(),
+            copy,
+            peers: CachedNodes::default(),
+            alive: CachedNodes::default(),
+        }
+    }
+
+    /// This node's current writer.
+    pub(crate) fn writer(&self, node: NodeId, generation: Generation, life: Lifetime) -> Writer {
+        let writer = Writer { node, lifetime: life, generation, attachment: self.attachment };
+        if self.is_upgraded && life == Lifetime::Cluster { writer.signing() } else { writer }
+    }
+
+    /// Switches to signed rows. `is_upgraded` is false if the cluster has signed since its founding.
+    pub(crate) fn begin_signing(&mut self, is_upgraded: bool) {
+        let [_, cluster] = &mut self.written;
+        (*cluster, self.is_upgraded) = (0, is_upgraded);
+        self.replica.cover_content();
+    }
+
+    /// The next dot of this node.
+    pub(super) fn next_dot(&mut self, node: NodeId, generation: Generation, life: Lifetime) -> Dot {
+        let writer = self.writer(node, generation, life);
+        let [owner, cluster] = &mut self.written;
+        let last = if life == Lifetime::Owner { owner } else { cluster };
+        *last += 1;
+        Dot { writer, sequence: *last }
+    }
+
+    /// The last sequence of this node's writer.
+    pub(crate) fn written(&self, life: Lifetime) -> u64 {
+        let [owner, cluster] = self.written;
+        if life == Lifetime::Owner { owner } else { cluster }
+    }
+
+    /// Starts new writers, for a new generation.
+    pub(crate) fn restart_writers(&mut self) {
+        self.written = [0; 2];
+        self.own = OwnWrites::default();
+        self.complete = None;
+    }
+
+    /// Notes that a write of `writer` was refused for want of room. Otherwise every comparison would
+    /// fetch it again.
+    pub(super) fn refuse(&mut self, now: Time, writer: Writer) {
+        self.refused.insert(writer, now + REFUSAL_BACKOFF);
+    }
+
+    /// Forgets expired refusals.
+    pub(crate) fn sweep_refusals(&mut self, now: Time) {
+        self.refused.retain(|_, until| *until > now);
+    }
+
+    /// Whether a write of `writer` was refused recently.
+    pub(crate) fn refuses(&self, now: Time, writer: &Writer) -> bool {
+        self.refused.get(writer).is_some_and(|until| *until > now)
+    }
+
+    /// Whether a node's `Owner` writer was replaced by a later one.
+    pub(super) fn is_replaced(&self, writer: &Writer) -> bool {
+        self.replaced.get(&writer.node).is_some_and(|keep| writer < keep)
+    }
+
+    /// Whether all of a node's writers before `current` have been replaced.
+    pub(crate) fn has_replaced_before(&self, current: &Writer) -> bool {
+        self.replaced.get(&current.node).is_some_and(|kept| kept >= current)
+    }
+
+    /// Whether peers may treat this replica as complete.
+    pub(crate) fn is_whole(&self) -> bool {
+        self.sync == SyncState::Whole
+    }
+
+    /// Sets the sync state. Returns whether it changed.
+    pub(crate) fn update_sync(&mut self, sync: SyncState) -> bool {
+        core::mem::replace(&mut self.sync, sync) != self.sync
+    }
+
+    /// Adopts the rows of `other`, copy-on-write. For simulations.
+    pub(crate) fn share_rows(&mut self, other: &Self) {
+        self.replica = other.replica.clone();
+        self.replaced = other.replaced.clone();
+    }
+}
+
+impl CachedNodes {
+    /// The list, if the set of live nodes still has this number of `changes`.
+    pub(super) fn get(&self, changes: u64) -> Option<Arc<[NodeId]>> {
+        self.0.as_ref().filter(|(of, _)| *of == changes).map(|(_, nodes)| Arc::clone(nodes))
+    }
+
+    pub(super) fn set(&mut self, changes: u64, nodes: &Arc<[NodeId]>) {
+        self.0 = Some((changes, Arc::clone(nodes)));
+    }
+
+    pub(super) fn forget(&mut self) {
+        self.0 = None;
+    }
+}

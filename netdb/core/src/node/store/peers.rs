@@ -1,0 +1,149 @@
+//! The live peers of each network, and whether the local replica is in sync with them.
+
+use alloc::{sync::Arc, vec::Vec};
+
+use netdb_gossip_core::identity::{Name, NodeId};
+
+use super::{
+    Store,
+    network::{Network, SyncState},
+};
+use crate::node::{NetworkInfo, membership::Membership};
+
+/// How often a replica must agree with peers that are not in sync themselves before it counts as in sync.
+const MAX_UNSYNCED_AGREEMENTS: u32 = 3;
+
+impl Store {
+    pub(crate) fn is_cluster_synced(&self, members: &Membership) -> bool {
+        self.is_synced(members, &self.cluster_name)
+    }
+
+    /// Counts an agreement with a peer that is not in sync itself. Returns the new sync state once there are
+    /// enough.
+    pub(crate) fn count_agreement(
+        &mut self,
+        members: &Membership,
+        name: &Name,
+    ) -> Option<SyncState> {
+        self.check_new_peers(members, name);
+        let network = self.networks.get_mut(name)?;
+        network.unsynced_agreements += 1;
+        if network.unsynced_agreements >= MAX_UNSYNCED_AGREEMENTS
+            && network.sync == SyncState::Behind
+        {
+            // A few nodes that were away together may all have old copies: unless they are most of the
+            // cluster, others may have gone on without them.
+            let sync = if members.is_majority_reachable() {
+                SyncState::Whole
+            } else {
+                let here = self.targets(members, name);
+                SyncState::Among(
+                    here.iter().copied().filter(|peer| members.has_record(*peer)).collect(),
+                )
+            };
+            return Some(sync);
+        }
+        None
+    }
+
+    /// See [`Node::networks`](crate::node::Node::networks).
+    pub(crate) fn describe_all(&self, members: &Membership) -> Vec<NetworkInfo> {
+        self.networks.values().map(|network| self.describe(members, network)).collect()
+    }
+
+    /// See [`Node::network`](crate::node::Node::network).
+    pub(crate) fn describe_one(&self, members: &Membership, name: &Name) -> Option<NetworkInfo> {
+        self.networks.get(name).map(|network| self.describe(members, network))
+    }
+
+    fn describe(&self, members: &Membership, network: &Network) -> NetworkInfo {
+        let count = || {
+            let attached = members.attached_among(&network.name, members.presences().up());
+            attached.filter(|peer| *peer != self.id).count()
+        };
+        let peers = network.peers.get(members.presences().changes()).map(|peers| peers.len());
+        NetworkInfo {
+            name: (*network.name).clone(),
+            synced: self.is_in_sync(members, network),
+            alone: matches!(network.sync, SyncState::Among(_)),
+            entries: network.replica.live(),
+            bytes: network.replica.bytes(),
+            tombstones: network.replica.tombstones(),
+            aside: network.replica.aside().count(),
+            hash: network.replica.hash(),
+            peers: peers.unwrap_or_else(count),
+        }
+    }
+
+    /// See [`Node::is_synced`](crate::node::Node::is_synced).
+    pub(crate) fn is_synced(&self, members: &Membership, name: &Name) -> bool {
+        self.networks.get(name).is_some_and(|network| self.is_in_sync(members, network))
+    }
+
+    pub(crate) fn is_in_sync(&self, members: &Membership, network: &Network) -> bool {
+        match &network.sync {
+            SyncState::Behind => false,
+            SyncState::Among(known) => {
+                let mut here = members.attached_among(&network.name, members.presences().up());
+                here.all(|peer| peer == self.id || known.binary_search(&peer).is_ok())
+            }
+            SyncState::Whole => true,
+        }
+    }
+
+    /// Whether peers may treat this node's copy as complete.
+    pub(crate) fn is_whole(&self, name: &Name) -> bool {
+        self.networks.get(name).is_some_and(|network| network.sync == SyncState::Whole)
+    }
+
+    /// Handles new peers: a copy that was in sync only with the peers present back then is behind until
+    /// it agrees again.
+    pub(crate) fn check_new_peers(&mut self, members: &Membership, name: &Name) {
+        let Some(network) = self.networks.get(name) else { return };
+        if matches!(network.sync, SyncState::Among(_)) && !self.is_in_sync(members, network) {
+            self.mark_behind(name);
+        }
+    }
+
+    pub(crate) fn mark_behind(&mut self, name: &Name) {
+        if let Some(network) = self.networks.get_mut(name) {
+            (network.sync, network.unsynced_agreements) = (SyncState::Behind, 0);
+        }
+    }
+
+    /// The live peers of an attached network by id, this node excluded.
+    pub(crate) fn targets(&mut self, members: &Membership, name: &Name) -> Arc<[NodeId]> {
+        let changes = members.presences().changes();
+        if let Some(known) = self.networks.get(name).and_then(|n| n.peers.get(changes)) {
+            return known;
+        }
+        let peers: Arc<[NodeId]> =
+            members.peers(name).into_iter().filter(|node| *node != self.id).collect();
+        if let Some(network) = self.networks.get_mut(name) {
+            network.peers.set(changes, &peers);
+        }
+        peers
+    }
+
+    /// Like [`Self::targets`], without suspected peers.
+    pub(crate) fn alive_targets(&mut self, members: &Membership, name: &Name) -> Arc<[NodeId]> {
+        let changes = members.presences().changes();
+        if let Some(known) = self.networks.get(name).and_then(|n| n.alive.get(changes)) {
+            return known;
+        }
+        let alive = members.attached_among(name, members.presences().alive());
+        let alive: Arc<[NodeId]> = alive.filter(|node| *node != self.id).collect();
+        if let Some(network) = self.networks.get_mut(name) {
+            network.alive.set(changes, &alive);
+        }
+        alive
+    }
+
+    /// Clears the cached targets after a change of attachments.
+    pub(crate) fn forget_targets(&mut self, name: &Name) {
+        if let Some(network) = self.networks.get_mut(name) {
+            network.peers.forget();
+            network.alive.forget();
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! The limits of a network, and each member's share of them.
+//!
+//! A full network refuses writes, and a hostile member can fill one. So from version 6 of the protocol
+//! on, each member may still write its share: the limit divided by the number of members. A change that
+//! is no larger than its row always passes.
+
+use netdb_gossip_core::identity::NodeId;
+
+use super::{Store, signing::SignedSince};
+use crate::{
+    entry::{Entry, Lifetime, RowKey, Writer},
+    node::{Operation, Write, WriteError, env::Env, membership::Membership},
+    replica::{Replica, Usage},
+};
+
+impl Store {
+    /// Checks that this node may write a row of `size` bytes in place of one of `replaced` bytes.
+    pub(super) fn check_room(
+        &self,
+        env: &Env,
+        members: &Membership,
+        write: &Write,
+        replica: &Replica,
+        (size, replaced): (usize, Option<usize>),
+    ) -> Result<(), WriteError> {
+        let (rows, bytes) = (env.config.max_entries, env.config.max_bytes);
+        let share = || {
+            let (left, whole) =
+                (self.share_left(env, members, replica, self.id, 1), shares(env, members, 1));
+            let network =
+                self.networks.get(&write.network).filter(|_| write.lifetime == Lifetime::Cluster);
+            let added = network.map(|network| network.added).unwrap_or_default();
+            Usage {
+                rows: left.rows.min(whole.rows.saturating_sub(added.rows)),
+                bytes: left.bytes.min(whole.bytes.saturating_sub(added.bytes)),
+            }
+        };
+        if replaced.is_none() && replica.live() >= rows && share().rows == 0 {
+            return Err(WriteError::TooManyEntries { network: write.network.clone(), limit: rows });
+        }
+        let growth = size.saturating_sub(replaced.unwrap_or(0));
+        if growth > 0 && replica.bytes() + growth > bytes && size > share().bytes {
+            return Err(WriteError::TooManyBytes { network: write.network.clone(), limit: bytes });
+        }
+        Ok(())
+    }
+
+    /// Counts what a write adds to the shared rows of a full network. The share alone would be free again as
+    /// soon as another node overwrites these rows, and the network would grow without end.
+    pub(crate) fn count_added(&mut self, env: &Env, write: &Write, row: &RowKey) {
+        let network = self.networks.get_mut(&write.network);
+        let Some(network) = network.filter(|_| write.lifetime == Lifetime::Cluster) else { return };
+        let (replica, added) = (&network.replica, &mut network.added);
+        let size = row.table.len() + row.key.len() + write.value.len();
+        let new = (write.operation != Operation::Delete).then_some(size);
+        if replica.live() < env.config.max_entries && replica.bytes() + size <= env.config.max_bytes
+        {
+            *added = Usage::default();
+            return;
+        }
+        let old = replica.get(row).filter(|old| !old.is_tombstone()).map(|old| old.size());
+        added.rows =
+            (added.rows + usize::from(new.is_some())).saturating_sub(usize::from(old.is_some()));
+        added.bytes = (added.bytes + new.unwrap_or(0)).saturating_sub(old.unwrap_or(0));
+    }
+
+    /// Whether there is room for a peer's write. Concurrent writes and shares may exceed the limits. Both get
+    /// twice the room, because their writers may have counted fewer rows or members.
+    pub(super) fn has_room(
+        &self,
+        env: &Env,
+        members: &Membership,
+        replica: &Replica,
+        entry: &Entry,
+    ) -> bool {
+        let (max_rows, max_bytes) = (env.config.max_entries, env.config.max_bytes);
+        let (rows, bytes, writer) = (replica.live(), replica.bytes(), entry.dot.writer);
+        if (rows < max_rows && bytes < max_bytes) || entry.is_tombstone() {
+            return true;
+        }
+        let standing = replica.get(&entry.row).filter(|standing| !standing.is_tombstone());
+        // No node has more `Owner` rows than the limit. It may have more shared ones, by overwriting them.
+        let owned = replica.usage(writer.node).filter(|(of, _)| of.lifetime == Lifetime::Owner);
+        let is_within_owner_limit = writer.lifetime == Lifetime::Cluster
+            || owned.map(|(_, used)| used.rows).sum::<usize>() < max_rows;
+        let is_within = bytes < max_bytes * 2
+            && (standing.is_some() || rows < max_rows * 2 && is_within_owner_limit);
+        let is_in_share = || {
+            let left = self.share_left(env, members, replica, writer.node, 2);
+            self.is_proven(&writer)
+                && (standing.is_some() || left.rows > 0)
+                && entry.size() <= left.bytes
+        };
+        is_within
+            || standing.is_some_and(|standing| entry.size() <= standing.size())
+            || is_in_share()
+    }
+
+    /// The rows and bytes that a node may still add, given this number of shares.
+    fn share_left(
+        &self,
+        env: &Env,
+        members: &Membership,
+        replica: &Replica,
+        node: NodeId,
+        count: usize,
+    ) -> Usage {
+        if !self.is_signing() || !members.admits(node) {
+            return Usage::default();
+        }
+        let mut left = shares(env, members, count);
+        for (_, used) in replica.usage(node).filter(|(writer, _)| self.is_proven(writer)) {
+            left.rows = left.rows.saturating_sub(used.rows);
+            left.bytes = left.bytes.saturating_sub(used.bytes);
+        }
+        left
+    }
+
+    /// Whether a writer's rows can't have been forged by another node.
+    fn is_proven(&self, writer: &Writer) -> bool {
+        self.signing.since == Some(SignedSince::Founding)
+            || writer.lifetime == Lifetime::Owner
+            || writer.is_signing()
+    }
+}
+
+fn shares(env: &Env, members: &Membership, count: usize) -> Usage {
+    let share = |limit: usize| (limit / members.admitted().len().max(1)).saturating_mul(count);
+    Usage { rows: share(env.config.max_entries), bytes: share(env.config.max_bytes) }
+}

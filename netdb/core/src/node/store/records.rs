@@ -1,0 +1,100 @@
+//! Reading the internal tables of the cluster network.
+
+use alloc::{collections::BTreeMap, sync::Arc, vec::Vec};
+use core::{ops::Bound, time::Duration};
+
+use netdb_gossip_core::{
+    identity::{Name, NodeId},
+    keyring::KeyId,
+    packet::FIRST_VERSION,
+};
+
+use super::Store;
+use crate::{
+    entry::{Entry, KeyBytes, Lifetime, RowKey},
+    records::{self, AdmittedRecord, KeyRecord, ProtocolRecord, VersionsRecord},
+    replica::Change,
+    wire::{Batch, BatchBuilder},
+};
+
+/// The maximum size in bytes of the admission rows sent with a keyring.
+const ADMITTED_BUDGET: usize = 512 * 1024;
+
+impl Store {
+    /// The stored rows of the cluster network, as changes.
+    pub(crate) fn own_records(&self) -> Vec<Change> {
+        let Some(cluster) = self.cluster_network() else { return Vec::new() };
+        let rows = cluster.replica.rows_from(Bound::Unbounded);
+        rows.map(|e| Change { old: None, new: Some(Arc::clone(e)) }).collect()
+    }
+
+    pub(crate) fn stamp_in(&self, table: &str, node: NodeId) -> Option<u64> {
+        let cluster = self.cluster_network()?;
+        Some(cluster.replica.get(&RowKey::shared(table, &node.0))?.at)
+    }
+
+    /// The names under which current and former members were admitted.
+    pub(crate) fn names_at_admission(&self) -> BTreeMap<NodeId, Name> {
+        let rows = self.record_rows(records::ADMITTED).into_iter();
+        let records = rows.filter_map(|row| records::decode(row.value.as_ref()?).ok());
+        records.map(|record: AdmittedRecord| (record.identity.node_id(), record.name)).collect()
+    }
+
+    /// The admission rows, as many as fit.
+    pub(crate) fn admitted_batch(&self) -> Batch {
+        let mut batch = self.batch_with_version(BatchBuilder::new(ADMITTED_BUDGET));
+        for entry in self.record_rows(records::ADMITTED) {
+            if !batch.add(&entry, Duration::ZERO) {
+                break;
+            }
+        }
+        batch.finish()
+    }
+
+    /// The live rows of an internal table.
+    pub(crate) fn record_rows(&self, table: &str) -> Vec<Arc<Entry>> {
+        let Some(cluster) = self.cluster_network() else { return Vec::new() };
+        let start = RowKey {
+            table: table.into(),
+            lifetime: Lifetime::Owner,
+            key: KeyBytes::default(),
+            owner: NodeId::default(),
+        };
+        let rows = cluster.replica.rows_from(Bound::Included(&start));
+        rows.take_while(|e| &*e.row.table == table).filter(|e| !e.is_tombstone()).cloned().collect()
+    }
+
+    pub(crate) fn key_records(&self) -> Vec<(KeyId, KeyRecord)> {
+        let record = |entry: &Arc<Entry>| {
+            let id = KeyId((*entry.row.key).try_into().ok()?);
+            Some((id, records::decode(entry.value.as_ref()?).ok()?))
+        };
+        self.record_rows(records::KEYS).iter().filter_map(record).collect()
+    }
+
+    pub(crate) fn stored_version(&self) -> u8 {
+        let rows = self.record_rows(records::PROTOCOL);
+        let versions = rows.iter().filter_map(|row| {
+            let record: ProtocolRecord = records::decode(row.value.as_ref()?).ok()?;
+            Some(record.version)
+        });
+        versions.max().unwrap_or(FIRST_VERSION)
+    }
+
+    /// Whether a node has published that it supports `version`.
+    pub(crate) fn is_supported_by(&self, node: NodeId, version: u8) -> bool {
+        let row =
+            RowKey::within(records::VERSIONS.into(), Lifetime::Owner, records::SELF_KEY, node);
+        let entry = self.cluster_network().and_then(|n| n.replica.get(&row));
+        let record = entry.and_then(|entry| records::decode::<VersionsRecord>(entry.value()).ok());
+        record.is_some_and(|record| record.newest >= version)
+    }
+
+    /// Begins a batch with the protocol version, which nodes that join or were away need first.
+    pub(crate) fn batch_with_version(&self, mut batch: BatchBuilder) -> BatchBuilder {
+        for entry in self.record_rows(records::PROTOCOL) {
+            batch.add(&entry, Duration::ZERO);
+        }
+        batch
+    }
+}

@@ -1,0 +1,82 @@
+//! Forgetting retired writers, by mark and sweep.
+//!
+//! A retired writer is remembered so that its deleted rows don't return with a node that was away. Must
+//! never forget one while a node that may still return has been away since before it retired.
+
+use alloc::vec::Vec;
+
+use netdb_gossip_core::{
+    identity::Name,
+    time::{Now, Wall},
+};
+use serde::{Deserialize, Serialize};
+
+use super::Store;
+use crate::{
+    entry::{Lifetime, Writer},
+    node::{env::Env, membership::Membership},
+};
+
+/// The minimum time that writers stay marked, in multiples of `purge_failed_after`. A backup up to that age
+/// can be restored.
+const MARK_RETENTION_FACTOR: u32 = 30;
+/// How many retired writers a network may keep per remembered former member before they are marked.
+const KEPT_PER_FORMER: usize = 2;
+
+/// The writers that were retired at one moment, each with its contiguous sequence, by network.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct MarkedWriters {
+    at: Wall,
+    writers: Vec<(Name, Vec<(Writer, u64)>)>,
+}
+
+impl Store {
+    pub(crate) fn review_retired(&mut self, env: &mut Env, members: &Membership, now: Now) {
+        let time = env.cluster_time(now);
+        let Some(at) = self.marked.as_ref().map(|marked| marked.at) else {
+            return self.mark_retired(env, time);
+        };
+        let least = env.config.purge_failed_after * MARK_RETENTION_FACTOR;
+        if time + least < at {
+            // The clock was set back.
+            return self.mark_retired(env, time);
+        }
+        if time >= at + least
+            && members.absent().values().all(|absence| absence.since > at.0)
+            && members
+                .admitted()
+                .iter()
+                .all(|n| members.is_reachable(*n) || members.absent().contains_key(n))
+        {
+            self.sweep_retired(env);
+        }
+    }
+
+    fn mark_retired(&mut self, env: &mut Env, at: Wall) {
+        let kept = env.max_former() * KEPT_PER_FORMER;
+        let digests = self.networks.iter().map(|(name, network)| (name, network.replica.digest()));
+        let crowded = digests.filter(|(_, digest)| digest.retired_count() > kept);
+        let writers = crowded.map(|(name, digest)| {
+            let retired = digest.retired().map(|(writer, known)| (*writer, known.contiguous()));
+            (Name::clone(name), retired.collect())
+        });
+        let marked = MarkedWriters { at, writers: writers.collect() };
+        if !marked.writers.is_empty() {
+            env.disk.put_marked(Some(&marked));
+            self.marked = Some(marked);
+        }
+    }
+
+    fn sweep_retired(&mut self, env: &mut Env) {
+        env.disk.put_marked(None);
+        for (name, writers) in self.marked.take().into_iter().flat_map(|marked| marked.writers) {
+            let Some(network) = self.networks.get_mut(&name) else { continue };
+            let digest = network.replica.digest_mut();
+            for (writer, contiguous) in writers {
+                if digest.forget(&writer, contiguous) && writer.lifetime == Lifetime::Cluster {
+                    env.disk.remove_writer(&name, &writer);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,249 @@
+//! Signing this node's writes, from protocol version 6.
+//!
+//! A write takes effect locally first, and is signed when it is sent, together with the other writes in its
+//! message. Call [`Store::sign_pending`] before sending any of this node's rows.
+
+use alloc::{
+    boxed::Box,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    vec::Vec,
+};
+use core::time::Duration;
+
+use netdb_gossip_core::{
+    authority::is_signed,
+    identity::{Name, NodeId, PublicIdentity},
+    time::{Now, Time, Wall},
+};
+use serde::{Deserialize, Serialize};
+
+use super::Store;
+use crate::{
+    entry::{
+        Entry, Lifetime, Writer,
+        manifest::{self, Lists, MAX_NEWS, Manifest, Statement},
+    },
+    hash::Hash,
+    inventory::Tree,
+    node::{env::Env, membership::Membership},
+    records,
+    wire::{BatchBuilder, KEYS_COST, MANIFEST_COST},
+};
+
+/// A replacement for Ed25519 in simulators, where real signatures would dominate the run time. Computes the
+/// signature that the owner of the keys would make for a message.
+pub type StandInSignature = fn(&PublicIdentity, &[u8]) -> [u8; 64];
+
+/// Since when a cluster signs its rows. It is kept on disk and handed to joiners, since any member can
+/// change a row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum SignedSince {
+    /// The cluster has always signed its rows.
+    Founding,
+    /// The cluster has unsigned rows from before this cluster time.
+    Upgrade(Wall),
+}
+
+/// A node's state for signing and checking rows.
+#[derive(Debug, Default)]
+pub(super) struct Signing {
+    pub(super) since: Option<SignedSince>,
+    stand_in: Option<StandInSignature>,
+    /// Networks with own writes that are not signed yet.
+    waiting: BTreeSet<Arc<Name>>,
+    /// Absent nodes whose unsigned rows were accepted.
+    pub(super) unproven: BTreeSet<NodeId>,
+    /// Members that have sent a forged row, with the time of the latest.
+    pub(super) forgers: BTreeMap<NodeId, Time>,
+}
+
+impl Signing {
+    pub(super) fn new(since: Option<SignedSince>) -> Self {
+        Self { since, ..Self::default() }
+    }
+
+    pub(super) fn is_valid(&self, keys: &PublicIdentity, message: &[u8], signature: &[u8]) -> bool {
+        match self.stand_in {
+            Some(stand_in) => stand_in(keys, message) == signature,
+            None => is_signed(&keys.sign, message, signature),
+        }
+    }
+}
+
+/// This node's writes in one network.
+#[derive(Debug, Default)]
+pub(super) struct OwnWrites {
+    unsigned: Vec<Arc<Entry>>,
+    /// The hash tree of this node's live `Owner` rows, including unsigned ones.
+    inventory: Tree,
+}
+
+impl Store {
+    /// Since when the cluster signs its rows; `None` before protocol version 6.
+    pub(crate) fn signed_since(&self) -> Option<SignedSince> {
+        self.signing.since
+    }
+
+    pub(crate) fn is_signing(&self) -> bool {
+        self.signing.since.is_some()
+    }
+
+    /// Whether the cluster began to sign after it was founded, and so may have unsigned rows.
+    pub(crate) fn is_upgraded(&self) -> bool {
+        matches!(self.signing.since, Some(SignedSince::Upgrade(_)))
+    }
+
+    /// See [`Node::set_signature`](crate::node::Node::set_signature).
+    pub(crate) fn set_signature(&mut self, stand_in: StandInSignature) {
+        self.signing.stand_in = Some(stand_in);
+    }
+
+    /// Queues a local write for signing, and replaces `old` with it in the inventory.
+    pub(super) fn sign_later(&mut self, name: &Arc<Name>, entry: &Arc<Entry>, old: Option<&Entry>) {
+        let is_signing = self.is_signing();
+        let network = self.networks.get_mut(name).filter(|_| is_signing);
+        let Some(own) = network.map(|network| &mut network.own) else { return };
+        if own.unsigned.is_empty() {
+            self.signing.waiting.insert(Arc::clone(name));
+        }
+        own.unsigned.push(Arc::clone(entry));
+        if entry.row.lifetime == Lifetime::Owner {
+            if let Some(old) = old.filter(|old| old.dot.writer == entry.dot.writer) {
+                own.inventory.set(old.dot.sequence, None);
+            }
+            let (sequence, hash) = entry.leaf();
+            own.inventory.set(sequence, Some(hash).filter(|_| !entry.is_tombstone()));
+        }
+    }
+
+    /// Signs all writes of this node that are not signed yet, with one manifest for each packet.
+    pub(crate) fn sign_pending(&mut self, env: &mut Env) {
+        for name in core::mem::take(&mut self.signing.waiting) {
+            self.sign_pending_in(env, &name, env.packet_room(&name));
+        }
+    }
+
+    /// Signs this node's unsigned writes in one network, with one manifest for each `room` bytes.
+    pub(crate) fn sign_pending_in(&mut self, env: &mut Env, name: &Name, room: usize) {
+        let Some(network) = self.networks.get_mut(name) else { return };
+        let is_owned = |entry: &Arc<Entry>| entry.row.lifetime == Lifetime::Owner;
+        let (owned, shared): (Vec<_>, Vec<_>) = network.own.unsigned.drain(..).partition(is_owned);
+        let inventory = owned.last().map(|last| network.own.inventory.root(last.dot.sequence));
+        let name = Arc::clone(&network.name);
+        self.sign_all(env, &name, &owned, inventory, room);
+        self.sign_all(env, &name, &shared, None, room);
+    }
+
+    /// Signs writes of one writer, `room` bytes at a time. `inventory` is the root hash after the last write.
+    fn sign_all(
+        &mut self,
+        env: &mut Env,
+        name: &Arc<Name>,
+        mut writes: &[Arc<Entry>],
+        inventory: Option<Hash>,
+        room: usize,
+    ) {
+        while !writes.is_empty() {
+            let (packet, rest) = writes.split_at(count_fitting(writes, room));
+            let Some(last) = packet.last().map(|last| last.dot) else { return };
+            let inventory = inventory.filter(|_| rest.is_empty());
+            self.sign(env, name, (last.writer, last.sequence), packet, inventory);
+            writes = rest;
+        }
+    }
+
+    fn sign(
+        &mut self,
+        env: &mut Env,
+        name: &Arc<Name>,
+        end: (Writer, u64),
+        entries: &[Arc<Entry>],
+        inventory: Option<Hash>,
+    ) {
+        let (manifest, (writer, _)) = (self.manifest_for(env, name, end, entries, inventory), end);
+        let Some(network) = self.networks.get_mut(name) else { return };
+        network.replica.digest_mut().note_manifest(&manifest);
+        if writer.lifetime == Lifetime::Cluster {
+            self.unsaved.insert((Arc::clone(name), writer));
+            if network.replica.holds_any_of(&manifest) {
+                env.disk.put_manifest(name, &manifest);
+            }
+        }
+    }
+
+    /// Signs a manifest for `entries` and attaches it to each of them.
+    pub(crate) fn manifest_for(
+        &self,
+        env: &Env,
+        name: &Name,
+        (writer, through): (Writer, u64),
+        entries: &[Arc<Entry>],
+        inventory: Option<Hash>,
+    ) -> Arc<Manifest> {
+        let leaves: Box<[_]> = entries.iter().map(|entry| entry.leaf()).collect();
+        let statement = Statement { writer, through, news: manifest::news(&leaves), inventory };
+        let (message, keys) = (statement.to_bytes(env.cluster, name), env.keys);
+        let signed = match self.signing.stand_in {
+            Some(stand_in) => stand_in(&keys, &message),
+            None => env.identity.sign(&message),
+        };
+        let signature = signed.as_chunks().0.try_into().unwrap_or_default();
+        let manifest =
+            Arc::new(Manifest { statement, signature, keys, lists: Lists::News, leaves });
+        for entry in entries {
+            entry.set_manifest(&manifest);
+        }
+        manifest
+    }
+
+    /// Signs the rows that this node stored unsigned, as the founder or just before it was killed.
+    pub(crate) fn sign_stored(&mut self, env: &mut Env, members: &Membership, now: Now) {
+        for name in self.names() {
+            let Some(replica) = self.networks.get(&name).map(|n| &n.replica) else { continue };
+            let own = replica.digest().writers_of(self.id).filter(|(writer, _)| {
+                writer.lifetime == Lifetime::Cluster
+                    && !self.accepts_unsigned(env, members, now, &name, writer)
+            });
+            let own = own.map(|(writer, progress)| {
+                let held = replica.dots(writer, 0, u64::MAX);
+                let unsigned: Vec<_> = held.filter(|entry| !entry.is_signed()).cloned().collect();
+                let last = unsigned.last().map_or(0, |last| last.dot.sequence);
+                // The writer's last writes may have been overwritten already.
+                let is_proven = last.max(progress.signed_through()) >= progress.contiguous();
+                (unsigned, (!is_proven).then_some((*writer, progress.contiguous())))
+            });
+            for (unsigned, end) in own.collect::<Vec<_>>() {
+                self.sign_all(env, &name, &unsigned, None, env.packet_room(&name));
+                if let Some(end) = end {
+                    self.sign(env, &name, end, &[], None);
+                }
+            }
+        }
+    }
+
+    /// Records on disk that the cluster signs its rows from now on.
+    pub(crate) fn enable_signing(&mut self, env: &mut Env, now: Now) {
+        let since = SignedSince::Upgrade(env.cluster_time(now));
+        self.signing.since = Some(since);
+        env.disk.put_signing(since);
+    }
+
+    /// Whether unsigned `Owner` rows may still be around.
+    pub(crate) fn is_recently_upgraded(&self, env: &Env, now: Now) -> bool {
+        let until = |at: Wall| at + env.config.purge_failed_after * 2;
+        matches!(self.signing.since, Some(SignedSince::Upgrade(at)) if env.cluster_time(now) < until(at))
+    }
+}
+
+/// How many of these writes share a manifest: those that fit `room` bytes, and at least one.
+fn count_fitting(writes: &[Arc<Entry>], room: usize) -> usize {
+    let is_first = writes.first().is_some_and(|first| first.dot.sequence == 1);
+    let reserved = MANIFEST_COST + if is_first { KEYS_COST } else { 0 };
+    let mut packet = BatchBuilder::new(room.saturating_sub(reserved));
+    // An admission gets its own manifest, so that it fits in an introduction.
+    let fits = |entry: &&Arc<Entry>| {
+        &*entry.row.table != records::ADMITTED && packet.add(entry, Duration::ZERO)
+    };
+    if writes.len() == 1 { 1 } else { writes.iter().take(MAX_NEWS).take_while(fits).count().max(1) }
+}

@@ -1,0 +1,165 @@
+//! The life cycle of writers: a writer is current, then replaced by a later one of its node, and finally
+//! retired.
+
+use alloc::{collections::BTreeSet, sync::Arc, vec::Vec};
+
+use netdb_gossip_core::{
+    identity::{Name, NodeId},
+    time::Now,
+};
+
+use super::Store;
+use crate::{
+    entry::{Lifetime, Writer},
+    node::{env::Env, membership::Membership, timers::Timer},
+    wire::Reached,
+};
+
+impl Store {
+    /// Reactivates writers that this node retired too early and a peer still lists.
+    pub(crate) fn revive(&mut self, members: &Membership, name: &Name, theirs: &[Reached]) {
+        let Some(network) = self.networks.get(name) else { return };
+        if !theirs.iter().any(|r| network.replica.digest().is_retired(&r.writer)) {
+            return;
+        }
+        let theirs = theirs.iter().map(|r| r.writer);
+        let early: Vec<Writer> = theirs.filter(|w| !members.is_finished(name, w)).collect();
+        if let Some(network) = self.networks.get_mut(name) {
+            for writer in &early {
+                network.replica.digest_mut().revive(writer);
+            }
+        }
+    }
+
+    /// The sequence at which this node's records are complete. The first call sets it to the next write.
+    pub(crate) fn complete_records(&mut self) -> Option<u64> {
+        let cluster = self.networks.get_mut(&*self.cluster_name)?;
+        let next = cluster.written(Lifetime::Owner) + 1;
+        Some(*cluster.complete.get_or_insert(next))
+    }
+
+    /// Whether any network holds `Owner` rows of a node.
+    pub(crate) fn has_rows_of(&self, node: NodeId) -> bool {
+        self.networks.values().any(|network| network.replica.owned_by(node).next().is_some())
+    }
+
+    /// Stops waiting for a node's new rows. Its writers before `keep` are outdated from now on.
+    pub(crate) fn end_replacement(&mut self, name: &Name, node: NodeId, keep: Option<Writer>) {
+        let Some(network) = self.networks.get_mut(name) else { return };
+        if let Some(keep) = keep {
+            network.replaced.insert(node, keep);
+        }
+        network.replacing.remove(&node);
+    }
+
+    /// Whether a writer's rows no longer count, because its node has a later one.
+    pub(crate) fn is_outdated(&self, members: &Membership, name: &Name, writer: &Writer) -> bool {
+        let replaced = || self.networks.get(name).is_some_and(|n| n.is_replaced(writer));
+        writer.lifetime == Lifetime::Owner && (replaced() || members.is_left_behind(name, writer))
+    }
+
+    /// Whether missing writes of a writer are worth fetching from a peer now.
+    pub(crate) fn is_wanted(
+        &self,
+        env: &Env,
+        members: &Membership,
+        now: Now,
+        name: &Name,
+        writer: &Writer,
+    ) -> bool {
+        let refused = || self.networks.get(name).is_some_and(|n| n.refuses(now.mono, writer));
+        env.is_plausible(now, writer.generation)
+            && !self.is_outdated(members, name, writer)
+            && self.may_write(env, members, writer)
+            && !refused()
+    }
+
+    /// Sets the deadline for a node to replace the rows of its older generations, if it has any.
+    pub(crate) fn schedule_replacement(
+        &mut self,
+        env: &mut Env,
+        members: &Membership,
+        now: Now,
+        name: &Arc<Name>,
+        node: NodeId,
+    ) {
+        let Some((current, _)) = members.current_writer(name, node) else { return };
+        let Some(network) = self.networks.get_mut(name) else { return };
+        let oldest = network.replica.owned_by(node).next().map(|e| e.dot.writer);
+        if oldest.is_some_and(|oldest| oldest < current) {
+            let until = now.mono + env.config.replace_after;
+            let until = *network.replacing.entry(node).or_insert(until);
+            env.timers.set(until, Timer::Replace(Arc::clone(name)));
+        }
+    }
+
+    /// Sets the deadline for the application to mark its rows as complete after a restart. At the deadline
+    /// the node does so itself; otherwise a peer that has not seen this generation could bring back dropped
+    /// rows.
+    pub(crate) fn expect_own_replacement(&mut self, env: &mut Env, now: Now, name: &Arc<Name>) {
+        let until = now.mono + env.config.replace_after;
+        if let Some(network) = self.networks.get_mut(name) {
+            network.replacing.insert(self.id, until);
+            env.timers.set(until, Timer::Replace(Arc::clone(name)));
+        }
+    }
+
+    /// The nodes whose replacement deadline has passed. Sets the timer for the next deadline.
+    pub(crate) fn due_replacements(
+        &self,
+        env: &mut Env,
+        now: Now,
+        name: &Arc<Name>,
+    ) -> Vec<NodeId> {
+        let Some(network) = self.networks.get(name) else { return Vec::new() };
+        let due: Vec<NodeId> =
+            network.replacing.iter().filter(|(_, at)| **at <= now.mono).map(|(n, _)| *n).collect();
+        if let Some(at) = network.replacing.values().filter(|at| **at > now.mono).min() {
+            env.timers.set(*at, Timer::Replace(Arc::clone(name)));
+        }
+        due
+    }
+
+    /// Forgets the state kept about a node whose rows were purged.
+    pub(crate) fn forget_owner(&mut self, node: NodeId) {
+        self.clear_unproven(node);
+        self.mark_changed(node);
+        for network in self.networks.values_mut() {
+            network.replaced.remove(&node);
+        }
+    }
+
+    /// Notes a change of a node that may allow its writers to be retired.
+    pub(crate) fn mark_changed(&mut self, node: NodeId) {
+        for network in self.networks.values_mut() {
+            network.replica.digest_mut().mark_changed(node);
+        }
+    }
+
+    /// Retires writers that are finished and hold no rows any more. Looks only at nodes with changes:
+    /// for all others the result is the same as last time.
+    pub(crate) fn retire_writers(&mut self, members: &Membership, name: &Arc<Name>) {
+        let Some(network) = self.networks.get_mut(name) else { return };
+        let mut changed = BTreeSet::new();
+        if network.replica.digest().has_changed_nodes() {
+            changed = network.replica.digest_mut().take_changed();
+        }
+        let Some(network) = self.networks.get(name) else { return };
+        let digest = network.replica.digest();
+        let writers = changed.iter().flat_map(|node| digest.writers_of(*node));
+        let is_finished = |writer: &&Writer| members.is_finished(name, writer);
+        let finished: Vec<Writer> =
+            writers.map(|(writer, _)| writer).filter(is_finished).copied().collect();
+        debug_assert!(
+            digest.writers().map(|(writer, _)| writer).filter(is_finished).all(|writer| {
+                changed.contains(&writer.node) || !network.replica.owns_nothing(writer)
+            }),
+            "a writer was finished by something that changed nobody"
+        );
+        if let Some(network) = self.networks.get_mut(name).filter(|_| !finished.is_empty()) {
+            let done = network.replica.retire_finished(&finished).into_iter();
+            let shared = done.filter(|writer| writer.lifetime == Lifetime::Cluster);
+            self.unsaved.extend(shared.map(|writer| (Arc::clone(name), writer)));
+        }
+    }
+}
