@@ -26,7 +26,7 @@ pub const NETWORK: &str = "net";
 const EPOCH: u64 = 1_700_000_000_000_000;
 /// The one-way delay without impairments.
 const DELAY: Duration = Duration::from_millis(1);
-/// The most past packets that are kept for replay.
+/// The maximum number of past packets that are kept for replay.
 const REMEMBERED: usize = 64;
 
 /// A checked name.
@@ -50,13 +50,13 @@ pub fn at(mono: Time) -> Now {
 /// The durable part of a node.
 #[derive(Clone)]
 pub struct Host {
-    /// Its keys.
+    /// The keys.
     pub identity: Identity,
-    /// Its name.
+    /// The name.
     pub name: Name,
-    /// Its address.
+    /// The address.
     pub addr: SocketAddr,
-    /// Its disk.
+    /// The disk.
     pub disk: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
@@ -84,11 +84,11 @@ impl Host {
 /// Impairments of packets and messages, each as a probability in 256ths.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Impairments {
-    /// Lost.
+    /// The probability of loss.
     pub loss: u8,
-    /// Duplicated.
+    /// The probability of duplication.
     pub twice: u8,
-    /// Delayed by up to 64 ms, and so reordered.
+    /// The probability of a delay of up to 64 ms, which causes reordering.
     pub late: u8,
 }
 
@@ -99,7 +99,7 @@ enum Arrival {
 
 /// The nodes and the network between them.
 pub struct Cluster {
-    /// The present virtual time.
+    /// The current virtual time.
     pub now: Time,
     /// The durable part of each node.
     pub hosts: Vec<Host>,

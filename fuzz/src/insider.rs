@@ -33,9 +33,9 @@ pub const CLOSE: u8 = 3;
 #[derive(Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Role {
-    /// It connects.
+    /// The side that opens the connection.
     Initiator = b'i',
-    /// It answers.
+    /// The side that accepts the connection.
     Responder = b'r',
 }
 

@@ -27,7 +27,7 @@ const ACKED: u8 = 5;
 pub struct Past {
     /// The node.
     pub host: Host,
-    /// Its peer, played by the fuzzer.
+    /// The peer, played by the fuzzer.
     pub peer: Host,
     /// When both stopped.
     pub end: Time,
@@ -35,7 +35,7 @@ pub struct Past {
     pub generation: Generation,
 }
 
-/// The same past for every input, created once.
+/// The initial state for every input, created once.
 pub fn past() -> &'static Past {
     static PAST: OnceLock<Past> = OnceLock::new();
     PAST.get_or_init(|| {
@@ -132,7 +132,7 @@ impl Lone {
         &self.node
     }
 
-    /// Its ID.
+    /// The node's ID.
     pub fn id(&self) -> NodeId {
         self.host.identity.node_id()
     }

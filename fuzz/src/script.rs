@@ -3,7 +3,7 @@
 //! Every byte sequence is a valid script, so no mutation by the fuzzer is wasted on syntax. Scripts are
 //! as easy to write as to read: seeds are made from real messages.
 
-/// The most steps of one input; more would only be slow.
+/// The maximum number of steps of one input; more would only be slow.
 const MAX_STEPS: usize = 64;
 
 /// The steps of an input.

@@ -1,4 +1,4 @@
-//! Seed corpora: encoded anew at every start of a target, so they follow every change of a format.
+//! Seed corpora: encoded again at every start of a target, so they follow every change of a format.
 //!
 //! Must never write anywhere but into the given directory.
 

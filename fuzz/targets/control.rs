@@ -30,7 +30,7 @@ use serde::{Serialize, de::DeserializeOwned};
 /// Selects the configuration file; all other values select a request.
 const FILE: u8 = 0xff;
 
-/// All requests that are answered and after which the daemon goes on.
+/// All requests that get a response and leave the daemon running.
 const REQUESTS: [(&str, &str); 18] = [
     ("POST", paths::ROWS),
     ("POST", paths::LOAD),

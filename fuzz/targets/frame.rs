@@ -99,7 +99,7 @@ fn signed() -> Message {
     Message::Push(Push { network, span: None, batch: builder.finish() })
 }
 
-/// Questions and answers for comparing two nodes by hand, and a request with its response.
+/// The messages for a manual comparison of two nodes, and a request with its response.
 fn questions() -> [Message; 5] {
     let (network, places) = (name(NETWORK), vec![7]);
     let writer = Writer::first_of(past().peer.identity.node_id(), Lifetime::Owner);

@@ -24,16 +24,16 @@ use netdb_gossip_core::{
 const RAW: u8 = 0;
 /// A sealed packet with these frames (kind, length, body) and the next number.
 const SEALED: u8 = 1;
-/// The same, with a chosen sender, generation and number.
+/// Like `SEALED`, with a chosen sender, generation and number.
 const FORGED: u8 = 2;
-/// The same without a receiver.
+/// Like `FORGED`, without a receiver.
 const ANNOUNCED: u8 = 3;
 /// Waits for a multiple of 16 ms.
 const WAIT: u8 = 4;
 /// Lets the node send to a peer.
 const SEND: u8 = 5;
 
-/// The most members that the node keeps.
+/// The maximum number of members that the node keeps.
 const ROOM: usize = 8;
 
 fuzz_target!(init: seeds::plant(seeds), |input: &[u8]| {

@@ -38,7 +38,7 @@ fuzz_target!(init: seeds::plant(seeds), |input: &[u8]| {
     let (how, age) = (script::byte(&mut input), script::byte(&mut input));
     let query = question(how);
     let mut message = input.to_vec();
-    // The ID is always right, because responses with a wrong one are dropped at once.
+    // The ID is always right, because responses with a wrong one are dropped immediately.
     if let Some(id) = message.get_mut(..2) {
         id.copy_from_slice(&ID.to_be_bytes());
     }

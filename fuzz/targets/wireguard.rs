@@ -1,5 +1,5 @@
-//! What other members tell a host about WireGuard: rows of announcements, and messages between link addresses. Whatever
-//! they say, each link address stays with its own peer.
+//! Fuzzes WireGuard input from other members: announcement rows and messages between link addresses. No input
+//! may reassign a link address to another peer.
 #![no_main]
 
 use std::sync::{Arc, LazyLock};
@@ -15,7 +15,7 @@ use netnode_plan::wireguard::{
 };
 
 const CLUSTER: ClusterId = ClusterId([1; 16]);
-/// Bytes that begin a step: a tick, or else a message of one of the hosts.
+/// The first byte of a step selects a tick, or else a message from one of the hosts.
 const TICKS: u8 = 0xff;
 
 static HOSTS: LazyLock<[Announcement; 4]> = LazyLock::new(|| {
@@ -65,7 +65,7 @@ fn keys(seed: u8) -> Keys {
     Keys::new(CLUSTER, &Identity::from_bytes(&[seed; Identity::LEN]))
 }
 
-/// A row; and a pong of the relay, then what it says of another host.
+/// Seeds: a row, and a pong from the relay followed by its report about another host.
 fn seeds() -> Vec<Vec<u8>> {
     let [own, _, other, _] = &*HOSTS;
     let relayed =

@@ -1,7 +1,8 @@
-//! An application on top of netdb in the simulator: `cargo run --release -p netdb-sim --example application`.
+//! An application on top of netdb in the simulator:
+//! `cargo run --release -p netdb-sim --example application`.
 //!
-//! Jobs are rows that everybody sees. The host whose turn it is takes a job and writes the result. An invariant of
-//! the application's own says that no job is done twice, whatever the network does.
+//! Jobs are rows that every host sees. Hosts take jobs in turn and write the results. A custom invariant
+//! checks that no job is done twice, whatever faults the network has.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -17,7 +18,7 @@ use netdb_sim::{
 
 const HOSTS: usize = 9;
 
-/// Breaks the run if a job has results of two hosts.
+/// Fails the run if two hosts wrote a result for one job.
 #[derive(Default)]
 struct DoneOnce(BTreeMap<Vec<u8>, Vec<u8>>);
 

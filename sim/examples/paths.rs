@@ -1,7 +1,7 @@
-//! What the tests of paths between hosts cost: `cargo run --release -p netdb-sim --example paths`.
+//! Measures the traffic of path tests between hosts: `cargo run --release -p netdb-sim --example paths`.
 //!
-//! Also an example of a protocol of one's own on the simulated network. The [`Fabric`] carries datagrams between
-//! addresses and wakes hosts in virtual time; it knows nothing of what they say.
+//! Also shows how to run a custom protocol on the simulated network. The [`Fabric`] carries opaque datagrams
+//! between addresses and wakes hosts in virtual time.
 
 use std::{
     collections::BTreeMap,
@@ -23,7 +23,7 @@ use netnode_plan::{
 const NETWORK: NetworkId = NetworkId([1; 16]);
 /// Bytes of VXLAN's header.
 const VXLAN: usize = 8;
-/// How long is measured, after all new paths were tested.
+/// The length of the measurement, which starts after all new paths have been tested.
 const SPAN: Duration = Duration::from_mins(10);
 
 fn node(host: u32) -> NodeId {
@@ -36,7 +36,7 @@ fn address(host: u32) -> SocketAddr {
     (Ipv4Addr::from_bits(0x0a00_0001 + host), 4789).into()
 }
 
-/// Bytes that a host sends in a second: the most in a second of the start, and on average after that.
+/// Returns the bytes per second that a host sends: the peak during start-up, and the average afterwards.
 fn cost(hosts: u32) -> (u64, u64) {
     let link = Link::with_delay(Duration::from_millis(1));
     let mut fabric = Fabric::new(Seed(1), link, Rate::GIGABIT);
@@ -76,7 +76,7 @@ fn cost(hosts: u32) -> (u64, u64) {
                             fabric.send(host, address(*to), bytes);
                         }
                     }
-                    // Nothing gets lost here, so nobody has a question.
+                    // No packet is lost here, so hosts never need to query each other.
                     Output::Ask(path, _) => paths.handle_answer(now, path, None),
                 }
             }
@@ -84,7 +84,7 @@ fn cost(hosts: u32) -> (u64, u64) {
         }
     };
     let (mut most, mut before) = (0, 0);
-    // One path after the other, twenty in a second.
+    // Paths are tested sequentially, twenty per second.
     for _ in 0..hosts.div_ceil(20) + 5 {
         run(&mut fabric, Duration::from_secs(1));
         most = most.max(sent(&fabric) - before);

@@ -1,7 +1,7 @@
-//! A protocol of one's own on the simulated network: `cargo run --release -p netdb-sim --example rumour`.
+//! A custom protocol on the simulated network: `cargo run --release -p netdb-sim --example rumour`.
 //!
-//! Every host that hears a rumour tells it to three others, once. The [`Fabric`] knows nothing of what hosts say: it
-//! carries their datagrams, with delay and loss, and wakes them in virtual time.
+//! Every host that receives a rumour forwards it once to three others. The [`Fabric`] carries opaque
+//! datagrams, with delay and loss, and wakes hosts in virtual time.
 
 use std::{
     collections::BTreeSet,
@@ -22,7 +22,7 @@ fn address(host: u32) -> SocketAddr {
     (Ipv4Addr::from_bits(0x0a00_0001 + host), 4000).into()
 }
 
-/// How many hosts hear it, and when the last one does.
+/// Returns how many hosts receive the rumour, and when it reaches the last of them.
 pub(crate) fn spread(seed: u64) -> (usize, Time) {
     let link = Link { loss: 20_000, ..Link::with_delay(Duration::from_millis(1)) };
     let mut fabric = Fabric::new(Seed(seed), link, Rate::GIGABIT);

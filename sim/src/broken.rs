@@ -1,17 +1,17 @@
-//! Why a run stopped: an invariant that does not hold, or a deadline that passed.
+//! The error that ends a run: a violated invariant or a missed deadline.
 
 use std::{error::Error, fmt};
 
 use netdb_gossip_core::time::Time;
 
-/// A broken invariant: which, when, and what was found.
+/// A violation of an invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Broken {
     /// The invariant's name, or `script` if the scenario itself could not go on.
     pub invariant: &'static str,
     /// The observed state, in words.
     pub what: String,
-    /// In virtual time.
+    /// The virtual time of the violation.
     pub at: Time,
 }
 

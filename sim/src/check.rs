@@ -1,8 +1,8 @@
 //! The invariants, one per file, and when they are checked.
 //!
-//! A check sees every event of every watched view, every change of a member, one tick per virtual
-//! second, and the world at rest. What must hold at any moment returns an error; what must only hold in
-//! the end is [`pending`](Check::pending) until it does. A check never changes the world.
+//! A check is called for every watch event, for every membership change, once per virtual second, and when
+//! the world is *at rest* (no check is pending). A violated safety property returns an error; a liveness
+//! property is [`pending`](Check::pending) until it holds. A check never changes the world.
 
 pub mod acknowledged;
 pub mod agreement;
@@ -32,13 +32,14 @@ pub type Verdict = Result<(), String>;
 
 /// One invariant.
 pub trait Check: Send + Sync {
-    /// Its name, as it is printed when it breaks.
+    /// The name under which violations are reported.
     fn name(&self) -> &'static str;
 
     /// A host's node starts, for the first time or again.
     fn started(&mut self, _host: usize) {}
 
-    /// A host attached to a network or detached from it: what it knew of that network is forgotten.
+    /// Called when a host attaches to a network or detaches from it, which discards its state for that
+    /// network.
     fn attached(&mut self, _host: usize, _network: &Name) {}
 
     /// A watched view changed.

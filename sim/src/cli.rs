@@ -133,8 +133,8 @@ impl Default for Network {
     }
 }
 
-/// The most nodes in a run whose views are all watched. In larger runs a stopwatch sees only some
-/// nodes.
+/// The maximum number of nodes in a run whose views are all watched. In larger runs a stopwatch sees only
+/// some nodes.
 const WATCHED: usize = 2_000;
 
 impl Network {
@@ -151,7 +151,7 @@ impl Network {
             options.protocol = Protocol::First;
         }
         for setting in &self.set {
-            // It was tried when the command line was read.
+            // The setting was validated when the command line was parsed.
             let _ = setting.apply(&mut options.config);
         }
         options

@@ -16,15 +16,15 @@ pub struct Figures {
 /// Percentiles of one name's samples, in microseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Summary {
-    /// How many samples.
+    /// The number of samples.
     pub count: usize,
-    /// Half took at most this.
+    /// The median.
     pub p50_us: u64,
-    /// Nine of ten took at most this.
+    /// The 90th percentile.
     pub p90_us: u64,
-    /// Ninety-nine of a hundred took at most this.
+    /// The 99th percentile.
     pub p99_us: u64,
-    /// None took longer.
+    /// The maximum.
     pub max_us: u64,
 }
 
@@ -79,12 +79,12 @@ impl Figures {
         summary(self.samples(name))
     }
 
-    /// Numbers by name; over several runs the largest.
+    /// Returns all numbers by name. For merged runs, each is the maximum.
     pub fn numbers(&self) -> &BTreeMap<String, u64> {
         &self.numbers
     }
 
-    /// A number; over several runs the smallest.
+    /// Returns the minimum of a number over the merged runs.
     pub fn lowest(&self, name: &str) -> Option<u64> {
         self.lowest.get(name).copied()
     }

@@ -15,7 +15,7 @@ use netdb_gossip_core::identity::Name;
 /// One write that a node accepted.
 #[derive(Clone, Debug)]
 pub struct Issued {
-    /// Its dot.
+    /// The unique ID of the write.
     pub dot: Dot,
     /// The time of its stamp.
     pub at: u64,
@@ -23,7 +23,7 @@ pub struct Issued {
     pub value: Option<Arc<[u8]>>,
     /// The write that the writer saw in the row before this one, if known.
     pub over: Option<Dot>,
-    /// Whether its caller was told that it is durable.
+    /// Whether the write was reported to the caller as durable.
     pub acknowledged: bool,
 }
 
@@ -98,7 +98,7 @@ impl Ledger {
         self.rows.entry((network, row)).or_default().writes.push(write);
     }
 
-    /// The commits up to `id` of a host are durable: their callers have been told.
+    /// Acknowledges the writes in a host's commits up to `id`, which are now durable.
     pub fn durable(&mut self, host: usize, id: u64) {
         while let Some(entry) = self.waiting.range((host, 0)..=(host, id)).next() {
             let key = *entry.0;
@@ -113,14 +113,14 @@ impl Ledger {
         }
     }
 
-    /// A host's process is gone: its waiting callers get no acknowledgement, and its `Owner` rows are
-    /// no longer promised.
+    /// A host's process is gone: its waiting callers get no acknowledgement, and its `Owner` rows are no
+    /// longer guaranteed.
     pub fn gone(&mut self, host: usize, node: netdb_gossip_core::identity::NodeId) {
         self.waiting.retain(|(of, _), _| *of != host);
         self.withdrawn(node);
     }
 
-    /// A node withdraws its `Owner` rows because it is not to return soon: they are no longer promised.
+    /// Stops expecting the `Owner` rows that a node withdraws before a long absence.
     pub fn withdrawn(&mut self, node: netdb_gossip_core::identity::NodeId) {
         self.rows.retain(|(_, row), _| row.lifetime == Lifetime::Cluster || row.owner != node);
     }

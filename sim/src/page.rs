@@ -9,9 +9,9 @@ use crate::plot::{Plot, WIDTH, escape};
 /// A plot with its numbers.
 #[derive(Clone, Debug)]
 pub struct Section {
-    /// Its name, unique on the page.
+    /// The name, unique on the page.
     pub id: &'static str,
-    /// The question that it answers.
+    /// The heading: the question that the plot answers.
     pub title: String,
     /// A description of the plot, also for screen readers.
     pub description: String,
@@ -69,7 +69,7 @@ impl Section {
     fn html(&self) -> String {
         let (title, description) = (escape(&self.title), escape(&self.description));
         let table = if self.rows.is_empty() { String::new() } else { self.table() };
-        // A wide plot scrolls by itself, also with the keyboard.
+        // A wide plot scrolls independently of the page, also by keyboard.
         format!(
             "<section>\n<h2>{title}</h2>\n<p>{description}</p>\n\
              <figure tabindex=\"0\" role=\"group\" aria-label=\"{title}\">\n{}</figure>\n\

@@ -47,7 +47,7 @@ const LINES: [&str; 6] = ["s0", "s1", "s2", "s3", "s4", "s5"];
 /// A plot. Draw its legend first, then its frame, then the shapes.
 #[derive(Clone, Debug)]
 pub struct Plot {
-    /// Its SVG elements.
+    /// The SVG elements.
     pub(crate) elements: String,
     /// The upper edge of the frame.
     pub(crate) top: f64,

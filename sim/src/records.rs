@@ -14,7 +14,7 @@ pub fn written<T: Record>(record: &T) -> String {
     text
 }
 
-/// Decodes a record; `None` if the text is none.
+/// Decodes a record; returns `None` if the text is invalid.
 pub fn read<T: Record>(text: &[u8]) -> Option<T> {
     records::decode(&bytes_of(text)?).ok()
 }

@@ -21,7 +21,7 @@ use crate::{
 const REST: Duration = Duration::from_mins(2);
 /// How long the run goes on at rest, to see that an idle cluster sends little.
 const QUIET: Duration = Duration::from_secs(40);
-/// The last part of that time, in which bytes are counted.
+/// The final part of the idle phase, during which traffic is measured.
 const COUNTED: Duration = Duration::from_secs(20);
 
 /// The results of one run.
@@ -29,15 +29,15 @@ const COUNTED: Duration = Duration::from_secs(20);
 pub struct Report {
     /// The scenario.
     pub scenario: &'static str,
-    /// Its hosts.
+    /// The number of hosts.
     pub nodes: usize,
-    /// Its seed.
+    /// The seed that reproduces the run.
     pub seed: u64,
     /// Whether every invariant held.
     pub ok: bool,
     /// The invariant that broke, if any.
     pub broken: Option<String>,
-    /// If something broke: every host at that moment.
+    /// The state of every host when an invariant broke, if any did.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub hosts: Vec<String>,
     /// The command that replays the run.

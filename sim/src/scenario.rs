@@ -59,7 +59,7 @@ use crate::{
 /// One scenario.
 #[derive(Clone, Copy)]
 pub struct Scenario {
-    /// Its name on the command line.
+    /// The name on the command line.
     pub name: &'static str,
     /// One line for `list`.
     pub about: &'static str,
@@ -67,11 +67,11 @@ pub struct Scenario {
     pub nodes: usize,
     /// Changes the settings before the world is made.
     pub tune: fn(&mut Options),
-    /// The script. Afterwards the cluster must come to rest by itself.
+    /// The script. Afterwards the cluster must settle without intervention.
     pub run: fn(&mut World) -> Outcome,
 }
 
-/// The fewest hosts that every scenario can run with: scripts name some hosts.
+/// The minimum number of hosts, because scripts refer to some hosts by index.
 pub const FEWEST: usize = 4;
 
 /// All scenarios, in the order in which they are listed.

@@ -13,7 +13,7 @@ use serde::Serialize;
 use self::value::Unit;
 use crate::figures::Figures;
 
-/// The fewest samples for a time, unless a row says otherwise.
+/// The minimum number of samples for a time, unless a row says otherwise.
 pub const SAMPLES: usize = 200;
 
 /// The runs that a row is measured in.
@@ -23,7 +23,7 @@ pub struct Bench {
     pub cost: u32,
     /// The name of the scenario; this build may lack it.
     pub scenario: &'static str,
-    /// Hosts.
+    /// The number of hosts.
     pub nodes: usize,
     /// Datagrams lost, in percent.
     pub loss: u32,
@@ -51,9 +51,9 @@ pub enum Statistic {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Aim {
-    /// This or less.
+    /// An inclusive upper bound.
     AtMost(u64),
-    /// This or more.
+    /// An inclusive lower bound.
     AtLeast(u64),
     /// The same value as another number of the same runs.
     AsManyAs(&'static str),
@@ -76,7 +76,7 @@ pub enum Peer {
 pub struct Row {
     /// The section that it belongs to.
     pub section: &'static str,
-    /// Its label within the section.
+    /// The label within the section.
     pub label: &'static str,
     /// The runs that it is measured in.
     pub bench: Bench,
@@ -86,7 +86,7 @@ pub struct Row {
     pub statistic: Statistic,
     /// The target.
     pub aim: Aim,
-    /// The fewest samples that count.
+    /// The minimum number of samples for a valid result.
     pub least: usize,
     /// The value of `NetworkDB`.
     pub networkdb: Peer,
@@ -108,7 +108,7 @@ pub enum Verdict {
     Few,
     /// This build lacks the scenario or the figure.
     Absent,
-    /// It was skipped on purpose.
+    /// The row was skipped deliberately.
     NotRun,
 }
 
@@ -176,7 +176,7 @@ impl Aim {
 }
 
 impl Verdict {
-    /// Whether it makes the suite fail.
+    /// Whether this verdict fails the suite.
     pub fn is_failure(self) -> bool {
         !matches!(self, Self::Ok | Self::NotRun)
     }

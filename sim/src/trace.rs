@@ -28,7 +28,7 @@ pub const NOBODY: u64 = u64::MAX;
 /// One event of a trace.
 #[derive(Clone, Copy, Debug)]
 pub struct Event<'a> {
-    /// When it happened.
+    /// The virtual time of the event.
     pub at: Time,
     /// The kind of event, in one word.
     pub what: &'a str,

@@ -67,9 +67,9 @@ use crate::{
     seed::Draws,
 };
 
-/// The most events in one microsecond of virtual time: with more, time is considered stuck.
+/// The maximum number of events in one microsecond of virtual time: with more, time is considered stuck.
 const MOST_AT_ONCE: u64 = 2_000_000;
-/// The most packets that a lying host keeps.
+/// The maximum number of packets that a malicious host records for replay.
 const MOST_HEARD: usize = 64;
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -420,7 +420,7 @@ impl World {
             _ => return Ok(()),
         };
         verdict.map_err(|what| self.broken(check::replay::NAME, format!("n{host}: {what}")))?;
-        // Rows of a host that lies may come and go until all know that it was evicted.
+        // A malicious host's rows may flap until every node knows of its eviction.
         let writer = event.kind.entry().and_then(|entry| self.index_of(entry.dot.writer.node));
         if !writer.is_some_and(|writer| self.is_liar(writer)) {
             self.run_checks(|check, _| check.event(host, event))?;
@@ -441,12 +441,12 @@ impl World {
         Ok(())
     }
 
-    /// Adds an invariant of one's own, which is asked as those of [`check::standard`] are.
+    /// Adds a custom invariant, which is checked like those of [`check::standard`].
     pub fn add_check(&mut self, check: Box<dyn Check>) {
         self.checks.push(check);
     }
 
-    /// Sets what an application does with the events of its host. It may write, which leads to further events.
+    /// Sets the application's handler for watch events. The handler may write, which causes more events.
     pub fn on_event(
         &mut self,
         application: impl FnMut(&mut Self, usize, &Event) -> Outcome + Send + Sync + 'static,
@@ -458,7 +458,7 @@ impl World {
     fn tell_application(&mut self, host: usize, event: Event) -> Outcome {
         let Some(unseen) = &mut self.unseen else { return Ok(()) };
         unseen.push_back((host, event));
-        // It is not there while it writes: the events of that come afterwards.
+        // The handler is taken out while it runs, so events from its own writes are delivered afterwards.
         let Some(mut application) = self.application.take() else { return Ok(()) };
         while let Some((host, event)) = self.unseen.as_mut().and_then(VecDeque::pop_front) {
             application(self, host, &event)?;

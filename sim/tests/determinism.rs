@@ -115,7 +115,7 @@ fn an_unknown_scenario_is_named_as_such() {
     assert!(String::from_utf8_lossy(&output.stderr).contains("churn"), "it names what there is");
 }
 
-/// Keeps what happened when, and not the bytes of packets.
+/// Records events and their times, without packet contents.
 struct Lines(Arc<Mutex<Vec<String>>>);
 
 impl Reader for Lines {

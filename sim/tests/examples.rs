@@ -1,4 +1,4 @@
-//! The examples that people begin with do what they say.
+//! Tests that the introductory examples work as described.
 
 #[path = "../examples/application.rs"]
 mod application;

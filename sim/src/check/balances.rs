@@ -1,9 +1,9 @@
-//! Load balancing: every node's plan for its host, made by the daemon's planner, and the endpoints to
-//! which it sends connections for a virtual address.
+//! Checks load balancing: runs the daemon's planner for every node and inspects the backends of each virtual
+//! address.
 //!
-//! During the run: a plan updated event by event equals the one made from all rows, and no new
-//! connection goes to an endpoint whose node failed or that accepts none. At rest all nodes balance
-//! alike: over all backends of live owners by their weights, and over no others.
+//! During the run, an incrementally updated plan equals the plan computed from all rows, and no new
+//! connection goes to an endpoint that accepts none or whose node failed. At rest, every node balances by
+//! weight over exactly the backends of live owners.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -70,7 +70,7 @@ impl Check for Balances {
 }
 
 impl Balances {
-    /// The first node whose balances are not those made from the rows of live owners.
+    /// Finds the first node whose load balancing differs from the plan computed from the rows of live owners.
     fn differs(&self, world: &World, network: NetworkId, name: &Name) -> Option<String> {
         let hosts: Vec<usize> = world.attached(name);
         let hosts: Vec<usize> = hosts.into_iter().filter(|host| sees_all(world, *host)).collect();

@@ -1,4 +1,4 @@
-//! Limits hold: queues, tombstones, set-aside writes, datagram sizes; and an idle cluster sends little.
+//! Checks the limits on queues, tombstones, set-aside writes, datagram sizes and idle traffic.
 
 use netdb_core::replica::MAX_ASIDE;
 
@@ -8,12 +8,12 @@ use crate::{
     world::{Options, World},
 };
 
-/// The most bytes per second that a node may send, on average, once everything is at rest and nothing
-/// is lost.
+/// The maximum number of bytes per second that a node may send, on average, once everything is at rest and
+/// nothing is lost.
 pub const QUIET_BYTES_PER_SECOND: u64 = 2_500;
 
-/// The same limit for a link with loss. Lost packets cause retransmissions and repeated requests, so
-/// loss costs several times its share: a fifth lost doubles the limit.
+/// The idle traffic limit, adjusted for loss. Lost packets cause retransmissions and repeated requests, so
+/// traffic grows faster than the loss rate: 20 % loss doubles the limit.
 pub fn quiet_limit(options: &Options) -> u64 {
     let loss = u64::from(options.link.loss.min(MILLION));
     QUIET_BYTES_PER_SECOND + QUIET_BYTES_PER_SECOND * 5 * loss / u64::from(MILLION)
@@ -49,7 +49,7 @@ fn one_host(world: &World, index: usize) -> Verdict {
     if let Some((peer, queued)) = node.gossip().queues().find(|(_, queued)| *queued > limit) {
         return Err(format!("n{index} queues {queued} bytes for {peer:?}, limit {limit}"));
     }
-    // Only hosts that lie forge packets.
+    // Only malicious hosts forge packets.
     let ignored = node.stats().unproven_ignored;
     if ignored > 0 && !world.has_liars() {
         return Err(format!("n{index} took {ignored} packets under unknown keys for forged"));

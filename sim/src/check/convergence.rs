@@ -58,7 +58,7 @@ fn hashes(world: &World, name: &Name) -> Option<String> {
     None
 }
 
-/// A writer of whose writes a host received another number than one of its peers.
+/// Describes a writer from which a host and one of its peers have received different numbers of writes.
 fn received(world: &World, name: &Name, host: usize) -> String {
     let of = |host: usize| -> BTreeMap<Writer, u64> {
         world.node(host).map(|node| node.received(name)).unwrap_or_default().into_iter().collect()

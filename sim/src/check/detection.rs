@@ -1,8 +1,8 @@
-//! Failure detection during the run: a node that has been healthy and reachable for a while is not
-//! called failed for long, and a node that has been gone for a while is not called alive.
+//! Failure detection during the run: a node that has been healthy and reachable for a while is not declared
+//! failed for long, and a node that has been gone for a while is not called alive.
 //!
-//! `membership` checks how every run ends; this check also holds while faults happen elsewhere. "A
-//! while" is long enough for two attempts to reconnect to any failed node.
+//! `membership` checks how every run ends; this check also holds while faults happen elsewhere. "A while" is
+//! long enough for two attempts to reconnect to any failed node.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -14,7 +14,7 @@ use crate::world::World;
 
 /// The highest loss, in millionths, up to which failure detection is promised.
 const MAX_LOSS: u32 = 50_000;
-/// How long a healthy node may be called failed by mistake.
+/// How long a healthy node may be declared failed by mistake.
 const MISTAKEN: Duration = Duration::from_secs(30);
 const MARGIN: Duration = Duration::from_secs(10);
 
@@ -22,7 +22,7 @@ const MARGIN: Duration = Duration::from_secs(10);
 #[derive(Default)]
 pub struct Detection {
     next: usize,
-    /// Since when an observer has called a healthy node failed, by observer and subject.
+    /// Since when an observer has declared a healthy node failed, by observer and subject.
     mistaken: BTreeMap<(usize, usize), Time>,
 }
 
@@ -80,7 +80,7 @@ impl Check for Detection {
     }
 }
 
-/// Whether links lose so many packets that a healthy node may rightly be called failed.
+/// Whether links lose so many packets that a healthy node may rightly be declared failed.
 pub(super) fn loses_much(world: &World) -> bool {
     world.is_torn() || world.fabric.topology.link.loss > MAX_LOSS
 }

@@ -35,7 +35,7 @@ impl Check for Membership {
         let met = self.met.entry(host).or_insert_with(|| vec![false; world.hosts().len()]);
         let Some(met) = met.get_mut(subject) else { return Ok(()) };
         *met |= state == MemberState::Alive;
-        // A node that was admitted and never heard from counts as failed: that is no accusation.
+        // An admitted node counts as failed until first contact, which is not a false positive.
         let accused = *met && matches!(state, MemberState::Suspect | MemberState::Failed);
         if accused && world.is_calm() && world.is_healthy(host) && world.is_healthy(subject) {
             return Err(format!(

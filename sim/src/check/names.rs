@@ -44,7 +44,7 @@ pub struct Names {
     next: usize,
     /// The rows that live owners have, and since when.
     standing: BTreeMap<Owned, (Content, Time)>,
-    /// Which observer knew the names of which of these rows.
+    /// The rows of `standing` whose names each observer has resolved.
     knew: BTreeSet<(usize, Owned)>,
 }
 
@@ -198,8 +198,8 @@ impl Names {
     }
 }
 
-/// A node knows the names in all rows that it shows. It answers with the endpoints of every node that
-/// it does not call failed, and with no others.
+/// A node knows the names in all rows that it shows. It answers with the endpoints of every node that it does
+/// not declare failed, and with no others.
 fn check_answers(
     world: &World,
     observer: usize,
@@ -218,7 +218,7 @@ fn check_answers(
     let live = live.flat_map(|row| addresses(&row.record));
     let vips = rows.services.values().flat_map(|service| service.vips.iter().copied());
     let may_answer: BTreeSet<_> = live.chain(vips).collect();
-    // Leaves out endpoints with two rows, of which one counts, and names that a service has as well.
+    // Skips endpoints with two rows (only one takes effect) and names shared with a service.
     let is_clear = |row: &&Endpoint| {
         row.state != OwnerState::Failed
             && rows.endpoints.iter().filter(|other| other.id == row.id).count() == 1

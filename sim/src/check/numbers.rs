@@ -1,10 +1,10 @@
-//! Allocation of numbers.
+//! Checks IPAM, which allocates *numbers* (such as addresses) from a space.
 //!
-//! - A number has two users only if one of them allocated it *blindly*: while its host was not in sync, and either had been
-//!   taken over or ran on a restored disk.
-//! - A running host that has an unused number in its ranges allocates.
-//! - A node is told that a space is full only if it is.
-//! - In the end every number has exactly one holder, in a bounded number of ranges.
+//! - A number has two users only if one of them allocated it *blindly*: while its host was not in sync, and
+//!   either had been taken over or ran on a restored disk.
+//! - Allocation succeeds on a running host that has an unused number in its ranges.
+//! - A space is reported as exhausted only if it is.
+//! - Eventually every number has exactly one holder, in a bounded number of ranges.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,7 +20,7 @@ use crate::world::World;
 /// The invariant's name.
 pub const NAME: &str = "one user per number";
 
-/// How long after its release a number is free for certain: every node has heard of it.
+/// The time after which every node is certain to know that a number was released.
 const FREE_FOR_LONG: Duration = Duration::from_mins(5);
 
 /// Which host uses which number.
@@ -28,7 +28,7 @@ const FREE_FOR_LONG: Duration = Duration::from_mins(5);
 pub struct Numbers {
     space: Space,
     users: BTreeMap<u128, usize>,
-    /// Further users of numbers, with their hosts.
+    /// Duplicate allocations, as (number, host).
     duplicates: BTreeSet<(u128, usize)>,
     /// Numbers that were allocated blindly, with their hosts.
     blind: BTreeSet<(u128, usize)>,
@@ -94,7 +94,7 @@ impl Numbers {
         Ok(())
     }
 
-    /// A host was refused a number, and had asked for any.
+    /// Checks that the refusal of a request for any free number was justified.
     pub(crate) fn refused(&self, me: NodeId, ring: &Ring) -> Verdict {
         let is_unused = |n: &u128| {
             !self.users.contains_key(n)
@@ -134,7 +134,7 @@ impl Numbers {
         }
     }
 
-    /// A host that asked at `since` was told that no number is free.
+    /// Checks an "exhausted" response to a request made at `since`.
     pub(crate) fn full(&self, since: Time) -> Verdict {
         let long_ago = |n: &u128| {
             let freed = self.freed.get(n).copied().unwrap_or_default();

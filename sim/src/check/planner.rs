@@ -22,7 +22,7 @@ use netnode_plan::{
 
 use super::rows::{Endpoint, Rows};
 
-/// Kept up change by change, as the daemon does.
+/// A planner that is updated incrementally, as in the daemon.
 #[derive(Debug)]
 pub(super) struct Kept {
     planner: Planner,
@@ -52,7 +52,7 @@ impl Kept {
         Self { planner: Planner::new(host, Arc::default()), services: Services::default() }
     }
 
-    /// From what a host lists, all at once.
+    /// Builds the planner from a full listing of a host's rows.
     pub(super) fn of(listed: &BTreeMap<NetworkId, Rows>) -> Self {
         let mut kept = Self::new();
         for (network, rows) in listed {

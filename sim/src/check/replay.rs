@@ -1,5 +1,5 @@
-//! Events replayed into a map give exactly the rows: per row in order, each once, with the right old
-//! value.
+//! Checks that replaying watch events reproduces the rows: a row's events arrive in order, exactly once, and
+//! with the correct old value.
 
 use std::{
     borrow::Borrow,
@@ -17,13 +17,13 @@ use netdb_gossip_core::{copy_on_write::Shared, identity::Name};
 use super::{Check, Verdict, convergence::networks, find};
 use crate::world::{Host, World};
 
-/// The rows that the events of one watcher add up to.
+/// The rows reconstructed from the events of one watcher.
 #[derive(Clone, Debug, Default)]
 pub struct View {
     /// By network. All views together hold very many rows, so a row's key is only stored in its entry.
     rows: BTreeMap<Arc<Name>, Shared<BTreeSet<Reported>>>,
     snapshot_ended: bool,
-    /// By network, the count of rows created, deleted or changed since the snapshot.
+    /// By network, the number of rows created, deleted or changed since the snapshot.
     changes: BTreeMap<String, u64>,
 }
 
@@ -134,12 +134,12 @@ impl View {
         }
     }
 
-    /// Takes over the rows that another watcher was sent; they are shared until one of the two changes.
+    /// Copies the rows of another watcher's view (copy-on-write).
     pub(crate) fn take_over(&mut self, other: &Self) {
         self.rows = other.rows.clone();
     }
 
-    /// The count of rows of a network that were created, deleted or changed since the snapshot.
+    /// The number of rows of a network that were created, deleted or changed since the snapshot.
     pub fn changes(&self, network: &str) -> u64 {
         self.changes.get(network).copied().unwrap_or(0)
     }
@@ -149,7 +149,7 @@ impl View {
         self.rows.get(network)?.get(row).map(|Reported(entry, _)| entry)
     }
 
-    /// The count of rows.
+    /// The number of rows.
     pub fn len(&self) -> usize {
         self.rows.values().map(|rows| rows.len()).sum()
     }

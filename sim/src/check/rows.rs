@@ -1,4 +1,4 @@
-//! Rows of endpoints and services, as a node lists them and as a watch tells of them.
+//! Decodes endpoint and service rows from listings and watch events, for use by the checks.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -22,7 +22,7 @@ pub(super) struct Endpoint {
     pub(super) node: NodeId,
     pub(super) id: EndpointId,
     pub(super) state: OwnerState,
-    /// Which life of the node wrote it.
+    /// The node and generation that wrote the row.
     pub(super) writer: Writer,
     pub(super) record: EndpointRecord,
 }
@@ -34,7 +34,7 @@ pub(super) struct Rows {
     pub(super) services: BTreeMap<ServiceId, ServiceRecord>,
 }
 
-/// What an event says of such a row.
+/// Decodes the change to an endpoint or service row that an event reports.
 pub(super) fn change(event: &Event) -> Option<RowChange> {
     let stands = event.kind.standing().is_some();
     decode(&event.network, event.kind.entry()?, event.owner_state, stands)
@@ -47,7 +47,7 @@ fn decode(scope: &Name, entry: &Entry, state: OwnerState, exists: bool) -> Optio
 }
 
 impl Rows {
-    /// What a host lists.
+    /// Returns the rows that a host lists, by network.
     pub(super) fn listed(world: &World, host: usize) -> BTreeMap<NetworkId, Self> {
         let filter = Filter { include_failed: true, ..Filter::default() };
         let mut networks: BTreeMap<NetworkId, Self> = BTreeMap::new();
@@ -71,7 +71,7 @@ impl Rows {
         networks
     }
 
-    /// What a host lists of its own endpoints.
+    /// Returns the rows of a host's own endpoints, by network.
     pub(super) fn own(world: &World, host: usize) -> BTreeMap<NetworkId, Self> {
         let me = world.host(host).map(|host| host.id);
         let mut listed = Self::listed(world, host);
@@ -89,7 +89,7 @@ pub(super) fn sees_all(world: &World, host: usize) -> bool {
         && world.host(host).is_some_and(Host::sees_failed)
 }
 
-/// The networks that rows can be of.
+/// The networks that can contain endpoint and service rows.
 pub(super) fn networks(world: &World) -> Vec<(NetworkId, Name)> {
     let all = world.networks().into_iter();
     all.filter_map(|name| Some((name.as_str().parse().ok()?, name))).collect()

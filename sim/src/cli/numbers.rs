@@ -5,7 +5,7 @@ use std::{str::FromStr, time::Duration};
 use netdb_gossip_core::time::Time;
 use netdb_sim::scenario::FEWEST;
 
-/// The most hosts: such a run takes some 30 GB of memory.
+/// The maximum number of hosts: such a run takes some 30 GB of memory.
 const MOST: usize = 20_000;
 /// The longest delay of a link.
 const LONGEST: Duration = Duration::from_mins(1);

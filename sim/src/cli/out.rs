@@ -79,7 +79,7 @@ pub(super) fn error(text: Arguments<'_>) {
 pub(super) const CSV: &str =
     "scenario,nodes,seed,options,ok,figure,samples,p50_us,p90_us,p99_us,max_us,number";
 
-/// Prints the figures of a run, a line for each. No name has a comma or a quote in it that matters: both are replaced.
+/// Prints one CSV line per figure of a run. Commas and quotes in names carry no meaning and are replaced.
 pub(super) fn csv(to: To, report: &Report, options: &str) {
     let Report { scenario, nodes, seed, ok, .. } = report;
     let plain = |text: &str| text.trim().replace([',', '"'], ";");
@@ -94,7 +94,7 @@ pub(super) fn csv(to: To, report: &Report, options: &str) {
     }
 }
 
-/// Prints a report for people.
+/// Prints a human-readable report.
 pub(super) fn report(to: To, report: &Report, took: Duration) {
     to.line(format_args!(
         "{} · {} nodes · seed {} · {:.1} s virtual in {:.1} s · {} events · {} datagrams · {}",

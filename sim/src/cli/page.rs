@@ -56,7 +56,7 @@ pub(super) struct Options {
 }
 
 impl Options {
-    /// The losses that are compared, in percent: the one asked for, or none beside many.
+    /// The loss rates to compare, in percent: the requested rate, or else zero and a high rate.
     fn losses(&self) -> Vec<f64> {
         if self.network.loss > 0.0 { vec![self.network.loss] } else { vec![0.0, LOSSY] }
     }

@@ -24,7 +24,7 @@ pub(super) struct Job {
     pub(super) nodes: usize,
     pub(super) seed: u64,
     pub(super) network: Network,
-    /// Run it twice and compare the traces.
+    /// Whether to run the job twice and compare the traces.
     pub(super) twice: bool,
 }
 
@@ -53,7 +53,7 @@ pub(super) struct Done {
     /// The index of its job.
     pub(super) index: usize,
     pub(super) report: Report,
-    /// How long it ran, on one core.
+    /// The duration of the run, on one core.
     pub(super) took: Duration,
 }
 

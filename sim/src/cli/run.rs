@@ -79,7 +79,7 @@ struct Filter {
 }
 
 impl Filter {
-    /// Refuses a filter that no event of a run with so many hosts passes.
+    /// Rejects a filter that cannot match any event of a run with `nodes` hosts.
     fn fits(&self, nodes: usize) -> Result<(), String> {
         if let Some(host) = self.only.filter(|host| *host >= nodes) {
             return Err(format!("host n{host} does not exist; the hosts are n0 to n{}", nodes - 1));
@@ -171,7 +171,7 @@ fn go(
     let started = Instant::now();
     let seconds = Arc::clone(&settings.seconds);
     let run = || report::run(&scenario, settings, reader, command);
-    // A trace shows the progress by itself.
+    // The trace already shows the progress.
     let report = if matches!(to, To::Error) { run() } else { progress::beside(&seconds, run) };
     if which.json {
         let text = serde_json::to_string_pretty(&report).unwrap_or_default();

@@ -1,8 +1,8 @@
-//! What the rendered tables of a packet filter do with the first packet of a connection.
+//! Evaluates rendered nftables rules for the first packet of a connection.
 //!
-//! As in the kernel, the chains of a hook are evaluated in the order of their priorities, an accept ends one chain and a
-//! drop all of them, and a connection is translated once in each direction. What has no effect on where a packet gets is
-//! left out: counters, conntrack zones, the size of segments.
+//! As in the kernel, the chains of a hook run in priority order, an accept ends one chain, a drop ends all of
+//! them, and a connection is translated once in each direction. Features that don't affect delivery are not
+//! modelled: counters, conntrack zones and segment sizes.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -16,9 +16,9 @@ use netnode_plan::{
 
 /// Nested jumps that the kernel allows (`NFT_JUMP_STACK_SIZE`).
 const DEPTH: usize = 16;
-/// Bytes of all registers.
+/// The total size of the registers, in bytes.
 const ROOM: usize = 64;
-/// The number of TCP, and the types of addresses: `RTN_UNICAST` and `RTN_LOCAL`.
+/// TCP's protocol number, followed by the address types `RTN_UNICAST` and `RTN_LOCAL`.
 const TCP: u8 = 6;
 const REMOTE: u32 = 1;
 const LOCAL: u32 = 2;
@@ -30,21 +30,21 @@ const SYN: u8 = 2;
 /// The first packet of a TCP connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Packet {
-    /// Its source address.
+    /// The source address.
     pub(super) from: IpAddr,
-    /// Its destination address.
+    /// The destination address.
     pub(super) to: IpAddr,
-    /// Its destination port.
+    /// The destination port.
     pub(super) port: u16,
-    /// The hardware address that it was sent from last.
+    /// The source MAC address on the last hop.
     pub(super) sender: Mac,
-    /// Its mark.
+    /// The firewall mark.
     pub(super) mark: u32,
-    /// Its destination was translated.
+    /// Whether DNAT was applied.
     pub(super) translated: bool,
-    /// Its source is to be that of the link that it leaves by.
+    /// Whether the source must be rewritten to the address of the outgoing link.
     pub(super) masqueraded: bool,
-    /// What is chosen where a rule asks for a random number.
+    /// The values used where a rule needs a random number.
     pub(super) choices: Choices,
 }
 
@@ -56,10 +56,10 @@ impl Packet {
     }
 }
 
-/// One way through all random numbers. [`Choices::turn`] leads to the next.
+/// One combination of values for all random numbers. [`Choices::turn`] advances to the next.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Choices {
-    /// Each number, and the bound that it is below.
+    /// Each value with its exclusive upper bound.
     all: Vec<(u32, u32)>,
     next: usize,
 }
@@ -74,7 +74,7 @@ impl Choices {
         chosen
     }
 
-    /// False if there is no further one.
+    /// Advances to the next combination; returns false after the last.
     pub(super) fn turn(&mut self) -> bool {
         self.next = 0;
         while let Some((number, modulus)) = self.all.pop() {
@@ -97,7 +97,7 @@ pub(super) struct At<'a> {
     pub(super) is_here: bool,
 }
 
-/// Leads a packet through the chains of a hook; `None` if one drops it.
+/// Runs a packet through the chains of a hook; returns `None` if it is dropped.
 pub(super) fn pass(tables: &Tables, at: At<'_>, packet: &mut Packet) -> Option<()> {
     let Some(table) = tables.get(&Layer::Packets) else { return Some(()) };
     let mut chains = Vec::new();
@@ -194,7 +194,7 @@ impl Evaluation<'_> {
         Verdict::Continue
     }
 
-    /// Loads registers, and says whether the next expression follows.
+    /// Evaluates an expression, which may load registers; returns whether the rule continues.
     fn matches(&self, expression: &Expr, packet: &Packet, registers: &mut Registers) -> bool {
         let link = |name: Option<&LinkName>| {
             let mut bytes = name.map(LinkName::as_str).unwrap_or_default().as_bytes().to_vec();
@@ -211,7 +211,7 @@ impl Evaluation<'_> {
                     Meta::Mark => packet.mark.to_ne_bytes().into(),
                     Meta::InType => ETHERNET.to_ne_bytes().into(),
                     Meta::Secured | Meta::PacketType => vec![0],
-                    // Nobody who sends here is one of the users that rules name.
+                    // No simulated sender runs as a user that the rules match.
                     Meta::SocketUser => return false,
                 };
                 registers.put(*into, &bytes);
@@ -221,7 +221,7 @@ impl Evaluation<'_> {
                     Ct::State => state::NEW,
                     Ct::Status if packet.translated => status::DNAT,
                     Ct::Status | Ct::Mark | Ct::Direction => 0,
-                    // No simulated host is routed by source.
+                    // No simulated host uses source-based routing.
                     Ct::Destination(_) => return false,
                 };
                 registers.put(*into, &value.to_ne_bytes());

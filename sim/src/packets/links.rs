@@ -10,12 +10,12 @@ use netnode_plan::{
 
 use super::{Machine, Port, Spot};
 
-/// The link of a host that is on the wire: none of ours.
+/// The underlay interface of a host, which netnode does not manage.
 pub const WIRE: &str = "eth0";
 
 type Links = BTreeMap<LinkName, SeenLink>;
 
-/// The way to an address.
+/// The result of a route lookup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Route {
     pub(super) link: LinkName,
@@ -23,7 +23,7 @@ pub(super) struct Route {
     pub(super) next: IpAddr,
 }
 
-/// The route that the kernel takes: of the longest prefixes the one with the lowest metric.
+/// Selects a route as the kernel does: by longest prefix, then by lowest metric.
 pub(super) fn route(links: &Links, to: IpAddr) -> Option<Route> {
     let all = links.iter().flat_map(|(link, seen)| {
         let near = seen.addresses.keys().map(|net| (*net, 0, to));
@@ -49,7 +49,7 @@ fn has(link: &SeenLink, address: IpAddr) -> bool {
     link.addresses.keys().any(|net| net.addr() == address)
 }
 
-/// The source address of what leaves by a link, or of anything else if that has none.
+/// Selects a source address from the outgoing link, or from another link if it has none.
 pub(super) fn source(links: &Links, by: &LinkName, to: IpAddr) -> Option<IpAddr> {
     let of = |link: &SeenLink| {
         let mut all = link.addresses.keys().map(IpNet::addr);
@@ -58,7 +58,7 @@ pub(super) fn source(links: &Links, by: &LinkName, to: IpAddr) -> Option<IpAddr>
     links.get(by).and_then(of)
 }
 
-/// The host that has an address on the wire, if packets get there.
+/// Finds the host with this underlay address, if it is reachable.
 fn on_wire(machines: &[Machine<'_>], from: &Machine<'_>, to: IpAddr) -> Option<usize> {
     let has_it = |machine: &Machine<'_>| {
         let links = machine.kernel.seen.get(&Netns::Host);
@@ -70,7 +70,7 @@ fn on_wire(machines: &[Machine<'_>], from: &Machine<'_>, to: IpAddr) -> Option<u
     (from.is_joined && machines.get(found)?.is_joined).then_some(found)
 }
 
-/// Where a packet for the next hop arrives that leaves by this link.
+/// Finds the interface that receives a packet sent on `from` to the next hop.
 pub(super) fn arrival(machines: &[Machine<'_>], from: &Port, next: IpAddr) -> Option<Port> {
     let machine = machines.get(from.spot.host)?;
     let links = machine.kernel.seen.get(&from.spot.place)?;
@@ -101,7 +101,7 @@ fn plugged<'a>(
     })
 }
 
-/// Who has an address behind a bridge, or in the tunnels that it leads to.
+/// Finds the interface with an address behind a bridge, locally or through the bridge's tunnels.
 fn across(
     machines: &[Machine<'_>],
     host: usize,

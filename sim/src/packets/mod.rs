@@ -1,5 +1,5 @@
-//! Packets on simulated hosts: what the links, routes and packet filters that netnode made there do with them. They follow
-//! from the kernels as they are, not from plans, so a fault shows wherever it was made.
+//! Traces packets through the links, routes and packet filters that netnode configured on simulated hosts.
+//! Tracing uses kernel state rather than plans, so it exposes a bug in any layer.
 //!
 //! | module | what it owns |
 //! | --- | --- |
@@ -19,15 +19,15 @@ use netnode_plan::{
 use self::filter::{At, Choices, Packet, pass};
 pub use self::links::{WIRE, default_routes};
 
-/// Namespaces that a packet may pass, which is more than any needs.
+/// The maximum number of namespaces that a packet may cross; more than any valid path needs.
 const HOPS: usize = 8;
 
 /// A host. Its link [`WIRE`] connects it to the others.
 #[derive(Clone, Copy, Debug)]
 pub struct Machine<'a> {
-    /// Its kernel.
+    /// The simulated kernel state.
     pub kernel: &'a Model,
-    /// Whether packets get through to the others.
+    /// Whether the host can reach the other hosts.
     pub is_joined: bool,
 }
 
@@ -36,18 +36,18 @@ pub struct Machine<'a> {
 pub struct Spot {
     /// The host, by its index.
     pub host: usize,
-    /// The namespace there.
+    /// The namespace on that host.
     pub place: Netns,
 }
 
-/// What became of a packet.
+/// The outcome of sending a packet.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fate {
-    /// It arrived there at this port, and an answer finds its way back.
+    /// The packet reached this namespace and port, and the reply reaches the sender.
     Answered(Spot, u16),
-    /// It arrived, and no answer comes back.
+    /// The packet arrived, but the reply is lost.
     Unanswered(Spot, u16),
-    /// It got nowhere: it was dropped, or there was no route.
+    /// The packet was dropped, or had no route.
     Lost,
 }
 
@@ -58,13 +58,13 @@ struct Port {
     link: LinkName,
 }
 
-/// The hosts.
+/// The hosts between which packets are traced.
 #[derive(Clone, Copy, Debug)]
 pub struct Site<'a>(pub &'a [Machine<'a>]);
 
 impl Site<'_> {
-    /// Sends the first packet of a TCP connection from a namespace. Packet filters choose backends at random: the answer
-    /// is what can become of it.
+    /// Sends the first packet of a TCP connection from a namespace. Returns all possible outcomes, because
+    /// packet filters choose backends at random.
     pub fn connect(&self, from: &Spot, to: IpAddr, port: u16) -> BTreeSet<Fate> {
         let (mut fates, mut choices) = (BTreeSet::new(), Choices::default());
         loop {
@@ -153,7 +153,7 @@ impl Site<'_> {
         if spot.place == Netns::Host { self.leave(&spot, Some(&link), packet, hops) } else { None }
     }
 
-    /// Whether an answer gets to the namespace that the request came from, which knows the connection.
+    /// Whether a reply reaches the namespace that the request came from, which tracks the connection.
     fn comes_back(&self, from: &Spot, last: &Spot, to: IpAddr) -> bool {
         let back = || {
             let links = self.0.get(from.host)?.kernel.seen.get(&from.place)?;
@@ -161,7 +161,7 @@ impl Site<'_> {
             let port = Port { spot: from.clone(), link: route.link };
             links::arrival(self.0, &port, route.next)
         };
-        // By the routing mesh answers are led by marks, not by routes.
+        // The routing mesh steers replies by marks, not by routes.
         from.place == Netns::Host || back().is_some_and(|port| port.spot == *last)
     }
 }

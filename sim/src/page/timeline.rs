@@ -17,7 +17,7 @@ use crate::{
 
 /// Sightings of one host that are closer than this become one mark.
 const TOGETHER: Duration = Duration::from_secs(1);
-/// The most marks of one host and kind: more would not fit into a picture.
+/// The maximum number of marks of one host and kind: more would not fit into a picture.
 const MOST_MARKS: usize = 2_000;
 /// The height of a host's lane, and of a bar in it.
 const LANE: f64 = 18.0;
@@ -42,10 +42,10 @@ struct Timeline {
 /// A bar, or a mark for sightings that are close together.
 struct Span {
     from: Duration,
-    /// `None` while it lasts.
+    /// The end, or `None` if the span is still open.
     to: Option<Duration>,
     tooltip: String,
-    /// 0 for a bar.
+    /// The number of sightings merged into a mark; 0 for a bar.
     sightings: usize,
 }
 
@@ -117,7 +117,7 @@ impl Timeline {
         let at = Duration::from_micros(event.at.0);
         self.end = self.end.max(at);
         let bar = |to, tooltip| Span { from: at, to, tooltip, sightings: 0 };
-        // A pause and a clog name their length last.
+        // The trace line of a pause or a stalled link ends with its duration.
         let until = || {
             let length = humantime::parse_duration(words.rsplit(' ').next().unwrap_or(words));
             Some(at.saturating_add(length.unwrap_or_default()))
@@ -237,7 +237,7 @@ impl Timeline {
 }
 
 impl Kind {
-    /// Its CSS class.
+    /// The CSS class.
     fn class(self) -> &'static str {
         match self {
             Self::Up => "up",

@@ -3,13 +3,13 @@
 /// An axis that runs from its first tick to its last.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Axis {
-    /// Its label, with the unit.
+    /// The label, with the unit.
     pub(super) label: &'static str,
     pub(super) ticks: Vec<f64>,
     is_logarithmic: bool,
 }
 
-/// The most steps between the ticks of a linear axis.
+/// The maximum number of steps between the ticks of a linear axis.
 const STEPS: u8 = 6;
 /// Keeps rounding errors from adding a tick.
 const ALMOST: f64 = 1.0 - 1e-9;

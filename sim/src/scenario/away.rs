@@ -64,7 +64,7 @@ fn run_roomy(world: &mut World) -> Outcome {
         return Err(world.broken("takeover", format!("n{admin} can't take over from n{away}")));
     }
     world.run_for(Duration::from_mins(3))?;
-    // The heirs have merged the ranges with their own by now, and must still use them last after a restart.
+    // The successors have merged the ranges with their own, and must still use them last after a restart.
     world.stop(admin, Stop::Kill)?;
     world.restart(admin, Disk::Kept)?;
     world.partition(&[vec![away]]);
@@ -77,7 +77,7 @@ fn run_roomy(world: &mut World) -> Outcome {
     if used != 10 {
         return Err(world.broken("share", format!("n{away} got {used} of 10 addresses")));
     }
-    // Enough to come round to the first address again.
+    // Enough allocations to wrap around to the first address.
     for host in world.running().into_iter().filter(|host| *host != away).cycle().take(400) {
         world.take_number(host, Wish::Any)?;
         world.run_for(Duration::from_secs(2))?;
@@ -90,7 +90,7 @@ fn run_roomy(world: &mut World) -> Outcome {
     world.settle(Duration::from_mins(20)).map(drop)
 }
 
-/// Draws one or two hosts: fewer than those that stay.
+/// Picks one or two random hosts, always a minority.
 fn draw(world: &mut World) -> Vec<usize> {
     let mut hosts: Vec<usize> = (0..world.hosts().len()).collect();
     world.draws.shuffle(&mut hosts);

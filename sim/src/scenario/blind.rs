@@ -1,5 +1,4 @@
-//! Writes during a fault that no node has noticed yet: killed nodes on the way of a push, a one-way
-//! cut.
+//! Writes during an undetected fault: killed nodes on the path of a push, or a one-way cut.
 
 use std::time::Duration;
 

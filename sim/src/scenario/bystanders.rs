@@ -1,4 +1,4 @@
-//! Half of the hosts have faults of every kind; no node may call one of the healthy others failed.
+//! Half of the hosts have faults of every kind; no node may declare one of the healthy others failed.
 
 use std::time::Duration;
 
@@ -19,8 +19,8 @@ pub(super) const SCENARIO: Scenario = Scenario {
 };
 
 const SPAN: Duration = Duration::from_mins(10);
-/// How long a dead host may be seen alive. The neighbour on the ring that has to notice may have had
-/// trouble just before: by Lifeguard it then doubts itself, and probes up to nine times as rarely.
+/// How long a dead host may be seen as alive. The ring neighbour that must detect the failure may just have
+/// had a fault itself, in which case Lifeguard makes its probe interval up to nine times as long.
 const NOTICED: Duration = Duration::from_secs(20);
 
 fn run(world: &mut World) -> Outcome {
@@ -65,7 +65,7 @@ fn gone(world: &mut World, host: usize, how: Stop, span: Duration) -> Outcome {
     world.restart(host, Disk::Kept)
 }
 
-/// Breaks if a healthy host called another healthy host failed.
+/// Fails the run if a healthy host declared another healthy host failed.
 fn mistaken(world: &World, well: usize) -> Outcome {
     let both = |(one, other): &(usize, usize)| *one < well && *other < well;
     match world.sightings().failed.keys().find(|pair| both(pair)) {

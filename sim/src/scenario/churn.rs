@@ -86,7 +86,7 @@ fn tune(options: &mut Options) {
     }
 }
 
-/// Draws the places of hosts: one or several, with slow or fast ports.
+/// Picks a random topology: one or several locations, with slow or fast ports.
 fn place(options: &mut Options, draws: &mut Draws) {
     let (seed, nodes) = (options.seed.0, options.nodes);
     let elsewhere = match draws.below(4) {

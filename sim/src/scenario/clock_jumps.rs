@@ -70,7 +70,7 @@ fn ahead(world: &mut World) -> Outcome {
 
 fn jumps(world: &mut World) -> Outcome {
     let table = Table::cluster("net", "services");
-    // Of two clocks, neither is outvoted.
+    // With only two clocks, no majority can identify the wrong one.
     world.start_some(2)?;
     world.on(0, |node, now| node.rotate_token(now, None))?;
     world.attach(0, "net")?;

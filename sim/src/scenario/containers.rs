@@ -1,5 +1,6 @@
-//! Containers and hosts join and leave networks, services come and go, hosts are killed and cut off. Packets get to who is
-//! on a network and to nobody else, and ports lead to their service: `laws` asks the simulated kernels.
+//! Containers and hosts join and leave networks, services come and go, and hosts are killed and partitioned.
+//! `laws` checks in the simulated kernels that packets reach exactly the members of a network, and that ports
+//! forward to their service.
 
 mod daemon;
 mod laws;
@@ -41,19 +42,19 @@ pub(super) const SCENARIO: Scenario = Scenario {
     run,
 };
 
-/// Steps of a run, and those between two looks at the laws.
+/// The number of steps in a run, followed by the number between two invariant checks.
 const STEPS: u32 = 48;
 const AT_ONCE: u32 = 3;
 /// Containers of each host.
 const CONTAINERS: u8 = 2;
-/// How often hosts follow what they hear.
+/// How often hosts reconcile their kernels with the tables.
 const PERIOD: Duration = Duration::from_millis(250);
-/// Periods between two looks at the laws.
+/// The number of reconciliation intervals between two invariant checks.
 const LOOK: u32 = 4;
-/// Time for all to hear of a step, and of a host that is gone.
+/// The time allowed for all hosts to learn of a step or of a host failure.
 const PATIENCE: Duration = Duration::from_mins(1);
 
-/// Services: the network of each, the address of the hosts that it is published at, and the port.
+/// The services, as (name, network, published host address, port).
 const PUBLISHED: [(&str, u8, &str, u16); 4] = [
     ("red-at", 0, "192.0.2.1", 8080),
     ("blue-at", 1, "192.0.2.2", 8080),
@@ -68,7 +69,7 @@ type Events = Arc<Mutex<Vec<(usize, Event)>>>;
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Workload {
     host: usize,
-    /// Its number among all places.
+    /// The index among all workloads.
     number: u8,
     sandbox: String,
 }
@@ -78,7 +79,7 @@ struct Hosts {
     places: Vec<Workload>,
     events: Events,
     cut_off: Option<usize>,
-    /// Services that are there.
+    /// The services that currently exist.
     services: Vec<&'static str>,
 }
 
@@ -167,7 +168,7 @@ impl Hosts {
         Ok(())
     }
 
-    /// A place joins a network, or leaves it.
+    /// Attaches a workload to a network, or detaches it.
     fn toggle(
         &mut self,
         world: &mut World,
@@ -196,7 +197,7 @@ impl Hosts {
         world.restart(host, Disk::Kept)
     }
 
-    /// A service is created, or removed.
+    /// Creates or removes a service.
     fn toggle_service(&mut self, world: &mut World, service: &'static str) -> Outcome {
         let found = (0_u8..).zip(PUBLISHED).find(|(_, (name, ..))| *name == service);
         let Some((number, (_, network, bind, published))) = found else { return Ok(()) };
@@ -227,7 +228,7 @@ impl Hosts {
         Ok(())
     }
 
-    /// Time passes, and every host follows what it hears.
+    /// Advances time and reconciles every host.
     fn go_on(&mut self, world: &mut World) -> Outcome {
         world.run_for(PERIOD)?;
         let heard =
@@ -247,7 +248,7 @@ impl Hosts {
         Ok(())
     }
 
-    /// Waits until every law holds.
+    /// Waits until every invariant holds.
     fn until_lawful(&mut self, world: &mut World) -> Outcome {
         let since = world.now();
         loop {
@@ -267,7 +268,7 @@ fn vips(network: u8, service: u8) -> Vec<std::net::IpAddr> {
     daemon::addresses(network, 200 + service).iter().map(ipnet::IpNet::addr).collect()
 }
 
-/// A network for a place, and how it is to join.
+/// Picks a network and attachment options for a workload.
 fn wish(world: &mut World, place: &Workload) -> (u8, How) {
     // A host is on its own bridges anyway.
     let network =
@@ -279,7 +280,7 @@ fn wish(world: &mut World, place: &Workload) -> (u8, How) {
     (network, How { service, gw_priority: i32::from(world.draws.chance(MILLION / 3)) })
 }
 
-/// Whether a network leads out.
+/// Whether a network has external connectivity.
 fn leads_out(network: u8) -> bool {
     network == SIDE || network < INNER
 }

@@ -1,6 +1,6 @@
-//! Members that lie, and are evicted. They hold the cluster's key and say what the protocol allows: they
-//! erase admissions and rows of others, speak in others' names, repeat old packets and end rotations
-//! early. All others go through loss, partitions, restarts and sleep meanwhile.
+//! Evicts malicious members ("liars"). They hold the cluster key and send anything that the protocol allows:
+//! they erase other nodes' admissions and rows, impersonate nodes, replay packets and end rotations early.
+//! Meanwhile the honest nodes are subject to loss, partitions, restarts and pauses.
 
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
 const FOUNDER: usize = 0;
 const STEPS: u32 = 60;
 const QUIET: Duration = Duration::from_mins(3);
-/// Longer than any run: what an evicted node thinks of the others is not judged.
+/// Longer than any run, so that an evicted node's view of the membership is never checked.
 pub(super) const EVER: Duration = Duration::from_hours(24);
 
 pub(super) fn tune(options: &mut Options) {
@@ -70,7 +70,7 @@ fn run(world: &mut World) -> Outcome {
             world.restart(*host, Disk::Kept)?;
         }
     }
-    // The liars go on while the others find together.
+    // The attacks continue while the honest nodes converge.
     for _ in 0..STEPS / 2 {
         let liar = world.draws.pick(&liars).copied().unwrap_or(1);
         lie(world, liar)?;
@@ -87,7 +87,7 @@ fn run(world: &mut World) -> Outcome {
     world.settle(QUIET).map(drop)
 }
 
-/// What a node that stays has still wrong about evicted nodes and the others.
+/// Describes where a remaining node's view of the evicted and honest nodes is still wrong.
 fn unfinished(world: &World, host: usize, liars: &[usize], others: &[usize]) -> Option<String> {
     let Some(node) = world.node(host) else { return Some(format!("n{host} does not run")) };
     let state = |of: usize| {
@@ -123,7 +123,7 @@ pub(super) fn evict(world: &mut World, liars: &[usize]) -> Outcome {
     evicted.map_err(|what| world.broken("eviction", format!("n{FOUNDER}: {what}")))
 }
 
-/// Lies, faults and rotations in a random mix.
+/// Runs a random mix of attacks, faults and key rotations.
 pub(super) fn strife(
     world: &mut World,
     liars: &[usize],
@@ -159,7 +159,7 @@ pub(super) fn strife(
     Ok(())
 }
 
-/// One lie, whatever its node thinks of that.
+/// Attempts one attack, ignoring whether the attacker's own node accepts it.
 fn lie(world: &mut World, liar: usize) -> Outcome {
     if !world.is_running(liar) {
         return Ok(());
@@ -199,7 +199,7 @@ fn lie(world: &mut World, liar: usize) -> Outcome {
     Ok(())
 }
 
-/// Says that the newest key is in use everywhere, so that all others go.
+/// Claims that the newest key is in use everywhere, so that all other keys are retired.
 fn end_rotation(node: &mut Node, now: netdb_gossip_core::time::Now) {
     let network = netdb_gossip_core::identity::Name::new(CLUSTER_NETWORK).ok();
     let filter = Filter { network, ..Filter::default() };
@@ -216,7 +216,7 @@ fn end_rotation(node: &mut Node, now: netdb_gossip_core::time::Now) {
     }
 }
 
-/// Sends a packet in another node's name, from a generation that is still to come.
+/// Sends a packet that impersonates a future generation of another node.
 fn speak_for(world: &mut World, liar: usize, victim: usize, target: usize) {
     let (Some(victim), Some(target)) = (world.host(victim), world.host(target)) else { return };
     let (id, later, to, addr) =

@@ -1,6 +1,6 @@
-//! A quarter of all members lie in rows and claims. They forge rows and farewells, hold rows back, bring deleted ones back, say
-//! that rows are gone, and claim progress that nobody made. All others write, restart and fetch everything anew meanwhile, under
-//! loss and partitions. Half of the runs are in a cluster that began without signatures.
+//! A quarter of the members are malicious ("liars"). They forge rows and farewells, withhold rows, resurrect
+//! deleted rows, and falsely claim deletions and progress. Meanwhile the honest nodes write, restart and
+//! resynchronise under loss and partitions. Half of the runs use a cluster that began without signatures.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -49,7 +49,7 @@ fn tune(options: &mut Options) {
     options.is_upgraded = options.seed.stream(NAME, 0).chance(MILLION / 2);
 }
 
-/// What no honest host may ever see.
+/// Checks that no honest host ever sees the effect of a forgery.
 struct Unharmed;
 
 impl Check for Unharmed {
@@ -88,7 +88,7 @@ struct Cast {
     liars: Vec<usize>,
     /// The generation that each honest host started with.
     honest: BTreeMap<usize, Generation>,
-    /// Writes that the liars have seen, to show them again later.
+    /// Writes that the liars have recorded for replay.
     seen: Vec<(Name, Arc<Entry>)>,
 }
 
@@ -119,7 +119,7 @@ fn run(world: &mut World) -> Outcome {
     }
     world.heal();
     world.set_loss(loss);
-    // The liars go on while the others find together.
+    // The attacks continue while the honest nodes converge.
     let begun = world.now();
     while let Some(what) = wrong(world, &cast) {
         if world.now() > begun + QUIET {
@@ -144,7 +144,7 @@ fn publish(world: &mut World, cast: &mut Cast, host: usize) -> Outcome {
     world.mark_complete(host, NETWORK)
 }
 
-/// One thing that an honest host does or suffers.
+/// Applies one random action or fault to an honest host.
 fn live(world: &mut World, cast: &mut Cast, step: usize) -> Outcome {
     let mut honest: Vec<usize> = cast.honest.keys().copied().collect();
     world.draws.shuffle(&mut honest);
@@ -152,7 +152,7 @@ fn live(world: &mut World, cast: &mut Cast, step: usize) -> Outcome {
     match world.draws.below(12) {
         0 | 1 => world.heal(),
         2 => {
-            // Alone with the liars.
+            // Isolates one or two honest hosts with the liars.
             honest.truncate(1 + world.draws.index(2));
             world.partition(&[[honest, cast.liars.clone()].concat()]);
         }
@@ -169,7 +169,7 @@ fn live(world: &mut World, cast: &mut Cast, step: usize) -> Outcome {
     Ok(())
 }
 
-/// What an honest host has wrong about another.
+/// Describes an error in one honest host's view of another.
 fn wrong(world: &World, cast: &Cast) -> Option<String> {
     let network = world.name(NETWORK).ok()?;
     let rows_of = |host: usize, owner: NodeId| {
@@ -198,7 +198,7 @@ fn wrong(world: &World, cast: &Cast) -> Option<String> {
     })
 }
 
-/// One lie about a write of an honest host.
+/// Makes one attack on a write of an honest host.
 fn lie(world: &mut World, cast: &mut Cast) -> Outcome {
     let liar = world.draws.pick(&cast.liars).copied().unwrap_or(1);
     let network = if world.draws.chance(MILLION / 3) { CLUSTER_NETWORK } else { NETWORK };
@@ -230,7 +230,7 @@ fn lie(world: &mut World, cast: &mut Cast) -> Outcome {
                 let forged = forge(node, (&network, &row), variant, now);
                 tell_all(node, push(&network, &forged));
             }
-            // What it serves to those who fetch from it.
+            // Tampers with the data that the liar serves to fetching peers.
             2 if variant < 3 => {
                 let forged = forge(node, (&network, &row), variant, now);
                 node.falsify(now, &network, &[], &[forged]);
@@ -264,7 +264,8 @@ fn lie(world: &mut World, cast: &mut Cast) -> Outcome {
     })
 }
 
-/// A write in the place of an honest one: under its dot, the next one or a later generation; unsigned or with the liar's signature.
+/// Forges a replacement for an honest write. The forgery has the same dot, the next dot or a later
+/// generation, and is unsigned or signed by the liar.
 fn forge(liar: &Node, (network, real): (&Name, &Entry), variant: u64, now: Now) -> Arc<Entry> {
     let mut dot = real.dot;
     match variant % 3 {

@@ -19,7 +19,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
 
 /// How long failed nodes are kept here: the shortest setting.
 const REMEMBERED: Duration = Duration::from_mins(1);
-/// The most additional time until the last node has noticed the failure and removed the node.
+/// The maximum additional time until every node has detected the failure and removed the failed node.
 const FORGETTING: Duration = Duration::from_secs(20);
 const ROUNDS: usize = 4;
 

@@ -1,4 +1,4 @@
-//! A node leaves for good, and another one detaches from a network: the rows that they own go at once.
+//! One node leaves the cluster and another detaches from a network: their rows disappear immediately.
 
 use std::time::Duration;
 

@@ -18,7 +18,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
 
 const TOMBSTONE_LIFE: Duration = Duration::from_secs(10);
 const WITHIN: Duration = Duration::from_mins(1);
-/// The start of the names of all that goes.
+/// The name prefix of everything that the scenario deletes.
 const GONE: &str = "short-lived";
 
 fn run(world: &mut World) -> Outcome {

@@ -1,4 +1,4 @@
-//! Addresses of hosts that are cut off for longer than rows, members and keys are remembered.
+//! Address allocation when hosts are partitioned for longer than rows, members and keys are retained.
 
 use std::time::Duration;
 
@@ -112,7 +112,7 @@ fn restart_all(world: &mut World, hosts: &[usize]) -> Outcome {
     hosts.iter().try_for_each(|host| world.restart(*host, Disk::Kept))
 }
 
-/// These hosts ask for more addresses than there are. Returns how many they use then.
+/// Requests more addresses on `hosts` than exist. Returns how many the hosts then use.
 fn use_up(world: &mut World, hosts: &[usize]) -> Outcome<usize> {
     let asks = usize::try_from(EACH).unwrap_or(0) * world.hosts().len() * 2;
     for host in hosts.iter().cycle().take(asks) {

@@ -30,7 +30,7 @@ fn run(world: &mut World) -> Outcome {
     }
     world.settle(Duration::from_secs(30))?;
     for n in 0..ROUNDS {
-        // In some rounds long enough for nodes to compare digests rarely.
+        // Some rounds wait long enough for digest exchanges to become infrequent.
         world.run_for_between(0, 60_000_000)?;
         let writer = world.draws.pick(&hosts).copied().unwrap_or(0);
         world.tap_and_lose_pushes(value(n).as_bytes());

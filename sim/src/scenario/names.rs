@@ -36,7 +36,7 @@ const LULL: Duration = Duration::from_secs(75);
 const LIVENESS: Duration = Duration::from_mins(3);
 /// Names of services: so few that two services get the same name.
 const SERVICES: u64 = 4;
-/// The most endpoints of a host.
+/// The maximum number of endpoints of a host.
 const MOST: usize = 6;
 
 fn tune(options: &mut Options) {
@@ -89,7 +89,7 @@ fn run(world: &mut World) -> Outcome {
     Ok(())
 }
 
-/// Creates and removes endpoints and services for a span, in a storm with faults.
+/// Creates and removes endpoints and services for `span`; also injects faults if `storm` is set.
 fn go_on(world: &mut World, hosts: &mut Hosts, span: Duration, storm: bool) -> Outcome {
     let end = world.now() + span;
     while world.now() < end {

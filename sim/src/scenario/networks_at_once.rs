@@ -1,5 +1,5 @@
-//! Networks are created on both sides of partitions, where no keeper of claims can refuse them: of any two
-//! with one VNI or with the same addresses on a wire, every host puts the same one in conflict.
+//! Networks are created on both sides of a partition, where no claim coordinator can reject them. If two
+//! share a VNI, or addresses on one link, every host must mark the same network as conflicting.
 
 use std::time::Duration;
 

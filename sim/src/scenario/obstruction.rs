@@ -1,5 +1,6 @@
-//! Members that stall rotations of the key and claim addresses of others, and a former member that vouches for strangers.
-//! Nobody is evicted. All others go through loss, partitions, restarts and sleep meanwhile.
+//! Malicious members stall key rotations and claim other nodes' addresses, and a former member vouches for
+//! unknown nodes. No node is evicted. Meanwhile the honest nodes are subject to loss, partitions, restarts
+//! and pauses.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -37,12 +38,12 @@ pub(super) const SCENARIO: Scenario = Scenario {
 const NAME: &str = "obstruction";
 /// The host that stays up, and that the former member's keys are tried on.
 const FOUNDER: usize = 0;
-/// Two rotations that each wait for a key that nobody has, and for stragglers.
+/// Long enough for two rotations that each wait for a key that no node has, and for stragglers.
 const LIMIT: Duration = Duration::from_mins(15);
 /// The frame kind of an introduction.
 const INTRODUCTION: u8 = 9;
 
-/// What is on the disk of the member that left.
+/// The state left on the former member's disk.
 struct Former {
     public: PublicIdentity,
     keyring: Keyring,
@@ -109,7 +110,7 @@ fn leave(world: &mut World, host: usize) -> Outcome<Former> {
     Ok(Former { public, keyring, token, stranger })
 }
 
-/// What a node still has in common with the former member.
+/// Describes a secret that a node still shares with the former member.
 fn exposed(world: &World, host: usize, former: &Former) -> Option<String> {
     let Some(node) = world.node(host) else { return Some(format!("n{host} does not run")) };
     if node.is_admitted(&former.public) || node.token().map(|token| token.id) == former.token {
@@ -119,7 +120,7 @@ fn exposed(world: &World, host: usize, former: &Former) -> Option<String> {
     Some(format!("n{host} still holds key {}, which the former member has", key.id()))
 }
 
-/// An honest node that this one does not find at its address.
+/// Describes an honest node that `host` does not find at its real address.
 fn apart(world: &World, host: usize, others: &[usize]) -> Option<String> {
     let members = world.node(host)?.members();
     let is_found = |other: &&usize| {

@@ -35,7 +35,7 @@ fn run(world: &mut World) -> Outcome {
     }
     world.settle(Duration::from_secs(30))?;
     world.stop(1, Stop::Kill)?;
-    // Restarts at once, while the others still see it alive, or after they found it dead.
+    // Restarts immediately, while the others still see it alive, or after they found it dead.
     let away = world.draws.below(2) * 20_000;
     world.run_for(Duration::from_millis(100 + away))?;
     world.restart(1, Disk::Older)?;

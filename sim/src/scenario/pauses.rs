@@ -62,7 +62,7 @@ fn run(world: &mut World) -> Outcome {
     Ok(())
 }
 
-/// Pauses a host briefly, and counts if any host was called failed before the next pause.
+/// Pauses a host briefly, and counts if any host was declared failed before the next pause.
 fn short(world: &mut World, count: &mut Count) -> Outcome {
     let before = world.sightings().failed.clone();
     let host = world.draws.index(world.hosts().len());
@@ -72,8 +72,8 @@ fn short(world: &mut World, count: &mut Count) -> Outcome {
     Ok(())
 }
 
-/// Pauses a host for long, and counts if every other node calls it failed once and alive once
-/// afterwards, and no other host is called failed.
+/// Pauses a host for long, and counts if every other node declares it failed once and alive once afterwards,
+/// and no other host is declared failed.
 fn long(world: &mut World, table: &Table, count: &mut Count) -> Outcome {
     let before = world.sightings().clone();
     let host = world.draws.index(world.hosts().len());

@@ -56,7 +56,7 @@ fn publish(world: &mut World, host: usize, own: &Table) -> Outcome {
     Ok(())
 }
 
-/// Breaks if a host does not show the row of the restarting node.
+/// Fails the run if a host does not show the row of the restarting node.
 fn stays(world: &World, hosts: &[usize], row: &netdb_core::entry::RowKey) -> Outcome {
     let network = world.name("net")?;
     match hosts.iter().find(|host| !world.rows_of(**host, &network).contains_key(row)) {

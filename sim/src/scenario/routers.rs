@@ -1,5 +1,5 @@
-//! Hosts behind routers of every kind, connected by WireGuard. Gossip runs inside of it, so the ways depend on the tables
-//! and the tables on the ways.
+//! Hosts behind NAT routers of every kind, connected by WireGuard. Gossip runs inside the tunnels, so paths
+//! and tables depend on each other.
 
 mod daemon;
 mod laws;
@@ -38,15 +38,17 @@ pub(super) const IDLE: Scenario = Scenario {
 
 const CHANGES: usize = 6;
 const BEHIND: [Edge; 4] = [Edge::Strict, Edge::Rejecting, Edge::Random, Edge::Open];
-/// How long a pair may be dark after a change: if one end is public and the other has moved, and otherwise.
+/// How long a pair may be unreachable if one end is public and the other has roamed. The next limit covers
+/// other changes.
 const ROAMING: Duration = Duration::from_secs(5);
 const CHANGE: Duration = Duration::from_secs(15);
-/// The same when ways have to be found anew.
+/// How long a pair may be unreachable when paths must be rediscovered.
 const ANEW: Duration = Duration::from_mins(1);
-/// How long a direct way may take that is there from the start, and one that was tried in vain for long.
+/// The time allowed to find a direct path that was possible from the start. The next limit applies after a
+/// long series of failed attempts.
 const PUNCH: Duration = Duration::from_mins(6);
 const RETRIED: Duration = Duration::from_mins(25);
-/// The most pairs that are watched.
+/// The maximum number of pairs that are watched.
 const MOST_PAIRS: usize = 45;
 
 fn run(world: &mut World) -> Outcome {
@@ -60,7 +62,7 @@ fn run(world: &mut World) -> Outcome {
     let took = sites.await_direct(&watched, PUNCH)?;
     sites.world.figures.time("all direct ways found", took);
     for _ in 0..CHANGES {
-        // Hosts that were idle notice a change later than those that talk.
+        // Idle hosts detect a change later than active hosts.
         let pause = Duration::from_secs(sites.world.draws.between(20, 60));
         sites.run_for(pause)?;
         change(&mut sites, &watched)?;
@@ -115,7 +117,7 @@ fn change(sites: &mut Sites<'_>, watched: &[Pair]) -> Outcome {
     }
 }
 
-/// Waits until the watched pairs that have a way are lit, and records the time.
+/// Waits until all watched pairs that have a path are reachable, and records the time.
 fn recover(
     sites: &mut Sites<'_>,
     watched: &[Pair],
@@ -177,7 +179,7 @@ fn move_host(sites: &mut Sites<'_>, watched: &[Pair], host: usize, site: usize) 
     recover(sites, watched, "a laptop has moved", limit)
 }
 
-/// netnode is killed and starts again: its kernel goes on.
+/// Kills and restarts netnode; the kernel state survives.
 fn restart(sites: &mut Sites<'_>, watched: &[Pair], host: usize) -> Outcome {
     sites.await_direct(watched, RETRIED)?;
     sites.run_for(CHANGE)?;
@@ -219,7 +221,7 @@ fn block(sites: &mut Sites<'_>, watched: &[Pair], (from, to): (usize, usize)) ->
     recover(sites, watched, "it is open again", |_| ANEW)
 }
 
-/// The line of a host's site is down for a while, and its router forgets all flows.
+/// Takes the uplink of a host's site down for a while; its router loses all flows.
 fn cut_line(sites: &mut Sites<'_>, watched: &[Pair], host: usize) -> Outcome {
     let down = Duration::from_secs(sites.world.draws.between(5, 60));
     let internet = sites.internet()?;
@@ -239,7 +241,7 @@ fn cut_line(sites: &mut Sites<'_>, watched: &[Pair], host: usize) -> Outcome {
 fn idle(world: &mut World) -> Outcome {
     const PUBLIC: usize = 3;
     const SPAN: Duration = Duration::from_secs(125);
-    /// The hosts of the time when the cluster was small keep their direct ways for minutes.
+    /// The number of hosts that join while the cluster is small. They keep their direct paths for minutes.
     const EARLY: usize = 33;
     let hosts = world.hosts().len();
     let behind = BEHIND.into_iter().cycle().take(hosts - PUBLIC);

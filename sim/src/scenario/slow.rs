@@ -21,7 +21,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
 /// twelve hosts. While hosts come and go, the number of datagrams grows with the number of hosts; at
 /// rest a slow host gets a tenth of what it can handle.
 const EACH: Duration = Duration::from_millis(240);
-/// The most datagrams that may wait for a host that has caught up.
+/// The maximum number of datagrams that may wait for a host that has caught up.
 const FEW: usize = 5;
 
 fn run(world: &mut World) -> Outcome {

@@ -1,6 +1,7 @@
-//! Spot machines: hosts join, take addresses and die without leaving, day after day, and nobody types a command.
+//! Spot instances: day after day, hosts join, allocate addresses and die without leaving, and no operator
+//! intervenes.
 //!
-//! A day lasts minutes here, and the settings that count in days shrink with it. All steps are real ones.
+//! A day is scaled down to minutes, as are the settings measured in days. No protocol step is skipped.
 
 use std::time::Duration;
 
@@ -33,7 +34,7 @@ pub(super) const YEAR: Scenario = Scenario {
     ..WEEKS
 };
 
-/// The first hosts are no spot machines. The last of them is off now and then, until it is given up.
+/// The number of permanent hosts, which come first. The last of them is sometimes off until it expires.
 const LASTING: usize = 3;
 const SLEEPER: usize = LASTING - 1;
 /// How long each set of machines lives.
@@ -49,7 +50,7 @@ fn tune(options: &mut Options, lives_per_day: u32) {
     config.give_up_after = Some(day * 3);
     config.key_rotation = Some((day / 2).max(LIFE * 2));
     (config.key_retire_after, config.tombstone_life) = (LIFE / 4, LIFE / 2);
-    // A dead host is called as often in a day as with real days, or more.
+    // A dead host is contacted at least as often per scaled day as per real day.
     config.gossip.announce_down_max = day / 2;
     options.watched = 1;
 }
@@ -76,7 +77,7 @@ fn run(world: &mut World, lives_per_day: u32, days: usize) -> Outcome {
         sizes.push(measure(world)?);
     }
     check_flat(world, &sizes)?;
-    // The last machines are given up, and their ranges find heirs.
+    // The last machines expire, and successors take over their ranges.
     world.run_for(LIFE * (3 * lives_per_day + 3))?;
     let holders = world.host(0).and_then(|host| host.ring()).map(|ring| ring.usage().holders);
     match holders.unwrap_or_default().into_keys().find(|node| world.index_of(*node).is_none()) {

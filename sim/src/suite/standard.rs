@@ -19,7 +19,7 @@ pub const QUICK_NODES: usize = 50;
 const CHURN: &str = "churn";
 /// The other scenarios that draw their steps at random.
 const RANDOM: [&str; 3] = ["containers", "forgeries", "routers"];
-/// Runs of churn for each run of these.
+/// The number of churn runs per run of each `RANDOM` scenario.
 const CHURN_FOR_EACH: u64 = 18;
 
 /// One run.
@@ -27,7 +27,7 @@ const CHURN_FOR_EACH: u64 = 18;
 pub struct Run {
     /// The scenario.
     pub scenario: Scenario,
-    /// Hosts.
+    /// The number of hosts.
     pub nodes: usize,
     /// Datagrams lost, in percent.
     pub loss: u32,

@@ -33,7 +33,7 @@ impl Cuts {
         }
     }
 
-    /// Cuts the way from `from` to `to`; the other direction stays.
+    /// Blocks packets from `from` to `to`, in that direction only.
     pub fn cut(&mut self, from: usize, to: usize) {
         self.one_way.insert((from, to));
     }

@@ -72,7 +72,7 @@ impl Disk {
         self.content.share(common);
     }
 
-    /// Writes at once, as `init` and `join` do before the first start.
+    /// Writes immediately, as `init` and `join` do before the first start.
     pub fn write_now(&mut self, ops: Vec<DiskOp>) {
         for op in ops {
             self.content.apply(op);
@@ -99,8 +99,8 @@ impl Disk {
     /// The group is durable: returns its IDs, and when the next group will be.
     pub fn written(&mut self, now: Time) -> (Vec<u64>, Option<Time>) {
         if self.stalled || now != self.due {
-            // The time of another group, or a stalled disk: its group waits until the disk accepts
-            // writes again.
+            // The event is for another group, or the disk is stalled and the group must wait until it
+            // recovers.
             return (Vec::new(), None);
         }
         let mut ids = Vec::with_capacity(self.writing.len());

@@ -192,7 +192,7 @@ impl Fabric {
         self.queue.push(until, Scheduled::Resume { host, until });
     }
 
-    /// Slows a host's process down: each task takes this long. Zero ends that.
+    /// Makes every task of a host's process take `each`. Zero restores full speed.
     pub fn slow_down(&mut self, host: usize, each: Duration) {
         let Some(machine) = self.machines.get_mut(host) else { return };
         let before = machine.slow.take();
@@ -355,8 +355,7 @@ impl Fabric {
         self.queue.push(at.max(self.now), Scheduled::Action(action));
     }
 
-    /// The next delivery to a process, up to and including `limit`; without one, the time is then
-    /// `limit`.
+    /// Returns the next delivery due at or before `limit`. If there is none, advances the time to `limit`.
     pub fn next(&mut self, limit: Time) -> Option<(usize, Delivery)> {
         loop {
             if let Some(ready) = self.ready.pop_front() {
@@ -419,7 +418,7 @@ impl Fabric {
         Some(delivery)
     }
 
-    /// A slow process has finished a task: it gets the next one that waits, in order, its timer last.
+    /// Returns the next queued task of a slow process that has finished one. The timer comes last.
     fn done(&mut self, host: usize, process: u32) -> Option<(usize, Delivery)> {
         let machine = self.machines.get_mut(host)?;
         if machine.process != process {
@@ -428,7 +427,7 @@ impl Fabric {
         let slow = machine.slow.as_mut()?;
         slow.busy = false;
         if machine.paused.is_some() {
-            // It gets the next one when the pause ends.
+            // The next task is delivered when the pause ends.
             return None;
         }
         let next = slow.waiting.take()?;
@@ -465,7 +464,7 @@ impl Fabric {
     }
 
     fn at_port(&mut self, to: usize, from: usize, bytes: Vec<u8>) -> Option<(usize, Delivery)> {
-        // Checked again: a cut also drops packets under way.
+        // Checked again: a cut also drops packets in flight.
         if !self.cuts.passes(from, to) || !self.impairments.admits(self.now, from, to) {
             self.lost(from, Some(to));
             return None;

@@ -22,16 +22,16 @@ pub enum Stop {
     Terminate,
     /// The host shuts down: the node withdraws its rows first.
     ShutDown,
-    /// The node leaves the cluster for good.
+    /// The node leaves the cluster permanently.
     Leave,
 }
 
 /// The disk that a node finds when it starts again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Disk {
-    /// With everything that was durable.
+    /// The disk keeps all durable data.
     Kept,
-    /// Empty: the host joins anew with its old identity.
+    /// Empty: the host joins again with its old identity.
     Wiped,
     /// The copy that [`World::copy_disk`] took.
     Older,
@@ -95,7 +95,7 @@ impl World {
         Ok(())
     }
 
-    /// Starts a host's node again. With an empty disk it has to join anew; if no node can let it in, it
+    /// Starts a host's node again. With an empty disk it has to join again; if no node can let it in, it
     /// stays down. A node that is still there, such as a paused one, is killed first.
     pub fn restart(&mut self, host: usize, disk: Disk) -> Outcome {
         if self.node(host).is_some() {
@@ -147,14 +147,14 @@ impl World {
         Ok(())
     }
 
-    /// A disk is lost: writes that no running node holds are no longer promised.
+    /// A disk is lost: writes that no running node holds are no longer guaranteed.
     fn excuse_all(&mut self) {
         for network in self.ledger.networks() {
             self.excuse(&network);
         }
     }
 
-    /// The same for one network.
+    /// Stops expecting the writes in `network` that no running node holds.
     pub(crate) fn excuse(&mut self, network: &Name) {
         let hosts = self.attached(network);
         let held: Vec<_> = hosts.iter().map(|host| self.held_rows(*host, network)).collect();
@@ -180,7 +180,7 @@ impl World {
         self.fabric.cuts.partition(groups);
     }
 
-    /// Cuts the way from one host to another.
+    /// Blocks packets from one host to another, in that direction only.
     pub fn cut(&mut self, from: usize, to: usize) {
         self.faulty = true;
         self.note(format_args!("cut       n{from} to n{to}"));
@@ -196,7 +196,7 @@ impl World {
         self.fabric.impairments.clear();
     }
 
-    /// Leads all packets through routers and WireGuard links, or no longer.
+    /// Routes all packets through simulated routers and WireGuard links; `None` turns this off.
     pub fn connect(&mut self, internet: Option<Internet>) {
         self.faulty = true;
         self.all_disturbed = self.now();
@@ -244,7 +244,7 @@ impl World {
         self.fabric.impairments.clog(from, to, until);
     }
 
-    /// Makes links lose datagrams in bursts, or ends that.
+    /// Enables or disables burst loss on all links.
     pub fn set_bursts(&mut self, bursts: Option<Bursts>) {
         self.faulty |= bursts.is_some();
         self.all_disturbed = self.now();
@@ -252,8 +252,7 @@ impl World {
         self.fabric.impairments.set_bursts(bursts);
     }
 
-    /// Puts a host behind NAT, so that it only gets packets from hosts that it has lately sent to, or
-    /// ends that.
+    /// Sets whether a host is behind NAT, where it only receives from hosts that it has recently sent to.
     pub fn set_nat(&mut self, host: usize, behind: bool) {
         self.faulty |= behind;
         self.all_disturbed = self.now();
@@ -261,7 +260,7 @@ impl World {
         self.fabric.impairments.set_nat(host, behind);
     }
 
-    /// Slows a host's process down: each task takes this long. Zero ends that.
+    /// Makes every task of a host's process take `each`. Zero restores full speed.
     pub fn slow_down(&mut self, host: usize, each: Duration) {
         self.faulty |= !each.is_zero();
         self.all_disturbed = self.now();
@@ -318,13 +317,13 @@ impl World {
         self.wiretap = Wiretap::new(payload, false);
     }
 
-    /// The same, and loses every datagram that pushes the payload; anti-entropy gets through.
+    /// Like [`Self::tap`], but also drops every datagram that pushes the payload. Anti-entropy is unaffected.
     pub fn tap_and_lose_pushes(&mut self, payload: &[u8]) {
         self.faulty = true;
         self.wiretap = Wiretap::new(payload, true);
     }
 
-    /// Has a host that lies send one of the packets that it got, as it is, to another host.
+    /// Makes a malicious host replay a recorded packet, unchanged, to another host.
     pub fn repeat_old_packet(&mut self, host: usize, to: usize) {
         let heard = self.hosts.get(host).map(|host| &host.heard);
         let index = self.draws.index(heard.map_or(1, |heard| heard.len().max(1)));
@@ -334,12 +333,12 @@ impl World {
         }
     }
 
-    /// Whether any host was made to lie.
+    /// Whether any host is malicious.
     pub fn has_liars(&self) -> bool {
         (0..self.hosts.len()).any(|host| self.is_liar(host))
     }
 
-    /// Whether a host was made to lie.
+    /// Whether a host is malicious.
     pub fn is_liar(&self, host: usize) -> bool {
         self.hosts.get(host).is_some_and(|host| {
             matches!(host.sabotage, Some(Sabotage::Lies | Sabotage::DeniesKeys | Sabotage::Forges))
@@ -348,7 +347,7 @@ impl World {
 
     /// Makes a host misbehave on purpose.
     pub fn sabotage(&mut self, host: usize, how: Sabotage) {
-        // What lies do to others is no fault of theirs, as with a bad network.
+        // Attacks count as injected faults: honest nodes are not to blame for their effects.
         self.faulty |= matches!(how, Sabotage::Lies | Sabotage::DeniesKeys | Sabotage::Forges);
         if let Some(view) = self.views.get_mut(host).filter(|_| how == Sabotage::Forges) {
             *view = None;
@@ -358,7 +357,7 @@ impl World {
         }
     }
 
-    /// The latest time at which a stream without any answer gives up.
+    /// The time by which every unresponsive stream has timed out.
     pub fn streams_give_up(&self) -> Time {
         self.now() + streams::GIVE_UP
     }

@@ -22,8 +22,7 @@ use super::{
     sabotage::Sabotage,
 };
 
-/// Stands in for the agreement of two nodes on a secret: both sides get the same, and nobody needs it to be
-/// one.
+/// A cheap substitute for key agreement. Both sides derive the same value, which need not be secret here.
 fn agreement(own: PublicIdentity) -> Agreement {
     Box::new(move |other| {
         let mut agreed = Agreed::default();
@@ -33,24 +32,25 @@ fn agreement(own: PublicIdentity) -> Agreement {
     })
 }
 
-/// Stands in for a signature. Anybody could make it, but liars only sign with their own keys.
+/// A cheap substitute for a signature. It is forgeable, but simulated attackers only sign with their own
+/// keys.
 fn signature(keys: &PublicIdentity, message: &[u8]) -> [u8; 64] {
     let key = keys.sign.first_chunk().copied().unwrap_or_default();
     let hash = SipHasher13::new_with_key(&key).hash(message).as_bytes();
     std::array::from_fn(|at| hash.get(at).copied().unwrap_or_default())
 }
 
-/// A host.
+/// A simulated host: its identity, and its node while that runs.
 pub struct Host {
-    /// Its index.
+    /// The host's index in the world.
     pub index: usize,
     /// The node's name.
     pub name: Name,
     /// The node's ID.
     pub id: NodeId,
-    /// Its public keys.
+    /// The public keys.
     pub public: PublicIdentity,
-    /// Its address.
+    /// The node's gossip address.
     pub addr: SocketAddr,
     /// The networks that the script attached it to.
     pub attached: BTreeSet<Name>,
@@ -67,7 +67,7 @@ pub struct Host {
     pub(crate) ipam: Option<Box<Ipam>>,
     sees_failed: bool,
     pub(crate) sabotage: Option<Sabotage>,
-    /// The latest packets that it got, if it lies.
+    /// Recently received packets, which a malicious host records for replay.
     pub(crate) heard: VecDeque<Vec<u8>>,
     identity: Identity,
     starts: u64,
@@ -99,13 +99,13 @@ impl Host {
         }
     }
 
-    /// Makes it another machine.
+    /// Gives the host a new identity, as if the machine had been replaced.
     pub(crate) fn renew_identity(&mut self, options: &Options, serial: u64) {
         self.identity = Identity::generate(&mut options.seed.stream("machine", serial).into_rng());
         (self.id, self.public) = (self.identity.node_id(), self.identity.public());
     }
 
-    /// Its secret keys.
+    /// The secret keys.
     pub fn identity(&self) -> &Identity {
         &self.identity
     }

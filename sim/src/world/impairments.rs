@@ -10,7 +10,7 @@ use netdb_gossip_core::time::{Time, micros};
 
 use crate::seed::{Draws, Seed};
 
-/// The most bytes of datagrams that a stalled link holds; more are lost.
+/// The maximum number of bytes of datagrams that a stalled link holds; more are lost.
 pub const CLOG_BYTES: usize = 1 << 20;
 /// How long NAT keeps a mapping after the last packet from inside.
 pub const NAT_MEMORY: Duration = Duration::from_secs(30);
@@ -28,7 +28,7 @@ pub struct Bursts {
     pub loss: u32,
 }
 
-/// The present state of one direction of a link.
+/// The current state of one direction of a link.
 struct Burst {
     draws: Draws,
     bad: bool,
@@ -64,7 +64,7 @@ impl Impairments {
         }
     }
 
-    /// Makes all links lose datagrams in bursts, or ends that.
+    /// Enables or disables burst loss on all links.
     pub fn set_bursts(&mut self, bursts: Option<Bursts>) {
         self.bursts = bursts;
         self.burst_states.clear();
@@ -75,7 +75,7 @@ impl Impairments {
         self.clogs.insert((from, to), Clog { until, bytes: 0 });
     }
 
-    /// Puts a host behind NAT, or ends that.
+    /// Sets whether a host is behind NAT.
     pub fn set_nat(&mut self, host: usize, behind: bool) {
         if behind {
             self.nats.insert(host);
@@ -85,7 +85,7 @@ impl Impairments {
         self.spoke.retain(|(speaker, _), _| *speaker != host);
     }
 
-    /// Ends all impairments. Datagrams in a stalled link still arrive at its time.
+    /// Ends all impairments. Datagrams held in a stalled link still arrive as scheduled.
     pub fn clear(&mut self) {
         self.set_bursts(None);
         self.clogs.clear();
@@ -98,7 +98,7 @@ impl Impairments {
         self.bursts.is_some() || !self.clogs.is_empty() || !self.nats.is_empty()
     }
 
-    /// The present loss of a link by bursts, in millionths.
+    /// The current loss of a link by bursts, in millionths.
     pub(crate) fn loss(&mut self, now: Time, from: usize, to: usize) -> u32 {
         let Some(bursts) = self.bursts else { return 0 };
         let seed = self.seed;
@@ -108,7 +108,7 @@ impl Impairments {
             let until = now + Duration::from_micros(draws.below(micros(bursts.well)));
             Burst { draws, bad: false, until }
         });
-        // After a long time without traffic the state is drawn anew.
+        // After a long time without traffic the state is drawn again.
         if now.since(burst.until) > (bursts.well + bursts.bad) * 16 {
             burst.bad = false;
             burst.until = now + Duration::from_micros(burst.draws.below(micros(bursts.well)));

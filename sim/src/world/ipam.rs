@@ -1,5 +1,5 @@
-//! Addresses of one subnet on simulated hosts. All decisions are those of the daemon's own [`Allocator`]; this module
-//! gives it a table, requests and a disk in the simulated network, and tells the checks what it does.
+//! IPAM for one subnet on simulated hosts. The daemon's real [`Allocator`] makes all decisions; this module
+//! connects it to a table, requests and a disk, and reports its actions to the checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,33 +28,33 @@ use netnode_plan::{
 use super::{Sabotage, World};
 use crate::{broken::Outcome, check::numbers::Numbers};
 
-/// The subnet that addresses are given from.
+/// The subnet that addresses are allocated from.
 const SPACE: SpaceId = SpaceId::Subnet(NetworkId([1; 16]), 0);
 /// The table of addresses in use, as endpoints are for the daemon.
 const USED: &str = "used";
-/// How long a space may take until it is on its founder's disk.
+/// The time allowed for a new space to become durable on its founder's disk.
 const FOUNDING: std::time::Duration = std::time::Duration::from_secs(5);
 
-/// How long it takes until all know of a move.
+/// The time for all nodes to learn that an address has moved.
 const MOVING: std::time::Duration = std::time::Duration::from_secs(3);
 
 /// The allocator of a running host.
 #[derive(Debug)]
 pub(crate) struct Ipam {
     me: NodeId,
-    /// With each question comes the node that asks and its number; with each request for an address, when it was made
-    /// by world time, and its wish.
+    /// Peer requests are tagged with the sender and request ID; address requests with their true time and
+    /// `Wish`.
     allocator: Allocator<(NodeId, u64), (Time, Wish)>,
     watch: WatchId,
-    /// Questions to other nodes, by the node's number.
+    /// Pending requests to other nodes, by request ID.
     asks: BTreeMap<u64, Ticket>,
     /// Rows that wait for a commit.
     writes: BTreeMap<u64, Vec<(Ticket, Vec<u8>)>>,
-    /// Numbers in use here that are not shown yet.
+    /// Numbers in use on this host that are not published yet.
     unpublished: BTreeSet<u128>,
-    /// Nodes that are down for good.
+    /// Nodes that are permanently down.
     lost: BTreeSet<NodeId>,
-    /// When the cluster was handed in last.
+    /// When the allocator last received the cluster state.
     looked: Time,
     /// The nodes whose rows say that they use a number.
     used: UsedNumbers<(u128, NodeId)>,
@@ -93,13 +93,13 @@ fn used_number(entry: &Entry) -> Option<u128> {
 }
 
 impl World {
-    /// Begins to give numbers of a space; `founder` holds all of it at first.
+    /// Creates a space to allocate from; `founder` initially holds all of it.
     pub fn found_space(&mut self, founder: usize, space: Space) -> Outcome {
         self.numbers = Some(Numbers::new(space));
         for host in self.running() {
             self.start_ipam(host, if host == founder { Role::Founder } else { Role::Member })?;
         }
-        // The daemon tells nobody of a subnet before it is on disk.
+        // The daemon announces a subnet only once it is on disk.
         self.await_until("start", FOUNDING, |world| {
             (world.free_numbers(founder) == 0).then(|| format!("n{founder} makes the space"))
         })
@@ -146,7 +146,7 @@ impl World {
         Some(call(entry.ipam.as_mut()?, entry.node.as_mut()?, now))
     }
 
-    /// A host asks for a number, if it runs.
+    /// Requests a number on a host, if the host is running.
     pub fn take_number(&mut self, host: usize, wish: Wish) -> Outcome {
         let since = self.now();
         self.with_ipam(host, |ipam, _, now| {
@@ -155,7 +155,7 @@ impl World {
         self.drain(host)
     }
 
-    /// A host gives one of its numbers back, drawn from those in use there; false if there is none.
+    /// Releases a random number in use on a host; returns false if there is none.
     pub fn release_number(&mut self, host: usize) -> Outcome<bool> {
         let given: Vec<u128> =
             self.hosts.get(host).map(|h| h.given.iter().copied().collect()).unwrap_or_default();
@@ -170,7 +170,7 @@ impl World {
         self.stop_using(host, n).map(|()| true)
     }
 
-    /// A number moves to a running host with its endpoint, also from a host that is down.
+    /// Moves a number with its endpoint to a running host. The source host may be down.
     pub fn move_number(&mut self, n: u128, from: usize, to: usize) -> Outcome {
         self.note(format_args!("number    {n} moves from n{from} to n{to}"));
         if let Some((numbers, entry)) = self.numbers.as_mut().zip(self.hosts.get_mut(to)) {
@@ -182,12 +182,12 @@ impl World {
             ipam.unpublished.insert(n);
         });
         self.drain(to)?;
-        // The old host lets go when it has heard of the move.
+        // The old host releases the number once it learns of the move.
         self.run_for(MOVING)?;
         self.stop_using(from, n)
     }
 
-    /// The containers of a host that is down are gone.
+    /// Removes the containers of a host that is down.
     pub fn end_containers(&mut self, host: usize) {
         let now = self.now();
         if let Some((numbers, entry)) = self.numbers.as_mut().zip(self.hosts.get_mut(host)) {
@@ -201,7 +201,7 @@ impl World {
             entry.given.remove(&n);
         }
         self.with_ipam(host, |ipam, node, now| {
-            // If it were shown later, it would stay in use for ever.
+            // Publishing the number later would leak it.
             ipam.unpublished.remove(&n);
             show_used(node, now, n, false);
             ipam.allocator.release(now.mono, SPACE, n);
@@ -209,7 +209,8 @@ impl World {
         self.drain(host)
     }
 
-    /// An administrator at one host says that others are down for good; false if that is refused.
+    /// Declares the `down` hosts permanently lost, as an administrator on `host` would; returns false if
+    /// refused.
     pub fn reclaim(&mut self, host: usize, down: &[usize]) -> Outcome<bool> {
         self.mark_outdated(down);
         let down: Vec<NodeId> =
@@ -247,12 +248,12 @@ impl World {
         Ok(())
     }
 
-    /// How many numbers a host could give now.
+    /// How many numbers a host could allocate now.
     pub fn free_numbers(&self, host: usize) -> u128 {
         self.host(host).and_then(|host| host.ring()).map_or(0, Ring::free)
     }
 
-    /// Breaks if a host was refused a number although another one that runs had free ones.
+    /// Fails the run if a host was refused a number although another one that runs had free ones.
     pub fn refused_in_vain(&mut self) -> Outcome {
         let what = self.numbers.as_mut().and_then(|numbers| numbers.in_vain.take());
         what.map_or(Ok(()), |what| Err(self.broken("share", what)))
@@ -348,7 +349,7 @@ impl World {
     }
 }
 
-/// Shows other nodes that a number is in use, or no longer; false if the table does not take it.
+/// Publishes whether a number is in use; returns false if the write is refused.
 fn show_used(node: &mut Node, now: Now, number: u128, used: bool) -> bool {
     let row = write(USED, Lifetime::Owner, &number.to_be_bytes(), used.then_some(&[]));
     row.is_some_and(|row| node.write(now, &row).is_ok())
@@ -373,7 +374,7 @@ impl Ipam {
         }
     }
 
-    /// Tells the allocator how the cluster looks.
+    /// Passes the current cluster state to the allocator.
     pub(crate) fn look_around(&mut self, node: &mut Node, now: Now) {
         let cluster = name(CLUSTER_NETWORK).and_then(|name| node.network(&name));
         self.allocator.handle_cluster(
@@ -385,7 +386,7 @@ impl Ipam {
         self.looked = now.mono;
     }
 
-    /// Commits are durable, and with them all that were made before.
+    /// Handles durable commits. All earlier commits are durable too.
     pub(crate) fn handle_committed(&mut self, node: &Node, now: Now, commits: &[u64]) {
         let Some(last) = commits.iter().max() else { return };
         let later = self.writes.split_off(&(last + 1));
@@ -404,7 +405,7 @@ impl Ipam {
         }
     }
 
-    /// Hands in what changed in the tables.
+    /// Passes table changes to the allocator.
     pub(crate) fn poll_watch(&mut self, node: &mut Node, now: Now) {
         let mut has_inherited = false;
         while let Some(event) = node.poll_watch(self.watch) {
@@ -465,7 +466,7 @@ impl Ipam {
 
 /// The row of one range, as a node shows it.
 fn shown(node: &Node, key: Vec<u8>) -> Option<std::sync::Arc<Entry>> {
-    // With the lifetime one row is looked up, not the whole table.
+    // Specifying the lifetime makes this a point lookup instead of a table scan.
     let lifetime = Some(Lifetime::Cluster);
     let filter = Filter { prefix: key, lifetime, ..filter(Some(RANGES)) };
     node.rows(&filter).into_iter().next().map(|(_, row)| row.entry)

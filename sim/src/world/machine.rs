@@ -34,7 +34,7 @@ pub enum Delivery {
         from: usize,
         /// The address that it came from.
         addr: SocketAddr,
-        /// Its bytes.
+        /// The payload.
         bytes: Vec<u8>,
     },
     /// A message on an authenticated stream.
@@ -68,13 +68,13 @@ pub enum Delivery {
 /// The traffic that a host has sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
-    /// Datagrams.
+    /// The number of datagrams.
     pub datagrams: u64,
-    /// Their bytes, with IP and UDP headers.
+    /// The bytes in datagrams, including IP and UDP headers.
     pub datagram_bytes: u64,
     /// Messages on streams.
     pub messages: u64,
-    /// Their bytes, with an estimate of TCP's headers.
+    /// The bytes on streams, including an estimate for TCP headers.
     pub stream_bytes: u64,
     /// Datagrams that were lost, for any reason.
     pub lost: u64,

@@ -16,11 +16,11 @@ use crate::seed::Seed;
 /// The version of the protocol that a cluster follows from its beginning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
-    /// The first, as in clusters with old releases: packets are sealed with the cluster's key alone.
+    /// The first version, as with old releases: packets are sealed with the cluster key only.
     First,
-    /// The last. Signatures, and what nodes agree on to seal packets, are stand-ins that cost little.
+    /// The latest version, with cheap substitutes for signatures and key agreement.
     Last,
-    /// The last, with real secrets and signatures. All that happens is the same.
+    /// The latest version with real cryptography. Behaves exactly like `Last`.
     LastWithSecrets,
 }
 
@@ -40,8 +40,8 @@ pub struct Options {
     pub rate: Rate,
     /// Every node's settings.
     pub config: Config,
-    /// The most nodes with a watcher; the views of other nodes are only compared by the rows that they
-    /// list.
+    /// The maximum number of nodes with a watcher; the views of other nodes are only compared by the rows
+    /// that they list.
     pub watched: usize,
     /// All watchers include the rows of failed nodes, as drivers do; otherwise every second one does.
     pub all_see_failed: bool,
@@ -50,7 +50,7 @@ pub struct Options {
     pub calm: bool,
     /// The version of the protocol that the cluster follows.
     pub protocol: Protocol,
-    /// The cluster is founded at the first version, and moves to that one at once.
+    /// Whether the cluster is founded at the first version and immediately upgraded to `protocol`.
     pub is_upgraded: bool,
     /// The virtual seconds so far, for progress output on another thread.
     pub seconds: Arc<AtomicU64>,

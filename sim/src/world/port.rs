@@ -15,7 +15,7 @@ pub const DATAGRAM_OVERHEAD: usize = 46;
 pub struct Rate {
     /// Bits per second; `None` for no limit.
     pub bits_per_second: Option<u64>,
-    /// The most bytes of waiting datagrams.
+    /// The maximum number of bytes of waiting datagrams.
     pub queue_bytes: usize,
 }
 
@@ -46,9 +46,9 @@ pub struct Port {
 /// The fate of a datagram at a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Passage {
-    /// It has passed at this time.
+    /// The datagram leaves the port at this time.
     At(Time),
-    /// It is lost: the queue is full.
+    /// The datagram is dropped because the queue is full.
     Full,
 }
 

@@ -8,10 +8,9 @@ use netdb_gossip_core::{identity::Name, time::Time};
 /// The expected state of a row.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Want {
-    /// It has this value, from whichever write: watchers get no event for a write that repeats the
-    /// value.
+    /// The row has this value, from any write: watchers get no event for a write that repeats the value.
     Value(Arc<[u8]>),
-    /// It is not in the view.
+    /// The row is not in the view.
     Gone,
 }
 
@@ -24,7 +23,7 @@ pub struct Probe {
     pub row: RowKey,
     /// The expected state.
     pub want: Want,
-    /// When the watch began.
+    /// When the stopwatch started.
     pub since: Time,
     /// Hosts that don't see that state yet.
     pub missing: BTreeSet<usize>,

@@ -13,25 +13,25 @@ use netdb_core::view::{Event, EventKind};
 /// The way in which a host misbehaves.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Sabotage {
-    /// It ignores all packets and messages, and goes on sending.
+    /// Ignores all incoming packets and messages, but keeps sending.
     Deaf,
-    /// It hides rows whose key has this prefix.
+    /// Hides rows whose key has this prefix.
     DropsRow(Vec<u8>),
-    /// It reports every new row twice.
+    /// Reports every new row twice.
     RepeatsEvents,
-    /// It shows a deleted row again.
+    /// Resurrects a deleted row.
     Revives,
-    /// It shows other values than were written.
+    /// Reports values that differ from those written.
     Alters,
-    /// After a restart it has forgotten which of its numbers are in use.
+    /// Loses track of its allocated numbers on restart.
     ForgetsGiven,
-    /// It reports commits as durable and writes nothing.
+    /// Reports commits as durable without writing them.
     ForgetsCommits,
-    /// It keeps packets of others, to repeat them later.
+    /// Records other nodes' packets for replay.
     Lies,
-    /// It says that it holds no key, and so confirms no step of a rotation.
+    /// Claims to hold no key, and so confirms no step of a rotation.
     DeniesKeys,
-    /// Its own copy of the tables is false, so nobody watches it.
+    /// Holds forged tables, so its view is not watched.
     Forges,
 }
 

@@ -31,7 +31,7 @@ pub struct Table {
     pub network: String,
     /// The table.
     pub table: String,
-    /// Its lifetime.
+    /// The lifetime.
     pub lifetime: Lifetime,
 }
 
@@ -54,7 +54,7 @@ impl World {
         self.start_some(hosts)
     }
 
-    /// The same with only the first `hosts` hosts.
+    /// Like [`Self::start`], but with only the first `hosts` hosts.
     pub fn start_some(&mut self, hosts: usize) -> Outcome {
         self.begin_cluster(0)?;
         for host in 1..hosts {
@@ -64,7 +64,7 @@ impl World {
         self.settle(Duration::from_mins(2)).map(|_| ())
     }
 
-    /// Founds a cluster of one host, and has it follow the last version of the protocol at once.
+    /// Founds a single-host cluster and immediately moves it to the configured protocol version.
     pub fn begin_cluster(&mut self, host: usize) -> Outcome {
         self.found(host)?;
         self.await_ready(host)?;
@@ -91,13 +91,13 @@ impl World {
         self.boot(host)
     }
 
-    /// Lets a host join by way of another one, and starts it.
+    /// Joins a host to the cluster through `via`, and starts it.
     pub fn join(&mut self, host: usize, via: usize) -> Outcome {
         let joined = self.try_join(host, via)?;
         joined.map_err(|what| self.broken("join", format!("n{host} by n{via}: {what}")))
     }
 
-    /// The same; the inner error is a refusal.
+    /// Like `join`, but returns a refusal as the inner error.
     pub fn try_join(&mut self, host: usize, via: usize) -> Outcome<Result<(), String>> {
         let adopted = match self.let_in(host, via, Node::admit)? {
             Ok(adopted) => adopted,
@@ -108,7 +108,7 @@ impl World {
         Ok(Ok(()))
     }
 
-    /// The data that a joining host gets from `via`, which lets it in by `admit`; the inner error is a
+    /// Admits a host on `via` using `admit`, and returns the data for that host; the inner error is a
     /// refusal.
     pub(super) fn let_in(
         &mut self,
@@ -200,7 +200,7 @@ impl World {
         Ok(result)
     }
 
-    /// Checks a name.
+    /// Parses and validates a name.
     pub fn name(&self, text: &str) -> Outcome<Name> {
         Name::new(text).map_err(|what| self.broken(SCRIPT, format!("{text:?}: {what}")))
     }
@@ -376,7 +376,7 @@ impl World {
         [hosts, other]
     }
 
-    /// Breaks unless a host shows a row, or does not show it, as `shown` says.
+    /// Fails the run unless the row's visibility on a host equals `shown`.
     pub fn expect_row(&self, host: usize, table: &Table, key: &str, shown: bool) -> Outcome {
         let (name, row) = (self.name(&table.network)?, self.row_of(host, table, key)?);
         let standing = self.rows_of(host, &name).remove(&row);

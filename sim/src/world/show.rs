@@ -19,9 +19,9 @@ use netdb_gossip_core::{
 use super::{Host, Options, Sabotage, Sightings, World};
 use crate::check::replay::View;
 
-/// The most hosts that are described when an invariant breaks.
+/// The maximum number of hosts that are described when an invariant breaks.
 const MOST_HOSTS: usize = 30;
-/// The most members that are named for each unusual state.
+/// The maximum number of members that are named for each unusual state.
 const MOST_NAMES: usize = 10;
 
 impl World {
@@ -149,7 +149,7 @@ impl World {
         self.list(host, &Filter { network, include_failed, ..Filter::default() })
     }
 
-    /// How often nodes called each other failed, and alive again.
+    /// How often nodes declared each other failed, and alive again.
     pub fn sightings(&self) -> &Sightings {
         &self.sightings
     }

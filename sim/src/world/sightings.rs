@@ -1,4 +1,4 @@
-//! How often each node called another one failed, and alive again afterwards.
+//! How often each node declared another one failed, and alive again afterwards.
 
 use std::collections::BTreeMap;
 
@@ -7,9 +7,9 @@ use netdb_core::node::MemberState;
 /// Counts by (observer, subject).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Sightings {
-    /// Times that a node called another one failed after it had seen it alive or suspected it.
+    /// Times that a node declared another one failed after it had seen it alive or suspected it.
     pub failed: BTreeMap<(usize, usize), u64>,
-    /// Times that a node saw another one alive after it had called it failed.
+    /// Times that a node saw another one alive after it had declared it failed.
     pub returned: BTreeMap<(usize, usize), u64>,
     /// By observer and subject: whether it was last seen alive, or failed.
     last: Vec<Vec<Option<bool>>>,

@@ -22,9 +22,9 @@ pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) const GIVE_UP: Duration = Duration::from_secs(30);
 /// An open connection that has carried nothing for this long is closed.
 pub(crate) const IDLE: Duration = Duration::from_secs(30);
-/// The most messages that wait for one peer.
+/// The maximum number of messages that wait for one peer.
 pub(crate) const QUEUE_MESSAGES: usize = 16;
-/// The most bytes that wait for one peer.
+/// The maximum number of bytes that wait for one peer.
 pub(crate) const QUEUE_BYTES: usize = 4 << 20;
 
 /// The payload of a TCP segment, and its headers.
@@ -52,7 +52,7 @@ struct Message {
 
 #[derive(Default)]
 struct Side {
-    /// Messages that wait for the connection or are under way, in order.
+    /// Messages that wait for the connection or are in flight, in order.
     messages: VecDeque<Message>,
     last_arrival: Time,
 }
@@ -294,7 +294,7 @@ impl Fabric {
         None
     }
 
-    /// Ends a connection; senders with messages under way get an error after `delay`.
+    /// Ends a connection; senders with messages in flight get an error after `delay`.
     pub(crate) fn break_stream(&mut self, pair: Pair, id: u64, delay: Duration) {
         if self.streams.connections.get(&pair).is_none_or(|connection| connection.id != id) {
             return;

@@ -10,9 +10,9 @@ use crate::{broken::Outcome, check::convergence::difference};
 
 /// How often to check a state that no event announces.
 const EVERY: Duration = Duration::from_millis(5);
-/// The same in large worlds, where checking is expensive.
+/// The poll interval in large worlds, where checking is expensive.
 const EVERY_LARGE: Duration = Duration::from_millis(100);
-/// The number of hosts from which on a world is large.
+/// The minimum number of hosts in a large world.
 pub(crate) const LARGE: usize = 100;
 
 impl World {

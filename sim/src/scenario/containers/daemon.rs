@@ -1,5 +1,5 @@
-//! What netnode does on one host above its tables: endpoints are on its disk, the planner makes a plan of them and of what
-//! the tables say, the kernel follows, and other hosts are told.
+//! A model of the netnode daemon on one host. It stores endpoints, runs the planner on them and on the
+//! tables, applies the plan to a simulated kernel, and publishes its rows.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -36,9 +36,9 @@ use netnode_plan::{
 
 use crate::{broken::Outcome, packets::WIRE, world::World};
 
-/// After so many looks without an answer the others count as failed.
+/// The number of polls without contact after which the other nodes count as failed.
 const ISOLATED_LOOKS: u32 = 10;
-/// Looks at the kernel until all is as it should be.
+/// The maximum number of reconciliation rounds for the kernel to match the plan.
 const ROUNDS: usize = 5;
 
 /// The networks: name, driver, whether it is internal.
@@ -59,14 +59,14 @@ pub(super) fn id(network: u8) -> NetworkId {
     NetworkId([network + 1; 16])
 }
 
-/// The addresses of a place on a network.
+/// The addresses of a workload on a network.
 pub(super) fn addresses(network: u8, place: u8) -> Vec<IpNet> {
     let v4 = IpAddr::from([10, network + 1, 0, place + 2]);
     let v6 = [0xfd00, u16::from(network) + 1, 0, 0, 0, 0, 0, u16::from(place) + 2];
     vec![IpNet::new_assert(v4, 24), IpNet::new_assert(v6.into(), 64)]
 }
 
-/// Addresses of a host on the wire.
+/// The underlay addresses of a host.
 pub(super) fn on_wire(host: usize) -> [IpNet; 2] {
     let host = u8::try_from(host + 1).unwrap_or(u8::MAX);
     let v6 = [0x2001, 0xdb8, 0, 0, 0, 0, 0, u16::from(host)];
@@ -92,7 +92,7 @@ fn catalog() -> Catalog {
     Catalog::new(shared, own)
 }
 
-/// How a place joins a network.
+/// The options with which a workload joins a network.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct How {
     pub(super) service: Option<&'static str>,
@@ -104,18 +104,18 @@ pub(super) struct Daemon {
     node: NodeId,
     number: usize,
     catalog: Arc<Catalog>,
-    /// On its disk.
+    /// The local endpoints, which survive a restart.
     pub(super) locals: Locals,
     planner: Planner,
     services: Services,
     pub(super) kernel: Model,
-    /// Rows that other hosts were told since the start.
+    /// The rows published since start-up.
     told: BTreeMap<(NetworkId, &'static str, Vec<u8>), Vec<u8>>,
-    /// Since the start all rows were told.
+    /// Whether all rows have been published since start-up.
     complete: bool,
     /// Addresses that its endpoints have had.
     used: BTreeSet<(NetworkId, IpAddr)>,
-    /// Looks since the start at which no other node answered; `None` once one has.
+    /// The number of polls since start-up without contact to another node; `None` after first contact.
     isolated: Option<u32>,
 }
 
@@ -145,7 +145,7 @@ impl Daemon {
         }
     }
 
-    /// It starts again, with what is on its disk.
+    /// Restarts the daemon from its persistent state.
     pub(super) fn restart(&mut self) {
         let entrances = self.planner.latest().mesh.entrances.clone();
         self.planner = planner(self.number, self.node, &self.locals, &self.catalog);
@@ -156,7 +156,7 @@ impl Daemon {
         self.told.clear();
     }
 
-    /// Backends that the packet filters of containers have from before the start.
+    /// The backends left in the containers' packet filters from before the restart.
     fn remembered(&self) -> BTreeMap<NetworkId, Remembered> {
         let mut all = BTreeMap::new();
         for Local { network, netns: sandbox, .. } in self.locals.values() {
@@ -170,7 +170,7 @@ impl Daemon {
         all
     }
 
-    /// A container, whose namespace the runtime has made.
+    /// Creates a container's namespace, as the runtime would.
     pub(super) fn add_sandbox(&mut self, name: &str) {
         let place = Netns::of_sandbox(name);
         let links = LinkName::new("lo").map(|name| (name, SeenLink::default()));
@@ -193,7 +193,7 @@ impl Daemon {
         Name::new(service).is_ok_and(|name| self.services.named(&name).is_some())
     }
 
-    /// The id that the endpoint of a place on a network has.
+    /// The ID of a workload's endpoint on a network.
     pub(super) fn endpoint(network: u8, place: u8) -> EndpointId {
         let mut id = [place + 1; 16];
         id[0] = network + 1;
@@ -219,7 +219,7 @@ impl Daemon {
         planner::settle(&mut self.locals, &gone.netns, &self.catalog, link);
     }
 
-    /// Gives containers their links on the gateway that lack them.
+    /// Adds the gateway links that containers are missing.
     fn keep_egress(&mut self) {
         let ids: Vec<EndpointId> = self.locals.keys().copied().collect();
         for (id, local) in ids.iter().zip(self.locals.values_mut()) {
@@ -230,7 +230,7 @@ impl Daemon {
         }
     }
 
-    /// Plans, and has the kernel follow.
+    /// Computes a plan and applies it to the kernel.
     pub(super) fn follow(&mut self, is_isolated: bool) -> Result<(), String> {
         let is_needed = mesh::open(&self.services).next().is_some();
         let host = u8::try_from(self.number).unwrap_or(0);
@@ -276,14 +276,14 @@ impl Daemon {
                 self.planner.handle_settled();
                 return Ok(());
             }
-            // What goes with a link can't be removed again. The next round shows whether anything is left.
+            // Removing an object fails if it vanished with its link. The next round finds any leftovers.
             let refused = steps.iter().filter_map(|step| self.kernel.apply(step).err());
             last = refused.last();
         }
         Err(format!("its kernel is never as it should be: {last:?}"))
     }
 
-    /// The rows that other hosts are to have.
+    /// The rows that this host should publish.
     fn rows(&self) -> BTreeMap<(NetworkId, &'static str, Vec<u8>), Vec<u8>> {
         let tunnels = vec![self.planner.host().tunnels.local];
         let mtu = self.planner.host().tunnel_mtu();
@@ -312,7 +312,7 @@ impl Daemon {
         rows
     }
 
-    /// Tells other hosts what has changed.
+    /// Publishes the rows that have changed.
     pub(super) fn tell(&mut self, world: &mut World) -> Outcome {
         let (rows, mut all) = (self.rows(), true);
         let mut keys: BTreeSet<_> = rows.keys().chain(self.told.keys()).cloned().collect();
@@ -328,7 +328,7 @@ impl Daemon {
                 operation: if value.is_some() { Operation::Upsert } else { Operation::Delete },
                 value: Arc::from(value.map(Vec::as_slice).unwrap_or_default()),
             };
-            // A node that starts refuses for a moment.
+            // A starting node briefly refuses writes.
             let done = world.on(self.number, |node, now| node.write(now, &write).is_ok())?;
             all &= done;
             match value.filter(|_| done) {

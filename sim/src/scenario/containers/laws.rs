@@ -1,4 +1,5 @@
-//! What must hold once all have heard of everything. Packets are sent through the simulated kernels.
+//! Connectivity invariants that must hold after convergence, checked by sending packets through the simulated
+//! kernels.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -18,20 +19,20 @@ use super::{
 };
 use crate::packets::{Fate, Machine, Site, Spot, WIRE, default_routes};
 
-/// The name under which broken laws are reported.
+/// The name under which violations are reported.
 pub(super) const NAME: &str = "packets get where they are to";
 
 /// The port of all servers.
 const PORT: u16 = 80;
 
-/// An endpoint, and the place that it is of.
+/// An endpoint with its workload and network.
 type Attached<'a> = (&'a Workload, u8, &'a Local);
 
-/// The first law that does not hold.
+/// Describes the first violated invariant.
 pub(super) fn broken(hosts: &Hosts) -> Option<String> {
     let attached = attached(hosts);
     let neighbour = hosts.daemons.len();
-    // A neighbour on the wire sends what is for networks to one host after the other.
+    // An underlay neighbour routes traffic for the networks through each host in turn.
     for by in 0..neighbour {
         let outside = outside(neighbour, by);
         let mut machines: Vec<Machine<'_>> = Vec::new();
@@ -67,7 +68,7 @@ fn attached(hosts: &Hosts) -> Vec<Attached<'_>> {
     attached
 }
 
-/// A host without netnode, with routes to all networks by one of the others.
+/// A host without netnode that routes to all networks through host `by`.
 fn outside(number: usize, by: usize) -> Model {
     let addresses = daemon::on_wire(number).map(|net| (net, false)).into();
     let via = daemon::on_wire(by).map(|net| net.addr());
@@ -94,7 +95,8 @@ impl Hosts {
     }
 }
 
-/// A container has one default route while one of its networks leads out, and gets out by it; else it has none.
+/// Checks that a container has one working default route if any of its networks has external connectivity,
+/// and none otherwise.
 fn routes(hosts: &Hosts, site: Site<'_>, attached: &[Attached<'_>]) -> Option<String> {
     let [outside, _] = daemon::on_wire(hosts.daemons.len());
     hosts.places.iter().filter(|place| place.sandbox != HOST).find_map(|place| {
@@ -114,7 +116,7 @@ fn routes(hosts: &Hosts, site: Site<'_>, attached: &[Attached<'_>]) -> Option<St
     })
 }
 
-/// Who is on a network gets to everybody there, and nobody else does.
+/// Checks that the members of a network, and only they, reach all its other members.
 fn together(hosts: &Hosts, site: Site<'_>, attached: &[Attached<'_>]) -> Option<String> {
     for from in &hosts.places {
         let is_on = |network: u8| attached.iter().any(|(of, on, _)| *of == from && *on == network);
@@ -137,7 +139,7 @@ fn together(hosts: &Hosts, site: Site<'_>, attached: &[Attached<'_>]) -> Option<
     None
 }
 
-/// Nothing gets to a container by a network that its sender is not on.
+/// Checks that no packet reaches a container through a network that the sender is not on.
 fn apart(hosts: &Hosts, site: Site<'_>, attached: &[Attached<'_>], from: &Spot) -> Option<String> {
     let is_on = |network: u8, host: usize| {
         let beside = |(of, on, _): &Attached<'_>| of.spot() == *from && *on == network;
@@ -172,7 +174,8 @@ fn apart(hosts: &Hosts, site: Site<'_>, attached: &[Attached<'_>], from: &Spot) 
     None
 }
 
-/// Ports and virtual addresses lead to backends of their service alone, and to one if there is any.
+/// Checks that ports and virtual addresses forward only to their service's backends, and reach one if any
+/// exists.
 fn services(hosts: &Hosts, site: Site<'_>, attached: &[Attached<'_>]) -> Option<String> {
     requests(hosts, attached).into_iter().find_map(|(service, from, by, to, port)| {
         let backends = attached.iter().filter(|(of, _, local)| {
@@ -195,10 +198,11 @@ fn services(hosts: &Hosts, site: Site<'_>, attached: &[Attached<'_>]) -> Option<
     })
 }
 
-/// A request to a service: from where, the host that leads it on, and the destination.
+/// A request, as (service, source, forwarding host, destination address, port).
 type Request = (&'static str, Spot, usize, IpAddr, u16);
 
-/// From outside to each published port, and from the containers of a network to each virtual address there.
+/// Lists requests from outside to each published port, and from containers to each virtual address of their
+/// networks.
 fn requests(hosts: &Hosts, attached: &[Attached<'_>]) -> Vec<Request> {
     let outside = Spot { host: hosts.daemons.len(), place: Namespace::Host };
     let mut requests = Vec::new();
@@ -217,7 +221,7 @@ fn requests(hosts: &Hosts, attached: &[Attached<'_>]) -> Vec<Request> {
             requests.extend(vips.map(|vip| (service, from.spot(), from.host, vip, PORT)));
         }
     }
-    // A host that was cut off may not have heard of a service, or not that it is gone.
+    // A partitioned host may have missed the creation or removal of a service.
     let knows = |by: usize, service: &str| {
         let daemon = hosts.daemons.get(by);
         hosts.services.contains(&service) && daemon.is_some_and(|daemon| daemon.knows(service))

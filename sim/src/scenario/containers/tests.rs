@@ -1,4 +1,4 @@
-//! The laws see what is wrong in a kernel.
+//! Tests that the connectivity invariants detect a misconfigured kernel.
 
 use netdb_gossip_core::identity::NodeId;
 use netnode_plan::host::{firewall::SeenFirewall, links::Netns as Namespace};
@@ -13,7 +13,7 @@ const RED: u8 = 0;
 const BLUE: u8 = 1;
 const PLAIN: How = How { service: None, gw_priority: 0 };
 
-/// One host with a container on each of two networks, and on one of them itself.
+/// One host with a container on each of two networks. The host itself is attached to one of the networks.
 fn hosts() -> Hosts {
     let mut hosts = Hosts::new(&[NodeId([1; 16])], super::Events::default());
     let daemon = &mut hosts.daemons[0];

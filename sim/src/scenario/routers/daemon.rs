@@ -1,4 +1,5 @@
-//! What netnode does about WireGuard on one host, around the same state machine. It looks at the tables at its ticks only.
+//! A model of netnode's WireGuard driver on one host, built on the real state machine. It reads the tables
+//! only on ticks.
 
 use std::{
     collections::BTreeMap,
@@ -21,19 +22,19 @@ use netnode_plan::wireguard::{
 
 use crate::world::internet::Kernel;
 
-/// A message on its way: the link address that it is for, and its bytes.
+/// A message in flight: the destination link address and the payload.
 pub(super) type Message = (Ipv4Addr, Vec<u8>);
 
 /// The daemon of one host, with what it has on disk.
 pub(super) struct Daemon {
     pub(super) keys: Keys,
-    /// What it has announced last.
+    /// The most recently published announcement.
     pub(super) announced: Announcement,
     pub(super) announced_at: Time,
     pub(super) directory: Directory,
     /// The state machine, while it runs.
     pub(super) peers: Option<Peers>,
-    /// The members as the state machine was last told: serial and liveness; and the founder's address.
+    /// The last input to the state machine: each member's serial and liveness, and the founder's address.
     told: (Vec<(u64, bool)>, Option<SocketAddr>),
     counted: Time,
     /// The hash of the tables when they were last read.
@@ -60,7 +61,8 @@ impl Daemon {
         self.told = (Vec::new(), None);
     }
 
-    /// Reads tables, members and the kernel. `named`: the founder, and what its name leads to.
+    /// Reads tables, members and the kernel. `named` is the founder and the address that its name resolves
+    /// to.
     pub(super) fn tick(
         &mut self,
         now: Time,
@@ -106,13 +108,13 @@ impl Daemon {
         for (_, row) in node.rows(&filter) {
             let known = row.key().try_into().ok().and_then(|id| self.directory.row(NodeId(id)));
             if known.is_none_or(|known| **known != *row.value()) {
-                // All rows are honest here.
+                // No row is forged in this scenario.
                 let _ = self.directory.insert(row.value());
             }
         }
     }
 
-    /// Changes the kernel as the state machine wants; returns its messages and probes.
+    /// Applies the state machine's changes to the kernel; returns its messages and probes.
     pub(super) fn carry_out(
         &mut self,
         now: Time,

@@ -1,4 +1,5 @@
-//! No pair of hosts stays dark while a way exists, and none keeps a relay while their routers allow a direct way.
+//! NAT traversal invariants: no pair of hosts stays unreachable while a path exists, and none stays relayed
+//! while its routers allow a direct path.
 
 use std::time::Duration;
 
@@ -21,7 +22,8 @@ fn edge(internet: &Internet, host: usize) -> Option<(usize, Edge)> {
     Some((site, internet.routers.get(site)?.edge))
 }
 
-/// The edges of two running hosts, unless their sites are cut apart; and whether they are at one site.
+/// Returns the edge types of two running hosts and whether they share a site; `None` if their sites are
+/// partitioned.
 fn edges(internet: &Internet, (one, other): Pair) -> Option<([Edge; 2], bool)> {
     let ((here, own), (there, theirs)) = (edge(internet, one)?, edge(internet, other)?);
     let is_blocked =
@@ -29,7 +31,7 @@ fn edges(internet: &Internet, (one, other): Pair) -> Option<([Edge; 2], bool)> {
     (!is_blocked).then_some(([own, theirs], here == there))
 }
 
-/// Whether one of two hosts can dial the other without anybody's help.
+/// Whether one of two hosts can dial the other without a third host.
 pub(super) fn can_dial(internet: &Internet, pair: Pair) -> bool {
     edges(internet, pair)
         .is_some_and(|(edges, is_near)| is_near || edges.iter().any(|edge| edge.is_dialable()))
@@ -54,7 +56,7 @@ fn can_punch(internet: &Internet, pair: Pair) -> bool {
 }
 
 impl Sites<'_> {
-    /// The pairs for which this holds.
+    /// The pairs that satisfy `holds`.
     pub(super) fn pairs(&mut self, holds: impl Fn(&Internet, Pair) -> bool) -> Outcome<Vec<Pair>> {
         let internet = self.internet()?;
         let hosts = internet.kernels.len();
@@ -62,12 +64,13 @@ impl Sites<'_> {
         Ok(all.filter(|pair| holds(internet, *pair)).collect())
     }
 
-    /// The pairs that have a way.
+    /// The pairs between which a path exists.
     pub(super) fn connected(&mut self) -> Outcome<Vec<Pair>> {
         self.pairs(|internet, pair| can_dial(internet, pair) || has_relay(internet, pair))
     }
 
-    /// Lets both ends of each pair ping once, and a second pass. Returns the pairs with a ping that got no answer.
+    /// Pings once from both ends of each pair and runs for a second. Returns the pairs with an unanswered
+    /// ping.
     pub(super) fn ping(&mut self, pairs: &[Pair]) -> Outcome<Vec<Pair>> {
         let now = self.world.now();
         let internet = self.internet()?;
@@ -82,7 +85,8 @@ impl Sites<'_> {
         Ok(dark)
     }
 
-    /// Pings until each pair has had its answers, which has to be within its limit. Returns how long that took.
+    /// Pings until every pair is reachable, and fails if a pair exceeds its time limit. Returns the elapsed
+    /// time.
     pub(super) fn await_lit(
         &mut self,
         pairs: &[Pair],
@@ -112,7 +116,7 @@ impl Sites<'_> {
         Ok(())
     }
 
-    /// Pings until all of these pairs that can have a direct way use it. Returns how long that took.
+    /// Pings until every pair that can have a direct path uses it. Returns the elapsed time.
     pub(super) fn await_direct(&mut self, pairs: &[Pair], limit: Duration) -> Outcome<Duration> {
         let mut possible =
             self.pairs(|internet, pair| can_dial(internet, pair) || can_punch(internet, pair))?;

@@ -20,7 +20,7 @@ use crate::{
 
 /// The time that a message between daemons takes, and the step in which they run.
 const STEP: Duration = Duration::from_millis(50);
-/// So many hosts have handed in their announcements, and not started yet.
+/// The number of joining hosts that have submitted their announcements but not started yet.
 const AHEAD: usize = 8;
 /// The host that founds the cluster. All others know it by a name.
 pub(super) const FOUNDER: usize = 0;
@@ -29,11 +29,11 @@ pub(super) const NAME: &str = "ways between hosts";
 pub(super) struct Sites<'a> {
     pub(super) world: &'a mut World,
     pub(super) daemons: Vec<Daemon>,
-    /// What the founder's name leads to.
+    /// The address that the founder's name resolves to.
     pub(super) named: IpAddr,
-    /// Messages on their way: receiver, sender's link address, bytes.
+    /// Messages in flight, as (receiver, sender's link address, payload).
     messages: Vec<(usize, Ipv4Addr, Vec<u8>)>,
-    /// The addresses given so far.
+    /// The number of public addresses allocated so far.
     given: u32,
     steps: usize,
 }
@@ -52,7 +52,7 @@ impl<'a> Sites<'a> {
         let mut kernels = Vec::new();
         for (host, (identity, site)) in identities.iter().zip(places).enumerate() {
             let Some(router) = routers.get(*site) else { continue };
-            // LANs have the same addresses.
+            // All LANs use the same address range.
             let nth = places.iter().take(host).filter(|other| *other == site).count();
             let local = if router.edge == Edge::Public { router.address } else { in_lan(nth) };
             let keys = Keys::new(cluster, identity);
@@ -65,7 +65,7 @@ impl<'a> Sites<'a> {
         }
         let draws = sites.world.options().seed.stream("internet", 0);
         sites.world.connect(Some(Internet::new(routers, kernels, draws)));
-        // A joiner hands in its announcement some time before it starts.
+        // A joining host submits its announcement some time before it starts.
         for step in 0..places.len() + AHEAD {
             sites.hand_in(step)?;
             step.checked_sub(AHEAD).map_or(Ok(()), |host| sites.join(host))?;
@@ -92,7 +92,7 @@ impl<'a> Sites<'a> {
         Ok(())
     }
 
-    /// A public address that nobody has had.
+    /// Allocates a fresh public address.
     pub(super) fn new_address(&mut self) -> IpAddr {
         self.given += 1;
         Ipv4Addr::from_bits(Ipv4Addr::new(198, 51, 100, 0).to_bits() + self.given).into()
@@ -111,7 +111,7 @@ impl<'a> Sites<'a> {
         }
     }
 
-    /// The way that one host says it has to another.
+    /// The path that host `from` reports to host `to`.
     pub(super) fn way(&self, from: usize, to: usize) -> Option<Way> {
         let to = self.id(to);
         self.daemons

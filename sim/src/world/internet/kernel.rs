@@ -1,4 +1,4 @@
-//! WireGuard in the kernel of one host: peers, sessions, counters and timers (its paper, section 6).
+//! A model of one host's kernel WireGuard: peers, sessions, counters and timers (WireGuard paper, section 6).
 
 use std::{
     collections::BTreeMap,
@@ -24,16 +24,16 @@ pub(super) struct Session {
     pub(super) is_initiator: bool,
 }
 
-/// What the kernel keeps of a peer beside what it shows.
+/// Per-peer state that the kernel does not expose.
 #[derive(Debug, Default)]
 pub(super) struct Timers {
     pub(super) session: Option<Session>,
-    /// The last handshake that was begun or answered, and since when one is wanted.
+    /// When a handshake was last initiated or answered. The next field records since when one is needed.
     pub(super) handshake: Option<Time>,
     pub(super) wanted_since: Option<Time>,
     /// The last authentic packet in any direction.
     pub(super) active: Time,
-    /// Since when data has no answer, and since when an answer is owed.
+    /// Since when sent data has been unanswered. The next field records since when a reply is due.
     pub(super) unanswered: Option<Time>,
     pub(super) owed: Option<Time>,
 }
@@ -74,15 +74,15 @@ impl Timers {
 pub struct Kernel {
     /// The site that the host is at.
     pub site: usize,
-    /// Its own address there.
+    /// The host's address within its site.
     pub local: IpAddr,
-    /// The port of the link.
+    /// The WireGuard listen port.
     pub port: u16,
     /// Whether the host has power.
     pub is_on: bool,
-    /// The packets that it has sent to each address inside.
+    /// The number of packets sent to each tunnel address.
     pub sent: BTreeMap<Ipv4Addr, u64>,
-    /// The bytes that it has sent outside, and received.
+    /// The bytes sent and received on the underlay.
     pub bytes: (u64, u64),
     pub(super) key: Key,
     pub(super) addresses: Addresses,
@@ -93,14 +93,14 @@ pub struct Kernel {
 }
 
 impl Kernel {
-    /// One without peers.
+    /// Creates a kernel without peers.
     pub fn new((site, local): (usize, IpAddr), port: u16, key: Key, addresses: Addresses) -> Self {
         let (device, timers, routes) = Default::default();
         let (is_on, sent, bytes) = (true, BTreeMap::new(), (0, 0));
         Self { site, local, port, is_on, sent, bytes, key, addresses, device, timers, routes }
     }
 
-    /// The peers.
+    /// The WireGuard device with its peers.
     pub fn device(&self) -> &Device {
         &self.device
     }

@@ -1,7 +1,7 @@
-//! Hosts at sites with routers, connected by WireGuard. Where a world has this, a packet between two nodes arrives only if
-//! the kernels' peers and the routers let it.
+//! An optional model of sites with routers, connected by WireGuard. A packet between two nodes arrives only
+//! if the WireGuard peer settings and the routers allow it.
 //!
-//! Whether it does is decided at once, handshakes included; the fabric adds the delay.
+//! Delivery is decided instantly, including any handshake; the fabric adds the delay.
 
 mod kernel;
 mod router;
@@ -21,11 +21,11 @@ pub use router::{Edge, Router};
 use super::fabric::HEADERS;
 use crate::seed::Draws;
 
-/// Bytes of WireGuard's messages: the two of a handshake, and data without its content.
+/// The sizes of WireGuard messages: handshake initiation, handshake response, and empty data.
 const INITIATION: u64 = 148;
 const RESPONSE: u64 = 92;
 const DATA: u64 = 32;
-/// The most hosts that a packet passes.
+/// The maximum number of hosts that a packet passes.
 const HOPS: usize = 4;
 
 /// All sites and hosts.
@@ -55,7 +55,7 @@ impl Internet {
         internet
     }
 
-    /// Takes note of routers and hosts that have other addresses.
+    /// Rebuilds the address indexes after routers or hosts have changed address.
     pub fn readdress(&mut self) {
         self.sites =
             self.routers.iter().enumerate().map(|(site, router)| (router.address, site)).collect();
@@ -63,7 +63,7 @@ impl Internet {
         self.hosts = hosts.map(|(host, kernel)| ((kernel.site, kernel.local), host)).collect();
     }
 
-    /// Sends a UDP packet with so many bytes to another host's cluster address; returns whether it arrives.
+    /// Sends a UDP packet of `length` bytes to another host's cluster address; returns whether it arrives.
     pub fn carry(&mut self, now: Time, from: usize, to: usize, length: usize) -> bool {
         let Some(address) = self.kernels.get(to).map(|kernel| kernel.addresses.cluster()) else {
             return false;
@@ -71,7 +71,7 @@ impl Internet {
         self.send(now, from, address, length) == Some(to)
     }
 
-    /// The same to any address inside; returns the host that gets it.
+    /// Sends a UDP packet to any tunnel address; returns the host that receives it.
     pub fn send(&mut self, now: Time, from: usize, to: Ipv4Addr, length: usize) -> Option<usize> {
         let sender = self.kernels.get_mut(from).filter(|kernel| kernel.is_on)?;
         *sender.sent.entry(to).or_default() += 1;
@@ -186,7 +186,7 @@ impl Internet {
         }
         if !self.hosts.contains_key(&(site, to.ip())) {
             from = self.routers.get_mut(site)?.leave(now, from, to);
-            // No router leads a packet from inside back in.
+            // No router supports hairpinning.
             let far = self.sites.get(&to.ip()).copied().filter(|far| *far != site)?;
             if self.blocked.contains(&(site, far)) || self.draws.chance(self.loss) {
                 return None;

@@ -1,4 +1,4 @@
-//! The edge of a site: what it does with the addresses and ports of UDP packets, as netfilter does.
+//! The edge router of a site: translates and filters UDP packets as netfilter does.
 
 use std::{
     collections::BTreeMap,
@@ -8,38 +8,38 @@ use std::{
 
 use netdb_gossip_core::time::Time;
 
-/// How long a flow is remembered without an answer, and with one (`nf_conntrack_udp_timeout`, `…_stream`).
+/// The timeouts of unanswered and answered flows (`nf_conntrack_udp_timeout`, `…_stream`).
 const UNANSWERED: Duration = Duration::from_secs(30);
 const ANSWERED: Duration = Duration::from_mins(2);
 /// The longest time between two collections of expired flows (`GC_SCAN_INTERVAL_MAX`).
 const COLLECTION: Duration = Duration::from_mins(1);
-/// The first of the ports that are given where a host can't keep its own.
+/// The first port allocated when a source port can't be preserved.
 const SPARE: u16 = 32_768;
 
 /// The kind of a site's edge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Edge {
-    /// Its one host has the public address.
+    /// No NAT: the site's only host has the public address.
     Public,
-    /// All ports lead to its one host, as in a cloud.
+    /// All ports are forwarded to the site's only host, as in a cloud.
     Forwarded,
-    /// A router that keeps ports, and drops what nobody asked for.
+    /// A router that preserves ports and drops unsolicited packets.
     Strict,
-    /// The same, but it answers with "port unreachable", as `OpenWrt` does.
+    /// Like `Strict`, but replies with "port unreachable", as `OpenWrt` does.
     Rejecting,
-    /// As `Strict`, but each destination gets another port.
+    /// Like `Strict`, but uses a different source port for each destination.
     Random,
-    /// A router that keeps ports, and takes what nobody asked for itself: that port is then in use.
+    /// A router that preserves ports and accepts unsolicited packets itself, which occupies the port.
     Open,
 }
 
 impl Edge {
-    /// Whether a stranger reaches the host behind it.
+    /// Whether unsolicited packets reach the host behind this edge.
     pub fn is_dialable(self) -> bool {
         matches!(self, Self::Public | Self::Forwarded)
     }
 
-    /// Whether it answers a datagram that nobody asked for.
+    /// Whether this edge replies to unsolicited datagrams.
     pub(super) fn answers(self) -> bool {
         matches!(self, Self::Rejecting | Self::Open)
     }
@@ -63,11 +63,11 @@ impl Flow {
 /// The edge of one site.
 #[derive(Debug)]
 pub struct Router {
-    /// Its kind.
+    /// The NAT behaviour.
     pub edge: Edge,
-    /// Its address on the internet.
+    /// The public address.
     pub address: IpAddr,
-    /// By remote socket and own port.
+    /// The tracked flows, by remote socket and public port.
     flows: BTreeMap<(SocketAddr, u16), Flow>,
     given: u16,
     /// When expired flows are collected next.
@@ -75,12 +75,12 @@ pub struct Router {
 }
 
 impl Router {
-    /// One without flows.
+    /// Creates a router without flows.
     pub fn new(edge: Edge, address: IpAddr) -> Self {
         Self { edge, address, flows: BTreeMap::new(), given: 0, collect_at: Time(0) }
     }
 
-    /// The source of a packet that leaves.
+    /// Returns the translated source of an outbound packet.
     pub(super) fn leave(&mut self, now: Time, from: SocketAddr, to: SocketAddr) -> SocketAddr {
         if self.edge.is_dialable() {
             return SocketAddr::new(self.address, from.port());
@@ -112,7 +112,7 @@ impl Router {
         })
     }
 
-    /// The socket that a packet from outside is for, behind a router; `None` if it gets no further.
+    /// Returns the internal destination of an inbound packet; `None` if it is not forwarded.
     pub(super) fn enter(&mut self, now: Time, from: SocketAddr, port: u16) -> Option<SocketAddr> {
         if let Some(flow) = self.flows.get_mut(&(from, port)).filter(|flow| flow.until > now) {
             flow.is_answered = flow.inside.is_some();
@@ -144,7 +144,7 @@ mod tests {
         one.enter(Time(1), from, 7941) == Some(inside)
     }
 
-    /// As in trials with netfilter.
+    /// Matches the behaviour observed with netfilter.
     #[test]
     fn a_changed_port_is_inherited_until_its_flow_is_collected() {
         let inside: SocketAddr = ([192, 168, 1, 2], 7941).into();
@@ -159,7 +159,7 @@ mod tests {
         assert_eq!((port(41, 2), port(141, 3)), (changed, 7941));
     }
 
-    /// As in trials with netfilter.
+    /// Matches the behaviour observed with netfilter.
     #[test]
     fn a_hole_is_punched_unless_a_port_changes() {
         assert!(punches(Edge::Strict, Edge::Strict) && punches(Edge::Open, Edge::Strict));
