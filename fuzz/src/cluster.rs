@@ -27,7 +27,7 @@ const EPOCH: u64 = 1_700_000_000_000_000;
 /// The one-way delay without impairments.
 const DELAY: Duration = Duration::from_millis(1);
 /// The maximum number of past packets that are kept for replay.
-const REMEMBERED: usize = 64;
+const MAX_RECORDED: usize = 64;
 
 /// A checked name.
 ///
@@ -241,7 +241,7 @@ impl Cluster {
 
     fn post(&mut self, index: usize, target: usize, bytes: &[u8]) {
         let from = self.hosts[index].addr;
-        if self.past.len() == REMEMBERED {
+        if self.past.len() == MAX_RECORDED {
             self.past.pop_front();
         }
         self.past.push_back((from, bytes.to_vec()));

@@ -19,7 +19,7 @@ use netdb_gossip_core::{
 use crate::cluster::{CLUSTER, Cluster, Host, NETWORK, at, entropy, name};
 
 /// How long a node runs on after its last input.
-const AFTERMATH: Duration = Duration::from_secs(5);
+const DRAIN_TIME: Duration = Duration::from_secs(5);
 /// The kind of a frame that its receiver acknowledges.
 const ACKED: u8 = 5;
 
@@ -142,7 +142,7 @@ impl Lone {
     /// # Panics
     /// If it can't start from its own disk.
     pub fn end(mut self) -> NodeInfo {
-        self.wait(AFTERMATH);
+        self.wait(DRAIN_TIME);
         self.look();
         let Self { node, host, config, now, .. } = self;
         let before = node.info();

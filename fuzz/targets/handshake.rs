@@ -37,7 +37,7 @@ const WELCOME: u8 = 4;
 const KINDS: u8 = 5;
 
 /// How long a join may take with a hostile peer.
-const PATIENCE: Duration = Duration::from_secs(5);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 thread_local! {
     static TRANSPORT: RefCell<TestTransport> = RefCell::new(TestTransport::new());
@@ -157,7 +157,7 @@ fn answer(changes: &Changes) {
             let listener = TcpListener::bind(("127.0.0.1", 0)).await.expect("a port");
             let addr = listener.local_addr().expect("an address");
             let (token, joiner) = (token(), identity(2));
-            let join = netdb_gossip::join(addr, &token, &joiner, b"please".to_vec(), PATIENCE);
+            let join = netdb_gossip::join(addr, &token, &joiner, b"please".to_vec(), JOIN_TIMEOUT);
             let serve = async {
                 let mut stream = listener.accept().await.expect("it connects").0;
                 serve(&mut stream, changes).await;

@@ -29,7 +29,7 @@ const NODES: u8 = 3;
 /// The lifetime of tombstones: short, so that they expire during a run.
 const TOMBSTONE_LIFE: Duration = Duration::from_secs(4);
 /// How long the cluster may take to agree after the heal.
-const HEALING: Duration = Duration::from_mins(2);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// The operations of steps; their data selects nodes, keys and times.
 const PUT: u8 = 0;
@@ -202,7 +202,9 @@ impl Run {
                 self.cluster.call(index, |node, now| node.mark_complete(now, &name(NETWORK)));
             whole.expect("all are on").expect("all are attached");
         }
-        let healed = self.cluster.until(HEALING, |cluster| cluster.is_whole() && cluster.agree());
+        let healed = self
+            .cluster
+            .until(CONVERGENCE_TIMEOUT, |cluster| cluster.is_whole() && cluster.agree());
         assert!(healed, "they do not come to agree");
         self.cluster.run(Duration::from_secs(5));
     }

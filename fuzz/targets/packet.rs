@@ -34,7 +34,7 @@ const WAIT: u8 = 4;
 const SEND: u8 = 5;
 
 /// The maximum number of members that the node keeps.
-const ROOM: usize = 8;
+const MEMBER_LIMIT: usize = 8;
 
 fuzz_target!(init: seeds::plant(seeds), |input: &[u8]| {
     let mut trial = Trial::new();
@@ -68,7 +68,7 @@ fn keyring() -> Keyring {
 /// Node 0, which knows nodes 1 and 2.
 fn first_node(now: Time) -> Gossip {
     let setup = Setup {
-        config: Config { max_members: ROOM, ..Config::lan() },
+        config: Config { max_members: MEMBER_LIMIT, ..Config::lan() },
         cluster: CLUSTER,
         member: member(0),
         keyring: keyring(),
@@ -153,7 +153,7 @@ impl Trial {
                 assert!(bytes.len() <= MAX_MTU);
             }
         }
-        assert!(self.gossip.members().count() <= ROOM);
+        assert!(self.gossip.members().count() <= MEMBER_LIMIT);
     }
 
     fn end(mut self) {

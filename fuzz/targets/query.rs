@@ -30,7 +30,7 @@ fuzz_target!(init: seeds::plant(seeds), |query: &[u8]| {
     }
     for via in [Via::Udp, Via::Tcp] {
         for may_forward in [true, false] {
-            let names = AFew { may_forward };
+            let names = SampleZone { may_forward };
             let (mut scratch, mut out, mut other) = (Scratch::default(), Vec::new(), Vec::new());
             let outcome = local::answer(&names, query, via, &mut scratch, &mut out);
             let full = local::full::answer(&names, query, via, &mut scratch, &mut other);
@@ -78,11 +78,11 @@ fn judge(query: &[u8], outcome: &Outcome, out: &[u8], via: Via) {
 }
 
 /// A zone with a few names of each kind.
-struct AFew {
+struct SampleZone {
     may_forward: bool,
 }
 
-impl Names for AFew {
+impl Names for SampleZone {
     fn addresses(&self, name: &str, family: Family, out: &mut Vec<IpAddr>) -> Verdict {
         match (name.bytes().next().unwrap_or(0) % 6, family) {
             (0, Family::V4) => out.extend((0..90).map(|n| IpAddr::from(Ipv4Addr::from_bits(n)))),

@@ -82,16 +82,16 @@ fn asked(how: u8, via: Via) -> ForwardedQuery {
         message.set_edns(edns);
     }
     let bytes = message.to_vec().expect("a message");
-    match local::answer(&Nobodys, &bytes, via, &mut Scratch::default(), &mut Vec::new()) {
+    match local::answer(&EmptyZone, &bytes, via, &mut Scratch::default(), &mut Vec::new()) {
         Outcome::Forward(asked) => asked,
         other => panic!("{other:?}"),
     }
 }
 
 /// A zone without any names.
-struct Nobodys;
+struct EmptyZone;
 
-impl Names for Nobodys {
+impl Names for EmptyZone {
     fn addresses(&self, _: &str, _: Family, _: &mut Vec<IpAddr>) -> Verdict {
         Verdict::NotOurs
     }

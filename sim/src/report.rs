@@ -18,11 +18,11 @@ use crate::{
 };
 
 /// How long the cluster may take to come to rest after the scenario.
-const REST: Duration = Duration::from_mins(2);
+const SETTLE_TIMEOUT: Duration = Duration::from_mins(2);
 /// How long the run goes on at rest, to see that an idle cluster sends little.
-const QUIET: Duration = Duration::from_secs(40);
+const IDLE_TIME: Duration = Duration::from_secs(40);
 /// The final part of the idle phase, during which traffic is measured.
-const COUNTED: Duration = Duration::from_secs(20);
+const TRAFFIC_WINDOW: Duration = Duration::from_secs(20);
 
 /// The results of one run.
 #[derive(Clone, Debug, Serialize)]
@@ -111,12 +111,12 @@ pub fn run(
 
 fn whole(scenario: &Scenario, world: &mut World) -> Outcome {
     (scenario.run)(world)?;
-    world.settle(REST)?;
-    world.run_for(QUIET.saturating_sub(COUNTED))?;
+    world.settle(SETTLE_TIMEOUT)?;
+    world.run_for(IDLE_TIME.saturating_sub(TRAFFIC_WINDOW))?;
     let before = world.bytes_sent();
-    world.run_for(COUNTED)?;
+    world.run_for(TRAFFIC_WINDOW)?;
     let live = world.running().len().max(1) as u64;
-    let rate = (world.bytes_sent() - before) / COUNTED.as_secs() / live;
+    let rate = (world.bytes_sent() - before) / TRAFFIC_WINDOW.as_secs() / live;
     world.figures.number("at rest, bytes per second and node", rate);
     let limit = quiet_limit(world.options());
     if rate > limit {

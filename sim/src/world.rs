@@ -70,7 +70,7 @@ use crate::{
 /// The maximum number of events in one microsecond of virtual time: with more, time is considered stuck.
 const MOST_AT_ONCE: u64 = 2_000_000;
 /// The maximum number of packets that a malicious host records for replay.
-const MOST_HEARD: usize = 64;
+const MAX_RECORDED: usize = 64;
 const SECOND: Duration = Duration::from_secs(1);
 
 /// A scheduled action of the script.
@@ -231,7 +231,7 @@ impl World {
         if let (Delivery::Datagram { bytes, .. }, Some(Sabotage::Lies)) =
             (&delivery, &entry.sabotage)
         {
-            entry.heard.truncate(MOST_HEARD - 1);
+            entry.heard.truncate(MAX_RECORDED - 1);
             entry.heard.push_front(bytes.clone());
         }
         let Some(node) = entry.node.as_mut() else { return Ok(()) };
@@ -377,15 +377,15 @@ impl World {
                 if let Some(subject) = subject {
                     self.sightings.note(host, subject, state);
                 }
-                self.with_ipam(host, Ipam::look_around);
+                self.with_ipam(host, Ipam::update_cluster);
                 return self.run_checks(|check, world| check.member(world, host, node, state));
             }
-            NodeEvent::Synced(_) => drop(self.with_ipam(host, Ipam::look_around)),
+            NodeEvent::Synced(_) => drop(self.with_ipam(host, Ipam::update_cluster)),
             NodeEvent::Keys | NodeEvent::Conflict { .. } => {}
             NodeEvent::Reborn(generation) => {
                 let now = self.fabric.now();
                 self.fabric.trace.note(now, format_args!("reborn    n{host} {generation:?}"));
-                self.with_ipam(host, Ipam::look_around);
+                self.with_ipam(host, Ipam::update_cluster);
             }
         }
         Ok(())

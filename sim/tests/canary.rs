@@ -14,7 +14,7 @@ use netnode_plan::{
     records::{EndpointRecord, Mac, NetworkId},
 };
 
-const REST: Duration = Duration::from_secs(20);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A small cluster with a few rows of both lifetimes.
 fn cluster(seed: u64) -> Outcome<World> {
@@ -25,7 +25,7 @@ fn cluster(seed: u64) -> Outcome<World> {
         world.put(host, &services(), &format!("service-{host}"), "here")?;
         world.put(host, &Table::owner("net", "endpoints"), &format!("endpoint-{host}"), "here")?;
     }
-    world.settle(REST)?;
+    world.settle(SETTLE_TIMEOUT)?;
     Ok(world)
 }
 
@@ -36,7 +36,7 @@ fn services() -> Table {
 /// Writes one more row and waits until the cluster is at rest.
 fn write(world: &mut World, key: &str) -> Outcome {
     world.put(1, &services(), key, "row")?;
-    world.settle(REST).map(drop)
+    world.settle(SETTLE_TIMEOUT).map(drop)
 }
 
 /// The invariant that breaks in `script`.
@@ -89,7 +89,7 @@ fn a_name_that_one_node_never_learns_is_noticed() {
         };
         let table = Table::owner(&network.to_string(), "endpoints");
         world.put(1, &table, "0000000000000001", &written(&record))?;
-        world.run_for(REST * 4)
+        world.run_for(SETTLE_TIMEOUT * 4)
     });
     assert_eq!(invariant, "names");
 }
@@ -142,7 +142,7 @@ fn a_moment_that_never_ends_is_noticed() {
     }
     let invariant = broken(|world| {
         again(world);
-        world.run_for(REST)
+        world.run_for(SETTLE_TIMEOUT)
     });
     assert_eq!(invariant, "bounds");
 }
@@ -161,7 +161,7 @@ fn a_deleted_row_that_returns_is_noticed() {
     let invariant = broken(|world| {
         world.sabotage(0, Sabotage::Revives);
         world.delete(1, &services(), "service-1")?;
-        world.settle(REST).map(drop)
+        world.settle(SETTLE_TIMEOUT).map(drop)
     });
     assert_eq!(invariant, "nothing deleted returns");
 }
@@ -173,7 +173,7 @@ fn disks_that_write_nothing_are_noticed() {
             world.sabotage(host, Sabotage::ForgetsCommits);
         }
         world.put(1, &services(), "forgotten", "row")?;
-        world.settle(REST)?;
+        world.settle(SETTLE_TIMEOUT)?;
         for host in world.running() {
             world.stop(host, Stop::PowerOff)?;
         }

@@ -15,7 +15,7 @@ use crate::world::World;
 /// The highest loss, in millionths, up to which failure detection is promised.
 const MAX_LOSS: u32 = 50_000;
 /// How long a healthy node may be declared failed by mistake.
-const MISTAKEN: Duration = Duration::from_secs(30);
+const MAX_FALSE_FAILURE: Duration = Duration::from_secs(30);
 const MARGIN: Duration = Duration::from_secs(10);
 
 /// Checks the members that one node sees each second, in turn.
@@ -70,7 +70,7 @@ impl Check for Detection {
                 continue;
             }
             let since = *self.mistaken.entry((observer, subject)).or_insert(now);
-            if now.since(since) > MISTAKEN {
+            if now.since(since) > MAX_FALSE_FAILURE {
                 return Err(format!(
                     "n{observer} calls n{subject} failed since {since}, and nothing is wrong with it"
                 ));

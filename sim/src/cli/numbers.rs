@@ -8,7 +8,7 @@ use netdb_sim::scenario::FEWEST;
 /// The maximum number of hosts: such a run takes some 30 GB of memory.
 const MOST: usize = 20_000;
 /// The longest delay of a link.
-const LONGEST: Duration = Duration::from_mins(1);
+const MAX_DELAY: Duration = Duration::from_mins(1);
 
 /// A number of hosts.
 pub(super) fn hosts(text: &str) -> Result<usize, String> {
@@ -34,7 +34,7 @@ pub(super) fn percent(text: &str) -> Result<f64, String> {
 
 /// A link's delay, in milliseconds.
 pub(super) fn delay(text: &str) -> Result<f64, String> {
-    let longest = LONGEST.as_secs_f64() * 1000.0;
+    let longest = MAX_DELAY.as_secs_f64() * 1000.0;
     let delay = text.parse().ok().filter(|delay| (0.0..=longest).contains(delay));
     delay.ok_or_else(|| format!("expected 0 to {longest} milliseconds"))
 }

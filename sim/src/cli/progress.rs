@@ -17,9 +17,9 @@ use netdb_sim::report::Report;
 use super::out;
 
 /// The shortest time between two plain lines.
-const PLAIN_EVERY: Duration = Duration::from_secs(10);
+const PRINT_INTERVAL: Duration = Duration::from_secs(10);
 /// How often the progress of a single run is checked.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The progress of a number of runs.
 pub(super) struct Progress {
@@ -91,7 +91,7 @@ pub(super) fn beside<T>(virtual_seconds: &AtomicU64, run: impl FnOnce() -> T) ->
     thread::scope(|scope| {
         scope.spawn(move || {
             let (started, mut line) = (Instant::now(), Line::new());
-            while over.recv_timeout(LOOK_EVERY) == Err(RecvTimeoutError::Timeout) {
+            while over.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 let seconds = virtual_seconds.load(Ordering::Relaxed);
                 line.say(&format!("{seconds} s virtual in {}", span(started.elapsed())));
             }
@@ -117,7 +117,7 @@ impl Line {
     fn say(&mut self, words: &str) {
         if self.terminal {
             draw(format_args!("{words}"));
-        } else if self.last.elapsed() >= PLAIN_EVERY {
+        } else if self.last.elapsed() >= PRINT_INTERVAL {
             self.last = Instant::now();
             out::error(format_args!("{words}"));
         }

@@ -15,9 +15,9 @@ use netnode_plan::{
 };
 
 /// Nested jumps that the kernel allows (`NFT_JUMP_STACK_SIZE`).
-const DEPTH: usize = 16;
+const MAX_JUMPS: usize = 16;
 /// The total size of the registers, in bytes.
-const ROOM: usize = 64;
+const REGISTER_BYTES: usize = 64;
 /// TCP's protocol number, followed by the address types `RTN_UNICAST` and `RTN_LOCAL`.
 const TCP: u8 = 6;
 const REMOTE: u32 = 1;
@@ -116,7 +116,7 @@ pub(super) fn pass(tables: &Tables, at: At<'_>, packet: &mut Packet) -> Option<(
             continue;
         }
         let evaluation = Evaluation { table, at };
-        match evaluation.chain(name, packet, DEPTH) {
+        match evaluation.chain(name, packet, MAX_JUMPS) {
             End::Dropped => return None,
             End::Open if base.drops => return None,
             End::Accepted | End::Open => {}
@@ -161,7 +161,7 @@ impl Evaluation<'_> {
     }
 
     fn rule(&self, rule: &Rule, packet: &mut Packet) -> Verdict {
-        let mut registers = Registers([0; ROOM]);
+        let mut registers = Registers([0; REGISTER_BYTES]);
         for expression in rule {
             match expression {
                 Expr::Verdict(verdict) => return verdict.clone(),
@@ -281,7 +281,7 @@ fn header(base: Header, packet: &Packet) -> Vec<u8> {
     }
 }
 
-struct Registers([u8; ROOM]);
+struct Registers([u8; REGISTER_BYTES]);
 
 impl Registers {
     fn from(&self, Register(word): Register) -> &[u8] {

@@ -16,9 +16,9 @@ use crate::{
 };
 
 /// Sightings of one host that are closer than this become one mark.
-const TOGETHER: Duration = Duration::from_secs(1);
+const MERGE_WINDOW: Duration = Duration::from_secs(1);
 /// The maximum number of marks of one host and kind: more would not fit into a picture.
-const MOST_MARKS: usize = 2_000;
+const MAX_MARKS: usize = 2_000;
 /// The height of a host's lane, and of a bar in it.
 const LANE: f64 = 18.0;
 const BAR: f64 = 8.0;
@@ -169,9 +169,9 @@ impl Timeline {
             return;
         }
         let marks = self.spans(Some(host), kind);
-        let recent = marks.pop_if(|mark| mark.to >= Some(at.saturating_sub(TOGETHER)));
+        let recent = marks.pop_if(|mark| mark.to >= Some(at.saturating_sub(MERGE_WINDOW)));
         let (from, sightings) = recent.map_or((at, 1), |mark| (mark.from, mark.sightings + 1));
-        if marks.len() < MOST_MARKS {
+        if marks.len() < MAX_MARKS {
             let (class, first, last) = (kind.class(), from.as_secs_f64(), at.as_secs_f64());
             let tooltip =
                 format!("n{host} {class} at {first:.3} s, by {sightings} nodes until {last:.3} s");

@@ -31,10 +31,10 @@ pub(super) const ROOMY: Scenario = Scenario {
 
 const ROUNDS: usize = 2;
 /// Few addresses per host, so that the others can use them up.
-const EACH: u128 = 6;
+const ADDRESSES_PER_HOST: u128 = 6;
 
 fn run(world: &mut World) -> Outcome {
-    addresses::start(world, EACH)?;
+    addresses::start(world, ADDRESSES_PER_HOST)?;
     for _ in 0..ROUNDS {
         let away = draw(world);
         for host in &away {

@@ -21,7 +21,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
 const SPAN: Duration = Duration::from_mins(10);
 /// How long a dead host may be seen as alive. The ring neighbour that must detect the failure may just have
 /// had a fault itself, in which case Lifeguard makes its probe interval up to nine times as long.
-const NOTICED: Duration = Duration::from_secs(20);
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn run(world: &mut World) -> Outcome {
     start_attached(world)?;
@@ -54,7 +54,7 @@ fn trouble(world: &mut World, host: usize, other: usize) -> Outcome {
 
 fn gone(world: &mut World, host: usize, how: Stop, span: Duration) -> Outcome {
     world.stop(host, how)?;
-    world.await_until("failure detection", NOTICED, |world| {
+    world.await_until("failure detection", DETECTION_TIMEOUT, |world| {
         let id = world.host(host)?.id;
         let up = |(node, state)| node == id && state != MemberState::Failed;
         let mut well = 0..world.hosts().len() / 2;

@@ -48,11 +48,11 @@ const AT_ONCE: u32 = 3;
 /// Containers of each host.
 const CONTAINERS: u8 = 2;
 /// How often hosts reconcile their kernels with the tables.
-const PERIOD: Duration = Duration::from_millis(250);
+const RECONCILE_INTERVAL: Duration = Duration::from_millis(250);
 /// The number of reconciliation intervals between two invariant checks.
-const LOOK: u32 = 4;
+const INTERVALS_PER_CHECK: u32 = 4;
 /// The time allowed for all hosts to learn of a step or of a host failure.
-const PATIENCE: Duration = Duration::from_mins(1);
+const SETTLE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The services, as (name, network, published host address, port).
 const PUBLISHED: [(&str, u8, &str, u16); 4] = [
@@ -95,7 +95,7 @@ fn run(world: &mut World) -> Outcome {
     {
         world.attach_all(&daemon::id(network).to_string())?;
     }
-    world.settle(PATIENCE)?;
+    world.settle(SETTLE_TIMEOUT)?;
     let nodes: Vec<NodeId> = world.hosts().iter().map(|host| host.id).collect();
     let mut hosts = Hosts::new(&nodes, events);
     for (service, ..) in PUBLISHED {
@@ -103,17 +103,17 @@ fn run(world: &mut World) -> Outcome {
     }
     for step in 1..=STEPS {
         hosts.step(world)?;
-        hosts.go_on(world)?;
+        hosts.advance(world)?;
         if step.is_multiple_of(AT_ONCE) {
-            hosts.until_lawful(world)?;
+            hosts.await_invariants(world)?;
         }
     }
     if let Some(host) = hosts.cut_off.take() {
         world.note(format_args!("step      n{host} is joined again"));
         world.heal();
     }
-    hosts.until_lawful(world)?;
-    world.settle(PATIENCE * 3).map(drop)
+    hosts.await_invariants(world)?;
+    world.settle(SETTLE_TIMEOUT * 3).map(drop)
 }
 
 impl Hosts {
@@ -191,7 +191,7 @@ impl Hosts {
     fn restart(&mut self, world: &mut World, host: usize, how: Stop) -> Outcome {
         world.note(format_args!("step      n{host} restarts: {how:?}"));
         world.stop(host, how)?;
-        world.run_for(PERIOD)?;
+        world.run_for(RECONCILE_INTERVAL)?;
         self.events.lock().unwrap_or_else(PoisonError::into_inner).retain(|(of, _)| *of != host);
         self.daemons.get_mut(host).into_iter().for_each(Daemon::restart);
         world.restart(host, Disk::Kept)
@@ -229,8 +229,8 @@ impl Hosts {
     }
 
     /// Advances time and reconciles every host.
-    fn go_on(&mut self, world: &mut World) -> Outcome {
-        world.run_for(PERIOD)?;
+    fn advance(&mut self, world: &mut World) -> Outcome {
+        world.run_for(RECONCILE_INTERVAL)?;
         let heard =
             std::mem::take(&mut *self.events.lock().unwrap_or_else(PoisonError::into_inner));
         for (host, event) in heard {
@@ -249,14 +249,14 @@ impl Hosts {
     }
 
     /// Waits until every invariant holds.
-    fn until_lawful(&mut self, world: &mut World) -> Outcome {
+    fn await_invariants(&mut self, world: &mut World) -> Outcome {
         let since = world.now();
         loop {
-            for _ in 0..LOOK {
-                self.go_on(world)?;
+            for _ in 0..INTERVALS_PER_CHECK {
+                self.advance(world)?;
             }
             let Some(what) = laws::broken(self) else { return Ok(()) };
-            if world.now().since(since) > PATIENCE {
+            if world.now().since(since) > SETTLE_TIMEOUT {
                 return Err(world.broken(laws::NAME, what));
             }
         }
@@ -281,6 +281,6 @@ fn wish(world: &mut World, place: &Workload) -> (u8, How) {
 }
 
 /// Whether a network has external connectivity.
-fn leads_out(network: u8) -> bool {
+fn has_egress(network: u8) -> bool {
     network == SIDE || network < INNER
 }

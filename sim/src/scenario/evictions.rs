@@ -59,9 +59,9 @@ fn run(world: &mut World) -> Outcome {
         world.disturb(*liar, until);
         world.sabotage(*liar, Sabotage::Lies);
     }
-    strife(world, &liars, &others, lie)?;
+    run_attacks(world, &liars, &others, lie)?;
     evict(world, &liars)?;
-    strife(world, &liars, &others, lie)?;
+    run_attacks(world, &liars, &others, lie)?;
 
     world.heal();
     world.set_loss(loss);
@@ -124,7 +124,7 @@ pub(super) fn evict(world: &mut World, liars: &[usize]) -> Outcome {
 }
 
 /// Runs a random mix of attacks, faults and key rotations.
-pub(super) fn strife(
+pub(super) fn run_attacks(
     world: &mut World,
     liars: &[usize],
     others: &[usize],

@@ -18,13 +18,13 @@ pub(super) const SCENARIO: Scenario = Scenario {
 };
 
 /// How long failed nodes are kept here: the shortest setting.
-const REMEMBERED: Duration = Duration::from_mins(1);
+const RETENTION: Duration = Duration::from_mins(1);
 /// The maximum additional time until every node has detected the failure and removed the failed node.
-const FORGETTING: Duration = Duration::from_secs(20);
+const REMOVAL_DELAY: Duration = Duration::from_secs(20);
 const ROUNDS: usize = 4;
 
 fn tune(options: &mut Options) {
-    options.config.purge_failed_after = REMEMBERED;
+    options.config.purge_failed_after = RETENTION;
 }
 
 fn run(world: &mut World) -> Outcome {
@@ -39,8 +39,8 @@ fn run(world: &mut World) -> Outcome {
         let [mut few, _] = world.halves();
         few.truncate(world.draws.index(few.len()) + 1);
         world.partition(&[few]);
-        world.run_for(REMEMBERED)?;
-        let most = u64::try_from(FORGETTING.as_micros()).unwrap_or(u64::MAX);
+        world.run_for(RETENTION)?;
+        let most = u64::try_from(REMOVAL_DELAY.as_micros()).unwrap_or(u64::MAX);
         world.run_for_between(0, most)?;
         world.heal();
         let took = world.await_converged(Duration::from_mins(1))?;

@@ -27,25 +27,25 @@ pub(super) const MOVED: Scenario = Scenario {
     run: moved,
 };
 
-const REMEMBERED: Duration = Duration::from_mins(1);
+const RETENTION: Duration = Duration::from_mins(1);
 const GIVEN_UP: Duration = Duration::from_mins(8);
 /// Few addresses per host, so that they can be used up.
-const EACH: u128 = 4;
+const ADDRESSES_PER_HOST: u128 = 4;
 
 fn tune(options: &mut Options) {
     let config = &mut options.config;
-    (config.purge_failed_after, config.gossip.forget_down_after) = (REMEMBERED, REMEMBERED);
-    (config.give_up_after, config.key_rotation) = (Some(GIVEN_UP), Some(REMEMBERED * 3));
+    (config.purge_failed_after, config.gossip.forget_down_after) = (RETENTION, RETENTION);
+    (config.give_up_after, config.key_rotation) = (Some(GIVEN_UP), Some(RETENTION * 3));
 }
 
 fn minority(world: &mut World) -> Outcome {
-    addresses::start(world, EACH)?;
+    addresses::start(world, ADDRESSES_PER_HOST)?;
     for restarts in [false, true] {
         let mut few = world.running();
         world.draws.shuffle(&mut few);
         let most = few.split_off((few.len() - 1) / 2);
         world.partition(std::slice::from_ref(&few));
-        world.run_for(REMEMBERED * 3)?;
+        world.run_for(RETENTION * 3)?;
         if let ([lost, _, ..], [admin, ..]) = (few.as_slice(), most.as_slice())
             && world.reclaim(*admin, &[*lost])?
         {
@@ -62,7 +62,7 @@ fn minority(world: &mut World) -> Outcome {
         release_all(world)?;
         world.run_for(GIVEN_UP)?;
         world.mark_outdated(&few);
-        let (used, all) = (use_up(world, &most)?, EACH * world.hosts().len() as u128);
+        let (used, all) = (use_up(world, &most)?, ADDRESSES_PER_HOST * world.hosts().len() as u128);
         if used as u128 != all {
             return Err(world.broken("takeover", format!("the majority got {used} of {all}")));
         }
@@ -72,13 +72,13 @@ fn minority(world: &mut World) -> Outcome {
         world.settle(Duration::from_mins(2))?;
         world.end_duplicates()?;
         release_all(world)?;
-        world.run_for(REMEMBERED * 2)?;
+        world.run_for(RETENTION * 2)?;
     }
     Ok(())
 }
 
 fn moved(world: &mut World) -> Outcome {
-    addresses::start(world, EACH)?;
+    addresses::start(world, ADDRESSES_PER_HOST)?;
     for (old, new, is_down) in [(0, 1, false), (2, 3, true)] {
         world.take_number(old, Wish::Any)?;
         world.run_for(Duration::from_secs(6))?;
@@ -94,7 +94,7 @@ fn moved(world: &mut World) -> Outcome {
         if is_down || world.draws.chance(MILLION / 2) {
             restart_all(world, &others)?;
         }
-        world.run_for(REMEMBERED * 3)?;
+        world.run_for(RETENTION * 3)?;
         use_up(world, &others)?;
         world.heal();
         world.await_until("transfer", Duration::from_mins(3), |world| {
@@ -102,7 +102,7 @@ fn moved(world: &mut World) -> Outcome {
             (holder != Some(new)).then(|| format!("{n} is held by {holder:?}"))
         })?;
         release_all(world)?;
-        world.run_for(REMEMBERED)?;
+        world.run_for(RETENTION)?;
     }
     Ok(())
 }
@@ -114,7 +114,7 @@ fn restart_all(world: &mut World, hosts: &[usize]) -> Outcome {
 
 /// Requests more addresses on `hosts` than exist. Returns how many the hosts then use.
 fn use_up(world: &mut World, hosts: &[usize]) -> Outcome<usize> {
-    let asks = usize::try_from(EACH).unwrap_or(0) * world.hosts().len() * 2;
+    let asks = usize::try_from(ADDRESSES_PER_HOST).unwrap_or(0) * world.hosts().len() * 2;
     for host in hosts.iter().cycle().take(asks) {
         world.take_number(*host, Wish::Any)?;
         world.run_for(Duration::from_millis(500))?;

@@ -17,13 +17,13 @@ pub(super) const SCENARIO: Scenario = Scenario {
 };
 
 /// The lifetime of tombstones here; the partition lasts longer.
-const LIFE: Duration = Duration::from_secs(20);
-const APART: Duration = Duration::from_secs(90);
+const TOMBSTONE_LIFE: Duration = Duration::from_secs(20);
+const PARTITION_TIME: Duration = Duration::from_secs(90);
 /// Keys per case.
 const KEYS: usize = 5;
 
 fn tune(options: &mut Options) {
-    options.config.tombstone_life = LIFE;
+    options.config.tombstone_life = TOMBSTONE_LIFE;
 }
 
 fn run(world: &mut World) -> Outcome {
@@ -69,7 +69,7 @@ fn run(world: &mut World) -> Outcome {
         world.put(here, &table, &key("renewed", n), &value(n))?;
         world.delete(there, &table, &key("passing", n))?;
     }
-    world.run_for(APART)?;
+    world.run_for(PARTITION_TIME)?;
     world.heal();
     let healed = world.now();
     world.await_converged(Duration::from_mins(1))?;

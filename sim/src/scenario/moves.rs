@@ -41,7 +41,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
 const SAFETY: Duration = Duration::from_mins(2);
 const LIVENESS: Duration = Duration::from_mins(3);
 /// How often a node looks for endpoints that moved away, and gives them up.
-const GIVE_UP: Duration = Duration::from_millis(50);
+const RELEASE_INTERVAL: Duration = Duration::from_millis(50);
 const ENDPOINTS: u8 = 30;
 const NETWORK: &str = "net";
 const ID: NetworkId = NetworkId([7; 16]);
@@ -93,7 +93,7 @@ fn run(world: &mut World) -> Outcome {
         if world.now().since(since) >= LIVENESS {
             return Err(world.broken("endpoint moves", format!("not given up after {LIVENESS:?}")));
         }
-        world.run_for(GIVE_UP)?;
+        world.run_for(RELEASE_INTERVAL)?;
         hosts.publish(world)?;
         hosts.give_up(world)?;
     }

@@ -37,7 +37,7 @@ const LIVENESS: Duration = Duration::from_mins(3);
 /// Names of services: so few that two services get the same name.
 const SERVICES: u64 = 4;
 /// The maximum number of endpoints of a host.
-const MOST: usize = 6;
+const MAX_ENDPOINTS: usize = 6;
 
 fn tune(options: &mut Options) {
     options.all_see_failed = true;
@@ -200,7 +200,7 @@ impl Hosts {
         let serves = world.draws.chance(MILLION / 3 * 2);
         let serves = serves.then(|| (world.draws.below(SERVICES), BackendState::Ready));
         let Some(locals) = self.endpoints.get_mut(host) else { return };
-        if world.is_running(host) && locals.len() < MOST {
+        if world.is_running(host) && locals.len() < MAX_ENDPOINTS {
             locals.insert(self.next, Local { serves, published: false });
             self.next += 1;
         }

@@ -20,7 +20,7 @@ use netdb_gossip_core::{
 
 use super::{
     Scenario,
-    evictions::{EVER, strife, tune},
+    evictions::{EVER, run_attacks, tune},
 };
 use crate::{
     broken::Outcome,
@@ -64,7 +64,7 @@ fn run(world: &mut World) -> Outcome {
         world.sabotage(*liar, Sabotage::DeniesKeys);
     }
     let former = leave(world, former)?;
-    strife(world, &liars, &others, |world, liar| lie(world, liar, &former))?;
+    run_attacks(world, &liars, &others, |world, liar| lie(world, liar, &former))?;
 
     world.heal();
     world.set_loss(loss);

@@ -40,16 +40,16 @@ const CHANGES: usize = 6;
 const BEHIND: [Edge; 4] = [Edge::Strict, Edge::Rejecting, Edge::Random, Edge::Open];
 /// How long a pair may be unreachable if one end is public and the other has roamed. The next limit covers
 /// other changes.
-const ROAMING: Duration = Duration::from_secs(5);
-const CHANGE: Duration = Duration::from_secs(15);
+const ROAMING_LIMIT: Duration = Duration::from_secs(5);
+const CHANGE_LIMIT: Duration = Duration::from_secs(15);
 /// How long a pair may be unreachable when paths must be rediscovered.
-const ANEW: Duration = Duration::from_mins(1);
+const REDISCOVERY_LIMIT: Duration = Duration::from_mins(1);
 /// The time allowed to find a direct path that was possible from the start. The next limit applies after a
 /// long series of failed attempts.
-const PUNCH: Duration = Duration::from_mins(6);
-const RETRIED: Duration = Duration::from_mins(25);
+const PUNCH_LIMIT: Duration = Duration::from_mins(6);
+const RETRY_LIMIT: Duration = Duration::from_mins(25);
 /// The maximum number of pairs that are watched.
-const MOST_PAIRS: usize = 45;
+const MAX_PAIRS: usize = 45;
 
 fn run(world: &mut World) -> Outcome {
     let (edges, places) = draw_sites(world);
@@ -57,9 +57,9 @@ fn run(world: &mut World) -> Outcome {
     let mut sites = Sites::start(world, &edges, &places)?;
     let mut watched = sites.connected()?;
     sites.world.draws.shuffle(&mut watched);
-    watched.truncate(MOST_PAIRS);
-    sites.await_lit(&watched, |_| CHANGE)?;
-    let took = sites.await_direct(&watched, PUNCH)?;
+    watched.truncate(MAX_PAIRS);
+    sites.await_reachable(&watched, |_| CHANGE_LIMIT)?;
+    let took = sites.await_direct(&watched, PUNCH_LIMIT)?;
     sites.world.figures.time("all direct ways found", took);
     for _ in 0..CHANGES {
         // Idle hosts detect a change later than active hosts.
@@ -71,10 +71,10 @@ fn run(world: &mut World) -> Outcome {
     cut_line(&mut sites, &watched, host)?;
     // Packets get lost, too.
     sites.internet()?.loss = MILLION / 10;
-    sites.run_for(ANEW)?;
+    sites.run_for(REDISCOVERY_LIMIT)?;
     sites.internet()?.loss = 0;
-    sites.await_lit(&watched, |_| ANEW)?;
-    sites.await_direct(&watched, RETRIED)?;
+    sites.await_reachable(&watched, |_| REDISCOVERY_LIMIT)?;
+    sites.await_direct(&watched, RETRY_LIMIT)?;
     world.connect(None);
     Ok(())
 }
@@ -126,7 +126,7 @@ fn recover(
 ) -> Outcome {
     let mut pairs = sites.connected()?;
     pairs.retain(|pair| watched.contains(pair));
-    let took = sites.await_lit(&pairs, limit)?;
+    let took = sites.await_reachable(&pairs, limit)?;
     sites.world.figures.time(&format!("{what}, all pairs lit"), took);
     Ok(())
 }
@@ -143,7 +143,7 @@ fn roaming(sites: &mut Sites<'_>) -> Outcome<impl Fn(Pair) -> Duration + use<>> 
     let public: Vec<Pair> = all.filter(is_public).collect();
     let mut quick = sites.pairs(can_dial)?;
     quick.retain(|pair| public.contains(pair));
-    Ok(move |pair| if quick.contains(&pair) { ROAMING } else { CHANGE })
+    Ok(move |pair| if quick.contains(&pair) { ROAMING_LIMIT } else { CHANGE_LIMIT })
 }
 
 fn readdress(sites: &mut Sites<'_>, watched: &[Pair], site: usize) -> Outcome {
@@ -157,9 +157,9 @@ fn readdress(sites: &mut Sites<'_>, watched: &[Pair], site: usize) -> Outcome {
     }
     internet.readdress();
     if site == FOUNDER {
-        sites.run_for(ROAMING)?;
+        sites.run_for(ROAMING_LIMIT)?;
         sites.named = address;
-        return recover(sites, watched, "dynamic DNS has followed", |_| CHANGE);
+        return recover(sites, watched, "dynamic DNS has followed", |_| CHANGE_LIMIT);
     }
     let limit = roaming(sites)?;
     recover(sites, watched, "a router has a new address", limit)
@@ -181,16 +181,16 @@ fn move_host(sites: &mut Sites<'_>, watched: &[Pair], host: usize, site: usize) 
 
 /// Kills and restarts netnode; the kernel state survives.
 fn restart(sites: &mut Sites<'_>, watched: &[Pair], host: usize) -> Outcome {
-    sites.await_direct(watched, RETRIED)?;
-    sites.run_for(CHANGE)?;
+    sites.await_direct(watched, RETRY_LIMIT)?;
+    sites.run_for(CHANGE_LIMIT)?;
     sites.world.stop(host, Stop::Kill)?;
     if let Some(daemon) = sites.daemons.get_mut(host) {
         daemon.peers = None;
     }
-    sites.expect_lit(watched, 20)?;
+    sites.expect_reachable(watched, 20)?;
     sites.world.restart(host, Disk::Kept)?;
     sites.start_daemon(host);
-    sites.expect_lit(watched, 10)
+    sites.expect_reachable(watched, 10)
 }
 
 fn power_off(sites: &mut Sites<'_>, watched: &[Pair], host: usize) -> Outcome {
@@ -201,12 +201,12 @@ fn power_off(sites: &mut Sites<'_>, watched: &[Pair], host: usize) -> Outcome {
     if let Some(kernel) = sites.internet()?.kernels.get_mut(host) {
         kernel.power_off();
     }
-    recover(sites, watched, "a host or relay has died", |_| CHANGE)?;
+    recover(sites, watched, "a host or relay has died", |_| CHANGE_LIMIT)?;
     let off = Duration::from_secs(sites.world.draws.between(0, 200));
     sites.run_for(off)?;
     sites.world.restart(host, Disk::Kept)?;
     sites.start_daemon(host);
-    recover(sites, watched, "it is back", |_| ANEW)
+    recover(sites, watched, "it is back", |_| REDISCOVERY_LIMIT)
 }
 
 /// Packets between two sites are dropped for a while, in one direction or both.
@@ -215,10 +215,10 @@ fn block(sites: &mut Sites<'_>, watched: &[Pair], (from, to): (usize, usize)) ->
     sites.world.note(format_args!("block     site {from} to {to}, and back: {is_mutual}"));
     let blocked = &mut sites.internet()?.blocked;
     blocked.extend([(from, to)].into_iter().chain(is_mutual.then_some((to, from))));
-    recover(sites, watched, "a direct way is blocked", |_| ANEW)?;
-    sites.run_for(CHANGE)?;
+    recover(sites, watched, "a direct way is blocked", |_| REDISCOVERY_LIMIT)?;
+    sites.run_for(CHANGE_LIMIT)?;
     sites.internet()?.blocked.clear();
-    recover(sites, watched, "it is open again", |_| ANEW)
+    recover(sites, watched, "it is open again", |_| REDISCOVERY_LIMIT)
 }
 
 /// Takes the uplink of a host's site down for a while; its router loses all flows.
@@ -235,7 +235,7 @@ fn cut_line(sites: &mut Sites<'_>, watched: &[Pair], host: usize) -> Outcome {
     if let Some(router) = internet.routers.get_mut(site) {
         *router = Router::new(router.edge, router.address);
     }
-    recover(sites, watched, "a line is back", |_| CHANGE)
+    recover(sites, watched, "a line is back", |_| CHANGE_LIMIT)
 }
 
 fn idle(world: &mut World) -> Outcome {
@@ -247,7 +247,7 @@ fn idle(world: &mut World) -> Outcome {
     let behind = BEHIND.into_iter().cycle().take(hosts - PUBLIC);
     let edges: Vec<Edge> = [Edge::Public; PUBLIC].into_iter().chain(behind).collect();
     let mut sites = Sites::start(world, &edges, &(0..hosts).collect::<Vec<_>>())?;
-    sites.run_for(ANEW)?;
+    sites.run_for(REDISCOVERY_LIMIT)?;
     sites.internet()?.kernels.iter_mut().for_each(|kernel| kernel.bytes = (0, 0));
     let gossip = sites.world.bytes_sent();
     sites.run_for(SPAN)?;

@@ -22,7 +22,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
 /// rest a slow host gets a tenth of what it can handle.
 const EACH: Duration = Duration::from_millis(240);
 /// The maximum number of datagrams that may wait for a host that has caught up.
-const FEW: usize = 5;
+const MAX_BACKLOG: usize = 5;
 
 fn run(world: &mut World) -> Outcome {
     start_attached(world)?;
@@ -44,7 +44,7 @@ fn run(world: &mut World) -> Outcome {
     }
     let caught_up = world.await_until("bounds", Duration::from_secs(15), |world| {
         let waiting = |host: &usize| world.fabric.slowness(*host).map_or(0, |(_, waiting)| waiting);
-        let behind = slow.clone().find(|host| waiting(host) > FEW)?;
+        let behind = slow.clone().find(|host| waiting(host) > MAX_BACKLOG)?;
         Some(format!("{} datagrams wait for n{behind}", waiting(&behind)))
     })?;
     world.figures.time("last restart, no slow host behind", caught_up);

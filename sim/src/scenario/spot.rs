@@ -17,7 +17,7 @@ use crate::{
 pub(super) const WEEKS: Scenario = Scenario {
     name: "spot",
     about: "hosts are lost daily; new hosts must get unique addresses and state must stay bounded (also: spot-year)",
-    nodes: LASTING + 2,
+    nodes: PERMANENT_HOSTS + 2,
     tune: |options| {
         tune(options, 1);
         options.config.max_members = 20;
@@ -28,15 +28,15 @@ pub(super) const WEEKS: Scenario = Scenario {
 /// 50 machines a day, with the default limit of members.
 pub(super) const YEAR: Scenario = Scenario {
     name: "spot-year",
-    nodes: LASTING + 5,
+    nodes: PERMANENT_HOSTS + 5,
     tune: |options| tune(options, 10),
     run: |world| run(world, 10, 365),
     ..WEEKS
 };
 
 /// The number of permanent hosts, which come first. The last of them is sometimes off until it expires.
-const LASTING: usize = 3;
-const SLEEPER: usize = LASTING - 1;
+const PERMANENT_HOSTS: usize = 3;
+const SLEEPER: usize = PERMANENT_HOSTS - 1;
 /// How long each set of machines lives.
 const LIFE: Duration = Duration::from_mins(1);
 const CONTAINERS: usize = 3;
@@ -88,7 +88,7 @@ fn run(world: &mut World, lives_per_day: u32, days: usize) -> Outcome {
 
 /// All spot machines die, and new ones take their places.
 fn one_life(world: &mut World) -> Outcome {
-    let (spots, end) = (LASTING..world.hosts().len(), world.now() + LIFE);
+    let (spots, end) = (PERMANENT_HOSTS..world.hosts().len(), world.now() + LIFE);
     world.run_for(Duration::from_secs(5))?;
     spots.clone().try_for_each(|host| world.stop(host, Stop::PowerOff))?;
     world.run_for(Duration::from_secs(8))?;

@@ -38,7 +38,7 @@ pub enum Disk {
 }
 
 /// How long a node may take for its farewell.
-const FAREWELL: Duration = Duration::from_secs(1);
+const FAREWELL_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl World {
     /// Ends a host's node.
@@ -51,7 +51,7 @@ impl World {
         };
         self.note(format_args!("stop      n{host} {how:?}"));
         self.faulty = true;
-        self.disturb(host, self.now() + FAREWELL);
+        self.disturb(host, self.now() + FAREWELL_TIMEOUT);
         if let Some(farewell) = how_told {
             if farewell != Farewell::Restarting
                 && let Some(node) = self.hosts.get(host).map(|host| host.id)
@@ -59,7 +59,7 @@ impl World {
                 self.ledger.withdrawn(node);
             }
             self.on(host, |node, now| node.farewell(now, farewell))?;
-            let deadline = self.now() + FAREWELL;
+            let deadline = self.now() + FAREWELL_TIMEOUT;
             let drained =
                 |world: &Self| world.node(host).is_none_or(netdb_core::node::Node::is_drained);
             if !drained(self) {
@@ -359,7 +359,7 @@ impl World {
 
     /// The time by which every unresponsive stream has timed out.
     pub fn streams_give_up(&self) -> Time {
-        self.now() + streams::GIVE_UP
+        self.now() + streams::ACK_TIMEOUT
     }
 }
 

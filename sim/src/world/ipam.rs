@@ -33,10 +33,10 @@ const SPACE: SpaceId = SpaceId::Subnet(NetworkId([1; 16]), 0);
 /// The table of addresses in use, as endpoints are for the daemon.
 const USED: &str = "used";
 /// The time allowed for a new space to become durable on its founder's disk.
-const FOUNDING: std::time::Duration = std::time::Duration::from_secs(5);
+const CREATE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// The time for all nodes to learn that an address has moved.
-const MOVING: std::time::Duration = std::time::Duration::from_secs(3);
+const MOVE_DELAY: std::time::Duration = std::time::Duration::from_secs(3);
 
 /// The allocator of a running host.
 #[derive(Debug)]
@@ -100,7 +100,7 @@ impl World {
             self.start_ipam(host, if host == founder { Role::Founder } else { Role::Member })?;
         }
         // The daemon announces a subnet only once it is on disk.
-        self.await_until("start", FOUNDING, |world| {
+        self.await_until("start", CREATE_TIMEOUT, |world| {
             (world.free_numbers(founder) == 0).then(|| format!("n{founder} makes the space"))
         })
         .map(drop)
@@ -131,7 +131,7 @@ impl World {
             looked: now.mono,
             used: UsedNumbers::default(),
         }));
-        self.with_ipam(host, Ipam::look_around);
+        self.with_ipam(host, Ipam::update_cluster);
         self.drain(host)
     }
 
@@ -183,7 +183,7 @@ impl World {
         });
         self.drain(to)?;
         // The old host releases the number once it learns of the move.
-        self.run_for(MOVING)?;
+        self.run_for(MOVE_DELAY)?;
         self.stop_using(from, n)
     }
 
@@ -203,7 +203,7 @@ impl World {
         self.with_ipam(host, |ipam, node, now| {
             // Publishing the number later would leak it.
             ipam.unpublished.remove(&n);
-            show_used(node, now, n, false);
+            publish_used(node, now, n, false);
             ipam.allocator.release(now.mono, SPACE, n);
         });
         self.drain(host)
@@ -291,7 +291,7 @@ impl World {
                 Output::Reply { to: (to, id), answer } => node.respond(now, to, id, Some(answer)),
                 Output::Given { taker: since, number, .. } => {
                     entry.given.insert(number);
-                    if !show_used(node, now, number, true) {
+                    if !publish_used(node, now, number, true) {
                         ipam.unpublished.insert(number);
                     }
                     ends.push((since, Ok(number)));
@@ -350,7 +350,7 @@ impl World {
 }
 
 /// Publishes whether a number is in use; returns false if the write is refused.
-fn show_used(node: &mut Node, now: Now, number: u128, used: bool) -> bool {
+fn publish_used(node: &mut Node, now: Now, number: u128, used: bool) -> bool {
     let row = write(USED, Lifetime::Owner, &number.to_be_bytes(), used.then_some(&[]));
     row.is_some_and(|row| node.write(now, &row).is_ok())
 }
@@ -366,16 +366,16 @@ impl Ipam {
 
     pub(crate) fn handle_timeout(&mut self, node: &mut Node, now: Now) {
         if self.poll_timeout() <= now.mono {
-            self.unpublished.retain(|number| !show_used(node, now, *number, true));
+            self.unpublished.retain(|number| !publish_used(node, now, *number, true));
             if now.mono >= self.looked + ROSTER_PERIOD {
-                self.look_around(node, now);
+                self.update_cluster(node, now);
             }
             self.allocator.handle_timeout(now.mono);
         }
     }
 
     /// Passes the current cluster state to the allocator.
-    pub(crate) fn look_around(&mut self, node: &mut Node, now: Now) {
+    pub(crate) fn update_cluster(&mut self, node: &mut Node, now: Now) {
         let cluster = name(CLUSTER_NETWORK).and_then(|name| node.network(&name));
         self.allocator.handle_cluster(
             now.mono,
@@ -444,7 +444,7 @@ impl Ipam {
             let _ = node.write(now, &row);
         }
         node.set_lost(self.lost.clone());
-        self.look_around(node, now);
+        self.update_cluster(node, now);
     }
 
     fn write(&mut self, node: &mut Node, now: Now, id: Ticket, key: Vec<u8>, value: Option<&[u8]>) {

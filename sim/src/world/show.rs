@@ -20,9 +20,9 @@ use super::{Host, Options, Sabotage, Sightings, World};
 use crate::check::replay::View;
 
 /// The maximum number of hosts that are described when an invariant breaks.
-const MOST_HOSTS: usize = 30;
+const MAX_HOSTS: usize = 30;
 /// The maximum number of members that are named for each unusual state.
-const MOST_NAMES: usize = 10;
+const MAX_NAMES: usize = 10;
 
 impl World {
     /// The settings of the world.
@@ -182,7 +182,7 @@ impl World {
         }
         let usual = most(&alike).map(|state| (*state).to_owned()).unwrap_or_default();
         hosts.sort_by_key(|(_, state)| *state == usual);
-        let left = hosts.split_off(hosts.len().min(MOST_HOSTS));
+        let left = hosts.split_off(hosts.len().min(MAX_HOSTS));
         let differ = left.iter().filter(|(_, state)| *state != usual).count();
         let lines = hosts.into_iter().map(|(who, state)| format!("{who} · {state}"));
         let more = (!left.is_empty())
@@ -252,8 +252,8 @@ impl World {
                 return format!("{count} {state}");
             }
             let names: Vec<String> =
-                who.iter().take(MOST_NAMES).map(|who| format!("n{who}")).collect();
-            let more = if count > MOST_NAMES { " …" } else { "" };
+                who.iter().take(MAX_NAMES).map(|who| format!("n{who}")).collect();
+            let more = if count > MAX_NAMES { " …" } else { "" };
             format!("{count} {state} ({}{more})", names.join(" "))
         });
         described.collect::<Vec<_>>().join(", ")
@@ -272,15 +272,15 @@ mod tests {
 
     #[test]
     fn of_many_hosts_those_are_described_that_differ() {
-        let mut world = World::new(Options::lan(3, MOST_HOSTS + 5));
+        let mut world = World::new(Options::lan(3, MAX_HOSTS + 5));
         world.start_settled(|_| "net".to_owned()).unwrap();
         let lines = world.describe();
-        assert_eq!(lines.len(), MOST_HOSTS + 1);
+        assert_eq!(lines.len(), MAX_HOSTS + 1);
         assert!(lines.iter().all(|line| line.len() < 400), "{lines:#?}");
         assert_eq!(lines.last().unwrap(), "and 5 more, of which 0 are not as most are");
         world.slow_down(2, std::time::Duration::from_millis(20));
         assert!(world.describe()[2].contains("slow, 20ms for each thing"), "{lines:#?}");
-        world.stop(MOST_HOSTS + 3, Stop::Kill).unwrap();
+        world.stop(MAX_HOSTS + 3, Stop::Kill).unwrap();
         let lines = world.describe();
         assert!(lines[0].ends_with("does not run"), "{lines:#?}");
         world.run_for(std::time::Duration::from_secs(20)).unwrap();

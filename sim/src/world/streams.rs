@@ -19,7 +19,7 @@ const SETUP_ROUND_TRIPS: u32 = 3;
 /// How long a connection may take to open.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a connection may go without an acknowledgement.
-pub(crate) const GIVE_UP: Duration = Duration::from_secs(30);
+pub(crate) const ACK_TIMEOUT: Duration = Duration::from_secs(30);
 /// An open connection that has carried nothing for this long is closed.
 pub(crate) const IDLE: Duration = Duration::from_secs(30);
 /// The maximum number of messages that wait for one peer.
@@ -37,7 +37,7 @@ const LARGEST_WINDOW: usize = 4 << 20;
 const RETRANSMIT: Duration = Duration::from_millis(200);
 const LONGEST_RETRANSMIT: Duration = Duration::from_millis(6_400);
 /// How often a host that does not answer is dialled again.
-const DIAL_AGAIN: Duration = Duration::from_millis(500);
+const REDIAL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Two hosts, the lower index first.
 pub(crate) type Pair = (usize, usize);
@@ -187,7 +187,7 @@ impl Fabric {
                 return Some((to, Delivery::Dialled { from, connection: id }));
             }
             _ if now.since(since) >= CONNECT_TIMEOUT => self.break_stream(pair, id, Duration::ZERO),
-            _ => self.queue.push(now + DIAL_AGAIN, Scheduled::Dial { pair, id, since }),
+            _ => self.queue.push(now + REDIAL_INTERVAL, Scheduled::Dial { pair, id, since }),
         }
         None
     }
@@ -246,7 +246,7 @@ impl Fabric {
                 extra += round_trip;
             }
             let mut wait = RETRANSMIT.max(round_trip * 2);
-            while loss > 0 && sender.draws.chance(loss) && wait < GIVE_UP {
+            while loss > 0 && sender.draws.chance(loss) && wait < ACK_TIMEOUT {
                 extra += wait;
                 wait *= 2;
             }
@@ -284,7 +284,7 @@ impl Fabric {
             return Some((to, Delivery::Stream { from, message }));
         }
         let refused = reached && power != Power::Off;
-        if refused || now.since(first.sent) >= GIVE_UP {
+        if refused || now.since(first.sent) >= ACK_TIMEOUT {
             self.break_stream(pair, id, Duration::ZERO);
         } else {
             let wait = (RETRANSMIT * (1 << attempt.min(6))).min(LONGEST_RETRANSMIT);

@@ -10,7 +10,7 @@ use super::{
     link::Link,
     machine::{Delivery, Power, RECEIVE_BUFFER, RECEIVE_OVERHEAD},
     port::Rate,
-    streams::{CONNECT_TIMEOUT, GIVE_UP, QUEUE_MESSAGES},
+    streams::{ACK_TIMEOUT, CONNECT_TIMEOUT, QUEUE_MESSAGES},
 };
 use crate::seed::{MILLION, Seed};
 
@@ -201,9 +201,9 @@ fn a_short_cut_delays_a_stream_and_a_long_one_breaks_it() {
     fabric.send_stream(0, 1, vec![2; 1]);
     fabric.send_stream(0, 1, vec![3; 1]);
     let asked = fabric.now();
-    let log = run(&mut fabric, GIVE_UP * 2);
+    let log = run(&mut fabric, ACK_TIMEOUT * 2);
     assert_eq!(texts(&log), ["failed 1"], "told once for both messages");
-    assert!(log[0].0.since(asked) >= GIVE_UP);
+    assert!(log[0].0.since(asked) >= ACK_TIMEOUT);
 }
 
 #[test]

@@ -9,9 +9,9 @@ use super::{Host, Probe, Table, Want, World};
 use crate::{broken::Outcome, check::convergence::difference};
 
 /// How often to check a state that no event announces.
-const EVERY: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The poll interval in large worlds, where checking is expensive.
-const EVERY_LARGE: Duration = Duration::from_millis(100);
+const POLL_INTERVAL_LARGE: Duration = Duration::from_millis(100);
 /// The minimum number of hosts in a large world.
 pub(crate) const LARGE: usize = 100;
 
@@ -24,7 +24,7 @@ impl World {
         mut pending: impl FnMut(&Self) -> Option<String>,
     ) -> Outcome<Duration> {
         let since = self.now();
-        let every = if self.hosts.len() >= LARGE { EVERY_LARGE } else { EVERY };
+        let every = if self.hosts.len() >= LARGE { POLL_INTERVAL_LARGE } else { POLL_INTERVAL };
         while let Some(what) = pending(self) {
             if self.now().since(since) >= within {
                 return Err(self.broken(invariant, format!("after {within:?}: {what}")));
@@ -68,7 +68,7 @@ impl World {
     /// it took.
     pub fn settle(&mut self, within: Duration) -> Outcome<Duration> {
         let since = self.now();
-        let every = if self.hosts.len() >= LARGE { EVERY_LARGE } else { EVERY * 4 };
+        let every = if self.hosts.len() >= LARGE { POLL_INTERVAL_LARGE } else { POLL_INTERVAL * 4 };
         let mut last = 0;
         while let Some((at, name, what)) = self.pending(last) {
             if self.now().since(since) >= within {

@@ -101,7 +101,7 @@ impl Rows {
         {
             return service.vips.iter().copied().collect();
         }
-        let told = self.endpoints.iter().filter(|row| is_told(&row.record, name));
+        let told = self.endpoints.iter().filter(|row| is_in_answer(&row.record, name));
         let is_ready = |row: &&Endpoint| row.record.backend.as_ref().is_none_or(Backend::takes_new);
         let (ready, others): (Vec<_>, Vec<_>) = told.partition(is_ready);
         let told = if ready.is_empty() { others } else { ready };
@@ -110,7 +110,7 @@ impl Rows {
 }
 
 /// Whether an endpoint is among the answers for a name.
-fn is_told(record: &EndpointRecord, name: &str) -> bool {
+fn is_in_answer(record: &EndpointRecord, name: &str) -> bool {
     if own_names(record).contains(name) {
         return true;
     }

@@ -37,7 +37,7 @@ use netnode_plan::{
 use crate::{broken::Outcome, packets::WIRE, world::World};
 
 /// The number of polls without contact after which the other nodes count as failed.
-const ISOLATED_LOOKS: u32 = 10;
+const ISOLATED_POLLS: u32 = 10;
 /// The maximum number of reconciliation rounds for the kernel to match the plan.
 const ROUNDS: usize = 5;
 
@@ -245,7 +245,7 @@ impl Daemon {
         match self.isolated {
             Some(looks) if is_isolated => {
                 self.isolated = Some(looks + 1);
-                if looks == ISOLATED_LOOKS {
+                if looks == ISOLATED_POLLS {
                     self.planner.handle_alone();
                 }
             }

@@ -15,7 +15,7 @@ use netnode_plan::{
 use super::{
     Hosts, PUBLISHED, Workload, daemon,
     daemon::{Daemon, SIDE},
-    leads_out, vips,
+    has_egress, vips,
 };
 use crate::packets::{Fate, Machine, Site, Spot, WIRE, default_routes};
 
@@ -100,7 +100,7 @@ impl Hosts {
 fn routes(hosts: &Hosts, site: Site<'_>, attached: &[Attached<'_>]) -> Option<String> {
     let [outside, _] = daemon::on_wire(hosts.daemons.len());
     hosts.places.iter().filter(|place| place.sandbox != HOST).find_map(|place| {
-        let leads = attached.iter().any(|(of, network, _)| *of == place && leads_out(*network));
+        let leads = attached.iter().any(|(of, network, _)| *of == place && has_egress(*network));
         let (spot, wanted) = (place.spot(), usize::from(leads));
         let links = site.0.get(place.host)?.kernel.seen.get(&spot.place)?;
         for v4 in [true, false] {

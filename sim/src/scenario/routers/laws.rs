@@ -87,7 +87,7 @@ impl Sites<'_> {
 
     /// Pings until every pair is reachable, and fails if a pair exceeds its time limit. Returns the elapsed
     /// time.
-    pub(super) fn await_lit(
+    pub(super) fn await_reachable(
         &mut self,
         pairs: &[Pair],
         limit: impl Fn(Pair) -> Duration,
@@ -107,7 +107,7 @@ impl Sites<'_> {
     }
 
     /// Pings for a while: every ping has to be answered.
-    pub(super) fn expect_lit(&mut self, pairs: &[Pair], seconds: u32) -> Outcome {
+    pub(super) fn expect_reachable(&mut self, pairs: &[Pair], seconds: u32) -> Outcome {
         for _ in 0..seconds {
             if let Some(pair) = self.ping(pairs)?.first() {
                 return Err(self.fault(*pair, "have lost a ping"));

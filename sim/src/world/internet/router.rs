@@ -12,9 +12,9 @@ use netdb_gossip_core::time::Time;
 const UNANSWERED: Duration = Duration::from_secs(30);
 const ANSWERED: Duration = Duration::from_mins(2);
 /// The longest time between two collections of expired flows (`GC_SCAN_INTERVAL_MAX`).
-const COLLECTION: Duration = Duration::from_mins(1);
+const GC_INTERVAL: Duration = Duration::from_mins(1);
 /// The first port allocated when a source port can't be preserved.
-const SPARE: u16 = 32_768;
+const FIRST_SPARE_PORT: u16 = 32_768;
 
 /// The kind of a site's edge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,9 +86,9 @@ impl Router {
             return SocketAddr::new(self.address, from.port());
         }
         if self.collect_at <= now {
-            let last = Time(now.0 - now.0 % u64::try_from(COLLECTION.as_micros()).unwrap_or(1));
+            let last = Time(now.0 - now.0 % u64::try_from(GC_INTERVAL.as_micros()).unwrap_or(1));
             self.flows.retain(|_, flow| flow.until > last);
-            self.collect_at = last + COLLECTION;
+            self.collect_at = last + GC_INTERVAL;
         }
         let with_remote = (to, 0)..=(to, u16::MAX);
         self.flows.extract_if(with_remote.clone(), |_, flow| flow.until <= now).for_each(drop);
@@ -107,8 +107,8 @@ impl Router {
         let mut wanted = inherited.into_iter().chain([from.port()]);
         let free = wanted.find(|port| !self.flows.contains_key(&(to, *port)));
         free.filter(|_| self.edge != Edge::Random).unwrap_or_else(|| {
-            self.given = (self.given + 1) % SPARE;
-            SPARE + self.given
+            self.given = (self.given + 1) % FIRST_SPARE_PORT;
+            FIRST_SPARE_PORT + self.given
         })
     }
 
