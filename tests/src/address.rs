@@ -26,8 +26,8 @@ impl Addresses {
         Self { network: [127, 0, 0], next: 11 }
     }
 
-    /// A range that other tests, in this process and in others, most likely don't use. If one does, the
-    /// ports still differ.
+    /// A range that other tests, in any process, are unlikely to use. If two tests share a range, their ports
+    /// still differ.
     pub fn apart() -> Self {
         let [.., process] = std::process::id().to_be_bytes();
         let range = RANGES.fetch_add(1, Ordering::Relaxed);

@@ -1,4 +1,4 @@
-//! Whether nodes hold the same rows, by the hash that each node computes for a network.
+//! Waits for nodes to converge, by comparing the hash that each node computes over a network's rows.
 
 use anyhow::{Context, Result, ensure};
 use netnode_api::node::Scope;

@@ -1,4 +1,4 @@
-//! Work in the background while a test does something else.
+//! Runs a background thread for the duration of a test step.
 
 use std::{
     panic,
@@ -16,7 +16,7 @@ impl Drop for Over<'_> {
     }
 }
 
-/// Runs `beside` in a thread until `work` is done; the flag is set then.
+/// Runs `beside` in a thread while `work` runs. The flag passed to `beside` is set when `work` ends.
 pub fn beside<A: Send, B>(
     beside: impl FnOnce(&AtomicBool) -> A + Send,
     work: impl FnOnce() -> B,

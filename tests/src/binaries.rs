@@ -1,4 +1,4 @@
-//! The paths of the programs under test. `cargo xtask` builds them, not the build of the tests.
+//! Locates the programs under test. Building the tests doesn't build these programs; `cargo xtask` does.
 
 use std::{
     env,
@@ -7,7 +7,8 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 
-/// The environment variable with another directory of programs: a release build or an installed one.
+/// The environment variable that overrides the directory of the programs, to test a release build or an
+/// installation.
 const DIRECTORY: &str = "NETDB_BINARIES";
 
 /// The programs under test.
@@ -20,7 +21,7 @@ pub struct Binaries {
 }
 
 impl Binaries {
-    /// The programs beside the running test, or those in `$NETDB_BINARIES`.
+    /// Finds the programs in `$NETDB_BINARIES`, or else in the build directory of the running test.
     pub fn find() -> Result<Self> {
         if let Some(named) = env::var_os(DIRECTORY) {
             return Self::within(Path::new(&named));
@@ -32,13 +33,14 @@ impl Binaries {
         Self::within(profile)
     }
 
-    /// The programs beside this netnode, for tests of its own package. Cargo builds only netnode for them.
+    /// Uses the directory of this netnode binary. For tests in the netnode package, for which Cargo builds
+    /// only netnode.
     pub fn beside(netnode: &str) -> Self {
         let netnode = PathBuf::from(netnode);
         Self { netdbctl: netnode.with_file_name("netdbctl"), netnode }
     }
 
-    /// The programs in a directory.
+    /// Finds the programs in `directory`, and fails if either is missing.
     pub fn within(directory: &Path) -> Result<Self> {
         let program = |name: &str| {
             let path = directory.join(name);

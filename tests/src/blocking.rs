@@ -33,7 +33,8 @@ thread_local! {
     static FLAGS: Cell<&'static [&'static str]> = const { Cell::new(&[]) };
 }
 
-/// Has the nodes of this test detect failures within seconds. Call it first in a test that waits for a failure.
+/// Makes this test's nodes detect failures within seconds. Call this first in a test that waits for a
+/// failure.
 pub fn use_fast_detection() {
     FLAGS.set(FAST_DETECTION);
 }
@@ -48,7 +49,7 @@ pub struct BlockingNode {
 }
 
 impl BlockingNode {
-    /// A node on this host, or on the loopback; nothing is started yet.
+    /// Creates a node on `host`, or on the loopback interface, without starting it.
     pub fn new(binaries: Binaries, name: &str, address: SocketAddr, host: Option<Host>) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let mut node = Node::new(binaries, directory.path(), name, address, FLAGS.get());
@@ -60,7 +61,7 @@ impl BlockingNode {
         Self { node, runtime, directory }
     }
 
-    /// A path in its temporary directory. The state directory is `state`.
+    /// A path in the node's temporary directory. The state directory is `state`.
     pub fn path(&self, name: &str) -> PathBuf {
         self.directory.path().join(name)
     }
@@ -73,23 +74,23 @@ impl BlockingNode {
         self.runtime.block_on(request)
     }
 
-    /// Runs a command of netnode that ends by itself.
+    /// Runs a one-shot netnode subcommand.
     pub fn netnode(&self, words: &[&str]) -> Ended {
         self.runtime.block_on(self.node.netnode(words)).unwrap()
     }
 
-    /// Runs a command of netnode that must succeed; returns its output.
+    /// Runs a netnode subcommand that must succeed; returns its output.
     pub fn once(&self, words: &[&str]) -> String {
         self.netnode(words).succeeded().unwrap().stdout.trim().to_owned()
     }
 
-    /// Starts the process by a command that [`Node::command`] returned, and waits until it answers.
+    /// Starts the daemon with a command from [`Node::command`], and waits until the control API responds.
     pub fn start_by(&mut self, command: Command) {
         self.node.spawn_logged(command).unwrap();
         self.wait_started();
     }
 
-    /// Waits until the process answers.
+    /// Waits until the control API responds.
     pub fn wait_started(&mut self) {
         self.runtime.block_on(self.node.wait_started()).unwrap();
     }
@@ -111,7 +112,7 @@ impl BlockingNode {
         }
     }
 
-    /// Waits until the process has ended by itself.
+    /// Waits for the process to exit, without signalling it.
     pub fn ended(&mut self) -> ExitStatus {
         self.runtime.block_on(self.node.wait_end()).unwrap()
     }
@@ -140,13 +141,13 @@ impl Drop for BlockingNode {
     }
 }
 
-/// Waits for a state.
+/// Polls until `reached` returns true, and panics on timeout.
 #[track_caller]
 pub fn until(what: &str, reached: impl FnMut() -> bool) {
     within(PATIENCE, POLL_INTERVAL, what, reached);
 }
 
-/// Waits for a state, with another limit and another pause between two checks.
+/// Like [`until`], with a custom timeout and poll interval.
 #[track_caller]
 pub fn within(limit: Duration, pause: Duration, what: &str, reached: impl FnMut() -> bool) {
     poll(limit, pause, what, reached).unwrap();

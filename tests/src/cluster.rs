@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 use crate::{address::Addresses, binaries::Binaries, hosts::Host, node::Node};
 
-/// The port of nodes that have a host of their own: the default of netnode.
+/// The listen port of nodes that have their own host.
 const PORT: u16 = 7117;
 
 /// The addresses that nodes run at.
@@ -17,7 +17,7 @@ const PORT: u16 = 7117;
 enum Places {
     /// Loopback addresses of this host.
     Loopback(Addresses),
-    /// One of these hosts for each node, the next one first.
+    /// The hosts that have no node yet, in the order in which they are assigned.
     Hosts(VecDeque<Host>),
 }
 
@@ -50,7 +50,7 @@ impl Cluster {
         Self::found_at(binaries, Places::Loopback(addresses), flags, &[]).await
     }
 
-    /// The same at this version of the protocol.
+    /// Like [`Cluster::found`], with a specific protocol version.
     pub async fn found_speaking(binaries: Binaries, flags: &[&str], version: u8) -> Result<Self> {
         let places = Places::Loopback(Addresses::apart());
         Self::found_at(binaries, places, flags, &["--protocol", &version.to_string()]).await
@@ -61,7 +61,7 @@ impl Cluster {
         Self::on_hosts_with(binaries, hosts, flags, &[]).await
     }
 
-    /// The same with options for `netnode init`.
+    /// Like [`Cluster::on_hosts`], with options for `netnode init`.
     pub async fn on_hosts_with(
         binaries: Binaries,
         hosts: &[Host],
@@ -158,7 +158,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// The ends of all logs.
+    /// The last lines of every node's log.
     pub fn tails(&self) -> String {
         self.nodes.iter().map(Node::tail).collect::<Vec<_>>().join("\n")
     }

@@ -1,4 +1,4 @@
-//! Runs a program to its end and captures its output.
+//! Runs a program to completion and captures its output.
 
 use std::process::{Child, Output, Stdio};
 
@@ -11,12 +11,12 @@ use tokio::{process::Command, task::spawn_blocking};
 
 use crate::wait::in_time;
 
-/// The result of a program.
+/// The exit status and output of a finished program.
 #[derive(Clone, Debug)]
 pub struct Ended {
-    /// Its command line, for messages.
+    /// The command line, for error messages.
     pub line: String,
-    /// Its exit code; `None` if a signal ended it.
+    /// The exit code; `None` if a signal killed the program.
     pub code: Option<i32>,
     /// Standard output.
     pub stdout: String,
@@ -54,7 +54,7 @@ impl Ended {
     }
 }
 
-/// Runs a program to its end, without input.
+/// Runs a program to completion, with empty standard input.
 pub async fn run(command: &mut Command) -> Result<Ended> {
     let line = shown(command.as_std());
     command.stdin(Stdio::null()).kill_on_drop(true);
@@ -63,7 +63,7 @@ pub async fn run(command: &mut Command) -> Result<Ended> {
     Ok(Ended::new(line, &output))
 }
 
-/// Waits for the end of a program that was started with pipes for its output. The program is killed if it takes too long.
+/// Waits for a child with piped output to exit, and kills it on timeout.
 pub(crate) async fn wait(line: String, child: Child) -> Result<Ended> {
     let process = Pid::from_raw(i32::try_from(child.id())?);
     let output = spawn_blocking(move || child.wait_with_output());

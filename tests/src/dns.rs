@@ -40,7 +40,7 @@ pub struct Asker {
 }
 
 impl Asker {
-    /// A client in a sandbox: its socket stays there, whatever thread uses it.
+    /// Creates a client whose socket is in the sandbox. Any thread can then use the client.
     pub fn within(sandbox: &Path) -> Result<Self> {
         let socket = inside(sandbox, || -> io::Result<UdpSocket> {
             let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
@@ -51,7 +51,7 @@ impl Asker {
         Ok(Self { socket: socket.context("a socket in the sandbox")?, id: 0 })
     }
 
-    /// The present IPv4 addresses of a name, sorted; none if it does not exist.
+    /// Resolves a name to its sorted IPv4 addresses. The list is empty if the name doesn't exist.
     pub fn addresses(&mut self, name: &str) -> Result<Vec<Ipv4Addr>> {
         let deadline = Instant::now() + PATIENCE;
         while Instant::now() < deadline {
@@ -62,7 +62,7 @@ impl Asker {
         Err(anyhow!("nobody answered what {name} is within {PATIENCE:?}"))
     }
 
-    /// Repeats the query until the addresses satisfy `is`; returns when they did.
+    /// Repeats the query until the addresses satisfy `is`; returns the time of that response.
     pub fn wait(&mut self, name: &str, is: impl Fn(&[Ipv4Addr]) -> bool) -> Result<Instant> {
         let deadline = Instant::now() + PATIENCE;
         let mut last = Vec::new();
@@ -78,7 +78,7 @@ impl Asker {
         Err(anyhow!("{name} was {last:?} last, after {PATIENCE:?}"))
     }
 
-    /// The same during `work`; the queries begin before it.
+    /// Like [`Asker::wait`], while `work` runs. The first query is sent before `work` starts.
     pub async fn wait_during<T>(
         mut self,
         name: &str,
@@ -94,7 +94,7 @@ impl Asker {
         Ok((asker, seen?, done))
     }
 
-    /// Sends one query; `None` without a response to it.
+    /// Sends one query; returns `None` if no response arrives.
     fn ask(&mut self, name: &str) -> Option<Vec<Ipv4Addr>> {
         self.id = self.id.wrapping_add(1);
         // The resolver may not listen yet, or no longer.

@@ -1,4 +1,4 @@
-//! The amount of work in a test: little in every run, much in a long one.
+//! Scales the size of tests: small in ordinary runs, large in long runs.
 
 /// `few`, or `many` if the run is a long one (`cargo xtask test --long` sets `$NETDB_LONG`).
 pub fn few_or_many(few: usize, many: usize) -> usize {

@@ -22,17 +22,17 @@ use nix::mount::{MsFlags, mount};
 pub use self::machine::Machine;
 use crate::{binaries::Binaries, cluster::Cluster, hosts::Hosts, namespaces::set_apart, skips};
 
-/// The image that every engine has: busybox. Its containers sleep, and serve `/www` if told to.
+/// The busybox image that is loaded into every engine. Containers sleep by default, and can serve `/www`.
 pub const IMAGE: &str = "bb";
 /// The environment variable that names a folder with the programs `caddy` and `traefik`.
 pub const PROXIES: &str = "NETDB_PROXIES";
 /// The programs that engines and their hosts need.
 const PROGRAMS: [&str; 7] =
     ["dockerd", "docker", "containerd", "runc", "iptables", "busybox", "tini"];
-/// Each node is Docker's network driver.
+/// Enables the Docker network plugin on each node.
 const FLAGS: &[&str] = &["--docker-plugin", "/run/docker/plugins/netnode.sock"];
 
-/// A Debian with newer engines than this machine's. The lane `engines` makes their files.
+/// A Debian release with newer engines than this machine's. The `engines` lane builds its root file system.
 #[derive(Clone, Copy, Debug)]
 pub enum Debian {
     /// With Docker 26, Compose 2 and Podman 5.
@@ -42,7 +42,7 @@ pub enum Debian {
 }
 
 impl Debian {
-    /// Its version.
+    /// The major version number.
     pub fn number(self) -> u8 {
         match self {
             Self::Trixie => 13,
@@ -50,37 +50,38 @@ impl Debian {
         }
     }
 
-    /// The environment variable with the root of its files.
+    /// The environment variable with the path of the release's root file system.
     pub fn variable(self) -> String {
         format!("NETDB_DEBIAN_{}", self.number())
     }
 }
 
-/// Hosts on one network. On each of the first runs a netnode, all in one cluster.
+/// A netnode cluster on hosts that can run container engines, all on one network.
 #[derive(Debug)]
 pub struct Engines {
-    /// Its nodes, `n1` on the first host.
+    /// The nodes; `n1` runs on the first host.
     pub cluster: Cluster,
     /// The hosts, with their engines.
     pub machines: Vec<Machine>,
-    /// The network namespaces of the hosts, and of those without an engine.
+    /// The network namespaces of all hosts, including hosts without an engine.
     pub hosts: Hosts,
 }
 
 impl Engines {
-    /// Starts this many hosts, each with netnode and Docker's engine. `None`, with a message, where this machine can't
-    /// have them.
+    /// Starts `count` hosts, each with netnode and dockerd. Reports a skipped test and returns `None` if this
+    /// machine can't run them.
     ///
     /// # Errors
-    /// If something does not start.
+    /// If a host or daemon fails to start.
     pub async fn start(test: &str, count: u8) -> Result<Option<Self>> {
         Self::start_on(test, &vec![None; count.into()]).await
     }
 
-    /// The same with the programs of a newer Debian on some hosts. `None` as well where its files are missing.
+    /// Like [`Engines::start`], with a newer Debian on some hosts. Also returns `None` if a root file system
+    /// is missing.
     ///
     /// # Errors
-    /// If something does not start.
+    /// If a host or daemon fails to start.
     pub async fn start_on(test: &str, systems: &[Option<Debian>]) -> Result<Option<Self>> {
         let Some(mut engines) = Self::boot(test, systems).await? else { return Ok(None) };
         for machine in &mut engines.machines {
@@ -89,18 +90,18 @@ impl Engines {
         Ok(Some(engines))
     }
 
-    /// Hosts without an engine that runs.
+    /// Starts hosts with netnode, but doesn't start their container engines.
     ///
     /// # Errors
-    /// If something does not start.
+    /// If a host or daemon fails to start.
     pub async fn without_engines(test: &str, count: u8) -> Result<Option<Self>> {
         Self::boot(test, &vec![None; count.into()]).await
     }
 
-    /// The same on hosts that have the programs of Debian 13.
+    /// Like [`Engines::without_engines`], on Debian 13.
     ///
     /// # Errors
-    /// If something does not start.
+    /// If a host or daemon fails to start.
     pub async fn on_debian_13(test: &str, count: u8) -> Result<Option<Self>> {
         Self::boot(test, &vec![Some(Debian::Trixie); count.into()]).await
     }
@@ -121,7 +122,7 @@ impl Engines {
         }
         let mut hosts = Hosts::new(systems.len().try_into()?)?;
         let folder = hosts.namespaces.folder().to_owned();
-        // Sandboxes that the test makes in there are seen by the hosts, too.
+        // A shared mount makes the sandboxes that the test creates in this folder visible to the hosts.
         mount(None::<&Path>, &folder, None::<&Path>, MsFlags::MS_SHARED, None::<&Path>)?;
         make_image(&folder.join("image"))?;
         let mut machines = Vec::new();
@@ -133,7 +134,7 @@ impl Engines {
     }
 }
 
-/// Moves this thread apart from the machine, if that has all that is needed.
+/// Checks that the required programs are installed, and moves this thread into new namespaces.
 fn possible() -> Result<(), String> {
     let missing: Vec<&str> =
         PROGRAMS.into_iter().filter(|name| program_path(name).is_none()).collect();
@@ -143,7 +144,7 @@ fn possible() -> Result<(), String> {
     set_apart()
 }
 
-/// The file of an installed program.
+/// Looks up a program in `$PATH`.
 fn program_path(name: &str) -> Option<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
     env::split_paths(&path).map(|folder| folder.join(name)).find(|file| file.is_file())

@@ -18,20 +18,21 @@ use crate::namespaces::{Namespaces, OWN, by_hand, inside, spawn_beside};
 pub struct Hosts {
     /// The folder with all network namespaces, in which tests create sandboxes as well.
     pub namespaces: Namespaces,
-    /// The hosts.
+    /// The hosts, in order of creation.
     pub hosts: Vec<Host>,
     switch: PathBuf,
     has_v6: bool,
 }
 
-/// One host.
+/// A simulated host on which tests can run processes.
 #[derive(Clone, Debug)]
 pub struct Host {
-    /// The path of its network namespace.
+    /// The path of the host's network namespace.
     pub namespace: PathBuf,
-    /// Its address, from 192.0.2.0/24 (RFC 5737).
+    /// The host's address, from 192.0.2.0/24 (RFC 5737).
     pub address: Ipv4Addr,
-    /// The process ID of its init, if it has mounts and processes of its own: see [`crate::engines`].
+    /// The process ID of the host's init, if the host has its own mount and PID namespaces: see
+    /// [`crate::engines`].
     pub init: Option<u32>,
 }
 
@@ -43,8 +44,9 @@ impl Hosts {
         Self::create(namespaces, switch, false, count)
     }
 
-    /// The same with an address from `2001:db8::/64` as well, if the kernel has IPv6. The switch is in the network
-    /// namespace of this thread, where a test can disturb its ports `host1`, `host2` and so on.
+    /// Like [`Hosts::new`], but hosts also get an address from `2001:db8::/64` if the kernel has IPv6. The
+    /// switch is in this thread's network namespace, so a test can inject faults on its ports `host1`,
+    /// `host2` and so on.
     pub fn dual_stack(count: u8) -> Result<Self> {
         let has_v6 = Path::new("/proc/sys/net/ipv6").exists();
         Self::create(Namespaces::new()?, OWN.into(), has_v6, count)
@@ -62,8 +64,8 @@ impl Hosts {
         self.hosts.last().cloned().context("no host was added")
     }
 
-    /// Adds hosts, after these commands of `ip` on the switch. Commands are batched, because each process takes half a
-    /// second in the virtual machine.
+    /// Runs the `ip` commands in `on_switch`, then adds `count` hosts. Commands are batched, because each
+    /// process takes half a second in the virtual machine.
     fn connect(&mut self, count: u8, mut on_switch: String) -> Result<()> {
         let present = u8::try_from(self.hosts.len())?;
         let numbers = present + 1..=present + count;
@@ -95,12 +97,12 @@ fn ip_batch(namespace: &Path, commands: &str) -> Result<()> {
 }
 
 impl Host {
-    /// The host that consists of a network namespace.
+    /// Wraps an existing network namespace as a host.
     pub fn within(namespace: PathBuf, address: Ipv4Addr) -> Self {
         Self { namespace, address, init: None }
     }
 
-    /// A command that runs on this host to its end.
+    /// Builds a one-shot command that runs on this host through `nsenter`.
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new("nsenter");
         if let Some(init) = self.init {

@@ -5,9 +5,9 @@
 //! | --- | --- |
 //! | [`binaries`] | the paths of the programs under test |
 //! | [`address`] | free loopback addresses |
-//! | [`command`] | programs that run to their end, and their output |
+//! | [`command`] | one-shot programs and their output |
 //! | [`node`] | one node: its files and its process |
-//! | [`blocking`] | the same for tests that are not async |
+//! | [`blocking`] | a blocking wrapper for tests that are not async |
 //! | [`cluster`] | several nodes that know each other |
 //! | [`namespaces`] | network namespaces, and work inside of them |
 //! | [`hosts`] | hosts simulated by network namespaces, connected by a switch |

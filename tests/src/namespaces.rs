@@ -19,7 +19,7 @@ use nix::{
 };
 use tempfile::TempDir;
 
-/// The network namespace of the present thread.
+/// The network namespace of the current thread.
 pub(crate) const OWN: &str = "/proc/thread-self/ns/net";
 
 /// A folder of network namespaces.
@@ -95,8 +95,8 @@ pub fn inside<T: Send>(namespace: &Path, work: impl FnOnce() -> T + Send) -> Res
     })
 }
 
-/// Starts the first process of a new PID namespace, which also has new namespaces for mounts and the host's name. All
-/// processes in there end with it.
+/// Starts the init process of a new PID namespace, with new mount and UTS namespaces. All processes in the
+/// namespace die when init exits.
 pub(crate) fn spawn_init(network: &Path, command: &mut Command) -> Result<Child> {
     let apart = CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWUTS | CloneFlags::CLONE_NEWPID;
     inside(network, || -> Result<Child> {
@@ -109,7 +109,7 @@ pub(crate) fn spawn_init(network: &Path, command: &mut Command) -> Result<Child>
 /// signals reach it.
 pub(crate) fn spawn_beside(init: u32, command: &mut Command) -> Result<Child> {
     let open = |name| File::open(format!("/proc/{init}/ns/{name}"));
-    // The mounts last: they bring another /proc.
+    // Enter the mount namespace last, because it has a different /proc.
     let all: Vec<File> =
         ["net", "uts", "pid", "mnt"].into_iter().map(open).collect::<Result<_, _>>()?;
     thread::scope(|scope| {

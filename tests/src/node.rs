@@ -27,10 +27,9 @@ use crate::{
     wait::{LOOK, PATIENCE, poll, until},
 };
 
-/// The prefix of netnode's settings in the environment; those of the tester must not reach the nodes.
+/// The prefix of netnode's environment variables. Nodes must not inherit the developer's settings.
 const SETTINGS: &str = "NETNODE_";
-/// The variables by which a service manager talks to its services: the nodes under test must not use
-/// those of the tester.
+/// The service manager's notification variables, which nodes must not inherit from the test process.
 const SERVICE: [&str; 3] = ["NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"];
 /// The number of log lines that are shown after a failure.
 const TAIL: usize = 40;
@@ -55,10 +54,11 @@ pub struct Node {
     log: PathBuf,
     flags: Vec<String>,
     variables: Vec<(String, String)>,
-    /// The command that starts netnode, such as `prlimit`; empty if netnode is started directly.
+    /// Whether `--listen` is passed to netnode.
     sets_listen: bool,
+    /// The command that starts netnode, such as `prlimit`; empty if netnode is started directly.
     launcher: Vec<String>,
-    /// Its host, if another one than that of the tests.
+    /// The simulated host, or `None` to run in the test's own namespaces.
     host: Option<Host>,
     client: Client,
     process: Option<Child>,
@@ -91,29 +91,29 @@ impl Node {
         }
     }
 
-    /// The same on another host.
+    /// Makes the node run on `host`.
     #[must_use]
     pub fn on(mut self, host: Host) -> Self {
         self.host = Some(host);
         self
     }
 
-    /// Its name.
+    /// The node's name in the cluster.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// The address that it listens on.
+    /// The address on which the node listens for peers.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Its state directory.
+    /// The directory passed as `--state-dir`.
     pub fn state_dir(&self) -> &Path {
         &self.state_dir
     }
 
-    /// Its control socket.
+    /// The path of the control socket.
     pub fn socket(&self) -> PathBuf {
         self.socket.clone()
     }
@@ -128,7 +128,7 @@ impl Node {
         self.binaries = binaries;
     }
 
-    /// A client of its control API.
+    /// A client for the node's control API.
     pub fn client(&self) -> &Client {
         &self.client
     }
@@ -138,12 +138,13 @@ impl Node {
         self.flags.extend(flags.iter().map(|flag| (*flag).to_owned()));
     }
 
-    /// Sets an environment variable, from the next start on. A setting of netnode replaces the default of tests.
+    /// Sets an environment variable, from the next start on. A netnode setting overrides the harness's
+    /// default.
     pub fn set(&mut self, variable: &str, value: &str) {
         self.variables.push((variable.to_owned(), value.to_owned()));
     }
 
-    /// Has this command start netnode, from the next start on.
+    /// Sets a wrapper command, such as `prlimit`, from the next start on.
     pub fn set_launcher(&mut self, words: &[&str]) {
         self.launcher = words.iter().map(|word| (*word).to_owned()).collect();
     }
@@ -153,7 +154,7 @@ impl Node {
         self.init_with(&[]).await
     }
 
-    /// The same with options.
+    /// Like [`Node::init`], with options for `netnode init`.
     pub async fn init_with(&self, options: &[&str]) -> Result<String> {
         let ended = self.netnode(&[&["init"], options].concat()).await?.succeeded()?;
         Ok(ended.stdout.trim().to_owned())
@@ -172,7 +173,7 @@ impl Node {
         self.try_join(token, peers).await?.succeeded().map(drop)
     }
 
-    /// Runs a command of netnode that ends by itself.
+    /// Runs a one-shot netnode subcommand.
     pub async fn netnode(&self, words: &[&str]) -> Result<Ended> {
         let mut command = self.command(words);
         let line = shown(&command);
@@ -227,13 +228,13 @@ impl Node {
         command
     }
 
-    /// Starts the process and waits until it answers.
+    /// Starts the daemon and waits until the control API responds.
     pub async fn start(&mut self) -> Result<Status> {
         self.spawn()?;
         self.wait_started().await
     }
 
-    /// Waits until the process answers.
+    /// Waits until the control API responds.
     pub async fn wait_started(&mut self) -> Result<Status> {
         let what = format!("{} answers", self.name);
         let started = until(&what, async || {
@@ -255,14 +256,14 @@ impl Node {
         self.spawn_logged(self.command(&[]))
     }
 
-    /// Starts the process by a command that [`Node::command`] returned, with its output in the log.
+    /// Starts the daemon with a command from [`Node::command`], and redirects its output to the log.
     pub fn spawn_logged(&mut self, mut command: Command) -> Result<()> {
         let log = OpenOptions::new().append(true).create(true).open(&self.log)?;
         command.stdout(log.try_clone()?).stderr(log);
         self.spawn_command(command)
     }
 
-    /// Starts the process by a command with standard streams of its own.
+    /// Starts the daemon without redirecting the command's standard streams.
     pub fn spawn_command(&mut self, mut command: Command) -> Result<()> {
         ensure!(self.process.is_none(), "{} runs already", self.name);
         let child = self.spawn_on_host(&mut command);
@@ -270,7 +271,7 @@ impl Node {
         Ok(())
     }
 
-    /// Waits until the process has ended by itself.
+    /// Waits for the process to exit, without signalling it.
     pub async fn wait_end(&mut self) -> Result<ExitStatus> {
         let what = format!("{} ended", self.name);
         let ended = until(&what, async || self.ended()?.context("it runs"));
@@ -287,10 +288,10 @@ impl Node {
         Ok(())
     }
 
-    /// Kills the process with `kill -9`. It has ended when this returns.
+    /// Kills the process with `SIGKILL`, and waits for it to exit.
     pub fn kill(&mut self) -> Result<()> {
         let Some(mut child) = self.process.take() else { bail!("{} does not run", self.name) };
-        // A launcher may wait for netnode as its child. Waiting for the launcher then says nothing about netnode.
+        // netnode may be a child of the launcher, in which case it can outlive the launcher.
         let launched = if self.launcher.is_empty() { Vec::new() } else { children(child.id()) };
         for process in &launched {
             // An error only means that the process has already ended.
@@ -307,18 +308,18 @@ impl Node {
         Ok(kill(Pid::from_raw(i32::try_from(child.id())?), signal)?)
     }
 
-    /// The ID of its process, if that runs.
+    /// The process ID, if the daemon is running.
     pub fn pid(&self) -> Option<u32> {
         self.process.as_ref().map(Child::id)
     }
 
-    /// The exit status of its process, if that has ended.
+    /// The exit status, if the daemon has exited.
     pub fn ended(&mut self) -> Result<Option<ExitStatus>> {
         let child = self.process.as_mut().with_context(|| format!("{} does not run", self.name))?;
         Ok(child.try_wait()?)
     }
 
-    /// Waits until it sees exactly `count` members, itself included, all of them alive.
+    /// Waits until the node sees exactly `count` members, itself included, all of them alive.
     pub async fn wait_alive(&self, count: usize) -> Result<()> {
         let what = format!("{} sees {count} live members and no others", self.name);
         until(&what, async || {
@@ -335,7 +336,7 @@ impl Node {
         .await
     }
 
-    /// The state in which this node sees another one; `None` if it does not know it.
+    /// The state of the member `other` as this node sees it; `None` if the member is unknown.
     pub async fn state_of(&self, other: &str) -> Result<Option<MemberState>> {
         let members = self.client.members().await?;
         let found = members.iter().find(|member| member.name.as_deref() == Some(other));
@@ -348,12 +349,12 @@ impl Node {
         stats.counters.get(name).copied().with_context(|| format!("there is no counter {name}"))
     }
 
-    /// Its whole log.
+    /// Reads the node's whole log.
     pub fn log(&self) -> String {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    /// Empties its log.
+    /// Truncates the node's log.
     pub fn clear_log(&self) -> Result<()> {
         Ok(fs::write(&self.log, "")?)
     }
@@ -371,7 +372,7 @@ impl Node {
         threads.map(describe).collect::<Vec<_>>().join("\n")
     }
 
-    /// The end of its log, for messages.
+    /// The last lines of the log, for error messages.
     pub fn tail(&self) -> String {
         let log = self.log();
         let lines: Vec<&str> = log.lines().collect();
@@ -408,7 +409,7 @@ fn has_ended(process: Pid) -> bool {
     state.map_or(true, |state| state.contains(") Z")) && threads <= 1
 }
 
-/// Removes the tester's own settings from the environment of a program under test.
+/// Removes the developer's settings from the environment of a program under test.
 fn undisturbed(command: &mut Command) {
     for (name, _) in env::vars_os() {
         let ours = name.to_string_lossy();

@@ -26,7 +26,7 @@ const PATIENCE: Duration = Duration::from_secs(2);
 const LATE_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause between two requests of a continuous ping.
 const PERIOD: Duration = Duration::from_millis(20);
-/// The same while measuring a gap.
+/// The pause between two requests while measuring an outage.
 const QUICK: Duration = Duration::from_millis(1);
 /// The payload in bytes where the size does not matter; the default of `ping`.
 const PAYLOAD: usize = 56;
@@ -35,7 +35,7 @@ const ECHO_HEADER: usize = 8;
 
 /// The size of the IPv4 and ICMP headers.
 pub const HEADERS_V4: usize = 28;
-/// The same for IPv6.
+/// The size of the IPv6 and `ICMPv6` headers.
 pub const HEADERS_V6: usize = 48;
 
 /// Whether an address replies to requests with this payload, sent from a network namespace.
@@ -63,7 +63,7 @@ pub fn round_trips(from: &Path, to: IpAddr, count: u16) -> Result<Vec<Duration>>
     })?
 }
 
-/// Repeats a request, with this pause, until a reply comes; returns when it came.
+/// Sends a request every `pause` until a reply arrives; returns the time of arrival.
 pub fn first_answer(from: &Path, to: IpAddr, pause: Duration) -> Result<Instant> {
     inside(from, || {
         let pinger = Pinger::new(to, PAYLOAD)?;
@@ -219,7 +219,7 @@ impl Pinger {
         self.socket.send_to(&packet, &self.to.into()).map(drop)
     }
 
-    /// Whether a reply came, to this request or, with `None`, to any.
+    /// Waits for the reply to `sequence`, or for any reply if `None`. Returns false on timeout.
     fn receive(&self, sequence: Option<u16>, until: Instant) -> Result<bool> {
         let mut buffer = vec![0; 70_000];
         while Instant::now() < until {

@@ -1,4 +1,4 @@
-//! Writes rows one by one or many at once, reads them as text, and records the events of a watch.
+//! Helpers for table tests: single and bulk writes, reading rows as text, and recording watch events.
 
 use std::{
     collections::BTreeMap,
@@ -14,17 +14,17 @@ use tokio::{task::JoinHandle, time::Instant};
 
 use crate::wait::{in_time, until};
 
-/// The most events in a log: a test that causes more has a fault.
+/// The maximum number of events in a log. A test that causes more has a bug.
 const MAX_EVENTS: usize = 100_000;
 
-/// A table of a network, by its names.
+/// Identifies a table within a network.
 #[derive(Clone, Copy, Debug)]
 pub struct Table<'a> {
-    /// The network.
+    /// The name of the network.
     pub network: &'a str,
-    /// The table.
+    /// The name of the table.
     pub table: &'a str,
-    /// Its lifetime.
+    /// The lifetime of the table's rows.
     pub lifetime: Lifetime,
 }
 

@@ -1,15 +1,15 @@
-//! Waits for a state, with a deadline. Tests never wait for a fixed time.
+//! Polls for a condition, with a deadline. Tests never wait for a fixed time.
 
 use std::{thread, time::Duration};
 
 use anyhow::{Context, Result, bail, ensure};
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// The longest time for anything that takes a moment on a quiet machine. Generous, because a loaded
-/// machine must not fail a test, and a failing test may take its time.
+/// The default timeout. The value is generous, because load on the machine must not fail a test, and only a
+/// failing test waits this long.
 pub const PATIENCE: Duration = Duration::from_secs(30);
 
-/// How often a state is checked.
+/// The interval between two checks of a condition.
 pub(crate) const LOOK: Duration = Duration::from_millis(5);
 
 /// Waits until `probe` succeeds; its last error explains a timeout.
@@ -17,7 +17,7 @@ pub async fn until<T>(what: &str, probe: impl AsyncFnMut() -> Result<T>) -> Resu
     until_in(PATIENCE, what, probe).await
 }
 
-/// As [`until`], with another limit.
+/// Like [`until`], with a custom timeout.
 pub async fn until_in<T>(
     limit: Duration,
     what: &str,

@@ -33,7 +33,7 @@ pub fn serve(namespace: &Path, port: u16, name: &str) -> Result<()> {
     let name = name.to_owned();
     let answer = move |ConnectInfo(from): ConnectInfo<SocketAddr>| {
         let text = format!("{name} {}\n", from.ip().to_canonical());
-        // Each request needs a new connection, so that each is balanced anew.
+        // Close the connection, so that each request is load-balanced separately.
         async move { ([(CONNECTION, "close")], text) }
     };
     let router = Router::new().fallback(answer).into_make_service_with_connect_info::<SocketAddr>();
@@ -47,7 +47,7 @@ pub fn serve(namespace: &Path, port: u16, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// The answers to a number of requests.
+/// Counts of HTTP responses, by server and by client address.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Answers {
     /// The number of answers by server name.
@@ -70,7 +70,7 @@ impl Answers {
         self.by.values().sum()
     }
 
-    /// The number of answers of each server, for people.
+    /// Formats the number of responses from each server.
     pub fn spread(&self) -> String {
         let each: Vec<String> = self.by.iter().map(|(name, n)| format!("{name} {n}")).collect();
         each.join(", ")
@@ -97,10 +97,10 @@ pub struct Load {
     client: JoinHandle<Result<Vec<Asked>>>,
 }
 
-/// One request.
+/// A request sent by [`Load`], and its result.
 #[derive(Clone, Debug)]
 pub struct Asked {
-    /// When it was sent.
+    /// The time at which the request was sent.
     pub at: Instant,
     /// The name of the server that answered, or an error.
     pub answer: Result<String, String>,
@@ -112,7 +112,7 @@ impl Load {
         Self::every(PAUSE, PATIENCE, from, to)
     }
 
-    /// The same with another pause between requests, and another time in which one has to be answered.
+    /// Like [`Load::start`], with a custom request interval and timeout.
     pub fn every(pause: Duration, patience: Duration, from: &Path, to: SocketAddr) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let (from, stopped) = (from.to_owned(), Arc::clone(&stop));

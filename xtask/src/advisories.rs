@@ -19,7 +19,7 @@ const UPSTREAM: &str = "https://github.com/RustSec/advisory-db";
 /// The environment variable with a directory of `RustSec`'s data (`crates/`, `rust/`), for machines
 /// without a network.
 const COPY: &str = "NETDB_ADVISORY_DB";
-/// The default place of a copy, beside the clone.
+/// The default location of the local copy, next to the repository.
 const COPY_BESIDE: &str = "../shared/advisory-db";
 
 /// Runs `cargo deny check` with the newest database available.

@@ -22,7 +22,7 @@ use crate::{
     shell::{Shell, cargo, root, target_dir},
 };
 
-/// The lane of CI.
+/// The CI lane that checks the documentation and the public API.
 pub(crate) const LANE: Lane = Lane {
     name: "api",
     size: Size::Ci,
@@ -58,7 +58,7 @@ struct Api {
     exhaustive: BTreeSet<String>,
 }
 
-/// Prints a list.
+/// Prints the public items, or the exhaustive types.
 pub(crate) fn run(options: &Options) -> Result<ExitCode> {
     let api = current(&Shell::new(LANE.name, Instant::now() + LIMIT, false).aside())?;
     if options.exhaustive {

@@ -53,7 +53,7 @@ Examples:
     arg_required_else_help = true
 )]
 pub(crate) struct Options {
-    /// Name the benchmarks, a line each, and run nothing
+    /// List the benchmarks without running them
     #[arg(long)]
     list: bool,
     #[command(subcommand)]
@@ -62,28 +62,28 @@ pub(crate) struct Options {
 
 #[derive(Subcommand)]
 enum What {
-    /// Real netnode processes on the loopback beside the simulator, without and with lost packets
+    /// Compare real netnode processes with the simulator, with and without packet loss
     #[command(after_help = EXAMPLES)]
     Cluster(cluster::Options),
-    /// The cost of one node's work: writes, packets, commits, memory
+    /// Measure single-node costs: writes, packets, commits, memory
     #[command(after_help = EXAMPLES)]
     Core(core::Options),
-    /// Containers on three hosts: how soon they reach each other, and how fast
+    /// Measure attach time, latency and throughput of containers on three hosts
     #[command(after_help = EXAMPLES)]
     Dataplane(dataplane::Options),
-    /// Lookups of local names under load, beside unbound and dnsmasq; and how soon a change is known
+    /// Compare DNS lookups under load with unbound and dnsmasq, and measure how fast changes propagate
     #[command(after_help = EXAMPLES)]
     Dns(dns::Options),
     /// Run all benchmarks, and regenerate the tables in the README and the manual
     #[command(after_help = EXAMPLES)]
     Docs(docs::Options),
-    /// Containers that Docker starts on two hosts: how soon they are found and reached, beside swarm
+    /// Measure how soon new Docker containers are resolvable and reachable, compared with Swarm
     #[command(after_help = EXAMPLES)]
     Engines(engines::Options),
     /// Compare the working tree with the latest release
     #[command(after_help = EXAMPLES)]
     Release(release::Options),
-    /// Load balancing: rules of many services, connections by a virtual address, how soon a backend is used
+    /// Measure load balancing: rule updates, connections to a virtual IP, time until a new backend is used
     #[command(after_help = EXAMPLES)]
     Services(services::Options),
 }

@@ -1,8 +1,8 @@
-//! `cargo xtask demo`: five real nodes on the loopback, then containers on three hosts, and those of Docker on
-//! two, with explanations and times.
+//! `cargo xtask demo`: a narrated, timed tour with five nodes on the loopback interface, then containers on
+//! three hosts, then Docker on two hosts.
 //!
-//! Every stage states what must hold, and the demo succeeds only if all of it did. It always removes
-//! its processes and files. It must never need more rights than a user has.
+//! The demo succeeds only if the checks of every stage pass. It always removes its processes and files, and
+//! must never require root.
 
 mod balance;
 mod dump;
@@ -40,9 +40,9 @@ use stage::Stage;
 
 /// The time limit of the build: longer than any first build.
 const BUILD_LIMIT: Duration = Duration::from_mins(30);
-/// By default a retired key is kept for a minute, for packets under way: too long for a demo.
+/// By default a retired key is kept for a minute for packets in flight, which is too long for a demo.
 const FLAGS: &[&str] = &["--key-retire-after", "1s"];
-/// The last words of a demo in which everything held.
+/// The closing message of a successful demo.
 const NEXT: &str = "\
 Nothing of this is left on the machine. Next, on real hosts:
    cargo xtask dist           builds the package
@@ -51,10 +51,10 @@ Nothing of this is left on the machine. Next, on real hosts:
 
 #[derive(Args)]
 pub(crate) struct Options {
-    /// Leave out the containers, for machines that allow no network namespaces
+    /// Skip the container stages, for machines that don't allow network namespaces
     #[arg(long)]
     no_containers: bool,
-    /// This is in namespaces of its own; what was measured so far, and then
+    /// Internal: run as the child process in the new namespaces, and add the results to this file
     #[arg(long, hide = true, value_name = "FILE")]
     apart: Option<PathBuf>,
 }

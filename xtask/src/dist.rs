@@ -33,7 +33,8 @@ const GLIBC: &str = "2.31";
 const PROFILE: &str = "shipped";
 /// The version of all packages in the tree.
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-/// The plugin of container runtimes, which runs from where CNI plugins are; the package has a link to it for Podman 5.
+/// The plugin for container runtimes. The package installs it in the CNI directory, with a symlink for Podman
+/// 5.
 const PLUGIN: &str = "netnode-cni";
 const PLUGIN_FOLDER: &str = "usr/lib/cni";
 const PODMAN_DRIVER: &str = "usr/lib/netavark/netnode";
@@ -46,10 +47,11 @@ const COMPLETIONS: [(&str, &str); 3] = [
 
 #[derive(Args)]
 pub(crate) struct Options {
-    /// Pack the development build: soon there, but large, slow, and for systems as new as this one
+    /// Package the development build: quick to build, but large, slow, and not portable to older systems
     #[arg(long)]
     dev: bool,
-    /// Pack nothing, but install, use, upgrade and remove this package, on a Debian that is booted for it (as root)
+    /// Test this package instead of building one: install, use, upgrade and remove it on a temporary Debian
+    /// system (needs root)
     #[arg(long = "try", value_name = "PACKAGE", conflicts_with = "dev")]
     package: Option<PathBuf>,
 }
@@ -80,7 +82,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Builds the release programs: for old systems too, and without paths of this machine in them.
+/// Builds the release programs against an old glibc, with this machine's paths remapped.
 pub(crate) fn build(shell: &Shell) -> Result<Binaries> {
     let zig = tools::zigbuild(shell)?;
     let remap = |from: &Path, to| format!("'--remap-path-prefix={}={to}'", from.display());
@@ -190,7 +192,7 @@ pub(crate) fn debian(shell: &Shell, fast: bool) -> Result<PathBuf> {
 fn tarball(shell: &Shell) -> Result<PathBuf> {
     let tarball = dist().join(format!("netnode-{VERSION}-x86_64.tar.gz"));
     let list = dist().join("files");
-    // Without folders, so that those of the host keep their modes.
+    // Omit directories, so that unpacking doesn't change the modes of existing directories.
     let find = ["-L", ".", "-type", "f", "-printf", "%P\\n"];
     save(Command::new("find").args(find).current_dir(files()), &list)?;
     let mut tar = Command::new("tar");

@@ -1,4 +1,4 @@
-//! Figures for people: percentiles, units, and tables with aligned columns.
+//! Formats measurements: percentiles, units, and tables with aligned columns.
 
 use std::time::Duration;
 
@@ -46,7 +46,7 @@ pub(crate) fn show_time(time: Duration) -> String {
     Unit::Microseconds.show(time.as_secs_f64() * 1e6)
 }
 
-/// The word for a target that is reached, or not.
+/// The label for a met or missed target.
 pub(crate) fn verdict(is_held: bool) -> &'static str {
     if is_held { "held" } else { "MISSED" }
 }

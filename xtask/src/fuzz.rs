@@ -26,7 +26,7 @@ use crate::{
 };
 use report::Row;
 
-/// The lane. Where fuzzing is impossible it fails, and is not skipped.
+/// The fuzzing lane. If this machine can't fuzz, the lane fails instead of being skipped.
 pub(crate) const LANE: Lane = Lane {
     name: "fuzz",
     size: Size::Long,
@@ -53,9 +53,9 @@ pub(crate) const LANE: Lane = Lane {
 const BUILD_LIMIT: Duration = Duration::from_mins(40);
 /// The additional time that a target may take to start and end.
 const GRACE: Duration = Duration::from_mins(2);
-/// The default time of each target.
+/// The default fuzzing time per target.
 const SHORT: Duration = Duration::from_secs(5);
-/// The time in a long run, before a release.
+/// The fuzzing time per target in a long run.
 const LONG: Duration = Duration::from_mins(5);
 
 /// The feature that enables the targets: without it they are not built, and need no C++ compiler.
@@ -83,19 +83,19 @@ Examples:
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Options {
-    /// Only these targets
+    /// Run only these targets
     #[arg(value_name = "TARGET")]
     only: Vec<String>,
     /// How long each target is run; five seconds by default
     #[arg(long, value_name = "N", value_parser = minutes)]
     minutes: Option<Duration>,
-    /// Search as another run with this seed did; by default each run searches its own way
+    /// Seed for libFuzzer, to repeat an earlier run [default: random]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     seed: Option<u32>,
     /// Run the target once, on this input
     #[arg(long, value_name = "FILE")]
     replay: Option<PathBuf>,
-    /// Name the targets and what they try, and run nothing
+    /// List the targets without running them
     #[arg(long)]
     list: bool,
     /// Print the result as JSON; progress stays on standard error
@@ -103,9 +103,9 @@ pub(crate) struct Options {
     json: bool,
 }
 
-/// The settings of a search.
+/// The settings of a fuzzing run.
 struct Search {
-    /// The time of each target.
+    /// The fuzzing time per target.
     time: Duration,
     /// The seed of libFuzzer; `None` for a random one.
     seed: Option<u32>,
@@ -224,7 +224,7 @@ fn one(shell: &Shell, built: &Path, target: &Target, search: &Search) -> Result<
     let place = |what: &str| target_dir().join("fuzz").join(what).join(name);
     let (found, log) = (place("found"), place("log"));
     for fresh in [place("seeds"), place("scratch"), log.clone()] {
-        // Files of an earlier run; mostly there are none.
+        // Remove the files of an earlier run, if any.
         let _ = fs::remove_dir_all(fresh);
     }
     for directory in [&place("corpus"), &place("seeds"), &place("scratch"), &found, &log] {

@@ -51,7 +51,7 @@ const ALL: &[Lane] = &[
     newest::LANE,
 ];
 
-/// The most tests that a note names, of those that were skipped for one reason.
+/// The maximum number of skipped tests that are listed by name for one reason.
 const MAX_NAMED: usize = 5;
 
 /// The factor for a lane's time limit in a long run.
@@ -69,7 +69,7 @@ pub(crate) struct Options {
     /// Run every lane, with more cases, seeds and nodes: the run before a release
     #[arg(long)]
     long: bool,
-    /// Name the lanes and what they do, and run nothing
+    /// List the lanes without running them
     #[arg(long)]
     list: bool,
 }
@@ -90,7 +90,7 @@ pub(crate) struct Lane {
     pub(crate) name: &'static str,
     pub(crate) size: Size,
     pub(crate) about: &'static str,
-    /// The time limit: a lane that still runs then hangs, and has failed.
+    /// The timeout after which the lane is considered hung, and fails.
     pub(crate) limit: Duration,
     /// Runs the lane's commands; an error is a failure.
     pub(crate) run: fn(&Shell) -> Result<Verdict>,
@@ -99,7 +99,7 @@ pub(crate) struct Lane {
 /// The result of a lane that did not fail.
 pub(crate) enum Verdict {
     Passed,
-    /// This machine lacks something: the text says what.
+    /// This machine lacks a prerequisite, which the string describes.
     Skipped(String),
 }
 
@@ -272,7 +272,7 @@ mod tests {
             ("passed", "SKIPPED in it: disk: no room".to_owned()),
         ];
         assert_eq!(told, expected);
-        // Where all lanes must run, a skipped one has failed.
+        // If all lanes are required, a skipped lane counts as failed.
         let failed = |must| rows.iter().map(|row| is_failure(row, must)).collect::<Vec<_>>();
         assert_eq!(failed(false), [true, false, false]);
         assert_eq!(failed(true), [true, true, false]);

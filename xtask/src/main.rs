@@ -1,7 +1,6 @@
 //! `cargo xtask COMMAND`: the commands that developers, the README and CI share.
 //!
-//! It starts other programs and reports on them. It must never contain product code: nothing that is
-//! shipped may need it at run time.
+//! xtask runs other programs and reports their results. No shipped program may depend on it at run time.
 
 mod advisories;
 mod api;
@@ -37,15 +36,15 @@ struct Cli {
 enum Command {
     /// Run real nodes: five that join, converge, rotate keys, fail and return; three with containers
     Demo(demo::Options),
-    /// Pack what hosts install: a package for Debian and a tarball
+    /// Build the Debian package and the tarball
     Dist(dist::Options),
-    /// Measure real nodes, beside the figures of the simulator
+    /// Run a benchmark
     Bench(bench::Options),
     /// Run a cluster of real nodes under writes, kills, restarts, pauses and key rotations
     Soak(soak::Options),
     /// Run the quick test lanes, or all lanes with --long
     Test(lanes::Options),
-    /// Try every way in with hostile bytes; needs the nightly compiler
+    /// Fuzz the code that handles untrusted input; needs the nightly compiler
     Fuzz(fuzz::Options),
     /// List everything public in the libraries, as docs/api.txt does
     Api(api::Options),

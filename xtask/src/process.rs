@@ -34,7 +34,7 @@ pub(crate) struct Scheduled {
     pub(crate) waited: Duration,
 }
 
-/// The sum over all present threads.
+/// Sums the scheduler statistics of a process's current threads.
 pub(crate) fn scheduled(pid: u32) -> Result<Scheduled> {
     let threads = fs::read_dir(format!("/proc/{pid}/task"))
         .with_context(|| format!("looking for the threads of {pid}"))?;

@@ -1,7 +1,7 @@
-//! Runs the commands of lanes: prints them first, gives them no input, and ends them at the lane's
-//! deadline.
+//! Runs the commands of lanes: echoes each command, and kills it at the lane's deadline. Standard input is
+//! empty.
 //!
-//! All descendants of a command end with it: a hanging test must not leave daemons behind.
+//! Descendants are killed too: a hanging test must not leave daemons behind.
 
 use std::{
     collections::BTreeMap,
@@ -31,12 +31,12 @@ impl Shell {
     /// A shell for one lane; its commands are ended at the deadline.
     pub(crate) fn new(lane: &str, deadline: Instant, long: bool) -> Self {
         let skips = target_dir().join(format!("skips-{lane}.txt"));
-        // A file of an earlier run; mostly there is none.
+        // Remove the file of an earlier run, if any.
         let _ = fs::remove_file(&skips);
         Self { deadline, long, aside: false, skips }
     }
 
-    /// The same, but it prints commands to standard error: standard output is only for the result.
+    /// Echoes commands to standard error instead, which keeps standard output free for results.
     pub(crate) fn aside(self) -> Self {
         Self { aside: true, ..self }
     }
@@ -149,7 +149,7 @@ fn shown(command: &Command) -> String {
 pub(crate) fn end_with_descendants(pid: u32) {
     for pid in with_descendants(pid, &parents()) {
         if let Ok(pid) = i32::try_from(pid) {
-            // It may have ended by itself.
+            // The process may have exited already.
             let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
         }
     }

@@ -57,10 +57,10 @@ const SHORT_SECONDS: u64 = 20;
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Options {
-    /// How long
+    /// Duration of the test in minutes
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=1440))]
     minutes: u64,
-    /// How many nodes
+    /// Number of nodes
     #[arg(long, value_name = "N", default_value_t = 25, value_parser = clap::value_parser!(u16).range(3..=100))]
     nodes: u16,
     /// The seed that decides all writes and faults
@@ -145,7 +145,7 @@ async fn stages(plan: &Plan, cluster: &mut Cluster) -> Result<()> {
     verdict(cluster, &model, &faults, &before).await
 }
 
-/// Checks that every node holds exactly the acknowledged rows, and that no node has grown.
+/// Checks that every node holds exactly the acknowledged rows, and that resource usage has not grown.
 async fn verdict(cluster: &Cluster, model: &Model, faults: &Faults, before: &Vitals) -> Result<()> {
     println!("{} writes, {faults}; all is quiet now.", model.written());
     cluster.wait_whole().await?;

@@ -49,7 +49,7 @@ const CLIENTS: [Tool; 14] = [
     ("jq", "jq"),
     ("python3", "python3"),
 ];
-/// Servers that the tests of the data plane try netnode with.
+/// Third-party servers that the data plane tests use with netnode.
 const SERVERS: [Tool; 2] = [("prometheus", "prometheus"), ("caddy", "caddy")];
 /// The load generator and the peer of the DNS benchmark.
 const DNS_BENCHMARK: [Tool; 2] = [("dnsperf", "dnsperf"), ("unbound", "unbound")];
@@ -65,7 +65,7 @@ const DEMO: [Tool; 7] = [
     ("dig", "bind9-dnsutils"),
     ("/etc/services", "netbase"),
 ];
-/// The container engines that netnode is tried beside, and what runs them.
+/// The container engines that netnode is tested with, and their supporting tools.
 const ENGINES: [Tool; 15] = [
     ("ip", "iproute2"),
     ("nft", "nftables"),
@@ -83,7 +83,7 @@ const ENGINES: [Tool; 15] = [
     ("conmon", "conmon"),
     ("/usr/lib/cni/bridge", "containernetworking-plugins"),
 ];
-/// There when systemd runs this machine. It starts what is installed.
+/// This path exists if the machine runs systemd, which starts services as soon as they are installed.
 const SYSTEMD: &str = "/run/systemd/system";
 /// The tools that boot a Debian.
 const DEBIAN: [Tool; 2] = [("/lib/systemd/systemd", "systemd"), ("unshare", "util-linux")];
@@ -213,17 +213,17 @@ pub(crate) fn clients(shell: &Shell) {
     }
 }
 
-/// The same for `tests/package/boot`.
+/// Installs the tools for `tests/package/boot`, if possible.
 pub(crate) fn debian(shell: &Shell) {
     try_install(shell, &DEBIAN);
 }
 
-/// The same for `tests/vm/run`, which reports missing tools itself.
+/// Installs the tools for `tests/vm/run`, if possible. The script reports missing tools.
 pub(crate) fn machine(shell: &Shell) {
     try_install(shell, &MACHINE);
 }
 
-/// The same for all benchmarks, which report missing tools themselves.
+/// Installs the tools for all benchmarks, if possible. Each benchmark reports missing tools.
 pub(crate) fn benchmarks(shell: &Shell) {
     try_install(shell, &CLIENTS);
     try_install(shell, &MACHINE);
@@ -233,10 +233,10 @@ pub(crate) fn benchmarks(shell: &Shell) {
     }
 }
 
-/// Installs the container engines; the error says what is missing, and what to type.
+/// Installs the container engines. The error lists missing tools and the command to install them.
 ///
-/// Where systemd runs, their packages start daemons, and Docker's changes the packet filter. CI machines are made for
-/// that; those of people are not changed unasked.
+/// Under systemd these packages start daemons, and dockerd changes the firewall. On such machines they are
+/// therefore installed only in CI.
 pub(crate) fn engines(shell: &Shell) -> Result<()> {
     ensure!(geteuid().is_root(), "container engines need root");
     if may_start_services() {
@@ -258,7 +258,7 @@ pub(crate) fn demo(shell: &Shell) -> Result<()> {
     Ok(())
 }
 
-/// The same for tests in network namespaces, which need root as well.
+/// Checks for root, and installs the tools for tests in network namespaces.
 pub(crate) fn namespaces(shell: &Shell) -> Result<()> {
     ensure!(geteuid().is_root(), "network namespaces need root");
     demo(shell)
@@ -353,7 +353,7 @@ mod tests {
             fs::create_dir_all(at).unwrap();
             fs::write(at.join(program), "").unwrap();
         }
-        // A folder with that name is no program.
+        // A directory with that name doesn't count as a program.
         fs::create_dir(two.join("curl")).unwrap();
         let lacking = packages(&lacking(&CLIENTS, &env::join_paths([one, two]).unwrap()));
         assert!(lacking.contains(&"curl"), "{lacking:?}");

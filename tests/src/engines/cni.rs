@@ -1,4 +1,5 @@
-//! `netnode-cni` on a host as runtimes of CNI find it: in the folder `cni`, with a network `shop` in `net.d`.
+//! Installs `netnode-cni` on a test host: the plugin in `cni`, and the configuration of the network `shop` in
+//! `net.d`.
 
 use std::{fs, os::unix::fs::symlink, path::PathBuf};
 
@@ -7,13 +8,14 @@ use anyhow::{Context, Result};
 use super::Machine;
 use crate::{binaries::Binaries, node::Node};
 
-/// The page for users has the configuration that is tested.
+/// The tests take their CNI configuration from this guide.
 const KUBERNETES: &str = include_str!("../../../docs/guides/kubernetes.md");
-/// A plugin that containerd runs for every pod. Also on hosts whose own programs don't have it.
+/// containerd runs this plugin for every pod. The plugin is copied, because some hosts' root file systems
+/// lack it.
 const LOOPBACK: &str = "/usr/lib/cni/loopback";
 
 impl Machine {
-    /// Installs the plugin, and the network that leads to this node.
+    /// Installs the plugin, and a network configuration that points to `node`.
     pub fn install_cni(&self, node: &Node) -> Result<()> {
         let (plugins, networks) = (self.folder().join("cni"), self.folder().join("net.d"));
         fs::create_dir(&plugins)?;
@@ -29,7 +31,7 @@ impl Machine {
     }
 }
 
-/// The plugin itself.
+/// The path of the `netnode-cni` binary.
 pub(super) fn plugin() -> Result<PathBuf> {
     Ok(Binaries::find()?.netnode.with_file_name("netnode-cni"))
 }

@@ -1,4 +1,4 @@
-//! containerd on a host, asked for pods as the kubelet does.
+//! Runs containerd on a test host, and manages pods through CRI as the kubelet does.
 
 use std::{fs, process::Command};
 
@@ -8,8 +8,8 @@ use super::{IMAGE, Machine};
 use crate::{command::run, node::Node, wait::until};
 
 impl Machine {
-    /// Starts containerd with this node's network `shop`. The image of its pods' sandboxes is a file that an engine has
-    /// saved.
+    /// Starts containerd with this node's network `shop`. `image` is the path of a saved image for pod
+    /// sandboxes.
     pub async fn start_containerd(&mut self, node: &Node, image: &str) -> Result<()> {
         self.install_cni(node)?;
         let folder = self.folder().display().to_string();
@@ -35,7 +35,7 @@ impl Machine {
         let uid = format!("uid of {name}");
         let of_pod = [field(1, name), field(2, uid), field(3, "test")].concat();
         let linux = field(1, format!("/{}", self.cgroup()));
-        // As in a pod whose dnsConfig says so.
+        // Equivalent to setting the name server in the pod's dnsConfig.
         let dns = field(1, "127.0.0.11");
         let config =
             [field(1, of_pod), field(2, name), field(3, "/run"), field(4, dns), field(8, linux)]
@@ -45,14 +45,14 @@ impl Machine {
         Ok(id.with_context(|| told.clone())?.to_owned())
     }
 
-    /// Runs a program in a pod to its end; returns its output.
+    /// Runs a program in a pod; returns its output.
     pub async fn run_in_pod(&self, id: &str, words: &[&str]) -> Result<String> {
         let socket = self.folder().join("containerd.sock").display().to_string();
         let exec = ["ctr", "--address", &socket, "--namespace", "k8s.io", "tasks", "exec"];
         self.run(&[&exec[..], &["--exec-id", "test", id], words].concat()).await
     }
 
-    /// Stops a pod and removes it, with one call too many as the kubelet has them.
+    /// Stops and removes a pod. The stop request is sent twice, as the kubelet does.
     pub async fn remove_pod(&self, id: &str) -> Result<()> {
         for method in ["StopPodSandbox", "StopPodSandbox", "RemovePodSandbox"] {
             self.ask_containerd(method, &field(1, id)).await?;
@@ -60,7 +60,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Asks containerd by gRPC. Returns the answer and what comes with it.
+    /// Calls a gRPC method of containerd. Returns the raw response, including headers.
     async fn ask_containerd(&self, method: &str, message: &[u8]) -> Result<String> {
         let file = self.folder().join("request");
         let length = u32::try_from(message.len())?.to_be_bytes();
@@ -78,7 +78,7 @@ impl Machine {
     }
 }
 
-/// A field of a message in protocol buffers.
+/// Encodes a length-delimited protobuf field.
 fn field(number: u8, value: impl AsRef<[u8]>) -> Vec<u8> {
     let value = value.as_ref();
     let (low, high) = (value.len() % 128, value.len() / 128);

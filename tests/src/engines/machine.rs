@@ -19,8 +19,9 @@ use nix::{
 use super::{IMAGE, program_path};
 use crate::{command::run, hosts::Host, namespaces::spawn_init, wait::until};
 
-/// Makes the host's own places, and becomes its init. That ends when its standard input does, which the test holds. With a
-/// third word its programs are those below that folder: its `/usr` comes last, since the commands here are the machine's.
+/// Sets up the host's private mounts and becomes its init, which exits when the test closes its standard
+/// input. The optional third argument is a root file system to take programs from. `/usr` is mounted last,
+/// because the script itself uses this machine's commands.
 const BOOT: &str = r#"set -e
 mount --make-rslave /; mount -t proc proc /proc; hostname "$1"
 [ -z "$3" ] || mount --bind -o ro "$3/etc" /etc
@@ -32,11 +33,11 @@ mount --bind "$2" "$resolv"
 [ -z "$3" ] || mount --bind -o ro "$3/usr" /usr
 echo ready
 exec tini -- cat"#;
-/// The name of Docker's engine among the daemons.
+/// The key of dockerd in the map of daemons.
 const DOCKERD: &str = "dockerd";
-/// Where the kernel shows control groups, of either version.
+/// The mount point of cgroups, v1 or v2.
 const CGROUPS: &str = "/sys/fs/cgroup";
-/// How long what ends may hold a control group.
+/// How long exiting processes may keep a cgroup busy.
 const LINGERS: Duration = Duration::from_secs(2);
 /// The lines of a daemon's log that are shown after a failure.
 const TAIL: usize = 30;
@@ -44,19 +45,20 @@ const TAIL: usize = 30;
 /// A host with an engine.
 #[derive(Debug)]
 pub struct Machine {
-    /// Its network namespace, its address and its init.
+    /// The host's network namespace, address and init process.
     pub host: Host,
     name: String,
-    /// Its files, seen by the test as well.
+    /// The directory of the host's files, which the test can access too.
     folder: PathBuf,
     init: Child,
-    /// Those that were started on it. They are children of the test: the last process of a PID
-    /// namespace only ends when they have been waited for.
+    /// The daemons started on this host. The test is their parent and must reap them, or the last process of
+    /// the PID namespace can't exit.
     daemons: BTreeMap<String, Child>,
 }
 
 impl Machine {
-    /// Gives a host mounts and processes of its own, files in `folder`, and the programs below `root` if that is named.
+    /// Creates mount and PID namespaces for a host, with files in `folder`. If `root` is set, the host runs
+    /// the programs of that root file system.
     pub(super) fn boot(host: &mut Host, folder: &Path, root: Option<&Path>) -> Result<Self> {
         let name = host.namespace.file_name().context("a host has a name")?.to_string_lossy();
         let own = folder.join(format!("{name}.files"));
@@ -83,18 +85,19 @@ impl Machine {
         Ok(machine)
     }
 
-    /// The folder with its files: `resolv.conf`, logs, sockets and what the engine stores.
+    /// The directory with the host's `resolv.conf`, logs, sockets and engine data.
     pub fn folder(&self) -> &Path {
         &self.folder
     }
 
-    /// The control group, below those of all controllers, for what its engines start. It is removed with the host.
+    /// The name of the parent cgroup of this host's containers, under every controller. The cgroup is removed
+    /// with the host.
     pub fn cgroup(&self) -> String {
         let folder = self.folder.parent().and_then(Path::file_name).unwrap_or_default();
         format!("netdb{}-{}", folder.display(), self.name)
     }
 
-    /// Runs a program on it to its end; returns its output.
+    /// Runs a program on this host; returns its output.
     pub async fn run(&self, words: &[&str]) -> Result<String> {
         let (program, words) = words.split_first().context("a program")?;
         let mut command = self.host.command(program);
@@ -103,7 +106,7 @@ impl Machine {
         Ok(ended.stdout.trim().to_owned())
     }
 
-    /// Starts a daemon on it, with its output in the log of that name.
+    /// Starts a daemon on this host, logging to `NAME.log`.
     pub fn start(&mut self, name: &str, command: &mut Command) -> Result<()> {
         ensure!(!self.daemons.contains_key(name), "{name} runs already");
         let path = self.folder.join(name).with_extension("log");
@@ -113,7 +116,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Ends a daemon by a signal, and waits for its end.
+    /// Sends a signal to a daemon, and waits for it to exit.
     pub async fn end(&mut self, name: &str, signal: Signal) -> Result<()> {
         let daemon = self.daemons.get_mut(name).with_context(|| format!("{name} does not run"))?;
         kill(Pid::from_raw(i32::try_from(daemon.id())?), signal)?;
@@ -122,7 +125,7 @@ impl Machine {
         Ok(())
     }
 
-    /// The end of the log of a daemon.
+    /// The last lines of a daemon's log.
     pub fn log(&self, name: &str) -> String {
         let log =
             fs::read_to_string(self.folder.join(name).with_extension("log")).unwrap_or_default();
@@ -131,8 +134,7 @@ impl Machine {
         format!("--- the end of {name}'s log on {} ---\n{}", self.name, tail.join("\n"))
     }
 
-    /// Starts Docker's engine with these flags, and waits until it answers. It has the image
-    /// [`IMAGE`] then. As a daemon it is called `dockerd`.
+    /// Starts the daemon `dockerd` with these flags, and waits until it responds and has the image [`IMAGE`].
     pub async fn start_docker(&mut self, flags: &[&str]) -> Result<()> {
         let (data, socket) = (self.folder.join("docker"), self.folder.join("docker.sock"));
         let mut dockerd = Command::new("dockerd");
@@ -185,8 +187,8 @@ impl Machine {
         Ok(ended.stdout.trim().to_owned())
     }
 
-    /// A client of the engine, such as `docker` or `docker-compose`, for the caller to run. It is the one that was
-    /// installed with the engine: newer ones refuse some options.
+    /// Builds a command for a client such as `docker` or `docker-compose`. Prefers the client that was
+    /// installed with the engine, because newer clients reject some options.
     pub fn docker_client(&self, program: &str) -> Command {
         let engine = program_path(DOCKERD);
         let prefix = engine.as_ref().and_then(|engine| engine.parent()?.parent());
@@ -217,7 +219,7 @@ impl Machine {
         run(&mut compose.into()).await?.succeeded().map(drop)
     }
 
-    /// Starts a container with these flags and this command, or one that sleeps; returns its process ID on the host.
+    /// Starts a container, which sleeps if `command` is empty; returns its process ID on the host.
     pub async fn container(&self, name: &str, flags: &[&str], command: &[&str]) -> Result<u32> {
         let own = ["run", "--detach", "--stop-timeout", "1", "--name", name];
         self.docker(&[&own, flags, &[IMAGE], command].concat()).await?;
@@ -235,7 +237,7 @@ impl Drop for Machine {
         if thread::panicking() {
             self.daemons.keys().for_each(|name| eprintln!("{}", self.log(name)));
         }
-        // Every other process of the host ends with this one. Errors only mean that they have ended.
+        // Killing init kills all processes of the host. Errors only mean that they have already exited.
         let _ = self.init.kill();
         self.daemons.values_mut().for_each(|daemon| drop(daemon.wait()));
         let _ = self.init.wait();
@@ -243,7 +245,7 @@ impl Drop for Machine {
     }
 }
 
-/// Removes a control group of every controller, with those in it.
+/// Removes a cgroup and its descendants under every controller.
 fn remove_cgroups(name: &str) {
     let deadline = Instant::now() + LINGERS;
     let controllers =
@@ -255,7 +257,7 @@ fn remove_cgroups(name: &str) {
     }
 }
 
-/// Removes folders only: the files of control groups go with them.
+/// Removes a cgroup recursively. Only directories need removing: the kernel removes their files.
 fn removed(group: &Path) -> bool {
     let entries = fs::read_dir(group).into_iter().flatten().flatten();
     for below in entries.map(|entry| entry.path()).filter(|path| path.is_dir()) {

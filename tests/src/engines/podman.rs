@@ -1,4 +1,5 @@
-//! Podman on a host, with `netnode-cni` as its plugin: by CNI up to version 4, by netavark's plugin API since.
+//! Runs Podman on a test host with `netnode-cni`: as a CNI plugin up to Podman 4, and as a netavark plugin in
+//! later versions.
 
 use std::{fs, os::unix::fs::symlink};
 
@@ -8,7 +9,7 @@ use netnode_api::DEFAULT_SOCKET;
 use super::{IMAGE, Machine, cni::plugin};
 use crate::node::Node;
 
-/// Debian 12's crun wants control groups of version 2.
+/// The Podman command line. Uses runc, because Debian 12's crun requires cgroup v2.
 const PODMAN: &str = "podman --root {}/podman --runroot /run/podman --tmpdir /run/libpod --storage-driver vfs \
                       --cgroup-manager cgroupfs --events-backend file --runtime runc";
 
@@ -26,7 +27,7 @@ impl Machine {
         } else {
             fs::create_dir(self.folder().join("netavark"))?;
             symlink(plugin()?, self.folder().join("netavark/netnode"))?;
-            // By netavark it has no settings.
+            // Under netavark the plugin has no settings, so it uses the default socket.
             let socket = node.client().socket().to_str().context("a path in UTF-8")?;
             self.run(&["ln", "-s", socket, DEFAULT_SOCKET]).await?;
             fs::create_dir(self.folder().join("podman.d"))?;
@@ -34,7 +35,7 @@ impl Machine {
                 "netavark_plugin_dirs = [\"{folder}/netavark\"]\nnetwork_config_dir = \"{folder}/podman.d\""
             )
         };
-        // Locks in shared memory would be those of all hosts.
+        // Shared-memory locks would be shared between all hosts.
         let config = format!("[network]\n{network}\n[engine]\nlock_type = \"file\"\n");
         fs::write(self.folder().join("containers.conf"), config)?;
         let packed = self.folder().with_file_name("image.tar").display().to_string();
@@ -42,7 +43,7 @@ impl Machine {
         let import = ["import", "--change", r#"CMD ["/bin/sleep", "3600"]"#, &packed, IMAGE];
         self.podman(&import).await?;
         if !has_cni {
-            // As the others' configuration has it.
+            // The subnet matches the CNI configuration of the other hosts.
             let create = ["network", "create", "--driver", "netnode", "--subnet", "10.244.0.0/16"];
             self.podman(&[&create[..], &["shop"]].concat()).await?;
         }

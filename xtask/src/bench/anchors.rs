@@ -15,7 +15,7 @@ pub(crate) struct Anchor {
     pub(crate) tail: Option<u64>,
 }
 
-/// The default implementation.
+/// The implementation that most reference values come from.
 pub(crate) const NETWORKDB: &str = "NetworkDB";
 
 const fn anchor(figure: Figure, nodes: usize, loss: u8, median: u64, tail: Option<u64>) -> Anchor {

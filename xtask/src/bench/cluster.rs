@@ -1,7 +1,7 @@
-//! `bench cluster`: measures real processes, one loss after the other, then runs the simulator and
-//! prints the table.
+//! `bench cluster`: measures real processes at each packet loss rate, then runs the simulator and prints a
+//! comparison.
 //!
-//! For each loss this program runs itself again in a network namespace of its own.
+//! For each loss rate, xtask re-executes itself in a new network namespace.
 
 use std::{
     fs,
@@ -31,24 +31,24 @@ use crate::{
 pub(super) const ABOUT: &str =
     "real netnode processes on the loopback beside the simulator, without and with lost packets";
 
-/// The time limit without the build, for the real clusters and the simulations.
+/// The time limit for the real clusters and the simulations, excluding the build.
 const LIMIT: Duration = Duration::from_mins(10);
-/// The part of it for the simulations.
+/// The part of the time limit that is reserved for the simulations.
 const SIMULATIONS: Duration = Duration::from_secs(80);
-/// The time from the end of the last stage to the end of the process.
+/// The time reserved for shutting down after the last stage.
 const CLOSING: Duration = Duration::from_secs(10);
-/// Tells the inner process that it is in a namespace of its own.
+/// The argument that indicates to the child process that it has its own namespace.
 const APART: &str = "apart";
-/// The weights by which losses share the time: without loss there is more to measure.
+/// Weights for dividing the time between loss rates. The lossless run has more to measure.
 const LOSSLESS_SHARE: u32 = 3;
 const LOSSY_SHARE: u32 = 2;
 
 #[derive(Args, Default)]
 pub(crate) struct Options {
-    /// Processes
+    /// Number of netnode processes
     #[arg(long, default_value_t = 25, value_parser = clap::value_parser!(u16).range(2..=100))]
     nodes: u16,
-    /// Packets that the kernel loses, in percent; one cluster for each
+    /// Packet loss rates in percent; each gets its own cluster
     #[arg(
         long,
         value_name = "P,P",
@@ -57,13 +57,13 @@ pub(crate) struct Options {
         value_parser = clap::value_parser!(u8).range(0..=90)
     )]
     loss: Vec<u8>,
-    /// Measure only this; several with commas [default: all, idle only without loss]
+    /// Run only these stages, separated by commas [default: all, idle only without loss]
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     only: Vec<Stage>,
-    /// The version of the protocol that the real processes follow [default: the last]
+    /// Protocol version of the real processes [default: the latest]
     #[arg(long, value_name = "N")]
     protocol: Option<u8>,
-    /// Leave out the simulator
+    /// Skip the simulator
     #[arg(long)]
     only_real: bool,
     #[command(flatten)]
@@ -71,13 +71,13 @@ pub(crate) struct Options {
     /// Print the result as JSON; progress stays on standard error
     #[arg(long)]
     json: bool,
-    /// Where the result of this one cluster goes, the seconds that there are for it, and whether this is
-    /// in a namespace of its own
+    /// Internal: the child process's result file, its time budget in seconds, and whether it has its own
+    /// namespace
     #[arg(long, hide = true, num_args = 3, value_names = ["FILE", "SECONDS", "PLACE"])]
     inside: Vec<String>,
 }
 
-/// The measurements and simulations with one loss.
+/// The measured and simulated results at one loss rate.
 pub(crate) struct Run {
     pub(crate) loss: u8,
     pub(crate) measured: Measured,
@@ -129,7 +129,7 @@ pub(super) fn measure_programs(programs: Programs, nodes: u16, stages: &[Stage])
     real(&options, 0, LIMIT, netns::missing().as_deref())
 }
 
-/// The time for the next loss, of the time that is left.
+/// The share of the remaining time that the next loss rate gets.
 fn share(options: &Options, done: usize, left: Duration) -> Duration {
     let weight = |loss: &u8| if *loss == 0 { LOSSLESS_SHARE } else { LOSSY_SHARE };
     let ahead = options.loss.get(done..).unwrap_or_default();
@@ -137,7 +137,7 @@ fn share(options: &Options, done: usize, left: Duration) -> Duration {
     left * ahead.first().map_or(0, weight) / all.max(1)
 }
 
-/// Measures one loss in a process of its own, in a network namespace if possible.
+/// Measures one loss rate in a child process, in a network namespace if possible.
 fn real(options: &Options, loss: u8, budget: Duration, missing: Option<&str>) -> Measured {
     eprintln!("\n{} nodes, {loss} % loss, at most {budget:.0?}", options.nodes);
     let file = target_dir().join("bench-real.json");
@@ -164,7 +164,7 @@ fn again(
     apart: bool,
     file: &Path,
 ) -> Result<Measured> {
-    // A file of an earlier run; mostly there is none.
+    // Remove the result of an earlier run, if any.
     let _ = fs::remove_file(file);
     let program = own_program()?;
     let mut command = Command::new(&program);
@@ -185,7 +185,7 @@ fn again(
     serde_json::from_str(&text).context("reading what was measured")
 }
 
-/// The measurement itself, in the network namespace.
+/// The entry point of the child process: measures, and writes the result to `file`.
 fn inside(options: &Options, file: &Path, budget: Duration, apart: bool) -> Result<ExitCode> {
     let end = Instant::now() + budget;
     // Ends this process, and its nodes with it, if its parent is killed.

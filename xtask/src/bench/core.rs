@@ -1,4 +1,4 @@
-//! `bench core`: the cost of one node's work, measured by criterion, beside its limits.
+//! `bench core`: measures single-node operations with Criterion, and compares the results with their targets.
 
 use std::{
     fs::{self, File},
@@ -32,9 +32,9 @@ pub(crate) struct Options {
     json: bool,
 }
 
-/// A benchmark of criterion.
+/// A Criterion benchmark and its target.
 struct Timed {
-    /// Its group and name.
+    /// Criterion's ID, as `group/name`.
     id: &'static str,
     words: &'static str,
     /// The number of operations in one round.
@@ -46,9 +46,9 @@ struct Timed {
 #[derive(Clone, Copy)]
 enum Aim {
     None,
-    /// The most nanoseconds.
+    /// The maximum time in nanoseconds.
     Nanos(f64),
-    /// The largest multiple of another benchmark.
+    /// The maximum ratio to the time of the named benchmark.
     Times(f64, &'static str),
 }
 
@@ -108,7 +108,7 @@ const TIMED: &[Timed] = &[
     timed("commit/64-writers", "the same, 64 callers at once", 1.0, Aim::None),
 ];
 
-/// The most bytes of memory for a row beyond its key and value.
+/// The maximum memory overhead per row in bytes, excluding key and value.
 const BEYOND: u64 = 250;
 
 /// One line of the table.

@@ -30,7 +30,7 @@ use super::{lines, lines::Line, netns, programs::Programs};
 pub(super) const ABOUT: &str =
     "containers on three hosts: how soon they reach each other, and how fast";
 
-/// The time limit without the build.
+/// The time limit, excluding the build.
 const LIMIT: Duration = Duration::from_mins(20);
 const HOSTS: u8 = 3;
 pub(super) const NETWORK: &str = "web";
@@ -38,13 +38,13 @@ pub(super) const NETWORK: &str = "web";
 #[derive(Args)]
 #[allow(clippy::struct_excessive_bools, reason = "flags of the command line")]
 pub(crate) struct Options {
-    /// Endpoints that come and go
+    /// Number of endpoints to attach and detach
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u16).range(1..=2_000))]
     rounds: u16,
-    /// Seconds of TCP streams through the overlay, and as many outside of it
+    /// Seconds of TCP streaming, for each of overlay and underlay
     #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..=60))]
     seconds: u64,
-    /// Measure Docker swarm's overlay beside it, now and here (needs root and dockerd)
+    /// Also measure Docker Swarm's overlay, for comparison (needs root and dockerd)
     #[arg(long)]
     swarm: bool,
     /// Endpoints on the full host; a bridge has at most 1,023 ports
@@ -58,7 +58,7 @@ pub(crate) struct Options {
     /// Print the result as JSON; progress stays on standard error
     #[arg(long)]
     json: bool,
-    /// This is in namespaces of its own
+    /// Internal: this is the child process in the new namespaces
     #[arg(long, hide = true)]
     apart: bool,
 }

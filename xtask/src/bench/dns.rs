@@ -1,9 +1,9 @@
-//! `bench dns`: the cost of looking up a local name, beside unbound and dnsmasq with the same names.
+//! `bench dns`: compares the cost of looking up a local name with unbound and dnsmasq.
 //!
-//! The servers run on the loopback, one after the other with the same load, several times in turn: so
-//! the machine's other load affects all of them.
+//! The servers run on the loopback interface with the same names and load. They alternate for several rounds,
+//! so that background load affects all of them.
 //!
-//! It also measures how soon other hosts resolve a changed name. Those hosts are network namespaces,
+//! The benchmark also measures how soon other hosts resolve a changed name. The hosts are network namespaces,
 //! each with a real netnode.
 
 mod changes;
@@ -33,16 +33,16 @@ pub(super) const ABOUT: &str =
 
 #[derive(Args)]
 pub(crate) struct Options {
-    /// Names that are served and asked for
+    /// Number of names to serve and query
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=60_000))]
     names: u32,
-    /// Times that each server is measured; 0 leaves them out
+    /// Number of measurements per server; 0 skips the comparison
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(..=100))]
     rounds: u16,
     /// Seconds of each measurement
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=60))]
     seconds: u64,
-    /// Endpoints that come and go; 0 leaves them out
+    /// Number of endpoints to attach and detach; 0 skips this measurement
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u16).range(..=2_000))]
     changes: u16,
     #[command(flatten)]
@@ -50,7 +50,7 @@ pub(crate) struct Options {
     /// Print the result as JSON; progress stays on standard error
     #[arg(long)]
     json: bool,
-    /// This is in namespaces of its own, and puts what it measures into
+    /// Internal: run as the child process in the new namespaces, and write the results to this file
     #[arg(long, hide = true, value_name = "FILE")]
     apart: Option<PathBuf>,
 }

@@ -1,7 +1,6 @@
-//! `bench engines`: containers that Docker starts on two hosts, on a network of netnode, and beside it on one of Docker's
-//! swarm mode.
+//! `bench engines`: times Docker containers on two hosts, on a netnode network and on a Swarm overlay.
 //!
-//! Hosts and engines are in namespaces of their own, so the machine is not changed.
+//! Hosts and engines run in their own namespaces, so the machine is not changed.
 
 use std::{
     net::{Ipv4Addr, UdpSocket},
@@ -33,12 +32,12 @@ use crate::shell::{Shell, own_program};
 pub(super) const ABOUT: &str =
     "`docker run` on two hosts: how soon a container is found and reached, beside swarm";
 
-/// The time limit without the build.
+/// The time limit, excluding the build.
 const LIMIT: Duration = Duration::from_mins(10);
-/// The network of netnode, which all four engines get, and the one of swarm.
+/// The names of the netnode network, which all four engines get, and of the Swarm network.
 const OURS: &str = "ours";
 const THEIRS: &str = "theirs";
-/// The container that looks for others.
+/// The name of the container that resolves and pings new containers.
 const WATCHER: &str = "watcher";
 /// The pause between two requests to a container that may not answer yet.
 const AGAIN: Duration = Duration::from_millis(1);
@@ -49,7 +48,7 @@ const MAX_MESSAGE: usize = 512;
 
 #[derive(Args)]
 pub(crate) struct Options {
-    /// Containers that come and go on each network
+    /// Number of containers to start and stop on each network
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u16).range(1..=500))]
     rounds: u16,
     #[command(flatten)]
@@ -57,7 +56,7 @@ pub(crate) struct Options {
     /// Print the result as JSON; progress stays on standard error
     #[arg(long)]
     json: bool,
-    /// The programs are built
+    /// Internal: this is the child process, and the programs are already built
     #[arg(long, hide = true)]
     apart: bool,
 }
@@ -75,7 +74,7 @@ pub(super) fn run(options: &Options) -> Result<ExitCode> {
 }
 
 fn measure(options: &Options) -> Result<ExitCode> {
-    // Its threads have to be in the namespaces that the engines' hosts are made in.
+    // The runtime's threads must be in the namespaces in which the hosts are created.
     let runtime = Builder::new_current_thread().enable_all().build().context("a runtime")?;
     runtime.block_on(async {
         // Two for netnode, two for swarm.
@@ -113,7 +112,7 @@ fn measure(options: &Options) -> Result<ExitCode> {
     })
 }
 
-/// A network on the engine of one host, which the other one gets by itself.
+/// Creates a network on one engine, and waits until netnode has replicated it to the other.
 async fn join_by_netnode(one: &Machine, other: &Machine) -> Result<()> {
     one.docker(&["network", "create", "-d", "netnode", "--ipam-driver", "null", OURS]).await?;
     until("the other engine has the network", async || {
@@ -131,7 +130,7 @@ async fn join_by_swarm(one: &Machine, other: &Machine) -> Result<()> {
     Ok(())
 }
 
-/// Answers all questions of the hosts' engines: there is no such name.
+/// Starts an upstream resolver for the engines that responds to every query with NXDOMAIN.
 fn refuse_names(host: &Host) -> Result<()> {
     let at = format!("{RESOLVER}/24");
     let mut add = host.command("ip");
@@ -141,7 +140,7 @@ fn refuse_names(host: &Host) -> Result<()> {
     thread::spawn(move || {
         let mut message = [0; MAX_MESSAGE];
         while let Ok((length, from)) = socket.recv_from(&mut message) {
-            // An answer, recursion available, NXDOMAIN.
+            // Flags: response, recursion available, NXDOMAIN.
             if let Some(flags) = message.get_mut(2..4) {
                 flags.copy_from_slice(&[0x81, 0x83]);
             }
@@ -151,13 +150,13 @@ fn refuse_names(host: &Host) -> Result<()> {
     Ok(())
 }
 
-/// A container that looks for others, from the network namespace that it is in.
+/// A container from whose network namespace new containers are resolved and pinged.
 struct Watcher {
     network: &'static str,
     sandbox: PathBuf,
 }
 
-/// What one container took.
+/// The times until one container was resolvable, reachable, and no longer resolvable.
 #[derive(Clone, Copy)]
 struct Seen {
     known: Duration,

@@ -1,4 +1,4 @@
-//! All figures: their text, unit, source in the simulator, and target.
+//! The metrics of `bench cluster`, each with its label, unit, simulator equivalent and target.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,8 +10,8 @@ use crate::figures::{Unit, percentile};
 pub(crate) enum Figure {
     /// From the request of a write until the last watcher shows it.
     Create,
-    /// The same until a watcher at the writing node shows it: the cost of the API and of this program,
-    /// without the network.
+    /// From the request of a write until a watcher on the writing node shows it: the overhead of the API and
+    /// the harness, without the network.
     CreateOwn,
     /// CPU time of all nodes per write.
     CreateCpu,
@@ -22,7 +22,7 @@ pub(crate) enum Figure {
     CreateHarness,
     /// From the request of a burst of writes until all nodes hold them.
     Burst,
-    /// The same until the writing node has accepted all of them.
+    /// From the request of a burst until the writing node has accepted all writes.
     BurstTaken,
     /// The bytes that all nodes sent for a burst.
     BurstBytes,
@@ -30,9 +30,9 @@ pub(crate) enum Figure {
     BurstCpu,
     /// From `kill -9` of a node until no watcher shows its rows.
     Hidden,
-    /// From its next start until all watchers show its rows again, old or new.
+    /// From the killed node's restart until all watchers show its rows again, old or new.
     BackStarted,
-    /// From a write after that start until all watchers show it.
+    /// From a write after the restart until all watchers show the write.
     BackWrite,
     /// From the end of a partition until all nodes agree.
     Heal,
@@ -91,7 +91,7 @@ impl Figure {
         Self::FullMemory,
     ];
 
-    /// The text of its row.
+    /// The label in the results table.
     pub(crate) fn words(self) -> &'static str {
         match self {
             Self::Create => "one write seen by all",
@@ -123,7 +123,7 @@ impl Figure {
         }
     }
 
-    /// Its source in the simulator, if any.
+    /// The equivalent figure in the simulator, if any.
     pub(crate) fn simulated(self) -> Option<Simulated> {
         let (scenario, name) = match self {
             Self::Create => ("create", "one write seen by all"),
@@ -138,7 +138,7 @@ impl Figure {
         Some(Simulated { scenario, name })
     }
 
-    /// Its target with 25 nodes on two cores without loss, from the issue that asks for it.
+    /// The target for 25 nodes on two cores without packet loss.
     pub(crate) fn aim(self) -> Option<Aim> {
         let (at_most, words) = match self {
             Self::Create => (10_000, "<= 10 ms"),

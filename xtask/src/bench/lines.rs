@@ -1,4 +1,4 @@
-//! Figures as lines of a table, each beside its reference and target.
+//! The results table that several benchmarks share: one line per figure, with its baseline and target.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use serde::Serialize;
 pub(super) use crate::figures::Unit;
 use crate::figures::{self, percentile, verdict};
 
-/// One figure.
+/// A measured figure, with an optional baseline and target.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Line {
     what: &'static str,
@@ -83,13 +83,13 @@ impl Line {
     }
 }
 
-/// The table for people.
+/// Formats the results as a text table.
 pub(super) fn table(lines: &[Line]) -> String {
     let head = ["measured", ">median", ">p99 or max", ">samples", "aim", ">ratio", "beside"];
     figures::table(head, lines.iter().map(Line::cells))
 }
 
-/// The same as JSON.
+/// Formats the results as JSON.
 pub(super) fn json(lines: &[Line]) -> Result<String> {
     Ok(serde_json::to_string_pretty(lines)?)
 }

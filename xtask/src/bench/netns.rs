@@ -1,7 +1,7 @@
-//! A network and a mount namespace for a benchmark, in which the kernel drops packets on request.
+//! Isolates a benchmark in network and mount namespaces, and injects packet loss and partitions there.
 //!
-//! `unshare` creates it without special rights, and it disappears with its last process. Must never
-//! change anything outside of it.
+//! `unshare` creates the namespaces without privileges, and they disappear with their last process. Nothing
+//! outside them may be changed.
 
 use std::{
     env, fs,
@@ -59,7 +59,7 @@ pub(crate) fn again(limit: Duration) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Why there can be no such namespace here, if so.
+/// Returns the reason if this machine can't create and configure the namespaces.
 pub(crate) fn missing() -> Option<String> {
     if !works(enter().arg("true")) {
         return Some(refused(geteuid().is_root(), |setting| {
@@ -97,7 +97,7 @@ fn refused(root: bool, value: impl Fn(&str) -> Option<String>) -> String {
 pub(crate) struct Wire;
 
 impl Wire {
-    /// Brings it up, without loss and partition.
+    /// Brings the interface up, with no packet loss or partition.
     pub(crate) async fn up() -> Result<Self> {
         let mut ip = tool("ip");
         ip.args(["link", "set", "lo", "up"]);

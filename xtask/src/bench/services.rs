@@ -1,8 +1,8 @@
 //! `bench services`: the cost of load balancing. Measures the rules for many services in one sandbox,
-//! connections and streams to a virtual address beside direct ones, and the time until another host
-//! uses a new backend.
+//! connections through a virtual IP compared with direct connections, and the time until another host uses a
+//! new backend.
 //!
-//! This program runs itself again in namespaces of its own, so it does not change the machine.
+//! xtask re-executes itself in new namespaces, so the machine is not changed.
 
 use std::{
     collections::BTreeMap,
@@ -30,12 +30,12 @@ use crate::shell::{cargo, target_dir};
 
 pub(super) const ABOUT: &str = "load balancing: rules of many services, connections by a virtual address, how soon a backend is used";
 
-/// The time limit without the build.
+/// The time limit, excluding the build.
 const LIMIT: Duration = Duration::from_mins(10);
 /// Targets in microseconds: for adding or removing one backend, and until another host uses a new backend.
 const CHANGE: f64 = 1_000.0;
 const USED: f64 = 10_000.0;
-/// Loading many services takes at most so many times the processor time that the kernel needs for it.
+/// The target for loading many services: the maximum ratio of total CPU time to kernel CPU time.
 const LOAD: f64 = 1.5;
 /// The number of stream pairs, one direct and one to the virtual address.
 const PAIRS: u32 = 15;
@@ -45,10 +45,10 @@ const PATIENCE: Duration = Duration::from_secs(10);
 
 #[derive(Args)]
 pub(crate) struct Options {
-    /// Backends that come and go
+    /// Number of backends to attach and detach
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u16).range(1..=1_000))]
     rounds: u16,
-    /// Seconds of TCP streams by the virtual address, and as many without
+    /// Seconds of TCP streaming, both through the virtual IP and directly
     #[arg(long, default_value_t = 9, value_parser = clap::value_parser!(u64).range(1..=60))]
     seconds: u64,
     #[command(flatten)]
@@ -56,7 +56,7 @@ pub(crate) struct Options {
     /// Print the result as JSON; progress stays on standard error
     #[arg(long)]
     json: bool,
-    /// This is in namespaces of its own
+    /// Internal: this is the child process in the new namespaces
     #[arg(long, hide = true)]
     apart: bool,
 }
@@ -65,7 +65,7 @@ pub(crate) struct Options {
 #[derive(Deserialize)]
 struct Rules {
     load_us: Vec<f64>,
-    /// Clock ticks of the processor outside the kernel and in it, of all loads.
+    /// User and system CPU time in clock ticks, summed over all loads.
     load_ticks: [u32; 2],
     change_us: Vec<f64>,
     memory_bytes: f64,
@@ -201,7 +201,7 @@ async fn come_and_go(testbed: &Testbed, vip: IpAddr, name: &str) -> Result<Durat
     Ok(met.saturating_duration_since(returned))
 }
 
-/// Connects until it works; returns when it did.
+/// Retries until a connection succeeds; returns the time of success.
 fn connected(from: &Path, to: SocketAddr) -> Result<Instant> {
     inside(from, || {
         let deadline = Instant::now() + PATIENCE;

@@ -1,4 +1,5 @@
-//! The same figures from `netdb-sim`: its scenarios with the same number of nodes and loss.
+//! Runs `netdb-sim` with the node count and loss rate of `bench cluster`, to compare simulated and real
+//! figures.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -35,8 +36,8 @@ struct Times {
     max_us: u64,
 }
 
-/// The simulator's figures with one loss: over several runs the median of the medians and the worst of
-/// the other values.
+/// The simulator's figures at one loss rate. Runs are combined by taking the median of the medians and the
+/// worst of the other values.
 #[derive(Debug, Default)]
 pub(crate) struct Simulations {
     pub(crate) figures: BTreeMap<Figure, Summary>,
@@ -113,7 +114,7 @@ fn read(reports: &[Report]) -> Simulations {
 }
 
 impl Report {
-    /// A time or a number.
+    /// Looks up a timing by name, or else a number, which is treated as a single sample.
     fn get(&self, name: &str) -> Option<Times> {
         let number = |n: &u64| Times { count: 1, p50_us: *n, p99_us: *n, max_us: *n };
         self.times.get(name).copied().or_else(|| self.numbers.get(name).map(number))

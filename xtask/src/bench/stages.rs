@@ -20,20 +20,20 @@ use super::testbed::{Measured, Testbed, progress};
 /// and compare its rows as well.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Stage {
-    /// Nothing happens: CPU, memory, bytes
+    /// CPU, memory and traffic of an idle cluster
     Idle,
-    /// Single writes, seen by all
+    /// Propagation time of single writes
     Create,
-    /// `kill -9` of a node, and its return
+    /// `kill -9` of a node, and its restart
     Kill,
-    /// Two halves apart, then the heal
+    /// Recovery from a partition into two halves
     Heal,
-    /// 10,000 rows at once, held by all
+    /// Replication of a burst of 10,000 rows
     Burst,
 }
 
 impl Stage {
-    /// Its name on the command line.
+    /// The stage's name on the command line.
     pub(crate) fn name(self) -> String {
         self.to_possible_value().map_or_else(String::new, |value| value.get_name().to_owned())
     }
@@ -58,7 +58,7 @@ impl Stage {
     }
 }
 
-/// The default stages for a loss: the idle cluster is only measured without loss.
+/// The stages to run. By default the idle stage only runs without packet loss.
 pub(crate) fn chosen(only: &[Stage], loss: u8) -> Vec<Stage> {
     let wanted = |stage: &Stage| {
         if only.is_empty() { loss == 0 || *stage != Stage::Idle } else { only.contains(stage) }
@@ -66,12 +66,12 @@ pub(crate) fn chosen(only: &[Stage], loss: u8) -> Vec<Stage> {
     Stage::value_variants().iter().copied().filter(wanted).collect()
 }
 
-/// More rounds without loss, because the targets are for that.
+/// The lossless run gets more rounds, because the targets apply to it.
 fn rounds(loss: u8) -> usize {
     if loss == 0 { 5 } else { 3 }
 }
 
-/// Runs these stages until `end`; the loss begins here.
+/// Enables packet loss, and runs the stages with `end` as their deadline.
 pub(crate) async fn run(
     mut testbed: Testbed,
     stages: &[Stage],

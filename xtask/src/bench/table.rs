@@ -1,4 +1,4 @@
-//! The result as one table, or as JSON.
+//! Formats the results of `bench cluster` as a table or as JSON.
 
 use std::{fmt::Write as _, thread};
 
@@ -27,7 +27,7 @@ struct Row {
     aim: Option<Aim>,
 }
 
-/// The table for people.
+/// Formats the results as a text table.
 pub(super) fn table(nodes: usize, runs: &[Run]) -> String {
     let mut lines = Vec::new();
     for run in runs {
@@ -124,7 +124,7 @@ impl Row {
         })
     }
 
-    /// A reference value, and how many times ours it is.
+    /// Formats a reference value and its ratio to our median.
     fn peer(&self, nodes: usize, anchor: Anchor) -> String {
         let mut text = self.show(anchor.median, anchor.tail);
         if anchor.nodes != nodes {

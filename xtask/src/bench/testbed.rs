@@ -30,7 +30,7 @@ const HEADERS: u64 = 28;
 /// time.
 const LOOK: Duration = Duration::from_millis(50);
 
-/// The measurements with one loss.
+/// The measurements at one loss rate.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Measured {
     pub(crate) samples: BTreeMap<Figure, Vec<u64>>,
@@ -105,7 +105,7 @@ impl Testbed {
         usize::try_from((mixed >> 33) % (limit.max(1) as u64)).unwrap_or(0)
     }
 
-    /// Adds a time.
+    /// Records a duration as a sample of `figure`.
     pub(crate) fn time(&mut self, figure: Figure, took: Duration) {
         self.number(figure, u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
     }

@@ -20,7 +20,7 @@ use tokio::{
 
 use super::testbed::Testbed;
 
-/// The most queued events: more than any stage causes at once.
+/// The capacity of the event queue, larger than any stage's burst of events.
 const QUEUE: usize = 65_536;
 /// How long a watch may take to send its snapshot.
 const OPENING: Duration = Duration::from_secs(30);
@@ -42,7 +42,7 @@ pub(crate) struct Watchers {
 
 /// The expected events: a node, and a word that identifies the event.
 pub(crate) type Expected = BTreeSet<(usize, String)>;
-/// When each of them arrived first.
+/// The first arrival time of each expected event.
 pub(crate) type Times = BTreeMap<(usize, String), Instant>;
 
 impl Watchers {

@@ -39,7 +39,8 @@ const DRAINED: usize = 1;
 const KILLED: usize = 3;
 /// How long requests go on before and after an event.
 const WHILE: Duration = Duration::from_secs(1);
-/// By then all nodes know of a dead host: they suspect it within 2.5 s (docs/internals/convergence.md).
+/// The time within which all nodes detect a dead host. Suspicion takes up to 2.5 s
+/// (docs/internals/convergence.md).
 const CONVERGED: Duration = Duration::from_secs(3);
 
 pub(super) async fn show(
@@ -144,7 +145,7 @@ async fn drained(
     Ok(())
 }
 
-/// The same while a host dies, with its network link.
+/// Sends requests to the first host while another host dies and loses its link.
 async fn killed(
     hosts: &Hosts,
     cluster: &mut Cluster,

@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use super::report::Report;
 
-/// What both hosts run alike. Each container tells its own name.
+/// The Compose file of both hosts. Each web container serves its hostname.
 const COMPOSE: &str = r#"
 services:
   web:
@@ -25,7 +25,7 @@ services:
 networks:
   default: { driver: netnode, ipam: { driver: "null" } }
 "#;
-/// How long after its end a container may still get requests.
+/// How long a stopped container may still be sent requests.
 const GRACE: Duration = Duration::from_millis(500);
 const REQUESTS: usize = 20;
 

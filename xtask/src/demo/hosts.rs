@@ -42,7 +42,7 @@ const WHILE: Duration = Duration::from_millis(500);
 /// The option that this program passes to itself in the namespaces.
 pub(super) const OPTION: &str = "--apart";
 
-/// Runs the stages in namespaces of their own, and takes over their results.
+/// Runs the stages in a child process with new namespaces, and loads its results.
 pub(super) fn show(shell: &Shell, report: &mut Report) -> Result<()> {
     let file = target_dir().join("demo-hosts.json");
     let mut again = netns::enter();
@@ -51,12 +51,11 @@ pub(super) fn show(shell: &Shell, report: &mut Report) -> Result<()> {
     report.save(&file)?;
     let done = shell.run(&mut again);
     *report = Report::load(&file)?;
-    // The file is not needed any more.
     let _ = fs::remove_file(&file);
     done
 }
 
-/// The stages themselves, in their own namespaces.
+/// The entry point of the child process: runs the stages, and adds the results to `file`.
 pub(super) fn apart(file: &Path) -> Result<ExitCode> {
     let mut report = Report::load(file)?;
     let code = unless_interrupted(
@@ -73,7 +72,7 @@ pub(super) fn apart(file: &Path) -> Result<ExitCode> {
     Ok(code)
 }
 
-/// On a thread of its own, which moves into namespaces of its own.
+/// Runs the Docker stage on a separate thread, because the stage moves its thread into new namespaces.
 fn with_engines(report: &mut Report) -> Result<()> {
     let show = || {
         let runtime = Builder::new_current_thread().enable_all().build()?;

@@ -40,7 +40,7 @@ impl Live {
         });
     }
 
-    /// Waits for the present change; no other one begins while the guard is held.
+    /// Waits for the current write, and blocks all writers while the guard is held.
     pub(crate) async fn pause(&self) -> OwnedMutexGuard<()> {
         Arc::clone(&self.turn).lock_owned().await
     }

@@ -1,4 +1,4 @@
-//! The demo's output: lines while it runs, and their count at the end.
+//! Prints each check of the demo as it runs, and a summary at the end.
 
 use std::{fs, path::Path, time::Duration};
 
@@ -15,7 +15,7 @@ const WIDTH: usize = 62;
 pub(crate) struct Report {
     stages: usize,
     checks: usize,
-    /// The lines of the checks that did not hold.
+    /// The output lines of the failed checks.
     failed: Vec<String>,
 }
 
@@ -61,7 +61,7 @@ impl Report {
         self.failed.is_empty()
     }
 
-    /// Prints the count of the results, and repeats those that did not hold.
+    /// Prints the number of checks, and repeats the failed checks.
     pub(crate) fn summary(&self, took: Duration) {
         let (checks, failed) = (self.checks, self.failed.len());
         println!("\n{checks} checks in {}, {failed} did not hold.", show_time(took));

@@ -16,11 +16,11 @@ pub(super) struct Row {
     runs_per_second: u64,
     /// The number of code edges that some input reached.
     coverage: u64,
-    /// The paths of inputs on which it failed.
+    /// The paths of the inputs on which the target failed.
     findings: Vec<String>,
-    /// The error at its end, if any.
+    /// The error with which the target exited, if any.
     failure: Option<String>,
-    /// The path of its output, if it failed.
+    /// The path of the log, if the target failed.
     log: Option<String>,
 }
 
@@ -38,7 +38,7 @@ impl Row {
             files.filter_map(|file| Some(shown(&file.ok()?.path()))).collect();
         findings.sort();
         let runs = stat(said, "stat::number_of_executed_units:");
-        // A run without inputs is no success.
+        // A run that executed no inputs counts as failed.
         let ended = ended.or_else(|| (runs == 0).then(|| "nothing was run".to_owned()));
         Self {
             target: target.to_owned(),
@@ -81,7 +81,7 @@ fn shown(path: &Path) -> String {
     path.strip_prefix(root()).unwrap_or(path).display().to_string()
 }
 
-/// The table for people.
+/// Formats the results as a text table.
 pub(super) fn table(rows: &[Row]) -> String {
     let cells = |row: &Row| {
         let findings = match (row.is_clean(), row.findings.len()) {

@@ -1,5 +1,5 @@
-//! A Debian with systemd, booted in namespaces on top of this machine's files. Its changes disappear
-//! with it.
+//! Boots a temporary Debian guest with systemd, in namespaces on an overlay of this machine's files. All
+//! changes are discarded at shutdown.
 
 use std::{
     collections::BTreeSet,
@@ -18,19 +18,19 @@ use tempfile::TempDir;
 
 use crate::shell::{end_with_descendants, root};
 
-/// A clean environment for its programs.
+/// A command prefix that gives the guest's programs a clean environment.
 const ENVIRONMENT: [&str; 4] = ["env", "-i", "HOME=/root", "PATH=/usr/sbin:/usr/bin:/sbin:/bin"];
 
-/// It ends when this is dropped.
+/// A running guest, which is shut down on drop.
 pub(super) struct Debian {
     boot: Child,
-    /// The process ID of its init, as seen from this machine.
+    /// The process ID of the guest's init, as seen from this machine.
     init: Pid,
     folder: TempDir,
 }
 
 impl Debian {
-    /// Boots it and waits until its services run.
+    /// Boots the guest and waits until its services are running.
     pub(super) async fn boot() -> Result<Self> {
         let folder = tempfile::tempdir()?;
         let mut boot = Command::new("unshare");
@@ -49,12 +49,12 @@ impl Debian {
         Ok(debian)
     }
 
-    /// The path from this machine to a path inside of it.
+    /// Translates a path in the guest to a path on this machine.
     pub(super) fn path(&self, path: &str) -> PathBuf {
         Path::new(&format!("/proc/{}/root", self.init)).join(path.trim_start_matches('/'))
     }
 
-    /// All files that were written, changed or deleted in it since it was booted.
+    /// All files that were created, changed or deleted in the guest since boot.
     pub(super) fn changed_files(&self) -> Result<BTreeSet<String>> {
         // The upper layer of its overlay file system, in the mount namespace of the boot script.
         let folder = self.folder.path().display();
@@ -65,7 +65,7 @@ impl Debian {
         Ok(String::from_utf8(found.stdout)?.lines().map(str::to_owned).collect())
     }
 
-    /// Runs a shell command in it; returns the output, standard error last.
+    /// Runs a shell command in the guest; returns standard output followed by standard error.
     pub(super) fn run(&self, line: &str) -> Result<String> {
         let done = self.command(line).output()?;
         let told = String::from_utf8([done.stdout, done.stderr].concat())?;
@@ -73,7 +73,7 @@ impl Debian {
         Ok(told)
     }
 
-    /// The same command, for the caller to start.
+    /// Builds a shell command that runs in the guest, for the caller to start.
     pub(super) fn command(&self, line: &str) -> Command {
         let mut command = Command::new("nsenter");
         command.args(["--all", "--target", &self.init.to_string(), "--"]).args(ENVIRONMENT);
@@ -84,7 +84,7 @@ impl Debian {
 
 impl Drop for Debian {
     fn drop(&mut self) {
-        // Its processes end with init; then the boot script cleans up.
+        // The guest's processes exit with init; then the boot script cleans up.
         if self.run("systemctl --force exit").is_err() {
             let _ = kill(self.init, Signal::SIGKILL);
         }

@@ -39,12 +39,13 @@ const MANAGERS: [Manager; 2] = [
     },
 ];
 
-/// Moves the far end of the host's link into a namespace, which then is its router and a client.
+/// Moves the far end of the host's link into a namespace that acts as router and external client.
 const OUTSIDE: &str = "set -e
 ip netns add outside && ip link set wire netns outside
 ip -n outside address add 192.0.2.9/24 dev wire && ip -n outside link set wire up
 ip route add default via 192.0.2.9";
-/// Attaches one container to an overlay with a published port, and one with files of its own to a bridge.
+/// Attaches one container to an overlay with a published port, and another, with its own `/etc/hosts`, to a
+/// bridge.
 const ATTACH: &str = "set -e
 netdbctl network create shop && netdbctl network create --driver bridge local
 ip netns add shop && ip netns add local
@@ -112,7 +113,7 @@ async fn try_out(
     let printed = debian.run("netnode init")?;
     ensure!(printed.contains(&format!("{name} blocks TCP port 7940")), "{printed}");
     debian.run(advice)?;
-    // The networks are newer than the rules.
+    // The rules must also cover networks that are created later.
     debian.run(ATTACH)?;
     web::serve(&debian.path("/run/netns/shop"), 80, "shop")?;
     // Like a reboot, the last step leaves only what the manager has stored.

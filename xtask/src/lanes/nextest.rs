@@ -1,4 +1,5 @@
-//! Runs tests by cargo-nextest, each in a process of its own. `tests/nextest.toml` says which tests run together.
+//! Runs tests with cargo-nextest, one process per test. `tests/nextest.toml` controls which tests run
+//! concurrently.
 
 use std::{env, num::NonZero, process::Command, thread};
 
@@ -13,11 +14,12 @@ use crate::{
 
 /// The scheduler's slots for each core. A test that mostly waits takes one slot, and a test that computes takes three.
 const SLOTS_PER_CORE: usize = 3;
-/// The most cores that are used. All tests share the kernel's neighbour table and the memory for their files.
+/// The maximum number of cores to use. All tests share the kernel's neighbour table and the memory for their
+/// files.
 const MAX_CORES: usize = 8;
 /// The number of cases of each property test in a long run; the default of proptest is 256.
 const LONG_PROPERTY_CASES: &str = "4096";
-/// A file system in memory for the temporary files of tests, and the room that it must have.
+/// A tmpfs for the temporary files of tests, and the free space that it must have.
 const MEMORY_DIRECTORY: &str = "/dev/shm";
 const MIN_FREE_BYTES: u64 = 1 << 30;
 

@@ -33,8 +33,8 @@ pub(crate) const LANE: Lane = Lane {
 const CONTAINERS: &str = "for name in a b; do
   ip netns add $name && mkdir -p /etc/netns/$name && echo 'nameserver 192.0.2.9' > /etc/netns/$name/resolv.conf
 done";
-/// Prints everything of the kernel and of containers that netnode may change and has to restore. Docker's engine shows there,
-/// too: where it is installed, but stopped, netnode must not start it.
+/// Prints all kernel and container state that netnode may change and must restore. The output also reveals
+/// whether Docker is running: netnode must not start a stopped Docker daemon.
 const OTHERS: &str =
     "cat /etc/netns/*/resolv.conf; cut -d' ' -f5 /proc/self/mountinfo; nft list ruleset
 ip rule; ip -6 rule; ip route show table all type unicast; ip -o link | cut -d: -f2
@@ -46,7 +46,7 @@ for name in a b; do
   netdbctl endpoint attach --network web --name $name --netns /run/netns/$name \
     --resolv-conf /etc/netns/$name/resolv.conf
 done";
-/// Plugs a third container in and out by the CNI plugin, as a container runtime does.
+/// Attaches and detaches a third container through the CNI plugin, as a container runtime does.
 const PLUG: &str = r#"set -e
 ip netns add c
 export CNI_CONTAINERID=c CNI_NETNS=/run/netns/c CNI_IFNAME=eth0
@@ -55,8 +55,7 @@ for command in ADD DEL; do
 done
 ip netns del c
 /usr/lib/netavark/netnode info"#;
-/// Sends requests from one container to the other by its name, and reports errors, until it is told to
-/// stop.
+/// Sends requests from one container to the other by name, and reports errors, until `/run/enough` exists.
 const ASK: &str = "while [ ! -e /run/enough ]; do
   ip netns exec b curl --silent --show-error --fail --max-time 10 http://a > /run/answer
 done";
@@ -83,7 +82,7 @@ pub(crate) async fn try_out(package: &Path) -> Result<()> {
     let debian = Debian::boot().await?;
     debian.run(CONTAINERS)?;
     let (others, files) = (debian.run(OTHERS)?, debian.changed_files()?);
-    // That Debian does not see all folders of this machine.
+    // The guest can't see all directories of this machine.
     let copied = fs::copy(package, debian.path("/run/netnode.deb"));
     copied.with_context(|| format!("reading {}", package.display()))?;
     let install = "dpkg --install /run/netnode.deb";

@@ -7,8 +7,8 @@ use anyhow::{Context, Result, ensure};
 use super::{Lane, Size, Verdict, nextest, suites};
 use crate::shell::{Shell, cargo, root, target_dir};
 
-/// The most nodes in a long run's suites, `standard` and `anchors`: larger clusters take hours. The
-/// first suite leaves out slow scenarios that the second one has anyway.
+/// The maximum cluster sizes for the suites `standard` and `anchors` in a long run: larger clusters take
+/// hours. `standard` omits slow scenarios that `anchors` covers.
 const LONG_LARGEST: [&str; 2] = ["50", "100"];
 
 pub(super) const SWEEP: Lane = Lane {

@@ -18,7 +18,8 @@ pub(super) const MUTATION_TEST: &str = "test(=broken_cores_are_noticed)";
 /// The tests of the data plane that every run includes. They need only the tools of the demo.
 const SAMPLE_TESTS: &[&str] =
     &["daemon::", "overlay::", "bridge::", "firewall::", "services::", "host_ports::"];
-/// The tests of engines in long runs only: those that need the files of Debian 13 or 14, and a story that takes minutes.
+/// The engine tests that only long runs include: tests that need Debian 13 or 14, and a scenario that takes
+/// minutes.
 const LONG_ENGINE_TESTS: &str =
     "test(/::new$|debian_13|podman_5|compose_2|old_and_new_engines|^home_lab::/)";
 
@@ -117,7 +118,8 @@ pub(super) const ENGINES: Lane = Lane {
 /// The time limit of a lane, which may have to build first.
 const LIMIT: Duration = Duration::from_mins(30);
 
-/// A machine that lacks an engine can't run the lane. Left out are only the newer engines, where no mirror has them.
+/// Runs the engine tests. The whole lane is skipped if an engine is missing. Individual tests are skipped
+/// only if their newer engine can't be downloaded.
 fn engines(shell: &Shell) -> Result<Verdict> {
     if let Err(why) = tools::engines(shell) {
         return Ok(Verdict::Skipped(format!("{why:#}")));
@@ -132,7 +134,7 @@ fn engines(shell: &Shell) -> Result<Verdict> {
     for &debian in newer {
         match tools::debian_root::files(shell, debian) {
             Ok(folder) => test.env(debian.variable(), folder),
-            // Its tests report that they were left out.
+            // The tests for this release report themselves as skipped.
             Err(why) => {
                 println!(
                     "NO DEBIAN {}, so none of its engines is tested: {why:#}",

@@ -21,16 +21,16 @@ use crate::{
 const TESTS: &str = "binary(upgrade) - test(/^stored::/)";
 /// The commit of the latest release.
 pub(crate) const LATEST_RELEASE: &str = "220cd37";
-/// The commits that count as released versions, the latest first, and whether the cluster first moves to their last
-/// version of the protocol.
+/// The commit of each release, latest first, and whether the cluster first switches to that release's highest
+/// protocol version.
 const RUNS: [(&str, bool); 4] =
     [(LATEST_RELEASE, false), ("ede4904", false), ("ede4904", true), ("2d38d57", false)];
-/// The environment variable with a directory of a netnode and netdbctl: for the test, and for this lane in place of all
-/// released ones.
+/// The environment variable that passes a directory with netnode and netdbctl to the test. If it is already
+/// set, the lane tests that directory instead of the releases.
 const NAMED: &str = "NETDB_RELEASED";
-/// The environment variable that has the test move to the last version of the released programs.
+/// The environment variable that makes the test switch to the release's highest protocol version.
 const FINISHED: &str = "NETDB_RELEASED_FINISHED";
-/// The default place of the packed programs of each version, beside the clone.
+/// The default location of the release archives, next to the repository.
 const PACKED_BESIDE: &str = "../shared/releases";
 
 pub(crate) const LANE: Lane = Lane {
@@ -77,7 +77,7 @@ fn lacking(commit: &str, why: &anyhow::Error) -> String {
     )
 }
 
-/// Unpacks the published programs of a release, if they lie beside the clone. Returns their directory.
+/// Unpacks the archive of a release, if it exists. Returns the directory of the programs.
 pub(crate) fn unpack(shell: &Shell, commit: &str) -> Result<Option<PathBuf>> {
     let packed = root().join(PACKED_BESIDE).join(commit).join("binaries-x86_64.tar.xz");
     if !cfg!(target_arch = "x86_64") || !packed.is_file() {
@@ -101,7 +101,7 @@ fn released(shell: &Shell, commit: &str) -> Result<PathBuf> {
     Binaries::within(&folder).map(|_| folder)
 }
 
-/// Builds them separately from this tree and its programs.
+/// Builds a release from git history, in separate source and target directories.
 fn build(shell: &Shell, commit: &str, folder: &Path) -> Result<()> {
     let (tree, target) = (folder.join("tree"), folder.join("target"));
     copy_of_then(commit, &tree)?;

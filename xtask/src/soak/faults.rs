@@ -1,4 +1,4 @@
-//! Faults of nodes: one after another, and now and then two at a time.
+//! Injects random node faults during the soak test, at most two at a time.
 
 use std::{
     fmt,
@@ -16,7 +16,7 @@ use super::model::Model;
 const REST_MS: u32 = 1_500;
 /// The longest duration of a fault.
 const LASTS_MS: u32 = 6_000;
-/// The most nodes with a fault at a time.
+/// The maximum number of nodes with a fault at the same time.
 const AT_A_TIME: usize = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,14 +29,14 @@ enum Kind {
 
 const KINDS: [Kind; 4] = [Kind::Kill, Kind::Restart, Kind::Pause, Kind::Rotation];
 
-/// A node with a fault, and when that ends.
+/// An active fault: the affected node, and the time of recovery.
 struct Fault {
     place: usize,
     kind: Kind,
     until: Instant,
 }
 
-/// The present faults, and the number of all so far.
+/// The active faults, and counts of all faults injected so far.
 #[derive(Default)]
 pub(crate) struct Faults {
     present: Vec<Fault>,

@@ -1,4 +1,4 @@
-//! The acknowledged rows, which must be there in the end.
+//! The soak test's workload, and its model of the acknowledged rows that every node must hold at the end.
 
 use std::collections::BTreeMap;
 

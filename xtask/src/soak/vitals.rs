@@ -1,4 +1,4 @@
-//! Figures of processes that must not grow over time: memory, descriptors, lines in the log.
+//! Detects leaks in the soak test by tracking memory, file descriptors and log lines.
 
 use anyhow::{Context, Result, ensure};
 use netdb_tests::{cluster::Cluster, node::Node};
@@ -16,7 +16,7 @@ const DESCRIPTORS: usize = 16;
 const LINES_AT_FIRST: usize = 60;
 const LINES_PER_FAULT: usize = 5;
 
-/// Figures over all running processes.
+/// The resource usage of the running nodes.
 pub(crate) struct Vitals {
     /// The memory in bytes, of the median and of the largest process.
     memory: [u64; 2],
@@ -69,7 +69,7 @@ pub(crate) fn log_lines(cluster: &Cluster) -> usize {
     cluster.nodes.iter().map(Node::log).map(|log| log.lines().count()).sum()
 }
 
-/// The most lines that all logs may have.
+/// The maximum number of lines in all logs together.
 pub(crate) fn lines_allowed(nodes: usize, faults: usize) -> usize {
     nodes * (LINES_AT_FIRST + faults * LINES_PER_FAULT)
 }

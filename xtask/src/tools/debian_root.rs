@@ -1,4 +1,4 @@
-//! The files of newer Debians: tests run their container engines, which are newer than those of this machine.
+//! Bootstraps root file systems of newer Debian releases, so that tests can run their container engines.
 
 use std::{
     env,
@@ -13,7 +13,7 @@ use netdb_tests::engines::Debian;
 use super::{Tool, apt, said, try_install};
 use crate::shell::Shell;
 
-/// The file in their folder that is written last, with what was installed.
+/// The file that lists the installed packages. It is written last, and so marks a complete bootstrap.
 const RECORD: &str = "netdb-packages";
 const OF_13: &str = "aardvark-dns,busybox-static,conmon,containerd,crun,curl,docker-cli,docker-compose,docker.io,\
                      iproute2,iptables,netavark,nftables,podman,runc,tini,util-linux";
@@ -25,11 +25,11 @@ const TOOLS: [Tool; 4] = [
     ("unshare", "util-linux"),
     ("/usr/share/keyrings/debian-archive-keyring.gpg", "debian-archive-keyring"),
 ];
-/// The longest time for one, in seconds: a silent mirror must not use up a lane's time.
+/// The timeout of one bootstrap, in seconds: an unresponsive mirror must not use up a lane's time.
 const LIMIT_S: &str = "300";
 
-/// The folder that the release's variable names, or one for every clone on this machine, which the first call fills from
-/// the mirror of apt.
+/// Returns the root file system named by the release's environment variable, or else a machine-wide copy,
+/// which the first call bootstraps from apt's mirror.
 pub(crate) fn files(shell: &Shell, debian: Debian) -> Result<PathBuf> {
     if let Some(named) = env::var_os(debian.variable()) {
         return Ok(named.into());
@@ -41,8 +41,9 @@ pub(crate) fn files(shell: &Shell, debian: Debian) -> Result<PathBuf> {
         Debian::Trixie => {
             (OF_13, &["mmdebstrap", "--mode=root", "--variant=essential"], "trixie", None)
         }
-        // Its index is valid for a week. debootstrap checks the signature alone, so a snapshot of the archive will do. Older
-        // versions lack a script for this release, and that of sid is the same.
+        // Forky's package index expires after a week. debootstrap checks only the signature, so a snapshot of
+        // the archive works. Older versions of debootstrap lack a script for forky, but sid's script is
+        // identical.
         Debian::Forky => (OF_14, &["debootstrap", "--variant=minbase"], "forky", Some("sid")),
     };
     let record = folder.join(RECORD);
@@ -57,7 +58,7 @@ pub(crate) fn files(shell: &Shell, debian: Debian) -> Result<PathBuf> {
     if folder.exists() {
         fs::remove_dir_all(&folder).context("removing an unfinished one")?;
     }
-    // What it mounts in there goes with it, also after a crash.
+    // A private mount namespace ensures that the bootstrap's mounts disappear, even after a crash.
     let mut make = Command::new("unshare");
     make.args(["--mount", "timeout", "--kill-after=10", LIMIT_S]).args(tool);
     make.arg(format!("--include={packages}")).arg(suite).arg(&folder);
@@ -66,7 +67,7 @@ pub(crate) fn files(shell: &Shell, debian: Debian) -> Result<PathBuf> {
     Ok(folder)
 }
 
-/// The mirror that apt uses on this machine, if it is one of Debian.
+/// The Debian mirror that apt uses on this machine, or else the default mirror.
 fn mirror() -> String {
     let mut targets = apt(&["indextargets", "--format", "$(REPO_URI)"]);
     targets.args(["Created-By: Packages", "Origin: Debian", "Label: Debian"]);

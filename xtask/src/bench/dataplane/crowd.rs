@@ -1,6 +1,7 @@
-//! What endpoints cost on a full host, beside an empty one: one more, a hundred at once, a restart, and memory.
+//! Compares a host full of endpoints with an empty host: single attaches, bursts of a hundred, restart time
+//! and memory.
 //!
-//! All of it happens on the first host. It counts as empty with the one endpoint that keeps the network there.
+//! All measurements use the first host. The "empty" host has one endpoint, which keeps the network set up.
 
 use std::{
     ops::Range,
@@ -22,11 +23,11 @@ use super::{
 use crate::figures::percentile;
 use crate::process;
 
-/// Endpoints that are attached or detached at once.
+/// The number of endpoints that are attached or detached concurrently.
 const BURST: usize = 100;
-/// Samples of that.
+/// The number of bursts that are timed.
 const BURSTS: usize = 3;
-/// The pause in which netnode and the kernel finish what a burst has left to do.
+/// The pause that lets netnode and the kernel finish background work after a burst.
 const SETTLE: Duration = Duration::from_secs(1);
 /// The pause between two requests for the state of an endpoint that is not ready.
 const POLL: Duration = Duration::from_millis(250);
@@ -78,7 +79,7 @@ pub(super) async fn measure(testbed: &mut Testbed, count: usize, rounds: u16) ->
     ])
 }
 
-/// The sandboxes of the first host; each has the endpoint of its number, or none.
+/// The sandboxes of the first host. Endpoint N is attached to sandbox N.
 struct Crowd<'a> {
     testbed: &'a mut Testbed,
     sandboxes: Vec<PathBuf>,
@@ -101,7 +102,7 @@ impl Crowd<'_> {
         Ok(samples)
     }
 
-    /// Times attaching these at once, and detaching them at once.
+    /// Times attaching a range of endpoints concurrently, then detaching them concurrently.
     async fn bursts(&self, burst: Range<usize>) -> Result<(Vec<Duration>, Vec<Duration>)> {
         let (mut attached, mut detached) = (Vec::new(), Vec::new());
         for _ in 0..BURSTS {
@@ -119,7 +120,7 @@ impl Crowd<'_> {
         Ok(began.elapsed())
     }
 
-    /// Returns when the endpoint is ready: on a slow machine the attach itself stops waiting for that.
+    /// Attaches an endpoint and polls until it is ready: on a slow machine the request returns before that.
     async fn attach_one(&self, nth: usize) -> Result<()> {
         let client = self.testbed.node(0)?.client();
         let netns = self.sandboxes.get(nth).context("there is this sandbox")?.display().to_string();
@@ -143,7 +144,7 @@ impl Crowd<'_> {
 
     /// The time that netnode takes to stop, and from its start until each sandbox has resolved a name.
     async fn restart(&mut self) -> Result<(Duration, Duration)> {
-        // A socket in each sandbox is more than the usual limit of 1,024 files leaves room for.
+        // One socket per sandbox would exceed the usual limit of 1,024 open files.
         let limit = getrlimit(Resource::Nofile);
         setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })?;
         let askers = self.sandboxes.iter().map(|sandbox| Asker::within(sandbox));

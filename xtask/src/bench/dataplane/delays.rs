@@ -24,7 +24,7 @@ use super::{
 
 /// The pause between two requests to an endpoint that may not exist yet.
 const AGAIN: Duration = Duration::from_micros(500);
-/// The most queued lines of output; further ones wait in the pipe.
+/// The maximum number of queued output lines. Additional lines wait in the pipe.
 const MAX_LINES: usize = 1 << 12;
 /// How long to wait for the kernel's event of a removal.
 const PATIENCE: Duration = Duration::from_secs(5);

@@ -1,7 +1,7 @@
-//! Docker swarm on two more hosts of the same switch, as a reference that is measured at the same time.
+//! Runs Docker Swarm on two more hosts of the same switch, as a baseline.
 //!
-//! The cost of an overlay depends on the machine and its load, so a figure of another day is no
-//! reference.
+//! The cost of an overlay depends on the machine and its load, so the baseline must be measured at the same
+//! time.
 
 use std::{
     fs::{self, File},
@@ -44,7 +44,7 @@ pub(super) struct Swarm {
     second: Engine,
 }
 
-/// Why swarm can't run here, if so.
+/// Returns the reason if Swarm can't run on this machine.
 pub(super) fn missing() -> Option<&'static str> {
     let runs = |program| tool(program).arg("--version").stdout(Stdio::null()).status().is_ok();
     match () {

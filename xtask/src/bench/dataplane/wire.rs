@@ -1,4 +1,4 @@
-//! The cost of the overlay: round trips and TCP streams through it, beside those of the plain underlay.
+//! Measures the overlay's round-trip time and TCP throughput, compared with the underlay.
 
 use std::{
     io::{Read, Write},
@@ -28,7 +28,7 @@ const SWARM: Medians =
 pub(super) struct Way {
     /// The sender's network namespace.
     pub(super) from: PathBuf,
-    /// The receiver's, which has the address.
+    /// The receiver's network namespace, which has `address`.
     pub(super) to: PathBuf,
     pub(super) address: IpAddr,
 }
@@ -137,7 +137,7 @@ impl Measured {
     }
 }
 
-/// Sends one TCP stream to `address`, which the client reaches by the address `by`; returns gigabits
+/// Sends one TCP stream to a server that listens on `address`. The client connects to `by`. Returns gigabits
 /// per second.
 pub(in super::super) fn stream(
     from: &Path,

@@ -1,7 +1,6 @@
-//! The time until another host resolves the name of a new endpoint, and until it no longer resolves
-//! that of a removed one.
+//! Measures how long it takes until DNS on another host reflects an attached or detached endpoint.
 //!
-//! This program runs itself again in namespaces of its own, so it does not change the machine.
+//! xtask re-executes itself in new namespaces, so the machine is not changed.
 
 use std::{
     env, fs,
@@ -24,12 +23,12 @@ use super::super::{
 };
 use crate::shell::{Shell, own_program, target_dir};
 
-/// The time limit without the build.
+/// The time limit, excluding the build.
 const LIMIT: Duration = Duration::from_mins(10);
 /// The target for medians, in microseconds.
 const AIM: f64 = 10_000.0;
 
-/// The results, as the inner process hands them over.
+/// The results that the child process returns to its parent.
 #[derive(Serialize, Deserialize)]
 pub(super) struct ChangeTimes {
     pub(super) text: String,
@@ -45,12 +44,11 @@ pub(super) fn measure(programs: &Programs) -> Result<ChangeTimes> {
     again.args(env::args_os().skip(1)).arg("--apart").arg(&file);
     Shell::new("bench", Instant::now() + LIMIT, false).aside().run(&mut again)?;
     let told = fs::read(&file).with_context(|| format!("reading {}", file.display()))?;
-    // The file is not needed any more.
     let _ = fs::remove_file(&file);
     Ok(serde_json::from_slice(&told)?)
 }
 
-/// The measurement itself, in its own namespaces.
+/// The entry point of the child process: measures, and writes the results to `file`.
 pub(super) fn apart(file: &Path, programs: &Programs, changes: u16) -> Result<ExitCode> {
     let runtime = Runtime::new().context("starting a runtime")?;
     runtime.block_on(async {
@@ -79,8 +77,7 @@ async fn come_and_go(testbed: &Testbed, changes: u16) -> Result<Vec<Line>> {
     let (mut since_asked, mut since_returned, mut gone) = (Vec::new(), Vec::new(), Vec::new());
     for change in 0..=changes {
         let name = format!("c{change}");
-        // A full name: its zone is ours, so a query for a missing name never goes to an upstream
-        // resolver.
+        // The name is in netnode's own zone, so a miss is never forwarded to an upstream resolver.
         let full = format!("{name}.{NETWORK}.netnode.internal");
         let sandbox = testbed.hosts.namespaces.make(&name)?;
         let attach = async {

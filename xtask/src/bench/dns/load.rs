@@ -1,4 +1,4 @@
-//! The load: dnsperf at full speed, and beside it a client that times single queries.
+//! Generates DNS load with dnsperf at full speed, while a second client times single queries.
 
 use std::{
     path::PathBuf,
@@ -14,7 +14,7 @@ use serde::Serialize;
 use super::servers::{Probe, Server, tool};
 use crate::{figures::percentile, process};
 
-/// The most queries of dnsperf without a response at any time.
+/// The maximum number of outstanding dnsperf queries.
 const OUTSTANDING: &str = "100";
 /// The number of clients that dnsperf simulates.
 const CLIENTS: &str = "4";

@@ -1,6 +1,6 @@
-//! The measured servers: ours and two common ones, all with the same names.
+//! Starts netnode-dns, unbound and dnsmasq for the DNS benchmark, all with the same names.
 //!
-//! Must never outlive the measurement: a server ends when its handle is dropped.
+//! A server is killed when its handle is dropped, so it never outlives the measurement.
 
 use std::{
     fmt::Write as _,
@@ -76,7 +76,7 @@ impl Work {
             // Writing to a String can't fail.
             let _ = writeln!(unbound, "local-data: \"{name}. {TTL} IN A {address}\"");
             let _ = writeln!(hosts, "{address} {name}");
-            // A shuffled order: multiples of a number without a common divisor reach each name once.
+            // Shuffle the queries: a stride coprime to the number of names visits each name once.
             let _ = writeln!(queries, "{} A", self::name(step(n, names)));
         }
         let write = |file: &str, text: &str| {
@@ -130,7 +130,7 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The server may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

@@ -1,4 +1,4 @@
-//! A partition in halves that both write; then it heals.
+//! Partitions the cluster into halves, writes on both sides, and times convergence after the partition heals.
 
 use std::{net::IpAddr, time::Duration};
 

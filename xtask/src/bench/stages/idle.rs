@@ -13,7 +13,7 @@ use crate::{
     process::{cpu, resident},
 };
 
-/// While nothing differs, the intervals between two comparisons of digests grow to 16 s.
+/// The wait before measuring, in which the interval between digest comparisons backs off to 16 s.
 const QUIET: Duration = Duration::from_secs(20);
 const SPAN: Duration = Duration::from_secs(30);
 

@@ -44,7 +44,7 @@ fn name(place: usize, n: usize) -> String {
     format!("{place}-{n}")
 }
 
-/// Every word, expected on all nodes but one.
+/// Expects one event per row, identified by `words`, on every node except `but`.
 fn elsewhere(testbed: &Testbed, but: usize, words: impl Fn(usize) -> String) -> Expected {
     let others = (0..testbed.count()).filter(|place| *place != but);
     others
@@ -67,7 +67,7 @@ async fn hidden(testbed: &mut Testbed, watchers: &mut Watchers, victim: usize) -
     Ok(())
 }
 
-/// Restarts the node, which publishes its rows anew, as every owner does.
+/// Restarts the node and republishes its rows, as every owner does after a restart.
 async fn back(
     testbed: &mut Testbed,
     watchers: &mut Watchers,
