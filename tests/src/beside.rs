@@ -8,9 +8,9 @@ use std::{
 
 /// Stops the background thread when the work ends, also by a panic: the test would otherwise hang
 /// instead of failing.
-struct Over<'a>(&'a AtomicBool);
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Over<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -25,7 +25,7 @@ pub fn beside<A: Send, B>(
     thread::scope(|scope| {
         let running = scope.spawn(|| beside(&over));
         let done = {
-            let _over = Over(&over);
+            let _over = StopOnDrop(&over);
             work()
         };
         (running.join().unwrap_or_else(|panic| panic::resume_unwind(panic)), done)

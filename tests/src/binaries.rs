@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 
 /// The environment variable that overrides the directory of the programs, to test a release build or an
 /// installation.
-const DIRECTORY: &str = "NETDB_BINARIES";
+const BINARIES_ENV: &str = "NETDB_BINARIES";
 
 /// The programs under test.
 #[derive(Clone, Debug)]
@@ -23,7 +23,7 @@ pub struct Binaries {
 impl Binaries {
     /// Finds the programs in `$NETDB_BINARIES`, or else in the build directory of the running test.
     pub fn find() -> Result<Self> {
-        if let Some(named) = env::var_os(DIRECTORY) {
+        if let Some(named) = env::var_os(BINARIES_ENV) {
             return Self::within(Path::new(&named));
         }
         // target/PROFILE/deps/TEST

@@ -14,7 +14,7 @@ const PORT: u16 = 7117;
 
 /// The addresses that nodes run at.
 #[derive(Debug)]
-enum Places {
+enum Placement {
     /// Loopback addresses of this host.
     Loopback(Addresses),
     /// The hosts that have no node yet, in the order in which they are assigned.
@@ -27,7 +27,7 @@ pub struct Cluster {
     /// The nodes; the first founded the cluster.
     pub nodes: Vec<Node>,
     binaries: Binaries,
-    places: Places,
+    places: Placement,
     flags: Vec<String>,
     token: String,
     // Last, because the files are removed after the processes that use them have ended.
@@ -47,12 +47,12 @@ impl Cluster {
 
     /// Starts a cluster of one node.
     pub async fn found(binaries: Binaries, addresses: Addresses, flags: &[&str]) -> Result<Self> {
-        Self::found_at(binaries, Places::Loopback(addresses), flags, &[]).await
+        Self::found_at(binaries, Placement::Loopback(addresses), flags, &[]).await
     }
 
     /// Like [`Cluster::found`], with a specific protocol version.
     pub async fn found_speaking(binaries: Binaries, flags: &[&str], version: u8) -> Result<Self> {
-        let places = Places::Loopback(Addresses::apart());
+        let places = Placement::Loopback(Addresses::apart());
         Self::found_at(binaries, places, flags, &["--protocol", &version.to_string()]).await
     }
 
@@ -68,7 +68,7 @@ impl Cluster {
         flags: &[&str],
         init: &[&str],
     ) -> Result<Self> {
-        let places = Places::Hosts(hosts.to_vec().into());
+        let places = Placement::Hosts(hosts.to_vec().into());
         let mut cluster = Self::found_at(binaries, places, flags, init).await?;
         for _ in cluster.nodes.len()..hosts.len() {
             cluster.grow().await?;
@@ -79,7 +79,7 @@ impl Cluster {
 
     async fn found_at(
         binaries: Binaries,
-        places: Places,
+        places: Placement,
         flags: &[&str],
         init: &[&str],
     ) -> Result<Self> {
@@ -118,10 +118,10 @@ impl Cluster {
         let flags: Vec<&str> = self.flags.iter().map(String::as_str).collect();
         let (binaries, directory) = (self.binaries.clone(), self.directory.path());
         match &mut self.places {
-            Places::Loopback(addresses) => {
+            Placement::Loopback(addresses) => {
                 Ok(Node::new(binaries, directory, name, addresses.free()?, &flags))
             }
-            Places::Hosts(hosts) => {
+            Placement::Hosts(hosts) => {
                 let host = hosts.pop_front().context("every host has its node")?;
                 let address = (host.address, PORT).into();
                 Ok(Node::new(binaries, directory, name, address, &flags).on(host))

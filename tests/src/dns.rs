@@ -17,16 +17,16 @@ use crate::{namespaces::inside, wait::PATIENCE};
 /// The address of the resolver in a sandbox.
 const SERVER: (Ipv4Addr, u16) = (Ipv4Addr::new(127, 0, 0, 11), 53);
 /// How long to wait for a response before the next query.
-const AGAIN: Duration = Duration::from_millis(100);
+const RETRY_TIMEOUT: Duration = Duration::from_millis(100);
 /// The pause between two queries, so that the resolver gets CPU time on a small machine.
-const PAUSE: Duration = Duration::from_micros(100);
+const QUERY_INTERVAL: Duration = Duration::from_micros(100);
 /// The largest response without EDNS (RFC 1035, section 2.3.4).
 const MAX_MESSAGE: usize = 512;
 const HEADER: usize = 12;
 /// The size of a question's type and class.
 const TYPE_AND_CLASS: usize = 4;
 /// The header after the ID: one question, recursion desired.
-const ASKED: [u8; 10] = [1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
+const QUERY_HEADER: [u8; 10] = [1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
 /// Type A, class IN.
 const A_IN: [u8; TYPE_AND_CLASS] = [0, 1, 0, 1];
 /// The first two bits of a compression pointer (section 4.1.4).
@@ -44,7 +44,7 @@ impl Asker {
     pub fn within(sandbox: &Path) -> Result<Self> {
         let socket = inside(sandbox, || -> io::Result<UdpSocket> {
             let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
-            socket.set_read_timeout(Some(AGAIN))?;
+            socket.set_read_timeout(Some(RETRY_TIMEOUT))?;
             socket.connect(SERVER)?;
             Ok(socket)
         })?;
@@ -73,7 +73,7 @@ impl Asker {
                 }
                 last = addresses;
             }
-            thread::sleep(PAUSE);
+            thread::sleep(QUERY_INTERVAL);
         }
         Err(anyhow!("{name} was {last:?} last, after {PATIENCE:?}"))
     }
@@ -114,7 +114,7 @@ impl Asker {
 pub fn question(id: u16, name: &str) -> Vec<u8> {
     let mut message = Vec::with_capacity(MAX_MESSAGE);
     message.extend(id.to_be_bytes());
-    message.extend(ASKED);
+    message.extend(QUERY_HEADER);
     for label in name.split('.') {
         message.push(u8::try_from(label.len()).unwrap_or(u8::MAX));
         message.extend(label.bytes());

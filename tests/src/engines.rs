@@ -116,7 +116,7 @@ impl Engines {
             skips::left_out(test, &why);
             return Ok(None);
         }
-        if let Err(why) = possible() {
+        if let Err(why) = check_and_isolate() {
             skips::left_out(test, &why);
             return Ok(None);
         }
@@ -135,7 +135,7 @@ impl Engines {
 }
 
 /// Checks that the required programs are installed, and moves this thread into new namespaces.
-fn possible() -> Result<(), String> {
+fn check_and_isolate() -> Result<(), String> {
     let missing: Vec<&str> =
         PROGRAMS.into_iter().filter(|name| program_path(name).is_none()).collect();
     if !missing.is_empty() {

@@ -24,15 +24,15 @@ use crate::{
     binaries::Binaries,
     command::{Ended, run, shown, wait},
     hosts::Host,
-    wait::{LOOK, PATIENCE, poll, until},
+    wait::{PATIENCE, POLL_INTERVAL, poll, until},
 };
 
 /// The prefix of netnode's environment variables. Nodes must not inherit the developer's settings.
-const SETTINGS: &str = "NETNODE_";
+const ENV_PREFIX: &str = "NETNODE_";
 /// The service manager's notification variables, which nodes must not inherit from the test process.
-const SERVICE: [&str; 3] = ["NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"];
+const SERVICE_MANAGER_ENV: [&str; 3] = ["NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"];
 /// The number of log lines that are shown after a failure.
-const TAIL: usize = 40;
+const LOG_TAIL_LINES: usize = 40;
 
 /// The default failure detector of tests. On a busy machine a node can stall for seconds, and must not be suspected or
 /// declared failed for that.
@@ -196,7 +196,7 @@ impl Node {
             }
             None => Command::new(&self.binaries.netnode),
         };
-        undisturbed(&mut command);
+        clear_inherited_env(&mut command);
         let listen = ["--listen", &self.address.to_string()];
         let defaults = [
             &["--profile", "local", "--name", &self.name][..],
@@ -205,7 +205,7 @@ impl Node {
         ];
         // A flag would override the variable.
         let is_set = |flag: &str| {
-            let variable = flag.replacen("--", SETTINGS, 1).replace('-', "_").to_uppercase();
+            let variable = flag.replacen("--", ENV_PREFIX, 1).replace('-', "_").to_uppercase();
             self.variables.iter().any(|(name, _)| *name == variable)
         };
         let defaults = defaults.concat();
@@ -224,7 +224,7 @@ impl Node {
     pub fn netdbctl_command(&self, words: &[&str]) -> Command {
         let mut command = Command::new(&self.binaries.netdbctl);
         command.arg("--socket").arg(&self.socket).args(words);
-        undisturbed(&mut command);
+        clear_inherited_env(&mut command);
         command
     }
 
@@ -299,7 +299,9 @@ impl Node {
         }
         child.kill()?;
         child.wait()?;
-        poll(PATIENCE, LOOK, "netnode has ended", || launched.iter().copied().all(has_ended))
+        poll(PATIENCE, POLL_INTERVAL, "netnode has ended", || {
+            launched.iter().copied().all(has_ended)
+        })
     }
 
     /// Sends a signal.
@@ -376,7 +378,7 @@ impl Node {
     pub fn tail(&self) -> String {
         let log = self.log();
         let lines: Vec<&str> = log.lines().collect();
-        let tail = lines.get(lines.len().saturating_sub(TAIL)..).unwrap_or_default();
+        let tail = lines.get(lines.len().saturating_sub(LOG_TAIL_LINES)..).unwrap_or_default();
         format!("--- the end of {}'s log ---\n{}", self.name, tail.join("\n"))
     }
 
@@ -410,10 +412,10 @@ fn has_ended(process: Pid) -> bool {
 }
 
 /// Removes the developer's settings from the environment of a program under test.
-fn undisturbed(command: &mut Command) {
+fn clear_inherited_env(command: &mut Command) {
     for (name, _) in env::vars_os() {
         let ours = name.to_string_lossy();
-        if ours.starts_with(SETTINGS) || SERVICE.contains(&ours.as_ref()) {
+        if ours.starts_with(ENV_PREFIX) || SERVICE_MANAGER_ENV.contains(&ours.as_ref()) {
             command.env_remove(&name);
         }
     }

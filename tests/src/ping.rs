@@ -17,7 +17,7 @@ use crate::{beside::beside, namespaces::inside, progress::Progress};
 
 /// How long to wait for a reply before the next request: the first one may be lost on a link that is
 /// coming up.
-const AGAIN: Duration = Duration::from_millis(200);
+const RETRY_TIMEOUT: Duration = Duration::from_millis(200);
 /// The number of requests after which an address counts as unreachable.
 const ATTEMPTS: u16 = 10;
 /// How long to wait in total.
@@ -25,9 +25,9 @@ const PATIENCE: Duration = Duration::from_secs(2);
 /// How long a continuous ping waits for outstanding replies at its end. It only waits that long if a request was lost.
 const LATE_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause between two requests of a continuous ping.
-const PERIOD: Duration = Duration::from_millis(20);
+const PING_INTERVAL: Duration = Duration::from_millis(20);
 /// The pause between two requests while measuring an outage.
-const QUICK: Duration = Duration::from_millis(1);
+const GAP_PING_INTERVAL: Duration = Duration::from_millis(1);
 /// The payload in bytes where the size does not matter; the default of `ping`.
 const PAYLOAD: usize = 56;
 /// The size of type, code, checksum, identifier and sequence number.
@@ -107,7 +107,7 @@ pub fn lost_during_paced<T>(
     work: impl FnOnce(&Progress) -> T,
 ) -> Result<(Loss, T)> {
     let pinger = inside(from, || Pinger::new(to, PAYLOAD))??;
-    pinger.socket.set_read_timeout(Some(PERIOD))?;
+    pinger.socket.set_read_timeout(Some(PING_INTERVAL))?;
     let requests = Progress::default();
     let paced = || {
         requests.wait_for(1)?;
@@ -146,7 +146,7 @@ fn count_losses(pinger: &Pinger, requests: &Progress, over: &AtomicBool) -> Resu
             let lost_at = outstanding.values().map(|sent| sent.duration_since(began)).collect();
             return Ok(Loss { lost: outstanding.len(), lost_at, ..loss });
         }
-        thread::sleep(PERIOD.saturating_sub(last_sent.elapsed()));
+        thread::sleep(PING_INTERVAL.saturating_sub(last_sent.elapsed()));
     }
 }
 
@@ -155,15 +155,15 @@ pub fn gap_during<T>(from: &Path, to: IpAddr, work: impl FnOnce() -> T) -> Resul
     let ping = |over: &AtomicBool| {
         inside(from, || {
             let pinger = Pinger::new(to, PAYLOAD)?;
-            pinger.socket.set_read_timeout(Some(QUICK))?;
+            pinger.socket.set_read_timeout(Some(GAP_PING_INTERVAL))?;
             let (mut last, mut gap) = (Instant::now(), Duration::ZERO);
             let mut sequences = (0..u16::MAX).cycle();
             while !over.load(Ordering::Relaxed) {
                 // There may be no route for a moment.
                 let _ = pinger.send(sequences.next().unwrap_or_default());
-                if pinger.receive(None, Instant::now() + QUICK)? {
+                if pinger.receive(None, Instant::now() + GAP_PING_INTERVAL)? {
                     last = Instant::now();
-                    thread::sleep(QUICK);
+                    thread::sleep(GAP_PING_INTERVAL);
                 } else {
                     gap = gap.max(last.elapsed());
                 }
@@ -201,7 +201,7 @@ impl Pinger {
             IpAddr::V6(_) => (Domain::IPV6, Protocol::ICMPV6),
         };
         let socket = Socket::new(domain, Type::RAW, Some(protocol)).context("a raw socket")?;
-        socket.set_read_timeout(Some(AGAIN))?;
+        socket.set_read_timeout(Some(RETRY_TIMEOUT))?;
         let identifier = NEXT_IDENTIFIER.fetch_add(1, Ordering::Relaxed).to_be_bytes();
         Ok(Self { socket, to: SocketAddr::new(to, 0), payload, identifier })
     }
@@ -209,7 +209,7 @@ impl Pinger {
     fn round_trip(&self, sequence: u16) -> io::Result<Option<Duration>> {
         let began = Instant::now();
         self.send(sequence)?;
-        let came = self.receive(Some(sequence), began + AGAIN).map_err(io::Error::other)?;
+        let came = self.receive(Some(sequence), began + RETRY_TIMEOUT).map_err(io::Error::other)?;
         Ok(came.then(|| began.elapsed()))
     }
 
@@ -240,7 +240,7 @@ impl Pinger {
     fn next_reply(&self) -> io::Result<Option<u16>> {
         let mut buffer = vec![0; HEADERS_V6 + self.payload];
         // Replies to other sockets would otherwise restart the timeout again and again.
-        let deadline = Instant::now() + self.socket.read_timeout()?.unwrap_or(AGAIN);
+        let deadline = Instant::now() + self.socket.read_timeout()?.unwrap_or(RETRY_TIMEOUT);
         loop {
             match (&self.socket).read(&mut buffer) {
                 Ok(length) => {

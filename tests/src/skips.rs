@@ -3,10 +3,10 @@
 use std::{env, fs::OpenOptions, io::Write};
 
 /// The environment variable with the path of the file that the lane reads.
-const FILE: &str = "NETDB_SKIPS";
+const SKIPS_FILE_ENV: &str = "NETDB_SKIPS";
 
 /// The environment variable that makes every skipped test a failure.
-const NOTHING: &str = "NETDB_SKIPS_NOTHING";
+const FORBID_SKIPS_ENV: &str = "NETDB_SKIPS_NOTHING";
 
 /// The prefix of lines about tests that the lane `vm` runs in any case.
 pub const LEFT_TO_VM: &str = "left to the lane vm: ";
@@ -21,8 +21,11 @@ pub fn left_to_vm(what: &str, why: &str) {
 /// # Panics
 /// If `$NETDB_SKIPS_NOTHING` forbids skipped tests.
 pub fn left_out(what: &str, why: &str) {
-    assert!(env::var_os(NOTHING).is_none(), "nothing may be left out here, but {what}: {why}");
-    let told = env::var_os(FILE).is_some_and(|path| {
+    assert!(
+        env::var_os(FORBID_SKIPS_ENV).is_none(),
+        "nothing may be left out here, but {what}: {why}"
+    );
+    let told = env::var_os(SKIPS_FILE_ENV).is_some_and(|path| {
         let file = OpenOptions::new().append(true).create(true).open(path);
         // One write, so that the lines of tests that run in parallel are not mixed.
         file.and_then(|mut file| file.write_all(format!("{what}: {why}\n").as_bytes())).is_ok()

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 pub const PATIENCE: Duration = Duration::from_secs(30);
 
 /// The interval between two checks of a condition.
-pub(crate) const LOOK: Duration = Duration::from_millis(5);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Waits until `probe` succeeds; its last error explains a timeout.
 pub async fn until<T>(what: &str, probe: impl AsyncFnMut() -> Result<T>) -> Result<T> {
@@ -35,7 +35,7 @@ pub async fn until_in<T>(
             let why = last.unwrap_or_else(|| anyhow::anyhow!("never looked"));
             return Err(why).with_context(|| format!("waited {limit:?} in vain until {what}"));
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -21,9 +21,9 @@ use tokio::runtime;
 use crate::namespaces::{by_hand, inside};
 
 /// How long a client waits for an answer.
-const PATIENCE: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause between two requests of a continuous client.
-const PAUSE: Duration = Duration::from_millis(2);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Serves at a port in a network namespace until the process ends. The answer is `NAME ADDRESS`, with
 /// the client's address.
@@ -109,7 +109,7 @@ pub struct Asked {
 impl Load {
     /// Starts to send requests from a network namespace.
     pub fn start(from: &Path, to: SocketAddr) -> Self {
-        Self::every(PAUSE, PATIENCE, from, to)
+        Self::every(REQUEST_INTERVAL, REQUEST_TIMEOUT, from, to)
     }
 
     /// Like [`Load::start`], with a custom request interval and timeout.

@@ -57,11 +57,11 @@ pub(crate) struct Options {
     #[arg(long)]
     list: bool,
     #[command(subcommand)]
-    what: Option<What>,
+    what: Option<Benchmark>,
 }
 
 #[derive(Subcommand)]
-enum What {
+enum Benchmark {
     /// Compare real netnode processes with the simulator, with and without packet loss
     #[command(after_help = EXAMPLES)]
     Cluster(cluster::Options),
@@ -90,14 +90,14 @@ enum What {
 
 pub(crate) fn run(options: &Options) -> Result<ExitCode> {
     match &options.what {
-        Some(What::Cluster(options)) => cluster::run(options),
-        Some(What::Core(options)) => core::run(options),
-        Some(What::Dataplane(options)) => dataplane::run(options),
-        Some(What::Dns(options)) => dns::run(options),
-        Some(What::Docs(options)) => docs::run(options),
-        Some(What::Engines(options)) => engines::run(options),
-        Some(What::Release(options)) => release::run(options),
-        Some(What::Services(options)) => services::run(options),
+        Some(Benchmark::Cluster(options)) => cluster::run(options),
+        Some(Benchmark::Core(options)) => core::run(options),
+        Some(Benchmark::Dataplane(options)) => dataplane::run(options),
+        Some(Benchmark::Dns(options)) => dns::run(options),
+        Some(Benchmark::Docs(options)) => docs::run(options),
+        Some(Benchmark::Engines(options)) => engines::run(options),
+        Some(Benchmark::Release(options)) => release::run(options),
+        Some(Benchmark::Services(options)) => services::run(options),
         None => {
             println!("{:<10} {}", "cluster", cluster::ABOUT);
             println!("{:<10} {}", "core", core::ABOUT);

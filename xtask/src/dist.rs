@@ -72,7 +72,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
     let programs = if options.dev { shell.build_nodes()? } else { build(&shell)? };
     lay_out(&shell, &programs)?;
     if !options.dev {
-        without_paths()?;
+        check_no_build_paths()?;
     }
     let packages = [debian(&shell, options.dev)?, tarball(&shell)?];
     println!();
@@ -163,7 +163,7 @@ pub(crate) fn lay_out(shell: &Shell, programs: &Binaries) -> Result<()> {
 }
 
 /// Fails if the programs contain paths of this machine.
-fn without_paths() -> Result<()> {
+fn check_no_build_paths() -> Result<()> {
     for program in ["usr/bin/netnode", "usr/bin/netdbctl", "usr/lib/cni/netnode-cni"] {
         let mut grep = Command::new("grep");
         grep.args(["--quiet", "--text", "--fixed-strings", "-e"]).arg(root()).arg("-e");

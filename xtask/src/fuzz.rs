@@ -173,7 +173,7 @@ fn chosen(targets: Vec<Target>, only: &[String]) -> Result<Vec<Target>> {
 
 /// Builds the targets and runs them in parallel, one per core.
 fn all(shell: &Shell, targets: &[Target], search: &Search) -> Result<Vec<Row>> {
-    let built = if search.thorough { build(shell, targets)? } else { build_soon(shell, targets)? };
+    let built = if search.thorough { build(shell, targets)? } else { build_quick(shell, targets)? };
     let waiting = Mutex::new(targets.iter());
     let next = || waiting.lock().unwrap_or_else(PoisonError::into_inner).next();
     let work = || iter::from_fn(next).map(|target| one(shell, &built, target, search)).collect();
@@ -208,7 +208,7 @@ fn build(shell: &Shell, targets: &[Target]) -> Result<PathBuf> {
 
 /// Builds the targets for a short search: uses the compiler and the dependencies of all other lanes, so
 /// that only our own crates are built.
-fn build_soon(shell: &Shell, targets: &[Target]) -> Result<PathBuf> {
+fn build_quick(shell: &Shell, targets: &[Target]) -> Result<PathBuf> {
     tools::cpp()?;
     let mut build = cargo(["build", "--workspace", "--features", FEATURE]);
     for target in targets {

@@ -72,7 +72,7 @@ impl Shell {
         let status: ExitStatus = match ended.recv_timeout(left) {
             Ok(status) => status.with_context(|| format!("`{line}` was lost"))?,
             Err(RecvTimeoutError::Timeout) => {
-                end_with_descendants(pid);
+                kill_process_tree(pid);
                 bail!("`{line}` was still running when the lane's time was up");
             }
             Err(RecvTimeoutError::Disconnected) => bail!("`{line}` was lost"),
@@ -100,7 +100,7 @@ impl Shell {
 
 /// The path of this program, to run it again. If a build has replaced the file meanwhile, this is the
 /// new one.
-pub(crate) fn own_program() -> Result<PathBuf> {
+pub(crate) fn xtask_path() -> Result<PathBuf> {
     let path = env::current_exe().context("finding this program")?;
     let former = path.to_str().and_then(|path| path.strip_suffix(" (deleted)")).map(PathBuf::from);
     Ok(former.unwrap_or(path))
@@ -146,7 +146,7 @@ fn shown(command: &Command) -> String {
 }
 
 /// Kills a process and all its descendants.
-pub(crate) fn end_with_descendants(pid: u32) {
+pub(crate) fn kill_process_tree(pid: u32) {
     for pid in with_descendants(pid, &parents()) {
         if let Ok(pid) = i32::try_from(pid) {
             // The process may have exited already.

@@ -47,7 +47,7 @@ const FLAGS: &[&str] = &["--key-retire-after", "1s"];
 /// The time limit of the build: longer than any first build.
 const BUILD_LIMIT: Duration = Duration::from_mins(30);
 /// How often progress is printed.
-const TELL: Duration = Duration::from_secs(15);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(15);
 /// The fraction of the time before the first measurement: by then every queue and cache has been used.
 const WARM_UP: u32 = 5;
 /// The duration as a lane: minutes in a long run, seconds in a short one.
@@ -134,7 +134,7 @@ async fn stages(plan: &Plan, cluster: &mut Cluster) -> Result<()> {
         if before.is_none() && began.elapsed() > plan.time / WARM_UP {
             before = Some(Vitals::of(cluster, &faults)?);
         }
-        if told.elapsed() > TELL {
+        if told.elapsed() > PROGRESS_INTERVAL {
             told = Instant::now();
             let left = plan.time.saturating_sub(began.elapsed());
             println!("{} writes, {faults}; {} s left", model.written(), left.as_secs());

@@ -243,7 +243,7 @@ pub(crate) fn engines(shell: &Shell) -> Result<()> {
         try_install(shell, &ENGINES);
     }
     let missing = lacking(&ENGINES, &env::var_os("PATH").unwrap_or_default());
-    ensure!(missing.is_empty(), "{}", to_type(&missing, true));
+    ensure!(missing.is_empty(), "{}", install_hint(&missing, true));
     Ok(())
 }
 
@@ -254,7 +254,7 @@ pub(crate) fn demo(shell: &Shell) -> Result<()> {
         try_install(shell, &DEMO);
     }
     let missing = lacking(&DEMO, &env::var_os("PATH").unwrap_or_default());
-    ensure!(missing.is_empty(), "{}", to_type(&missing, root));
+    ensure!(missing.is_empty(), "{}", install_hint(&missing, root));
     Ok(())
 }
 
@@ -273,7 +273,7 @@ pub(crate) fn download(shell: &Shell, package: &str, folder: &Path) -> Result<()
 }
 
 /// The message about missing tools, with the command that installs them.
-fn to_type(missing: &[Tool], root: bool) -> String {
+fn install_hint(missing: &[Tool], root: bool) -> String {
     let names: Vec<_> = missing.iter().map(|(name, _)| format!("`{name}`")).collect();
     let (names, packages) = (names.join(", "), packages(missing).join(" "));
     let sudo = if root { "" } else { "sudo " };
@@ -367,7 +367,7 @@ mod tests {
             .into_iter()
             .filter(|(name, _)| ["unshare", "nsenter", "nft"].contains(name))
             .collect();
-        let told = to_type(&missing, false);
+        let told = install_hint(&missing, false);
         assert!(told.contains("`nsenter`, `nft`"), "{told}");
         assert!(
             told.contains(
@@ -375,7 +375,7 @@ mod tests {
             ),
             "{told}"
         );
-        assert!(!to_type(&missing, true).contains("sudo"), "root needs none");
+        assert!(!install_hint(&missing, true).contains("sudo"), "root needs none");
     }
 
     #[test]

@@ -40,7 +40,7 @@ impl Machine {
         let config =
             [field(1, of_pod), field(2, name), field(3, "/run"), field(4, dns), field(8, linux)]
                 .concat();
-        let told = self.ask_containerd("RunPodSandbox", &field(1, config)).await?;
+        let told = self.call_cri("RunPodSandbox", &field(1, config)).await?;
         let id = told.split(|c: char| !c.is_ascii_hexdigit()).find(|word| word.len() == 64);
         Ok(id.with_context(|| told.clone())?.to_owned())
     }
@@ -55,13 +55,13 @@ impl Machine {
     /// Stops and removes a pod. The stop request is sent twice, as the kubelet does.
     pub async fn remove_pod(&self, id: &str) -> Result<()> {
         for method in ["StopPodSandbox", "StopPodSandbox", "RemovePodSandbox"] {
-            self.ask_containerd(method, &field(1, id)).await?;
+            self.call_cri(method, &field(1, id)).await?;
         }
         Ok(())
     }
 
     /// Calls a gRPC method of containerd. Returns the raw response, including headers.
-    async fn ask_containerd(&self, method: &str, message: &[u8]) -> Result<String> {
+    async fn call_cri(&self, method: &str, message: &[u8]) -> Result<String> {
         let file = self.folder().join("request");
         let length = u32::try_from(message.len())?.to_be_bytes();
         fs::write(&file, [&[0], &length[..], message].concat())?;

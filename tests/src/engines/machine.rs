@@ -22,7 +22,7 @@ use crate::{command::run, hosts::Host, namespaces::spawn_init, wait::until};
 /// Sets up the host's private mounts and becomes its init, which exits when the test closes its standard
 /// input. The optional third argument is a root file system to take programs from. `/usr` is mounted last,
 /// because the script itself uses this machine's commands.
-const BOOT: &str = r#"set -e
+const BOOT_SCRIPT: &str = r#"set -e
 mount --make-rslave /; mount -t proc proc /proc; hostname "$1"
 [ -z "$3" ] || mount --bind -o ro "$3/etc" /etc
 resolv=$(readlink -m /etc/resolv.conf)
@@ -38,9 +38,9 @@ const DOCKERD: &str = "dockerd";
 /// The mount point of cgroups, v1 or v2.
 const CGROUPS: &str = "/sys/fs/cgroup";
 /// How long exiting processes may keep a cgroup busy.
-const LINGERS: Duration = Duration::from_secs(2);
+const CGROUP_REMOVAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The lines of a daemon's log that are shown after a failure.
-const TAIL: usize = 30;
+const LOG_TAIL_LINES: usize = 30;
 
 /// A host with an engine.
 #[derive(Debug)]
@@ -66,7 +66,7 @@ impl Machine {
         let resolv = own.join("resolv.conf");
         fs::write(&resolv, "nameserver 192.0.2.254\noptions timeout:1 attempts:1\n")?;
         let mut boot = Command::new("sh");
-        boot.args(["-c", BOOT, "sh", &name]).arg(&resolv).arg(root.unwrap_or(Path::new("")));
+        boot.args(["-c", BOOT_SCRIPT, "sh", &name]).arg(&resolv).arg(root.unwrap_or(Path::new("")));
         boot.stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(File::create(own.join("boot.log"))?);
@@ -130,7 +130,7 @@ impl Machine {
         let log =
             fs::read_to_string(self.folder.join(name).with_extension("log")).unwrap_or_default();
         let lines: Vec<&str> = log.lines().collect();
-        let tail = lines.get(lines.len().saturating_sub(TAIL)..).unwrap_or_default();
+        let tail = lines.get(lines.len().saturating_sub(LOG_TAIL_LINES)..).unwrap_or_default();
         format!("--- the end of {name}'s log on {} ---\n{}", self.name, tail.join("\n"))
     }
 
@@ -247,21 +247,21 @@ impl Drop for Machine {
 
 /// Removes a cgroup and its descendants under every controller.
 fn remove_cgroups(name: &str) {
-    let deadline = Instant::now() + LINGERS;
+    let deadline = Instant::now() + CGROUP_REMOVAL_TIMEOUT;
     let controllers =
         fs::read_dir(CGROUPS).into_iter().flatten().flatten().map(|entry| entry.path());
     for group in controllers.chain([PathBuf::from(CGROUPS)]).map(|folder| folder.join(name)) {
-        while group.exists() && !removed(&group) && Instant::now() < deadline {
+        while group.exists() && !remove_cgroup_tree(&group) && Instant::now() < deadline {
             thread::yield_now();
         }
     }
 }
 
 /// Removes a cgroup recursively. Only directories need removing: the kernel removes their files.
-fn removed(group: &Path) -> bool {
+fn remove_cgroup_tree(group: &Path) -> bool {
     let entries = fs::read_dir(group).into_iter().flatten().flatten();
     for below in entries.map(|entry| entry.path()).filter(|path| path.is_dir()) {
-        removed(&below);
+        remove_cgroup_tree(&below);
     }
     fs::remove_dir(group).is_ok()
 }

@@ -25,7 +25,7 @@ use super::{
 use crate::{
     interrupt::unless_interrupted,
     process,
-    shell::{Shell, cargo, own_program, target_dir},
+    shell::{Shell, cargo, target_dir, xtask_path},
 };
 
 pub(super) const ABOUT: &str =
@@ -34,11 +34,11 @@ pub(super) const ABOUT: &str =
 /// The time limit for the real clusters and the simulations, excluding the build.
 const LIMIT: Duration = Duration::from_mins(10);
 /// The part of the time limit that is reserved for the simulations.
-const SIMULATIONS: Duration = Duration::from_secs(80);
+const SIMULATION_BUDGET: Duration = Duration::from_secs(80);
 /// The time reserved for shutting down after the last stage.
-const CLOSING: Duration = Duration::from_secs(10);
+const SHUTDOWN_BUDGET: Duration = Duration::from_secs(10);
 /// The argument that indicates to the child process that it has its own namespace.
-const APART: &str = "apart";
+const ISOLATED_ARG: &str = "apart";
 /// Weights for dividing the time between loss rates. The lossless run has more to measure.
 const LOSSLESS_SHARE: u32 = 3;
 const LOSSY_SHARE: u32 = 2;
@@ -87,7 +87,7 @@ pub(crate) struct Run {
 pub(super) fn run(options: &Options) -> Result<ExitCode> {
     if let [file, seconds, place] = options.inside.as_slice() {
         let budget = Duration::from_secs(seconds.parse().context("seconds")?);
-        return inside(options, Path::new(file), budget, place == APART);
+        return inside(options, Path::new(file), budget, place == ISOLATED_ARG);
     }
     options.programs.build()?;
     if !options.only_real {
@@ -97,7 +97,7 @@ pub(super) fn run(options: &Options) -> Result<ExitCode> {
     let missing = netns::missing();
     let mut runs = Vec::new();
     for loss in &options.loss {
-        let left = LIMIT.saturating_sub(SIMULATIONS).saturating_sub(began.elapsed());
+        let left = LIMIT.saturating_sub(SIMULATION_BUDGET).saturating_sub(began.elapsed());
         let measured = match &missing {
             Some(why) if *loss > 0 => Measured { failed: vec![why.clone()], ..Measured::default() },
             _ => real(options, *loss, share(options, runs.len(), left), missing.as_deref()),
@@ -166,16 +166,16 @@ fn again(
 ) -> Result<Measured> {
     // Remove the result of an earlier run, if any.
     let _ = fs::remove_file(file);
-    let program = own_program()?;
+    let program = xtask_path()?;
     let mut command = Command::new(&program);
     if apart {
         command = netns::enter();
         command.arg(program);
     }
     let (nodes, loss) = (options.nodes.to_string(), loss.to_string());
-    let seconds = budget.saturating_sub(CLOSING).as_secs().to_string();
+    let seconds = budget.saturating_sub(SHUTDOWN_BUDGET).as_secs().to_string();
     command.args(["bench", "cluster", "--nodes", &nodes, "--loss", &loss]);
-    let place = if apart { APART } else { "here" };
+    let place = if apart { ISOLATED_ARG } else { "here" };
     command.args(options.only.iter().flat_map(|stage| ["--only".to_owned(), stage.name()]));
     command.args(options.protocol.map(|version| format!("--protocol={version}")));
     command.arg("--programs").arg(options.programs.directory());

@@ -39,12 +39,12 @@ struct Timed {
     words: &'static str,
     /// The number of operations in one round.
     each: f64,
-    aim: Aim,
+    aim: Target,
 }
 
 /// The limit for a figure.
 #[derive(Clone, Copy)]
-enum Aim {
+enum Target {
     None,
     /// The maximum time in nanoseconds.
     Nanos(f64),
@@ -52,64 +52,79 @@ enum Aim {
     Times(f64, &'static str),
 }
 
-const fn timed(id: &'static str, words: &'static str, each: f64, aim: Aim) -> Timed {
+const fn timed(id: &'static str, words: &'static str, each: f64, aim: Target) -> Timed {
     Timed { id, words, each, aim }
 }
 
 const BARE: &str = "packet/bare-cipher";
 
 const TIMED: &[Timed] = &[
-    timed("write/create", "create a row, no watches", 1.0, Aim::Nanos(1_500.0)),
-    timed("write/update", "update a row, no watches", 1.0, Aim::Nanos(1_500.0)),
-    timed("write/get", "look one of 10,000 rows up", 1.0, Aim::None),
-    timed("received/merged", "merge a received row", 1.0, Aim::Nanos(2_000.0)),
-    timed("received/taken", "take a message of 10 in, per row", 10.0, Aim::Nanos(2_000.0)),
-    timed("watched/1", "update told to 1 watch", 1.0, Aim::None),
-    timed("watched/10", "update told to 10 watches", 1.0, Aim::None),
-    timed("watched/100", "update told to 100 watches", 1.0, Aim::None),
-    timed("packet/seal-open", "seal and open 1,400 bytes", 1.0, Aim::Times(1.2, BARE)),
-    timed(BARE, "the same with the bare cipher", 1.0, Aim::None),
-    timed("message/encode", "encode a message of 10 rows", 1.0, Aim::None),
-    timed("message/decode", "decode it", 1.0, Aim::None),
+    timed("write/create", "create a row, no watches", 1.0, Target::Nanos(1_500.0)),
+    timed("write/update", "update a row, no watches", 1.0, Target::Nanos(1_500.0)),
+    timed("write/get", "look one of 10,000 rows up", 1.0, Target::None),
+    timed("received/merged", "merge a received row", 1.0, Target::Nanos(2_000.0)),
+    timed("received/taken", "take a message of 10 in, per row", 10.0, Target::Nanos(2_000.0)),
+    timed("watched/1", "update told to 1 watch", 1.0, Target::None),
+    timed("watched/10", "update told to 10 watches", 1.0, Target::None),
+    timed("watched/100", "update told to 100 watches", 1.0, Target::None),
+    timed("packet/seal-open", "seal and open 1,400 bytes", 1.0, Target::Times(1.2, BARE)),
+    timed(BARE, "the same with the bare cipher", 1.0, Target::None),
+    timed("message/encode", "encode a message of 10 rows", 1.0, Target::None),
+    timed("message/decode", "decode it", 1.0, Target::None),
     timed(
         "signatures/single-unsigned-writer",
         "a single write, unsigned: its writer",
         1.0,
-        Aim::None,
+        Target::None,
     ),
-    timed("signatures/single-signed-writer", "a single write, signed: its writer", 1.0, Aim::None),
+    timed(
+        "signatures/single-signed-writer",
+        "a single write, signed: its writer",
+        1.0,
+        Target::None,
+    ),
     timed(
         "signatures/single-unsigned-receiver",
         "a single write, unsigned: a receiver",
         1.0,
-        Aim::None,
+        Target::None,
     ),
     timed(
         "signatures/single-signed-receiver",
         "a single write, signed: a receiver",
         1.0,
-        Aim::None,
+        Target::None,
     ),
     timed(
         "signatures/bulk-unsigned-writer",
         "a row in bulk, unsigned: its writer",
         100.0,
-        Aim::None,
+        Target::None,
     ),
-    timed("signatures/bulk-signed-writer", "a row in bulk, signed: its writer", 100.0, Aim::None),
+    timed(
+        "signatures/bulk-signed-writer",
+        "a row in bulk, signed: its writer",
+        100.0,
+        Target::None,
+    ),
     timed(
         "signatures/bulk-unsigned-receiver",
         "a row in bulk, unsigned: a receiver",
         100.0,
-        Aim::None,
+        Target::None,
     ),
-    timed("signatures/bulk-signed-receiver", "a row in bulk, signed: a receiver", 100.0, Aim::None),
-    timed("commit/one-writer", "acknowledged Cluster write, alone", 1.0, Aim::None),
-    timed("commit/64-writers", "the same, 64 callers at once", 1.0, Aim::None),
+    timed(
+        "signatures/bulk-signed-receiver",
+        "a row in bulk, signed: a receiver",
+        100.0,
+        Target::None,
+    ),
+    timed("commit/one-writer", "acknowledged Cluster write, alone", 1.0, Target::None),
+    timed("commit/64-writers", "the same, 64 callers at once", 1.0, Target::None),
 ];
 
 /// The maximum memory overhead per row in bytes, excluding key and value.
-const BEYOND: u64 = 250;
+const MAX_ROW_OVERHEAD_BYTES: u64 = 250;
 
 /// One line of the table.
 #[derive(Serialize)]
@@ -144,7 +159,7 @@ pub(super) fn run(options: &Options) -> Result<ExitCode> {
     if options.quick {
         bench.args(["--warm-up-time", "0.3", "--measurement-time", "0.5"]);
     }
-    shell.run(to_error(&mut bench)?)?;
+    shell.run(redirect_to_stderr(&mut bench)?)?;
     let mut figures = Vec::new();
     for timed in TIMED {
         figures.push(figure(timed)?);
@@ -164,9 +179,9 @@ pub(super) fn run(options: &Options) -> Result<ExitCode> {
 fn figure(timed: &Timed) -> Result<Figure> {
     let measured = median(timed.id)? / timed.each;
     let aim = match timed.aim {
-        Aim::None => None,
-        Aim::Nanos(nanos) => Some(nanos),
-        Aim::Times(most, other) => Some(most * median(other)?),
+        Target::None => None,
+        Target::Nanos(nanos) => Some(nanos),
+        Target::Times(most, other) => Some(most * median(other)?),
     };
     Ok(Figure { what: timed.words.to_owned(), measured, unit: "ns", aim })
 }
@@ -190,12 +205,12 @@ fn memory(shell: &Shell, rows: &str) -> Result<Figure> {
         what: format!("memory of a row beyond key and value, {rows} rows"),
         measured: exact(memory.beyond_key_and_value),
         unit: "bytes",
-        aim: Some(exact(BEYOND)),
+        aim: Some(exact(MAX_ROW_OVERHEAD_BYTES)),
     })
 }
 
 /// Sends a command's output to standard error: standard output is only for the result.
-fn to_error(command: &mut Command) -> Result<&mut Command> {
+fn redirect_to_stderr(command: &mut Command) -> Result<&mut Command> {
     use std::os::fd::AsFd;
     let error = std::io::stderr().as_fd().try_clone_to_owned()?;
     Ok(command.stdout(error))
@@ -249,7 +264,7 @@ mod tests {
     #[test]
     fn benchmarks_for_comparison_exist() {
         for timed in TIMED {
-            if let Aim::Times(_, other) = timed.aim {
+            if let Target::Times(_, other) = timed.aim {
                 assert!(TIMED.iter().any(|timed| timed.id == other), "{other}");
             }
         }

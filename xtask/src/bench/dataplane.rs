@@ -23,7 +23,7 @@ use tokio::runtime::Runtime;
 
 use self::{
     swarm::Swarm,
-    wire::{Layers, Way},
+    wire::{Layers, NetPath},
 };
 use super::{lines, lines::Line, netns, programs::Programs};
 
@@ -157,8 +157,8 @@ impl Testbed {
         let ((from, _), (to, endpoint)) = (self.sandbox(0)?, self.sandbox(1)?);
         let address = *addresses(endpoint)?.first().context("it has an address")?;
         Ok(Layers {
-            plain: Way::between_hosts(host(0)?, host(1)?),
-            through: Way { from: from.clone(), to: to.clone(), address },
+            plain: NetPath::between_hosts(host(0)?, host(1)?),
+            through: NetPath { from: from.clone(), to: to.clone(), address },
         })
     }
 }

@@ -17,7 +17,7 @@ use clap::{Args, builder::PossibleValuesParser};
 use self::{results::Figures, tables::AllFigures};
 use super::programs::{Programs, build_shell};
 use crate::{
-    shell::{cargo, own_program, root, target_dir},
+    shell::{cargo, root, target_dir, xtask_path},
     tools,
 };
 
@@ -99,7 +99,7 @@ pub(super) fn run(options: &Options) -> Result<ExitCode> {
 fn measure((name, line, parse): Benchmark, programs: &Programs) -> Result<Figures> {
     let mut words = line.split(' ');
     let mut command = match words.next().unwrap_or_default() {
-        "xtask" => Command::new(own_program()?),
+        "xtask" => Command::new(xtask_path()?),
         "cargo" => cargo([]),
         script => Command::new(root().join(script)),
     };

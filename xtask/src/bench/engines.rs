@@ -27,7 +27,7 @@ use super::{
     lines::{self, Line, Unit},
     programs::Programs,
 };
-use crate::shell::{Shell, own_program};
+use crate::shell::{Shell, xtask_path};
 
 pub(super) const ABOUT: &str =
     "`docker run` on two hosts: how soon a container is found and reached, beside swarm";
@@ -35,12 +35,12 @@ pub(super) const ABOUT: &str =
 /// The time limit, excluding the build.
 const LIMIT: Duration = Duration::from_mins(10);
 /// The names of the netnode network, which all four engines get, and of the Swarm network.
-const OURS: &str = "ours";
-const THEIRS: &str = "theirs";
+const NETNODE_NETWORK: &str = "ours";
+const SWARM_NETWORK: &str = "theirs";
 /// The name of the container that resolves and pings new containers.
 const WATCHER: &str = "watcher";
 /// The pause between two requests to a container that may not answer yet.
-const AGAIN: Duration = Duration::from_millis(1);
+const PING_INTERVAL: Duration = Duration::from_millis(1);
 /// The resolver of the hosts, for names that no engine knows.
 const RESOLVER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 254);
 /// The longest DNS message without EDNS.
@@ -66,7 +66,7 @@ pub(super) fn run(options: &Options) -> Result<ExitCode> {
         return measure(options);
     }
     options.programs.build()?;
-    let mut again = std::process::Command::new(own_program()?);
+    let mut again = std::process::Command::new(xtask_path()?);
     again.args(std::env::args_os().skip(1)).arg("--apart");
     again.env("NETDB_BINARIES", options.programs.directory());
     Shell::new("bench", Instant::now() + LIMIT, false).aside().run(&mut again)?;
@@ -88,14 +88,17 @@ fn measure(options: &Options) -> Result<ExitCode> {
             node.start().await?;
         }
         engines.cluster.wait_whole().await?;
-        refuse_names(&engines.hosts.add()?)?;
+        serve_nxdomain(&engines.hosts.add()?)?;
         let [one, two, three, four] = &engines.machines[..] else {
             return Ok(ExitCode::FAILURE);
         };
         join_by_netnode(one, two).await?;
         join_by_swarm(three, four).await?;
         let (mut ours, mut theirs) = (Times::default(), Times::default());
-        let (near, far) = (Watcher::start(one, OURS).await?, Watcher::start(three, THEIRS).await?);
+        let (near, far) = (
+            Watcher::start(one, NETNODE_NETWORK).await?,
+            Watcher::start(three, SWARM_NETWORK).await?,
+        );
         for round in 0..=options.rounds {
             eprintln!("round {round} of {}", options.rounds);
             let name = format!("r{round}");
@@ -114,9 +117,10 @@ fn measure(options: &Options) -> Result<ExitCode> {
 
 /// Creates a network on one engine, and waits until netnode has replicated it to the other.
 async fn join_by_netnode(one: &Machine, other: &Machine) -> Result<()> {
-    one.docker(&["network", "create", "-d", "netnode", "--ipam-driver", "null", OURS]).await?;
+    one.docker(&["network", "create", "-d", "netnode", "--ipam-driver", "null", NETNODE_NETWORK])
+        .await?;
     until("the other engine has the network", async || {
-        other.docker(&["network", "inspect", OURS]).await.map(drop)
+        other.docker(&["network", "inspect", NETNODE_NETWORK]).await.map(drop)
     })
     .await
 }
@@ -126,12 +130,12 @@ async fn join_by_swarm(one: &Machine, other: &Machine) -> Result<()> {
     one.docker(&["swarm", "init", "--advertise-addr", &manager]).await?;
     let token = one.docker(&["swarm", "join-token", "--quiet", "worker"]).await?;
     other.docker(&["swarm", "join", "--token", &token, &manager]).await?;
-    one.docker(&["network", "create", "-d", "overlay", "--attachable", THEIRS]).await?;
+    one.docker(&["network", "create", "-d", "overlay", "--attachable", SWARM_NETWORK]).await?;
     Ok(())
 }
 
 /// Starts an upstream resolver for the engines that responds to every query with NXDOMAIN.
-fn refuse_names(host: &Host) -> Result<()> {
+fn serve_nxdomain(host: &Host) -> Result<()> {
     let at = format!("{RESOLVER}/24");
     let mut add = host.command("ip");
     add.args(["addr", "add", &at, "dev", "eth0"]);
@@ -158,7 +162,7 @@ struct Watcher {
 
 /// The times until one container was resolvable, reachable, and no longer resolvable.
 #[derive(Clone, Copy)]
-struct Seen {
+struct ContainerTimes {
     known: Duration,
     reached: Duration,
     gone: Duration,
@@ -175,7 +179,7 @@ impl Watcher {
     }
 
     /// Starts a container on another host, and stops it again.
-    async fn see(&self, on: &Machine, name: &str) -> Result<Seen> {
+    async fn see(&self, on: &Machine, name: &str) -> Result<ContainerTimes> {
         let began = Instant::now();
         let run = ["run", "--detach", "--name", name, "--network", self.network, IMAGE];
         let started = on.docker(&run);
@@ -185,7 +189,7 @@ impl Watcher {
         started?;
         let addresses = asker.addresses(name)?;
         let address = *addresses.first().context("it has an address")?;
-        let reached = first_answer(&self.sandbox, address.into(), AGAIN)?;
+        let reached = first_answer(&self.sandbox, address.into(), PING_INTERVAL)?;
         let ended = Instant::now();
         let kill = ["kill", name];
         let killed = on.docker(&kill);
@@ -193,7 +197,7 @@ impl Watcher {
         killed?;
         on.docker(&["rm", name]).await?;
         let (known, reached) = (known - began, reached - began);
-        Ok(Seen { known, reached, gone: gone - ended })
+        Ok(ContainerTimes { known, reached, gone: gone - ended })
     }
 }
 
@@ -205,7 +209,7 @@ struct Times {
 }
 
 impl Times {
-    fn add(&mut self, seen: Seen) {
+    fn add(&mut self, seen: ContainerTimes) {
         self.known.push(seen.known);
         self.reached.push(seen.reached);
         self.gone.push(seen.gone);

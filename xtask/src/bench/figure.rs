@@ -58,7 +58,7 @@ pub(crate) struct Summary {
 
 /// The limit for a median.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Aim {
+pub(crate) struct Target {
     pub(crate) at_most: u64,
     pub(crate) words: &'static str,
 }
@@ -139,14 +139,14 @@ impl Figure {
     }
 
     /// The target for 25 nodes on two cores without packet loss.
-    pub(crate) fn aim(self) -> Option<Aim> {
+    pub(crate) fn aim(self) -> Option<Target> {
         let (at_most, words) = match self {
             Self::Create => (10_000, "<= 10 ms"),
             Self::IdleCpu => (5_000, "< 0.5 %"),
             Self::IdleMemory => (15 << 20, "<= 15 MiB"),
             _ => return None,
         };
-        Some(Aim { at_most, words })
+        Some(Target { at_most, words })
     }
 }
 

@@ -20,7 +20,7 @@ pub(super) struct Line {
     #[serde(skip_serializing_if = "Option::is_none")]
     anchor: Option<Anchor>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    aim: Option<Aim>,
+    aim: Option<Target>,
 }
 
 /// A reference value: mostly Docker swarm, measured on a similar machine.
@@ -32,7 +32,7 @@ struct Anchor {
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case")]
-enum Aim {
+enum Target {
     AtMost(f64),
     AtLeast(f64),
 }
@@ -53,26 +53,26 @@ impl Line {
     }
 
     pub(super) fn aim(self, at_most: f64) -> Self {
-        Self { aim: Some(Aim::AtMost(at_most)), ..self }
+        Self { aim: Some(Target::AtMost(at_most)), ..self }
     }
 
     pub(super) fn at_least(self, figure: f64) -> Self {
-        Self { aim: Some(Aim::AtLeast(figure)), ..self }
+        Self { aim: Some(Target::AtLeast(figure)), ..self }
     }
 
     /// Whether the target is reached, or there is none.
     pub(super) fn is_held(&self) -> bool {
         self.aim.is_none_or(|aim| match aim {
-            Aim::AtMost(most) => self.median <= most,
-            Aim::AtLeast(least) => self.median >= least,
+            Target::AtMost(most) => self.median <= most,
+            Target::AtLeast(least) => self.median >= least,
         })
     }
 
     fn cells(&self) -> [String; 7] {
         let (show, verdict) = (|figure| self.unit.show(figure), verdict(self.is_held()));
         let aim = self.aim.map(|aim| match aim {
-            Aim::AtMost(most) => format!("≤ {} {verdict}", show(most)),
-            Aim::AtLeast(least) => format!("≥ {} {verdict}", show(least)),
+            Target::AtMost(most) => format!("≤ {} {verdict}", show(most)),
+            Target::AtLeast(least) => format!("≥ {} {verdict}", show(least)),
         });
         let anchor = self.anchor.map(|Anchor { figure, whose }| {
             (format!("{:.3}", self.median / figure), format!("{} {whose}", show(figure)))

@@ -15,12 +15,12 @@ use netdb_tests::command::run;
 use nix::unistd::geteuid;
 
 use crate::{
-    shell::{Shell, own_program, works},
+    shell::{Shell, works, xtask_path},
     tools::SYSTEM_TOOLS,
 };
 
 /// Kernel settings that may forbid user namespaces, with the value that allows them.
-const ALLOWING: [(&str, &str); 3] = [
+const USERNS_SYSCTLS: [(&str, &str); 3] = [
     ("kernel.apparmor_restrict_unprivileged_userns", "0"),
     ("kernel.unprivileged_userns_clone", "1"),
     ("user.max_user_namespaces", "10000"),
@@ -53,7 +53,7 @@ pub(crate) fn enter() -> Command {
 /// Runs this program again with the same arguments and `--apart`, in a namespace of its own.
 pub(crate) fn again(limit: Duration) -> Result<ExitCode> {
     let mut again = enter();
-    again.arg(own_program()?);
+    again.arg(xtask_path()?);
     again.args(env::args_os().skip(1)).arg("--apart");
     Shell::new("bench", Instant::now() + limit, false).aside().run(&mut again)?;
     Ok(ExitCode::SUCCESS)
@@ -85,7 +85,7 @@ fn refused(root: bool, value: impl Fn(&str) -> Option<String>) -> String {
     let refuses = |setting: &str, allowing: &str| {
         value(setting).is_some_and(|value| value != allowing && value.len() == 1)
     };
-    match ALLOWING.iter().find(|(setting, allowing)| refuses(setting, allowing)) {
+    match USERNS_SYSCTLS.iter().find(|(setting, allowing)| refuses(setting, allowing)) {
         Some((setting, allowing)) => {
             format!("{told}: type `sudo sysctl --write {setting}={allowing}`, or do it as root")
         }

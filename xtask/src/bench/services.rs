@@ -33,15 +33,15 @@ pub(super) const ABOUT: &str = "load balancing: rules of many services, connecti
 /// The time limit, excluding the build.
 const LIMIT: Duration = Duration::from_mins(10);
 /// Targets in microseconds: for adding or removing one backend, and until another host uses a new backend.
-const CHANGE: f64 = 1_000.0;
-const USED: f64 = 10_000.0;
+const CHANGE_TARGET_US: f64 = 1_000.0;
+const FIRST_USE_TARGET_US: f64 = 10_000.0;
 /// The target for loading many services: the maximum ratio of total CPU time to kernel CPU time.
-const LOAD: f64 = 1.5;
+const LOAD_TARGET_RATIO: f64 = 1.5;
 /// The number of stream pairs, one direct and one to the virtual address.
 const PAIRS: u32 = 15;
 const SERVICE: &str = "served";
 /// How long a new backend may take to be used.
-const PATIENCE: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Args)]
 pub(crate) struct Options {
@@ -120,10 +120,10 @@ fn rules() -> Result<Vec<Line>> {
         line("1,000 services × 10: all loaded and compared", &some.load_us),
         line("10,000 services × 10: all loaded and compared", &many.load_us),
         Line::new("the same: processor time over the kernel's", Unit::Share, &[over_kernel])
-            .aim(LOAD),
-        line("100 services: one backend more or less", &few.change_us).aim(CHANGE),
-        line("1,000 services: one backend more or less", &some.change_us).aim(CHANGE),
-        line("10,000 services: one backend more or less", &many.change_us).aim(CHANGE),
+            .aim(LOAD_TARGET_RATIO),
+        line("100 services: one backend more or less", &few.change_us).aim(CHANGE_TARGET_US),
+        line("1,000 services: one backend more or less", &some.change_us).aim(CHANGE_TARGET_US),
+        line("10,000 services: one backend more or less", &many.change_us).aim(CHANGE_TARGET_US),
         Line::new("10,000 services × 10: bytes in the kernel", Unit::Bytes, &[many.memory_bytes]),
         line("connection, direct", &many.direct_us),
         line("connection by one of 10,000 virtual addresses", &many.balanced_us),
@@ -142,7 +142,7 @@ async fn on_hosts(testbed: &Testbed, options: &Options) -> Result<Vec<Line>> {
     eprintln!("{} backends come and go", options.rounds);
     let mut used = Vec::new();
     for round in 0..=options.rounds {
-        let took = come_and_go(testbed, vip, &format!("b{round}")).await?;
+        let took = time_new_backend(testbed, vip, &format!("b{round}")).await?;
         // The first round has cold caches.
         used.extend((round > 0).then_some(took));
     }
@@ -162,7 +162,7 @@ async fn on_hosts(testbed: &Testbed, options: &Options) -> Result<Vec<Line>> {
     }
     Ok(vec![
         Line::of("attach has returned → used from another host", Unit::Microseconds, &used)
-            .aim(USED),
+            .aim(FIRST_USE_TARGET_US),
         Line::new("TCP, direct", Unit::Gigabits, &direct),
         Line::new("TCP by the virtual address", Unit::Gigabits, &balanced),
         Line::new("TCP, by virtual address over direct", Unit::Share, &share),
@@ -186,7 +186,7 @@ async fn attach(testbed: &Testbed, name: &str, sandbox: &Path) -> Result<SocketA
 const PORT: u16 = 80;
 
 /// The time from the end of a backend's attach until it gets a connection from another host.
-async fn come_and_go(testbed: &Testbed, vip: IpAddr, name: &str) -> Result<Duration> {
+async fn time_new_backend(testbed: &Testbed, vip: IpAddr, name: &str) -> Result<Duration> {
     let sandbox = testbed.hosts.namespaces.make(name)?;
     let client = testbed.sandbox(0)?.0.clone();
     let listener = inside(&sandbox, || TcpListener::bind(("0.0.0.0", PORT)))??;
@@ -204,9 +204,9 @@ async fn come_and_go(testbed: &Testbed, vip: IpAddr, name: &str) -> Result<Durat
 /// Retries until a connection succeeds; returns the time of success.
 fn connected(from: &Path, to: SocketAddr) -> Result<Instant> {
     inside(from, || {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + CONNECT_TIMEOUT;
         loop {
-            match TcpStream::connect_timeout(&to, PATIENCE) {
+            match TcpStream::connect_timeout(&to, CONNECT_TIMEOUT) {
                 Ok(_) => return Ok(Instant::now()),
                 Err(error) if Instant::now() > deadline => return Err(error.into()),
                 Err(_) => thread::sleep(Duration::from_micros(200)),

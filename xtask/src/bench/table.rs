@@ -8,13 +8,13 @@ use serde_json::{Value, json};
 use super::{
     anchors::{Anchor, NETWORKDB, nearest},
     cluster::Run,
-    figure::{Aim, Figure, Summary},
+    figure::{Figure, Summary, Target},
     simulated::DELAY_MS,
 };
 use crate::figures::{self, verdict};
 
 /// The number of nodes that the targets are for.
-const AIMED_NODES: usize = 25;
+const TARGET_NODES: usize = 25;
 /// The largest factor between real and simulated figures that needs no explanation.
 const AGREES_WITHIN: f64 = 2.0;
 
@@ -24,7 +24,7 @@ struct Row {
     real: Summary,
     simulated: Option<Summary>,
     anchor: Option<Anchor>,
-    aim: Option<Aim>,
+    aim: Option<Target>,
 }
 
 /// Formats the results as a text table.
@@ -81,7 +81,7 @@ fn rows(nodes: usize, run: &Run) -> impl Iterator<Item = Row> {
             real: Summary::of(run.measured.samples.get(&figure)?)?,
             simulated: run.simulations.figures.get(&figure).copied(),
             anchor: nearest(figure, nodes, run.loss),
-            aim: figure.aim().filter(|_| nodes == AIMED_NODES && run.loss == 0),
+            aim: figure.aim().filter(|_| nodes == TARGET_NODES && run.loss == 0),
         })
     })
 }
@@ -94,7 +94,8 @@ impl Row {
             let agrees = (1.0 / AGREES_WITHIN..=AGREES_WITHIN).contains(&ratio);
             format!("{ratio:.2}{}", if agrees { "" } else { " *" })
         };
-        let aim = |aim: Aim| format!("{} {}", aim.words, verdict(self.real.median <= aim.at_most));
+        let aim =
+            |aim: Target| format!("{} {}", aim.words, verdict(self.real.median <= aim.at_most));
         [
             self.figure.words().to_owned(),
             summary(self.real),

@@ -28,7 +28,7 @@ const FLAGS: &[&str] = LAN_PROFILE;
 const HEADERS: u64 = 28;
 /// How often all nodes are compared while waiting for agreement. Each comparison costs the nodes CPU
 /// time.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The measurements at one loss rate.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -163,7 +163,7 @@ impl Testbed {
                 Err(error) if Instant::now() >= end => {
                     return Err(error).with_context(|| format!("they don't agree in {within:?}"));
                 }
-                Err(_) => tokio::time::sleep(LOOK).await,
+                Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }
     }

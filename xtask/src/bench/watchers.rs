@@ -21,9 +21,9 @@ use tokio::{
 use super::testbed::Testbed;
 
 /// The capacity of the event queue, larger than any stage's burst of events.
-const QUEUE: usize = 65_536;
+const QUEUE_CAPACITY: usize = 65_536;
 /// How long a watch may take to send its snapshot.
-const OPENING: Duration = Duration::from_secs(30);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An event of a watch.
 pub(crate) struct Arrival {
@@ -48,7 +48,7 @@ pub(crate) type Times = BTreeMap<(usize, String), Instant>;
 impl Watchers {
     /// Opens the watches; returns after all snapshots.
     pub(crate) async fn open(testbed: &Testbed, table: Table<'static>) -> Result<Self> {
-        let (tell, told) = mpsc::channel(QUEUE);
+        let (tell, told) = mpsc::channel(QUEUE_CAPACITY);
         let mut watchers = Self { table, told, tell, tasks: JoinSet::new() };
         for place in 0..testbed.count() {
             watchers.add(testbed, place).await?;
@@ -59,7 +59,7 @@ impl Watchers {
     /// Opens the watch of one node, also after a restart of that node.
     pub(crate) async fn add(&mut self, testbed: &Testbed, place: usize) -> Result<()> {
         let mut watch = testbed.node(place)?.client().watch(&self.table.query()).await?;
-        let opened = timeout_at(Instant::now() + OPENING, snapshot(&mut watch)).await;
+        let opened = timeout_at(Instant::now() + SNAPSHOT_TIMEOUT, snapshot(&mut watch)).await;
         opened.context("a watch does not tell what is there")??;
         let tell = self.tell.clone();
         self.tasks.spawn(async move {

@@ -22,7 +22,7 @@ use netnode_api::{
 use tokio::time::sleep;
 
 use super::{
-    names::{PLACES, SERVICE, Served, backend},
+    names::{BACKEND_HOSTS, SERVICE, Served, backend},
     report::Report,
 };
 
@@ -38,7 +38,7 @@ const OUTSIDE: usize = 250;
 const DRAINED: usize = 1;
 const KILLED: usize = 3;
 /// How long requests go on before and after an event.
-const WHILE: Duration = Duration::from_secs(1);
+const LOAD_DURATION: Duration = Duration::from_secs(1);
 /// The time within which all nodes detect a dead host. Suspicion takes up to 2.5 s
 /// (docs/internals/convergence.md).
 const CONVERGED: Duration = Duration::from_secs(3);
@@ -70,7 +70,7 @@ async fn inside(cluster: &Cluster, served: &Served, report: &mut Report) -> Resu
     let what = format!("`curl http://{SERVICE}` {INSIDE} times in a container, by {vip}");
     report.check(
         &what,
-        answers.count() == INSIDE && answers.by.len() == PLACES.len(),
+        answers.count() == INSIDE && answers.by.len() == BACKEND_HOSTS.len(),
         &answers.spread(),
     );
     Ok(())
@@ -95,8 +95,8 @@ async fn published(
         // The first published port creates the mesh network between hosts, which takes a moment.
         let at = SocketAddr::new(host.address.into(), PORT);
         wait::until("it leads to each backend", async || {
-            let answers = curl(outside, SERVICE, at, PLACES.len() * 8)?;
-            ensure!(answers.by.len() == PLACES.len(), "{}", answers.spread());
+            let answers = curl(outside, SERVICE, at, BACKEND_HOSTS.len() * 8)?;
+            ensure!(answers.by.len() == BACKEND_HOSTS.len(), "{}", answers.spread());
             Ok(())
         })
         .await?;
@@ -110,7 +110,8 @@ async fn published(
         let answers = curl(outside, SERVICE, at, OUTSIDE)?;
         let what =
             format!("{OUTSIDE} outside requests via {}: all backends see {client}", node.name());
-        let held = answers.seen == [(client, OUTSIDE)].into() && answers.by.len() == PLACES.len();
+        let held =
+            answers.seen == [(client, OUTSIDE)].into() && answers.by.len() == BACKEND_HOSTS.len();
         report.check(&what, held, &answers.spread());
     }
     Ok(())
@@ -123,15 +124,15 @@ async fn drained(
     outside: &Path,
     report: &mut Report,
 ) -> Result<()> {
-    let place = PLACES.get(DRAINED).context("there is this backend")?;
+    let place = BACKEND_HOSTS.get(DRAINED).context("there is this backend")?;
     let node = cluster.nodes.get(*place).context("there is this node")?;
     let load = load(hosts, outside)?;
-    sleep(WHILE).await;
+    sleep(LOAD_DURATION).await;
     let began = Instant::now();
     let state =
         |state: &str| ChangeBackend { state: Some(state.into()), ..ChangeBackend::default() };
     node.client().change_backend(&backend(DRAINED), &state("draining")).await?;
-    sleep(WHILE).await;
+    sleep(LOAD_DURATION).await;
     let asked = load.end()?;
     node.client().change_backend(&backend(DRAINED), &state("ready")).await?;
     let name = backend(DRAINED);
@@ -152,15 +153,15 @@ async fn killed(
     outside: &Path,
     report: &mut Report,
 ) -> Result<()> {
-    let place = PLACES.get(KILLED).copied().context("there is this backend")?;
+    let place = BACKEND_HOSTS.get(KILLED).copied().context("there is this backend")?;
     let host = hosts.hosts.get(place).context("there is this host")?;
     let node = cluster.nodes.get_mut(place).context("there is this node")?;
     let load = load(hosts, outside)?;
-    sleep(WHILE).await;
+    sleep(LOAD_DURATION).await;
     let began = Instant::now();
     by_hand(&host.namespace, "ip link set eth0 down")?;
     node.kill()?;
-    sleep(CONVERGED + WHILE).await;
+    sleep(CONVERGED + LOAD_DURATION).await;
     let asked = load.end()?;
     let failed: Vec<&Asked> = asked.iter().filter(|asked| asked.answer.is_err()).collect();
     let last = failed.iter().map(|asked| asked.at.saturating_duration_since(began)).max();

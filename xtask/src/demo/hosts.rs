@@ -29,7 +29,7 @@ use super::{balance, engines, names, report::Report};
 use crate::{
     bench::netns,
     interrupt::unless_interrupted,
-    shell::{Shell, own_program, target_dir},
+    shell::{Shell, target_dir, xtask_path},
 };
 
 const HOSTS: u8 = 3;
@@ -38,7 +38,7 @@ const NETWORK: &str = "web";
 /// The payload of a ping, in bytes.
 const PAYLOAD: usize = 56;
 /// How long netnode is down, and how long the ping goes on after its restart.
-const WHILE: Duration = Duration::from_millis(500);
+const RESTART_PAUSE: Duration = Duration::from_millis(500);
 /// The option that this program passes to itself in the namespaces.
 pub(super) const OPTION: &str = "--apart";
 
@@ -46,7 +46,7 @@ pub(super) const OPTION: &str = "--apart";
 pub(super) fn show(shell: &Shell, report: &mut Report) -> Result<()> {
     let file = target_dir().join("demo-hosts.json");
     let mut again = netns::enter();
-    again.arg(own_program()?);
+    again.arg(xtask_path()?);
     again.args(["demo", OPTION]).arg(&file).env("NETDB_BINARIES", target_dir().join("debug"));
     report.save(&file)?;
     let done = shell.run(&mut again);
@@ -145,9 +145,9 @@ fn moved(
     let (gap, done): (_, Result<()>) = block_in_place(|| {
         gap_during(&last.0, to, || {
             runtime.block_on(async {
-                sleep(WHILE).await;
+                sleep(RESTART_PAUSE).await;
                 move_here(new, NETWORK, &name, &sandbox).await?;
-                sleep(WHILE).await;
+                sleep(RESTART_PAUSE).await;
                 Ok(())
             })
         })
@@ -174,9 +174,9 @@ fn killed(
         lost_during(&first.0, to, || {
             runtime.block_on(async {
                 node.kill()?;
-                sleep(WHILE).await;
+                sleep(RESTART_PAUSE).await;
                 node.start().await?;
-                sleep(WHILE).await;
+                sleep(RESTART_PAUSE).await;
                 Ok(())
             })
         })

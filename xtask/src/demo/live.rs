@@ -13,7 +13,7 @@ use tokio::{
 /// The number of rows per writer.
 pub(crate) const ROWS: usize = 8;
 /// The pause between two changes.
-const REST: Duration = Duration::from_millis(20);
+const WRITE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The writers; they end when this is dropped.
 #[derive(Default)]
@@ -35,7 +35,7 @@ impl Live {
                 // own.
                 let _ = table.put(&client, &key, &format!("reading {tick}")).await;
                 drop(may_write);
-                sleep(REST).await;
+                sleep(WRITE_INTERVAL).await;
             }
         });
     }

@@ -29,7 +29,7 @@ const BACKENDS: &str = "tasks.web";
 /// The container that sends the queries, on the first host.
 const CLIENT: &str = "client";
 /// The host of each backend. The first two backends change, and the last one is on the host that dies.
-pub(super) const PLACES: [usize; 4] = [1, 1, 0, 2];
+pub(super) const BACKEND_HOSTS: [usize; 4] = [1, 1, 0, 2];
 const DETACHED: usize = 0;
 const DRAINED: usize = 1;
 const KILLED: usize = 3;
@@ -65,7 +65,7 @@ pub(super) async fn show(
     plug(cluster.nodes.first().context("there is a node")?, network, CLIENT, &client).await?;
     let asker = Asker::within(&client)?;
     let mut sandboxes = Vec::new();
-    for nth in 0..PLACES.len() {
+    for nth in 0..BACKEND_HOSTS.len() {
         sandboxes.push(hosts.namespaces.make(&backend(nth))?);
     }
     let backends = Vec::new();
@@ -90,7 +90,7 @@ impl Names<'_> {
 
     /// The node on a backend's host.
     fn host(&self, nth: usize) -> Result<&Node> {
-        self.node(PLACES.get(nth).copied().context("there is this backend")?)
+        self.node(BACKEND_HOSTS.get(nth).copied().context("there is this backend")?)
     }
 
     async fn begin(&mut self, report: &mut Report) -> Result<()> {
@@ -101,13 +101,14 @@ impl Names<'_> {
             ..CreateService::default()
         };
         let service = self.node(0)?.client().create_service(&wanted).await?;
-        for nth in 0..PLACES.len() {
+        for nth in 0..BACKEND_HOSTS.len() {
             let address = self.serve(nth).await?;
             self.backends.push(address);
         }
         let all = self.but(None);
         self.asker.wait(BACKENDS, move |found| found == all)?;
-        let what = format!("the service {SERVICE} and {} backends on three hosts", PLACES.len());
+        let what =
+            format!("the service {SERVICE} and {} backends on three hosts", BACKEND_HOSTS.len());
         report.took(&what, began.elapsed());
         let vips: Vec<IpAddr> = service.vips.iter().filter_map(|vip| vip.parse().ok()).collect();
         let vip = vips.into_iter().find(IpAddr::is_ipv4).context("it has an IPv4 address")?;
@@ -224,7 +225,7 @@ impl Names<'_> {
     }
 
     async fn host_killed(mut self, report: &mut Report) -> Result<Self> {
-        let place = PLACES.get(KILLED).copied().context("there is this backend")?;
+        let place = BACKEND_HOSTS.get(KILLED).copied().context("there is this backend")?;
         let (left, all) = (self.but(Some(KILLED)), self.but(None));
         let node = self.cluster.nodes.get_mut(place).context("there is this node")?;
         let name = node.name().to_owned();

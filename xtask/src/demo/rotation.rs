@@ -20,7 +20,7 @@ use tokio::task::JoinHandle;
 use super::stage::{BLUE, GREEN, NETWORKS, Network, Stage};
 
 /// The pause between two writes of a writer.
-const REST: Duration = Duration::from_millis(1);
+const WRITE_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A background writer; its task returns all acknowledged writes.
 struct Writer {
@@ -98,7 +98,7 @@ async fn write(
         let (key, value) = (format!("order-{number:06}"), format!("item {number}"));
         table.put(&client, &key, &value).await?;
         acknowledged.insert(key, value);
-        tokio::time::sleep(REST).await;
+        tokio::time::sleep(WRITE_INTERVAL).await;
     }
     Ok(acknowledged)
 }

@@ -47,7 +47,7 @@ impl Row {
             coverage: stat(said, "cov:"),
             findings: if ended.is_some() { findings } else { Vec::new() },
             log: ended.is_some().then(|| shown(log)),
-            failure: ended.map(|ended| complaint(said).unwrap_or(ended)),
+            failure: ended.map(|ended| failure_cause(said).unwrap_or(ended)),
         }
     }
 
@@ -63,7 +63,7 @@ fn stat(said: &str, word: &str) -> u64 {
 }
 
 /// The cause of the failure: the message of the first panic, or of the sanitizer.
-fn complaint(said: &str) -> Option<String> {
+fn failure_cause(said: &str) -> Option<String> {
     let mut lines = said.lines();
     let panic = lines.find(|line| line.contains("panicked at"));
     let panic = panic.and_then(|line| {

@@ -16,7 +16,7 @@ use nix::{
 };
 use tempfile::TempDir;
 
-use crate::shell::{end_with_descendants, root};
+use crate::shell::{kill_process_tree, root};
 
 /// A command prefix that gives the guest's programs a clean environment.
 const ENVIRONMENT: [&str; 4] = ["env", "-i", "HOME=/root", "PATH=/usr/sbin:/usr/bin:/sbin:/bin"];
@@ -43,7 +43,7 @@ impl Debian {
             ensure!(name.trim() == "systemd", "it is {name}");
             Ok(Pid::from_raw(i32::try_from(init)?))
         });
-        let init = init.await.inspect_err(|_| end_with_descendants(boot.id()))?;
+        let init = init.await.inspect_err(|_| kill_process_tree(boot.id()))?;
         let debian = Self { boot, init, folder };
         until("it is up", async || debian.run("systemctl is-system-running")).await?;
         Ok(debian)

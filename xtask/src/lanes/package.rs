@@ -17,7 +17,7 @@ use nix::unistd::geteuid;
 use super::{Lane, Size, Verdict, debian::Debian};
 use crate::{
     dist,
-    shell::{Shell, own_program},
+    shell::{Shell, xtask_path},
     tools,
 };
 
@@ -35,19 +35,19 @@ const CONTAINERS: &str = "for name in a b; do
 done";
 /// Prints all kernel and container state that netnode may change and must restore. The output also reveals
 /// whether Docker is running: netnode must not start a stopped Docker daemon.
-const OTHERS: &str =
+const DUMP_STATE_SCRIPT: &str =
     "cat /etc/netns/*/resolv.conf; cut -d' ' -f5 /proc/self/mountinfo; nft list ruleset
 ip rule; ip -6 rule; ip route show table all type unicast; ip -o link | cut -d: -f2
 for name in a b; do ip -n $name -o link | cut -d: -f2; done";
 /// Creates a network with both containers on it.
-const USE: &str = "set -e
+const ATTACH_SCRIPT: &str = "set -e
 netdbctl network create web
 for name in a b; do
   netdbctl endpoint attach --network web --name $name --netns /run/netns/$name \
     --resolv-conf /etc/netns/$name/resolv.conf
 done";
 /// Attaches and detaches a third container through the CNI plugin, as a container runtime does.
-const PLUG: &str = r#"set -e
+const CNI_SCRIPT: &str = r#"set -e
 ip netns add c
 export CNI_CONTAINERID=c CNI_NETNS=/run/netns/c CNI_IFNAME=eth0
 for command in ADD DEL; do
@@ -56,11 +56,11 @@ done
 ip netns del c
 /usr/lib/netavark/netnode info"#;
 /// Sends requests from one container to the other by name, and reports errors, until `/run/enough` exists.
-const ASK: &str = "while [ ! -e /run/enough ]; do
+const REQUEST_SCRIPT: &str = "while [ ! -e /run/enough ]; do
   ip netns exec b curl --silent --show-error --fail --max-time 10 http://a > /run/answer
 done";
 /// The folders in which package managers record their actions.
-const NOTES: [&str; 5] =
+const PACKAGE_MANAGER_DIRS: [&str; 5] =
     ["var/lib/dpkg/", "var/lib/apt/", "var/lib/systemd/", "var/cache/", "var/log/"];
 
 fn run(shell: &Shell) -> Result<Verdict> {
@@ -72,7 +72,7 @@ fn run(shell: &Shell) -> Result<Verdict> {
     let programs = if shell.long() { dist::build(shell)? } else { shell.build_all()? };
     dist::lay_out(shell, &programs)?;
     let package = dist::debian(shell, !shell.long())?;
-    let mut own = Command::new(own_program()?);
+    let mut own = Command::new(xtask_path()?);
     shell.run(own.args(["dist", "--try"]).arg(package))?;
     Ok(Verdict::Passed)
 }
@@ -81,7 +81,7 @@ fn run(shell: &Shell) -> Result<Verdict> {
 pub(crate) async fn try_out(package: &Path) -> Result<()> {
     let debian = Debian::boot().await?;
     debian.run(CONTAINERS)?;
-    let (others, files) = (debian.run(OTHERS)?, debian.changed_files()?);
+    let (others, files) = (debian.run(DUMP_STATE_SCRIPT)?, debian.changed_files()?);
     // The guest can't see all directories of this machine.
     let copied = fs::copy(package, debian.path("/run/netnode.deb"));
     copied.with_context(|| format!("reading {}", package.display()))?;
@@ -98,11 +98,12 @@ pub(crate) async fn try_out(package: &Path) -> Result<()> {
     ensure!(told.contains("Started netnode.service"), "{told}");
     println!("installed, and started by `netnode init`");
 
-    debian.run(USE)?;
-    let told = debian.run(PLUG)?;
+    debian.run(ATTACH_SCRIPT)?;
+    let told = debian.run(CNI_SCRIPT)?;
     ensure!(told.contains(r#""name":"eth0""#), "the plugin of container runtimes: {told}");
     web::serve(&debian.path("/run/netns/a"), 80, "a")?;
-    let asking = debian.command(ASK).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
+    let asking =
+        debian.command(REQUEST_SCRIPT).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
     let answered = async || debian.run("grep ^a /run/answer && rm /run/answer");
     until("a container finds the other one", answered).await?;
     let process = "systemctl show --property MainPID netnode";
@@ -117,10 +118,11 @@ pub(crate) async fn try_out(package: &Path) -> Result<()> {
     println!("upgraded, and no request was lost");
 
     debian.run("dpkg --remove netnode && test -e /var/lib/netnode/identity")?;
-    let left = debian.run(OTHERS)?;
+    let left = debian.run(DUMP_STATE_SCRIPT)?;
     ensure!(left == others, "not as it was before:\n{others}\nbut:\n{left}");
     debian.run("dpkg --purge netnode")?;
-    let is_ours = |file: &&String| !NOTES.iter().any(|notes| file.starts_with(notes));
+    let is_ours =
+        |file: &&String| !PACKAGE_MANAGER_DIRS.iter().any(|notes| file.starts_with(notes));
     let after = debian.changed_files()?;
     let left: BTreeSet<_> = after.symmetric_difference(&files).filter(is_ours).collect();
     ensure!(left.is_empty(), "not as they were before: {left:?}");

@@ -29,9 +29,9 @@ const RUNS: [(&str, bool); 4] =
 /// set, the lane tests that directory instead of the releases.
 const NAMED: &str = "NETDB_RELEASED";
 /// The environment variable that makes the test switch to the release's highest protocol version.
-const FINISHED: &str = "NETDB_RELEASED_FINISHED";
+const FINISHED_ENV: &str = "NETDB_RELEASED_FINISHED";
 /// The default location of the release archives, next to the repository.
-const PACKED_BESIDE: &str = "../shared/releases";
+const RELEASES_DIR: &str = "../shared/releases";
 
 pub(crate) const LANE: Lane = Lane {
     name: "upgrade",
@@ -64,7 +64,8 @@ pub(crate) const LANE: Lane = Lane {
                 "from version {commit}{}",
                 if is_finished { ", at its last protocol" } else { "" }
             );
-            shell.run(test()?.env(NAMED, folder).envs(is_finished.then_some((FINISHED, "1"))))?;
+            shell
+                .run(test()?.env(NAMED, folder).envs(is_finished.then_some((FINISHED_ENV, "1"))))?;
         }
         Ok(Verdict::Passed)
     },
@@ -79,7 +80,7 @@ fn lacking(commit: &str, why: &anyhow::Error) -> String {
 
 /// Unpacks the archive of a release, if it exists. Returns the directory of the programs.
 pub(crate) fn unpack(shell: &Shell, commit: &str) -> Result<Option<PathBuf>> {
-    let packed = root().join(PACKED_BESIDE).join(commit).join("binaries-x86_64.tar.xz");
+    let packed = root().join(RELEASES_DIR).join(commit).join("binaries-x86_64.tar.xz");
     if !cfg!(target_arch = "x86_64") || !packed.is_file() {
         return Ok(None);
     }
@@ -104,7 +105,7 @@ fn released(shell: &Shell, commit: &str) -> Result<PathBuf> {
 /// Builds a release from git history, in separate source and target directories.
 fn build(shell: &Shell, commit: &str, folder: &Path) -> Result<()> {
     let (tree, target) = (folder.join("tree"), folder.join("target"));
-    copy_of_then(commit, &tree)?;
+    export_commit(commit, &tree)?;
     let mut build = cargo(["build", "--locked", "--package=netnode", "--package=netnode-cli"]);
     build.arg("--manifest-path").arg(tree.join("Cargo.toml")).arg("--target-dir").arg(&target);
     shell.run(build.env("CARGO_PROFILE_DEV_DEBUG", "0"))?;
@@ -116,7 +117,7 @@ fn build(shell: &Shell, commit: &str, folder: &Path) -> Result<()> {
 }
 
 /// Extracts the released tree.
-fn copy_of_then(commit: &str, tree: &Path) -> Result<()> {
+fn export_commit(commit: &str, tree: &Path) -> Result<()> {
     fs::create_dir_all(tree)?;
     let mut archive = Command::new("git");
     archive.args(["archive", commit]).current_dir(root()).stdin(Stdio::null());

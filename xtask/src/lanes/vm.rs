@@ -73,7 +73,7 @@ fn run(shell: &Shell) -> Result<Verdict> {
     tools::clients(shell);
     tools::machine(shell);
     let run = root().join("tests/vm/run");
-    if let Err(why) = said_by(Command::new(&run).arg("-p")) {
+    if let Err(why) = check_command(Command::new(&run).arg("-p")) {
         return Ok(Verdict::Skipped(why));
     }
     let mut result = Ok(());
@@ -91,7 +91,7 @@ fn run(shell: &Shell) -> Result<Verdict> {
 }
 
 /// The last line of standard error if a command fails.
-fn said_by(command: &mut Command) -> Result<(), String> {
+fn check_command(command: &mut Command) -> Result<(), String> {
     let output = command.stdin(Stdio::null()).output().map_err(|error| error.to_string())?;
     let told = String::from_utf8_lossy(&output.stderr);
     if output.status.success() { Ok(()) } else { Err(told.lines().last().unwrap_or("?").into()) }

@@ -13,11 +13,11 @@ use rand_chacha::{ChaCha8Rng, rand_core::Rng};
 use super::model::Model;
 
 /// The longest pause between two faults.
-const REST_MS: u32 = 1_500;
+const MAX_PAUSE_MS: u32 = 1_500;
 /// The longest duration of a fault.
-const LASTS_MS: u32 = 6_000;
+const MAX_DURATION_MS: u32 = 6_000;
 /// The maximum number of nodes with a fault at the same time.
-const AT_A_TIME: usize = 2;
+const MAX_CONCURRENT_FAULTS: usize = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
@@ -67,9 +67,9 @@ impl Faults {
             let fault = self.present.swap_remove(over);
             recover(&fault, cluster, model).await?;
         }
-        if self.present.len() < AT_A_TIME && self.next.is_none_or(|next| next <= now) {
+        if self.present.len() < MAX_CONCURRENT_FAULTS && self.next.is_none_or(|next| next <= now) {
             self.begin(cluster, rng).await?;
-            self.next = Some(now + millis(rng, REST_MS));
+            self.next = Some(now + millis(rng, MAX_PAUSE_MS));
         }
         Ok(())
     }
@@ -100,7 +100,7 @@ impl Faults {
             *count += 1;
         }
         if *kind != Kind::Rotation {
-            let until = Instant::now() + millis(rng, LASTS_MS);
+            let until = Instant::now() + millis(rng, MAX_DURATION_MS);
             self.present.push(Fault { place, kind: *kind, until });
         }
         Ok(())

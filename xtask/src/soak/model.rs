@@ -11,7 +11,7 @@ use super::{NETWORK, faults::Faults};
 /// The number of keys that each node writes in each table.
 const KEYS: u32 = 20;
 /// The number of writes between two steps of the faults.
-const AT_ONCE: usize = 20;
+const WRITES_PER_STEP: usize = 20;
 /// One write in this many is a delete.
 const DELETES: u32 = 5;
 
@@ -44,7 +44,7 @@ impl Model {
         faults: &Faults,
         rng: &mut ChaCha8Rng,
     ) -> Result<()> {
-        for _ in 0..AT_ONCE {
+        for _ in 0..WRITES_PER_STEP {
             let place = rng.next_u32() as usize % cluster.nodes.len();
             if faults.affect(place) {
                 continue;

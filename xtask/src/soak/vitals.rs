@@ -13,7 +13,7 @@ const MEMORY_BYTES: u64 = 2 << 20;
 /// stays open for half a minute.
 const DESCRIPTORS: usize = 16;
 /// The allowed log lines of a node: at its starts, and for each fault in the cluster.
-const LINES_AT_FIRST: usize = 60;
+const STARTUP_LINES: usize = 60;
 const LINES_PER_FAULT: usize = 5;
 
 /// The resource usage of the running nodes.
@@ -71,7 +71,7 @@ pub(crate) fn log_lines(cluster: &Cluster) -> usize {
 
 /// The maximum number of lines in all logs together.
 pub(crate) fn lines_allowed(nodes: usize, faults: usize) -> usize {
-    nodes * (LINES_AT_FIRST + faults * LINES_PER_FAULT)
+    nodes * (STARTUP_LINES + faults * LINES_PER_FAULT)
 }
 
 fn mib(bytes: u64) -> String {

@@ -15,9 +15,9 @@ use crate::shell::Shell;
 
 /// The file that lists the installed packages. It is written last, and so marks a complete bootstrap.
 const RECORD: &str = "netdb-packages";
-const OF_13: &str = "aardvark-dns,busybox-static,conmon,containerd,crun,curl,docker-cli,docker-compose,docker.io,\
+const TRIXIE_PACKAGES: &str = "aardvark-dns,busybox-static,conmon,containerd,crun,curl,docker-cli,docker-compose,docker.io,\
                      iproute2,iptables,netavark,nftables,podman,runc,tini,util-linux";
-const OF_14: &str = "busybox-static,containerd,curl,docker-cli,docker-compose,docker.io,iproute2,iptables,nftables,runc,\
+const FORKY_PACKAGES: &str = "busybox-static,containerd,curl,docker-cli,docker-compose,docker.io,iproute2,iptables,nftables,runc,\
                      tini,util-linux";
 const TOOLS: [Tool; 4] = [
     ("mmdebstrap", "mmdebstrap"),
@@ -39,12 +39,14 @@ pub(crate) fn files(shell: &Shell, debian: Debian) -> Result<PathBuf> {
     lock.lock()?;
     let (packages, tool, suite, script): (_, &[&str], _, _) = match debian {
         Debian::Trixie => {
-            (OF_13, &["mmdebstrap", "--mode=root", "--variant=essential"], "trixie", None)
+            (TRIXIE_PACKAGES, &["mmdebstrap", "--mode=root", "--variant=essential"], "trixie", None)
         }
         // Forky's package index expires after a week. debootstrap checks only the signature, so a snapshot of
         // the archive works. Older versions of debootstrap lack a script for forky, but sid's script is
         // identical.
-        Debian::Forky => (OF_14, &["debootstrap", "--variant=minbase"], "forky", Some("sid")),
+        Debian::Forky => {
+            (FORKY_PACKAGES, &["debootstrap", "--variant=minbase"], "forky", Some("sid"))
+        }
     };
     let record = folder.join(RECORD);
     if fs::read_to_string(&record).is_ok_and(|installed| installed == packages) {

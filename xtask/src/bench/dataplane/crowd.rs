@@ -28,9 +28,9 @@ const BURST: usize = 100;
 /// The number of bursts that are timed.
 const BURSTS: usize = 3;
 /// The pause that lets netnode and the kernel finish background work after a burst.
-const SETTLE: Duration = Duration::from_secs(1);
+const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// The pause between two requests for the state of an endpoint that is not ready.
-const POLL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Measures with `count` endpoints on the full host, and `rounds` single attaches on each.
 pub(super) async fn measure(testbed: &mut Testbed, count: usize, rounds: u16) -> Result<Vec<Line>> {
@@ -106,9 +106,9 @@ impl Crowd<'_> {
     async fn bursts(&self, burst: Range<usize>) -> Result<(Vec<Duration>, Vec<Duration>)> {
         let (mut attached, mut detached) = (Vec::new(), Vec::new());
         for _ in 0..BURSTS {
-            sleep(SETTLE).await;
+            sleep(SETTLE_TIME).await;
             attached.push(self.attach(burst.clone()).await?);
-            sleep(SETTLE).await;
+            sleep(SETTLE_TIME).await;
             detached.push(self.detach(burst.clone()).await?);
         }
         Ok((attached, detached))
@@ -129,7 +129,7 @@ impl Crowd<'_> {
         let (mut endpoint, began) = (client.attach_endpoint(&wanted).await?, Instant::now());
         while endpoint.state != EndpointState::Ready {
             ensure!(began.elapsed() < PATIENCE, "{} is {:?}", wanted.name, endpoint.state);
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
             endpoint = client.endpoint(&endpoint.id).await?;
         }
         Ok(())
@@ -150,7 +150,7 @@ impl Crowd<'_> {
         let askers = self.sandboxes.iter().map(|sandbox| Asker::within(sandbox));
         let askers: Vec<Asker> = askers.collect::<Result<_>>()?;
         let node = self.testbed.cluster.nodes.first_mut().context("there is a node")?;
-        sleep(SETTLE).await;
+        sleep(SETTLE_TIME).await;
         let stopping = Instant::now();
         node.terminate().await?;
         let started = Instant::now();
@@ -164,7 +164,7 @@ impl Crowd<'_> {
     /// The resident memory of netnode, in bytes.
     #[allow(clippy::cast_precision_loss, reason = "far less than 2^52 bytes")]
     async fn resident(&self) -> Result<f64> {
-        sleep(SETTLE * 3).await;
+        sleep(SETTLE_TIME * 3).await;
         Ok(process::resident(self.testbed.node(0)?.pid().context("netnode runs")?)? as f64)
     }
 }

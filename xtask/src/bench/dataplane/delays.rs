@@ -23,11 +23,11 @@ use super::{
 };
 
 /// The pause between two requests to an endpoint that may not exist yet.
-const AGAIN: Duration = Duration::from_micros(500);
+const PING_INTERVAL: Duration = Duration::from_micros(500);
 /// The maximum number of queued output lines. Additional lines wait in the pipe.
 const MAX_LINES: usize = 1 << 12;
 /// How long to wait for the kernel's event of a removal.
-const PATIENCE: Duration = Duration::from_secs(5);
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Attaches and detaches an endpoint on the first host `rounds` times, observed from the second host.
 pub(super) async fn measure(testbed: &Testbed, rounds: u16) -> Result<Vec<Line>> {
@@ -43,7 +43,8 @@ pub(super) async fn measure(testbed: &Testbed, rounds: u16) -> Result<Vec<Line>>
         let endpoint = plug(testbed.node(0)?, NETWORK, &name, &sandbox).await?;
         let returned = Instant::now();
         let addresses = addresses(&endpoint)?;
-        let answered = first_answer(from, *addresses.first().context("it has one")?, AGAIN)?;
+        let answered =
+            first_answer(from, *addresses.first().context("it has one")?, PING_INTERVAL)?;
         let ended = Instant::now();
         testbed.node(0)?.client().detach_endpoint(NETWORK, &name).await?;
         let gone = monitor.removal_of(&endpoint.mac)?;
@@ -91,7 +92,7 @@ impl Monitor {
 
     /// When the tunnel's entry for this MAC address was removed.
     fn removal_of(&self, mac: &str) -> Result<Instant> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + REMOVAL_TIMEOUT;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             let (when, line) = self.said.recv_timeout(left).context("the entry did not go")?;

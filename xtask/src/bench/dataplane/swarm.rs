@@ -19,7 +19,7 @@ use tempfile::TempDir;
 
 use super::{
     super::netns::tool,
-    wire::{Layers, Way},
+    wire::{Layers, NetPath},
 };
 
 const NETWORK: &str = "beside";
@@ -78,8 +78,8 @@ impl Swarm {
         let address = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}";
         let address = second.inspect(address).await?;
         Ok(Layers {
-            plain: Way::between_hosts(&first.host, &second.host),
-            through: Way {
+            plain: NetPath::between_hosts(&first.host, &second.host),
+            through: NetPath {
                 from: first.sandbox().await?,
                 to: second.sandbox().await?,
                 address: address.parse().with_context(|| format!("no address: {address}"))?,

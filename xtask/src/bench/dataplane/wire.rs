@@ -25,7 +25,7 @@ const SWARM: Medians =
     Medians { plain_trip: 54.0, trip: 97.0, plain_rate: 11.1, rate: 9.8, share: 0.88 };
 
 /// A path from one network namespace to another.
-pub(super) struct Way {
+pub(super) struct NetPath {
     /// The sender's network namespace.
     pub(super) from: PathBuf,
     /// The receiver's network namespace, which has `address`.
@@ -35,8 +35,8 @@ pub(super) struct Way {
 
 /// An overlay and its underlay.
 pub(super) struct Layers {
-    pub(super) plain: Way,
-    pub(super) through: Way,
+    pub(super) plain: NetPath,
+    pub(super) through: NetPath,
 }
 
 /// Round trips, and rates in gigabits per second.
@@ -80,7 +80,7 @@ pub(super) fn measure(ours: &Layers, swarm: Option<&Layers>, time: Duration) -> 
     })
 }
 
-impl Way {
+impl NetPath {
     pub(super) fn between_hosts(from: &Host, to: &Host) -> Self {
         let address = IpAddr::V4(to.address);
         Self { from: from.namespace.clone(), to: to.namespace.clone(), address }

@@ -21,12 +21,12 @@ use super::super::{
     netns,
     programs::Programs,
 };
-use crate::shell::{Shell, own_program, target_dir};
+use crate::shell::{Shell, target_dir, xtask_path};
 
 /// The time limit, excluding the build.
 const LIMIT: Duration = Duration::from_mins(10);
 /// The target for medians, in microseconds.
-const AIM: f64 = 10_000.0;
+const TARGET_US: f64 = 10_000.0;
 
 /// The results that the child process returns to its parent.
 #[derive(Serialize, Deserialize)]
@@ -40,7 +40,7 @@ pub(super) fn measure(programs: &Programs) -> Result<ChangeTimes> {
     programs.build()?;
     let file = target_dir().join("bench-dns-changes.json");
     let mut again = netns::enter();
-    again.arg(own_program()?);
+    again.arg(xtask_path()?);
     again.args(env::args_os().skip(1)).arg("--apart").arg(&file);
     Shell::new("bench", Instant::now() + LIMIT, false).aside().run(&mut again)?;
     let told = fs::read(&file).with_context(|| format!("reading {}", file.display()))?;
@@ -54,7 +54,7 @@ pub(super) fn apart(file: &Path, programs: &Programs, changes: u16) -> Result<Ex
     runtime.block_on(async {
         let testbed = Testbed::make(programs).await?;
         eprintln!("{changes} endpoints come and go");
-        let measured = come_and_go(&testbed, changes).await;
+        let measured = time_attach_detach(&testbed, changes).await;
         if measured.is_err() {
             eprintln!("{}", testbed.cluster.tails());
         }
@@ -72,7 +72,7 @@ pub(super) fn apart(file: &Path, programs: &Programs, changes: u16) -> Result<Ex
 
 /// Attaches and detaches an endpoint on the first host `changes` times, while a sandbox on the second
 /// host queries its name.
-async fn come_and_go(testbed: &Testbed, changes: u16) -> Result<Vec<Line>> {
+async fn time_attach_detach(testbed: &Testbed, changes: u16) -> Result<Vec<Line>> {
     let mut asker = Asker::within(&testbed.sandbox(1)?.0)?;
     let (mut since_asked, mut since_returned, mut gone) = (Vec::new(), Vec::new(), Vec::new());
     for change in 0..=changes {
@@ -113,9 +113,9 @@ async fn come_and_go(testbed: &Testbed, changes: u16) -> Result<Vec<Line>> {
             &since_returned,
         )
         .beside(95_000.0, "swarm: on the first → known on the others")
-        .aim(AIM),
+        .aim(TARGET_US),
         Line::of("detach is asked → denied on another host", Unit::Microseconds, &gone)
             .beside(113_000.0, "swarm: container stopped → name gone elsewhere")
-            .aim(AIM),
+            .aim(TARGET_US),
     ])
 }

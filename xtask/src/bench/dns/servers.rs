@@ -22,11 +22,11 @@ pub(super) const NAMES: [&str; 3] = [OURS, "unbound", "dnsmasq"];
 /// The search path, with the folders of system tools, which most users' paths lack.
 const SYSTEM_TOOLS: &str = "/usr/local/bin:/usr/bin:/bin:/usr/local/sbin:/usr/sbin:/sbin";
 /// How long a server may take to read its names.
-const START: Duration = Duration::from_secs(20);
+const START_TIMEOUT: Duration = Duration::from_secs(20);
 /// The TTL of all servers' answers, in seconds.
 const TTL: u32 = 5;
 /// The first address, as in the example program.
-const FIRST: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 0);
+const FIRST_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 0);
 
 /// The files for the servers and the load.
 pub(super) struct Work {
@@ -72,7 +72,7 @@ impl Work {
         let (mut queries, mut hosts) = (String::new(), String::new());
         let mut unbound = "local-zone: \"blue.example.\" static\n".to_owned();
         for n in 0..names {
-            let (name, address) = (name(n), Ipv4Addr::from_bits(FIRST.to_bits() + n));
+            let (name, address) = (name(n), Ipv4Addr::from_bits(FIRST_ADDRESS.to_bits() + n));
             // Writing to a String can't fail.
             let _ = writeln!(unbound, "local-data: \"{name}. {TTL} IN A {address}\"");
             let _ = writeln!(hosts, "{address} {name}");
@@ -115,7 +115,7 @@ impl Server {
 
     fn wait(&mut self) -> Result<()> {
         let probe = Probe::new(self.address)?;
-        let limit = Instant::now() + START;
+        let limit = Instant::now() + START_TIMEOUT;
         while Instant::now() < limit {
             if let Some(ended) = self.child.try_wait()? {
                 bail!("it ended at once: {ended}");
@@ -172,13 +172,13 @@ fn dnsmasq(work: &Work, address: SocketAddr) -> Command {
 pub(super) struct Probe(UdpSocket);
 
 /// How long to wait for a response.
-const PATIENCE: Duration = Duration::from_millis(500);
+const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Probe {
     pub(super) fn new(server: SocketAddr) -> Result<Self> {
         let socket = UdpSocket::bind("127.0.0.1:0").context("opening a socket")?;
         socket.connect(server)?;
-        socket.set_read_timeout(Some(PATIENCE))?;
+        socket.set_read_timeout(Some(QUERY_TIMEOUT))?;
         Ok(Self(socket))
     }
 

@@ -13,7 +13,7 @@ use crate::bench::{
 };
 
 const ROWS: usize = 10_000;
-const PATIENCE: Duration = Duration::from_secs(30);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
 /// One table per round, so that all its rows are new.
 const TABLES: [&str; 3] = ["burst-1", "burst-2", "burst-3"];
 
@@ -22,7 +22,7 @@ pub(super) async fn measure(testbed: &mut Testbed) -> Result<()> {
         let writer = testbed.chance(testbed.count());
         progress(&format!("{ROWS} rows by n{}", writer + 1));
         once(testbed, Table::owner(NETWORK, table), writer).await?;
-        testbed.agree(PATIENCE).await?;
+        testbed.agree(CONVERGENCE_TIMEOUT).await?;
     }
     memory(testbed, Figure::FullMemory)
 }
@@ -36,7 +36,7 @@ async fn once(testbed: &mut Testbed, table: Table<'static>, writer: usize) -> Re
     let began = Instant::now();
     table.load(&client, rows).await?;
     let taken = began.elapsed();
-    testbed.hold(entries, PATIENCE).await?;
+    testbed.hold(entries, CONVERGENCE_TIMEOUT).await?;
     let took = began.elapsed();
     let (sent_then, used_then) = (testbed.sent().await?, testbed.scheduled()?);
     testbed.time(Figure::Burst, took);

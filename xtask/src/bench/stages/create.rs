@@ -18,8 +18,8 @@ use crate::{
 
 const WRITES: u32 = 200;
 /// The longest pause between two writes, as in the simulator; the shortest is 1 ms.
-const REST_MS: usize = 50;
-const PATIENCE: Duration = Duration::from_secs(10);
+const MAX_PAUSE_MS: usize = 50;
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) async fn measure(testbed: &mut Testbed) -> Result<()> {
     let table = Table::owner(NETWORK, "endpoints");
@@ -29,7 +29,7 @@ pub(super) async fn measure(testbed: &mut Testbed) -> Result<()> {
     for n in 0..WRITES {
         let writer = testbed.chance(testbed.count());
         one(testbed, &mut watchers, table, writer, n).await?;
-        let rest = 1 + testbed.chance(REST_MS);
+        let rest = 1 + testbed.chance(MAX_PAUSE_MS);
         sleep(Duration::from_millis(rest as u64)).await;
     }
     let (nodes_then, own_then) = (testbed.scheduled()?, scheduled(std::process::id())?);
@@ -52,7 +52,7 @@ async fn one(
     let expected: Expected = (0..testbed.count()).map(|place| (place, name.clone())).collect();
     let began = Instant::now();
     table.put(&client, &name, &format!("{n:0>100}")).await?;
-    let times = watchers.until(expected, PATIENCE, created_keys).await?;
+    let times = watchers.until(expected, PROPAGATION_TIMEOUT, created_keys).await?;
     testbed.time(Figure::Create, last(&times, |_| true)?.saturating_duration_since(began));
     let own = last(&times, |(place, _)| *place == writer)?;
     testbed.time(Figure::CreateOwn, own.saturating_duration_since(began));

@@ -14,9 +14,9 @@ use crate::bench::{
 const SPAN: Duration = Duration::from_secs(20);
 /// The number of writes on each side, spread over the time of the partition.
 const WRITES: u32 = 100;
-const PATIENCE: Duration = Duration::from_mins(1);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_mins(1);
 /// The number of keys in the table that both sides write: few, so that most are written on both.
-const SHARED: usize = 80;
+const SHARED_KEYS: usize = 80;
 
 pub(super) async fn measure(testbed: &mut Testbed, rounds: usize) -> Result<()> {
     for round in 0..rounds {
@@ -42,7 +42,7 @@ async fn once(testbed: &mut Testbed) -> Result<()> {
     }
     let began = Instant::now();
     testbed.wire.as_ref().context("no namespace")?.heal().await?;
-    testbed.agree(PATIENCE).await?;
+    testbed.agree(CONVERGENCE_TIMEOUT).await?;
     testbed.time(Figure::Heal, began.elapsed());
     Ok(())
 }
@@ -56,7 +56,7 @@ async fn write(testbed: &mut Testbed, place: usize, n: u32) -> Result<()> {
     let client = testbed.client(place)?;
     let (own, shared) = (Table::owner(NETWORK, "halves"), Table::cluster(NETWORK, "halves-shared"));
     let (mine, ours) =
-        (format!("endpoint-{}", n % 4), format!("service-{}", testbed.chance(SHARED)));
+        (format!("endpoint-{}", n % 4), format!("service-{}", testbed.chance(SHARED_KEYS)));
     let value = format!("{n:0>84}");
     match testbed.chance(4) {
         0 => own.put(&client, &mine, &value).await.map(drop),

@@ -19,7 +19,7 @@ use crate::bench::{
 
 /// The number of rows of each node.
 const ROWS: usize = 20;
-const PATIENCE: Duration = Duration::from_secs(30);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) async fn measure(testbed: &mut Testbed, rounds: usize) -> Result<()> {
     let table = Table::owner(NETWORK, "services");
@@ -27,14 +27,14 @@ pub(super) async fn measure(testbed: &mut Testbed, rounds: usize) -> Result<()> 
         let rows = (0..ROWS).map(|n| (name(place, n), "before".to_owned()));
         table.load(&testbed.client(place)?, rows).await?;
     }
-    testbed.agree(PATIENCE).await?;
+    testbed.agree(CONVERGENCE_TIMEOUT).await?;
     let mut watchers = Watchers::open(testbed, table).await?;
     for round in 0..rounds {
         let victim = testbed.chance(testbed.count());
         progress(&format!("kill -9 of n{}, {} of {rounds}", victim + 1, round + 1));
         hidden(testbed, &mut watchers, victim).await?;
         back(testbed, &mut watchers, table, victim, round).await?;
-        testbed.agree(PATIENCE).await?;
+        testbed.agree(CONVERGENCE_TIMEOUT).await?;
         watchers.add(testbed, victim).await?;
     }
     Ok(())
@@ -62,7 +62,7 @@ async fn hidden(testbed: &mut Testbed, watchers: &mut Watchers, victim: usize) -
         WatchEvent::Deleted { row, reason: DeleteReason::OwnerFailed } => vec![key(row)],
         _ => Vec::new(),
     };
-    let times = watchers.until(expected, PATIENCE, gone).await?;
+    let times = watchers.until(expected, CONVERGENCE_TIMEOUT, gone).await?;
     testbed.time(Figure::Hidden, last(&times, |_| true)?.saturating_duration_since(began));
     Ok(())
 }
@@ -95,7 +95,7 @@ async fn back(
         WatchEvent::Updated { row, .. } => vec![text(&row.value.0)],
         _ => Vec::new(),
     };
-    let times = watchers.until(expected, PATIENCE, shown).await?;
+    let times = watchers.until(expected, CONVERGENCE_TIMEOUT, shown).await?;
     let created = last(&times, |(_, word)| !word.contains("round"))?;
     testbed.time(Figure::BackStarted, created.saturating_duration_since(began));
     for (n, began) in written.into_iter().enumerate() {
