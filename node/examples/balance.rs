@@ -1,6 +1,6 @@
-//! What it costs to balance so many services of ten backends in one sandbox, as JSON: to load all of them, to change
-//! one backend, and to connect to one of them for the first time; and what the kernel needs for them. Needs root;
-//! it takes namespaces of its own. `cargo xtask bench services` runs it.
+//! Benchmarks load balancing in one sandbox, with ten backends per service: loading all services, changing a
+//! backend, connecting, and kernel memory. Prints JSON. Needs root, and creates its own namespaces. `cargo
+//! xtask bench services` runs it.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,
@@ -33,7 +33,7 @@ use netnode_plan::{
     records::NetworkId,
 };
 
-/// Services that are there.
+/// The numbers of services to measure.
 const COUNTS: [u16; 3] = [100, 1_000, 10_000];
 /// How often all of them are loaded, into a sandbox each.
 const LOADS: u32 = 5;
@@ -81,7 +81,7 @@ fn main() {
     serde_json::to_writer(io::stdout(), &told).unwrap();
 }
 
-/// One sandbox, and what is wanted of it.
+/// A sandbox and its desired state.
 struct Rules {
     kernel: Linux,
     comparer: Comparer,
@@ -97,7 +97,7 @@ impl Rules {
         Self { kernel, comparer: Comparer::default(), place, balance }
     }
 
-    /// How long it takes to make the kernel so, in microseconds.
+    /// The time to reconcile the kernel, in microseconds.
     fn time<E: std::fmt::Debug>(
         &mut self,
         bring: impl Fn(&mut Comparer, &mut Linux, &Arc<Desired>) -> Result<Report, E>,
@@ -154,7 +154,7 @@ fn weights(vip: IpAddr, backends: u8) -> BTreeMap<IpAddr, u16> {
     (1..=backends).map(|nth| ([10, 128 + nth, high, low].into(), 1)).collect()
 }
 
-/// What the first packets take until a connection is there: straight to the backend, and by its virtual address.
+/// Measures connection setup, directly to the backend and through the virtual address.
 fn connections(sandbox: &Path) -> [Vec<f64>; 2] {
     for words in [
         "ip link set lo up",
@@ -192,7 +192,7 @@ fn cpu_time() -> [u32; 2] {
     [11, 12].map(|place: usize| fields[place].parse().unwrap())
 }
 
-/// Bytes that the kernel holds in small pieces.
+/// The kernel's slab memory, in bytes.
 fn slab() -> u64 {
     let text = fs::read_to_string("/proc/meminfo").unwrap();
     let line = text.lines().find(|line| line.starts_with("Slab:")).unwrap();

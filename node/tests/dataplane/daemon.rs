@@ -57,7 +57,7 @@ impl Daemon {
         Self::at(&at.namespace, &format!("n{host}"), address.parse().unwrap())
     }
 
-    /// One in any namespace, which listens at all addresses and has the timings of a real host.
+    /// A daemon in any namespace, which listens on all addresses and uses production timings.
     pub(crate) fn anywhere(namespace: &Path, name: &str) -> Self {
         let mut daemon = Self::at(namespace, name, Ipv4Addr::UNSPECIFIED.into());
         daemon.add_flags(LAN_PROFILE);
@@ -131,7 +131,7 @@ impl Daemon {
         endpoint
     }
 
-    /// The same where the kernel may take longer than an attach waits for it.
+    /// Like `attach`, but allows the kernel to take longer than the attach timeout.
     pub(crate) fn attach_slowly(&self, network: &str, name: &str, sandbox: &Path) -> Endpoint {
         let endpoint = self.publish(network, name, sandbox, &[]).unwrap();
         self.until_ready(&endpoint);
@@ -189,12 +189,12 @@ pub(crate) fn members(lab: &Lab, hosts: usize) -> Vec<Daemon> {
     members_over(lab, hosts, false)
 }
 
-/// The same, with an underlay of IPv4 or IPv6.
+/// Like `members`, with an IPv4 or IPv6 underlay.
 pub(crate) fn members_over(lab: &Lab, hosts: usize, v6: bool) -> Vec<Daemon> {
     first_members((0..hosts).map(|host| Daemon::new(lab, host, v6)).collect())
 }
 
-/// The same, with these environment variables on each host.
+/// Like `members`, with these environment variables on each host.
 pub(crate) fn members_with<const N: usize>(
     lab: &Lab,
     variables: &[[(&'static str, &'static str); N]],
@@ -209,7 +209,8 @@ pub(crate) fn members_with<const N: usize>(
     first_members(daemons.collect())
 }
 
-/// The same with hosts that listen everywhere, advertise these addresses with port 7117, and join by the first.
+/// Like `members`, but the hosts listen on all addresses, advertise these with port 7117, and join through
+/// the first.
 pub(crate) fn members_advertising(lab: &Lab, addresses: &[&'static str]) -> Vec<Daemon> {
     let daemons = addresses.iter().enumerate().map(|(host, address)| {
         let mut daemon = Daemon::new(lab, host, false);
@@ -220,7 +221,7 @@ pub(crate) fn members_advertising(lab: &Lab, addresses: &[&'static str]) -> Vec<
     form_cluster(daemons.collect(), addresses[0].parse().unwrap())
 }
 
-/// Makes a cluster of these.
+/// Forms a cluster from the daemons.
 fn first_members(daemons: Vec<Daemon>) -> Vec<Daemon> {
     let first = daemons[0].address();
     form_cluster(daemons, first)

@@ -16,12 +16,12 @@ use crate::SHORT_KEY_LIFE;
 const WRITERS: usize = 4;
 /// How many writes are acknowledged before each kill.
 const KILLS: [usize; 4] = [1, 10, 150, 400];
-/// How many lives a long run takes.
+/// The number of kill and restart cycles in a long run.
 const LONG_LIVES: usize = 100;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_acknowledged_is_lost() {
-    // Alone: nobody else could give back what was lost.
+    // A single node, so that no peer can restore lost writes.
     let mut cluster = Cluster::start(1, SHORT_KEY_LIFE).await.unwrap();
     cluster.attach("web", &[0]).await.unwrap();
     let table = Table::cluster("web", "ours");

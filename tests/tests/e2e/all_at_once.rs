@@ -1,5 +1,5 @@
-//! All nodes are restarted at once, in good order and by `kill -9`: the cluster comes back by itself, with
-//! everything that was acknowledged.
+//! All nodes restart simultaneously, gracefully and by `kill -9`. The cluster recovers with every
+//! acknowledged write.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Somebody copies a state directory and runs both: it is said everywhere, and only the copy is cut off.
+//! Two nodes run from copies of one state directory: all nodes warn, and only the copy is excluded.
 
 use std::{fs, os::unix::fs::PermissionsExt, path::Path};
 

@@ -29,7 +29,7 @@ fn a_read_only_disk() {
     on_small_disk("disk::child_on_a_read_only_disk");
 }
 
-/// As a test of its own it does nothing.
+/// Does nothing unless `on_small_disk` runs it.
 #[tokio::test(flavor = "multi_thread")]
 async fn child_on_a_full_disk() {
     let Some(disk) = disk() else { return };
@@ -38,7 +38,7 @@ async fn child_on_a_full_disk() {
     fill(&filler);
     let (mine, ours) = (Table::owner("web", "mine"), Table::cluster("web", "ours"));
     let large = "x".repeat(32 * 1024);
-    // Pages that are free in the file may still take a few.
+    // Free pages in the file may still hold a few writes.
     let mut acknowledged = vec!["before".to_owned()];
     let error = loop {
         let key = format!("k{}", acknowledged.len());
@@ -49,7 +49,7 @@ async fn child_on_a_full_disk() {
     };
     let Some(ClientError::Refused(problem)) = error.downcast_ref() else { panic!("{error:#}") };
     assert_eq!(problem.code, Code::Storage, "{problem:?}");
-    // What needs no disk goes on, and the node says what is wrong with it.
+    // Operations that need no disk still work, and the node reports the fault.
     mine.put(second.client(), "k", "v").await.unwrap();
     let row = [("k".to_owned(), "v".to_owned())].into();
     mine.wait_for(cluster.nodes[0].client(), &row).await.unwrap();
@@ -70,7 +70,7 @@ async fn child_on_a_full_disk() {
     restarted_holds(second, &acknowledged).await;
 }
 
-/// As a test of its own it does nothing.
+/// Does nothing unless `on_small_disk` runs it.
 #[tokio::test(flavor = "multi_thread")]
 async fn child_on_a_read_only_disk() {
     let Some(disk) = disk() else { return };
@@ -137,7 +137,7 @@ async fn two_nodes(disk: &Path) -> (Cluster, Node) {
     (cluster, second)
 }
 
-/// What was acknowledged is there after a `kill -9`.
+/// Checks that acknowledged writes survive `kill -9`.
 async fn restarted_holds(mut node: Node, keys: &[String]) {
     // It stopped in good order before, or was never told to.
     node.kill().unwrap();

@@ -11,7 +11,7 @@ use netdb_tests::{
 use netnode_api::node::MemberState;
 use nix::sys::signal::Signal;
 
-/// As much as must go by stream.
+/// Enough data to require a stream.
 const ROWS: usize = 40;
 const VALUE_BYTES: usize = 32 * 1024;
 

@@ -22,10 +22,10 @@ const ROWS: usize = 40;
 /// Lines that a node may log meanwhile: a line a second and reason, and a good deal of time.
 const LINES: [usize; 2] = [600, 3_000];
 
-/// What is larger than any packet does not get as far as the others.
+/// Oversized packets are dropped earlier than the other forgeries.
 const OVERSIZED: &str = "transport_packets_oversized";
 
-/// What a forger makes of a recorded packet, and how the node counts it.
+/// Turns a recorded packet into a forgery. `FORGERIES` pairs each with the counter that it increments.
 type Forge = fn(&[u8], &mut Noise) -> Vec<u8>;
 const FORGERIES: &[(&str, Forge)] = &[
     ("packets_dropped_replayed", |packet, _| packet.to_vec()),
@@ -47,7 +47,7 @@ const FORGERIES: &[(&str, Forge)] = &[
 #[tokio::test(flavor = "multi_thread")]
 async fn a_flooded_node_goes_on_with_its_work() {
     let mut cluster = Cluster::start(1, SHORT_KEY_LIFE).await.unwrap();
-    // Everything for the second node passes somebody who listens in.
+    // All traffic to the second node passes through a recording proxy.
     let way = Addresses::apart().free().unwrap();
     let mut second = cluster.prepare().unwrap();
     let recorder = Recorder::start(way, second.address()).await.unwrap();
@@ -102,7 +102,7 @@ fn flood(target: SocketAddr, packets: &[Vec<u8>]) {
             Some((_, forge)) => forge(packet, &mut noise),
             None => (0..noise.below(2_000)).map(|_| noise.byte()).collect(),
         };
-        // The system may have no room for it; the next one finds some.
+        // The send buffer may be temporarily full.
         let _ = socket.send_to(&forged, target);
     }
 }

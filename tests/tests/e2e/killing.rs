@@ -40,7 +40,7 @@ async fn rows_leave_with_their_owner_and_return_with_it() {
         assert_eq!(node.state_of("n1").await.unwrap(), Some(MemberState::Failed));
         assert!(mine.read(node.client()).await.unwrap().is_empty());
         assert_eq!(ours.read(node.client()).await.unwrap().len(), 1, "they outlive their writer");
-        // Remembered, and shown to whoever asks.
+        // The hidden rows are retained and can be queried explicitly.
         let failed = RowQuery { failed: true, ..mine.query() };
         let rows = node.client().rows(&failed).await.unwrap().collect().await.unwrap();
         assert!(rows.len() == ROWS && rows.iter().all(|row| row.state == RowState::Failed));

@@ -26,7 +26,7 @@ async fn the_largest_values_arrive_whole_and_larger_ones_are_refused() {
         let Some(ClientError::Refused(problem)) = error.downcast_ref() else { panic!("{error:#}") };
         assert_eq!(problem.code, Code::TooLarge);
     }
-    // Who comes late gets them by comparing.
+    // A late joiner gets the rows through anti-entropy.
     cluster.grow().await.unwrap();
     cluster.nodes[2].client().attach("web").await.unwrap();
     let nodes: Vec<&Node> = cluster.nodes.iter().collect();
@@ -47,7 +47,7 @@ async fn the_largest_values_arrive_whole_and_larger_ones_are_refused() {
     assert!(got.stdout == value(3));
 }
 
-/// Of the largest size, and each different.
+/// A distinct value of the maximum size.
 fn value(number: usize) -> String {
     format!("{number:08}|").chars().cycle().take(LIMIT).collect()
 }

@@ -1,4 +1,4 @@
-//! A node that leaves takes its rows along and is nobody's member any more.
+//! A node that leaves is removed from all member lists, together with its rows.
 
 use netdb_tests::{
     agreement::wait_agreed_on, cluster::Cluster, node::Node, rows::Table, wait::until,
@@ -21,7 +21,7 @@ async fn a_node_leaves_and_may_join_again() {
     wait_agreed_on(&nodes, "web", 2).await.unwrap();
     let log = mine.follow(cluster.nodes[0].client()).await.unwrap();
 
-    // Nobody is there to say yes.
+    // There is no terminal to confirm on.
     let unasked = cluster.nodes[2].netdbctl(&["leave"]).await.unwrap().failed_with(2).unwrap();
     assert!(unasked.stderr.contains("--yes"), "{}", unasked.describe());
     cluster.nodes[2].netdbctl(&["leave", "--yes"]).await.unwrap().succeeded().unwrap();
@@ -45,7 +45,7 @@ async fn a_node_leaves_and_may_join_again() {
         .unwrap();
     }
 
-    // Its state is of no use any more, and says so.
+    // The node refuses to start from its remaining state.
     let run = cluster.nodes[2].netnode(&["run"]).await.unwrap().failed_with(1).unwrap();
     assert!(run.stderr.contains("does not belong to a cluster"), "{}", run.describe());
     let peers = [cluster.nodes[0].address()];

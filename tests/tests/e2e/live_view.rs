@@ -1,4 +1,4 @@
-//! The live view on a terminal: it takes the screen, goes on by itself, and gives everything back.
+//! The live view takes over the terminal, refreshes automatically, and restores the terminal on exit.
 
 use std::{
     fs::File,
@@ -20,7 +20,7 @@ const HOME: &str = "\x1b[H";
 const LEAVE: &str = "\x1b[?25h\x1b[?1049l";
 const SIZE: Winsize = Winsize { ws_row: 24, ws_col: 80, ws_xpixel: 0, ws_ypixel: 0 };
 
-/// What was written to a terminal so far.
+/// The terminal's output so far.
 #[derive(Clone, Default)]
 struct Written(Arc<Mutex<Vec<u8>>>);
 
@@ -43,7 +43,7 @@ impl Written {
     }
 }
 
-/// Text without what sets colours and moves the cursor.
+/// Strips ANSI escape sequences.
 fn plain(text: &str) -> String {
     let mut pieces = text.trim_end().split("\x1b[");
     let first = pieces.next().unwrap_or_default().to_owned();

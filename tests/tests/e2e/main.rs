@@ -1,7 +1,7 @@
-//! Real nodes as real processes: one behaviour per file, all through the programs' own faces.
+//! End-to-end tests of real processes through their public interfaces, one behaviour per file.
 //!
-//! One test target, since each has to be linked; the tests in it run side by side. Must never assume
-//! anything about time but that a deadline is far longer than what it ends.
+//! They share one target to save link time, and run in parallel. Their only timing assumption is that a
+//! deadline is far longer than the operation.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

@@ -1,4 +1,4 @@
-//! Metrics of a cluster that has lived through something: all are told, in good form, and are set.
+//! After load and faults, all metrics are exported, well-formed and non-zero.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,12 +29,12 @@ const NODES: usize = 5;
 const FLAGS: &[&str] = &["--fanout", "2"];
 
 const ROWS: usize = 40;
-/// More than the buffers on the way to a watcher that takes nothing; and they go by stream.
+/// Enough to overflow the buffers of a stalled watcher, and to require a stream.
 const LARGE_ROWS: usize = 200;
 const VALUE_BYTES: usize = 16 * 1024;
 
-/// What this test can't bring about at will: peers that break the rules from inside the cluster, a full
-/// disk, clocks that are off, and what is over before anybody looks. Every other metric must be set.
+/// Metrics that this test can't trigger reliably: misbehaving members, a full disk, clock skew and transient
+/// states. Every other metric must be set.
 const MAY_STAY_ZERO: &[&str] = &[
     "netnode_isolated",
     "netnode_local_health",
@@ -69,17 +69,17 @@ const MAY_STAY_ZERO: &[&str] = &[
     "netnode_connections_turned_away_total",
     "netnode_streams_not_opened_total",
     "netnode_streams_cut_total",
-    // Nobody is plugged in here; the tests of the data plane look at these.
+    // This test has no endpoints; the data plane tests cover these metrics.
     "netnode_endpoints",
     "netnode_services_unserved",
     "netnode_dns_events_total",
 ];
 
-/// What metrics have told so far.
+/// The metrics observed so far.
 struct Watched {
     /// Names and kinds of all metrics, as the page has them.
     expected: BTreeMap<String, String>,
-    /// Those that were anything but zero on some node at some time.
+    /// The metrics that were ever non-zero on any node.
     set: BTreeSet<String>,
     /// The last figures of counters, by node, name and labels.
     counted: BTreeMap<String, f64>,
@@ -181,7 +181,7 @@ async fn every_metric_is_told_and_set() {
     drops_are_told_by_reason(&cluster.nodes[0]).await;
 }
 
-/// The last node is silent until all take it for failed; what is written meanwhile it gets later.
+/// Freezes the last node until all others declare it failed. It catches up on writes afterwards.
 async fn freeze_until_failed(cluster: &Cluster, watched: &mut Watched) -> Result<()> {
     let (frozen, others) = cluster.nodes.split_last().unwrap();
     frozen.signal(Signal::SIGSTOP)?;
@@ -200,7 +200,7 @@ async fn freeze_until_failed(cluster: &Cluster, watched: &mut Watched) -> Result
     cluster.wait_whole().await
 }
 
-/// It wakes as soon as one of the others suspects it.
+/// Freezes the last node until another node suspects it.
 async fn freeze_until_suspected(cluster: &Cluster) -> Result<()> {
     let (frozen, others) = cluster.nodes.split_last().unwrap();
     frozen.signal(Signal::SIGSTOP)?;
@@ -248,7 +248,7 @@ async fn write_large(node: &Node) -> Result<()> {
     Ok(())
 }
 
-/// Packets and connections of nobody, and a join with a token that is no longer good.
+/// Sends unauthenticated packets and connections, and tries to join with an outdated token.
 async fn strangers(cluster: &mut Cluster) -> Result<()> {
     let target = cluster.nodes[0].address();
     let socket = UdpSocket::bind("127.0.0.1:0")?;

@@ -1,4 +1,4 @@
-//! A port, a state directory or a socket that somebody else has.
+//! Starting with a port, state directory or socket that is already in use.
 
 use std::net::{TcpListener, UdpSocket};
 
@@ -17,7 +17,7 @@ async fn a_start_in_somebody_elses_place_says_whose() {
         for text in expected {
             assert!(ended.stderr.contains(text), "{text:?} is not in: {}", ended.describe());
         }
-        // The last word of a failed start takes a line or two, not a page.
+        // The error message must be short.
         assert!(ended.stderr.lines().count() < 6, "{}", ended.describe());
     };
     let shown = address.to_string();
@@ -28,7 +28,7 @@ async fn a_start_in_somebody_elses_place_says_whose() {
     refused(&[&shown, "in use", "--listen"]).await;
     drop(taken);
 
-    // It starts once the port is free; then its place is taken by itself.
+    // The node starts once the port is free, and then a second instance is refused.
     node.start().await.unwrap();
     let second = node.netnode(&["run"]).await.unwrap().failed_with(1).unwrap();
     assert!(

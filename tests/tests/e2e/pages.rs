@@ -1,5 +1,4 @@
-//! The pages that people type from: every command of them is typed, on hosts that are namespaces, and what the pages
-//! show is what is said.
+//! Runs the manual's commands on hosts made of namespaces, and compares their output with the pages.
 
 mod compare;
 mod host;
@@ -24,14 +23,14 @@ use self::{
     picture::Picture,
 };
 
-/// What hosts are called on the pages.
+/// The host names in the manual.
 const HOSTS: [&str; 4] = ["a", "b", "c", "d"];
-/// Commands that only ask, or refuse until a lost host counts as failed: what they answer may still be on its way.
+/// Commands that are retried until the cluster converges: they are read-only, or refused until a lost host is
+/// declared failed.
 const ASKING: [&str; 9] =
     ["curl ", " --replace", " hosts", " status", " ls", " list", " inspect", " usage", " query"];
-/// How long it may be on its way.
+/// How long such a command is retried.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// Before it is asked again.
 const PAUSE: Duration = Duration::from_millis(100);
 /// The endings of commands whose output differs between a pipe and a terminal. Pages show the terminal's.
 const ON_TERMINAL: [&str; 4] = [" hosts", " status", " ls", " list"];
@@ -118,7 +117,7 @@ fn typed(test: &str, pages: &[(&str, Option<&str>)]) {
     picture.save();
 }
 
-/// Types one command, and looks whether it says what the page shows. Returns what it says.
+/// Runs one command, checks its output against the page, and returns the output.
 fn follow(step: &Step, hosts: &mut BTreeMap<&str, Host>, names: &mut Names) -> Result<Vec<String>> {
     if step.command.is_empty() {
         let gone = hosts.remove(step.host.as_str()).context("there is no such host")?;

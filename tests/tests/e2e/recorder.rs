@@ -1,4 +1,4 @@
-//! Somebody on the way: hands packets and streams on to a node, and keeps a copy of every packet.
+//! A proxy that forwards packets and streams to a node, and records the packets.
 
 use std::{
     net::SocketAddr,
@@ -11,7 +11,7 @@ use tokio::{
     task::JoinSet,
 };
 
-/// Packets that are kept; later ones are only handed on.
+/// Packets beyond this number are forwarded without being recorded.
 const KEPT: usize = 4096;
 /// No packet is larger.
 const LARGEST: usize = 65_536;
@@ -23,7 +23,7 @@ pub(crate) struct Recorder {
 }
 
 impl Recorder {
-    /// Hands on from `here` to `node`.
+    /// Forwards from `here` to `node`.
     pub(crate) async fn start(here: SocketAddr, node: SocketAddr) -> std::io::Result<Self> {
         let packets: Arc<Mutex<Vec<Vec<u8>>>> = Arc::default();
         let socket = UdpSocket::bind(here).await?;
@@ -35,7 +35,7 @@ impl Recorder {
             while let Ok((mut from, _)) = listener.accept().await {
                 streams.spawn(async move {
                     if let Ok(mut to) = TcpStream::connect(node).await {
-                        // How it ends is between the two ends.
+                        // The two peers handle connection errors.
                         let _ = copy_bidirectional(&mut from, &mut to).await;
                     }
                 });
@@ -44,7 +44,7 @@ impl Recorder {
         Ok(Self { packets, _tasks: tasks })
     }
 
-    /// What was recorded so far.
+    /// The packets recorded so far.
     pub(crate) fn packets(&self) -> Vec<Vec<u8>> {
         self.packets.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }

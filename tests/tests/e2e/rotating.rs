@@ -61,7 +61,7 @@ async fn no_entry_is_lost_under_load() {
     }
 }
 
-/// A node that was away during rotations finds in again by its identity.
+/// A node that missed rotations rejoins by proving its identity.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_missed_rotations_is_heard_again() {
     // The others must not wait for it: so it has to fail soon.

@@ -1,4 +1,4 @@
-//! Two networks with different members: who is not attached holds nothing and may write nothing.
+//! Two networks with different members: an unattached node holds no rows and can't write.
 
 use netdb_tests::{agreement::wait_agreed_on, cluster::Cluster, rows::Table};
 use netnode_api::{client::ClientError, error::Code, rows::Operation};

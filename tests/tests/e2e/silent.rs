@@ -10,7 +10,7 @@ use tokio::{
 
 use crate::SHORT_KEY_LIFE;
 
-/// More than a node lets wait at one time.
+/// More than a node's limit of pending connections.
 const SILENT: usize = 100;
 
 #[tokio::test(flavor = "multi_thread")]

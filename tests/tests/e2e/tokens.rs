@@ -1,5 +1,5 @@
-//! Tokens that don't admit: mistyped, rotated, expired, of another cluster. Each is told clearly, and
-//! nothing is written.
+//! Mistyped, rotated, expired and foreign tokens are each rejected with a clear error, and nothing is
+//! written.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -60,7 +60,7 @@ fn left_nothing(node: &Node) {
     assert!(found.is_empty(), "written: {found:?}");
 }
 
-/// One letter in the middle is another.
+/// Changes one letter in the middle of the token.
 fn mistyped(token: &str) -> String {
     let place = token.len() / 2;
     let letter = if &token[place..=place] == "a" { "b" } else { "a" };

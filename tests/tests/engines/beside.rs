@@ -119,7 +119,7 @@ async fn dockers_packet_filter_lets_containers_on_our_networks_pass() {
     .await
     .unwrap();
     assert!(rules("DOCKER-USER").await.contains("--comment netnode"));
-    // It goes with what needs it, and Docker goes on.
+    // The rule is removed with the last endpoint that needs it, and Docker keeps working.
     for name in ["ours", "both"] {
         let detach = ["endpoint", "detach", "--network", "web", "--name", name];
         node.netdbctl(&detach).await.unwrap().succeeded().unwrap();

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 const SERVE: [&str; 6] = ["httpd", "-f", "-p", "80", "-h", "/etc"];
 
-/// Those of containers: the host itself is on the overlay, too.
+/// The endpoints of containers, without the host's own endpoint on the overlay.
 async fn endpoints(node: &Node) -> Result<Vec<String>> {
     let all = node.client().endpoints().await?.into_iter();
     Ok(all.filter(|endpoint| endpoint.netns != "host").map(|endpoint| endpoint.name).collect())
@@ -159,7 +159,7 @@ async fn calls_may_come_twice_and_late() {
     let (_, result) = call(machine, "ADD", netns, &plain).await;
     assert_eq!(result["interfaces"][0]["name"], "eth0", "{result}");
     assert_eq!(call(machine, "ADD", netns, &plain).await.1, result);
-    // A network that is there is not another one than the configuration says.
+    // An existing network must match the configuration.
     let other = json!({ "internal": true, "options": { "mtu": "1300" } });
     let told = call(machine, "ADD", netns, &other).await.1["msg"].to_string();
     assert!(
@@ -186,7 +186,7 @@ async fn calls_may_come_twice_and_late() {
     call(machine, "DEL", "", &plain).await.0.succeeded().unwrap();
 
     node.kill().unwrap();
-    // A runtime that is told so tries again.
+    // This error code makes a runtime retry.
     assert_eq!(call(machine, "DEL", "", &plain).await.1["code"], 11);
     assert_eq!(call(machine, "STATUS", "", &plain).await.1["code"], 51);
 }
@@ -206,7 +206,7 @@ async fn a_network_of_podman_5_is_as_its_user_wrote_it() {
     let run = ["run", "--rm", "--cgroup-parent", &parent, "--network", "small", IMAGE];
     let run = [&run[..], &["ip", "link", "show", "eth0"]].concat();
     assert!(machine.podman(&run).await.unwrap().contains("mtu 1300"));
-    // Somebody makes it anew, and leaves out what Podman's user wrote.
+    // Recreate the network without the options set in Podman.
     node.client().remove_network("small").await.unwrap();
     let anew = CreateNetwork { name: "small".into(), ..CreateNetwork::default() };
     node.client().create_network(&anew).await.unwrap();

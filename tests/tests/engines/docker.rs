@@ -54,7 +54,7 @@ async fn a_network_of_one_engine_is_on_all_and_its_containers_have_names() {
     for node in &engines.cluster.nodes {
         assert_eq!(node.client().endpoints().await.unwrap(), []);
     }
-    // It goes with the last engine that used it.
+    // The network is removed when the last engine stops using it.
     a.docker(&["network", "rm", "web"]).await.unwrap();
     let client = engines.cluster.nodes[0].client();
     assert_eq!(client.networks().await.unwrap().len(), 1);
@@ -90,7 +90,7 @@ async fn addresses_are_as_docker_was_told_and_unique_on_all_hosts() {
     }
     let shown = a.docker(&["exec", "c1", "ip", "link", "show", "eth0"]).await.unwrap();
     assert!(shown.contains("02:42:de:ad:be:ef"), "{shown}");
-    // Without a word about subnets there is one that nobody has.
+    // Without a subnet option, a free subnet is allocated.
     b.docker(&[&CREATE[..], &["netnode", "other"]].concat()).await.unwrap();
     b.container("c4", &["--network", "other"], &[]).await.unwrap();
 }
@@ -103,7 +103,7 @@ async fn containers_are_on_the_wire_of_a_macvlan_by_name_and_with_addresses_of_t
     let driver = ["netnode", "--opt", "netnode.driver=macvlan"];
     let told = a.docker(&[&CREATE[..], &driver, &["lan"]].concat()).await.unwrap_err();
     assert!(format!("{told:#}").contains("parent="), "{told:#}");
-    // As the hosts themselves are on it.
+    // Use the hosts' own LAN.
     let wire = ["--opt", "parent=eth0", "--subnet", "192.0.2.0/24", "--ip-range", "192.0.2.128/25"];
     a.docker(&[&CREATE[..], &driver, &wire, &["--gateway", "192.0.2.254", "lan"]].concat())
         .await
@@ -176,7 +176,8 @@ async fn a_network_that_is_not_what_its_user_wrote_is_refused() {
     a.container("c1", &["--network", "web"], &[]).await.unwrap();
     wait_network(b, "web", true).await;
     b.docker(&["network", "rm", "web"]).await.unwrap();
-    // With its name in the cluster, the engine's user is told at once, and else when a container starts.
+    // If the cluster's network is named, the error is immediate; otherwise it appears when a container
+    // starts.
     let sealed = ["--internal", "--opt", "encrypted"];
     let named = ["--opt", "netnode.network=web", "sealed"];
     let told = create(b, &[&sealed[..], &named].concat()).await.unwrap_err();

@@ -15,7 +15,7 @@ use crate::{
 
 /// The README has the file that both hosts run.
 const README: &str = include_str!("../../../README.md");
-/// What the tests want besides. A container serves the name of its host, and what `$MARK` says.
+/// Additions to the README's file. A container serves its host's name and `$MARK`.
 const MORE: &str = r#"
 services:
   web:
@@ -125,7 +125,7 @@ async fn containers_that_change_stop_or_are_unwell_get_no_requests() {
     wait_served(b, "web", &["host2-1"]).await;
     a.docker(&["exec", &web(a).await, "touch", "/well"]).await.unwrap();
     wait_served(b, "web", &["host1-1", "host2-1"]).await;
-    // Another environment: a container made anew under the name of the old one.
+    // A changed environment recreates the container under the same name.
     compose(a, "2", &["up", "--detach"]).await.unwrap();
     wait_served(b, "web", &["host1-2", "host2-1"]).await;
     let wait_backends = async |count| {

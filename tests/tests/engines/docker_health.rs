@@ -1,4 +1,5 @@
-//! Containers that are sick, stopping or stopped: no requests on any network, and their address waits for them.
+//! Unhealthy, stopping and stopped containers get no requests on any network, and their addresses stay
+//! reserved.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Names and labels of containers: what can be had works on every host, and the rest is said.
+//! Container names and labels: usable ones work on every host, and the others are reported.
 
 use anyhow::ensure;
 use netdb_tests::{

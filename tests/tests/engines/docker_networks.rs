@@ -1,4 +1,4 @@
-//! Networks of Docker on hosts that are not as the first page of the manual has them.
+//! Docker networks on hosts with a non-default setup.
 
 use netdb_tests::engines::{Debian, Engines, Machine};
 use netnode_api::networks::CreateNetwork;
@@ -22,7 +22,7 @@ async fn subnets_that_docker_can_not_use_end_with_a_hint(engines: Engines) {
     let told = create(machine, &named).await.unwrap_err();
     assert!(told.contains("--ipam-opt netnode.network=shop"), "{told}");
     create(machine, &["netnode", "--ipam-opt", "netnode.network=shop", "mine"]).await.unwrap();
-    // Many at once are no engine that asks for ever, and each has a subnet of its own.
+    // Concurrent requests must not be mistaken for an engine's retry loop, and each gets its own subnet.
     let all = "for n in $(seq 12); do docker network create -d netnode --ipam-driver netnode n$n & done; wait";
     machine.run(&["sh", "-c", all]).await.unwrap();
     for n in 1..=12 {

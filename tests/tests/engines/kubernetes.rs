@@ -1,4 +1,4 @@
-//! Pods as docs/guides/kubernetes.md has them: containerd is asked as by the kubelet, and services lead as kube-proxy makes them.
+//! Pods as in docs/guides/kubernetes.md, with the test acting as the kubelet and kube-proxy.
 
 use anyhow::{Context, Result};
 use netdb_tests::{
@@ -21,7 +21,7 @@ async fn address(node: &Node, name: &str) -> Result<(String, String)> {
     Ok((address.to_owned(), network.subnets.first().context("no subnet")?.subnet.clone()))
 }
 
-/// What kube-proxy does for a service with one pod: whoever is no pod comes from the host's address.
+/// Installs kube-proxy's rules for a service with one pod. Clients other than pods are masqueraded.
 async fn proxy(machine: &Machine, pod: &str, pods: &str) -> Result<()> {
     for chain in ["PREROUTING", "OUTPUT"] {
         let to_service = ["iptables", "-t", "nat", "-A", chain, "-d", SERVICE];

@@ -1,4 +1,4 @@
-//! The modules of a crate use each other in one direction, so each can be read without those that use it.
+//! Checks that the modules of a crate have no dependency cycles.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -98,8 +98,7 @@ fn word(text: &str) -> String {
     text.chars().take_while(|letter| letter.is_alphanumeric() || *letter == '_').collect()
 }
 
-/// What is left when modules are taken away one after the other that use none of the others: those in circles, and
-/// those that stand on them.
+/// Repeatedly removes modules without dependencies. The remaining modules are in a cycle or depend on one.
 fn circle(mut uses: Uses) -> BTreeSet<String> {
     loop {
         let free: Vec<String> =

@@ -1,4 +1,4 @@
-//! Dependencies go one way, and what a machine provides stays out of the cores.
+//! Checks the direction of crate dependencies, and that the cores depend on no I/O crate.
 
 use std::{collections::BTreeMap, env, fs, process::Command};
 
@@ -14,16 +14,16 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("netdb", &["netdb-core", "netdb-gossip", "netdb-gossip-core"]),
     ("netnode-plan", &["netdb-core", "netdb-gossip-core"]),
     ("netdb-sim", &["netdb-core", "netdb-gossip-core", "netnode-plan"]),
-    // It knows names only as they are told to it.
+    // The DNS server gets all names from its caller.
     ("netnode-dns", &[]),
     ("netnode-api", &[]),
     ("netnode-cli", &["netnode-api"]),
     ("netnode-cni", &["netnode-api"]),
     ("netnode-docker", &["netnode-api"]),
     ("netnode", &["netdb", "netnode-api", "netnode-dns", "netnode-docker", "netnode-plan"]),
-    // It knows the programs from outside only.
+    // The harness treats the binaries as black boxes.
     ("netdb-tests", &["netnode-api"]),
-    // It enters by every door.
+    // The fuzz targets cover every entry point.
     (
         "netdb-fuzz",
         &[
@@ -41,15 +41,15 @@ const ALLOWED: &[(&str, &[&str])] = &[
 
 /// Sans-IO: inputs in, outputs out, no socket, thread, clock or random source.
 const CORES: &[&str] = &["netdb-gossip-core", "netdb-core", "netnode-plan"];
-/// What must not come into a core, not even through a dependency.
+/// Crates that a core must not depend on, even transitively.
 const NOT_IN_A_CORE: &[&str] = &["tokio", "mio", "socket2", "getrandom", "nix", "rustix"];
-/// What makes a daemon: a client of the API must not have to build it.
+/// Daemon dependencies, which an API client must not have to build.
 const NOT_IN_THE_API: &[&str] =
     &["axum", "chacha20poly1305", "foca", "redb", "snow", "tracing-subscriber", "x25519-dalek"];
 
 struct Package {
     name: String,
-    /// From the root.
+    /// Relative to the workspace root.
     folder: String,
     /// Names of normal and build dependencies, ours and others'.
     uses: Vec<String>,

@@ -1,6 +1,7 @@
-//! The laws of the tree that no compiler checks: sizes, words, links, named tests, rooms, directions, features.
+//! Repository rules that no compiler checks: sizes, words, links, named tests, layout, dependencies and
+//! features.
 //!
-//! Each test lists every offence with what to do about it. Nothing here runs product code.
+//! Each test lists every violation and its fix. Nothing here runs product code.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

@@ -1,4 +1,4 @@
-//! The table of rooms in docs/architecture.md names what is there, all of it and nothing else.
+//! Checks that the directory table in docs/architecture.md matches the tree.
 
 use std::collections::BTreeMap;
 

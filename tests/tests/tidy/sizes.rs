@@ -1,15 +1,15 @@
-//! Files and functions stay small enough to be read in one go, and say at their top what they own.
+//! Checks the size limits of files and functions, and that each file has a module comment.
 
 use crate::{
     source::{code, functions, without_tests},
     tree::{self, files},
 };
 
-/// The most lines of a file, its inline tests not counted.
+/// The maximum number of lines in a file, excluding inline tests.
 const FILE_LINES: usize = 600;
-/// The most lines of a file that is all tests.
+/// The maximum number of lines in a test file.
 const TEST_FILE_LINES: usize = 1_000;
-/// The most lines of a function, from `fn` to its closing brace.
+/// The maximum number of lines in a function, from `fn` to its closing brace.
 const FUNCTION_LINES: usize = 70;
 /// The architecture page is read from top to bottom by whoever is new.
 const ARCHITECTURE_LINES: usize = 300;

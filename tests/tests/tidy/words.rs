@@ -1,4 +1,4 @@
-//! Words that must not stand in the tree, each with what to write instead.
+//! Banned words and their replacements.
 
 use crate::{
     source::code,
@@ -6,7 +6,7 @@ use crate::{
 };
 
 struct Ban {
-    /// Cut in two here, so that this file does not break its own law.
+    /// Written in two pieces, so that this file passes its own check.
     word: &'static str,
     whole: bool,
     instead: &'static str,
@@ -21,7 +21,7 @@ enum Scope {
 }
 
 impl Scope {
-    /// What of the file is searched.
+    /// The part of the file to search.
     fn of(&self, file: &File) -> String {
         match self {
             Self::Everywhere => file.text.clone(),

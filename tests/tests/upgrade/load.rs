@@ -1,5 +1,5 @@
-//! What goes on while hosts get other programs: rows are written, names are looked up, and the service is asked by its
-//! virtual address and by the port of every host.
+//! Background load during an upgrade: row writes, DNS lookups, and requests to the service through its
+//! virtual address and every host's published port.
 
 use std::{
     collections::BTreeMap,
@@ -23,10 +23,11 @@ use crate::{
     streams,
 };
 
-/// Between two writes, lookups or requests of one who asks. With less, five unoptimised daemons saturate two cores.
+/// The interval between a client's writes, lookups or requests. With less, five unoptimised daemons saturate
+/// two cores.
 pub(crate) const PAUSE: Duration = Duration::from_millis(50);
-/// How long a request may take. A host's tunnel of the routing mesh is made anew when it leaves the released version: what is lost
-/// within these milliseconds is sent again after a second, as every client's kernel does.
+/// A host's routing mesh tunnel is recreated when it is upgraded. Packets lost in these milliseconds are
+/// retransmitted after a second, which this timeout must allow for.
 const PATIENCE: Duration = Duration::from_secs(3);
 /// Keys that each writer changes in turn; of so many writes one is a delete.
 const KEYS: u64 = 20;
@@ -36,7 +37,7 @@ const ANSWERED: Duration = Duration::from_secs(5);
 /// Examples of failures that are kept.
 const EXAMPLES: usize = 3;
 
-/// All that runs.
+/// The running load generators.
 pub(crate) struct Load {
     stop: Arc<AtomicBool>,
     writers: Vec<JoinHandle<Written>>,
@@ -46,7 +47,7 @@ pub(crate) struct Load {
     lasting: Vec<JoinHandle<Count>>,
 }
 
-/// What one writer's rows are in the end.
+/// The expected final rows of one writer.
 struct Written {
     owned: (String, String),
     shared: BTreeMap<String, Option<String>>,
@@ -61,7 +62,7 @@ pub(crate) struct Count {
     examples: Vec<String>,
 }
 
-/// What became of it.
+/// The attempts and failures of each kind of load.
 #[derive(Debug)]
 pub(crate) struct Outcome {
     lookups: Count,
@@ -102,7 +103,7 @@ impl Load {
         }
     }
 
-    /// Ends it. No row that was acknowledged is lost, and none that was deleted is back.
+    /// Stops the load, and checks that no acknowledged row is lost and no deleted row has reappeared.
     pub(crate) async fn end(self, site: &Site) -> Outcome {
         self.stop.store(true, Relaxed);
         let [lookups, lasting] = [self.lookups, self.lasting].map(|all| {
@@ -190,7 +191,7 @@ fn tables() -> [Table<'static>; 2] {
     [Table::owner(SCOPE, "own"), Table::cluster(SCOPE, "ours")]
 }
 
-/// Writes by one node, each again until it is acknowledged. Nobody else writes these keys.
+/// Writes keys that only this node uses, retrying each write until it is acknowledged.
 async fn write(client: Client, name: String, stop: &AtomicBool) -> Written {
     let [own, ours] = tables();
     let mut written = Written { owned: (name.clone(), String::new()), shared: BTreeMap::new() };
@@ -223,7 +224,7 @@ async fn write(client: Client, name: String, stop: &AtomicBool) -> Written {
     written
 }
 
-/// Looks names up in a container. Each leads to a live container, or to the address that all of them have together.
+/// Resolves names in a container. Each must resolve to a live backend or to the virtual address.
 fn look_up(mut asker: Asker, vip: Ipv4Addr, backends: &[Ipv4Addr], stop: &AtomicBool) -> Count {
     let mut count = Count::default();
     let tasks = format!("tasks.{SERVICE}");

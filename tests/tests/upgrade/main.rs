@@ -39,7 +39,7 @@ const FINISHED: &str = "NETDB_RELEASED_FINISHED";
 #[test]
 fn a_cluster_is_upgraded_host_by_host_and_taken_back() {
     let Some(both) = releases("a_cluster_is_upgraded_host_by_host_and_taken_back") else { return };
-    // Its threads are where this one is now.
+    // The runtime's threads inherit this thread's namespaces.
     let runtime = Runtime::new().unwrap();
     runtime.block_on(async {
         let mut site = Site::new(both).await;
@@ -72,7 +72,7 @@ fn releases(test: &str) -> Option<Releases> {
     Some(Releases { released, current: Binaries::find().unwrap() })
 }
 
-/// Gives one host after the other these programs, while the cluster is used.
+/// Switches the hosts to one release in turn, under load.
 async fn replace_all(site: &mut Site, round: usize, what: &str, is_new: bool) -> Outcome {
     let load = Load::start(site);
     for place in 0..HOSTS {

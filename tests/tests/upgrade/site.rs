@@ -1,5 +1,4 @@
-//! Five hosts with containers that serve and containers that ask, and what must hold while one of them gets other
-//! programs.
+//! Five hosts with server and client containers, and the invariants that hold while a host changes release.
 
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
@@ -31,9 +30,9 @@ pub(crate) const HOSTS: usize = 5;
 /// The overlay network of the containers, and the service on it.
 pub(crate) const NETWORK: &str = "shop";
 pub(crate) const SERVICE: &str = "api";
-/// Ports of each host, and those of the containers that they lead to: for requests, and for connections that last.
+/// Published and target ports: one pair for short requests, one for long-lived connections.
 const PORTS: [(u16, u16); 2] = [(8080, 80), (8081, 81)];
-/// A port of each host that leads to the container on it which serves.
+/// A port on each host that forwards to its local server container.
 const OWN_PORT: u16 = 9090;
 /// Where netnode listens.
 const NODE_PORT: u16 = 7117;
@@ -44,20 +43,20 @@ const NEW_TABLES: [&str; 2] = ["ingress-ports", "ingress-hosts"];
 /// Rows that never change.
 const STILL: &str = "still";
 const STILL_ROWS: usize = 10;
-/// Version 2d38d57 publishes the endpoints of its host again 5 s
-/// later for each network that was removed while an address of it rests.
+/// Version 2d38d57 delays republishing its endpoints by 5 s for each removed network that has a quarantined
+/// address.
 pub(crate) const FLAGS: &[&str] = &["--key-retire-after", "1s", "--address-rest", "0s"];
 
-/// The programs that hosts have.
+/// The binaries of both releases.
 pub(crate) struct Releases {
     pub(crate) released: Binaries,
     pub(crate) current: Binaries,
 }
 
-/// The cluster and all that is around it.
+/// The cluster with its hosts and containers.
 pub(crate) struct Site {
     pub(crate) cluster: Cluster,
-    /// Its hosts, one that is outside, and two that join for a moment.
+    /// The members, one external host, and two hosts that join briefly.
     pub(crate) hosts: Hosts,
     pub(crate) releases: Releases,
     /// Which of its hosts have the current release.
@@ -66,7 +65,7 @@ pub(crate) struct Site {
     pub(crate) excused: [usize; HOSTS],
     /// The version of the protocol that the cluster follows, and the last that the released programs speak.
     pub(crate) protocol: (u8, u8),
-    /// A container of each host that asks.
+    /// One client container per host.
     pub(crate) clients: Vec<PathBuf>,
     /// Addresses of the containers that serve, in order.
     pub(crate) backends: Vec<Ipv4Addr>,
@@ -149,17 +148,17 @@ impl Site {
         site
     }
 
-    /// The service as a container asks for it: for requests, and for connections that last.
+    /// The service's virtual address, with the ports for short requests and long-lived connections.
     pub(crate) fn by_vip(&self) -> [SocketAddr; 2] {
         PORTS.map(|(_, target)| (self.vip, target).into())
     }
 
-    /// The same as somebody outside asks a host for it.
+    /// Like `by_vip`, but the published ports of a host.
     pub(crate) fn by_host(&self, place: usize) -> [SocketAddr; 2] {
         PORTS.map(|(published, _)| (self.hosts.hosts[place].address, published).into())
     }
 
-    /// All ways that connections last by: from where and to what.
+    /// The source namespace and destination of each long-lived connection.
     pub(crate) fn lasting(&self) -> Vec<(PathBuf, SocketAddr)> {
         let outside = &self.hosts.hosts[HOSTS];
         let [_, by_vip] = self.by_vip();
@@ -189,8 +188,8 @@ impl Site {
         if is_new { current } else { released }.clone()
     }
 
-    /// Stops a host's netnode and starts it with these programs. Its containers go on, and nobody elsewhere sees a
-    /// row of theirs change.
+    /// Restarts a host's netnode with the chosen release. Its containers keep running, and no other host may
+    /// see their rows change.
     pub(crate) async fn replace(&mut self, place: usize, is_new: bool) {
         let mut logs = Vec::new();
         for node in self.others(place) {
@@ -272,7 +271,7 @@ impl Site {
         self.cluster.nodes.iter().enumerate().filter(move |(at, _)| *at != place).map(|(_, n)| n)
     }
 
-    /// What a restart changes nothing about.
+    /// Queries for the rows that a restart must not change.
     fn unchanged(&self) -> Vec<RowQuery> {
         let of =
             |network: &String| RowQuery { network: Some(network.clone()), ..RowQuery::default() };

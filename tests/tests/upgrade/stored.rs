@@ -1,7 +1,8 @@
-//! What two nodes of each released version had on disk is whole with the programs of now: networks, services, rows, and keys
-//! that were changed.
+//! The current binaries read the state of each released version intact: networks, services, rows and rotated
+//! keys.
 //!
-//! Each archive has the state directories `h1` and `h2`, and what `netdbctl` of that version said of them.
+//! Each archive holds the state directories `h1` and `h2`, and the output of that version's `netdbctl` for
+//! them.
 
 use std::{fs, net::SocketAddr, path::Path, process::Command};
 
@@ -19,11 +20,11 @@ use netnode_api::{keys::Rotation, networks::Network, rows::Row, services::Servic
 use serde::de::DeserializeOwned;
 use tokio::runtime::Runtime;
 
-/// Where its nodes were.
+/// The addresses of the archived nodes.
 const ADDRESSES: [&str; 2] = ["10.77.9.1:7940", "10.77.9.2:7940"];
 /// The old key was still kept, and both are older than a key may get.
 const FLAGS: &[&str] = &["--key-retire-after", "1s", "--key-rotation", "never"];
-/// How often its keys were changed.
+/// The number of key rotations in the archived state.
 const ROTATIONS: u64 = 1;
 
 #[test]
@@ -77,7 +78,7 @@ fn opens_whole(test: &str, state: &[u8]) {
     });
 }
 
-/// What both nodes have.
+/// Checks the state that both nodes share.
 async fn is_whole(node: &Node, said_by_old: &Path) {
     let rows = node.client().rows(&Table::cluster("conf", "flags").query()).await.unwrap();
     let same = |row: &Row| (row.key.clone(), row.value.clone(), row.dot.clone(), row.stamp_us);

@@ -1,4 +1,4 @@
-//! Connections that last while hosts get other programs, as a download does.
+//! Long-lived connections, like downloads, that must survive an upgrade.
 
 use std::{
     io::{self, Read, Write},
@@ -16,7 +16,7 @@ use crate::load::{Count, PAUSE};
 /// How long an answer may take: a lost packet is sent again within this time.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Answers in a sandbox with what it is sent, until the process ends.
+/// Runs an echo server in a sandbox until the process exits.
 pub(crate) fn serve(sandbox: &Path, port: u16) {
     let listener = inside(sandbox, || TcpListener::bind(("::", port))).unwrap().unwrap();
     thread::spawn(move || {
@@ -26,7 +26,7 @@ pub(crate) fn serve(sandbox: &Path, port: u16) {
     });
 }
 
-/// Sends a byte and waits for it, again and again by one connection. One that breaks is a failure, and another follows.
+/// Repeatedly echoes a byte over one connection. A broken connection counts as a failure and is reopened.
 pub(crate) fn talk(from: &Path, to: SocketAddr, stop: &AtomicBool) -> Count {
     let mut count = Count::default();
     let connect = || inside(from, || TcpStream::connect_timeout(&to, PATIENCE)).unwrap();

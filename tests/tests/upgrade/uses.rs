@@ -1,4 +1,4 @@
-//! What people do on hosts of two releases, while some have one and some have the other.
+//! Everyday operations on a cluster with mixed releases.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -26,12 +26,12 @@ pub(crate) async fn all(site: &Site, one: usize, other: usize, round: usize) {
     moves(site, [other, one], round).await;
     let [here, there] = [one, other].map(|place| &site.cluster.nodes[place]);
     for node in [here, there] {
-        // Each asks the others who uses what.
+        // The node queries its peers for their use of the network.
         let detail = node.client().network(NETWORK).await.unwrap();
         assert_eq!(detail.silent, [], "{}", node.name());
         let backends = node.client().service(SERVICE).await.unwrap().backends;
         assert_eq!(backends.map(|all| all.len()), Some(HOSTS), "{}", node.name());
-        // Version 2d38d57 has a name for taken a moment longer than its network is there.
+        // Version 2d38d57 keeps a name reserved briefly after its network is removed.
         let name = format!("job-{round}-{one}-{}", node.name());
         create_overlay(std::slice::from_ref(node), &name).await.unwrap();
         known(site, &name).await;
@@ -58,7 +58,7 @@ pub(crate) async fn joins(site: &Site) {
         until("it knows the networks", async || Ok(node.client().network(NETWORK).await?))
             .await
             .unwrap();
-        // Version 2d38d57 may have been in sync before it listens for that, and then gives no address.
+        // Version 2d38d57 can miss the end of its initial sync, and then allocates no address.
         if is_new {
             on_nodes(site, NETWORK, [&node, by]).await;
         }
@@ -91,13 +91,13 @@ async fn known(site: &Site, network: &str) {
     }
 }
 
-/// A container goes on on another host, with its name and its address.
+/// Moves a container to another host, keeping its name and address.
 async fn moves(site: &Site, [from, to]: [usize; 2], round: usize) {
     let [old, new] = [from, to].map(|place| &site.cluster.nodes[place]);
     let name = format!("moves-{}", old.name());
     let [before, after] = ["before", "after"].map(|when| format!("{name}-{when}"));
     let [before, after] = [before, after].map(|name| site.hosts.namespaces.make(&name).unwrap());
-    // Another one each time: with version 2d38d57, others remember the hardware address of whoever had it before.
+    // Use a fresh address: with version 2d38d57, peers cache the MAC of the previous owner.
     let address = format!("10.0.15.{}", round * 40 + from * HOSTS + to);
     let wanted = AttachEndpoint {
         network: NETWORK.into(),

@@ -1,4 +1,4 @@
-//! The version of the protocol: the next one waits for every host that has the released programs, and they are named.
+//! The protocol version only advances once every host is upgraded, and the outdated hosts are reported.
 
 use std::time::Duration;
 
@@ -15,11 +15,11 @@ use crate::{
 
 /// The last version that the current release speaks.
 const NEXT: u8 = 6;
-/// How netdbctl ends where the cluster is not as far.
+/// The exit code of netdbctl when the cluster is not ready for the next version.
 const IN_THE_WAY: i32 = 5;
 /// The host that comes back with the released programs.
 const LATE: usize = 2;
-/// Its rows stay in view for a minute, since it said that it would be back.
+/// The rows of a host that announced a restart stay visible for a minute.
 const HELD: Duration = Duration::from_secs(90);
 
 /// Hosts that have the current release say which ones have not.
@@ -54,7 +54,7 @@ pub(crate) async fn check(site: &Site) {
             );
         }
         if !old.is_empty() && site.protocol.0 == site.protocol.1 {
-            // Nobody that is here is left behind.
+            // Finishing is refused while it would exclude a running host.
             node.netdbctl(&["upgrade", "finish"]).await.unwrap().failed_with(IN_THE_WAY).unwrap();
             let status = node.netdbctl(&["status"]).await.unwrap().succeeded().unwrap();
             assert!(status.stdout.contains(old[0]), "{}", status.describe());
@@ -71,8 +71,7 @@ pub(crate) async fn finish_released(site: &mut Site) {
     }
 }
 
-/// All hosts have the current release, and follow its version at once. Who comes back without it is left out until it is
-/// upgraded.
+/// Finishes the upgrade. A host that returns with the old release is excluded until it is upgraded.
 pub(crate) async fn finish(site: &mut Site) {
     site.cluster.nodes[0].netdbctl(&["upgrade", "finish"]).await.unwrap().succeeded().unwrap();
     for node in &site.cluster.nodes {

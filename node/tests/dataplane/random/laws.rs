@@ -1,4 +1,4 @@
-//! What must hold when all is quiet. Each law is asked with packets.
+//! Invariants of a converged cluster, each checked with real packets.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -50,7 +50,7 @@ impl Received {
     }
 }
 
-/// What is wrong at the moment.
+/// The current invariant violations.
 pub(super) fn broken(site: &Site) -> Vec<String> {
     let attached = site.attached();
     let mut broken = Vec::new();
@@ -92,7 +92,7 @@ fn default_routes(site: &Site, attached: &[Attached]) -> Vec<String> {
 /// The source and the destination of a datagram; without a place it is from a neighbour on the LAN.
 type Way = (Option<Member>, IpAddr);
 
-/// A datagram from everybody to everybody: it gets there if both are on the network, and else it does not.
+/// Checks that a datagram arrives exactly if its sender and receiver share a network.
 fn datagrams(site: &Site, attached: &[Attached]) -> Vec<String> {
     lead_outsiders_in(site, attached);
     let numbered = send_all(site, attached);
@@ -158,7 +158,7 @@ fn send_all(site: &Site, attached: &[Attached]) -> BTreeMap<u64, Way> {
     numbered
 }
 
-/// The neighbour sends what is for a network to a host that is on it, if there is one.
+/// Routes each network from the LAN neighbour through an attached host, if any.
 fn lead_outsiders_in(site: &Site, attached: &[Attached]) {
     for there in attached {
         let on_it = attached.iter().find(|other| other.place.is_host() && other.net == there.net);
@@ -169,7 +169,7 @@ fn lead_outsiders_in(site: &Site, attached: &[Attached]) {
     }
 }
 
-/// A request: from where, to what, of which service, and who may answer.
+/// The source namespace, destination, service and permitted backends of a request.
 type Request = (PathBuf, SocketAddr, String, BTreeSet<String>);
 
 /// Ports and virtual addresses lead to backends of their service alone, and to one if there is any.
@@ -178,7 +178,7 @@ fn services(site: &Site, attached: &[Attached]) -> Vec<String> {
     for (service, bind, port) in SERVICES {
         let daemon = &site.daemons[usize::from(site.cut_off == Some(0))];
         let Ok(known) = daemon.ask(daemon.client.service(service)) else { continue };
-        // Those that a host gets to.
+        // The backends that a host can reach.
         let backends = |host: usize| {
             let serve = attached
                 .iter()

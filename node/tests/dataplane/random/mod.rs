@@ -25,12 +25,12 @@ use self::{
     steps::{How, Member, Net, Step, drawn},
 };
 
-/// Steps between two looks at the laws.
+/// The number of steps between invariant checks.
 const AT_ONCE: usize = 2;
 /// The seed of the normal run.
 const SEED: u64 = 1;
 
-/// Takes the steps, and looks at the laws after each few and after the last.
+/// Runs the steps, and checks the invariants after each batch.
 fn run(test: &str, told: &str, steps: &[Step], at_once: usize) {
     use_fast_detection();
     let Some(mut site) = Site::new(test) else { return };

@@ -25,7 +25,7 @@ use crate::{
     talk::{serve, serve_as},
 };
 
-/// How long it may take until all is quiet and lawful.
+/// The time within which all invariants must hold.
 const PATIENCE: Duration = Duration::from_secs(30);
 /// The test's own namespace, with the switch.
 const SWITCH: &str = "/proc/thread-self/ns/net";
@@ -42,13 +42,13 @@ pub(super) const SERVICES: [(&str, &str, u16); 4] = [
 pub(super) struct Site {
     pub(super) lab: Lab,
     pub(super) daemons: Vec<Daemon>,
-    /// Where each place is, and what gets there.
+    /// Each member's namespace and received datagrams.
     pub(super) places: BTreeMap<Member, (PathBuf, Received)>,
     pub(super) cut_off: Option<usize>,
     told: Vec<String>,
 }
 
-/// A place on a network, as its netnode says.
+/// A member's attachment to a network, as netnode reports it.
 pub(super) struct Attached {
     pub(super) place: Member,
     pub(super) net: Net,
@@ -144,12 +144,12 @@ impl Site {
         &self.places[&place].0
     }
 
-    /// Places that packets of each other get to.
+    /// Whether two hosts can reach each other.
     pub(super) fn are_joined(&self, one: usize, other: usize) -> bool {
         one == other || ![one, other].iter().any(|host| self.cut_off == Some(*host))
     }
 
-    /// What is attached, apart from what netnode has for itself.
+    /// All attachments, except netnode's internal endpoints.
     pub(super) fn attached(&self) -> Vec<Attached> {
         let all = self.daemons.iter().flat_map(|d| d.ask(d.client.endpoints()).unwrap());
         let of = |endpoint: Endpoint| {
@@ -172,7 +172,7 @@ impl Site {
                 let on = self.attached().into_iter().filter(|there| there.place == *place);
                 let on: Vec<Net> = on.map(|there| there.net).collect();
                 let mut wanted = all.clone();
-                // What is there and stays needs no request.
+                // Unchanged attachments need no request.
                 wanted.retain(|(net, _)| !on.contains(net));
                 let left = on.into_iter().filter(|net| all.iter().all(|(stays, _)| stays != net));
                 wanted.extend(left.map(|net| (net, How::default())));
@@ -209,7 +209,7 @@ impl Site {
         }
     }
 
-    /// What makes a place join those of the networks that it is not on, and leave the others.
+    /// The requests that attach a member to exactly these networks.
     fn requests(&self, place: Member, all: &[(Net, How)]) -> Vec<Request> {
         let attached: Vec<Attached> =
             self.attached().into_iter().filter(|there| there.place == place).collect();
@@ -250,7 +250,7 @@ impl Site {
         });
         for (request, ended) in requests.iter().zip(ended) {
             self.log(format!("  {}: {ended:?}", request.describe()));
-            // Addresses of a host that is cut off can't be had, nor what it has not said.
+            // A partitioned host's addresses and unreplicated rows are unavailable.
             let may_fail = self.cut_off.is_some();
             assert!(ended.is_ok() || may_fail, "a request was refused:\n{}", self.told.join("\n"));
         }
@@ -285,7 +285,7 @@ impl Site {
         assert!(succeeded.is_empty(), "BROKEN:\n{succeeded}\nafter\n{}", self.told.join("\n"));
     }
 
-    /// Waits until every law holds.
+    /// Waits until every invariant holds.
     pub(super) fn until_lawful(&self) {
         let deadline = Instant::now() + PATIENCE;
         loop {

@@ -1,28 +1,28 @@
-//! Compares the output of a run with what a page shows: ids, tokens and given addresses differ, but one stands for the
-//! same other one on the whole page.
+//! Compares real output with a page. IDs, tokens and allocated addresses may differ, but must map
+//! consistently across the page.
 
 use std::collections::BTreeMap;
 
 /// Stands for lines that a page leaves out.
 const MORE: &str = "…";
 
-/// What differs from run to run.
+/// The kinds of values that differ between runs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Token,
     Id,
-    /// Given by netnode: not one of the hosts' own.
+    /// An address that netnode allocated, as opposed to a host address.
     Address,
     /// A time, or a number of more than one digit.
     Figure,
 }
 
-/// What the page has, and what this run has in its place.
+/// Maps the page's values to the values of this run.
 #[derive(Clone, Default)]
 pub(super) struct Names(BTreeMap<String, String>);
 
 impl Names {
-    /// A command of the page as somebody types it who has seen the output of this run.
+    /// Substitutes this run's values into a command from the page.
     pub(super) fn typed(&self, command: &str) -> String {
         let pieces = command.split_inclusive(|c| !is_part(c));
         let typed = pieces.map(|piece| {
@@ -32,7 +32,8 @@ impl Names {
         typed.collect()
     }
 
-    /// Whether this was said, in any order of lines. What was not is forgotten: the command may be typed again.
+    /// Whether the output matches, in any line order. A mismatch records no mappings, so the command can be
+    /// retried.
     pub(super) fn agree(&mut self, shown: &[String], said: &[String]) -> bool {
         let mut names = self.clone();
         let mut left: Vec<&String> = said.iter().collect();
@@ -60,7 +61,7 @@ impl Names {
     }
 
     fn same_word(&mut self, shown: &str, said: &str) -> bool {
-        // A terminal is as wide as it is.
+        // The page may truncate a value to the terminal's width.
         if let Some(begins) = shown.strip_suffix('…') {
             return said.starts_with(begins)
                 || kind(begins).is_some() && kind(begins) == kind(said);

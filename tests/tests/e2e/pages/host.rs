@@ -26,7 +26,7 @@ pub(super) struct Host {
     screen: Receiver<String>,
 }
 
-/// What a command said, and its exit status.
+/// A command's output and exit status.
 pub(super) struct Said {
     pub(super) lines: Vec<String>,
     pub(super) status: i32,
@@ -55,7 +55,7 @@ impl Host {
 
     /// Types a command and waits for its end.
     pub(super) fn enter(&mut self, command: &str) -> Result<Said> {
-        // It must not read what is typed after it.
+        // The command must not consume the shell's later input.
         writeln!(self.keyboard, "{{ {command}\n}} </dev/null\nprintf '{ENDED}%d\\n' $?")?;
         let mut lines = Vec::new();
         loop {

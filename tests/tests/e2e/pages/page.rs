@@ -1,6 +1,6 @@
 //! The commands of a page, and what it shows of their output.
 
-/// A host that is lost from here on, told in a comment that no reader sees.
+/// A hidden comment that marks a host as lost from this point on.
 const GONE: &str = "<!-- gone: ";
 /// These comments enclose steps that the `engines` tests run instead.
 const DOCKER_START: &str = "<!-- needs Docker -->";
@@ -23,11 +23,11 @@ pub(super) struct Step {
     pub(super) output: Vec<String>,
 }
 
-/// What stands in the blocks of a terminal, up to a heading if one is given. What takes Docker's engine is tried by the tests
-/// of engines, the README's compose file included.
+/// Parses the terminal blocks, up to an optional heading. The `engines` tests cover steps that need Docker,
+/// including the README's Compose file.
 ///
 /// # Panics
-/// A block is of no terminal: what is in it would be tried by nobody.
+/// On any other kind of block, because no test would cover it.
 pub(super) fn steps(page: &str, until: Option<&str>) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
     let (mut within, mut is_file) = (false, false);
