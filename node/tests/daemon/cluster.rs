@@ -33,7 +33,7 @@ fn a_second_node_joins_sees_rows_and_leaves() {
         alive(&one) == 2 && alive(&two) == 2
     });
     assert_eq!(one.ok("scope peers blue --jsonl").lines().count(), 2);
-    // Leaving needs an answer or --yes, ends the process, and is for good.
+    // Leaving needs confirmation or --yes, stops the process, and is permanent.
     assert_eq!(two.ctl("leave").code, 2);
     two.ok("leave --yes");
     assert!(two.ended().success(), "{}", two.log());

@@ -1,4 +1,4 @@
-//! Docker's plugin socket, asked as an engine asks: it answers whatever the state of netnode.
+//! Docker's plugin socket responds to engine requests in every state of netnode.
 
 use std::{
     io::{Read, Write},
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::harness::{Host, until};
 
-/// Asks the plugin, without a type of content, as engines do.
+/// Sends a request without a content type, as engines do.
 fn ask(plugin: &Path, method: &str, body: &str) -> Value {
     let mut stream = UnixStream::connect(plugin).unwrap();
     let length = body.len();
@@ -37,7 +37,7 @@ fn refused(plugin: &Path) -> String {
     answer["Err"].as_str().unwrap_or_else(|| panic!("{answer}")).to_owned()
 }
 
-/// A netnode that believes to be a service with Docker's plugin.
+/// A mock service manager, and the command that runs netnode under it with the Docker plugin.
 fn service(host: &Host, plugin: &Path) -> (UnixDatagram, Command) {
     let manager = UnixDatagram::bind(host.path("notify")).unwrap();
     let mut command = host.command(&[]);

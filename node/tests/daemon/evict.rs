@@ -1,4 +1,4 @@
-//! Throwing hosts out of a cluster, with the key that stays where it was founded.
+//! Evicting hosts with the authority key, which stays on the host that created the cluster.
 
 use std::{
     io::{Cursor, Read},
@@ -58,7 +58,7 @@ fn an_evicted_host_is_out_and_the_key_for_it_can_be_moved() {
     until("its log says so", || three.log().contains(why));
     assert_eq!(state(&one, "two"), "alive");
 
-    // The key moves to another host, which then throws out the founder.
+    // The key moves to another host, which then evicts the first node.
     let passphrase = "correct horse";
     let mut input = Cursor::new(format!("{passphrase}\n"));
     let exported = one.ctl_with("authority export --remove", &mut input, None);
@@ -105,7 +105,7 @@ fn a_leave_changes_token_and_key_and_says_so() {
         "{left:?}"
     );
     assert!(two.ended().success());
-    // At once, for a script that adds the next host.
+    // The token changes immediately, because a script may add the next host.
     assert_ne!(one.ok("token show"), old);
     let address = one.ok("join").split_whitespace().last().unwrap().to_owned();
     let refused = Host::bare("friend").netnode(&["join", old.trim(), &address]);
@@ -135,7 +135,8 @@ fn nobody_has_a_port_tried_at_anothers_address() {
     let status: Value = serde_json::from_str(&two.ok("status --json")).unwrap();
     let own = status["address"].as_str().unwrap();
     two.stop();
-    // It tells the address of a port that it wants tried, and its own packets are answered through a relay there.
+    // A member advertises a victim's address to get that port probed, and receives its own packets through a
+    // relay there.
     let victim = TcpListener::bind("127.0.0.9:0").unwrap();
     let named = victim.local_addr().unwrap();
     relay(named, own.parse().unwrap());
@@ -145,13 +146,13 @@ fn nobody_has_a_port_tried_at_anothers_address() {
     });
     victim.set_nonblocking(true).unwrap();
     two.ctl("doctor");
-    // A stream between members begins with a hello; a test of the port says nothing.
+    // A stream between members begins with a hello; a port probe sends nothing.
     while let Ok((mut stream, _)) = victim.accept() {
         assert_ne!(stream.read(&mut [0]).unwrap(), 0, "the port was tried");
     }
 }
 
-/// Passes datagrams on, until none has come for a while.
+/// Forwards datagrams until the socket is idle.
 fn relay(at: SocketAddr, to: SocketAddr) {
     let socket = UdpSocket::bind(at).unwrap();
     socket.set_read_timeout(Some(Duration::from_secs(20))).unwrap();

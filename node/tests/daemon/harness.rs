@@ -99,7 +99,7 @@ impl Host {
         self.ctl_with(line, &mut io::empty(), None)
     }
 
-    /// The same with standard input, and with an output that closes after this many bytes.
+    /// Like `ctl`, with standard input, and an output that closes after this many bytes.
     pub(crate) fn ctl_with(
         &self,
         line: &str,
@@ -168,7 +168,7 @@ pub(crate) fn json_lines(text: &str) -> Vec<serde_json::Value> {
     text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
-/// As many lines, one after the other.
+/// Concatenates `count` generated lines.
 pub(crate) fn lines(count: usize, line: impl Fn(usize) -> String) -> String {
     (0..count).map(line).collect::<Vec<_>>().concat()
 }

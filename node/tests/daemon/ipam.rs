@@ -1,5 +1,4 @@
-//! Allocation of addresses, subnets and VNIs: its usage, and what happens to ranges when nodes leave, are lost or are
-//! installed anew.
+//! IPAM: usage reports, and the ranges of nodes that leave, are lost or are reinstalled.
 
 use netdb_tests::blocking::use_fast_detection;
 use netnode_cli::{Io, terminal::Terminal};
@@ -8,7 +7,7 @@ use serde_json::Value;
 
 use crate::harness::{Host, run_ctl, text, until};
 
-/// The usage of a number space, as a host reports it.
+/// The usage of a pool, as a host reports it.
 fn space(host: &Host, name: &str) -> Value {
     let usage: Value = serde_json::from_str(&host.ok("ipam usage --json")).unwrap();
     let spaces = usage["spaces"].as_array().unwrap();
@@ -170,7 +169,7 @@ fn ranges_of_a_lost_host_are_taken_over_by_live_nodes() {
     let unasked = hosts[1].ctl("ipam reclaim one");
     assert_eq!(unasked.code, 2, "{unasked:?}");
     assert!(unasked.err.contains("--yes"), "{}", unasked.err);
-    // On a terminal it says what it assumes, and asks.
+    // On a terminal, the command states its assumptions and asks for confirmation.
     let (mut out, mut err) = (Vec::new(), Vec::new());
     let terminal = Terminal { interactive: true, ..Terminal::default() };
     let mut io = Io { out: &mut out, err: &mut err, input: &mut "n\n".as_bytes(), terminal };
@@ -189,7 +188,7 @@ fn ranges_of_a_lost_host_are_taken_over_by_live_nodes() {
     assert!(done.out.contains("-\tVNI\tone\t") && done.out.contains("web\t10.0.0.0/20\tone\t"));
     assert!(!holders(&hosts[1]).contains(&"one".to_owned()));
     until("all take it for gone", || (1..3).all(|host| state(&hosts[host], "one") == "left"));
-    // The node that is down for good delays no later takeover.
+    // The permanently lost node does not delay later takeovers.
     hosts[2].signal(Signal::SIGKILL);
     hosts[2].ended();
     until("three is down", || state(&hosts[1], "three") == "failed");
@@ -197,7 +196,7 @@ fn ranges_of_a_lost_host_are_taken_over_by_live_nodes() {
     assert_eq!(done.code, 0, "{done:?}");
     hosts[2].start(&[]);
     until("three is back", || state(&hosts[1], "three") == "alive");
-    // If it comes back all the same, it is a member like any other, holds nothing, and asks for a share.
+    // If the node does return, it is an ordinary member without ranges, and requests a share.
     hosts[0].start(&[]);
     until("all know all", || {
         hosts.iter().all(|host| host.ok("members").matches("\talive\t").count() == 3)

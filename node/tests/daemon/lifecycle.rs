@@ -33,7 +33,7 @@ fn init_makes_one_cluster_and_shows_its_token() {
     assert_eq!(host.ok("token show"), new);
 }
 
-/// A host on which netnode can't write a file of its state directory, until that is mended.
+/// A host on which netnode can't write one of its state files.
 fn without_file(name: &str, file: &str) -> (Host, PathBuf) {
     let host = Host::bare(name);
     let in_its_place = host.path("state").join(file);

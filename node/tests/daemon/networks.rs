@@ -1,4 +1,4 @@
-//! Networks: what `docker network` users know, on every node of the cluster.
+//! Network commands, modelled on `docker network`, work on every node of the cluster.
 
 use netdb_tests::blocking::use_fast_detection;
 use netnode_plan::numbers::spaces::FIRST_VNI;
@@ -50,7 +50,7 @@ fn a_name_is_free_the_moment_that_its_removal_is_acknowledged() {
     let [one, two] = &hosts[..] else { panic!("two hosts") };
     one.ok("network create shop");
     until("the other has it", || two.ctl("network inspect shop").code == 0);
-    // Each node is the keeper of some of these names.
+    // Each node is the coordinator for some of these names.
     for name in ["web", "db", "api", "mail", "news"] {
         let same = "-o vni=5000 --subnet 10.99.0.0/24 ";
         for (what, options) in [("network", same), ("service", "--network shop ")] {
@@ -89,7 +89,7 @@ fn of_networks_made_at_once_one_gets_the_vni_or_the_subnet() {
             refused += 1;
         }
     }
-    // A keeper that stalls for a second is passed over, and the rows settle it.
+    // A coordinator that stalls for a second is skipped, and replication resolves the conflict.
     assert!(refused > 3, "{refused} of 6");
     until("the rest are in conflict", || {
         hosts[0].ok("network ls").matches("conflict").count() == 6 - refused
@@ -100,7 +100,7 @@ fn of_networks_made_at_once_one_gets_the_vni_or_the_subnet() {
 fn a_network_can_be_made_the_moment_that_the_node_answers() {
     let mut one = Host::running("one");
     one.ok("network create web");
-    // The numbers are on disk with the network: after a crash, the next one gets others.
+    // The subnet and VNI are persisted with the network, so they are not reused after a crash.
     one.signal(Signal::SIGKILL);
     one.ended();
     one.start(&[]);
@@ -199,7 +199,7 @@ fn a_network_of_the_name_is_the_answer_unless_it_differs_from_what_is_written() 
         let answer = ask(&host, "POST", "/v1/networks", &wanted.to_string(), None);
         serde_json::from_str::<Value>(&answer.body).unwrap()
     };
-    // Programs that don't ask for a comparison get what there is.
+    // Without `compare`, the client gets the existing network.
     assert_eq!(create(json!({}))["driver"], "overlay");
     let refused = create(json!({ "compare": true }));
     let told = refused["error"]["message"].as_str().unwrap();
@@ -217,7 +217,7 @@ fn a_network_stays_as_long_as_a_host_may_use_it_that_is_down() {
     for name in ["web", "db"] {
         let id = hosts[0].ok(&format!("network create {name}"));
         until("the other has it", || hosts[1].ctl(&format!("network inspect {name}")).code == 0);
-        // As if it had an endpoint there.
+        // Simulate an endpoint on the second host.
         hosts[1].ok(&format!("scope attach {}", id.trim()));
         let usage = format!("ipam usage {name} --nodes");
         until("it has addresses of its own", || hosts[0].ok(&usage).contains("two"));
@@ -230,14 +230,14 @@ fn a_network_stays_as_long_as_a_host_may_use_it_that_is_down() {
     hosts[0].ok("network rm api");
     let refused = hosts[0].ctl("network rm web");
     assert!(refused.code != 0 && refused.err.contains("endpoints on two"), "{refused:?}");
-    // What is known of the other host is gone with the memory of this one. Its ranges of addresses are still there.
+    // After a restart, this host only remembers the other host's address ranges.
     hosts[0].stop();
     hosts[0].start(&[]);
     until("its networks are there", || hosts[0].ctl("network inspect web").code == 0);
     let refused = hosts[0].ctl("network rm web");
     assert!(refused.code != 0 && refused.err.contains("endpoints on two"), "{refused:?}");
     assert_eq!(hosts[0].ok("network rm --force web"), "web\n");
-    // One that is given up does not count.
+    // A host that is declared lost does not block the removal.
     until("it is known to be down again", || hosts[0].ok("members").contains("\tfailed\t"));
     hosts[0].ok("ipam reclaim --yes two");
     until("it is given up", || hosts[0].ctl("network rm db").code == 0);
@@ -249,7 +249,7 @@ fn a_network_stays_while_the_only_host_that_uses_it_restarts() {
     let mut hosts = cluster(&["one", "two"]);
     let id = hosts[0].ok("network create web");
     until("the other has it", || hosts[1].ctl("network inspect web").code == 0);
-    // As if it had an endpoint there.
+    // Simulate an endpoint on the second host.
     hosts[1].ok(&format!("scope attach {}", id.trim()));
     hosts[1].stop();
     let refused = hosts[0].ctl("network rm web");

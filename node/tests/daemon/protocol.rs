@@ -72,7 +72,7 @@ fn clients_that_say_nothing_stop_nobody_and_no_stop() {
     drop(idle);
 }
 
-/// The most connections that netnode serves at a time.
+/// The maximum number of concurrent API connections.
 const MAX_CONNECTIONS: usize = 256;
 
 #[test]
@@ -100,7 +100,7 @@ fn clients_that_stall_in_a_body_lose_their_connections() {
     let stall = |nth: usize| {
         let path = if nth.is_multiple_of(2) { "/v1/rows" } else { load };
         let mut stream = UnixStream::connect(host.socket()).unwrap();
-        // Those above the limit are closed at once.
+        // Connections above the limit are closed immediately.
         let _ = write!(stream, "POST {path} HTTP/1.1\r\nhost: x\r\ncontent-length: 10\r\n\r\n{{");
         stream
     };

@@ -1,4 +1,4 @@
-//! Services: what `docker service` users know, on every node of the cluster, and their virtual addresses.
+//! Service commands, modelled on `docker service`, and virtual addresses, on every node of the cluster.
 
 use std::thread;
 
@@ -144,7 +144,7 @@ fn virtual_addresses_are_in_use_until_the_service_is_gone() {
     assert_eq!(all.len(), 5, "{all:?}");
     let refused = one.ctl("service create --network shop s5");
     assert!(refused.err.contains("the pool is exhausted (5 of 5 in use"), "{refused:?}");
-    // Another node than the one that allocated the address removes the service. The address rests, but no other
+    // A node that did not allocate the address removes the service. The address is quarantined, but no other
     // is left.
     two.ok("service rm web");
     until("it is given back", || used(&one, "shop") == "4" && used(&two, "shop") == "4");
@@ -171,7 +171,7 @@ fn a_service_waits_for_the_addresses_of_a_host_that_restarts() {
 fn virtual_addresses_outlive_the_hosts_that_gave_them() {
     use_fast_detection();
     let mut hosts = cluster(&["one", "two", "three"]);
-    // Addresses that a node takes over rest first, by default for a minute.
+    // Addresses that a node takes over are quarantined, by default for a minute.
     hosts[0].stop();
     hosts[0].start(&["--address-rest", "1s"]);
     until("it knows the others", || state(&hosts[0], "three") == "alive");
@@ -365,7 +365,7 @@ fn of_changes_that_hosts_make_at_once_none_gets_lost() {
     until("all are there", || hosts.iter().all(|host| labels(host) == 60));
     all_at_once(&|nth, n| format!("service update --label-rm of-{nth}-{n} web"));
     until("all are gone", || hosts.iter().all(|host| labels(host) == 0));
-    // What is removed does not come back by an update that began before.
+    // A concurrent update must not resurrect a removed service.
     thread::scope(|scope| {
         for (nth, host) in [&two, &three].into_iter().enumerate() {
             scope.spawn(move || {

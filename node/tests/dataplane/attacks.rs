@@ -59,7 +59,7 @@ pub(crate) fn send(frame: &[u8], to: IpAddr) -> io::Result<usize> {
     UdpSocket::bind(any).unwrap().send_to(frame, (to, VXLAN_PORT))
 }
 
-/// The same from a raw socket, with any source address.
+/// Like `send`, but from a raw socket, with any source address.
 pub(crate) fn send_as(source: Ipv4Addr, frame: &[u8], to: Ipv4Addr) -> io::Result<usize> {
     let socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(libc::IPPROTO_RAW)));
     let packet = datagram((source, LOW), (to, VXLAN_PORT), frame);

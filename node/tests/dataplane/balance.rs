@@ -158,7 +158,7 @@ fn connections_are_spread_by_weight_and_the_clients_address_is_kept() {
         let shares: Vec<_> = of.backends.iter().map(|of| of.share_percent.round()).collect();
         assert!(of.balanced && shares == [25.0, 75.0], "{of:?}");
     }
-    // The rules in the words of `nft`.
+    // The rules as `nft` prints them.
     let shown = by_hand(&site.client, "nft list ruleset");
     for part in ["set services-v4-4", "map backends-v6", "numgen random mod 4", "dnat ip6 to"] {
         assert!(shown.contains(part), "no {part} in {shown}");
@@ -328,7 +328,7 @@ fn a_host_that_starts_alone_knows_which_of_its_backends_have_ended() {
         let met = vips.iter().flat_map(|vip| meet(&site.client, *vip, 40).into_keys());
         met.into_iter().all(|who| ["api-2", "api-3"].contains(&&*who))
     });
-    // The other host has failed, as far as anybody can tell.
+    // The other host appears to have failed.
     site.until_served_by(&["api-2"]);
     site.daemons[0].start();
     site.until_served_by(&["api-2", "api-3"]);
@@ -492,7 +492,7 @@ fn five_thousand_services_are_loaded_and_one_backend_is_one_change() {
         println!("{nth} backends less: {:?}", began.elapsed());
         assert_eq!((report.steps, report.is_settled()), (1, true));
     }
-    // The state that was followed equals the one that is read.
+    // The incrementally tracked state equals the state read from the kernel.
     let report = reconcile(kernel, &wanted(&balance)).unwrap();
     let filters = |action: &Action| matches!(action, Action::Filter { .. });
     assert!(report.is_settled() && !report.pending.iter().any(filters));

@@ -17,7 +17,7 @@ use crate::{
 
 const DATAGRAM: usize = 1_000;
 const DATAGRAMS: usize = 1_000;
-/// Bytes per second, and those that pass at once besides.
+/// The rate in bytes per second, and the burst size.
 const RATE: usize = 10_000;
 const BURST: usize = 128 * 1024 + RATE;
 
@@ -28,7 +28,7 @@ fn is_limited(from: &Path, to: &Path, address: IpAddr) -> bool {
     let sender = inside(from, || UdpSocket::bind("0.0.0.0:0").unwrap());
     let (start, mut came) = (Instant::now(), 0);
     for _ in 0..DATAGRAMS {
-        // What is dropped is no error for its sender.
+        // The sender gets no error for dropped datagrams.
         sender.send_to(&[0; DATAGRAM], receiver.local_addr().unwrap()).unwrap();
         while let Ok(bytes) = receiver.recv(&mut [0; DATAGRAM]) {
             came += bytes;
@@ -61,7 +61,7 @@ fn what_is_beyond_a_limit_is_dropped() {
         assert_eq!((&endpoint.state, endpoint.bandwidth), (&EndpointState::Ready, bandwidth));
         assert!(answers(&sandbox, far, 56) && answers(&sandbox, host, 56));
         assert_eq!(is_limited(&sandbox, &free, far), egress_bps.is_some(), "{name}");
-        // By its link on the gateway.
+        // Traffic to the host uses the gateway link.
         let to_host = is_limited(&sandbox, &lab.hosts[0].namespace, host);
         assert_eq!(to_host, egress_bps.is_some(), "{name}");
         let to_it = is_limited(&free, &sandbox, addresses(&endpoint)[0]);

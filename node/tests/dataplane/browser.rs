@@ -53,7 +53,7 @@ impl Browser {
             &profile,
         ];
         if geteuid().is_root() {
-            // Chromium refuses to start as root with it.
+            // Chromium refuses to start as root with its sandbox enabled.
             arguments.push("--no-sandbox");
         }
         let wanted = json!({ "capabilities": { "alwaysMatch": {
@@ -143,7 +143,7 @@ impl Browser {
         );
     }
 
-    /// Saves what the page looks like, if somebody wants to see it.
+    /// Saves a screenshot if `$NETDB_SCREENSHOTS` is set.
     pub(crate) fn picture(&self, name: &str) {
         let Some(folder) = env::var_os(SCREENSHOTS) else { return };
         let picture = self.call("GET", "/screenshot", &Value::Null);

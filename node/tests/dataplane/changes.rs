@@ -1,4 +1,4 @@
-//! Hosts that change while containers run on them: another address, and leaving for good.
+//! Hosts that change their address or leave the cluster while containers run on them.
 
 use std::{fs, path::Path};
 
@@ -18,7 +18,7 @@ fn renumber(host: &Path, from: &str, to: &str) {
     by_hand(host, &format!("ip address add {to}/24 dev eth0"));
 }
 
-/// A cluster whose nodes find their addresses by themselves.
+/// A cluster whose nodes detect their own addresses.
 fn roaming(lab: &Lab) -> Vec<Daemon> {
     let mut daemons = cluster(lab, lab.hosts.len());
     for daemon in &mut daemons {

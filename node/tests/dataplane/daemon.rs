@@ -227,7 +227,7 @@ fn first_members(daemons: Vec<Daemon>) -> Vec<Daemon> {
     form_cluster(daemons, first)
 }
 
-/// Makes a cluster of these, which join the first one at this address.
+/// Forms a cluster from the daemons, which join the first one at this address.
 fn form_cluster(mut daemons: Vec<Daemon>, first: SocketAddr) -> Vec<Daemon> {
     let hosts = daemons.len();
     let (token, first) = (daemons[0].once(&["init"]), first.to_string());

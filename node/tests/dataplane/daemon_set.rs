@@ -22,7 +22,7 @@ use crate::{
 
 const PAGE: &str = include_str!("../../../docs/guides/kubernetes.md");
 
-/// The first process of a container. With it all others of the container end.
+/// The init process of a container. All other processes of the container exit with it.
 struct Container(Child);
 
 impl Container {
@@ -53,7 +53,7 @@ impl Container {
         let all =
             fs::read_dir("/proc").unwrap().filter_map(|it| it.ok()?.file_name().into_string().ok());
         for process in all.filter(|process| own.is_some() && namespace(process) == own) {
-            // It may have ended by itself.
+            // The process may have exited already.
             let _ = kill(pid(&process), Signal::SIGKILL);
         }
     }
@@ -72,7 +72,7 @@ fn questions_wait_during_an_update() {
     let (mut daemon, pod) = (cluster(&lab, 1).remove(0), lab.namespace("pod"));
     daemon.attach("web", "pod", &pod);
     daemon.kill();
-    // As the kubelet makes it.
+    // The kubelet creates the directory with this mode.
     fs::set_permissions(daemon.state(""), fs::Permissions::from_mode(0o755)).unwrap();
     let mut old = Container::start(&daemon, &lab.hosts[0].namespace);
     let is_answered = || {

@@ -1,4 +1,5 @@
-//! Each cause of lost packets between hosts, made on purpose: `netdbctl doctor` names it first, and what it says helps.
+//! Injects each cause of packet loss between hosts. `netdbctl doctor` must report that cause first, with a
+//! remedy that works.
 
 use std::{
     ffi::OsString,
@@ -35,7 +36,7 @@ use crate::{
     silence::{Fate, Probe, is_silent},
 };
 
-/// How long healthy hosts are watched: each path has its turn.
+/// How long healthy hosts are watched; enough for every path to be probed.
 const LOAD: Duration = Duration::from_secs(25);
 
 pub(crate) fn doctor(daemon: &Daemon) -> Diagnosis {
@@ -49,7 +50,7 @@ pub(crate) fn first(daemon: &Daemon, cause: Cause) -> Finding {
     first.unwrap_or_else(|| panic!("no {cause:?} comes first: {found:?}")).clone()
 }
 
-/// Runs a command where the wires of all hosts end.
+/// Runs a command in the switch's namespace.
 fn on_switch(command: &str) {
     let (program, words) = command.split_once(' ').unwrap();
     let done = Command::new(program).args(words.split(' ')).output().unwrap();
@@ -65,7 +66,7 @@ pub(crate) fn typed(lab: &Lab, host: usize, daemon: &Daemon, options: &[&str]) -
     netdbctl(lab, host, daemon, &[&["doctor"], options].concat())
 }
 
-/// The same for any command.
+/// Runs any netdbctl command on a host, and returns its exit code and output.
 pub(crate) fn netdbctl(
     lab: &Lab,
     host: usize,
@@ -190,7 +191,7 @@ fn each_cause_of_lost_packets_is_named_first_with_what_helps() {
     assert!(what.contains("host n1 cannot connect to this host on TCP port 7117"), "{what}");
     on_switch("nft delete table netdev between");
 
-    // A link in the middle takes smaller packets than the hosts believe.
+    // A link on the path has a smaller MTU than the hosts.
     on_switch("ip link set dev host2 mtu 1400");
     assert!(reaches(56));
     // The switch may fragment the request, but the link drops the reply.
@@ -289,14 +290,14 @@ fn a_network_card_that_writes_wrong_checksums_is_spared() {
         |daemon: &Daemon| daemon.log().contains("network card produces invalid checksums");
     assert!(is_spared(&daemons[0]) && !is_spared(&daemons[1]));
     assert_eq!(faults(&daemons[0]), []);
-    // Networks that come later have it from the start.
+    // Networks created later get the workaround from the start.
     daemons[0].create("overlay", "later", false);
     until("both know it", || daemons[1].ask(daemons[1].client.network("later")).is_ok());
     let [here, there] = ["c", "d"].map(|name| lab.namespace(name));
     daemons[0].attach("later", "c", &here);
     let d = SocketAddr::new(addresses(&daemons[1].attach("later", "d", &there))[0], 80);
     until("it is so here as well", || connects(&here, d, &there));
-    // So have tunnels that are made anew.
+    // Recreated tunnels get the workaround too.
     for namespace in daemons[0].namespaces() {
         by_hand(&namespace, "ip link delete vxlan0");
     }
@@ -321,7 +322,7 @@ fn names_lead_to_hosts_within_reach() {
     };
     let [near, far] = [attach(0, "near", &near), attach(1, "far", &far)];
     daemons[2].attach("web", "client", &client);
-    // Answers are in random order, but for those that may not be reached, which come last.
+    // Records are shuffled, except that possibly unreachable addresses come last.
     let first = || {
         let dig = || Command::new("dig").args(["@127.0.0.11", "+short", "api"]).output().unwrap();
         let said = String::from_utf8(inside(&client, dig).stdout).unwrap();
@@ -330,7 +331,7 @@ fn names_lead_to_hosts_within_reach() {
     let are_all = |wanted: &String| (0..12).all(|_| first() == *wanted);
     until("both come first at times", || first() == near);
     until("both come first at times", || first() == far);
-    // What comes from the second host gets lost.
+    // Drop packets from the second host.
     on_switch("nft add table netdev between");
     on_switch(
         "nft add chain netdev between in { type filter hook ingress device host2 priority 0 ; }",

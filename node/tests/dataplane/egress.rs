@@ -1,4 +1,5 @@
-//! Containers on several networks: one default route whatever comes and goes, and ports that lead to them all the same.
+//! Containers on several networks keep one default route and their published ports as endpoints are attached
+//! and detached.
 
 use std::{fs, path::Path};
 
@@ -64,7 +65,7 @@ fn a_container_that_changes_networks_gets_out_all_the_time() {
         assert_eq!(ask(&sandbox, "192.0.2.2:80"), Some("::ffff:192.0.2.1".into()), "{from} {to}");
         daemon.ask(client.detach_endpoint(to, "box")).unwrap();
     }
-    // All at once: nobody is refused for an interface that another one was given.
+    // Concurrent attaches must not collide on an interface name.
     let sandbox = site.lab.namespace("crowd");
     let [one, two, three] = ["web", "next", "side"].map(|network| wish(network, &sandbox, 0));
     let attach = |wanted| client.attach_endpoint(wanted);
@@ -120,7 +121,7 @@ fn ports_stay_open_whichever_network_has_the_default_route() {
     let ports = |wish| AttachEndpoint { published: vec!["8082:80".into()], ..wish };
     attach(daemon, &serves("adm", wish("back", &sandbox, 0)));
     let link = by_hand(&sandbox, "ip -o link show gw0");
-    // It takes the default route, and then a refused one takes nothing.
+    // This endpoint takes over the default route; a refused attach must not.
     attach(daemon, &ports(wish("side", &sandbox, 1)));
     let taken = AttachEndpoint { name: "other".into(), ..ports(wish("web", &sandbox, 2)) };
     assert!(daemon.ask(daemon.client.attach_endpoint(&taken)).is_err());

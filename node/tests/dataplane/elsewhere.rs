@@ -1,4 +1,4 @@
-//! What one host says of all: endpoints, who has an address, and what happens.
+//! Cluster-wide queries from one host: endpoints, address owners and events.
 
 use netdb_tests::blocking::use_fast_detection;
 use netnode_api::hosts::{HostEvent, Kind};
@@ -8,7 +8,7 @@ use crate::{
     lab::Lab,
 };
 
-/// The events of all hosts until one is like this.
+/// Collects the events of all hosts until `is_last` matches.
 fn follow(daemon: &Daemon, is_last: impl Fn(&HostEvent) -> bool) -> Vec<HostEvent> {
     let read = async {
         let (mut stream, mut events) = (daemon.client.events(60).await?, Vec::new());

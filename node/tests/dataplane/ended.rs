@@ -1,4 +1,4 @@
-//! Sandboxes that end, and paths that lead to other ones afterwards.
+//! Sandboxes that are destroyed, and paths that later refer to a different namespace.
 
 use std::{
     path::{Path, PathBuf},
@@ -106,7 +106,8 @@ fn a_container_ends_whatever_else_stays_in_its_network() {
     let Some(lab) = Lab::new(test, 1) else { return };
     let daemons = cluster(&lab, 1);
     let near = lab.namespace("near");
-    // Docker's engine makes it before the container starts. If the engine is killed, nobody removes it.
+    // Docker creates the namespace file before the container starts, and leaks the file if the engine is
+    // killed.
     std::fs::create_dir(near.with_file_name("netns")).unwrap();
     let pod = lab.namespace("netns/0b1c2d3e4f5a");
     // An administrator looks into the container's network.
@@ -164,7 +165,7 @@ fn after_a_start_only_the_same_sandboxes_are_attached_again() {
     until("nobody is sent to what is gone", || {
         short(&far, "other A").is_empty() && short(&far, "same A").len() == 1
     });
-    // The state file of an older netnode, without identities of namespaces: the interface tells.
+    // An older state file has no namespace identities, so the interface identifies the sandbox.
     daemons[0].kill();
     let file = daemons[0].state("endpoints.json");
     let mut state: serde_json::Value =

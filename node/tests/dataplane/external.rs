@@ -29,7 +29,7 @@ struct Program(Child);
 
 impl Drop for Program {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -93,14 +93,14 @@ fn a_driver_in_python_plugs_containers_in_through_restarts_of_both() {
     let address = |endpoint: &Endpoint| SocketAddr::new(addresses(endpoint)[0], 80);
     assert!(reaches(&boxes[0], &boxes[1], address(&b)));
 
-    // What is plugged in stays while either of them restarts.
+    // Endpoints stay attached while the driver or the daemon restarts.
     drop(driver);
     assert!(reaches(&boxes[0], &boxes[1], address(&b)));
     let c = daemon.publish("lan", "c", &boxes[2], &[]).unwrap();
     let EndpointState::Pending(why) = &c.state else { panic!("{c:?}") };
     assert!(why.contains("external driver wire is not running"), "{why}");
     daemon.ask(daemon.client.detach_endpoint("lan", "a")).unwrap();
-    // The cable of a driver that was killed between two steps.
+    // A veth pair left by a driver that was killed between two steps.
     let cable = &c.id[c.id.len() - 10..];
     by_hand(host, &format!("ip link add wire-{cable} type veth peer name xire-{cable}"));
     let _driver = start("driver.py", &[], &daemon, host);

@@ -36,7 +36,7 @@ struct Site {
 }
 
 impl Site {
-    /// `None`, with a message, where this machine can't have namespaces.
+    /// Prints a message and returns `None` if namespaces are unavailable.
     fn new(test: &str) -> Option<Self> {
         let mut lab = Lab::new(test, 2)?;
         if Command::new("nft").arg("--version").output().is_err() {

@@ -61,7 +61,7 @@ impl Forgery {
         self.has_arrived()
     }
 
-    /// The same for a function that sends the frame in this namespace.
+    /// Like `arrives`, with a function that sends the frame in this namespace.
     fn arrives_by(
         &self,
         from: &Path,
@@ -109,7 +109,7 @@ fn frames_come_from_tunnels_of_hosts_alone() {
     ] {
         assert!(!forgery.arrives(from, port), "{who}");
     }
-    // Tunnels of somebody else have the same port, and other networks.
+    // Another program's tunnels use the same port for other networks.
     for (host, own, other) in [(1, 2, 3), (2, 3, 2)] {
         for command in [
             format!("ip link add other type vxlan id 77 remote 192.0.2.{other} dstport 4789"),

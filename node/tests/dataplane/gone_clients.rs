@@ -1,4 +1,4 @@
-//! Clients that go away while what they asked for is being done.
+//! Clients that disconnect while their request is in progress.
 
 use std::{io::Write, os::unix::net::UnixStream};
 

@@ -49,7 +49,7 @@ fn published_ports_answer_containers_of_their_own_host() {
             }
         }
     }
-    // They reach each other neither over the bridge nor by way of the host.
+    // They reach each other neither over the bridge nor through the host.
     let own = |at: &Path, key| word(at, "ip address show dev gw0", key);
     let to: IpAddr = own(&direct, "inet").parse().unwrap();
     let pairs = [(&client, &direct), (&direct, &client)];

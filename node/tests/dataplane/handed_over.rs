@@ -24,7 +24,7 @@ fn waiting(daemon: &Daemon) -> Endpoint {
     daemon.ask(daemon.client.attach_endpoint(&wanted)).unwrap()
 }
 
-/// What Docker does with an interface that a driver names.
+/// Moves the driver's interface into the sandbox and configures it, as Docker does.
 fn take(host: &Path, endpoint: &Endpoint, sandbox: &Path) {
     by_hand(host, &format!("ip link set dev {} netns {}", endpoint.interface, sandbox.display()));
     by_hand(sandbox, &format!("ip link set dev {} name eth7", endpoint.interface));
@@ -56,7 +56,7 @@ fn a_runtime_takes_the_interface_and_gives_it_back() {
     let endpoint = waiting(&daemons[0]);
     assert_eq!((endpoint.netns.as_str(), &endpoint.state), ("host", &EndpointState::Ready));
     assert!(links(&host).contains(&endpoint.interface));
-    // Runtimes ask again when an answer was lost.
+    // Runtimes retry when a response is lost.
     assert_eq!(waiting(&daemons[0]).id, endpoint.id);
 
     take(&host, &endpoint, &here);

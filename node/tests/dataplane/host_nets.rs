@@ -1,4 +1,4 @@
-//! Hosts with networks and routes of their own: subnets are chosen beside them, and one that would cut a host off is
+//! Subnet allocation avoids the hosts' own networks and routes, and a subnet that would disconnect a host is
 //! refused.
 
 use netnode_api::{

@@ -19,7 +19,7 @@ use crate::{
 };
 
 const RESOLVER: &str = "127.0.0.11:53";
-/// The most queries of a flood.
+/// The maximum number of queries in a flood.
 const MAX_FLOOD: u32 = 20_000;
 /// Queries of a flood between two short pauses, and those of an honest container meanwhile.
 const BURST: u32 = 50;

@@ -198,7 +198,7 @@ fn a_host_that_asks_another_one_is_led_back_to_its_own_backends() {
     let Some(site) = Site::new(test, 2) else { return };
     create(&site, &["tcp", "udp"], CreateService::default());
     plug(&site, 0);
-    // A container has its host's address on the way to another host.
+    // A container's traffic to another host is masqueraded.
     let sandbox = site.sandbox("client");
     site.daemons[0].attach("web", "client", &sandbox);
     // Addresses that the cluster doesn't use, and that come later.
@@ -224,7 +224,7 @@ fn a_host_without_its_last_backend_passes_connections_on() {
     by_hand(site.host(1), "sysctl -qw net.ipv4.conf.all.rp_filter=1");
     by_hand(site.host(1), "ip route add default via 192.0.2.4");
     publish(&site, &[0, 1, 2]);
-    // This host hears of nothing from now on, and its kernel goes on as it is.
+    // This host gets no more updates, and its kernel keeps forwarding with stale state.
     site.daemons[0].stop();
     let second = &site.daemons[1];
     let all_are_served = || {

@@ -159,13 +159,13 @@ fn no_user_has_frames_encrypted_by_a_host() {
     assert!(forgery.arrives(host, LOW), "root of a host can send it");
     assert!(!forgery.arrives(host, HIGH), "a user");
     assert!(![LOW, HIGH].iter().any(|port| forgery.arrives(&here, *port)), "a container");
-    // The policies of IPsec stand on their own.
+    // The IPsec policies also hold without the daemon and its packet filter.
     daemons[0].kill();
     by_hand(host, "nft flush ruleset");
     assert!(forgery.arrives(host, LOW) && !forgery.arrives(host, HIGH), "without a packet filter");
 }
 
-/// As Docker did (CVE-2023-28840), and while there was one endpoint alone (CVE-2023-28842).
+/// Docker accepted clear text (CVE-2023-28840), also on overlays with a single endpoint (CVE-2023-28842).
 #[test]
 fn an_encrypted_overlay_with_one_endpoint_accepts_no_clear_text_either() {
     let test = "an_encrypted_overlay_with_one_endpoint_accepts_no_clear_text_either";
@@ -187,7 +187,7 @@ fn an_encrypted_overlay_with_one_endpoint_accepts_no_clear_text_either() {
     }
 }
 
-/// As Docker did where the kernel lacked a module for its rules (CVE-2023-28841).
+/// Docker sent clear text if the kernel lacked a module for its rules (CVE-2023-28841).
 #[test]
 fn nothing_leaves_in_clear_without_keys_rules_or_policies() {
     let test = "nothing_leaves_in_clear_without_keys_rules_or_policies";
@@ -203,7 +203,7 @@ fn nothing_leaves_in_clear_without_keys_rules_or_policies() {
     let other = daemons[1].attach_slowly("secret", "there", &there);
     let to = addresses(&other)[0];
     assert!(answers(&here, to, 56));
-    // Nobody is there to repair what is missing.
+    // Kill the daemon, so that it can't repair the damage.
     daemons[0].kill();
     for missing in ["ip xfrm state flush", "nft flush ruleset"] {
         by_hand(&lab.hosts[0].namespace, missing);

@@ -65,7 +65,7 @@ pub(crate) struct Host {
 }
 
 impl Lab {
-    /// `None`, with a message, where this machine can't have namespaces.
+    /// Prints a message and returns `None` if namespaces are unavailable.
     pub(crate) fn new(test: &str, hosts: u8) -> Option<Self> {
         if let Err(why) = set_apart() {
             skips::left_out(test, &why);

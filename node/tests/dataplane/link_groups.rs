@@ -1,4 +1,4 @@
-//! Many links that are removed at once go as a group, and no other link goes with them.
+//! Bulk removal deletes links as a group, without affecting other links.
 
 use std::path::Path;
 
@@ -32,7 +32,7 @@ fn only_the_named_links_are_removed() {
     let Some(mut lab) = Lab::new("only_the_named_links_are_removed", 1) else { return };
     let host = lab.hosts[0].namespace.clone();
     add_marked(&host, "stays", 0x6e6e);
-    // As a netnode leaves it that is killed before it deletes the group.
+    // A link left by a netnode that was killed before it deleted the group.
     add_marked(&host, "left", 1 << 30);
     by_hand(&host, "ip link add name foreign group 1073741825 type bridge");
     let before = links(&host);

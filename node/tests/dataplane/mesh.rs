@@ -41,7 +41,7 @@ fn mesh(nodes: &[u8], masquerades: bool) -> Firewall {
     Firewall { mesh: Some(mesh), ..Firewall::default() }
 }
 
-/// Hosts that can have a mesh; `None`, with a message, where the kernel lacks something.
+/// Hosts that can have a mesh; Prints a message and returns `None` if the kernel lacks a required feature.
 pub(crate) fn lab(test: &str, hosts: u8) -> Option<Lab> {
     let lab = Lab::new(test, hosts)?;
     let is_missing = missing_features().unwrap().contains(&EGRESS);
@@ -58,7 +58,7 @@ pub(crate) fn policy() -> Policy {
 }
 
 impl Site {
-    /// `None`, with a message, where the kernel lacks something.
+    /// Prints a message and returns `None` if the kernel lacks a required feature.
     fn new(test: &str) -> Option<Self> {
         let lab = lab(test, 1)?;
         let end = Netns::Sandbox(lab.namespace("end").to_str().unwrap().to_owned());

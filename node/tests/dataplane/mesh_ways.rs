@@ -55,7 +55,7 @@ fn mesh_mac(host: usize) -> Mac {
 }
 
 impl Site {
-    /// `None`, with a message, where the kernel lacks something.
+    /// Prints a message and returns `None` if the kernel lacks a required feature.
     fn new(test: &str) -> Option<Self> {
         let lab = lab(test, 4)?;
         let sandbox = lab.namespace("backend");
@@ -176,7 +176,7 @@ fn both_by_udp(from: &Path, fronts: [SocketAddr; 2]) -> [String; 2] {
     said
 }
 
-/// The same by TCP: both connections are open before anything is read.
+/// Like `both_by_udp`, over TCP. Both connections are open before anything is read.
 fn both_by_tcp(from: &Path, fronts: [SocketAddr; 2]) -> [String; 2] {
     let mut port = 0;
     let streams = fronts.map(|front| {

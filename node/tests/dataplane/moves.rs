@@ -48,7 +48,8 @@ fn an_endpoint_moves_and_is_reached_where_it_went() {
     // Its former host does not give its address to another endpoint.
     let third = lab.namespace("third");
     assert!(!addresses(&daemons[0].attach("web", "third", &third)).contains(&to));
-    // It moves back while its present host is down, which gives it up when it is back.
+    // The endpoint moves back while its current host is down. That host releases the endpoint when it
+    // returns.
     daemons[1].kill();
     let moved = AttachEndpoint { netns: old.to_str().unwrap().to_owned(), ..moved };
     daemons[0].ask(daemons[0].client.attach_endpoint(&moved)).unwrap();
@@ -122,10 +123,10 @@ fn an_endpoint_that_moves_back_stays_while_others_are_still_given_up() {
     cut("up");
     let here = || daemons[0].ask(daemons[0].client.endpoints()).unwrap();
     until("some are given up", || here().len() + 4 < names.len());
-    // They go by their ids.
+    // Endpoints are processed in ID order.
     ids.sort();
     let last = ids.last().unwrap().1;
-    // A fast host has given it up by now.
+    // A fast host has already released the endpoint.
     match daemons[0].ask(daemons[0].client.detach_endpoint("web", last)) {
         Err(ClientError::Refused(problem)) => assert_eq!(problem.code, Code::NotFound),
         detached => detached.unwrap(),

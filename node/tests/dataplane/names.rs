@@ -44,7 +44,7 @@ pub(crate) fn dig(sandbox: &Path, words: &str) -> Vec<String> {
     dig_at(sandbox, "127.0.0.11", words)
 }
 
-/// The same with a DNS server at another address.
+/// Like `dig`, with a DNS server at another address.
 pub(crate) fn dig_at(sandbox: &Path, at: &str, words: &str) -> Vec<String> {
     let mut dig = Command::new("dig");
     dig.args([&*format!("@{at}"), "+time=2", "+tries=1"]).args(words.split(' '));

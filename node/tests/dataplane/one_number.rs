@@ -14,7 +14,7 @@ use crate::{
     ways::Site,
 };
 
-/// Creates a service that leads port 8080 of this address to a port of its backends.
+/// Creates a service that forwards port 8080 of each address to a backend port.
 fn publish(site: &Site, name: &str, at: &[(&str, u16)]) {
     let port = |(bind, target): &(&str, u16)| {
         let (protocol, mode, bind) = ("tcp".into(), "ingress".into(), Some((*bind).to_owned()));
@@ -43,7 +43,7 @@ fn answer(from: &Path, at: &str) -> Option<String> {
     Some(call.hello.split(' ').next()?.to_owned())
 }
 
-/// Each address leads to its own backends, always.
+/// Checks that each address always forwards to its own backends.
 fn lead(site: &Site, ways: &[(&str, &str)]) {
     for (at, to) in ways {
         until(&format!("{at} leads to {to}"), || answer(site.outside(), at).is_some());
@@ -84,7 +84,7 @@ fn a_number_of_each_ip_version_leads_to_a_service_of_its_own() {
     let Some(site) = Site::new(test, 2) else { return };
     publish(&site, "four", &[("0.0.0.0", 80)]);
     publish(&site, "six", &[("::", 80)]);
-    // A container engine leads these ports to a container of its own: that is nothing to other hosts.
+    // A container engine forwards these ports to its own container, which must not affect other hosts.
     let theirs = "nft add table inet engine; nft add chain inet engine pre \
                   '{ type nat hook prerouting priority dstnat; }'; nft add rule inet engine pre \
                   iifname nn-ingress tcp dport 1-65535 redirect to :9";
@@ -136,7 +136,7 @@ fn a_service_is_reached_by_its_own_address_alone() {
     publish(&site, "inner", &[("192.0.2.1", 80)]);
     plug(&site, 1, "inner", &[80]);
     lead(&site, &[("192.0.2.1:8080", "inner:80")]);
-    // The ports by which hosts hand each other connections are nobody else's.
+    // The mesh's internal ports are reserved for traffic between hosts.
     let entrances = by_hand(site.host(1), "nft -j list map inet netnode address-ports-v4");
     let saved = fs::read_to_string(site.daemons[1].state("ingress-ports.json")).unwrap();
     let own = by_hand(site.host(1), "ip -4 -brief address show nn-ingress");

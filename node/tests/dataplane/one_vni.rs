@@ -16,7 +16,7 @@ fn the_younger_network_gives_way_until_the_older_is_removed() {
     let [here, there] = &daemons[..] else { panic!("two hosts") };
     let [first, one, two, blue, late] =
         ["first", "one", "two", "blue", "late"].map(|name| lab.namespace(name));
-    // From its first address on, a host gives addresses also while it is cut off.
+    // After its first allocation, a host can allocate addresses while it is partitioned.
     there.attach_slowly("web", "first", &first);
     by_hand(&lab.hosts[1].namespace, "ip link set dev eth0 down");
     for (daemon, name) in [(here, "red"), (there, "blue")] {

@@ -24,8 +24,9 @@ use crate::{
 const HOSTS: u8 = 3;
 /// The address of `HAProxy`, outside of the cluster.
 const FRONT: &str = "192.0.2.4:9000";
-/// `HAProxy` checks each host at the service's health port, and sends requests to those with backends. If the last
-/// host refuses a connection, it waits for the connect timeout before it tries again: less than our clients' patience.
+/// `HAProxy` checks each host at the service's health port, and sends requests to hosts with backends. If the
+/// last host refuses a connection, `HAProxy` retries after its connect timeout, which is shorter than our
+/// clients' timeout.
 const CONFIG: &str = "\
 defaults
   mode http
@@ -65,7 +66,7 @@ fn serve(site: &Site, host: usize) -> PathBuf {
     sandbox
 }
 
-/// Requests from outside by way of `HAProxy`; empty if any failed.
+/// Requests from outside through `HAProxy`; empty if any failed.
 fn by_front(site: &Site) -> Answers {
     web::curl(site.outside(), "front", FRONT.parse().unwrap(), 24).unwrap_or_default()
 }

@@ -1,4 +1,4 @@
-//! What other hosts know of a host is what it has, whatever fails in between.
+//! A host's published rows match its actual state, even after failures.
 
 use std::fs;
 
@@ -85,7 +85,7 @@ fn rows_that_differ_from_the_host_are_written_again() {
     let own = daemons[0].ask(daemons[0].client.status()).unwrap().node;
     until("the other knows it", || rows(&daemons[1], "endpoints", &own).len() == 1);
     let row = rows(&daemons[0], "endpoints", &own).remove(0);
-    // Lost, and left over from something that is not there.
+    // Simulate a lost row, and a stale row without an endpoint.
     let stranger = Payload(vec![7; 16]);
     write(&daemons[0], "endpoints", Operation::Upsert, &stranger, Some(row.value.clone()));
     write(&daemons[0], "endpoints", Operation::Delete, &row.key, None);

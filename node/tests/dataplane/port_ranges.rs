@@ -198,7 +198,7 @@ fn a_program_keeps_its_port_inside_of_a_range() {
         program = listen(30_022);
     }
     drop(program);
-    // One that comes later gets no clients, and is named.
+    // A listener that starts later gets no clients, and `doctor` reports it.
     let _late = listen(31_000);
     until("the doctor names it", || {
         let found = daemon.ask(daemon.client.doctor()).unwrap().findings;

@@ -26,7 +26,7 @@ fn a_network_stays_for_hosts_that_are_cut_off_unless_it_is_removed_by_force() {
     };
     assert!(refused().message.contains("has endpoints on"));
     by_hand(&lab.hosts[1].namespace, "ip link set dev eth0 down");
-    // By then nothing of the other host is in view any more.
+    // By then, none of the other host's rows are visible.
     until("the other host is down", || refused().message.contains("cannot be reached"));
     let problem = refused();
     assert_eq!(problem.code, Code::Conflict);
@@ -46,7 +46,8 @@ fn a_network_stays_for_hosts_that_are_cut_off_unless_it_is_removed_by_force() {
         told.contains("network web, which was removed") && told.contains("one and other"),
         "{told}"
     );
-    // By the name that the network had, also when another one has it; and by nothing but their own names.
+    // The endpoints can be addressed by the network's former name, even if it is reused, or by their own
+    // names alone.
     here.create("overlay", "web", false);
     until("the other host has the new one", || there.ask(there.client.network("web")).is_ok());
     there.ask(there.client.detach_endpoint("web", "one")).unwrap();

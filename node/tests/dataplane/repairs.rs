@@ -1,4 +1,4 @@
-//! Links that are made anew, and addresses and routes that others remove from ours.
+//! Repair of links, addresses and routes that other programs delete.
 
 use std::{collections::BTreeSet, path::Path};
 
@@ -11,7 +11,7 @@ use crate::{
     ways::Site,
 };
 
-/// Has netnode look at everything, without waiting for its period.
+/// Triggers a full reconciliation without waiting for the periodic one.
 fn alarm(host: &Path) {
     by_hand(host, "nft add chain inet netnode stray");
 }

@@ -37,7 +37,7 @@ impl Dnsmasq {
         Self::at(first, "192.0.2.1", known)
     }
 
-    /// The same on another host.
+    /// Starts `dnsmasq` on any host.
     pub(crate) fn at(host: &Path, address: &str, known: &[&str]) -> Self {
         let mut dnsmasq = Command::new("dnsmasq");
         dnsmasq.args(["--keep-in-foreground", "--no-resolv", "--no-hosts", "--port=53"]);
@@ -50,7 +50,7 @@ impl Dnsmasq {
 
 impl Drop for Dnsmasq {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }

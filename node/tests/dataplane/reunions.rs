@@ -1,4 +1,4 @@
-//! Hosts that have lost each other meet again by themselves, or after the command that `doctor` prints.
+//! Hosts that have lost contact reconnect automatically, or after the command that `doctor` prints.
 
 use std::fs;
 
@@ -33,7 +33,7 @@ fn join(lab: &Lab, number: usize, member: &Daemon) -> Daemon {
     joiner.once(&["join", &token(member), &address(member)]);
     joiner.start();
     until_alive(&joiner, 1 + alive_others(member, &joiner));
-    // What it has learnt is on its disk with this.
+    // This write also persists everything that the joiner has learnt.
     joiner.create("overlay", &format!("of-{}", joiner.name), false);
     joiner
 }

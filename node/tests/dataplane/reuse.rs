@@ -1,4 +1,4 @@
-//! Addresses that are given again: after short jobs and after their host was given up, and never after a move.
+//! Addresses are reused after short jobs and after their host expires, but never after a move.
 
 use std::collections::BTreeSet;
 
@@ -49,7 +49,7 @@ fn a_moved_address_stays_taken_while_its_host_is_cut_off_and_all_others_restart(
     let moved = AttachEndpoint { move_here: true, ..wanted(&lab, "db", "new") };
     daemons[1].ask(daemons[1].client.attach_endpoint(&moved)).unwrap();
     until("its old host has let go", || names(&daemons[0]).is_empty());
-    // All that reached the host before is on its disk with this.
+    // This write also persists everything that the host has received.
     daemons[0].create("overlay", "other", false);
     by_hand(&lab.hosts[1].namespace, "ip link set dev eth0 down");
     daemons.iter_mut().step_by(2).for_each(|daemon| daemon.kill());

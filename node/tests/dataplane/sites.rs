@@ -14,7 +14,7 @@ use crate::{
     ping::answers,
 };
 
-/// Where others reach a host, as it sees that.
+/// The address that `from` uses to reach the named host.
 fn route(from: &Daemon, name: &str) -> Option<String> {
     let members = from.ask(from.client.members()).unwrap();
     members.into_iter().find(|member| member.name.as_deref() == Some(name)).unwrap().route
@@ -44,7 +44,7 @@ fn sites(lab: &Lab) -> Vec<Daemon> {
     for (host, address) in hosts.into_iter().zip(["10.7.0.1", "10.7.0.2", "10.7.0.1"]) {
         by_hand(host, &format!("ip address add {address}/24 dev eth1"));
         by_hand(host, "ip link set eth1 up");
-        // A host that knows its networks takes no packet from where it would not answer.
+        // Enable strict reverse path filtering.
         by_hand(host, "sysctl -qw net.ipv4.conf.all.rp_filter=1");
     }
     daemons
@@ -99,7 +99,7 @@ fn takes_the_private_network(lab: &Lab, encrypted: bool) {
         }
     }
 
-    // Without the private network, the public addresses do.
+    // Without the private network, the hosts fall back to their public addresses.
     by_hand(&lab.hosts[0].namespace, "ip link set eth1 down");
     near(0, "n1", None);
     near(1, "n0", None);

@@ -135,7 +135,7 @@ pub(crate) fn ask(from: &Path, to: &str) -> Option<String> {
     inside(from, || tcp(to, PATIENCE).ok())
 }
 
-/// The same by UDP.
+/// Like `ask`, over UDP.
 pub(crate) fn ask_udp(from: &Path, to: &str) -> Option<String> {
     let to = to.parse().unwrap();
     inside(from, || udp(to, PATIENCE).ok())

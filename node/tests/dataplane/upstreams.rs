@@ -111,7 +111,7 @@ pub(crate) fn serve(host: &Path, at: &str) {
     serve_at(host, &format!("{at}:53"));
 }
 
-/// The same at an address and port.
+/// Like `serve`, with an explicit port.
 pub(crate) fn serve_at(host: &Path, at: &str) {
     let (udp, tcp) =
         inside(host, || (UdpSocket::bind(at).unwrap(), TcpListener::bind(at).unwrap()));

@@ -25,7 +25,7 @@ pub(crate) struct Site {
 }
 
 impl Site {
-    /// `None`, with a message, where this machine can't have namespaces.
+    /// Prints a message and returns `None` if namespaces are unavailable.
     pub(crate) fn new(test: &str, hosts: u8) -> Option<Self> {
         let lab = Lab::new(test, hosts + 1)?;
         for host in &lab.hosts {
@@ -159,7 +159,7 @@ fn a_bridge_works_on_while_netnode_is_killed_and_restarted() {
             site.daemons[0].until_ready(&endpoint);
         }
     });
-    // Neither its address nor its port is given to another.
+    // Neither the endpoint's address nor its port is reallocated.
     let (_, other) = site.plug("one", "other", &[]);
     assert!(addresses(&other).iter().all(|address| !addresses(&endpoint).contains(address)));
     let sandbox = site.lab.namespace("third");

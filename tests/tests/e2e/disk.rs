@@ -1,4 +1,4 @@
-//! A disk that is full or read-only: writers are told, the node goes on, and recovers by itself.
+//! A disk that is full or read-only: writes fail, the node keeps running, and recovers automatically.
 //!
 //! The disk is a small tmpfs in a mount namespace of a child process, which needs no more rights than
 //! those of a user namespace. Where a machine allows neither, these tests say so and are left out.

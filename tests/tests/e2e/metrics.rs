@@ -21,7 +21,7 @@ use netnode_api::{
 };
 use nix::sys::signal::Signal;
 
-/// A test of netnode holds this page to the code.
+/// A netnode test checks this page against the code.
 const PAGE: &str = include_str!("../../../docs/reference/metrics.md");
 
 /// Enough that writes are passed on.

@@ -70,7 +70,7 @@ async fn who_starts_cut_off_gives_nothing_that_others_were_given_meanwhile() {
     until("others may take over", async || Ok(second.client().reclaim(&down).await?))
         .await
         .unwrap();
-    // The others use up what there is.
+    // The other nodes exhaust the pool.
     let mut given = BTreeSet::new();
     until("all subnets are in use", async || {
         let name = format!("net-{}", given.len());

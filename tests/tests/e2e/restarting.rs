@@ -25,12 +25,12 @@ async fn what_did_not_change_causes_no_event() {
     ];
 
     cluster.nodes[0].terminate().await.unwrap();
-    // Nobody takes it for dead, and nobody misses its rows.
+    // No peer declares the node failed or hides its rows.
     for node in &cluster.nodes[1..] {
         assert_eq!(table.read(node.client()).await.unwrap(), rows);
     }
     let generation = cluster.nodes[0].start().await.unwrap().generation;
-    // It comes back with all rows but one, and with one that is new.
+    // The node returns with one row removed and one added.
     let gone = rows.remove("k49").unwrap();
     rows.insert("k50".to_owned(), gone);
     table.load(cluster.nodes[0].client(), rows.clone()).await.unwrap();

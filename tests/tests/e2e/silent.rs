@@ -54,7 +54,7 @@ async fn connect(to: SocketAddr) -> std::io::Result<TcpStream> {
     socket.connect(to).await
 }
 
-/// Accepts, and never says a word.
+/// Accepts, and never sends any data.
 async fn hold(listener: TcpListener) {
     let mut streams = Vec::new();
     while let Ok((stream, _)) = listener.accept().await {

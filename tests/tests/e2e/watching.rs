@@ -16,7 +16,7 @@ struct Follower(Child);
 
 impl Drop for Follower {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }

@@ -108,7 +108,7 @@ async fn dockers_packet_filter_lets_containers_on_our_networks_pass() {
         let out = ["exec", name, "ping", "-c1", "-W5", &outside.address.to_string()];
         machine.docker(&out).await.unwrap();
     }
-    // Somebody flushes the chain, and has a rule of his own in it, which holds.
+    // An administrator flushes the chain and adds a rule, which stays in effect.
     machine.run(&["iptables", "-F", "DOCKER-USER"]).await.unwrap();
     wait_served(&outside, 9090, "ours").await;
     machine.run(&["iptables", "-A", "DOCKER-USER", "-s", "192.0.2.2", "-j", "DROP"]).await.unwrap();

@@ -169,7 +169,7 @@ async fn calls_may_come_twice_and_late() {
     let before = json!({ "prevResult": result });
     call(machine, "CHECK", netns, &before).await.0.succeeded().unwrap();
 
-    // Its runtime crashed, and starts the same container in another namespace.
+    // The runtime crashed, and starts the same container in another namespace.
     machine.run(&["ip", "netns", "add", "d"]).await.unwrap();
     let (_, moved) = call(machine, "ADD", "/run/netns/d", &plain).await;
     assert_eq!(moved["interfaces"][0]["sandbox"], "/run/netns/d", "{moved}");

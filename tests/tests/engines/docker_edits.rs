@@ -83,7 +83,7 @@ async fn every_edit_takes_effect_at_once_or_says_why_not(engines: Engines) {
     wait_port(b, 8080, "3").await;
     let moved = client.service("site").await.unwrap().service;
     assert_eq!(moved.network_name.as_deref(), Some("shop_back"));
-    // A stranger's stack.
+    // An unrelated stack.
     b.docker(&["tag", "bb", "other"]).await.unwrap();
     up(b, "3", &[&edits[..], &[("IMAGE", "other")]].concat()).await;
     wait_note(n1, "service", "run different images: bb on n1, other on n2", true).await;

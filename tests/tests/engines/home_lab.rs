@@ -24,7 +24,7 @@ const TIMERS: [(&str, &str); 4] = [
     ("NETNODE_KEY_ROTATION", "1m"),
     ("NETNODE_KEY_RETIRE_AFTER", "1s"),
 ];
-/// How long hosts may take to meet, or to give one up.
+/// How long hosts may take to reconnect, or to expire a lost host.
 const WEEKS: Duration = Duration::from_mins(3);
 
 struct Lab {

@@ -33,7 +33,7 @@ fn parity_names_tests_that_exist() {
     tree::none(&offences);
 }
 
-/// What a page links to as [`name`](file.rs).
+/// The tests that a page links to as [`name`](file.rs).
 fn tests(text: &str) -> Vec<(&str, &str)> {
     let links = text.split("[`").skip(1).filter_map(|rest| {
         let (name, rest) = rest.split_once("`](")?;

@@ -17,7 +17,7 @@ impl File {
         self.name().0
     }
 
-    /// What follows the last dot of the path.
+    /// The part after the last dot of the path.
     pub(crate) fn extension(&self) -> &str {
         self.name().1
     }
@@ -50,7 +50,7 @@ pub(crate) fn files(extensions: &[&str]) -> Vec<File> {
         })
         .filter_map(|path| {
             let name = path.strip_prefix(root()).unwrap().to_str()?.to_owned();
-            // Somebody may be moving it at this moment; the next run sees it.
+            // The file may just have been moved; the next run sees it.
             Some(File { path: name, text: fs::read_to_string(&path).ok()? })
         })
         .collect()

@@ -104,7 +104,7 @@ const BANS: &[Ban] = &[
 const EMPTY_NAMES: &[&str] =
     &["common", "helper", "helpers", "misc", "shared", "types", "util", "utils"];
 
-/// Types and functions whose names could mean anything. Those of public APIs stay: programs use them.
+/// Types and functions whose names could mean anything. Public APIs are exempt: programs use them.
 const VAGUE_TYPES: &[&str] = &["Change", "Held", "Known", "Place", "Standing"];
 const VAGUE_FUNCTIONS: &[&str] =
     &["leading", "meant", "obey", "settle_part", "stands", "take_up", "told"];

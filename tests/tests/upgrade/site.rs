@@ -124,7 +124,7 @@ impl Site {
         let known = cluster.nodes[0].client().networks().await.unwrap();
         let networks = known.into_iter().filter(|n| n.driver == "overlay").map(|n| n.id).collect();
         let (is_new, excused) = ([false; HOSTS], [0; HOSTS]);
-        // The first release knows no versions.
+        // The first release has no protocol versioning.
         let told = cluster.nodes[0].client().upgrade().await;
         let protocol = told.map_or((1, 1), |told| (told.protocol, told.speaks));
         let site = Self {

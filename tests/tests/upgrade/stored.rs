@@ -85,7 +85,7 @@ async fn is_whole(node: &Node, said_by_old: &Path) {
     let rows: Vec<_> = rows.collect().await.unwrap().iter().map(same).collect();
     let before: Vec<Row> = said(said_by_old, "conf.json");
     assert_eq!(rows, before.iter().map(same).collect::<Vec<_>>());
-    // Its containers went with their host.
+    // The archived service's containers no longer exist.
     let lasting = |service: Service| {
         let Service { id, name, network, mode, vips, ports, labels, created_us, .. } = service;
         (id, name, network, mode, vips, ports, labels, created_us)

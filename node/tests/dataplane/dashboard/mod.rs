@@ -38,7 +38,7 @@ const SHOP: [(&str, usize, &str, Option<&str>); 7] = [
     ("postgres-1", 2, "back", Some("postgres")),
     ("backup", 0, "back", None),
 ];
-/// Who fetches how many bytes from whom, again and again.
+/// Background traffic: client, server and response size.
 const CALLS: [(&str, &str, usize); 5] = [
     ("proxy", "web-2", 90_000),
     ("web-1", "api-1", 30_000),
@@ -97,7 +97,7 @@ fn a_browser_shows_what_runs_where_who_talks_and_what_is_wrong() {
     ] {
         by_hand(blocked, &format!("nft add {words}"));
     }
-    // All ends of its tunnels know then, and it is one problem all the same.
+    // Every tunnel peer then detects the fault, but the dashboard must show a single problem.
     for daemon in &daemons {
         daemon.ask(daemon.client.doctor()).unwrap();
     }
@@ -182,7 +182,7 @@ fn a_browser_lists_services_without_netnodes_own_networks() {
     browser.picture("closed");
 }
 
-/// Two containers with one name on one host are two, and each has its details.
+/// Two containers with the same name on one host are shown separately.
 fn two_stacks(lab: &Lab, daemon: &Daemon, browser: &Browser) {
     for network in ["front", "back"] {
         daemon.attach(network, "db", &lab.namespace(&format!("db-{network}")));
@@ -195,7 +195,8 @@ fn two_stacks(lab: &Lab, daemon: &Daemon, browser: &Browser) {
     until("the focus is back", || browser.run("return document.activeElement.innerText") == "db");
 }
 
-/// A click narrows the picture and shows details; keyboard, Back, a sent link and the filter lead there too.
+/// A click filters the diagram and shows details. So do the keyboard, Back, a shared link and the filter
+/// field.
 fn details(browser: &Browser, link: &str) {
     let containers = || {
         browser
@@ -255,7 +256,7 @@ fn a_browser_shows_300_hosts_and_rests_while_it_is_hidden() {
     assert_eq!(browser.run("return window.asked"), asked);
 }
 
-/// Nothing is wider than the screen, from a phone to a wall.
+/// Checks that nothing overflows the screen, at sizes from a phone to a large monitor.
 fn on_all_screens(browser: &Browser, name: &str) {
     for (size, colours) in [((390, 1500), DARK), ((2560, 1300), DARK), ((1280, 1000), LIGHT)] {
         browser.screen(size, colours);
@@ -292,7 +293,7 @@ fn open_shop(lab: &Lab, daemons: &[Daemon]) -> SyncSender<()> {
     daemons[0].ask(daemons[0].client.attach_endpoint(&both)).unwrap();
     let calls: [(PathBuf, SocketAddr); 5] = CALLS.map(|(from, to, bytes)| {
         let (_, server, address) = find(to);
-        // A second caller finds it listening.
+        // Binding fails if the server was already started for another client.
         if let Ok(listener) = inside(server, || TcpListener::bind(address)) {
             // The client may be gone already.
             thread::spawn(move || {
@@ -309,7 +310,7 @@ fn open_shop(lab: &Lab, daemons: &[Daemon]) -> SyncSender<()> {
     thread::spawn(move || {
         while stopped.recv_timeout(patience) == Err(RecvTimeoutError::Timeout) {
             for (client, address) in calls.iter().filter(|(client, _)| client.exists()) {
-                // It fails while a host is blocked or dead.
+                // The request fails while a host is blocked or down.
                 let _ = inside(client, || {
                     let mut stream = TcpStream::connect_timeout(address, patience)?;
                     stream.set_read_timeout(Some(patience))?;
@@ -338,7 +339,7 @@ fn shows(browser: &Browser, texts: &[&str]) {
     panic!("{last:?} is not shown: {}", browser.text());
 }
 
-/// The name of the program that asks is shown with what it changed.
+/// The name of the client process is shown with its changes.
 fn create_as_a_program_called(daemon: &Daemon, name: &str) {
     let folder = tempfile::tempdir().unwrap();
     let program = folder.path().join(name);

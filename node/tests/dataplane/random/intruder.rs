@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{attacks, lab::inside, silence::queues::drain_backlogs};
 
-/// The number in forged datagrams. The laws use others.
+/// The number in forged datagrams. The invariant checks use other numbers.
 const FORGED: u64 = u64::MAX;
 
 /// The address of a host that it advertises, and the one that no other host knows.

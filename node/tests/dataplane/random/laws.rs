@@ -22,12 +22,12 @@ use crate::{
     talk::{Call, ask},
 };
 
-/// The port at which each place listens for datagrams.
+/// The port at which each member listens for datagrams.
 pub(super) const PORT: u16 = 7000;
 /// Requests to each service: enough to meet a backend that is not one.
 const REQUESTS: usize = 4;
 
-/// The datagrams that get to a place, each known by its number.
+/// The datagrams that reach a member, each known by its number.
 pub(super) struct Received {
     socket: UdpSocket,
     numbers: Mutex<BTreeSet<u64>>,
@@ -89,7 +89,7 @@ fn default_routes(site: &Site, attached: &[Attached]) -> Vec<String> {
     in_each(containers.map(look).collect()).into_iter().flatten().collect()
 }
 
-/// The source and the destination of a datagram; without a place it is from a neighbour on the LAN.
+/// The source and the destination of a datagram; without a member it is from a neighbour on the LAN.
 type Way = (Option<Member>, IpAddr);
 
 /// Checks that a datagram arrives exactly if its sender and receiver share a network.
@@ -130,7 +130,7 @@ fn datagrams(site: &Site, attached: &[Attached]) -> Vec<String> {
     broken
 }
 
-/// Sends a datagram from each place, and from a neighbour, to each address of the others.
+/// Sends a datagram from each member, and from a neighbour, to each address of the others.
 fn send_all(site: &Site, attached: &[Attached]) -> BTreeMap<u64, Way> {
     static NUMBERS: AtomicU64 = AtomicU64::new(1);
     let (mut numbered, mut sources) = (BTreeMap::new(), Vec::new());

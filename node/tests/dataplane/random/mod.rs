@@ -1,12 +1,12 @@
 //! Random steps on real hosts: containers and hosts join and leave networks, netnode is killed meanwhile, hosts are cut
-//! off. When all is quiet, packets must get where they are to get, and nowhere else.
+//! off. After convergence, packets must get where they are to get, and nowhere else.
 //!
 //! | module | what it owns |
 //! | --- | --- |
 //! | `steps` | what can happen, and the steps of a seed |
 //! | `site` | the hosts, the containers, and how a step is taken |
 //! | `intruder` | attacks that must fail after every step |
-//! | `laws` | what must hold when all is quiet |
+//! | `laws` | the invariants of a converged cluster |
 //!
 //! `NETDB_SEED=N` runs the steps of that seed alone, `NETDB_STEPS=N` that many of them. What happens between two
 //! processes differs from run to run, so a failure may need several.

@@ -97,7 +97,7 @@ impl Request {
 }
 
 impl Site {
-    /// `None`, with a message, where this machine can't have namespaces.
+    /// Prints a message and returns `None` if namespaces are unavailable.
     pub(super) fn new(test: &str) -> Option<Self> {
         let lab = Lab::new(test, u8::try_from(HOSTS + 1).unwrap())?;
         serve(&lab.hosts[HOSTS].namespace, "[::]:80");
@@ -236,7 +236,7 @@ impl Site {
         requests
     }
 
-    /// Sends requests to the place's netnode, which work side by side.
+    /// Sends requests to the member's netnode concurrently.
     fn send(&mut self, place: Member, requests: &[Request], pause_ms: u64) {
         let socket = self.daemons[place.host()].socket();
         let ended: Vec<Result<(), String>> = thread::scope(|scope| {

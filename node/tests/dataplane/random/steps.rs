@@ -1,5 +1,5 @@
-//! The steps of a random run. They follow from the seed alone: a step names a place and a network, and what it does
-//! depends on what is attached when its turn comes.
+//! The steps of a random run, derived from the seed alone. A step names a member and a network; its effect
+//! depends on the attachments at that time.
 
 use std::fmt;
 
@@ -64,7 +64,7 @@ impl Member {
         self.0 % HOSTS
     }
 
-    /// The port of its host that may lead to it alone.
+    /// The host port that is reserved for this member.
     pub(super) fn port(self) -> String {
         format!("{}:80/tcp", 9000 + self.0)
     }
@@ -80,11 +80,11 @@ impl fmt::Debug for Member {
     }
 }
 
-/// How a place is attached.
+/// The options of an attachment.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct How {
     pub(super) service: Option<&'static str>,
-    /// Whether a port of the host leads to it, unless it has one by another network.
+    /// Whether to publish a host port, unless the member has one on another network.
     pub(super) publishes: bool,
     pub(super) gw_priority: i32,
 }
@@ -96,7 +96,7 @@ pub(super) enum Step {
     Toggle(Member, Net, How),
     /// Joins the networks that it lacks and leaves all others, with this many milliseconds from one request to the next.
     MoveTo(Member, Vec<(Net, How)>, u64),
-    /// netnode is killed while the place joins the network or leaves it, and starts again.
+    /// netnode is killed while the member joins or leaves the network, and then restarted.
     KillDuring(Member, Net, How, u64),
     /// netnode stops as a service manager stops it, and starts again.
     Restart(usize),

@@ -1,4 +1,4 @@
-//! What the WireGuard link lets in, and how a host that has IPv6 only is joined.
+//! The traffic that the WireGuard link admits, and joining an IPv6-only host.
 
 use std::{io::ErrorKind, net::UdpSocket};
 

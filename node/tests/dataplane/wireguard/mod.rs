@@ -1,5 +1,5 @@
-//! Clusters that run over WireGuard, with hosts behind routers that translate addresses. How long a change of a way takes is
-//! printed here, and bounded by the simulator's scenario `routers`.
+//! Clusters over WireGuard, with hosts behind NAT. These tests print how long a path change takes; the
+//! simulator's scenario `routers` bounds that time.
 
 mod direct;
 mod exposure;

@@ -1,4 +1,4 @@
-//! Hosts find their best path again by themselves: after an outage, in a renumbered LAN, over a private network, and beside
+//! Hosts find their best path again automatically: after an outage, in a renumbered LAN, over a private network, and beside
 //! a forwarded port.
 
 use super::site::{

@@ -1,4 +1,4 @@
-//! Two hosts whose routers let no direct way through, and two public ones.
+//! Two hosts whose routers allow no direct path, and two public hosts.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -145,7 +145,8 @@ fn explained(home: &Daemon, work: &Daemon) {
     until_well(home);
 }
 
-/// The relay sends nothing in clear, forwards nothing out of WireGuard, and believes its addresses on no other link.
+/// The relay sends no clear text, forwards nothing out of WireGuard, and accepts WireGuard addresses on no
+/// other link.
 fn guarded(lab: &Lab, cloud: &Daemon, home: &mut Daemon, at_home: &Path) {
     let (relay, stranger) = (&lab.hosts[0].namespace, &lab.hosts[3].namespace);
     let outside = by_hand(relay, "nft list chain ip cloud out");

@@ -16,14 +16,14 @@ use crate::{
     ping::answers,
 };
 
-/// What a router does with packets from outside that nobody asked for, and with the ports of its hosts.
+/// How a NAT router handles unsolicited packets and maps source ports.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Router {
-    /// It drops them, and keeps ports.
+    /// Drops unsolicited packets, and preserves ports.
     Strict,
-    /// It drops them, and gives each destination another port.
+    /// Drops unsolicited packets, and uses a different port for each destination.
     Random,
-    /// It accepts them itself, and keeps ports that these have not taken.
+    /// Accepts unsolicited packets itself, and preserves the ports that they have not taken.
     Open,
 }
 
@@ -100,7 +100,7 @@ pub(super) fn renumber(lab: &Lab, host: usize, last: u8) {
     batch(&lab.hosts[host].namespace, "ip", &lines);
 }
 
-/// Founds a cluster; returns its first host and the token.
+/// Creates a cluster, and returns its first host and the token.
 pub(super) fn found(namespace: &Path, name: &str) -> (Daemon, String) {
     let mut daemon = emulated_daemon(namespace, name);
     let token = daemon.once(&["init", "--wireguard"]);
@@ -123,7 +123,7 @@ pub(super) fn emulated_daemon(namespace: &Path, name: &str) -> Daemon {
     daemon
 }
 
-/// The way from one host to another, as `netdbctl members` words it.
+/// The path from one host to another, as `netdbctl members` prints it.
 pub(super) fn way(from: &Daemon, to: &str) -> String {
     let members = from.ask(from.client.members()).unwrap();
     match members
@@ -137,7 +137,7 @@ pub(super) fn way(from: &Daemon, to: &str) -> String {
     }
 }
 
-/// Waits until the way between two hosts begins like this, at both ends.
+/// Waits until both hosts report a path that starts with `wanted`.
 pub(super) fn until_way(one: &Daemon, other: &Daemon, wanted: &str) {
     let what = format!("{} and {} talk {wanted}", one.name, other.name);
     // Two hosts behind NAT make an attempt every 100 s: there is time for two.

@@ -1,4 +1,4 @@
-//! A running cluster moves into WireGuard and back, and what keeps it from that.
+//! Switching a running cluster to WireGuard and back, and the conditions that prevent the switch.
 
 use std::{net::UdpSocket, path::Path};
 
@@ -63,7 +63,7 @@ fn a_running_cluster_is_switched_on_and_off_and_keeps_its_connections() {
         let nat = "link add nat up type veth peer name nat-out\nlink set nat-out up\naddress add 10.0.2.15/24 dev nat";
         batch(&host.namespace, "ip", &format!("{nat}\nroute add default via 10.0.2.2"));
     }
-    // Of IPv4 alone: the lane `vm` runs this on a kernel without IPv6.
+    // IPv4 only: the lane `vm` runs this on a kernel without IPv6.
     let web = CreateNetwork { name: "web".into(), driver: "overlay".into(), ..Default::default() };
     daemons[0].ask(daemons[0].client.create_network(&web)).unwrap();
     until_known(&daemons, "web");

@@ -1,4 +1,4 @@
-//! Draws what was typed and said as a terminal: the picture in the README.
+//! Renders commands and their output as a terminal: the picture in the README.
 //!
 //!     NETDB_PICTURE=docs/images/terminal.svg cargo test -p netdb-tests --test e2e attach_namespace
 
