@@ -9,10 +9,10 @@ use serde_json::Value;
 use crate::harness::Host;
 
 /// Commands whose output is for a shell or for `man`.
-const TEXTS: [&str; 2] = ["completions", "man"];
+const TEXT_COMMANDS: [&str; 2] = ["completions", "man"];
 
 /// Commands that change or enter a network namespace: the data plane's tests run them in namespaces of their own.
-const PLUGS: [&str; 7] = [
+const NAMESPACE_COMMANDS: [&str; 7] = [
     "dns query",
     "endpoint attach",
     "endpoint detach",
@@ -23,7 +23,7 @@ const PLUGS: [&str; 7] = [
 ];
 
 /// Commands that go on until they are interrupted.
-const LASTING: [&str; 1] = ["dashboard"];
+const LONG_RUNNING_COMMANDS: [&str; 1] = ["dashboard"];
 
 /// Commands about evictions that need another cluster or another input; `evict` has tests of its own.
 const EVICTIONS: [&str; 3] = ["authority create", "authority import", "authority trust"];
@@ -32,7 +32,7 @@ const EVICTIONS: [&str; 3] = ["authority create", "authority import", "authority
 const WIREGUARD: [&str; 1] = ["wireguard on"];
 
 /// A command line for each command, in an order that works.
-const LINES: [&str; 58] = [
+const COMMAND_LINES: [&str; 58] = [
     "status",
     "version",
     "members",
@@ -115,7 +115,7 @@ fn every_command_prints_json_if_told_to() {
     let mut gone = Host::joined("gone", &host);
     gone.ok("leave --yes");
     assert!(gone.ended().success());
-    for line in LINES {
+    for line in COMMAND_LINES {
         let named = |command: &&String| {
             line.split(' ').take(command.split(' ').count()).eq(command.split(' '))
         };
@@ -129,7 +129,9 @@ fn every_command_prints_json_if_told_to() {
         let parsed: Result<Value, _> = serde_json::from_str(&done.out);
         assert!(parsed.is_ok(), "{line}: {done:?}");
     }
-    let elsewhere = [&TEXTS[..], &PLUGS, &EVICTIONS, &LASTING, &WIREGUARD].concat();
+    let elsewhere =
+        [&TEXT_COMMANDS[..], &NAMESPACE_COMMANDS, &EVICTIONS, &LONG_RUNNING_COMMANDS, &WIREGUARD]
+            .concat();
     all.retain(|command| !elsewhere.contains(&&**command));
     assert!(all.is_empty(), "not tried: {all:?}");
     assert!(host.ended().success());

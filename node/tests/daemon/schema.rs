@@ -6,7 +6,7 @@
 use serde_json::{Map, Value};
 
 /// Keywords that only explain.
-const REMARKS: [&str; 4] = ["description", "default", "title", "format"];
+const ANNOTATION_KEYWORDS: [&str; 4] = ["description", "default", "title", "format"];
 
 /// Validates `value`, with references into `document`.
 pub(crate) fn check(document: &Value, schema: &Value, value: &Value) -> Result<(), String> {
@@ -31,7 +31,7 @@ fn check_word(
 ) -> Result<(), String> {
     let holds = |holds: bool| if holds { Ok(()) } else { Err(format!("{says} but {value}")) };
     match word {
-        word if REMARKS.contains(&word) => Ok(()),
+        word if ANNOTATION_KEYWORDS.contains(&word) => Ok(()),
         "$ref" => {
             let place = says.as_str().unwrap().strip_prefix('#').unwrap();
             let schema = document.pointer(place).ok_or_else(|| format!("no {says}"))?;

@@ -37,7 +37,7 @@ use crate::{
 };
 
 /// How long healthy hosts are watched; enough for every path to be probed.
-const LOAD: Duration = Duration::from_secs(25);
+const LOAD_DURATION: Duration = Duration::from_secs(25);
 
 pub(crate) fn doctor(daemon: &Daemon) -> Diagnosis {
     daemon.ask(daemon.client.doctor()).unwrap()
@@ -354,7 +354,7 @@ fn nothing_is_reported_between_healthy_hosts_under_load() {
         SocketAddr::new(addresses(&daemon.attach("web", &format!("box{host}"), sandbox))[0], 9000)
     });
     let at: Vec<SocketAddr> = at.collect();
-    let end = Instant::now() + LOAD;
+    let end = Instant::now() + LOAD_DURATION;
     thread::scope(|scope| {
         for (host, sandbox) in sandboxes.iter().enumerate() {
             let listener = inside(sandbox, || TcpListener::bind(at[host]).unwrap());

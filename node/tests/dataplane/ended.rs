@@ -31,7 +31,7 @@ fn sleep_in(sandbox: &Path) -> Process {
 }
 
 /// Has `unshare` start a process with process IDs and mounts of its own, as those of a container.
-const APART: [&str; 6] = ["--pid", "--fork", "--kill-child", "--mount-proc", "sleep", "600"];
+const UNSHARE_ARGS: [&str; 6] = ["--pid", "--fork", "--kill-child", "--mount-proc", "sleep", "600"];
 
 /// The process that `unshare` has started, once it runs.
 fn only_child(unshare: &Process) -> String {
@@ -113,8 +113,9 @@ fn a_container_ends_whatever_else_stays_in_its_network() {
     // An administrator looks into the container's network.
     let _tool = sleep_in(&pod);
     for by_process in [false, true] {
-        let start =
-            || Process(inside(&pod, || Command::new("unshare").args(APART).spawn().unwrap()));
+        let start = || {
+            Process(inside(&pod, || Command::new("unshare").args(UNSHARE_ARGS).spawn().unwrap()))
+        };
         let container = if by_process {
             let container = start();
             let path = format!("/proc/{}/ns/net", only_child(&container));
@@ -184,7 +185,7 @@ fn a_netnode_with_mounts_of_its_own_cuts_nobody_off_when_it_ends() {
     let mut daemons = cluster(&lab, 1);
     daemons[0].kill();
     // Processes and mounts like those of a separate machine.
-    let machine = Process(Command::new("unshare").args(APART).spawn().unwrap());
+    let machine = Process(Command::new("unshare").args(UNSHARE_ARGS).spawn().unwrap());
     let of = |what: &str| format!("/proc/{}/ns/{what}", machine.0.id());
     only_child(&machine);
     let (processes, mounts) = (of("pid_for_children"), of("mnt"));

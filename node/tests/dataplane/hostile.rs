@@ -23,9 +23,9 @@ const RESOLVER: &str = "127.0.0.11:53";
 const MAX_FLOOD: u32 = 20_000;
 /// Queries of a flood between two short pauses, and those of an honest container meanwhile.
 const BURST: u32 = 50;
-const HONEST: usize = 20;
+const HONEST_QUERIES: usize = 20;
 /// Longer than any immediate answer takes.
-const PATIENCE: Duration = Duration::from_secs(5);
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Flags of a query with recursion desired, and of a response (RFC 1035, 4.1.1).
 const QUERY: [u8; 2] = [1, 0];
 const RESPONSE: [u8; 2] = [0x81, 0x80];
@@ -55,14 +55,14 @@ pub(crate) fn socket(sandbox: &Path) -> UdpSocket {
     inside(sandbox, || {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         socket.connect(RESOLVER).unwrap();
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.set_read_timeout(Some(READ_TIMEOUT)).unwrap();
         socket
     })
 }
 
 pub(crate) fn connection(sandbox: &Path) -> TcpStream {
     let stream = inside(sandbox, || TcpStream::connect(RESOLVER).unwrap());
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(READ_TIMEOUT)).unwrap();
     stream
 }
 
@@ -156,7 +156,7 @@ fn one_containers_flood_keeps_no_other_waiting() {
     let (sent, ()) = beside(flood, || {
         // Each query is answered at the first try, however slow this machine is.
         until("the flood has begun", || daemons[0].events("refused_by_share") > 0);
-        for number in 0..HONEST {
+        for number in 0..HONEST_QUERIES {
             assert_eq!(short(&good, "+time=10 bad A").len(), 1, "{number}");
             assert_eq!(
                 short(&good, &format!("+time=10 honest-{number}.example A")),

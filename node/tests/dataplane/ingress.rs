@@ -27,7 +27,7 @@ use crate::{
 const HOSTS: u8 = 3;
 
 /// How long a client waits for an answer.
-const PATIENCE: Duration = Duration::from_secs(3);
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn port(protocol: &str) -> PublishedPort {
     let (protocol, mode) = (protocol.to_owned(), "ingress".to_owned());
@@ -267,7 +267,7 @@ fn from_port(outside: &Path, from: &str, to: &str) -> TcpStream {
         socket.set_reuse_address(true).unwrap();
         socket.bind(&from.parse::<SocketAddr>().unwrap().into()).unwrap();
         let to: SocketAddr = to.parse().unwrap();
-        socket.connect_timeout(&to.into(), PATIENCE).unwrap();
+        socket.connect_timeout(&to.into(), CLIENT_TIMEOUT).unwrap();
         socket.into()
     })
 }
@@ -285,7 +285,7 @@ fn one_address_and_port_through_every_host_at_once() {
         calls.push(from_port(site.outside(), "[2001:db8::4]:5000", &v6));
     }
     for call in &mut calls {
-        call.set_read_timeout(Some(PATIENCE)).unwrap();
+        call.set_read_timeout(Some(CLIENT_TIMEOUT)).unwrap();
         let mut hello = [0; 6];
         call.read_exact(&mut hello).unwrap();
         assert_eq!(&hello, b"api-3 ");
@@ -386,7 +386,7 @@ fn health(site: &Site, host: usize) -> String {
     let to = format!("192.0.2.{}:8081", host + 1);
     let answer = inside(site.outside(), || {
         let mut stream = TcpStream::connect(to)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(CLIENT_TIMEOUT))?;
         stream.write_all(b"GET /healthz HTTP/1.1\r\nHost: api\r\nConnection: close\r\n\r\n")?;
         let mut answer = String::new();
         stream.read_to_string(&mut answer)?;

@@ -43,7 +43,7 @@ use netnode_plan::{
 pub(crate) const UNDERLAY_MTU: u32 = 1500;
 
 /// How long a host may take to reach its desired state.
-const PATIENCE: Duration = Duration::from_secs(10);
+const RECONCILE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) fn link(text: &str) -> LinkName {
     LinkName::new(text).unwrap()
@@ -246,7 +246,7 @@ pub(crate) fn settle(lab: &mut Lab, nets: &[&Net]) -> Vec<Report> {
 /// moment later.
 pub(crate) fn settle_one<W: Clone + Into<Desired>>(kernel: &mut impl Kernel, wanted: &W) -> Report {
     let wanted = wanted.clone().into();
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + RECONCILE_TIMEOUT;
     loop {
         let report = reconcile(kernel, &wanted).unwrap();
         if report.is_settled() && report.obstacles.is_empty() {

@@ -40,8 +40,8 @@ const OWN: u16 = 9090;
 /// MTU of the mesh's links: that of an overlay over 1,500 bytes.
 const MESH_MTU: u32 = 1450;
 /// The longest time for an answer, and for a state.
-const AT_ONCE: Duration = Duration::from_millis(300);
-const PATIENCE: Duration = Duration::from_secs(3);
+const REPLY_TIMEOUT: Duration = Duration::from_millis(300);
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(3);
 
 struct Site {
     lab: Lab,
@@ -162,7 +162,7 @@ fn forwards(host: &Path) {
 fn both_by_udp(from: &Path, fronts: [SocketAddr; 2]) -> [String; 2] {
     let any = if fronts[0].is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
     let socket = inside(from, || UdpSocket::bind(any).unwrap());
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(CLIENT_TIMEOUT)).unwrap();
     for front in fronts {
         socket.send_to(b"?", front).unwrap();
     }
@@ -185,7 +185,7 @@ fn both_by_tcp(from: &Path, fronts: [SocketAddr; 2]) -> [String; 2] {
         socket
     });
     streams.map(|mut stream| {
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(CLIENT_TIMEOUT)).unwrap();
         let mut said = String::new();
         stream.read_to_string(&mut said).unwrap();
         said
@@ -199,7 +199,7 @@ fn connected(from: &Path, to: SocketAddr, port: u16) -> io::Result<Socket> {
         socket.set_reuse_address(true).unwrap();
         let any: IpAddr = if to.is_ipv4() { [0; 4].into() } else { [0; 16].into() };
         socket.bind(&SocketAddr::new(any, port).into()).unwrap();
-        let connected = socket.connect_timeout(&to.into(), PATIENCE);
+        let connected = socket.connect_timeout(&to.into(), CLIENT_TIMEOUT);
         connected.map_err(|error| io::Error::new(error.kind(), format!("{to}: {error}")))?;
         Ok(socket)
     })
@@ -322,7 +322,7 @@ fn senders_of_oversized_packets_learn_the_meshs_mtu() {
         for front in site.fronts(*v6, PORT) {
             let socket = inside(site.client(), || UdpSocket::bind(any).unwrap());
             socket.connect(front).unwrap();
-            socket.set_read_timeout(Some(AT_ONCE)).unwrap();
+            socket.set_read_timeout(Some(REPLY_TIMEOUT)).unwrap();
             // A packet that is too long is dropped and its sender told, which fragments the next ones.
             until("it is answered", || {
                 let mut buffer = [0; 64];

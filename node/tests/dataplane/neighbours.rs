@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// A MAC that no endpoint has had.
-const NEW: Mac = Mac([2, 0, 0, 0xff, 0, 9]);
+const NEW_MAC: Mac = Mac([2, 0, 0, 0xff, 0, 9]);
 
 fn all_answer(from: &Path, to: &[&str]) {
     for address in to {
@@ -40,7 +40,7 @@ fn on_a_bridge_by_its_mates_and_by_the_host() {
     net.endpoints.pop();
     settle_one(&mut lab.hosts[0].kernel, &net.wanted());
     net.plug(&boxes[2], 3);
-    net.endpoints[1].interface.mac = NEW;
+    net.endpoints[1].interface.mac = NEW_MAC;
     settle_one(&mut lab.hosts[0].kernel, &net.wanted());
     all_answer(&boxes[0], &all);
     all_answer(&host, &all);
@@ -63,7 +63,7 @@ fn on_an_overlay_by_all_hosts() {
     let id = net.attach(&lab, 1, &boxes[3], 3);
     let (.., record) = net.endpoints.get_mut(&id).unwrap();
     assert_eq!(record.addresses, old.addresses);
-    record.mac = NEW;
+    record.mac = NEW_MAC;
     settle(&mut lab, &[&net]);
     all_answer(&boxes[0], &all);
     all_answer(&boxes[1], &all);
@@ -82,7 +82,7 @@ fn on_a_wire_by_other_hosts() {
     let left: Wanted = [(place(&boxes[1]), CowMap::new())].into();
     settle_one(&mut lab.hosts[1].kernel, &left);
     let mut anew = wanted(&record, true, &[(2, &boxes[2])]);
-    anew.get_mut(&place(&boxes[2])).unwrap().get_mut(&link("eth0")).unwrap().mac = Some(NEW);
+    anew.get_mut(&place(&boxes[2])).unwrap().get_mut(&link("eth0")).unwrap().mac = Some(NEW_MAC);
     settle_one(&mut lab.hosts[1].kernel, &anew);
     all_answer(&boxes[0], &all);
 }

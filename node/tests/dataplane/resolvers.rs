@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// The host's `resolv.conf`.
-const OF_HOST: &str = "nameserver 192.0.2.1\nsearch corp.example web.netnode.internal\n";
+const HOST_RESOLV_CONF: &str = "nameserver 192.0.2.1\nsearch corp.example web.netnode.internal\n";
 /// The names that the host's upstream resolver knows.
 const UPSTREAM: [&str; 2] =
     ["--address=/box.corp.example/198.51.100.9", "--address=/plain.example/198.51.100.7"];
@@ -122,7 +122,7 @@ fn glibc_finds_names_by_the_file_that_attach_wrote() {
         return;
     }
     let upstream = Dnsmasq::on(&lab.hosts[0].namespace, &UPSTREAM);
-    host_says(folder.path(), OF_HOST);
+    host_says(folder.path(), HOST_RESOLV_CONF);
     let client = Container::new(&lab, folder.path(), &daemons[0], "web", "client");
     let other = Container::new(&lab, folder.path(), &daemons[1], "web", "other");
     let written = fs::read_to_string(&client.file).unwrap();
@@ -171,7 +171,7 @@ fn musl_finds_names_of_one_family_and_of_both() {
     let known = ["198.51.100.9", "2001:db8::9"];
     let upstream = known.map(|address| format!("--address=/box.corp.example/{address}"));
     let _upstream = Dnsmasq::on(&lab.hosts[0].namespace, &upstream.each_ref().map(|it| &**it));
-    host_says(folder.path(), OF_HOST);
+    host_says(folder.path(), HOST_RESOLV_CONF);
     let daemon = &daemons[0];
     let narrow = CreateNetwork {
         name: "narrow".to_owned(),
@@ -252,7 +252,7 @@ fn names_are_the_same_on_a_macvlan_and_inside_an_internal_network() {
         return;
     }
     let upstream = Dnsmasq::on(&lab.hosts[0].namespace, &UPSTREAM);
-    host_says(folder.path(), OF_HOST);
+    host_says(folder.path(), HOST_RESOLV_CONF);
     let mac = CreateNetwork {
         name: "mac".to_owned(),
         driver: "macvlan".to_owned(),

@@ -26,7 +26,7 @@ use crate::{
 const ACK: u8 = 0x10;
 const FIN_PSH_URG: u8 = 0x29;
 /// Sequence numbers beyond any window.
-const AHEAD: u32 = 10_000_000;
+const SEQUENCE_OFFSET: u32 = 10_000_000;
 
 /// Captures the TCP segments that reach a namespace, and sends forged ones.
 struct Wire(OwnedFd);
@@ -93,7 +93,7 @@ impl Wire {
         call.goes_on().unwrap();
         let heard = std::iter::from_fn(|| self.hear()).find(|segment| segment.payload > 0).unwrap();
         let seen = heard.sequence.wrapping_add(u32::try_from(heard.payload).unwrap());
-        let sequence = heard.acknowledged.wrapping_add(AHEAD);
+        let sequence = heard.acknowledged.wrapping_add(SEQUENCE_OFFSET);
         let stray =
             Segment { from: heard.to, to: heard.from, sequence, acknowledged: seen, payload: 4 };
         self.send(&stray, ACK);

@@ -11,7 +11,7 @@ use std::{
 use crate::lab::inside;
 
 /// How long a client tries; enough for a first packet over a link that is just coming up.
-const PATIENCE: Duration = Duration::from_secs(3);
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long one attempt waits if the caller repeats it until a state is reached.
 const POLL_TIMEOUT: Duration = Duration::from_millis(400);
 
@@ -70,8 +70,8 @@ impl Call {
     /// Connects, and reads the first answer.
     pub(crate) fn to(from: &Path, to: SocketAddr) -> io::Result<Self> {
         inside(from, || {
-            let mut stream = TcpStream::connect_timeout(&to, PATIENCE)?;
-            stream.set_read_timeout(Some(PATIENCE))?;
+            let mut stream = TcpStream::connect_timeout(&to, CLIENT_TIMEOUT)?;
+            stream.set_read_timeout(Some(CLIENT_TIMEOUT))?;
             let mut hello = Vec::new();
             let mut byte = [0];
             while byte != [b'\n'] {
@@ -112,7 +112,7 @@ impl Flow {
 
     /// Sends a packet, and returns the answer if there is one.
     pub(crate) fn ask(&self) -> io::Result<String> {
-        self.ask_within(PATIENCE)
+        self.ask_within(CLIENT_TIMEOUT)
     }
 
     /// Like [`Self::ask`], but gives up early. Only for loops that repeat it until it succeeds.
@@ -132,13 +132,13 @@ impl Flow {
 /// Asks by TCP; returns the client's address as the server saw it, if it answered.
 pub(crate) fn ask(from: &Path, to: &str) -> Option<String> {
     let to = to.parse().unwrap();
-    inside(from, || tcp(to, PATIENCE).ok())
+    inside(from, || tcp(to, CLIENT_TIMEOUT).ok())
 }
 
 /// Like `ask`, over UDP.
 pub(crate) fn ask_udp(from: &Path, to: &str) -> Option<String> {
     let to = to.parse().unwrap();
-    inside(from, || udp(to, PATIENCE).ok())
+    inside(from, || udp(to, CLIENT_TIMEOUT).ok())
 }
 
 fn tcp(to: SocketAddr, patience: Duration) -> io::Result<String> {

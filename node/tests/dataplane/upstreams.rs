@@ -20,34 +20,34 @@ use crate::{
 };
 
 /// The address in honest answers, and that in forged ones.
-const TRUTH: [u8; 4] = [198, 51, 100, 1];
-const LIE: [u8; 4] = [203, 0, 113, 66];
+const REAL_ADDRESS: [u8; 4] = [198, 51, 100, 1];
+const FORGED_ADDRESS: [u8; 4] = [203, 0, 113, 66];
 /// The delay of a slow answer. The tests also pass if load stretches it until the daemon asks again.
-const SLOW: Duration = Duration::from_millis(600);
+const SLOW_DELAY: Duration = Duration::from_millis(600);
 /// The length of a header, after which the question's name begins; a pointer to that name (RFC 1035, 4.1.4).
 const HEADER: usize = 12;
-const TO_QUESTION: [u8; 2] = [0xc0, 12];
+const NAME_POINTER: [u8; 2] = [0xc0, 12];
 /// Flags of a response without and with the truncation bit (RFC 1035, 4.1.1).
 const ANSWER: [u8; 2] = [0x81, 0x80];
-const CUT: [u8; 2] = [0x83, 0x80];
+const TRUNCATED: [u8; 2] = [0x83, 0x80];
 
 /// The responses of an upstream resolver, and their delay, by the first label of the name.
 fn replies(query: &[u8], over_tcp: bool) -> (Duration, Vec<Vec<u8>>) {
     let label = label(query);
-    let truth = answer(query, ANSWER, &[TRUTH]);
+    let truth = answer(query, ANSWER, &[REAL_ADDRESS]);
     let lies = [wrong_id(query), wrong_question(query), garbage(query), looping(query)];
     let now = Duration::ZERO;
     match label.as_str() {
         "silent" => (now, vec![]),
-        "far" => (SLOW / 3, vec![truth]),
-        "slow" => (SLOW, vec![truth]),
+        "far" => (SLOW_DELAY / 3, vec![truth]),
+        "slow" => (SLOW_DELAY, vec![truth]),
         "wrongid" => (now, vec![wrong_id(query)]),
         "wrongquestion" => (now, vec![wrong_question(query)]),
         "garbage" => (now, vec![garbage(query)]),
         "looping" => (now, vec![looping(query)]),
         "lied" => (now, [lies.as_slice(), &[truth]].concat()),
-        "cut" | "many" | "toomany" if !over_tcp => (now, vec![answer(query, CUT, &[])]),
-        "cutcut" => (now, vec![answer(query, CUT, &[])]),
+        "cut" | "many" | "toomany" if !over_tcp => (now, vec![answer(query, TRUNCATED, &[])]),
+        "cutcut" => (now, vec![answer(query, TRUNCATED, &[])]),
         "many" => (now, vec![answer(query, ANSWER, &distinct(100))]),
         "toomany" => (now, vec![answer(query, ANSWER, &distinct(1_100))]),
         _ => (now, vec![truth]),
@@ -69,7 +69,7 @@ fn answer(query: &[u8], flags: [u8; 2], addresses: &[[u8; 4]]) -> Vec<u8> {
     let count = u16::try_from(addresses.len()).unwrap().to_be_bytes();
     let mut message = [&query[..2], &flags, &[0, 1], &count, &[0; 4], question(query)].concat();
     for address in addresses {
-        message.extend(TO_QUESTION);
+        message.extend(NAME_POINTER);
         // A, IN, 60 s, four bytes.
         message.extend([0, 1, 0, 1, 0, 0, 0, 60, 0, 4]);
         message.extend(address);
@@ -82,13 +82,13 @@ fn distinct(count: u16) -> Vec<[u8; 4]> {
 }
 
 fn wrong_id(query: &[u8]) -> Vec<u8> {
-    let mut message = answer(query, ANSWER, &[LIE]);
+    let mut message = answer(query, ANSWER, &[FORGED_ADDRESS]);
     message[0] ^= 0xff;
     message
 }
 
 fn wrong_question(query: &[u8]) -> Vec<u8> {
-    let mut message = answer(query, ANSWER, &[LIE]);
+    let mut message = answer(query, ANSWER, &[FORGED_ADDRESS]);
     message[HEADER + 1] ^= 0x03;
     message
 }
@@ -100,7 +100,7 @@ fn garbage(query: &[u8]) -> Vec<u8> {
 
 /// An answer whose owner is a pointer to itself.
 fn looping(query: &[u8]) -> Vec<u8> {
-    let mut message = answer(query, ANSWER, &[LIE]);
+    let mut message = answer(query, ANSWER, &[FORGED_ADDRESS]);
     let at = u8::try_from(HEADER + question(query).len()).unwrap();
     message[usize::from(at) + 1] = at;
     message

@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// The addresses of the hosts in the VPN.
-const INSIDE: [&str; 2] = ["100.64.0.1", "100.64.0.2"];
+const VPN_ADDRESSES: [&str; 2] = ["100.64.0.1", "100.64.0.2"];
 /// Private and public keys that protect nothing else.
 const KEYS: [(&str, &str); 2] = [
     (
@@ -27,7 +27,7 @@ const KEYS: [(&str, &str); 2] = [
     ),
 ];
 /// Outside, only the VPN's own port is open.
-const OUTSIDE: [&str; 4] = [
+const UNDERLAY_RULES: [&str; 4] = [
     "nft add table ip outside",
     "nft add chain ip outside input { type filter hook input priority 0 ; }",
     "nft add rule ip outside input iifname eth0 udp dport 51820 accept",
@@ -59,7 +59,7 @@ fn containers_talk_over_wg_quick_and_over_tailscales_rules() {
             by_hand(host, &format!("wg-quick {verb} {}", file.display()));
         }
     };
-    for (host, rule) in hosts.iter().flat_map(|host| OUTSIDE.map(|rule| (host, rule))) {
+    for (host, rule) in hosts.iter().flat_map(|host| UNDERLAY_RULES.map(|rule| (host, rule))) {
         by_hand(host, rule);
     }
     wg_quick("up", "");
@@ -77,7 +77,9 @@ fn containers_talk_over_wg_quick_and_over_tailscales_rules() {
             until("large packets pass", || answers(&near, address, 3_000));
         }
         until("the name is known", || short(&near, "far A").len() == 1);
-        until("the port answers", || ask(hosts[0], &format!("{}:8080", INSIDE[1])).is_some());
+        until("the port answers", || {
+            ask(hosts[0], &format!("{}:8080", VPN_ADDRESSES[1])).is_some()
+        });
         until("doctor finds no fault", || {
             let found = daemons[0].ask(daemons[0].client.doctor()).unwrap().findings;
             !found.iter().any(|finding| finding.is_fault)
@@ -108,6 +110,6 @@ fn config(lab: &Lab, own: usize, more: &str) -> String {
     format!(
         "[Interface]\nPrivateKey = {private}\nAddress = {}/32\nListenPort = 51820\n{more}\n\
          [Peer]\nPublicKey = {public}\nAllowedIPs = {}/32\nEndpoint = {endpoint}:51820\nPersistentKeepalive = 25\n",
-        INSIDE[own], INSIDE[other]
+        VPN_ADDRESSES[own], VPN_ADDRESSES[other]
     )
 }

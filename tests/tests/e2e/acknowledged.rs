@@ -17,7 +17,7 @@ const WRITERS: usize = 4;
 /// How many writes are acknowledged before each kill.
 const KILLS: [usize; 4] = [1, 10, 150, 400];
 /// The number of kill and restart cycles in a long run.
-const LONG_LIVES: usize = 100;
+const LONG_RUN_RESTARTS: usize = 100;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_acknowledged_is_lost() {
@@ -26,7 +26,7 @@ async fn nothing_acknowledged_is_lost() {
     cluster.attach("web", &[0]).await.unwrap();
     let table = Table::cluster("web", "ours");
     let mut acknowledged: BTreeMap<String, String> = BTreeMap::new();
-    let lives = few_or_many(KILLS.len(), LONG_LIVES);
+    let lives = few_or_many(KILLS.len(), LONG_RUN_RESTARTS);
     for (life, wanted) in KILLS.into_iter().cycle().take(lives).enumerate() {
         let count = Arc::new(AtomicUsize::new(0));
         let writers: Vec<_> = (0..WRITERS)

@@ -20,7 +20,7 @@ const RECORDED: usize = 20;
 /// Rows written while it goes on.
 const ROWS: usize = 40;
 /// Lines that a node may log meanwhile: a line a second and reason, and a good deal of time.
-const LINES: [usize; 2] = [600, 3_000];
+const MAX_LOG_LINES: [usize; 2] = [600, 3_000];
 
 /// Oversized packets are dropped earlier than the other forgeries.
 const OVERSIZED: &str = "transport_packets_oversized";
@@ -87,7 +87,7 @@ async fn a_flooded_node_goes_on_with_its_work() {
     let status = cluster.nodes[1].client().status().await.unwrap();
     assert_eq!(status.warnings, Vec::<String>::new());
     let lines = cluster.nodes[1].log().lines().count();
-    let [few, many] = LINES;
+    let [few, many] = MAX_LOG_LINES;
     assert!(lines < few_or_many(few, many), "{lines} lines were logged");
 }
 

@@ -27,11 +27,11 @@ use self::{
 const HOSTS: [&str; 4] = ["a", "b", "c", "d"];
 /// Commands that are retried until the cluster converges: they are read-only, or refused until a lost host is
 /// declared failed.
-const ASKING: [&str; 9] =
+const RETRIED_COMMANDS: [&str; 9] =
     ["curl ", " --replace", " hosts", " status", " ls", " list", " inspect", " usage", " query"];
 /// How long such a command is retried.
-const PATIENCE: Duration = Duration::from_secs(30);
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The endings of commands whose output differs between a pipe and a terminal. Pages show the terminal's.
 const ON_TERMINAL: [&str; 4] = [" hosts", " status", " ls", " list"];
 const TERMINAL_COLUMNS: usize = 120;
@@ -39,7 +39,7 @@ const TERMINAL_COLUMNS: usize = 120;
 const INSTALL: &str = "docs/guides/install.md";
 const ATTACH: &str = "docs/guides/attach-namespace.md";
 /// The section of [`ATTACH`] that removes the service again.
-const CLEANING: &str = "## Clean up";
+const CLEANUP_HEADING: &str = "## Clean up";
 
 fn read(page: &str) -> String {
     fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(page)).unwrap()
@@ -67,7 +67,7 @@ fn operations_do_what_they_say() {
         "operations",
         &[
             (INSTALL, None),
-            (ATTACH, Some(CLEANING)),
+            (ATTACH, Some(CLEANUP_HEADING)),
             ("docs/guides/monitor.md", None),
             ("docs/guides/upgrade.md", None),
             ("docs/guides/back-up.md", None),
@@ -131,16 +131,17 @@ fn follow(step: &Step, hosts: &mut BTreeMap<&str, Host>, names: &mut Names) -> R
             "NO_COLOR=1 script -qec 'stty rows 50 cols {TERMINAL_COLUMNS}; {command}' /dev/null"
         );
     }
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + RETRY_TIMEOUT;
     loop {
         let said = host.enter(&command)?;
         if said.status == 0 && names.agree(&step.output, &said.lines) {
             return Ok(said.lines);
         }
-        if !ASKING.iter().any(|word| command.contains(word)) || Instant::now() > deadline {
+        if !RETRIED_COMMANDS.iter().any(|word| command.contains(word)) || Instant::now() > deadline
+        {
             let (shown, told) = (step.output.join("\n"), said.lines.join("\n"));
             bail!("`{command}` ends with {}.\nShown:\n{shown}\nSaid:\n{told}", said.status);
         }
-        thread::sleep(PAUSE);
+        thread::sleep(RETRY_DELAY);
     }
 }

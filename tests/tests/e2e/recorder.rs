@@ -12,9 +12,9 @@ use tokio::{
 };
 
 /// Packets beyond this number are forwarded without being recorded.
-const KEPT: usize = 4096;
+const MAX_RECORDED: usize = 4096;
 /// No packet is larger.
-const LARGEST: usize = 65_536;
+const MAX_PACKET_BYTES: usize = 65_536;
 
 /// Ends when it is dropped.
 pub(crate) struct Recorder {
@@ -51,13 +51,13 @@ impl Recorder {
 }
 
 async fn hand_on(socket: UdpSocket, node: SocketAddr, packets: Arc<Mutex<Vec<Vec<u8>>>>) {
-    let mut buffer = vec![0; LARGEST];
+    let mut buffer = vec![0; MAX_PACKET_BYTES];
     while let Ok((length, _)) = socket.recv_from(&mut buffer).await {
         let packet = &buffer[..length];
         // A packet that is lost here is lost like any other.
         let _ = socket.send_to(packet, node).await;
         let mut packets = packets.lock().unwrap_or_else(PoisonError::into_inner);
-        if packets.len() < KEPT {
+        if packets.len() < MAX_RECORDED {
             packets.push(packet.to_vec());
         }
     }

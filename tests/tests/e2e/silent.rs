@@ -11,7 +11,7 @@ use tokio::{
 use crate::SHORT_KEY_LIFE;
 
 /// More than a node's limit of pending connections.
-const SILENT: usize = 100;
+const SILENT_CONNECTIONS: usize = 100;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_joiner_gives_up_on_a_silent_address_and_asks_the_next() {
@@ -30,7 +30,7 @@ async fn silent_connections_are_cut_and_keep_nobody_out() {
     let mut cluster = Cluster::start(1, SHORT_KEY_LIFE).await.unwrap();
     let address = cluster.nodes[0].address();
     let mut streams = Vec::new();
-    for _ in 0..SILENT {
+    for _ in 0..SILENT_CONNECTIONS {
         streams.push(connect(address).await.unwrap());
     }
     cluster.grow().await.unwrap();
@@ -43,7 +43,7 @@ async fn silent_connections_are_cut_and_keep_nobody_out() {
     }
     let refused = cluster.nodes[0].counter("transport_handshakes_refused").await.unwrap();
     let away = cluster.nodes[0].counter("transport_connections_turned_away").await.unwrap();
-    assert!(refused + away >= SILENT as u64, "{refused} refused, {away} turned away");
+    assert!(refused + away >= SILENT_CONNECTIONS as u64, "{refused} refused, {away} turned away");
 }
 
 /// A connection from an address that nobody else connects from: one source has a limit of its own.

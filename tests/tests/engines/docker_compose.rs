@@ -16,7 +16,7 @@ use crate::{
 /// The README has the file that both hosts run.
 const README: &str = include_str!("../../../README.md");
 /// Additions to the README's file. A container serves its host's name and `$MARK`.
-const MORE: &str = r#"
+const COMPOSE_ADDITIONS: &str = r#"
 services:
   web:
     image: bb
@@ -37,7 +37,7 @@ async fn compose(machine: &Machine, mark: &str, words: &[&str]) -> Result<()> {
     // Compose 1 refuses this line; the machine gives the project the same name.
     let file = file.strip_prefix("name: shop\n").context("the project's name")?;
     let variables = [("HOST", &*machine.run(&["hostname"]).await?), ("MARK", mark)];
-    machine.compose(&[file, MORE], &variables, words).await
+    machine.compose(&[file, COMPOSE_ADDITIONS], &variables, words).await
 }
 
 #[tokio::test]

@@ -25,7 +25,7 @@ const TIMERS: [(&str, &str); 4] = [
     ("NETNODE_KEY_RETIRE_AFTER", "1s"),
 ];
 /// How long hosts may take to reconnect, or to expire a lost host.
-const WEEKS: Duration = Duration::from_mins(3);
+const MEMBERSHIP_TIMEOUT: Duration = Duration::from_mins(3);
 
 struct Lab {
     engines: Engines,
@@ -188,7 +188,7 @@ impl Lab {
     }
 
     async fn until_state(&self, host: usize, other: &str, wanted: MemberState) {
-        until_in(WEEKS, &format!("{other} is {wanted:?}"), async || {
+        until_in(MEMBERSHIP_TIMEOUT, &format!("{other} is {wanted:?}"), async || {
             let state = self.engines.cluster.nodes[host].state_of(other).await?;
             ensure!(state == Some(wanted), "{state:?}");
             Ok(())
@@ -210,7 +210,7 @@ impl Lab {
             let words =
                 ["exec", &format!("app-{from}"), "ping", "-c1", "-W1", &format!("app-{to}")];
             let machine = &self.engines.machines[*from];
-            until_in(WEEKS, &format!("host {from} reaches host {to}"), async || {
+            until_in(MEMBERSHIP_TIMEOUT, &format!("host {from} reaches host {to}"), async || {
                 machine.docker(&words).await
             })
             .await

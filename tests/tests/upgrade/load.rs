@@ -25,15 +25,15 @@ use crate::{
 
 /// The interval between a client's writes, lookups or requests. With less, five unoptimised daemons saturate
 /// two cores.
-pub(crate) const PAUSE: Duration = Duration::from_millis(50);
+pub(crate) const REQUEST_INTERVAL: Duration = Duration::from_millis(50);
 /// A host's routing mesh tunnel is recreated when it is upgraded. Packets lost in these milliseconds are
 /// retransmitted after a second, which this timeout must allow for.
-const PATIENCE: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Keys that each writer changes in turn; of so many writes one is a delete.
 const KEYS: u64 = 20;
-const DELETES: u64 = 7;
+const WRITES_PER_DELETE: u64 = 7;
 /// How long a resolver waits for an answer before it asks again (resolv.conf(5)); most programs ask twice.
-const ANSWERED: Duration = Duration::from_secs(5);
+const DNS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Examples of failures that are kept.
 const EXAMPLES: usize = 3;
 
@@ -87,7 +87,7 @@ impl Load {
             thread::spawn(move || look_up(asker, vip, &backends, &stop))
         });
         let outside = &site.hosts.hosts[HOSTS].namespace;
-        let ask = |from: &Path, to| web::Load::every(PAUSE, PATIENCE, from, to);
+        let ask = |from: &Path, to| web::Load::every(REQUEST_INTERVAL, REQUEST_TIMEOUT, from, to);
         let [by_vip, _] = site.by_vip();
         let talk = |(from, to): (PathBuf, SocketAddr)| {
             let stop = Arc::clone(&stop);
@@ -198,7 +198,7 @@ async fn write(client: Client, name: String, stop: &AtomicBool) -> Written {
     for n in 0_u64.. {
         let (key, value) = (format!("{name}-{}", n % KEYS), n.to_string());
         let there = written.shared.get(&key).is_some_and(Option::is_some);
-        let value = (!n.is_multiple_of(DELETES) || !there).then_some(value);
+        let value = (!n.is_multiple_of(WRITES_PER_DELETE) || !there).then_some(value);
         let operation = if value.is_some() { Operation::Upsert } else { Operation::Delete };
         until(&format!("{name} takes a write"), async || {
             let done = ours.write(&client, operation, &key, value.as_deref()).await;
@@ -219,7 +219,7 @@ async fn write(client: Client, name: String, stop: &AtomicBool) -> Written {
         if stop.load(Relaxed) {
             break;
         }
-        sleep(PAUSE).await;
+        sleep(REQUEST_INTERVAL).await;
     }
     written
 }
@@ -235,11 +235,11 @@ fn look_up(mut asker: Asker, vip: Ipv4Addr, backends: &[Ipv4Addr], stop: &Atomic
             let found = found.and_then(|found| {
                 let live = if name == SERVICE { &[vip][..] } else { backends };
                 let right = !found.is_empty() && found.iter().all(|address| live.contains(address));
-                let in_time = began.elapsed() < ANSWERED;
+                let in_time = began.elapsed() < DNS_TIMEOUT;
                 if right && in_time { Ok(()) } else { Err(format!("{name} was {found:?}")) }
             });
             count.took(found, began.elapsed());
-            thread::sleep(PAUSE);
+            thread::sleep(REQUEST_INTERVAL);
         }
     }
     count

@@ -41,8 +41,8 @@ pub(crate) const SCOPE: &str = "app";
 /// Tables that released programs don't know: their rows come and go with the release of a host.
 const NEW_TABLES: [&str; 2] = ["ingress-ports", "ingress-hosts"];
 /// Rows that never change.
-const STILL: &str = "still";
-const STILL_ROWS: usize = 10;
+const STATIC_TABLE: &str = "still";
+const STATIC_ROWS: usize = 10;
 /// Version 2d38d57 delays republishing its endpoints by 5 s for each removed network that has a quarantined
 /// address.
 pub(crate) const FLAGS: &[&str] = &["--key-retire-after", "1s", "--address-rest", "0s"];
@@ -290,11 +290,11 @@ fn is_of_new(event: &WatchEvent) -> bool {
 }
 
 fn still() -> [Table<'static>; 2] {
-    [Table::owner(SCOPE, STILL), Table::cluster(SCOPE, STILL)]
+    [Table::owner(SCOPE, STATIC_TABLE), Table::cluster(SCOPE, STATIC_TABLE)]
 }
 
 fn rows_of(node: &Node) -> impl Iterator<Item = (String, String)> {
-    (0..STILL_ROWS).map(|n| (format!("{}-{n}", node.name()), "the same".to_owned()))
+    (0..STATIC_ROWS).map(|n| (format!("{}-{n}", node.name()), "the same".to_owned()))
 }
 
 /// Waits until all containers of a host are plugged in.

@@ -14,18 +14,18 @@ use crate::{
 };
 
 /// The last version that the current release speaks.
-const NEXT: u8 = 6;
+const LATEST_PROTOCOL: u8 = 6;
 /// The exit code of netdbctl when the cluster is not ready for the next version.
-const IN_THE_WAY: i32 = 5;
+const EXIT_CONFLICT: i32 = 5;
 /// The host that comes back with the released programs.
-const LATE: usize = 2;
+const LATE_HOST: usize = 2;
 /// The rows of a host that announced a restart stay visible for a minute.
-const HELD: Duration = Duration::from_secs(90);
+const ROW_EXPIRY_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Hosts that have the current release say which ones have not.
 pub(crate) async fn check(site: &Site) {
     let hosts = || site.cluster.nodes.iter().zip(site.is_new);
-    let is_behind = |is_new: bool| !is_new && site.protocol.1 < NEXT;
+    let is_behind = |is_new: bool| !is_new && site.protocol.1 < LATEST_PROTOCOL;
     let old = hosts().filter(|(_, new)| is_behind(*new));
     let old: Vec<&str> = old.map(|(node, _)| node.name()).collect();
     for (node, _) in hosts().filter(|(_, new)| *new) {
@@ -33,9 +33,9 @@ pub(crate) async fn check(site: &Site) {
             let told = node.client().upgrade().await?;
             let mut behind: Vec<_> = told.behind.iter().filter_map(|b| b.name.as_deref()).collect();
             behind.sort_unstable();
-            let will_move = old.is_empty() && site.protocol.0 < NEXT;
+            let will_move = old.is_empty() && site.protocol.0 < LATEST_PROTOCOL;
             ensure!(behind == old && told.moves_in_ms.is_some() == will_move, "{told:?}");
-            ensure!((told.protocol, told.speaks) == (site.protocol.0, NEXT), "{told:?}");
+            ensure!((told.protocol, told.speaks) == (site.protocol.0, LATEST_PROTOCOL), "{told:?}");
             Ok(())
         })
         .await
@@ -45,7 +45,7 @@ pub(crate) async fn check(site: &Site) {
                 .netdbctl(&["wireguard", "on", "--force"])
                 .await
                 .unwrap()
-                .failed_with(IN_THE_WAY)
+                .failed_with(EXIT_CONFLICT)
                 .unwrap();
             assert!(
                 old.iter().all(|name| refused.stderr.contains(&format!("host {name}"))),
@@ -55,7 +55,11 @@ pub(crate) async fn check(site: &Site) {
         }
         if !old.is_empty() && site.protocol.0 == site.protocol.1 {
             // Finishing is refused while it would exclude a running host.
-            node.netdbctl(&["upgrade", "finish"]).await.unwrap().failed_with(IN_THE_WAY).unwrap();
+            node.netdbctl(&["upgrade", "finish"])
+                .await
+                .unwrap()
+                .failed_with(EXIT_CONFLICT)
+                .unwrap();
             let status = node.netdbctl(&["status"]).await.unwrap().succeeded().unwrap();
             assert!(status.stdout.contains(old[0]), "{}", status.describe());
         }
@@ -75,20 +79,20 @@ pub(crate) async fn finish_released(site: &mut Site) {
 pub(crate) async fn finish(site: &mut Site) {
     site.cluster.nodes[0].netdbctl(&["upgrade", "finish"]).await.unwrap().succeeded().unwrap();
     for node in &site.cluster.nodes {
-        follows(node, NEXT).await;
+        follows(node, LATEST_PROTOCOL).await;
     }
     uses::all(site, 0, 1, HOSTS).await;
-    if site.protocol.1 == NEXT {
+    if site.protocol.1 == LATEST_PROTOCOL {
         // The released programs speak this version too, so no host can be left out.
         return site.check().await;
     }
     let (old, new) = (site.binaries(false), site.binaries(true));
-    let late = &mut site.cluster.nodes[LATE];
+    let late = &mut site.cluster.nodes[LATE_HOST];
     late.terminate().await.unwrap();
     late.set_binaries(old);
     late.start().await.unwrap();
     let (name, node) = (late.name().to_owned(), &site.cluster.nodes[0]);
-    until_in(HELD, &format!("{name} is said to be left out"), async || {
+    until_in(ROW_EXPIRY_TIMEOUT, &format!("{name} is said to be left out"), async || {
         let warnings = node.client().status().await?.warnings;
         ensure!(
             warnings
@@ -100,13 +104,13 @@ pub(crate) async fn finish(site: &mut Site) {
     })
     .await
     .unwrap();
-    let late = &mut site.cluster.nodes[LATE];
+    let late = &mut site.cluster.nodes[LATE_HOST];
     late.terminate().await.unwrap();
     // A released netnode that is left out for long reports that others don't answer.
-    site.excused[LATE] = late.log().len();
+    site.excused[LATE_HOST] = late.log().len();
     late.set_binaries(new);
     late.start().await.unwrap();
-    follows(&site.cluster.nodes[LATE], NEXT).await;
+    follows(&site.cluster.nodes[LATE_HOST], LATEST_PROTOCOL).await;
     site.check().await;
 }
 

@@ -26,7 +26,7 @@ use self::{
 };
 
 /// The number of steps between invariant checks.
-const AT_ONCE: usize = 2;
+const STEPS_PER_CHECK: usize = 2;
 /// The seed of the normal run.
 const SEED: u64 = 1;
 
@@ -62,7 +62,7 @@ fn packets_get_where_they_are_to_get_whatever_happened() {
             "packets_get_where_they_are_to_get_whatever_happened",
             &told,
             &drawn(seed, count),
-            AT_ONCE,
+            STEPS_PER_CHECK,
         );
     }
 }

@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// The time within which all invariants must hold.
-const PATIENCE: Duration = Duration::from_secs(30);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The test's own namespace, with the switch.
 const SWITCH: &str = "/proc/thread-self/ns/net";
 
@@ -287,7 +287,7 @@ impl Site {
 
     /// Waits until every invariant holds.
     pub(super) fn until_lawful(&self) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
         loop {
             let broken = laws::broken(self);
             if broken.is_empty() {

@@ -11,7 +11,7 @@ pub(super) const HOSTS: usize = 3;
 /// Containers of each host.
 const CONTAINERS: usize = 2;
 /// The longest time from the beginning of an attach or a detach until netnode is killed.
-const LONGEST_MS: u64 = 40;
+const MAX_DELAY_MS: u64 = 40;
 
 /// A network of the run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -128,9 +128,9 @@ fn step(draws: &mut ChaCha8Rng, cut_off: &mut Option<usize>) -> Step {
                     all.push(more);
                 }
             }
-            Step::MoveTo(place, all, draws.random_range(0..LONGEST_MS / 2))
+            Step::MoveTo(place, all, draws.random_range(0..MAX_DELAY_MS / 2))
         }
-        12..15 => Step::KillDuring(place, net, how, draws.random_range(0..LONGEST_MS)),
+        12..15 => Step::KillDuring(place, net, how, draws.random_range(0..MAX_DELAY_MS)),
         15 => Step::Restart(host),
         16 | 17 => {
             let joined = cut_off.take().map(Step::Join);

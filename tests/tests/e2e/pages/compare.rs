@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 /// Stands for lines that a page leaves out.
-const MORE: &str = "…";
+const ELLIPSIS: &str = "…";
 
 /// The kinds of values that differ between runs.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -37,12 +37,12 @@ impl Names {
     pub(super) fn agree(&mut self, shown: &[String], said: &[String]) -> bool {
         let mut names = self.clone();
         let mut left: Vec<&String> = said.iter().collect();
-        let mut lines = shown.iter().filter(|line| *line != MORE);
+        let mut lines = shown.iter().filter(|line| *line != ELLIPSIS);
         let all_said = lines.all(|line| {
             let found = left.iter().position(|said| names.same(line, said));
             found.map(|place| left.remove(place)).is_some()
         });
-        let agreed = all_said && (left.is_empty() || shown.iter().any(|line| line == MORE));
+        let agreed = all_said && (left.is_empty() || shown.iter().any(|line| line == ELLIPSIS));
         if agreed {
             *self = names;
         }
@@ -137,7 +137,7 @@ mod tests {
         assert!(agree(&mut names, &["one", "two"], &["two", "one"]));
         assert!(!agree(&mut names, &["one"], &["one", "two"]));
         assert!(!agree(&mut names, &["3 alive"], &["2 alive"]));
-        assert!(agree(&mut names, &["one", MORE], &["zero", "one", "two"]));
+        assert!(agree(&mut names, &["one", ELLIPSIS], &["zero", "one", "two"]));
         assert!(agree(&mut names, &["ID 5f0e12ab"], &["ID 12345678"]));
         assert!(agree(&mut names, &["ID 5f0e12ab…"], &["ID 77e0d1ab77e0d1ab"]));
     }

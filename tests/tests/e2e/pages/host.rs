@@ -16,7 +16,7 @@ const SETUP: &str = include_str!("host.sh");
 /// Begins the line that tells how a command ended.
 const ENDED: char = '\u{1e}';
 /// How long a command may take.
-const PATIENCE: Duration = Duration::from_mins(1);
+const COMMAND_TIMEOUT: Duration = Duration::from_mins(1);
 /// Lines that are read ahead.
 const LINES: usize = 1024;
 
@@ -59,7 +59,7 @@ impl Host {
         writeln!(self.keyboard, "{{ {command}\n}} </dev/null\nprintf '{ENDED}%d\\n' $?")?;
         let mut lines = Vec::new();
         loop {
-            let Ok(line) = self.screen.recv_timeout(PATIENCE) else {
+            let Ok(line) = self.screen.recv_timeout(COMMAND_TIMEOUT) else {
                 bail!("`{command}` does not end; it said:\n{}", lines.join("\n"));
             };
             match line.split_once(ENDED) {
