@@ -72,7 +72,7 @@ impl<K: Clone + Ord, V> CowMap<K, V> {
         entries.skip(index).map(|(key, value)| (key, &**value))
     }
 
-    /// The entries that `keeps` selects. Their values are shared.
+    /// Returns a map of the entries for which `keeps` is true. The values are shared, not copied.
     #[must_use]
     pub fn filtered(&self, mut keeps: impl FnMut(&K, &V) -> bool) -> Self {
         let all = self.chunks.iter().flat_map(|chunk| chunk.iter());

@@ -47,7 +47,7 @@ pub enum NoWay {
     Elsewhere,
 }
 
-/// Why an endpoint does not have a port of its service.
+/// The reason why a service's `host` mode port could not be assigned to an endpoint.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Denied {
     /// Another local endpoint already publishes the port.
@@ -59,7 +59,7 @@ pub enum Denied {
         port: PublishedPort,
         /// The service that publishes the port.
         service: Name,
-        /// The other endpoint.
+        /// The endpoint that already publishes the port.
         to: Name,
         /// The other endpoint's port, which conflicts.
         by: Published,

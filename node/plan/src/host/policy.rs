@@ -57,7 +57,7 @@ pub struct Policy {
     pub families: BTreeSet<Family>,
 }
 
-/// A routing rule of ours.
+/// A policy routing rule (`ip rule`) that netnode manages.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rule {
     /// IP version of the packets.
@@ -199,7 +199,7 @@ pub fn plan(
 }
 
 impl Seen {
-    /// Applies a step as the kernel would; `None` if the kernel would refuse.
+    /// Applies a change as the kernel would. Returns `None` if the kernel would reject it.
     #[must_use]
     pub fn apply(
         &mut self,

@@ -20,7 +20,7 @@ use crate::{
 /// Maximum number of published ports per endpoint. A range counts as one.
 pub const MAX_PUBLISHED: usize = 256;
 
-/// A published port.
+/// A mapping from a host port or port range to an endpoint.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Published {
@@ -41,7 +41,7 @@ pub enum PublishError {
     /// The port number is invalid.
     #[error("{0:?} is not a port number between 1 and 65535")]
     Port(String),
-    /// The higher port comes first.
+    /// The first port of a range is greater than the last.
     #[error("invalid port range {0}: the first port is greater than the last")]
     Backwards(String),
     /// The host range and the endpoint range differ in length.
@@ -53,7 +53,7 @@ pub enum PublishError {
     /// The protocol is unknown or has no ports.
     #[error("{0:?} is not a supported protocol: expected tcp, udp or sctp")]
     Protocol(String),
-    /// Neither an address nor an interface.
+    /// The bind prefix is neither an IP address nor an interface name.
     #[error(
         "{0:?} is neither an IP address nor an interface name (write IPv6 addresses in brackets)"
     )]
@@ -157,8 +157,8 @@ impl Published {
         Some(Self { front, to: self.to.checked_add(offset)? })
     }
 
-    /// The port and its backends, for an endpoint with these addresses; `None` if it has none of the family that the
-    /// port is bound to.
+    /// Resolves the mapping to a host port and its DNAT targets among an endpoint's `addresses`. Returns
+    /// `None` if the endpoint has no address of the port's family.
     pub fn lead_to(&self, addresses: &[IpNet]) -> Option<(Front, Backs)> {
         let mut front = self.front.clone();
         let (mut v4, mut v6) = (true, true);

@@ -102,7 +102,7 @@ pub fn percent(used: u128, size: u128) -> u8 {
     u8::try_from(part.unwrap_or(100)).unwrap_or(100).min(100)
 }
 
-/// How scarce numbers are.
+/// The warning level for the usage of an allocation space.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
     /// Usage is below the warning thresholds.
@@ -125,7 +125,7 @@ impl Level {
     }
 }
 
-/// Reports each level once, when it is reached.
+/// Deduplicates usage warnings, so that a level is reported only when usage rises to it.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Alarm(Level);
 

@@ -42,7 +42,7 @@ pub struct Aliases {
 /// node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AliasesRecord {
-    /// How many parts there are.
+    /// The total number of rows across which the alias list is split.
     pub parts: u8,
     /// The aliases of this part.
     pub aliases: Vec<Alias>,
@@ -71,7 +71,7 @@ pub fn aliases_key(endpoint: EndpointId, part: u8) -> Vec<u8> {
     [endpoint.0.as_slice(), &[part]].concat()
 }
 
-/// Undoes [`aliases_key`].
+/// Splits a key from [`aliases_key`] into the endpoint ID and the part number.
 pub(crate) fn parse_aliases_key(key: &[u8]) -> Option<(EndpointId, u8)> {
     let (part, id) = key.split_last().filter(|(part, _)| **part < MAX_ALIAS_PARTS)?;
     Some((EndpointId(id.try_into().ok()?), *part))

@@ -60,7 +60,7 @@ impl Driver {
         self.is_tunnelled() || self.is_routed()
     }
 
-    /// The driver that is written to the row.
+    /// The driver as encoded in a network's row, where an external driver is stored as macvlan.
     pub(super) fn stored(self) -> Self {
         if self == Self::Program { Self::Macvlan } else { self }
     }

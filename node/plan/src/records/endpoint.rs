@@ -38,7 +38,8 @@ pub struct EndpointRecord {
     pub netns: String,
     /// The node's tunnel addresses, in order of preference. Empty on a network without tunnels.
     pub tunnels: Vec<IpAddr>,
-    /// How often the endpoint has moved to another node. The row with the highest count wins.
+    /// The number of times the endpoint has moved between nodes. If several nodes have a row for the
+    /// endpoint, the highest count wins.
     pub moves: u32,
     /// The MTU that the node allows for the endpoint, in bytes.
     pub mtu: u32,

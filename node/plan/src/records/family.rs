@@ -25,7 +25,7 @@ impl Family {
         Self::of(*address) == self
     }
 
-    /// The kernel's number (`NFPROTO_IPV4`, `NFPROTO_IPV6`).
+    /// The netfilter protocol family (`NFPROTO_IPV4` or `NFPROTO_IPV6`).
     pub fn number(self) -> u8 {
         match self {
             Self::V4 => 2,

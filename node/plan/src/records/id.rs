@@ -84,7 +84,8 @@ impl NetworkId {
         Self(random)
     }
 
-    /// Whether the network's bridge has netnode's own prefix in its name.
+    /// Whether the name of the network's bridge starts with netnode's prefix, rather than the `br-` of
+    /// earlier releases.
     pub fn has_prefixed_bridge(&self) -> bool {
         self.0.ends_with(&BRIDGE_SUFFIX)
     }

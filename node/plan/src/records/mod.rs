@@ -102,9 +102,9 @@ pub const ANNOUNCES: ServiceId = ServiceId([0; 16]);
 pub const SERVICES: &str = "services";
 /// Table of the [`Pool`]s that subnets come from.
 pub const POOLS: &str = "pools";
-/// Key of the pool of IPv4.
+/// Key of the IPv4 pool in [`POOLS`].
 pub const POOL4_KEY: &[u8] = b"v4";
-/// Key of the pool of IPv6.
+/// Key of the IPv6 pool in [`POOLS`].
 pub const POOL6_KEY: &[u8] = b"v6";
 /// Table of [`RoutesRecord`]s.
 pub const ROUTES: &str = "routes";
@@ -114,7 +114,7 @@ pub const ROUTES_KEY: &[u8] = b"self";
 /// Table of nodes that were declared permanently down.
 pub const LOST: &str = "lost";
 
-/// Table of nodes that are about to leave the cluster, and accept no more ranges.
+/// Table of nodes that are about to leave the cluster, and therefore accept no more allocation ranges.
 pub const DEPARTING: &str = "departing";
 /// Key of a node's only row in [`DEPARTING`].
 pub const DEPARTING_KEY: &[u8] = b"self";

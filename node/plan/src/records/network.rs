@@ -99,7 +99,7 @@ pub struct NetworkOptions {
     pub masquerade: bool,
     /// Whether endpoints have no access to the outside.
     pub internal: bool,
-    /// Whether all endpoints may be attached, not only those of services.
+    /// Whether standalone endpoints may attach, in addition to service backends.
     pub attachable: bool,
     /// The parent interface of a macvlan.
     pub parent: Option<Parent>,
@@ -149,7 +149,7 @@ pub enum NetworkError {
     Mtu {
         /// The requested MTU.
         mtu: u32,
-        /// The lowest MTU that works.
+        /// The minimum MTU for the network's address families.
         least: u32,
     },
     /// The VNI exceeds 24 bits or is 0, which the kernel treats as a wildcard.

@@ -113,7 +113,7 @@ impl Pool {
         }
     }
 
-    /// The addresses of the pool.
+    /// The address block that the pool divides into subnets.
     pub fn base(&self) -> IpNet {
         self.base
     }
@@ -128,7 +128,7 @@ impl Pool {
         1 << (self.len - self.base.prefix_len())
     }
 
-    /// The subnet with this number.
+    /// The subnet at index `number`, or `None` if the index is outside the pool.
     pub fn subnet(&self, number: u128) -> Option<IpNet> {
         let step = self.base.max_prefix_len() - self.len;
         let address = bits(self.base.network()).checked_add(number.checked_shl(step.into())?)?;
@@ -172,7 +172,7 @@ impl Pool {
         best.map(|(number, _)| number).collect()
     }
 
-    /// The numbers of all subnets that share addresses with `taken`.
+    /// The indices of the pool's subnets that overlap `taken`.
     pub fn touched_by(&self, taken: &IpNet) -> Option<RangeInclusive<u128>> {
         let taken = if taken.contains(&self.base) { self.base } else { *taken };
         if !self.base.contains(&taken) {

@@ -124,7 +124,7 @@ impl PublishedPort {
             && self.numbers().overlaps(other.numbers())
     }
 
-    /// The first port of the range, which is all that earlier releases see.
+    /// This mapping reduced to its first port, as releases without port ranges decode it.
     pub(super) fn first(&self) -> Self {
         Self { count: 1, ..*self }
     }

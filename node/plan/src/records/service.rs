@@ -35,7 +35,7 @@ pub struct ServiceRecord {
     pub ports: Vec<PublishedPort>,
     /// User-defined labels.
     pub labels: BTreeMap<String, String>,
-    /// Whether clients get a backend of their own node, as long as one is ready.
+    /// Whether connections go to a backend on the client's node whenever such a backend is ready.
     pub prefers_local: bool,
     /// Selects the backends that receive connections to ingress ports.
     pub external: ExternalTraffic,
@@ -144,7 +144,7 @@ pub enum ServiceError {
     /// A range exceeds a limit.
     #[error(transparent)]
     Range(#[from] RangeError),
-    /// A label of a user begins with [`RANGE_LABEL`].
+    /// A user-defined label has the reserved prefix [`RANGE_LABEL`].
     #[error("labels that begin with {RANGE_LABEL} are reserved")]
     ReservedLabel,
     /// Ingress mode forwards to a virtual IP, but the service has none.
@@ -234,7 +234,7 @@ impl ServiceRecord {
         all.map(str::trim).filter(|alias| !alias.is_empty())
     }
 
-    /// The health port, as a port that every node opens.
+    /// The health check port, expressed as a TCP port in ingress mode.
     pub fn health(&self) -> Option<PublishedPort> {
         let number = self.health_port?;
         let (protocol, mode) = (Protocol::Tcp, PublishMode::Ingress);

@@ -87,7 +87,7 @@ impl Subnet {
         self.prefix.contains(&other.prefix) || other.prefix.contains(&self.prefix)
     }
 
-    /// Whether an endpoint or gateway may have this address here.
+    /// Whether the address is inside the subnet, and is not its network or broadcast address.
     pub fn has_room_for(&self, address: IpAddr) -> bool {
         self.prefix.contains(&address) && !is_reserved(&self.prefix, address)
     }

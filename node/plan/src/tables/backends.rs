@@ -19,7 +19,7 @@ use crate::{
 /// Maximum size of the backend list in a response, in bytes, so that the response fits in a message.
 pub const MAX_TOLD: usize = 48 * 1024;
 
-/// A backend, and the node that it is on.
+/// A service backend, with the node that hosts it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Serving {
     /// The ID of the backend's endpoint.

@@ -35,11 +35,13 @@ pub enum Output {
     Open(NetworkId, Listed),
     /// A network was removed.
     Close(NetworkId, Listed),
-    /// The users of these numbers changed. `None` means that no row of this source uses the number any more.
+    /// Addresses, subnets or VNIs changed their user. Each is paired with the node that now uses it, or with
+    /// `None` if no row of this source uses it any more.
     Users(SpaceId, Source, Vec<(u128, Option<NodeId>)>),
 }
 
-/// The records of all rows that this node has. Drain [`TableCache::take_outputs`] after any number of inputs.
+/// The decoded form of all rows that this node replicates. Inputs can be batched before calling
+/// [`TableCache::take_outputs`].
 #[derive(Clone, Debug, Default)]
 pub struct TableCache {
     catalog: Catalog,
@@ -52,7 +54,7 @@ pub struct TableCache {
     used_by_networks: UsedNumbers<NetworkId>,
     used_by_services: UsedNumbers<ServiceId>,
     used_by_endpoints: UsedNumbers<(NetworkId, Holder)>,
-    /// User changes that have not been moved to `outputs` yet.
+    /// Changes in which node uses each number, batched until they are moved to `outputs`.
     users: BTreeMap<Source, Changes>,
     outputs: Vec<Output>,
 }

@@ -157,8 +157,8 @@ pub struct Displaced {
 }
 
 impl Claim {
-    /// Whether a network that loses this claim gets another number automatically. A VNI below those that netnode allocates
-    /// was chosen by the user for a reason, and a subnet is never renumbered.
+    /// Whether losing this claim is repaired automatically by allocating a new VNI. VNIs below the automatic
+    /// range were chosen by the user and are kept, and subnets are never renumbered.
     pub fn is_replaceable(&self) -> bool {
         matches!(self, Self::Vni(vni) if *vni >= FIRST_VNI)
     }
@@ -264,7 +264,8 @@ impl Catalog {
         all.min_by_key(|(is_other, _)| *is_other).map(|(_, id)| id)
     }
 
-    /// The conflict of a network that has lost more than its name.
+    /// Returns the conflict if the network has lost its VNI or a subnet to another network. Name conflicts
+    /// are ignored.
     pub fn displaced(&self, id: NetworkId) -> Option<Displaced> {
         let Listed { record, conflicts, .. } = self.get(id)?;
         let lost = conflicts.iter().find(|lost| !matches!(lost.claim, Claim::Name(_)))?;

@@ -136,7 +136,7 @@ impl<C: Claim, A: Clone + Ord, I: Copy + Ord> Claims<C, A, I> {
     }
 }
 
-/// A name as DNS compares it (RFC 4343).
+/// Lowercases a name, because DNS compares names case-insensitively (RFC 4343).
 pub fn lower_case(name: &Name) -> Name {
     Name::new(&name.as_str().to_ascii_lowercase()).unwrap_or_else(|_| name.clone())
 }

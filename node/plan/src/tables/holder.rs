@@ -17,10 +17,10 @@ pub struct Row<'a, T> {
     pub record: &'a T,
 }
 
-/// An endpoint on a node.
+/// Identifies an endpoint row by its owner node and endpoint ID.
 pub type Holder = (NodeId, EndpointId);
 
-/// Precedence of an endpoint: the greater one wins.
+/// The sort key that resolves conflicts between endpoints. The greatest key wins.
 pub(crate) type Precedence = (bool, Reverse<Option<u64>>, u32, Holder);
 
 /// Ranks an endpoint among conflicting endpoints. Endpoints without an attach time come from an earlier

@@ -25,7 +25,7 @@ pub struct HostNets {
     pub tunnel: Option<IpAddr>,
 }
 
-/// A subnet of a network is in use on a link of the host.
+/// A new network's subnet overlaps a LAN that the host is directly connected to.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "subnet {subnet} overlaps {address} on this host's interface {link} and would make that network unreachable"
@@ -33,9 +33,9 @@ pub struct HostNets {
 pub struct OwnLan {
     /// The new network's subnet.
     pub subnet: IpNet,
-    /// The host's link.
+    /// The host interface that is connected to the LAN.
     pub link: LinkName,
-    /// The host's address on that link.
+    /// The host's address on the LAN.
     pub address: IpNet,
 }
 

@@ -30,7 +30,7 @@ pub enum LocalError {
     /// The request is invalid.
     #[error(transparent)]
     Request(#[from] RequestError),
-    /// The name is taken, here or in the cluster.
+    /// A host-local or cluster network already has this name.
     #[error("network {name} already exists (ID {id})")]
     Exists {
         /// The requested name.
@@ -52,8 +52,8 @@ pub enum LocalError {
     NoSubnet(IpNet),
 }
 
-/// The record of a new network of this host, created at `created_us`. With `ipv6` it gets an IPv6 subnet even if none
-/// is requested.
+/// Builds the record of a new host-local network, allocating missing subnets from `pools`. With `ipv6`, the
+/// network gets an IPv6 subnet even if the request lists none.
 ///
 /// # Errors
 /// See [`LocalError`].
@@ -86,7 +86,7 @@ pub fn record(
     Ok(record)
 }
 
-/// The first subnet of a pool that nothing on this host uses, without a route to it if possible.
+/// The first unused subnet of a pool, preferring subnets that no host route covers.
 fn free_subnet(pool: &Pool, host: &HostNets, catalog: &Catalog) -> Option<IpNet> {
     let subnets = catalog.iter().flat_map(|(_, listed)| &listed.record.subnets);
     let taken = subnets.map(|subnet| subnet.prefix).chain(host.lans());

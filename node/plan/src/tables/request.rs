@@ -43,7 +43,7 @@ pub struct NetworkRequest {
     pub options: Vec<(String, String)>,
     /// Whether endpoints have no access to the outside.
     pub internal: bool,
-    /// Whether all endpoints may be attached, not only those of services.
+    /// Whether standalone endpoints may attach, in addition to service backends.
     pub attachable: bool,
     /// User-defined labels.
     pub labels: BTreeMap<String, String>,
@@ -79,7 +79,7 @@ pub enum RequestError {
         "unknown driver option {0}; valid options are parent, macvlan_mode, mtu, vni, encrypted and masquerade"
     )]
     UnknownOption(String),
-    /// The option doesn't take this value.
+    /// A driver option has an invalid value.
     #[error("invalid option {option}={value}: expected {wanted}")]
     Value {
         /// The name of the driver option.
@@ -154,7 +154,7 @@ impl NetworkRequest {
         }
     }
 
-    /// Whether a subnet of this family is requested.
+    /// Whether the request lists an IPv6 subnet (if `v6`) or an IPv4 subnet (otherwise).
     pub fn names_subnet(&self, v6: bool) -> bool {
         self.subnets.iter().any(|subnet| subnet.addr().is_ipv6() == v6)
     }

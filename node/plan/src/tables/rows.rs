@@ -24,17 +24,17 @@ use crate::{
 /// A changed row with its new value, which is `None` if the row was removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RowChange {
-    /// A network of the cluster.
+    /// The definition of a cluster-wide network.
     Network(NetworkId, Option<NetworkRecord>),
-    /// A service.
+    /// The definition of a service.
     Service(ServiceId, Option<ServiceRecord>),
     /// One node's row for an endpoint.
     Endpoint(NetworkId, Holder, Option<OwnedRow<EndpointRecord>>),
-    /// A part of an endpoint's aliases, by its number.
+    /// One part of an endpoint's alias list, keyed by endpoint and part number.
     Aliases(NetworkId, (Holder, u8), Option<OwnedRow<AliasesRecord>>),
-    /// A node that takes part in a network.
+    /// A node's tunnel addresses and MTU on a network.
     Peer(NetworkId, NodeId, Option<OwnedRow<PeerRecord>>),
-    /// A node's share of a service in the routing mesh.
+    /// The total weight of a node's backends for one service, which the routing mesh uses for load balancing.
     Share(NetworkId, (NodeId, ServiceId), Option<OwnedRow<MeshRecord>>),
     /// The ports on which a node accepts a service's connections in the routing mesh.
     IngressPorts(NetworkId, (NodeId, ServiceId), Option<OwnedRow<IngressRecord>>),

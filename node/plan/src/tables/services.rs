@@ -174,7 +174,7 @@ impl Services {
         on.map(|((_, id), listed)| (*id, listed))
     }
 
-    /// The services that claim ports of all hosts.
+    /// The services that have ingress ports or a health check port.
     pub fn with_ports(&self) -> impl Iterator<Item = (ServiceId, &Listed)> {
         let ids = self.claims.claimants_from(&Key::Ports(Protocol::Tcp));
         ids.into_iter().filter_map(|id| Some((id, self.get(id)?)))

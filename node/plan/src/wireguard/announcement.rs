@@ -54,8 +54,8 @@ pub struct Announcement {
     key: [u8; 32],
     /// Increases with each change. The announcement with the highest serial wins.
     pub serial: u64,
-    /// When the host first had a link, in Unix seconds. Older hosts are preferred as relays, so a new host
-    /// changes no paths.
+    /// When the host first had a WireGuard interface, in Unix seconds. Older hosts are preferred as relays,
+    /// so a new host changes no paths.
     pub since: u64,
     /// The index of the candidate [addresses](Addresses::of) that the host uses.
     pub draw: u8,

@@ -9,7 +9,7 @@ use core::net::{Ipv4Addr, SocketAddr};
 
 use crate::collect::CollectSmall;
 
-/// A public key of WireGuard.
+/// A WireGuard public key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Key(pub [u8; 32]);
 
@@ -28,11 +28,11 @@ pub struct Peer {
     pub sent: u64,
 }
 
-/// All peers of the link.
+/// The peers of the kernel's WireGuard device, by public key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Device(pub BTreeMap<Key, Peer>);
 
-/// A change of the link's peers.
+/// A change to the peers of the WireGuard device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DeviceChange {
     /// Removes a peer with its session and its allowed IPs.
@@ -41,7 +41,7 @@ pub enum DeviceChange {
     Set(PeerChange),
 }
 
-/// A change of one peer.
+/// The settings to apply to one WireGuard peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerChange {
     /// The public key that identifies the peer.

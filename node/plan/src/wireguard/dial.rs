@@ -15,14 +15,15 @@ use netdb_gossip_core::time::Time;
 
 use super::{device::Reset, message::Relayed, pair::Pair};
 
-/// The attempts to reach one host.
+/// The state of the attempts to establish a direct path to one host.
 #[derive(Debug, Default)]
 pub(super) struct Dial {
-    /// Attempts that failed in a row.
+    /// The number of consecutive failed attempts.
     round: u8,
     /// When the next attempt is due.
     due: Time,
-    /// Set when the other host passes the turn. The value is whether that host has already dialled.
+    /// Set when the other host asks this host to dial. The value is whether the other host has already
+    /// dialled.
     turn: Option<bool>,
     attempt: Option<Attempt>,
     /// Whether the hosts could coordinate through a relay at the last check.
@@ -37,11 +38,11 @@ struct Attempt {
     /// The remaining endpoints, in reverse order.
     remaining: Vec<SocketAddr>,
     next: Time,
-    /// Whether it is the other host's turn afterwards.
+    /// Whether to ask the other host to dial when this attempt ends.
     passes_turn: bool,
     /// A restart was requested after the endpoints were chosen.
     is_outdated: bool,
-    /// The other host's router, until the first endpoint is dialled.
+    /// The address of the other host's router, while the response to a probe is awaited.
     probed: Option<SocketAddr>,
     /// The router has answered the probe with "port unreachable".
     is_refused: bool,
@@ -78,17 +79,18 @@ impl Dial {
         }
     }
 
-    /// Whether endpoints are being tried.
+    /// Whether a dial attempt is in progress.
     pub(super) fn is_dialling(&self) -> bool {
         self.attempt.is_some()
     }
 
-    /// Whether an attempt has failed since the last change.
+    /// Whether an attempt has failed since the last restart, and no attempt is in progress.
     pub(super) fn has_failed(&self) -> bool {
         self.round > 0 && self.attempt.is_none()
     }
 
-    /// The time since which an attempt has been due. Turns passed by the other host sort first.
+    /// The time since which an attempt has been due. An attempt that the other host requested returns time
+    /// zero, so it sorts first.
     pub(super) fn waiting_since(
         &mut self,
         now: Time,
@@ -100,7 +102,7 @@ impl Dial {
         due.filter(|_| self.attempt.is_none())
     }
 
-    /// Handles a message in which the other host passes the turn.
+    /// Handles the other host's request that this host dials next.
     pub(super) fn handle_turn(&mut self, round: u8, is_last: bool) {
         self.round = round;
         match &mut self.attempt {
@@ -116,7 +118,7 @@ impl Dial {
         }
     }
 
-    /// Begins an attempt.
+    /// Starts a dial attempt, or asks the other host to dial first. `last` is the endpoint that last worked.
     pub(super) fn start(
         &mut self,
         now: Time,
@@ -145,7 +147,7 @@ impl Dial {
         DialStep { outgoing, ..DialStep::default() }
     }
 
-    /// Tries the next endpoint, if it is time for that.
+    /// Dials the next candidate endpoint once the previous handshake or probe has timed out.
     pub(super) fn step(&mut self, now: Time, pair: &Pair<'_>) -> DialStep {
         self.restart_if_changed(now, pair);
         let Some(attempt) = self.attempt.as_mut().filter(|attempt| attempt.next <= now) else {

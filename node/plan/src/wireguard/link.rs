@@ -53,7 +53,7 @@ pub(super) enum Outgoing {
     Probe(SocketAddr),
 }
 
-/// Pings that wait for a pong.
+/// A liveness check of the direct path, which pings until a pong arrives or the check times out.
 #[derive(Clone, Copy, Debug, Default)]
 struct PingCheck {
     ticks: u8,
@@ -66,7 +66,7 @@ pub(super) struct Link {
     pub(super) state: State,
     pub(super) dial: Dial,
     upgrade: Upgrade,
-    /// The endpoint at which the other host sees this one.
+    /// This host's endpoint, as observed by the other host.
     pub(super) observed: Option<SocketAddr>,
     /// The peer's current endpoint in the kernel. The next fields hold its value at the last ping, at the
     /// last answered ping, and when the path last worked.
@@ -74,7 +74,7 @@ pub(super) struct Link {
     pinged_endpoint: Option<SocketAddr>,
     confirmed_endpoint: Option<SocketAddr>,
     working_endpoint: Option<SocketAddr>,
-    /// The kernel's counters: received, sent.
+    /// The kernel's counts of bytes received from and sent to the peer.
     byte_counters: (u64, u64),
     /// The time since which sent traffic has been unanswered.
     unanswered: Option<Time>,
@@ -84,7 +84,7 @@ pub(super) struct Link {
     loss_report: Option<(Time, u32)>,
     /// The earliest time at which the path may be closed as idle.
     kept_until: Time,
-    /// The peer is reset at the next tick, when its last message has left.
+    /// Whether to reset the peer at the next tick. The delay lets the final message be sent.
     is_closing: bool,
     pub(super) reset: Option<Reset>,
     pub(super) outbox: Vec<Outgoing>,
@@ -114,7 +114,7 @@ impl Link {
         }
     }
 
-    /// The kernel's endpoint of the other host.
+    /// The other host's current endpoint in the kernel.
     pub(super) fn endpoint(&self) -> Option<SocketAddr> {
         self.endpoint
     }

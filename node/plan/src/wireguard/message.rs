@@ -7,7 +7,7 @@ use core::net::SocketAddr;
 use netdb_gossip_core::{codec, identity::NodeId};
 use serde::{Deserialize, Serialize};
 
-/// One datagram.
+/// A path negotiation datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Message {
     /// A message about the direct path on which it arrived.
@@ -37,9 +37,9 @@ pub(super) enum Direct {
 pub(super) enum Relayed {
     /// Asks the receiver to use the relay.
     Lost,
-    /// The sender uses the relay.
+    /// Confirms that the sender has switched to the relay.
     Agreed,
-    /// Passes the turn to dial to the receiver.
+    /// Asks the receiver to dial next. Hosts behind NAT dial alternately.
     Turn {
         /// The number of attempts before this one.
         round: u8,

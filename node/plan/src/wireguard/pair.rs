@@ -36,7 +36,7 @@ impl Default for Options {
     }
 }
 
-/// The known state of two hosts.
+/// The inputs for deciding how this host dials one other host.
 #[derive(Clone, Copy)]
 pub(super) struct Pair<'a> {
     /// The local and the remote node.
@@ -55,7 +55,7 @@ pub(super) struct Pair<'a> {
 }
 
 impl Pair<'_> {
-    /// Whether the hosts can coordinate their turns through a relay.
+    /// Whether the hosts can use a relay to agree on which of them dials next.
     pub(super) fn can_coordinate(&self) -> bool {
         self.is_live && self.has_relay
     }

@@ -39,7 +39,8 @@ const MAX_CONCURRENT_DIALS: usize = 8;
 const MAX_LOSS_REPORTS_PER_TICK: usize = 16;
 /// Maximum interval between reconciliations of the kernel's peers, which another process may have changed.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(5);
-/// A host is busy after traffic in this many consecutive periods, or after `BUSY_PACKETS` in one period.
+/// A host counts as busy, and needs a direct path, after traffic in this many consecutive periods or after
+/// `BUSY_PACKETS` in one period.
 const BUSY_PERIODS: u8 = 3;
 const BUSY_PACKETS: u64 = 100;
 /// How long a host continues to count as busy.
@@ -70,11 +71,11 @@ pub enum Output {
 /// The current path to another host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Way {
-    /// Directly, to this endpoint.
+    /// A direct path, with the peer's endpoint if it is known.
     Direct(Option<SocketAddr>),
-    /// Through a relay.
+    /// A path through the specified relay, with the reason why it is not direct.
     By(NodeId, Detour),
-    /// The host doesn't answer, or no relay reaches both.
+    /// There is no path: the host does not respond, or the two hosts share no relay.
     None,
 }
 
@@ -116,7 +117,7 @@ pub struct Peers {
     relays: Relays,
     /// The time since which there has been no direct path to a public host.
     isolated_since: Option<Time>,
-    /// The kernel's peers at the last tick, with the changes since.
+    /// The kernel's peers as read at the last tick, with later changes applied.
     device: Device,
     /// The deadline for the next periodic reconciliation.
     next_reconcile: Time,
@@ -208,7 +209,8 @@ impl Peers {
         self.hosts.insert(node, host);
     }
 
-    /// Whether [`Self::handle_sent`] matters: in a small cluster all direct paths are kept.
+    /// Whether the caller must supply packet counts to [`Self::handle_sent`]. A small cluster keeps all
+    /// direct paths regardless of traffic.
     pub fn needs_sent(&self) -> bool {
         self.hosts.len() >= SMALL_CLUSTER
     }

@@ -20,7 +20,7 @@ pub(super) fn rank(node: NodeId, host: &Announcement) -> impl Ord + use<> {
     (class(host), host.since, node)
 }
 
-/// Relays of one class are equally good; the lowest class is the best.
+/// The quality of a relay as `(is not public, drops forwarded packets)`. Lower is better.
 type Class = (bool, bool);
 
 fn class(host: &Announcement) -> Class {

@@ -29,7 +29,8 @@ pub struct Other {
 }
 
 impl Stage {
-    /// The next step towards on or off; `None` at the end.
+    /// The next stage towards enabling (`is_on`) or disabling WireGuard, or `None` if the migration is
+    /// complete.
     pub fn towards(self, is_on: bool) -> Option<Self> {
         match (self, is_on) {
             (Self::Off, true) | (Self::Both, false) => Some(Self::Ready),
@@ -40,7 +41,7 @@ impl Stage {
         }
     }
 
-    /// Whether a host at this stage has to wait for another one before its next step.
+    /// Whether this host must wait for `other` to catch up before moving to its next stage.
     pub fn waits_for(self, is_on: bool, other: Other) -> bool {
         match (self, is_on) {
             (Self::Ready, true) => other.stage < self,

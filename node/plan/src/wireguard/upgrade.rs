@@ -45,7 +45,7 @@ impl Upgrade {
         Some(tried)
     }
 
-    /// Handles a pong: the endpoint that it came from works.
+    /// Handles a pong, which confirms the endpoint under trial.
     pub(super) fn handle_pong(&mut self) {
         self.trial = None;
     }

@@ -94,7 +94,7 @@ pub fn desired(network: &Network<'_>, endpoints: &[&Endpoint]) -> Desired {
     desired
 }
 
-/// The links of one endpoint.
+/// Returns the desired state of the veth pair that connects an endpoint to the bridge.
 pub fn plug(network: &Network<'_>, endpoint: &Endpoint) -> Desired {
     let mut desired = Desired::default();
     let (record, interface) = (network.record, &endpoint.interface);

@@ -22,7 +22,7 @@ pub enum Verdict {
     NotOurs,
 }
 
-/// A network that the sandbox is on.
+/// The DNS data of one network that a sandbox is attached to.
 #[derive(Clone, Copy, Debug)]
 pub struct Seat<'a> {
     /// The network's name, in lower case.
@@ -112,7 +112,7 @@ impl View<'_> {
         parts
     }
 
-    /// Puts the fully qualified names of an address into `out`, which is empty.
+    /// Performs a reverse (PTR) lookup, writing the fully qualified names to `out`, which must be empty.
     pub fn pointers(&self, address: IpAddr, out: &mut Vec<String>) -> Verdict {
         let holds = |seat: &&Seat<'_>| seat.subnets.iter().any(|net| net.contains(&address));
         let mut holding = self.seats.iter().filter(holds).peekable();

@@ -40,7 +40,7 @@ use crate::{
 /// The sets used for balancing.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum SetKind {
-    /// Addresses with this number of slots.
+    /// The virtual addresses that have this number of backend slots.
     Services(usize),
     Backends,
     Unserved,
@@ -205,7 +205,7 @@ fn decode_address(family: Family, bytes: &[u8]) -> Option<IpAddr> {
     }
 }
 
-/// The virtual addresses in a table that was read back.
+/// The virtual addresses that the kernel's table currently contains.
 pub fn balanced(there: &SeenFirewall) -> BTreeSet<IpAddr> {
     let Some(table) = there.ours.get(&Layer::Packets) else { return BTreeSet::new() };
     let is_vip_set = |name: &str| name.starts_with("services-") || name.starts_with("unserved-");

@@ -13,7 +13,7 @@ const MAX_NAME: usize = 64;
 /// Maximum number of firewalls in a message from another host.
 pub const MAX_BARRIERS: usize = 8;
 
-/// Packets that a host has to accept.
+/// A port or protocol that a host's firewall must allow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Opening {
     /// Packets to a UDP port.

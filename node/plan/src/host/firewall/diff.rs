@@ -89,7 +89,8 @@ fn tables(wanted: &Firewall, there: &SeenFirewall, links: &BTreeMap<LinkName, Se
     tables
 }
 
-/// Takes the desired table by value: it may have a hundred thousand elements, which are not copied.
+/// Computes the edits for one table. `wanted` is taken by value to avoid copying up to a hundred thousand
+/// elements.
 fn table_edits(wanted: Option<Table>, there: Option<&Table>) -> Vec<Edit> {
     let has_user_rules =
         |there: &Table| there.chains.get(USER).is_some_and(|c| !c.rules.is_empty());

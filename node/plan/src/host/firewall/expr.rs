@@ -9,7 +9,7 @@ use alloc::{string::String, vec::Vec};
 /// Expressions, evaluated in their order until one does not match.
 pub type Rule = Vec<Expr>;
 
-/// A register, by its first 32-bit word: 0 to 15.
+/// An nftables register, identified by the index of its first 32-bit word (0 to 15).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Register(pub u8);
 
@@ -141,7 +141,7 @@ pub enum Expr {
     ToNetwork(Register),
     /// Clamps the TCP MSS option to the register's value. Matches packets that have the option.
     WriteSegment(Register),
-    /// An expression that we never write, by its name.
+    /// The name of an expression type that netnode never generates.
     Other(String),
 }
 
@@ -259,5 +259,5 @@ pub mod status {
 
 /// `RTN_LOCAL`: an address of this host.
 pub(super) const LOCAL: u32 = 2;
-/// Length of an interface name where one is compared (`IFNAMSIZ`).
+/// The padded length of an interface name in rules and sets (`IFNAMSIZ`).
 pub const LINK_NAME: usize = 16;

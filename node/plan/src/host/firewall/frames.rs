@@ -42,7 +42,7 @@ const ENGINE_PREFIXES: [&str; 4] = ["br-", "docker", "podman", "cni"];
 /// Offset of the VNI in a datagram: after the headers of UDP and the flags of VXLAN (RFC 7348, section 5).
 const VNI_OFFSET: u32 = 12;
 
-/// Adds sets and chains to a table.
+/// Adds the sets and chains that reject spoofed VXLAN packets.
 pub(super) fn render(firewall: &Firewall, table: &mut Table) {
     table.sets.insert(LOCAL_VNIS_SET.into(), vni_set(firewall.frames.keys()));
     let filter = |hook, rules| chain(Kind::Filter, hook, RAW, rules);

@@ -16,7 +16,7 @@ use super::{
     state,
 };
 
-/// Offset of TCP's flags, and the flag RST.
+/// The offset of the flags byte in a TCP header.
 const TCP_FLAGS_OFFSET: u32 = 13;
 const TCP_RST: u8 = 4;
 

@@ -72,7 +72,7 @@ pub mod mark {
     pub const UPLINK_NUMBER: u32 = 0x1f00_0000;
 }
 
-/// The link to backends on other nodes.
+/// The packet filter settings for the routing mesh, whose link connects this host to backends on other nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mesh {
     /// The link that connects the nodes.

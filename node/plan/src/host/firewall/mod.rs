@@ -127,7 +127,7 @@ pub struct Firewall {
     pub sealed: BTreeSet<u16>,
     /// Virtual addresses and their backends, for each network with an endpoint here.
     pub balances: BTreeMap<NetworkId, Balance>,
-    /// The link to backends on other nodes, for ports that every node opens.
+    /// The routing mesh settings, if this host is attached to the ingress network.
     pub mesh: Option<Mesh>,
     /// Gateways that sandboxes send DNS queries to, and the resolver that answers in their place.
     pub names: BTreeMap<IpAddr, SocketAddr>,
@@ -146,7 +146,7 @@ pub struct Firewall {
 pub struct Bridge {
     /// Subnets of the endpoints.
     pub subnets: BTreeSet<IpNet>,
-    /// Egress of the endpoints.
+    /// Whether the bridge's endpoints can reach external networks.
     pub egress: Egress,
 }
 
@@ -156,7 +156,7 @@ pub enum Egress {
     /// The network is internal, so traffic is blocked in both directions.
     #[default]
     Closed,
-    /// Masqueraded, with the host's address.
+    /// Outbound traffic is allowed, and is masqueraded with the host's address.
     Masqueraded,
 }
 
@@ -230,7 +230,7 @@ pub struct Backs {
 }
 
 impl Backs {
-    /// The backends of both versions.
+    /// Iterates over the backends of all IPv4 slots, then all IPv6 slots.
     pub fn iter(&self) -> impl Iterator<Item = SocketAddr> {
         let v4 = self.v4.iter().copied().map(SocketAddr::V4);
         v4.chain(self.v6.iter().copied().map(SocketAddr::V6))
@@ -286,7 +286,7 @@ impl Firewall {
             || self.mesh.is_some()
     }
 
-    /// Our tables, for a namespace with these links.
+    /// Renders netnode's nftables tables. `links` are the links that exist in the namespace.
     pub fn tables(&self, links: &BTreeMap<LinkName, SeenLink>) -> Tables {
         let packets = self.table().filter(|table| !table.chains.is_empty());
         let packets = packets.map(|table| (Layer::Packets, table));
@@ -349,7 +349,7 @@ pub type Wanted = CowMap<Netns, Firewall>;
 /// The observed packet filter of each namespace that could be read.
 pub type Seen = BTreeMap<Netns, SeenFirewall>;
 
-/// The packet filter of a namespace, as read back.
+/// The packet filter of a namespace, as read from the kernel.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SeenFirewall {
     /// Generation of the ruleset. The kernel rejects a change that was planned for a different generation.

@@ -33,9 +33,9 @@ use crate::{
 
 /// Port of DNS (RFC 1035, section 4.2).
 const DNS_PORT: u16 = 53;
-/// The source of routed queries as the resolver sees them.
+/// The source address that the resolver sees on DNS queries from containers nested in the sandbox.
 pub const ROUTED_QUERIES: Ipv4Addr = Ipv4Addr::new(127, 110, 110, 53);
-/// The connection mark of routed queries.
+/// The connection mark of DNS queries from nested containers.
 const ROUTED_MARK: u32 = 0x6e6e_0135;
 /// Offsets of the addresses in an IPv4 header.
 const SOURCE_OFFSET: u32 = 12;

@@ -87,7 +87,7 @@ impl BindKind {
     }
 }
 
-/// How a new connection gets its slot.
+/// Selects the backend slot for a new connection, either randomly or by hashing the client's address.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SlotSelector {
     slots: usize,

@@ -38,11 +38,12 @@ use crate::{
     records::LinkName,
 };
 
-/// All bridges, and the host's own links on networks.
+/// The name of the set of netnode's bridges, and of the links that attach the host itself to networks.
 pub(super) const BRIDGES: &str = "bridges";
-/// Bridges and links of internal networks.
+/// The name of the set of bridges and links of internal networks.
 const INTERNAL_SET: &str = "closed";
-/// Pairs of each bridge with itself, if its endpoints may reach each other.
+/// The name of the set that allows traffic within a bridge. It holds `(bridge, bridge)` for each
+/// non-isolating bridge.
 const SAME_BRIDGE_SET: &str = "within";
 const PUBLISH: &str = "publish";
 
@@ -295,7 +296,7 @@ pub(super) fn dnat_by_map(map: String, of: Family) -> [Expr; 2] {
     ]
 }
 
-/// A translated destination, as a map's value.
+/// Encodes an address and port as the value of a DNAT map.
 pub(super) fn encode_socket_addr(to: SocketAddr) -> Vec<u8> {
     [address(to.ip()), port(to.port())].concat()
 }

@@ -5,7 +5,7 @@ use alloc::{collections::BTreeMap, string::String, vec::Vec};
 use super::expr::Rule;
 use crate::records::LinkName;
 
-/// One of our tables. They share a name and differ in their family.
+/// The nftables family that distinguishes netnode's tables, which all have the same name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Layer {
     /// `inet`: packets of both IP versions.
@@ -37,7 +37,7 @@ pub struct Chain {
     pub rules: Vec<Rule>,
 }
 
-/// The hook of a base chain.
+/// The type, hook, priority and policy of a base chain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Base {
     /// The chain type.
@@ -96,7 +96,7 @@ pub struct Set {
 /// The elements of a set.
 pub type Elements = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// A field of a key or a value.
+/// The data type of one field in a set's key or a map's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Field {
     /// IPv4 address.

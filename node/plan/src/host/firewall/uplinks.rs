@@ -46,7 +46,8 @@ pub struct Uplinks {
     pub direct: BTreeSet<IpNet>,
 }
 
-/// Adds maps and chains to a table that has the set of bridges.
+/// Adds the maps and chains that mark connections for source-based routing. The table must already contain
+/// the `bridges` set.
 pub(super) fn render(uplinks: &Uplinks, table: &mut Table) {
     if uplinks.marks.is_empty() {
         return;

@@ -28,11 +28,11 @@ use crate::{
     wireguard::{CLUSTER_RANGE, LINK, RANGE},
 };
 
-/// The number of ICMP, and its types "destination unreachable" and "time exceeded" (RFC 792).
+/// The IP protocol number of ICMP. `ICMP_ERRORS` are "destination unreachable" and "time exceeded" (RFC 792).
 const ICMP: u8 = 1;
 const ICMP_ERRORS: [u8; 2] = [3, 11];
 
-/// Adds the chains to a table.
+/// Adds the chains that confine WireGuard addresses to the WireGuard link.
 pub(super) fn render(mesh: Option<&Mesh>, table: &mut Table) {
     let on = |meta, name: &str| vec![Expr::Meta(meta, FIRST), equals(encode_link_name(name))];
     let then = |parts: &[Vec<Expr>], verdict| -> Rule {

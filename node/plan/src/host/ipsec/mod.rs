@@ -58,7 +58,7 @@ const INNER_HEADERS_LEN: u32 = 8 + 8 + 14;
 pub struct Wanted {
     /// The UDP port of the tunnels.
     pub port: u16,
-    /// The ends of this node's tunnels.
+    /// The local and remote addresses of this node's tunnels.
     pub tunnels: Tunnels,
     /// The other nodes on encrypted overlays.
     pub peers: Peers,
@@ -149,7 +149,7 @@ pub struct Plan {
     pub changes: Vec<IpsecChange>,
     /// Nodes to ask for keys, by address.
     pub ask: BTreeMap<IpAddr, NodeId>,
-    /// Addresses of nodes that are up, where keys are missing in one direction or both.
+    /// The tunnel addresses of live peers that lack keys in at least one direction.
     pub apart: BTreeSet<IpAddr>,
 }
 
@@ -159,7 +159,7 @@ pub fn mtu_of(plain: u32) -> u32 {
     sealed.saturating_sub(INNER_HEADERS_LEN + ESP_TRAILER_LEN)
 }
 
-/// The other nodes, with the addresses where the tunnels to them end.
+/// Collects the tunnel address and liveness of every other node from its peer row.
 pub fn peers<'a>(
     node: NodeId,
     tunnels: &Tunnels,
@@ -294,7 +294,7 @@ impl Seen {
         }
     }
 
-    /// The step that adds a new association.
+    /// Returns the change that installs a security association with the next sequence number.
     pub fn add(&self, new: Association, key: Key) -> IpsecChange {
         let last = self.associations.values().map(|made| made.nth).max();
         // The kernel treats 0 as unset.
@@ -360,7 +360,7 @@ impl Seen {
         older.map(|(association, _)| IpsecChange::Remove(*association)).collect()
     }
 
-    /// The association that was added last.
+    /// The newest security association from `from` to `to`.
     fn latest(&self, from: IpAddr, to: IpAddr) -> Option<(&Association, Made)> {
         self.between(from, to).max_by_key(|(_, made)| made.nth)
     }

@@ -84,7 +84,7 @@ impl fmt::Debug for Balance {
     }
 }
 
-/// An address, its backends before, and its backends now.
+/// A changed virtual address, with its old and new backends.
 pub type Moved<'a> = (IpAddr, Option<&'a Spread>, Option<&'a Spread>);
 
 impl Balance {

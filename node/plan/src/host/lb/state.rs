@@ -107,7 +107,7 @@ impl Balances {
         self.networks.get(&network).map(|network| network.balance.clone()).unwrap_or_default()
     }
 
-    /// Handles an endpoint's new row, or `None` when it is gone.
+    /// Inserts or updates an endpoint row, or removes it if `row` is `None`.
     pub fn put_endpoint(
         &mut self,
         network: NetworkId,

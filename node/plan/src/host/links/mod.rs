@@ -84,14 +84,15 @@ pub struct Attached {
     pub interface: LinkName,
     /// Whether this endpoint provides the sandbox's default route.
     pub default_route: bool,
-    /// A container runtime moves the interface into the sandbox, and sets it up.
+    /// Whether a container runtime, rather than netnode, moves the interface into the sandbox and configures
+    /// it.
     pub handed_over: bool,
     /// Whether the sandbox is a Docker container, whose default route Docker may change at any time.
     pub beside_docker: bool,
 }
 
 impl Attached {
-    /// Whether the interface waits on the host for a container runtime.
+    /// Whether the interface is still in the host namespace, waiting for a container runtime to move it.
     pub fn is_waiting(&self) -> bool {
         is_waiting(self.handed_over, &self.netns)
     }
@@ -153,7 +154,7 @@ pub struct Port {
     pub learning: bool,
     /// Whether frames for unknown addresses are flooded to this port.
     pub flood: bool,
-    /// Nothing passes between two isolated ports.
+    /// Whether the port is isolated. The bridge forwards no frames between two isolated ports.
     pub isolated: bool,
     /// Whether frames may leave through the port on which they arrived. With `br_netfilter`, an endpoint
     /// needs this to reach its own published port.
@@ -161,7 +162,7 @@ pub struct Port {
 }
 
 impl Port {
-    /// The kernel's default.
+    /// The kernel's default flags, with learning and flooding enabled.
     pub const LEARNING: Self =
         Self { learning: true, flood: true, isolated: false, hairpin: false };
     /// Disables learning and flooding. Static forwarding entries are correct after one update, without
@@ -204,17 +205,18 @@ pub enum Setting {
     /// `bridge-nf-call-iptables`: whether IPv4 frames between ports of a bridge pass the packet filter, for all
     /// bridges of a namespace. Exists only where `br_netfilter` is loaded.
     BridgeFilter,
-    /// `bridge-nf-call-ip6tables`: the same for IPv6.
+    /// `bridge-nf-call-ip6tables`: whether bridged IPv6 frames traverse the packet filter.
     BridgeFilterV6,
-    /// `bridge-nf-call-arptables`: the same for ARP.
+    /// `bridge-nf-call-arptables`: whether bridged ARP frames traverse the packet filter.
     BridgeFilterArp,
     /// `ipv4/neigh/*/retrans_time_ms`: time between two ARP requests, in milliseconds.
     RetransTime,
-    /// `ipv6/neigh/*/retrans_time_ms`: the same for neighbour solicitations.
+    /// `ipv6/neigh/*/retrans_time_ms`: time between two neighbour solicitations, in milliseconds.
     RetransTimeV6,
-    /// `ipv4/neigh/*/mcast_solicit`: ARP requests until waiting packets are dropped.
+    /// `ipv4/neigh/*/mcast_solicit`: the number of ARP requests sent before queued packets are dropped.
     McastSolicit,
-    /// `ipv6/neigh/*/mcast_solicit`: the same for neighbour solicitations.
+    /// `ipv6/neigh/*/mcast_solicit`: the number of neighbour solicitations sent before queued packets are
+    /// dropped.
     McastSolicitV6,
 }
 
@@ -235,7 +237,7 @@ pub struct Link {
     pub addresses: BTreeSet<IpNet>,
     /// The routes that use this link.
     pub routes: BTreeSet<Route>,
-    /// Kernel settings.
+    /// The desired sysctl values of the link.
     pub settings: BTreeMap<Setting, u32>,
     /// VXLAN forwarding entries, from a MAC address to the tunnel address of its host.
     pub fdb_remote: BTreeMap<Mac, IpAddr>,
@@ -252,7 +254,7 @@ pub struct Link {
 }
 
 impl Link {
-    /// A link with its kind and MTU, and nothing else.
+    /// Creates a link without addresses, routes, settings or forwarding entries.
     pub fn new(mark: Mark, kind: Kind, mtu: u32) -> Self {
         Self {
             mark,
@@ -271,7 +273,7 @@ impl Link {
         }
     }
 
-    /// Adds a setting.
+    /// Sets the desired value of a sysctl.
     #[must_use]
     pub fn with(mut self, setting: Setting, value: u32) -> Self {
         self.settings.insert(setting, value);

@@ -53,7 +53,7 @@ pub fn waiting_name(endpoint: EndpointId) -> Option<LinkName> {
 }
 
 impl Plug<'_> {
-    /// The bridge port, which is the end that we create, and the interface in the sandbox.
+    /// Returns both ends of the veth pair: the bridge port, and the interface in the sandbox.
     pub fn ends(&self) -> (Link, Link) {
         let Interface { id, attached, mac, addresses } = self.interface;
         let mark = Mark::endpoint(self.network, *id);

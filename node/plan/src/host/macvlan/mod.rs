@@ -22,13 +22,13 @@ pub struct Network<'a> {
     pub id: NetworkId,
     /// The network's definition.
     pub record: &'a NetworkRecord,
-    /// Whether the host has a foreign link with the parent's name.
+    /// Whether the parent interface already exists and is not managed by netnode.
     pub parent_is_there: bool,
     /// MTU of the parent, in bytes.
     pub parent_mtu: u32,
 }
 
-/// Why a network doesn't work here.
+/// The reason why a macvlan network can't be set up on this host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
     /// No parent is configured.
@@ -36,7 +36,7 @@ pub enum Fault {
     NoParent,
 }
 
-/// MTU of a network, in bytes: the configured one, and no more than that of the parent.
+/// The network's MTU in bytes, which defaults to the parent interface's MTU and never exceeds it.
 pub fn mtu(record: &NetworkRecord, parent_mtu: u32) -> u32 {
     record.options.mtu.map_or(parent_mtu, |mtu| mtu.min(parent_mtu))
 }
@@ -59,7 +59,7 @@ pub fn desired(network: &Network<'_>) -> Result<Desired, Fault> {
     Ok(desired)
 }
 
-/// The link of one endpoint.
+/// Returns the desired state of an endpoint's macvlan interface.
 pub fn plug(
     (network, record): (NetworkId, &NetworkRecord),
     mtu: u32,

@@ -136,7 +136,7 @@ impl Peer<'_> {
 pub struct Mesh {
     /// Published ports and their backends.
     pub published: BTreeMap<Front, Backs>,
-    /// MAC addresses of the other nodes, each with the node's number on this host, which is never 0.
+    /// Maps each other node's MAC address to the non-zero number that identifies the node in packet marks.
     pub peers: BTreeMap<Mac, u32>,
     /// Neighbour entries for the other nodes on the ingress network.
     pub neighbours: BTreeMap<IpAddr, Mac>,
@@ -176,7 +176,7 @@ pub fn is_for(record: &ServiceRecord, labels: &BTreeMap<String, String>) -> bool
     })
 }
 
-/// The rows that this node publishes for the others.
+/// The rows in which this node advertises its backends and addresses to the routing mesh.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rows {
     /// Weights for nodes of earlier releases. A service is omitted if one of its ports would send those nodes
@@ -410,7 +410,7 @@ fn front(bind: Bind, of: &PublishedPort, port: u16) -> Front {
     Front { bind, protocol: of.protocol, port, count: of.count }
 }
 
-/// Turns weights into slots.
+/// Distributes load balancing slots among the backends in proportion to their weights.
 fn weights_to_slots(
     weights: impl Iterator<Item = (SocketAddr, usize)>,
     hash_seed: Option<u32>,

@@ -22,7 +22,7 @@ use crate::{
     tables::{Holder, Precedence, Row, precedence},
 };
 
-/// Something that only one endpoint can have.
+/// A resource over which two endpoints can conflict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Claim {
     /// An IP address.
@@ -35,7 +35,7 @@ pub enum Claim {
     Name,
 }
 
-/// Two live endpoints claim something that only one can have.
+/// A conflict between two live endpoints that claim the same resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Clash {
     /// The address, endpoint or name that both claim.
@@ -49,11 +49,11 @@ pub struct Clash {
 /// The result of conflict resolution: the owner of each address.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settled {
-    /// The endpoint that has an IP address.
+    /// The winning endpoint for each IP address.
     pub addresses: BTreeMap<IpAddr, Holder>,
-    /// The endpoint that has a MAC address.
+    /// The winning endpoint for each MAC address.
     pub macs: BTreeMap<Mac, Holder>,
-    /// Conflicts, in order.
+    /// All conflicts between live endpoints, sorted.
     pub clashes: Vec<Clash>,
 }
 
@@ -61,7 +61,7 @@ pub struct Settled {
 /// its own host would reach it in place of the winner (RFC 5227, section 2.4: cease using the address).
 pub type Lost = BTreeSet<(EndpointId, Claim)>;
 
-/// An interface without the IP addresses that its endpoint has lost.
+/// Removes the IP addresses that the interface's endpoint has lost in conflicts.
 pub fn without_lost(mut interface: Interface, lost: &Lost) -> Interface {
     let id = interface.id;
     interface.addresses.retain(|net| !lost.contains(&(id, Claim::Address(net.addr()))));
@@ -83,7 +83,8 @@ impl Settled {
     }
 }
 
-/// Settles all claims. The outcome is the same on every node that has the same rows.
+/// Resolves conflicting claims to endpoints, IP addresses and MAC addresses. Nodes with the same rows reach
+/// the same result.
 pub fn settle(rows: &BTreeMap<Holder, Row<'_, EndpointRecord>>) -> Settled {
     let mut settled = Settled::default();
     // First decide which node owns each endpoint, and then which endpoint owns each address.

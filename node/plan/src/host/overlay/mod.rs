@@ -72,7 +72,7 @@ pub struct Network<'a> {
     pub record: &'a NetworkRecord,
     /// This node.
     pub node: NodeId,
-    /// The ends of this node's tunnels.
+    /// The local and remote addresses of this node's tunnels.
     pub tunnels: &'a Tunnels,
     /// UDP port of the tunnels.
     pub port: u16,
@@ -124,7 +124,7 @@ pub enum Fault {
     },
 }
 
-/// The MTU inside of a node's tunnels, which it publishes as a peer, in bytes.
+/// The inner MTU in bytes that a node advertises: the underlay MTU minus the VXLAN overhead.
 pub fn mtu_over(local: IpAddr, underlay_mtu: u32) -> u32 {
     underlay_mtu.saturating_sub(overhead(local))
 }

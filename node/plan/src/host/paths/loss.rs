@@ -52,7 +52,8 @@ impl LossTests {
         Self { me, period, series: BTreeMap::new(), losses: BTreeMap::new(), changed: false }
     }
 
-    /// Starts a series, unless one is running on that path. `nonce` is random.
+    /// Starts a loss measurement on a path, unless it is already being measured or too many measurements are
+    /// running. `nonce` must be random.
     pub fn measure(&mut self, now: Time, path: Path, way: &Way, nonce: u64) {
         let running = self.series.values().filter(|series| series.sent > 0 || series.due <= now);
         if running.count() < MAX_SERIES && self.series.get(&path).is_none_or(|it| it.sent == 0) {
@@ -68,7 +69,7 @@ impl LossTests {
         self.changed |= self.losses.len() != before;
     }
 
-    /// Counts a packet if it belongs to a series.
+    /// Records a received echo if it belongs to a running measurement.
     pub fn handle_packet(&mut self, packet: Packet) {
         for encrypted in [false, true] {
             let series = self.series.get_mut(&Path { node: packet.from, encrypted });
@@ -86,7 +87,7 @@ impl LossTests {
         self.series.values().map(|series| series.due).min()
     }
 
-    /// Continues the series that are due. Returns the frames to send.
+    /// Advances the measurements that are due, and returns the test frames to send.
     pub fn handle_timeout(&mut self, now: Time) -> Vec<(NetworkId, Frame)> {
         let (mut frames, mut ended) = (Vec::new(), Vec::new());
         for (path, series) in self.series.iter_mut().filter(|(_, series)| series.due <= now) {

@@ -118,7 +118,7 @@ struct PathState {
     /// The time of the next step or, for an idle path, the end of its last test.
     due: Time,
     running: Option<RunningTest>,
-    /// Faults that the last test found, until the next one confirms them.
+    /// The faults found by the last test. They are reported only after a second test confirms them.
     suspected: Troubles,
     fault: Option<Fault>,
 }
@@ -399,7 +399,8 @@ impl Paths {
         }
     }
 
-    /// Handles a frame that came through the tunnels of a network. `is_intact`: its checksum was right.
+    /// Handles a test packet or echo received through a network's tunnel. `is_intact` is whether its checksum
+    /// was valid.
     pub fn handle_packet(
         &mut self,
         now: Time,

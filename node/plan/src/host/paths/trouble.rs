@@ -59,20 +59,20 @@ impl End {
 /// A fault in one direction of a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Trouble {
-    /// Nothing arrives.
+    /// No test packets arrive.
     Silent,
     /// Packets arrive with wrong checksums.
     Damaged,
-    /// Only packets of up to this size arrive, in bytes with all headers of the tunnel.
+    /// The path MTU is too small. Holds the largest size that arrived, in bytes including tunnel headers.
     Narrow(u16),
 }
 
 /// The faults in both directions of a path.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Troubles {
-    /// From the other host to this one.
+    /// The fault in the inbound direction, if any.
     pub from: Option<Trouble>,
-    /// From this host to the other one.
+    /// The fault in the outbound direction, if any.
     pub to: Option<Trouble>,
 }
 
@@ -221,7 +221,7 @@ pub enum Cause {
     Mtu,
     /// Packets arrive with bad checksums.
     Checksums,
-    /// The hosts use different ports.
+    /// The hosts are configured with different VXLAN ports.
     Setting,
 }
 

@@ -65,8 +65,8 @@ pub struct Local {
     /// An identifier chosen by the client that created the endpoint.
     #[serde(default)]
     pub key: Option<String>,
-    /// A container runtime moves its interface into the sandbox, names it, and sets addresses and routes. Until then the
-    /// sandbox is [`HOST`](crate::host::links::HOST).
+    /// Whether a container runtime moves the interface into the sandbox, names it, and sets its addresses and
+    /// routes. Until the move, the sandbox is [`HOST`](crate::host::links::HOST).
     #[serde(default)]
     pub handed_over: bool,
     /// Whether the sandbox is a Docker container, which may also be on Docker's own networks.

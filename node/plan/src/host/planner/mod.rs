@@ -139,7 +139,7 @@ pub struct Plan {
     pub mesh: MeshPorts,
     /// The IPsec peers of each encrypted overlay.
     pub sealed: BTreeMap<NetworkId, ipsec::Peers>,
-    /// How the tunnels to other hosts are tested.
+    /// The parameters for testing the tunnel to each other host.
     pub ways: BTreeMap<Path, Way>,
     /// The routing rules and marks needed to coexist with foreign routing rules.
     pub fit: Arc<Fit>,
@@ -162,7 +162,7 @@ pub struct Planner {
     left: BTreeSet<String>,
     /// Hosts whose tunnel traffic is blocked in at least one direction.
     cut_off: BTreeSet<NodeId>,
-    /// Sandboxes that can't have a link on the gateway, and why.
+    /// The sandboxes that could not be attached to the gateway network, each with the error message.
     egress_errors: BTreeMap<String, String>,
     networks: BTreeMap<NetworkId, NetworkPlan>,
     containers: Containers,
@@ -443,12 +443,12 @@ impl Planner {
         &self.left
     }
 
-    /// How the virtual addresses of a network are balanced here.
+    /// The virtual addresses of a network, with the backends that this host uses for them.
     pub fn balance(&self, network: NetworkId) -> Balance {
         self.balances.of(network)
     }
 
-    /// How the virtual addresses of services are balanced here, and why.
+    /// Reports each backend's share of new connections from this host, and why any backend gets none.
     pub fn explain(&self, services: Vec<ServiceId>) -> Vec<(ServiceId, Vec<Explained>)> {
         services.into_iter().map(|id| (id, self.balances.explain(id))).collect()
     }

@@ -47,7 +47,7 @@ pub struct MeshPorts {
     pub absent: BTreeSet<PublishedPort>,
     /// Ports restricted to other nodes, by label or bind address.
     pub elsewhere: BTreeSet<PublishedPort>,
-    /// The local endpoints that are backends of a mesh port.
+    /// The local endpoints that routing mesh ports forward to.
     pub led_to: BTreeSet<EndpointId>,
     /// The ingress ports on which other nodes reach the local backends.
     pub entrances: IngressPorts,

@@ -100,8 +100,8 @@ pub struct Fit {
     pub routing: Routing,
     /// The packet marks that those rules match.
     pub uplinks: Uplinks,
-    /// Catch-all rules that leave no room for our rules before them, each with the lowest priority that
-    /// would.
+    /// Foreign catch-all rules whose priority leaves no room for netnode's rules before them, each with the
+    /// minimum priority that it should have.
     pub too_early: Vec<(ForeignRule, u32)>,
     /// Rules that ban clients, and that our rules would bypass. No rules are added for their IP version.
     pub bans: Vec<ForeignRule>,

@@ -143,7 +143,7 @@ impl fmt::Display for Action {
 pub enum LinkChange {
     /// Sets the alias, which holds the ownership mark.
     Mark(Mark),
-    /// A kernel setting. Skipped if the kernel lacks it.
+    /// Sets a sysctl. Skipped if the kernel does not support it.
     Setting(Setting, u32),
     /// Sets the MTU in bytes.
     Mtu(u32),
@@ -151,7 +151,7 @@ pub enum LinkChange {
     Mac(Mac),
     /// Sets the master bridge, or detaches the link if `None`.
     PortOf(Option<LinkName>),
-    /// Flags of the bridge port.
+    /// Sets the bridge port flags.
     Port(Port),
     /// Sets the link up.
     Up,

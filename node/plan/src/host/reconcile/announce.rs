@@ -43,7 +43,7 @@ pub enum ArpForm {
 /// A link's namespace, name, desired state and observed state.
 pub(super) type LinkStates<'a> = (&'a Netns, &'a LinkName, &'a Link, Cow<'a, SeenLink>);
 
-/// The announcements that these changes make necessary.
+/// Returns the actions that update neighbour caches after addresses or neighbour entries change.
 pub(super) fn plan(kept: &[LinkStates<'_>], changes: &[Action]) -> Vec<Action> {
     let mut by_link: BTreeMap<(&Netns, &LinkName), Vec<&LinkChange>> = BTreeMap::new();
     for action in changes {

@@ -30,7 +30,7 @@ pub struct Plan {
 /// The reason why a link can't be created.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Obstacle {
-    /// A foreign link has the name.
+    /// An interface that netnode does not manage already has the name.
     #[error(
         "interface {name} already exists in {at} and is not managed by netnode; rename or remove the interface"
     )]
@@ -154,7 +154,7 @@ impl<'a> Comparison<'a> {
         }
     }
 
-    /// Whether a container runtime has the link in another namespace.
+    /// Whether a container runtime has moved the link to another namespace.
     fn is_away(&self, end: LinkRef<'_>, link: &Link) -> bool {
         let creator = self.veth_creators.get(&end).and_then(|creator| self.seen(*creator));
         link.handed_over && self.seen(end).is_none() && creator.is_some_and(is_veth)
@@ -341,7 +341,7 @@ fn merge_join<'a, K: Ord, A, B>(
     })
 }
 
-/// Sets loopback up in namespaces with links of ours, for processes that talk to themselves.
+/// Brings up the loopback interface in every namespace with desired links, except the host's.
 fn bring_up_loopbacks(actions: &mut Vec<Action>, wanted: &Wanted, seen: &Seen) {
     let Ok(name) = LinkName::new(LOOPBACK) else { return };
     let ours = wanted.iter().filter(|(at, links)| **at != Netns::Host && !links.is_empty());

@@ -25,7 +25,7 @@ pub struct Model {
     next_index: u32,
 }
 
-/// A step that the kernel would refuse.
+/// An action that the kernel would reject.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("cannot apply action {0:?}")]
 pub struct Refused(pub Action);

@@ -34,7 +34,7 @@ impl<Q, T> Allocator<Q, T> {
         self.report_borrowers(now, changed);
     }
 
-    /// Whether this node has borrowed numbers, or had some a moment ago.
+    /// Whether this node has used numbers from other nodes' ranges since the last reconciliation.
     pub fn borrows(&self) -> bool {
         !self.borrowing.is_empty()
     }
@@ -81,7 +81,7 @@ impl<Q, T> Allocator<Q, T> {
         self.rows.range((id, 0)..=(id, u128::MAX)).next().is_none()
     }
 
-    /// Writes the rows that are missing for a space.
+    /// Writes a [`BORROWED`] row for each borrowed number of a space that has no row yet.
     pub(super) fn write_loans(&mut self, id: SpaceId) {
         let Some(open) = self.spaces.get(&id).filter(|open| !open.is_local) else { return };
         let mut loans = open.ring.borrowed().map(|number| (id, number, self.me)).peekable();

@@ -63,7 +63,7 @@ impl<Q, T> Allocator<Q, T> {
         }));
     }
 
-    /// Requests a number. The result is an output that carries `taker`.
+    /// Requests a number. `taker` is the caller's token, which is returned in the output with the result.
     ///
     /// # Errors
     /// The space is not open.
@@ -75,7 +75,7 @@ impl<Q, T> Allocator<Q, T> {
         Ok(())
     }
 
-    /// Releases a number into quarantine.
+    /// Releases an allocated number, which is quarantined before reuse.
     pub fn release(&mut self, now: Time, id: SpaceId, number: u128) {
         self.with_space(now, id, |open| open.ring.release(now, number));
     }

@@ -24,7 +24,7 @@ pub const INHERITED: &str = "inherited";
 /// Maximum number of rows per space. The oldest rows are deleted first, because spot instances never return.
 const MAX_PER_SPACE: usize = 64;
 
-/// The value of a row, and its stamp.
+/// The end of an inherited range, and the timestamp of its row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Inheritance {
     end: u128,

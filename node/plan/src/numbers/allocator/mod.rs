@@ -91,7 +91,7 @@ pub struct Allocator<Q, T> {
     next_reconcile: Time,
     /// The table [`INHERITED`].
     inheritances: BTreeMap<borrowed::Loan, inherited::Inheritance>,
-    /// When this node stops waiting for its peers; `None` once it has.
+    /// The deadline of the startup wait for peers, or `None` after it has passed.
     startup_ends: Option<Time>,
     /// The cluster snapshot last passed to the rings.
     peers: Peers,
@@ -166,7 +166,7 @@ impl<Q, T> Allocator<Q, T> {
         self.startup_ends.is_none() || self.is_trusted()
     }
 
-    /// Whether this node knows enough of the cluster to change ranges.
+    /// Whether this node is sufficiently in sync with the cluster to modify its allocation ranges.
     pub fn is_trusted(&self) -> bool {
         self.peers.is_trusted()
     }

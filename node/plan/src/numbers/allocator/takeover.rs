@@ -82,8 +82,8 @@ impl<Q, T> Allocator<Q, T> {
         self.shared().map(|(_, ring)| ring.holdings()).sum()
     }
 
-    /// Whether live nodes have promised ranges to this node. Leaving before declining them would delay their
-    /// reassignment.
+    /// Whether a live node has begun to transfer a range to this node. Leaving before declining the transfer
+    /// would delay the range's reassignment.
     pub fn is_promised_ranges(&self) -> bool {
         self.shared().any(|(_, ring)| ring.is_promised_ranges())
     }
@@ -98,7 +98,7 @@ impl<Q, T> Allocator<Q, T> {
         }
     }
 
-    /// The rings of spaces that other nodes take part in.
+    /// The rings of all cluster-wide spaces, excluding host-local spaces.
     pub(super) fn shared(&self) -> impl Iterator<Item = (SpaceId, &Ring)> {
         let shared = self.spaces.iter().filter(|(_, open)| !open.is_local);
         shared.map(|(id, open)| (*id, &open.ring))

@@ -23,8 +23,8 @@ pub const MAX_ROWS: usize = 65_536;
 const MAX_WAITING_PER_PROMISE: usize = 16;
 /// Maximum number of offers sent in one tick.
 const MAX_OFFERS: usize = 64;
-/// A handover separates free numbers from quarantined numbers if they amount to a small range divided by this
-/// value. Fewer numbers are not worth their own row.
+/// A handover splits off a free run only if its length is at least `small_range_len` divided by this value. A
+/// shorter run is not worth its own row.
 const HANDOVER_SPLIT_DIVISOR: u128 = 8;
 
 /// The start of the promised range, or the reply that declines the request.
@@ -92,7 +92,7 @@ fn confirmation(start: u128, ledger: &mut Ledger) -> Reply {
     }
 }
 
-/// Promises a run of free numbers whose length is within `wanted`.
+/// Begins to transfer a run of free numbers, with a length within `wanted`, to node `to`.
 pub(super) fn share(
     now: Time,
     to: NodeId,
@@ -120,7 +120,7 @@ pub(super) fn share(
     Ok(piece.start)
 }
 
-/// Promises one specific number.
+/// Begins to transfer the single number `n` to node `to`.
 pub(super) fn exact(to: NodeId, n: u128, ledger: &mut Ledger, outbox: &mut Outbox) -> GrantResult {
     if let Some(span) = promised_to(to, ledger).find(|span| span.contains(&n)) {
         return Ok(span.start);

@@ -96,7 +96,7 @@ pub enum Refusal {
     /// The number has no known holder, because its range is being transferred or its row has not arrived.
     #[error("the host that owns its range is not known yet")]
     HolderUnknown,
-    /// This node needs a range of another node, and ranges don't move until it is in sync.
+    /// The request needs a range from another node, but this node can't receive ranges until it is in sync.
     #[error(
         "this host's own ranges cannot satisfy the request, and it cannot obtain more until it has synchronised with \
          the cluster"
@@ -110,7 +110,7 @@ pub enum Refusal {
     Busy,
 }
 
-/// Totals of a space, as far as this node knows.
+/// The size, usage and ownership counts of an allocation space, in this node's view.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Figures {
     /// The count of numbers available for dynamic allocation.
@@ -135,7 +135,7 @@ impl core::fmt::Display for Figures {
 pub struct Usage {
     /// Totals for the whole space.
     pub total: Figures,
-    /// The share of each holder.
+    /// The number and total length of the ranges that each node holds.
     pub holders: BTreeMap<NodeId, Share>,
     /// How many numbers of the dynamic window each node uses.
     pub users: BTreeMap<NodeId, u128>,
@@ -143,7 +143,7 @@ pub struct Usage {
     pub holes: u128,
 }
 
-/// The ranges of one node.
+/// The number and total length of one node's ranges.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Share {
     /// The total length of the ranges.
@@ -170,7 +170,7 @@ pub enum TakeoverError {
     Absent(Vec<NodeId>),
 }
 
-/// One node's report on its own part of a space.
+/// One node's used and free counts for an allocation space.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
     /// How many numbers of the dynamic window the node uses.

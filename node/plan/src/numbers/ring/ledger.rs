@@ -61,7 +61,8 @@ pub(super) struct Ledger {
     quarantined: BTreeMap<u128, Time>,
     /// The time at which each small, unused range was first seen idle.
     idle_since: BTreeMap<u128, Time>,
-    /// The reserve was sufficient at the last count, and nothing has reduced it since.
+    /// Caches that this node has enough free numbers in reserve. Cleared whenever the reserve may have
+    /// shrunk.
     reserve_is_sufficient: bool,
 }
 
@@ -268,7 +269,7 @@ impl Ledger {
         self.numbers.allocate(n);
     }
 
-    /// Returns `false` if this node had not allocated the number.
+    /// Releases and quarantines a number. Returns `false` if this node had not allocated it.
     pub(super) fn release(&mut self, now: Time, n: u128) -> bool {
         let period = self.numbers.quarantine_period(n, self.quarantine_period);
         let was_allocated = self.numbers.release(n, now + period);

@@ -190,7 +190,7 @@ impl Members {
         Arc::make_mut(&mut self.roster)
     }
 
-    /// Returns whether the node was still a member.
+    /// Records that a node has left, and returns whether it was still a member.
     pub(super) fn mark_left(&mut self, node: NodeId) -> bool {
         self.left.insert(node);
         self.alive_since.remove(&node).is_some()

@@ -49,7 +49,8 @@ pub enum Ask {
 /// The response to an [`Ask`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
-    /// The promise is on the holder's disk: take the range as soon as its row has arrived.
+    /// The holder has durably recorded the transfer. The requester may accept the range as soon as its row
+    /// has arrived.
     Confirmed {
         /// Where the range begins.
         start: u128,

@@ -10,7 +10,7 @@ use super::{released::Released, runs::Runs};
 
 /// Maximum number of fixed addresses in a ring. Beyond it, the oldest becomes an ordinary address.
 const MAX_FIXED: usize = 256;
-/// Longer than any process runs.
+/// A quarantine period that never expires in practice.
 const INDEFINITELY: Duration = Duration::from_hours(100 * 365 * 24);
 
 /// The reasons why one number is not free.
@@ -210,7 +210,7 @@ impl Numbers {
         self.used
     }
 
-    /// The users of the numbers of a range; `me` is this node.
+    /// Yields the using node for each used number in a range. Local allocations are attributed to `me`.
     pub(super) fn users_in(&self, within: Range<u128>, me: NodeId) -> impl Iterator<Item = NodeId> {
         let user = move |status: &Status| if status.allocated { Some(me) } else { status.user };
         self.status.range(within).filter_map(move |(_, status)| user(status))

@@ -28,7 +28,7 @@ impl Ring {
         self.ledger.own_rows().count()
     }
 
-    /// Whether a live node has promised a range to this node.
+    /// Whether a live node has begun to transfer a range to this node.
     pub fn is_promised_ranges(&self) -> bool {
         self.ledger.incoming_rows().any(|(_, row)| self.members.is_alive(row.holder))
     }

@@ -55,7 +55,7 @@ struct Round {
     silent: BTreeSet<NodeId>,
     /// Holders that were recently asked for a quarantined number.
     asked_for_quarantined: BTreeSet<NodeId>,
-    /// When to ask again the holders whose promise has not arrived.
+    /// When to repeat the requests to nodes whose promised range has not arrived.
     retry_at: Time,
     /// The number of holders that a prefetch may still ask. `None` if the round serves a request.
     prefetch_budget: Option<u32>,
@@ -112,7 +112,7 @@ impl Search {
             && !ledger.has_reserve(|space| members.small_range_len(space));
         if is_due {
             self.next_prefetch = now + PREFETCH_INTERVAL;
-            // A few numbers are worth a row only if the reserve is empty.
+            // Accept a short run only if the reserve is empty, because each range costs a row.
             let min_len =
                 if ledger.reserve() == 0 { 1 } else { members.small_range_len(ledger.space()) };
             let round = Round::new(now, self.timeout, seed, ledger);
@@ -177,7 +177,8 @@ impl Search {
         }
     }
 
-    /// Allows holders to be asked for more, now that a promised range has arrived.
+    /// Handles the arrival of a transferred range. Nodes that already granted a range in this round become
+    /// eligible for another request.
     pub(super) fn promise_arrived(&mut self) {
         if let Some(round) = &mut self.round {
             round.asked.retain(|_, outcome| *outcome != Outcome::Promised);

@@ -6,7 +6,8 @@ use core::{ops::Range, time::Duration};
 
 /// Maximum count of individually reserved numbers.
 pub const MAX_RESERVED: usize = 4096;
-/// The number of blocks that each have one successor: enough to spread a space evenly over a few nodes.
+/// The number of blocks into which a space is divided when choosing successors for a lost node's ranges. It
+/// is enough to spread a space evenly over a few nodes.
 const SUCCESSOR_BLOCKS: u128 = 32;
 
 /// A space of numbers starting at 0: the addresses of a subnet, the subnets of a pool, or VNIs.

@@ -16,10 +16,10 @@ use crate::{
 /// lack it.
 const LINK_PREFIX: &str = "nn-";
 
-/// The place where a packet was dropped.
+/// The firewall and netfilter hook that dropped a packet.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Dropper {
-    /// The owner of the rule.
+    /// The tool that manages the dropping rule.
     pub tool: Tool,
     /// The netfilter hook at which the packet was dropped.
     pub hook: Hook,
@@ -51,7 +51,7 @@ pub enum Tool {
         /// The chain that dropped the packet.
         chain: String,
     },
-    /// The administrator, in a chain that exists to restrict containers. Such a drop is intended.
+    /// An administrator's rule in a chain meant for restricting containers. Such a drop is intentional.
     User {
         /// The chain that dropped the packet.
         chain: String,
@@ -78,7 +78,8 @@ impl From<&Barrier> for Dropper {
 }
 
 impl Dropper {
-    /// The description for other hosts; `None` for our own table, and for names that can't be part of a command.
+    /// Converts to the form that is sent to other hosts. Returns `None` for netnode's and the administrator's
+    /// chains, and for names that are not shell-safe.
     pub fn barrier(&self) -> Option<Barrier> {
         let barrier = match self.tool.clone() {
             Tool::Firewalld { .. } => Barrier::Firewalld,
@@ -105,7 +106,7 @@ impl Dropper {
         }
     }
 
-    /// Whether a firewall manager owns the rules, and keeps new ones over a reboot.
+    /// Whether the rules belong to firewalld or ufw, which persist new rules across reboots.
     pub fn is_managed(&self) -> bool {
         matches!(self.tool, Tool::Firewalld { .. } | Tool::Ufw)
     }
@@ -205,8 +206,8 @@ impl Dropper {
     }
 }
 
-/// firewalld forwards only between zones. The bridges leave the default zone, so their zone gets its services and ports:
-/// containers reach the same ports of the host as before.
+/// Builds the command that puts the bridges in their own zone, because firewalld forwards only between zones.
+/// The default zone's services and ports are copied, so containers reach the same host ports as before.
 fn firewalld_zone(bridges: impl Iterator<Item = String>) -> String {
     let bridges: Vec<String> = bridges.map(|name| format!("--add-interface={name}")).collect();
     let set = "firewall-cmd --permanent --zone=netnode";
@@ -232,7 +233,7 @@ fn firewalld_policy(name: &str, from: &str, setting: &str) -> String {
     format!("{create} && {changes} && firewall-cmd --reload")
 }
 
-/// Creates a zone or a policy, unless an earlier run has done that.
+/// Builds the command that creates a firewalld zone or policy if it does not exist.
 fn firewalld_create(kind: &str, name: &str) -> String {
     let run = "firewall-cmd --permanent";
     format!("({run} --path-{kind}={name} >/dev/null 2>&1 || {run} --new-{kind}={name})")

@@ -21,7 +21,7 @@ const MAX_PORTS_PER_LINK: usize = 4;
 const MAX_SCANNED_PORTS: usize = 4096;
 /// Ports that nearly every container connects to.
 const EGRESS_PORTS: [(Transport, u16); 2] = [(Transport::Tcp, 443), (Transport::Udp, 53)];
-/// Two addresses of members inside of WireGuard.
+/// The source and destination of the test packets for WireGuard relaying.
 const RELAY_TEST_ADDRESSES: [Ipv4Addr; 2] =
     [Ipv4Addr::new(244, 0, 0, 2), Ipv4Addr::new(244, 0, 0, 3)];
 
@@ -60,7 +60,7 @@ pub struct Blocked {
     pub is_ipv6_only: bool,
 }
 
-/// Packets of which at least one has to pass.
+/// Identifies a group of test packets. Its traffic counts as allowed if any packet passes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Group {
     link: LinkName,
@@ -70,7 +70,7 @@ struct Group {
     is_from: bool,
 }
 
-/// The test packets of a host.
+/// The packets that test whether other firewalls block this host's forwarded traffic.
 #[derive(Clone, Debug, Default)]
 pub struct ForwardingTests(BTreeMap<Group, Vec<TestPacket>>);
 

@@ -97,7 +97,7 @@ pub enum PacketKind {
 }
 
 impl TestPacket {
-    /// The client's address and port, for the packet with this number.
+    /// The source address and port of the test packet with index `number`.
     pub fn client_end(&self, number: u16) -> SocketAddr {
         SocketAddr::new(self.client, FIRST_PORT.saturating_add(number))
     }
@@ -137,7 +137,7 @@ impl TestPacket {
         [header, addresses, segment(port, sum)].concat()
     }
 
-    /// The number of the test packet with this IP header.
+    /// Extracts a test packet's index from its IP header.
     pub fn number_in(header: &[u8]) -> Option<u16> {
         let at = if header.first()? >> 4 == 4 { 4 } else { 2 };
         header.get(at..)?.first_chunk().copied().map(u16::from_be_bytes)

@@ -92,7 +92,7 @@ impl Outcome {
     }
 }
 
-/// The tool that manages a rule. `events` are those at the same hook.
+/// Infers the tool that manages the rule in `drop`. `events` are the trace events at the same hook.
 fn tool(drop: &TraceEvent, events: &[TraceEvent]) -> Tool {
     let TraceEvent { scope, table, chain, .. } = drop;
     let is_iptables = *scope != Scope::Inet && ["filter", "mangle", "raw"].contains(&&**table);
