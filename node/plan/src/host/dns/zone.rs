@@ -281,7 +281,8 @@ impl Zone {
                 OwnerStatus::Failed => continue,
             };
             if held.is_in_response(*role, any_ready) {
-                let own = held.addresses.iter().filter(|address| self.has(*id, held, address));
+                let own =
+                    held.addresses.iter().filter(|address| self.owns_address(*id, held, address));
                 out.extend(own.filter(|address| family.has(address)));
             }
         }
@@ -321,7 +322,7 @@ impl Zone {
 
     /// Whether an endpoint owns an address that it claims. In a conflict, packets reach only the winner, so
     /// the loser's clients would connect to the wrong endpoint.
-    fn has(&self, id: EndpointId, held: &EndpointNames, address: &IpAddr) -> bool {
+    fn owns_address(&self, id: EndpointId, held: &EndpointNames, address: &IpAddr) -> bool {
         let rank = |id: EndpointId, held: &EndpointNames| {
             precedence((held.node, id), held.standing != OwnerStatus::Failed, held.moves)
         };
@@ -370,7 +371,7 @@ impl Zone {
                 Holder::Endpoint(id) => {
                     let held =
                         self.current_row(*id).filter(|held| held.standing != OwnerStatus::Failed);
-                    let held = held.filter(|held| self.has(*id, held, &address));
+                    let held = held.filter(|held| self.owns_address(*id, held, &address));
                     out.extend(held.map(|held| lower(&held.name)));
                 }
             }

@@ -189,7 +189,7 @@ pub fn plan(
         let stale = seen.policies.difference(&policies).copied();
         plan.changes.extend(stale.map(IpsecChange::RemovePolicy));
         let is_wanted = |association: &Association| {
-            wanted.is_some_and(|wanted| wanted.is_with_a_peer(association))
+            wanted.is_some_and(|wanted| wanted.belongs_to_peer(association))
         };
         let stale = seen.associations.iter().filter(|(association, made)| {
             made.at_s.abs_diff(now_s) >= GRACE_S && !is_wanted(association)
@@ -261,7 +261,7 @@ impl Wanted {
             .into()
     }
 
-    fn is_with_a_peer(&self, association: &Association) -> bool {
+    fn belongs_to_peer(&self, association: &Association) -> bool {
         let Association { from, to, .. } = *association;
         let leads =
             |own, other| own == self.tunnels.from(other) && self.claims(other).next().is_some();

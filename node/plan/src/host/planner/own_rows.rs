@@ -61,7 +61,7 @@ impl Planner {
             }
             if ingress == Some(network)
                 && used.contains(&network)
-                && mesh::published_by(rows, me) != self.rows_of_mesh()
+                && mesh::published_by(rows, me) != self.desired_mesh_rows()
             {
                 differing.insert(OwnRow::Shares(network));
             }
@@ -69,7 +69,7 @@ impl Planner {
         differing
     }
 
-    fn rows_of_mesh(&self) -> mesh::Rows {
+    fn desired_mesh_rows(&self) -> mesh::Rows {
         let entrances = &self.plan.mesh.entrances;
         let rows = mesh_rows(&self.services, &self.catalog, &self.locals, entrances);
         mesh::Rows { host: self.setup.record(), ..rows }

@@ -104,27 +104,27 @@ impl Model {
                 return None;
             }
             let mark = Some(Mark::UNFINISHED);
-            let end = SeenLink { mark, kind: Some(Kind::VethEnd), mtu: 1500, ..self.numbered() };
+            let end = SeenLink { mark, kind: Some(Kind::VethEnd), mtu: 1500, ..self.new_link() };
             self.seen.get_mut(peer_at)?.insert(peer.clone(), end);
         }
         let (mac, mtu) = (link.mac, link.mtu);
         let (mark, kind) = (Some(Mark::UNFINISHED), Some(link.kind.clone()));
-        let link = SeenLink { mark, kind, mac, mtu, ..self.numbered() };
+        let link = SeenLink { mark, kind, mac, mtu, ..self.new_link() };
         self.seen.get_mut(at)?.insert(name.clone(), link);
         Some(())
     }
 
-    fn numbered(&mut self) -> SeenLink {
+    fn new_link(&mut self) -> SeenLink {
         self.next_index += 1;
         SeenLink { index: self.next_index, ..SeenLink::default() }
     }
 
     fn remove(&mut self, at: &Netns, name: &LinkName) {
         let Some(link) = self.seen.get_mut(at).and_then(|links| links.remove(name)) else { return };
-        self.release(at, name);
+        self.remove_dependents(at, name);
         if let Some(Kind::Veth { peer_at, peer }) = &link.kind {
             self.seen.get_mut(peer_at).and_then(|links| links.remove(peer));
-            self.release(peer_at, peer);
+            self.remove_dependents(peer_at, peer);
         }
         // Removing the peer end removes the created end, too.
         if link.kind == Some(Kind::VethEnd) {
@@ -137,7 +137,7 @@ impl Model {
 
     /// Removes the state that the kernel deletes with a link: its routes and, before Linux 6.16, its `netdev`
     /// chains.
-    fn release(&mut self, at: &Netns, name: &LinkName) {
+    fn remove_dependents(&mut self, at: &Netns, name: &LinkName) {
         if *at == Netns::Host {
             self.policy.routes.retain(|route| route.link != *name);
         }

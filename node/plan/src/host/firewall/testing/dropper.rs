@@ -139,12 +139,17 @@ impl Dropper {
             }
             (Tool::Ufw, None) => format!("ufw prepend allow {}proto esp from any", on("in on")),
             (Tool::Iptables { .. }, _) => {
-                format!("{} {}-p {protocol} {}-j ACCEPT", self.insert(), on("-i"), to("--dport"))
+                format!(
+                    "{} {}-p {protocol} {}-j ACCEPT",
+                    self.insert_command(),
+                    on("-i"),
+                    to("--dport")
+                )
             }
             _ => {
                 let what = port
                     .map_or("meta l4proto esp".into(), |port| format!("{protocol} dport {port}"));
-                format!("{} {}{what} accept", self.insert(), on("iifname"))
+                format!("{} {}{what} accept", self.insert_command(), on("iifname"))
             }
         })
     }
@@ -168,11 +173,15 @@ impl Dropper {
                 format!("ufw route allow {way} on {name} comment netnode")
             }),
             Tool::Iptables { .. } => rules('+', &|name, is_from| {
-                format!("{} {} {name} -j ACCEPT", self.insert(), if is_from { "-i" } else { "-o" })
+                format!(
+                    "{} {} {name} -j ACCEPT",
+                    self.insert_command(),
+                    if is_from { "-i" } else { "-o" }
+                )
             }),
             _ => rules('*', &|name, is_from| {
                 let way = if is_from { "iifname" } else { "oifname" };
-                format!("{} {way} '\"{name}\"' accept", self.insert())
+                format!("{} {way} '\"{name}\"' accept", self.insert_command())
             }),
         })
     }
@@ -189,7 +198,7 @@ impl Dropper {
     }
 
     /// The start of a command that inserts a rule before the one that dropped the packet.
-    fn insert(&self) -> String {
+    fn insert_command(&self) -> String {
         match &self.tool {
             Tool::Iptables { table, .. } => {
                 let table = if table == "filter" { String::new() } else { format!(" -t {table}") };
