@@ -25,12 +25,12 @@ pub struct Clock {
 }
 
 impl Clock {
-    /// A clock that continues above `last`, the reading kept on disk.
+    /// Creates a clock whose timestamps continue after `last`, the value stored on disk.
     pub fn resume(last: u64) -> Self {
         Self { last }
     }
 
-    /// The last reading, to be kept on disk.
+    /// The last timestamp issued or observed. It is stored on disk for [`Clock::resume`].
     pub fn last(&self) -> u64 {
         self.last
     }
@@ -43,7 +43,7 @@ impl Clock {
         self.last
     }
 
-    /// Whether a stamp is more than [`MAX_AHEAD`] ahead of this time.
+    /// Whether the timestamp `at` is more than [`MAX_AHEAD`] ahead of `cluster_time`.
     pub fn is_ahead(cluster_time: Wall, at: u64) -> bool {
         at > cluster_time.0.saturating_add(micros(MAX_AHEAD))
     }
@@ -65,7 +65,7 @@ impl Clock {
         entry.row.lifetime == Lifetime::Cluster && Self::is_ahead(cluster_time, entry.at)
     }
 
-    /// Adopts a remote reading, unless it [`is_ahead`](Self::is_ahead).
+    /// Advances the clock to a peer's timestamp, unless that is [too far in the future](Self::is_ahead).
     pub fn observe(&mut self, cluster_time: Wall, at: u64) {
         if !Self::is_ahead(cluster_time, at) {
             self.last = self.last.max(at);

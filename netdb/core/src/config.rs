@@ -11,7 +11,7 @@ pub(crate) const GIVE_UP_AFTER: Duration = Duration::from_hours(72);
 /// Settings of a node's tables. Every field has a default that suits a LAN.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Membership, links and packets.
+    /// Settings of the gossip layer: failure detection, links and packets.
     pub gossip: GossipConfig,
     /// How many peers each node forwards a write to. More means fewer hops but a larger burst at the
     /// writer. 2 to 16.
@@ -26,8 +26,8 @@ pub struct Config {
     pub tombstone_life: Duration,
     /// How long the rows of a restarting node stay in view. 0 to 1 h.
     pub restart_hold: Duration,
-    /// How long a new generation may take to publish its rows again before its older ones leave the
-    /// view. 0 to 5 min.
+    /// How long a restarted node has to republish its rows before those from its previous run are dropped. 0
+    /// to 5 min.
     pub replace_after: Duration,
     /// How long a failed node's rows are remembered for its return. 1 min to 30 days.
     pub purge_failed_after: Duration,
@@ -36,7 +36,7 @@ pub struct Config {
     pub give_up_after: Option<Duration>,
     /// How often the cluster key rotates automatically; `None` for never. At least 1 min.
     pub key_rotation: Option<Duration>,
-    /// How long a retired key still opens packets, so that nothing in flight is lost. At least 1 s.
+    /// How long a replaced cluster key still decrypts packets, so that none in flight is lost. At least 1 s.
     pub key_retire_after: Duration,
     /// Maximum number of members. Up to a tenth as many former members are remembered. 1 to 65,536.
     pub max_members: usize,
@@ -52,7 +52,7 @@ pub struct Config {
 /// A setting is out of range.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidConfig {
-    /// A field of the tables' settings.
+    /// A field of [`Config`] is out of range.
     #[error("{field} is out of range: expected {expected}")]
     Field {
         /// The field's name.
@@ -60,18 +60,18 @@ pub enum InvalidConfig {
         /// The field's valid range.
         expected: &'static str,
     },
-    /// A field of the gossip settings.
+    /// A field of [`Config::gossip`] is out of range.
     #[error(transparent)]
     Gossip(#[from] ConfigError),
 }
 
 impl Config {
-    /// For nodes on one machine: tests, demos.
+    /// Defaults for nodes on one machine, as in tests and demos.
     pub fn local() -> Self {
         Self { gossip: GossipConfig::local(), ..Self::lan() }
     }
 
-    /// For one data centre.
+    /// Defaults for nodes in one data centre.
     pub fn lan() -> Self {
         Self {
             gossip: GossipConfig::lan(),
@@ -92,7 +92,7 @@ impl Config {
         }
     }
 
-    /// For links of tens to hundreds of milliseconds.
+    /// Defaults for links with a latency of tens to hundreds of milliseconds.
     pub fn wan() -> Self {
         Self {
             gossip: GossipConfig::wan(),
@@ -102,7 +102,7 @@ impl Config {
         }
     }
 
-    /// Checks every field.
+    /// Checks that every field is within its valid range.
     pub fn validate(&self) -> Result<(), InvalidConfig> {
         self.gossip.validate()?;
         let field = |ok: bool, field: &'static str, expected: &'static str| {

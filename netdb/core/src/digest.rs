@@ -26,7 +26,7 @@ pub const MAX_RETIRED: usize = 65_536;
 /// The highest sequence accepted. No honest writer comes near it.
 pub const MAX_SEQUENCE: u64 = 1 << 62;
 
-/// The received dots of one writer.
+/// The sequence numbers received from one writer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
     contiguous: u64,
@@ -116,8 +116,8 @@ impl Progress {
 #[derive(Clone, Debug, Default)]
 pub struct Digest {
     active: BTreeMap<Writer, Progress>,
-    /// Writers that hold no rows any more: not exchanged, only consulted when one of their writes turns
-    /// up.
+    /// Writers that have no rows left. They are omitted from digest comparisons, and kept to recognise late
+    /// duplicates of their writes.
     retired: BTreeMap<Writer, Progress>,
     hash: u64,
     /// Nodes with changes that may retire one of their writers.
@@ -220,7 +220,7 @@ impl Digest {
         }
     }
 
-    /// Stops exchanging a writer that holds no rows any more, but keeps its progress.
+    /// Excludes a writer that has no rows left from digest comparisons, but remembers its progress.
     pub fn retire(&mut self, writer: &Writer) {
         self.deactivate(writer, false);
     }

@@ -93,9 +93,9 @@ impl fmt::Debug for Writer {
 /// Identifies one write forever. Sequences start at 1 and are contiguous within a writer.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Dot {
-    /// The writer.
+    /// The writer that made the write.
     pub writer: Writer,
-    /// The sequence number.
+    /// The write's position among those of its writer, starting at 1.
     pub sequence: u64,
 }
 
@@ -136,7 +136,7 @@ impl RowKey {
         Self { table, lifetime, key: key.into(), owner }
     }
 
-    /// A row of a `Cluster` table.
+    /// The key of a row in a `Cluster` table.
     pub fn shared(table: &str, key: &[u8]) -> Self {
         let owner = NodeId::default();
         Self { table: table.into(), lifetime: Lifetime::Cluster, key: key.into(), owner }
@@ -182,7 +182,7 @@ impl PartialOrd for RowKey {
 /// One write. Immutable; shared by all indexes, watchers and queues.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// The row that it writes.
+    /// The key of the written row.
     pub row: RowKey,
     /// The write's identity.
     pub dot: Dot,
@@ -199,7 +199,7 @@ pub struct Entry {
 /// The hash and the manifest of a write. Comparisons of entries ignore them.
 struct Proof {
     hash: Hash,
-    /// Set once, after the write was made or unpacked.
+    /// The signed manifest that covers this write. Set once, on signing or verification.
     manifest: Once<Arc<Manifest>>,
 }
 
@@ -274,7 +274,7 @@ impl Entry {
         self.place
     }
 
-    /// The key of its row.
+    /// The row's key within its table.
     pub fn key(&self) -> &[u8] {
         &self.row.key
     }

@@ -44,10 +44,10 @@ pub(crate) fn root(leaves: impl Iterator<Item = Leaf>, through: u64) -> Hash {
     nodes.first().map_or_else(Hash::default, |(_, root)| *root)
 }
 
-/// The tree of this node's own writer.
+/// The incrementally updated Merkle tree over this node's own live rows.
 #[derive(Debug, Default)]
 pub(crate) struct Tree {
-    /// By level and index; leaves are level 0.
+    /// The hashes of the tree, keyed by level and index. Leaves are level 0.
     nodes: BTreeMap<(u32, u64), Hash>,
     /// Branches of the lowest level whose leaves have changed.
     stale: BTreeSet<u64>,
@@ -56,7 +56,7 @@ pub(crate) struct Tree {
 }
 
 impl Tree {
-    /// Adds a live row, or removes it.
+    /// Sets the leaf for a sequence number, or removes the leaf if `hash` is `None`.
     pub(crate) fn set(&mut self, sequence: u64, hash: Option<Hash>) {
         self.put((0, sequence), hash);
         self.stale.insert(sequence >> BITS_PER_LEVEL);

@@ -17,7 +17,7 @@ pub struct KeyBytes(Repr);
 
 #[derive(Clone)]
 enum Repr {
-    /// Padded with zeroes.
+    /// An inline key, padded with zeroes.
     Short {
         length: u8,
         bytes: [u8; MAX_INLINE_LEN],

@@ -51,7 +51,7 @@ impl MemberState {
     }
 }
 
-/// The state of one node.
+/// The liveness of one node, and the record that it has published about itself.
 #[derive(Clone, Debug)]
 pub struct Presence {
     /// The node's last known generation and address.
@@ -63,7 +63,7 @@ pub struct Presence {
     held_until: Option<Time>,
     /// When the node failed or left.
     gone_since: Option<Time>,
-    /// The result of the last evaluation.
+    /// The state last derived from `seen`, `record` and `held_until`.
     state: MemberState,
 }
 
@@ -117,7 +117,7 @@ impl Presence {
 /// A change of a node's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Transition {
-    /// The node.
+    /// The node whose state changed.
     pub node: NodeId,
     /// The previous state; `None` if the node was unknown.
     pub before: Option<MemberState>,
@@ -125,7 +125,7 @@ pub struct Transition {
     pub after: MemberState,
 }
 
-/// All known nodes.
+/// The [`Presence`] of every known node, indexed by liveness and name.
 #[derive(Clone, Debug, Default)]
 pub struct Presences {
     /// Entries are boxed, so that a lookup touches little memory.
@@ -138,7 +138,8 @@ pub struct Presences {
     alive: Vec<NodeId>,
     /// Incremented whenever `up` or `alive` changes.
     changes: u64,
-    /// Whether the set of known nodes that have not left changed, or their generations or addresses.
+    /// Whether the list of peers on disk may be outdated: a node appeared, left, restarted or changed its
+    /// address.
     moved: bool,
     /// Evicted nodes.
     expelled: BTreeSet<NodeId>,
@@ -257,7 +258,7 @@ impl Presences {
         self.update_state(now, node, Some(before))
     }
 
-    /// Evaluates nodes whose hold time may be over.
+    /// Updates the state of restarting nodes that have not returned in time. Returns the changes.
     pub fn expire_holds(&mut self, now: Time) -> Vec<Transition> {
         let held = self.nodes.iter().filter(|(_, p)| p.state == MemberState::Restarting);
         let held: Vec<NodeId> = held.map(|(id, _)| *id).collect();
@@ -265,7 +266,7 @@ impl Presences {
         held.into_iter().filter_map(settle).collect()
     }
 
-    /// When the next hold time ends.
+    /// The earliest deadline for a restarting node to return.
     pub fn next_hold(&self) -> Option<Time> {
         let held = self.nodes.values().filter(|p| p.state == MemberState::Restarting);
         held.filter_map(|p| p.held_until).min()

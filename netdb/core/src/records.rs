@@ -42,7 +42,7 @@ pub const LEAVES: &str = "_leaves";
 pub const LEASES: &str = "_leases";
 /// Table of [`KeyRecord`]s.
 pub const KEYS: &str = "_keys";
-/// Table of keys sealed to single nodes.
+/// Table of cluster keys, with one encrypted copy per recipient node.
 pub const SEALED_KEYS: &str = "_sealed_keys";
 /// Table of [`TokenRecord`]s.
 pub const TOKENS: &str = "_tokens";
@@ -74,7 +74,7 @@ pub struct NodeRecord {
     pub member: Member,
     /// Whether the node is about to stop.
     pub status: NodeStatus,
-    /// The node's `Owner` rows in the cluster network are complete from this sequence on.
+    /// The sequence number at which the node finished publishing its `Owner` rows in the cluster network.
     pub complete: u64,
     /// The cluster keys that the node has installed.
     pub keys: Vec<KeyId>,
@@ -98,10 +98,10 @@ pub enum NodeStatus {
 /// A node's attachment to a network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttachmentRecord {
-    /// The number of the attachment.
+    /// The attachment number, which increases each time the node attaches to the network.
     pub attachment: u32,
-    /// The node's `Owner` rows in the network are complete from this sequence on; `None` while it is still
-    /// publishing.
+    /// The sequence number at which the node finished publishing its `Owner` rows in the network; `None`
+    /// until then.
     pub complete: Option<u64>,
 }
 
@@ -136,13 +136,13 @@ pub struct AbsenceRecord {
 /// Records that the join token was replaced after a node left, and which cluster keys must be rotated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaveRecord {
-    /// The stamp of the row with which the node ended its admission.
+    /// The timestamp of the write with which the node left the cluster.
     pub left_at: u64,
     /// The highest epoch of a key that the former member may hold.
     pub epoch: u64,
 }
 
-/// The downtime during which a node relies on not being declared dead.
+/// How long a node may be unreachable before the others can declare it dead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseRecord {
     /// The node's configured limit, or `None` for no limit.
@@ -152,7 +152,7 @@ pub struct LeaseRecord {
 /// The rotation state of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyRecord {
-    /// Grows by one with each rotation.
+    /// The key's rotation counter, one higher than that of the previous key.
     pub epoch: u64,
     /// The current step of the rotation.
     pub stage: KeyStage,
@@ -165,7 +165,7 @@ pub struct KeyRecord {
 pub enum KeyStage {
     /// Every node installs the key.
     Install,
-    /// Every node seals with the key.
+    /// Every node encrypts its packets with the key.
     Use,
     /// Every node removes all older keys.
     RemoveOlder,
@@ -202,7 +202,7 @@ pub struct VersionsRecord {
 /// A node's addresses other than the address in its [`NodeRecord`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddressesRecord {
-    /// In order of preference: the first that responds is used.
+    /// The additional addresses in order of preference. Peers use the first that responds.
     pub further: Vec<SocketAddr>,
 }
 

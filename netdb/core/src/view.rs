@@ -42,7 +42,7 @@ pub enum DeleteReason {
 /// A live row as a reader sees it.
 #[derive(Clone, Debug)]
 pub struct Row {
-    /// The current write.
+    /// The write that holds the row's current value.
     pub entry: Arc<Entry>,
     /// The state of its owner.
     pub owner_state: OwnerState,

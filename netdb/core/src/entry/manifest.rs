@@ -38,11 +38,11 @@ pub(crate) enum Lists {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Statement {
     pub(crate) writer: Writer,
-    /// The writer's last sequence at that moment.
+    /// The writer's last sequence number at the time of signing.
     pub(crate) through: u64,
     pub(crate) news: Hash,
-    /// Omitted for `Cluster` rows, which other writers can replace, and when another manifest follows
-    /// immediately.
+    /// The Merkle root over the writer's live rows. Omitted for `Cluster` rows, which other writers can
+    /// replace, and when another manifest follows immediately.
     pub(crate) inventory: Option<Hash>,
 }
 
@@ -66,7 +66,7 @@ pub(crate) struct Manifest {
 }
 
 impl Manifest {
-    /// A copy that lists other leaves.
+    /// Copies the manifest with a different list of write hashes.
     pub(crate) fn listing(&self, lists: Lists, leaves: Box<[Leaf]>) -> Self {
         Self {
             statement: self.statement,

@@ -60,7 +60,7 @@ struct Welcome {
     keyring: Keyring,
     admitted: Batch,
     peers: Vec<Member>,
-    /// Cluster time.
+    /// The cluster time at which the response was built.
     wall: Wall,
     /// The highest known generation of the joiner.
     generation: Generation,
@@ -68,7 +68,7 @@ struct Welcome {
     name_taken: bool,
 }
 
-/// A decoded welcome, ready to be stored.
+/// The decoded response to an accepted join request (the *welcome*), ready to be stored.
 #[derive(Debug)]
 pub struct Adopted {
     /// Changes to commit to disk before the first start.
@@ -84,7 +84,7 @@ pub struct Adopted {
     pub(super) admitted: Vec<AdmittedRecord>,
 }
 
-/// The welcome was not accepted.
+/// The response to a join request is malformed, or can't be used by this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the response to the join request is malformed or comes from a different cluster; check the address, and \
@@ -155,7 +155,7 @@ impl Node {
         disk.take().map(|(_, ops)| ops).unwrap_or_default()
     }
 
-    /// The request that a joiner sends with the transport's join.
+    /// Encodes the request that a new node sends to a member in order to join.
     pub fn join_request(name: &Name, addr: SocketAddr, wall: Wall) -> Vec<u8> {
         codec::encode(&JoinRequest { name: name.clone(), addr, wall })
     }
@@ -260,8 +260,8 @@ impl Node {
         Some(TokenInfo { text: token.to_text().to_string(), id: token.id(), expires })
     }
 
-    /// Replaces the token: the old one is refused by every node that knows of this. The second value is
-    /// the commit that makes it durable.
+    /// Replaces the join token with one that is valid for `lasts`, or forever if `None`. Nodes refuse the old
+    /// token once they learn of the change. Returns the new token and the ID of the commit that stores it.
     pub fn rotate_token(&mut self, now: Now, lasts: Option<Duration>) -> (TokenInfo, u64) {
         let mut secret = [0; 16];
         self.env.gossip.entropy().fill_bytes(&mut secret);
@@ -420,7 +420,7 @@ impl Node {
         }
     }
 
-    /// Records the start of a new token whose row inherited a stamp from the future.
+    /// Starts a new token's validity period now, if its row inherited a future timestamp from the old token.
     fn begin_token_term(&mut self, now: Now) {
         let time = self.env.cluster_time(now);
         if let Some(term) = self.store.token_term().filter(|term| Clock::is_ahead(time, term.from))

@@ -94,7 +94,7 @@ impl Context<'_> {
         }
     }
 
-    /// Sends on the given channel. A message for a frame that does not fit one takes a stream.
+    /// Sends a message on `channel`, falling back to a stream if the message is too large for a frame.
     pub(crate) fn send_on(
         &mut self,
         now: Now,

@@ -42,7 +42,7 @@ pub struct Insides {
     pub timers: Vec<Due>,
     /// The number of timers, without those of membership and links.
     pub timer_count: usize,
-    /// Time until the node has to be called again.
+    /// Time until [`Node::handle_timeout`] must be called.
     pub next_deadline: Option<Duration>,
     /// The attached networks.
     pub networks: Vec<NetworkInsides>,
@@ -55,9 +55,9 @@ pub struct Insides {
 pub struct Outgoing {
     /// Writes that will be sent with the next packets.
     pub waiting: usize,
-    /// Writes that wait until the attachments of other nodes are known.
+    /// The number of writes held back until this node knows which peers are attached to their network.
     pub early: usize,
-    /// The maximum for `early`.
+    /// The maximum number of writes held back in `early`.
     pub limit: usize,
 }
 
@@ -77,37 +77,37 @@ pub struct Due {
 pub struct NetworkInsides {
     /// The network's name.
     pub name: Name,
-    /// Whether this copy is in sync.
+    /// Whether the local replica has caught up with its peers.
     pub synced: bool,
-    /// Number of this node's attachment.
+    /// The attachment number, which increases each time this node attaches to the network.
     pub attachment: u32,
-    /// Writes of this node in its present generation.
+    /// The number of writes that this node has made in its current generation.
     pub written: u64,
     /// Hash over the received writes.
     pub received: u64,
-    /// Hash over the held rows.
+    /// Hash over the stored rows.
     pub held: u64,
     /// The progress of each writer.
     pub writers: Vec<WriterInsides>,
     /// The number of writers.
     pub writer_count: usize,
-    /// Retired writers.
+    /// The number of writers that have stopped writing and have no rows left.
     pub retired: usize,
-    /// Writes stamped too far ahead, the nearest first.
+    /// Writes quarantined because their timestamps are too far in the future, earliest first.
     pub aside: Vec<Arc<Entry>>,
-    /// The total number of writes stamped too far ahead.
+    /// The total number of quarantined writes, including those not listed in `aside`.
     pub aside_count: usize,
     /// The peers to which this node sends its own writes.
     pub children: Vec<Child>,
     /// Time until the next comparison with a peer, and the interval between comparisons.
     pub compare: (Duration, Duration),
-    /// The running pull, if any.
+    /// The transfer of rows from a peer that is in progress, if any.
     pub pull: Option<PullInsides>,
     /// The peer that will be asked for missing writes, and when.
     pub gap: Option<(NodeId, Duration)>,
 }
 
-/// The progress of one writer.
+/// The sequence numbers received from one writer.
 #[derive(Clone, Copy, Debug)]
 pub struct WriterInsides {
     /// The writer that these sequences belong to.
@@ -136,7 +136,7 @@ pub struct Child {
 pub struct PullInsides {
     /// The peer that serves the pull.
     pub from: NodeId,
-    /// Whether everything was requested.
+    /// Whether the peer's entire replica was requested.
     pub all: bool,
     /// Time until the pull is cancelled if no chunk arrives.
     pub patience: Duration,
@@ -161,19 +161,21 @@ impl Node {
         }
     }
 
-    /// Asks a member. The answer comes as [`Output::Answer`](super::Output::Answer) with the same
-    /// number, if at all. False if it is certain that none will come.
+    /// Sends a diagnostic query to a member. Any response arrives as
+    /// [`Output::Answer`](super::Output::Answer) with the same `id`. Returns `false` if the query could not
+    /// be sent.
     pub fn ask(&mut self, to: NodeId, id: u64, question: Question) -> bool {
         !self.env.is_starting()
             && cx!(self).send_on_stream(to, wire::encode(&Message::Question(id, question)))
     }
 
-    /// The stamp before which every write has had time to arrive.
+    /// The timestamp before which writes should have reached every node. Later writes may still be in
+    /// transit.
     pub fn settled_before(&self, now: Now) -> u64 {
         self.env.cluster_time(now).0.saturating_sub(micros(PROPAGATION_TIME))
     }
 
-    /// This node's answer to a question.
+    /// Runs a diagnostic query against this node's own tables.
     pub fn answer(&self, question: &Question) -> Answer {
         self.store.answer(&self.members, question)
     }

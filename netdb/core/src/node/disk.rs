@@ -49,7 +49,7 @@ mod kind {
     pub(super) const LATEST: u8 = b'z';
 }
 
-/// The cluster that a disk belongs to, and the node.
+/// The IDs of the cluster and the node that the stored state belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ClusterRecord {
     pub(super) cluster: ClusterId,
@@ -100,13 +100,13 @@ pub(crate) struct Loaded {
     pub(super) keyring: Keyring,
     /// The address at which the node last took part; older releases did not store it.
     pub(super) last_addr: Option<SocketAddr>,
-    /// Empty in clusters without evictions.
+    /// The known evictions; empty if no node was ever evicted.
     pub(super) evictions: Evictions,
     /// The last renewal of the lease.
     pub(super) lease: Option<Wall>,
     pub(super) marked: Option<MarkedWriters>,
     pub(super) signing: Option<SignedSince>,
-    /// The manifests that rows may need; the rows have theirs already.
+    /// All stored row manifests, by network. The entries in `rows` are already linked to them.
     pub(super) manifests: Vec<(Name, Arc<Manifest>)>,
     pub(super) latest: Vec<(Name, Arc<Manifest>)>,
     pub(super) peers: Vec<Member>,
@@ -265,7 +265,7 @@ fn peer_key(node: NodeId) -> Vec<u8> {
     key
 }
 
-/// The peer in a record, if it is the record of a peer.
+/// Decodes a disk record as a peer. Returns `None` for other or malformed records.
 pub(super) fn peer_in((key, value): &(Vec<u8>, Vec<u8>)) -> Option<Member> {
     codec::decode(value).ok().filter(|_| key.first() == Some(&kind::PEER))
 }

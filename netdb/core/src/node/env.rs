@@ -22,7 +22,8 @@ const MEMBERS_PER_FORMER: usize = 10;
 /// The lower bound of the limit on remembered former members.
 const MIN_FORMER: usize = 16;
 
-/// The facts that every component reads, and the sinks that every component writes to.
+/// State shared by all components: the node's identity and settings, the gossip layer, timers and output
+/// queues.
 pub(crate) struct Env {
     pub(super) config: Config,
     pub(super) identity: Identity,
@@ -93,13 +94,13 @@ impl Env {
         self.outputs.push_back(Output::Event(event));
     }
 
-    /// How many nodes that left or were given up are remembered.
+    /// The maximum number of remembered former members: nodes that left or were declared dead.
     pub(crate) fn max_former(&self) -> usize {
         (self.config.max_members / MEMBERS_PER_FORMER).max(MIN_FORMER)
     }
 
-    /// Whether this generation is possible. One that was forged near the end of the range would leave
-    /// no room for later ones.
+    /// Whether a generation is within the bound for the current time. A forged value near the maximum would
+    /// leave no room for later generations.
     pub(crate) fn is_plausible(&self, now: Now, generation: Generation) -> bool {
         generation <= Generation::highest_at(self.cluster_time(now))
     }

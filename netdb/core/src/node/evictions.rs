@@ -14,7 +14,7 @@ use super::{Node, context::cx, timers::Timer};
 /// Why an eviction was refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EvictError {
-    /// The node does not take part yet, or is leaving.
+    /// This node is starting or stopping.
     #[error("this host is still starting; try again in a moment")]
     Starting,
     /// The cluster's protocol version does not support evictions.
@@ -25,13 +25,13 @@ pub enum EvictError {
     /// The key is not that of the cluster's authority.
     #[error("this cluster trusts a different authority key, {0}")]
     OtherAuthority(AuthorityId),
-    /// No node is named.
+    /// The set of nodes to evict is empty.
     #[error("specify at least one host to evict")]
     Nobody,
-    /// The node itself is named.
+    /// The nodes to evict include this node.
     #[error("a host can't evict itself; leave the cluster instead")]
     Oneself,
-    /// There is no such member.
+    /// A node to evict is not a member of the cluster.
     #[error("host {0} is not in this cluster")]
     NoMember(NodeId),
     /// More nodes would be evicted than would stay.
@@ -54,9 +54,9 @@ pub struct EvictionsInfo {
     pub evicted: Vec<(NodeId, Option<Name>)>,
     /// The number of members.
     pub members: usize,
-    /// Members that have not confirmed all evictions: they may still talk to the evicted.
+    /// Members that have not confirmed all evictions, and so may still communicate with evicted nodes.
     pub unconfirmed: Vec<NodeId>,
-    /// The authority, in a cluster that was founded without one.
+    /// The authority that this node trusts to sign evictions, in a cluster that was founded without one.
     pub authority: Option<AuthorityId>,
     /// A different authority that some member trusts.
     pub other_authority: Option<AuthorityId>,
@@ -81,8 +81,8 @@ impl Node {
         Ok(())
     }
 
-    /// Gives this node the authority's key, or takes it away. With it, the node unites evictions that are
-    /// [split](Self::are_evictions_split).
+    /// Sets or clears the authority's signing key. A node with the key automatically merges evictions that
+    /// are [split](Self::are_evictions_split) by a partition.
     pub fn hold_authority(&mut self, now: Now, key: Option<Authority>) {
         self.members.hold_authority(&mut self.env, now, key);
     }
@@ -207,7 +207,8 @@ impl Node {
         }
     }
 
-    /// Unites split evictions, and sends the set to some live nodes that advertise a different one.
+    /// Merges evictions made in different partitions, and sends all evictions to some live nodes that
+    /// advertise a different set.
     pub(super) fn evictions_due(&mut self, now: Now) {
         if !self.env.is_authenticated() || self.members.evictions().is_empty() {
             return;

@@ -195,8 +195,9 @@ impl Incarnation {
         self.confirmed.map(|(other, _)| (other.addr, env.gossip.is_silent()))
     }
 
-    /// Handles a dot of this node that a peer has. If this node never made it, an older copy of its
-    /// disk was restored, or its disk was copied: a new generation keeps the two histories apart.
+    /// Starts a new generation if a peer has a write under this node's ID that this node never made. That
+    /// happens after the disk was restored from a backup or copied; the new generation keeps the two
+    /// histories apart.
     pub(crate) fn check_own_dot(
         &mut self,
         env: &mut Env,
@@ -214,7 +215,7 @@ impl Incarnation {
         }
     }
 
-    /// Continues under a generation above `seen`, once that is on disk.
+    /// Starts committing a generation higher than `seen`. The node switches to it once the commit is durable.
     pub(crate) fn take_generation_above(
         &mut self,
         env: &mut Env,
@@ -247,7 +248,7 @@ impl Incarnation {
         env.phase = Phase::Reborn { commit: env.disk.next_commit(), generation };
     }
 
-    /// Takes the new generation that had to wait for the [`MIN_GENERATION_INTERVAL`].
+    /// Retries a generation change that was postponed by [`MIN_GENERATION_INTERVAL`].
     pub(crate) fn generation_due(&mut self, env: &mut Env, store: &mut Store, now: Now) {
         let seen = self.highest_seen;
         if seen >= env.gossip.me().generation {

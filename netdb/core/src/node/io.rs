@@ -37,7 +37,7 @@ pub struct Setup {
     pub name: Name,
     /// The address at which other nodes reach it (UDP and TCP).
     pub addr: SocketAddr,
-    /// Seed of the generator behind every protocol decision.
+    /// The seed for the protocol's non-cryptographic random choices.
     pub seed: u64,
     /// Source of keys and nonces.
     pub entropy: Box<dyn CryptoRng + Send + Sync>,
@@ -73,7 +73,7 @@ pub struct DiskOp {
     pub value: Option<Vec<u8>>,
 }
 
-/// An action for the shell. Drain with `poll_output` after every input.
+/// An action for the I/O layer to perform. Drain with `poll_output` after every input.
 #[derive(Debug)]
 pub enum Output {
     /// Send a datagram.
@@ -98,7 +98,7 @@ pub enum Output {
         /// The peer whose streams are closed.
         peer: NodeId,
     },
-    /// Make these changes durable, all or none, in the order of the ids; then call `handle_committed`.
+    /// Write these changes to disk atomically and in order of commit ID, then call `handle_committed`.
     Commit {
         /// The commit's ID; IDs are consecutive.
         id: u64,
@@ -142,7 +142,7 @@ pub enum Output {
     },
 }
 
-/// An event that callers of the shell's handle wait for or display.
+/// A notification for the application, which may wait for it or display it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NodeEvent {
     /// A watch has events to fetch.
@@ -174,7 +174,7 @@ pub enum NodeEvent {
 /// A member as seen from this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberInfo {
-    /// Id, generation and address.
+    /// The member's ID, generation and address.
     pub member: Member,
     /// The member's name, once its record has arrived.
     pub name: Option<Name>,
@@ -196,15 +196,15 @@ pub struct NetworkInfo {
     /// Whether the replica is in sync only with nodes that had just started too, or with none. Absent nodes
     /// may have more rows.
     pub alone: bool,
-    /// Live rows held, those of failed nodes included.
+    /// The number of live rows, including those of failed nodes.
     pub entries: usize,
     /// The size of the live rows' keys and values in bytes.
     pub bytes: usize,
-    /// Tombstones kept.
+    /// The number of stored tombstones.
     pub tombstones: usize,
-    /// Writes set aside because their stamp is too far ahead.
+    /// The number of writes quarantined because their timestamps are too far in the future.
     pub aside: usize,
-    /// Hash over the held rows: equal on all nodes that agree.
+    /// Hash over the stored rows, equal on all nodes that are in sync.
     pub hash: u64,
     /// The number of other live nodes attached to the network.
     pub peers: usize,
@@ -213,20 +213,20 @@ pub struct NetworkInfo {
 /// The kind of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operation {
-    /// Fails if the row is in the local view.
+    /// Creates the row; fails if it already exists locally.
     Create,
-    /// Fails if the row is not in the local view.
+    /// Updates the row; fails if it does not exist locally.
     Update,
     /// Creates or updates the row.
     Upsert,
-    /// Fails if the row is not in the local view.
+    /// Deletes the row; fails if it does not exist locally.
     Delete,
 }
 
 /// A write requested by a caller.
 #[derive(Clone, Debug)]
 pub struct Write {
-    /// An attached network.
+    /// The network to write to. The node must be attached to it.
     pub network: Name,
     /// The table's name, which must not start with an underscore.
     pub table: Name,
@@ -240,10 +240,10 @@ pub struct Write {
     pub value: Arc<[u8]>,
 }
 
-/// A write was applied locally and is on its way to the peers.
+/// Confirms that a write was applied locally and queued for the peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Receipt {
-    /// The write's dot.
+    /// The write's unique ID.
     pub dot: Dot,
     /// The write's stamp, microseconds since the Unix epoch.
     pub at: u64,
@@ -254,16 +254,16 @@ pub struct Receipt {
 /// Why a write was refused; nothing changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WriteError {
-    /// The node's generation is not on disk yet.
+    /// The node is starting: its new generation number is not on disk yet.
     #[error("this host is still starting; try again in a moment")]
     Starting,
     /// The node is not attached to the network.
     #[error("this host is not attached to network {0}; attach it first")]
     NotAttached(Name),
-    /// Create of an existing row.
+    /// The row to create already exists.
     #[error("the row already exists; use update or upsert to change it")]
     Exists,
-    /// Update or delete of a missing row.
+    /// The row to update or delete does not exist.
     #[error("the row does not exist, or belongs to another host; use create or upsert to add it")]
     NotFound,
     /// The table's name starts with an underscore, which is reserved for the node.
@@ -300,7 +300,7 @@ pub enum WriteError {
 /// Why attaching or detaching was refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AttachError {
-    /// The node's generation is not on disk yet.
+    /// The node is still starting.
     #[error("this host is still starting; try again in a moment")]
     Starting,
     /// The node is already attached to the network.
@@ -309,7 +309,7 @@ pub enum AttachError {
     /// The node is not attached to the network.
     #[error("this host is not attached to network {0}")]
     NotAttached(Name),
-    /// The built-in network, or another name that starts with an underscore.
+    /// The network's name starts with an underscore, which is reserved for built-in networks.
     #[error("network {0} is built in and can't be attached or detached")]
     Reserved(Name),
     /// The node is attached to [`MAX_NETWORKS`] networks.
@@ -327,9 +327,9 @@ pub const MAX_NETWORKS: usize = 4096;
 pub struct KeyInfo {
     /// The key's random ID.
     pub id: KeyId,
-    /// Grows by one with each rotation.
+    /// The key's rotation counter, one higher than that of the previous key.
     pub epoch: u64,
-    /// Whether this node seals packets with it.
+    /// Whether this node encrypts outgoing packets with this key.
     pub primary: bool,
     /// The number of live nodes that hold the key according to their records, this node included.
     pub held_by: usize,
@@ -344,21 +344,21 @@ pub enum RotationStep {
     Installing {
         /// The new key.
         key: KeyId,
-        /// Live nodes that don't hold it yet.
+        /// Live nodes that have not installed the new key yet.
         waiting_for: Vec<NodeId>,
     },
-    /// Every live node switches to sealing with the new key.
+    /// Every live node is switching to the new key for encryption.
     Using {
         /// The new key.
         key: KeyId,
-        /// Live nodes that don't seal with it yet.
+        /// Live nodes that don't encrypt with the new key yet.
         waiting_for: Vec<NodeId>,
     },
     /// The old keys are being removed.
     Removing {
-        /// The key that stays.
+        /// The new key, which is the only one kept.
         key: KeyId,
-        /// Live nodes that still hold an older one.
+        /// Live nodes that still hold an older key.
         waiting_for: Vec<NodeId>,
     },
 }
@@ -377,7 +377,7 @@ pub struct KeysInfo {
 /// Why a rotation was refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RotateError {
-    /// The node's generation is not on disk yet.
+    /// The node is still starting.
     #[error("this host is still starting; try again in a moment")]
     Starting,
     /// A rotation is running already.
@@ -390,7 +390,7 @@ pub enum RotateError {
         "the cluster key can't be rotated because its epoch counter has reached the maximum; create a new cluster"
     )]
     NoEpochLeft,
-    /// A key is made for admitted nodes only, and this node is not one.
+    /// This node is no longer admitted, so it would not receive the new key.
     #[error(
         "this host can't rotate the cluster key because it is no longer admitted to the cluster; join again \
          with a join token"
@@ -401,7 +401,7 @@ pub enum RotateError {
 /// Why the cluster can't move to a higher protocol version.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UpgradeError {
-    /// The node does not take part yet, or is leaving.
+    /// This node is starting or stopping.
     #[error("this host is still starting; try again in a moment")]
     Starting,
     /// No node supports a higher version.
@@ -484,9 +484,9 @@ pub struct NodeStats {
     pub received: Tallies,
     /// Writes forwarded for other nodes.
     pub entries_relayed: u64,
-    /// Frames that a peer did not confirm and that were routed around it.
+    /// How often a push was rerouted because a peer did not acknowledge it.
     pub takeovers: u64,
-    /// Comparisons begun.
+    /// Replica comparisons that this node started.
     pub compares: u64,
     /// Comparisons that found a difference.
     pub differences: u64,
@@ -520,7 +520,7 @@ pub struct NodeInfo {
     pub name: Name,
     /// Lifeguard's local health score: 0 is healthy, 8 is worst.
     pub local_health: u8,
-    /// Cluster time less this node's own clock, in microseconds.
+    /// Cluster time minus this node's wall clock, in microseconds.
     pub clock_offset: i64,
     /// Whether the node is cut off: it knows other members and none is alive.
     pub isolated: bool,

@@ -39,7 +39,7 @@ use crate::{
 };
 
 pub(super) const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(10);
-/// How long the farewell may take to reach the peers before the node leaves anyway.
+/// How long a stopping node waits for peers to acknowledge its last writes.
 pub(super) const FAREWELL_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Node {
@@ -182,7 +182,7 @@ impl Node {
         self.env.timers.set(now.mono + FAREWELL_TIMEOUT, Timer::Depart);
     }
 
-    /// Whether the farewell is complete: every frame was acknowledged or has timed out.
+    /// Whether the shutdown announcement is complete: every frame was acknowledged or has timed out.
     pub fn is_drained(&self) -> bool {
         self.env.phase == Phase::Leaving { departs: None } && self.are_queues_empty()
     }
@@ -210,7 +210,8 @@ impl Node {
         self.members.load_admissions(&self.env, &self.store);
     }
 
-    /// Takes part in the cluster, once the generation is durable.
+    /// Completes start-up once the generation is durable: publishes this node's records and contacts its
+    /// peers.
     fn begin(&mut self, now: Now) {
         self.env.phase = Phase::Running;
         self.repair.await_stored_peers(&mut self.env, now);
@@ -291,7 +292,7 @@ impl Node {
         }
     }
 
-    /// Handles the authenticated response of a duplicate.
+    /// Handles the authenticated response of another running node with this node's identity.
     pub(super) fn handle_duplicate(&mut self, now: Now, other: Duplicate) {
         let is_new =
             self.incarnation.duplicate(&self.env).is_none_or(|(known, _)| known != other.addr);

@@ -48,13 +48,14 @@ impl Node {
         self.members.former_members(&self.store)
     }
 
-    /// Whether a node is admitted. Until this node has the admissions made while it was away, the ones
-    /// it knew before count.
+    /// Whether a node is admitted according to the local tables, which may be stale until this node has
+    /// caught up.
     pub fn is_admitted(&self, identity: &PublicIdentity) -> bool {
         self.members.is_admitted(identity)
     }
 
-    /// Begins a roll call if changes are due and it is this node's turn.
+    /// Asks the majority to confirm the cluster tables (a *roll call*), if membership changes are due and it
+    /// is this node's turn to write them.
     fn review_absences(&mut self, now: Now) {
         let is_supported = |members: &Membership| {
             self.versions.all_support(&self.env, members, &self.store, now, GIVE_UP_MIN_VERSION)
@@ -399,8 +400,8 @@ impl Node {
         self.versions.clear_outdated(node);
     }
 
-    /// Hands the stored peers to the gossip. Recorded absences count as down: there may be far more of them
-    /// than live nodes, and each would have to be found dead first.
+    /// Passes the stored peers to the gossip layer. Peers recorded as absent start as down: they may far
+    /// outnumber the live nodes, and each failure would have to be detected again.
     pub(super) fn contact_saved_peers(&mut self, now: Now) {
         let seen = |peer: &Member| {
             let is_absent = self.members.absent().contains_key(&peer.id);

@@ -88,7 +88,7 @@ use crate::{
     wire::{self, Message},
 };
 
-/// One node. The module's documentation describes the contract.
+/// The sans-IO state machine of a cluster member. The module documentation describes how to drive it.
 pub struct Node {
     env: Env,
     members: Membership,

@@ -50,7 +50,7 @@ pub enum NoPredecessor {
     /// Several ids begin with the given text.
     #[error("{old} matches {count} hosts; specify the full host ID")]
     Ambiguous {
-        /// The given text.
+        /// The ambiguous ID prefix.
         old: String,
         /// The number of matching ids.
         count: u32,

@@ -154,8 +154,8 @@ impl Node {
         Some(checked)
     }
 
-    /// Handles writes that a peer knows to be deleted or replaced. This node decides itself about its
-    /// own current `Owner` rows.
+    /// Handles a peer's report that writes were deleted or replaced. This node's own current `Owner` rows are
+    /// rewritten instead of removed.
     pub(super) fn handle_gone(&mut self, now: Now, from: NodeId, name: &Name, gone: &[Gone]) {
         let Some(network) = self.store.get(name) else { return };
         let name = Arc::clone(&network.name);
@@ -317,8 +317,8 @@ impl Node {
         }
     }
 
-    /// Drops a node's older rows if its new set is complete and has arrived. True if nothing is left to
-    /// wait for.
+    /// Drops the rows of a node's earlier writers once all of its republished rows have arrived. Returns
+    /// `false` while still waiting for them.
     pub(super) fn check_replacement(&mut self, now: Now, name: &Name, node: NodeId) -> bool {
         let Some((current, complete)) = self.members.current_writer(name, node) else {
             return true;

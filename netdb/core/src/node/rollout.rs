@@ -175,7 +175,7 @@ impl Node {
         Ok(())
     }
 
-    /// Announces the stage of a key whose creator knew evictions of this `depth`.
+    /// Writes a key's rotation stage. `depth` is the depth of the eviction history when the key was created.
     fn write_stage(&mut self, now: Now, id: KeyId, epoch: u64, stage: KeyStage, depth: u64) {
         let known = self.store.key_records().into_iter().find(|(known, _)| *known == id);
         let made_at = known.map_or(self.env.cluster_time(now).0, |(_, record)| record.made_at);
@@ -195,7 +195,8 @@ impl Node {
         }
     }
 
-    /// Acknowledges new leaves, once the streams to those nodes are closed and it is this node's turn.
+    /// Replaces the join token after members have left, once their streams are closed and it is this node's
+    /// turn.
     fn acknowledge_leaves(&mut self, now: Now) {
         let Some(leaves) = self.keys.due_leaves(cx!(self), &self.versions, now) else { return };
         self.replace_token_secret(now);
@@ -307,8 +308,8 @@ impl Node {
         self.publish_signing(now);
     }
 
-    /// Signs a `Cluster` write, whose manifest others keep on disk: they know after a restart too that this
-    /// node signs. A tombstone is enough for that, and leaves no row.
+    /// Writes a signed `Cluster` tombstone. Peers store its manifest on disk, and so remember across restarts
+    /// that this node signs its rows.
     pub(super) fn publish_signing(&mut self, now: Now) {
         if self.store.is_recently_upgraded(&self.env, now) {
             let id = self.env.id;

@@ -8,12 +8,13 @@ use netdb_gossip_core::{identity::NodeId, time::Wall};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Roster {
-    /// Every node that has an admission, or has ended its own.
+    /// Every node that is admitted or has left voluntarily.
     pub nodes: BTreeMap<NodeId, RosterEntry>,
-    /// Whether this node and the nodes that it reaches are the majority. Only the majority can give nodes up.
+    /// Whether this node and the nodes that it reaches are the majority. Only the majority can declare nodes
+    /// dead.
     pub has_majority: bool,
-    /// The cluster time from which this node may be given up. Set only while the unreachable nodes may be the
-    /// majority.
+    /// The cluster time from which this node may be declared dead. Set only while the unreachable nodes may
+    /// be the majority.
     pub lease_ends: Option<Wall>,
     /// Whether the lease has expired and this node has not caught up with the majority since. A fenced node
     /// must not rely on owning anything that others can take over.
@@ -30,7 +31,7 @@ pub struct RosterEntry {
     pub down_since: Option<Wall>,
     /// When the majority recorded its absence. It stays recorded for some seconds after its return.
     pub recorded_at: Option<Wall>,
-    /// Whether the node is down and was given up by the majority or by an administrator.
+    /// Whether the node is down and was declared dead by the majority or by an administrator.
     pub is_given_up: bool,
     /// Whether the node left voluntarily.
     pub has_left: bool,

@@ -79,7 +79,7 @@ impl Node {
         self.store.describe_one(&self.members, name)
     }
 
-    /// The contiguous sequence received of each writer that is exchanged.
+    /// For each active writer of a network, the sequence number up to which all writes were received.
     pub fn received(&self, name: &Name) -> Vec<(Writer, u64)> {
         self.store.received(name)
     }

@@ -15,7 +15,7 @@ pub(super) enum Timer {
     Gap(Arc<Name>),
     /// Cancel a stalled pull.
     Pull(Arc<Name>),
-    /// Drop replaced rows, even if the new set is incomplete.
+    /// Drop a restarted node's old rows, even if it has not finished republishing.
     Replace(Arc<Name>),
     /// Purge a network's tombstones.
     Purge(Arc<Name>),
@@ -23,7 +23,7 @@ pub(super) enum Timer {
     Release(Arc<Name>),
     /// Check rows against the inventories of their owners.
     Audit(Arc<Name>),
-    /// End the hold time of a restarting node.
+    /// Stop waiting for a restarting node to return.
     Hold,
     /// Check the keyring and its rotation.
     Keys,
@@ -41,7 +41,7 @@ pub(super) enum Timer {
     Duplicate,
     /// End the streams of nodes that are no longer admitted.
     Dismissed,
-    /// Take a new generation that had to wait.
+    /// Retry a generation change that was rate-limited.
     Generation,
     /// Check claims of one name or address by two nodes.
     Claims,
@@ -51,7 +51,7 @@ pub(super) enum Timer {
     Evictions,
     /// Send the waiting writes.
     Flush,
-    /// Leave the membership after the farewell.
+    /// Leave the gossip membership after announcing the shutdown.
     Depart,
 }
 

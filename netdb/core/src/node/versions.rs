@@ -50,7 +50,7 @@ pub(crate) struct Versions {
     notified_at: Option<Time>,
     /// When the first packet of an old version came from each node that has not been alive since.
     outdated: BTreeMap<NodeId, Time>,
-    /// The version that the cluster followed when this node published its own.
+    /// The cluster's protocol version when this node last published its supported version.
     published: Option<u8>,
 }
 
@@ -63,14 +63,14 @@ impl Default for Versions {
 /// The versions of the protocol in a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VersionsInfo {
-    /// The version that the cluster follows.
+    /// The protocol version that the cluster uses.
     pub agreed: u8,
     /// The highest version that this node supports. If it is below `agreed`, the node can't take part until
     /// its host is upgraded.
     pub speaks: u8,
     /// Members whose highest version is below `agreed` or `speaks`, each with that version.
     pub behind: Vec<(NodeId, u8)>,
-    /// Time until the cluster follows a higher version, if all nodes support one.
+    /// Time until the cluster switches to a higher version, if all nodes support one.
     pub moves_in: Option<Duration>,
 }
 

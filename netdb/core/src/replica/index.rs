@@ -34,7 +34,7 @@ macro_rules! ordered_by {
 }
 
 ordered_by!(
-    /// By row; one entry per row.
+    /// An entry ordered by its row key.
     ByRow, |e| &e.row
 );
 ordered_by!(

@@ -59,11 +59,11 @@ impl Change {
 /// The result of merging one write.
 #[derive(Debug, Default)]
 pub struct Applied {
-    /// The dot was new, so the write is worth forwarding.
+    /// Whether the write had not been received before.
     pub fresh: bool,
-    /// The row changed.
+    /// The resulting change of the row, if any.
     pub change: Option<Change>,
-    /// The write was quarantined, because its stamp is too far ahead.
+    /// Whether the write was quarantined because its timestamp is too far in the future.
     pub aside: bool,
     /// The quarantine is full, so the write counts as not received.
     pub refused: bool,
@@ -77,7 +77,7 @@ pub struct Replica {
     /// Live entries, and quarantined entries that are not deletes, in the order in which replicas are
     /// compared.
     places: BTreeMap<(u64, u64), Arc<Entry>>,
-    /// `Cluster` writes stamped too far ahead, by stamp.
+    /// Quarantined `Cluster` writes, whose timestamps are too far in the future, earliest first.
     aside: BTreeSet<ByStamp>,
     tables: TableNames,
     expiry: TombstoneExpiry,
@@ -148,7 +148,7 @@ impl Replica {
         self.rows.len() - self.live
     }
 
-    /// `Cluster` writes that were quarantined because of their stamp.
+    /// `Cluster` writes that were quarantined because their timestamps are too far in the future.
     pub fn aside(&self) -> impl Iterator<Item = &Arc<Entry>> {
         self.aside.iter().map(|e| &e.0)
     }
@@ -223,7 +223,7 @@ impl Replica {
         self.merge(now, cluster_time, entry.into(), age, true)
     }
 
-    /// Like [`apply`](Self::apply), but never quarantines the write, however far ahead its stamp is.
+    /// Like [`apply`](Self::apply), but never quarantines the write for a timestamp in the future.
     pub fn apply_believed(
         &mut self,
         now: Time,
@@ -234,7 +234,7 @@ impl Replica {
         self.merge(now, cluster_time, entry.into(), age, false)
     }
 
-    /// Merges a write. If `check_stamp` is set, a write stamped too far ahead is quarantined.
+    /// Merges a write. If `check_stamp` is set, a write dated too far in the future is quarantined.
     fn merge(
         &mut self,
         now: Time,
@@ -275,7 +275,7 @@ impl Replica {
         Applied { fresh, change, ..Applied::default() }
     }
 
-    /// Applies the quarantined writes whose stamps are no longer too far ahead.
+    /// Applies the quarantined writes whose timestamps are no longer too far ahead of `cluster_time`.
     pub fn release_aside(&mut self, now: Time, cluster_time: Wall) -> Vec<Change> {
         let mut changes = Vec::new();
         while let Some(ByStamp(first)) = self.aside.first().cloned() {

@@ -17,8 +17,8 @@ use crate::{
 /// time in either direction is not recent: its writer's clock is wrong.
 const RECENT_WINDOW_US: u64 = 5_000_000;
 
-/// Maximum number of writes remembered; beyond that the oldest count as settled early, which costs a
-/// comparison.
+/// Maximum number of writes remembered. Beyond that, the oldest are no longer excluded from comparisons,
+/// which may cause a spurious difference.
 const MAX_RECENT: usize = 65_536;
 
 /// Recent writes by stamp, each with its effect on the replica's hash.
@@ -27,19 +27,20 @@ pub struct Recent {
     writes: BTreeMap<(u64, Dot), u64>,
 }
 
-/// The hashes of a replica as of a cutoff.
+/// The hashes of a replica, excluding writes made after a cutoff time.
 #[derive(Debug)]
 pub struct AsOf {
     /// Hash over the stored rows.
     pub held: u64,
     /// Hash over the received writes.
     pub received: u64,
-    /// For writers with later writes: the sequence just before the first of those.
+    /// For each writer with writes after the cutoff, its last sequence number before them.
     before: BTreeMap<Writer, u64>,
 }
 
 impl AsOf {
-    /// A writer's contiguous sequence as of the cutoff, given the current one.
+    /// A writer's highest contiguous sequence number at the cutoff time. `now` is its highest contiguous
+    /// sequence number at present.
     pub fn contiguous(&self, writer: &Writer, now: u64) -> u64 {
         self.before.get(writer).map_or(now, |before| now.min(*before))
     }

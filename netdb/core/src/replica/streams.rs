@@ -47,7 +47,7 @@ impl Stream {
         }
     }
 
-    /// Returns whether any write is left.
+    /// Removes a write. Returns whether any write is left.
     fn remove(&mut self, sequence: u64) -> bool {
         match self {
             Self::One(known, _) => *known != sequence,

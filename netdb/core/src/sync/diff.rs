@@ -31,12 +31,12 @@ const MAX_PAGES: usize = 64;
 /// Number of subranges into which a differing range is split.
 const SPLIT_FACTOR: u64 = 16;
 
-/// One of the two nodes.
+/// One of the two nodes being compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
-    /// The node named first.
+    /// The first node of the comparison.
     Left,
-    /// The other node.
+    /// The second node of the comparison.
     Right,
 }
 
@@ -95,7 +95,7 @@ pub struct NetworkDiff {
     pub writers: Vec<WriterDiff>,
     /// The rows that differ, at most [`MAX_ROWS`].
     pub rows: Vec<RowDiff>,
-    /// Whether there are, or may be, further rows.
+    /// Whether more rows may differ than are listed in `rows`.
     pub more: bool,
 }
 
@@ -117,18 +117,18 @@ pub struct WriterDiff {
     pub left: Option<WriterSum>,
     /// The writer's summary on the right node.
     pub right: Option<WriterSum>,
-    /// The verdict on the received writes; rows have their own.
+    /// Whether both nodes received the same writes from this writer. Stored rows are compared separately.
     pub verdict: Verdict,
 }
 
 impl WriterDiff {
-    /// The writer.
+    /// The writer being compared.
     pub fn writer(&self) -> Option<Writer> {
         self.left.or(self.right).map(|sum| sum.writer)
     }
 }
 
-/// One row in two copies.
+/// A row that differs between the two nodes.
 #[derive(Clone, Debug)]
 pub struct RowDiff {
     /// The row's state on the left node.
@@ -159,7 +159,7 @@ pub enum Standing {
     Held(HeldRow),
     /// A tombstone.
     Deleted(HeldRow),
-    /// No row: the other side's write was received and is gone.
+    /// The row is missing: this node received the other node's write, but has since removed it.
     Gone,
     /// No row: the other side's write was not received.
     NotReceived,

@@ -23,7 +23,7 @@ pub trait Item: Clone + PartialEq {
     fn mark(&self) -> u64;
 }
 
-/// The result of comparing the other side's parts.
+/// The result of comparing a peer's ranges with the local items.
 #[derive(Debug)]
 pub struct Findings<T> {
     /// Items that only the other side has.
@@ -96,7 +96,7 @@ struct PrefixSums<'a, T> {
     sums: Vec<u64>,
 }
 
-/// A range of summed items.
+/// A contiguous range of the items in a [`PrefixSums`].
 #[derive(Clone, Copy)]
 struct Slice<'a, T> {
     all: &'a PrefixSums<'a, T>,

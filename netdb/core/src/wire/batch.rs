@@ -75,7 +75,7 @@ struct Tombstone {
     age_ms: u64,
 }
 
-/// An unpacked and checked write.
+/// A decoded write whose format was validated.
 #[derive(Clone, Debug)]
 pub struct Unpacked {
     /// The write.

@@ -82,7 +82,8 @@ impl Keys {
         }
     }
 
-    /// Contacts one of the failed members at the trial address, until the trial expires.
+    /// Tries to reach a failed member at the unknown address that sent an undecryptable packet, until
+    /// [`ADDRESS_TRIAL_TIMEOUT`] has passed.
     pub(crate) fn try_new_address(&mut self, cx: &mut Context<'_>, now: Now) {
         cx.env.trial_address.take_if(|(_, until)| *until <= now.mono);
         if cx.env.trial_address.is_some() {
@@ -115,8 +116,8 @@ impl Keys {
         cx.send_on_stream(node, wire::encode(&Message::KeysWanted))
     }
 
-    /// Requests an announced key that has been missing `since` then. Backs off, because the key may not
-    /// exist.
+    /// Requests an announced key that this node lacks. The interval grows with the time elapsed from `since`,
+    /// because the key may not exist.
     pub(super) fn request_missing_key(&mut self, cx: &mut Context<'_>, now: Now, since: Time) {
         let pause =
             (now.mono.since(since) / 4).clamp(MIN_REQUEST_INTERVAL * 2, MAX_REQUEST_INTERVAL);

@@ -33,7 +33,7 @@ const REPAIR_WAIT: Duration = Duration::from_secs(30);
 /// Hashed with each node's id to rank the nodes.
 const RANKING_KEY: &[u8] = b"leaves";
 
-/// The acknowledgements of leaves.
+/// Tracks the departed members for which the join token has been replaced.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Leaves {
     /// The rows of [`records::LEAVES`].
@@ -43,7 +43,7 @@ pub(super) struct Leaves {
 }
 
 impl Keys {
-    /// Lets newcomers present their admission under the keys that no former member holds.
+    /// Accepts introductions from unknown nodes only under cluster keys that no former member holds.
     pub(crate) fn limit_introductions(&self, cx: &mut Context<'_>) {
         let (exposed, depth) =
             (self.exposed_epoch(cx.env, cx.store), cx.members.evictions().depth());

@@ -33,13 +33,13 @@ use crate::{
     records::KeyStage,
 };
 
-/// How long a step of a key rotation waits for live nodes that don't confirm the one before.
+/// How long a key rotation waits for all live nodes to confirm a stage before it continues without them.
 pub const STRAGGLER_WAIT: Duration = Duration::from_mins(1);
 /// How often the keyring is checked when no event triggers a check.
 pub(crate) const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// How long keyring and announced keys may disagree before this node makes a new key.
 const ABANDONED_AFTER: Duration = Duration::from_mins(2);
-/// How long after a leave the key changes, so that several leaves make one rotation.
+/// The delay from a member's departure to the key rotation, so that one rotation covers several departures.
 const LEAVE_ROTATION_DELAY: Duration = Duration::from_secs(10);
 
 /// The next thing that the node has to do for a rotation.
@@ -72,7 +72,8 @@ pub(crate) struct Step {
     pub(crate) stage: KeyStage,
     /// When the key was made, by cluster time.
     made_at: u64,
-    /// The depth of the evictions that its maker knew.
+    /// The depth of the eviction history known to the key's creator. If the current history is deeper, an
+    /// evicted node may hold the key.
     pub(crate) depth: u64,
     /// When this node learnt of the stage.
     since: Time,
@@ -157,7 +158,8 @@ impl Keys {
         self.lacks_newest(env, store) || !self.rotation.step.is_some_and(is_held)
     }
 
-    /// Whether this node waits for a newer key than the one that it follows, or for the row of such a key.
+    /// Whether this node is waiting for an announced key, or for the announcement of the key that it already
+    /// uses.
     fn awaits_key(&self, env: &Env, store: &Store, now: Now) -> bool {
         let is_recent = |since| now.mono < since + ABANDONED_AFTER;
         let primary = env.gossip.keyring().primary().rank();
@@ -283,7 +285,8 @@ fn apply_step(env: &mut Env, step: Step) {
     }
 }
 
-/// Whether it is this node's turn for a decision that is due `at`. If not, the timer is set for it.
+/// Whether the time `at`, plus this node's rank-based delay for the decision `about`, has passed. If not,
+/// sets the timer.
 fn is_turn(env: &mut Env, members: &Membership, now: Now, at: Time, about: &[u8]) -> bool {
     let at = if now.mono < at { at } else { at + members.turn_delay(about) };
     if now.mono < at {

@@ -14,7 +14,7 @@ use crate::{
     records::{self, KeyRecord},
 };
 
-/// The purpose that sealed keys are bound to.
+/// The domain separator for encrypting a new cluster key to a member.
 pub(crate) const SEAL_CONTEXT: &[u8] = b"netdb rotation";
 /// The maximum number of rotations that a node can have missed; records with higher epochs are ignored.
 ///
@@ -56,8 +56,8 @@ pub(crate) fn highest_epoch(env: &Env, store: &Store) -> u64 {
     announced.max(env.gossip.keyring().highest_epoch())
 }
 
-/// The depth of the evictions that a key's creator knew. Any member can write the key's row, so the value
-/// sealed with the key takes precedence.
+/// The depth of the eviction history when a key was created. Any member can write the key's row, so the value
+/// encrypted with the key takes precedence.
 pub(super) fn depth_of_key(env: &Env, members: &Membership, store: &Store, id: KeyId) -> u64 {
     if !members.evictions().is_empty()
         && let Some((_, depth)) = unseal(env, store, id)
@@ -78,7 +78,8 @@ pub(crate) fn newest_key(env: &Env, store: &Store) -> Option<(KeyId, KeyRecord)>
     records.max_by_key(|(id, record)| (record.epoch, *id))
 }
 
-/// A key that was sealed to this node, and the depth of the evictions that its maker knew.
+/// Decrypts this node's copy of a cluster key. Also returns the depth of the eviction history at the key's
+/// creation.
 fn unseal(env: &Env, store: &Store, id: KeyId) -> Option<(Key, u64)> {
     let row = records::sealed_key_row(id, env.id);
     let cluster = store.cluster_network()?;

@@ -28,7 +28,7 @@ use crate::{
     replica::Change,
 };
 
-/// The first version of the protocol in which nodes are given up and forgotten without an administrator.
+/// The first protocol version in which absent nodes are declared dead and forgotten automatically.
 pub(crate) const GIVE_UP_MIN_VERSION: u8 = 4;
 /// How long a member is down before that is recorded.
 const ABSENCE_RECORD_DELAY: Duration = Duration::from_secs(10);
@@ -50,11 +50,12 @@ pub(super) struct Absences {
     received_at: BTreeMap<NodeId, Time>,
     /// When the pending changes became due.
     due_since: Option<Time>,
-    /// The nodes that have answered the open roll call.
+    /// The nodes that have confirmed an identical replica in the current roll call; `None` if none is in
+    /// progress.
     answered: Option<BTreeSet<NodeId>>,
 }
 
-/// A change of the roster.
+/// A pending change to a member's absence record or admission.
 pub(crate) enum RosterChange {
     Record(AbsenceRecord),
     /// Deletes the absence record, because the node is back or is no longer a member.
@@ -218,7 +219,7 @@ impl Membership {
         }
     }
 
-    /// The former members beyond the limit.
+    /// The oldest former members in excess of [`Env::max_former`], whose admissions can be deleted.
     fn oldest_former(&self, env: &Env, store: &Store) -> Vec<NodeId> {
         let Absences { records, left, .. } = &*self.absences;
         if records.len() + left.len() <= env.max_former() {
@@ -243,8 +244,8 @@ impl Membership {
         env.version >= GIVE_UP_MIN_VERSION && node != self.id && !self.has_record(node)
     }
 
-    /// Whether to leave a returning peer to an older live member. A node that joined during the peer's
-    /// absence can't distinguish the peer's deleted rows from new ones.
+    /// Whether this node joined while `peer` was absent, and an older member is alive to sync with `peer`
+    /// instead. This node could not distinguish the peer's deleted rows from new ones.
     pub(crate) fn joined_during_absence_of(&self, store: &Store, peer: NodeId) -> bool {
         let Some(absence) = self.absences.records.get(&peer) else { return false };
         let is_older =

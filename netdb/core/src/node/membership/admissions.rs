@@ -34,7 +34,7 @@ pub(super) type Admissions = BTreeMap<NodeId, Arc<[u8]>>;
 enum AdmissionStatus {
     /// The node is a member.
     Member,
-    /// The node has ended its admission.
+    /// The node has left the cluster voluntarily.
     Left,
     /// The row is deleted, malformed or lacks a valid proof.
     Invalid,
@@ -200,7 +200,8 @@ impl Membership {
         false
     }
 
-    /// Acts on the beginning or the end of a node's admission.
+    /// Updates the set of admitted nodes after `node` joined or left. If it left, schedules closing its
+    /// streams.
     pub(crate) fn update_admitted(&mut self, env: &mut Env, now: Now, node: NodeId) {
         if self.admits(node) {
             self.admitted.insert(node);

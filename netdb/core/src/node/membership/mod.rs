@@ -206,7 +206,7 @@ impl Membership {
         }
     }
 
-    /// Whether a node left the network and returned since it used this writer.
+    /// Whether the writer is obsolete because its node has since detached from the network and reattached.
     pub(crate) fn is_left_behind(&self, name: &Name, writer: &Writer) -> bool {
         let attachment = self.attachment_of(name, writer.node);
         attachment.is_some_and(|(generation, AttachmentRecord { attachment, .. })| {
@@ -219,8 +219,8 @@ impl Membership {
         self.presences.forget(node);
     }
 
-    /// Whether a writer will write nothing more: its generation is over, its node is not admitted (any
-    /// more), or it is an `Owner` writer of a node that is not present with it.
+    /// Whether a writer will make no more writes: its generation is over, its node is not admitted, or it is
+    /// an `Owner` writer whose node is down or no longer uses it.
     pub(crate) fn is_finished(&self, name: &Name, writer: &Writer) -> bool {
         if !self.admitted.contains(&writer.node) {
             return true;

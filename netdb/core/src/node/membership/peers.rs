@@ -23,7 +23,7 @@ use crate::node::{MemberState, NodeEvent, Output, disk, env::Env, store::Store, 
 const MAX_ADDRESSES: usize = 16;
 /// The maximum number of peers in a welcome; the joiner learns of the rest by gossip.
 const MAX_WELCOME_PEERS: usize = 2048;
-/// How long the list of peers may change before it is saved.
+/// The delay before a changed list of peers is saved, so that changes are batched.
 const SAVE_PEERS_DELAY: Duration = Duration::from_secs(1);
 /// With fewer peers than this on disk, a new peer is saved immediately.
 const FEW_PEERS: usize = 16;
@@ -121,7 +121,7 @@ impl Membership {
         self.saved_peers = Shared::new(peers);
     }
 
-    /// The trial address, if there is one and `node` has failed.
+    /// The address to try for a failed `node` instead of its last known address, if there is one.
     pub(crate) fn trial_address_of(&self, env: &Env, node: NodeId) -> Option<SocketAddr> {
         env.trial_address.filter(|_| self.is_failed(node)).map(|(addr, _)| addr)
     }

@@ -26,14 +26,15 @@ pub(crate) const TURN_TIMEOUT: Duration = Duration::from_secs(3);
 /// The number of reachable nodes compared with the number of unreachable nodes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Tally {
-    /// Among members whose absence is not recorded.
+    /// The comparison among voters: members that are not recorded as absent.
     voters: Ordering,
-    /// Among all members.
+    /// The comparison among all members, including absent ones.
     members: Ordering,
 }
 
 impl Tally {
-    /// `Greater` on one side of a partition at most. All members break a tie of the voters.
+    /// `Greater` if the reachable nodes are the majority, which holds on at most one side of a partition. A
+    /// tie among voters is broken by counting all members.
     pub(crate) fn outcome(self) -> Ordering {
         self.voters.then(self.members)
     }
@@ -54,7 +55,8 @@ impl Membership {
         is_checked && agrees && Clock::is_ahead(env.cluster_time(now), at)
     }
 
-    /// How long this node waits for the live nodes that rank before it for the decision `about`.
+    /// How long this node waits before acting, so that higher-ranked live nodes can act first. Nodes are
+    /// ranked by rendezvous hashing of `about`.
     pub(crate) fn turn_delay(&self, about: &[u8]) -> Duration {
         self.turn_delay_among(about, self.live())
     }
@@ -103,7 +105,7 @@ impl Membership {
         Some(Wall(since - since % 1_000_000))
     }
 
-    /// Whether a node is down, and was given up by the majority or by an administrator.
+    /// Whether a node is down, and was declared dead by the majority or by an administrator.
     pub(super) fn is_given_up(&self, node: NodeId) -> bool {
         let record = self.absences.records.get(&node);
         (self.absences.lost.contains(&node) || record.is_some_and(|record| record.given_up))
@@ -111,12 +113,12 @@ impl Membership {
             && self.presences.state(node) == MemberState::Failed
     }
 
-    /// Admitted nodes that were not given up.
+    /// Admitted nodes that were not declared dead.
     pub(crate) fn current_members(&self) -> impl Iterator<Item = NodeId> {
         self.admitted.iter().copied().filter(|node| !self.is_given_up(*node))
     }
 
-    /// Members that have been down for so long that their presence is purged.
+    /// Members that have been down for so long that their liveness state was discarded.
     pub(super) fn long_absent(&self) -> BTreeSet<NodeId> {
         let saved = self.saved_peers.iter().map(|peer| peer.id);
         let known = saved.chain(self.absences.records.keys().copied());

@@ -52,7 +52,7 @@ pub(crate) struct QueuedWrite {
     write: Unpacked,
 }
 
-/// The destination that writes have to share to travel together.
+/// The network, span of recipients and bypassed node. Writes with the same route can share a batch.
 type Route = (Arc<Name>, Span, Option<NodeId>);
 
 impl QueuedWrite {
@@ -66,12 +66,13 @@ impl QueuedWrite {
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
     waiting: Vec<QueuedWrite>,
-    /// Writes that wait until the cluster network is in sync, and with it the attachments.
+    /// Writes held back until the cluster network is in sync, because their recipients are unknown until
+    /// then.
     early: Vec<QueuedWrite>,
     /// Approximate size of the waiting writes, and of the last one.
     bytes: usize,
     last: usize,
-    /// The earliest time at which an unfilled packet leaves.
+    /// The earliest time at which a partly filled packet may be sent.
     open_at: Time,
     relayed_pushes: RelayedPushes,
 }
@@ -90,14 +91,14 @@ impl Outbox {
         Outgoing { waiting, early, limit: MAX_EARLY }
     }
 
-    /// Moves the early writes to the queue, once the attachments are known.
+    /// Queues the writes that were held back until their recipients were known.
     pub(crate) fn release_early(&mut self) {
         for outgoing in core::mem::take(&mut self.early) {
             self.push(outgoing);
         }
     }
 
-    /// Sends the waiting writes if they fill a packet, or if nothing was sent a moment ago.
+    /// Sends the queued writes if they fill a packet, or if [`BATCH_DELAY`] has passed since the last flush.
     pub(crate) fn flush_when_due(&mut self, cx: &mut Context<'_>, now: Now) {
         let Self { waiting, bytes, last, open_at, .. } = &*self;
         let Some(first) = waiting.first() else { return };

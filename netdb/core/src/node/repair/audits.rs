@@ -31,7 +31,7 @@ pub(super) type Audits = BTreeMap<Writer, (Time, Duration)>;
 
 enum Outcome {
     Passed,
-    /// There is no inventory that could still matter.
+    /// No audit is needed: the writer was replaced or dropped, or has no manifest.
     Obsolete,
     Failed,
     /// Writes are in flight, so the inventory and the replica are at different sequences.
@@ -62,7 +62,7 @@ impl Repair {
         }
     }
 
-    /// Repeats the open audits of an owner that is back.
+    /// Retries the pending audits of a node that has become reachable again.
     pub(crate) fn audit_returned(
         &mut self,
         env: &mut Env,

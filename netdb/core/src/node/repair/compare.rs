@@ -266,8 +266,8 @@ impl Repair {
         }
     }
 
-    /// Handles a node that returns under a generation whose rows were purged: they count as new. Its
-    /// record in the cluster network is one of them, so that writer can't wait for the record.
+    /// Fetches a node's purged rows again when it returns with the same generation. Its node record was
+    /// purged too, so its writer in the cluster network is derived from `member`.
     pub(crate) fn expect_purged_rows(&mut self, cx: &mut Context<'_>, now: Now, member: Member) {
         let Member { id: node, generation, .. } = member;
         let writer = Writer { node, lifetime: Lifetime::Owner, generation, attachment: 1 };
@@ -320,7 +320,7 @@ fn compare_item(
     Some(Compare { network: name.clone(), cutoff, received, held })
 }
 
-/// The ranges that this node lacks of the writers that a peer knows.
+/// The sequence ranges that a peer has received and this node lacks.
 fn missing_ranges(cx: &mut Context<'_>, now: Now, name: &Name, theirs: &[Reached]) -> Vec<Want> {
     cx.store.revive(cx.members, name, theirs);
     let Some(network) = cx.store.get(name) else { return Vec::new() };

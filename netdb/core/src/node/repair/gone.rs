@@ -103,7 +103,8 @@ pub(crate) fn is_protected(members: &Membership, store: &Store, name: &Name, nod
     store.is_signing() && state.is_some_and(|state| state != OwnerState::Failed)
 }
 
-/// Whether this is the current writer of a member that signs, and has failed a short while ago.
+/// Whether `writer` is a member's current, signing writer, and the member failed within
+/// [`FAILED_OWNER_GRACE`].
 pub(crate) fn has_just_failed(
     env: &Env,
     members: &Membership,

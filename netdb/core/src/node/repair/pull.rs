@@ -64,11 +64,11 @@ pub(crate) struct PullState {
     id: u64,
     pub(super) from: NodeId,
     pub(super) deadline: Time,
-    /// Whether everything was requested.
+    /// Whether the peer's entire replica was requested.
     pub(super) all: bool,
     /// The ID of the peer's replica, known after the first chunk.
     copy: Option<u64>,
-    /// Progress that counts once all chunks have arrived.
+    /// The sequence number per writer to record as received once all chunks have arrived.
     complete: BTreeMap<Writer, u64>,
     /// The latest manifest received for each writer, which proves its progress.
     manifests: BTreeMap<Writer, Arc<Manifest>>,
@@ -100,7 +100,8 @@ impl Repair {
         }
     }
 
-    /// Fetches everything if this copy is empty. Returns whether the copy is empty.
+    /// Pulls the peer's entire replica if the local replica is not in sync and has no writes from other
+    /// nodes. Returns whether that is the case.
     pub(crate) fn fetch_all_if_empty(
         &mut self,
         cx: &mut Context<'_>,

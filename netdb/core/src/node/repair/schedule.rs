@@ -51,7 +51,8 @@ impl Schedule {
         Self { at: now, interval: config.compare_interval, busy_until: now }
     }
 
-    /// After a write: compares once it has had time to arrive; before, it would not count.
+    /// Schedules a comparison for when a new write has had time to propagate. An earlier comparison would
+    /// ignore the write.
     pub(super) fn written(&mut self, now: Time, config: &Config) {
         let settled = now + PROPAGATION_TIME + config.compare_interval / 8;
         self.busy_until = self.busy_until.max(settled);
@@ -80,8 +81,8 @@ impl Schedule {
         self.at = self.at.min(now + config.compare_interval / 2);
     }
 
-    /// Schedules the next comparison when one begins, with `spread` in `0..=255` against lockstep.
-    /// Sooner while the network is not in sync, in case this comparison fails.
+    /// Schedules the next comparison when one begins, with `spread` as random jitter. The interval is shorter
+    /// while the network is not in sync, in case this comparison fails.
     pub(super) fn advance(&mut self, now: Time, synced: bool, spread: u8) {
         let interval = if synced { self.interval } else { self.interval / 4 };
         let jitter = interval / 8 * u32::from(spread) / 255;

@@ -26,7 +26,7 @@ use crate::{
 const MAX_PER_SECOND: u32 = 200;
 const SECOND: core::time::Duration = core::time::Duration::from_secs(1);
 
-/// A rate limit for questions.
+/// The rate limiter for diagnostic queries.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct RateLimit {
     since: Time,
@@ -144,7 +144,7 @@ fn live<'a>(entries: impl Iterator<Item = EntryRef<'a>>) -> impl Iterator<Item =
     entries.filter(|entry| !entry.is_tombstone())
 }
 
-/// The number of live entries, the sum of their marks, and their highest sequence.
+/// The number of live entries, the sum of their hashes, and their highest sequence number.
 fn marks<'a>(replica: &Replica, entries: impl Iterator<Item = EntryRef<'a>>) -> (u64, u64, u64) {
     live(entries).fold((0, 0u64, 0), |(count, sum, last), entry| {
         let mark = entry.mark().wrapping_add(replica.content_of(entry));

@@ -54,7 +54,7 @@ use crate::{
     watch::Watchers,
 };
 
-/// The reserved name under which one record stands for all attachments that have ended.
+/// The reserved network name under which the highest number of any past attachment is stored.
 const DETACHED: &str = "_detached";
 
 /// The rows of all attached networks.

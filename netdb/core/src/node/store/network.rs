@@ -26,7 +26,7 @@ const REFUSAL_BACKOFF: Duration = Duration::from_secs(30);
 pub(crate) struct Network {
     pub(crate) name: Arc<Name>,
     pub(crate) replica: Shared<Replica>,
-    /// The number of this attachment.
+    /// The attachment number, which increases each time this node attaches to the network.
     pub(crate) attachment: u32,
     /// The last sequences of this node's `Owner` and `Cluster` writers.
     written: [u64; 2],
@@ -36,14 +36,14 @@ pub(crate) struct Network {
     is_upgraded: bool,
     /// The `Cluster` rows and bytes that this node has added since the network became full.
     pub(super) added: crate::replica::Usage,
-    /// The sequence from which this node's `Owner` rows are complete.
+    /// The sequence number at which this node finished publishing its `Owner` rows; `None` until then.
     pub(crate) complete: Option<u64>,
     pub(super) sync: SyncState,
-    /// Agreements with, or full fetches from, peers that were not in sync themselves.
+    /// How often this replica matched, or was fetched from, a peer that was not in sync itself.
     pub(super) unsynced_agreements: u32,
     /// Nodes whose older generation is still visible, with the deadline for dropping it.
     pub(super) replacing: BTreeMap<NodeId, Time>,
-    /// The first `Owner` writer of each node that counts; rows of older ones are stale.
+    /// The oldest valid `Owner` writer of each node. Rows of earlier writers are stale.
     pub(super) replaced: Shared<BTreeMap<NodeId, Writer>>,
     /// Writers with a recently refused write, and until when they are excluded from pulls.
     refused: BTreeMap<Writer, Time>,
@@ -58,7 +58,7 @@ pub(crate) struct Network {
 /// How complete a copy of a network is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum SyncState {
-    /// Peers may hold more.
+    /// Not in sync: peers may have rows that this replica lacks.
     Behind,
     /// In sync with these peers, sorted by id: none, or nodes that had just started as well. Absent
     /// nodes may hold more, so the copy is behind again once one of them appears.
@@ -106,7 +106,7 @@ impl Network {
         self.replica.cover_content();
     }
 
-    /// The next dot of this node.
+    /// Allocates the ID of this node's next write.
     pub(super) fn next_dot(&mut self, node: NodeId, generation: Generation, life: Lifetime) -> Dot {
         let writer = self.writer(node, generation, life);
         let [owner, cluster] = &mut self.written;
@@ -172,7 +172,7 @@ impl Network {
 }
 
 impl CachedNodes {
-    /// The list, if the set of live nodes still has this number of `changes`.
+    /// Returns the cached list, unless the liveness counter `changes` has advanced since it was stored.
     pub(super) fn get(&self, changes: u64) -> Option<Arc<[NodeId]>> {
         self.0.as_ref().filter(|(of, _)| *of == changes).map(|(_, nodes)| Arc::clone(nodes))
     }

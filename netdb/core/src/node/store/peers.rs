@@ -96,8 +96,8 @@ impl Store {
         self.networks.get(name).is_some_and(|network| network.sync == SyncState::Whole)
     }
 
-    /// Handles new peers: a copy that was in sync only with the peers present back then is behind until
-    /// it agrees again.
+    /// Marks a replica as out of sync if it had synced only with a fixed set of peers and a new peer has
+    /// appeared.
     pub(crate) fn check_new_peers(&mut self, members: &Membership, name: &Name) {
         let Some(network) = self.networks.get(name) else { return };
         if matches!(network.sync, SyncState::Among(_)) && !self.is_in_sync(members, network) {

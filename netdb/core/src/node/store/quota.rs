@@ -45,8 +45,8 @@ impl Store {
         Ok(())
     }
 
-    /// Counts what a write adds to the shared rows of a full network. The share alone would be free again as
-    /// soon as another node overwrites these rows, and the network would grow without end.
+    /// Charges a `Cluster` write in a full network to this node's quota. Counting only stored rows would free
+    /// the quota whenever another node overwrites them, and the network could grow without bound.
     pub(crate) fn count_added(&mut self, env: &Env, write: &Write, row: &RowKey) {
         let network = self.networks.get_mut(&write.network);
         let Some(network) = network.filter(|_| write.lifetime == Lifetime::Cluster) else { return };
@@ -64,8 +64,8 @@ impl Store {
         added.bytes = (added.bytes + new.unwrap_or(0)).saturating_sub(old.unwrap_or(0));
     }
 
-    /// Whether there is room for a peer's write. Concurrent writes and shares may exceed the limits. Both get
-    /// twice the room, because their writers may have counted fewer rows or members.
+    /// Whether there is room for a peer's write. The network limits and per-member quotas are doubled here,
+    /// because the writer may have known of fewer rows or members.
     pub(super) fn has_room(
         &self,
         env: &Env,
@@ -96,7 +96,7 @@ impl Store {
             || is_in_share()
     }
 
-    /// The rows and bytes that a node may still add, given this number of shares.
+    /// The rows and bytes that a node may still add, if it is allowed `count` times the per-member quota.
     fn share_left(
         &self,
         env: &Env,

@@ -20,7 +20,7 @@ use crate::{
 /// The minimum time that writers stay marked, in multiples of `purge_failed_after`. A backup up to that age
 /// can be restored.
 const MARK_RETENTION_FACTOR: u32 = 30;
-/// How many retired writers a network may keep per remembered former member before they are marked.
+/// Retired writers are marked for removal once a network has more than this multiple of [`Env::max_former`].
 const KEPT_PER_FORMER: usize = 2;
 
 /// The writers that were retired at one moment, each with its contiguous sequence, by network.

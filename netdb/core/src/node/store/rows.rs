@@ -21,7 +21,7 @@ use crate::{
 pub(crate) enum Merged {
     /// The write is invalid or outdated, or the network has no room for it.
     Rejected,
-    /// The digest already covers the write's dot.
+    /// The write was already received.
     Known,
     /// The write was passed to the replica; `fresh` says whether it was new there.
     Applied { fresh: bool, change: Option<Change> },

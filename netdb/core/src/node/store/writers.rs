@@ -31,7 +31,8 @@ impl Store {
         }
     }
 
-    /// The sequence at which this node's records are complete. The first call sets it to the next write.
+    /// The sequence number at which this node has published all of its internal records. The first call fixes
+    /// it at the next write.
     pub(crate) fn complete_records(&mut self) -> Option<u64> {
         let cluster = self.networks.get_mut(&*self.cluster_name)?;
         let next = cluster.written(Lifetime::Owner) + 1;
