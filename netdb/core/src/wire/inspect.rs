@@ -27,30 +27,30 @@ pub enum Question {
     Networks {
         /// Restricts the query to this network.
         only: Option<Name>,
-        /// Writes stamped later may be in transit.
+        /// The summaries' `settled_*` hashes exclude writes after this timestamp, which may be in transit.
         cutoff: u64,
         /// Only networks after this name.
         after: Option<Name>,
     },
     /// Summaries of a network's writers.
     Writers {
-        /// The network.
+        /// The network to query.
         network: Name,
-        /// Writes stamped later may be in transit.
+        /// [`WriterSum::settled`] excludes writes after this timestamp, which may be in transit.
         cutoff: u64,
-        /// Only writers after this one.
+        /// The last writer of the previous page, if any.
         after: Option<Writer>,
     },
-    /// The rows held in ranges of dots: at most [`MAX_RANGES`], ascending and disjoint.
+    /// Requests the stored rows in some sequence ranges: at most [`MAX_RANGES`], ascending and disjoint.
     Held {
-        /// The network.
+        /// The network to query.
         network: Name,
-        /// The ranges.
+        /// The sequence ranges to list or summarise.
         ranges: Vec<Want>,
     },
     /// Requests rows by key hash, at most [`MAX_PLACES`], tombstones included.
     Standing {
-        /// The network.
+        /// The network to query.
         network: Name,
         /// The [key hashes](RowKey::place) of the rows.
         places: Vec<u64>,
@@ -64,14 +64,14 @@ pub enum Answer {
     Networks {
         /// The attached networks, at most [`MAX_LISTED`].
         networks: Vec<NetworkSum>,
-        /// Whether there are more.
+        /// Whether another page of networks follows.
         more: bool,
     },
     /// Summaries of writers, in order.
     Writers {
-        /// At most [`MAX_LISTED`].
+        /// One page of summaries, at most [`MAX_LISTED`].
         writers: Vec<WriterSum>,
-        /// Whether there are more.
+        /// Whether another page of writers follows.
         more: bool,
     },
     /// The rows of each range.
@@ -108,7 +108,7 @@ pub struct NetworkSum {
 /// Summary of one writer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriterSum {
-    /// The writer.
+    /// The writer that is summarised.
     pub writer: Writer,
     /// The highest contiguous sequence.
     pub contiguous: u64,
@@ -127,25 +127,25 @@ pub struct WriterSum {
 pub enum Rows {
     /// More than [`LIST_AT_MOST`] rows: their number, and the sum of their hashes.
     Sum(u64, u64),
-    /// All rows, by dot.
+    /// All rows in the range, sorted by sequence number.
     List(Vec<HeldRow>),
 }
 
 /// A stored row without its value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeldRow {
-    /// The table.
+    /// The name of the row's table.
     pub table: Name,
     /// The table's lifetime.
     pub lifetime: Lifetime,
-    /// The key.
+    /// The row's key within its table.
     #[serde(with = "serde_bytes")]
     pub key: Vec<u8>,
-    /// The owner.
+    /// The node that owns the row; all zero in a `Cluster` table.
     pub owner: NodeId,
-    /// The dot of the write.
+    /// The ID of the row's latest write.
     pub dot: Dot,
-    /// The stamp of the write.
+    /// The timestamp of the row's latest write.
     pub at: u64,
     /// Whether the row is a tombstone.
     pub deleted: bool,

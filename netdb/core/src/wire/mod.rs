@@ -35,22 +35,22 @@ pub enum Message {
     Push(Push),
     /// Hashes of several networks, to be compared with the receiver's.
     Compare(Vec<Compare>),
-    /// Networks found equal, each with whether the answering copy is itself in sync.
+    /// The networks whose compared hashes matched, each with whether the sender's replica is itself in sync.
     Same(Vec<(Name, bool)>),
     /// The answering node is not attached to the network.
     NotAttached(Name),
     /// Narrows down a difference in received writes. Ranges are over writer hashes.
     Received {
-        /// The network.
+        /// The network being compared.
         network: Name,
-        /// Writes stamped later are left out.
+        /// Writes after this timestamp are excluded, because they may be in transit.
         cutoff: u64,
         /// Ranges that differ, or may differ.
         parts: Vec<Part<Reached>>,
     },
     /// Narrows down a difference in stored rows. Ranges are over row key hashes.
     Held {
-        /// The network.
+        /// The network being compared.
         network: Name,
         /// Ranges that differ, or may differ.
         parts: Vec<Part<Holding>>,
@@ -61,19 +61,19 @@ pub enum Message {
     Chunk(Chunk),
     /// Writes that the sender received but no longer holds, because they were deleted or replaced.
     Gone {
-        /// The network.
+        /// The network that the writes belong to.
         network: Name,
-        /// The writes.
+        /// The writes that the sender no longer stores.
         gone: Vec<Gone>,
         /// Whether the sender dropped the writes because their owner was down for too long, as opposed to
         /// their being deleted.
         forgotten: bool,
     },
-    /// Requests the keyring, because one side can't open the other's packets.
+    /// Requests the keyring, because one side can't decrypt the other's packets.
     KeysWanted,
     /// The keyring with the admission rows.
     Keys {
-        /// The keyring.
+        /// The sender's cluster keys.
         keyring: Keyring,
         /// The admission rows.
         admitted: Batch,
@@ -91,7 +91,7 @@ pub enum Message {
     /// Like [`Held`](Self::Held), but also compares stamps and values. Replaces `Held` from protocol version
     /// 6.
     Contents {
-        /// The network.
+        /// The network being compared.
         network: Name,
         /// Ranges that differ, or may differ.
         parts: Vec<Part<Content>>,
@@ -101,29 +101,30 @@ pub enum Message {
 /// A write that was received and is no longer held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gone {
-    /// The write.
+    /// The ID of the deleted or replaced write.
     pub dot: Dot,
-    /// The write that replaced it. A node that has not received that one must keep the old write.
+    /// The ID of the replacing write, if known. A node must keep the old write until it has received the
+    /// replacement.
     pub by: Option<Dot>,
 }
 
 /// New writes for the receiver to merge and forward.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Push {
-    /// The network.
+    /// The network that the writes belong to.
     pub network: Name,
     /// The other nodes to which the receiver has to forward the writes.
     pub span: Option<Span>,
-    /// The writes.
+    /// The encoded writes.
     pub batch: Batch,
 }
 
 /// The hashes of one network.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Compare {
-    /// The network.
+    /// The network being compared.
     pub network: Name,
-    /// Writes stamped later are left out.
+    /// Writes after this timestamp are excluded from both hashes, because they may be in transit.
     pub cutoff: u64,
     /// Hash over the received writes.
     pub received: u64,
@@ -134,9 +135,9 @@ pub struct Compare {
 /// One range in a set reconciliation exchange.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Part<T> {
-    /// First position.
+    /// The lowest key hash in the range.
     pub from: u64,
-    /// Last position.
+    /// The highest key hash in the range, inclusive.
     pub through: u64,
     /// The sender's hash or items for the range.
     pub content: PartContent<T>,
@@ -147,36 +148,36 @@ pub struct Part<T> {
 pub enum PartContent<T> {
     /// The sum of the hashes of the items in the range.
     Hash(u64),
-    /// All items.
+    /// All of the sender's items in the range.
     Items(Vec<T>),
-    /// In answer to a list: only the items in which the two sides differ.
+    /// The response to `Items`: the sender's items that were missing from that list.
     Differing(Vec<T>),
 }
 
-/// The progress of a writer.
+/// The sequence number up to which a node has received all writes of one writer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reached {
-    /// The writer.
+    /// The writer that the sequence number belongs to.
     pub writer: Writer,
     /// The highest contiguous sequence.
     pub contiguous: u64,
 }
 
-/// A stored row.
+/// Identifies a stored row and its version in a comparison.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Holding {
     /// The hash of the row's key.
     pub place: u64,
-    /// The dot of its write.
+    /// The ID of the row's latest write.
     pub dot: Dot,
 }
 
 /// A stored row with its content hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Content {
-    /// The row.
+    /// The row's key hash and write ID.
     pub holding: Holding,
-    /// A hash over its stamp and value.
+    /// A hash that covers the row's timestamp and value.
     pub hash: u64,
 }
 
@@ -196,7 +197,7 @@ impl<T> Part<T> {
 /// A request for rows. Stateless: the serving node keeps nothing between chunks.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Pull {
-    /// The network.
+    /// The network whose rows are requested.
     pub network: Name,
     /// Chosen by the requesting node, and repeated in each chunk.
     pub id: u64,
@@ -209,9 +210,10 @@ pub struct Pull {
 pub enum PullWhat {
     /// All rows in order, starting after the resume point.
     All(Option<Resume>),
-    /// Ranges of dots; the first one from where the last chunk ended.
+    /// The writes in these sequence ranges. In a follow-up request, the first range starts where the last
+    /// chunk ended.
     Ranges(Vec<Want>),
-    /// Single writes.
+    /// Individual writes, by ID.
     Dots(Vec<Dot>),
 }
 
@@ -232,7 +234,7 @@ pub struct Resume {
 /// The sequences `(after, through]` of a writer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Want {
-    /// The writer.
+    /// The writer whose writes are requested.
     pub writer: Writer,
     /// The exclusive start of the range.
     pub after: u64,
@@ -243,7 +245,7 @@ pub struct Want {
 /// Part of the response to a pull.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Chunk {
-    /// The network.
+    /// The network that the rows belong to.
     pub network: Name,
     /// The pull's ID.
     pub id: u64,
@@ -251,8 +253,8 @@ pub struct Chunk {
     pub copy: u64,
     /// The rows in this chunk.
     pub batch: Batch,
-    /// The progress completed by the chunks so far: through these sequences, the receiver now knows all
-    /// that the sender knows of these writers.
+    /// For each listed writer, the sequence number up to which the chunks so far contain all of the sender's
+    /// writes.
     pub complete: Vec<Reached>,
     /// Whether the sender's copy is in sync.
     pub synced: bool,
