@@ -195,17 +195,17 @@ impl Presences {
     }
 
     /// Whether the stored list of peers is outdated.
-    pub(crate) fn has_moved(&self) -> bool {
+    pub(crate) fn has_unsaved_peers(&self) -> bool {
         self.moved
     }
 
     /// Records that the stored list of peers may be outdated.
-    pub(crate) fn mark_moved(&mut self) {
+    pub(crate) fn mark_peers_unsaved(&mut self) {
         self.moved = true;
     }
 
     /// Records that the list of peers was stored.
-    pub(crate) fn note_moved(&mut self) {
+    pub(crate) fn mark_peers_saved(&mut self) {
         self.moved = false;
     }
 
@@ -424,8 +424,8 @@ mod tests {
     }
 
     fn take_moved(p: &mut Presences) -> bool {
-        let moved = p.has_moved();
-        p.note_moved();
+        let moved = p.has_unsaved_peers();
+        p.mark_peers_saved();
         moved
     }
 

@@ -16,7 +16,7 @@ use super::{
     CLUSTER_NETWORK, Node, NodeEvent,
     context::{Channel, cx},
     outbox,
-    repair::{self, ChunkSummary, GoneVerdict, PullState, is_as_signed, is_later},
+    repair::{self, ChunkSummary, GoneVerdict, PullState, is_later, passes_audit},
     store::{PROPAGATION_TIME, SyncState, VerifiedBatch},
 };
 use crate::{
@@ -190,7 +190,7 @@ impl Node {
                 )
                 && *as_signed
                     .entry(dot.writer)
-                    .or_insert_with(|| is_as_signed(&network.replica, &dot.writer))
+                    .or_insert_with(|| passes_audit(&network.replica, &dot.writer))
             {
                 continue;
             }

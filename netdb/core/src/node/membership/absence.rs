@@ -69,7 +69,7 @@ impl Membership {
     pub(crate) fn set_lost(&mut self, nodes: BTreeSet<NodeId>) {
         if self.absences.lost != nodes {
             self.absences.lost = nodes;
-            self.presences.mark_moved();
+            self.presences.mark_peers_unsaved();
         }
     }
 
@@ -80,7 +80,7 @@ impl Membership {
         let value = change.new.as_ref().and_then(|new| new.value.as_ref());
         let record: Option<AbsenceRecord> = value.and_then(|value| records::decode(value).ok());
         self.absences.received_at.remove(&node);
-        self.presences.mark_moved();
+        self.presences.mark_peers_unsaved();
         let Some(record) = record else {
             self.absences.records.remove(&node);
             return;

@@ -96,10 +96,10 @@ impl Membership {
     }
 
     pub(crate) fn save_peers(&mut self, env: &mut Env) {
-        if !self.presences.has_moved() {
+        if !self.presences.has_unsaved_peers() {
             return;
         }
-        self.presences.note_moved();
+        self.presences.mark_peers_saved();
         let stay = self.states().filter(|(n, state)| *n != self.id && *state != MemberState::Left);
         let peers: Vec<Member> = stay.filter_map(|(node, _)| self.last_known(node)).collect();
         if peers != **self.saved_peers {

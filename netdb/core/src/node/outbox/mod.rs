@@ -34,7 +34,7 @@ use crate::{
 
 /// The maximum number of writes that wait until other nodes' attachments are known; comparisons find the
 /// rest.
-const MAX_EARLY: usize = 65_536;
+const MAX_DEFERRED_WRITES: usize = 65_536;
 /// Writes within this time share packets, unless they fill one sooner.
 const BATCH_DELAY: Duration = Duration::from_millis(1);
 /// The size of a stream probe in bytes: more than a jumbo frame, so that the probe finds a wrong MTU.
@@ -73,7 +73,7 @@ pub(crate) struct Outbox {
     bytes: usize,
     last: usize,
     /// The earliest time at which a partly filled packet may be sent.
-    open_at: Time,
+    next_flush: Time,
     relayed_pushes: RelayedPushes,
 }
 
@@ -88,7 +88,7 @@ impl Outbox {
     /// The queue's state for debugging.
     pub(crate) fn summary(&self) -> Outgoing {
         let (waiting, early) = (self.waiting.len(), self.early.len());
-        Outgoing { waiting, early, limit: MAX_EARLY }
+        Outgoing { waiting, early, limit: MAX_DEFERRED_WRITES }
     }
 
     /// Queues the writes that were held back until their recipients were known.
@@ -100,16 +100,16 @@ impl Outbox {
 
     /// Sends the queued writes if they fill a packet, or if [`BATCH_DELAY`] has passed since the last flush.
     pub(crate) fn flush_when_due(&mut self, cx: &mut Context<'_>, now: Now) {
-        let Self { waiting, bytes, last, open_at, .. } = &*self;
+        let Self { waiting, bytes, last, next_flush, .. } = &*self;
         let Some(first) = waiting.first() else { return };
         let overhead =
             wire::push_overhead(&first.network) + BatchBuilder::overhead(&first.write.entry);
         let signature = if cx.store.is_signing() { MANIFEST_COST } else { 0 };
         let full = overhead + signature + bytes + last > cx.env.gossip.max_frame();
-        if now.mono >= *open_at || full {
+        if now.mono >= *next_flush || full {
             self.flush_outbox(cx, now);
         } else {
-            cx.env.timers.set(*open_at, Timer::Flush);
+            cx.env.timers.set(*next_flush, Timer::Flush);
         }
     }
 
@@ -120,10 +120,10 @@ impl Outbox {
         let mut routes: BTreeMap<Route, Vec<Unpacked>> = BTreeMap::new();
         let knows_attachments = cx.store.is_cluster_synced(cx.members);
         self.bytes = 0;
-        self.open_at = now.mono + BATCH_DELAY;
+        self.next_flush = now.mono + BATCH_DELAY;
         for out in core::mem::take(&mut self.waiting) {
             if !knows_attachments && out.network != cx.env.cluster_name {
-                if self.early.len() < MAX_EARLY {
+                if self.early.len() < MAX_DEFERRED_WRITES {
                     self.early.push(out);
                 }
                 continue;

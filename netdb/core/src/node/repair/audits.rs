@@ -132,6 +132,6 @@ fn audit(replica: &Replica, writer: &Writer) -> Outcome {
 }
 
 /// Whether this copy of a writer's rows is the latest that the writer is known to have signed.
-pub(crate) fn is_as_signed(replica: &Replica, writer: &Writer) -> bool {
+pub(crate) fn passes_audit(replica: &Replica, writer: &Writer) -> bool {
     matches!(audit(replica, writer), Outcome::Passed)
 }

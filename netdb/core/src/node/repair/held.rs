@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// The maximum number of tombstones beyond a sequence gap that are sent in one response.
-const MAX_OVERTAKING: usize = 64;
+const MAX_TOMBSTONES_PAST_GAP: usize = 64;
 
 /// Ranges of rows, and whether their stamps and values are compared too.
 type Parts = (Vec<Part<Content>>, bool);
@@ -80,7 +80,7 @@ impl Repair {
             replica,
             (found.theirs, by_content),
         );
-        overtaking.truncate(MAX_OVERTAKING);
+        overtaking.truncate(MAX_TOMBSTONES_PAST_GAP);
         let hop = Hop { to: from, rest: None };
         outbox::send_along(cx, now, name, &overtaking, &[hop]);
         self.record_difference(cx.env, now, name);

@@ -24,7 +24,7 @@ use self::{
     schedule::{RecentPeers, Schedule},
 };
 pub(crate) use self::{
-    audits::is_as_signed,
+    audits::passes_audit,
     gone::{GoneVerdict, ask_whether_held, has_just_failed, is_later, is_protected},
     held::compare_held,
     pull::{ChunkSummary, PullState, handle_pull},
@@ -36,7 +36,7 @@ use crate::node::{debug::PullInsides, env::Env};
 pub(crate) struct Repair {
     networks: BTreeMap<Arc<Name>, NetworkRepair>,
     /// The ID of the most recent pull.
-    next_pull: u64,
+    last_pull_id: u64,
     /// The end of the period after start-up in which a stored peer may still respond.
     boot_until: Time,
 }

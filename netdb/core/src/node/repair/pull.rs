@@ -31,7 +31,7 @@ const MAX_WRITERS: usize = 1 << 17;
 const MAX_GAPS: usize = 64;
 /// How long after a bulk push gaps are not requested. Packets overtake stream messages, so the missing
 /// writes are probably on their way.
-const BULK_LAG: Duration = Duration::from_millis(200);
+const GAP_DELAY_AFTER_BULK: Duration = Duration::from_millis(200);
 
 /// The contribution of one merged chunk to the [`PullState`].
 #[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
@@ -140,8 +140,8 @@ impl Repair {
             return;
         }
         let all = matches!(what, PullWhat::All(_));
-        self.next_pull += 1;
-        let id = self.next_pull;
+        self.last_pull_id += 1;
+        let id = self.last_pull_id;
         let message = Message::Pull(Pull { network: name.clone(), id, what });
         // The request opens a stream if the peer may be unable to open one for its answer: the peer is not known as
         // admitted, or a firewall blocks incoming connections.
@@ -402,7 +402,7 @@ impl Repair {
     /// Postpones requests for missing writes, because a bulk push is arriving.
     pub(crate) fn defer_gaps(&mut self, now: Now, name: &Name) {
         if let Some(state) = self.networks.get_mut(name) {
-            state.gaps_wait_until = now.mono + BULK_LAG;
+            state.gaps_wait_until = now.mono + GAP_DELAY_AFTER_BULK;
         }
     }
 }

@@ -21,7 +21,7 @@ use crate::{
 /// can be restored.
 const MARK_RETENTION_FACTOR: u32 = 30;
 /// Retired writers are marked for removal once a network has more than this multiple of [`Env::max_former`].
-const KEPT_PER_FORMER: usize = 2;
+const RETIRED_WRITERS_PER_FORMER_MEMBER: usize = 2;
 
 /// The writers that were retired at one moment, each with its contiguous sequence, by network.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -53,7 +53,7 @@ impl Store {
     }
 
     fn mark_retired(&mut self, env: &mut Env, at: Wall) {
-        let kept = env.max_former() * KEPT_PER_FORMER;
+        let kept = env.max_former() * RETIRED_WRITERS_PER_FORMER_MEMBER;
         let digests = self.networks.iter().map(|(name, network)| (name, network.replica.digest()));
         let crowded = digests.filter(|(_, digest)| digest.retired_count() > kept);
         let writers = crowded.map(|(name, digest)| {
