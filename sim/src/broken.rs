@@ -9,13 +9,13 @@ use netdb_gossip_core::time::Time;
 pub struct Broken {
     /// The invariant's name, or `script` if the scenario itself could not go on.
     pub invariant: &'static str,
-    /// The observed state, in words.
+    /// A description of the state that violates the invariant.
     pub what: String,
     /// The virtual time of the violation.
     pub at: Time,
 }
 
-/// The result of everything that runs in a world.
+/// The result of a simulation step, which fails if an invariant is violated.
 pub type Outcome<T = ()> = Result<T, Broken>;
 
 impl fmt::Display for Broken {

@@ -30,24 +30,24 @@ use crate::world::{LARGE, World};
 /// The result of a check: an error says what is wrong.
 pub type Verdict = Result<(), String>;
 
-/// One invariant.
+/// An invariant, with hooks that the world calls during a run.
 pub trait Check: Send + Sync {
     /// The name under which violations are reported.
     fn name(&self) -> &'static str;
 
-    /// A host's node starts, for the first time or again.
+    /// Called when a host's node starts or restarts.
     fn started(&mut self, _host: usize) {}
 
     /// Called when a host attaches to a network or detaches from it, which discards its state for that
     /// network.
     fn attached(&mut self, _host: usize, _network: &Name) {}
 
-    /// A watched view changed.
+    /// Called for each watch event on a host.
     fn event(&mut self, _host: usize, _event: &Event) -> Verdict {
         Ok(())
     }
 
-    /// A node reported a new state of a member.
+    /// Called when `host` reports that a member has changed state.
     fn member(
         &mut self,
         _world: &World,
@@ -58,24 +58,24 @@ pub trait Check: Send + Sync {
         Ok(())
     }
 
-    /// A virtual second has passed.
+    /// Called once per virtual second.
     fn tick(&mut self, _world: &World) -> Verdict {
         Ok(())
     }
 
-    /// A condition that does not hold yet, but must once faults have stopped.
+    /// Describes a liveness condition that does not hold yet, but must hold once faults have stopped.
     fn pending(&self, _world: &World) -> Option<String> {
         None
     }
 
-    /// The world is at rest: no check is pending any more.
+    /// Called when the world has converged, that is, when no check is pending.
     fn at_rest(&mut self, _world: &World) -> Verdict {
         Ok(())
     }
 }
 
-/// The first result of `look` over these hosts, in their order. In a large world two threads share the
-/// work: `look` changes nothing, so the answer is the same.
+/// Returns the first `Some` that `look` yields, in host order. Large worlds use two threads, which stays
+/// deterministic because `look` has no side effects.
 fn find<T: Send>(hosts: &[usize], look: impl Fn(usize) -> Option<T> + Sync) -> Option<T> {
     let all = |hosts: &[usize]| hosts.iter().find_map(|host| look(*host));
     if hosts.len() < LARGE {
@@ -90,7 +90,7 @@ fn find<T: Send>(hosts: &[usize], look: impl Fn(usize) -> Option<T> + Sync) -> O
     })
 }
 
-/// All invariants.
+/// Creates the checks that run in every world.
 pub fn standard() -> Vec<Box<dyn Check>> {
     vec![
         Box::new(dots::Dots::default()),

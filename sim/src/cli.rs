@@ -133,8 +133,7 @@ impl Default for Network {
     }
 }
 
-/// The maximum number of nodes in a run whose views are all watched. In larger runs a stopwatch sees only
-/// some nodes.
+/// The maximum number of nodes with a watcher. In larger runs, latency is measured on these nodes only.
 const WATCHED: usize = 2_000;
 
 impl Network {
@@ -157,13 +156,13 @@ impl Network {
         options
     }
 
-    /// Lost datagrams, in millionths.
+    /// The datagram loss rate, in parts per million.
     fn lost(&self) -> u32 {
         let share = std::time::Duration::from_secs_f64(self.loss / 100.0);
         u32::try_from(share.as_micros()).unwrap_or(0)
     }
 
-    /// The arguments that give these options.
+    /// Formats these options as command-line arguments.
     fn arguments(&self) -> String {
         let mut text = String::new();
         if self.loss > 0.0 {
@@ -215,7 +214,7 @@ fn list() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// A scenario by its name; `all` gives every one.
+/// Looks up a scenario by name; `all` selects every scenario.
 fn named(name: &str) -> Option<Vec<Scenario>> {
     if name == "all" { Some(scenario::all()) } else { Some(vec![scenario::named(name)?]) }
 }
@@ -225,7 +224,7 @@ fn unknown(name: &str) -> ExitCode {
     wrong(&format!("unknown scenario {name:?}; the scenarios are: {}", known.join(", ")))
 }
 
-/// Reports a request that can't be fulfilled.
+/// Prints an error message and returns exit code 2.
 fn wrong(what: &str) -> ExitCode {
     out::error(format_args!("error: {what}"));
     ExitCode::from(2)

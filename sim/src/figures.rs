@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use netdb_gossip_core::time::micros;
 use serde::Serialize;
 
-/// Samples by name.
+/// The named measurements of a run: duration samples and scalar values.
 #[derive(Clone, Debug, Default)]
 pub struct Figures {
     samples: BTreeMap<String, Vec<u64>>,
@@ -13,7 +13,7 @@ pub struct Figures {
     lowest: BTreeMap<String, u64>,
 }
 
-/// Percentiles of one name's samples, in microseconds.
+/// The percentiles of one measurement, in microseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Summary {
     /// The number of samples.
@@ -29,18 +29,18 @@ pub struct Summary {
 }
 
 impl Figures {
-    /// Adds a sample.
+    /// Adds a duration sample to the named measurement.
     pub fn time(&mut self, name: &str, took: Duration) {
         self.samples.entry(name.to_owned()).or_default().push(micros(took));
     }
 
-    /// Sets a number that is not a time.
+    /// Sets a scalar measurement, such as a byte count.
     pub fn number(&mut self, name: &str, value: u64) {
         self.numbers.insert(name.to_owned(), value);
         self.lowest.insert(name.to_owned(), value);
     }
 
-    /// Adds one to a number.
+    /// Increments a scalar measurement.
     pub fn count(&mut self, name: &str) {
         let before = self.numbers.get(name).copied().unwrap_or_default();
         self.number(name, before + 1);

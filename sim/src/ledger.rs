@@ -1,7 +1,7 @@
-//! Every write of the script, and whether it was acknowledged. Checks compare the rows with this
-//! ledger.
+//! A record of every write that a scenario made, and of whether it was acknowledged. Checks compare the rows
+//! with this ledger.
 //!
-//! It knows only the promises, not how nodes converge: an acknowledged write stands until a later one
+//! The ledger models the guarantees, not the protocol: an acknowledged write persists until a later write
 //! replaces it, and a replaced or deleted value never returns.
 
 use std::{
@@ -17,11 +17,11 @@ use netdb_gossip_core::identity::Name;
 pub struct Issued {
     /// The unique ID of the write.
     pub dot: Dot,
-    /// The time of its stamp.
+    /// The write's timestamp.
     pub at: u64,
     /// The written value; `None` deletes.
     pub value: Option<Arc<[u8]>>,
-    /// The write that the writer saw in the row before this one, if known.
+    /// The dot that this write replaced on the writer's node, if known.
     pub over: Option<Dot>,
     /// Whether the write was reported to the caller as durable.
     pub acknowledged: bool,
@@ -30,15 +30,16 @@ pub struct Issued {
 /// All writes of one row, in the order in which they were made.
 #[derive(Clone, Debug, Default)]
 pub struct History {
-    /// The writes.
+    /// The writes, oldest first.
     pub writes: Vec<Issued>,
-    /// The last acknowledged write may have been only on a disk that was lost, so any write may stand.
+    /// Whether the row is exempt from checks, because the only copy of its last acknowledged write may be
+    /// lost.
     pub excused: bool,
 }
 
 impl History {
-    /// The writes that an acknowledged write replaced or deleted knowingly, directly or through other
-    /// writes.
+    /// Returns the causal predecessors of all acknowledged writes: the writes that they replaced or deleted,
+    /// directly or transitively.
     pub fn replaced(&self) -> BTreeSet<Dot> {
         let over: BTreeMap<Dot, Option<Dot>> =
             self.writes.iter().map(|write| (write.dot, write.over)).collect();
@@ -52,8 +53,8 @@ impl History {
         replaced
     }
 
-    /// The acknowledged write that should stand: the last one in an `Owner` row, whatever the clocks
-    /// said, and the one with the highest stamp in a `Cluster` row.
+    /// Returns the acknowledged write that should win: the last in sequence for an `Owner` row, regardless of
+    /// clocks, or the write with the highest timestamp for a `Cluster` row.
     pub fn last_acknowledged(&self) -> Option<&Issued> {
         let acknowledged = self.writes.iter().filter(|write| write.acknowledged);
         acknowledged.max_by_key(|write| {
@@ -69,7 +70,7 @@ impl History {
 /// A write: its network, row and dot.
 type Written = (Name, RowKey, Dot);
 
-/// All writes.
+/// The write history of every row that the scenario has written.
 #[derive(Clone, Debug, Default)]
 pub struct Ledger {
     rows: BTreeMap<(Name, RowKey), History>,
@@ -113,8 +114,8 @@ impl Ledger {
         }
     }
 
-    /// A host's process is gone: its waiting callers get no acknowledgement, and its `Owner` rows are no
-    /// longer guaranteed.
+    /// Records that a host's process ended: its pending writes stay unacknowledged, and its `Owner` rows are
+    /// no longer expected.
     pub fn gone(&mut self, host: usize, node: netdb_gossip_core::identity::NodeId) {
         self.waiting.retain(|(of, _), _| *of != host);
         self.withdrawn(node);
@@ -125,7 +126,7 @@ impl Ledger {
         self.rows.retain(|(_, row), _| row.lifetime == Lifetime::Cluster || row.owner != node);
     }
 
-    /// A node detached from a network, and its `Owner` rows went with it.
+    /// Stops expecting a node's `Owner` rows in a network that the node has detached from.
     pub fn detached(
         &mut self,
         host: usize,
@@ -141,7 +142,7 @@ impl Ledger {
         });
     }
 
-    /// Excuses the rows in `network` whose last acknowledged write was only on a disk that is lost now.
+    /// Exempts from checks the `Cluster` rows in `network` whose last acknowledged write is no longer `held`.
     pub fn excuse(&mut self, network: &Name, held: impl Fn(&RowKey, &Dot) -> bool) {
         for ((name, row), history) in &mut self.rows {
             if name == network && row.lifetime == Lifetime::Cluster {

@@ -6,7 +6,7 @@ pub mod timeline;
 
 use crate::plot::{Plot, WIDTH, escape};
 
-/// A plot with its numbers.
+/// A section of the page: a plot and its data table.
 #[derive(Clone, Debug)]
 pub struct Section {
     /// The name, unique on the page.
@@ -19,17 +19,17 @@ pub struct Section {
     pub plot: Plot,
     /// The names of the columns.
     pub head: &'static [&'static str],
-    /// The numbers of the plot.
+    /// The rows of the data table.
     pub rows: Vec<Vec<String>>,
 }
 
 /// The colours, first those of the light theme, then those of the dark one.
 const COLOURS: &str = include_str!("page/colours.css");
 const STYLE: &str = include_str!("page/style.css");
-/// The style of pictures, on the page and in files of their own.
+/// The CSS for plots, both inline and in standalone SVG files.
 const PICTURE: &str = include_str!("page/picture.css");
 
-/// A page; `about` says where its figures come from.
+/// Renders the HTML page; `about` describes the source of the measurements.
 pub fn html(title: &str, about: &str, sections: &[Section]) -> String {
     let (title, about) = (escape(title), escape(about));
     let sections: String = sections.iter().map(Section::html).collect();
@@ -43,8 +43,8 @@ pub fn html(title: &str, about: &str, sections: &[Section]) -> String {
 }
 
 impl Section {
-    /// The plot as a file of its own, in the light theme, without CSS variables: not every program
-    /// knows them.
+    /// Renders the plot as a standalone SVG file in the light theme. CSS variables are expanded, because some
+    /// viewers don't support them.
     pub fn svg_file(&self) -> String {
         let light = COLOURS.split('}').next().unwrap_or_default();
         let colours = light.split(['{', ';']).filter_map(|one| one.trim().split_once(": "));

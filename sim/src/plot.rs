@@ -19,9 +19,9 @@ pub type Series = (String, Vec<Point>);
 /// How the points of a series are joined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Style {
-    /// Level until the next point.
+    /// A step line, which stays horizontal until the next point.
     Steps,
-    /// Straight, with a dot at each point.
+    /// Straight segments, with a dot at each point.
     Dots,
 }
 
@@ -39,7 +39,7 @@ const CHART: f64 = 274.0;
 const LEGEND: f64 = 20.0;
 /// The approximate width of a letter.
 const LETTER: f64 = 7.2;
-/// The width of a sample in the legend.
+/// The width of a symbol in the legend.
 pub(crate) const SAMPLE: f64 = 22.0;
 /// The CSS classes of lines.
 const LINES: [&str; 6] = ["s0", "s1", "s2", "s3", "s4", "s5"];
@@ -58,7 +58,7 @@ pub struct Plot {
 }
 
 impl Plot {
-    /// Lines over two axes.
+    /// Draws a line chart with a legend.
     pub fn chart(x: &Axis, y: &Axis, style: Style, series: &[Series]) -> Self {
         let mut plot = Self::new();
         let series = series.iter().zip(LINES.into_iter().cycle());
@@ -182,8 +182,7 @@ fn steps(points: &[Point]) -> Vec<Point> {
     points.first().copied().into_iter().chain(corners).collect()
 }
 
-/// A cumulative distribution: for each time, in milliseconds, the percentage of times that are no
-/// longer.
+/// Computes the cumulative distribution of durations, as (milliseconds, percent) points.
 pub fn distribution(times_us: &[u64]) -> Vec<Point> {
     let mut sorted = times_us.to_vec();
     sorted.sort_unstable();
@@ -192,13 +191,13 @@ pub fn distribution(times_us: &[u64]) -> Vec<Point> {
     from_zero.map(|(us, count)| (float(*us) / 1_000.0, float(count) / all * 100.0)).collect()
 }
 
-/// A number as a value in a plot.
+/// Converts an integer for plotting, where lost precision does not matter.
 #[expect(clippy::cast_precision_loss, reason = "positions in a picture")]
 pub fn float(number: u64) -> f64 {
     number as f64
 }
 
-/// A coordinate in tenths of a pixel: more digits only make the page larger.
+/// Formats a coordinate to a tenth of a pixel; more digits would only enlarge the page.
 fn px(value: f64) -> String {
     format!("{value:.1}").trim_end_matches(".0").to_owned()
 }

@@ -17,9 +17,9 @@ use crate::{
     world::{Options, World},
 };
 
-/// How long the cluster may take to come to rest after the scenario.
+/// The time allowed for the cluster to converge after the scenario.
 const SETTLE_TIMEOUT: Duration = Duration::from_mins(2);
-/// How long the run goes on at rest, to see that an idle cluster sends little.
+/// The length of the idle phase after convergence, which verifies the idle traffic limit.
 const IDLE_TIME: Duration = Duration::from_secs(40);
 /// The final part of the idle phase, during which traffic is measured.
 const TRAFFIC_WINDOW: Duration = Duration::from_secs(20);
@@ -27,7 +27,7 @@ const TRAFFIC_WINDOW: Duration = Duration::from_secs(20);
 /// The results of one run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
-    /// The scenario.
+    /// The scenario's name.
     pub scenario: &'static str,
     /// The number of hosts.
     pub nodes: usize,
@@ -35,16 +35,16 @@ pub struct Report {
     pub seed: u64,
     /// Whether every invariant held.
     pub ok: bool,
-    /// The invariant that broke, if any.
+    /// A description of the invariant violation, if any.
     pub broken: Option<String>,
     /// The state of every host when an invariant broke, if any did.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub hosts: Vec<String>,
     /// The command that replays the run.
     pub replay: String,
-    /// The hash of the trace: two runs of one seed have the same.
+    /// The hash of the trace, which is identical for runs with the same seed.
     pub trace: String,
-    /// The cluster began as a settled one: its nodes did not have to join one by one.
+    /// Whether the cluster started already converged, without individual joins.
     pub settled: bool,
     /// Virtual time at the end, in microseconds.
     pub virtual_us: u64,

@@ -56,12 +56,12 @@ use crate::{
     world::{Options, World},
 };
 
-/// One scenario.
+/// A named script of actions and faults, with its default settings.
 #[derive(Clone, Copy)]
 pub struct Scenario {
     /// The name on the command line.
     pub name: &'static str,
-    /// One line for `list`.
+    /// The one-line description that `list` prints.
     pub about: &'static str,
     /// The default number of hosts.
     pub nodes: usize,
@@ -139,15 +139,15 @@ pub fn all() -> Vec<Scenario> {
     ]
 }
 
-/// Finds a scenario by its name, also one that takes too long to be among [`all`].
+/// Finds a scenario by name, including the long-running scenarios that [`all`] omits.
 pub fn named(name: &str) -> Option<Scenario> {
     all().into_iter().chain([spot::YEAR, routers::IDLE]).find(|scenario| scenario.name == name)
 }
 
-/// Keeps the settings.
+/// A `tune` function that leaves the options unchanged.
 fn untuned(_: &mut Options) {}
 
-/// For scenarios without faults: no node may be suspected.
+/// A `tune` function for fault-free scenarios, in which no node may be suspected.
 fn calm(options: &mut Options) {
     options.calm = true;
 }
@@ -159,12 +159,12 @@ fn start_attached(world: &mut World) -> Outcome {
     world.settle(Duration::from_secs(30)).map(drop)
 }
 
-/// A value of 100 bytes that differs with `n`.
+/// Returns a 100-byte value that is unique to `n`.
 fn value(n: usize) -> String {
     format!("{n:0>100}")
 }
 
-/// A value that makes 100 bytes together with a key of 16 bytes.
+/// Returns an 84-byte value, so that a row with a 16-byte key totals 100 bytes.
 fn short_value(n: usize) -> String {
     format!("{n:0>84}")
 }

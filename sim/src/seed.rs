@@ -12,12 +12,12 @@ use siphasher::sip::SipHasher13;
 /// A million: probabilities are given in millionths.
 pub const MILLION: u32 = 1_000_000;
 
-/// The seed decides everything in a run.
+/// The seed from which all randomness in a run is derived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seed(pub u64);
 
 impl Seed {
-    /// The stream for `purpose`, one of several numbered by `index`.
+    /// Derives an independent random stream for `purpose` and `index`.
     pub fn stream(self, purpose: &str, index: u64) -> Draws {
         let mut hash = SipHasher13::new();
         hash.write(purpose.as_bytes());
@@ -30,12 +30,12 @@ impl Seed {
     }
 }
 
-/// `count` seeds from `first` on; the highest number is followed by 0.
+/// Returns `count` consecutive seeds starting at `first`, wrapping on overflow.
 pub fn seeds(first: u64, count: u64) -> impl Iterator<Item = u64> {
     (0..count).map(move |n| first.wrapping_add(n))
 }
 
-/// One random stream.
+/// A deterministic stream of random numbers.
 #[derive(Clone, Debug)]
 pub struct Draws(ChaCha8Rng);
 
@@ -45,17 +45,17 @@ impl Draws {
         self.0.next_u64()
     }
 
-    /// A number below `bound`, or zero if `bound` is zero.
+    /// Returns a random number below `bound`, or zero if `bound` is zero.
     pub fn below(&mut self, bound: u64) -> u64 {
         if bound == 0 { 0 } else { self.0.random_range(0..bound) }
     }
 
-    /// A number from `low` to `high`, both inclusive.
+    /// Returns a random number in `low..=high`.
     pub fn between(&mut self, low: u64, high: u64) -> u64 {
         low.saturating_add(self.below(high.saturating_sub(low).saturating_add(1)))
     }
 
-    /// An index into a list of `len` elements.
+    /// Returns a random index into a list of `len` elements.
     pub fn index(&mut self, len: usize) -> usize {
         usize::try_from(self.below(len as u64)).unwrap_or(0)
     }
@@ -65,7 +65,7 @@ impl Draws {
         per_million > 0 && self.below(u64::from(MILLION)) < u64::from(per_million)
     }
 
-    /// One of `items`.
+    /// Picks a random element, or `None` if `items` is empty.
     pub fn pick<'a, T>(&mut self, items: &'a [T]) -> Option<&'a T> {
         let at = self.index(items.len());
         items.get(at)

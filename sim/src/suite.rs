@@ -13,10 +13,10 @@ use serde::Serialize;
 use self::value::Unit;
 use crate::figures::Figures;
 
-/// The minimum number of samples for a time, unless a row says otherwise.
+/// The default minimum number of samples for a valid timing result.
 pub const SAMPLES: usize = 200;
 
-/// The runs that a row is measured in.
+/// A benchmark: a scenario with a fixed size and loss rate, run over several seeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct Bench {
     /// The approximate time of one seed on one core, in seconds; cheap benches run first.
@@ -37,17 +37,17 @@ pub struct Bench {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Statistic {
-    /// The median of its times.
+    /// The median duration.
     P50,
-    /// The 99th percentile of its times.
+    /// The 99th percentile of the durations.
     P99,
     /// The longest time.
     Max,
-    /// A number; the worst one over all seeds.
+    /// A scalar measurement, taking the worst value over all seeds.
     Number(Unit),
 }
 
-/// The target of a row.
+/// The bound that a measurement must meet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Aim {
@@ -55,11 +55,11 @@ pub enum Aim {
     AtMost(u64),
     /// An inclusive lower bound.
     AtLeast(u64),
-    /// The same value as another number of the same runs.
+    /// At least the value of the named measurement from the same runs.
     AsManyAs(&'static str),
 }
 
-/// The value of another implementation.
+/// The result of another implementation, for comparison.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Peer {
@@ -67,34 +67,34 @@ pub enum Peer {
     Unknown,
     /// Measured in the same way and unit.
     Measured(u64),
-    /// An observation that a number would not express.
+    /// A result given as text, where a single number does not fit.
     Words(&'static str),
 }
 
-/// One row of the table.
+/// A row of the results table: one measurement, its target, and the results of other implementations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Row {
-    /// The section that it belongs to.
+    /// The heading of the row's section.
     pub section: &'static str,
     /// The label within the section.
     pub label: &'static str,
-    /// The runs that it is measured in.
+    /// The benchmark that produces the measurement.
     pub bench: Bench,
-    /// The name of the scenario's figure.
+    /// The name under which the scenario records the measurement.
     pub figure: &'static str,
-    /// The statistic of that figure.
+    /// The statistic that is compared with the target.
     pub statistic: Statistic,
     /// The target.
     pub aim: Aim,
     /// The minimum number of samples for a valid result.
     pub least: usize,
-    /// The value of `NetworkDB`.
+    /// The result of `NetworkDB`, for comparison.
     pub networkdb: Peer,
-    /// The value of chitchat.
+    /// The result of chitchat, for comparison.
     pub chitchat: Peer,
 }
 
-/// The result of a row.
+/// The outcome of comparing a measurement with its target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Verdict {
@@ -102,7 +102,7 @@ pub enum Verdict {
     Ok,
     /// The target is missed.
     Missed,
-    /// An invariant broke in one of its runs.
+    /// An invariant was violated in a run of the benchmark.
     Broken,
     /// Too few samples.
     Few,
@@ -112,32 +112,32 @@ pub enum Verdict {
     NotRun,
 }
 
-/// The measurement of a row, and its judgement.
+/// The measured value and verdict for a row of the results table.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Finding {
     /// The measured value, if any.
     pub measured: Option<u64>,
-    /// The number of samples behind it; 1 for a number.
+    /// The number of samples; 1 for a scalar measurement.
     pub samples: usize,
     /// `NetworkDB`'s value divided by ours.
     pub ratio: Option<f64>,
-    /// The result.
+    /// Whether the target was met, or why it could not be evaluated.
     pub verdict: Verdict,
 }
 
 /// The results of all runs of one bench.
 #[derive(Clone, Debug, Default)]
 pub struct Evidence {
-    /// The runs so far.
+    /// The number of finished runs.
     pub runs: u64,
-    /// The runs in which an invariant broke.
+    /// The number of runs that violated an invariant.
     pub broken: u64,
     /// The merged figures of all runs.
     pub figures: Figures,
 }
 
 impl Statistic {
-    /// The unit of its value.
+    /// The unit of this statistic.
     pub fn unit(self) -> Unit {
         match self {
             Self::P50 | Self::P99 | Self::Max => Unit::Time,
@@ -145,7 +145,7 @@ impl Statistic {
         }
     }
 
-    /// The value in these figures, and the number of samples behind it.
+    /// Returns this statistic of the named measurement, and the sample count.
     fn of(self, figures: &Figures, name: &str, aim: Aim) -> Option<(u64, usize)> {
         if let Self::Number(_) = self {
             let worst = match aim {
@@ -195,7 +195,8 @@ impl Verdict {
 }
 
 impl Row {
-    /// Judges the evidence; `None` if the bench was skipped. A quick run may have few samples.
+    /// Compares benchmark results with the target. `evidence` is `None` for a skipped benchmark, and `quick`
+    /// waives the minimum sample count.
     pub fn judge(&self, evidence: Option<&Evidence>, quick: bool) -> Finding {
         let none = |verdict| Finding { measured: None, samples: 0, ratio: None, verdict };
         let Some(evidence) = evidence else { return none(Verdict::NotRun) };

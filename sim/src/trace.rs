@@ -18,7 +18,7 @@ pub struct Trace {
 
 /// A reader of all events of a run.
 pub trait Reader: Send + Sync {
-    /// Gets one event; returns whether it wants more.
+    /// Handles an event; returns false to unsubscribe.
     fn event(&mut self, event: &Event<'_>) -> bool;
 }
 
@@ -32,13 +32,13 @@ pub struct Event<'a> {
     pub at: Time,
     /// The kind of event, in one word.
     pub what: &'a str,
-    /// The host that it happened at; `None` for events of the whole world.
+    /// The host on which the event occurred; `None` for global events.
     pub host: Option<usize>,
     /// The host at the other end, if there is one.
     pub other: Option<usize>,
-    /// The size of its payload.
+    /// The payload size in bytes.
     pub bytes: usize,
-    /// The remaining text, without the kind and the host.
+    /// The event's description, without the kind and the host.
     pub words: &'a str,
 }
 
@@ -49,7 +49,7 @@ impl fmt::Debug for Trace {
 }
 
 impl Trace {
-    /// Hands every event to `reader`, until it wants no more.
+    /// Passes every event to `reader`, until the reader returns false.
     pub fn show_to(&mut self, reader: Box<dyn Reader>) {
         self.reader = Some(reader);
     }

@@ -79,7 +79,7 @@ type Action = Box<dyn FnOnce(&mut World) -> Outcome + Send + Sync>;
 /// An application on top of the nodes: called with each event that the watcher of a host gets.
 type Application = Box<dyn FnMut(&mut World, usize, &Event) -> Outcome + Send + Sync>;
 
-/// The world.
+/// A simulated cluster: its hosts, network, virtual time and invariant checks.
 pub struct World {
     options: Options,
     /// Everything around the nodes: network, disks, clocks.
@@ -100,11 +100,11 @@ pub struct World {
     at_once: (Time, u64),
     /// Whether there has been a fault so far.
     faulty: bool,
-    /// When each host was last disturbed, in a way that others may take for a failure; `all_disturbed`
-    /// is for all hosts.
+    /// For each host, the time of the last fault or start that could affect failure detection.
+    /// `all_disturbed` covers faults that affect every host.
     disturbed: Vec<Time>,
     all_disturbed: Time,
-    /// The number of heals: a heal cancels the faults that were scheduled before.
+    /// The number of calls to `heal`. Scheduled link flaps are cancelled when this changes.
     heals: u64,
     /// The script's writes, and which of them were acknowledged.
     pub ledger: Ledger,
@@ -112,11 +112,11 @@ pub struct World {
     pub numbers: Option<Numbers>,
     /// The measurements.
     pub figures: Figures,
-    /// The cluster began as a settled one: see [`World::start_settled`].
+    /// Whether the cluster started already converged; see [`World::start_settled`].
     pub settled: bool,
-    /// The key that evicts nodes from the cluster that was founded last.
+    /// The authority key of the most recently founded cluster, which signs evictions.
     pub authority: Option<Authority>,
-    /// The random choices of the scenario.
+    /// The random stream for the scenario's own decisions.
     pub draws: Draws,
     /// Set by scenarios with partitions that outlast tombstones.
     pub forgets_tombstones: bool,
@@ -171,7 +171,7 @@ impl World {
         self.run_while(until, |_| true).map(|_| ())
     }
 
-    /// Runs for a span.
+    /// Runs the simulation for `span` of virtual time.
     pub fn run_for(&mut self, span: Duration) -> Outcome {
         self.run_until(self.fabric.now() + span)
     }
@@ -484,7 +484,7 @@ impl World {
         verdict
     }
 
-    /// The error for an invariant that broke now.
+    /// Creates the error for an invariant violation at the current time.
     pub fn broken(&self, invariant: &'static str, what: impl Into<String>) -> Broken {
         Broken { invariant, what: what.into(), at: self.fabric.now() }
     }

@@ -1,12 +1,11 @@
-//! No acknowledged write is lost while its owner lives.
+//! Checks that no acknowledged write is lost while its owner is alive.
 //!
-//! At rest, a row must show its last acknowledged write, or a write of the script that is no older.
-//! There is one exception: once a tombstone has expired (after a partition longer than its lifetime),
-//! the delete can't undo a concurrent write of the other side. Then every write may stand that no other
-//! write replaced knowingly.
+//! After convergence, a row must hold its last acknowledged write, or a scenario write that is no older.
+//! There is one exception: if a partition outlasts a tombstone, the delete can't override a concurrent write
+//! on the other side. Any write without a causal successor may then win.
 //!
-//! During the run, faults or not, each owner shows its own rows as they were acknowledged, or as it has
-//! written them since.
+//! During the run, even under faults, each owner's own rows must hold the last acknowledged write or a later
+//! write.
 
 use std::{collections::BTreeMap, sync::Arc};
 

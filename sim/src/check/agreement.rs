@@ -1,5 +1,4 @@
-//! At rest all nodes show the same rows, with their owners in the same states, whichever filter is
-//! used.
+//! Checks that, after convergence, all nodes list the same rows and owner states under any filter.
 
 use std::sync::Arc;
 
@@ -51,7 +50,7 @@ pub(super) fn differs(world: &World, name: &Name, include_failed: bool) -> Optio
 
 type Listed = (Arc<Name>, Row);
 
-/// One row that two hosts show differently, described for each.
+/// Finds a row that differs between two listings, and describes both versions.
 fn example(one: &[Listed], other: &[Listed]) -> [String; 2] {
     let words = |rows: &[Listed], row: &Row| {
         let found = rows.iter().find(|(_, listed)| listed.entry.row == row.entry.row);

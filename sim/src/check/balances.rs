@@ -85,7 +85,7 @@ impl Balances {
     }
 }
 
-/// New connections that go to an endpoint that must not get any.
+/// Describes a backend that receives new connections although it is not eligible for them.
 fn wrong(rows: &Rows, shares: &Shares) -> Option<String> {
     let may = |to: &IpAddr| {
         rows.endpoints.iter().any(|row| {

@@ -8,7 +8,7 @@ use netdb_gossip_core::identity::Name;
 use super::{Check, agreement};
 use crate::world::World;
 
-/// Compares the hashes of networks.
+/// Compares each network's table hash across nodes.
 pub struct Convergence;
 
 impl Check for Convergence {
@@ -21,7 +21,7 @@ impl Check for Convergence {
     }
 }
 
-/// The first difference between the rows that two nodes hold, or between those that they show.
+/// Describes the first difference between the stored rows, or else the visible rows, of two nodes.
 pub fn difference(world: &World) -> Option<String> {
     let names = networks(world);
     let held = names.iter().find_map(|name| hashes(world, name));
@@ -75,7 +75,7 @@ fn received(world: &World, name: &Name, host: usize) -> String {
     String::new()
 }
 
-/// A row that two nodes hold differently.
+/// Describes a row that differs between two nodes.
 fn example(world: &World, name: &Name, one: usize, other: usize) -> String {
     let (one_rows, other_rows) = (world.held_rows(one, name), world.held_rows(other, name));
     let keys = one_rows.keys().chain(other_rows.keys());

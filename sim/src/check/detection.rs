@@ -22,7 +22,7 @@ const MARGIN: Duration = Duration::from_secs(10);
 #[derive(Default)]
 pub struct Detection {
     next: usize,
-    /// Since when an observer has declared a healthy node failed, by observer and subject.
+    /// The start of each ongoing false positive, by (observer, subject).
     mistaken: BTreeMap<(usize, usize), Time>,
 }
 

@@ -10,7 +10,7 @@ use siphasher::sip::SipHasher13;
 
 use super::{Check, Verdict, replay::show};
 
-/// A hash of the write behind every dot, per network.
+/// Detects reused dots (write IDs) by recording a hash of each write, per network.
 #[derive(Default)]
 pub struct Dots {
     seen: BTreeMap<(String, Dot), u64>,

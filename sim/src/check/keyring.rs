@@ -9,7 +9,7 @@ use netdb_gossip_core::{
 use super::{Check, Verdict};
 use crate::world::World;
 
-/// Compares keyrings.
+/// Checks that all nodes converge on the same keyring and primary key.
 pub struct Keyring;
 
 impl Check for Keyring {

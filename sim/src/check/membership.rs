@@ -17,7 +17,8 @@ use crate::world::World;
 pub struct Membership {
     /// For each host, which nodes it has seen alive since it started.
     met: BTreeMap<usize, Vec<bool>>,
-    /// The host that was wrong last time is checked first, because checking a host is expensive.
+    /// The host that failed the previous check. The next check starts there, because checking a host is
+    /// expensive.
     suspect: AtomicUsize,
 }
 

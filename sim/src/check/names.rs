@@ -1,15 +1,13 @@
-//! DNS: the answer that every node would give for a name. Each node's zones are kept here in the way of
-//! the daemon.
+//! Checks the DNS answers of every node, using zones that are maintained as in the daemon.
 //!
 //! During the run:
 //!
-//! - Zones updated event by event equal those computed from all rows.
-//! - A node knows every name in the rows that it shows, and answers only with endpoints that it does
-//!   not call failed.
-//! - A node that knew a name knows it as long as the owner has it.
-//! - Without faults every node knows every name after a while.
+//! - Incrementally updated zones equal the zones computed from all rows.
+//! - A node resolves every name in its rows, and omits the endpoints of nodes that it considers failed.
+//! - A name that has resolved on a node keeps resolving while the owner has the endpoint.
+//! - Without faults, every name resolves on every node within a time limit.
 //!
-//! At rest all nodes answer alike, and only with addresses of live owners.
+//! After convergence, all nodes give the same answers, with only the addresses of live owners.
 
 mod zones;
 
@@ -33,7 +31,7 @@ use super::{
 };
 use crate::world::World;
 
-/// How long after a row was written every node knows its names, without faults.
+/// The time allowed for a new row's names to resolve on every node, in the absence of faults.
 const KNOWN_AFTER: Duration = Duration::from_secs(5);
 const MARGIN: Duration = Duration::from_secs(10);
 
@@ -42,13 +40,13 @@ const MARGIN: Duration = Duration::from_secs(10);
 pub struct Names {
     kept: BTreeMap<usize, NodeZones>,
     next: usize,
-    /// The rows that live owners have, and since when.
+    /// The current endpoint rows of live owners, each with the time when it was first seen.
     standing: BTreeMap<Owned, (Content, Time)>,
     /// The rows of `standing` whose names each observer has resolved.
     knew: BTreeSet<(usize, Owned)>,
 }
 
-/// The part of a row's content that stays equal if no name changes.
+/// The names and writer of an endpoint row. A change to either makes the row count as new.
 #[derive(PartialEq, Eq)]
 struct Content {
     names: BTreeSet<String>,
@@ -109,7 +107,7 @@ impl Names {
         self.knew.retain(|(observer, (owner, ..))| *observer != host && *owner != host);
     }
 
-    /// Updates the rows that live owners have.
+    /// Refreshes the set of endpoint rows that live owners have.
     fn update_standing(&mut self, world: &World) {
         let mut found = BTreeMap::new();
         for owner in world.running() {
@@ -129,7 +127,7 @@ impl Names {
         }
     }
 
-    /// A node still knows every name that it knew, and after a while it knows all names.
+    /// Checks that names keep resolving on `observer`, and that new names resolve in time.
     fn check_promises(
         &mut self,
         world: &World,
@@ -198,8 +196,8 @@ impl Names {
     }
 }
 
-/// A node knows the names in all rows that it shows. It answers with the endpoints of every node that it does
-/// not declare failed, and with no others.
+/// Checks that a node resolves every name in its rows, to exactly the endpoints whose owners it does not
+/// consider failed.
 fn check_answers(
     world: &World,
     observer: usize,

@@ -23,20 +23,20 @@ pub const NAME: &str = "one user per number";
 /// The time after which every node is certain to know that a number was released.
 const FREE_FOR_LONG: Duration = Duration::from_mins(5);
 
-/// Which host uses which number.
+/// The ground truth of IPAM: the host that uses each allocated number.
 #[derive(Debug)]
 pub struct Numbers {
     space: Space,
     users: BTreeMap<u128, usize>,
     /// Duplicate allocations, as (number, host).
     duplicates: BTreeSet<(u128, usize)>,
-    /// Numbers that were allocated blindly, with their hosts.
+    /// Numbers allocated by an outdated host before it was in sync, as (number, host).
     blind: BTreeSet<(u128, usize)>,
-    /// Hosts that were taken over or restored at some time.
+    /// Hosts whose ranges were ever reclaimed, or whose disk was ever restored from a copy.
     pub(crate) outdated: BTreeSet<usize>,
     /// When each free number was released.
     freed: BTreeMap<u128, Time>,
-    /// A host was refused a number while another running host had free ones.
+    /// Describes the latest allocation that was refused while a running host had free numbers.
     pub(crate) in_vain: Option<String>,
 }
 
@@ -61,7 +61,8 @@ impl Numbers {
         self.duplicates.len()
     }
 
-    /// All hosts are in sync again. Returns the users that have to give up their numbers.
+    /// Stops tolerating duplicates, once all hosts are in sync. Returns the (number, host) allocations that
+    /// must be released.
     pub(crate) fn end_blindness(&mut self) -> Vec<(u128, usize)> {
         let blind = std::mem::take(&mut self.blind);
         let loser = |&(n, second): &(u128, usize)| {
@@ -126,7 +127,7 @@ impl Numbers {
         }
     }
 
-    /// A host's disk is lost: the containers of that host are gone, and their numbers are free.
+    /// Releases all numbers of a host that has lost its disk, and with it its containers.
     pub(crate) fn lost(&mut self, host: usize, now: Time) {
         let all = self.users.iter().map(|(n, user)| (*n, *user)).chain(self.duplicates.clone());
         for (n, _) in all.filter(|(_, user)| *user == host).collect::<Vec<_>>() {
@@ -149,7 +150,7 @@ impl Numbers {
     }
 }
 
-/// Checks the ranges of all rings.
+/// Checks that, on every host, a bounded number of ranges covers the space without gaps or overlaps.
 pub struct Tiling;
 
 impl Check for Tiling {
@@ -182,8 +183,7 @@ impl Check for Tiling {
     }
 }
 
-/// Why the ranges don't cover the whole space exactly once, each with a holder that may allocate from
-/// it.
+/// Describes the first gap, overlap or unfinished transfer among the ranges.
 fn fault(ring: &Ring, size: u128) -> Option<String> {
     let mut at = 0;
     for (start, row) in ring.rows() {

@@ -80,8 +80,8 @@ impl Kept {
         self.planner.balance(network)
     }
 
-    /// The plan of a host whose endpoints are these, in networks that are all overlays. Balances are compared by the share
-    /// of each backend, not by its slots.
+    /// Computes the plan of a host with the endpoints `own`, treating all networks as overlays. Omits load
+    /// balancing, which is compared separately by slot count rather than slot order.
     pub(super) fn plan(
         &mut self,
         node: NodeId,
@@ -94,7 +94,7 @@ impl Kept {
         self.planner.handle_locals(Arc::new(locals));
         self.planner.handle_catalog(Arc::new(catalog(networks)));
         if !self.planner.left().is_empty() {
-            // The kernel clears the sandboxes that were left.
+            // Simulates the kernel clean-up of sandboxes whose endpoints are gone.
             self.planner.plan(&Busy::new());
             self.planner.handle_settled();
         }
@@ -114,7 +114,7 @@ fn catalog(networks: &[(NetworkId, Name)]) -> Catalog {
     Catalog::new(networks.iter().zip(vnis).map(network), [])
 }
 
-/// An endpoint in a sandbox of its own.
+/// Converts a record to a local endpoint with a dedicated sandbox.
 fn local(record: &EndpointRecord) -> Option<Local> {
     Some(Local {
         aliases: record.aliases.clone().into(),
@@ -131,7 +131,7 @@ fn local(record: &EndpointRecord) -> Option<Local> {
     })
 }
 
-/// The share of each backend, by virtual address.
+/// The number of load-balancer slots per backend, by virtual address.
 pub(super) type Shares = BTreeMap<IpAddr, BTreeMap<IpAddr, usize>>;
 
 pub(super) fn shares(balance: &Balance) -> Shares {

@@ -20,7 +20,7 @@ use crate::world::{Host, World};
 /// The rows reconstructed from the events of one watcher.
 #[derive(Clone, Debug, Default)]
 pub struct View {
-    /// By network. All views together hold very many rows, so a row's key is only stored in its entry.
+    /// The rows, by network. To save memory across all views, a row's key is stored only in its entry.
     rows: BTreeMap<Arc<Name>, Shared<BTreeSet<Reported>>>,
     snapshot_ended: bool,
     /// By network, the number of rows created, deleted or changed since the snapshot.
@@ -186,7 +186,7 @@ pub fn words(event: &Event) -> String {
     }
 }
 
-/// At rest every replayed view equals the rows that the node lists.
+/// Checks that, after convergence, every replayed view equals the rows that the node lists.
 pub struct ReplayEqualsRows;
 
 impl Check for ReplayEqualsRows {
@@ -197,8 +197,8 @@ impl Check for ReplayEqualsRows {
     fn at_rest(&mut self, world: &World) -> Verdict {
         let names = networks(world);
         let hosts = world.running();
-        // For each host the one before it with the same filter: the two may share their rows, which
-        // saves comparing them.
+        // Pairs each host with the previous host that has the same filter. If they share their rows in
+        // memory, one comparison covers both.
         let (mut last, mut before) = (BTreeMap::new(), BTreeMap::new());
         for host in hosts.iter().filter(|host| world.view(**host).is_some()) {
             let sees_failed = world.host(*host).is_some_and(Host::sees_failed);
@@ -218,16 +218,14 @@ impl Check for ReplayEqualsRows {
     }
 }
 
-/// Whether two hosts share the rows that they list of a network, and their watchers those that they
-/// were sent.
+/// Whether two hosts share the memory of both their listed rows and their replayed rows for a network.
 fn shares(world: &World, one: usize, other: usize, network: &Name) -> bool {
     let reported = |host| world.view(host)?.rows.get(network);
     let reported = reported(one).zip(reported(other)).is_some_and(|(one, other)| one.is(other));
     reported && world.shares_view(one, other, network)
 }
 
-/// The first difference between the rows that a host lists of a network and those that its watcher was
-/// sent.
+/// Checks that a host's replayed view of a network equals the rows that the host lists.
 fn compare(world: &World, host: usize, view: &View, network: &Name) -> Verdict {
     let listed = world.watched_rows(host, network);
     // Only watchers that include the rows of failed nodes get events about owner states.

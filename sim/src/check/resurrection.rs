@@ -14,7 +14,7 @@ use netdb_gossip_core::identity::Name;
 use super::{Check, Verdict, replay::show};
 use crate::world::World;
 
-/// For each view and row, the last write that it saw replaced or deleted.
+/// Detects resurrected writes by recording the last replaced or deleted write of each row, per host.
 #[derive(Default)]
 pub struct Resurrection {
     gone: BTreeMap<(usize, Arc<Name>, RowKey), Arc<Entry>>,

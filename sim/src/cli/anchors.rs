@@ -20,7 +20,7 @@ use super::{
     wrong,
 };
 
-/// A row as JSON.
+/// One line of JSON output: a target and its result.
 #[derive(Serialize)]
 struct Line<'a> {
     #[serde(flatten)]
@@ -41,7 +41,7 @@ pub(super) fn main(options: &Options) -> ExitCode {
     let benches = benches(chosen.iter().copied());
     let (jobs, of): (Vec<Job>, Vec<Bench>) =
         benches.iter().flat_map(|bench| jobs(options, bench)).unzip();
-    // A bench that this build can't run keeps its empty evidence.
+    // A benchmark that this build can't run is left with empty results.
     let mut evidence: BTreeMap<Bench, Evidence> =
         benches.iter().map(|bench| (*bench, Evidence::default())).collect();
     let mut progress = Progress::of(jobs.len());
@@ -77,7 +77,7 @@ fn is_chosen(options: &Options, row: &Row) -> bool {
         && (!of_suites.quick || row.bench.quick > 0)
 }
 
-/// The runs of a bench; none if this build lacks its scenario.
+/// Creates one job per seed of a benchmark, or no jobs if this build lacks the scenario.
 fn jobs(options: &Options, bench: &Bench) -> Vec<(Job, Bench)> {
     let Some(scenario) = scenario::named(bench.scenario) else { return Vec::new() };
     let seeds = if options.of_suites.quick { bench.quick } else { bench.seeds };
@@ -104,7 +104,7 @@ fn print(options: &Options, findings: &[(&Row, Finding)]) {
     out::line(format_args!("{}", table::summary(findings)));
 }
 
-/// Refuses a page that the table can't be written into before hours of runs, not after them.
+/// Checks that the page is writable and has the table markers, so that an error shows before hours of runs.
 fn has_table(page: &Path) -> Result<(), String> {
     updated(page, &[])?;
     out::can_write(page)
@@ -114,7 +114,7 @@ fn write(page: &Path, findings: &[(&Row, Finding)]) -> Result<(), String> {
     out::file(page, &updated(page, findings)?)
 }
 
-/// The text of a page with a new table.
+/// Reads the page and returns its text with the table replaced.
 fn updated(page: &Path, findings: &[(&Row, Finding)]) -> Result<String, String> {
     let text = fs::read_to_string(page).map_err(|what| what.to_string());
     let text = text.and_then(|text| table::update(&text, findings));

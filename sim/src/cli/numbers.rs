@@ -10,7 +10,7 @@ const MOST: usize = 20_000;
 /// The longest delay of a link.
 const MAX_DELAY: Duration = Duration::from_mins(1);
 
-/// A number of hosts.
+/// Parses a host count.
 pub(super) fn hosts(text: &str) -> Result<usize, String> {
     match text.parse() {
         Ok(few) if few < FEWEST => Err(format!("scenarios need at least {FEWEST} hosts")),
@@ -20,32 +20,32 @@ pub(super) fn hosts(text: &str) -> Result<usize, String> {
     }
 }
 
-/// A count of at least one.
+/// Parses a positive count.
 pub(super) fn one_or_more<T: FromStr + PartialOrd + Default>(text: &str) -> Result<T, String> {
     let number = text.parse().ok().filter(|number| *number > T::default());
     number.ok_or_else(|| "expected 1 or more".into())
 }
 
-/// A share in percent.
+/// Parses a percentage from 0 to 100.
 pub(super) fn percent(text: &str) -> Result<f64, String> {
     let share = text.parse().ok().filter(|share| (0.0..=100.0).contains(share));
     share.ok_or_else(|| "expected 0 to 100".into())
 }
 
-/// A link's delay, in milliseconds.
+/// Parses a link delay in milliseconds.
 pub(super) fn delay(text: &str) -> Result<f64, String> {
     let longest = MAX_DELAY.as_secs_f64() * 1000.0;
     let delay = text.parse().ok().filter(|delay| (0.0..=longest).contains(delay));
     delay.ok_or_else(|| format!("expected 0 to {longest} milliseconds"))
 }
 
-/// A host, as `n3` or `3`.
+/// Parses a host index, written as `n3` or `3`.
 pub(super) fn host(text: &str) -> Result<usize, String> {
     let digits = text.strip_prefix('n').unwrap_or(text);
     digits.parse().map_err(|_| "expected a host name such as n0 or n1".into())
 }
 
-/// A moment, in virtual seconds.
+/// Parses a virtual time in seconds.
 pub(super) fn moment(text: &str) -> Result<Time, String> {
     let seconds: f64 = text.parse().map_err(|_| "expected a number of seconds")?;
     let span = Duration::try_from_secs_f64(seconds).map_err(|what| what.to_string())?;

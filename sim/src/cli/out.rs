@@ -1,5 +1,5 @@
-//! Output and its errors. A closed pipe is fine: the reader has seen enough. Every other error makes
-//! the command fail, because half a result looks like a whole one.
+//! Writes to the terminal and to files. A closed pipe is ignored. Any other output error fails the command,
+//! because truncated results could be mistaken for complete results.
 
 use std::{
     collections::BTreeMap,
@@ -33,12 +33,12 @@ impl To {
     }
 }
 
-/// One line on standard output.
+/// Prints a line to standard output.
 pub(super) fn line(text: Arguments<'_>) {
     went_well(writeln!(io::stdout().lock(), "{text}"));
 }
 
-/// Whether standard output is still read; reports an error that is no closed pipe.
+/// Returns whether a write to standard output succeeded. Reports the first error other than a closed pipe.
 pub(super) fn went_well(written: io::Result<()>) -> bool {
     match written {
         Ok(()) => true,
@@ -57,7 +57,7 @@ pub(super) fn is_cut_off() -> bool {
     CUT_OFF.load(Ordering::Relaxed)
 }
 
-/// Refuses a file that can't be written, before the long work for it. Keeps the file's content.
+/// Checks that a file is writable, without truncating it, so that a long run can fail early.
 pub(super) fn can_write(path: &Path) -> Result<(), String> {
     let opened = OpenOptions::new().create(true).append(true).open(path);
     opened.map(drop).map_err(|what| format!("{}: {what}", path.display()))
@@ -70,12 +70,12 @@ pub(super) fn file(path: &Path, text: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// One line on standard error.
+/// Prints a line to standard error.
 pub(super) fn error(text: Arguments<'_>) {
     let _ = writeln!(io::stderr().lock(), "{text}");
 }
 
-/// The heading of [`csv`].
+/// The header line for the output of [`csv`].
 pub(super) const CSV: &str =
     "scenario,nodes,seed,options,ok,figure,samples,p50_us,p90_us,p99_us,max_us,number";
 
@@ -147,7 +147,7 @@ pub(super) fn figures(to: To, times: &BTreeMap<String, Summary>, numbers: &BTree
     }
 }
 
-/// Microseconds as milliseconds.
+/// Formats microseconds as milliseconds.
 fn millis(us: u64) -> String {
     format!("{}.{:02} ms", us / 1000, us % 1000 / 10)
 }

@@ -19,7 +19,7 @@ use super::{
     unknown, wrong,
 };
 
-/// The loss in the plots with loss, in percent.
+/// The packet loss for the lossy-network plots, in percent.
 const LOSSY: f64 = 20.0;
 const CREATE: &str = "create";
 const SEEN: &str = "one write seen by all";
@@ -66,7 +66,7 @@ impl Options {
     }
 }
 
-/// The runs that are compared by size.
+/// The finished runs for the plots that compare cluster sizes.
 type Runs = Vec<(Job, Report)>;
 
 pub(super) fn main(options: &Options) -> ExitCode {
@@ -96,7 +96,7 @@ pub(super) fn main(options: &Options) -> ExitCode {
     code
 }
 
-/// Refuses files that can't be written before minutes of runs, not after them.
+/// Checks that the output paths are writable, so that an error shows before minutes of runs.
 fn can_write(options: &Options) -> Result<(), String> {
     out::can_write(&options.out)?;
     let Some(folder) = &options.pictures else { return Ok(()) };
@@ -192,7 +192,8 @@ fn convergence(options: &Options, runs: &Runs, loss: f64) -> Section {
     Section { id, title, description: description.into(), plot, head, rows }
 }
 
-/// The spread at every size with the first loss, and at the largest size with the other.
+/// Plots the propagation of an update for each cluster size, and for the largest size at the second loss
+/// rate.
 fn spreads(options: &Options) -> Section {
     let (mut series, mut rows) = (Vec::new(), Vec::new());
     let by_size = options.nodes.iter().map(|nodes| (nodes, options.network.loss));

@@ -6,7 +6,7 @@
 
 use std::{env, os::unix::process::CommandExt, process::Command};
 
-/// The smallest world for which huge pages pay.
+/// The minimum number of hosts at which huge pages are worthwhile.
 const LARGE: usize = 200;
 /// The environment variable with the settings of glibc.
 const TUNABLES: &str = "GLIBC_TUNABLES";

@@ -1,4 +1,4 @@
-//! Many runs on all cores. Reports are handled on the calling thread, in the order of arrival.
+//! A thread pool for simulation runs. Reports are handled on the calling thread, in order of completion.
 
 use std::{
     num::NonZeroUsize,
@@ -17,7 +17,7 @@ use netdb_sim::{
 
 use super::Network;
 
-/// One run.
+/// The parameters of one simulation run.
 #[derive(Clone)]
 pub(super) struct Job {
     pub(super) scenario: Scenario,
@@ -57,7 +57,7 @@ pub(super) struct Done {
     pub(super) took: Duration,
 }
 
-/// Runs all jobs, `workers` at a time (by default one per core), and hands over each result.
+/// Runs all jobs, `workers` at a time (by default one per core), and calls `show` with each result.
 pub(super) fn run(jobs: &[Job], workers: Option<usize>, mut show: impl FnMut(Done)) {
     let cores = thread::available_parallelism().map_or(1, NonZeroUsize::get);
     let workers = workers.unwrap_or(cores).clamp(1, jobs.len().max(1));

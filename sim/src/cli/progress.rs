@@ -16,7 +16,7 @@ use netdb_sim::report::Report;
 
 use super::out;
 
-/// The shortest time between two plain lines.
+/// The minimum interval between progress lines when standard error is not a terminal.
 const PRINT_INTERVAL: Duration = Duration::from_secs(10);
 /// How often the progress of a single run is checked.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -85,7 +85,7 @@ impl Progress {
     }
 }
 
-/// Does one run and meanwhile prints how many virtual seconds have passed in it.
+/// Calls `run` while another thread prints the elapsed virtual time.
 pub(super) fn beside<T>(virtual_seconds: &AtomicU64, run: impl FnOnce() -> T) -> T {
     let (running, over) = mpsc::sync_channel::<()>(0);
     thread::scope(|scope| {

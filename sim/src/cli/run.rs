@@ -156,7 +156,7 @@ fn draw(which: &Which, path: &Path) -> ExitCode {
     ended(run)
 }
 
-/// Runs a scenario and prints the report; an error means that the request can't be fulfilled.
+/// Runs a scenario and prints the report. Returns an exit code as the error if the run can't start.
 fn go(
     which: &Which,
     to: To,

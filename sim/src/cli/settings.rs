@@ -4,7 +4,7 @@ use std::{fmt::Display, str::FromStr, time::Duration};
 
 use netdb_core::config::Config;
 
-/// A setting by its name.
+/// The name of a setting, and the function that parses and applies its value.
 type Field = (&'static str, fn(&mut Config, &str) -> Result<(), String>);
 
 const FIELDS: [Field; 18] = [
@@ -50,7 +50,7 @@ impl FromStr for Setting {
 }
 
 impl Setting {
-    /// Changes the settings of a node.
+    /// Applies this setting to a node configuration.
     pub(super) fn apply(&self, config: &mut Config) -> Result<(), String> {
         let (name, value) = self.0.split_once('=').ok_or("expected NAME=VALUE")?;
         let known = || FIELDS.map(|(name, _)| name).join(", ");
@@ -66,7 +66,7 @@ fn number<T: FromStr>(field: &mut T, text: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// A time such as `500ms` or `2s`.
+/// Parses a duration such as `500ms` or `2s` into `field`.
 fn span(field: &mut Duration, text: &str) -> Result<(), String> {
     let (number, unit) = text.split_at(text.trim_end_matches(char::is_alphabetic).len());
     let wrong = || format!("{text}: expected a time such as 500ms, 2s or 10m");

@@ -77,7 +77,7 @@ pub(super) struct OfSuites {
 }
 
 impl OfSuites {
-    /// Whether an option is set that only the anchors have.
+    /// Whether any option that requires `--suite anchors` is set.
     fn asks_for_rows(&self) -> bool {
         !self.rows.is_empty() || self.markdown.is_some()
     }
@@ -169,7 +169,7 @@ struct Total {
     runs: usize,
     failed: usize,
     figures: Figures,
-    /// Nodes × virtual time, in seconds, and the core time that it took.
+    /// The sum of nodes × virtual seconds over all runs.
     node_seconds: f64,
     took: Duration,
 }

@@ -87,7 +87,7 @@ impl Choices {
     }
 }
 
-/// Where a packet is in a namespace.
+/// The netfilter hook that a packet is at, with its input and output interfaces.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct At<'a> {
     pub(super) hook: &'a Hook,
@@ -125,12 +125,12 @@ pub(super) fn pass(tables: &Tables, at: At<'_>, packet: &mut Packet) -> Option<(
     Some(())
 }
 
-/// How a packet leaves a chain.
+/// The result of evaluating a chain.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum End {
     Accepted,
     Dropped,
-    /// No rule decided.
+    /// No rule accepted or dropped the packet.
     Open,
 }
 
@@ -299,7 +299,7 @@ impl Registers {
         }
     }
 
-    /// Values are padded with zeros to whole words.
+    /// Stores a value, padded with zeros to whole 32-bit words.
     fn put(&mut self, into: Register, bytes: &[u8]) {
         let padded = bytes.iter().copied().chain(std::iter::repeat(0));
         let length = bytes.len().next_multiple_of(4);

@@ -35,7 +35,7 @@ pub(super) fn route(links: &Links, to: IpAddr) -> Option<Route> {
     best.map(|(_, _, next, link)| Route { link: link.clone(), next })
 }
 
-/// The default routes of a namespace for one IP version.
+/// Counts the default routes of a namespace for one IP version.
 pub fn default_routes(links: &Links, v4: bool) -> usize {
     let routes = links.values().flat_map(|link| &link.routes);
     routes.filter(|route| route.to.prefix_len() == 0 && route.to.addr().is_ipv4() == v4).count()
@@ -87,7 +87,7 @@ pub(super) fn arrival(machines: &[Machine<'_>], from: &Port, next: IpAddr) -> Op
     across(machines, from.spot.host, (place, bridge), Some(port), next)
 }
 
-/// The bridge port whose other end is this interface, and its bridge.
+/// Finds the veth peer of an interface, as (namespace, bridge port, bridge).
 fn plugged<'a>(
     machine: &Machine<'a>,
     at: &Netns,

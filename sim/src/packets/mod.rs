@@ -31,7 +31,7 @@ pub struct Machine<'a> {
     pub is_joined: bool,
 }
 
-/// A namespace of a host.
+/// A network namespace on a specific host.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Spot {
     /// The host, by its index.
@@ -51,7 +51,7 @@ pub enum Fate {
     Lost,
 }
 
-/// A link of a namespace.
+/// A network interface in a specific namespace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Port {
     spot: Spot,

@@ -15,11 +15,11 @@ use crate::{
     world::fabric::HEADERS,
 };
 
-/// Sightings of one host that are closer than this become one mark.
+/// Reports of the same member state within this interval are merged into one mark.
 const MERGE_WINDOW: Duration = Duration::from_secs(1);
 /// The maximum number of marks of one host and kind: more would not fit into a picture.
 const MAX_MARKS: usize = 2_000;
-/// The height of a host's lane, and of a bar in it.
+/// The height of a host's lane, in pixels.
 const LANE: f64 = 18.0;
 const BAR: f64 = 8.0;
 
@@ -29,23 +29,23 @@ pub struct Recorder(Arc<Mutex<Timeline>>);
 
 #[derive(Default)]
 struct Timeline {
-    /// By host and kind, which is the order of drawing. Cuts have no host.
+    /// The spans by host and kind, which is also the drawing order. Network cuts have no host.
     spans: BTreeMap<(Option<usize>, Kind), Vec<Span>>,
-    /// Observers, each with a host that it sees as anything but alive. "Alive" is only worth a mark
-    /// after such a sighting.
+    /// The (observer, host) pairs where the host was last reported as not alive. Only these pairs get a mark
+    /// when the host is reported alive.
     doubts: BTreeSet<(usize, usize)>,
     /// Bytes received, by second.
     bytes: BTreeMap<u64, u64>,
     end: Duration,
 }
 
-/// A bar, or a mark for sightings that are close together.
+/// An interval on the timeline: a bar, or a mark for a group of member state reports.
 struct Span {
     from: Duration,
     /// The end, or `None` if the span is still open.
     to: Option<Duration>,
     tooltip: String,
-    /// The number of sightings merged into a mark; 0 for a bar.
+    /// The number of member state reports merged into a mark; 0 for a bar.
     sightings: usize,
 }
 
@@ -71,7 +71,7 @@ const LEGEND: [(Kind, &str); 7] = [
 ];
 
 impl Recorder {
-    /// The traffic and the timeline so far: bars that still last end with the last event.
+    /// Renders the traffic and timeline sections. Open intervals end at the last recorded event.
     pub fn sections(&self, run: &Report) -> [Section; 2] {
         let timeline = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let Report { scenario, nodes, seed, replay, .. } = run;

@@ -39,10 +39,10 @@ pub(super) const CROWD: Scenario = Scenario {
 const SAFETY: Duration = Duration::from_mins(3);
 /// How long the faults last with many nodes: a thousand nodes take long to simulate.
 const CROWD_SAFETY: Duration = Duration::from_secs(30);
-/// From this number of hosts on, there is only one address per host: every node gets every change of a
-/// range.
+/// The cluster size from which the subnet has only one address per host, because every range change is
+/// replicated to every node.
 const CROWDED: usize = 400;
-/// The longest time until 99 % of the addresses are in use.
+/// The time allowed to allocate 99 % of the addresses.
 const FILLING: Duration = Duration::from_mins(10);
 const LIVENESS: Duration = Duration::from_mins(20);
 
@@ -70,7 +70,7 @@ pub(super) fn start(world: &mut World, each: u128) -> Outcome {
 fn share_out(world: &mut World, each: u128) -> Outcome {
     let space = subnet(world, each)?;
     world.found_space(0, space)?;
-    // By then every node has tried twice to get free numbers of its own.
+    // Long enough for every node to make two attempts to acquire a range.
     world.run_for(Duration::from_secs(21))
 }
 
@@ -146,7 +146,7 @@ fn full(world: &mut World) -> Outcome {
     let hosts = world.hosts().len();
     let dynamic = world.numbers.as_ref().map_or(0, |numbers| numbers.space().dynamic());
     let dynamic = usize::try_from(dynamic).unwrap_or(0);
-    // Unevenly: some nodes need far more than their share.
+    // Allocates unevenly, so that some nodes need far more addresses than they initially hold.
     let used = |world: &World| world.numbers.as_ref().map_or(0, Numbers::used);
     while used(world) < dynamic * 99 / 100 {
         let most = hosts / 2 + 1;
@@ -185,7 +185,7 @@ fn full(world: &mut World) -> Outcome {
 
 fn crowd(world: &mut World) -> Outcome {
     let loss = world.fabric.topology.link.loss;
-    // This scenario is not about how a thousand nodes join, so they start as a settled cluster.
+    // Starts already converged, because joining is not under test here.
     world.start_settled(|_| "net".to_owned())?;
     let hosts = world.hosts().len();
     share_out(world, if hosts < CROWDED { 4 } else { 1 })?;

@@ -98,7 +98,7 @@ fn draw(world: &mut World) -> Vec<usize> {
     hosts
 }
 
-/// All running hosts allocate and release addresses, at most `pace_ms` apart.
+/// Allocates and releases addresses on random hosts for `span`, at most `pace_ms` apart.
 fn churn(world: &mut World, span: Duration, pace_ms: u64) -> Outcome {
     let end = world.now() + span;
     while world.now() < end {
@@ -139,7 +139,8 @@ fn take_over(world: &mut World, away: &[usize]) -> Outcome {
     Ok(())
 }
 
-/// The hosts start again in a partition, together or each alone, and keep asking for addresses.
+/// Restarts the `away` hosts in a partition, together or separately, and allocates on them before and after
+/// the partition heals.
 fn come_back(world: &mut World, away: &[usize]) -> Outcome {
     let together = world.draws.chance(MILLION / 2);
     let alone = || away.iter().map(|host| vec![*host]).collect();

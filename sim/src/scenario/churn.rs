@@ -98,7 +98,7 @@ fn place(options: &mut Options, draws: &mut Draws) {
         }
         _ => return,
     };
-    // A delay that the user chose stays.
+    // Preserves a delay set by the user.
     if options.link.latency == Options::lan(seed, nodes).link.latency {
         options.link.latency = elsewhere.link.latency;
         options.between = elsewhere.between;
@@ -291,7 +291,7 @@ fn writes(world: &mut World, host: usize) -> Outcome {
 }
 
 fn kill(world: &mut World, host: usize) -> Outcome {
-    // At least two nodes stay up, so that one can tell the other.
+    // Keeps at least two nodes up, so that replication continues.
     if !world.is_running(host) || world.running().len() <= 2 {
         return Ok(());
     }
@@ -310,9 +310,9 @@ fn revive(world: &mut World, host: usize) -> Outcome {
         return Ok(());
     }
     let copied = entry.copy.is_some();
-    // A node uses the same generation twice if its disk forgot the last start and its clock is behind
-    // that start. Its peers tell it, but by then one dot may name two writes. And a host without a disk
-    // may only join where a node can know what that host wrote before.
+    // A node reuses a generation if its disk has lost the last start and its clock is behind that start.
+    // Peers correct the generation, but by then one dot may identify two writes. Also, a wiped host may only
+    // join through a node that can have received the host's earlier writes.
     let above = world.fabric.clocks(host).wall.unix_secs() > entry.generation.0;
     let disk = match world.draws.below(10) {
         0 if copied && above => Disk::Older,

@@ -1,8 +1,8 @@
-//! Wrong, drifting and jumping clocks: the writes of every node take effect, and none blocks those of
-//! others.
+//! Skewed, drifting and jumping clocks: every node's writes must take effect, and must not block other
+//! writes.
 //!
-//! In one scenario all clocks are off by less than the minute that a stamp may be ahead; in the other
-//! one clock is off by much more.
+//! In one scenario, all clock errors are within the one-minute tolerance for future timestamps. In the other,
+//! one clock is far outside that tolerance.
 
 use std::time::Duration;
 

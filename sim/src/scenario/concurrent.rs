@@ -1,4 +1,4 @@
-//! Concurrent writes of one key: all nodes settle on the same one.
+//! Concurrent writes to one key: all nodes must choose the same winner.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -42,10 +42,10 @@ pub(super) const SCENARIO: Scenario = Scenario {
     run,
 };
 
-/// The number of steps in a run, followed by the number between two invariant checks.
+/// The number of steps in a run.
 const STEPS: u32 = 48;
 const AT_ONCE: u32 = 3;
-/// Containers of each host.
+/// The number of containers per host.
 const CONTAINERS: u8 = 2;
 /// How often hosts reconcile their kernels with the tables.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(250);
@@ -135,7 +135,7 @@ impl Hosts {
         Self { daemons, places, events, cut_off: None, services: Vec::new() }
     }
 
-    /// One random step.
+    /// Performs one random action or fault.
     fn step(&mut self, world: &mut World) -> Outcome {
         let Some(place) = world.draws.pick(&self.places).cloned() else { return Ok(()) };
         let (network, how) = wish(world, &place);

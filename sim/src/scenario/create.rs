@@ -35,7 +35,7 @@ pub(super) const DELETE: Scenario = Scenario {
 const SAMPLES: usize = 200;
 /// The number of rows that are updated in turn.
 const UPDATED: usize = 20;
-/// The beginning of every value written here.
+/// The common prefix of all written values, used to count payload copies on the wire.
 const MARKER: [u8; 90] = [b'0'; 90];
 
 fn pause(world: &mut World) -> Outcome {

@@ -1,4 +1,4 @@
-//! A write with a stamp from the future can't block a key.
+//! Checks that a write with a future timestamp can't block later updates of its key.
 
 use std::time::Duration;
 
@@ -25,7 +25,8 @@ pub(super) const MANY: Scenario = Scenario {
 };
 
 const UPDATES: usize = 100;
-/// Too far ahead to be adopted into a clock, near enough for the run to reach that time.
+/// The writer's clock error: too large for other nodes to accept its timestamps, but small enough to elapse
+/// during the run.
 const AHEAD: Duration = Duration::from_mins(2);
 
 fn run(world: &mut World, keys: usize) -> Outcome {
@@ -58,7 +59,7 @@ fn run(world: &mut World, keys: usize) -> Outcome {
     world.figures.number("later updates seen, of 100", seen);
     first_unseen?;
 
-    // Once its time has come, the write can still be replaced.
+    // The write must still be replaceable after its timestamp has passed.
     world.run_for(AHEAD + Duration::from_secs(10))?;
     world.settle(Duration::from_mins(1))?;
     for n in 0..keys {

@@ -38,7 +38,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
 
 const NAME: &str = "forgeries";
 const NETWORK: &str = "net";
-/// The row that each honest host always has.
+/// The key of a row that each honest host publishes and never deletes.
 const STABLE: &str = "stable";
 const FORGED: &[u8] = b"forged";
 const STEPS: usize = 150;

@@ -20,7 +20,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
     run,
 };
 
-/// By then every host has free numbers of its own.
+/// The time allowed for every host to acquire a range with free numbers.
 const SHARED_OUT: Duration = Duration::from_mins(1);
 
 fn run(world: &mut World) -> Outcome {

@@ -18,7 +18,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
 
 const NETWORKS: usize = 10;
 const ENTRIES: usize = 100;
-/// One write a second: with the time at rest after them, ten minutes.
+/// The number of writes, at one per second. With the final idle phase, the run lasts ten minutes.
 const WRITES: u64 = 560;
 const BETWEEN: Duration = Duration::from_secs(1);
 /// The number of writes between two kills.

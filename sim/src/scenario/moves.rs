@@ -40,7 +40,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
 
 const SAFETY: Duration = Duration::from_mins(2);
 const LIVENESS: Duration = Duration::from_mins(3);
-/// How often a node looks for endpoints that moved away, and gives them up.
+/// How often a node releases the endpoints that have moved to another host.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(50);
 const ENDPOINTS: u8 = 30;
 const NETWORK: &str = "net";
@@ -202,7 +202,7 @@ impl Hosts {
         self.0.get(host).cloned().unwrap_or_default()
     }
 
-    /// Moves a random endpoint of another host to this one, as far as this host sees it.
+    /// Moves a random endpoint to `host`, if the view of `host` shows it on another host.
     fn take_over(&mut self, world: &mut World, host: usize) -> Outcome {
         if !world.is_running(host) {
             return Ok(());
@@ -270,7 +270,8 @@ impl Hosts {
         }) || crate::check::convergence::difference(world).is_some()
     }
 
-    /// Every endpoint is on some host, and all hosts of the network send its packets there.
+    /// Checks that every endpoint is on some host, and that all hosts of the network forward its packets
+    /// there.
     fn check(&self, world: &World) -> Outcome {
         for n in 0..ENDPOINTS {
             let here = (0..world.hosts().len()).filter(|host| self.of(*host).contains_key(&n));

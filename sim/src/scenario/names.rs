@@ -31,10 +31,10 @@ pub(super) const SCENARIO: Scenario = Scenario {
 const ID: NetworkId = NetworkId([7; 16]);
 const STORMS: usize = 3;
 const STORM: Duration = Duration::from_secs(30);
-/// Long enough for every node to learn the state of every other, and some time to check.
+/// The length of a fault-free phase: enough for membership to converge and for the checks to run afterwards.
 const LULL: Duration = Duration::from_secs(75);
 const LIVENESS: Duration = Duration::from_mins(3);
-/// Names of services: so few that two services get the same name.
+/// The number of distinct service names, kept small so that names collide.
 const SERVICES: u64 = 4;
 /// The maximum number of endpoints of a host.
 const MAX_ENDPOINTS: usize = 6;
@@ -190,7 +190,8 @@ fn endpoints() -> Table {
     Table::owner(&ID.to_string(), "endpoints")
 }
 
-/// Ports of bridges are named after the first bytes of an endpoint's id.
+/// The row key of endpoint `n`. The digits come first, because bridge ports are named after a prefix of the
+/// ID.
 fn key(n: u16) -> String {
     format!("{n:-<16}")
 }

@@ -64,7 +64,7 @@ fn network(world: &mut World, host: usize, n: u64) -> Outcome<NetworkRecord> {
     })
 }
 
-/// The catalog of a host. Each one reads its rows in another order.
+/// Builds a host's network catalogue, using a different row order for each host.
 fn catalog(world: &World, host: usize) -> Outcome<Catalog> {
     let mut networks = Vec::new();
     let rows = world.rows_of(host, &world.name(CLUSTER_NETWORK)?);

@@ -169,7 +169,8 @@ fn announce(world: &mut World, liar: usize, key: KeyId, epoch: u64) -> Outcome {
     })
 }
 
-/// Presents the stranger's admission under the former member's key, as if a member had written it.
+/// Sends a forged admission of an outsider, encrypted with the former member's key and attributed to a
+/// current member.
 fn vouch(world: &mut World, from: usize, former: &Former) -> Outcome {
     let (founder, wall) = world.on(FOUNDER, |node, now| (node.info(), now.wall))?;
     let Some(node) = world.host(from).map(|host| host.id) else { return Ok(()) };

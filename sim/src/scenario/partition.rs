@@ -1,4 +1,4 @@
-//! A minute in two halves, both of which write; after the heal they agree.
+//! A one-minute partition into halves, with writes on both sides. All nodes must converge after it heals.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! A day of pauses, as by garbage collection or frozen machines. Short ones must not look like a
-//! failure.
+//! A day of process pauses, as caused by garbage collection or frozen machines. Short pauses must not be
+//! treated as failures.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -21,7 +21,7 @@ const HOURS: u64 = 24;
 const MINUTES: u64 = 60;
 const SHORT: Duration = Duration::from_secs(2);
 const LONG: Duration = Duration::from_secs(10);
-/// One percent.
+/// A packet loss of 1 %, in parts per million.
 const LOSS: u32 = 10_000;
 const KEY: &str = "endpoint-0000000";
 

@@ -117,7 +117,7 @@ fn rotate(world: &mut World, host: usize) -> Outcome {
     world.run_for(Duration::from_millis(200))
 }
 
-/// The step that a rotation is at on any running node except these.
+/// Describes a running node, outside `except`, whose key rotation is unfinished.
 fn rotating(world: &World, except: &[usize]) -> Option<String> {
     let hosts = world.running().into_iter().filter(|host| !except.contains(host));
     hosts.into_iter().find_map(|host| match world.node(host)?.keys().rotation {

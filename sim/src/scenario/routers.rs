@@ -79,7 +79,7 @@ fn run(world: &mut World) -> Outcome {
     Ok(())
 }
 
-/// The edge of each site, and the site of each host.
+/// Generates a random topology. Returns the NAT type of each site and the site of each host.
 fn draw_sites(world: &mut World) -> (Vec<Edge>, Vec<usize>) {
     let (hosts, draws) = (world.hosts().len(), &mut world.draws);
     let dialable = [Edge::Public, Edge::Public, Edge::Forwarded];
@@ -131,7 +131,7 @@ fn recover(
     Ok(())
 }
 
-/// The limits after a host or a router has roamed.
+/// Returns the recovery time limit for each pair after a host or router has changed address.
 fn roaming(sites: &mut Sites<'_>) -> Outcome<impl Fn(Pair) -> Duration + use<>> {
     let is_public = |pair: &Pair| {
         let sure =
@@ -209,7 +209,7 @@ fn power_off(sites: &mut Sites<'_>, watched: &[Pair], host: usize) -> Outcome {
     recover(sites, watched, "it is back", |_| REDISCOVERY_LIMIT)
 }
 
-/// Packets between two sites are dropped for a while, in one direction or both.
+/// Drops the packets between two sites for a while, in one or both directions.
 fn block(sites: &mut Sites<'_>, watched: &[Pair], (from, to): (usize, usize)) -> Outcome {
     let is_mutual = sites.world.draws.chance(MILLION / 2);
     sites.world.note(format_args!("block     site {from} to {to}, and back: {is_mutual}"));

@@ -37,10 +37,10 @@ pub(super) const YEAR: Scenario = Scenario {
 /// The number of permanent hosts, which come first. The last of them is sometimes off until it expires.
 const PERMANENT_HOSTS: usize = 3;
 const SLEEPER: usize = PERMANENT_HOSTS - 1;
-/// How long each set of machines lives.
+/// The lifetime of each batch of spot instances.
 const LIFE: Duration = Duration::from_mins(1);
 const CONTAINERS: usize = 3;
-/// Addresses of a subnet from the default pool.
+/// The size of a subnet from the default pool.
 const ADDRESSES: u128 = 4096;
 const SIZES: [&str; 5] = ["ranges", "rows", "writers", "bytes on disk", "copies of a key"];
 
@@ -86,7 +86,7 @@ fn run(world: &mut World, lives_per_day: u32, days: usize) -> Outcome {
     }
 }
 
-/// All spot machines die, and new ones take their places.
+/// Replaces all spot instances, and checks that the new instances get addresses within their lifetime.
 fn one_life(world: &mut World) -> Outcome {
     let (spots, end) = (PERMANENT_HOSTS..world.hosts().len(), world.now() + LIFE);
     world.run_for(Duration::from_secs(5))?;
@@ -112,7 +112,7 @@ fn one_life(world: &mut World) -> Outcome {
     }
 }
 
-/// The [`SIZES`] on the first host.
+/// Measures the quantities named in [`SIZES`] on the first host.
 fn measure(world: &mut World) -> Outcome<[usize; SIZES.len()]> {
     let disk = world.fabric.disk(0).iter().map(|(key, value)| key.len() + value.len()).sum();
     let cluster = world.name(CLUSTER_NETWORK)?;
@@ -126,7 +126,8 @@ fn measure(world: &mut World) -> Outcome<[usize; SIZES.len()]> {
     })
 }
 
-/// Steady growth would double each size from the first half of the run to the second.
+/// Checks that state stays bounded. Linear growth would double each peak from the first half of the run to
+/// the second.
 fn check_flat(world: &mut World, sizes: &[[usize; SIZES.len()]]) -> Outcome {
     let (early, late) = sizes.split_at(sizes.len() / 2);
     for (place, what) in SIZES.into_iter().enumerate() {

@@ -14,7 +14,7 @@ pub const QUICK_SEEDS: u64 = 90;
 pub const SIZES: [usize; 3] = [5, 10, 25];
 /// The losses for churn, in percent.
 pub const LOSSES: [u32; 3] = [0, 5, 20];
-/// Scenarios with more nodes are left out of a quick run: each would take a good part of its minute.
+/// The maximum cluster size in a quick run. Larger scenarios would use too much of the one-minute budget.
 pub const QUICK_NODES: usize = 50;
 const CHURN: &str = "churn";
 /// The other scenarios that draw their steps at random.
@@ -22,7 +22,7 @@ const RANDOM: [&str; 3] = ["containers", "forgeries", "routers"];
 /// The number of churn runs per run of each `RANDOM` scenario.
 const CHURN_FOR_EACH: u64 = 18;
 
-/// One run.
+/// The parameters of one run of the suite.
 #[derive(Clone, Copy)]
 pub struct Run {
     /// The scenario.

@@ -13,7 +13,7 @@ const RATIO: usize = 5;
 /// The marker before the table of a page.
 pub const BEGIN: &str =
     "<!-- anchors: the table is written by `sweep --suite anchors --markdown` -->";
-/// The marker after it.
+/// The marker after the table of a page.
 pub const END: &str = "<!-- anchors: end -->";
 const HEAD: &str = "\
 | what | NetworkDB | chitchat | aim | measured | ratio | |

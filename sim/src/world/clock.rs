@@ -49,7 +49,7 @@ impl Clock {
         Time(self.since.0.saturating_add(scale(ahead, MILLION, self.rate(), true)))
     }
 
-    /// Microseconds that the clocks gain in a true second.
+    /// The number of microseconds that the clocks advance per second of true time.
     fn rate(&self) -> u64 {
         MILLION.saturating_add_signed(self.drift_ppm).max(1)
     }

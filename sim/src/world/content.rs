@@ -10,7 +10,7 @@ pub type Common = Arc<BTreeMap<Vec<u8>, Vec<u8>>>;
 /// The content of a disk. With shared records, it only stores what differs from them.
 #[derive(Clone, Debug, Default)]
 pub struct Content {
-    /// `None` for a shared record that was deleted from this disk.
+    /// The records that override the shared records; `None` marks a shared record as deleted.
     own: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
     common: Common,
 }
@@ -40,7 +40,7 @@ impl Content {
         }
     }
 
-    /// Stores these records as shared ones, in place of its own under the same keys.
+    /// Adopts `common` as the shared records, dropping this disk's own records with the same keys.
     pub fn share(&mut self, common: &Common) {
         if !self.common.is_empty() {
             let own: Vec<_> =

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-/// The cuts in force.
+/// The active partition and one-way link cuts.
 #[derive(Clone, Debug, Default)]
 pub struct Cuts {
     /// The side of each host; hosts not listed are on side 0.

@@ -14,7 +14,7 @@ use crate::seed::{Draws, MILLION};
 /// The time of a commit in microseconds, like that of a solid-state disk with a flush.
 const COMMIT_LOW: u64 = 300;
 const COMMIT_HIGH: u64 = 2_000;
-/// One commit in a hundred takes up to this long.
+/// The maximum latency of a slow commit (one in a hundred), in microseconds.
 const COMMIT_SLOW: u64 = 30_000;
 
 struct Commit {
@@ -22,13 +22,13 @@ struct Commit {
     ops: Vec<DiskOp>,
 }
 
-/// A disk.
+/// A simulated disk with group commit.
 pub struct Disk {
     content: Content,
-    /// The group that is being written.
+    /// The group of commits that is being written.
     writing: Vec<Commit>,
     waiting: Vec<Commit>,
-    /// When that group is durable.
+    /// When the commits in `writing` become durable.
     due: Time,
     stalled: bool,
     draws: Draws,
@@ -52,7 +52,7 @@ impl Disk {
         &self.content
     }
 
-    /// The records about the cluster that it will have once all commits are durable.
+    /// Returns the cluster-wide records, including the effects of pending commits.
     pub fn common(&self) -> BTreeMap<Vec<u8>, Vec<u8>> {
         let mut all = self.content.clone();
         let commits = self.writing.iter().chain(&self.waiting);
@@ -96,7 +96,7 @@ impl Disk {
         Some(self.due)
     }
 
-    /// The group is durable: returns its IDs, and when the next group will be.
+    /// Completes the current group of commits. Returns their IDs, and when the next group will be durable.
     pub fn written(&mut self, now: Time) -> (Vec<u64>, Option<Time>) {
         if self.stalled || now != self.due {
             // The event is for another group, or the disk is stalled and the group must wait until it
@@ -124,8 +124,8 @@ impl Disk {
         self.begin(now)
     }
 
-    /// The process crashed: waiting commits are lost; whether the group that was being written is
-    /// stored is random.
+    /// Simulates a crash: queued commits are lost, and the group being written is either stored or lost at
+    /// random.
     pub fn crash(&mut self) {
         self.waiting.clear();
         let writing = mem::take(&mut self.writing);
@@ -141,7 +141,7 @@ impl Disk {
         !self.writing.is_empty() || !self.waiting.is_empty()
     }
 
-    /// The process ended gracefully: all commits are written if the disk has room.
+    /// Simulates a graceful exit: writes all pending commits, unless the disk is stalled.
     pub fn flush(&mut self) {
         if self.stalled {
             return self.crash();

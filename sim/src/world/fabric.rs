@@ -33,11 +33,11 @@ pub const HEADERS: usize = 28;
 pub(crate) enum Scheduled {
     /// A datagram reaches the port of its receiver.
     Datagram { to: usize, from: usize, bytes: Vec<u8> },
-    /// A datagram has passed that port.
+    /// A datagram leaves the queue of the receiver's port.
     Passed { to: usize, from: usize, bytes: Vec<u8> },
     /// A group of commits is durable.
     Written { host: usize, process: u32 },
-    /// The deadline of a process may have come.
+    /// A process timer fires, unless its deadline has moved.
     Timer { host: usize, process: u32 },
     /// A pause ends.
     Resume { host: usize, until: Time },
@@ -57,7 +57,7 @@ pub(crate) enum Scheduled {
     Action(u64),
 }
 
-/// The world without its nodes.
+/// The environment of the simulated processes: event queue, network, disks and clocks.
 pub struct Fabric {
     seed: Seed,
     now: Time,
@@ -66,9 +66,9 @@ pub struct Fabric {
     pub(crate) machines: Vec<Machine>,
     by_addr: BTreeMap<SocketAddr, usize>,
     pub(crate) streams: Streams,
-    /// The links.
+    /// The properties of the links between hosts.
     pub topology: Topology,
-    /// The port of every host.
+    /// The bandwidth and queue size of every host's network port.
     pub rate: Rate,
     /// Partitions and cuts.
     pub cuts: Cuts,
@@ -111,7 +111,7 @@ impl Fabric {
         index
     }
 
-    /// True time.
+    /// The current virtual time, unaffected by any host's clock error.
     pub fn now(&self) -> Time {
         self.now
     }

@@ -37,7 +37,7 @@ pub enum Disk {
     Older,
 }
 
-/// How long a node may take for its farewell.
+/// The time allowed for a stopping node to notify its peers.
 const FAREWELL_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl World {
@@ -95,8 +95,8 @@ impl World {
         Ok(())
     }
 
-    /// Starts a host's node again. With an empty disk it has to join again; if no node can let it in, it
-    /// stays down. A node that is still there, such as a paused one, is killed first.
+    /// Restarts a host's node, first killing it if it is running or paused. A host with an empty disk must
+    /// rejoin, and stays down if no node admits it.
     pub fn restart(&mut self, host: usize, disk: Disk) -> Outcome {
         if self.node(host).is_some() {
             self.stop(host, Stop::Kill)?;
@@ -116,7 +116,8 @@ impl World {
         }
     }
 
-    /// A new machine with keys of its own gets the address of a host that is down, and joins.
+    /// Replaces a stopped host with a machine that has the same address and a new identity, and joins it to
+    /// the cluster.
     pub fn replace_machine(&mut self, host: usize) -> Outcome {
         let serial = self.draws.any();
         if let Some(entry) = self.hosts.get_mut(host) {
@@ -147,7 +148,8 @@ impl World {
         Ok(())
     }
 
-    /// A disk is lost: writes that no running node holds are no longer guaranteed.
+    /// Stops expecting the writes that no running node holds, in all networks. Called after disk data is
+    /// lost.
     fn excuse_all(&mut self) {
         for network in self.ledger.networks() {
             self.excuse(&network);
@@ -203,7 +205,7 @@ impl World {
         self.fabric.internet = internet;
     }
 
-    /// Whether a host may have missed messages of another one, apart from random loss.
+    /// Whether any fault other than random loss is disrupting communication between hosts.
     pub fn is_torn(&self) -> bool {
         self.fabric.internet.is_some()
             || self.fabric.cuts.any()
@@ -268,7 +270,7 @@ impl World {
         self.fabric.slow_down(host, each);
     }
 
-    /// Records that a host is disturbed until `until`.
+    /// Records that failure detection may be wrong about a host until `until`.
     pub(crate) fn disturb(&mut self, host: usize, until: Time) {
         if let Some(disturbed) = self.disturbed.get_mut(host) {
             *disturbed = until.max(*disturbed);

@@ -1,4 +1,4 @@
-//! One host with its node: does what the shell of a real node does, under virtual time.
+//! A simulated host, which takes the place of the I/O layer around a real node.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -52,17 +52,17 @@ pub struct Host {
     pub public: PublicIdentity,
     /// The node's gossip address.
     pub addr: SocketAddr,
-    /// The networks that the script attached it to.
+    /// The networks that the scenario has attached this host to.
     pub attached: BTreeSet<Name>,
-    /// Whether it is a member of the cluster, running or not.
+    /// Whether the host is a cluster member, even if its node is down.
     pub member: bool,
     /// The highest generation that its node has had.
     pub generation: Generation,
-    /// A copy of its disk, made by the script.
+    /// A snapshot of the disk, which the scenario can restore.
     pub copy: Option<Content>,
     pub(crate) node: Option<Node>,
     pub(crate) watch: Option<WatchId>,
-    /// The numbers in use on this host, stored on its disk.
+    /// The numbers (such as addresses) allocated on this host, which survive a restart.
     pub given: BTreeSet<u128>,
     pub(crate) ipam: Option<Box<Ipam>>,
     sees_failed: bool,

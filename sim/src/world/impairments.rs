@@ -47,7 +47,7 @@ pub struct Impairments {
     burst_states: BTreeMap<(usize, usize), Burst>,
     clogs: BTreeMap<(usize, usize), Clog>,
     nats: BTreeSet<usize>,
-    /// When a host behind NAT last sent to another one.
+    /// When each host behind NAT last sent to each peer, by (host, peer).
     spoke: BTreeMap<(usize, usize), Time>,
 }
 

@@ -30,7 +30,7 @@ use crate::{broken::Outcome, check::numbers::Numbers};
 
 /// The subnet that addresses are allocated from.
 const SPACE: SpaceId = SpaceId::Subnet(NetworkId([1; 16]), 0);
-/// The table of addresses in use, as endpoints are for the daemon.
+/// The table of addresses in use, which stands in for the daemon's endpoint table.
 const USED: &str = "used";
 /// The time allowed for a new space to become durable on its founder's disk.
 const CREATE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
@@ -48,7 +48,7 @@ pub(crate) struct Ipam {
     watch: WatchId,
     /// Pending requests to other nodes, by request ID.
     asks: BTreeMap<u64, Ticket>,
-    /// Rows that wait for a commit.
+    /// Range writes that are not durable yet, by commit ID.
     writes: BTreeMap<u64, Vec<(Ticket, Vec<u8>)>>,
     /// Numbers in use on this host that are not published yet.
     unpublished: BTreeSet<u128>,
@@ -56,7 +56,7 @@ pub(crate) struct Ipam {
     lost: BTreeSet<NodeId>,
     /// When the allocator last received the cluster state.
     looked: Time,
-    /// The nodes whose rows say that they use a number.
+    /// The users of each number, according to the published rows.
     used: UsedNumbers<(u128, NodeId)>,
 }
 
@@ -86,7 +86,7 @@ fn write(table: &str, lifetime: Lifetime, key: &[u8], value: Option<&[u8]>) -> O
     })
 }
 
-/// The number that a row of the table of addresses in use names.
+/// Decodes the number from a row of the `USED` table.
 fn used_number(entry: &Entry) -> Option<u128> {
     (&*entry.row.table == USED)
         .then(|| (*entry.row.key).try_into().ok().map(u128::from_be_bytes))?
@@ -464,7 +464,7 @@ impl Ipam {
     }
 }
 
-/// The row of one range, as a node shows it.
+/// Looks up the row of one range on a node.
 fn shown(node: &Node, key: Vec<u8>) -> Option<std::sync::Arc<Entry>> {
     // Specifying the lifetime makes this a point lookup instead of a table scan.
     let lifetime = Some(Lifetime::Cluster);

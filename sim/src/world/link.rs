@@ -74,7 +74,7 @@ pub struct Link {
     pub duplicate: u32,
     /// Datagrams that are delayed so that later ones overtake them, in millionths.
     pub reorder: u32,
-    /// The longest such delay.
+    /// The maximum extra delay of a reordered datagram.
     pub reorder_by: Duration,
     /// The largest datagram that passes, with its IP and UDP headers (28 bytes).
     pub mtu: usize,

@@ -25,7 +25,7 @@ pub enum Power {
     Off,
 }
 
-/// A delivery to a process.
+/// An input to a simulated process.
 #[derive(Debug)]
 pub enum Delivery {
     /// A datagram.
@@ -57,9 +57,9 @@ pub enum Delivery {
         /// The ID of the connection.
         connection: u64,
     },
-    /// Commits are durable.
+    /// The commits with these IDs have become durable.
     Committed(Vec<u64>),
-    /// The deadline that the process has set.
+    /// The process's timer has expired.
     Timer,
     /// An action of the script.
     Action(u64),
@@ -81,13 +81,13 @@ pub struct Traffic {
 }
 
 impl Traffic {
-    /// All bytes.
+    /// The total bytes sent in datagrams and on streams.
     pub fn bytes(&self) -> u64 {
         self.datagram_bytes + self.stream_bytes
     }
 }
 
-/// One host.
+/// The simulated hardware and kernel state of one host.
 pub(crate) struct Machine {
     pub(crate) addr: SocketAddr,
     pub(crate) power: Power,
@@ -97,7 +97,7 @@ pub(crate) struct Machine {
     pub(crate) disk: Disk,
     pub(crate) out: Port,
     pub(crate) into: Port,
-    /// The random choices for everything that this host sends.
+    /// The random stream for the latency and loss of this host's outgoing traffic.
     pub(crate) draws: Draws,
     pub(crate) traffic: Traffic,
     pub(crate) timer: Timer,
@@ -118,9 +118,9 @@ pub(crate) struct Slow {
 /// The deadline of a process.
 #[derive(Default)]
 pub(crate) struct Timer {
-    /// When the process wants to be called.
+    /// The deadline that the process has requested, in true time.
     pub(crate) due: Option<Time>,
-    /// The time of the earliest queued event for it, if any.
+    /// The time of the earliest timer event in the queue, if any.
     pub(crate) queued: Option<Time>,
 }
 
@@ -135,7 +135,7 @@ pub(crate) struct Paused {
 }
 
 impl Slow {
-    /// The time for all waiting tasks.
+    /// The time needed to process the backlog.
     pub(crate) fn behind(&self) -> Duration {
         self.each * u32::try_from(self.waiting.backlog.len()).unwrap_or(u32::MAX)
     }

@@ -27,7 +27,7 @@ pub enum Protocol {
 /// The settings of a run; a scenario may change them before the world is created.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The seed, which decides everything.
+    /// The seed from which all randomness is derived.
     pub seed: Seed,
     /// The number of hosts.
     pub nodes: usize,
@@ -36,7 +36,7 @@ pub struct Options {
     /// Typical one-way latencies between zones, in microseconds, by row and column; hosts are assigned
     /// to the zones in turn. Empty if there is only one zone.
     pub between: Vec<Vec<u64>>,
-    /// Every host's port.
+    /// The bandwidth and queue size of every host's network port.
     pub rate: Rate,
     /// Every node's settings.
     pub config: Config,
@@ -45,8 +45,7 @@ pub struct Options {
     pub watched: usize,
     /// All watchers include the rows of failed nodes, as drivers do; otherwise every second one does.
     pub all_see_failed: bool,
-    /// The scenario promises that no healthy node is ever suspected, because it has no faults and no
-    /// loss.
+    /// Whether the scenario is free of faults and loss, so that suspecting a healthy node is a violation.
     pub calm: bool,
     /// The version of the protocol that the cluster follows.
     pub protocol: Protocol,

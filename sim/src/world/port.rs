@@ -43,7 +43,7 @@ pub struct Port {
     streams_free: u64,
 }
 
-/// The fate of a datagram at a port.
+/// The result of queueing a datagram at a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Passage {
     /// The datagram leaves the port at this time.
@@ -61,7 +61,7 @@ fn ceil(nanos: u64) -> Time {
 }
 
 impl Port {
-    /// A datagram enters the queue now.
+    /// Queues a datagram of `bytes` bytes, unless the queue is full.
     pub fn datagram(&mut self, rate: &Rate, now: Time, bytes: usize) -> Passage {
         let takes = rate.takes(bytes + DATAGRAM_OVERHEAD);
         if takes.is_zero() {

@@ -14,7 +14,7 @@ pub enum Want {
     Gone,
 }
 
-/// One stopwatch for many nodes.
+/// A stopwatch that measures how long a set of hosts takes to see a row in an expected state.
 #[derive(Clone, Debug)]
 pub struct Probe {
     /// The network.
@@ -25,9 +25,9 @@ pub struct Probe {
     pub want: Want,
     /// When the stopwatch started.
     pub since: Time,
-    /// Hosts that don't see that state yet.
+    /// The hosts that have not seen the expected state yet.
     pub missing: BTreeSet<usize>,
-    /// When the last host saw it.
+    /// When the last host saw the expected state.
     pub done: Option<Time>,
 }
 
@@ -41,7 +41,7 @@ impl fmt::Debug for Want {
 }
 
 impl Want {
-    /// Whether `standing` is the expected state.
+    /// Whether the row's current entry, `standing`, matches the expected state.
     pub fn is_met(&self, standing: Option<&Arc<Entry>>) -> bool {
         match self {
             Self::Value(value) => standing.is_some_and(|entry| entry.value.as_ref() == Some(value)),
@@ -51,7 +51,7 @@ impl Want {
 }
 
 impl Probe {
-    /// A host's view of the row is now `standing`.
+    /// Records that `standing` is now the row's current entry on `host`.
     pub fn seen(&mut self, now: Time, host: usize, standing: Option<&Arc<Entry>>) {
         if self.want.is_met(standing) && self.missing.remove(&host) && self.missing.is_empty() {
             self.done = Some(now);

@@ -18,14 +18,14 @@ use netdb_gossip_core::gossip::Member;
 use super::{World, script::SCRIPT};
 use crate::broken::Outcome;
 
-/// The longest time until a node's first commit is durable.
+/// The time allowed for a node's first commit to become durable.
 const START_LIMIT: Duration = Duration::from_secs(1);
 /// After this time nodes have nothing left to send, and their writes are old enough to be compared.
 const QUIET_AFTER: Duration = Duration::from_millis(1500);
-/// The host that gets the data of all others.
+/// The host that collects the state of all other hosts.
 const FIRST: usize = 0;
 
-/// The data that every node of a settled cluster has.
+/// The state that all nodes of a converged cluster have in common.
 #[derive(Default)]
 struct SharedState {
     members: Vec<Member>,
@@ -34,8 +34,8 @@ struct SharedState {
 }
 
 impl World {
-    /// Starts all hosts as a settled cluster, each attached to one network, and waits until it is at
-    /// rest. The report mentions that the run began so.
+    /// Starts all hosts as an already converged cluster, each attached to one network, and waits until no
+    /// check is pending. The report notes this shortcut.
     pub fn start_settled(&mut self, network: impl Fn(usize) -> String) -> Outcome {
         self.settled = true;
         self.begin_cluster(FIRST)?;
@@ -93,7 +93,7 @@ impl World {
         Ok(())
     }
 
-    /// Each node's data about itself; the first node also has that of the nodes that it let in.
+    /// Collects each node's membership and own writes, including the admissions written by the first node.
     fn shared_state(&self) -> Outcome<SharedState> {
         let network = self.name(CLUSTER_NETWORK)?;
         let filter = Filter { network: Some(network.clone()), ..Filter::default() };

@@ -30,7 +30,7 @@ impl World {
         &self.options
     }
 
-    /// True time.
+    /// The current virtual time, unaffected by any host's clock error.
     pub fn now(&self) -> Time {
         self.fabric.now()
     }
@@ -40,7 +40,7 @@ impl World {
         &self.hosts
     }
 
-    /// One host.
+    /// The host with this index.
     pub fn host(&self, host: usize) -> Option<&Host> {
         self.hosts.get(host)
     }
@@ -50,7 +50,7 @@ impl World {
         self.hosts.get(host).and_then(Host::node)
     }
 
-    /// The host of a node.
+    /// The index of the host with this node ID.
     pub fn index_of(&self, node: NodeId) -> Option<usize> {
         self.by_id.get(&node).copied()
     }
@@ -80,7 +80,7 @@ impl World {
         !self.faulty && self.options.link.loss == 0
     }
 
-    /// When a host was last disturbed, in a way that others may take for a failure or a return.
+    /// The time of the last fault or start that could affect failure detection for a host.
     pub fn disturbed(&self, host: usize) -> Time {
         self.disturbed.get(host).copied().unwrap_or_default().max(self.all_disturbed)
     }

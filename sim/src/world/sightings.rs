@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use netdb_core::node::MemberState;
 
-/// Counts by (observer, subject).
+/// Counts of failure and recovery reports, by (observer, subject).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Sightings {
     /// Times that a node declared another one failed after it had seen it alive or suspected it.
@@ -30,7 +30,7 @@ impl Sightings {
         }
     }
 
-    /// Copies what `other` last saw to `observer`, which got no events for that.
+    /// Copies the last member states seen by `other` to `observer`, without counting them as changes.
     pub(crate) fn take_over(&mut self, observer: usize, other: usize) {
         let seen = slot(&mut self.last, other).map(|seen| seen.clone());
         if let Some((last, seen)) = slot(&mut self.last, observer).zip(seen) {
@@ -39,7 +39,7 @@ impl Sightings {
     }
 }
 
-/// An entry of a list that grows as needed.
+/// Returns the element at `index`, growing the list if necessary.
 fn slot<T: Clone + Default>(list: &mut Vec<T>, index: usize) -> Option<&mut T> {
     if list.len() <= index {
         list.resize(index + 1, T::default());

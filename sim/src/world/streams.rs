@@ -62,7 +62,7 @@ struct Connection {
     /// The side that dialled.
     dialler: usize,
     open: bool,
-    /// The processes at both ends, by the counter of their machines.
+    /// The `Machine::process` counter at each end, used to detect restarts.
     processes: [u32; 2],
     sides: [Side; 2],
     window: usize,
@@ -166,7 +166,7 @@ impl Fabric {
         self.queue.push(at, Scheduled::Dial { pair, id, since: now });
     }
 
-    /// The first round trip of an attempt to connect is over.
+    /// Handles the end of the first round trip of a connection attempt.
     pub(crate) fn dial(&mut self, pair: Pair, id: u64, since: Time) -> Option<(usize, Delivery)> {
         let now = self.now();
         let (from, to) =
@@ -259,7 +259,7 @@ impl Fabric {
         connection.window = window;
     }
 
-    /// The first message of a side is due.
+    /// Delivers the oldest message from one side; if that fails, retries later or breaks the connection.
     pub(crate) fn arrive(
         &mut self,
         pair: Pair,
@@ -320,7 +320,7 @@ impl Fabric {
         self.queue.push(self.now() + delay, Scheduled::StreamFailed { host, process, to });
     }
 
-    /// The process of `host` is gone, and its kernel closes its connections.
+    /// Resets the connections of `host`, as its kernel does when the process exits.
     pub(crate) fn reset_streams(&mut self, host: usize) {
         let now = self.now();
         let of_host: Vec<(Pair, u64)> = self

@@ -153,7 +153,7 @@ impl World {
         self.probes.push(Probe { network, row, want, since, missing, done });
     }
 
-    /// Waits for all stopwatches; each adds a sample to the figure.
+    /// Waits for all running stopwatches, and records each duration under the name `figure`.
     pub fn await_timed(&mut self, figure: &str, within: Duration) -> Outcome {
         let deadline = self.now() + within;
         let running = |world: &Self| world.probes.iter().any(|probe| !probe.missing.is_empty());

@@ -1,4 +1,4 @@
-//! The DNS zones that a node keeps, and the answers computed from the rows without them.
+//! A node's incrementally updated DNS zones, and reference answers computed directly from the rows.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,12 +33,12 @@ impl NodeZones {
         }
     }
 
-    /// The zones that have a name.
+    /// Returns the non-empty zones, by network.
     pub(super) fn zones(&self) -> BTreeMap<NetworkId, &Zone> {
         self.0.iter().filter(|(_, zone)| **zone != Zone::default()).collect()
     }
 
-    /// Whether there never was a zone.
+    /// Whether no zone has been created yet.
     pub(super) fn is_empty(&self) -> bool {
         self.0.iter().next().is_none()
     }
@@ -118,7 +118,7 @@ fn is_in_answer(record: &EndpointRecord, name: &str) -> bool {
     serves.is_some_and(|backend| of_service(backend.service.as_str()).contains(&name.to_owned()))
 }
 
-/// The names of an endpoint alone, not those that it shares with other tasks of a service.
+/// The endpoint's name, aliases and task name, without the names of its service.
 fn own_names(record: &EndpointRecord) -> BTreeSet<String> {
     let plain = [&record.name].into_iter().chain(&record.aliases);
     let task =

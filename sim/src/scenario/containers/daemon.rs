@@ -113,7 +113,7 @@ pub(super) struct Daemon {
     told: BTreeMap<(NetworkId, &'static str, Vec<u8>), Vec<u8>>,
     /// Whether all rows have been published since start-up.
     complete: bool,
-    /// Addresses that its endpoints have had.
+    /// All addresses that local endpoints have ever had.
     used: BTreeSet<(NetworkId, IpAddr)>,
     /// The number of polls since start-up without contact to another node; `None` after first contact.
     isolated: Option<u32>,
@@ -200,7 +200,7 @@ impl Daemon {
         EndpointId(id)
     }
 
-    /// Joins a network. The container's default route is settled in the same step.
+    /// Attaches a workload to a network, and reselects its default route.
     pub(super) fn join(&mut self, network: u8, place: u8, sandbox: &str, how: How) {
         let Some(mut local) = local(network, place, sandbox) else { return };
         self.used.extend(local.addresses.iter().map(|net| (local.network, net.addr())));
@@ -211,7 +211,7 @@ impl Daemon {
         planner::settle(&mut self.locals, sandbox, &self.catalog, None);
     }
 
-    /// Leaves a network.
+    /// Detaches a workload from a network.
     pub(super) fn leave(&mut self, network: u8, place: u8) {
         let id = Self::endpoint(network, place);
         let Some(gone) = self.locals.remove(&id) else { return };

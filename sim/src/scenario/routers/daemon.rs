@@ -25,7 +25,7 @@ use crate::world::internet::Kernel;
 /// A message in flight: the destination link address and the payload.
 pub(super) type Message = (Ipv4Addr, Vec<u8>);
 
-/// The daemon of one host, with what it has on disk.
+/// The daemon of one host, including its persistent state.
 pub(super) struct Daemon {
     pub(super) keys: Keys,
     /// The most recently published announcement.
@@ -131,7 +131,7 @@ impl Daemon {
         (messages, probes)
     }
 
-    /// The announcement, if it differs from the last one.
+    /// Returns the next announcement to publish, if it has changed and the rate limit allows.
     pub(super) fn news(&self, now: Time) -> Option<Announcement> {
         let mut own = self.peers.as_ref()?.own().clone();
         own.serial = self.announced.serial;
@@ -141,7 +141,7 @@ impl Daemon {
     }
 }
 
-/// Writes the row of a host; returns whether the node took it.
+/// Writes a host's announcement row; returns whether the node accepted the write.
 pub(super) fn write(node: &mut Node, now: Now, of: NodeId, row: Vec<u8>) -> bool {
     let (Ok(network), Ok(table)) = (Name::new(CLUSTER_NETWORK), Name::new(TABLE)) else {
         return false;

@@ -11,7 +11,7 @@ use crate::{
     world::internet::{Edge, Internet},
 };
 
-/// Bytes of a ping inside of VXLAN.
+/// The size of a VXLAN-encapsulated ping, in bytes.
 const PING: usize = 106;
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -42,7 +42,7 @@ fn has_relay(internet: &Internet, (one, other): Pair) -> bool {
     relays.any(|relay| can_dial(internet, (one, relay)) && can_dial(internet, (relay, other)))
 }
 
-/// Whether two hosts can punch holes into their routers.
+/// Whether NAT hole punching can succeed between two hosts.
 fn can_punch(internet: &Internet, pair: Pair) -> bool {
     // Each attempt between two open routers changes a port, which other flows inherit. A pair that needs a second attempt
     // then succeeds only by chance.

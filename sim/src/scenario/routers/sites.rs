@@ -18,11 +18,11 @@ use crate::{
     },
 };
 
-/// The time that a message between daemons takes, and the step in which they run.
+/// The time step of the daemons, which is also the latency of their messages.
 const STEP: Duration = Duration::from_millis(50);
 /// The number of joining hosts that have submitted their announcements but not started yet.
 const AHEAD: usize = 8;
-/// The host that founds the cluster. All others know it by a name.
+/// The host that founds the cluster. The other hosts reach it by a DNS name.
 pub(super) const FOUNDER: usize = 0;
 pub(super) const NAME: &str = "ways between hosts";
 
@@ -111,7 +111,7 @@ impl<'a> Sites<'a> {
         }
     }
 
-    /// The path that host `from` reports to host `to`.
+    /// The current path from host `from` to host `to`, according to the daemon on `from`.
     pub(super) fn way(&self, from: usize, to: usize) -> Option<Way> {
         let to = self.id(to);
         self.daemons
@@ -209,7 +209,7 @@ impl<'a> Sites<'a> {
     }
 }
 
-/// An address in a LAN.
+/// Returns the `nth` private address of a LAN.
 pub(super) fn in_lan(nth: usize) -> IpAddr {
     Ipv4Addr::from_bits(Ipv4Addr::new(192, 168, 1, 2).to_bits() + u32::try_from(nth).unwrap_or(0))
         .into()

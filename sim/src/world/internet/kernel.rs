@@ -16,7 +16,7 @@ const ATTEMPTS: Duration = Duration::from_secs(90);
 const REKEY: Duration = Duration::from_mins(2);
 const REJECT: Duration = Duration::from_mins(3);
 
-/// The keys that two peers have agreed on.
+/// A WireGuard session established by a handshake.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Session {
     pub(super) number: u64,
@@ -31,7 +31,7 @@ pub(super) struct Timers {
     /// When a handshake was last initiated or answered. The next field records since when one is needed.
     pub(super) handshake: Option<Time>,
     pub(super) wanted_since: Option<Time>,
-    /// The last authentic packet in any direction.
+    /// When an authenticated packet was last sent or received.
     pub(super) active: Time,
     /// Since when sent data has been unanswered. The next field records since when a reply is due.
     pub(super) unanswered: Option<Time>,
@@ -105,7 +105,7 @@ impl Kernel {
         &self.device
     }
 
-    /// Changes a peer.
+    /// Adds, updates or removes a WireGuard peer.
     pub fn apply(&mut self, now: Time, change: &DeviceChange) {
         let (DeviceChange::Remove(key) | DeviceChange::Set(PeerChange { key, .. })) = change;
         let had_keepalive = self.device.0.get(key).is_some_and(|peer| peer.keepalive > 0);

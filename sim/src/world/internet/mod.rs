@@ -28,13 +28,13 @@ const DATA: u64 = 32;
 /// The maximum number of hosts that a packet passes.
 const HOPS: usize = 4;
 
-/// All sites and hosts.
+/// A simulated internet of sites, with their routers and WireGuard hosts.
 pub struct Internet {
-    /// The edge of each site.
+    /// The edge router of each site.
     pub routers: Vec<Router>,
     /// The kernel of each host.
     pub kernels: Vec<Kernel>,
-    /// Packets from the first site don't reach the second.
+    /// The (source, destination) pairs of sites between which packets are dropped.
     pub blocked: BTreeSet<(usize, usize)>,
     /// Packets between sites that are lost, per million.
     pub loss: u32,

@@ -16,7 +16,7 @@ const GC_INTERVAL: Duration = Duration::from_mins(1);
 /// The first port allocated when a source port can't be preserved.
 const FIRST_SPARE_PORT: u16 = 32_768;
 
-/// The kind of a site's edge.
+/// The NAT and firewall behaviour of a site's edge router.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Edge {
     /// No NAT: the site's only host has the public address.
@@ -60,7 +60,7 @@ impl Flow {
     }
 }
 
-/// The edge of one site.
+/// The edge router of a site, with its connection tracking table.
 #[derive(Debug)]
 pub struct Router {
     /// The NAT behaviour.
