@@ -29,16 +29,16 @@ Examples:
   netdb-sim replay --scenario kill --seed 3 --only n4 --from 60 --until 65 > kill.trace
   netdb-sim sweep --scenario churn --seeds 100 --nodes 5,10,25
   netdb-sim report --out report.html";
-const OF_RUN: &str = "\
+const RUN_EXAMPLES: &str = "\
 Examples:
   netdb-sim run --scenario create --nodes 25
   netdb-sim run --scenario create --nodes 25 --links wan
   netdb-sim run --scenario churn --nodes 25 --seed 7 --loss 5 --page run.html";
-const OF_REPLAY: &str = "\
+const REPLAY_EXAMPLES: &str = "\
 Examples:
   netdb-sim replay --scenario churn --nodes 5 --seed 65 > churn.trace
   netdb-sim replay --scenario kill --seed 3 --only n4 --from 60 --until 65";
-const OF_SWEEP: &str = "\
+const SWEEP_EXAMPLES: &str = "\
 Examples:
   netdb-sim sweep --scenario churn --seeds 100 --nodes 5,10,25 --losses 0,5,20
   netdb-sim sweep --scenario all --nodes 10 --seeds 10 --json
@@ -46,7 +46,7 @@ Examples:
   netdb-sim sweep --suite standard
   netdb-sim sweep --suite anchors --quick
   netdb-sim sweep --suite anchors --rows kill,partition";
-const OF_REPORT: &str = "\
+const REPORT_EXAMPLES: &str = "\
 Examples:
   netdb-sim report --out report.html
   netdb-sim report --scenario kill --seed 3 --nodes 10,50 --seeds 5
@@ -63,16 +63,16 @@ struct Cli {
 #[derive(Subcommand)]
 enum Command {
     /// Run one scenario with one seed; the same command always gives the same trace hash
-    #[command(after_help = OF_RUN)]
+    #[command(after_help = RUN_EXAMPLES)]
     Run(run::Run),
     /// Run one scenario and print every event to standard output; the report goes to standard error
-    #[command(after_help = OF_REPLAY)]
+    #[command(after_help = REPLAY_EXAMPLES)]
     Replay(run::Replay),
     /// Run scenarios over many seeds and sizes, or a suite, on all cores
-    #[command(after_help = OF_SWEEP)]
+    #[command(after_help = SWEEP_EXAMPLES)]
     Sweep(sweep::Options),
     /// Write a page with plots: convergence, spread, traffic, the timeline of a run
-    #[command(after_help = OF_REPORT)]
+    #[command(after_help = REPORT_EXAMPLES)]
     Report(page::Options),
     /// List the scenarios
     List,
@@ -134,13 +134,13 @@ impl Default for Network {
 }
 
 /// The maximum number of nodes with a watcher. In larger runs, latency is measured on these nodes only.
-const WATCHED: usize = 2_000;
+const MAX_WATCHED: usize = 2_000;
 
 impl Network {
     /// The settings of a run.
     fn options(&self, seed: u64, nodes: usize) -> Options {
         let mut options = self.links.options(seed, nodes);
-        options.watched = options.watched.max(nodes.min(WATCHED));
+        options.watched = options.watched.max(nodes.min(MAX_WATCHED));
         if let Some(delay) = self.delay {
             let delay = std::time::Duration::from_secs_f64(delay / 1000.0);
             options.link = world::link::Link::with_delay(delay);

@@ -30,19 +30,19 @@ pub(crate) const WIDTH: f64 = 760.0;
 const LEFT: f64 = 62.0;
 const RIGHT: f64 = WIDTH - 16.0;
 /// Room above the legend, for the label of the vertical axis.
-const ABOVE: f64 = 22.0;
+const TOP_MARGIN: f64 = 22.0;
 /// Room below the frame, for the horizontal axis.
-const BELOW: f64 = 44.0;
+const BOTTOM_MARGIN: f64 = 44.0;
 /// The height of the frame of a chart.
-const CHART: f64 = 274.0;
+const CHART_HEIGHT: f64 = 274.0;
 /// The height of a row of the legend.
-const LEGEND: f64 = 20.0;
+const LEGEND_ROW_HEIGHT: f64 = 20.0;
 /// The approximate width of a letter.
-const LETTER: f64 = 7.2;
+const CHAR_WIDTH: f64 = 7.2;
 /// The width of a symbol in the legend.
 pub(crate) const SAMPLE: f64 = 22.0;
 /// The CSS classes of lines.
-const LINES: [&str; 6] = ["s0", "s1", "s2", "s3", "s4", "s5"];
+const LINE_CLASSES: [&str; 6] = ["s0", "s1", "s2", "s3", "s4", "s5"];
 
 /// A plot. Draw its legend first, then its frame, then the shapes.
 #[derive(Clone, Debug)]
@@ -61,18 +61,18 @@ impl Plot {
     /// Draws a line chart with a legend.
     pub fn chart(x: &Axis, y: &Axis, style: Style, series: &[Series]) -> Self {
         let mut plot = Self::new();
-        let series = series.iter().zip(LINES.into_iter().cycle());
+        let series = series.iter().zip(LINE_CLASSES.into_iter().cycle());
         for ((name, _), class) in series.clone() {
             plot.legend(name, |plot, (x, y)| plot.path(class, &[(x, y), (x + SAMPLE, y)]));
         }
-        let bottom = plot.top + CHART;
-        let y_of = |value| bottom - CHART * y.position(value);
+        let bottom = plot.top + CHART_HEIGHT;
+        let y_of = |value| bottom - CHART_HEIGHT * y.position(value);
         for &tick in &y.ticks {
             plot.line("grid", (LEFT, y_of(tick)), (RIGHT, y_of(tick)));
             plot.row_label(y_of(tick), &short(tick));
         }
-        plot.frame(x, CHART);
-        plot.text("label", (LEFT - 8.0, ABOVE - 8.0), "start", y.label);
+        plot.frame(x, CHART_HEIGHT);
+        plot.text("label", (LEFT - 8.0, TOP_MARGIN - 8.0), "start", y.label);
         for ((name, values), class) in series.clone() {
             let points: Vec<Point> = values.iter().map(|at| (x_of(x, at.0), y_of(at.1))).collect();
             if style == Style::Steps {
@@ -85,27 +85,32 @@ impl Plot {
             }
         }
         if series.clone().all(|((_, values), _)| values.is_empty()) {
-            let middle = (WIDTH / 2.0, bottom - CHART / 2.0);
+            let middle = (WIDTH / 2.0, bottom - CHART_HEIGHT / 2.0);
             plot.text("label", middle, "middle", "nothing was measured");
         }
         plot
     }
 
     pub(crate) fn new() -> Self {
-        Self { elements: String::new(), top: ABOVE + LEGEND, bottom: 0.0, legend_left: LEFT }
+        Self {
+            elements: String::new(),
+            top: TOP_MARGIN + LEGEND_ROW_HEIGHT,
+            bottom: 0.0,
+            legend_left: LEFT,
+        }
     }
 
     pub(crate) fn height(&self) -> f64 {
-        self.bottom + BELOW
+        self.bottom + BOTTOM_MARGIN
     }
 
     /// Adds an entry to the legend; `sample` draws its symbol to the right of a point.
     pub(crate) fn legend(&mut self, name: &str, sample: impl FnOnce(&mut Self, Point)) {
-        let width = SAMPLE + 24.0 + LETTER * float(name.chars().count() as u64);
+        let width = SAMPLE + 24.0 + CHAR_WIDTH * float(name.chars().count() as u64);
         if self.legend_left > LEFT && self.legend_left + width > RIGHT {
-            (self.legend_left, self.top) = (LEFT, self.top + LEGEND);
+            (self.legend_left, self.top) = (LEFT, self.top + LEGEND_ROW_HEIGHT);
         }
-        let (x, y) = (self.legend_left, self.top - LEGEND / 2.0);
+        let (x, y) = (self.legend_left, self.top - LEGEND_ROW_HEIGHT / 2.0);
         sample(self, (x, y));
         self.text("label", (x + SAMPLE + 8.0, y + 4.0), "start", name);
         self.legend_left += width;
@@ -229,7 +234,7 @@ mod tests {
     fn an_empty_chart_says_so_and_a_long_legend_takes_more_rows() {
         let plot = chart(Style::Steps, &vec![("a rather long name of a series".into(), vec![]); 5]);
         assert!(plot.elements.contains("nothing was measured") && !plot.elements.contains("\"M\""));
-        assert_eq!(px(plot.top), px(ABOVE + 3.0 * LEGEND));
+        assert_eq!(px(plot.top), px(TOP_MARGIN + 3.0 * LEGEND_ROW_HEIGHT));
     }
 
     #[test]

@@ -77,7 +77,7 @@ pub fn run(
         world.fabric.trace.show_to(reader);
     }
     // A panic in a core is reported like any broken invariant, with the seed that replays it.
-    let result = panic::catch_unwind(AssertUnwindSafe(|| whole(scenario, &mut world)));
+    let result = panic::catch_unwind(AssertUnwindSafe(|| run_to_end(scenario, &mut world)));
     let broken = match result {
         Ok(Ok(())) => None,
         Ok(Err(broken)) => Some(broken),
@@ -109,7 +109,7 @@ pub fn run(
     }
 }
 
-fn whole(scenario: &Scenario, world: &mut World) -> Outcome {
+fn run_to_end(scenario: &Scenario, world: &mut World) -> Outcome {
     (scenario.run)(world)?;
     world.settle(SETTLE_TIMEOUT)?;
     world.run_for(IDLE_TIME.saturating_sub(TRAFFIC_WINDOW))?;

@@ -68,7 +68,7 @@ use crate::{
 };
 
 /// The maximum number of events in one microsecond of virtual time: with more, time is considered stuck.
-const MOST_AT_ONCE: u64 = 2_000_000;
+const MAX_EVENTS_PER_INSTANT: u64 = 2_000_000;
 /// The maximum number of packets that a malicious host records for replay.
 const MAX_RECORDED: usize = 64;
 const SECOND: Duration = Duration::from_secs(1);
@@ -207,7 +207,7 @@ impl World {
 
     /// Hands a delivery to its node.
     fn deliver(&mut self, host: usize, delivery: Delivery) -> Outcome {
-        self.count_at_once()?;
+        self.check_time_advances()?;
         if let Delivery::Action(id) = delivery {
             return self.actions.remove(&id).map_or(Ok(()), |action| action(self));
         }
@@ -266,14 +266,15 @@ impl World {
         self.node(host).is_some_and(|node| node.is_admitted(who))
     }
 
-    fn count_at_once(&mut self) -> Outcome {
+    fn check_time_advances(&mut self) -> Outcome {
         let now = self.fabric.now();
         if self.at_once.0 != now {
             self.at_once = (now, 0);
         }
         self.at_once.1 += 1;
-        if self.at_once.1 > MOST_AT_ONCE {
-            let what = format!("time stands still: {MOST_AT_ONCE} events in one microsecond");
+        if self.at_once.1 > MAX_EVENTS_PER_INSTANT {
+            let what =
+                format!("time stands still: {MAX_EVENTS_PER_INSTANT} events in one microsecond");
             return Err(self.broken("bounds", what));
         }
         Ok(())
@@ -402,7 +403,7 @@ impl World {
             let sabotage = entry.sabotage.clone();
             for event in sabotage::tamper_with(sabotage.as_ref(), event) {
                 self.view_event(host, &event)?;
-                self.tell_application(host, event)?;
+                self.notify_application(host, event)?;
             }
         }
     }
@@ -455,7 +456,7 @@ impl World {
         self.unseen = Some(VecDeque::new());
     }
 
-    fn tell_application(&mut self, host: usize, event: Event) -> Outcome {
+    fn notify_application(&mut self, host: usize, event: Event) -> Outcome {
         let Some(unseen) = &mut self.unseen else { return Ok(()) };
         unseen.push_back((host, event));
         // The handler is taken out while it runs, so events from its own writes are delivered afterwards.

@@ -13,7 +13,7 @@ use netnode_plan::records::{Backend, NetworkId};
 
 use super::{
     Check, Verdict,
-    planner::{Kept, Shares, shares},
+    planner::{HostPlanner, Shares, shares},
     rows::{Rows, change, networks, sees_all},
 };
 use crate::world::World;
@@ -21,7 +21,7 @@ use crate::world::World;
 /// Checks one node each second, in turn, and all nodes at rest.
 #[derive(Default)]
 pub struct Balances {
-    kept: BTreeMap<usize, Kept>,
+    kept: BTreeMap<usize, HostPlanner>,
     next: usize,
 }
 
@@ -47,7 +47,7 @@ impl Check for Balances {
         let kept = self.kept.get_mut(&observer).filter(|_| sees_all(world, observer));
         let (Some(planner), Some(host)) = (kept, world.host(observer)) else { return Ok(()) };
         let listed = Rows::listed(world, observer);
-        let mut made = Kept::of(&listed);
+        let mut made = HostPlanner::of(&listed);
         let (own, networks) = (Rows::own(world, observer), networks(world));
         if planner.plan(host.id, &own, &networks) != made.plan(host.id, &own, &networks) {
             return Err(format!("n{observer} plans otherwise than its rows make"));
@@ -57,7 +57,7 @@ impl Check for Balances {
             if kept != shares(&made.balance(*network)) {
                 return Err(format!("n{observer} balances otherwise than its rows make"));
             }
-            if let Some(what) = wrong(rows, &kept) {
+            if let Some(what) = ineligible_backend(rows, &kept) {
                 return Err(format!("n{observer} {what}"));
             }
         }
@@ -77,7 +77,7 @@ impl Balances {
         let mut there = Rows::listed(world, *hosts.first()?).remove(&network)?;
         let own = hosts.iter().filter_map(|host| Rows::own(world, *host).remove(&network));
         there.endpoints = own.flat_map(|rows| rows.endpoints).collect();
-        let expected = shares(&Kept::of(&[(network, there)].into()).balance(network));
+        let expected = shares(&HostPlanner::of(&[(network, there)].into()).balance(network));
         hosts.into_iter().find_map(|host| {
             let kept = shares(&self.kept.get(&host)?.balance(network));
             (kept != expected).then(|| format!("n{host} balances {kept:?}, not {expected:?}"))
@@ -86,7 +86,7 @@ impl Balances {
 }
 
 /// Describes a backend that receives new connections although it is not eligible for them.
-fn wrong(rows: &Rows, shares: &Shares) -> Option<String> {
+fn ineligible_backend(rows: &Rows, shares: &Shares) -> Option<String> {
     let may = |to: &IpAddr| {
         rows.endpoints.iter().any(|row| {
             row.state != OwnerState::Failed

@@ -49,9 +49,9 @@ impl Check for Detection {
         self.next = (self.next + 1) % hosts.max(1);
         let (observer, now) = (self.next, world.now());
         let gossip = &world.options().config.gossip;
-        let a_while = gossip.announce_down_max * 2 + gossip.suspicion * 2 + MARGIN;
-        let undisturbed = |host: usize| now.since(world.disturbed(host)) > a_while;
-        if !world.is_running(observer) || !undisturbed(observer) || loses_much(world) {
+        let grace = gossip.announce_down_max * 2 + gossip.suspicion * 2 + MARGIN;
+        let undisturbed = |host: usize| now.since(world.disturbed(host)) > grace;
+        if !world.is_running(observer) || !undisturbed(observer) || is_lossy(world) {
             return Ok(());
         }
         let Some(node) = world.node(observer) else { return Ok(()) };
@@ -62,7 +62,7 @@ impl Check for Detection {
             let seen_up = matches!(state, MemberState::Alive | MemberState::Suspect);
             if !world.is_running(subject) && seen_up && !world.fabric.is_paused(subject) {
                 return Err(format!(
-                    "n{observer} sees n{subject} {state:?}, which has been gone for {a_while:?}"
+                    "n{observer} sees n{subject} {state:?}, which has been gone for {grace:?}"
                 ));
             }
             if !world.is_running(subject) || state != MemberState::Failed {
@@ -81,6 +81,6 @@ impl Check for Detection {
 }
 
 /// Whether links lose so many packets that a healthy node may rightly be declared failed.
-pub(super) fn loses_much(world: &World) -> bool {
+pub(super) fn is_lossy(world: &World) -> bool {
     world.is_torn() || world.fabric.topology.link.loss > MAX_LOSS
 }

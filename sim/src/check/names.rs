@@ -26,7 +26,7 @@ use netnode_plan::records::{EndpointId, NetworkId};
 use self::zones::{NodeZones, addresses, names};
 use super::{
     Check, Verdict,
-    detection::loses_much,
+    detection::is_lossy,
     rows::{Endpoint, Rows, networks, sees_all},
 };
 use crate::world::World;
@@ -41,9 +41,9 @@ pub struct Names {
     kept: BTreeMap<usize, NodeZones>,
     next: usize,
     /// The current endpoint rows of live owners, each with the time when it was first seen.
-    standing: BTreeMap<Owned, (Content, Time)>,
+    standing: BTreeMap<EndpointKey, (Content, Time)>,
     /// The rows of `standing` whose names each observer has resolved.
-    knew: BTreeSet<(usize, Owned)>,
+    resolved: BTreeSet<(usize, EndpointKey)>,
 }
 
 /// The names and writer of an endpoint row. A change to either makes the row count as new.
@@ -54,7 +54,7 @@ struct Content {
 }
 
 /// An endpoint's row: its owner's host, its network and its ID.
-type Owned = (usize, NetworkId, EndpointId);
+type EndpointKey = (usize, NetworkId, EndpointId);
 
 impl Check for Names {
     fn name(&self) -> &'static str {
@@ -93,7 +93,7 @@ impl Check for Names {
         for (network, rows) in &listed {
             check_answers(world, observer, kept, *network, rows)?;
         }
-        self.check_promises(world, observer, &listed)
+        self.check_resolution(world, observer, &listed)
     }
 
     fn pending(&self, world: &World) -> Option<String> {
@@ -104,7 +104,7 @@ impl Check for Names {
 impl Names {
     fn forget_host(&mut self, host: usize) {
         self.standing.retain(|(owner, ..), _| *owner != host);
-        self.knew.retain(|(observer, (owner, ..))| *observer != host && *owner != host);
+        self.resolved.retain(|(observer, (owner, ..))| *observer != host && *owner != host);
     }
 
     /// Refreshes the set of endpoint rows that live owners have.
@@ -119,7 +119,7 @@ impl Names {
             }
         }
         self.standing.retain(|owned, (content, _)| found.get(owned) == Some(content));
-        self.knew.retain(|(observer, owned)| {
+        self.resolved.retain(|(observer, owned)| {
             self.standing.contains_key(owned) && is_on(world, *observer, owned.1)
         });
         for (owned, content) in found {
@@ -128,7 +128,7 @@ impl Names {
     }
 
     /// Checks that names keep resolving on `observer`, and that new names resolve in time.
-    fn check_promises(
+    fn check_resolution(
         &mut self,
         world: &World,
         observer: usize,
@@ -147,11 +147,11 @@ impl Names {
                 // node's restart.
                 let rows = listed.get(&network).into_iter().flat_map(|rows| &rows.endpoints);
                 if rows.into_iter().any(|row| row.id == id && row.writer == *writer) {
-                    self.knew.insert((observer, *owned));
+                    self.resolved.insert((observer, *owned));
                 }
                 continue;
             };
-            if self.knew.contains(&(observer, *owned)) {
+            if self.resolved.contains(&(observer, *owned)) {
                 return Err(format!(
                     "n{observer} knew {name}, n{owner} still has it, and it would say there is none"
                 ));
@@ -256,6 +256,6 @@ fn is_synced(world: &World, host: usize, network: NetworkId) -> bool {
 /// Whether a host has been undisturbed for so long that every node knows its state.
 fn is_undisturbed(world: &World, host: usize) -> bool {
     let gossip = &world.options().config.gossip;
-    let a_while = gossip.announce_down_max * 2 + gossip.suspicion * 2 + MARGIN;
-    world.now().since(world.disturbed(host)) > a_while && !loses_much(world)
+    let grace = gossip.announce_down_max * 2 + gossip.suspicion * 2 + MARGIN;
+    world.now().since(world.disturbed(host)) > grace && !is_lossy(world)
 }

@@ -21,7 +21,7 @@ use crate::world::World;
 pub const NAME: &str = "one user per number";
 
 /// The time after which every node is certain to know that a number was released.
-const FREE_FOR_LONG: Duration = Duration::from_mins(5);
+const RELEASE_PROPAGATION: Duration = Duration::from_mins(5);
 
 /// The ground truth of IPAM: the host that uses each allocated number.
 #[derive(Debug)]
@@ -141,7 +141,7 @@ impl Numbers {
             let freed = self.freed.get(n).copied().unwrap_or_default();
             !self.users.contains_key(n)
                 && !self.space.reserved().contains(n)
-                && freed + FREE_FOR_LONG <= since
+                && freed + RELEASE_PROPAGATION <= since
         };
         match self.space.window().find(long_ago) {
             None => Ok(()),

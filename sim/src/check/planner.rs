@@ -24,18 +24,18 @@ use super::rows::{Endpoint, Rows};
 
 /// A planner that is updated incrementally, as in the daemon.
 #[derive(Debug)]
-pub(super) struct Kept {
+pub(super) struct HostPlanner {
     planner: Planner,
     services: Services,
 }
 
-impl Default for Kept {
+impl Default for HostPlanner {
     fn default() -> Self {
         Self::new()
     }
 }
 
-impl Kept {
+impl HostPlanner {
     fn new() -> Self {
         let host = Host {
             // No service here prefers backends of the client's own node.

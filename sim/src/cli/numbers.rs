@@ -6,7 +6,7 @@ use netdb_gossip_core::time::Time;
 use netdb_sim::scenario::FEWEST;
 
 /// The maximum number of hosts: such a run takes some 30 GB of memory.
-const MOST: usize = 20_000;
+const MAX_HOSTS: usize = 20_000;
 /// The longest delay of a link.
 const MAX_DELAY: Duration = Duration::from_mins(1);
 
@@ -14,7 +14,7 @@ const MAX_DELAY: Duration = Duration::from_mins(1);
 pub(super) fn hosts(text: &str) -> Result<usize, String> {
     match text.parse() {
         Ok(few) if few < FEWEST => Err(format!("scenarios need at least {FEWEST} hosts")),
-        Ok(many) if many > MOST => Err(format!("scenarios support at most {MOST} hosts")),
+        Ok(many) if many > MAX_HOSTS => Err(format!("scenarios support at most {MAX_HOSTS} hosts")),
         Ok(hosts) => Ok(hosts),
         Err(_) => Err("expected a number of hosts".into()),
     }

@@ -35,11 +35,11 @@ impl To {
 
 /// Prints a line to standard output.
 pub(super) fn line(text: Arguments<'_>) {
-    went_well(writeln!(io::stdout().lock(), "{text}"));
+    check_write(writeln!(io::stdout().lock(), "{text}"));
 }
 
 /// Returns whether a write to standard output succeeded. Reports the first error other than a closed pipe.
-pub(super) fn went_well(written: io::Result<()>) -> bool {
+pub(super) fn check_write(written: io::Result<()>) -> bool {
     match written {
         Ok(()) => true,
         Err(closed) if closed.kind() == ErrorKind::BrokenPipe => false,

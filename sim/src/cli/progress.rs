@@ -86,7 +86,7 @@ impl Progress {
 }
 
 /// Calls `run` while another thread prints the elapsed virtual time.
-pub(super) fn beside<T>(virtual_seconds: &AtomicU64, run: impl FnOnce() -> T) -> T {
+pub(super) fn show_during<T>(virtual_seconds: &AtomicU64, run: impl FnOnce() -> T) -> T {
     let (running, over) = mpsc::sync_channel::<()>(0);
     thread::scope(|scope| {
         scope.spawn(move || {

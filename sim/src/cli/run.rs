@@ -107,13 +107,13 @@ struct Printer {
 impl Reader for Printer {
     fn event(&mut self, event: &Event<'_>) -> bool {
         // A closed pipe ends the printing, not the run: its report is still wanted.
-        !self.filter.lets_through(event) || out::went_well(writeln!(self.to, "{event}"))
+        !self.filter.lets_through(event) || out::check_write(writeln!(self.to, "{event}"))
     }
 }
 
 impl Drop for Printer {
     fn drop(&mut self) {
-        out::went_well(self.to.flush());
+        out::check_write(self.to.flush());
     }
 }
 
@@ -121,7 +121,7 @@ pub(super) fn run(options: &Run) -> ExitCode {
     match &options.page {
         Some(page) => draw(&options.which, page),
         None if options.trace => print(&options.which, Filter::default()),
-        None => ended(go(&options.which, To::Output, |_| Ok(None))),
+        None => exit_code(execute(&options.which, To::Output, |_| Ok(None))),
     }
 }
 
@@ -131,7 +131,7 @@ pub(super) fn replay(options: &Replay) -> ExitCode {
 
 fn print(which: &Which, filter: Filter) -> ExitCode {
     // The trace goes to standard output, so the report goes to standard error.
-    ended(go(which, To::Error, |nodes| {
+    exit_code(execute(which, To::Error, |nodes| {
         filter.fits(nodes)?;
         Ok(Some(Box::new(Printer { filter, to: BufWriter::new(io::stdout()) })))
     }))
@@ -139,7 +139,7 @@ fn print(which: &Which, filter: Filter) -> ExitCode {
 
 fn draw(which: &Which, path: &Path) -> ExitCode {
     let recorder = Recorder::default();
-    let run = go(which, To::Output, |_| {
+    let run = execute(which, To::Output, |_| {
         out::can_write(path)?;
         Ok(Some(Box::new(recorder.clone())))
     });
@@ -153,11 +153,11 @@ fn draw(which: &Which, path: &Path) -> ExitCode {
             return wrong(&what);
         }
     }
-    ended(run)
+    exit_code(run)
 }
 
 /// Runs a scenario and prints the report. Returns an exit code as the error if the run can't start.
-fn go(
+fn execute(
     which: &Which,
     to: To,
     reader: impl FnOnce(usize) -> Result<Option<Box<dyn Reader>>, String>,
@@ -172,7 +172,7 @@ fn go(
     let seconds = Arc::clone(&settings.seconds);
     let run = || report::run(&scenario, settings, reader, command);
     // The trace already shows the progress.
-    let report = if matches!(to, To::Error) { run() } else { progress::beside(&seconds, run) };
+    let report = if matches!(to, To::Error) { run() } else { progress::show_during(&seconds, run) };
     if which.json {
         let text = serde_json::to_string_pretty(&report).unwrap_or_default();
         to.line(format_args!("{text}"));
@@ -185,7 +185,7 @@ fn go(
     Ok(report)
 }
 
-fn ended(run: Result<Report, ExitCode>) -> ExitCode {
+fn exit_code(run: Result<Report, ExitCode>) -> ExitCode {
     match run {
         Ok(report) if report.ok => ExitCode::SUCCESS,
         Ok(_) => ExitCode::FAILURE,

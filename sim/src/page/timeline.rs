@@ -20,8 +20,9 @@ const MERGE_WINDOW: Duration = Duration::from_secs(1);
 /// The maximum number of marks of one host and kind: more would not fit into a picture.
 const MAX_MARKS: usize = 2_000;
 /// The height of a host's lane, in pixels.
-const LANE: f64 = 18.0;
-const BAR: f64 = 8.0;
+const LANE_HEIGHT: f64 = 18.0;
+/// The height of a bar within a lane, in pixels.
+const BAR_HEIGHT: f64 = 8.0;
 
 /// Records the timeline while the run goes on.
 #[derive(Clone, Default)]
@@ -33,7 +34,7 @@ struct Timeline {
     spans: BTreeMap<(Option<usize>, Kind), Vec<Span>>,
     /// The (observer, host) pairs where the host was last reported as not alive. Only these pairs get a mark
     /// when the host is reported alive.
-    doubts: BTreeSet<(usize, usize)>,
+    not_alive: BTreeSet<(usize, usize)>,
     /// Bytes received, by second.
     bytes: BTreeMap<u64, u64>,
     end: Duration,
@@ -129,7 +130,7 @@ impl Timeline {
             }
             ("boot", Some(n)) => {
                 self.spans(host, Kind::Up).push(bar(None, format!("n{n} runs")));
-                self.doubts.retain(|(observer, _)| *observer != n);
+                self.not_alive.retain(|(observer, _)| *observer != n);
             }
             ("stop", Some(n)) => {
                 for up in self.spans(host, Kind::Up).iter_mut().filter(|up| up.to.is_none()) {
@@ -164,8 +165,8 @@ impl Timeline {
             _ => Kind::Alive,
         };
         if kind != Kind::Alive {
-            self.doubts.insert((observer, host));
-        } else if !self.doubts.remove(&(observer, host)) {
+            self.not_alive.insert((observer, host));
+        } else if !self.not_alive.remove(&(observer, host)) {
             return;
         }
         let marks = self.spans(Some(host), kind);
@@ -211,12 +212,15 @@ impl Timeline {
         let mut plot = Plot::new();
         for (kind, name) in LEGEND {
             let left = if kind <= Kind::Cut { 0.0 } else { SAMPLE - 4.0 };
-            plot.legend(name, |plot, (x, y)| kind.draw(plot, (x + left, y), (SAMPLE, BAR), ""));
+            plot.legend(name, |plot, (x, y)| {
+                kind.draw(plot, (x + left, y), (SAMPLE, BAR_HEIGHT), "")
+            });
         }
         let top = plot.top;
-        let lanes = self.hosts().into_iter().zip((0..).map(|n| top + LANE * (float(n) + 0.5)));
+        let lanes =
+            self.hosts().into_iter().zip((0..).map(|n| top + LANE_HEIGHT * (float(n) + 0.5)));
         let lanes: BTreeMap<usize, f64> = lanes.collect();
-        let height = LANE * float(lanes.len() as u64);
+        let height = LANE_HEIGHT * float(lanes.len() as u64);
         let axis = Axis::from_zero("virtual seconds", [self.end.as_secs_f64()]);
         plot.frame(&axis, height);
         for (host, y) in &lanes {
@@ -224,7 +228,7 @@ impl Timeline {
         }
         for ((host, kind), spans) in &self.spans {
             let lane = host.and_then(|host| lanes.get(&host));
-            let (y, height) = lane.map_or((top + height / 2.0, height), |y| (*y, BAR));
+            let (y, height) = lane.map_or((top + height / 2.0, height), |y| (*y, BAR_HEIGHT));
             for span in spans {
                 let ends = [span.from, span.to.unwrap_or(self.end)];
                 let [from, to] = ends.map(|at| x_of(&axis, at.as_secs_f64()));

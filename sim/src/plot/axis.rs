@@ -12,12 +12,12 @@ pub struct Axis {
 /// The maximum number of steps between the ticks of a linear axis.
 const STEPS: u8 = 6;
 /// Keeps rounding errors from adding a tick.
-const ALMOST: f64 = 1.0 - 1e-9;
+const ALMOST_ONE: f64 = 1.0 - 1e-9;
 
 impl Axis {
     /// An axis from zero that includes these values.
     pub fn from_zero(label: &'static str, values: impl IntoIterator<Item = f64>) -> Self {
-        let largest = range(values).map_or(1.0, |(_, largest)| largest) * ALMOST;
+        let largest = range(values).map_or(1.0, |(_, largest)| largest) * ALMOST_ONE;
         let step = round_numbers().find(|step| step * f64::from(STEPS) >= largest);
         let step = step.unwrap_or(largest);
         let ticks = (0..=STEPS).map(|n| step * f64::from(n)).filter(|tick| tick - step < largest);
@@ -28,8 +28,8 @@ impl Axis {
     /// drawn at its beginning.
     pub fn logarithmic(label: &'static str, values: impl IntoIterator<Item = f64>) -> Self {
         let (smallest, largest) = range(values).unwrap_or((1.0, 10.0));
-        let from = round_numbers().rfind(|tick| *tick <= smallest * ALMOST).unwrap_or(0.0);
-        let to = round_numbers().find(|tick| *tick * ALMOST >= largest).unwrap_or(f64::MAX);
+        let from = round_numbers().rfind(|tick| *tick <= smallest * ALMOST_ONE).unwrap_or(0.0);
+        let to = round_numbers().find(|tick| *tick * ALMOST_ONE >= largest).unwrap_or(f64::MAX);
         let ticks = round_numbers().filter(|tick| (from..=to).contains(tick));
         Self { label, ticks: ticks.collect(), is_logarithmic: true }
     }

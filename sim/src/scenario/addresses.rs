@@ -36,15 +36,15 @@ pub(super) const CROWD: Scenario = Scenario {
     run: crowd,
 };
 
-const SAFETY: Duration = Duration::from_mins(3);
+const FAULT_PHASE: Duration = Duration::from_mins(3);
 /// How long the faults last with many nodes: a thousand nodes take long to simulate.
-const CROWD_SAFETY: Duration = Duration::from_secs(30);
+const CROWD_FAULT_PHASE: Duration = Duration::from_secs(30);
 /// The cluster size from which the subnet has only one address per host, because every range change is
 /// replicated to every node.
 const CROWDED: usize = 400;
 /// The time allowed to allocate 99 % of the addresses.
-const FILLING: Duration = Duration::from_mins(10);
-const LIVENESS: Duration = Duration::from_mins(20);
+const FILL_TIMEOUT: Duration = Duration::from_mins(10);
+const SETTLE_TIMEOUT: Duration = Duration::from_mins(20);
 
 fn tune(options: &mut Options) {
     let mut draws = options.seed.stream("addresses links", 0);
@@ -77,7 +77,7 @@ fn share_out(world: &mut World, each: u128) -> Outcome {
 fn churn(world: &mut World) -> Outcome {
     let loss = world.fabric.topology.link.loss;
     start(world, 24)?;
-    let end = world.now() + SAFETY;
+    let end = world.now() + FAULT_PHASE;
     while world.now() < end {
         let host = world.draws.index(world.hosts().len());
         step(world, host)?;
@@ -95,7 +95,7 @@ fn recover(world: &mut World, loss: u32) -> Outcome {
     for host in 0..world.hosts().len() {
         revive(world, host)?;
     }
-    let took = world.settle(LIVENESS)?;
+    let took = world.settle(SETTLE_TIMEOUT)?;
     world.figures.time("faults over, every address has a holder", took);
     Ok(())
 }
@@ -155,7 +155,7 @@ fn full(world: &mut World) -> Outcome {
         world.take_number(host, Wish::Any)?;
         world.run_for_between(0, 20_000)?;
     }
-    world.settle(LIVENESS)?;
+    world.settle(SETTLE_TIMEOUT)?;
     count_ranges(world);
     // Allocates and releases addresses, and sometimes asks for one more than there are.
     for _ in 0..300 {
@@ -167,7 +167,7 @@ fn full(world: &mut World) -> Outcome {
         }
         world.run_for_between(0, 1_000_000)?;
     }
-    let took = world.settle(LIVENESS)?;
+    let took = world.settle(SETTLE_TIMEOUT)?;
     world.figures.time("changes over, every address has a holder", took);
     // Allocates until no address is left.
     world.run_for(Duration::from_mins(6))?;
@@ -180,7 +180,7 @@ fn full(world: &mut World) -> Outcome {
         let what = format!("{} of {dynamic} are in use, and more were asked for", used(world));
         return Err(world.broken("one user per number", what));
     }
-    world.settle(LIVENESS).map(drop)
+    world.settle(SETTLE_TIMEOUT).map(drop)
 }
 
 fn crowd(world: &mut World) -> Outcome {
@@ -190,7 +190,7 @@ fn crowd(world: &mut World) -> Outcome {
     let hosts = world.hosts().len();
     share_out(world, if hosts < CROWDED { 4 } else { 1 })?;
     fill(world, "99 % in use", 2_000)?;
-    let end = world.now() + CROWD_SAFETY;
+    let end = world.now() + CROWD_FAULT_PHASE;
     while world.now() < end {
         let host = world.draws.index(world.hosts().len());
         step(world, host)?;
@@ -199,7 +199,7 @@ fn crowd(world: &mut World) -> Outcome {
     }
     recover(world, loss)?;
     fill(world, "99 % in use again", 40_000)?;
-    let took = world.settle(LIVENESS)?;
+    let took = world.settle(SETTLE_TIMEOUT)?;
     world.figures.time("full again, every address has a holder", took);
     count_ranges(world);
     Ok(())
@@ -214,8 +214,8 @@ fn fill(world: &mut World, called: &'static str, pace_us: u64) -> Outcome {
     let wanted = usize::try_from(dynamic).unwrap_or(0) * 99 / 100;
     let since = world.now();
     while used(world) < wanted {
-        if world.now().since(since) > FILLING {
-            let what = format!("{} of {wanted} are in use after {FILLING:?}", used(world));
+        if world.now().since(since) > FILL_TIMEOUT {
+            let what = format!("{} of {wanted} are in use after {FILL_TIMEOUT:?}", used(world));
             return Err(world.broken("share", what));
         }
         let among = if world.draws.chance(MILLION / 2) { hosts / 2 + 1 } else { hosts };

@@ -151,9 +151,9 @@ fn come_back(world: &mut World, away: &[usize]) -> Outcome {
         world.restart(*host, if old { Disk::Older } else { Disk::Kept })?;
     }
     let apart = Duration::from_millis(world.draws.between(0, 20_000));
-    insist(world, away, apart)?;
+    keep_allocating(world, away, apart)?;
     world.heal();
-    insist(world, away, Duration::from_secs(6))?;
+    keep_allocating(world, away, Duration::from_secs(6))?;
     // Releases some addresses, so that the next round has free ones.
     for host in world.running().into_iter().cycle().take(20) {
         world.release_number(host)?;
@@ -162,7 +162,7 @@ fn come_back(world: &mut World, away: &[usize]) -> Outcome {
     world.end_duplicates()
 }
 
-fn insist(world: &mut World, hosts: &[usize], span: Duration) -> Outcome {
+fn keep_allocating(world: &mut World, hosts: &[usize], span: Duration) -> Outcome {
     let end = world.now() + span;
     while world.now() < end {
         for host in hosts {

@@ -25,19 +25,19 @@ const DETECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn run(world: &mut World) -> Outcome {
     start_attached(world)?;
-    let well = world.hosts().len() / 2;
+    let healthy = world.hosts().len() / 2;
     let end = world.now() + SPAN;
     while world.now() < end {
-        let (host, other) = (well + world.draws.index(well), world.draws.index(well));
-        trouble(world, host, other)?;
-        mistaken(world, well)?;
+        let (host, other) = (healthy + world.draws.index(healthy), world.draws.index(healthy));
+        inject_fault(world, host, other)?;
+        check_false_positives(world, healthy)?;
     }
     world.heal();
     Ok(())
 }
 
 /// Causes a fault of `host` for a while; `other` is healthy.
-fn trouble(world: &mut World, host: usize, other: usize) -> Outcome {
+fn inject_fault(world: &mut World, host: usize, other: usize) -> Outcome {
     let span = Duration::from_secs(world.draws.between(1, 30));
     match world.draws.below(6) {
         0 => return gone(world, host, Stop::Kill, span),
@@ -57,8 +57,9 @@ fn gone(world: &mut World, host: usize, how: Stop, span: Duration) -> Outcome {
     world.await_until("failure detection", DETECTION_TIMEOUT, |world| {
         let id = world.host(host)?.id;
         let up = |(node, state)| node == id && state != MemberState::Failed;
-        let mut well = 0..world.hosts().len() / 2;
-        let observer = well.find(|o| world.node(*o).is_some_and(|node| node.states().any(up)))?;
+        let mut healthy = 0..world.hosts().len() / 2;
+        let observer =
+            healthy.find(|o| world.node(*o).is_some_and(|node| node.states().any(up)))?;
         Some(format!("n{observer} takes n{host} for alive"))
     })?;
     world.run_for(span)?;
@@ -66,8 +67,8 @@ fn gone(world: &mut World, host: usize, how: Stop, span: Duration) -> Outcome {
 }
 
 /// Fails the run if a healthy host declared another healthy host failed.
-fn mistaken(world: &World, well: usize) -> Outcome {
-    let both = |(one, other): &(usize, usize)| *one < well && *other < well;
+fn check_false_positives(world: &World, healthy: usize) -> Outcome {
+    let both = |(one, other): &(usize, usize)| *one < healthy && *other < healthy;
     match world.sightings().failed.keys().find(|pair| both(pair)) {
         None => Ok(()),
         Some((observer, subject)) => {

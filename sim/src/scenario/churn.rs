@@ -18,11 +18,11 @@ pub(super) const SCENARIO: Scenario = Scenario {
     run,
 };
 
-const SAFETY: Duration = Duration::from_mins(2);
-const LIVENESS: Duration = Duration::from_mins(3);
+const FAULT_PHASE: Duration = Duration::from_mins(2);
+const SETTLE_TIMEOUT: Duration = Duration::from_mins(3);
 const NETWORKS: [&str; 3] = ["red", "green", "blue"];
 /// The number of nodes in a rolling restart.
-const ROLLED: usize = 4;
+const ROLLING_RESTARTS: usize = 4;
 /// Keys per table: few, so that writes collide.
 const KEYS: u64 = 40;
 
@@ -132,7 +132,7 @@ fn run(world: &mut World) -> Outcome {
             }
         }
     }
-    let end = world.now() + SAFETY;
+    let end = world.now() + FAULT_PHASE;
     while world.now() < end {
         let kind = pick(world, &mix);
         let host = world.draws.index(world.hosts().len());
@@ -152,7 +152,7 @@ fn run(world: &mut World) -> Outcome {
     for host in 0..world.hosts().len() {
         revive(world, host)?;
     }
-    let took = world.settle(LIVENESS)?;
+    let took = world.settle(SETTLE_TIMEOUT)?;
     world.figures.time("faults over for 10 s, all agree", took);
     Ok(())
 }
@@ -250,7 +250,7 @@ fn links(world: &mut World, kind: Kind, host: usize) {
 fn rolling(world: &mut World) -> Outcome {
     let mut hosts = world.running();
     world.draws.shuffle(&mut hosts);
-    for host in hosts.into_iter().take(ROLLED) {
+    for host in hosts.into_iter().take(ROLLING_RESTARTS) {
         // A scheduled action may have stopped the host meanwhile.
         if world.is_running(host) && world.running().len() > 2 {
             world.stop(host, Stop::Terminate)?;

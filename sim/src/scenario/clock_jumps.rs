@@ -30,7 +30,7 @@ pub(super) const JUMPS: Scenario = Scenario {
 
 const ROWS: usize = 100;
 const ROUNDS: usize = 12;
-const WITHIN: Duration = Duration::from_mins(2);
+const SETTLE_TIMEOUT: Duration = Duration::from_mins(2);
 
 fn leap(world: &mut World) -> Duration {
     let most = if world.draws.chance(MILLION / 2) { 12 } else { 300 * 24 };
@@ -45,7 +45,7 @@ fn ahead(world: &mut World) -> Outcome {
     for n in 0..ROWS {
         world.put(0, &table, &format!("service-{n}"), "ahead")?;
     }
-    world.settle(WITHIN)?;
+    world.settle(SETTLE_TIMEOUT)?;
     let key = |world: &World| world.node(0).map(|node| node.gossip().keyring().primary().id());
     let first = key(world);
     world.jump_clock(0, by, true);
@@ -57,8 +57,8 @@ fn ahead(world: &mut World) -> Outcome {
     for host in 1..world.hosts().len() {
         join(world, host)?;
     }
-    world.settle(WITHIN)?;
-    world.await_until("deadlines", WITHIN, |world| {
+    world.settle(SETTLE_TIMEOUT)?;
+    world.await_until("deadlines", SETTLE_TIMEOUT, |world| {
         let latest = world.fabric.clocks(0).wall + TOKEN_LASTS;
         let expiry = |host| world.node(host)?.token()?.expires;
         let late = world.running().into_iter().find(|host| expiry(*host) > Some(latest));
@@ -75,7 +75,7 @@ fn jumps(world: &mut World) -> Outcome {
     world.on(0, |node, now| node.rotate_token(now, None))?;
     world.attach(0, "net")?;
     world.attach(1, "net")?;
-    world.settle(WITHIN)?;
+    world.settle(SETTLE_TIMEOUT)?;
     let mut hosts = 2;
     for round in 0..ROUNDS {
         let (host, by) = (world.draws.index(hosts), leap(world));
@@ -92,7 +92,7 @@ fn jumps(world: &mut World) -> Outcome {
                 world.put(writer, &table, &key, &format!("{round} by {writer}"))?;
             }
             world.run_for_between(0, 5_000_000)?;
-            world.settle(WITHIN)?;
+            world.settle(SETTLE_TIMEOUT)?;
         }
         if world.draws.chance(MILLION / 2) {
             world.jump_clock(host, by, !back);
@@ -101,10 +101,10 @@ fn jumps(world: &mut World) -> Outcome {
             join(world, hosts)?;
             hosts += 1;
         }
-        world.settle(WITHIN)?;
+        world.settle(SETTLE_TIMEOUT)?;
     }
     // The last jump may begin a rotation, once it is measured.
-    world.run_for(WITHIN * 2)
+    world.run_for(SETTLE_TIMEOUT * 2)
 }
 
 fn join(world: &mut World, host: usize) -> Outcome {

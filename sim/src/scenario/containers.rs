@@ -44,7 +44,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
 
 /// The number of steps in a run.
 const STEPS: u32 = 48;
-const AT_ONCE: u32 = 3;
+const STEPS_PER_CHECK: u32 = 3;
 /// The number of containers per host.
 const CONTAINERS: u8 = 2;
 /// How often hosts reconcile their kernels with the tables.
@@ -104,7 +104,7 @@ fn run(world: &mut World) -> Outcome {
     for step in 1..=STEPS {
         hosts.step(world)?;
         hosts.advance(world)?;
-        if step.is_multiple_of(AT_ONCE) {
+        if step.is_multiple_of(STEPS_PER_CHECK) {
             hosts.await_invariants(world)?;
         }
     }
@@ -138,11 +138,11 @@ impl Hosts {
     /// Performs one random action or fault.
     fn step(&mut self, world: &mut World) -> Outcome {
         let Some(place) = world.draws.pick(&self.places).cloned() else { return Ok(()) };
-        let (network, how) = wish(world, &place);
+        let (network, how) = random_attachment(world, &place);
         match world.draws.below(20) {
             0..10 => self.toggle(world, &place, network, how),
             10..12 => {
-                let (other, more) = wish(world, &place);
+                let (other, more) = random_attachment(world, &place);
                 self.toggle(world, &place, network, how);
                 self.toggle(world, &place, other, more);
             }
@@ -269,7 +269,7 @@ fn vips(network: u8, service: u8) -> Vec<std::net::IpAddr> {
 }
 
 /// Picks a network and attachment options for a workload.
-fn wish(world: &mut World, place: &Workload) -> (u8, How) {
+fn random_attachment(world: &mut World, place: &Workload) -> (u8, How) {
     // A host is on its own bridges anyway.
     let network =
         u8::try_from(world.draws.below(if place.sandbox == HOST { 3 } else { 4 })).unwrap_or(0);

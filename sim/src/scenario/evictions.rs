@@ -33,7 +33,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
 /// The host that founded the cluster and holds the key of its authority.
 const FOUNDER: usize = 0;
 const STEPS: u32 = 60;
-const QUIET: Duration = Duration::from_mins(3);
+const SETTLE_TIMEOUT: Duration = Duration::from_mins(3);
 /// Longer than any run, so that an evicted node's view of the membership is never checked.
 pub(super) const EVER: Duration = Duration::from_hours(24);
 
@@ -77,14 +77,14 @@ fn run(world: &mut World) -> Outcome {
         world.run_for(Duration::from_secs(1))?;
     }
     others.push(FOUNDER);
-    let took = world.await_until("eviction", QUIET, |world| {
+    let took = world.await_until("eviction", SETTLE_TIMEOUT, |world| {
         others.iter().find_map(|host| unfinished(world, *host, &liars, &others))
     })?;
     world.figures.time("faults over, evicted everywhere", took);
     for liar in &liars {
         world.stop(*liar, Stop::PowerOff)?;
     }
-    world.settle(QUIET).map(drop)
+    world.settle(SETTLE_TIMEOUT).map(drop)
 }
 
 /// Describes where a remaining node's view of the evicted and honest nodes is still wrong.
@@ -194,7 +194,7 @@ fn lie(world: &mut World, liar: usize) -> Outcome {
         }
         2 => world.on(liar, end_rotation)?,
         3 => world.repeat_old_packet(liar, target),
-        _ => speak_for(world, liar, victim, target),
+        _ => impersonate(world, liar, victim, target),
     }
     Ok(())
 }
@@ -217,7 +217,7 @@ fn end_rotation(node: &mut Node, now: netdb_gossip_core::time::Now) {
 }
 
 /// Sends a packet that impersonates a future generation of another node.
-fn speak_for(world: &mut World, liar: usize, victim: usize, target: usize) {
+fn impersonate(world: &mut World, liar: usize, victim: usize, target: usize) {
     let (Some(victim), Some(target)) = (world.host(victim), world.host(target)) else { return };
     let (id, later, to, addr) =
         (victim.id, Generation(victim.generation.0 + 1_000), target.id, target.addr);

@@ -42,7 +42,7 @@ const NETWORK: &str = "net";
 const STABLE: &str = "stable";
 const FORGED: &[u8] = b"forged";
 const STEPS: usize = 150;
-const QUIET: Duration = Duration::from_mins(3);
+const SETTLE_TIMEOUT: Duration = Duration::from_mins(3);
 
 fn tune(options: &mut Options) {
     evictions::tune(options);
@@ -113,7 +113,7 @@ fn run(world: &mut World) -> Outcome {
         if world.draws.chance(MILLION / 2) {
             lie(world, &mut cast)?;
         } else {
-            live(world, &mut cast, step)?;
+            honest_step(world, &mut cast, step)?;
         }
         world.run_for_between(0, 400_000)?;
     }
@@ -122,7 +122,7 @@ fn run(world: &mut World) -> Outcome {
     // The attacks continue while the honest nodes converge.
     let begun = world.now();
     while let Some(what) = wrong(world, &cast) {
-        if world.now() > begun + QUIET {
+        if world.now() > begun + SETTLE_TIMEOUT {
             return Err(world.broken(NAME, what));
         }
         lie(world, &mut cast)?;
@@ -133,7 +133,7 @@ fn run(world: &mut World) -> Outcome {
     for liar in &cast.liars {
         world.stop(*liar, Stop::PowerOff)?;
     }
-    world.settle(QUIET).map(drop)
+    world.settle(SETTLE_TIMEOUT).map(drop)
 }
 
 /// Has a host write its stable row, as at each start.
@@ -145,7 +145,7 @@ fn publish(world: &mut World, cast: &mut Cast, host: usize) -> Outcome {
 }
 
 /// Applies one random action or fault to an honest host.
-fn live(world: &mut World, cast: &mut Cast, step: usize) -> Outcome {
+fn honest_step(world: &mut World, cast: &mut Cast, step: usize) -> Outcome {
     let mut honest: Vec<usize> = cast.honest.keys().copied().collect();
     world.draws.shuffle(&mut honest);
     let (host, key) = (honest.first().copied().unwrap_or(0), world.draws.below(3).to_string());

@@ -21,7 +21,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
 };
 
 /// The time allowed for every host to acquire a range with free numbers.
-const SHARED_OUT: Duration = Duration::from_mins(1);
+const DISTRIBUTION_TIME: Duration = Duration::from_mins(1);
 
 fn run(world: &mut World) -> Outcome {
     world.start()?;
@@ -34,7 +34,7 @@ fn run(world: &mut World) -> Outcome {
     let long = world.draws.chance(MILLION / 2);
     world.run_for_between(0, if long { 90_000_000 } else { 3_000_000 })?;
     if long && each > 1 {
-        world.run_for(SHARED_OUT)?;
+        world.run_for(DISTRIBUTION_TIME)?;
         let poor = world.running().into_iter().find(|host| world.free_numbers(*host) == 0);
         if let Some(host) = poor {
             return Err(world.broken("share", format!("n{host} can give nothing on its own")));

@@ -20,11 +20,11 @@ const NETWORKS: usize = 10;
 const ENTRIES: usize = 100;
 /// The number of writes, at one per second. With the final idle phase, the run lasts ten minutes.
 const WRITES: u64 = 560;
-const BETWEEN: Duration = Duration::from_secs(1);
+const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of writes between two kills.
-const KILLS: u64 = 30;
+const WRITES_PER_KILL: u64 = 30;
 /// How long a killed node is down.
-const DOWN: Duration = Duration::from_secs(5);
+const DOWNTIME: Duration = Duration::from_secs(5);
 
 fn run(world: &mut World) -> Outcome {
     let hosts = world.hosts().len();
@@ -37,15 +37,15 @@ fn run(world: &mut World) -> Outcome {
     }
     world.settle(Duration::from_mins(2))?;
     for n in 1..=WRITES {
-        world.run_for(BETWEEN)?;
+        world.run_for(WRITE_INTERVAL)?;
         let host = world.draws.index(hosts);
         let entry = world.draws.index(NETWORKS * ENTRIES);
         world.try_put(host, &network(host), &format!("endpoint-{entry:07}"), &value(entry))?;
-        if n % KILLS == 0 {
+        if n % WRITES_PER_KILL == 0 {
             let victim = world.draws.index(hosts);
             if world.is_running(victim) {
                 world.stop(victim, Stop::Kill)?;
-                let back = world.now() + DOWN;
+                let back = world.now() + DOWNTIME;
                 world.at(back, move |world| world.restart(victim, Disk::Kept));
             }
         }

@@ -17,7 +17,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
 };
 
 const TOMBSTONE_LIFE: Duration = Duration::from_secs(10);
-const WITHIN: Duration = Duration::from_mins(1);
+const SETTLE_TIMEOUT: Duration = Duration::from_mins(1);
 /// The name prefix of everything that the scenario deletes.
 const GONE: &str = "short-lived";
 
@@ -32,11 +32,11 @@ fn run(world: &mut World) -> Outcome {
             world.delete(host, &table, &name)?;
             world.detach(host, &name)?;
         }
-        world.settle(WITHIN)?;
+        world.settle(SETTLE_TIMEOUT)?;
         world.stop(host, Stop::Terminate)?;
         world.run_for(TOMBSTONE_LIFE * 2)?;
         world.restart(host, Disk::Kept)?;
-        world.settle(WITHIN)?;
+        world.settle(SETTLE_TIMEOUT)?;
     }
     let left = |world: &World| {
         world.running().into_iter().find_map(|host| {
@@ -46,5 +46,5 @@ fn run(world: &mut World) -> Outcome {
             (count > 0).then(|| format!("n{host} stores {count} rows and networks that are gone"))
         })
     };
-    world.await_until("bounds", WITHIN, left).map(drop)
+    world.await_until("bounds", SETTLE_TIMEOUT, left).map(drop)
 }

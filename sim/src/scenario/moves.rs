@@ -38,8 +38,8 @@ pub(super) const SCENARIO: Scenario = Scenario {
     run,
 };
 
-const SAFETY: Duration = Duration::from_mins(2);
-const LIVENESS: Duration = Duration::from_mins(3);
+const FAULT_PHASE: Duration = Duration::from_mins(2);
+const SETTLE_TIMEOUT: Duration = Duration::from_mins(3);
 /// How often a node releases the endpoints that have moved to another host.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(50);
 const ENDPOINTS: u8 = 30;
@@ -75,7 +75,7 @@ fn run(world: &mut World) -> Outcome {
         hosts.has(host, n, 0);
     }
     hosts.publish(world)?;
-    let end = world.now() + SAFETY;
+    let end = world.now() + FAULT_PHASE;
     while world.now() < end {
         let host = world.draws.index(world.hosts().len());
         step(world, &mut hosts, host)?;
@@ -90,14 +90,16 @@ fn run(world: &mut World) -> Outcome {
     }
     let since = world.now();
     while hosts.is_busy(world) {
-        if world.now().since(since) >= LIVENESS {
-            return Err(world.broken("endpoint moves", format!("not given up after {LIVENESS:?}")));
+        if world.now().since(since) >= SETTLE_TIMEOUT {
+            return Err(
+                world.broken("endpoint moves", format!("not given up after {SETTLE_TIMEOUT:?}"))
+            );
         }
         world.run_for(RELEASE_INTERVAL)?;
         hosts.publish(world)?;
         hosts.give_up(world)?;
     }
-    world.settle(LIVENESS)?;
+    world.settle(SETTLE_TIMEOUT)?;
     let took = world.now().since(since);
     world.figures.time("faults over, every endpoint is in one place", took);
     hosts.check(world)

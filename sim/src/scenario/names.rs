@@ -29,11 +29,11 @@ pub(super) const SCENARIO: Scenario = Scenario {
 };
 
 const ID: NetworkId = NetworkId([7; 16]);
-const STORMS: usize = 3;
-const STORM: Duration = Duration::from_secs(30);
+const ROUNDS: usize = 3;
+const FAULT_PHASE: Duration = Duration::from_secs(30);
 /// The length of a fault-free phase: enough for membership to converge and for the checks to run afterwards.
-const LULL: Duration = Duration::from_secs(75);
-const LIVENESS: Duration = Duration::from_mins(3);
+const CALM_PHASE: Duration = Duration::from_secs(75);
+const SETTLE_TIMEOUT: Duration = Duration::from_mins(3);
 /// The number of distinct service names, kept small so that names collide.
 const SERVICES: u64 = 4;
 /// The maximum number of endpoints of a host.
@@ -51,7 +51,7 @@ struct Hosts {
     endpoints: Vec<BTreeMap<u16, Local>>,
     next: u16,
     /// Hosts that have restarted and not yet marked their rows complete.
-    anew: BTreeSet<usize>,
+    restarted: BTreeSet<usize>,
 }
 
 /// An endpoint, and whether its current row is published.
@@ -66,31 +66,31 @@ fn run(world: &mut World) -> Outcome {
     world.attach_all(&ID.to_string())?;
     world.settle(Duration::from_secs(30))?;
     let endpoints = vec![BTreeMap::new(); world.hosts().len()];
-    let mut hosts = Hosts { endpoints, next: 1, anew: BTreeSet::new() };
-    for _ in 0..STORMS {
-        go_on(world, &mut hosts, STORM, true)?;
+    let mut hosts = Hosts { endpoints, next: 1, restarted: BTreeSet::new() };
+    for _ in 0..ROUNDS {
+        run_phase(world, &mut hosts, FAULT_PHASE, true)?;
         world.heal();
-        go_on(world, &mut hosts, LULL, false)?;
+        run_phase(world, &mut hosts, CALM_PHASE, false)?;
     }
     for host in 0..world.hosts().len() {
         revive(world, &mut hosts, host)?;
     }
     hosts.publish_all(world)?;
-    let took = world.settle(LIVENESS)?;
+    let took = world.settle(SETTLE_TIMEOUT)?;
     world.figures.time("all are back, every answer is right", took);
     let host = world.draws.index(world.hosts().len());
     world.stop(host, Stop::Kill)?;
-    let took = world.settle(LIVENESS)?;
+    let took = world.settle(SETTLE_TIMEOUT)?;
     world.figures.time("kill → all answer without it", took);
     revive(world, &mut hosts, host)?;
     hosts.publish_all(world)?;
-    let took = world.settle(LIVENESS)?;
+    let took = world.settle(SETTLE_TIMEOUT)?;
     world.figures.time("it is back → all answer with it", took);
     Ok(())
 }
 
 /// Creates and removes endpoints and services for `span`; also injects faults if `storm` is set.
-fn go_on(world: &mut World, hosts: &mut Hosts, span: Duration, storm: bool) -> Outcome {
+fn run_phase(world: &mut World, hosts: &mut Hosts, span: Duration, storm: bool) -> Outcome {
     let end = world.now() + span;
     while world.now() < end {
         let host = world.draws.index(world.hosts().len());
@@ -136,7 +136,7 @@ fn revive(world: &mut World, hosts: &mut Hosts, host: usize) -> Outcome {
     for local in hosts.endpoints.get_mut(host).into_iter().flat_map(BTreeMap::values_mut) {
         local.published = false;
     }
-    hosts.anew.insert(host);
+    hosts.restarted.insert(host);
     world.restart(host, Disk::Kept)
 }
 
@@ -249,12 +249,12 @@ impl Hosts {
                 }
                 all &= out.is_ok();
             }
-            if all && self.anew.contains(&host) {
+            if all && self.restarted.contains(&host) {
                 let name = world.name(&ID.to_string())?;
                 all = world.on(host, |node, now| node.mark_complete(now, &name).is_ok())?;
             }
             if all {
-                self.anew.remove(&host);
+                self.restarted.remove(&host);
             }
             done &= all;
         }
@@ -264,7 +264,7 @@ impl Hosts {
     fn publish_all(&mut self, world: &mut World) -> Outcome {
         let since = world.now();
         while !self.publish(world)? {
-            if world.now().since(since) > LIVENESS {
+            if world.now().since(since) > SETTLE_TIMEOUT {
                 return Err(world.broken("script", "rows are refused"));
             }
             world.run_for(Duration::from_millis(50))?;

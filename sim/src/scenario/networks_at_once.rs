@@ -26,7 +26,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
 };
 
 const TABLE: &str = "made-networks";
-const LAW: &str = "claims of networks";
+const INVARIANT: &str = "claims of networks";
 
 fn run(world: &mut World) -> Outcome {
     let table = Table::cluster(CLUSTER_NETWORK, TABLE);
@@ -81,7 +81,7 @@ fn check(world: &World) -> Outcome {
     let all = catalog(world, 0)?;
     for host in world.running() {
         if !catalog(world, host)?.iter().eq(all.iter()) {
-            return Err(world.broken(LAW, format!("n0 and n{host} see other conflicts")));
+            return Err(world.broken(INVARIANT, format!("n0 and n{host} see other conflicts")));
         }
     }
     for (id, one) in all.iter() {
@@ -90,7 +90,7 @@ fn check(world: &World) -> Outcome {
         if has_rival == one.conflicts.is_empty() {
             let what =
                 if has_rival { "collides with a ready one" } else { "has a needless conflict" };
-            return Err(world.broken(LAW, format!("{} {what}", one.record.name)));
+            return Err(world.broken(INVARIANT, format!("{} {what}", one.record.name)));
         }
     }
     Ok(())

@@ -36,7 +36,7 @@ pub(super) const APART: Scenario = Scenario {
 
 /// How long retired keys are kept: short, so that a node can miss one.
 const RETIRE: Duration = Duration::from_secs(5);
-const ROTATED: Duration = Duration::from_mins(1);
+const ROTATION_TIMEOUT: Duration = Duration::from_mins(1);
 
 fn short(options: &mut Options) {
     options.config.key_retire_after = RETIRE;
@@ -66,7 +66,7 @@ fn load(world: &mut World) -> Outcome {
             world.await_timed("a write seen by all meanwhile", Duration::from_secs(10))?;
             world.run_for(Duration::from_millis(10))?;
             n += 1;
-            if world.now().since(before) > ROTATED * 4 {
+            if world.now().since(before) > ROTATION_TIMEOUT * 4 {
                 return Err(world.broken("keyring", format!("the rotation does not end: {what}")));
             }
         }
@@ -79,12 +79,12 @@ fn load(world: &mut World) -> Outcome {
 fn asleep(world: &mut World) -> Outcome {
     let table = prepare(world)?;
     let sleeper = world.hosts().len() - 1;
-    let wakes = world.now() + ROTATED * 3;
-    world.pause(sleeper, ROTATED * 3);
+    let wakes = world.now() + ROTATION_TIMEOUT * 3;
+    world.pause(sleeper, ROTATION_TIMEOUT * 3);
     world.run_for(Duration::from_secs(10))?;
     for _ in 0..2 {
         rotate(world, 0)?;
-        world.await_until("keyring", ROTATED, |world| rotating(world, &[sleeper]))?;
+        world.await_until("keyring", ROTATION_TIMEOUT, |world| rotating(world, &[sleeper]))?;
     }
     world.run_until(wakes)?;
     world.timed_put(0, &table, "endpoint-1", "read this")?;
@@ -99,7 +99,7 @@ fn apart(world: &mut World) -> Outcome {
     for (side, other) in [(&near, &far), (&far, &near)] {
         let Some(&host) = side.first() else { return Ok(()) };
         rotate(world, host)?;
-        world.await_until("keyring", ROTATED, |world| rotating(world, other))?;
+        world.await_until("keyring", ROTATION_TIMEOUT, |world| rotating(world, other))?;
     }
     world.run_for(RETIRE * 3)?;
     world.heal();

@@ -20,7 +20,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
 /// The time that a slow host needs for one datagram from each other host: 20 ms per datagram with
 /// twelve hosts. While hosts come and go, the number of datagrams grows with the number of hosts; at
 /// rest a slow host gets a tenth of what it can handle.
-const EACH: Duration = Duration::from_millis(240);
+const ROUND_TIME: Duration = Duration::from_millis(240);
 /// The maximum number of datagrams that may wait for a host that has caught up.
 const MAX_BACKLOG: usize = 5;
 
@@ -29,7 +29,7 @@ fn run(world: &mut World) -> Outcome {
     let table = Table::owner("net", "endpoints");
     let third = world.hosts().len() / 3;
     let slow = third..2 * third;
-    let each = EACH / u32::try_from(world.hosts().len()).unwrap_or(u32::MAX);
+    let each = ROUND_TIME / u32::try_from(world.hosts().len()).unwrap_or(u32::MAX);
     for host in slow.clone() {
         world.slow_down(host, each);
     }

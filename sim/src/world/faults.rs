@@ -112,7 +112,7 @@ impl World {
                 self.boot(host)
             }
             (Disk::Kept, _) if member => self.boot(host),
-            _ => self.join_anew(host),
+            _ => self.rejoin(host),
         }
     }
 
@@ -125,10 +125,10 @@ impl World {
             entry.renew_identity(&self.options, serial);
             self.by_id.insert(entry.id, host);
         }
-        self.join_anew(host)
+        self.rejoin(host)
     }
 
-    fn join_anew(&mut self, host: usize) -> Outcome {
+    fn rejoin(&mut self, host: usize) -> Outcome {
         self.note(format_args!("disk      n{host} empty"));
         self.excuse_all();
         self.fabric.replace_disk(host, super::content::Content::default());

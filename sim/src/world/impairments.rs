@@ -48,7 +48,7 @@ pub struct Impairments {
     clogs: BTreeMap<(usize, usize), Clog>,
     nats: BTreeSet<usize>,
     /// When each host behind NAT last sent to each peer, by (host, peer).
-    spoke: BTreeMap<(usize, usize), Time>,
+    last_sent: BTreeMap<(usize, usize), Time>,
 }
 
 impl Impairments {
@@ -60,7 +60,7 @@ impl Impairments {
             burst_states: BTreeMap::new(),
             clogs: BTreeMap::new(),
             nats: BTreeSet::new(),
-            spoke: BTreeMap::new(),
+            last_sent: BTreeMap::new(),
         }
     }
 
@@ -82,7 +82,7 @@ impl Impairments {
         } else {
             self.nats.remove(&host);
         }
-        self.spoke.retain(|(speaker, _), _| *speaker != host);
+        self.last_sent.retain(|(speaker, _), _| *speaker != host);
     }
 
     /// Ends all impairments. Datagrams held in a stalled link still arrive as scheduled.
@@ -90,7 +90,7 @@ impl Impairments {
         self.set_bursts(None);
         self.clogs.clear();
         self.nats.clear();
-        self.spoke.clear();
+        self.last_sent.clear();
     }
 
     /// Whether there is an impairment that may keep hosts apart.
@@ -149,13 +149,14 @@ impl Impairments {
     /// Records that a host behind NAT sent to another one, whose answers then pass for a while.
     pub(crate) fn note_sent(&mut self, now: Time, from: usize, to: usize) {
         if self.nats.contains(&from) {
-            self.spoke.insert((from, to), now);
+            self.last_sent.insert((from, to), now);
         }
     }
 
     /// Whether NAT lets packets from `from` through to `to`.
     pub(crate) fn admits(&self, now: Time, from: usize, to: usize) -> bool {
-        let heard = || self.spoke.get(&(to, from)).is_some_and(|at| now.since(*at) <= NAT_MEMORY);
+        let heard =
+            || self.last_sent.get(&(to, from)).is_some_and(|at| now.since(*at) <= NAT_MEMORY);
         !self.nats.contains(&to) || heard()
     }
 

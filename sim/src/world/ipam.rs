@@ -55,7 +55,7 @@ pub(crate) struct Ipam {
     /// Nodes that are permanently down.
     lost: BTreeSet<NodeId>,
     /// When the allocator last received the cluster state.
-    looked: Time,
+    cluster_updated: Time,
     /// The users of each number, according to the published rows.
     used: UsedNumbers<(u128, NodeId)>,
 }
@@ -128,7 +128,7 @@ impl World {
             writes: BTreeMap::new(),
             unpublished: known,
             lost: BTreeSet::new(),
-            looked: now.mono,
+            cluster_updated: now.mono,
             used: UsedNumbers::default(),
         }));
         self.with_ipam(host, Ipam::update_cluster);
@@ -307,12 +307,12 @@ impl World {
             }
         }
         for (since, end) in ends {
-            self.number_ended(host, since, &end)?;
+            self.check_allocation(host, since, &end)?;
         }
         Ok(any)
     }
 
-    fn number_ended(
+    fn check_allocation(
         &mut self,
         host: usize,
         (since, wish): (Time, Wish),
@@ -367,7 +367,7 @@ impl Ipam {
     pub(crate) fn handle_timeout(&mut self, node: &mut Node, now: Now) {
         if self.poll_timeout() <= now.mono {
             self.unpublished.retain(|number| !publish_used(node, now, *number, true));
-            if now.mono >= self.looked + ROSTER_PERIOD {
+            if now.mono >= self.cluster_updated + ROSTER_PERIOD {
                 self.update_cluster(node, now);
             }
             self.allocator.handle_timeout(now.mono);
@@ -383,7 +383,7 @@ impl Ipam {
             node.states(),
             node.roster(now).into(),
         );
-        self.looked = now.mono;
+        self.cluster_updated = now.mono;
     }
 
     /// Handles durable commits. All earlier commits are durable too.

@@ -180,7 +180,7 @@ impl World {
         for (_, state) in &hosts {
             *alike.entry(state).or_default() += 1;
         }
-        let usual = most(&alike).map(|state| (*state).to_owned()).unwrap_or_default();
+        let usual = most_frequent(&alike).map(|state| (*state).to_owned()).unwrap_or_default();
         hosts.sort_by_key(|(_, state)| *state == usual);
         let left = hosts.split_off(hosts.len().min(MAX_HOSTS));
         let differ = left.iter().filter(|(_, state)| *state != usual).count();
@@ -245,7 +245,7 @@ impl World {
             states.entry(format!("{state:?}")).or_default().push(who);
         }
         let counts = states.iter().map(|(state, who)| (state, who.len())).collect();
-        let usual = most(&counts).copied();
+        let usual = most_frequent(&counts).copied();
         let described = states.iter().map(|(state, who)| {
             let count = who.len();
             if Some(state) == usual {
@@ -261,7 +261,7 @@ impl World {
 }
 
 /// The most frequent entry.
-fn most<T: Ord>(counts: &BTreeMap<T, usize>) -> Option<&T> {
+fn most_frequent<T: Ord>(counts: &BTreeMap<T, usize>) -> Option<&T> {
     counts.iter().max_by_key(|(_, count)| **count).map(|(what, _)| what)
 }
 

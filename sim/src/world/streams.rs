@@ -115,7 +115,7 @@ impl Fabric {
     pub fn send_stream(&mut self, from: usize, to: usize, message: Vec<u8>) {
         let now = self.now();
         if from == to || to >= self.machines.len() {
-            return self.tell_failed(from, self.process(from), to, Duration::ZERO);
+            return self.report_failure(from, self.process(from), to, Duration::ZERO);
         }
         let (pair, side) = pair(from, to);
         let processes = [self.process(pair.0), self.process(pair.1)];
@@ -137,7 +137,7 @@ impl Fabric {
         let waiting = connection.side(side).messages.iter().filter(|queued| queued.left > now);
         let (count, bytes) = waiting.fold((0, 0), |(n, b), queued| (n + 1, b + queued.bytes.len()));
         if count >= QUEUE_MESSAGES || bytes + message.len() > QUEUE_BYTES {
-            return self.tell_failed(from, self.process(from), to, Duration::ZERO);
+            return self.report_failure(from, self.process(from), to, Duration::ZERO);
         }
         let never = Time(u64::MAX);
         let queued = Message { bytes: message, sent: now, left: never, arrives: never };
@@ -303,7 +303,7 @@ impl Fabric {
         for side in [0, 1] {
             if !connection.side(side).messages.is_empty() {
                 let (from, to) = ends(pair, side);
-                self.tell_failed(from, connection.process(side), to, delay);
+                self.report_failure(from, connection.process(side), to, delay);
             }
         }
     }
@@ -316,7 +316,7 @@ impl Fabric {
         }
     }
 
-    fn tell_failed(&mut self, host: usize, process: u32, to: usize, delay: Duration) {
+    fn report_failure(&mut self, host: usize, process: u32, to: usize, delay: Duration) {
         self.queue.push(self.now() + delay, Scheduled::StreamFailed { host, process, to });
     }
 

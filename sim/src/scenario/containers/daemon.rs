@@ -110,7 +110,7 @@ pub(super) struct Daemon {
     services: Services,
     pub(super) kernel: Model,
     /// The rows published since start-up.
-    told: BTreeMap<(NetworkId, &'static str, Vec<u8>), Vec<u8>>,
+    published_rows: BTreeMap<(NetworkId, &'static str, Vec<u8>), Vec<u8>>,
     /// Whether all rows have been published since start-up.
     complete: bool,
     /// All addresses that local endpoints have ever had.
@@ -128,7 +128,7 @@ impl Daemon {
         kernel.seen.insert(Netns::Host, links.into_iter().collect());
         kernel.firewalls.insert(Netns::Host, SeenFirewall::default());
         let (locals, services) = (Locals::new(), Services::default());
-        let (catalog, told) = (Arc::new(catalog()), BTreeMap::new());
+        let (catalog, published_rows) = (Arc::new(catalog()), BTreeMap::new());
         let planner = planner(number, node, &locals, &catalog);
         Self {
             node,
@@ -138,7 +138,7 @@ impl Daemon {
             planner,
             services,
             kernel,
-            told,
+            published_rows,
             complete: false,
             used: BTreeSet::new(),
             isolated: Some(0),
@@ -153,7 +153,7 @@ impl Daemon {
         self.planner.handle_remembered(self.remembered());
         self.isolated = Some(0);
         (self.services, self.complete) = (Services::default(), false);
-        self.told.clear();
+        self.published_rows.clear();
     }
 
     /// The backends left in the containers' packet filters from before the restart.
@@ -315,8 +315,9 @@ impl Daemon {
     /// Publishes the rows that have changed.
     pub(super) fn tell(&mut self, world: &mut World) -> Outcome {
         let (rows, mut all) = (self.rows(), true);
-        let mut keys: BTreeSet<_> = rows.keys().chain(self.told.keys()).cloned().collect();
-        keys.retain(|key| rows.get(key) != self.told.get(key));
+        let mut keys: BTreeSet<_> =
+            rows.keys().chain(self.published_rows.keys()).cloned().collect();
+        keys.retain(|key| rows.get(key) != self.published_rows.get(key));
         for key in keys {
             let (network, table, row) = &key;
             let value = rows.get(&key);
@@ -332,8 +333,8 @@ impl Daemon {
             let done = world.on(self.number, |node, now| node.write(now, &write).is_ok())?;
             all &= done;
             match value.filter(|_| done) {
-                Some(value) => drop(self.told.insert(key, value.clone())),
-                None if done => drop(self.told.remove(&key)),
+                Some(value) => drop(self.published_rows.insert(key, value.clone())),
+                None if done => drop(self.published_rows.remove(&key)),
                 None => {}
             }
         }

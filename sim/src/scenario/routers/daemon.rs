@@ -35,7 +35,7 @@ pub(super) struct Daemon {
     /// The state machine, while it runs.
     pub(super) peers: Option<Peers>,
     /// The last input to the state machine: each member's serial and liveness, and the founder's address.
-    told: (Vec<(u64, bool)>, Option<SocketAddr>),
+    last_input: (Vec<(u64, bool)>, Option<SocketAddr>),
     counted: Time,
     /// The hash of the tables when they were last read.
     read: u64,
@@ -48,7 +48,7 @@ impl Daemon {
             announced,
             directory,
             peers: None,
-            told: (Vec::new(), None),
+            last_input: (Vec::new(), None),
             announced_at: Time(0),
             counted: Time(0),
             read: 0,
@@ -58,7 +58,7 @@ impl Daemon {
     pub(super) fn start(&mut self, kernel: &Kernel) {
         self.peers =
             Some(Peers::new(self.announced.clone(), kernel.device().clone(), Options::default()));
-        self.told = (Vec::new(), None);
+        self.last_input = (Vec::new(), None);
     }
 
     /// Reads tables, members and the kernel. `named` is the founder and the address that its name resolves
@@ -76,14 +76,15 @@ impl Daemon {
         let is_live =
             |id| matches!(states.get(&id), Some(MemberState::Alive | MemberState::Suspect));
         let hosts = || self.directory.iter();
-        let told = (hosts().map(|(id, host)| (host.serial, is_live(id))).collect(), Some(named.1));
-        if told != self.told {
+        let last_input =
+            (hosts().map(|(id, host)| (host.serial, is_live(id))).collect(), Some(named.1));
+        if last_input != self.last_input {
             let members = hosts().map(|(id, host)| {
                 let named = Vec::from_iter((id == named.0).then_some(named.1));
                 (id, Member { announcement: Arc::clone(host), is_live: is_live(id), named })
             });
             peers.handle_members(now, members.collect());
-            self.told = told;
+            self.last_input = last_input;
         }
         if peers.needs_spare_port() {
             kernel.port = self.announced.addresses().spare_port();

@@ -76,13 +76,13 @@ impl Sites<'_> {
         let internet = self.internet()?;
         let mut ping =
             |from, to| internet.carry(now, from, to, PING) && internet.carry(now, to, from, PING);
-        let dark = pairs
+        let unreachable = pairs
             .iter()
             .copied()
             .filter(|(one, other)| !(ping(*one, *other) & ping(*other, *one)))
             .collect();
         self.run_for(SECOND)?;
-        Ok(dark)
+        Ok(unreachable)
     }
 
     /// Pings until every pair is reachable, and fails if a pair exceeds its time limit. Returns the elapsed
@@ -92,14 +92,14 @@ impl Sites<'_> {
         pairs: &[Pair],
         limit: impl Fn(Pair) -> Duration,
     ) -> Outcome<Duration> {
-        let (mut dark, mut waited) = (pairs.to_vec(), Duration::ZERO);
+        let (mut unreachable, mut waited) = (pairs.to_vec(), Duration::ZERO);
         loop {
             let still = self.ping(pairs)?;
-            dark.retain(|pair| still.contains(pair));
-            if dark.is_empty() {
+            unreachable.retain(|pair| still.contains(pair));
+            if unreachable.is_empty() {
                 return Ok(waited);
             }
-            if let Some(pair) = dark.iter().find(|pair| waited >= limit(**pair)) {
+            if let Some(pair) = unreachable.iter().find(|pair| waited >= limit(**pair)) {
                 return Err(self.fault(*pair, &format!("are dark after {waited:?}")));
             }
             waited += SECOND;

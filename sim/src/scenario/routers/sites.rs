@@ -34,7 +34,7 @@ pub(super) struct Sites<'a> {
     /// Messages in flight, as (receiver, sender's link address, payload).
     messages: Vec<(usize, Ipv4Addr, Vec<u8>)>,
     /// The number of public addresses allocated so far.
-    given: u32,
+    allocated: u32,
     steps: usize,
 }
 
@@ -44,7 +44,7 @@ impl<'a> Sites<'a> {
         world.begin_cluster(FOUNDER)?;
         let cluster = world.on(FOUNDER, |node, _| node.info().cluster)?;
         let (daemons, messages, named) = (Vec::new(), Vec::new(), IpAddr::from([0; 4]));
-        let mut sites = Self { world, daemons, named, messages, given: 0, steps: 0 };
+        let mut sites = Self { world, daemons, named, messages, allocated: 0, steps: 0 };
         let routers: Vec<Router> =
             edges.iter().map(|edge| Router::new(*edge, sites.new_address())).collect();
         let identities: Vec<Identity> =
@@ -67,14 +67,14 @@ impl<'a> Sites<'a> {
         sites.world.connect(Some(Internet::new(routers, kernels, draws)));
         // A joining host submits its announcement some time before it starts.
         for step in 0..places.len() + AHEAD {
-            sites.hand_in(step)?;
+            sites.submit_announcement(step)?;
             step.checked_sub(AHEAD).map_or(Ok(()), |host| sites.join(host))?;
             sites.run_for(STEP * 2)?;
         }
         Ok(sites)
     }
 
-    fn hand_in(&mut self, host: usize) -> Outcome {
+    fn submit_announcement(&mut self, host: usize) -> Outcome {
         let Some(daemon) = self.daemons.get(host) else { return Ok(()) };
         let (id, row) = (daemon.announced.node(), daemon.keys.sign(&daemon.announced));
         self.world.on(FOUNDER, |node, now| daemon::write(node, now, id, row)).map(drop)
@@ -94,8 +94,8 @@ impl<'a> Sites<'a> {
 
     /// Allocates a fresh public address.
     pub(super) fn new_address(&mut self) -> IpAddr {
-        self.given += 1;
-        Ipv4Addr::from_bits(Ipv4Addr::new(198, 51, 100, 0).to_bits() + self.given).into()
+        self.allocated += 1;
+        Ipv4Addr::from_bits(Ipv4Addr::new(198, 51, 100, 0).to_bits() + self.allocated).into()
     }
 
     pub(super) fn internet(&mut self) -> Outcome<&mut Internet> {
