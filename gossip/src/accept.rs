@@ -47,7 +47,7 @@ enum Rejected {
     Handshake(#[from] HandshakeError),
     #[error("rejected a connection from a host that is not in the cluster")]
     NotMember,
-    /// A refused joiner; it gets the reason in a reply of this version.
+    /// A join was refused. Holds the reason and the protocol version to put in the reply.
     #[error("{0}")]
     Joiner(Refusal, u8),
 }
@@ -58,7 +58,7 @@ impl From<std::io::Error> for Rejected {
     }
 }
 
-/// Accepts until the transport stops.
+/// Accepts TCP connections until the transport stops.
 pub(crate) async fn accept(
     shell: Arc<Shell>,
     listener: TcpListener,

@@ -26,7 +26,7 @@ pub(crate) struct Joiner {
     pub(crate) token_id: TokenId,
 }
 
-/// Serves one join to its end.
+/// Handles one join request, sends the response and closes the connection.
 pub(crate) async fn serve(
     shell: &Shell,
     joiner: Joiner,

@@ -22,7 +22,7 @@ const BACKLOG: i32 = 256;
 /// Why the sockets could not be opened. Nothing stays open.
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
-    /// Another process has the port.
+    /// The port is in use by another process.
     #[error("{protocol} {address} is already in use by another process")]
     InUse {
         /// The requested address.
@@ -30,7 +30,7 @@ pub enum BindError {
         /// "UDP" or "TCP".
         protocol: &'static str,
     },
-    /// The system forbids it, for example a port below 1024 without the privilege.
+    /// Permission was denied, for example for a privileged port below 1024.
     #[error("not permitted to listen on {protocol} {address}")]
     Permission {
         /// The requested address.
@@ -123,7 +123,7 @@ fn open(address: SocketAddr, kind: Type, protocol: Protocol) -> io::Result<Socke
     Ok(socket)
 }
 
-/// Sets the buffer sizes. Where the system grants less, bursts are dropped and counted sooner.
+/// Sets the socket buffer sizes. If the kernel grants less, bursts cause packet loss sooner.
 fn size_buffers(socket: &Socket, limits: &Limits) {
     let _ = socket.set_recv_buffer_size(limits.receive_buffer);
     let _ = socket.set_send_buffer_size(limits.send_buffer);
@@ -136,9 +136,9 @@ fn size_buffers(socket: &Socket, limits: &Limits) {
     }
 }
 
-/// Connects from the address that packets leave from, if it is a specific one. On a host with several
-/// addresses, streams would otherwise use another source than packets: firewall rules would miss them,
-/// and peers would count them against the wrong source's limit.
+/// Opens a TCP connection from the listening IP address, unless that is a wildcard. On a multi-homed host,
+/// TCP and UDP could otherwise use different source addresses, which would break firewall rules and the
+/// peers' per-source limits.
 pub(crate) async fn dial(local: SocketAddr, to: SocketAddr) -> io::Result<TcpStream> {
     if local.ip().is_unspecified() || local.is_ipv4() != to.is_ipv4() {
         return TcpStream::connect(reachable_from(local, to)).await;
@@ -148,7 +148,7 @@ pub(crate) async fn dial(local: SocketAddr, to: SocketAddr) -> io::Result<TcpStr
     socket.connect(to).await
 }
 
-/// `to` in the form that a socket bound to `local` can send to.
+/// Converts `to` to an IPv4-mapped address if it is IPv4 and `local` is IPv6.
 pub(crate) fn reachable_from(local: SocketAddr, to: SocketAddr) -> SocketAddr {
     match (local, to) {
         (SocketAddr::V6(_), SocketAddr::V4(v4)) => {

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 use crate::limits::MAX_STREAM_MESSAGE;
 
-/// Nodes numbered from 0, all admitted to one cluster.
+/// A test network whose nodes are numbered from 0 and belong to one cluster.
 pub trait Net {
     /// Sends a packet.
     fn send_packet(&mut self, from: usize, to: usize, bytes: &[u8]);
@@ -17,8 +17,8 @@ pub trait Net {
     fn stop(&mut self, node: usize);
     /// Restarts a node with the same identity at the same address.
     fn start(&mut self, node: usize);
-    /// The next event at one of these running nodes, with its number; `None` if nothing comes within
-    /// the longest legal delay.
+    /// Waits for an event at any of `nodes`, and returns the node's index and the event. Returns `None` after
+    /// the maximum permitted delay.
     fn hear(&mut self, nodes: &[usize]) -> Option<(usize, Heard)>;
 }
 
@@ -48,7 +48,7 @@ const PACKET_TRIES: usize = 50;
 
 type Verdict = Result<(), Violation>;
 
-/// Checks every guarantee, each on a new net of the needed size.
+/// Checks every transport guarantee. `make` creates a fresh test network with the given number of nodes.
 pub fn check<N: Net>(mut make: impl FnMut(usize) -> N) -> Verdict {
     packets_arrive_as_sent(&mut make(2))?;
     messages_arrive_whole_and_in_order(&mut make(2))?;

@@ -43,10 +43,10 @@ const MEMBER_PATTERN: &str = "Noise_XX_25519_ChaChaPoly_BLAKE2s";
 const JOIN_PATTERN: &str = "Noise_XXpsk3_25519_ChaChaPoly_BLAKE2s";
 const PSK_POSITION: u8 = 3;
 
-/// Maximum size of one handshake message; the largest one used has 192.
+/// Maximum size of a handshake message, in bytes. The largest actual message is 192 bytes.
 const MAX_HANDSHAKE_MESSAGE: usize = 512;
 
-/// Ed25519 public key and signature.
+/// Length of an identity proof: an Ed25519 public key and a signature.
 const PROOF_LEN: usize = 32 + 64;
 const SIGNATURE_DOMAIN: &[u8] = b"netdb stream identity 1";
 const INITIATOR: u8 = b'i';
@@ -217,7 +217,7 @@ fn signed_bytes(noise: &HandshakeState, role: u8, exchange: &[u8; 32]) -> Vec<u8
     [SIGNATURE_DOMAIN, &[role], noise.get_handshake_hash(), exchange].concat()
 }
 
-/// This node's proof for its next message.
+/// Builds this node's identity proof: its Ed25519 public key and a signature over the handshake hash.
 fn prove(keys: &Keys, noise: &HandshakeState, role: u8) -> Vec<u8> {
     let public = keys.identity.public();
     let signature = keys.identity.sign(&signed_bytes(noise, role, &public.exchange));

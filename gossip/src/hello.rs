@@ -19,11 +19,11 @@ use netdb_gossip_core::{
 /// The version of hello, handshake and records between members.
 pub const STREAM_VERSION: u8 = FIRST_VERSION;
 
-/// Length of the part of a hello that no version changes.
+/// Length of the hello's prefix (magic, version and mode), which has the same layout in every version.
 pub(crate) const PREFIX_LEN: usize = 6;
 /// Length of a hello.
 pub(crate) const HELLO_LEN: usize = 18;
-/// Length of a reply head.
+/// Length of the plaintext reply to a hello, in bytes.
 pub(crate) const REPLY_LEN: usize = 6;
 
 const HELLO_MAGIC: [u8; 4] = *b"NDBs";
@@ -52,7 +52,7 @@ pub(crate) struct Hello {
 /// Why bytes are not a valid hello.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BadHello {
-    /// Not our protocol at all.
+    /// The magic number or mode is invalid.
     WrongProtocol,
     /// This protocol, in a version that this node does not support. Only joiners receive the reason.
     Version { join: bool },
@@ -64,7 +64,7 @@ pub enum Refusal {
     /// The token is for another cluster.
     #[error("the join token is for a different cluster")]
     OtherCluster,
-    /// No such token: mistyped, or rotated away.
+    /// The token is unknown, because it was mistyped or has been replaced.
     #[error("the join token is wrong or has been rotated")]
     TokenUnknown,
     /// The token has expired.
@@ -110,7 +110,7 @@ impl Refusal {
 }
 
 impl Hello {
-    /// The hello between members.
+    /// Creates the hello that opens a stream between members.
     pub(crate) fn member(tag: ClusterTag) -> Self {
         Self { version: STREAM_VERSION, tag, mode: Mode::Member }
     }
@@ -126,7 +126,7 @@ impl Hello {
         bytes
     }
 
-    /// Checks the part that comes first in every version.
+    /// Validates the magic number, version and mode at the start of a hello.
     pub(crate) fn check_prefix(prefix: [u8; PREFIX_LEN]) -> Result<(), BadHello> {
         let [a, b, c, d, version, mode] = prefix;
         if [a, b, c, d] != HELLO_MAGIC {
@@ -163,15 +163,15 @@ pub(crate) enum Reply {
 /// Why bytes are not a valid reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BadReply {
-    /// Not our protocol at all.
+    /// The magic number or status is invalid.
     WrongProtocol,
     /// The reply has this protocol version, which differs from the version in the hello.
     Version(u8),
 }
 
 impl Reply {
-    /// Encodes a reply to a hello of `version`, since older releases read no other. A refusal because
-    /// of the version names the required one instead.
+    /// Encodes the reply. `version` must match the hello, because older releases accept no other version. For
+    /// [`Refusal::Version`], pass the required version instead.
     pub(crate) fn to_bytes(self, version: u8) -> [u8; REPLY_LEN] {
         let status = match self {
             Self::Proceed => STATUS_PROCEED,

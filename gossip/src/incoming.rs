@@ -52,7 +52,7 @@ pub enum Incoming {
     Token {
         /// The token ID in the hello.
         token_id: TokenId,
-        /// The token's key, or the reason for refusing.
+        /// Receives the token's pre-shared key, or the reason for rejecting the token.
         reply: oneshot::Sender<TokenAnswer>,
     },
     /// A joiner that has proven its token and this identity asks to be admitted.
@@ -69,7 +69,7 @@ pub enum Incoming {
     },
 }
 
-/// The owner's answer about a token.
+/// The result of validating a joining node's token ID.
 pub enum TokenAnswer {
     /// The token is valid; this is its pre-shared key.
     Good(Psk),
@@ -97,7 +97,7 @@ pub enum JoinRefusal {
     Text(String),
 }
 
-/// The owner's end of both channels.
+/// Receives packets, stream messages and requests from the transport.
 #[derive(Debug)]
 pub struct Inbox {
     packets: mpsc::Receiver<Packet>,
@@ -105,13 +105,13 @@ pub struct Inbox {
     packet_next: bool,
 }
 
-/// The transport's ends of the channels.
+/// The sending halves of the channels behind an [`Inbox`].
 pub(crate) struct Channels {
     pub(crate) packets: mpsc::Sender<Packet>,
     pub(crate) streams: mpsc::Sender<Incoming>,
 }
 
-/// Creates both channels.
+/// Creates the packet channel and the message channel with the given capacities.
 pub(crate) fn channels(packets: usize, messages: usize) -> (Channels, Inbox) {
     let (packet_sender, packets) = mpsc::channel(packets.max(1));
     let (stream_sender, streams) = mpsc::channel(messages.max(1));
@@ -126,7 +126,7 @@ impl Inbox {
         std::future::poll_fn(|context| self.poll(context)).await
     }
 
-    /// An event that is already queued, without waiting.
+    /// Returns the next queued event, if any, without waiting.
     pub fn try_recv(&mut self) -> Option<Incoming> {
         let mut context = Context::from_waker(std::task::Waker::noop());
         match self.poll(&mut context) {

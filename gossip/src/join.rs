@@ -37,7 +37,7 @@ pub enum JoinError {
         "nothing is listening at {0}; check that netnode is running on that host and that the port is correct"
     )]
     NothingListens(SocketAddr),
-    /// No answer from the host.
+    /// The TCP connection attempt timed out.
     #[error(
         "the connection to {0} timed out; check that the host is up and that its firewall allows TCP and UDP \
          on that port"
@@ -54,13 +54,13 @@ pub enum JoinError {
         /// The system error.
         source: std::io::Error,
     },
-    /// Connected, but no answer.
+    /// The peer accepted the connection but did not respond in time.
     #[error(
         "{0} accepted the connection but did not respond in time; check the address, or try again if that \
          host is overloaded"
     )]
     NoAnswer(SocketAddr),
-    /// Another program listens there.
+    /// The program at this address does not speak the netdb protocol.
     #[error("the program listening at {0} is not netnode; check the address and port")]
     NotNetnode(SocketAddr),
     /// The two programs share no protocol version.
@@ -80,7 +80,7 @@ pub enum JoinError {
          join` on that host to get its token"
     )]
     OtherCluster(SocketAddr),
-    /// The token was mistyped or rotated away.
+    /// The token was mistyped or has been replaced.
     #[error(
         "the join token is wrong or has been replaced; run `netdbctl join` on a host in the cluster to get \
          the current token"
@@ -140,7 +140,7 @@ pub async fn join(
     }
 }
 
-/// Runs one connection with this protocol version.
+/// Makes one join attempt with the given protocol version.
 async fn attempt(
     addr: SocketAddr,
     token: &Token,
@@ -231,7 +231,7 @@ fn refused(refusal: Refusal, addr: SocketAddr) -> JoinError {
     }
 }
 
-/// The encoded answer to a join: a status, then bytes, code or text.
+/// The response to a join request. Encoded as a status byte followed by the payload or the refusal.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Answer {
     Admitted(Vec<u8>),

@@ -16,7 +16,7 @@ use crate::{
     stop::lock,
 };
 
-/// Grants slots for handshakes.
+/// Limits the concurrency and rate of incoming handshakes.
 pub(crate) struct HandshakeLimiter {
     limits: Limits,
     table: Mutex<Table>,
@@ -53,7 +53,7 @@ impl HandshakeLimiter {
         Arc::new(Self { limits, table: Mutex::default() })
     }
 
-    /// A slot for a handshake with `address`, if it may begin one now.
+    /// Reserves a handshake slot for `address`. Returns `None` if a concurrency or rate limit is reached.
     pub(crate) fn try_acquire(self: &Arc<Self>, address: IpAddr, now: Instant) -> Option<Slot> {
         let mut table = lock(&self.table);
         if table.in_progress >= self.limits.handshakes {
@@ -105,7 +105,7 @@ impl HandshakeLimiter {
 }
 
 impl Slot {
-    /// A slot for a join over this connection, which may last longer than the handshake.
+    /// Reserves a join slot, which may outlive this handshake slot. Returns `None` if a limit is reached.
     pub(crate) fn try_join(&self) -> Option<JoinSlot> {
         let Self { limiter, source: key } = self;
         let mut table = lock(&limiter.table);

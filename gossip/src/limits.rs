@@ -30,36 +30,36 @@ pub struct Limits {
     /// Timeout from the TCP connection to the peer's admission, including the owner's decision. A shorter
     /// timeout frees the slots of stalled connections sooner, and a longer timeout tolerates slow links.
     pub handshake: Duration,
-    /// Time in which a message has to be complete on both sides; also the longest time that a write may
-    /// stall. 1 MiB in the default 10 s needs 105 kB/s.
+    /// Timeout for sending or receiving one message, and for a stalled write. At the default of 10 s, a 1 MiB
+    /// message needs 105 kB/s.
     pub message: Duration,
     /// Idle timeout of a stream. A stream also fails if the peer sends no expected ack for this long.
     pub idle: Duration,
     /// Idle timeout while more than half of the streams of either direction are open: a node that talks to
     /// many others in turn would otherwise run out of streams.
     pub idle_crowded: Duration,
-    /// Incoming handshakes in progress at one time; further connections are closed immediately.
+    /// Maximum concurrent incoming handshakes. Additional connections are closed immediately.
     pub handshakes: usize,
     /// Maximum concurrent handshakes from one source address (IPv6: one /64), so that one silent host can't
     /// take every slot.
     pub handshakes_per_source: usize,
-    /// Handshakes per second from one source address in the long run.
+    /// Maximum sustained rate of handshakes from one source address, per second.
     pub handshake_rate: u32,
     /// Maximum burst of handshakes from one source address.
     pub handshake_burst: u32,
-    /// Streams that one peer may hold open to this node; a further one replaces its oldest, which is
-    /// usually a leftover of a crash.
+    /// Maximum inbound streams per peer. An additional stream replaces the peer's oldest, which is usually
+    /// left over from a crash.
     pub inbound_streams_per_peer: usize,
-    /// Streams from peers in total; further connections are closed before their handshake.
+    /// Maximum inbound streams in total. Additional connections are closed before their handshake.
     pub inbound_streams: usize,
-    /// Streams to peers, open or being opened; beyond that, sending fails.
+    /// Maximum outbound streams, including those still connecting. A send that needs another stream fails.
     pub outbound_streams: usize,
-    /// Messages queued for one peer; beyond that, sending fails.
+    /// Maximum number of messages queued per peer. Additional sends fail.
     pub queue_messages: usize,
-    /// Bytes queued for one peer; beyond that, sending fails.
+    /// Maximum number of bytes queued per peer. Additional sends fail.
     pub queue_bytes: usize,
-    /// Joins in progress at one time; further joiners are told that the node is busy. Each may hold a
-    /// response of a megabyte.
+    /// Maximum concurrent joins, each of which may buffer a 1 MiB response. Additional joins are rejected as
+    /// busy.
     pub joins: usize,
     /// Maximum concurrent joins from one source address (IPv6: one /64). Anyone who has seen a token ID can
     /// start joins and stall them.
@@ -68,7 +68,7 @@ pub struct Limits {
     pub join_answer: Duration,
     /// How long [`Transport::shutdown`](crate::Transport::shutdown) waits for queued messages to leave.
     pub shutdown: Duration,
-    /// Packets queued for the owner; additional ones are dropped and counted.
+    /// Capacity of the queue of received packets. Additional packets are dropped and counted.
     pub packets: usize,
     /// Capacity of the owner's queue for messages and requests. Streams wait while the queue is full.
     pub messages: usize,

@@ -25,7 +25,7 @@ const MAX_REFUSING: usize = 64;
 /// Why a message was refused. Nothing was queued, and no failure will be reported for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SendError {
-    /// Over [`MAX_STREAM_MESSAGE`].
+    /// The message is larger than [`MAX_STREAM_MESSAGE`].
     #[error("the message is {0} bytes long, but the limit is {MAX_STREAM_MESSAGE}")]
     TooLarge(usize),
     /// The peer's queue is full.
@@ -73,7 +73,7 @@ struct Table {
     refusing: BTreeSet<NodeId>,
 }
 
-/// Every peer with a stream or a queue.
+/// The send queues and open streams of all peers.
 pub(crate) struct Peers {
     limits: Limits,
     table: Mutex<Table>,
@@ -87,7 +87,8 @@ impl Peer {
         had
     }
 
-    /// Makes the newest open stream the carrier: an older one may be a leftover of a crash.
+    /// Assigns the send queue to the newest open stream, because older streams may be left over from a crash.
+    /// Returns `false` if no stream is open.
     fn adopt(&mut self) -> bool {
         match self.streams.iter().rev().find(|(_, control)| control.is_open()) {
             Some((id, control)) => {
@@ -101,8 +102,7 @@ impl Peer {
 }
 
 impl Table {
-    /// Finds a carrier for a peer with queued messages; returns an address if a stream has to be
-    /// opened.
+    /// Assigns a stream to a peer's queued messages. Returns the address to dial if none is open.
     fn find_carrier(&mut self, id: NodeId) -> Option<SocketAddr> {
         let peer = self.peers.get_mut(&id)?;
         if peer.queue.is_empty() {
@@ -204,7 +204,7 @@ impl Peers {
         Ok(None)
     }
 
-    /// The next message for a stream, if it is the carrier.
+    /// Dequeues the next message for a peer, if the given stream is assigned to its send queue.
     pub(crate) fn take(&self, from: NodeId, control: StreamId) -> Option<Vec<u8>> {
         let mut table = lock(&self.table);
         let peer = table.peers.get_mut(&from)?;
@@ -226,7 +226,7 @@ impl Peers {
         table.peers.iter().filter(|(_, peer)| pending(peer) >= count).map(|(id, _)| *id).collect()
     }
 
-    /// Registers a stream that this node opened, as the carrier.
+    /// Registers a new outbound stream and assigns the peer's send queue to it.
     pub(crate) fn dialled(&self, to: NodeId, control: &Arc<StreamControl>) -> Option<StreamId> {
         let mut table = lock(&self.table);
         table.next_stream += 1;
@@ -275,8 +275,8 @@ impl Peers {
         lock(&self.table).inbound < self.limits.inbound_streams
     }
 
-    /// Registers a stream that the peer opened; if the peer has too many, its oldest is cut. `None` if
-    /// there are too many in total.
+    /// Registers an inbound stream, aborting the peer's oldest stream at the per-peer limit. Returns `None`
+    /// at the total limit or during shutdown.
     pub(crate) fn accepted(
         &self,
         from: NodeId,
@@ -311,14 +311,14 @@ impl Peers {
         Some(id)
     }
 
-    /// How long a stream may be idle now.
+    /// The current idle timeout, which is shorter while many streams are open.
     pub(crate) fn idle_limit(&self) -> Duration {
         let crowded = lock(&self.table).is_crowded(&self.limits);
         if crowded { self.limits.idle_crowded } else { self.limits.idle }
     }
 
-    /// Stops handing messages to a stream. Queued ones get another carrier; returns an address if that
-    /// has to be opened.
+    /// Detaches a stream from the peer's send queue. Returns the address to dial if the remaining messages
+    /// need a new stream.
     pub(crate) fn retire(&self, peer_id: NodeId, id: StreamId) -> Option<SocketAddr> {
         let mut table = lock(&self.table);
         let peer = table.peers.get_mut(&peer_id)?;
@@ -326,8 +326,8 @@ impl Peers {
         if peer.carrier == Carrier::Stream(id) { table.find_carrier(peer_id) } else { None }
     }
 
-    /// Removes a stream that has ended. If it was still the carrier, its queue is lost. Returns whether
-    /// anything was lost: the queue, or messages sent but never confirmed.
+    /// Removes a closed stream, and drops the send queue if it was assigned to that stream. Returns whether
+    /// any queued or unacknowledged messages were lost.
     pub(crate) fn ended(&self, peer_id: NodeId, id: StreamId, unconfirmed: bool) -> bool {
         let mut table = lock(&self.table);
         let Some(peer) = table.peers.get_mut(&peer_id) else { return unconfirmed };

@@ -19,7 +19,7 @@ use tokio::{
     time::Instant,
 };
 
-/// Maximum size of a Noise message, and so in a record.
+/// Maximum size of a record's ciphertext, which is Noise's message size limit.
 const MAX_RECORD: usize = 65_535;
 const TAG_LEN: usize = 16;
 
@@ -44,7 +44,7 @@ pub(crate) enum RecordError {
     /// The deadline passed.
     #[error("the peer is too slow")]
     Slow,
-    /// Not a record, or not one that is allowed now.
+    /// The record is malformed, fails to decrypt, or is invalid in the current state.
     #[error("malformed")]
     Malformed,
     /// The announced message is over the limit.
@@ -84,7 +84,7 @@ impl<'a> Record<'a> {
     }
 }
 
-/// Reads and opens the records of one direction.
+/// Reads and decrypts records from a stream.
 pub(crate) struct Reader<R> {
     io: R,
     session: Arc<StatelessTransportState>,
@@ -169,7 +169,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     }
 }
 
-/// A message that has arrived in part.
+/// A message that is being reassembled from records.
 pub(crate) struct PartialMessage {
     bytes: Vec<u8>,
     total: usize,
@@ -205,7 +205,7 @@ impl PartialMessage {
     }
 }
 
-/// Seals and writes the records of one direction.
+/// Encrypts and writes records to a stream.
 pub(crate) struct Writer<W> {
     io: W,
     session: Arc<StatelessTransportState>,

@@ -41,7 +41,7 @@ pub(crate) struct Shell {
     pub(crate) counters: Arc<Counters>,
     pub(crate) peers: Peers,
     pub(crate) limiter: Arc<HandshakeLimiter>,
-    /// The lowest protocol version that a joiner may support.
+    /// The minimum protocol version required of joining nodes.
     pub(crate) min_join_version: AtomicU8,
     pub(crate) tasks: Tasks,
     pub(crate) owner: mpsc::WeakSender<Incoming>,

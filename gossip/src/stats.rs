@@ -4,7 +4,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// One count that only grows.
+/// A monotonically increasing atomic counter.
 #[derive(Debug, Default)]
 pub(crate) struct Counter(AtomicU64);
 
@@ -44,7 +44,7 @@ counters! {
     packets_received,
     /// Total size of the packets received.
     packet_bytes_received,
-    /// Packets handed to the system.
+    /// Packets written to the socket.
     packets_sent,
     /// Total size of the packets sent.
     packet_bytes_sent,
@@ -52,9 +52,9 @@ counters! {
     packets_not_taken,
     /// Packets dropped because the socket's send buffer was full.
     packets_not_sent,
-    /// Packets dropped because they exceeded the largest datagram.
+    /// Packets dropped because they exceeded the maximum datagram size.
     packets_oversized,
-    /// Errors of the system while sending or receiving packets.
+    /// Socket errors while sending or receiving packets.
     packet_errors,
     /// Connections closed before their handshake: too many in progress, too many from one source, or
     /// too many streams.
@@ -68,7 +68,7 @@ counters! {
     streams_opened,
     /// Attempts to open a stream that failed.
     streams_not_opened,
-    /// Streams cut because the peer was too slow, silent, or violated the protocol.
+    /// Streams aborted because the peer timed out or violated the protocol.
     streams_cut,
     /// Messages received completely.
     messages_received,
@@ -76,12 +76,12 @@ counters! {
     message_bytes_received,
     /// Messages that the peer confirmed.
     messages_delivered,
-    /// Messages sent, complete or not.
+    /// Messages whose transmission was started.
     messages_sent,
     /// Total size of the messages sent.
     message_bytes_sent,
     /// Joins refused, in plaintext or after the handshake.
     joins_refused,
-    /// Joins answered.
+    /// Join requests that received a successful response.
     joins_answered,
 }

@@ -11,8 +11,7 @@ use std::{
 
 use tokio::{sync::watch, task::JoinSet};
 
-/// Locks, even after a panic elsewhere: the data behind these locks is valid between any two
-/// statements.
+/// Locks a mutex, ignoring poisoning. The guarded data is valid between any two statements.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

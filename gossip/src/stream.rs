@@ -37,7 +37,7 @@ pub(crate) type StreamWriter = Writer<OwnedWriteHalf>;
 #[derive(Debug)]
 pub(crate) struct StreamControl {
     inbound: bool,
-    /// Takes no more messages from the queue.
+    /// Whether the stream has stopped taking messages from the peer's send queue.
     retired: AtomicBool,
     cut: AtomicBool,
     cut_wake: Notify,
@@ -45,12 +45,12 @@ pub(crate) struct StreamControl {
     flow: Mutex<Flow>,
 }
 
-/// Progress of both directions.
+/// Message counts, acknowledgements and close state for both directions of a stream.
 #[derive(Debug)]
 struct Flow {
     /// When a record was last sent or received.
     active: Instant,
-    /// When the peer last acknowledged something while more was unconfirmed.
+    /// When the current wait for an ack began, or `None` if all sent messages are acknowledged.
     waiting: Option<Instant>,
     sent: u64,
     confirmed: u64,
@@ -142,7 +142,7 @@ impl Flow {
     }
 }
 
-/// A stream with everything that its task needs.
+/// The state of the task that runs one stream.
 pub(crate) struct StreamTask {
     pub(crate) shell: Arc<Shell>,
     pub(crate) peer: NodeId,
@@ -322,7 +322,7 @@ impl StreamTask {
         WriteAction::Wait(give_up.into_iter().chain(idle_check).min().unwrap_or(now + limits.idle))
     }
 
-    /// The acknowledgement that is due, if any.
+    /// Returns the cumulative message count to acknowledge, if it has changed, and marks it as sent.
     fn take_ack(&self) -> Option<u64> {
         let mut flow = lock(&self.control.flow);
         if flow.ack_sent == flow.received {

@@ -39,7 +39,7 @@ pub struct Config {
     pub identity: Identity,
     /// The cluster that peers must belong to.
     pub cluster: ClusterId,
-    /// Limits of connections, queues and times.
+    /// Connection limits, queue capacities and timeouts.
     pub limits: Limits,
 }
 

@@ -20,7 +20,7 @@ use crate::{
     stop::Stop,
 };
 
-/// Packets received before other tasks get their turn.
+/// Maximum number of packets received before yielding to other tasks.
 const RECEIVE_BATCH: usize = 64;
 
 /// Pause after a system error that may last (such as out of memory), to avoid a busy loop.
@@ -29,7 +29,7 @@ const ERROR_RETRY_DELAY: Duration = Duration::from_millis(10);
 /// A packet and its source address.
 pub(crate) type Packet = (SocketAddr, Vec<u8>);
 
-/// Receives until the transport stops.
+/// Forwards received packets to `channel` until the transport stops.
 pub(crate) async fn receive(
     socket: Arc<UdpSocket>,
     channel: mpsc::Sender<Packet>,

@@ -66,7 +66,7 @@ fn route_source(local: SocketAddr, peers: &[SocketAddr]) -> Option<IpAddr> {
     found.or_else(|| DOCUMENTATION_ADDRESSES.iter().find_map(|ip| source(SocketAddr::new(*ip, 9))))
 }
 
-/// Whether a socket bound to `local`, which is unspecified, receives packets to this address.
+/// Whether a socket bound to the wildcard address `local` receives packets sent to `ip`.
 fn is_received_by(local: SocketAddr, ip: IpAddr) -> bool {
     local.is_ipv6() || ip.is_ipv4()
 }
@@ -77,7 +77,7 @@ fn most_frequent(found: &[IpAddr]) -> Option<IpAddr> {
     found.iter().rev().max_by_key(times).copied()
 }
 
-/// The system's view of this host's addresses.
+/// Queries this host's addresses and routes.
 trait Host {
     /// Whether this host has the address.
     fn has(&self, ip: IpAddr) -> bool;
@@ -86,7 +86,7 @@ trait Host {
     fn find(&self, peers: &[SocketAddr], only: bool) -> Option<IpAddr>;
 }
 
-/// This host, for a node that listens at the given address.
+/// The [`Host`] implementation that queries the operating system. Holds the node's listening address.
 struct System(SocketAddr);
 
 impl Host for System {

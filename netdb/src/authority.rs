@@ -270,7 +270,7 @@ async fn blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work).await.unwrap_or(Err(AuthorityError::Stopped(Stopped)))
 }
 
-/// Reads the key, if this node holds it.
+/// Reads the authority key file. Returns `None` if it doesn't exist.
 pub(crate) fn load(dir: &StateDir, cluster: ClusterId) -> Result<Option<Authority>, StateDirError> {
     let path = dir.authority(cluster);
     if !path.try_exists().map_err(|error| StateDirError::io("access", &path, &error))? {
@@ -319,7 +319,7 @@ fn parse(text: &str) -> Option<Authority> {
     Some(Authority::from_bytes(seed.as_slice().try_into().ok()?))
 }
 
-/// The cipher for a passphrase.
+/// Derives the cipher for an exported key from `passphrase`, using Argon2id.
 fn cipher(passphrase: &str, salt: &[u8]) -> Option<ChaCha20Poly1305> {
     let params = Params::new(ARGON2_COST.0, ARGON2_COST.1, 1, Some(32)).ok()?;
     let mut key = Zeroizing::new([0; 32]);

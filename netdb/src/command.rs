@@ -26,7 +26,7 @@ pub(crate) enum Command {
 pub(crate) struct Stop {
     /// The stop reason to announce to peers, or `None` if the last handle was dropped.
     pub(crate) how: Option<Farewell>,
-    /// Receives the result once sockets and files are free again.
+    /// Receives the result once the sockets and files are closed.
     pub(crate) reply: Option<Reply<Result<(), StorageError>>>,
 }
 

@@ -50,7 +50,7 @@ pub enum ConfigError {
         /// The naming rule that the host name violates.
         error: NameError,
     },
-    /// The address is not reachable.
+    /// The address to advertise has a wildcard IP address or port 0.
     #[error("{0} can't be advertised; specify an address and port that other hosts can reach")]
     Advertise(SocketAddr),
     /// The host has no default route, and not exactly one address.
@@ -94,7 +94,7 @@ impl Config {
         self.node_name().map(drop)
     }
 
-    /// The node's name.
+    /// The configured node name, or else the system's host name.
     pub(crate) fn node_name(&self) -> Result<Name, ConfigError> {
         if let Some(name) = &self.name {
             return Ok(name.clone());
@@ -105,7 +105,7 @@ impl Config {
     }
 }
 
-/// Whether other nodes can send to this address.
+/// Whether the address has a specific IP address and a non-zero port.
 pub(crate) fn is_reachable(address: SocketAddr) -> bool {
     !address.ip().is_unspecified() && address.port() != 0
 }

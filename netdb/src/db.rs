@@ -46,7 +46,7 @@ use crate::{
 /// Maximum number of rows in one page, so that no page keeps the node busy for long.
 pub const MAX_PAGE: usize = 1024;
 
-/// How long [`NetDb::token`] waits for the token that follows a leave.
+/// How long [`NetDb::token`] waits for the join token to be rotated after a node has left.
 const TOKEN_ROTATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The node was stopped, through this handle or another.
@@ -66,7 +66,7 @@ pub enum StopError {
 /// Why a change of the node's state did not succeed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError<E: std::error::Error> {
-    /// The node refused; nothing changed.
+    /// The node rejected the change. Nothing changed.
     #[error("{0}")]
     Refused(E),
     /// The change was applied and may have reached peers, but is not on disk yet, so a crash would undo it
@@ -81,7 +81,7 @@ pub enum ChangeError<E: std::error::Error> {
 /// Why the new address was not advertised.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AdvertiseError {
-    /// The address is not reachable; nothing changed.
+    /// The address is invalid or could not be detected. Nothing changed.
     #[error(transparent)]
     Address(#[from] ConfigError),
     /// The node has stopped. Nothing changed.
@@ -89,7 +89,7 @@ pub enum AdvertiseError {
     Stopped(#[from] Stopped),
 }
 
-/// An error that can't occur: only the disk can make the operation fail.
+/// An uninhabited error type, for changes that the node never rejects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Never {}
 
@@ -105,7 +105,7 @@ pub struct NetDb {
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) commands: mpsc::Sender<Command>,
-    /// Closed when the node has ended.
+    /// A channel that closes when the node's task exits.
     pub(crate) ended: watch::Receiver<()>,
     pub(crate) id: NodeId,
     pub(crate) identity: Identity,
@@ -203,7 +203,7 @@ impl NetDb {
         self.call(|driver| driver.node.known_networks()).await
     }
 
-    /// The nodes of the cluster as this one sees them, itself included.
+    /// Returns this node's view of the cluster members, including itself.
     pub async fn members(&self) -> Result<Vec<MemberInfo>, Stopped> {
         self.call(|driver| driver.node.members()).await
     }
@@ -432,7 +432,8 @@ impl NetDb {
         }
     }
 
-    /// The rows after `after`, at most `limit` and never more than [`MAX_PAGE`]. Empty at the end.
+    /// Returns the next page of rows following `after`, with at most `limit` rows, capped at [`MAX_PAGE`]. An
+    /// empty page marks the end.
     pub async fn rows_page(
         &self,
         filter: &Filter,
@@ -448,7 +449,7 @@ impl NetDb {
         .await
     }
 
-    /// Applies new timings and limits, as far as they can change in a running node.
+    /// Applies those settings that can be changed without a restart.
     pub async fn reload(&self, settings: Settings) -> Result<(), ChangeError<InvalidConfig>> {
         settings.validate().map_err(ChangeError::Refused)?;
         let reload = self.call(move |driver| {

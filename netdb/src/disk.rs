@@ -87,11 +87,11 @@ struct FinishedTransaction {
     took: Duration,
 }
 
-/// The store with the changes waiting for it.
+/// The database and its queue of pending commits.
 #[derive(Debug)]
 pub(crate) struct Disk {
     path: PathBuf,
-    /// `None` while a transaction uses it.
+    /// The database, or `None` while a running transaction owns it.
     storage: Option<Storage>,
     running: Option<JoinHandle<FinishedTransaction>>,
     waiting: Option<CommitGroup>,
@@ -103,7 +103,7 @@ pub(crate) struct Disk {
 }
 
 impl CommitGroup {
-    /// Adds later changes.
+    /// Merges a later group into this group. Later changes to a key overwrite earlier changes.
     fn add(&mut self, later: Self) {
         self.batch.extend(later.batch);
         self.ids.last = later.ids.last;
@@ -163,7 +163,7 @@ impl Disk {
         self.running.is_none() && self.waiting.is_none()
     }
 
-    /// The error that keeps commits from becoming durable at present.
+    /// The error of the last transaction, if it failed.
     pub(crate) fn failure(&self) -> Option<&StorageError> {
         self.failure.as_ref().map(|(error, _)| error)
     }

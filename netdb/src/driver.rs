@@ -71,7 +71,7 @@ pub(crate) struct Parts {
     pub(crate) address_monitor: Option<AddressMonitor>,
 }
 
-/// The owner of a node with its sockets and disk.
+/// The event loop that connects the sans-IO node to its sockets and disk.
 pub(crate) struct Driver {
     pub(crate) node: Node,
     pub(crate) transport: Transport,
@@ -247,7 +247,7 @@ impl Driver {
         self.write_deferred();
     }
 
-    /// Carries out all outputs of the node.
+    /// Drains the node's outputs: sends messages, queues commits and dispatches events.
     pub(crate) fn flush(&mut self) {
         let now = self.now();
         while let Some(output) = self.node.poll_output(now) {

@@ -6,7 +6,8 @@
 use getrandom::SysRng;
 use rand::{CryptoRng, Rng, rand_core::UnwrapErr};
 
-/// The system's generator. It fails only where there is none, and then no node can run.
+/// The operating system's random number generator. It panics if unavailable, since no node can run without
+/// it.
 pub(crate) fn system() -> impl CryptoRng + Send + Sync + 'static {
     UnwrapErr(SysRng)
 }

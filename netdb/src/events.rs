@@ -21,7 +21,7 @@ pub enum EventsError {
     Stopped(#[from] Stopped),
 }
 
-/// A listener; see [`NetDb::events`](crate::NetDb::events).
+/// A subscription to node and cluster events, created by [`NetDb::events`](crate::NetDb::events).
 #[derive(Debug)]
 pub struct Events {
     receiver: broadcast::Receiver<NodeEvent>,

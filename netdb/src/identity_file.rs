@@ -17,7 +17,7 @@ use zeroize::Zeroizing;
 use crate::state_dir::{StateDir, StateDirError, check_file, create_private};
 
 const HEADER: &str = "netdb identity 1";
-/// Longer than any identity file; longer ones are refused.
+/// Maximum accepted size of an identity file, in bytes. Valid files are much smaller.
 const MAX_LEN: u64 = 4096;
 
 /// Reads the identity, or `None` if there is none yet.
@@ -37,8 +37,7 @@ pub(crate) fn load(dir: &StateDir) -> Result<Option<Identity>, StateDirError> {
     parse(text).map(Some).map_err(damaged)
 }
 
-/// Writes the identity of a node that had none, while holding the directory's lock. Either all of it is
-/// on disk, or nothing.
+/// Atomically creates the identity file, and fails if it exists. The caller must hold the directory's lock.
 pub(crate) fn save(dir: &StateDir, identity: &Identity) -> Result<(), StateDirError> {
     let path = dir.identity();
     let part = path.with_extension("new");

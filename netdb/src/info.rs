@@ -11,7 +11,7 @@ use crate::disk::{StorageState, StorageStats};
 pub struct Info {
     /// Cluster, identity, name, clock and health.
     pub node: NodeInfo,
-    /// The address to which its sockets are bound.
+    /// The address to which the node's sockets are bound.
     pub listen: SocketAddr,
     /// The node's state directory.
     pub state_dir: PathBuf,
@@ -22,15 +22,15 @@ pub struct Info {
 /// Counters since the node was opened.
 #[derive(Clone, Debug)]
 pub struct Stats {
-    /// Tables and their dissemination.
+    /// Counters for tables and replication.
     pub node: NodeStats,
-    /// Packets, links and membership.
+    /// Counters for packets, links and membership.
     pub gossip: netdb_gossip_core::stats::Stats,
-    /// Sockets and streams.
+    /// Counters for sockets and streams.
     pub transport: netdb_gossip::Stats,
-    /// Commits and transactions.
+    /// Counters for commits and disk transactions.
     pub storage: StorageStats,
-    /// Watches open now.
+    /// The number of open watches.
     pub watches: usize,
     /// The current length of the queues.
     pub queues: Queues,
@@ -47,7 +47,7 @@ pub struct Queues {
     pub records: usize,
     /// Bytes of frames queued for peers or in flight.
     pub link_bytes: usize,
-    /// Watches whose watcher is behind.
+    /// The number of watches whose event channel is full.
     pub watches: usize,
     /// How long the slowest watcher's channel has been full.
     pub watch_lag: Duration,

@@ -24,10 +24,10 @@ use crate::{
 /// Why creating a cluster failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InitError {
-    /// A setting is wrong; nothing was done.
+    /// A setting is invalid. Nothing changed.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// The directory already belongs to a member of a cluster, and stays as it is.
+    /// The state directory already belongs to a cluster member. It was not modified.
     #[error(
         "{0} already belongs to a cluster; start netnode to use that cluster, or choose another state \
          directory for a new cluster"
@@ -170,7 +170,7 @@ impl From<StateError> for InitError {
     }
 }
 
-/// Stores the first state of a node durably. The caller holds the lock.
+/// Writes a node's initial state to disk. The caller must hold the directory's lock.
 pub(crate) fn store(
     dir: &StateDir,
     cluster: ClusterId,
@@ -180,7 +180,7 @@ pub(crate) fn store(
     Ok(dir.sync()?)
 }
 
-/// The token of a cluster that was just created.
+/// Extracts the join token from the initial state of a new cluster.
 fn read_token(identity: &Identity, name: &Name, ops: &[DiskOp]) -> Result<TokenInfo, InitError> {
     let pairs = ops.iter().filter_map(|op| Some((op.key.clone(), op.value.clone()?)));
     let node = Node::start(

@@ -12,7 +12,7 @@ use crate::{
 /// The internal state of a node.
 #[derive(Clone, Debug)]
 pub struct Insides {
-    /// Tables, timers and links.
+    /// The state of the core's tables, timers and links.
     pub node: NodeInsides,
     /// The current length of each queue, and its limit.
     pub queues: Vec<Queue>,
@@ -25,7 +25,7 @@ pub struct Insides {
 /// The occupancy of an internal queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Queue {
-    /// A short description of its items.
+    /// A short description of the queue's contents.
     pub name: &'static str,
     /// The current length.
     pub depth: usize,

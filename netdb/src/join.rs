@@ -23,7 +23,7 @@ use crate::{
     storage::StorageError,
 };
 
-/// Time limit for each member.
+/// Timeout for a join attempt through one member.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The result of a join: the node is a member now, and can be opened.
@@ -40,19 +40,19 @@ pub struct Joined {
     pub name_taken: bool,
 }
 
-/// Why the node is not a member. Nothing was written, except for [`JoinError::NotWritten`].
+/// Why joining a cluster failed. Nothing was written, except for [`JoinError::NotWritten`].
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
-    /// A setting is wrong.
+    /// A setting is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// The text is not a token.
+    /// The join token could not be parsed.
     #[error(transparent)]
     Token(#[from] ParseTokenError),
     /// The list of peers is empty.
     #[error("specify the address of at least one host in the cluster")]
     NoPeers,
-    /// The directory already belongs to a member of a cluster, and stays as it is.
+    /// The state directory already belongs to a cluster member. It was not modified.
     #[error(
         "{0} already belongs to a cluster; leave that cluster first, or choose another state directory"
     )]
@@ -80,7 +80,7 @@ pub enum JoinError {
     NotWritten(String),
 }
 
-/// The error of each member that was asked, in that order; never empty.
+/// The address and error of each failed join attempt, in order. Never empty.
 #[derive(Debug)]
 pub struct Attempts(pub Vec<(SocketAddr, netdb_gossip::JoinError)>);
 
@@ -189,12 +189,12 @@ impl Joiner {
         Ok(Self { config: config.clone(), name, token, identity })
     }
 
-    /// The keys that the node will have.
+    /// The secret keys with which the node will join.
     pub fn identity(&self) -> &Identity {
         &self.identity
     }
 
-    /// The cluster of the token.
+    /// The ID of the cluster that issued the join token.
     pub fn cluster(&self) -> ClusterId {
         self.token.cluster()
     }
@@ -254,7 +254,7 @@ pub(crate) async fn ask_application(
     }
 }
 
-/// Asks the members one after the other; returns the first response.
+/// Sends a request to each of `peers` in turn, and returns the first successful response.
 pub(crate) async fn ask(
     token: &Token,
     identity: &Identity,

@@ -14,13 +14,13 @@ use crate::{
     table::Table,
 };
 
-/// Why attaching, detaching or marking as complete did not succeed.
+/// An error from [`NetDb::attach`], [`Network::detach`] or [`Network::mark_complete`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AttachError {
     /// The name is not valid for a network; nothing changed.
     #[error("invalid network name: {0}")]
     Name(#[from] NameError),
-    /// The node refused; nothing changed.
+    /// The node rejected the operation. Nothing changed.
     #[error(transparent)]
     Refused(#[from] Refused),
     /// The change was made, but a crash would undo it until it is on disk; the node keeps trying.
@@ -41,7 +41,7 @@ impl From<ChangeError<Refused>> for AttachError {
     }
 }
 
-/// Why the wait for a network ended early.
+/// An error from [`Network::wait_synced`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SyncError {
     /// The node is not attached, or was detached meanwhile.

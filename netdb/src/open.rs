@@ -29,7 +29,7 @@ use crate::{
 /// Why the node was not started. Nothing runs, and nothing on disk was changed except for a lock file.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// A setting is wrong.
+    /// A setting is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// The state directory contains no node, or one that has left its cluster.
@@ -56,7 +56,7 @@ pub enum OpenError {
     Bind(#[from] BindError),
 }
 
-/// The state of a node, loaded and locked.
+/// The contents of a state directory, and the lock on that directory.
 struct State {
     lock: StateLock,
     identity: Identity,

@@ -14,7 +14,7 @@ use crate::{
     join::{JoinError, ask, ask_application},
 };
 
-/// Why a member did not join its cluster again.
+/// Why a member failed to rejoin its cluster.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RejoinError {
@@ -26,7 +26,7 @@ pub enum RejoinError {
         "the host at that address was evicted or has left the cluster; specify a host that is still in the cluster"
     )]
     FormerMember,
-    /// The only addresses are this node's own.
+    /// All of the given peer addresses belong to this node.
     #[error(
         "that is this host's own address; specify another host, or run the command on the disconnected host"
     )]
@@ -36,7 +36,7 @@ pub enum RejoinError {
     Stopped(#[from] Stopped),
 }
 
-/// A running member with a current join token of its own cluster.
+/// Uses a join token to reconnect a running member to its own cluster.
 #[derive(Debug)]
 pub struct Rejoiner {
     db: NetDb,

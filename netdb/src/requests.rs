@@ -28,13 +28,13 @@ pub enum AskError {
     Stopped(#[from] Stopped),
 }
 
-/// Why a topic can't be served.
+/// Why a handler could not be registered for a topic.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ServeError {
     /// The topic is not a valid name.
     #[error("invalid topic name: {0}")]
     Topic(#[from] NameError),
-    /// The topic is served already.
+    /// The topic already has a handler.
     #[error("topic {0} already has a handler")]
     Served(Name),
     /// [`MAX_TOPICS`] is reached.
@@ -77,7 +77,7 @@ impl Requests {
 }
 
 impl Request {
-    /// The requesting node: an admitted one, or this node itself.
+    /// The sender of the request, which is a cluster member and may be this node.
     pub fn from(&self) -> NodeId {
         self.asked.from
     }

@@ -17,7 +17,7 @@ use nix::unistd::{AccessFlags, access, geteuid};
 const IDENTITY: &str = "identity";
 const STORE: &str = "netdb.redb";
 const AUTHORITY: &str = "authority";
-/// A store being created; renamed to [`STORE`] once it is complete and on disk.
+/// Temporary name of a new database file, which is renamed to [`STORE`] once it is complete and on disk.
 const STORE_NEW: &str = "netdb.redb.new";
 const LOCK: &str = "lock";
 
@@ -56,7 +56,7 @@ pub enum StateDirError {
         path: PathBuf,
         /// The current permission bits.
         mode: u32,
-        /// The widest mode allowed.
+        /// The most permissive mode allowed.
         wanted: u32,
     },
     /// Another node is using the directory.
@@ -67,7 +67,7 @@ pub enum StateDirError {
     Locked {
         /// The directory.
         path: PathBuf,
-        /// The process ID of that node, if the lock file contains it.
+        /// The ID of the process that holds the lock, if the lock file contains it.
         pid: Option<u32>,
     },
     /// The identity file is damaged.
@@ -127,7 +127,7 @@ pub(crate) struct StateDir {
     path: PathBuf,
 }
 
-/// Reserves the directory for this node until it is dropped.
+/// An exclusive lock on the state directory, released on drop.
 #[derive(Debug)]
 pub(crate) struct StateLock {
     file: File,
@@ -161,7 +161,7 @@ impl Drop for StateLock {
 }
 
 impl StateDir {
-    /// The checked directory, or `None` if it does not exist.
+    /// Opens the directory and checks its owner and permissions. Returns `None` if it doesn't exist.
     pub(crate) fn find(path: &Path) -> Result<Option<Self>, StateDirError> {
         let found = match fs::metadata(path) {
             Ok(found) => found,
@@ -175,7 +175,7 @@ impl StateDir {
         Ok(Some(Self { path: path.to_owned() }))
     }
 
-    /// The checked directory, created if it does not exist.
+    /// Like [`StateDir::find`], but creates the directory if it doesn't exist.
     pub(crate) fn create(path: &Path) -> Result<Self, StateDirError> {
         if let Some(found) = Self::find(path)? {
             return Ok(found);
@@ -203,7 +203,7 @@ impl StateDir {
             .map_err(|errno| StateDirError::io("write to", existing, &errno.into()))
     }
 
-    /// Reserves the directory for this process.
+    /// Locks the directory exclusively. Fails if it is already locked.
     pub(crate) fn lock(&self) -> Result<StateLock, StateDirError> {
         let path = self.path.join(LOCK);
         let fail = |doing, error: &io::Error| StateDirError::io(doing, &path, error);
@@ -242,7 +242,7 @@ impl StateDir {
         self.path.join(IDENTITY)
     }
 
-    /// The file with the key that evicts nodes from this cluster.
+    /// The path of the cluster's authority key file.
     pub(crate) fn authority(&self, cluster: ClusterId) -> PathBuf {
         self.path.join(format!("{AUTHORITY}-{cluster}"))
     }

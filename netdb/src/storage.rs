@@ -31,20 +31,20 @@ use crate::state_dir::create_private;
 const CORE: TableDefinition<&[u8], &[u8]> = TableDefinition::new("core");
 const SHELL: TableDefinition<&str, &[u8]> = TableDefinition::new("shell");
 
-/// Keys in the shell's table.
+/// Keys in the metadata table, [`SHELL`].
 const FORMAT: &str = "format";
 const CLUSTER: &str = "cluster";
 
 /// The version of the tables' layout. The core's records have versions of their own.
 const FORMAT_VERSION: u8 = 1;
 
-/// Page cache. Small, because everything is read once and then only written.
+/// Size of redb's page cache. It is small because the data is read only once, at startup.
 const CACHE_BYTES: usize = 8 * 1024 * 1024;
 
-/// Changes to the byte map: the latest for each key.
+/// The changes of one transaction: the new value of each key, or `None` to delete it.
 pub(crate) type Batch = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 
-/// Why the file can't be read or written.
+/// Why the database file can't be read or written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StorageError {
     /// The disk is full.
@@ -53,7 +53,7 @@ pub enum StorageError {
     /// The file system is mounted read-only, perhaps because the disk fails.
     #[error("{} is on a read-only file system; remount the file system as writable", .0.display())]
     ReadOnly(PathBuf),
-    /// The file's permissions changed.
+    /// Permission to access the file was denied.
     #[error("failed to write {}: permission denied; make the file writable for the user that runs this process", .0.display())]
     NotPermitted(PathBuf),
     /// The content does not match its checksums: another program changed it, or the disk returns wrong
@@ -98,14 +98,14 @@ pub enum StorageError {
     },
 }
 
-/// The content of a store when it is opened.
+/// The data loaded from the database file at startup.
 #[derive(Debug)]
 pub(crate) struct Contents {
     pub(crate) cluster: ClusterId,
     pub(crate) pairs: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
-/// The open store.
+/// A handle to the node's database file.
 #[derive(Debug)]
 pub(crate) struct Storage {
     path: PathBuf,
@@ -156,7 +156,7 @@ impl Storage {
         Self { path: path.to_owned(), database: None }
     }
 
-    /// Makes all changes durable, or none.
+    /// Writes `batch` in one atomic, durable transaction.
     pub(crate) fn apply(&mut self, batch: &Batch) -> Result<(), StorageError> {
         let database = match self.database.take() {
             Some(database) => database,

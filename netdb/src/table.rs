@@ -16,13 +16,13 @@ use crate::{
     watch::{Watch, WatchError},
 };
 
-/// Rows of one key fetched at a time: enough for the owners of most keys.
+/// Page size for [`Table::get`]. A key has one row per owner, and most keys fit in one page.
 const GET_PAGE: usize = 64;
 
 /// Why a write was not acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WriteError {
-    /// The write is not possible; nothing changed.
+    /// The node rejected the write. Nothing changed.
     #[error(transparent)]
     Refused(#[from] Refused),
     /// The disk is failing, and a `Cluster` row has to be stored; nothing changed. Write again when
@@ -146,7 +146,7 @@ impl Table {
         self.db.watch(self.filter(prefix.as_ref())).await
     }
 
-    /// A filter for this table's rows, to be narrowed or widened further.
+    /// Returns a filter that selects this table's rows whose key starts with `prefix`.
     pub fn filter(&self, prefix: &[u8]) -> Filter {
         Filter {
             network: Some(self.network.clone()),

@@ -35,7 +35,7 @@ impl Watch {
         Self { id, events, received: 0 }
     }
 
-    /// The unread events among the first `sent` that were put into the channel.
+    /// Drains the channel until a total of `sent` events have been received since the watch was opened.
     pub(crate) fn take_until(&mut self, sent: u64) -> impl Iterator<Item = Event> {
         std::iter::from_fn(move || {
             let event = (self.received < sent).then(|| self.events.try_recv().ok())??;

@@ -38,12 +38,12 @@ impl Authority {
         Self::from_bytes(&seed)
     }
 
-    /// The key with this seed.
+    /// Creates a key from its Ed25519 seed.
     pub fn from_bytes(seed: &[u8; 32]) -> Self {
         Self(SigningKey::from_bytes(seed))
     }
 
-    /// The seed, for the authority's own file only.
+    /// Returns the secret seed. Store it only in the authority key file.
     pub fn to_bytes(&self) -> Zeroizing<[u8; 32]> {
         Zeroizing::new(self.0.to_bytes())
     }

@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 
 use serde::{Serialize, de::DeserializeOwned};
 
-/// Bytes did not decode: malformed, over the limit, or followed by something else.
+/// A decoding error: the input is malformed, exceeds the size limit, or has trailing bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed message")]
 pub struct Malformed;

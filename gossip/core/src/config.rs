@@ -12,19 +12,18 @@ const fn ms(millis: u64) -> Duration {
 /// Intervals and limits for membership and links. Each field documents its trade-off and valid range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// How often a node probes its neighbour on the ring. Shorter finds a dead node sooner and costs
-    /// one ping and one ack (about 190 bytes) each time. 10 ms to 1 min.
+    /// How often a node probes its successor on the ring of node IDs. A shorter period detects failures
+    /// sooner. Each probe costs one ping and one ack (about 190 bytes). 10 ms to 1 min.
     pub probe_period: Duration,
-    /// How long a ping waits for its ack before it is repeated and relays are asked; after three of
-    /// these the target is suspected. Must be above the usual round trip. 1 ms to 1 min, three of
-    /// them at most five probe periods.
+    /// How long to wait for an ack before pinging again, directly and through relays. The target is suspected
+    /// after three timeouts. Must exceed the usual RTT. 1 ms to 1 min, and at most 5/3 of `probe_period`.
     pub probe_timeout: Duration,
     /// How many members are asked to ping a target that does not respond. 0 to 16.
     pub indirect_probes: usize,
     /// A random member is probed besides the ring neighbour once in this many periods, in case the node
     /// that should probe it fails to. 1 to 1000.
     pub random_probe_every: u32,
-    /// How long a suspect may take to refute before it is declared down. 10 ms to 10 min.
+    /// How long a suspected member has to refute the suspicion before it is declared down. 10 ms to 10 min.
     pub suspicion: Duration,
     /// Minimum time between two rounds of membership gossip; rounds happen only while updates are pending. 1
     /// ms to 1 min.
@@ -34,11 +33,11 @@ pub struct Config {
     /// How often a random live member is asked for its member list, even without any sign of a
     /// difference. 100 ms to 1 day.
     pub announce_period: Duration,
-    /// The first pause before a down member is contacted again, so that partitions heal. 10 ms to 1 h.
+    /// Initial interval between attempts to contact a down member, which heal partitions. 10 ms to 1 h.
     pub announce_down_min: Duration,
-    /// The longest pause between two such attempts. At least `announce_down_min`, at most 1 day.
+    /// Maximum interval between attempts to contact a down member. `announce_down_min` to 1 day.
     pub announce_down_max: Duration,
-    /// When a down member is forgotten. 1 s to 30 days.
+    /// How long a down member stays in the member list. 1 s to 30 days.
     pub forget_down_after: Duration,
     /// Maximum number of members kept; updates about additional members are counted and dropped. 2 to 65,536.
     pub max_members: usize,
@@ -50,7 +49,7 @@ pub struct Config {
     pub initial_rto: Duration,
     /// Retransmissions of a frame before it is reported lost. 0 to 16.
     pub max_retries: u32,
-    /// Maximum number of packets with acknowledged frames in flight to one peer. 1 to 64.
+    /// Maximum number of unacknowledged packets with reliable frames per peer. 1 to 64.
     pub window: u32,
     /// Maximum number of bytes queued or in flight to one peer; beyond that sending is refused. 64 KiB to 64
     /// MiB.
@@ -183,7 +182,7 @@ impl Config {
         }
     }
 
-    /// Every field clamped into its range.
+    /// Returns a copy with every field clamped to its valid range.
     pub(crate) fn clamped(&self) -> Self {
         let day = ms(24 * 3_600_000);
         let minute = ms(60_000);

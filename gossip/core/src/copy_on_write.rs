@@ -3,8 +3,8 @@
 use alloc::sync::Arc;
 use core::ops::{Deref, DerefMut};
 
-/// Copy on write: a clone costs a counter, and the first change makes a private copy. Outside the
-/// simulator nothing is shared, so nothing is ever copied.
+/// A copy-on-write value. Cloning increments a reference count, and the first mutation makes a private copy.
+/// Only the simulator shares values, so production code never copies.
 #[derive(Debug, Default)]
 pub struct Shared<T>(Arc<T>);
 

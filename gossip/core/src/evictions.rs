@@ -17,13 +17,13 @@ use crate::{
     identity::{ClusterId, NodeId, PublicIdentity},
 };
 
-/// Maximum number of nodes that an eviction may name: it has to fit a stream message.
+/// Maximum number of evicted and remaining nodes in an eviction, so that it fits in a stream message.
 pub const MAX_NAMED: usize = 60_000;
 /// Maximum number of concurrent evictions, which arise when copies of the authority key are used
 /// independently.
 const MAX_CONCURRENT: usize = 16;
 
-/// The secret with which members vouch for new ones.
+/// The secret from which members derive the admission proofs of new nodes.
 pub type AdmissionSecret = [u8; 32];
 
 /// An eviction, signed by the cluster's authority.
@@ -42,7 +42,7 @@ pub struct Eviction {
     signature: Vec<u8>,
 }
 
-/// All evictions that a node knows, and the secret that came with the latest.
+/// All evictions known to a node, and the admission secret of the latest eviction.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Evictions {
     /// The first authority that this node was configured to trust, if the cluster was created without an

@@ -42,17 +42,16 @@ mod tests;
 
 /// Minimum time between two reports of an unknown key.
 pub const UNKNOWN_KEY_PERIOD: Duration = Duration::from_secs(1);
-/// How long packets of older protocol versions are still accepted after a change, so that all nodes
-/// hear of it.
+/// How long older protocol versions are still accepted after an upgrade, while the upgrade propagates.
 pub const VERSION_GRACE: Duration = Duration::from_secs(30);
 
 /// The arguments of [`Gossip::new`].
 pub struct Setup {
-    /// Settings, clamped into their legal ranges; [`Config::validate`] finds wrong ones beforehand.
+    /// The settings. Invalid values are clamped; use [`Config::validate`] to detect them first.
     pub config: Config,
     /// The cluster whose packets are accepted.
     pub cluster: ClusterId,
-    /// This node.
+    /// This node's ID, generation, revision and address.
     pub member: Member,
     /// The cluster keys that seal and open packets.
     pub keyring: Keyring,
@@ -111,8 +110,7 @@ pub enum Output {
         /// Source address (unauthenticated).
         from: SocketAddr,
     },
-    /// A member sends packets of a higher protocol version than this node: the cluster has moved on to
-    /// it.
+    /// A member sent a packet with this higher protocol version, so the cluster has been upgraded.
     NewerVersion(u8),
     /// A packet of a protocol version that the cluster no longer accepts was dropped.
     OutdatedVersion {
@@ -126,7 +124,7 @@ pub enum Output {
     Rerouted {
         /// The node.
         to: NodeId,
-        /// The former address no longer responds.
+        /// Whether the route changed because the previous address is no longer usable.
         is_lost: bool,
     },
     /// Traffic is blocked because a node's public keys are unknown. Call [`Gossip::meet`] as soon as the keys
@@ -155,18 +153,18 @@ pub enum Output {
 /// Why a frame was refused. Nothing was queued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SendError {
-    /// Not a member, or this node itself.
+    /// The destination is not a member, or is this node.
     #[error("the host is not in the cluster")]
     Unknown,
     /// The member is down.
     #[error("the host is down")]
     Down,
-    /// Larger than [`Gossip::max_frame`].
+    /// The frame is larger than [`Gossip::max_frame`].
     #[error("the frame is {len} bytes long, but a packet can carry only {max}")]
     TooLarge {
         /// Length of the frame.
         len: usize,
-        /// The limit.
+        /// The maximum frame length, in bytes.
         max: usize,
     },
     /// The peer's queue holds as many bytes as [`Config::queue_bytes`] allows.
@@ -207,7 +205,7 @@ pub struct Gossip {
     newcomer_keys: Option<Vec<KeyId>>,
     /// Overrides the key agreement. By default, this node's X25519 key is used.
     agreement: Option<Agreement>,
-    /// Packets of nodes whose keys are not known yet.
+    /// Packets buffered until their senders' public keys are known.
     early: VecDeque<proof::EarlyPacket>,
     /// Rate limit for the introductions sent to each node.
     introduced: Pauses,
@@ -246,7 +244,7 @@ impl Gossip {
         self.route_outputs();
     }
 
-    /// Handles the deadline of [`Gossip::poll_timeout`]; calls at other times do no harm.
+    /// Fires the timers that are due. Calling this before [`Gossip::poll_timeout`] is harmless.
     pub fn handle_timeout(&mut self, now: Now) {
         self.membership.handle_timeout(now.mono);
         self.links.handle_timeout(now);
@@ -258,7 +256,7 @@ impl Gossip {
         [self.membership.next_at(), self.links.next_at()].into_iter().flatten().min()
     }
 
-    /// The next output. Drain after every input: that bounds the queue by what one input can cause.
+    /// Returns the next output. Drain the outputs after every input to keep the queue bounded.
     pub fn poll_output(&mut self, now: Now) -> Option<Output> {
         if let Some(output) = self.outputs.pop_front() {
             return Some(output);
@@ -331,9 +329,8 @@ impl Gossip {
         self.route_outputs();
     }
 
-    /// Sends packets of this protocol version from now on, and refuses older ones after
-    /// [`VERSION_GRACE`]. Versions above [`packet::LAST_VERSION`] count as that one; the version never
-    /// goes down.
+    /// Upgrades outgoing packets to protocol `version`, capped at [`packet::LAST_VERSION`]. Older versions
+    /// are rejected after [`VERSION_GRACE`]. The version never decreases.
     pub fn follow_version(&mut self, now: Now, version: u8) {
         let version = version.min(packet::LAST_VERSION);
         if version > self.version {
@@ -377,13 +374,13 @@ impl Gossip {
         if queued { Ok(()) } else { Err(SendError::Full) }
     }
 
-    /// Whether a peer acknowledged the latest packets sent to it, or none are outstanding: only such a
-    /// peer should relay for others.
+    /// Returns `false` after repeated retransmission timeouts to `id`. Such a peer should not be used as a
+    /// relay.
     pub fn is_responsive(&self, id: NodeId) -> bool {
         self.links.is_responsive(id)
     }
 
-    /// The generator of nonces, for an owner that creates keys.
+    /// The cryptographic random number generator, which the caller may use to generate keys.
     pub fn entropy(&mut self) -> &mut dyn CryptoRng {
         &mut *self.entropy
     }
@@ -403,7 +400,7 @@ impl Gossip {
         self.links.queues()
     }
 
-    /// Every other node known, in ID order, the down ones included.
+    /// Iterates over all other known members in ID order, including those that are down.
     pub fn members(&self) -> impl Iterator<Item = (&Member, MemberState)> {
         self.membership.view().iter().map(|known| (&known.member, known.state))
     }
@@ -460,7 +457,7 @@ impl Gossip {
         self.links.source(id)
     }
 
-    /// The smoothed round trip to `id`, once it was measured.
+    /// The smoothed RTT to `id`, or `None` before the first sample.
     pub fn rtt(&self, id: NodeId) -> Option<Duration> {
         self.links.rtt(id)
     }
@@ -481,7 +478,7 @@ impl Gossip {
         self.links.offset()
     }
 
-    /// Whether the clock of any peer counts in [`cluster_offset`](Self::cluster_offset).
+    /// Whether [`cluster_offset`](Self::cluster_offset) includes a measurement of at least one peer.
     pub fn has_clock_offsets(&self) -> bool {
         self.links.has_offsets()
     }

@@ -35,7 +35,8 @@ impl PartialOrd for NodeId {
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClusterId(pub [u8; 16]);
 
-/// Grows at every start of a node: max(stored + 1, Unix seconds, highest that peers report + 1).
+/// A number that increases each time a node starts: max(stored + 1, Unix seconds, highest that peers report +
+/// 1).
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -55,7 +56,7 @@ impl Generation {
     }
 }
 
-/// The text is not an ID of this kind: 32 hexadecimal digits are expected.
+/// A node or cluster ID could not be parsed. An ID has 32 hexadecimal digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("expected 32 hexadecimal digits")]
 pub struct ParseIdError;
@@ -147,7 +148,7 @@ impl Identity {
         Self { sign: SigningKey::from_bytes(&sign), exchange: StaticSecret::from(*exchange) }
     }
 
-    /// The secret bytes, for the identity file only.
+    /// Returns both secret keys. Store them only in the identity file.
     pub fn to_bytes(&self) -> Zeroizing<Vec<u8>> {
         Zeroizing::new([self.sign.to_bytes(), self.exchange.to_bytes()].concat())
     }
@@ -205,13 +206,13 @@ impl fmt::Debug for Identity {
 #[serde(try_from = "String", into = "String")]
 pub struct Name(String);
 
-/// Why a text is not a [`Name`].
+/// Why a string is not a valid [`Name`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
     /// The text is empty.
     #[error("a name must not be empty")]
     Empty,
-    /// Over 64 bytes.
+    /// The name is longer than 64 bytes.
     #[error("the name is {0} bytes long, but the limit is 64")]
     TooLong(usize),
     /// A character outside the allowed set, or not allowed as the first one.

@@ -38,24 +38,24 @@ pub enum KeyringError {
     /// Installing the key would displace a key that is still accepted. Remove an old key first.
     #[error("the keyring is full ({MAX_KEYS} keys): remove an old key first")]
     Full,
-    /// The key ranks below every remembered key.
+    /// The keyring is full, and the key is older than all of its entries.
     #[error("failed to add key {0}: the keyring is full, and all of its keys are newer")]
     TooOld(KeyId),
     /// The key was removed, and can never be installed again.
     #[error("key {0} was removed from this keyring")]
     Removed(KeyId),
-    /// Not in this keyring: install it first.
+    /// The key is not installed in this keyring.
     #[error("key {0} is not in this keyring")]
     Unknown(KeyId),
-    /// A higher key is in use already; the primary never goes back.
+    /// The key is older than the current primary key, so it can't become primary.
     #[error("key {0} is older than the primary key")]
     Superseded(KeyId),
-    /// The primary key can't be removed: use another first.
+    /// The primary key can't be removed. Make another key primary first.
     #[error("key {0} is the primary key; make another key primary first")]
     Primary(KeyId),
 }
 
-/// A remembered key that is not the primary.
+/// A keyring entry: an installed key, or the tombstone of a removed key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Record {
     Live(Key),
@@ -79,7 +79,7 @@ impl Keyring {
         Self { primary: first, primary_removed: false, others: BTreeMap::new() }
     }
 
-    /// A keyring of one new key, epoch 1.
+    /// Creates a keyring with one random key of epoch 1.
     pub fn generate(entropy: &mut dyn CryptoRng) -> Self {
         Self::new(Key::generate(1, entropy))
     }
@@ -89,7 +89,7 @@ impl Keyring {
         &self.primary
     }
 
-    /// The accepted key with this ID.
+    /// Looks up an installed key by ID.
     pub fn get(&self, id: KeyId) -> Option<&Key> {
         if self.primary.id() == id {
             return Some(&self.primary);
@@ -97,7 +97,7 @@ impl Keyring {
         self.iter().find(|key| key.id() == id)
     }
 
-    /// Every accepted key: the primary, then the others, highest rank first.
+    /// Iterates over the installed keys: first the primary, then the others from newest to oldest.
     pub fn iter(&self) -> impl Iterator<Item = &Key> {
         let others = self.others.values().rev().filter_map(|record| match record {
             Record::Live(key) => Some(key),
@@ -112,7 +112,7 @@ impl Keyring {
         gone.map(|((_, id), _)| *id)
     }
 
-    /// The highest epoch of any remembered key, accepted or removed: the next key gets one more.
+    /// The highest epoch of any installed or removed key. A new key uses the following epoch.
     pub fn highest_epoch(&self) -> u64 {
         let others = self.others.last_key_value().map_or(0, |((epoch, _), _)| *epoch);
         others.max(self.primary.epoch())
@@ -171,7 +171,8 @@ impl Keyring {
         self.others.retain(|(of, _), _| *of <= epoch);
     }
 
-    /// Forgets all removals above the primary, and the keys there that are not `kept`.
+    /// Discards the entries that are newer than the primary key, except installed keys that satisfy `kept`.
+    /// Also cancels a pending removal of the primary key.
     pub fn forget_newer_unless(&mut self, kept: impl Fn(&Key) -> bool) {
         let primary = self.primary.rank();
         self.primary_removed = false;
@@ -195,7 +196,7 @@ impl Keyring {
         changed
     }
 
-    /// Every record, the primary included.
+    /// Returns all entries by rank, including the primary key.
     fn records(&self) -> BTreeMap<Rank, Record> {
         let mut records = self.others.clone();
         let primary =

@@ -106,7 +106,7 @@ impl Kind {
 pub(crate) enum Packed {
     /// Send this packet.
     Draft(NodeId, SocketAddr, Draft),
-    /// Agree on a key with this node first.
+    /// Sending to this node is blocked until a pairwise key has been derived.
     NeedsKeys(NodeId, Option<SocketAddr>),
 }
 
@@ -143,7 +143,7 @@ pub struct LinkInfo {
     pub rtt: Option<Duration>,
     /// Frames that were retransmitted and are still not confirmed.
     pub late: usize,
-    /// Whether the peer confirmed the latest packets, or still has time to.
+    /// `false` after repeated retransmission timeouts, until the peer acknowledges a packet in time.
     pub responsive: bool,
     /// The smoothed packet loss rate, in thousandths.
     pub loss: u16,
@@ -165,7 +165,7 @@ pub(crate) struct Links {
     /// First packet number of a new link: above every number that a forgotten link has used.
     first_number: u64,
     unconfirmed: VecDeque<Unconfirmed>,
-    /// Round trips over all peers, for peers without samples of their own.
+    /// The RTT estimate across all peers, used for peers that have no samples yet.
     rtt: Rtt,
     offsets: Offsets,
     offset: i64,
@@ -214,7 +214,7 @@ impl Links {
         self.peers.get(&id)?.rtt.shortest()
     }
 
-    /// Whether `id` confirmed the latest packets.
+    /// Returns `false` after repeated retransmission timeouts to `id`.
     pub(crate) fn is_responsive(&self, id: NodeId) -> bool {
         self.peers.get(&id).is_none_or(|peer| peer.is_responsive())
     }
@@ -296,7 +296,7 @@ impl Links {
         }
     }
 
-    /// Handles an ack, a time probe or its response. `None` if it is malformed or makes no sense.
+    /// Handles an ack, time probe or time reply. Returns `None` if it is malformed or unexpected.
     pub(crate) fn handle(
         &mut self,
         now: Now,
@@ -363,7 +363,7 @@ impl Links {
         queued
     }
 
-    /// A packet number unused towards every peer, for a packet that any of them may receive.
+    /// Allocates a packet number that is unused on every link, for a broadcast packet.
     pub(crate) fn next_broadcast_number(&mut self) -> u64 {
         let highest = self.peers.values().map(|peer| peer.next_number).max();
         let number = self.first_number.max(highest.unwrap_or_default());
@@ -406,7 +406,7 @@ impl Links {
         self.peers.get(&id).is_some_and(|peer| peer.pair.is_none())
     }
 
-    /// The key that `me` and another node share in this epoch, if they have agreed on a secret.
+    /// The pairwise key with `id` under the cluster key `epoch`, or `None` before key agreement.
     pub(crate) fn shared_key(
         &mut self,
         (me, id): (NodeId, NodeId),
@@ -415,13 +415,12 @@ impl Links {
         Some(self.peers.get_mut(&id)?.pair.as_mut()?.key(epoch, me, id))
     }
 
-    /// The key last used with a node.
+    /// The most recently used pairwise key for `id`.
     pub(crate) fn last_key(&self, id: NodeId) -> Option<&SharedKey> {
         Some(self.peers.get(&id)?.pair.as_ref()?.last())
     }
 
-    /// Marks `id` as a member, whose link is never dropped to make room. Without a link there is
-    /// nothing to mark.
+    /// Marks the link to `id`, if any, as a member's link, which is exempt from [`MAX_STRANGERS`].
     pub(crate) fn member_up(&mut self, id: NodeId) {
         if let Some(peer) = self.peers.get_mut(&id) {
             let was_member = core::mem::replace(&mut peer.member, true);
@@ -543,7 +542,7 @@ impl Links {
         }
     }
 
-    /// Updates both indexes after a change at `id`.
+    /// Updates `ready` and `deadlines` after the link to `id` changed.
     fn reindex(&mut self, id: NodeId) {
         let Some(peer) = self.peers.get_mut(&id) else { return };
         if peer.is_ready() {
@@ -579,7 +578,7 @@ impl Links {
         }
     }
 
-    /// Counts a peer's clock offset in the cluster's median, if it is a live member.
+    /// Updates a peer's contribution to the median clock offset. Only live members contribute.
     fn recount_offset(&mut self, id: NodeId) {
         let Some(peer) = self.peers.get_mut(&id) else { return };
         let ahead = peer.clock.ahead().filter(|_| peer.member);

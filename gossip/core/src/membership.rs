@@ -73,12 +73,12 @@ use crate::{
 
 /// Address conflicts are checked this long after a change, so that many changes cost one check.
 const CONFLICT_DELAY: Duration = Duration::from_millis(100);
-/// How often members that were down for long enough are removed.
+/// Interval between scans for members that have been down for `forget_down_after`.
 const FORGET_INTERVAL: Duration = Duration::from_mins(1);
-/// How many members handed to `contact` get an announcement.
+/// Number of random members to which a joining node announces itself.
 const CONTACT_ANNOUNCES: usize = 5;
 
-/// A message waiting for a packet.
+/// A membership message that is queued for sending.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Outgoing {
     /// The destination. The message is valid only for this generation, revision and address.
@@ -87,32 +87,32 @@ pub(crate) struct Outgoing {
     pub(crate) frame: Vec<u8>,
     /// Whether the peer will reply, in which case a time probe may be piggybacked.
     pub(crate) expects_reply: bool,
-    /// Retransmitted until acknowledged; for members only.
+    /// Whether to retransmit the message until it is acknowledged. Requires the destination to be a member.
     pub(crate) acked: bool,
 }
 
 /// The membership timers. Timers with the same deadline fire in the order of the variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Timer {
-    /// Continue the probe of this node.
+    /// A ping to the given member timed out: retry, or fail the probe.
     ProbeStep(NodeId),
     /// Start the next probe.
     ProbeTick,
-    /// The suspicion of this node times out.
+    /// The given member's time to refute its suspicion has expired.
     Suspicion(NodeId),
-    /// Ping this suspect with the suspicion, which it may not have heard of.
+    /// Ping the given member to notify it that it is suspected.
     RemindSuspect(NodeId),
     /// Run a round of gossip.
     Gossip,
-    /// Announce to down members.
+    /// Try to contact members that are marked as down.
     Reconnect,
     /// Ask a random member for its member list.
     Announce,
-    /// Take the new revision that was delayed.
+    /// Perform the deferred increment of this node's revision.
     Renew,
     /// Check for nodes that share an address.
     Conflicts,
-    /// Remove members that have been down for long enough.
+    /// Remove members that have been down for `forget_down_after`.
     Forget,
 }
 
@@ -120,11 +120,11 @@ pub(crate) struct Membership {
     foca: Foca<Member, NoCodec, ChaCha8Rng, NoCustomBroadcast>,
     config: Config,
     rng: ChaCha8Rng,
-    /// foca's own incarnation, from the last message it wanted to send.
+    /// This node's SWIM incarnation number, read from the last message that foca produced.
     incarnation: Incarnation,
     /// Whether foca's identity is down and has not been renewed yet. No messages are answered in this state.
     defunct: bool,
-    /// The view was adopted from another node, and foca does not have it yet.
+    /// Whether the member list was copied from another node and has not been loaded into foca yet.
     foca_outdated: bool,
     view: View,
     /// Updates with a higher generation are rejected as forged. The caller keeps this limit current.
@@ -389,7 +389,7 @@ impl Membership {
         }
     }
 
-    /// Runs after every input: takes a new identity if this one was declared down, and schedules
+    /// Runs after every input. Increments this node's revision if it was declared down, and schedules
     /// reconnects.
     fn after_input(&mut self, now: Time, reporter: Option<Member>) {
         if self.renewal.declared_down {
@@ -414,7 +414,7 @@ impl Membership {
         self.send(to, Message::Announce, &[]);
     }
 
-    /// An announcement without a known receiver.
+    /// Encodes an announcement that is not addressed to a specific member.
     pub(crate) fn announcement(&self) -> Vec<u8> {
         let (src, src_incarnation) = (*self.me(), self.incarnation);
         let header = codec::Header { src, src_incarnation, dst: src, message: Message::Announce };

@@ -27,8 +27,7 @@ impl BuildHasher for Seed {
     }
 }
 
-/// Multiplies and folds, eight bytes at a time: IDs are uniform already, the hash only has to depend on the
-/// seed.
+/// A fast multiply-and-fold hasher. Node IDs are already uniformly distributed, so it only mixes in the seed.
 pub(crate) struct IdHasher(u64);
 
 impl Hasher for IdHasher {

@@ -62,13 +62,13 @@ pub use pair_keys::{Agreed, SharedKey};
 pub use queue::{FrameQueue, Framed, Refusal, Refused};
 pub use replay::{ReplayWindow, WINDOW};
 
-/// The smallest packet size that may be configured (every IPv4 host takes it).
+/// The minimum configurable packet size, which every IPv4 host must accept.
 pub const MIN_MTU: usize = 576;
 
-/// The largest packet that is built or opened (a jumbo frame's).
+/// The maximum packet size, which is the size of a jumbo frame.
 pub const MAX_MTU: usize = 9000;
 
-/// Maximum number of bytes in a packet, excluding its frames.
+/// Maximum size of a packet's header, sender fields and authentication tag, in bytes.
 pub const MAX_OVERHEAD: usize = header::LEN + 16 + 2 * varint::MAX_LEN + TAG_LEN;
 
 /// Minimum size of a valid packet.

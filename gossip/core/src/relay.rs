@@ -22,12 +22,12 @@ pub struct Span {
     pub through: NodeId,
 }
 
-/// One copy to send.
+/// One transmission in a tree broadcast.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hop {
     /// The receiver.
     pub to: NodeId,
-    /// The part of the ring to which the receiver forwards it.
+    /// The range of node IDs to which the receiver forwards the message, or `None` for a leaf.
     pub rest: Option<Span>,
 }
 
@@ -54,11 +54,11 @@ impl Span {
     }
 }
 
-/// Cuts `span` among the `members` in it (sorted by ID; `me` is left out), into at most `fanout` groups on
-/// either side of `me`.
+/// Partitions the `members` in `span` into at most `fanout` groups on either side of `me`, and returns one
+/// hop per group. `members` must be sorted by ID, and `me` is skipped.
 ///
-/// A group's head is its first `trusted` member, so that the group does not depend on one that may be
-/// gone; if there is none, its first member.
+/// Each hop goes to the group's first `trusted` member, to avoid relays that may have failed, or else to its
+/// first member.
 pub fn split(
     span: Span,
     members: &[NodeId],

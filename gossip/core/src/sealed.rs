@@ -23,7 +23,7 @@ use zeroize::Zeroizing;
 
 use crate::identity::{Identity, PublicIdentity};
 
-/// Bytes that sealing adds.
+/// Number of bytes by which the ciphertext is longer than the message.
 pub const OVERHEAD: usize = 1 + 32 + TAG_LEN;
 /// The longest message that is sealed or opened; a keyring is far smaller.
 pub const MAX_MESSAGE: usize = 64 * 1024;
@@ -35,7 +35,7 @@ const INFO: &[u8] = b"netdb sealed v1";
 /// Why a message was not sealed or opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SealedError {
-    /// Longer than [`MAX_MESSAGE`], or too short to be sealed bytes.
+    /// The message exceeds [`MAX_MESSAGE`], or the ciphertext is truncated.
     #[error("the message is too large to encrypt; the limit is {MAX_MESSAGE} bytes")]
     Length,
     /// Sealed by a version that this node does not know.

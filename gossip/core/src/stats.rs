@@ -15,7 +15,7 @@ pub struct Stats {
     pub bytes_received: u64,
     /// Datagrams that were dropped, by reason.
     pub drops: Drops,
-    /// Frames ignored in good packets: of an unknown kind, or malformed.
+    /// Unknown or malformed frames in otherwise valid packets.
     pub frames_ignored: u64,
     /// Packets from senders that are marked as down. Such senders are notified of their state.
     pub from_down: u64,
@@ -48,7 +48,7 @@ pub struct MembershipStats {
     pub refutations: u64,
     /// Times that a peer's member list differed for longer than updates take to spread.
     pub differences: u64,
-    /// Times that this node took a new revision because it was declared down.
+    /// Number of times this node incremented its revision after being declared down.
     pub renewals: u64,
 }
 
@@ -65,7 +65,7 @@ pub struct LinkStats {
     pub frames_lost: u64,
     /// Round trips measured.
     pub rtt_samples: u64,
-    /// Membership messages dropped because too many waited for one peer.
+    /// Membership messages dropped because a peer's queue was full.
     pub messages_dropped: u64,
     /// Clock offsets measured.
     pub offset_samples: u64,

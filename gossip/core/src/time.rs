@@ -1,4 +1,4 @@
-//! The two clocks of the cores as plain numbers. They are never read here: the shell hands them in.
+//! Monotonic and wall-clock time types. The sans-IO cores never read a clock; the caller passes in the time.
 
 use core::{
     fmt,
@@ -18,12 +18,12 @@ pub struct Time(pub u64);
 )]
 pub struct Wall(pub u64);
 
-/// One reading of both clocks, taken by the shell at the moment of an input.
+/// The monotonic and wall-clock time at which an input is handled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Now {
-    /// For deadlines and round-trip times.
+    /// Monotonic time, used for deadlines and round-trip times.
     pub mono: Time,
-    /// For stamps and generations only.
+    /// Wall-clock time, used for timestamps and generations.
     pub wall: Wall,
 }
 
@@ -65,7 +65,7 @@ impl Wall {
         self.0 / 1_000_000
     }
 
-    /// This reading moved by `offset` microseconds, saturating at both ends.
+    /// Adds a signed `offset` in microseconds, saturating on overflow.
     #[must_use]
     pub fn offset_by(self, offset: i64) -> Self {
         Self(self.0.saturating_add_signed(offset))

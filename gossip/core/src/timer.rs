@@ -20,7 +20,7 @@ impl<K: Ord + Copy> TimerQueue<K> {
         Self { queue: BTreeSet::new(), set: BTreeMap::new(), sequence: 0 }
     }
 
-    /// Sets the timer of this kind, or moves it.
+    /// Schedules the timer `kind`, replacing its previous deadline.
     pub(crate) fn set(&mut self, at: Time, kind: K) {
         self.sequence += 1;
         if let Some((before, sequence)) = self.set.insert(kind, (at, self.sequence)) {
@@ -52,7 +52,7 @@ impl<K: Ord + Copy> TimerQueue<K> {
         self.queue.first().map(|(at, ..)| *at)
     }
 
-    /// The first timer that is due, and its time.
+    /// Removes the earliest expired timer, and returns its deadline and kind.
     pub(crate) fn pop_due(&mut self, now: Time) -> Option<(Time, K)> {
         if self.next_at()? > now {
             return None;

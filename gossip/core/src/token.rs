@@ -23,7 +23,7 @@ use crate::identity::ClusterId;
 
 /// The start of every token.
 pub const PREFIX: &str = "ndb1-";
-/// Characters of a token after the prefix.
+/// Number of characters in a token, excluding the prefix.
 pub const TEXT_LEN: usize = 55;
 
 const DECODED_LEN: usize = 16 + 16 + 2;
@@ -57,13 +57,13 @@ pub enum ParseTokenError {
     /// The prefix is wrong, so the text is not a token of this version.
     #[error("a join token must start with \"{PREFIX}\"")]
     Prefix,
-    /// Cut short, or too long.
+    /// The token has the wrong length.
     #[error(
         "a join token must have {TEXT_LEN} characters after \"{PREFIX}\", but this token has {0}; copy the \
          whole token again"
     )]
     Length(usize),
-    /// A character that no token contains.
+    /// The token contains a character outside the base32 alphabet.
     #[error(
         "a join token can't contain {0:?}; only the letters a to z and the digits 2 to 7 are valid"
     )]
@@ -81,17 +81,17 @@ impl Token {
         Self { cluster, secret }
     }
 
-    /// The token with this secret.
+    /// Creates a token from a cluster ID and a secret.
     pub fn new(cluster: ClusterId, secret: [u8; 16]) -> Self {
         Self { cluster, secret: Zeroizing::new(secret) }
     }
 
-    /// The cluster that the token admits to.
+    /// The cluster that this token allows a node to join.
     pub fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
-    /// The secret, to be stored only where the keyring is.
+    /// The token's secret. Store it only alongside the keyring.
     pub fn secret(&self) -> &[u8; 16] {
         &self.secret
     }

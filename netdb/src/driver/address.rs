@@ -26,7 +26,7 @@ impl Driver {
         }
     }
 
-    /// Advertises this address permanently.
+    /// Advertises a fixed address and disables address detection.
     pub(crate) fn advertise(&mut self, address: SocketAddr) {
         self.address_monitor = None;
         self.change_address(address);

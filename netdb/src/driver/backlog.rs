@@ -54,7 +54,7 @@ pub(crate) type WriterId = u64;
 pub(super) struct Backlogs(BTreeMap<Name, Backlog<(Write, WriteReply)>>);
 
 impl Backlogs {
-    /// The number of writes that wait.
+    /// The total number of queued writes.
     pub(super) fn len(&self) -> usize {
         self.0.values().map(Backlog::len).sum()
     }
@@ -75,7 +75,8 @@ struct Backlog<T> {
     credit: i64,
     refilled_at: Instant,
     mode: Mode,
-    /// The transport's count of delivered messages once the latest stream probes have arrived.
+    /// The value that the transport's `messages_delivered` counter reaches when all stream probes are
+    /// acknowledged.
     delivered_with_probes: u64,
 }
 
@@ -125,12 +126,12 @@ impl<T> Backlog<T> {
         }
     }
 
-    /// The next write, while there is credit.
+    /// Dequeues the next write, unless the token bucket is empty.
     fn pop(&mut self) -> Option<T> {
         if self.credit > 0 { self.take() } else { None }
     }
 
-    /// The next writes for one batch in bulk mode, which needs no credit.
+    /// Dequeues one batch of writes for bulk mode, bypassing the token bucket.
     fn pop_batch(&mut self) -> Vec<T> {
         let (mut batch, mut size) = (Vec::new(), 0);
         while batch.len() < bulk::BATCH_WRITES

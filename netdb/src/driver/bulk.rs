@@ -18,7 +18,7 @@ use tokio::time::Instant;
 pub(super) const BATCH_WRITES: usize = 128;
 /// A batch ends early when it has this many bytes.
 pub(super) const BATCH_BYTES: usize = 32 * 1024;
-/// Writers wait while a peer has not acknowledged this many stream messages.
+/// Number of unacknowledged stream messages to one peer at which writers must wait.
 pub(super) const WINDOW: usize = 8;
 
 /// How long an incomplete batch waits for further writes.
@@ -27,11 +27,13 @@ const LINGER: Duration = Duration::from_millis(4);
 const IDLE_TIMEOUT: Duration = Duration::from_millis(250);
 /// Bulk mode fails when a peer takes longer than this to acknowledge a probe or a window of batches.
 const STALL_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long packets are used after bulk mode has failed, and after the links were found too slow.
+/// Delay before bulk mode is retried after a failure.
 const RETRY_AFTER_FAILURE: Duration = Duration::from_mins(1);
+/// Delay before bulk mode is retried after the links were found too slow or lossy.
 const RETRY_AFTER_CHECK: Duration = Duration::from_secs(1);
-/// The longest round trip of a good link, and its highest packet loss in thousandths.
+/// Maximum RTT of a link that qualifies for bulk mode.
 const MAX_RTT: Duration = Duration::from_millis(10);
+/// Maximum packet loss of a link that qualifies for bulk mode, in thousandths.
 const MAX_LOSS: u16 = 50;
 
 /// Whether the links to the peers of a network are good enough for bulk mode: most of them respond, are fast and lose little.
@@ -56,7 +58,7 @@ pub(super) enum Mode {
     Bulk {
         /// When the latest full batches were sent, the oldest first.
         sent: [Instant; WINDOW],
-        /// When the incomplete batch that is waiting has to be sent.
+        /// The deadline for sending the pending partial batch.
         due: Option<Instant>,
     },
 }
@@ -71,7 +73,7 @@ pub(super) enum Action {
 }
 
 impl Mode {
-    /// Whether a new write has to join the backlog, even if that is empty.
+    /// Whether bulk mode is active, in which case new writes are queued even if the backlog is empty.
     pub(super) fn is_bulk(self, now: Instant) -> bool {
         matches!(self, Self::Bulk { sent: [.., last], .. } if now < last + IDLE_TIMEOUT)
     }

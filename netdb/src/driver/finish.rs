@@ -67,7 +67,7 @@ impl Driver {
         }
     }
 
-    /// As [`Driver::next`], but without commands: their callers learn that the node is stopped.
+    /// Like [`Driver::next`], but for shutdown: waits only for the network, the disk and timers.
     async fn next_input(&mut self) -> Input {
         let due = self.node.poll_timeout();
         tokio::select! {
@@ -77,7 +77,7 @@ impl Driver {
         }
     }
 
-    /// Sends the last messages. The peers have to acknowledge them, so inputs are handled meanwhile.
+    /// Shuts down the transport, and keeps handling its input while the peers acknowledge the last messages.
     async fn shut_transport(&mut self) {
         let transport = self.transport.clone();
         let mut shutdown = std::pin::pin!(transport.shutdown());

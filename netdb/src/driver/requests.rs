@@ -16,8 +16,7 @@ use crate::{
     command::Reply, info::Queues, network::SyncError, storage::StorageError, table::WriteError,
 };
 
-/// Maximum number of writes deferred while the node takes a new generation, which lasts one commit; more are
-/// refused.
+/// Maximum number of writes deferred while the node commits a new generation. Additional writes are rejected.
 const MAX_DEFERRED: usize = 1024;
 
 /// Receives the result of a write.
@@ -56,14 +55,14 @@ impl Driver {
         }
     }
 
-    /// Repeats deferred writes after a commit: the node may have its new generation now.
+    /// Retries the writes that were deferred until the node's new generation is on disk.
     pub(super) fn write_deferred(&mut self) {
         for (write, reply) in std::mem::take(&mut self.deferred) {
             self.write(write, reply);
         }
     }
 
-    /// Makes a change, and answers once its commit is durable.
+    /// Applies `change` to the node, and replies once the resulting commit is on disk.
     pub(crate) fn change_durably<T, E>(
         &mut self,
         reply: Reply<Result<T, E>>,

@@ -24,7 +24,7 @@ pub(crate) const WATCH_BUFFER: usize = 64;
 /// not wake the task for each.
 const RESUME_CAPACITY: usize = WATCH_BUFFER / 2;
 
-/// Maximum number of open watches; each costs work for every change that it selects.
+/// Maximum number of open watches. Each watch adds work to every change that matches its filter.
 pub const MAX_WATCHES: usize = 4096;
 
 type CapacityFuture = Pin<Box<dyn Future<Output = WatchId> + Send>>;
@@ -109,7 +109,7 @@ impl Watches {
         }
     }
 
-    /// Continues with a watch that [`Watches::room`] returned.
+    /// Resumes event delivery to a watch whose channel has capacity again.
     pub(crate) fn resume(&mut self, node: &mut Node, id: WatchId) {
         if let Some(open) = self.open.get_mut(&id) {
             open.full = None;
@@ -131,7 +131,7 @@ impl Watches {
         self.full.len()
     }
 
-    /// How long the slowest watcher has not read its events.
+    /// How long the slowest watcher's channel has been full.
     pub(crate) fn lag(&self) -> Duration {
         let since = self.open.values().filter_map(|open| open.full).min();
         since.map_or(Duration::ZERO, |since| since.elapsed())

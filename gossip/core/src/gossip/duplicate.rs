@@ -32,7 +32,7 @@ pub struct Duplicate {
     pub takes_part: bool,
 }
 
-/// The frame that duplicates exchange.
+/// A challenge or response between two nodes that have the same keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Frame {
     takes_part: bool,
@@ -74,7 +74,7 @@ impl Frame {
     }
 }
 
-/// The signed bytes, with a prefix that nothing else signed by this key has.
+/// Returns the message to sign: `bytes` with a domain separation prefix.
 fn signed(bytes: &[u8]) -> Vec<u8> {
     [b"netdb duplicate", bytes].concat()
 }

@@ -58,7 +58,7 @@ impl Key {
         Self::from_secret(epoch, secret)
     }
 
-    /// The key with this secret.
+    /// Creates a key from its epoch and secret, and derives its ID.
     pub fn from_secret(epoch: u64, secret: Zeroizing<[u8; 32]>) -> Self {
         let digest = Sha256::new()
             .chain_update(b"netdb key id")
@@ -75,12 +75,12 @@ impl Key {
         self.id
     }
 
-    /// The key rotation that this key was made for; a later one replaces it.
+    /// The sequence number of the key rotation that introduced this key.
     pub fn epoch(&self) -> u64 {
         self.epoch
     }
 
-    /// Orders keys by age: of the keys in use, the highest rank is the primary.
+    /// The sort key, which is higher for newer keys. The highest-ranked key in use is the primary.
     pub fn rank(&self) -> (u64, KeyId) {
         (self.epoch, self.id)
     }

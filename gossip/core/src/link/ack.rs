@@ -11,7 +11,7 @@ use alloc::vec::Vec;
 
 use crate::{identity::Generation, packet::varint};
 
-/// How many numbers below the largest an ack covers.
+/// Number of packets before the largest acknowledged packet that an ack's bitmap covers.
 pub(crate) const ACK_RANGE: u64 = 128;
 
 /// The packet numbers received from one peer and generation.

@@ -43,11 +43,11 @@ pub(crate) fn probe_timestamp(body: &[u8]) -> Option<u64> {
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Clock {
-    /// The outstanding probe: its t1, and when it was sent.
+    /// The wall-clock (t1) and monotonic send times of the outstanding probe.
     outstanding: Option<(u64, Time)>,
     last_probe: Option<Time>,
     ahead: Option<ClockOffset>,
-    /// The reply that is due: the peer's t1, and when it arrived.
+    /// The peer's unanswered probe: its send timestamp (t1) and its arrival time (t2).
     reply: Option<(u64, Wall)>,
 }
 
@@ -62,7 +62,7 @@ impl Clock {
         self.reply.is_some()
     }
 
-    /// The body of a new probe.
+    /// Starts a time probe and returns its frame body.
     pub(crate) fn probe(&mut self, now: Now) -> [u8; 8] {
         self.outstanding = Some((now.wall.0, now.mono));
         self.last_probe = Some(now.mono);
@@ -75,7 +75,7 @@ impl Clock {
         Some(())
     }
 
-    /// The body of the reply that is due.
+    /// Encodes and clears the pending reply to the peer's time probe.
     pub(crate) fn take_reply(&mut self, now: Now) -> Option<Vec<u8>> {
         let (t1, t2) = self.reply.take()?;
         let mut body = Vec::with_capacity(20);
@@ -100,12 +100,12 @@ impl Clock {
         Some(rtt)
     }
 
-    /// The latest measurement.
+    /// The most recently measured offset of the peer's clock.
     pub(crate) fn ahead(&self) -> Option<ClockOffset> {
         self.ahead
     }
 
-    /// Forgets everything: after a restart the peer may have another clock.
+    /// Discards all state, because the peer's clock may be different after a restart.
     pub(crate) fn reset(&mut self) {
         *self = Self::default();
     }

@@ -5,7 +5,7 @@ use alloc::collections::BTreeMap;
 use super::ack::Ack;
 use crate::time::Time;
 
-/// Maximum number of packets remembered; at the limit, every second one is forgotten.
+/// Maximum number of timed-out packets tracked. At the limit, every other entry is dropped.
 const MAX_TRACKED: usize = 8;
 
 /// Send times of packets that timed out, by packet number.
@@ -29,10 +29,11 @@ impl LateAcks {
         self.0.range(..ack.largest).map(|(number, _)| u32::from(ack.covers(*number))).sum()
     }
 
-    /// The latest time at which the acknowledged packet can have been sent, if its ack came late.
+    /// Handles an ack up to packet `largest`. If the ack is late, returns an upper bound on that packet's
+    /// send time.
     ///
-    /// A slow peer acknowledges many packets with one ack. The highest of them may be forgotten
-    /// already, but it left no later than those after it.
+    /// A slow peer acknowledges many packets at once. If `largest` is no longer tracked, the send time of the
+    /// next tracked packet is used.
     pub(super) fn confirmed(&mut self, largest: u64) -> Option<Time> {
         self.0 = self.0.split_off(&largest);
         let left = self.0.first_key_value().map(|(_, sent)| *sent);

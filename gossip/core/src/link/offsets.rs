@@ -21,7 +21,7 @@ pub(crate) struct Offsets {
 }
 
 impl Offsets {
-    /// Replaces a peer's measurement; either may be absent.
+    /// Removes a peer's `old` clock offset, if any, and inserts its `new` offset, if any.
     pub(crate) fn replace(&mut self, old: Option<ClockOffset>, new: Option<ClockOffset>) {
         let from = old.and_then(|old| self.by_value.binary_search(&sort_key(old)).ok());
         let Some(new) = new else {

@@ -24,7 +24,7 @@ use crate::{
 /// The initial and minimum congestion window. A larger initial window fills the host's network port at the
 /// start of a burst, and packets queued there count as lost.
 const MIN_WINDOW: u32 = 8;
-/// Maximum number of membership messages queued for one peer; a further one drops the oldest.
+/// Maximum number of membership messages queued for one peer. On overflow, the oldest is dropped.
 pub(crate) const MAX_MESSAGES: usize = 64;
 
 /// Timeouts in a row before a frame is reported late, so that its sender may take another path while
@@ -76,7 +76,7 @@ pub(crate) struct Peer {
     pub(crate) seen: ReplayWindow,
     received: Received,
     ack: AckDue,
-    /// Source address of its last packet: the only way to answer a sender that is not a member yet.
+    /// Source address of the peer's last packet. Replies to non-members are sent there.
     pub(crate) source: Option<SocketAddr>,
     pub(crate) last_heard: Time,
     /// When the first request since `last_heard` was sent.
@@ -97,7 +97,7 @@ pub(crate) struct Peer {
     pub(crate) clock: Clock,
     /// The peer's current contribution to the median clock offset.
     pub(crate) counted_offset: Option<ClockOffset>,
-    /// The deadline under which the links index this peer.
+    /// This peer's current key in `Links::deadlines`.
     pub(crate) indexed_at: Option<Time>,
 }
 
@@ -140,7 +140,7 @@ impl Peer {
         self.received.insert(number);
     }
 
-    /// Resets the link for a new generation of the peer. Returns the frames lost by that.
+    /// Resets the link for a new generation of the peer. Returns the discarded reliable frames.
     pub(crate) fn restart(&mut self, generation: Generation) -> Vec<Item> {
         let first = self.generation.is_none();
         self.generation = Some(generation);
@@ -202,7 +202,7 @@ impl Peer {
         self.free_if_empty();
     }
 
-    /// The link's state for users.
+    /// Returns a snapshot of the link's state.
     pub(crate) fn info(&self) -> LinkInfo {
         let traffic = self.traffic.as_ref();
         LinkInfo {
@@ -320,7 +320,7 @@ impl Peer {
         self.single_frame_packet(me, config, Kind::TimeProbe, &time.to_le_bytes())
     }
 
-    /// A packet with one short frame.
+    /// Builds a packet that contains a single short frame.
     fn single_frame_packet(
         &mut self,
         me: &Member,
@@ -414,7 +414,7 @@ impl Peer {
         stats.rtt_samples += 1;
     }
 
-    /// Whether the latest packets were confirmed, or still have time to be.
+    /// Whether there have been fewer than [`TIMEOUTS_UNTIL_LATE`] consecutive retransmission timeouts.
     pub(crate) fn is_responsive(&self) -> bool {
         self.backoff < TIMEOUTS_UNTIL_LATE
     }

@@ -33,7 +33,7 @@ struct Route {
     advertised: Option<SocketAddr>,
     /// The address in use, if it differs from the advertised address.
     selected: Option<SocketAddr>,
-    /// The addresses of the latest round, each with the time that its probe carries.
+    /// The addresses of the latest probe round, each with the timestamp that identifies its probe.
     tried: Vec<(SocketAddr, u64)>,
     /// Number of addresses in `tried` that have not been probed yet.
     unprobed: usize,
@@ -50,7 +50,7 @@ pub(crate) struct Peer {
     pub(crate) id: NodeId,
     /// The peer's address in the member list.
     pub(crate) advertised: SocketAddr,
-    /// Source address of its last packet.
+    /// Source address of the peer's last packet.
     pub(crate) source: Option<SocketAddr>,
     /// Whether the peer has stopped acknowledging packets, or is suspected or down.
     pub(crate) is_silent: bool,
@@ -97,7 +97,7 @@ impl Routes {
         self.0.remove(&id);
     }
 
-    /// The next address to probe, and the time that the probe carries. `None` if there is nothing to try.
+    /// Returns the next address to probe and the probe's timestamp, or `None` if no probe is due.
     pub(crate) fn probe(&mut self, now: Now, peer: Peer) -> Option<(SocketAddr, u64)> {
         let Peer { id, advertised, source, is_silent } = peer;
         let elsewhere = source.filter(|source| is_silent && *source != advertised);

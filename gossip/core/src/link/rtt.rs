@@ -40,11 +40,10 @@ impl Rtt {
         self.shortest
     }
 
-    /// The timeout after `backoff` timeouts in a row. A peer without samples is assumed to be like the
-    /// others; the deviation among them makes its timeout wide where they differ.
+    /// The retransmission timeout after `backoff` consecutive timeouts. A peer without samples uses `others`,
+    /// the estimate across all peers, whose deviation lengthens the timeout if their RTTs differ.
     ///
-    /// The first retransmission waits no longer than the first transmission did: one loss is chance,
-    /// two are a sign of congestion.
+    /// Backoff starts at the second timeout, because a single loss doesn't indicate congestion.
     pub(crate) fn timeout(&self, backoff: u32, others: &Self, config: &Config) -> Duration {
         let rto = match self.estimate.or(others.estimate) {
             None => config.initial_rto,

@@ -83,17 +83,17 @@ impl Traffic {
         self.acked.bytes() + self.plain.bytes() + self.flight_bytes
     }
 
-    /// Frames and messages that are queued.
+    /// The number of queued frames and membership messages.
     pub(super) fn queued(&self) -> usize {
         self.acked.len() + self.plain.len() + self.messages.len()
     }
 
-    /// Frames that are not confirmed.
+    /// Iterates over the reliable frames that are in flight or queued.
     pub(super) fn unconfirmed(&self) -> impl Iterator<Item = &Item> {
         self.flight.values().flat_map(|flight| &flight.items).chain(self.acked.iter())
     }
 
-    /// Whether the congestion window allows another packet with acknowledged frames.
+    /// Whether the congestion window allows another packet with reliable frames.
     pub(super) fn window_open(&self, window: u32) -> bool {
         u32::try_from(self.flight.len()).is_ok_and(|flying| flying < window)
     }
@@ -116,7 +116,7 @@ impl Traffic {
         Some(flight)
     }
 
-    /// Empties all queues, and returns the frames that were to be acknowledged.
+    /// Discards all queued and in-flight frames, and returns those that required an ack.
     pub(super) fn fail(&mut self) -> Vec<Item> {
         let flight = core::mem::take(&mut self.flight);
         self.flight_bytes = 0;

@@ -30,7 +30,7 @@ impl Addresses {
         }
     }
 
-    /// Pairs of neighbours with the same address, the lower ID first.
+    /// Returns pairs of members that share an address, with the lower ID first.
     pub(crate) fn shared(&self) -> Vec<(SocketAddr, NodeId, NodeId)> {
         if self.shared == 0 {
             return Vec::new();

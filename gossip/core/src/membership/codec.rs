@@ -49,11 +49,11 @@ pub(crate) enum Message {
     IndirectAck { target: Member, probe_number: ProbeNumber },
     /// Tells the prober that `origin` answered.
     ForwardedAck { origin: Member, probe_number: ProbeNumber },
-    /// Presents the sender and asks for members.
+    /// Introduces the sender and requests the receiver's member list.
     Announce,
     /// Answers an announcement with live members.
     Feed,
-    /// Carries updates only.
+    /// Carries only membership updates.
     Gossip,
     /// Tells the receiver that it was declared down (foca's name).
     TurnUndead,
@@ -134,7 +134,7 @@ fn put_updates(updates: &[Update], to: &mut Vec<u8>) {
     }
 }
 
-/// How many of these updates, from the first, fit a frame of `size` bytes whose message has no fields.
+/// Counts the leading `updates` that fit in a frame of `size` bytes, for a message without fields.
 pub(crate) fn count_fitting(updates: &[Update], size: usize) -> usize {
     let mut bytes = Vec::new();
     let fits = |update: &&Update| {
@@ -247,8 +247,8 @@ fn take_update(from: &mut &[u8]) -> Option<Update> {
     Some(Update::new(member, incarnation, state))
 }
 
-/// All updates up to the end of `from`. An update takes at least 26 bytes, so allocation follows the
-/// bytes that are there, never the claimed count.
+/// Decodes the updates in the rest of the frame. An update takes at least 26 bytes, so the allocation is
+/// bounded by the input length, whatever count the frame claims.
 fn take_updates(from: &mut &[u8]) -> Option<Vec<Update>> {
     let mut updates = Vec::new();
     if !from.is_empty() {

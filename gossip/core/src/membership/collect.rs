@@ -17,9 +17,9 @@ use crate::identity::NodeId;
 pub(crate) struct FocaEffects {
     /// Nodes whose state may have changed.
     pub(crate) touched: BTreeSet<NodeId>,
-    /// This node's incarnation, if foca wanted to send a message.
+    /// This node's incarnation number, if foca produced a message.
     pub(crate) incarnation: Option<Incarnation>,
-    /// foca gave up its identity: it left, or was declared down.
+    /// Whether this node's identity became invalid because it left or was declared down.
     pub(crate) defunct: bool,
 }
 

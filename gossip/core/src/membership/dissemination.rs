@@ -29,7 +29,7 @@ use crate::{
 
 /// Number of pending updates at which new updates use gossip instead of a tree broadcast.
 const TREE_LIMIT: usize = 8;
-/// Copies that each node gossips of an update that came down a tree.
+/// Number of random peers to which each node gossips an update that is also broadcast by tree.
 const GOSSIP_COPIES_AFTER_TREE: u8 = 2;
 /// Fan-out of the broadcast tree. Two levels reach 300 members, and three levels reach 5,000.
 const TREE_FANOUT: usize = 16;
@@ -42,7 +42,7 @@ pub(crate) struct Dissemination {
 
 #[derive(Debug)]
 struct Pending {
-    /// Copies that this node still sends to random members.
+    /// Number of remaining transmissions to random members.
     left: u8,
     /// Whether the update was forwarded down the tree. A tree copy may arrive after a gossip copy, or more
     /// than once.
@@ -68,13 +68,13 @@ impl Dissemination {
         }
     }
 
-    /// Marks an update as sent down its tree; `false` if it was already.
+    /// Marks the update about `id` as forwarded down the broadcast tree. Returns `false` if it already was.
     fn relay(&mut self, id: NodeId) -> bool {
         let one = self.pending.entry(id).or_insert(Pending { left: 0, relayed: false });
         !core::mem::replace(&mut one.relayed, true)
     }
 
-    /// Members whose updates still have copies to send, the least spread first.
+    /// The members with pending updates, sorted by remaining transmissions in descending order.
     fn left(&self) -> Vec<NodeId> {
         let mut left: Vec<(u8, NodeId)> = self
             .pending
@@ -120,7 +120,8 @@ impl Membership {
         }
     }
 
-    /// Gossips a few copies of updates that also go down a tree.
+    /// Schedules a few gossip transmissions of the updates about `ids`, in case the tree broadcast misses a
+    /// node.
     pub(super) fn gossip_a_few(&mut self, now: Time, ids: impl IntoIterator<Item = NodeId>) {
         ids.into_iter().for_each(|id| self.dissemination.add(id, GOSSIP_COPIES_AFTER_TREE));
         if !self.dissemination.pending.is_empty() {
@@ -128,7 +129,8 @@ impl Membership {
         }
     }
 
-    /// Gossips updates that have no tree: O(log n) copies from each of n nodes reach them all.
+    /// Schedules the updates about `ids` for dissemination by gossip alone, with O(log n) transmissions per
+    /// node.
     pub(super) fn gossip_to_all(&mut self, now: Time, ids: impl IntoIterator<Item = NodeId>) {
         let bits = usize::BITS - (self.view.active() + 1).leading_zeros();
         let copies = u8::try_from(4 + bits).unwrap_or(u8::MAX);
@@ -139,7 +141,7 @@ impl Membership {
         }
     }
 
-    /// One round of gossip: as many updates as fit, to a few members.
+    /// Runs one gossip round: sends one frame of pending updates to each of `gossip_fanout` random members.
     pub(super) fn gossip(&mut self, now: Time) {
         self.last_gossip = Some(now);
         // Discard updates while there are no live peers, because they would be stale when a peer returns.

@@ -205,7 +205,7 @@ impl Membership {
         self.correct(now, Member { generation, addr, ..known.member });
     }
 
-    /// Adds members learnt by other means: joins and full exchanges.
+    /// Adds members learnt outside of gossip, from a join response or a full member list exchange.
     pub(crate) fn contact(&mut self, now: Time, members: &[(Member, MemberState)]) {
         if self.leaving {
             return;
@@ -305,7 +305,7 @@ impl Membership {
         self.view.get(src.id).is_some_and(|known| known.member.generation > src.generation)
     }
 
-    /// Sends an outdated sender the current state of its own ID, unless that was done just now.
+    /// Sends a stale sender the local entry for its ID, subject to a rate limit.
     fn correct(&mut self, now: Time, to: Member) {
         if !self.renewal.may_correct(now, to.id) {
             return;
@@ -381,7 +381,7 @@ impl Membership {
         updates
     }
 
-    /// Handles an update about this node's own ID. Returns whether foca has to see it.
+    /// Handles an update about this node's own ID. Returns whether to pass the update to foca.
     fn handle_own_update(&mut self, now: Time, update: &Update) -> bool {
         let (me, member) = (*self.me(), *update.id());
         if member == me {

@@ -19,15 +19,16 @@ use super::{
 };
 use crate::{identity::NodeId, time::Time};
 
-/// Probe periods for which a member counts as a neighbour: two probes of a node in the worst health.
+/// Number of probe periods for which a direct contact counts as recent. This covers two probes at the worst
+/// health score.
 const NEIGHBOUR_PERIODS: u32 = 2 * (MAX_SCORE as u32 + 1);
 /// Multiplier for the number of indirect probes when searching for a working relay.
 const SEARCH_FACTOR: usize = 5;
 
-/// Paths that worked recently. Each map has at most one entry for a member.
+/// Recently working direct and relayed paths to members. Each map has at most one entry per member.
 #[derive(Debug, Default)]
 pub(crate) struct Paths {
-    /// Members that exchanged probes or announcements with this node directly, and when last.
+    /// The time of the last direct probe or announcement exchange with each member.
     neighbours: BTreeMap<NodeId, Time>,
     /// The sender of the latest message.
     last_heard: Option<NodeId>,
@@ -65,7 +66,7 @@ impl Membership {
         self.paths.neighbours.get(&id).is_some_and(|at| now.since(*at) < limit)
     }
 
-    /// Asks other members to ping a target that missed its `first` ping, or its second.
+    /// Asks other members to ping an unresponsive target. `first` is set after the probe's first timeout.
     pub(super) fn ask_relays(&mut self, target: Member, probe_number: ProbeNumber, first: bool) {
         let usual = self.config.indirect_probes;
         // A member that has refuted a suspicion before may be alive behind a few relays only.
@@ -111,13 +112,13 @@ impl Membership {
         }
     }
 
-    /// The suspicion of a member, if there is one.
+    /// Returns the `Suspect` update to piggyback for `id`, or nothing if the member is not suspected.
     pub(super) fn accusation(&self, id: NodeId) -> Vec<Update> {
         let suspect = self.view.get(id).filter(|known| known.state == MemberState::Suspect);
         suspect.map(MemberEntry::update).into_iter().collect()
     }
 
-    /// The latest refutation of a member, if there is one.
+    /// Returns the `Alive` update to piggyback for `id`, if the member has refuted a suspicion.
     pub(super) fn refutation(&self, id: NodeId) -> Vec<Update> {
         let has_refuted =
             |known: &&MemberEntry| known.state == MemberState::Alive && known.incarnation > 0;

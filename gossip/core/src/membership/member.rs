@@ -15,9 +15,9 @@ use crate::identity::{Generation, NodeId};
 pub struct Member {
     /// The node's ID.
     pub id: NodeId,
-    /// Grows at every start of the node.
+    /// Increases each time the node starts.
     pub generation: Generation,
-    /// Grows within a generation: when the node was declared down, or changed its address.
+    /// Increases within a generation when the node is declared down or changes its address.
     pub revision: u16,
     /// The advertised socket address (UDP and TCP).
     pub addr: SocketAddr,
@@ -45,7 +45,7 @@ pub enum MemberEvent {
     Trusted(Member),
     /// A member failed or left.
     Down(Member),
-    /// A live member has a new generation, revision or address without having been down here.
+    /// A member changed its generation, revision or address without being marked as down locally.
     Renewed {
         /// The previous identity.
         old: Member,
@@ -61,21 +61,21 @@ pub enum MemberEvent {
         /// The higher ID.
         other: NodeId,
     },
-    /// A peer knows this node's own ID at a higher generation, or this generation has no revision left: take
-    /// a generation above this one and call [`crate::gossip::Gossip::renew`].
+    /// This node needs a new generation, because a peer knows it at a higher generation or its revisions are
+    /// exhausted. Call [`crate::gossip::Gossip::renew`] with a generation above the given value.
     GenerationSeen(Generation),
-    /// A peer knows a later identity of this node at this other address: from this node's past, or a
-    /// running copy of it. Reported once for each identity.
+    /// A peer knows this node with a higher generation or revision at a different address. The cause is an
+    /// earlier run or a running duplicate. Reported once per identity.
     Elsewhere(SocketAddr),
 }
 
 impl Member {
-    /// Whether this identity replaces `other`, one of the same node.
+    /// Whether this identity supersedes `other`, which must have the same node ID.
     pub fn replaces(&self, other: &Self) -> bool {
         (self.generation, self.revision, self.addr) > (other.generation, other.revision, other.addr)
     }
 
-    /// The next revision, unless there is none left in this generation.
+    /// Returns this identity with its revision incremented, or `None` on overflow.
     pub(crate) fn next_revision(&self) -> Option<Self> {
         Some(Self { revision: self.revision.checked_add(1)?, ..*self })
     }

@@ -35,7 +35,8 @@ pub(crate) struct Probes {
     running: BTreeMap<NodeId, Probe>,
     number: ProbeNumber,
     ticks: u32,
-    /// Targets whose last probe failed while no other node was heard: suspected if it fails again.
+    /// Targets whose last probe failed while no packets arrived from any node. A second failure makes them
+    /// suspect.
     failed_once: BTreeSet<NodeId>,
 }
 
@@ -167,8 +168,8 @@ impl Membership {
         rtt
     }
 
-    /// Handles an ack through another member: the target lives, but this node's own path may be faulty,
-    /// so its health does not improve.
+    /// Handles a relayed ack. The target is alive, but this node's direct path may be faulty, so the local
+    /// health score doesn't improve.
     pub(super) fn probe_acked_indirectly(&mut self, id: NodeId, number: ProbeNumber) {
         if self.probes.running.get(&id).is_some_and(|probe| probe.number == number) {
             self.end_probe(id);
@@ -180,7 +181,7 @@ impl Membership {
         self.send(target, Message::Ping(number), &self.accusation(target.id));
     }
 
-    /// Queues a message. A peer can name any receiver in an indirect ping, this node included: that is
+    /// Queues a message. Messages to this node itself, which a peer can cause with an indirect ping, are
     /// dropped.
     pub(super) fn send(&mut self, to: Member, message: Message, updates: &[Update]) {
         if to.id == self.me().id {

@@ -15,11 +15,11 @@ use crate::{
     time::{Time, micros},
 };
 
-/// Maximum number of members announced to in one burst; others that are due wait for [`BURST_INTERVAL`].
+/// Maximum number of down members contacted per [`BURST_INTERVAL`].
 pub(crate) const MAX_BURST: usize = 3;
 /// Approximate number of nodes that contact a down member during the first interval.
 const FIRST_ATTEMPTS: usize = 8;
-/// The pause between two bursts.
+/// Minimum interval between bursts of reconnect attempts.
 pub(crate) const BURST_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
@@ -73,7 +73,8 @@ impl Reconnects {
         self.shortest.saturating_mul(pairs.saturating_mul(2)).min(self.longest)
     }
 
-    /// The members to announce to now, longest overdue first. `live` nodes share the attempts.
+    /// Returns the down members to contact now, most overdue first, and reschedules them. `live` is the
+    /// number of live nodes.
     pub(crate) fn take_due(&mut self, now: Time, live: usize, rng: &mut impl Rng) -> Vec<NodeId> {
         if now < self.not_before {
             return Vec::new();

@@ -13,15 +13,15 @@ use crate::{
     time::Time,
 };
 
-/// The longest pause between two renewals of a node that is declared down again and again (a copy of it
-/// is running somewhere).
+/// Maximum backoff between revision increments of a node that is repeatedly declared down, as happens when a
+/// duplicate is running.
 pub const MAX_RENEW_GAP: Duration = Duration::from_secs(30);
 const MIN_RENEW_GAP: Duration = Duration::from_millis(250);
-/// After this long without a renewal, the next one needs no pause.
+/// The backoff between revision increments resets after this long without an increment.
 const RENEWAL_BACKOFF_RESET: Duration = Duration::from_mins(1);
-/// The incarnation with which a leaving node declares itself down; nobody has to suspect it first.
+/// The incarnation number that marks a `Down` update as a voluntary leave, which skips the suspicion phase.
 pub(crate) const LEAVE_INCARNATION: Incarnation = Incarnation::MAX;
-/// Maximum number of peers that the rate limiter for corrections tracks.
+/// Maximum number of peers tracked when rate-limiting the replies to peers with stale membership state.
 pub const MAX_NUDGED: usize = MAX_PAUSES;
 
 #[derive(Debug, Default)]
@@ -30,18 +30,18 @@ pub(crate) struct Renewal {
     pub(crate) declared_down: bool,
     /// The highest revision that any peer claims for this generation.
     highest_claimed: u16,
-    /// The highest generation reported with an event.
+    /// The highest generation reported in a [`MemberEvent::GenerationSeen`].
     seen: Generation,
-    /// The last identity at another address reported with an event.
+    /// The generation and revision that caused the last [`MemberEvent::Elsewhere`].
     elsewhere: (Generation, u16),
     renewed_at: Option<Time>,
     renewals: u32,
-    /// Peers with outdated state that were corrected recently.
+    /// Rate limiter for the corrections sent to peers with stale state.
     corrected: Pauses,
 }
 
 impl Renewal {
-    /// Reports that a peer knows this node at a higher generation, once for each.
+    /// Reports that a peer knows this node at a higher generation. Each generation is reported once.
     pub(crate) fn report_generation(&mut self, generation: Generation, view: &mut View) {
         if generation > self.seen {
             self.seen = generation;
@@ -62,7 +62,7 @@ impl Renewal {
         self.highest_claimed = self.highest_claimed.max(revision);
     }
 
-    /// The earliest time for the next renewal.
+    /// The earliest time at which the backoff allows another revision increment.
     pub(crate) fn next_renewal(&self) -> Time {
         let Some(last) = self.renewed_at else { return Time::default() };
         let gap = MIN_RENEW_GAP * (1 << self.renewals.min(7));
@@ -82,7 +82,7 @@ impl Renewal {
 }
 
 impl Membership {
-    /// Takes the next revision now, or as soon as the pause since the last one is over.
+    /// Increments this node's revision now, or schedules the increment for the end of the backoff.
     pub(super) fn renew_soon(&mut self, now: Time, reporter: Option<Member>) {
         let due = self.renewal.next_renewal();
         if due <= now {

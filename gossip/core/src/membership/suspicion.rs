@@ -30,7 +30,7 @@ struct Suspicion {
 #[derive(Debug, Default)]
 pub(crate) struct Suspicions {
     running: BTreeMap<NodeId, Suspicion>,
-    /// The member that this node is accusing at this moment.
+    /// The member being marked as suspect after a local probe failure. Set only during `accuse`.
     accusing: Option<NodeId>,
 }
 
@@ -45,7 +45,7 @@ impl Suspicions {
 }
 
 impl Membership {
-    /// Suspects `id`, whose probe failed here.
+    /// Marks `id` as suspect after a local probe failed.
     pub(super) fn accuse(&mut self, now: Time, id: NodeId) {
         let Some(known) = self.view.get(id).copied() else { return };
         match known.state {
@@ -69,7 +69,7 @@ impl Membership {
         }
     }
 
-    /// Starts the timeout for `id`, which has just become suspect here.
+    /// Starts the suspicion timeout of a member that was just marked as suspect.
     pub(super) fn start_suspicion(&mut self, now: Time, id: NodeId) {
         let accuser = self.suspicions.accusing == Some(id);
         if let Some(known) = self.view.get(id) {

@@ -26,7 +26,7 @@ use crate::{
 
 /// Maximum number of address conflicts remembered, so that each is reported once a minute.
 pub(crate) const MAX_CONFLICTS: usize = 64;
-/// How often a lasting conflict is reported.
+/// Interval between repeated reports of the same address conflict.
 pub(crate) const CONFLICT_REPORT_INTERVAL: Duration = Duration::from_mins(1);
 
 /// The state of one member.
@@ -49,7 +49,7 @@ impl MemberEntry {
     }
 }
 
-/// A changed member. With equal states, its identity or incarnation changed.
+/// A change to a member's entry. If `before` equals `after`, only its identity or incarnation changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MemberChange {
     pub(crate) id: NodeId,
@@ -66,8 +66,8 @@ pub(crate) struct View {
     events: VecDeque<MemberEvent>,
 }
 
-/// All nodes, this one included, so that nodes with equal knowledge can share it. [`View`] hides this
-/// node from its callers.
+/// The member list. It includes this node, so that simulated nodes with equal lists can share one copy.
+/// [`View`] hides this node from its callers.
 #[derive(Clone, Debug)]
 struct Roster {
     /// Entries are boxed because half of a hash map's slots are empty.
@@ -97,7 +97,7 @@ impl View {
         this
     }
 
-    /// Takes a new identity for this node.
+    /// Replaces this node's own entry in the member list.
     pub(crate) fn set_identity(&mut self, me: &Member) {
         let (state, since) = (MemberState::Alive, Time::default());
         self.roster.put(me.id, Some(MemberEntry { member: *me, incarnation: 0, state, since }));
@@ -166,7 +166,7 @@ impl View {
         self.roster.digest
     }
 
-    /// The live member whose contribution to the digest is exactly this.
+    /// Finds the live member whose individual hash equals `digest`.
     pub(crate) fn with_digest(&self, digest: u32) -> Option<&MemberEntry> {
         let mut active = self.roster.active.iter().filter_map(|id| self.get(*id));
         active.find(|known| codec::digest(&known.member) == digest)
@@ -310,7 +310,7 @@ impl Roster {
         was != is
     }
 
-    /// Updates the indexes after a change of `id`.
+    /// Updates the address and live-member indexes for `id`. An address of `None` means down or absent.
     fn reindex(&mut self, id: NodeId, was: Option<SocketAddr>, is: Option<SocketAddr>) {
         if let Some(addr) = was {
             self.addresses.remove(addr, id);

@@ -33,7 +33,7 @@ pub struct Draft {
 }
 
 impl Draft {
-    /// An empty packet of at most `mtu` bytes (held between [`MIN_MTU`] and [`MAX_MTU`]).
+    /// Creates an empty packet. `mtu` is clamped between [`MIN_MTU`] and [`MAX_MTU`].
     pub fn new(mtu: usize, sender: NodeId, generation: Generation, number: u64) -> Self {
         let mtu = mtu.clamp(MIN_MTU, MAX_MTU);
         let mut bytes = Vec::with_capacity(mtu);
@@ -66,7 +66,7 @@ impl Draft {
         self.bytes.len() == self.empty
     }
 
-    /// Whether a frame with a body of `len` bytes has room.
+    /// Whether a frame with a body of `len` bytes fits in the remaining space.
     pub fn fits(&self, len: usize) -> bool {
         frame::cost(len) <= self.room()
     }
@@ -77,7 +77,7 @@ impl Draft {
         self.push_parts(kind, &[body])
     }
 
-    /// As [`Draft::push`], with the body in pieces.
+    /// Like [`Draft::push`], but the body is the concatenation of `parts`.
     #[must_use]
     pub fn push_parts(&mut self, kind: u8, parts: &[&[u8]]) -> bool {
         let len = parts.iter().map(|part| part.len()).sum();

@@ -4,7 +4,7 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 #[repr(usize)]
 pub enum DropReason {
-    /// Shorter than any packet.
+    /// The packet is shorter than the minimum packet size.
     #[error("truncated packet")]
     Truncated,
     /// Longer than [`MAX_MTU`](super::MAX_MTU).
@@ -35,7 +35,7 @@ pub enum DropReason {
     /// directory.
     #[error("packet claims to come from this host")]
     OwnName,
-    /// Unaddressed, and not an announcement.
+    /// The packet has no recipient ID, which is allowed only for announcements.
     #[error("packet has no recipient and is not an announcement")]
     Unaddressed,
     /// The sender's generation is impossibly high (see [`Generation::highest_at`]).

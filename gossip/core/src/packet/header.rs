@@ -8,7 +8,7 @@ use crate::{
     keyring::KeyId,
 };
 
-/// The protocol version that every release supports, and that a cluster begins with.
+/// The oldest protocol version, which every release supports.
 pub const FIRST_VERSION: u8 = 1;
 /// The highest protocol version that this code supports. `docs/internals/protocol.md` lists the changes of
 /// each, and how a cluster moves to the next.
@@ -22,13 +22,13 @@ pub(super) const ADDRESSED: u8 = 1;
 /// Flag: sealed under a key that only sender and receiver have. The sender's ID follows the header in
 /// plaintext, since the receiver needs it to find the key.
 pub(super) const PROVEN: u8 = 2;
-/// The flags of a packet between two nodes.
+/// The flags of a packet that is encrypted with a pairwise key.
 const PAIRWISE: u8 = ADDRESSED | PROVEN;
-/// Bytes of the header.
+/// Length of the header, in bytes.
 pub(super) const LEN: usize = 1 + 1 + 4 + 8 + NONCE_LEN;
-/// Bytes of a nonce.
+/// Length of a nonce, in bytes.
 pub(super) const NONCE_LEN: usize = 24;
-/// Bytes of a node's ID.
+/// Length of a node ID, in bytes.
 pub(super) const ID_LEN: usize = 16;
 /// Maximum length of the additional authenticated data: header, sender and receiver.
 const MAX_AAD: usize = LEN + 2 * ID_LEN;
@@ -39,7 +39,7 @@ const MAX_AAD: usize = LEN + 2 * ID_LEN;
 pub struct ClusterTag(pub [u8; 4]);
 
 impl ClusterTag {
-    /// The tag of this cluster; made once and kept, since it costs a hash.
+    /// Computes the tag of `cluster`. This runs SHA-256, so callers should cache the result.
     pub fn of(cluster: ClusterId) -> Self {
         let digest =
             Sha256::new().chain_update(b"netdb cluster tag").chain_update(cluster.0).finalize();
@@ -62,7 +62,7 @@ pub(super) struct Header {
 }
 
 impl Header {
-    /// The bytes of this header.
+    /// Encodes the header.
     pub(super) fn to_bytes(self) -> [u8; LEN] {
         let mut bytes = [0; LEN];
         let addressed = if self.addressed { ADDRESSED } else { 0 };
@@ -76,7 +76,7 @@ impl Header {
         bytes
     }
 
-    /// Reads the header of a whole packet, with every check that needs no key.
+    /// Parses a packet's header, and performs all validation that needs no key.
     pub(super) fn parse(packet: &[u8], cluster: ClusterTag) -> Result<Self, DropReason> {
         let version = match packet.first() {
             None => return Err(DropReason::Truncated),

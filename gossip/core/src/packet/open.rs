@@ -15,7 +15,7 @@ use crate::{
     keyring::{Key, KeyId, Keyring},
 };
 
-/// An opened packet.
+/// A decrypted and authenticated packet.
 #[derive(Clone, Debug)]
 pub struct Opened<'a> {
     /// The protocol version that the sender used.
@@ -31,7 +31,7 @@ pub struct Opened<'a> {
     pub number: u64,
     /// Whether the packet was sealed for this node only.
     pub addressed: bool,
-    /// The key that sealed it, or that the key between the two nodes was derived from.
+    /// The cluster key that encrypted the packet, or from which the pairwise key was derived.
     pub key: KeyId,
     /// The frames in the packet.
     pub frames: Frames<'a>,
@@ -57,7 +57,7 @@ pub(crate) fn has_pass(packet: &[u8], cluster: ClusterTag, me: NodeId, key: &Key
     nonce.last_chunk().is_some_and(|end| u64::from_be_bytes(*end) == pass)
 }
 
-/// Opens a packet of `cluster` as node `me`, unless it [proves its sender](proven_sender). On an error
+/// Decrypts a packet that is sealed with a cluster key. Use [`open_between`] for pairwise keys. On an error,
 /// the buffer may have been overwritten.
 pub fn open<'a>(
     packet: &'a mut [u8],

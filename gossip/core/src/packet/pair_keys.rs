@@ -27,7 +27,7 @@ use crate::{
 /// The X25519 shared secret of two nodes.
 pub type Agreed = Zeroizing<[u8; 32]>;
 
-/// Bytes of a pass.
+/// Length in bytes of the tag that proves knowledge of the cluster key.
 const PASS_LEN: usize = 8;
 
 /// Computes the pass, a tag that proves knowledge of the cluster key. The order of the two nodes doesn't
@@ -61,7 +61,7 @@ impl SharedKey {
         Self { epoch: epoch.id(), secret, pass: pass(epoch, one, other) }
     }
 
-    /// The cluster key that it is derived from.
+    /// The ID of the cluster key from which this key is derived.
     pub fn epoch(&self) -> KeyId {
         self.epoch
     }
@@ -77,7 +77,7 @@ impl core::fmt::Debug for SharedKey {
     }
 }
 
-/// The secret of two nodes, and the key last derived from it.
+/// The X25519 shared secret of two nodes, and the cached pairwise key derived from it.
 #[derive(Debug)]
 pub(crate) struct Pair {
     agreed: Agreed,

@@ -7,7 +7,7 @@ use alloc::collections::VecDeque;
 
 use super::{frame, max_frame};
 
-/// Something that goes into a packet as one frame.
+/// A value that can be sent as one frame of a packet.
 pub trait Framed {
     /// The frame's kind.
     fn kind(&self) -> u8;
@@ -29,7 +29,7 @@ pub enum Refusal {
 /// A refused frame, and the reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Refused<T> {
-    /// The frame, untouched.
+    /// The rejected frame, returned to the caller.
     pub frame: T,
     /// Why the frame was rejected.
     pub why: Refusal,
@@ -51,7 +51,7 @@ impl<T: Framed> FrameQueue<T> {
         Self { frames: VecDeque::new(), bytes: 0, largest: max_frame(mtu), limit }
     }
 
-    /// Queues a frame, or hands it back.
+    /// Queues a frame. Returns it in the error if it is too large or the queue is full.
     pub fn push(&mut self, frame: T) -> Result<(), Refused<T>> {
         if frame.body().len() > self.largest {
             return Err(Refused { frame, why: Refusal::TooLarge });
@@ -72,7 +72,7 @@ impl<T: Framed> FrameQueue<T> {
         self.frames.push_front(frame);
     }
 
-    /// Removes the first frame if `accept` has taken its content.
+    /// Removes and returns the first frame if `accept` returns `true` for it.
     pub fn pop_if(&mut self, accept: impl FnOnce(&T) -> bool) -> Option<T> {
         if !accept(self.frames.front()?) {
             return None;
@@ -106,7 +106,7 @@ impl<T: Framed> FrameQueue<T> {
         self.frames.is_empty()
     }
 
-    /// Bytes that the waiting frames take in packets.
+    /// The total encoded size of the queued frames, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }

@@ -4,10 +4,10 @@
 
 use alloc::vec::Vec;
 
-/// Maximum number of bytes one number takes.
+/// Maximum encoded length of a `u64`, in bytes.
 pub const MAX_LEN: usize = 10;
 
-/// How many bytes `value` takes.
+/// The encoded length of `value`, in bytes.
 pub fn len(value: u64) -> usize {
     let bits = (u64::BITS - value.leading_zeros()).max(1);
     bits.div_ceil(7) as usize
@@ -26,7 +26,7 @@ pub fn put(mut value: u64, to: &mut Vec<u8>) {
     }
 }
 
-/// Takes a number off the front of `from`; `None` (and `from` unspecified) if there is none.
+/// Decodes a varint and advances `from`. Returns `None` for invalid input, leaving `from` unspecified.
 pub fn take(from: &mut &[u8]) -> Option<u64> {
     let mut value = 0u64;
     for shift in (0..u64::BITS).step_by(7) {
