@@ -195,7 +195,7 @@ pub struct Gossip {
     began: Generation,
     identity: Option<Identity>,
     /// The challenge that a duplicate must echo, or 0 if none has been generated yet.
-    duplicate_number: u64,
+    duplicate_challenge: u64,
     silent: bool,
     /// The protocol version of outgoing packets.
     version: u8,
@@ -226,7 +226,7 @@ impl Gossip {
             unknown_key_at: None,
             began: setup.member.generation,
             identity: None,
-            duplicate_number: 0,
+            duplicate_challenge: 0,
             silent: false,
             version: packet::FIRST_VERSION,
             grace_ends: Time(0),

@@ -53,7 +53,7 @@ pub use self::routes::MAX_FURTHER;
 pub const MAX_STRANGERS: usize = 256;
 /// How far the wall clock may shift against the monotonic clock before the cluster offset is recomputed, in
 /// microseconds.
-const SKEW_STEP: u64 = 1000;
+const SKEW_TOLERANCE: u64 = 1000;
 
 /// The kind of a frame in a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -268,7 +268,7 @@ impl Links {
             Some(known) if generation == known => {}
             _ => {
                 let items = peer.restart(generation);
-                self.recount_offset(id);
+                self.update_peer_offset(id);
                 self.report_lost(id, items);
             }
         }
@@ -318,14 +318,14 @@ impl Links {
             Kind::TimeReply
                 if self.routes.answered(id, clock::probe_timestamp(body)?).is_some() =>
             {
-                self.settle_route(now.mono, id);
+                self.select_route(now.mono, id);
             }
             Kind::TimeReply => {
                 let rtt = peer.clock.handle_reply(now, body)?;
                 self.sample(id, rtt);
                 self.stats.offset_samples += 1;
-                self.recount_offset(id);
-                self.measure_offset(now);
+                self.update_peer_offset(id);
+                self.update_cluster_offset(now);
             }
             Kind::Membership
             | Kind::News
@@ -425,7 +425,7 @@ impl Links {
         if let Some(peer) = self.peers.get_mut(&id) {
             let was_member = core::mem::replace(&mut peer.member, true);
             self.non_members -= usize::from(!was_member);
-            self.recount_offset(id);
+            self.update_peer_offset(id);
         }
     }
 
@@ -437,7 +437,7 @@ impl Links {
         if let Some(peer) = self.peers.get_mut(&id) {
             let items = peer.fail();
             peer.clock.reset();
-            self.recount_offset(id);
+            self.update_peer_offset(id);
             self.report_lost(id, items);
             self.reindex(id);
         }
@@ -470,8 +470,8 @@ impl Links {
             }
             self.reindex(id);
         }
-        if self.offset_skew.is_none_or(|skew| clock::skew(now).abs_diff(skew) >= SKEW_STEP) {
-            self.measure_offset(now);
+        if self.offset_skew.is_none_or(|skew| clock::skew(now).abs_diff(skew) >= SKEW_TOLERANCE) {
+            self.update_cluster_offset(now);
         }
     }
 
@@ -579,7 +579,7 @@ impl Links {
     }
 
     /// Updates a peer's contribution to the median clock offset. Only live members contribute.
-    fn recount_offset(&mut self, id: NodeId) {
+    fn update_peer_offset(&mut self, id: NodeId) {
         let Some(peer) = self.peers.get_mut(&id) else { return };
         let ahead = peer.clock.ahead().filter(|_| peer.member);
         if peer.counted_offset != ahead {
@@ -589,7 +589,7 @@ impl Links {
         }
     }
 
-    fn measure_offset(&mut self, now: Now) {
+    fn update_cluster_offset(&mut self, now: Now) {
         self.offset_skew = Some(clock::skew(now));
         self.offset = self.offsets.median(now.mono, clock::skew(now));
     }

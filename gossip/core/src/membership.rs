@@ -385,7 +385,7 @@ impl Membership {
             self.reconnects.stop(change.id);
         }
         if matches!(change.before, None | Some(Down)) {
-            self.timers.set_by(now + CONFLICT_DELAY, Timer::Conflicts);
+            self.timers.set_if_earlier(now + CONFLICT_DELAY, Timer::Conflicts);
         }
     }
 
@@ -397,7 +397,7 @@ impl Membership {
             self.renew_soon(now, reporter);
         }
         if let Some(next) = self.reconnects.next_at() {
-            self.timers.set_by(next.max(now), Timer::Reconnect);
+            self.timers.set_if_earlier(next.max(now), Timer::Reconnect);
         }
     }
 

@@ -30,7 +30,7 @@ impl<K: Ord + Copy> TimerQueue<K> {
     }
 
     /// Sets the timer unless it is due earlier already.
-    pub(crate) fn set_by(&mut self, at: Time, kind: K) {
+    pub(crate) fn set_if_earlier(&mut self, at: Time, kind: K) {
         if self.set.get(&kind).is_none_or(|(due, _)| *due > at) {
             self.set(at, kind);
         }
@@ -75,12 +75,12 @@ mod tests {
         for (at, kind) in [(2, 'a'), (1, 'c'), (1, 'b'), (9, 'd'), (1, 'd'), (1, 'e'), (3, 'e')] {
             timers.set(Time(at), kind);
         }
-        timers.set_by(Time(7), 'a');
+        timers.set_if_earlier(Time(7), 'a');
         assert_eq!(timers.pop_due(Time(0)), None);
         let due: Vec<_> = core::iter::from_fn(|| timers.pop_due(Time(1))).collect();
         assert_eq!(due, [(Time(1), 'b'), (Time(1), 'c'), (Time(1), 'd')]);
         assert_eq!(timers.next_at(), Some(Time(2)));
-        timers.set_by(Time(1), 'e');
+        timers.set_if_earlier(Time(1), 'e');
         assert_eq!(timers.pop_due(Time(1)), Some((Time(1), 'e')));
         timers.set(Time(1), 'f');
         timers.cancel('f');

@@ -183,7 +183,7 @@ impl Driver {
         let backlog =
             backlogs.entry(write.network.clone()).or_insert_with(|| Backlog::new(Instant::now()));
         if let Some(due) = backlog.push(writer, bytes, (write, reply)) {
-            self.write_due(due);
+            self.apply_queued_write(due);
         }
     }
 
@@ -207,9 +207,9 @@ impl Driver {
             if is_probing {
                 // A failed stream has no pending messages either, and its failure may not be reported yet.
                 self.transport.stats().messages_delivered >= backlog.delivered_with_probes
-                    && self.streams_are_below(name, 1)
+                    && self.stream_backlogs_below(name, 1)
             } else {
-                self.streams_are_below(name, bulk::WINDOW)
+                self.stream_backlogs_below(name, bulk::WINDOW)
             }
         };
         match backlog.mode.decide(now, waiting, links_are_good, streams_are_ready) {
@@ -217,7 +217,7 @@ impl Driver {
                 backlog.refill(now, self.links_have_room(name));
                 self.round_trips.0.retain(|_, (_, at)| now - *at <= MIN_RTT_WINDOW);
                 while let Some(write) = backlog.pop() {
-                    self.write_due(write);
+                    self.apply_queued_write(write);
                 }
             }
             Action::SendProbes => {
@@ -228,7 +228,7 @@ impl Driver {
             Action::SendBatch => {
                 backlog.refilled_at = now;
                 for write in backlog.pop_batch() {
-                    self.write_due(write);
+                    self.apply_queued_write(write);
                 }
                 self.node.send_in_bulk(self.now(), name);
             }
@@ -252,7 +252,7 @@ impl Driver {
     fn can_release(&mut self, name: &Name) -> bool {
         match self.backlogs.0.get(name) {
             Some(Backlog { mode: Mode::Bulk { .. }, count, .. }) => {
-                *count >= bulk::BATCH_WRITES && self.streams_are_below(name, bulk::WINDOW)
+                *count >= bulk::BATCH_WRITES && self.stream_backlogs_below(name, bulk::WINDOW)
             }
             Some(Backlog { mode: Mode::Probing { .. }, .. }) => false,
             _ => self.links_have_room(name),
@@ -276,7 +276,7 @@ impl Driver {
     }
 
     /// Whether each peer of the network has fewer than `pending` stream messages left to acknowledge.
-    fn streams_are_below(&self, network: &Name, pending: usize) -> bool {
+    fn stream_backlogs_below(&self, network: &Name, pending: usize) -> bool {
         let behind = self.transport.peers_behind_by(pending);
         !behind.into_iter().any(|peer| self.node.is_attached(network, peer))
     }
@@ -285,14 +285,14 @@ impl Driver {
     pub(super) fn release_all_writes(&mut self) {
         for mut backlog in std::mem::take(&mut self.backlogs.0).into_values() {
             while let Some(due) = backlog.take() {
-                self.write_due(due);
+                self.apply_queued_write(due);
             }
         }
     }
 
     /// Applies a queued write unless its caller has cancelled, because that caller may have written the row
     /// again since.
-    fn write_due(&mut self, (write, reply): (Write, WriteReply)) {
+    fn apply_queued_write(&mut self, (write, reply): (Write, WriteReply)) {
         if !reply.is_closed() {
             self.write(write, reply);
         }

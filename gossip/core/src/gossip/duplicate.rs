@@ -87,7 +87,7 @@ impl Gossip {
 
     /// Asks whether a node with this node's own keys runs at `addr`; [`Output::Duplicate`] reports it.
     pub fn ask_duplicate(&mut self, addr: SocketAddr) {
-        let number = self.duplicate_number();
+        let number = self.duplicate_challenge();
         self.send_duplicate_frame(addr, number, 0);
     }
 
@@ -104,11 +104,11 @@ impl Gossip {
 
     /// Returns the outstanding challenge. The challenge is kept until it is echoed, so that a late response
     /// is still valid.
-    fn duplicate_number(&mut self) -> u64 {
-        while self.duplicate_number == 0 {
-            self.duplicate_number = self.entropy.next_u64();
+    fn duplicate_challenge(&mut self) -> u64 {
+        while self.duplicate_challenge == 0 {
+            self.duplicate_challenge = self.entropy.next_u64();
         }
-        self.duplicate_number
+        self.duplicate_challenge
     }
 
     fn send_duplicate_frame(&mut self, to: SocketAddr, number: u64, repeated: u64) {
@@ -136,7 +136,7 @@ impl Gossip {
         };
         let identity = self.identity.as_ref();
         let Some(frame) = identity.and_then(|own| Frame::decode(frame.body, own)) else { return };
-        let own = self.duplicate_number();
+        let own = self.duplicate_challenge();
         if frame.number == own || !opened.addressed {
             // The check was sent to one of this node's own addresses.
             return;
@@ -147,7 +147,7 @@ impl Gossip {
             self.send_duplicate_frame(from, if is_confirmed { 0 } else { own }, frame.number);
         }
         if is_confirmed {
-            self.duplicate_number = 0;
+            self.duplicate_challenge = 0;
             let Frame { takes_part, began, .. } = frame;
             if takes_part {
                 self.membership.handle_own_id(opened.generation);

@@ -47,14 +47,14 @@ impl Offsets {
                 }
             }
         }
-        self.note_age(new);
+        self.index_by_age(new);
     }
 
     pub(crate) fn is_empty(&self) -> bool {
         self.by_value.is_empty()
     }
 
-    fn note_age(&mut self, ahead: ClockOffset) {
+    fn index_by_age(&mut self, ahead: ClockOffset) {
         self.by_age.push_back((ahead.at, ahead.micros));
         if self.by_age.len() > 2 * self.by_value.len() + MAX_STALE {
             self.by_age = self.by_value.iter().map(|(micros, at)| (*at, *micros)).collect();

@@ -53,7 +53,7 @@ struct AckDue {
     now: bool,
     /// Deadline of a delayed ack, which is sent alone unless an earlier packet carries it.
     later: Option<Time>,
-    standalone_from: Time,
+    next_ack_only_at: Time,
 }
 
 /// Frames of packets whose retransmission timeout expired.
@@ -239,10 +239,10 @@ impl Peer {
 
     /// Queues an ack for the last packet: immediately, or shared with others within [`MIN_ACK_INTERVAL`].
     pub(crate) fn acknowledge(&mut self, now: Time) {
-        if now >= self.ack.standalone_from {
+        if now >= self.ack.next_ack_only_at {
             self.ack.now = true;
         } else {
-            self.ack.later = Some(self.ack.standalone_from);
+            self.ack.later = Some(self.ack.next_ack_only_at);
         }
     }
 
@@ -287,7 +287,7 @@ impl Peer {
             self.received.put_ack(self.generation.unwrap_or_default(), &mut body);
             if draft.push(Kind::Ack as u8, &body) {
                 self.ack =
-                    AckDue { standalone_from: now.mono + MIN_ACK_INTERVAL, ..AckDue::default() };
+                    AckDue { next_ack_only_at: now.mono + MIN_ACK_INTERVAL, ..AckDue::default() };
             }
         }
         if let Some(body) = self.clock.take_reply(now) {

@@ -26,7 +26,7 @@ impl Links {
             self.rerouted.push_back((id, true));
         }
         if has_some {
-            self.try_routes(id, is_member);
+            self.schedule_route_probe(id, is_member);
         }
     }
 
@@ -34,11 +34,11 @@ impl Links {
     /// the address may be busy while gossip is idle.
     pub(crate) fn review_routes(&mut self, now: Time) {
         for id in self.routes.due(now) {
-            self.try_routes(id, true);
+            self.schedule_route_probe(id, true);
         }
     }
 
-    fn try_routes(&mut self, id: NodeId, is_member: bool) {
+    fn schedule_route_probe(&mut self, id: NodeId, is_member: bool) {
         self.peer(id, is_member).route_probe_due = true;
         self.reindex(id);
     }
@@ -67,7 +67,7 @@ impl Links {
         Some((source, peer.time_reply(now, me, &self.config)?))
     }
 
-    pub(super) fn settle_route(&mut self, now: Time, id: NodeId) {
+    pub(super) fn select_route(&mut self, now: Time, id: NodeId) {
         if let Some(is_lost) = self.routes.settle(now, id) {
             self.rerouted.push_back((id, is_lost));
         }
@@ -81,7 +81,7 @@ impl Links {
         id: NodeId,
         (advertised, state): (SocketAddr, MemberState),
     ) -> Option<(SocketAddr, Draft)> {
-        self.settle_route(now.mono, id);
+        self.select_route(now.mono, id);
         let peer = self.peers.get_mut(&id)?;
         // The path may have failed in the outbound direction only. Without reliable frames, only the
         // membership detects that.

@@ -93,7 +93,7 @@ impl Membership {
         if self.dissemination.left().len() >= TREE_LIMIT {
             return self.gossip_to_all(now, [id]);
         }
-        self.gossip_a_few(now, [id]);
+        self.gossip_as_backup(now, [id]);
         let update = self.newest(id);
         self.relay(Span::all_but(self.me().id), update.into_iter().collect());
     }
@@ -122,10 +122,10 @@ impl Membership {
 
     /// Schedules a few gossip transmissions of the updates about `ids`, in case the tree broadcast misses a
     /// node.
-    pub(super) fn gossip_a_few(&mut self, now: Time, ids: impl IntoIterator<Item = NodeId>) {
+    pub(super) fn gossip_as_backup(&mut self, now: Time, ids: impl IntoIterator<Item = NodeId>) {
         ids.into_iter().for_each(|id| self.dissemination.add(id, GOSSIP_COPIES_AFTER_TREE));
         if !self.dissemination.pending.is_empty() {
-            self.timers.set_by(now + self.config.gossip_period, Timer::Gossip);
+            self.timers.set_if_earlier(now + self.config.gossip_period, Timer::Gossip);
         }
     }
 
@@ -137,7 +137,7 @@ impl Membership {
         ids.into_iter().for_each(|id| self.dissemination.add(id, copies));
         if !self.dissemination.pending.is_empty() {
             let next = self.last_gossip.map_or(now, |last| last + self.config.gossip_period);
-            self.timers.set_by(next.max(now), Timer::Gossip);
+            self.timers.set_if_earlier(next.max(now), Timer::Gossip);
         }
     }
 

@@ -71,7 +71,7 @@ impl Membership {
     fn handle_message(&mut self, now: Time, header: &Header, updates: Vec<Update>) {
         let src = header.src;
         let mut changed = BTreeSet::new();
-        if self.is_news(header) {
+        if self.updates_sender(header) {
             // The message proves that the sender is alive.
             let update = Update::new(src, header.src_incarnation, State::Alive);
             changed = self.apply_updates(now, Vec::from([update]));
@@ -85,7 +85,7 @@ impl Membership {
                 self.handle_own_update(now, update);
             }
             if header.message == Message::TurnUndead {
-                self.turn_undead(now);
+                self.handle_declared_down(now);
             }
             // A response to this node's announcement bypasses the rate limit. It is rare, and shows that the
             // sender is reachable.
@@ -100,7 +100,7 @@ impl Membership {
         if let Message::Relay(rest) = header.message {
             // A new member may know only a few peers, so also gossip its arrival to the rest.
             self.gossip_to_all(now, changed.take(&src.id));
-            self.gossip_a_few(now, changed);
+            self.gossip_as_backup(now, changed);
             if let Some(span) = rest {
                 self.relay(
                     span,
@@ -130,10 +130,10 @@ impl Membership {
                 self.send(target, ack, &self.refutation(src.id));
             }
             Message::Announce => {
-                self.send_active(src);
-                self.send_down(src);
+                self.send_live_members(src);
+                self.send_down_members(src);
             }
-            Message::TurnUndead => self.turn_undead(now),
+            Message::TurnUndead => self.handle_declared_down(now),
             Message::Ack(_)
             | Message::ForwardedAck { .. }
             | Message::Feed
@@ -143,13 +143,13 @@ impl Membership {
     }
 
     /// Handles a notification that this node's identity was declared down, which can't be refuted.
-    fn turn_undead(&mut self, now: Time) {
+    fn handle_declared_down(&mut self, now: Time) {
         let down = Update::new(*self.me(), self.incarnation, State::Down);
         self.apply_updates(now, Vec::from([down]));
     }
 
     /// Answers an announcement with live members, chosen at random, as many as fit.
-    fn send_active(&mut self, to: Member) {
+    fn send_live_members(&mut self, to: Member) {
         let mut named = BTreeSet::from([to.id]);
         let mut updates = Vec::new();
         while updates.len() < MAX_FEED_MEMBERS
@@ -164,7 +164,7 @@ impl Membership {
 
     /// Sends the down members in response to an announcement. A restarted node may still list them as alive.
     /// They are no longer gossiped about, and that node rarely probes them.
-    fn send_down(&mut self, to: Member) {
+    fn send_down_members(&mut self, to: Member) {
         if self.view.active() == self.view.len() {
             return;
         }
@@ -292,7 +292,7 @@ impl Membership {
 
     /// Whether the header contains new information about its sender. This check avoids calling foca, which
     /// scans all members.
-    fn is_news(&self, header: &Header) -> bool {
+    fn updates_sender(&self, header: &Header) -> bool {
         self.view.get(header.src.id).is_none_or(|known| {
             known.member != header.src
                 || known.incarnation < header.src_incarnation
@@ -390,7 +390,7 @@ impl Membership {
                 self.stats.refutations += 1;
             } else if update.state() == State::Suspect {
                 // Refuted already: the sender has not heard of that.
-                self.gossip_a_few(now, [me.id]);
+                self.gossip_as_backup(now, [me.id]);
             }
             return true;
         }
@@ -402,7 +402,7 @@ impl Membership {
         } else if member.replaces(&me) {
             // This node never used that revision. Either a duplicate is running, or this node lost state.
             self.renewal.note_claimed_revision(member.revision);
-            self.timers.set_by(now.max(self.renewal.next_renewal()), Timer::Renew);
+            self.timers.set_if_earlier(now.max(self.renewal.next_renewal()), Timer::Renew);
         }
         false
     }

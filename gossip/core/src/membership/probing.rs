@@ -141,7 +141,7 @@ impl Membership {
         self.probes.failed_once.remove(&target.id);
         self.accuse(now, target.id);
         // Neighbours often fail together: probe the next one now.
-        self.timers.set_by(now, Timer::ProbeTick);
+        self.timers.set_if_earlier(now, Timer::ProbeTick);
     }
 
     pub(super) fn probe_answered(&mut self, id: NodeId) {

@@ -88,7 +88,7 @@ impl Membership {
         if due <= now {
             self.renew_now(now, reporter);
         } else {
-            self.timers.set_by(due, Timer::Renew);
+            self.timers.set_if_earlier(due, Timer::Renew);
         }
     }
 
@@ -124,7 +124,7 @@ impl Membership {
             foca.apply_many(core::iter::empty(), false, out)
         });
         self.publish(now, next.id);
-        self.timers.set_by(now + super::CONFLICT_DELAY, Timer::Conflicts);
+        self.timers.set_if_earlier(now + super::CONFLICT_DELAY, Timer::Conflicts);
     }
 
     /// Switches to `generation`, if it is higher than the current generation.
