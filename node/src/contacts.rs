@@ -18,7 +18,7 @@ use tokio::{sync::Mutex, task::spawn_blocking, time::sleep};
 
 use crate::{EXIT_USAGE, Failure, state_file::StateFile};
 
-/// The file in the state directory.
+/// The name of the contacts file in the state directory.
 pub(crate) const FILE: &str = "contacts.json";
 /// Maximum number of stored contacts. The most recent contacts are kept.
 const MAX_CONTACTS: usize = 8;
@@ -33,7 +33,7 @@ struct ContactsFile {
     peers: Vec<String>,
 }
 
-/// The contacts of a running node. Clones share them.
+/// A cloneable handle to the stored join addresses.
 #[derive(Clone, Debug)]
 pub(crate) struct Contacts {
     state_dir: PathBuf,
@@ -120,7 +120,7 @@ pub(crate) fn reject_tokens(peers: &[String]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The addresses of a host, given by name or address, with or without a port.
+/// Resolves a host name or IP address with an optional port.
 fn resolve(text: &str) -> Result<Vec<SocketAddr>, Failure> {
     let numbered =
         text.parse().or_else(|_| text.parse().map(|ip| SocketAddr::new(ip, DEFAULT_PORT)));

@@ -276,7 +276,7 @@ async fn bind_metrics(address: Option<MetricsAddress>) -> Result<Option<TcpListe
     Ok(Some(listener))
 }
 
-/// Serves the control API, and metrics if they have an address.
+/// Starts the control API server and, if configured, the metrics server.
 fn serve(
     socket: ControlSocket,
     metrics: Option<TcpListener>,
@@ -357,7 +357,7 @@ impl Signals {
         })
     }
 
-    /// Waits for a signal to stop.
+    /// Waits for SIGTERM or SIGINT.
     async fn stop(&mut self) {
         tokio::select! {
             _ = self.terminate.recv() => {}

@@ -16,10 +16,11 @@ pub(crate) const FILE: &str = "reserve";
 /// The file's size and allocation step, in bytes. Startup writes on the order of ten kilobytes.
 const SIZE: u64 = 2 << 20;
 const STEP: u64 = 64 << 10;
-/// The interval between two attempts to complete the reserve.
+/// Interval between attempts to grow the reserve file to its full size.
 const REFILL_PERIOD: Duration = Duration::from_mins(1);
 
-/// Opens the node, with the reserved space if the disk is full. Then reserves space for the next start.
+/// Opens the node, first freeing the reserved space if the disk is full. Then reserves space for the next
+/// start.
 pub(crate) async fn open(config: Config) -> Result<NetDb, OpenError> {
     let path = config.state_dir.join(FILE);
     let db = match NetDb::open(config.clone()).await {
@@ -38,7 +39,7 @@ pub(crate) async fn open(config: Config) -> Result<NetDb, OpenError> {
     Ok(db)
 }
 
-/// Completes the reserve once there is room, unless the node has stopped.
+/// Retries until the reserve file has its full size or the node stops.
 async fn refill(db: NetDb, path: PathBuf) {
     loop {
         sleep(REFILL_PERIOD).await;

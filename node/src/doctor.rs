@@ -42,7 +42,7 @@ use crate::{
 
 /// The delay before the startup diagnosis, which lets other hosts set up their tunnels.
 const STARTUP_DELAY: Duration = Duration::from_secs(15);
-/// Ends a finding about a blocked port when the responsible firewall is unknown.
+/// The advice appended to a finding about a blocked port if the responsible firewall is unknown.
 const OPEN_PORT_ADVICE: &str = ". Open the port on each host and in any firewall between the hosts";
 
 /// Runs the full diagnosis, which takes a few seconds. `additional` yields the findings about containers
@@ -69,7 +69,7 @@ pub(crate) async fn examine(
     Ok(Diagnosis { findings: sorted(findings), members, down: down.len(), paths: paths? })
 }
 
-/// Puts the most likely cause first, and leaves out repetitions.
+/// Sorts findings with the most likely cause first, and removes duplicates.
 pub(crate) fn sorted(mut findings: Vec<Finding>) -> Vec<Finding> {
     if findings.iter().any(|finding| finding.is_fault && finding.cause == Cause::Conntrack) {
         // A host with a full table drops packets of every kind.

@@ -69,7 +69,7 @@ async fn publish(db: &NetDb, found: Option<String>) -> Result<(), Stopped> {
     Ok(())
 }
 
-/// The warnings that this node's status shows.
+/// Returns a status warning for each node that is running twice.
 pub(crate) async fn warnings(db: &NetDb, members: &[MemberInfo]) -> Result<Vec<String>, Stopped> {
     let known = |node: NodeId| members.iter().find(|info| info.member.id == node);
     let name = |info: &MemberInfo| info.name.as_ref().map_or("-".to_owned(), ToString::to_string);

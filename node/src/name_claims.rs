@@ -40,7 +40,7 @@ type Id = [u8; 16];
 /// Looks up the ID that holds a name in a snapshot of the replicated rows.
 type FindHolder<T, N> = fn(&T, &N) -> Option<Id>;
 
-/// A name, or something else that only one object can have.
+/// A value that must be unique in the cluster, such as a name, VNI or subnet.
 pub(crate) trait Unique: Ord + Sized + Send + Sync + 'static {
     /// Encodes the value for a request.
     fn to_text(&self) -> String;

@@ -1,11 +1,11 @@
-//! Cluster-wide locks that make a read-modify-write of a row atomic. One acquisition of a lock is a *turn*.
+//! Cluster-wide locks that make a read-modify-write of a row atomic.
 //!
 //! Rows are written whole, so the later of two concurrent updates would overwrite the earlier. A host
-//! therefore requests a turn from the row's coordinator, and waits until it has received the previous turn's
-//! write. Hosts on releases without turns are skipped as coordinators.
+//! therefore requests the lock from the row's coordinator, and waits until it has received the previous
+//! holder's write. Hosts on releases without row locks are skipped as coordinators.
 //!
 //! The last write still wins across a partition, whose sides choose different coordinators, and against a
-//! host whose release does not take turns.
+//! host whose release does not lock rows.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -25,15 +25,15 @@ use crate::{
 /// otherwise choose different coordinators. Older releases rely on this rule.
 const SELECTION: Selection =
     Selection { eligible: &[MemberState::Alive, MemberState::Suspect], max_candidates: 8 };
-/// Opcode that requests or renews a turn.
+/// Opcode that acquires or renews a lock.
 const TAKE: u8 = 1;
-/// Opcode that ends a turn.
+/// Opcode that releases a lock.
 const END: u8 = 2;
-/// Polling interval while another host holds the turn.
+/// Polling interval while another host holds the lock.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// How long to wait for a turn.
+/// How long to wait for a lock.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(20);
-/// A turn that is not renewed within this time can pass to a waiter. The holder renews it before writing.
+/// A lock that is not renewed within this time can pass to a waiter. The holder renews it before writing.
 const LEASE_DURATION: Duration = Duration::from_secs(3);
 /// A waiter that has not polled for this long is removed from the queue.
 const WAITER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -44,7 +44,7 @@ const MAX_ROWS: usize = 4096;
 
 /// The key of a row.
 type Key = [u8; 16];
-/// The random ID of a turn.
+/// A random ID for one acquisition of a lock.
 type Ticket = [u8; 8];
 
 /// The timestamp and writer, which together order the writes to a row.
@@ -72,22 +72,22 @@ pub(crate) struct RowTurns {
     client: coordinator::Client,
 }
 
-/// The exclusive right to update a row.
+/// An acquired lock, which grants the exclusive right to update a row.
 #[derive(Debug)]
 pub(crate) struct Turn {
     key: Key,
     ticket: Ticket,
-    /// The node that granted the turn, or `None` if no coordinator responded.
+    /// The node that granted the lock, or `None` if no coordinator responded.
     coordinator: Option<NodeId>,
-    /// The last write before this turn. The row must not be read until that write has arrived.
+    /// The last write before the lock was acquired. The row must not be read until that write has arrived.
     pub(crate) last: Stamp,
-    /// The write made during this turn, if any.
+    /// The write made under this lock, if any.
     written: Option<Stamp>,
 }
 
 impl Turn {
-    /// Records the result of the turn's write. A write that is not yet durable counts, because it is already
-    /// being replicated.
+    /// Records the result of the write made under this lock. A write that is not yet durable counts, because
+    /// it is already being replicated.
     pub(crate) fn record_write(
         &mut self,
         done: Result<Receipt, WriteError>,
@@ -107,7 +107,7 @@ pub(crate) enum TurnError {
         ACQUIRE_TIMEOUT.as_secs()
     )]
     Busy,
-    /// The turn expired before the write.
+    /// The lock expired before the write.
     #[error("the update conflicts with a concurrent update from another host; try again")]
     Expired,
     #[error("failed to generate random numbers: {0}")]
@@ -125,7 +125,7 @@ impl RowTurns {
         Ok(Self { client: coordinator::Client::new(db, topic, SELECTION) })
     }
 
-    /// Waits until this host holds the turn for a row.
+    /// Waits until this host holds the lock on a row.
     pub(crate) async fn take(&self, key: Key) -> Result<Turn, TurnError> {
         let mut ticket = Ticket::default();
         getrandom::fill(&mut ticket)?;
@@ -144,15 +144,15 @@ impl RowTurns {
         Err(TurnError::Busy)
     }
 
-    /// Checks that no other host can have changed the row since the turn began. Call this immediately before
-    /// the write.
+    /// Checks that no other host can have changed the row since the lock was acquired. Call this immediately
+    /// before the write.
     pub(crate) async fn check(&self, turn: &Turn) -> Result<(), TurnError> {
         let now = self.request_turn(turn.key, turn.ticket).await?;
         let holds = now == turn.coordinator.map(|coordinator| (coordinator, Some(turn.last)));
         if holds { Ok(()) } else { Err(TurnError::Expired) }
     }
 
-    /// Releases the turn, and reports its write to the coordinator.
+    /// Releases the lock, and reports the row's latest write to the coordinator.
     pub(crate) async fn end(&self, turn: Turn) {
         let Some(coordinator) = turn.coordinator else { return };
         let request = Request::End(turn.key, turn.ticket, turn.written.unwrap_or(turn.last));
@@ -160,7 +160,7 @@ impl RowTurns {
         self.client.ask_node(coordinator, &request.encode()).await;
     }
 
-    /// Requests or renews a turn. Returns the coordinator and, if the turn was granted, the stamp of the last
+    /// Requests or renews a lock. Returns the coordinator and, if the lock was granted, the stamp of the last
     /// write. Returns `None` if no coordinator responds.
     async fn request_turn(
         &self,
@@ -176,7 +176,7 @@ impl RowTurns {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Request {
     Take(Key, Ticket),
-    /// Carries the stamp of the row's latest write.
+    /// Releases the lock, and reports the stamp of the row's latest write.
     End(Key, Ticket, Stamp),
 }
 
@@ -201,7 +201,7 @@ impl Request {
     }
 }
 
-/// Decodes a stamp. Returns `None` for an empty response, which means that another host holds the turn.
+/// Decodes a stamp. Returns `None` for an empty response, which means that another host holds the lock.
 fn decode_stamp(bytes: &[u8]) -> Option<Stamp> {
     let (at, writer) = bytes.split_first_chunk::<8>()?;
     Some(Stamp { at: u64::from_be_bytes(*at), writer: NodeId(writer.try_into().ok()?) })
@@ -254,7 +254,7 @@ impl LockTable {
 
     fn end(&mut self, key: &Key, ticket: Ticket, written: Stamp) {
         let Some(lock) = self.0.get_mut(key) else { return };
-        // Record the write even if the turn has expired, because the write still took effect.
+        // Record the write even if the lock has expired, because the write still took effect.
         lock.last = lock.last.max(written);
         lock.turn = lock.turn.filter(|(id, _)| *id != ticket);
         lock.waiting.retain(|(id, _)| *id != ticket);
@@ -262,7 +262,7 @@ impl LockTable {
 }
 
 impl RowLock {
-    /// Grants or renews the turn for `ticket` and returns true, or else queues the ticket.
+    /// Grants or renews the lock for `ticket` and returns true, or else queues the ticket.
     fn take(&mut self, ticket: Ticket, now: Instant) -> bool {
         let is_recent = |last_request: Instant, within| now.duration_since(last_request) < within;
         let others = self
@@ -342,7 +342,7 @@ mod tests {
         locks.end(&ROW, ticket(1), written(5));
         assert_eq!(locks.take(ROW, ticket(3), now), None, "the other one has waited for longer");
         assert_eq!(locks.take(ROW, ticket(2), now), Some(written(5)));
-        // End a turn that was never granted, and then a turn without a write.
+        // Release a lock that was never granted, and then a lock without a write.
         locks.end(&ROW, ticket(3), Stamp::default());
         assert_eq!(locks.take(ROW, ticket(4), now), None);
         locks.end(&ROW, ticket(2), Stamp::default());

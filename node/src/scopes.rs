@@ -74,7 +74,7 @@ impl Scopes {
         Lease { leases: Arc::clone(&self.leases), network }
     }
 
-    /// The scope of a network, if this node is in it.
+    /// Returns a network's gossip scope, if this node has joined it.
     pub(crate) async fn get(&self, network: NetworkId) -> Result<Option<Network>, VisitError> {
         Ok(self.db.network(name_of(network)?.as_str()).await?)
     }
@@ -89,7 +89,8 @@ impl Scopes {
         Ok(())
     }
 
-    /// Waits for the rows of a network that this node takes part in.
+    /// Waits, with a timeout, until a network's rows are in sync. Returns immediately if this node has not
+    /// joined its scope.
     pub(crate) async fn wait_synced(&self, network: NetworkId) {
         if let Ok(Some(scope)) = self.get(network).await {
             let _ = timeout(SYNC_TIMEOUT, scope.wait_synced()).await;

@@ -19,7 +19,7 @@ use tokio::{process::Command, time::timeout};
 /// Timeout for a `systemctl` query.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 const SYSTEMCTL: &str = "systemctl";
-/// The unit that the package installs.
+/// The name of the systemd unit that the package installs.
 pub(crate) const UNIT: &str = "netnode.service";
 
 fn notify(states: &[NotifyState<'_>]) {

@@ -41,7 +41,7 @@ use crate::{
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a member may take to reconnect: each address that doesn't answer takes 15 seconds.
 const REJOIN_TIMEOUT: Duration = Duration::from_mins(3);
-/// The delay before printing a message that explains the wait.
+/// How long the service may take to start before a progress message is printed.
 const PROGRESS_NOTE_DELAY: Duration = Duration::from_secs(3);
 /// Maximum number of bytes read as a token from standard input.
 const MAX_TOKEN_BYTES: u64 = 4096;
@@ -59,7 +59,7 @@ pub(crate) fn config_check(resolved: &Resolved, out: &mut dyn Write) -> Result<(
     Ok(writeln!(out, "the configuration is valid")?)
 }
 
-/// Prints every setting as a line of the configuration file, with a remark.
+/// Prints all settings as JSON, or as an annotated configuration file.
 pub(crate) fn config_show(
     resolved: &Resolved,
     json: bool,

@@ -38,7 +38,7 @@ const MAX_REQUESTS: usize = 128;
 /// Maximum number of names kept for removed networks. At the limit, an arbitrary name is evicted.
 const MAX_REMOVED: usize = 1024;
 
-/// Why the tables can't be read.
+/// Why the table reader failed to start.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StartError {
     #[error(transparent)]

@@ -13,7 +13,7 @@ use netnode_api::{Payload, keys, node, rows};
 
 use super::names::Names;
 
-/// A table of the cluster network whose values are secrets: they are never shown.
+/// The table of join tokens. Its values are secret, so API responses omit them.
 const SECRET_TABLE: &str = "_tokens";
 
 /// The context needed to convert rows and row events to API types.
@@ -73,7 +73,7 @@ fn value(network: &str, entry: &Entry) -> Payload {
     Payload::from(bytes.unwrap_or_default())
 }
 
-/// The fields of a row in one of the node's own tables.
+/// Decodes the fields of a row in one of `netdb`'s internal tables. Returns `None` for other tables.
 fn decoded(network: &str, entry: &Entry) -> Option<BTreeMap<String, String>> {
     let value = entry.value.as_deref().filter(|_| network == CLUSTER_NETWORK)?;
     let fields = netdb::describe(&entry.row.table, &entry.row.key, value)?;

@@ -46,7 +46,7 @@ pub(super) fn case_conflict(kind: &str, there: &Name, wanted: &Name) -> Problem 
         .with_hint(format!("use the spelling {there}, or choose a different name"))
 }
 
-/// Checks the aliases of an endpoint.
+/// Parses and validates an endpoint's DNS aliases.
 pub(super) fn aliases(texts: Vec<String>) -> Result<Aliases, Problem> {
     let alias = |text: String| {
         check_alias(&text)?;

@@ -354,7 +354,7 @@ pub(super) fn backend(backend: &records::Backend) -> Backend {
     }
 }
 
-/// The state of an endpoint, without conflicts over its name.
+/// Converts an endpoint's state to its API type, including DNS server errors but ignoring name conflicts.
 pub(super) fn state_of(control: &Control, endpoint: &endpoints::Endpoint) -> EndpointState {
     match endpoint.state.clone() {
         planner::State::Ready => match control.dns.fault(&endpoint.local.netns) {

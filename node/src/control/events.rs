@@ -41,7 +41,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The event stream of one client.
 struct EventStream {
     control: Arc<Control>,
-    /// The number of the last event of each host.
+    /// The sequence number of the last event received from each host.
     cursors: BTreeMap<NodeId, u64>,
     since_us: u64,
     /// The time of the last event or heartbeat sent.

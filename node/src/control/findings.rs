@@ -36,7 +36,7 @@ pub(super) async fn list(
 }
 
 impl Control {
-    /// The findings about this host. Services belong to the whole cluster, and are left out.
+    /// Runs this host's local checks. Services are not checked, because they are cluster-wide.
     pub(super) async fn own_findings(&self) -> Result<Vec<ReportedFinding>, Stopped> {
         let refused_by =
             refused_by(&self.db, &self.db.info().await?, &self.db.members().await?).await?;

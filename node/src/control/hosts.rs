@@ -45,7 +45,7 @@ pub(super) enum HostRequest {
     Events { after: u64, since_us: u64, most: usize },
     /// The host's links to hosts with an ID greater than `after`.
     Links { after: String },
-    /// The traffic that the host's endpoints send.
+    /// The rates of outgoing traffic from the host's endpoints.
     Flows,
     /// A histogram of the time that writes took to reach the host.
     Spread,

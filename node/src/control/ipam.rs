@@ -93,7 +93,7 @@ fn space(what: &SpaceName, totals: &Totals, names: &Names) -> SpaceUsage {
     }
 }
 
-/// The kind and name of a space, and the name and ID of its network.
+/// Returns an allocation space's kind and display name and, for a subnet, its network's name and ID.
 fn describe_space(what: &SpaceName) -> (SpaceKind, String, Option<String>, Option<String>) {
     match what {
         SpaceName::Subnet { network, name, subnet } => {
@@ -172,7 +172,7 @@ fn takeovers_to_api(
     Takeovers { ranges: ranges.collect(), waits_for: waits_for.collect() }
 }
 
-/// The hint while other nodes may have taken over this node's ranges.
+/// The error hint for a node that has not yet verified its address ranges with the cluster.
 const NOT_SYNCED_HINT: &str = "this host synchronises as soon as it reaches a host that stayed up, or a majority \
  of the cluster. If the other hosts are permanently down, run `netdbctl ipam reclaim --failed`";
 

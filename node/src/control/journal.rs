@@ -133,7 +133,7 @@ impl Journal {
         }
     }
 
-    /// Stores new events; returns whether that worked.
+    /// Writes unsaved events to disk, and returns whether the write succeeded.
     pub(super) async fn save(&self) -> bool {
         let this = self.clone();
         let save = move || {
@@ -171,8 +171,8 @@ impl Journal {
         number
     }
 
-    /// Adds an event, coalescing it with a recent equal event. Returns whether to log it, which is false for
-    /// a rejection or row write that has just occurred before.
+    /// Adds an event, coalescing it with a recent equal event. Returns whether to log the event, which is
+    /// false for a repeat of a recent rejection or row write.
     fn add(&self, generation: u64, mut event: HostEvent) -> bool {
         let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
         let first = generation.saturating_mul(NUMBERS_PER_GENERATION);

@@ -26,8 +26,8 @@ use super::{
 /// Maximum number of writes awaiting commit. Concurrent writes share a transaction.
 const MAX_IN_FLIGHT: usize = 256;
 
-/// How long the rest of a body is read after an error: a client that is cut off while it sends does not see the
-/// response.
+/// How long the remaining request body is drained after an error. A client that is disconnected while sending
+/// would miss the response.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of concurrent loads. Each load can occupy a connection indefinitely.
@@ -52,7 +52,7 @@ pub(super) async fn load(
         }
         Err(refused) => Err(refused),
     };
-    // A client that sends for longer is cut off.
+    // Disconnect a client that is still sending after the timeout.
     let _ = timeout(DRAIN_TIMEOUT, lines.drain()).await;
     loaded.map(Json)
 }
@@ -80,19 +80,19 @@ async fn begin(
     Ok((table, load, permit))
 }
 
-/// A finished write: its line, its key and its result.
+/// The input line number, key and result of a completed write.
 type CompletedWrite = (u64, Vec<u8>, Result<Receipt, WriteError>);
 
 struct BulkLoad {
     table: Table,
     operation: Operation,
     writes: FuturesUnordered<BoxFuture<'static, CompletedWrite>>,
-    /// Keys of unfinished writes: two writes of one key happen in the order of their lines.
+    /// The keys of in-flight writes, tracked so that writes to the same key are applied in input order.
     keys: BTreeSet<Vec<u8>>,
     outcome: Outcome,
 }
 
-/// The result so far.
+/// The running totals of a bulk load, and whether it continues after a rejected row.
 #[derive(Default)]
 struct Outcome {
     keep_going: bool,
@@ -132,7 +132,7 @@ impl BulkLoad {
         Ok(())
     }
 
-    /// Waits for the writes that are under way.
+    /// Waits for all in-flight writes, and returns the totals.
     async fn finish(mut self) -> Loaded {
         while self.await_one_write().await {}
         let mut loaded = self.outcome.loaded;
@@ -150,7 +150,7 @@ impl BulkLoad {
         }));
     }
 
-    /// Waits for one write; false if there is none.
+    /// Waits for one write to complete. Returns false if no write is in flight.
     async fn await_one_write(&mut self) -> bool {
         let Some((line, key, written)) = self.writes.next().await else { return false };
         self.keys.remove(&key);
@@ -189,10 +189,10 @@ impl Outcome {
     }
 }
 
-/// The lines of a body, none longer than [`MAX_BODY`].
+/// Splits a request body into lines of at most [`MAX_BODY`] bytes.
 struct Lines {
     body: BodyDataStream,
-    /// Received, but not split into lines yet.
+    /// Received bytes that have not been split into lines yet.
     buffer: BytesMut,
     number: u64,
 }

@@ -87,7 +87,7 @@ pub(crate) const COMMAND_QUEUE_SIZE: usize = 8;
 
 /// A command for the daemon's main loop, which a handler cannot execute itself.
 pub(crate) enum DaemonCommand {
-    /// Read the settings again.
+    /// Reload the configuration.
     Reload(oneshot::Sender<Result<Reloaded, Problem>>),
     /// List the settings.
     Settings(oneshot::Sender<Vec<Setting>>),
@@ -127,7 +127,7 @@ pub(crate) struct Control {
     loads: Arc<Semaphore>,
     started: Instant,
     commands: mpsc::Sender<DaemonCommand>,
-    /// True once the daemon stops: long responses, such as watches, have to end.
+    /// Becomes true at shutdown, which ends streaming responses such as watches.
     stopping: signal::Receiver<bool>,
 }
 
@@ -213,7 +213,7 @@ async fn run_to_completion(request: Request, next: Next) -> Response {
     })
 }
 
-/// The routes that every user of this host may read.
+/// Builds the router for the unauthenticated metrics port.
 pub(crate) fn metrics_router(control: Arc<Control>) -> Router {
     let router = Router::new().route(METRICS_PATH, get(metrics::metrics)).fallback(no_such_path);
     router.method_not_allowed_fallback(no_such_method).with_state(control)

@@ -24,7 +24,8 @@ impl Names {
         Ok(Self::from_members(&db.members().await?))
     }
 
-    /// Also includes nodes that were admitted but never ran, or that have expired from the member list.
+    /// Like [`Self::load`], but includes nodes that were admitted and never ran, or that have expired from
+    /// the member list.
     pub(super) async fn load_all(db: &NetDb) -> Result<Self, Stopped> {
         Ok(Self::load(db).await?.with(db.admitted().await?))
     }

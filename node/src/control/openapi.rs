@@ -109,7 +109,7 @@ fn content(response: ResponseBody, generator: &mut SchemaGenerator) -> Value {
     }
 }
 
-/// The parameters in a path.
+/// Describes each `{name}` segment of a route as a path parameter.
 fn path_parameters(path: &str) -> Vec<Value> {
     let names = path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
     let parameter = |name: &str| {
@@ -119,7 +119,7 @@ fn path_parameters(path: &str) -> Vec<Value> {
     names.map(parameter).collect()
 }
 
-/// The fields of a query, each as a parameter.
+/// Describes each field of a query type as a query parameter.
 fn query_parameters(query: SchemaFn, generator: &mut SchemaGenerator) -> Vec<Value> {
     let schema = query(generator).to_value();
     let required: Vec<&str> = schema

@@ -20,7 +20,7 @@ use super::{
 };
 use crate::doctor::warning;
 
-/// Maximum number of sources. A new source replaces the oldest.
+/// Maximum number of sources whose warnings are kept. At the limit, the oldest source is evicted.
 const MAX_SOURCES: usize = 16;
 /// Maximum number of messages per source, and of characters per message. An ellipsis marks truncation.
 const MAX_MESSAGES: usize = 8;
@@ -28,7 +28,7 @@ const MAX_CHARACTERS: usize = 400;
 /// How long a warning is shown after it was last reported. Its configuration may have been deleted.
 const WARNING_TTL: Duration = Duration::from_hours(24);
 
-/// The warnings of each source, the oldest first. Clones share them.
+/// A shared list of the latest warnings from each source, oldest first.
 #[derive(Clone, Default)]
 pub(super) struct WarningStore(Arc<Mutex<VecDeque<(Instant, PluginWarnings)>>>);
 

@@ -23,7 +23,7 @@ use super::{
 /// Generates the JSON schema of a type.
 pub(super) type SchemaFn = fn(&mut SchemaGenerator) -> Schema;
 
-/// The body of a request.
+/// The format and schema of a request body.
 #[derive(Clone, Copy)]
 pub(super) enum Body {
     /// One JSON document.
@@ -32,7 +32,7 @@ pub(super) enum Body {
     Lines(SchemaFn),
 }
 
-/// The body of a successful response.
+/// The format and schema of a successful response.
 #[derive(Clone, Copy)]
 pub(super) enum ResponseBody {
     /// One JSON document.

@@ -29,12 +29,12 @@ use super::{
 /// The number of rows read and sent together, which bounds the memory held for a slow client.
 const ROWS_PER_PAGE: usize = 64;
 
-/// A listing in progress.
+/// The state of a paginated row listing.
 struct List {
     db: NetDb,
     selection: Selection,
     now_us: u64,
-    /// The last row that was sent, or the end.
+    /// The position at which the next page starts.
     cursor: Cursor,
 }
 
@@ -106,7 +106,7 @@ pub(super) fn line(object: &impl serde::Serialize) -> Vec<u8> {
     line
 }
 
-/// The totals of one table.
+/// The row count, size and row owners of one table.
 #[derive(Default)]
 struct TableTotals {
     rows: usize,
@@ -173,7 +173,7 @@ pub(super) async fn write(
 }
 
 impl Control {
-    /// A table of an attached network.
+    /// Opens a table. Fails if this node is not attached to the network.
     pub(super) async fn table(
         &self,
         network: &str,

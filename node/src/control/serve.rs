@@ -46,7 +46,7 @@ const MAX_CONNECTIONS: usize = 256;
 /// How long a client may take to send the head of a request, and be idle between two requests.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Replaces [`HEAD_TIMEOUT`] for connections beyond the limit.
+/// The timeout for request headers on connections that exceed [`MAX_CONNECTIONS`].
 const HEAD_TIMEOUT_WHEN_FULL: Duration = Duration::from_secs(1);
 
 /// The timeout for receiving a request body. Bulk loads are exempt, and are limited in number instead.
@@ -69,7 +69,7 @@ pub(crate) trait Listen: Send + 'static {
     /// The listener's name in log and error messages.
     const NAME: &str;
     type Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static;
-    /// The user at the other end, where that is known.
+    /// Returns the client's credentials, if the transport provides them.
     fn caller(_stream: &Self::Stream) -> Option<Caller> {
         None
     }
@@ -100,7 +100,7 @@ impl Listen for TcpListener {
 pub(crate) struct Server(JoinHandle<()>);
 
 impl Server {
-    /// Serves until `stopping` turns true.
+    /// Spawns a server that runs until `stopping` becomes true.
     pub(crate) fn start(
         listener: impl Listen,
         router: Router,

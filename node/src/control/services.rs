@@ -328,7 +328,7 @@ fn local_backends(
     control.endpoints.list().into_iter().filter(serves).collect()
 }
 
-/// The published ports of a service that this node does not open.
+/// Returns the service's published ports that could not be opened on this host, with the reasons.
 fn closed_ports(control: &Control, listed: &Listed) -> Vec<ClosedPort> {
     let shown = control.endpoints.watch().borrow().clone();
     let ports = listed.record.ports.iter();

@@ -18,7 +18,7 @@ use tokio::{
     time::timeout,
 };
 
-/// Owner and group may read and write.
+/// The socket's file mode: read and write access for the owner and group.
 const MODE: u32 = 0o660;
 
 /// The timeout for connecting to an existing socket. After a timeout, the socket counts as in use.

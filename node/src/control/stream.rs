@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::rows::line;
 
-/// A comment line, which clients ignore.
+/// A server-sent events comment that keeps an idle stream alive. Clients ignore it.
 pub(super) const HEARTBEAT: Bytes = Bytes::from_static(b": heartbeat\n\n");
 
 /// Produces the events of a streaming response.
@@ -32,7 +32,7 @@ pub(super) fn respond(source: impl Source) -> Response {
     (headers, Body::from_stream(events)).into_response()
 }
 
-/// One server-sent event. Its JSON contains no line breaks.
+/// Encodes one server-sent event with a single line of JSON data.
 pub(super) fn sse_event(name: &str, event: &impl Serialize) -> Bytes {
     let mut text = format!("event: {name}\ndata: ").into_bytes();
     text.extend(line(event));

@@ -33,7 +33,7 @@ pub(super) enum Counted {
 }
 
 impl Control {
-    /// The links of this host to live members.
+    /// Returns the round-trip time and packet loss to each live member, sorted by node ID.
     pub(super) async fn own_links(&self) -> Result<Vec<HostLink>, Stopped> {
         let cut_off = self.endpoints.cut_off();
         let links = self.db.insides().await?.node.links.into_iter();

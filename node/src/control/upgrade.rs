@@ -54,7 +54,7 @@ pub(super) async fn status(db: &NetDb, members: &[MemberInfo]) -> Result<Upgrade
     })
 }
 
-/// The warnings about hosts that are cut off because of their version.
+/// Returns a warning for each host that does not support the cluster's protocol version.
 pub(super) fn warnings(upgrade: &Upgrade) -> Vec<String> {
     let Upgrade { protocol, speaks, behind, .. } = upgrade;
     if speaks < protocol {

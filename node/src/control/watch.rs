@@ -30,7 +30,7 @@ use super::{
 /// Minimum interval between reloads of the member names, which an unknown row owner triggers.
 const NAME_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A watch in progress.
+/// The stream of row changes for one API client.
 struct WatchStream {
     control: Arc<Control>,
     watch: netdb::Watch,

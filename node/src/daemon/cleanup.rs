@@ -33,7 +33,7 @@ const RECONCILER_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_CLEANUP_PASSES: u32 = 40;
 /// Maximum number of endpoints detached concurrently.
 const MAX_CONCURRENT_DETACHES: usize = 32;
-/// Files in the state directory that only concern the cluster that was left.
+/// The cluster-specific files in the state directory, which are deleted when the host leaves.
 const CLUSTER_FILES: [&str; 7] = [
     ENDPOINTS,
     EVENTS_FILE,

@@ -14,7 +14,7 @@ use crate::{
     },
 };
 
-/// The settings in force, and the handles that change them.
+/// The active settings, and the handles through which a reload applies changes.
 pub(super) struct LiveSettings {
     pub(super) sources: Sources,
     pub(super) resolved: Resolved,
@@ -54,7 +54,7 @@ impl LiveSettings {
     }
 }
 
-/// The settings after a reload, and the report about it.
+/// The settings that a reload will apply, and the list of changes for the client.
 #[derive(Debug)]
 struct Plan {
     settings: Settings,

@@ -52,7 +52,7 @@ pub(crate) async fn serve_error_to_docker(
     Ok(())
 }
 
-/// Waits for a signal to stop.
+/// Reports `status` to the service manager, and keeps notifying its watchdog until SIGTERM or SIGINT.
 async fn idle(status: &str, signals: &mut Signals) {
     service::ready(status);
     let mut watchdog_timer = watchdog();

@@ -24,7 +24,7 @@ struct Endpoint {
 }
 
 impl Container {
-    /// The key of an endpoint, if the plugin has attached it.
+    /// Returns the endpoint's key if the Docker plugin created the endpoint.
     pub(super) fn key_of(local: &Local) -> Option<&str> {
         local.key.as_deref().filter(|key| key.starts_with(KEY))
     }
@@ -55,7 +55,7 @@ impl Container {
     }
 }
 
-/// A container that the engine has described.
+/// A container whose details Docker Engine has reported.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct DescribedContainer<'a> {
     container: &'a Container,

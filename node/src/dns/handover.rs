@@ -34,7 +34,7 @@ use rustix::{
 /// Sockets by the name of their sandbox.
 pub(super) type SavedSockets = BTreeMap<String, Vec<OwnedFd>>;
 
-/// Lifetime of the holder process, in seconds. DNS clients have timed out by then.
+/// Lifetime in seconds of the process that keeps the sockets open. DNS clients have timed out by then.
 const HOLDER_LIFETIME_S: &str = "10";
 /// The lock file of the state directory, which contains the PID of its owner.
 const LOCK_FILE: &str = "lock";

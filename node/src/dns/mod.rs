@@ -206,7 +206,7 @@ impl Dns {
         self.settings.listen
     }
 
-    /// The domain of the cluster's names.
+    /// The DNS domain of container and service names.
     pub(crate) fn domain(&self) -> &str {
         &self.settings.domain
     }

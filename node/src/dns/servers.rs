@@ -42,7 +42,7 @@ use crate::{
 const SYNC_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// Number of retries while port 53 is still redirected to sockets that are being closed.
 const REDIRECT_RETRIES: usize = 10;
-/// Delay between these retries, which is about the time that closing takes.
+/// Delay between attempts to redirect port 53, which is roughly the time needed to close the old sockets.
 const REDIRECT_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// How long sockets of an earlier process stay open for sandboxes that are not known yet.
 const SAVED_SOCKETS_TTL: Duration = Duration::from_mins(1);

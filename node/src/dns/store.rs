@@ -52,11 +52,11 @@ struct NameData {
     catalog: Catalog,
     /// Networks that were removed while endpoints of this host were on them.
     removed: BTreeSet<NetworkId>,
-    /// The host's search list.
+    /// The search domains from the host's `resolv.conf`.
     search_domains: Vec<String>,
     /// The host names of sandboxes, by their paths.
     hostnames: BTreeMap<String, Hostname>,
-    /// The sandboxes of Docker's plugin, by their paths.
+    /// The containers that the Docker plugin has attached, by namespace path.
     containers: BTreeMap<String, Container>,
 }
 
@@ -129,7 +129,7 @@ impl NameStore {
         hostnames.extend(named);
     }
 
-    /// Replaces the host's search list.
+    /// Replaces the host's DNS search domains.
     pub(super) fn set_search_domains(&self, domains: Vec<String>) {
         self.write().search_domains = domains;
     }
@@ -170,11 +170,12 @@ pub(super) struct SandboxNames {
     created_at: Instant,
     /// A counter that varies the order of addresses between responses.
     order: AtomicU64,
-    /// Answers no longer depend on whether the engine is available. This saves each query two locks.
+    /// Set once responses no longer depend on Docker Engine's availability, so that queries can skip two
+    /// locks.
     is_final: AtomicBool,
 }
 
-/// The names that one sandbox can resolve at one moment.
+/// A consistent view of the names that one sandbox can resolve, borrowed for one lookup.
 pub(super) struct Scope<'a> {
     pub(super) view: View<'a>,
     pub(super) hostname: Option<&'a Hostname>,

@@ -15,7 +15,7 @@ use crate::{
 const TOPIC: &str = "connect-back";
 /// Maximum number of members asked to connect back.
 const MAX_TESTERS: usize = 3;
-/// Must be shorter than the requester's timeout of two seconds.
+/// The timeout for connecting back. It must be shorter than the requester's timeout of two seconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of concurrent tests for other hosts. Additional requests are ignored.
 const MAX_CONCURRENT_TESTS: usize = 16;

@@ -38,7 +38,7 @@ pub(super) async fn examine(
     Ok(Some(fault(Cause::CutOff, what)))
 }
 
-/// An address as a user would type it.
+/// Formats an address for `netnode join`, omitting the default port.
 fn as_argument(address: SocketAddr) -> String {
     let ip = address.ip().to_canonical();
     if address.port() == DEFAULT_PORT {

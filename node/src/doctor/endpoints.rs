@@ -51,7 +51,8 @@ pub(crate) async fn examine(list: impl Fn() -> Vec<Endpoint>) -> Vec<Finding> {
     findings.chain((more > 0).then(|| super::warning(Cause::Endpoint, rest))).collect()
 }
 
-/// Starts with the names, because `doctor` already prints the cause, "endpoint", before the text.
+/// Builds the message for endpoints with the same problem. It starts with their names, because `doctor`
+/// already prints "endpoint" before it.
 fn describe(names: Vec<String>, works: bool, why: &str) -> String {
     let verb = if names.len() == 1 { "is" } else { "are" };
     let state = if works { "working, but with a conflict" } else { "not working" };

@@ -31,7 +31,7 @@ const MAX_SENDERS: usize = 4;
 /// The bridge to which Docker attaches containers whose networks have no gateway.
 const DOCKER_GATEWAY_BRIDGE: &str = "docker_gwbridge";
 
-/// A firewall blocks a port that other hosts need.
+/// A port that other hosts need, and the firewall that blocks it.
 #[derive(Clone, Debug)]
 pub(crate) struct BlockedPort {
     pub(crate) opening: Opening,
@@ -40,7 +40,7 @@ pub(crate) struct BlockedPort {
     pub(crate) is_inside: bool,
 }
 
-/// A port that a host has to accept.
+/// A port on which the host's firewall must allow inbound traffic.
 pub(crate) struct RequiredPort {
     pub(crate) opening: Opening,
     /// The end of the message "FIREWALL blocks PORT, which …".
@@ -59,7 +59,7 @@ impl BlockedPort {
     }
 }
 
-/// A firewall fault that `doctor --fix` repairs, if there is a command.
+/// Builds a firewall fault. If `command` is set, `doctor --fix` may run it.
 pub(super) fn repairable(what: String, command: Option<String>) -> Finding {
     let is_safe = command.is_some();
     Finding { command, place: Some(Place::Here), is_safe, ..fault(Cause::Firewall, what) }
@@ -86,7 +86,8 @@ pub(crate) fn required_ports(
         .collect()
 }
 
-/// The closed ports of this host, each with its finding, and the findings about forwarding.
+/// Tests this host's firewalls. Returns the blocked ports with their findings, and the findings about
+/// forwarded traffic.
 pub(super) async fn examine(
     db: &NetDb,
     endpoints: &Endpoints,
@@ -197,8 +198,8 @@ pub(crate) fn closed_for(
         .collect())
 }
 
-/// Forwarding can't be tested before the first container. But a firewall manager that blocks our ports has not been set up
-/// for netnode, and blocks forwarding by default.
+/// Warns about forwarding before the first container exists, when it cannot be tested. A firewall manager
+/// that blocks our ports has not been set up for netnode, and blocks forwarding by default.
 pub(crate) fn predict_blocked_forwarding(closed: &[BlockedPort]) -> Option<Finding> {
     let manager = closed.iter().map(|it| &it.dropper).find(|dropper| dropper.is_managed())?;
     let manager = Dropper { hook: Hook::Forward, ..manager.clone() };

@@ -17,7 +17,8 @@ struct Usage<'a> {
     has_services: bool,
 }
 
-/// Detection creates a namespace with interfaces, so it is too expensive for the periodic checks.
+/// Warns about required kernel features that are missing. Detection creates a namespace with interfaces, so
+/// it is too expensive for the periodic checks.
 pub(super) async fn examine(networks: &Networks, endpoints: &Endpoints) -> Vec<Finding> {
     let missing = spawn_blocking(missing_features).await.into_iter().flatten().flatten();
     let (catalog, shown) = (networks.catalog(), endpoints.watch().borrow().clone());

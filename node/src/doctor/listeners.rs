@@ -27,7 +27,7 @@ use crate::{
 
 /// Maximum number of ports reported.
 const MAX_FINDINGS: usize = 16;
-/// Precedes the name of the container in a finding.
+/// The phrase before the container name in a finding, by which [`container_of`] locates that name.
 const FORWARDS_TO: &str = "forwards to container";
 /// The timeout of a connection to a container of this host.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
@@ -160,7 +160,8 @@ pub(crate) fn container_of(finding: &Finding) -> Option<&str> {
     Some(rest.split_once(',')?.0.trim())
 }
 
-/// The ports of an endpoint without a listener, each with the address at which TCP can confirm that.
+/// Returns a finding for each published port without a listener and, if possible, an address for confirming
+/// it over TCP.
 fn ports_without_listener(
     sandboxes: &Sandboxes,
     endpoint: &Endpoint,

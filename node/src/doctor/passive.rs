@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::{back, finding_from_advice, firewall, host, node_findings, plan_findings, wireguard};
 use crate::{endpoints::Endpoints, kernel::Freshness, networks::Networks, wireguard::WireGuard};
 
-/// A finding, as hosts report it to each other.
+/// A diagnostic finding in the form that is sent to other hosts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ReportedFinding {
     pub(crate) finding: Finding,

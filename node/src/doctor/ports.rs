@@ -6,7 +6,7 @@ use netnode_plan::host::publish::Published;
 use super::warning;
 use crate::{endpoints::Endpoints, planning::ports::used_ports};
 
-/// Returns a warning for each contested port.
+/// Returns a warning for each port that both a service and a local process use.
 pub(super) fn contested_ports(endpoints: &Endpoints) -> Vec<Finding> {
     let shown = endpoints.watch().borrow().clone();
     let notes = shown.process_ports.iter().map(|port| {

@@ -9,7 +9,8 @@ use crate::dns::Dns;
 pub(crate) const ADVICE: &str = "Check the host's /etc/resolv.conf or the `dns_resolvers` setting, and make sure \
      that firewalls allow port 53";
 
-/// A fault if no resolver answers, and a note if some don't. Only resolvers that containers have needed are tested.
+/// Returns a fault if all upstream resolvers are unresponsive, or a warning if some are. Only resolvers that
+/// containers have used are tested.
 pub(crate) async fn examine(dns: &Dns) -> Option<Finding> {
     let (all, dead) = dns.dead_upstreams().await;
     let list = dead.iter().map(|at| at.ip().to_string()).collect::<Vec<_>>().join(", ");

@@ -13,7 +13,8 @@ use crate::{
 
 const HOUR_US: u64 = 3_600_000_000;
 
-/// A finding if the hosts that are down may know more about address ranges than this host, or may be the majority.
+/// Returns a finding if unreachable hosts prevent this host from verifying its address ranges, or leave it in
+/// a minority.
 pub(crate) async fn check_minority(
     db: &NetDb,
     ipam: &Ipam,
@@ -52,7 +53,7 @@ pub(crate) async fn check_minority(
     Ok(Some(warning(Cause::Down, format!("{what}. {help}"))))
 }
 
-/// The hours until this host may expire, if a warning is due.
+/// Returns the hours until the majority may take over this host's address ranges, if a warning is due.
 async fn expiry_warning(db: &NetDb) -> Result<Option<u64>, Stopped> {
     let (roster, now) = (db.roster().await?, db.cluster_time().await?.0);
     let latest_failure = roster.nodes.values().filter_map(|entry| entry.down_since).max();
@@ -60,7 +61,8 @@ async fn expiry_warning(db: &NetDb) -> Result<Option<u64>, Stopped> {
     Ok(roster.lease_ends.and_then(|ends| hours_to_report(outage_us, ends.0.saturating_sub(now))))
 }
 
-/// Most outages are reboots, so the warning is delayed by an hour unless expiry is imminent.
+/// Returns the hours until expiry, or `None` if it is too early to warn. Most outages are reboots, so the
+/// warning is delayed by an hour unless expiry is imminent.
 fn hours_to_report(outage_us: u64, remaining_us: u64) -> Option<u64> {
     (outage_us >= HOUR_US || remaining_us <= HOUR_US).then(|| remaining_us.div_ceil(HOUR_US))
 }

@@ -12,7 +12,8 @@ use crate::{members::short_list, services::Services};
 /// Maximum number of services reported individually.
 const MAX_FINDINGS: usize = 16;
 
-/// A fault for each service whose backends all refuse new connections, and a note about services without backends.
+/// Returns a fault for each service whose backends are all unready, and one warning for the services without
+/// backends.
 pub(crate) async fn examine(services: &Services) -> Vec<Finding> {
     // An error means that the node is stopping.
     let Ok(known) = services.backends(None).await else { return Vec::new() };

@@ -27,7 +27,8 @@ use crate::{
     wireguard::{LinkStatus, WireGuard},
 };
 
-/// The faults that `status` shows as well.
+/// Reports an unavailable WireGuard interface or a duplicate of this host. `netdbctl status` also shows these
+/// faults.
 pub(crate) fn link_findings(wireguard: &WireGuard) -> Vec<Finding> {
     let obstacle = wireguard.status().obstacle;
     let obstacle = obstacle.map(|why| {
@@ -42,7 +43,7 @@ pub(crate) fn link_findings(wireguard: &WireGuard) -> Vec<Finding> {
     obstacle.into_iter().chain(wireguard.is_copied().then(|| fault(Cause::Copy, what))).collect()
 }
 
-/// The findings about paths. `down` are the members that don't answer at all.
+/// Reports relayed and broken WireGuard paths. `down` contains the members that are completely unreachable.
 pub(super) async fn examine(
     wireguard: &WireGuard,
     members: &[MemberInfo],

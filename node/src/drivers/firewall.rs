@@ -9,7 +9,7 @@ use netnode_plan::host::firewall::{
 
 use crate::kernel::{Freshness, test_firewalls};
 
-/// The senders whose packets have to arrive.
+/// The hosts whose packets the firewall must accept.
 #[derive(Clone, Debug)]
 pub(crate) enum Senders {
     /// Cluster members, all of which must be accepted.
@@ -19,8 +19,8 @@ pub(crate) enum Senders {
     NonMembers(Vec<Peer>),
 }
 
-/// Returns the openings that a firewall blocks. A UDP port that follows [`Opening::Esp`] is tested as
-/// decrypted IPsec traffic. This function blocks.
+/// Returns the ports and protocols in `openings` that a firewall blocks. A UDP port that follows
+/// [`Opening::Esp`] is tested as decrypted IPsec traffic. Blocks the thread.
 pub(crate) fn closed(
     senders: &Senders,
     openings: &[Opening],

@@ -23,11 +23,11 @@ use tokio::{
 
 use crate::kernel::{Xfrm, is_roots_port};
 
-/// The topic of requests between nodes.
+/// The request topic for IPsec key exchanges.
 const TOPIC: &str = "ipsec";
 /// Period at which the kernel's state is read.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(10);
-/// Interval between comparisons while there is nothing to encrypt.
+/// Interval between reconciliations while there is nothing to encrypt.
 const IDLE_INTERVAL: Duration = Duration::from_hours(1);
 /// Initial delay before a key request is retried. It doubles up to [`RECONCILE_INTERVAL`].
 const KEY_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -39,7 +39,7 @@ const MAX_SPI_TRIES: usize = 4;
 /// The traffic that has to be encrypted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum DesiredEncryption {
-    /// Not known yet: the kernel's state stays as it is.
+    /// No plan is available yet, so the kernel's IPsec state is left unchanged.
     #[default]
     Unknown,
     /// No traffic needs encryption.
@@ -51,13 +51,13 @@ pub(crate) enum DesiredEncryption {
 /// Progress of the key exchange.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Progress {
-    /// Addresses of live nodes without common keys yet.
+    /// The addresses of live nodes with which keys have not been exchanged yet.
     pub(crate) apart: BTreeSet<IpAddr>,
-    /// The last error of the kernel.
+    /// The latest error from reading or changing the kernel's IPsec state.
     pub(crate) fault: Option<String>,
 }
 
-/// Starts the key exchange, which runs until the sender of `wants` is gone.
+/// Spawns the key exchange task, which runs until the sender of `wants` is dropped.
 pub(crate) async fn start(
     db: &NetDb,
     wants: watch::Receiver<DesiredEncryption>,
@@ -88,7 +88,7 @@ struct KeyExchange {
     history: History,
     /// This node's generation and revision at the last check, and whether a clone of the node was running.
     incarnation: Option<(Generation, u16, bool)>,
-    /// The kernel's state as it was read last, with all changes since.
+    /// The cached IPsec state of the kernel, including the changes applied since the last read.
     seen: Seen,
     last_read: Option<Instant>,
     in_flight: JoinSet<(IpAddr, NodeId, Result<Vec<u8>, AskError>)>,
@@ -161,7 +161,8 @@ impl KeyExchange {
         let plan = ipsec::plan(wanted, &self.members, &self.history, &self.seen, now_s());
         self.act(plan.changes).await?;
         self.asked.retain(|at, asked| asked.open || plan.ask.contains_key(at));
-        // A user who had taken the port first would get what was encrypted for the tunnels.
+        // Wait until a tunnel owns the port. A user process that bound it first would receive the decrypted
+        // traffic.
         let has_tunnel =
             !plan.ask.is_empty() && wanted.is_some_and(|wanted| is_tunnel_port(wanted.port));
         for (at, node) in plan.ask.iter().filter(|_| has_tunnel) {
@@ -210,7 +211,7 @@ impl KeyExchange {
         }
     }
 
-    /// Whether a member may have keys for this address.
+    /// Whether `node` owns the tunnel address `at`, and may therefore exchange keys for it.
     async fn is_owner(&mut self, wanted: &Wanted, node: NodeId, at: IpAddr) -> bool {
         // The member may be new, or have another address by now.
         if !wanted.is_owner(node, at, &self.members, &self.history) {
@@ -355,7 +356,7 @@ async fn refuse(request: Request) {
     let _ = request.answer(Vec::new()).await;
 }
 
-/// System calls to the kernel block, so they run on a thread that serves no other tasks.
+/// Runs an `xfrm` operation on the blocking thread pool.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce(Xfrm) -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {

@@ -25,7 +25,7 @@ use tokio::{
 use super::firewall::{self, Senders};
 use crate::kernel::{Freshness, PathSocket, PathSockets, host_nets, peer_at};
 
-/// The topic of requests between nodes.
+/// The request topic for path tests.
 const TOPIC: &str = "paths";
 /// Delay before responding to a request, because test packets may still be in flight.
 const RESPONSE_DELAY: Duration = Duration::from_millis(100);
@@ -49,7 +49,7 @@ pub(crate) struct TestTargets {
     pub(crate) source: Option<IpAddr>,
     /// Incremented to request a new test of all paths.
     pub(crate) tests: u64,
-    /// The hosts whose packet loss is measured first in these tests.
+    /// The hosts whose packet loss is measured first when a new test is requested.
     pub(crate) focus: BTreeSet<NodeId>,
 }
 
@@ -64,14 +64,14 @@ pub(crate) struct Fault {
     pub(crate) loss_percent: Option<u16>,
 }
 
-/// The paths that don't work.
+/// The fault of each failing overlay path.
 pub(crate) type Faults = BTreeMap<Path, Fault>;
 
 /// A network, with a packet received on it and whether the checksum was valid. `None` means that the socket
 /// failed.
 type Received = (NetworkId, Option<(Packet, bool)>);
 
-/// Starts the tests, which run until the sender of `wants` is gone.
+/// Spawns the path test task, which runs until the sender of `wants` is dropped.
 pub(crate) async fn start(
     db: &NetDb,
     sockets: Option<PathSockets>,
@@ -107,12 +107,12 @@ struct PathTester {
     losses: LossTests,
     wants: watch::Receiver<TestTargets>,
     faults: watch::Sender<Arc<Faults>>,
-    /// `None` if the kernel can't be reached: then nothing is tested.
+    /// Opens the test sockets. `None` if this process cannot access the kernel, which disables the tests.
     sockets: Option<Arc<PathSockets>>,
     open: BTreeMap<NetworkId, Socket>,
-    /// When sockets were opened last.
+    /// The time of the last attempt to open missing sockets.
     opened: Instant,
-    /// Network cards write wrong checksums into tunnels, so the kernel calculates them.
+    /// Whether checksum offload is disabled on tunnels, because the network card computes wrong checksums.
     no_offload: bool,
     /// The last handled value of [`TestTargets::tests`].
     handled_tests: u64,

@@ -29,7 +29,7 @@ const SANDBOXES_PER_SCAN: usize = 32;
 pub struct Report {
     /// The number of actions attempted.
     pub steps: usize,
-    /// Conditions that make part of the desired state unreachable.
+    /// Conditions that prevent part of the desired state from being applied.
     pub obstacles: Vec<Obstacle>,
     /// The actions that failed in the last round.
     pub failures: Vec<Failure>,
@@ -40,7 +40,7 @@ pub struct Report {
 }
 
 impl Report {
-    /// Whether the kernel matches the desired state, apart from obstacles.
+    /// Whether the kernel matches the desired state, except where `obstacles` prevent that.
     pub fn is_settled(&self) -> bool {
         self.pending.is_empty()
     }

@@ -16,10 +16,10 @@ use crate::kernel::{Kernel, KernelError};
 const IDLE_TO_SCAN_RATIO: u32 = 100;
 /// Upper bound on the pause that results from [`IDLE_TO_SCAN_RATIO`].
 const MAX_PAUSE: Duration = Duration::from_mins(1);
-/// Delay after a comparison that left something to do; it doubles each time. The kernel frees the VNI of a deleted
-/// namespace only a moment later.
+/// The base delay for exponential backoff after a reconciliation that did not converge. For example, the
+/// kernel frees the VNI of a deleted namespace asynchronously.
 pub const RETRY: Duration = Duration::from_millis(50);
-/// Changes that come together are applied together; a single one waits no longer than this.
+/// The delay before a new desired state is applied, which combines a burst of changes.
 pub const DEBOUNCE: Duration = Duration::from_millis(1);
 
 /// Minimum delay before a repair. It limits the load if another program keeps reverting our changes.
@@ -28,7 +28,7 @@ pub const REPAIR_DELAY: Duration = Duration::from_millis(10);
 /// Sends the desired state. Only the latest matters, so a slow kernel never makes a queue grow.
 pub type DesiredSender = watch::Sender<Arc<Desired>>;
 
-/// The outcome of one comparison.
+/// The outcome of one reconciliation of the kernel with the desired state.
 #[derive(Debug)]
 pub struct Comparison {
     /// The desired state at the start of the comparison.
@@ -48,7 +48,7 @@ enum Scan {
     Changed,
 }
 
-/// Runs until the sender of `wants` is gone, and hands each comparison's outcome to `report`.
+/// Reconciles until the sender of `wants` is dropped, and passes each outcome to `report`.
 pub async fn run<K: Kernel + 'static>(
     kernel: K,
     mut wants: watch::Receiver<Arc<Desired>>,

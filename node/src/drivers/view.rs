@@ -11,11 +11,11 @@ use netnode_plan::host::{
 
 use crate::kernel::{Kernel, KernelError};
 
-/// Namespaces and their links, as last read or changed.
+/// A cache of the kernel's network namespaces and their links.
 #[derive(Debug, Default)]
 pub(super) struct KernelView {
     model: Model,
-    /// The sandboxes that were read last; `None` if everything was.
+    /// The sandboxes included in the latest partial read, or `None` after a full scan.
     last_read: Option<BTreeSet<String>>,
     /// The changed part of the desired links, if all other links are known to be correct.
     part: Option<Part>,
@@ -24,7 +24,7 @@ pub(super) struct KernelView {
 }
 
 impl KernelView {
-    /// Reads everything.
+    /// Reads the host's namespace, netnode's namespaces and all sandboxes in `wanted`.
     ///
     /// # Errors
     /// The kernel can't be read.
@@ -47,7 +47,8 @@ impl KernelView {
         matches!(at, Netns::Sandbox(path) if last_read.contains(path))
     }
 
-    /// Reads the host, our own namespaces and these sandboxes; the others are known from before.
+    /// Rereads the host's namespace, netnode's namespaces and `sandboxes`. Other sandboxes keep their cached
+    /// state.
     ///
     /// # Errors
     /// The kernel can't be read.

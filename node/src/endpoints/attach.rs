@@ -309,7 +309,7 @@ impl Endpoints {
         Err(error.into())
     }
 
-    /// Refuses an encrypted network where the kernel has no IPsec.
+    /// Fails if the kernel lacks the IPsec support that encrypted networks need.
     async fn check_ipsec(&self) -> Result<(), AttachError> {
         let underlay = Family::of(self.db.info().await?.node.member.addr.ip());
         let is_supported =

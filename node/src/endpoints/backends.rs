@@ -49,7 +49,7 @@ pub(crate) struct BackendUpdate {
 /// The default drain period in seconds, which matches the load balancers of cloud providers.
 const DEFAULT_GRACE_S: u64 = 300;
 
-/// Disables backends whose draining is over, until the node stops.
+/// Disables each backend when its drain period ends. Runs until the node stops.
 pub(super) async fn end_drains(endpoints: Endpoints) {
     let mut snapshot = endpoints.watch();
     let mut drains = Drains::default();
@@ -125,7 +125,7 @@ pub(super) fn drain_end(backend: Option<&Backend>, grace_s: Option<u64>) -> Opti
     drains.then(|| now_s().saturating_add(grace_s.unwrap_or(DEFAULT_GRACE_S)))
 }
 
-/// The backend of a new endpoint.
+/// Builds the backend record of a new endpoint, if a service was requested.
 pub(super) fn backend_of(name: &Name, service: Option<BackendRequest>) -> Option<Backend> {
     service.map(|BackendRequest { name: service, task, weight }| Backend {
         weight: weight.unwrap_or(Backend::DEFAULT_WEIGHT),
@@ -137,7 +137,7 @@ pub(super) fn backend_of(name: &Name, service: Option<BackendRequest>) -> Option
 #[derive(Clone, Debug)]
 pub(crate) struct BackendRequest {
     pub(crate) name: Name,
-    /// Name of this backend within the service; by default that of the endpoint.
+    /// The backend's name within the service. Defaults to the endpoint's name.
     pub(crate) task: Option<Name>,
     pub(crate) weight: Option<u16>,
 }

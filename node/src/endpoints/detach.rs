@@ -174,7 +174,8 @@ impl Endpoints {
         Ok(removed?)
     }
 
-    /// Removes an endpoint whose sandbox has ended from the plan, and from the disk if that can be written.
+    /// Removes an endpoint whose sandbox no longer exists, and replans. Succeeds even if the change cannot be
+    /// saved.
     pub(super) async fn remove_ended(
         &self,
         id: EndpointId,

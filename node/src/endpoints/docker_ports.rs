@@ -35,7 +35,7 @@ pub(super) async fn follow(
     }
 }
 
-/// The ports of services that Docker publishes, or may publish, for their own containers.
+/// Returns the service ports that Docker also publishes, or may publish, for a container of the same service.
 fn shared_ports(docker_ports: &[DockerPort], services: &Services) -> DockerPorts {
     let mut shared = DockerPorts::default();
     let records = services.iter().map(|(_, listed)| &listed.record);

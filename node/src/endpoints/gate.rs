@@ -27,12 +27,13 @@ impl ChangeGate {
         self.ready.clone().wait_for(|ready| *ready).await.map(|_| ()).map_err(|_| Stopped)
     }
 
-    /// Locks for storing a new endpoint or withdrawing an endpoint. Several of these operations can run concurrently.
+    /// Takes the shared lock, for storing a new endpoint or withdrawing an endpoint. These operations can run
+    /// concurrently.
     pub(super) async fn shared(&self) -> RwLockReadGuard<'_, ()> {
         self.lock.read().await
     }
 
-    /// Locks for any other change that involves both endpoints and their rows.
+    /// Takes the exclusive lock, which all other changes to both endpoints and their rows require.
     pub(super) async fn exclusive(&self) -> RwLockWriteGuard<'_, ()> {
         self.lock.write().await
     }

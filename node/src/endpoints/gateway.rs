@@ -34,7 +34,7 @@ use crate::{
 
 /// Name prefix of the egress interface in a container.
 const INTERFACE_PREFIX: &str = "gw";
-/// Exists if the kernel has IPv6.
+/// A directory that exists only if the kernel supports IPv6.
 const IPV6_SYSCTL_DIR: &str = "/proc/sys/net/ipv6";
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use super::{AttachError, DetachError, Endpoints, attach::AttachRequest};
 use crate::{scopes, services::Services};
 
-/// Name of the interface on the host.
+/// The name of the host's interface on the ingress network.
 const INTERFACE: &str = "nn-ingress";
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Number of digits of the node ID in the name of the ingress endpoint.

@@ -104,7 +104,7 @@ pub(crate) struct Endpoint {
     /// Host ports that are forwarded to the endpoint because its service publishes them.
     pub(crate) hosted: Vec<Published>,
     pub(crate) state: State,
-    /// Another endpoint of its network that has the same name.
+    /// A description of another endpoint with the same name on the same network, if any.
     pub(crate) namesake: Option<String>,
     /// Warnings about faulty paths to other hosts, blocking firewalls, and ports that the kernel cannot
     /// publish.
@@ -270,7 +270,7 @@ impl Endpoints {
         self.planning.snapshot().paths.cut_off.clone()
     }
 
-    /// The hosts to which the path has a fault, though small packets pass.
+    /// The hosts whose path has a fault but still carries small packets.
     pub(crate) fn impaired(&self) -> BTreeSet<NodeId> {
         let paths = &self.planning.snapshot().paths;
         &paths.faulty - &paths.cut_off

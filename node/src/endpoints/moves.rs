@@ -22,7 +22,7 @@ const ROW_POLLS: u32 = 30;
 /// Delay before retrying a failed detach, for example on a full disk.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Why an endpoint that was being attached is not here any more.
+/// The reason why an endpoint disappeared from this host during its attach.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum GoneError {
     #[error("endpoint {name} was moved to {host} by a concurrent request")]

@@ -39,7 +39,7 @@ const MODE: u32 = 0o644;
 /// Timeout for one operation on a file.
 const FILE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Why a file is not written.
+/// A failure to write or restore a sandbox's `resolv.conf`.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{path}: {fault}", path = path.display())]
 pub(crate) struct ResolvConfError {
@@ -86,7 +86,7 @@ impl From<io::Error> for Fault {
     }
 }
 
-/// Checks the file that is to be written for an endpoint.
+/// Validates an endpoint's `resolv.conf` path, and records the original contents for restoring later.
 pub(super) async fn prepare_file(
     planning: &PlanningClient,
     path: String,
@@ -99,7 +99,7 @@ pub(super) async fn prepare_file(
     ))
 }
 
-/// Restores the file of an endpoint, unless another endpoint uses it as well.
+/// Restores an endpoint's original `resolv.conf`, unless another endpoint shares the file.
 pub(super) async fn restore_unless_shared(planning: &PlanningClient, id: EndpointId) {
     let Some(file) = planning.local(id).and_then(|local| local.resolv_conf) else {
         return;

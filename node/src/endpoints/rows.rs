@@ -228,7 +228,7 @@ impl RowPublisher {
         Ok(())
     }
 
-    /// The weight of the local backends of each service that has ports in the mesh.
+    /// Returns the total weight of this host's backends for each service in the routing mesh.
     pub(crate) fn shares(&self) -> BTreeMap<ServiceId, MeshRecord> {
         let snapshot = self.planning.snapshot();
         let (catalog, services) = (self.networks.catalog(), self.services.all());
@@ -268,7 +268,8 @@ impl RowPublisher {
         }
     }
 
-    /// Repairs rows that are wrong in two consecutive comparisons, until the node stops.
+    /// Periodically compares this host's rows with its endpoints, and repairs rows that differ in two
+    /// consecutive checks. Runs until the node stops.
     pub(super) async fn repair_periodically(
         self: Arc<Self>,
         sandboxes: Arc<SandboxHandles>,

@@ -30,7 +30,7 @@ use crate::{
 /// Maximum number of ended endpoints to remember, so that a later request to detach them succeeds.
 const MAX_ENDED: usize = 1024;
 
-/// Why an endpoint can't be in a sandbox.
+/// The reason why an endpoint cannot be placed in the requested network namespace.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SandboxError {
     #[error("cannot open {path} as a network namespace: {error}")]
@@ -68,9 +68,9 @@ pub(crate) enum SandboxError {
 pub(crate) struct SandboxHandles {
     sandboxes: Sandboxes,
     planning: PlanningClient,
-    /// The number of withdrawals of ended sandboxes. The lock is held during a withdrawal.
+    /// Counts the cleanups of terminated sandboxes. The lock is held during each cleanup.
     withdrawals: Mutex<u64>,
-    /// Recently ended endpoints, oldest first.
+    /// The endpoints that were recently removed because their sandboxes terminated, oldest first.
     ended: Mutex<VecDeque<(NetworkId, Name)>>,
     /// Announces each ended endpoint. A receiver that lags by [`MAX_ENDED`] misses the oldest events.
     ended_events: broadcast::Sender<(NetworkId, Name)>,
@@ -175,7 +175,7 @@ impl SandboxHandles {
         });
     }
 
-    /// Serialises withdrawals of ended sandboxes. The guard holds the number of withdrawals so far.
+    /// Serialises the cleanup of terminated sandboxes. The guard holds the number of cleanups so far.
     pub(super) async fn lock_withdrawals(&self) -> MutexGuard<'_, u64> {
         self.withdrawals.lock().await
     }

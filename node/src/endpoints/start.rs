@@ -109,7 +109,8 @@ impl Endpoints {
         Ok(endpoints)
     }
 
-    /// Follows Docker's ports in the background, until the node stops.
+    /// Spawns the task that releases a service's port while Docker publishes it for a container of that
+    /// service.
     pub(crate) fn leave_ports_to_docker(&self, inventory: Inventory) {
         let services = self.networks.tables().services.clone();
         tokio::spawn(docker_ports::follow(inventory, services, self.planning.downgrade()));

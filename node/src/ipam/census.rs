@@ -39,7 +39,8 @@ pub(super) async fn serve(ipam: &Ipam) -> Result<(), ServeError> {
 }
 
 impl Ipam {
-    /// Queries all live nodes. Other members count as silent, unless they have left.
+    /// Collects the usage of the allocation spaces `ids` from all live nodes. Other members are listed as
+    /// unresponsive, unless they have left.
     pub(crate) async fn census(&self, ids: &[SpaceId]) -> Result<Census, Stopped> {
         let members = self.db.members().await?;
         let (mut alive, mut silent) = (Vec::new(), Vec::new());
@@ -72,8 +73,8 @@ impl Ipam {
         Ok(census)
     }
 
-    /// Applies a function to the ring of each space in `ids`. The result is `None` for a space that is not
-    /// open.
+    /// Calls `read` with the allocator state (the ring) of each space in `ids`. The result is `None` for a
+    /// space that is not open.
     pub(crate) async fn map_rings<T: Send + 'static>(
         &self,
         ids: Vec<SpaceId>,

@@ -12,7 +12,7 @@ pub(super) struct Effects {
     db: NetDb,
     table: Table,
     in_flight: JoinSet<Option<Command>>,
-    /// Resolves when the last row is written.
+    /// Completes when the most recently queued row write has finished.
     last_write: Option<oneshot::Receiver<()>>,
 }
 

@@ -13,10 +13,10 @@ use tokio::sync::watch;
 
 use super::{Ipam, StartError};
 
-/// Lost nodes by id, with the names that they had.
+/// The IDs and last known names of the nodes that were declared permanently down.
 pub(super) type LostNodes = BTreeMap<NodeId, String>;
 
-/// Starts a task that tracks the lost nodes until this node stops.
+/// Spawns a task that tracks which nodes are declared permanently down.
 pub(super) async fn follow(db: &NetDb) -> Result<watch::Receiver<LostNodes>, StartError> {
     let table = table(db).await?;
     let (rows, (sender, lost)) = (table.watch().await?, watch::channel(read(&table).await?));
@@ -27,7 +27,7 @@ pub(super) async fn follow(db: &NetDb) -> Result<watch::Receiver<LostNodes>, Sta
 }
 
 impl Ipam {
-    /// Declares `nodes` lost, except for nodes that have returned or left.
+    /// Declares `nodes` permanently down, except for nodes that have returned or left.
     pub(super) async fn mark_lost(&self, nodes: &[NodeId]) -> Result<(), Stopped> {
         let table = table(&self.db).await?;
         let roster = self.db.roster().await?;

@@ -42,10 +42,10 @@ pub(crate) use transfer::{Handover, ReclaimError};
 
 /// Capacity of the command queue. Senders wait when it is full.
 const MAX_COMMANDS: usize = 64;
-/// How long to wait for a new space to be persisted.
+/// How long to wait for a new allocation space to be persisted.
 const CREATE_SPACE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The reason why the task does not start.
+/// Why the allocator task failed to start.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StartError {
     #[error(transparent)]
@@ -63,10 +63,10 @@ pub(crate) enum StartError {
 pub(crate) enum AllocateError {
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// This node does not know the space.
+    /// The subnet or pool is not open on this node.
     #[error("this host has not received the pool from the cluster yet")]
     UnknownSpace,
-    /// The space was closed while the request was pending.
+    /// The subnet or pool was closed while the request was pending.
     #[error("the network was removed during the request")]
     Removed,
     #[error(transparent)]
@@ -84,7 +84,7 @@ pub(crate) struct Ipam {
 }
 
 impl Ipam {
-    /// Starts the task for a running node.
+    /// Spawns the allocator task.
     pub(crate) async fn start(db: &NetDb, config: Config) -> Result<Self, StartError> {
         let (commands, queue) = mpsc::channel(MAX_COMMANDS);
         let lost = lost::follow(db).await?;
@@ -102,12 +102,12 @@ impl Ipam {
         let _ = self.status.clone().wait_for(|status| status.is_allocating).await;
     }
 
-    /// Whether this node is in sync with enough of the cluster to change ranges.
+    /// Whether this node is in sync with enough of the cluster to change the ownership of ranges.
     pub(crate) fn is_trusted(&self) -> bool {
         self.status.borrow().is_trusted
     }
 
-    /// Waits until this node is in sync and uses numbers from the ranges of other nodes.
+    /// Waits until this node is in sync and has allocations in ranges that other nodes own.
     pub(crate) async fn wait_borrowing(&self) -> Result<(), Stopped> {
         let mut status = self.status.clone();
         status.wait_for(|is| is.is_trusted && is.borrows).await.map(drop).map_err(|_| Stopped)
@@ -117,7 +117,7 @@ impl Ipam {
         self.db.cluster()
     }
 
-    /// Starts participating in a space. `name` identifies the space in messages.
+    /// Opens an allocation space (a subnet or pool) on this node. `name` identifies the space in messages.
     pub(crate) async fn open(
         &self,
         id: SpaceId,
@@ -144,12 +144,13 @@ impl Ipam {
         Ok(())
     }
 
-    /// Stops participating in a space. With `erase`, also deletes the rows of its ranges.
+    /// Closes an allocation space on this node. With `erase`, also deletes the rows of its ranges.
     pub(crate) async fn close(&self, id: SpaceId, erase: bool) -> Result<(), Stopped> {
         self.send(move |task| task.close(id, erase)).await
     }
 
-    /// Allocates a number, which stays reserved for the caller until a replicated row marks it as in use.
+    /// Allocates an address, subnet or VNI, and returns its number in the space. It stays reserved for the
+    /// caller until a replicated row marks it as in use.
     pub(crate) async fn allocate(&self, id: SpaceId, wish: Wish) -> Result<u128, AllocateError> {
         self.allocate_with(id, move |_| wish).await
     }
@@ -195,7 +196,7 @@ impl Ipam {
         self.send(move |task| task.allocator.keep_fixed(task.now(), id, number)).await
     }
 
-    /// Releases a number into quarantine.
+    /// Releases an allocation, which is quarantined before it is reused.
     pub(crate) async fn release(&self, id: SpaceId, number: u128) -> Result<(), Stopped> {
         self.send(move |task| task.allocator.release(task.now(), id, number)).await
     }

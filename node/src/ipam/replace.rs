@@ -63,7 +63,7 @@ struct Replacement {
 }
 
 impl Replacement {
-    /// Ends when everything is taken over, or the node is stopped.
+    /// Runs until all address ranges of the node `old` have been taken over, or this node stops.
     async fn run(mut self, old: String) {
         let mut idle_polls = 0;
         loop {

@@ -31,24 +31,24 @@ use super::{AllocateError, StartError, effects::Effects, lost::LostNodes};
 
 /// The reply channel of an allocation request.
 pub(super) type AllocationReply = oneshot::Sender<Result<u128, AllocateError>>;
-/// A call that a handle makes on the task.
+/// A closure that an `Ipam` handle sends to run on the allocator task.
 pub(super) type Command = Box<dyn FnOnce(&mut Task) + Send>;
 
 /// The allocator's status, which handles can watch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct AllocatorStatus {
-    /// Whether this node allocates from its ranges.
+    /// Whether this node is ready to allocate from its own ranges.
     pub(super) is_allocating: bool,
-    /// Whether this node is sufficiently in sync to change ranges.
+    /// Whether this node is sufficiently in sync to change the ownership of ranges.
     pub(super) is_trusted: bool,
-    /// Whether this node uses numbers from the ranges of other nodes.
+    /// Whether this node has allocations in ranges that other nodes own.
     pub(super) borrows: bool,
 }
 
 pub(super) struct Task {
     pub(super) allocator: Allocator<Request, AllocationReply>,
     db: NetDb,
-    /// The network of the cluster itself.
+    /// The cluster-wide gossip scope, which contains the allocator's tables.
     network: Network,
     commands: mpsc::Receiver<Command>,
     /// Wakes the task when the set of permanently down nodes changes.
@@ -64,7 +64,7 @@ pub(super) struct Task {
     absences: Watch,
     /// When the membership was last passed to the allocator.
     last_refresh: Instant,
-    /// Nodes that are about to leave.
+    /// Watches the announcements of nodes that are about to leave the cluster.
     departing: Watch,
     events: Events,
     requests: Requests,

@@ -25,7 +25,7 @@ const ANNOUNCEMENT_DELAY: Duration = Duration::from_millis(300);
 const DECLINE_TIMEOUT: Duration = Duration::from_secs(2);
 const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The reason why ranges are not taken over. Nothing changed.
+/// Why a node's address ranges cannot be reclaimed. Nothing changed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ReclaimError {
     /// The node is reachable, or may soon be reachable again.
@@ -39,14 +39,14 @@ pub(crate) enum ReclaimError {
     Stopped(#[from] Stopped),
 }
 
-/// The result of handing over.
+/// The result of transferring a leaving node's address ranges to other nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Handover {
     /// The number of ranges that other nodes accepted.
     pub(crate) taken: usize,
     /// The number of ranges that no node accepted in time.
     pub(crate) left: usize,
-    /// Whether there is another node in the cluster at all.
+    /// Whether any other node remains in the cluster.
     pub(crate) others: bool,
 }
 

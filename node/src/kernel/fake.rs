@@ -20,7 +20,7 @@ use super::{Failure, Kernel, KernelError};
 /// Applies actions to a model of the host.
 #[derive(Clone, Debug)]
 pub struct Fake {
-    /// The present state.
+    /// The simulated kernel state.
     pub model: Model,
     /// Number of calls of `look`.
     pub looks: u32,

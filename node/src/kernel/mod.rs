@@ -69,7 +69,7 @@ pub trait Kernel: Send {
     /// false if unknown.
     fn is_unchanged(&mut self, at: &Netns, generation: u32) -> bool;
 
-    /// Switches forwarding on for the host's own links that have routes, where it is off.
+    /// Enables IP forwarding on the host's unmanaged links that have routes.
     ///
     /// # Errors
     /// The links can't be read or changed.
@@ -79,16 +79,16 @@ pub trait Kernel: Send {
     /// read. The next full comparison finds changes that the kernel doesn't report.
     fn changed_by_others(&mut self) -> impl Future<Output = ()> + Send;
 
-    /// Applies the actions in order, goes on after a failure, and returns all failures.
+    /// Applies the actions in order, continues after errors, and returns all failures.
     fn act(&mut self, actions: &[Action]) -> Vec<Failure>;
 }
 
-/// The underlay between this host and another one.
+/// The source address and MTU of the underlay route to another host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Underlay {
-    /// The address of this host.
+    /// The local source address.
     pub from: IpAddr,
-    /// The largest IP packet in bytes: the route's MTU if it has one, else its link's.
+    /// The route's MTU in bytes, or the link's MTU if the route has none.
     pub mtu: u32,
 }
 
@@ -113,7 +113,7 @@ impl KernelError {
     }
 }
 
-/// An action that failed. The next comparison plans it again.
+/// A failed action, which the next reconciliation retries.
 #[derive(Debug, thiserror::Error)]
 #[error("failed to {action}: {error}")]
 pub struct Failure {

@@ -89,14 +89,14 @@ enum ValueSource {
     Times(fn(&Snapshot) -> netdb::Times),
 }
 
-/// The values of a metric's labels, in their order, and its value.
+/// One sample: the label values in declaration order, and the metric's value.
 type LabelledValue = (Vec<String>, MetricValue);
 
 /// The value of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum MetricValue {
     Count(u64),
-    /// Shown in seconds.
+    /// A time in microseconds, which is exported in seconds.
     Micros(i64),
 }
 

@@ -8,7 +8,7 @@ use netnode_plan::numbers::usage::Level;
 
 use super::{Kind, LabelledValue, Metric, MetricValue, Snapshot, ValueSource};
 
-/// A counter, by its path in the [`Snapshot`].
+/// Defines a counter that reads the given field of a [`Snapshot`]'s statistics.
 macro_rules! counter {
     ($name:literal $($field:ident).+, $help:literal) => {
         Metric {
@@ -331,7 +331,7 @@ fn info(snapshot: &Snapshot) -> Vec<LabelledValue> {
     vec![(vec![version, cluster, id, node.name.to_string()], MetricValue::Count(1))]
 }
 
-/// All states, so that a state without members goes back to 0.
+/// Counts members by state. Every state is included, so that its gauge returns to 0 when empty.
 fn members(snapshot: &Snapshot) -> Vec<LabelledValue> {
     let states = [
         ("alive", MemberState::Alive),

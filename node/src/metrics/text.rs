@@ -62,7 +62,7 @@ impl fmt::Display for MetricValue {
     }
 }
 
-/// The value of a label, escaped for its quotes.
+/// Escapes backslashes, quotes and newlines in a label value.
 fn escaped(value: &str) -> String {
     value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
 }

@@ -12,8 +12,8 @@ use netnode_plan::{
 use super::{CreateError, Networks};
 use crate::name_claims::Unique;
 
-/// Older releases do not serve this topic. If such a host is the coordinator, conflicts are resolved when the
-/// rows are merged.
+/// The request topic for VNI and subnet claims. If the coordinator runs an older release without this topic,
+/// conflicts are resolved when the rows are merged.
 pub(super) const TOPIC: &str = "network-numbers";
 
 impl Networks {

@@ -40,10 +40,10 @@ pub(crate) enum CreateError {
     /// The name is taken.
     #[error("network {name} already exists (ID {id})")]
     Exists { name: Name, id: NetworkId },
-    /// Two networks with one VNI would get each other's packets.
+    /// The VNI is in use. Networks that shared it would receive each other's packets.
     #[error("VNI {vni} is already in use by network {name}")]
     Vni { vni: u32, name: Name },
-    /// Another network holds the claim, but its row has not arrived yet.
+    /// Another network has claimed the VNI or subnet, but its row has not arrived yet.
     #[error("network {by}, which is currently being created, already uses {claim}")]
     Claimed { claim: Claim, by: NetworkId },
     /// Two networks would allocate the same addresses on one LAN.
@@ -58,7 +58,7 @@ pub(crate) enum CreateError {
     /// No subnet or VNI could be allocated.
     #[error("cannot allocate from {of}: {why}")]
     Allocation { of: Box<SpaceName>, why: AllocateError },
-    /// This node has just joined.
+    /// This node has just joined, and has not received the subnet pools yet.
     #[error("this host has not received the cluster's subnet pools yet")]
     NoPools,
     #[error("failed to generate a random ID: {0}")]
@@ -72,7 +72,8 @@ pub(crate) enum CreateError {
 /// Maximum number of attempts to allocate a subnet that overlaps no host's routes, before accepting an
 /// overlap.
 const MAX_SUBNET_ATTEMPTS: u32 = 16;
-/// No further subnet is tried after this time. Each try can wait five seconds for a host that does not answer.
+/// The time limit for trying alternative subnets. Each attempt can wait five seconds for an unresponsive
+/// host.
 const CHOICE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// How long a node that has just joined waits for the cluster's pools.

@@ -10,7 +10,7 @@ use crate::state_file::{StateFile, StateFileError};
 /// File name in the state directory.
 const FILE: &str = "networks.json";
 
-/// The content of the file: a list, since an id can't be a key in JSON.
+/// The file's contents. Networks are stored as a list, because their IDs cannot be JSON keys.
 #[derive(Default, Deserialize)]
 struct Content {
     networks: Vec<(NetworkId, NetworkRecord)>,

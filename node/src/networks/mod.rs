@@ -107,7 +107,7 @@ pub(crate) struct Networks {
     pools: PoolsWatch,
     /// The routes that each host has published.
     host_routes: watch::Receiver<routes::RoutesByNode>,
-    /// Locked from the check of a new network until it is in the catalog.
+    /// The host-local networks. The lock is held from validating a new network until it is in the catalog.
     local: Arc<Mutex<LocalNetworks>>,
     local_pools: LocalPools,
     names: NameClaims,
@@ -143,7 +143,7 @@ impl Networks {
         Ok(Self { db, table, ipam, pools, host_routes, local, local_pools, names, numbers, tables })
     }
 
-    /// The snapshots of the tables.
+    /// The decoded snapshots of the replicated tables.
     pub(crate) fn tables(&self) -> &Tables {
         &self.tables
     }
@@ -249,7 +249,7 @@ impl Networks {
         Ok((named, census))
     }
 
-    /// Removes a network for all nodes that have it.
+    /// Removes a host-local or cluster-wide network by name, ID or ID prefix.
     pub(crate) async fn remove(&self, text: &str) -> Result<NetworkId, RemoveError> {
         let (id, listed) = self.find(text)?;
         if listed.scope == Scope::Local {

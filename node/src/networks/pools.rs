@@ -17,7 +17,7 @@ use crate::{
     settings::Settings,
 };
 
-/// 4,096 subnets of 4,094 endpoints each.
+/// The default IPv4 pool: 4,096 subnets of 4,094 endpoints each.
 const POOL4: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 0, 0, 0), 8);
 const POOL4_LEN: u8 = 20;
 const POOL6_LEN: u8 = 64;
@@ -35,7 +35,7 @@ pub(crate) struct PoolSettings {
     pub(crate) v6: Option<Pool>,
 }
 
-/// The pools, once they are known here.
+/// Watches the cluster's subnet pools, which are `None` until this node has received them.
 pub(super) type PoolsWatch = watch::Receiver<Option<Pools>>;
 
 impl From<&Settings> for PoolSettings {
@@ -166,7 +166,7 @@ async fn open(ipam: &Ipam, pools: Pools, role: Role) -> Result<(), StartError> {
     Ok(())
 }
 
-/// The two rows of the table.
+/// The IPv4 and IPv6 subnet pools that have been read from the table so far.
 #[derive(Debug, Default)]
 struct PoolRows {
     v4: Option<Pool>,

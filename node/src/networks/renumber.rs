@@ -10,7 +10,7 @@ use netnode_plan::{
 use super::{CreateError, Networks, SpaceName};
 use crate::own_writes::wait_until_visible;
 
-/// Whether an older network has this one's VNI, and netnode may choose another.
+/// Whether the network's VNI conflicts with an older network and may be replaced automatically.
 fn has_lost_vni(listed: &Listed) -> bool {
     listed.conflicts.iter().any(|lost| lost.claim.is_replaceable())
 }

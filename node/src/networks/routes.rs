@@ -50,7 +50,7 @@ pub(super) fn spawn_publisher(db: NetDb, table: Table, mut pools: PoolsWatch) {
     });
 }
 
-/// Follows the routes of all nodes until this one stops.
+/// Spawns a task that tracks the routes that all nodes publish.
 pub(super) fn subscribe(mut rows: Watch) -> watch::Receiver<RoutesByNode> {
     let (sender, receiver) = watch::channel(RoutesByNode::default());
     tokio::spawn(async move {

@@ -8,7 +8,7 @@ use netnode_plan::{
 
 use crate::ipam::SpaceName;
 
-/// A space and its name.
+/// An allocation space (a subnet or pool) with its display name.
 #[derive(Clone, Debug)]
 pub(crate) struct NamedSpace {
     pub(crate) id: SpaceId,

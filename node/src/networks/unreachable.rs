@@ -13,7 +13,7 @@ use netnode_plan::{
 use super::Networks;
 use crate::scopes::{self, VisitError};
 
-/// Table of nodes' own records in the cluster network.
+/// The cluster-wide table in which each node publishes a record about itself.
 const NODES: &str = "_nodes";
 
 impl Networks {
@@ -54,7 +54,7 @@ impl Networks {
         Ok(away)
     }
 
-    /// Returns each node that owns a row under `key`, including failed nodes, with the dot of that write.
+    /// Returns each node that owns a row under `key`, including failed nodes, with the ID of that write.
     async fn row_owners(
         &self,
         table: &str,

@@ -57,12 +57,13 @@ pub(crate) struct StoredEndpoints {
     /// Quarantined addresses of recently detached endpoints.
     pub(super) quarantined: Vec<QuarantinedAddress>,
     scopes: Scopes,
-    /// Keep this node in the scope of each network that has local endpoints.
+    /// Leases that keep this node in the gossip scope of each network with local endpoints.
     leases: Vec<Lease>,
 }
 
 impl StoredEndpoints {
-    /// `locals` and `quarantined` are the result of [`Store::load`].
+    /// Takes a scope lease for each network in `locals`. `locals` and `quarantined` are the result of
+    /// [`Store::load`].
     pub(crate) fn new(
         store: Store,
         locals: &Locals,

@@ -25,7 +25,7 @@ struct Entry {
 }
 
 impl History {
-    /// Adds an endpoint, in place of earlier ones with its name or one of its addresses.
+    /// Records a detached endpoint, replacing entries on its network that share its name or an address.
     pub(super) fn add(&mut self, local: &Local) {
         // Docker requests an address before it identifies the container.
         if local.handed_over && local.fixed.is_empty() {
@@ -48,13 +48,13 @@ impl History {
         });
     }
 
-    /// The addresses that an endpoint of this name had last.
+    /// Returns the addresses last used by an endpoint with this name.
     pub(crate) fn addresses_of(&self, network: NetworkId, name: &Name) -> Vec<IpAddr> {
         let found = self.0.iter().find(|old| old.network == network && old.name == *name);
         found.map(|old| old.addresses.clone()).unwrap_or_default()
     }
 
-    /// The addresses that users requested.
+    /// Returns the static addresses that were requested for detached endpoints.
     pub(crate) fn fixed(&self) -> impl Iterator<Item = (NetworkId, IpAddr)> {
         self.0.iter().flat_map(|old| old.fixed.iter().map(|address| (old.network, *address)))
     }

@@ -8,12 +8,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::state_file::StateFile;
 
-/// Name in the state directory.
+/// The file name in the state directory.
 const FILE: &str = "ingress-ports.json";
 
 #[derive(Default, Serialize, Deserialize)]
 struct Content {
-    /// A list, since a structure can't be a key in JSON.
+    /// The ingress port of each target, stored as a list because a struct cannot be a JSON key.
     ports: Vec<(Target, u16)>,
 }
 

@@ -72,7 +72,7 @@ pub(crate) const NAMESPACES: &str = "namespaces";
 /// Capacity of the command queue. Senders wait when it is full.
 const MAX_COMMANDS: usize = 128;
 
-/// Requests to the task.
+/// A request to the planning task.
 pub(crate) enum Command {
     /// Adds or removes an endpoint.
     Edit(Edit),
@@ -82,7 +82,7 @@ pub(crate) enum Command {
     EgressErrors(BTreeMap<String, String>),
     /// Returns this host's rows that do not match its endpoints.
     CompareRows { tunnels: Vec<IpAddr>, reply: oneshot::Sender<BTreeSet<OwnRow>> },
-    /// Docker publishes these ports of services on this host, so they must not be held.
+    /// Releases netnode's reservations of the service ports that Docker publishes on this host.
     DockerPorts { ports: DockerPorts, released: oneshot::Sender<()> },
     /// Allows plans to be applied to the kernel.
     StartReconciling,
@@ -96,13 +96,13 @@ pub(crate) enum Command {
     PeersReached,
     /// Retests all paths to other hosts, and returns the number of paths.
     TestPaths { focus: BTreeSet<NodeId>, reply: oneshot::Sender<usize> },
-    /// The latest tests of the host's other firewalls had this result.
+    /// Stores the latest result of testing third-party firewalls with forwarded packets.
     Forwarding { result: Arc<Forwarding>, reply: oneshot::Sender<()> },
     /// Other nodes have had time to publish their rows, so kernel state without a row is now stale.
     RowsComplete,
 }
 
-/// Why the task was not started.
+/// Why the planning task failed to start.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StartError {
     #[error(transparent)]
@@ -111,7 +111,7 @@ pub(crate) enum StartError {
     Stopped(#[from] Stopped),
 }
 
-/// Starts the task with the endpoints from when this host last ran.
+/// Spawns the planning task with the endpoints that were loaded from disk.
 pub(crate) async fn start(
     db: &NetDb,
     tables: &Tables,

@@ -22,7 +22,7 @@ use crate::{
     kernel::{Failure, missing_feature},
 };
 
-/// The state that a report shows for one endpoint.
+/// Derives one endpoint's state from the reconciler's report.
 pub(super) fn state_of(wanted: &Desired, report: &Report, id: EndpointId, local: &Local) -> State {
     if report.is_settled() && report.obstacles.is_empty() {
         return State::Ready;

@@ -28,7 +28,7 @@ use crate::{
     settings::Settings,
 };
 
-/// The faults of paths, for the rest of the daemon.
+/// A summary of the faults on overlay paths to other hosts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PathFaults {
     /// For each affected endpoint, warnings about faulty paths with suggested fixes.

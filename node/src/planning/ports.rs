@@ -119,7 +119,7 @@ fn is_free(port: &Published) -> Result<(), PortError> {
     probe(port).map_err(|error| PortError::InUse { port: port.clone(), error })
 }
 
-/// The published ports of this host, as the planning task keeps them.
+/// The planning task's state for this host's published ports.
 pub(super) struct Ports {
     pub(super) held: HeldPorts,
     /// Ports that are currently unavailable.
@@ -130,7 +130,7 @@ pub(super) struct Ports {
     pub(super) entrances: IngressPortStore,
 }
 
-/// The ports of services that are left to Docker on this host.
+/// The service ports that netnode must not reserve on this host, because Docker may bind them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DockerPorts {
     /// Ports that Docker publishes for a container of the same service.

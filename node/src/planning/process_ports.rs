@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use super::ports::used_ports;
 use crate::{kernel::listening_ports, state_file::StateFile};
 
-/// Name in the state directory.
+/// The file name in the state directory.
 const FILE: &str = "program-ports.json";
 /// Maximum number of tracked ports per range. If a process starts later on an untracked port, the range stays
 /// forwarded.
@@ -37,9 +37,9 @@ struct Content {
 pub(super) struct ProcessPorts {
     file: StateFile,
     content: Content,
-    /// The ports that Docker publishes for containers of their own service.
+    /// The service ports that Docker also publishes for a container of the same service.
     docker_ports: BTreeSet<Published>,
-    /// Saving failed, and is tried again.
+    /// Whether there are unsaved changes, which the next update writes.
     is_unsaved: bool,
 }
 
@@ -58,7 +58,8 @@ impl ProcessPorts {
         &self.content.ports
     }
 
-    /// The ports that `doctor` warns of. Docker's plugin has its own note for the others.
+    /// Returns the tracked ports for `doctor`, except for Docker's ports, which the Docker plugin reports
+    /// itself.
     pub(super) fn without_docker_ports(&self) -> BTreeSet<Published> {
         self.all() - &self.docker_ports
     }

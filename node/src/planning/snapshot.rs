@@ -65,7 +65,7 @@ pub(crate) struct Forwarding {
     /// Whether `links` includes a bridge with external connectivity.
     pub(crate) has_bridges: bool,
     pub(crate) blocked: BTreeSet<Blocked>,
-    /// Why the tests are impossible on this host.
+    /// The error that prevented the tests from running, if any.
     pub(crate) error: Option<String>,
 }
 

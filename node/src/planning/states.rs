@@ -28,7 +28,7 @@ impl Planning {
         records.any(|on| on.driver.is_routed() && !on.options.internal)
     }
 
-    /// The report on the present plan, if there is one yet.
+    /// Returns the reconciler's latest report, if it covers the current plan.
     fn report(&self) -> Option<&Comparison> {
         self.reconciler
             .last

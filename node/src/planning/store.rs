@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use super::history::History;
 use crate::state_file::{StateFile, StateFileError};
 
-/// Name in the state directory.
+/// The file name in the state directory.
 const FILE: &str = "endpoints.json";
 
 /// A released address that must not be reallocated yet, even after a restart.
@@ -26,7 +26,7 @@ const FILE: &str = "endpoints.json";
 pub(crate) struct QuarantinedAddress {
     pub(crate) network: NetworkId,
     pub(crate) address: IpNet,
-    /// Seconds since the Unix epoch.
+    /// The start of the quarantine, in seconds since the Unix epoch.
     since_s: u64,
 }
 
@@ -49,7 +49,7 @@ pub(crate) fn now_s() -> u64 {
 
 #[derive(Default, Deserialize)]
 struct Content {
-    /// A list, since an id can't be a key in JSON.
+    /// The endpoints, stored as a list because their IDs cannot be JSON keys.
     endpoints: Vec<(EndpointId, Local)>,
     #[serde(default)]
     resting: Vec<QuarantinedAddress>,
@@ -63,7 +63,7 @@ pub(crate) struct Store {
     file: StateFile,
     /// How long a released address is quarantined.
     quarantine: Duration,
-    /// The endpoints as they were written last, and the JSON of each.
+    /// The endpoints as of the last save. `json_cache` holds their serialised form.
     saved: Locals,
     json_cache: CowMap<EndpointId, String>,
     pub(crate) history: watch::Sender<History>,

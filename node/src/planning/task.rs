@@ -52,7 +52,7 @@ pub(super) struct Reconciler {
     unstarted: Option<(Linux, mpsc::Sender<Comparison>)>,
     /// Whether plans may be applied. After a restart, this waits for the rows of other nodes.
     is_enabled: bool,
-    /// The interval between two full comparisons.
+    /// The interval between full scans of the kernel's state.
     period: Duration,
     pub(super) desired: DesiredSender,
     reports: mpsc::Receiver<Comparison>,

@@ -68,9 +68,9 @@ pub(crate) struct ServiceUpdate {
     pub(crate) unlabel: Vec<String>,
     pub(crate) prefers_local: Option<bool>,
     pub(crate) external: Option<ExternalTraffic>,
-    /// An empty label makes all nodes open the service's ports.
+    /// The label that selects the nodes that open the service's ports. An empty string selects all nodes.
     pub(crate) publish_on: Option<String>,
-    /// Port 0 disables the health check.
+    /// The new health check port. Port 0 disables the health check.
     pub(crate) health_port: Option<u16>,
 }
 
@@ -89,7 +89,7 @@ pub(crate) enum ChangeError {
     NoNetwork(Name),
     #[error("service {name} already exists (ID {id})")]
     Exists { name: Name, id: ServiceId },
-    /// A port or an address is taken.
+    /// Another service uses the port or virtual IP.
     #[error("{} is already in use by service {by}", .conflict.claim)]
     Taken { conflict: Box<Conflict>, by: Name },
     /// Hosts on an older release would forward the port to a different service.

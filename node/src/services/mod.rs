@@ -61,7 +61,7 @@ pub(crate) struct Services {
 }
 
 impl Services {
-    /// Serves the requests of other nodes about services.
+    /// Creates the handle, and starts serving name claims, row locks and backend queries for other nodes.
     pub(crate) async fn start(
         db: &NetDb,
         networks: &Networks,

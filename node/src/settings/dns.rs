@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 
 use super::text::{SettingValue, address};
 
-/// The port of DNS (RFC 1035, 4.2).
+/// The standard DNS port (RFC 1035, 4.2).
 const PORT: u16 = 53;
 /// The longest domain that leaves room for a name in front of it (RFC 1035, 2.3.4: 255 bytes in all).
 const MAX_DOMAIN: usize = 120;
-/// The longest label (RFC 1035, 2.3.4).
+/// Maximum length of a DNS label in bytes (RFC 1035, 2.3.4).
 const MAX_LABEL: usize = 63;
 
 /// The address of the DNS server inside each sandbox.
@@ -59,7 +59,7 @@ impl SettingValue for Domain {
     }
 }
 
-/// A list, which may be empty.
+/// A possibly empty list of addresses, separated by commas or spaces.
 impl SettingValue for Resolvers {
     fn read(text: &str) -> Result<Self, String> {
         let words = text.split([',', ' ']).filter(|word| !word.is_empty());

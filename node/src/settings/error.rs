@@ -4,7 +4,7 @@ use std::{fmt, io, path::PathBuf};
 
 use super::{Origin, invisible};
 
-/// A setting that can't be used.
+/// An invalid setting, with its source and an explanation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
     /// The setting's name as the user wrote it.
@@ -29,7 +29,7 @@ impl fmt::Display for Problem {
     }
 }
 
-/// Why netnode can't run with its settings.
+/// A failure to load or validate the configuration.
 #[derive(Debug)]
 pub enum SettingsError {
     /// The file can't be read.
@@ -45,10 +45,10 @@ pub enum SettingsError {
         path: PathBuf,
         /// The parser's error, which includes the line.
         error: Box<toml::de::Error>,
-        /// Invisible characters in that line.
+        /// A description of the first invisible or misleading character in the invalid line, if any.
         unseen: Option<String>,
     },
-    /// Settings that can't be used.
+    /// One or more settings are invalid.
     Problems(Vec<Problem>),
 }
 

@@ -58,7 +58,7 @@ const DEFAULT_DNS_TTL: Duration = Duration::from_secs(5);
 /// Default directory for keys and tables.
 pub const DEFAULT_STATE_DIR: &str = "/var/lib/netnode";
 
-/// The configuration file of the service. Every netnode reads it unless another one is named.
+/// The default configuration file, which is read unless another file is specified.
 pub const DEFAULT_CONFIG: &str = "/etc/netnode/netnode.toml";
 
 /// The default path of the Docker Engine socket.
@@ -67,17 +67,17 @@ const DEFAULT_DOCKER_ENGINE: &str = "/run/docker.sock";
 /// The daemon's complete configuration.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// The profile that timings start from.
+    /// The preset that provides the default timings.
     pub profile: Profile,
     /// The directory of the node's keys and durable tables.
     pub state_dir: PathBuf,
-    /// The control socket.
+    /// The path of the control socket.
     pub socket: PathBuf,
     /// The group that may use the control socket.
     pub socket_group: Option<String>,
-    /// Where metrics are served over TCP.
+    /// The TCP address on which metrics are served, if any.
     pub metrics_listen: Option<MetricsAddress>,
-    /// Where to listen, for UDP and TCP.
+    /// The UDP and TCP listen address for traffic from other nodes.
     pub listen: SocketAddr,
     /// The address advertised to other nodes.
     pub advertise: Option<SocketAddr>,
@@ -89,7 +89,7 @@ pub struct Settings {
     pub vxlan_ipsec_port: Option<NonZeroU16>,
     /// The UDP port of WireGuard; by default netnode chooses.
     pub wireguard_port: Option<NonZeroU16>,
-    /// The name or address at which other hosts reach this one's WireGuard.
+    /// The name or address at which other hosts reach this host's WireGuard port.
     pub wireguard_endpoint: Option<Endpoint>,
     /// The MTU of the WireGuard link, in bytes; by default netnode derives it from the uplinks.
     pub wireguard_mtu: Option<u32>,
@@ -97,9 +97,9 @@ pub struct Settings {
     pub wireguard_relay: Switch,
     /// The node's display name.
     pub name: Option<Name>,
-    /// The format of logs.
+    /// The log output format.
     pub log_format: LogFormat,
-    /// The level of logs.
+    /// The log level or filter.
     pub log_level: LogLevel,
     /// The pool for networks without an explicit IPv4 subnet. Used only when the cluster is created.
     pub subnet_pool: Option<Pool4>,
@@ -123,9 +123,9 @@ pub struct Settings {
     pub dns_resolvers: Resolvers,
     /// The socket of the Docker network and IPAM plugin. `None` disables the plugin.
     pub docker_plugin: Option<PathBuf>,
-    /// The socket of Docker's engine.
+    /// The path of the Docker Engine socket.
     pub docker_engine: PathBuf,
-    /// Timings and limits of the node.
+    /// The timings and limits of the embedded `netdb` node.
     pub node: netdb::Settings,
 }
 
@@ -183,12 +183,12 @@ impl Settings {
         self.vxlan_ipsec_port.unwrap_or_else(next).get()
     }
 
-    /// The timers that follow the profile.
+    /// Returns the internal timer values for the selected profile.
     pub(crate) fn timings(&self) -> Timings {
         Timings::of(self.profile)
     }
 
-    /// Timings of the allocator.
+    /// Builds the configuration of the address allocator.
     pub(crate) fn to_ring_config(&self) -> ring::Config {
         let (settle, rest) = (self.takeover_after, self.address_rest);
         ring::Config { settle, rest, ..ring::Config::default() }
@@ -248,7 +248,7 @@ pub struct Sources {
     pub flags: Vec<(&'static str, String)>,
 }
 
-/// The settings in force, and the source of each.
+/// The effective settings, and the source of each.
 #[derive(Clone, Debug)]
 pub struct Resolved {
     /// The effective values after merging all sources.
@@ -257,7 +257,7 @@ pub struct Resolved {
     origins: BTreeMap<&'static str, Origin>,
     /// The name that each setting was specified with, so that errors use the same name.
     spellings: BTreeMap<&'static str, String>,
-    /// Warnings about what was ignored.
+    /// Non-fatal problems, such as unknown environment variables.
     pub warnings: Vec<String>,
     /// Warnings about values that were corrected.
     corrected: Vec<Problem>,
@@ -318,7 +318,7 @@ struct Assignment {
 }
 
 impl Sources {
-    /// The sources of this process, with the flags of its command line.
+    /// Combines this process's environment variables with the given file and flags.
     pub fn of_process(config: Option<PathBuf>, flags: Vec<(&'static str, String)>) -> Self {
         let ours = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
             let name = name.into_string().ok().filter(|name| name.starts_with(VARIABLE_PREFIX))?;
@@ -328,7 +328,7 @@ impl Sources {
         Self { config, variables, flags, ..Self::of_service() }
     }
 
-    /// The sources of the installed service.
+    /// Returns the sources that the systemd service uses, which is only the default configuration file.
     pub(crate) fn of_service() -> Self {
         Self { usual_config: Some(DEFAULT_CONFIG.into()), ..Self::default() }
     }
@@ -455,10 +455,10 @@ const TAKEOVER_AFTER: RangeInclusive<Duration> = Duration::from_secs(1)..=Durati
 /// Limits for `address_rest`.
 const ADDRESS_REST: RangeInclusive<Duration> = Duration::ZERO..=Duration::from_hours(1);
 
-/// Limits for `dns_ttl`, in whole seconds: a client should not keep the old address of a moved endpoint for longer.
+/// The valid range of `dns_ttl`. The maximum limits how long a client caches an outdated address.
 const DNS_TTL: RangeInclusive<Duration> = Duration::from_secs(0)..=Duration::from_hours(1);
 
-/// Checks that need all settings.
+/// Validates the merged settings, and returns the first range violation or inconsistency.
 fn check(resolved: &Resolved) -> Option<Problem> {
     let settings = &resolved.settings;
     let whole = settings.dns_ttl.subsec_nanos() == 0;

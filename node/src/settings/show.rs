@@ -28,7 +28,7 @@ pub(crate) fn list(resolved: &Resolved) -> Vec<settings::Setting> {
     SETTINGS.iter().map(shown).collect()
 }
 
-/// A setting as a line of the configuration file; a comment if it has no value.
+/// Formats a setting as a configuration file line, commented out if it has no value.
 pub(crate) fn file_line(name: &str, value: Option<String>) -> String {
     match value {
         Some(value) => format!("{name} = {}", toml::Value::String(value)),

@@ -82,7 +82,7 @@ pub fn find(name: &str) -> Option<&'static Setting> {
     SETTINGS.iter().find(|setting| setting.names().any(|known| known == name))
 }
 
-/// Heading of the settings that most people need.
+/// The group of basic host settings.
 pub const NODE: &str = "Node";
 /// Heading of the logging settings.
 pub(super) const LOG: &str = "Log";

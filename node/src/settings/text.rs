@@ -20,7 +20,7 @@ pub(super) trait SettingValue: Sized {
     fn show(&self) -> Option<String>;
 }
 
-/// The profile that timings start from.
+/// A preset of default timings for one kind of deployment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Profile {
     /// All nodes on one machine.
@@ -28,7 +28,7 @@ pub enum Profile {
     /// One data centre.
     #[default]
     Lan,
-    /// Links of tens to hundreds of milliseconds.
+    /// Links with latencies of tens to hundreds of milliseconds.
     Wan,
 }
 
@@ -42,7 +42,7 @@ pub enum Switch {
     Off,
 }
 
-/// The format of logs.
+/// The log output format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LogFormat {
     /// Human-readable lines.
@@ -52,7 +52,7 @@ pub enum LogFormat {
     Json,
 }
 
-/// The level of logs, or a list of `target=level` as `tracing` understands it.
+/// A log level, or a list of `target=level` directives in `tracing` syntax.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogLevel(String);
 
@@ -216,7 +216,7 @@ impl SettingValue for SocketAddr {
 pub struct MetricsAddress(SocketAddr);
 
 impl MetricsAddress {
-    /// The address, always a loopback one.
+    /// Returns the loopback socket address.
     pub fn get(self) -> SocketAddr {
         self.0
     }
@@ -276,7 +276,7 @@ fn read_pool(text: &str) -> Result<Pool, ParsePoolError> {
     }
 }
 
-/// The warning about a pool that was corrected.
+/// Returns a warning if `setting` is a subnet pool whose host bits had to be cleared.
 pub(super) fn pool_correction(setting: &str, text: &str) -> Option<String> {
     let is_pool = setting.starts_with("subnet_pool");
     match text.parse::<Pool>() {

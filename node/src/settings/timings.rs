@@ -9,7 +9,7 @@ use netnode_plan::host::paths;
 
 use super::Profile;
 
-/// Timers that are not settings of their own.
+/// Internal timer values, which depend on the profile and cannot be configured individually.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Timings {
     /// How long an attach waits for the kernel before it continues in the background.
@@ -22,7 +22,7 @@ pub(crate) struct Timings {
     pub(crate) survey_period: Duration,
     /// The interval between two routine tests of paths to other hosts.
     pub(crate) path_test_period: Duration,
-    /// The interval between two checks for a copy of this node, and for hosts that refuse this node.
+    /// The interval between checks for a duplicate of this node, and for hosts that reject this node.
     pub(crate) monitor_period: Duration,
     /// How long a node that starts alone waits before it treats the other hosts as failed.
     pub(crate) alone_after: Duration,
@@ -30,7 +30,7 @@ pub(crate) struct Timings {
     pub(crate) rows_complete_after: Duration,
     /// The interval between two searches for endpoints and services that no Docker container uses.
     pub(crate) docker_cleanup_period: Duration,
-    /// How long an endpoint of WireGuard may take to answer a handshake. It ends just before a tick of half a second.
+    /// The timeout for a WireGuard handshake, chosen to expire just before one of the 500 ms ticks.
     pub(crate) handshake_timeout: Duration,
 }
 

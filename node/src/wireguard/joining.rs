@@ -51,7 +51,7 @@ enum JoinRequest {
 #[derive(Serialize, Deserialize)]
 struct Greeting {
     node: NodeId,
-    /// `None` in a cluster without WireGuard.
+    /// The members' signed announcements, or `None` if the cluster does not use WireGuard.
     rows: Option<Vec<Row>>,
 }
 

@@ -65,7 +65,7 @@ impl Link {
         Ok(())
     }
 
-    /// Whether there is a link with this public key.
+    /// Whether the WireGuard interface exists and has this public key.
     pub(super) async fn has_key(&self, key: Key) -> bool {
         let look = move |link: &mut WireGuardLink| Ok(link.look()?.and_then(|seen| seen.public));
         exists() && self.on_link(look).await.is_ok_and(|public| public == Some(key))

@@ -34,7 +34,7 @@ const MAX_ADDRESSES: usize = 3;
 /// The addresses that each member's names resolve to.
 pub(super) type ResolvedNames = Arc<BTreeMap<NodeId, Vec<SocketAddr>>>;
 
-/// A name of a member.
+/// A host name that may resolve to a member's WireGuard endpoint.
 struct Name {
     node: NodeId,
     host: String,

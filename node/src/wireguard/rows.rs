@@ -29,7 +29,7 @@ const DEBOUNCE: Duration = Duration::from_millis(20);
 /// A snapshot of the cluster's WireGuard state.
 #[derive(Clone, Debug)]
 pub(super) struct ClusterView {
-    /// The announcements, this node's included.
+    /// The WireGuard announcements of all nodes, including this node.
     pub(super) directory: Directory,
     /// The admitted nodes. Updated only while there are announcements.
     pub(super) members: BTreeMap<NodeId, MemberState>,

@@ -20,7 +20,7 @@ use super::WireGuard;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum time in each stage that has an interface, so that the tunnels of all hosts can adapt.
 const MIN_STAGE_DURATION: Duration = Duration::from_secs(3);
-/// The time between two searches for members outside WireGuard.
+/// Interval between attempts to contact members outside the tunnel.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of members contacted in one search.
 const MAX_SEARCHED: usize = 4;

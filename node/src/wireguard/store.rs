@@ -72,11 +72,11 @@ impl UnderlayInfo {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PeerName {
     pub(super) host: String,
-    /// `None` if the member did not respond during the join.
+    /// The member's ID, or `None` if it did not respond during the join.
     pub(super) node: Option<NodeId>,
 }
 
-/// The value of a row, as base64 in JSON.
+/// A host's signed announcement as stored in the table, serialised as base64.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub(super) struct Row(pub(super) Arc<[u8]>);

@@ -52,7 +52,7 @@ pub(crate) struct LinkStatus {
 /// The channels that the task watches.
 pub(super) struct Inputs {
     pub(super) view: watch::Receiver<Arc<ClusterView>>,
-    /// The stage that this host is to announce.
+    /// The target stage in this host's transition to or from WireGuard.
     pub(super) wanted: watch::Receiver<Stage>,
     pub(super) named: watch::Receiver<ResolvedNames>,
     pub(super) outside: watch::Receiver<UnderlayInfo>,
@@ -72,7 +72,7 @@ struct PathTask {
     has_link: bool,
     obstacle: Option<Obstacle>,
     has_spare_port: bool,
-    /// The kernel has refused the spare port.
+    /// Whether the spare (fallback) UDP port was in use, in which case it is not tried again.
     lacks_spare_port: bool,
     began: Instant,
     /// The deadlines for the next interface setup and the next read of the packet counters.

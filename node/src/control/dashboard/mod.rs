@@ -66,7 +66,7 @@ const ASSETS: [(&str, &str, &str); 3] = [
     ("/page.js", "text/javascript; charset=utf-8", include_str!("../../../web/page.js")),
 ];
 
-/// Closes the port when the response ends.
+/// An open dashboard. Dropping the session, when its API response ends, closes the dashboard's port.
 struct Session {
     control: Arc<Control>,
     url: Option<String>,

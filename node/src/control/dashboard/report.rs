@@ -22,7 +22,7 @@ use crate::{
 
 /// A request triggers a new diagnosis if the cached findings are older than this.
 const REFRESH_AFTER: Duration = Duration::from_secs(3);
-/// Older findings are left over from a previous dashboard session and are not shown.
+/// Cached findings older than this are from a previous dashboard session, and are not shown.
 const DISCARD_AFTER: Duration = Duration::from_secs(40);
 /// How long a successful inbound TCP test is cached.
 const TCP_TEST_TTL: Duration = Duration::from_secs(20);
@@ -41,7 +41,7 @@ pub(in crate::control) struct ReportCursor {
     pub(super) most: usize,
 }
 
-/// One part of a report.
+/// One item in a host's dashboard report. Reports are paginated by item.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(in crate::control) enum ReportPart {
@@ -59,12 +59,12 @@ pub(in crate::control) enum ReportPart {
     Endpoint(EndpointSummary),
 }
 
-/// An endpoint as the page shows it.
+/// The endpoint properties that the dashboard displays.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::control) struct EndpointSummary {
     id: String,
     name: String,
-    /// Endpoints with the same namespace belong to the same container.
+    /// The path of the network namespace. Endpoints with the same path belong to the same container.
     netns: String,
     network: String,
     addresses: Vec<String>,
@@ -107,7 +107,7 @@ pub(in crate::control) struct HostPath {
     way: Option<Way>,
 }
 
-/// This host's latest findings. Clones share them.
+/// A shared cache of this host's latest diagnostic findings.
 #[derive(Clone, Debug, Default)]
 pub(in crate::control) struct DiagnosisCache(Arc<Mutex<CachedDiagnosis>>);
 

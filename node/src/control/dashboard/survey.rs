@@ -60,7 +60,7 @@ pub(super) struct Survey {
 struct HostState {
     have: ReportCursor,
     endpoints: Vec<EndpointSummary>,
-    /// The round in which `endpoints` last changed.
+    /// The polling round in which `endpoints` last changed.
     changed: u64,
     shown: Option<Host>,
 }

@@ -30,7 +30,7 @@ const MAX_LISTENERS: usize = 512;
 /// The listening sockets in a container, or `None` if its host did not report them.
 pub(super) type Listeners = Option<BTreeSet<SocketAddr>>;
 
-/// Why a backend gets no new connections.
+/// Returns the reason why a backend receives no new connections, or `None` if it is ready.
 fn why_unready(cluster: &Cluster, container: &Container) -> Option<String> {
     if cluster.is_down(container.node) {
         return Some(format!("is on {} (down)", cluster.host(container.node)));
@@ -107,7 +107,7 @@ pub(super) async fn ready<'a>(
     ready
 }
 
-/// A step for each container whose endpoint doesn't work.
+/// Returns a failed diagnostic step for each container whose endpoint is not working.
 pub(super) fn broken(cluster: &Cluster, all: &[&Container]) -> Vec<Step> {
     let step = |it: &&Container| match &it.endpoint.state {
         EndpointState::Error(why) | EndpointState::Conflict(why) if !it.endpoint.works => {
@@ -237,7 +237,7 @@ pub(super) async fn probe_own(control: &Control, endpoint: &str, port: u16) -> O
     Some(from_host((address, port).into(), Protocol::Tcp).await)
 }
 
-/// The step for a container that doesn't listen.
+/// Builds the diagnostic step for a container that is not listening on the destination port.
 pub(super) fn no_listener(
     name: &str,
     NoListener { is_misbound, what, advice }: NoListener,
@@ -246,7 +246,7 @@ pub(super) fn no_listener(
     Step::fail("listener", cause, format!("{name} {what}")).with_advice(format!("{advice}."))
 }
 
-/// The step for the containers that listen.
+/// Builds the diagnostic step that lists the containers listening on the destination port, if any.
 pub(super) fn listening(names: Vec<String>, port: u16, protocol: Protocol) -> Option<Step> {
     let verb = if names.len() == 1 { "listens" } else { "listen" };
     (!names.is_empty()).then(|| {
@@ -257,7 +257,7 @@ pub(super) fn listening(names: Vec<String>, port: u16, protocol: Protocol) -> Op
     })
 }
 
-/// The step for a container whose host didn't report its listeners.
+/// Builds the warning for a container whose host did not report its listening sockets.
 pub(super) fn unknown_listeners(cluster: &Cluster, container: &Container) -> Step {
     Step::warn(
         "listener",

@@ -19,7 +19,7 @@ pub(super) struct Cluster {
     pub(super) services: Vec<ServiceRecord>,
 }
 
-/// A container on one of its networks.
+/// One endpoint of a container, and the node that hosts it.
 pub(super) struct Container {
     pub(super) node: NodeId,
     pub(super) endpoint: Endpoint,
@@ -44,7 +44,7 @@ impl Cluster {
         self.members.iter().find(|info| info.member.id == node)
     }
 
-    /// Names a host, as in "host b".
+    /// Formats a node as "host NAME".
     pub(super) fn host(&self, node: NodeId) -> String {
         self.member(node).map_or_else(|| host_id_label(node), host_label)
     }
@@ -83,7 +83,7 @@ impl Cluster {
         if has_twin { self.describe(container) } else { name.clone() }
     }
 
-    /// Names a container with its host.
+    /// Formats a container as "CONTAINER on host NAME".
     pub(super) fn describe(&self, container: &Container) -> String {
         format!("{} on {}", container.endpoint.name, self.host(container.node))
     }

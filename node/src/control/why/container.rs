@@ -295,7 +295,7 @@ impl Checks<'_> {
         Step::fail("connect", "inside-container", detail).with_advice(advice)
     }
 
-    /// Checks a loopback address.
+    /// Checks a connection to a loopback address, which refers to the source container itself.
     async fn check_loopback(&mut self, address: IpAddr) {
         let (probed, name) = (self.probe(address).await, &self.source.name);
         let detail = format!(

@@ -11,7 +11,7 @@ use netnode_plan::records::Protocol;
 /// Maximum length of a DNS label in bytes (RFC 1035, section 2.3.4).
 const MAX_LABEL: usize = 63;
 
-/// A destination as the user wrote it.
+/// The parsed destination argument, before name resolution.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Destination {
     /// A name or an address; empty if only a port was given.

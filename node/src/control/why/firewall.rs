@@ -18,7 +18,7 @@ use crate::{
     kernel::{Freshness, trace_packet},
 };
 
-/// The outcome of the first packet of a connection that arrives on a link.
+/// Traces a connection's first packet through this host's firewalls, as if it had arrived on `link`.
 pub(super) async fn trace(
     link: LinkName,
     client: IpAddr,
@@ -31,7 +31,8 @@ pub(super) async fn trace(
     traced.ok().and_then(Result::ok).unwrap_or(Outcome::Unknown)
 }
 
-/// The step for a firewall of `host` that drops packets to a port. `subject` names the packets, and `link` is where they arrive.
+/// Builds the diagnostic step for a firewall on `host` that blocks a port. `subject` describes the packets,
+/// and `link` is their input interface.
 pub(super) fn blocked(
     dropper: &Dropper,
     (host, link): (&str, &LinkName),

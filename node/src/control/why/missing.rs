@@ -17,7 +17,8 @@ use crate::{
 /// Maximum number of other hosts whose Docker Engine is searched.
 const MAX_QUERIED_HOSTS: usize = 48;
 
-/// The step for a container on a host that doesn't answer.
+/// Builds the diagnostic step for a container on an unresponsive host. Reports the local firewall instead if
+/// it blocks that host.
 pub(super) async fn host_down(
     control: &Control,
     cluster: &Cluster,
@@ -69,7 +70,7 @@ pub(super) async fn docker_container(
     remote::ask(&control.db, node, RemoteCheck::Container(name.to_owned())).await.ok()?
 }
 
-/// The step for a Docker container that has no endpoint.
+/// Builds the diagnostic step that explains why a Docker container has no netnode endpoint.
 pub(super) fn in_docker(
     cluster: &Cluster,
     check: &str,
@@ -103,7 +104,8 @@ pub(super) fn in_docker(
      with `networks:` in Compose.")
 }
 
-/// The step for a paused container. Its kernel still accepts connections.
+/// Returns a failed diagnostic step if the container is paused. A probe cannot detect this, because the
+/// kernel still accepts connections.
 pub(super) async fn paused(
     control: &Control,
     cluster: &Cluster,
@@ -124,7 +126,7 @@ pub(super) async fn own_container(control: &Control, name: &str) -> Option<Found
     netnode_docker::find_container(control.docker.as_ref()?, name).await
 }
 
-/// The name that a user probably meant.
+/// Returns the known name with the smallest edit distance, if `name` is likely a misspelling of it.
 pub(super) fn most_similar<'a>(
     name: &str,
     known: impl Iterator<Item = &'a str>,

@@ -29,7 +29,7 @@ use crate::{
 const MAX_DOMAINS: usize = 6;
 const MAX_SERVERS: usize = 3;
 
-/// The addresses of a name.
+/// The result of a successful name lookup.
 pub(super) struct Resolved {
     /// IPv4 addresses come first.
     pub(super) addresses: Vec<IpAddr>,
@@ -53,7 +53,7 @@ enum Lookup {
     NoAnswer,
 }
 
-/// The addresses of a name, or the step that explains why there are none.
+/// Resolves a name as the source container would. The error is a diagnostic step that explains the failure.
 pub(super) async fn resolve(
     control: &Control,
     cluster: &Cluster,
@@ -115,7 +115,8 @@ fn look_up_in_hosts_file(text: &str, name: &str) -> Vec<IpAddr> {
     text.lines().filter_map(address).collect()
 }
 
-/// Uses the first server that responds. The name itself takes precedence over the search list.
+/// Resolves a name through the first DNS server that responds. The name itself is tried before the search
+/// domains.
 async fn look_up(
     source: &Source,
     servers: &[SocketAddr],

@@ -211,7 +211,7 @@ async fn unreachable_backends(
     if steps.len() == all.len() && !from_outside.is_failure() { Vec::new() } else { steps }
 }
 
-/// Whether this host has opened the port.
+/// Builds the diagnostic step that reports whether this host forwards the published port.
 fn port_step(
     control: &Control,
     cluster: &Cluster,

@@ -23,14 +23,15 @@ use tokio::{
 
 use crate::kernel::{Namespace, socket_in};
 
-/// Long enough for the SYN retransmissions after one and three seconds.
+/// The TCP connect timeout, which allows for the SYN retransmissions after one and three seconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(3500);
 /// The retry interval for pings and DNS queries, and the time that a UDP probe waits for an error.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 const PING_ATTEMPTS: usize = 3;
-/// Enough attempts to outlast netnode's resolver, which reports a failure after 4.5 seconds.
+/// The number of attempts per DNS query. They must outlast netnode's resolver, which reports a failure after
+/// 4.5 seconds.
 const DNS_ATTEMPTS: usize = 5;
-/// Large enough for an EDNS response and for any ping reply.
+/// The buffer size in bytes, which fits an EDNS response or any ping reply.
 const RECEIVE_BUFFER_SIZE: usize = 4096;
 
 /// The result of a connection or a ping.
@@ -44,7 +45,7 @@ pub(super) enum ProbeResult {
     Refused,
     TimedOut,
     NoRoute,
-    /// Another error.
+    /// Any other error, with its message.
     Failed(String),
 }
 
@@ -53,7 +54,7 @@ impl ProbeResult {
         !matches!(self, Self::Answered(_) | Self::Sent)
     }
 
-    /// Returns the predicate of a sentence that starts with "the connection to X".
+    /// Describes the result as the end of a sentence, such as "was refused" or "timed out".
     pub(super) fn describe(&self) -> String {
         match self {
             Self::Answered(us) => format!("succeeded in {}", millis(Duration::from_micros(*us))),
@@ -169,7 +170,7 @@ async fn ping(from: &Arc<Namespace>, to: IpAddr) -> io::Result<ProbeResult> {
     Ok(ProbeResult::TimedOut)
 }
 
-/// The next datagram; `None` after [`REPLY_TIMEOUT`].
+/// Receives a datagram, or returns `None` after [`REPLY_TIMEOUT`].
 async fn receive(socket: &UdpSocket) -> io::Result<Option<Vec<u8>>> {
     let mut bytes = vec![0; RECEIVE_BUFFER_SIZE];
     let length = async {

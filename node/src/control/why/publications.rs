@@ -22,11 +22,12 @@ pub(super) struct Publication<'a> {
     /// A description of the publisher, such as "service web".
     pub(super) owner: String,
     pub(super) port: Published,
-    /// Set for a routing mesh port, which is open on every host.
+    /// The service's port, if it is published on every host through the routing mesh.
     pub(super) mesh: Option<PublishedPort>,
-    /// Set if the port is open on only one host.
+    /// The publishing host, if the port is open on only one host.
     pub(super) node: Option<NodeId>,
-    /// Empty for a Docker container that is not on a netnode network.
+    /// The containers that receive the traffic. Empty for a Docker container that is not on a netnode
+    /// network.
     pub(super) backends: Vec<&'a Container>,
 }
 
@@ -91,7 +92,7 @@ pub(super) fn of_docker<'a>(
     ports.filter(|it| it.front.protocol != Protocol::Sctp).map(publication).collect()
 }
 
-/// The step for a name that matches no service, container or host.
+/// Builds the diagnostic step for a name that matches no service, container or host.
 pub(super) fn unknown(cluster: &Cluster, name: &str) -> Step {
     let known = cluster
         .containers

@@ -53,7 +53,7 @@ pub(super) enum RemoteError {
 }
 
 impl RemoteError {
-    /// The step for a check that can't continue without the answer.
+    /// Converts the error to a failed diagnostic step for `check`.
     pub(super) fn step(self, check: &str, host: &str) -> Step {
         match self {
             Self::Refused => Step::fail(

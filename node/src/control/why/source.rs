@@ -23,7 +23,7 @@ use crate::{
 /// Minimum length of an ID prefix that selects a container.
 const MIN_ID_PREFIX: usize = 4;
 
-/// A container of this host.
+/// The local container from which the connection is tested.
 pub(super) struct Source {
     pub(super) name: String,
     pub(super) namespace: Arc<Namespace>,
@@ -31,7 +31,7 @@ pub(super) struct Source {
     pub(super) locals: Vec<Local>,
     /// The names of the container's networks, formatted for display.
     pub(super) networks: String,
-    /// The first lines of the explanation.
+    /// The diagnostic steps about the source container, which begin the explanation.
     pub(super) steps: Vec<Step>,
 }
 

@@ -97,7 +97,7 @@ impl Addresses {
         Ok(found)
     }
 
-    /// The endpoints of this host that have the virtual address of a service.
+    /// Returns the local endpoints whose address is also a service's virtual IP.
     fn vip_clashes(&self) -> Vec<VipClash> {
         let (services, locals) = (self.services.all(), self.planning.locals());
         let of_local = |local: &Local| {

@@ -264,7 +264,7 @@ impl Addresses {
         });
     }
 
-    /// The addresses in use here that are in ranges of other hosts.
+    /// Returns the addresses that this host uses from ranges that other hosts own.
     pub(super) async fn borrowed_on(
         &self,
         network: NetworkId,

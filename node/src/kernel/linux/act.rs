@@ -32,7 +32,7 @@ use super::{
     write::{self, Placement},
 };
 
-/// Temporary name of a link on its way to another namespace.
+/// The temporary name of a link that is being created for another namespace.
 const TEMPORARY_NAME: &str = "nn-interim";
 
 /// Minimum number of links for a group deletion, which first has to dump all links.
@@ -45,7 +45,7 @@ struct OpenNamespace {
     indexes: Indexes,
 }
 
-/// Applies the actions of one comparison.
+/// Applies one batch of actions, reusing open namespaces and sockets.
 pub(super) struct Session<'a> {
     namespaces: &'a Namespaces,
     watches: &'a mut Watches,
@@ -253,8 +253,8 @@ impl OpenNamespace {
         self.socket.request(message, flags).map(drop)
     }
 
-    /// Applies changes in one namespace. Settings come first: they need nothing but the link, and must be there before
-    /// it is up.
+    /// Applies link changes in one namespace. Sysctls come first, because they depend only on the link and
+    /// must be set before it is up.
     fn change<'a>(&mut self, run: &'a [Action]) -> Vec<(&'a Action, io::Error)> {
         let mut failed = self.set(run);
         let (mut requests, mut requested) = (Vec::new(), Vec::new());
@@ -287,7 +287,8 @@ impl OpenNamespace {
         failed
     }
 
-    /// Announcements come last, so that packets sent in response to them arrive.
+    /// Sends the ARP and neighbour announcements in `run`. Call this last, so that the link is ready for the
+    /// resulting traffic.
     fn announce<'a>(&self, run: &'a [Action]) -> Option<(&'a Action, io::Error)> {
         let mut announcements = Announcements::new();
         let mut first = None;
@@ -352,7 +353,8 @@ fn sysctl(change: &LinkChange) -> Option<(Setting, u32)> {
     settings::neighbour_parameter(setting, value).is_none().then_some((setting, value))
 }
 
-/// Whether two actions in a row are applied together: changes in one namespace, or removals of links in one.
+/// Whether two consecutive actions can be batched: both change links, or both remove links, in the same
+/// namespace.
 fn is_same_run(one: &Action, next: &Action) -> bool {
     match (one, next) {
         (Action::Change { at, .. }, Action::Change { at: next_at, .. })

@@ -31,7 +31,8 @@ pub(super) fn announce(namespace: &File, announcements: Announcements) -> io::Re
     Ok(())
 }
 
-/// Runs on a thread that is in the namespace.
+/// Waits briefly for the links to be running, and sends the frames. The calling thread must be in their
+/// namespace.
 fn send(announcements: &Announcements) -> io::Result<()> {
     // A socket without a protocol receives nothing.
     let fd = socket::socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, None)?;

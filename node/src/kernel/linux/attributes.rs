@@ -2,7 +2,7 @@
 
 /// Flag in the type: the payload consists of attributes (`NLA_F_NESTED`).
 const NESTED: u16 = 1 << 15;
-/// The type without its flags (`NLA_TYPE_MASK`).
+/// The mask that removes the flags from an attribute type (`NLA_TYPE_MASK`).
 const KIND: u16 = (1 << 14) - 1;
 /// Size of an attribute's header, in bytes.
 const HEADER: usize = 4;
@@ -22,7 +22,7 @@ impl Attributes {
         self
     }
 
-    /// Numbers of nf_tables are in network order.
+    /// Appends a `u32` in network byte order, as nf_tables requires.
     #[allow(clippy::doc_markdown, reason = "the name of the subsystem")]
     pub(super) fn number(self, kind: u16, number: u32) -> Self {
         self.bytes(kind, &number.to_be_bytes())
@@ -52,7 +52,7 @@ impl Attributes {
         Self(all)
     }
 
-    /// Nested attributes that are encoded already.
+    /// Appends a nested attribute whose contents are already encoded.
     pub(super) fn bytes_nested(self, kind: u16, inner: &[u8]) -> Self {
         self.bytes(kind | NESTED, inner)
     }

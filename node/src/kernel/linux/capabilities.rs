@@ -31,7 +31,7 @@ use super::{
     xfrm::can_encrypt,
 };
 
-/// The first port that every user of this host can bind.
+/// Returns the lowest port that unprivileged users can bind.
 pub fn unprivileged_ports() -> Option<u32> {
     read_number("/proc/sys/net/ipv4/ip_unprivileged_port_start")
 }
@@ -50,7 +50,7 @@ pub struct MissingFeature {
     pub what: &'static str,
     /// The kernel configuration option that enables the feature.
     pub option: &'static str,
-    /// The consequence for the user.
+    /// The consequence of the missing feature, as shown to the user.
     pub without: &'static str,
 }
 
@@ -114,7 +114,7 @@ const V6: MissingFeature = MissingFeature {
     without: "containers cannot be attached to networks with IPv6 subnets",
 };
 
-/// The missing feature, if the kernel refuses to create links of this kind.
+/// Returns the feature to report as missing if the kernel cannot create links of this kind.
 pub fn missing_feature(kind: &Kind) -> Option<MissingFeature> {
     match kind {
         Kind::Bridge => Some(BRIDGES),
@@ -131,7 +131,8 @@ pub fn missing_sctp() -> Option<MissingFeature> {
     lacks_sctp(Path::new("/proc/sys/net/netfilter")).then_some(SCTP)
 }
 
-/// Conntrack has settings for each protocol that it knows, and none at all before the first rule needs it.
+/// Whether conntrack is active but lacks SCTP. It has sysctls for each supported protocol, but only after a
+/// rule has needed it.
 fn lacks_sctp(settings: &Path) -> bool {
     let has =
         |name: &str| settings.join(format!("nf_conntrack_{name}_timeout_established")).exists();
@@ -224,7 +225,7 @@ fn attempt(netns: File) -> io::Result<Vec<MissingFeature>> {
     Ok(missing)
 }
 
-/// Tries to make a chain at a hook.
+/// Tests whether the kernel supports nftables chains at this hook.
 fn has_chains(netns: &File, layer: Layer, hook: Hook) -> io::Result<bool> {
     let base = Base { kind: ChainKind::Filter, hook, priority: 0, drops: false };
     accepts(netns, layer, vec![Edit::AddTable, Edit::AddChain("trial".into(), Some(base))])

@@ -25,7 +25,7 @@ use super::{
     socket::{BATCH, RawMessage, Socket},
 };
 
-/// The number of ctnetlink, in the upper half of a message's type (`NFNL_SUBSYS_CTNETLINK`).
+/// The ctnetlink subsystem ID, which is the high byte of a message type (`NFNL_SUBSYS_CTNETLINK`).
 const CTNETLINK: u16 = 1;
 const NEW: u16 = 0;
 const GET: u16 = 1;
@@ -36,7 +36,7 @@ const ENTRIES: u16 = 1;
 /// Size of `struct nfgenmsg`.
 const HEADER: usize = 4;
 
-/// Attributes of a connection (`enum ctattr_type` and others), as far as they are needed.
+/// The conntrack attribute types that netnode uses (`enum ctattr_type` and others).
 const TUPLE_ORIG: u16 = 1;
 const TUPLE_REPLY: u16 = 2;
 const STATUS: u16 = 3;
@@ -51,7 +51,7 @@ const IP_V6_DST: u16 = 4;
 const PROTO_NUMBER: u16 = 1;
 const PROTO_SRC_PORT: u16 = 2;
 const PROTO_DST_PORT: u16 = 3;
-/// Status of a connection that was answered (`IPS_SEEN_REPLY`).
+/// The status bit of a connection that has seen a reply (`IPS_SEEN_REPLY`).
 const SEEN_REPLY: u32 = 1 << 1;
 /// Timeout of an entry that is added for a test, in seconds.
 const TEST_TIMEOUT_S: u32 = 5;
@@ -176,7 +176,7 @@ fn address(tuple: AttributeReader<'_>, v4: u16, v6: u16) -> Option<IpAddr> {
     v4.map(IpAddr::V4).or_else(|| v6().map(IpAddr::V6))
 }
 
-/// 0 for protocols without ports, such as ICMP.
+/// Reads a port from a conntrack tuple. Returns 0 for protocols without ports, such as ICMP.
 fn port(tuple: AttributeReader<'_>, kind: u16) -> u16 {
     let bytes = tuple.nested(TUPLE_PROTO).and_then(|proto| proto.get(kind));
     bytes.and_then(|bytes| <[u8; 2]>::try_from(bytes).ok()).map_or(0, u16::from_be_bytes)

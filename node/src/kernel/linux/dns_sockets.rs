@@ -12,7 +12,7 @@ use socket2::{Domain, Protocol, SockRef};
 
 use super::{filter, identity::namespace_cookie, socket::Socket};
 
-/// The port of DNS (RFC 1035, 4.2).
+/// The standard DNS port (RFC 1035, 4.2).
 const PORT: u16 = 53;
 /// Attempts to find a port that is free for both UDP and TCP.
 const MAX_BIND_ATTEMPTS: usize = 8;
@@ -20,16 +20,16 @@ const MAX_BIND_ATTEMPTS: usize = 8;
 /// The sockets of a DNS server in a sandbox. They keep the sandbox's namespace alive.
 #[derive(Debug)]
 pub struct DnsSockets {
-    /// For queries over UDP.
+    /// The socket for UDP queries.
     pub udp: UdpSocket,
-    /// For queries over TCP.
+    /// The listener for TCP queries.
     pub tcp: TcpListener,
     /// Owns the `nf_tables` rules that redirect port 53 to the sockets' port: closing it removes them.
     pub redirect: Option<OwnedFd>,
 }
 
 impl DnsSockets {
-    /// All file descriptors.
+    /// Borrows the descriptors of both DNS sockets and, if present, of `redirect`.
     pub fn files(&self) -> Vec<BorrowedFd<'_>> {
         let redirect = self.redirect.as_ref().map(AsFd::as_fd);
         [self.udp.as_fd(), self.tcp.as_fd()].into_iter().chain(redirect).collect()

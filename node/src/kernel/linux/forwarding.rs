@@ -38,7 +38,8 @@ pub(super) fn forward(families: &BTreeSet<Family>) -> io::Result<BTreeSet<LinkNa
     Ok(changed)
 }
 
-/// Since Linux 6.17 IPv6 forwarding can be switched on for one link (`force_forwarding`); before, only for all.
+/// Enables IPv6 forwarding on one link (`force_forwarding`), or on all links before Linux 6.17. Returns
+/// whether it was disabled before.
 fn forward_v6(name: &LinkName) -> io::Result<bool> {
     let all = format!("{CONF}/all/forwarding");
     if read_number(&all) == Some(1) {
@@ -52,7 +53,8 @@ fn forward_v6(name: &LinkName) -> io::Result<bool> {
     switch_on(&all)
 }
 
-/// A host that forwards ignores router advertisements unless `accept_ra` is 2: it would lose its own routes.
+/// Raises `accept_ra` from 1 to 2 on all links. Otherwise, a forwarding host would ignore router
+/// advertisements and lose its routes.
 fn keep_accepting_ra() -> io::Result<()> {
     for entry in fs::read_dir(CONF)? {
         let learns = entry?.path().join("accept_ra");

@@ -28,7 +28,7 @@ use super::{
 
 /// The namespace of the main thread, which never leaves the namespace that the process started in.
 const HOST_NETNS: &str = "/proc/self/ns/net";
-/// A random id, new at each boot.
+/// The file that contains the kernel's random per-boot ID.
 const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 /// `SO_NETNS_COOKIE`, since Linux 5.14.
 const COOKIE: c_int = 71;
@@ -64,7 +64,7 @@ impl NamespaceId {
         Self { device: found.dev(), inode: found.ino() }
     }
 
-    /// A number that differs from namespace to namespace.
+    /// Combines the device and inode into one number, for use as a per-namespace seed.
     pub fn seed(self) -> u64 {
         self.inode ^ self.device.rotate_left(u64::BITS / 2)
     }

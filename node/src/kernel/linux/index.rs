@@ -11,7 +11,7 @@ use netnode_plan::records::LinkName;
 
 use super::socket::Socket;
 
-/// Indexes found so far.
+/// A cache of interface indexes by name.
 #[derive(Debug, Default)]
 pub(super) struct Indexes(BTreeMap<LinkName, u32>);
 
@@ -31,7 +31,7 @@ impl Indexes {
         }
     }
 
-    /// Has to be called after a link was added or removed.
+    /// Clears the cache. Must be called after a link is added or removed.
     pub(super) fn invalidate_indexes(&mut self) {
         self.0.clear();
     }

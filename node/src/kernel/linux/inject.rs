@@ -28,7 +28,7 @@ use super::{
 const HANDLE: u32 = 0xffff_0000;
 const CLSACT: u32 = 0xffff_fff1;
 const EGRESS: u32 = 0xffff_fff3;
-/// The priority of our filters: "nn".
+/// The priority of our traffic control filters (ASCII "nn").
 const PRIORITY: u32 = 0x6e6e;
 /// `ETH_P_ALL`.
 const ALL_PROTOCOLS: u16 = 3;
@@ -42,7 +42,7 @@ const MIRRED: u16 = 2;
 /// `TC_ACT_STOLEN` and `TCA_INGRESS_REDIR`.
 const STOLEN: u32 = 4;
 const TO_INGRESS: u32 = 3;
-/// The offset of a frame's source address from its IP header.
+/// The offset of the source MAC address, relative to the IP header.
 const SOURCE_AT: i32 = -8;
 
 /// Injects packets until it is dropped.
@@ -106,7 +106,7 @@ impl Drop for Injector {
     }
 }
 
-/// The first bytes of the locally administered source address of frames for a link.
+/// Returns the locally administered source MAC prefix that marks frames for the link with this index.
 fn tag(index: u32) -> [u8; 4] {
     let [_, high, middle, low] = index.to_be_bytes();
     [0x6e, high, middle, low]

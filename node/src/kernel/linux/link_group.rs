@@ -16,7 +16,8 @@ use super::{
     write,
 };
 
-/// The groups to choose from: far above those that administrators number by hand, and positive for iproute2.
+/// The range of temporary link group IDs. They are far above manually assigned IDs, and positive as signed
+/// integers for iproute2.
 const FIRST_GROUP: u32 = 1 << 30;
 const LAST_GROUP: u32 = (1 << 31) - 1;
 

@@ -42,7 +42,7 @@ pub(super) fn dump(socket: &mut Socket) -> io::Result<Vec<RawLink>> {
 }
 
 impl RawLink {
-    /// The link in the body of a notification.
+    /// Copies a link from the body of a netlink notification.
     pub(super) fn of(body: &[u8]) -> Self {
         Self(body.to_vec())
     }
@@ -97,7 +97,7 @@ impl RawLink {
     }
 }
 
-/// The number at the start of these bytes, in the host's byte order; 0 if there is none.
+/// Reads a native-endian `u32`, or returns 0 if the bytes are missing or too short.
 fn number(bytes: Option<&[u8]>) -> u32 {
     bytes.and_then(<[u8]>::first_chunk).copied().map_or(0, u32::from_ne_bytes)
 }

@@ -13,7 +13,7 @@ use netnode_plan::records::Protocol;
 
 use super::{identity::Namespace, namespace::inside};
 
-/// `TCP_LISTEN` in the column of states.
+/// `TCP_LISTEN`, as written in the state column of `/proc/net/tcp`.
 const LISTEN: &str = "0A";
 /// `TCP_ESTABLISHED`, which is also the state of a connected UDP socket.
 const CONNECTED: &str = "01";
@@ -68,7 +68,7 @@ fn sockets(folder: &str, protocol: Protocol) -> impl Iterator<Item = (SocketAddr
     })
 }
 
-/// An address in the table, which is written as 32-bit words in the host's byte order.
+/// Parses a socket address from `/proc/net`, which prints IP addresses as native-endian 32-bit words.
 fn socket_address(text: &str) -> Option<SocketAddr> {
     let (address, port) = text.split_once(':')?;
     let word = |at: usize| u32::from_str_radix(address.get(at * 8..at * 8 + 8)?, 16).ok();
@@ -80,7 +80,7 @@ fn socket_address(text: &str) -> Option<SocketAddr> {
     Some(SocketAddr::new(address, u16::from_str_radix(port, 16).ok()?))
 }
 
-/// The column `LPORT` of the table of SCTP endpoints.
+/// Parses the local ports (column `LPORT`) from `/proc/net/sctp/eps`.
 fn sctp_ports(table: &str) -> BTreeSet<u16> {
     table.lines().filter_map(|line| line.split_ascii_whitespace().nth(5)?.parse().ok()).collect()
 }

@@ -109,12 +109,12 @@ const MAX_NOTIFIED_EDIT: usize = 1000;
 /// The index of `lo` in every namespace (`LOOPBACK_IFINDEX`).
 const LOOPBACK: u32 = 1;
 
-/// The kernel of this host.
+/// The [`Kernel`] implementation for a real Linux host.
 #[derive(Debug)]
 pub struct Linux {
     namespaces: Namespaces,
-    /// The host's packet filter as it was read last. Those of sandboxes aren't cached: their paths can lead to new
-    /// namespaces.
+    /// The cached nftables ruleset of the host. Sandbox rulesets are not cached here, because a path may come
+    /// to refer to a new namespace.
     filter: Option<SeenFirewall>,
     /// Notifications about packet filters and routing rules.
     watches: Watches,
@@ -152,12 +152,12 @@ impl Linux {
     }
 }
 
-/// The host's own links and routes.
+/// The host's unmanaged links, and its routes to other hosts.
 #[derive(Clone, Debug)]
 pub struct Uplinks {
-    /// Links of the host that are not ours, with their MTU in bytes.
+    /// The MTU in bytes of each host link that netnode does not manage.
     pub foreign: BTreeMap<LinkName, u32>,
-    /// The underlay for each requested address that has a route.
+    /// The source address and MTU for each requested destination that has a route.
     pub underlays: BTreeMap<IpAddr, Underlay>,
 }
 

@@ -28,7 +28,7 @@ pub(super) struct Namespaces {
     folder: PathBuf,
     /// The mount namespace that holds the bind mounts.
     mounts: Mounts,
-    /// Sandboxes that are held open; without them each is opened by its path every time.
+    /// The open sandbox handles. If `None`, sandboxes are opened by path on each use.
     sandboxes: Option<Sandboxes>,
 }
 

@@ -23,7 +23,7 @@ use super::{
 /// Where Docker's engine mounts network namespaces.
 const DOCKER_NETNS_DIR: &str = "/run/docker/netns";
 
-/// The networks that the host reaches by links and routes that are not ours.
+/// Reads the host's addresses, routes and gateways that netnode does not manage.
 ///
 /// # Errors
 /// The kernel can't be read.
@@ -79,7 +79,7 @@ pub(super) fn addresses(socket: &mut Socket) -> io::Result<Vec<(LinkName, IpNet)
     Ok(all.collect())
 }
 
-/// A link that is not ours; `None` if it is ours or gone.
+/// Reads a link by index. Returns `None` if netnode manages the link or it no longer exists.
 pub(super) fn foreign(socket: &mut Socket, index: u32) -> Option<LinkMessage> {
     let mut message = LinkMessage::default();
     message.header.index = index;
@@ -97,7 +97,7 @@ fn is_ours(link: &LinkMessage) -> bool {
     })
 }
 
-/// The destinations of routes that are not ours, without default routes, and all their next hops.
+/// Returns the destinations (except default routes) and next hops of the routes that netnode does not manage.
 fn routes(socket: &mut Socket) -> io::Result<(Vec<IpNet>, BTreeSet<IpAddr>)> {
     let (mut to, mut via) = (Vec::new(), BTreeSet::new());
     let mut message = RouteMessage::default();
@@ -121,7 +121,7 @@ fn routes(socket: &mut Socket) -> io::Result<(Vec<IpNet>, BTreeSet<IpAddr>)> {
     Ok((to, via))
 }
 
-/// A multipath route has a next hop in each of its parts.
+/// Returns a route's gateways, including all next hops of a multipath route.
 fn next_hops(attributes: &[RouteAttribute]) -> Vec<IpAddr> {
     let of = |attribute: &RouteAttribute| match attribute {
         RouteAttribute::Gateway(address) => read::ip(address).into_iter().collect(),

@@ -48,7 +48,7 @@ const ROUTING: u32 = 1 << (8 - 1) | 1 << (19 - 1);
 const ADDRESSES: u32 = 1 | 1 << (5 - 1) | 1 << (9 - 1);
 /// `RTNLGRP_IPV4_ROUTE` and `RTNLGRP_IPV6_ROUTE`.
 const ROUTES: u32 = 1 << (7 - 1) | 1 << (11 - 1);
-/// Buffer for one notification; the beginning of a longer one is enough.
+/// The read buffer size in bytes. Longer notifications are truncated, which is harmless.
 const READ_BUFFER_BYTES: usize = 64 * 1024;
 /// Receive buffer size in bytes. On overflow, the kernel reports that it dropped notifications.
 const SOCKET_BUFFER_BYTES: usize = 1024 * 1024;
@@ -71,11 +71,11 @@ struct Subscription {
     is_ours: fn(u16, &[u8]) -> bool,
 }
 
-/// A sandbox with open sockets.
+/// The netfilter sockets that are kept open in one sandbox.
 #[derive(Debug)]
 struct WatchedSandbox {
     token: u64,
-    /// The inode of its namespace: unique as long as a socket here is open.
+    /// The namespace's inode, which is not reused while these sockets are open.
     namespace: u64,
     subscription: Option<Subscription>,
     /// The socket for ruleset edits. It stays open, because closing it blocks until the kernel has freed the

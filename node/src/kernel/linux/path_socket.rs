@@ -125,10 +125,10 @@ impl PathSocket {
         Ok(sendto(self.fd.get_ref().as_raw_fd(), &bytes, &self.tunnel, flags).map(drop)?)
     }
 
-    /// The next test packet, and whether its checksum is right.
+    /// Receives the next test packet, and returns it with whether its checksum is valid.
     ///
     /// # Errors
-    /// The bridge or the tunnel is down or gone.
+    /// The bridge or the tunnel is down or was deleted.
     pub async fn receive(&self) -> io::Result<(Packet, bool)> {
         let mut bytes = vec![0; MAX_FRAME_BYTES];
         loop {
@@ -148,7 +148,7 @@ impl PathSocket {
     }
 }
 
-/// Runs on a thread that is in the namespace.
+/// Opens packet sockets on the bridge and the tunnel. The calling thread must be in the overlay's namespace.
 fn open() -> io::Result<([OwnedFd; 2], LinkAddr)> {
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     let new = || socket(AddressFamily::Packet, SockType::Raw, flags, SockProtocol::EthIp);

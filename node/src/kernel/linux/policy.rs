@@ -82,7 +82,8 @@ fn is_ours(found: &RouteMessage) -> bool {
     found.header.protocol == RouteProtocol::Other(PROTOCOL) && !main_table(found)
 }
 
-/// Decodes a rule of ours; `None` if it has a condition that ours never have.
+/// Decodes a routing rule. Returns `None` unless it has netnode's protocol number and only selectors that
+/// netnode uses.
 fn rule(family: Family, found: &RuleMessage) -> Option<Rule> {
     let mut protocol = None;
     let mut rule = Rule::new(family, 0, found.header.table.into());
@@ -109,7 +110,7 @@ fn rule(family: Family, found: &RuleMessage) -> Option<Rule> {
     (leads && protocol == Some(RouteProtocol::Other(PROTOCOL))).then_some(rule)
 }
 
-/// The request for a change. A route needs the index of its link.
+/// Encodes a policy routing change. `index` is the output link, which only routes use.
 pub(super) fn request(change: &PolicyChange, index: u32) -> Request {
     match change {
         // Without `NLM_F_EXCL`, ours is added beside an equal rule of another program.
@@ -146,7 +147,7 @@ fn message(rule: &Rule) -> RuleMessage {
     message
 }
 
-/// On-link: the gateway needs no route of its own.
+/// Encodes a route with the `onlink` flag, so that its gateway needs no route of its own.
 fn route_message(index: u32, entry: &TableRoute) -> RouteMessage {
     let mut message = write::route(index, &entry.route);
     // Table numbers above 255 don't fit the header, only the attribute.

@@ -45,7 +45,7 @@ const LINK: &str = "probe0";
 /// connecting. That is too slow for a container start, and established hosts respond immediately.
 const MCAST_SOLICIT: u32 = 3;
 const RETRANS_TIME_MS: u32 = 60;
-/// Time for all probes and an answer to the last.
+/// The detection timeout, which covers all probes and a response to the last probe.
 const TIMEOUT: Duration = Duration::from_millis(220);
 /// Interval between reads of the neighbour table.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -70,7 +70,7 @@ pub fn holders(parent: &LinkName, addresses: &[IpAddr]) -> io::Result<BTreeMap<I
     })
 }
 
-/// The kernel reports a missing link as `ENODEV`.
+/// Converts `ENODEV`, the kernel's error for a missing link, to `NotFound`.
 fn no_such_link(error: io::Error) -> io::Error {
     let is_missing = error.raw_os_error() == Some(Errno::ENODEV as i32);
     if is_missing { io::ErrorKind::NotFound.into() } else { error }

@@ -102,7 +102,7 @@ pub struct MarkedLink {
     pub up: bool,
 }
 
-/// Our links in a namespace.
+/// Lists the links in a namespace that carry netnode's ownership mark.
 pub(super) fn marked_links(namespace: &File) -> io::Result<Vec<MarkedLink>> {
     let marked = raw_links(namespace)?.into_iter().filter_map(|link| {
         Some(MarkedLink { mark: link.alias_mark()?, name: link.name()?, up: link.is_up() })
@@ -335,7 +335,7 @@ fn links_of(found: &RouteMessage) -> Vec<u32> {
     links.collect()
 }
 
-/// The table of a route. A number that doesn't fit the header is in an attribute.
+/// Returns a route's table ID. IDs above 255 are in an attribute instead of the header.
 pub(super) fn table_of(found: &RouteMessage) -> u32 {
     let from_attribute = found.attributes.iter().find_map(|attribute| match attribute {
         RouteAttribute::Table(table) => Some(*table),
@@ -389,7 +389,7 @@ fn entries(socket: &mut Socket, names: &Parents, links: &mut Links) -> io::Resul
     Ok(())
 }
 
-/// The IP address and the MAC of an entry.
+/// Extracts the IP and MAC addresses from a neighbour or forwarding entry.
 pub(super) fn pair(found: &NeighbourMessage) -> (Option<IpAddr>, Option<Mac>) {
     let (mut ip_address, mut hardware) = (None, None);
     for attribute in &found.attributes {

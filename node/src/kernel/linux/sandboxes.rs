@@ -34,7 +34,7 @@ const MAX_EVENTS: usize = 64;
 /// How long a new Docker sandbox may have no process before it counts as abandoned.
 const STARTUP_GRACE: Duration = Duration::from_mins(1);
 
-/// All sandboxes, by the path of their first attachment. Clones share them.
+/// A shared registry of open sandbox namespaces, keyed by the path with which each was first attached.
 #[derive(Clone, Debug)]
 pub struct Sandboxes(Arc<Inner>);
 
@@ -62,7 +62,7 @@ struct WatchedProcess {
     _pidfd: Option<OwnedFd>,
 }
 
-/// Keeps a sandbox from being released until it is dropped.
+/// A guard that keeps a sandbox's namespace open until dropped.
 #[derive(Debug)]
 pub struct Hold {
     sandboxes: Sandboxes,
@@ -75,7 +75,7 @@ pub struct Hold {
 pub struct Taken;
 
 impl Sandboxes {
-    /// Starts without sandboxes.
+    /// Creates an empty registry, and raises this process's limit on open files.
     ///
     /// # Errors
     /// The process has no file descriptors left.
@@ -125,7 +125,7 @@ impl Sandboxes {
         held.ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
-    /// Whether no sandbox is held.
+    /// Whether no sandbox is registered.
     pub fn is_empty(&self) -> bool {
         self.held().is_empty()
     }
@@ -172,7 +172,7 @@ impl Sandboxes {
         Some((held.process.as_ref()?.process, Arc::clone(&held.namespace)))
     }
 
-    /// Holds a sandbox, if it is known.
+    /// Returns a guard that keeps a registered sandbox open. The guard has no effect for an unknown sandbox.
     pub fn keep(&self, sandbox: &str) -> Hold {
         if let Some(held) = self.held().get_mut(sandbox) {
             held.users += 1;
@@ -180,7 +180,7 @@ impl Sandboxes {
         Hold { sandboxes: self.clone(), sandbox: sandbox.to_owned() }
     }
 
-    /// Releases all sandboxes that have no [`Hold`] and that `is_kept` doesn't keep.
+    /// Closes all sandboxes that have no [`Hold`] and for which `is_kept` returns false.
     pub fn release(&self, mut is_kept: impl FnMut(&str) -> bool) {
         self.held().retain(|sandbox, held| held.users > 0 || is_kept(sandbox));
     }
@@ -202,7 +202,7 @@ impl Sandboxes {
 }
 
 impl Hold {
-    /// The name of the sandbox.
+    /// The path under which the sandbox is registered, or [`HOST`].
     pub fn name(&self) -> &str {
         &self.sandbox
     }
@@ -216,7 +216,7 @@ impl Drop for Hold {
     }
 }
 
-/// Reports when a sandbox may have ended.
+/// Watches for process exits and unmounts, which may mean that a sandbox has terminated.
 #[derive(Debug)]
 pub struct Ends {
     sandboxes: Sandboxes,

@@ -23,7 +23,7 @@ use super::{
     socket::Socket,
 };
 
-/// Reads the setup.
+/// Reads the host's addresses, other programs' routing rules and the `br_netfilter` settings.
 ///
 /// # Errors
 /// The kernel can't be read.
@@ -39,7 +39,7 @@ pub fn host_setup() -> Result<HostSetup, KernelError> {
     read().map_err(|error| KernelError::new("read the host's addresses and routing rules", error))
 }
 
-/// Whether a link has a strict reverse path filter that takes no notice of marks.
+/// Whether a link uses strict reverse path filtering that ignores packet marks.
 pub fn rejects_marked(link: &LinkName) -> bool {
     let setting = |name| {
         let of = |link: &str| read_number(&format!("/proc/sys/net/ipv4/conf/{link}/{name}"));

@@ -21,7 +21,8 @@ use nix::{
 };
 use socket2::{Domain, Protocol, Type};
 
-/// Messages in one send: enough to make its cost negligible, while all their errors fit the receive buffer.
+/// Maximum number of messages per `send`. This amortises the system call, and all errors still fit in the
+/// receive buffer.
 pub(super) const BATCH: usize = 400;
 /// Receive timeout in seconds. It expires only if the kernel will never respond.
 const RECEIVE_TIMEOUT_S: i64 = 10;
@@ -43,7 +44,7 @@ pub(super) struct Socket {
     sequence: u32,
 }
 
-/// A change, and its flags such as `NLM_F_CREATE`.
+/// An rtnetlink message and its flags, such as `NLM_F_CREATE`.
 pub(super) type Request = (RouteNetlinkMessage, u16);
 
 /// A netlink message whose body is already encoded.
@@ -270,7 +271,7 @@ impl Socket {
         Ok(all)
     }
 
-    /// Makes several changes as one transaction. The first and the last message begin and end it.
+    /// Sends an nfnetlink transaction. The first and last messages must be the batch delimiters.
     pub(super) fn transact(&mut self, mut messages: Vec<RawMessage>) -> io::Result<()> {
         let first = self.sequence.wrapping_add(1);
         // The last change is acknowledged: older kernels don't acknowledge the message that ends the transaction.
@@ -379,7 +380,7 @@ impl Socket {
         })
     }
 
-    /// Reads messages until `take` breaks off.
+    /// Passes received messages to `take` until it returns `Break`.
     fn messages(
         &self,
         mut take: impl FnMut(&NetlinkHeader, &[u8]) -> ControlFlow<io::Result<()>>,
@@ -404,11 +405,11 @@ enum ResponsePart<'a> {
     Message(&'a [u8]),
     /// Objects changed during the dump, which may be inconsistent.
     Inconsistent,
-    /// No message follows.
+    /// The response is complete.
     End,
 }
 
-/// The first message of these bytes, and what follows it.
+/// Splits off the first netlink message. Returns its header, the whole message and the remaining bytes.
 pub(super) fn split(bytes: &[u8]) -> Option<(NetlinkHeader, &[u8], &[u8])> {
     let buffer = NetlinkBuffer::new_checked(bytes).ok()?;
     let length = usize::try_from(buffer.length()).ok()?;

@@ -50,7 +50,7 @@ pub struct LinkSetup {
     pub mtu: u32,
 }
 
-/// The link in this process's namespace, which may not exist yet. Calls block until the kernel answers.
+/// A blocking handle to the host's WireGuard link, which may not exist yet.
 #[derive(Debug)]
 pub struct WireGuardLink {
     route: Socket,
@@ -114,10 +114,10 @@ impl WireGuardLink {
         Ok(Some(seen))
     }
 
-    /// Creates the link, or changes what differs. Returns its index.
+    /// Creates the link or corrects its configuration, and returns its index.
     ///
     /// # Errors
-    /// The kernel refuses; [`io::ErrorKind::AddrInUse`] if the port is taken.
+    /// The kernel rejected a request, with [`io::ErrorKind::AddrInUse`] if the port is in use.
     pub fn set_up(&mut self, setup: &LinkSetup) -> io::Result<u32> {
         let seen = if let Some(seen) = self.look()? {
             seen
@@ -172,10 +172,10 @@ impl WireGuardLink {
         Ok(())
     }
 
-    /// Changes a peer.
+    /// Adds, updates or removes a peer.
     ///
     /// # Errors
-    /// The kernel refuses.
+    /// The kernel rejected the request.
     pub fn apply(&mut self, change: &DeviceChange) -> io::Result<()> {
         let change = match change {
             DeviceChange::Remove(key) => {
@@ -197,10 +197,10 @@ impl WireGuardLink {
         chunks.try_for_each(|chunk| self.set_peer(change.key, vec![allowed(chunk)]))
     }
 
-    /// Removes the link, if there is one.
+    /// Removes the link if it exists.
     ///
     /// # Errors
-    /// The kernel refuses.
+    /// The kernel rejected the request.
     pub fn remove(&mut self) -> io::Result<()> {
         match self.look() {
             Ok(Some(_)) => self.change(RouteNetlinkMessage::DelLink(named(None)), 0),

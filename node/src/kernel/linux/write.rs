@@ -31,8 +31,8 @@ use netnode_plan::{
 
 use super::{GROUP, PROTOCOL, route_address, socket::Request};
 
-/// A forwarding entry that neither ages nor is the bridge's own address: `NUD_NOARP | NUD_REACHABLE`, as `bridge fdb
-/// add … static` has it.
+/// The state of a static, non-local forwarding entry (`NUD_NOARP | NUD_REACHABLE`), as set by `bridge fdb add
+/// … static`.
 const STATIC: u16 = 0x42;
 
 /// The metric of the kernel's own routes for IPv6 (`IP6_RT_PRIO_ADDRCONF`).
@@ -103,8 +103,8 @@ fn into(placement: &Placement<'_>) -> Option<LinkAttribute> {
     fd.map(LinkAttribute::NetNsFd)
 }
 
-/// Without snooping, multicast is flooded to all ports: there is no querier here that would keep the groups up to
-/// date.
+/// Returns the options for a new bridge. Multicast snooping is disabled, because no querier would keep group
+/// memberships up to date.
 fn bridge() -> Vec<InfoBridge> {
     vec![InfoBridge::MulticastSnooping(false)]
 }
@@ -143,8 +143,8 @@ pub(super) fn remove_group(group: u32) -> Request {
     (RouteNetlinkMessage::DelLink(message), 0)
 }
 
-/// The request for a change; `None` for most settings and for announcements, which rtnetlink doesn't make. `bridge` is the
-/// index of the bridge that the link becomes a port of.
+/// Encodes a link change. Returns `None` for announcements and most sysctls, which rtnetlink does not
+/// support. `bridge` is the index of the link's new master.
 pub(super) fn change(index: u32, change: &LinkChange, bridge: Option<u32>) -> Option<Request> {
     let replace = NLM_F_CREATE | NLM_F_REPLACE;
     Some(match change {
@@ -286,8 +286,8 @@ fn restore(index: u32, lost: Implied) -> Request {
     (RouteNetlinkMessage::NewRoute(message), NLM_F_CREATE | NLM_F_APPEND)
 }
 
-/// Our own entries are marked as "externally learnt": they don't age, and those that an administrator adds by hand
-/// lack the mark.
+/// Builds a neighbour or forwarding entry with the "externally learnt" flag, which prevents ageing and
+/// distinguishes it from an administrator's entries.
 fn entry(index: u32, family: AddressFamily, state: NeighbourState) -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
     message.header.family = family;

@@ -38,7 +38,7 @@ use super::{
 /// AES-GCM for ESP (RFC 4106): its name in the kernel, and the bits of its integrity check.
 const ALGORITHM: &[u8] = b"rfc4106(gcm(aes))";
 const ICV_BITS: u32 = 128;
-/// The replay window, in words of 32 packets: several processors send and receive, so packets overtake one another.
+/// The size of the replay window in 32-bit words. It allows for packet reordering between CPUs.
 const REPLAY_WINDOW_WORDS: u32 = 32;
 
 /// A handle to the host's IPsec state.
@@ -195,7 +195,8 @@ fn direction(policy: Policy) -> u8 {
     if policy.out { XFRM_POLICY_OUT } else { XFRM_POLICY_IN }
 }
 
-/// Sequence numbers have 64 bits (ESN): 32 bits are used up within the hour on a fast link.
+/// Encodes a security association with 64-bit sequence numbers (ESN), because a fast link exhausts 32 bits
+/// within an hour.
 fn association_message(association: &Association, key: &Key, nth: u32) -> state::ModifyMessage {
     let Association { from, to, spi } = association;
     let user_sa_info = UserSaInfo {
@@ -224,7 +225,8 @@ fn association_message(association: &Association, key: &Key, nth: u32) -> state:
     state::ModifyMessage { user_sa_info, nlas }
 }
 
-/// Decodes an association of ours. While a packet waits for keys, the kernel lists one without an SPI.
+/// Decodes a security association if netnode created it. Skips the placeholder without an SPI that the kernel
+/// lists while a packet waits for keys.
 fn association(found: &state::ModifyMessage) -> Option<(Association, Made)> {
     let info = &found.user_sa_info;
     let address = |address: &Address| match info.family {

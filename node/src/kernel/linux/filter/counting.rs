@@ -45,7 +45,7 @@ pub(super) fn load(base: u32, offset: u32, length: u32, into: u32) -> (&'static 
     ("payload", what.number(expr::PAYLOAD_OFFSET, offset).number(expr::PAYLOAD_LEN, length))
 }
 
-/// Counts the packet under the key that begins in a register.
+/// Builds an expression that counts the packet in `set`, under the key that starts at register `key`.
 pub(super) fn count(set: &str, key: u32) -> (&'static str, Attributes) {
     let counter = new().text(expr::NAME, "counter").nest(expr::DATA, new());
     let update = new().text(dynset::SET, set).number(dynset::OPERATION, dynset::UPDATE);

@@ -46,7 +46,7 @@ fn inet_hook(hook: AttributeReader<'_>) -> Option<Hook> {
     })
 }
 
-/// A chain with several links has a list of them instead of one name: it becomes `Other`.
+/// Decodes the hook of a `netdev` chain. Anything but an egress hook on a single link becomes `Other`.
 fn netdev_hook(hook: AttributeReader<'_>) -> Option<Hook> {
     let number = hook.number(chain::HOOKNUM)?;
     let link = hook.text(chain::DEVICE).and_then(|name| LinkName::new(name).ok());
@@ -84,7 +84,7 @@ fn fields(mut number: u32, length: u32) -> Vec<Field> {
     if whole { fields } else { vec![Field::Other] }
 }
 
-/// The elements in one message of a dump.
+/// Decodes the set elements in one dump message.
 pub(super) fn elements(read: AttributeReader<'_>) -> Elements {
     let list = read.nested(set::LIST_ELEMENTS).map(AttributeReader::all).into_iter().flatten();
     let element = |(_, bytes)| {
@@ -99,7 +99,7 @@ pub(super) fn elements(read: AttributeReader<'_>) -> Elements {
     list.filter_map(element).collect()
 }
 
-/// A rule, and the name of its chain.
+/// Decodes a rule and the name of its chain.
 pub(super) fn rule(read: AttributeReader<'_>) -> Option<(String, Rule)> {
     let chain = read.text(rule::CHAIN)?.to_owned();
     let list = read.nested(rule::EXPRESSIONS).map(AttributeReader::all).into_iter().flatten();
@@ -284,7 +284,7 @@ fn decision(name: &str, read: AttributeReader<'_>) -> Option<Expr> {
     })
 }
 
-/// The 32-bit word that a register begins at.
+/// Converts a kernel register number to an offset in 32-bit words.
 fn register(number: u32) -> Option<Register> {
     let word = match number {
         1..=4 => (number - 1) * 4,
@@ -309,7 +309,8 @@ fn mask(read: AttributeReader<'_>) -> Option<Expr> {
     sets.then(|| Expr::SetBits(into, flipped.to_vec()))
 }
 
-/// The register of a 16-bit number that is converted to network order in place.
+/// Decodes a `byteorder` expression that converts 16 bits to network order in place, and returns its
+/// register.
 fn to_network(read: AttributeReader<'_>) -> Option<Register> {
     let numbers = [expr::ORDER_OP, expr::ORDER_LEN, expr::ORDER_SIZE];
     let how = numbers.map(|kind| read.number(kind));
@@ -318,7 +319,7 @@ fn to_network(read: AttributeReader<'_>) -> Option<Register> {
     register(from).filter(|_| plain)
 }
 
-/// The register with the value for TCP's MSS option.
+/// Decodes an `exthdr` expression that sets the TCP MSS option, and returns its source register.
 fn write_segment(read: AttributeReader<'_>) -> Option<Register> {
     let numbers = [expr::EXTHDR_OP, expr::EXTHDR_OFFSET, expr::EXTHDR_LEN];
     let how = numbers.map(|kind| read.number(kind));

@@ -23,7 +23,7 @@ use crate::kernel::linux::{attributes::Attributes, socket::RawMessage};
 /// Maximum number of set elements per message, because an attribute is limited to 64 KiB.
 const MAX_ELEMENTS_PER_MESSAGE: usize = 500;
 
-/// The messages of an edit.
+/// Encodes a ruleset edit as netlink messages.
 pub(super) fn edit(layer: Layer, edit: &Edit) -> Vec<RawMessage> {
     let family = family(layer);
     let one =
@@ -93,7 +93,8 @@ fn add_pass(scope: Scope, before: Option<u64>) -> RawMessage {
     message(NEWRULE, flags, foreign::family(scope), &rule.end())
 }
 
-/// States that the policy doesn't name get the current defaults of the namespace.
+/// Encodes the conntrack timeout policy for half-closed TCP connections. Other TCP states get the namespace's
+/// current defaults.
 fn add_timeout_policy() -> Attributes {
     let timeouts = Attributes::default().number(object::TCP_CLOSE_WAIT, HALF_CLOSED_TIMEOUT_S);
     let policy = Attributes::default()
@@ -195,7 +196,7 @@ fn element(list: Attributes, (key, value): (&Vec<u8>, &Vec<u8>)) -> Attributes {
     })
 }
 
-/// Messages that add or remove elements. Adding one that exists fails.
+/// Encodes messages that add or remove set elements. Adding an existing element fails.
 fn elements(family: u8, kind: u16, name: &str, elements: &Elements) -> Vec<RawMessage> {
     let flags = if kind == NEWSETELEM { NLM_F_CREATE | NLM_F_EXCL } else { 0 };
     let (mut messages, mut elements) = (Vec::new(), elements.iter().peekable());
@@ -293,7 +294,7 @@ fn over_rate(bytes_per_s: u64) -> Attributes {
         .number(expr::LIMIT_FLAGS, expr::OVER)
 }
 
-/// Register 0 takes a verdict, any other one a value.
+/// Encodes a set or map lookup. If `into` is register 0, the result is a verdict instead of a value.
 fn lookup(set: &str, key: Register, into: Option<u32>) -> Attributes {
     let lookup = Attributes::default().text(expr::LOOKUP_SET, set);
     let lookup = lookup.number(expr::LOOKUP_SREG, register(key));

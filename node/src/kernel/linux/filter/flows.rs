@@ -79,7 +79,7 @@ const VERSIONS: [Version; 2] = [
 #[derive(Debug)]
 pub struct FlowCounters(Namespaces);
 
-/// Counts on one bridge, until it is dropped.
+/// Counts the traffic on one network's bridge until dropped.
 #[derive(Debug)]
 pub struct FlowCounter {
     socket: Socket,
@@ -90,7 +90,7 @@ pub struct FlowCounter {
 /// The traffic that local endpoints sent from one address to another.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FlowCount {
-    /// Bytes of IP packets.
+    /// The total size of the IP packets, in bytes.
     pub bytes: u64,
     /// The number of TCP connections opened.
     pub opened: u64,
@@ -179,7 +179,7 @@ fn rule(version: &Version, name: &str) -> RuleBuilder {
         .raw(counting::count(name, source))
 }
 
-/// The addresses in a key.
+/// Decodes a set key into its source and destination addresses.
 fn pair(key: &[u8]) -> Option<(IpAddr, IpAddr)> {
     match key.len() {
         8 => {

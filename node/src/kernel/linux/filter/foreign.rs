@@ -12,7 +12,7 @@ use super::{
 };
 use crate::kernel::linux::{attributes::Attributes, socket::Socket};
 
-/// The engine's tables, with all their chains.
+/// Reads Docker's filter tables with all their chains and rules.
 pub(super) fn read_tables(socket: &mut Socket) -> io::Result<Vec<Other>> {
     let mut tables: BTreeMap<u8, Table> = BTreeMap::new();
     for bytes in dump(socket, UNSPEC, GETCHAIN, Attributes::default())? {
@@ -52,7 +52,7 @@ pub(super) fn read_tables(socket: &mut Socket) -> io::Result<Vec<Other>> {
     Ok(others)
 }
 
-/// The kernel's number for a family.
+/// Returns the `NFPROTO_*` constant of a table family.
 pub(super) fn family(scope: Scope) -> u8 {
     match scope {
         Scope::Inet => INET,

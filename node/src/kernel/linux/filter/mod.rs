@@ -91,7 +91,7 @@ pub(super) fn read_ruleset(
     ))
 }
 
-/// Makes all these changes in one transaction, which fails if the packet filter has another generation by now.
+/// Applies the edits in one transaction, which fails if the ruleset's generation is no longer `generation`.
 pub(super) fn edit(socket: &mut Socket, generation: u32, edits: &Edits) -> io::Result<()> {
     let unchanged = Attributes::default().number(BATCH_GENID, generation);
     let mut messages = vec![batch(BATCH_BEGIN, &unchanged.end())];
@@ -140,7 +140,7 @@ fn family(layer: Layer) -> u8 {
     }
 }
 
-/// Our table in one layer. A dormant one has no effect, so it counts as empty.
+/// Reads netnode's table for one layer. A dormant table has no effect, so it is returned as empty.
 fn read_own_table(socket: &mut Socket, layer: Layer) -> io::Result<Option<Table>> {
     let family = family(layer);
     let tables = dump(socket, family, GETTABLE, Attributes::default())?;
@@ -213,14 +213,15 @@ fn message(kind: u16, flags: u16, family: u8, attributes: &[u8]) -> RawMessage {
     RawMessage { kind: NFTABLES << 8 | kind, flags: flags | NLM_F_REQUEST, body }
 }
 
-/// The message that begins or ends a transaction: it has the subsystem in its header, not in its type.
+/// Builds the message that begins or ends a transaction. Its subsystem ID is in `nfgenmsg` instead of the
+/// message type.
 fn batch(kind: u16, attributes: &[u8]) -> RawMessage {
     let [high, low] = NFTABLES.to_be_bytes();
     let body = [&[UNSPEC, 0, high, low], attributes].concat();
     RawMessage { kind, flags: NLM_F_REQUEST, body }
 }
 
-/// The attributes of a message.
+/// Returns a reader for the attributes that follow `struct nfgenmsg`.
 fn body(bytes: &[u8]) -> Option<AttributeReader<'_>> {
     bytes.get(HEADER..).map(AttributeReader)
 }

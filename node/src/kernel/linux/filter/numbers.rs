@@ -1,6 +1,6 @@
 //! Constants of Linux's `nfnetlink.h` and `nf_tables.h`, by their names there.
 
-/// The subsystem, in the upper half of a message's type.
+/// The nftables subsystem ID, which is the high byte of a message type.
 pub(super) const NFTABLES: u16 = 10;
 pub(super) const BATCH_BEGIN: u16 = 0x10;
 pub(super) const BATCH_END: u16 = 0x11;
@@ -33,13 +33,13 @@ pub(super) const GETGEN: u16 = 16;
 pub(super) const NEWOBJ: u16 = 18;
 
 pub(super) const GEN_ID: u16 = 1;
-/// An item of any list.
+/// The attribute type of a list element (`NFTA_LIST_ELEM`).
 pub(super) const LIST_ELEM: u16 = 1;
 
 pub(super) mod table {
     pub(in super::super) const NAME: u16 = 1;
     pub(in super::super) const FLAGS: u16 = 2;
-    /// The table has no effect.
+    /// The flag of a disabled table (`NFT_TABLE_F_DORMANT`).
     pub(in super::super) const DORMANT: u32 = 1;
     /// The table is owned by the socket that created it.
     pub(in super::super) const OWNER: u32 = 2;
@@ -115,7 +115,7 @@ pub(super) mod set {
     pub(in super::super) const ELEM_EXPRESSION: u16 = 7;
 }
 
-/// Rules that add elements to a set.
+/// Constants for the `dynset` expression, with which a rule updates a set.
 pub(super) mod dynset {
     pub(in super::super) const SET: u16 = 1;
     pub(in super::super) const OPERATION: u16 = 3;
@@ -127,7 +127,7 @@ pub(super) mod dynset {
     pub(in super::super) const DELETE: u32 = 2;
 }
 
-/// Messages of the trace.
+/// Constants for packet trace notifications.
 pub(super) mod trace {
     /// `NFNLGRP_NFTRACE`.
     pub(in super::super) const GROUP: u32 = 9;
@@ -155,7 +155,7 @@ pub(super) mod verdict {
     pub(in super::super) const RETURN: i32 = -5;
 }
 
-/// Attributes and values of expressions, each with the expression's name in front.
+/// Constants for rule expressions. Attribute names are prefixed with the expression's name.
 pub(super) mod expr {
     pub(in super::super) const NAME: u16 = 1;
     pub(in super::super) const DATA: u16 = 2;

@@ -29,12 +29,14 @@ use crate::kernel::linux::{
     socket::Socket,
 };
 
-/// How often a packet is sent before it counts as dropped: rules may drop a share of the packets.
+/// The number of times a packet is sent before it counts as dropped, because a rule may drop only some
+/// packets.
 const ATTEMPTS: usize = 3;
 /// Time to wait for packets that are processed on another CPU.
 const TRACE_DELAY: Duration = Duration::from_millis(20);
 
-/// Tests [`MAX_PACKETS`] packets at most. Only one test may run at a time.
+/// Injects up to [`MAX_PACKETS`] test packets, and returns the outcome of each. Only one test may run at a
+/// time.
 pub(in super::super) fn trace(packets: &[TestPacket]) -> io::Result<Vec<Outcome>> {
     let packets = packets.get(..MAX_PACKETS).unwrap_or(packets);
     let mut nonce = [0; 8];
@@ -95,17 +97,17 @@ pub(in super::super) fn legacy_tables() -> LegacyTables {
     legacy
 }
 
-/// Removes the table of a test that was interrupted.
+/// Removes the nftables table left behind by an interrupted firewall test, if any.
 ///
 /// # Errors
-/// The kernel refuses.
+/// The kernel rejected the request.
 pub fn remove_test_table() -> io::Result<()> {
     let removed = Socket::netfilter().and_then(|mut socket| TestTable::remove(&mut socket));
     removed
         .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
-/// The temporary table, which is removed when this is dropped.
+/// The temporary nftables table that traces test packets. It is removed on drop.
 struct TestTable(Socket);
 
 impl TestTable {
@@ -178,7 +180,7 @@ impl Reader {
     }
 }
 
-/// A message of the trace, with its id.
+/// Decodes a trace notification into its trace ID and event.
 fn event(bytes: &[u8]) -> Option<(u32, TraceEvent)> {
     let read: AttributeReader<'_> = body(bytes)?;
     let decision = read.nested(trace::VERDICT);
