@@ -50,11 +50,11 @@ struct OutcomeCache {
 /// can't be detected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Freshness {
-    /// For a diagnosis on request.
+    /// Ignores the cache, for a diagnosis that the user requested.
     Now,
-    /// For status displays that poll.
+    /// Accepts outcomes up to five seconds old, for status displays that poll.
     Recent,
-    /// For background checks.
+    /// Accepts outcomes up to an hour old, or 30 seconds with `iptables-legacy`, for background checks.
     Background,
 }
 
@@ -69,7 +69,8 @@ impl Freshness {
     }
 }
 
-/// The outcomes of packets. On a host without other firewalls nothing is sent, and all are [`Outcome::Unknown`].
+/// Returns the firewalls' verdict on each test packet. On a host without third-party firewalls, nothing is
+/// sent and every outcome is [`Outcome::Unknown`].
 ///
 /// # Errors
 /// The kernel lacks a feature, or this process lacks the privileges.
@@ -146,7 +147,8 @@ pub fn outside_peers() -> Vec<Peer> {
     peers
 }
 
-/// The route to another machine; `None` if there is none, or the address is this host's.
+/// Looks up the link and source address for reaching `address`. Returns `None` if there is no route, or the
+/// address is local.
 pub fn peer_at(address: IpAddr) -> Option<Peer> {
     route(&mut Socket::route().ok()?, address).map(|(peer, _)| peer)
 }
