@@ -1,4 +1,4 @@
-//! Coordinator selection and request framing for the two lock services, `name_claims` and `row_turns`.
+//! Coordinator selection and request framing for the two lock services, `name_claims` and `row_locks`.
 //!
 //! Each key has a coordinator, which every node computes from its member list by rendezvous hashing. The two
 //! sides of a partition choose different coordinators, so the locks are best-effort.

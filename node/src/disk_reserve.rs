@@ -17,7 +17,7 @@ pub(crate) const FILE: &str = "reserve";
 const SIZE: u64 = 2 << 20;
 const STEP: u64 = 64 << 10;
 /// Interval between attempts to grow the reserve file to its full size.
-const REFILL_PERIOD: Duration = Duration::from_mins(1);
+const REFILL_INTERVAL: Duration = Duration::from_mins(1);
 
 /// Opens the node, first freeing the reserved space if the disk is full. Then reserves space for the next
 /// start.
@@ -42,7 +42,7 @@ pub(crate) async fn open(config: Config) -> Result<NetDb, OpenError> {
 /// Retries until the reserve file has its full size or the node stops.
 async fn refill(db: NetDb, path: PathBuf) {
     loop {
-        sleep(REFILL_PERIOD).await;
+        sleep(REFILL_INTERVAL).await;
         if db.info().await.is_err() || reserve(path.clone()).await {
             return;
         }

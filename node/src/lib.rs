@@ -16,7 +16,7 @@
 //! | `rpc` | serving requests from other hosts, and querying many hosts |
 //! | `coordinator` | choosing and contacting the node that coordinates a key |
 //! | `name_claims` | cluster-wide uniqueness of names, VNIs and subnets |
-//! | `row_turns` | cluster-wide locks for updating a row |
+//! | `row_locks` | cluster-wide locks for updating a row |
 //! | `scopes` | joining and leaving the gossip scopes of networks |
 //! | `members` | formatting host names for messages |
 //! | `own_writes` | waiting until a client's own change is visible locally |
@@ -59,7 +59,7 @@ mod name_claims;
 mod networks;
 mod own_writes;
 mod planning;
-mod row_turns;
+mod row_locks;
 mod rpc;
 mod scopes;
 mod service;

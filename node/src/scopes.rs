@@ -20,7 +20,7 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// An error from joining a network's scope.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum VisitError {
+pub(crate) enum JoinScopeError {
     #[error(transparent)]
     Name(#[from] NameError),
     #[error(transparent)]
@@ -75,13 +75,13 @@ impl Scopes {
     }
 
     /// Returns a network's gossip scope, if this node has joined it.
-    pub(crate) async fn get(&self, network: NetworkId) -> Result<Option<Network>, VisitError> {
+    pub(crate) async fn get(&self, network: NetworkId) -> Result<Option<Network>, JoinScopeError> {
         Ok(self.db.network(name_of(network)?.as_str()).await?)
     }
 
     /// Joins a network's scope if necessary, and waits for its rows. Only these rows show which addresses are
     /// in use in ranges inherited from a lost node.
-    pub(crate) async fn enter(&self, network: NetworkId) -> Result<(), VisitError> {
+    pub(crate) async fn enter(&self, network: NetworkId) -> Result<(), JoinScopeError> {
         self.db.ensure_attached(name_of(network)?.as_str()).await?;
         self.ipam.wait_allocating().await;
         self.wait_synced(network).await;
@@ -102,7 +102,7 @@ impl Scopes {
         &self,
         network: NetworkId,
         work: impl Future<Output = T>,
-    ) -> Result<T, VisitError> {
+    ) -> Result<T, JoinScopeError> {
         let lease = self.lease(network);
         let was_here = self.get(network).await?.is_some();
         self.enter(network).await?;

@@ -159,7 +159,7 @@ async fn start_service(resolved: &Resolved) -> Result<bool, Failure> {
         );
         return Ok(false);
     }
-    let others = settings::unknown_to_service(resolved);
+    let others = settings::differences_from_service(resolved);
     if !others.is_empty() {
         note(&format!(
             "{UNIT} was not started because it would not use the settings that you passed to this command. Add these \

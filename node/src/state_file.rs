@@ -64,7 +64,7 @@ impl StateFile {
 
     /// How far the file's modification time is in the future. The clock has been set back by at least this
     /// much.
-    pub(crate) fn saved_ahead(&self) -> Duration {
+    pub(crate) fn clock_rollback(&self) -> Duration {
         let saved = fs::metadata(&self.path).and_then(|file| file.modified()).ok();
         saved.and_then(|at| at.duration_since(SystemTime::now()).ok()).unwrap_or_default()
     }

@@ -116,7 +116,7 @@ impl Tables {
     }
 
     /// Adds a host-local network to the catalog, or removes it if `record` is `None`.
-    pub(crate) async fn put_own_network(
+    pub(crate) async fn set_local_network(
         &self,
         id: NetworkId,
         record: Option<NetworkRecord>,

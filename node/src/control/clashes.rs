@@ -54,9 +54,9 @@ pub(super) async fn repair(control: Arc<Control>) -> Option<()> {
 }
 
 async fn find(control: &Control) -> Result<Vec<Clash>, Stopped> {
-    let mut vips = control.services.lost_vips();
+    let mut vips = control.services.conflicting_vips();
     vips.extend(control.endpoints.addresses.vips_to_replace().await?);
-    let vnis = control.networks.with_lost_vni().into_iter().map(Clash::Vni);
+    let vnis = control.networks.with_vni_conflict().into_iter().map(Clash::Vni);
     let ingress = control.networks.surplus_ingress().into_iter().map(Clash::Ingress);
     Ok(vips.into_iter().map(|(id, vip)| Clash::Vip(id, vip)).chain(vnis).chain(ingress).collect())
 }

@@ -33,7 +33,7 @@ use super::{
 };
 use crate::{
     networks::{CreateError, RemoveError},
-    scopes::VisitError,
+    scopes::JoinScopeError,
 };
 
 pub(super) async fn list(
@@ -269,11 +269,11 @@ impl From<CreateError> for ApiError {
     }
 }
 
-impl From<VisitError> for ApiError {
-    fn from(error: VisitError) -> Self {
+impl From<JoinScopeError> for ApiError {
+    fn from(error: JoinScopeError) -> Self {
         match error {
-            VisitError::Stopped(stopped) => stopped.into(),
-            VisitError::Name(_) | VisitError::Scope(_) => {
+            JoinScopeError::Stopped(stopped) => stopped.into(),
+            JoinScopeError::Name(_) | JoinScopeError::Scope(_) => {
                 Problem::new(Code::Conflict, error).into()
             }
         }

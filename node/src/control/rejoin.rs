@@ -25,7 +25,7 @@ use crate::{Failure, contacts, doctor::reach::unresponsive};
 /// How long to wait for the contacted member to respond over gossip.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Interval between attempts to reach the member.
-const CONNECT_PERIOD: Duration = Duration::from_millis(200);
+const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 pub(super) async fn rejoin(
     State(control): State<Arc<Control>>,
@@ -65,7 +65,7 @@ async fn is_connected(db: &NetDb, member: NodeId) -> Result<bool, Stopped> {
         if let Some(info) = known.filter(|info| is_inside(info.member.addr.ip())) {
             db.search(info.member.addr).await?;
         }
-        sleep(CONNECT_PERIOD).await;
+        sleep(CONNECT_RETRY_DELAY).await;
     }
     Ok(false)
 }

@@ -45,7 +45,7 @@ use super::{
 use crate::{
     endpoints,
     members::{host_id_label, short_list},
-    row_turns::TurnError,
+    row_locks::LockError,
     services::{
         self, BackendsError, ChangeError, NewService, RemoveError, ServiceUpdate, VipError,
     },
@@ -464,18 +464,18 @@ impl From<ChangeError> for ApiError {
             ChangeError::Vip(VipError::Stopped(stopped)) | ChangeError::Stopped(stopped) => {
                 (*stopped).into()
             }
-            ChangeError::Turn(error) => turn_problem(*error),
+            ChangeError::Lock(error) => lock_problem(*error),
             ChangeError::Entropy(_) => with(Code::Internal).into(),
             ChangeError::Write(error) => write_problem(error).into(),
         }
     }
 }
 
-fn turn_problem(error: TurnError) -> ApiError {
+fn lock_problem(error: LockError) -> ApiError {
     match error {
-        TurnError::Busy | TurnError::Expired => Problem::new(Code::Conflict, error).into(),
-        TurnError::Entropy(_) => Problem::new(Code::Internal, error).into(),
-        TurnError::Stopped(stopped) => stopped.into(),
+        LockError::Busy | LockError::Expired => Problem::new(Code::Conflict, error).into(),
+        LockError::Entropy(_) => Problem::new(Code::Internal, error).into(),
+        LockError::Stopped(stopped) => stopped.into(),
     }
 }
 
@@ -483,7 +483,7 @@ impl From<RemoveError> for ApiError {
     fn from(error: RemoveError) -> Self {
         match error {
             RemoveError::Find(error) => error.into(),
-            RemoveError::Turn(error) => turn_problem(error),
+            RemoveError::Lock(error) => lock_problem(error),
             RemoveError::Write(error) => write_problem(&error).into(),
             RemoveError::Stopped(stopped) => stopped.into(),
         }

@@ -165,14 +165,14 @@ pub(crate) async fn closed(
         members.iter().map(|info| routes.get(&info.member.id).unwrap_or(&info.member.addr));
     let addresses = addresses.filter(|at| at.port() != 0).take(MAX_SENDERS);
     let addresses: Vec<IpAddr> = addresses.map(|at| at.ip().to_canonical()).collect();
-    spawn_blocking(move || closed_for(own, &addresses, &openings, freshness))
+    spawn_blocking(move || blocked_ports_for(own, &addresses, &openings, freshness))
         .await
         .map_err(|_| Stopped)
 }
 
 /// Like [`closed`], but takes addresses and blocks the thread. If `members` is empty, tests for hosts that
 /// may join later.
-pub(crate) fn closed_for(
+pub(crate) fn blocked_ports_for(
     own: IpAddr,
     members: &[IpAddr],
     openings: &[Opening],

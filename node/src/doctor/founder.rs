@@ -6,7 +6,7 @@ use netnode_api::doctor::Finding;
 use netnode_plan::host::firewall::Opening;
 
 use super::firewall::{
-    RequiredPort, closed_for, predict_blocked_forwarding, required_ports, with_findings,
+    RequiredPort, blocked_ports_for, predict_blocked_forwarding, required_ports, with_findings,
 };
 use crate::{kernel::Freshness, settings::Settings};
 
@@ -27,7 +27,7 @@ pub(crate) fn examine(settings: &Settings, wireguard_port: Option<u16>) -> Vec<F
     let own = if own.is_unspecified() { IpAddr::V4(Ipv4Addr::UNSPECIFIED) } else { own };
     let openings: Vec<Opening> = needs.iter().map(|need| need.opening).collect();
     // `doctor` reports a kernel that can't be tested.
-    let closed = closed_for(own, &[], &openings, Freshness::Now).unwrap_or_default();
+    let closed = blocked_ports_for(own, &[], &openings, Freshness::Now).unwrap_or_default();
     let forwarding = predict_blocked_forwarding(&closed);
     with_findings(closed, &needs)
         .into_iter()

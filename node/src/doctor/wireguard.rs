@@ -18,7 +18,7 @@ use tokio::task::spawn_blocking;
 
 use super::{
     fault,
-    firewall::{closed_for, repairable},
+    firewall::{blocked_ports_for, repairable},
     warning,
 };
 use crate::{
@@ -71,7 +71,7 @@ pub(super) async fn examine(
             continue;
         };
         let answers = info.state == MemberState::Alive && !down.contains(&node);
-        let reason = without_public_host(&shown.own, (*way, &other)).filter(|_| !has_public);
+        let reason = explain_no_public_host(&shown.own, (*way, &other)).filter(|_| !has_public);
         let reason =
             reason.or_else(|| self::reason(&shown, (*way, &other), (info.state, answers), members));
         if let Some(reason) = reason {
@@ -87,7 +87,7 @@ pub(super) async fn examine(
 
 /// Describes how the lack of a public host affects the path to a host behind a different NAT. The flag is
 /// true for a fault.
-fn without_public_host(
+fn explain_no_public_host(
     own: &Announcement,
     (way, other): (Way, &Announcement),
 ) -> Option<(bool, String)> {
@@ -219,7 +219,7 @@ pub(super) async fn firewall_findings(
         ];
         let mut findings = Vec::new();
         for (at, opening, purpose, _) in needs.into_iter().filter(|(.., is_needed)| *is_needed) {
-            let closed = closed_for(at, &[], &[opening], freshness).unwrap_or_default();
+            let closed = blocked_ports_for(at, &[], &[opening], freshness).unwrap_or_default();
             findings.extend(closed.iter().map(|closed| closed.finding(purpose, !is_alone)));
         }
         let tests = if is_relay { ForwardingTests::of_relay() } else { ForwardingTests::default() };

@@ -52,7 +52,7 @@ pub(crate) enum DesiredEncryption {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Progress {
     /// The addresses of live nodes with which keys have not been exchanged yet.
-    pub(crate) apart: BTreeSet<IpAddr>,
+    pub(crate) missing_keys: BTreeSet<IpAddr>,
     /// The latest error from reading or changing the kernel's IPsec state.
     pub(crate) fault: Option<String>,
 }
@@ -172,7 +172,9 @@ impl KeyExchange {
                 self.ask(tunnels.from(*at), *at, *node);
             }
         }
-        self.update_progress(|progress| *progress = Progress { apart: plan.apart, fault: None });
+        self.update_progress(|progress| {
+            *progress = Progress { missing_keys: plan.apart, fault: None };
+        });
         Ok(match (wanted, plan.ask.is_empty()) {
             (None, _) if self.seen == Seen::default() => IDLE_INTERVAL,
             (_, true) => RECONCILE_INTERVAL,

@@ -203,14 +203,16 @@ impl Comparer {
         };
         let after = self.last.take();
         let rest = wanted.links.keys().filter(|place| Some(*place) > after.as_ref());
-        let turn: Vec<&Netns> =
+        let batch: Vec<&Netns> =
             rest.filter(|place| is_sandbox(place)).take(SANDBOXES_PER_SCAN).collect();
         // Wrap around after the last sandbox.
-        self.last =
-            turn.last().filter(|_| turn.len() == SANDBOXES_PER_SCAN).map(|place| (*place).clone());
+        self.last = batch
+            .last()
+            .filter(|_| batch.len() == SANDBOXES_PER_SCAN)
+            .map(|place| (*place).clone());
         // A missing sandbox may have reappeared.
         let missing = wanted.links.keys().filter(|place| !view.seen().contains_key(place));
-        let paths = turn.into_iter().chain(missing).filter_map(|place| match place {
+        let paths = batch.into_iter().chain(missing).filter_map(|place| match place {
             Netns::Sandbox(path) => Some(path.clone()),
             _ => None,
         });

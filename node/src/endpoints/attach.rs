@@ -43,7 +43,7 @@ use crate::{
         AddError, Command, Removed,
         ports::{self, PortError},
     },
-    scopes::VisitError,
+    scopes::JoinScopeError,
     state_file::StateFileError,
 };
 
@@ -492,12 +492,12 @@ pub(super) fn random_mac() -> Result<Mac, getrandom::Error> {
     Ok(Mac::random(random))
 }
 
-impl From<VisitError> for AttachError {
-    fn from(error: VisitError) -> Self {
+impl From<JoinScopeError> for AttachError {
+    fn from(error: JoinScopeError) -> Self {
         match error {
-            VisitError::Name(error) => error.into(),
-            VisitError::Scope(error) => error.into(),
-            VisitError::Stopped(stopped) => stopped.into(),
+            JoinScopeError::Name(error) => error.into(),
+            JoinScopeError::Scope(error) => error.into(),
+            JoinScopeError::Stopped(stopped) => stopped.into(),
         }
     }
 }

@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     planning::{Command, Edit, Removed},
-    scopes::VisitError,
+    scopes::JoinScopeError,
     state_file::StateFileError,
 };
 
@@ -39,7 +39,7 @@ pub(crate) enum DetachError {
     #[error(transparent)]
     Name(#[from] NameError),
     #[error(transparent)]
-    Visit(#[from] VisitError),
+    Visit(#[from] JoinScopeError),
     #[error(transparent)]
     Write(#[from] WriteError),
     #[error(transparent)]

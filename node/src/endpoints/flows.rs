@@ -92,7 +92,7 @@ impl Flows {
             })
         };
         while is_wanted() {
-            let (flows, networks) = (Arc::clone(&self), self.networks_here());
+            let (flows, networks) = (Arc::clone(&self), self.attached_networks());
             let elapsed = before.elapsed();
             before = Instant::now();
             let counted = spawn_blocking(move || {
@@ -119,7 +119,7 @@ impl Flows {
         }
     }
 
-    fn networks_here(&self) -> Vec<NetworkId> {
+    fn attached_networks(&self) -> Vec<NetworkId> {
         let snapshot = self.planning.snapshot();
         let mut networks: Vec<NetworkId> =
             snapshot.locals.values().flat_map(Local::networks).collect();

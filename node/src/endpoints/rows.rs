@@ -32,7 +32,7 @@ use super::{AttachError, gate::ChangeGate, sandboxes::SandboxHandles};
 use crate::{
     networks::Networks,
     planning::{Command, PlanningClient},
-    scopes::{self, Lease, Scopes, VisitError},
+    scopes::{self, JoinScopeError, Lease, Scopes},
     services::Services,
 };
 
@@ -108,7 +108,10 @@ impl RowPublisher {
         Ok(())
     }
 
-    pub(super) async fn scope(&self, network: NetworkId) -> Result<Option<Network>, VisitError> {
+    pub(super) async fn scope(
+        &self,
+        network: NetworkId,
+    ) -> Result<Option<Network>, JoinScopeError> {
         self.scopes.get(network).await
     }
 
@@ -116,7 +119,7 @@ impl RowPublisher {
     pub(crate) async fn nodes_on(
         &self,
         network: NetworkId,
-    ) -> Result<BTreeSet<NodeId>, VisitError> {
+    ) -> Result<BTreeSet<NodeId>, JoinScopeError> {
         let here = self.planning.is_used(network).then(|| self.db.id());
         let scope = scopes::name_of(network)?;
         let known = self.db.known_networks().await?;

@@ -74,7 +74,7 @@ pub(crate) enum CreateError {
 const MAX_SUBNET_ATTEMPTS: u32 = 16;
 /// The time limit for trying alternative subnets. Each attempt can wait five seconds for an unresponsive
 /// host.
-const CHOICE_TIMEOUT: Duration = Duration::from_secs(8);
+const SUBNET_SEARCH_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// How long a node that has just joined waits for the cluster's pools.
 const POOLS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -255,7 +255,7 @@ impl Networks {
     ) -> Option<u128> {
         let next = choices.partition_point(|choice| *choice < number);
         let steps = (0..MAX_SUBNET_ATTEMPTS).map(|tried| (1_usize << tried) - 1);
-        let deadline = Instant::now() + CHOICE_TIMEOUT;
+        let deadline = Instant::now() + SUBNET_SEARCH_TIMEOUT;
         for step in steps.take_while(|step| *step < choices.len() && Instant::now() < deadline) {
             let choice = choices.iter().cycle().nth(next + step).copied()?;
             // Another choice is as good, so the request need not wait for a host that is restarting.

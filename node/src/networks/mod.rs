@@ -295,7 +295,7 @@ impl Networks {
             let mut local = local.lock().await;
             let changed = change(&mut local);
             if let Ok(record) = &changed {
-                tables.put_own_network(id, record.clone()).await?;
+                tables.set_local_network(id, record.clone()).await?;
             }
             Ok(changed)
         });

@@ -11,15 +11,15 @@ use super::{CreateError, Networks, SpaceName};
 use crate::own_writes::wait_until_visible;
 
 /// Whether the network's VNI conflicts with an older network and may be replaced automatically.
-fn has_lost_vni(listed: &Listed) -> bool {
+fn has_vni_conflict(listed: &Listed) -> bool {
     listed.conflicts.iter().any(|lost| lost.claim.is_replaceable())
 }
 
 impl Networks {
     /// The networks that need a new VNI.
-    pub(crate) fn with_lost_vni(&self) -> Vec<NetworkId> {
+    pub(crate) fn with_vni_conflict(&self) -> Vec<NetworkId> {
         let catalog = self.catalog();
-        catalog.iter().filter(|(_, listed)| has_lost_vni(listed)).map(|(id, _)| id).collect()
+        catalog.iter().filter(|(_, listed)| has_vni_conflict(listed)).map(|(id, _)| id).collect()
     }
 
     /// The ingress networks other than the one that the routing mesh uses.
@@ -46,7 +46,7 @@ impl Networks {
     }
 
     async fn write_vni(&self, id: NetworkId, vni: Option<u32>) -> Result<Option<u32>, CreateError> {
-        let listed = self.catalog().get(id).cloned().filter(has_lost_vni);
+        let listed = self.catalog().get(id).cloned().filter(has_vni_conflict);
         let Some(Listed { mut record, .. }) = listed else { return Ok(None) };
         let lost = std::mem::replace(&mut record.options.vni, vni);
         self.table.update(id.0, records::encode(&record)).await?;

@@ -11,7 +11,7 @@ use netnode_plan::{
 };
 
 use super::Networks;
-use crate::scopes::{self, VisitError};
+use crate::scopes::{self, JoinScopeError};
 
 /// The cluster-wide table in which each node publishes a record about itself.
 const NODES: &str = "_nodes";
@@ -26,7 +26,7 @@ impl Networks {
         &self,
         id: NetworkId,
         listed: &Listed,
-    ) -> Result<BTreeMap<NodeId, Name>, VisitError> {
+    ) -> Result<BTreeMap<NodeId, Name>, JoinScopeError> {
         let members = self.db.members().await?;
         let states: BTreeMap<NodeId, MemberState> =
             members.iter().map(|info| (info.member.id, info.state)).collect();
@@ -59,7 +59,7 @@ impl Networks {
         &self,
         table: &str,
         key: &str,
-    ) -> Result<BTreeMap<NodeId, Dot>, VisitError> {
+    ) -> Result<BTreeMap<NodeId, Dot>, JoinScopeError> {
         let filter = Filter {
             network: Some(Name::new(CLUSTER_NETWORK)?),
             table: Some(Name::new(table)?),
@@ -77,7 +77,7 @@ impl Networks {
         &self,
         id: NetworkId,
         listed: &Listed,
-    ) -> Result<BTreeSet<NodeId>, VisitError> {
+    ) -> Result<BTreeSet<NodeId>, JoinScopeError> {
         let spaces = (0..).zip(&listed.record.subnets).map(|(index, _)| SpaceId::Subnet(id, index));
         let known = self.ipam.map_rings(spaces.collect(), Ring::usage).await?;
         Ok(known.into_iter().flatten().flat_map(|usage| usage.holders.into_keys()).collect())

@@ -58,8 +58,8 @@ impl IpsecClient {
         let progress = self.progress.borrow();
         let mut faults = BTreeMap::new();
         for (network, peers) in &planner.latest().sealed {
-            let apart = peers.keys().find(|(at, _)| progress.apart.contains(at));
-            let state = match (&progress.fault, apart) {
+            let missing_keys = peers.keys().find(|(at, _)| progress.missing_keys.contains(at));
+            let state = match (&progress.fault, missing_keys) {
                 (Some(fault), _) => State::Error(format!("failed to set up IPsec: {fault}")),
                 (None, Some((at, _))) => {
                     State::Pending(format!("waiting for the IPsec key exchange with {at}"))

@@ -69,8 +69,8 @@ impl PathTests {
     }
 
     /// Updates the set of tested paths. New paths are added once the kernel is `settled`. Encrypted paths to
-    /// the hosts in `apart` are skipped, because their keys are missing.
-    pub(super) fn test(&self, planner: &Planner, settled: bool, apart: &BTreeSet<IpAddr>) {
+    /// the hosts in `missing_keys` are skipped, because their keys are missing.
+    pub(super) fn test(&self, planner: &Planner, settled: bool, missing_keys: &BTreeSet<IpAddr>) {
         let plan = planner.latest();
         let networks = plan.desired.links.keys().filter_map(|place| match place {
             Netns::Network(network) => Some(*network),
@@ -85,7 +85,7 @@ impl PathTests {
             tests: self.desired.borrow().tests,
             focus: self.desired.borrow().focus.clone(),
         };
-        desired.ways.retain(|path, way| !path.encrypted || !apart.contains(&way.tunnel));
+        desired.ways.retain(|path, way| !path.encrypted || !missing_keys.contains(&way.tunnel));
         self.desired.send_if_modified(|current| {
             if !settled {
                 desired.networks.retain(|network| current.networks.contains(network));

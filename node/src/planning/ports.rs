@@ -155,7 +155,7 @@ impl Planning {
 
     /// Probes the ports that are shared with host processes. Returns whether a new plan is needed.
     pub(super) fn retry_ports(&mut self) -> bool {
-        for port in self.ports.host_processes.listened_on(&self.ports.busy) {
+        for port in self.ports.host_processes.with_new_listener(&self.ports.busy) {
             if probe(&port).is_err() {
                 self.planner.handle_port_in_use(&port);
             }

@@ -104,7 +104,7 @@ impl ProcessPorts {
     }
 
     /// Returns the tracked ports that were free and now have a listener.
-    pub(super) fn listened_on(&self, busy: &Busy) -> Vec<Published> {
+    pub(super) fn with_new_listener(&self, busy: &Busy) -> Vec<Published> {
         let mut found = Vec::new();
         for protocol in [Protocol::Tcp, Protocol::Udp] {
             let free = self.all().iter().filter(|port| !busy.contains_key(port));

@@ -45,7 +45,7 @@ impl Planning {
     /// Passes the tunnels of the current plan to the IPsec driver and the path tests.
     pub(super) fn update_tunnels(&self, settled: bool) {
         self.ipsec.update_tunnels(&self.planner, settled);
-        self.paths.test(&self.planner, settled, &self.ipsec.progress.borrow().apart);
+        self.paths.test(&self.planner, settled, &self.ipsec.progress.borrow().missing_keys);
     }
 
     /// Updates the path faults in the snapshot.

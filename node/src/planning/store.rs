@@ -84,7 +84,7 @@ impl Store {
     pub(crate) fn load(&self) -> Result<(Locals, Vec<QuarantinedAddress>), StateFileError> {
         let Content { mut endpoints, mut resting, history } = self.file.load()?;
         self.history.send_replace(history);
-        let ahead_s = self.file.saved_ahead().as_secs();
+        let ahead_s = self.file.clock_rollback().as_secs();
         for end_s in endpoints.iter_mut().filter_map(|(_, local)| local.drained_s.as_mut()) {
             *end_s = end_s.saturating_sub(ahead_s);
         }

@@ -28,7 +28,7 @@ use crate::{
     kernel::has_v6,
     networks::CreateError,
     own_writes::wait_until_visible,
-    row_turns::{Stamp, Turn, TurnError},
+    row_locks::{LockError, RowLock, Stamp},
 };
 
 /// How long to wait for a row that another node has just written.
@@ -119,7 +119,7 @@ pub(crate) enum ChangeError {
     Vip(#[from] VipError),
     /// Other hosts are updating the service concurrently.
     #[error(transparent)]
-    Turn(#[from] TurnError),
+    Lock(#[from] LockError),
     #[error("failed to generate a random ID: {0}")]
     Entropy(#[from] getrandom::Error),
     #[error(transparent)]
@@ -161,7 +161,7 @@ pub(crate) enum RemoveError {
     #[error(transparent)]
     Find(#[from] FindError),
     #[error(transparent)]
-    Turn(#[from] TurnError),
+    Lock(#[from] LockError),
     #[error(transparent)]
     Write(#[from] WriteError),
     #[error(transparent)]
@@ -220,30 +220,30 @@ impl Services {
         let (id, _) = self.find(text)?;
         let mut tries = 0;
         loop {
-            let mut turn = self.turns.take(id.0).await?;
-            let updated = self.update_in_turn(&mut turn, id, text, change.clone()).await;
-            self.turns.end(turn).await;
+            let mut lock = self.row_locks.acquire(id.0).await?;
+            let updated = self.update_locked(&mut lock, id, text, change.clone()).await;
+            self.row_locks.release(lock).await;
             tries += 1;
-            if tries < MAX_TRIES && matches!(updated, Err(ChangeError::Turn(TurnError::Expired))) {
+            if tries < MAX_TRIES && matches!(updated, Err(ChangeError::Lock(LockError::Expired))) {
                 continue;
             }
             return updated;
         }
     }
 
-    async fn update_in_turn(
+    async fn update_locked(
         &self,
-        turn: &mut Turn,
+        lock: &mut RowLock,
         id: ServiceId,
         text: &str,
         change: ServiceUpdate,
     ) -> Result<(ServiceId, Listed), ChangeError> {
-        let before = self.latest(id, text, turn.last).await?;
+        let before = self.latest(id, text, lock.last).await?;
         let named = change.vips.clone();
         let record = apply_update(before.record.clone(), change)?;
         let network = self.networks.catalog().get(record.network).cloned();
         let network = network.ok_or_else(|| ChangeError::NoNetwork(record.name.clone()))?;
-        self.write((id, Some((&before, turn))), record, &named, &network.record).await
+        self.write((id, Some((&before, lock))), record, &named, &network.record).await
     }
 
     /// Replaces a virtual IP that was allocated twice. Returns `None` if another host has already replaced
@@ -254,9 +254,9 @@ impl Services {
         lost: IpAddr,
     ) -> Result<Option<Listed>, ChangeError> {
         let _guard = self.update_lock.lock().await;
-        let mut turn = self.turns.take(id.0).await?;
+        let mut lock = self.row_locks.acquire(id.0).await?;
         let replaced = async {
-            let before = self.latest(id, &id.to_string(), turn.last).await?;
+            let before = self.latest(id, &id.to_string(), lock.last).await?;
             let mut record = before.record.clone();
             record.vips.retain(|vip| *vip != lost);
             let network = self.networks.catalog().get(record.network).cloned();
@@ -264,11 +264,11 @@ impl Services {
                 return Ok(None);
             };
             let written =
-                self.write((id, Some((&before, &mut turn))), record, &[], &network.record);
+                self.write((id, Some((&before, &mut lock))), record, &[], &network.record);
             Ok(Some(written.await?.1))
         };
         let replaced = replaced.await;
-        self.turns.end(turn).await;
+        self.row_locks.release(lock).await;
         replaced
     }
 
@@ -301,12 +301,12 @@ impl Services {
     /// Allocates the service's virtual IPs and writes its row.
     async fn write(
         &self,
-        (id, before): (ServiceId, Option<(&Listed, &mut Turn)>),
+        (id, before): (ServiceId, Option<(&Listed, &mut RowLock)>),
         mut record: ServiceRecord,
         named: &[IpAddr],
         network: &NetworkRecord,
     ) -> Result<(ServiceId, Listed), ChangeError> {
-        let (mut taken, (before, turn)) = (Reservations::default(), before.unzip());
+        let (mut taken, (before, lock)) = (Reservations::default(), before.unzip());
         let on = (record.network, network);
         let written = async {
             let known = record.vips.clone();
@@ -327,11 +327,11 @@ impl Services {
                 self.reject_misrouted_port(id, known, &record).await?;
                 self.ensure_ingress().await?;
             }
-            match turn {
+            match lock {
                 None => drop(self.table.create(id.0, records::encode(&record)).await?),
-                Some(turn) => {
-                    self.turns.check(turn).await?;
-                    turn.record_write(self.table.update(id.0, records::encode(&record)).await)?;
+                Some(lock) => {
+                    self.row_locks.check(lock).await?;
+                    lock.record_write(self.table.update(id.0, records::encode(&record)).await)?;
                 }
             }
             // Wait for this write, or for a later write from another node.
@@ -394,13 +394,13 @@ impl Services {
         let _guard = self.update_lock.lock().await;
         let (id, listed) = self.find(text)?;
         // Lock the row, because an update in progress would otherwise recreate it.
-        let mut turn = self.turns.take(id.0).await?;
+        let mut lock = self.row_locks.acquire(id.0).await?;
         let removed = async {
-            self.latest(id, text, turn.last).await?;
-            Ok::<(), RemoveError>(turn.record_write(self.table.delete(id.0).await)?)
+            self.latest(id, text, lock.last).await?;
+            Ok::<(), RemoveError>(lock.record_write(self.table.delete(id.0).await)?)
         };
         let removed = removed.await;
-        self.turns.end(turn).await;
+        self.row_locks.release(lock).await;
         removed?;
         wait_until_visible(&self.snapshot, |all| all.get(id).is_none()).await;
         self.names.forget_name(&listed.record.name, id.0).await?;

@@ -68,7 +68,7 @@ impl Services {
         };
         let began = Instant::now();
         let earlier = loop {
-            let earlier = self.earlier_hosts().await?;
+            let earlier = self.hosts_on_older_release().await?;
             if earlier.is_empty() {
                 return Ok(());
             }
@@ -87,7 +87,7 @@ impl Services {
         Err(ChangeError::Misrouted { port, by, hosts })
     }
 
-    async fn earlier_hosts(&self) -> Result<Vec<NodeId>, ChangeError> {
+    async fn hosts_on_older_release(&self) -> Result<Vec<NodeId>, ChangeError> {
         let Some((ingress, _)) = mesh::network(&self.networks.catalog()) else {
             return Ok(Vec::new());
         };

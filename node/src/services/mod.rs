@@ -28,12 +28,12 @@ pub(crate) use backends::{Backends, BackendsError};
 pub(crate) use change::{ChangeError, NewService, RemoveError, ServiceUpdate};
 pub(crate) use vips::VipError;
 
-use crate::{name_claims::NameClaims, networks::Networks, row_turns::RowTurns, scopes::Scopes};
+use crate::{name_claims::NameClaims, networks::Networks, row_locks::RowLocks, scopes::Scopes};
 
 /// The request topic for claiming service names.
 const NAMES_TOPIC: &str = "service-names";
 /// The request topic for locking a service's row.
-const TURNS_TOPIC: &str = "service-turns";
+const LOCKS_TOPIC: &str = "service-turns";
 
 /// An error from [`Services::start`].
 #[derive(Debug, thiserror::Error)]
@@ -53,7 +53,7 @@ pub(crate) struct Services {
     table: Table,
     networks: Networks,
     names: NameClaims,
-    turns: RowTurns,
+    row_locks: RowLocks,
     scopes: Scopes,
     snapshot: watch::Receiver<Arc<All>>,
     /// Serialises this host's read-modify-write operations on service rows.
@@ -71,7 +71,7 @@ impl Services {
         let table = network.table(SERVICES, Lifetime::Cluster)?;
         let snapshot = networks.tables().services.clone();
         let names = NameClaims::serve(db, NAMES_TOPIC, snapshot.clone(), holder).await?;
-        let turns = RowTurns::serve(db, TURNS_TOPIC).await?;
+        let row_locks = RowLocks::serve(db, LOCKS_TOPIC).await?;
         let requests = db.serve(backends::TOPIC).await?;
         tokio::spawn(backends::serve(db.clone(), networks.tables().clone(), requests));
         let (db, networks, scopes) = (db.clone(), networks.clone(), scopes.clone());
@@ -80,7 +80,7 @@ impl Services {
             table,
             networks,
             names,
-            turns,
+            row_locks,
             scopes,
             snapshot,
             update_lock: Arc::default(),

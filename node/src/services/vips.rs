@@ -15,7 +15,7 @@ use netnode_plan::{
 use tokio::time::timeout;
 
 use super::Services;
-use crate::{ipam::AllocateError, members, networks::SpaceName, scopes::VisitError};
+use crate::{ipam::AllocateError, members, networks::SpaceName, scopes::JoinScopeError};
 
 /// How long to wait for a written row to appear in the snapshot.
 const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,7 +35,7 @@ pub(crate) enum VipError {
     #[error("{message}")]
     InUse { message: String, of: Box<SpaceName>, why: Box<AllocateError> },
     #[error(transparent)]
-    Visit(#[from] VisitError),
+    Visit(#[from] JoinScopeError),
     #[error(transparent)]
     Stopped(#[from] Stopped),
 }
@@ -46,7 +46,7 @@ pub(super) struct Reservations(Vec<(SpaceId, u128)>);
 
 impl Services {
     /// Returns the virtual IPs that conflict with an older service.
-    pub(crate) fn lost_vips(&self) -> Vec<(ServiceId, IpAddr)> {
+    pub(crate) fn conflicting_vips(&self) -> Vec<(ServiceId, IpAddr)> {
         let all = self.all();
         let conflicts = all.iter().flat_map(|(id, it)| it.conflicts.iter().map(move |c| (id, c)));
         let lost = conflicts.filter_map(|(id, conflict)| match conflict.claim {

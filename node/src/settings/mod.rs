@@ -42,7 +42,7 @@ pub use endpoint::Endpoint;
 pub use error::{Problem, SettingsError};
 pub(crate) use invisible::escape_message;
 pub use labels::Labels;
-pub(crate) use show::{file_line, list, unknown_to_service};
+pub(crate) use show::{differences_from_service, file_line, list};
 use table::{SETTINGS, Setting};
 pub use text::{LogFormat, LogLevel, MetricsAddress, Pool4, Pool6, Profile, Switch};
 pub(crate) use timings::Timings;
@@ -453,7 +453,7 @@ fn apply(
 const TAKEOVER_AFTER: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_mins(10);
 
 /// Limits for `address_rest`.
-const ADDRESS_REST: RangeInclusive<Duration> = Duration::ZERO..=Duration::from_hours(1);
+const QUARANTINE_RANGE: RangeInclusive<Duration> = Duration::ZERO..=Duration::from_hours(1);
 
 /// The valid range of `dns_ttl`. The maximum limits how long a client caches an outdated address.
 const DNS_TTL: RangeInclusive<Duration> = Duration::from_secs(0)..=Duration::from_hours(1);
@@ -467,7 +467,7 @@ fn check(resolved: &Resolved) -> Option<Problem> {
         Ok(()) if !TAKEOVER_AFTER.contains(&settings.takeover_after) => {
             ("takeover_after", "must be 1s to 10m".to_owned())
         }
-        Ok(()) if !ADDRESS_REST.contains(&settings.address_rest) => {
+        Ok(()) if !QUARANTINE_RANGE.contains(&settings.address_rest) => {
             ("address_rest", "must be 0s to 1h".to_owned())
         }
         Ok(()) if settings.vxlan_ipsec_port == Some(settings.vxlan_port) => {

@@ -41,7 +41,7 @@ const INIT_ONLY: [&str; 2] = ["subnet_pool", "subnet_pool_v6"];
 
 /// Returns the settings in which this process differs from the installed service, as lines for the service's
 /// configuration file.
-pub(crate) fn unknown_to_service(resolved: &Resolved) -> Vec<String> {
+pub(crate) fn differences_from_service(resolved: &Resolved) -> Vec<String> {
     // The service itself reports mistakes in its file.
     let service = Sources::of_service().resolve();
     service.map_or_else(|_| Vec::new(), |service| differing(resolved, &service))

@@ -73,7 +73,7 @@ struct PathTask {
     obstacle: Option<Obstacle>,
     has_spare_port: bool,
     /// Whether the spare (fallback) UDP port was in use, in which case it is not tried again.
-    lacks_spare_port: bool,
+    spare_port_in_use: bool,
     began: Instant,
     /// The deadlines for the next interface setup and the next read of the packet counters.
     set_up_at: Instant,
@@ -100,7 +100,7 @@ pub(super) async fn start(
         has_link: false,
         obstacle: None,
         has_spare_port: stored.has_spare_port,
-        lacks_spare_port: false,
+        spare_port_in_use: false,
         began: now,
         set_up_at: now,
         count_at: now,
@@ -180,7 +180,7 @@ impl PathTask {
         self.uplink = spawn_blocking(move || host.uplink(outside)).await.unwrap_or_default();
         let mut result = self.link.set_up(self.setup()).await;
         if matches!(result, Err(Obstacle::Port(_))) && mem::take(&mut self.has_spare_port) {
-            self.lacks_spare_port = true;
+            self.spare_port_in_use = true;
             result = self.link.set_up(self.setup()).await;
         }
         let uplink = self.uplink.clone();
@@ -223,7 +223,7 @@ impl PathTask {
     }
 
     async fn tick(&mut self) {
-        let may_move = self.host.port.is_none() && !self.has_spare_port && !self.lacks_spare_port;
+        let may_move = self.host.port.is_none() && !self.has_spare_port && !self.spare_port_in_use;
         if may_move && self.peers.needs_spare_port() {
             (self.has_spare_port, self.set_up_at) = (true, Instant::now());
         }

@@ -63,13 +63,13 @@ pub(super) async fn check(
     let mut all = publications::of_netnode(cluster, name);
     all.retain(|it| name.is_some() || it.node.is_none_or(|node| node == cluster.own));
     all.sort_by_key(|it| it.node.map(|node| (cluster.is_down(node), node != cluster.own)));
-    if !all.iter().any(|it| it.has_port_of(to)) {
+    if !all.iter().any(|it| it.matches_port(to)) {
         match docker_publications(control, cluster, name).await {
             Err(step) if !is_named => return Ok(Progress::Done(vec![step])),
             of_docker => all.extend(of_docker.unwrap_or_default()),
         }
     }
-    let Some(found) = all.iter().find(|it| it.has_port_of(to)) else {
+    let Some(found) = all.iter().find(|it| it.matches_port(to)) else {
         return Ok(Progress::Done(vec![publications::unpublished(
             cluster,
             to,

@@ -32,7 +32,7 @@ pub(super) struct Publication<'a> {
 }
 
 impl Publication<'_> {
-    pub(super) fn has_port_of(&self, to: &Destination) -> bool {
+    pub(super) fn matches_port(&self, to: &Destination) -> bool {
         let front = &self.port.front;
         to.port.is_none_or(|port| front.protocol == to.protocol && front.offset(port).is_some())
     }

@@ -36,7 +36,7 @@ use super::{
 const TEMPORARY_NAME: &str = "nn-interim";
 
 /// Minimum number of links for a group deletion, which first has to dump all links.
-const MIN_GROUP: usize = 3;
+const MIN_GROUP_DELETE: usize = 3;
 
 /// A namespace with its netlink socket, kept open while actions are applied.
 struct OpenNamespace {
@@ -60,10 +60,10 @@ impl<'a> Session<'a> {
 
     /// Applies all actions and returns the failures.
     pub(super) fn act(mut self, actions: &[Action]) -> Vec<Failure> {
-        for run in actions.chunk_by(is_same_run) {
+        for run in actions.chunk_by(can_batch) {
             match run.first() {
                 Some(Action::Change { at, .. }) => self.change(at, run),
-                Some(Action::RemoveLink { at, .. }) if run.len() >= MIN_GROUP => {
+                Some(Action::RemoveLink { at, .. }) if run.len() >= MIN_GROUP_DELETE => {
                     self.remove_links(at, run);
                 }
                 _ => run.iter().for_each(|action| self.apply(action)),
@@ -355,7 +355,7 @@ fn sysctl(change: &LinkChange) -> Option<(Setting, u32)> {
 
 /// Whether two consecutive actions can be batched: both change links, or both remove links, in the same
 /// namespace.
-fn is_same_run(one: &Action, next: &Action) -> bool {
+fn can_batch(one: &Action, next: &Action) -> bool {
     match (one, next) {
         (Action::Change { at, .. }, Action::Change { at: next_at, .. })
         | (Action::RemoveLink { at, .. }, Action::RemoveLink { at: next_at, .. }) => at == next_at,

@@ -43,7 +43,7 @@ const MIRRED: u16 = 2;
 const STOLEN: u32 = 4;
 const TO_INGRESS: u32 = 3;
 /// The offset of the source MAC address, relative to the IP header.
-const SOURCE_AT: i32 = -8;
+const SOURCE_MAC_OFFSET: i32 = -8;
 
 /// Injects packets until it is dropped.
 pub(super) struct Injector {
@@ -116,7 +116,7 @@ fn tag(index: u32) -> [u8; 4] {
 fn redirection(index: u32) -> Attributes {
     // `struct tc_u32_sel` with the flag `TC_U32_TERMINAL` and one key, then `struct tc_u32_key`.
     let selector = [&[1, 0, 1][..], &[0; 13], &[0xff; 4], &tag(index)].concat();
-    let selector = [selector, SOURCE_AT.to_ne_bytes().into(), vec![0; 4]].concat();
+    let selector = [selector, SOURCE_MAC_OFFSET.to_ne_bytes().into(), vec![0; 4]].concat();
     // `struct tc_mirred`.
     let parameters = [0, 0, STOLEN, 0, 0, TO_INGRESS, index].map(u32::to_ne_bytes).concat();
     let new = Attributes::default;

@@ -41,7 +41,7 @@ use super::{
 };
 
 /// `NFNLGRP_NFTABLES` as a bit.
-const FILTERS: u32 = 1 << (7 - 1);
+const NFTABLES_GROUP: u32 = 1 << (7 - 1);
 /// `RTNLGRP_IPV4_RULE` and `RTNLGRP_IPV6_RULE`.
 const ROUTING: u32 = 1 << (8 - 1) | 1 << (19 - 1);
 /// `RTNLGRP_LINK`, `RTNLGRP_IPV4_IFADDR` and `RTNLGRP_IPV6_IFADDR`.
@@ -313,7 +313,7 @@ impl WatchedSandbox {
 
 impl Subscription {
     fn of_filter() -> io::Result<Self> {
-        Self::open(SockProtocol::NetlinkNetFilter, FILTERS, filter::is_about_ours)
+        Self::open(SockProtocol::NetlinkNetFilter, NFTABLES_GROUP, filter::is_about_ours)
     }
 
     fn of_links() -> io::Result<Self> {

@@ -51,7 +51,7 @@ pub(super) fn read_policy(
             // A kernel without IPv6 or without policy routing has none.
             for found in socket.dump(&message).unwrap_or_default() {
                 match found {
-                    RouteNetlinkMessage::NewRule(found) => note_rule(&mut seen, family, &found),
+                    RouteNetlinkMessage::NewRule(found) => record_rule(&mut seen, family, &found),
                     RouteNetlinkMessage::NewRoute(found) if is_ours(&found) => {
                         let table = table_of(&found);
                         seen.routes.extend(route(&found).and_then(|(index, route)| {
@@ -68,7 +68,7 @@ pub(super) fn read_policy(
 
 /// Records a dumped rule. Must be called in dump order, to detect our rules that precede a foreign rule of
 /// equal priority.
-fn note_rule(seen: &mut Seen, family: Family, found: &RuleMessage) {
+fn record_rule(seen: &mut Seen, family: Family, found: &RuleMessage) {
     if let Some(ours) = rule(family, found) {
         return seen.rules.push(ours);
     }

@@ -5,7 +5,7 @@ use std::fs;
 use super::identity::{Namespace, NamespaceId};
 
 /// The PID namespace of netnode.
-const OWN_PIDS: &str = "/proc/self/ns/pid";
+const OWN_PID_NAMESPACE: &str = "/proc/self/ns/pid";
 
 /// A process that runs in a sandbox.
 #[derive(Clone, Copy, Debug)]
@@ -18,7 +18,7 @@ pub(super) struct Process {
 
 impl Process {
     pub(super) fn new(pid: i32) -> Self {
-        let pids = [&format!("/proc/{pid}/ns/pid"), OWN_PIDS].map(NamespaceId::at);
+        let pids = [&format!("/proc/{pid}/ns/pid"), OWN_PID_NAMESPACE].map(NamespaceId::at);
         Self { pid, is_contained: matches!(pids, [Ok(there), Ok(own)] if there != own) }
     }
 

@@ -26,9 +26,9 @@ use crate::{
 const SELECTION: Selection =
     Selection { eligible: &[MemberState::Alive, MemberState::Suspect], max_candidates: 8 };
 /// Opcode that acquires or renews a lock.
-const TAKE: u8 = 1;
+const ACQUIRE: u8 = 1;
 /// Opcode that releases a lock.
-const END: u8 = 2;
+const RELEASE: u8 = 2;
 /// Polling interval while another host holds the lock.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long to wait for a lock.
@@ -68,13 +68,13 @@ impl From<Receipt> for Stamp {
 
 /// A handle for locking the rows of one table.
 #[derive(Clone, Debug)]
-pub(crate) struct RowTurns {
+pub(crate) struct RowLocks {
     client: coordinator::Client,
 }
 
 /// An acquired lock, which grants the exclusive right to update a row.
 #[derive(Debug)]
-pub(crate) struct Turn {
+pub(crate) struct RowLock {
     key: Key,
     ticket: Ticket,
     /// The node that granted the lock, or `None` if no coordinator responded.
@@ -85,7 +85,7 @@ pub(crate) struct Turn {
     written: Option<Stamp>,
 }
 
-impl Turn {
+impl RowLock {
     /// Records the result of the write made under this lock. A write that is not yet durable counts, because
     /// it is already being replicated.
     pub(crate) fn record_write(
@@ -101,7 +101,7 @@ impl Turn {
 
 /// The reason why a row cannot be updated now. The row is unchanged.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
-pub(crate) enum TurnError {
+pub(crate) enum LockError {
     #[error(
         "timed out after {}s waiting for other hosts to finish their updates; try again",
         ACQUIRE_TIMEOUT.as_secs()
@@ -116,7 +116,7 @@ pub(crate) enum TurnError {
     Stopped(#[from] Stopped),
 }
 
-impl RowTurns {
+impl RowLocks {
     /// Spawns this node's coordinator task.
     pub(crate) async fn serve(db: &NetDb, topic: &'static str) -> Result<Self, ServeError> {
         let mut locks = LockTable::default();
@@ -126,12 +126,12 @@ impl RowTurns {
     }
 
     /// Waits until this host holds the lock on a row.
-    pub(crate) async fn take(&self, key: Key) -> Result<Turn, TurnError> {
+    pub(crate) async fn acquire(&self, key: Key) -> Result<RowLock, LockError> {
         let mut ticket = Ticket::default();
         getrandom::fill(&mut ticket)?;
         let deadline = Instant::now() + ACQUIRE_TIMEOUT;
         while Instant::now() < deadline {
-            let (coordinator, last) = match self.request_turn(key, ticket).await? {
+            let (coordinator, last) = match self.request_lock(key, ticket).await? {
                 None => (None, Stamp::default()),
                 Some((coordinator, Some(last))) => (Some(coordinator), last),
                 Some((_, None)) => {
@@ -139,35 +139,35 @@ impl RowTurns {
                     continue;
                 }
             };
-            return Ok(Turn { key, ticket, coordinator, last, written: None });
+            return Ok(RowLock { key, ticket, coordinator, last, written: None });
         }
-        Err(TurnError::Busy)
+        Err(LockError::Busy)
     }
 
     /// Checks that no other host can have changed the row since the lock was acquired. Call this immediately
     /// before the write.
-    pub(crate) async fn check(&self, turn: &Turn) -> Result<(), TurnError> {
-        let now = self.request_turn(turn.key, turn.ticket).await?;
-        let holds = now == turn.coordinator.map(|coordinator| (coordinator, Some(turn.last)));
-        if holds { Ok(()) } else { Err(TurnError::Expired) }
+    pub(crate) async fn check(&self, lock: &RowLock) -> Result<(), LockError> {
+        let now = self.request_lock(lock.key, lock.ticket).await?;
+        let holds = now == lock.coordinator.map(|coordinator| (coordinator, Some(lock.last)));
+        if holds { Ok(()) } else { Err(LockError::Expired) }
     }
 
     /// Releases the lock, and reports the row's latest write to the coordinator.
-    pub(crate) async fn end(&self, turn: Turn) {
-        let Some(coordinator) = turn.coordinator else { return };
-        let request = Request::End(turn.key, turn.ticket, turn.written.unwrap_or(turn.last));
+    pub(crate) async fn release(&self, lock: RowLock) {
+        let Some(coordinator) = lock.coordinator else { return };
+        let request = Request::Release(lock.key, lock.ticket, lock.written.unwrap_or(lock.last));
         // If the request is lost, the lease expires.
         self.client.ask_node(coordinator, &request.encode()).await;
     }
 
     /// Requests or renews a lock. Returns the coordinator and, if the lock was granted, the stamp of the last
     /// write. Returns `None` if no coordinator responds.
-    async fn request_turn(
+    async fn request_lock(
         &self,
         key: Key,
         ticket: Ticket,
     ) -> Result<Option<(NodeId, Option<Stamp>)>, Stopped> {
-        let response = self.client.ask(&key, &Request::Take(key, ticket).encode()).await?;
+        let response = self.client.ask(&key, &Request::Acquire(key, ticket).encode()).await?;
         Ok(response.map(|(coordinator, last)| (coordinator, decode_stamp(&last))))
     }
 }
@@ -175,18 +175,20 @@ impl RowTurns {
 /// A request to the coordinator of a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Request {
-    Take(Key, Ticket),
+    Acquire(Key, Ticket),
     /// Releases the lock, and reports the stamp of the row's latest write.
-    End(Key, Ticket, Stamp),
+    Release(Key, Ticket, Stamp),
 }
 
 impl Request {
     fn encode(self) -> Vec<u8> {
         match self {
-            Self::Take(key, ticket) => coordinator::encode(TAKE, key, &ticket),
-            Self::End(key, ticket, last) => {
-                coordinator::encode(END, key, &[ticket.as_slice(), &encode_stamp(last)].concat())
-            }
+            Self::Acquire(key, ticket) => coordinator::encode(ACQUIRE, key, &ticket),
+            Self::Release(key, ticket, last) => coordinator::encode(
+                RELEASE,
+                key,
+                &[ticket.as_slice(), &encode_stamp(last)].concat(),
+            ),
         }
     }
 
@@ -194,8 +196,8 @@ impl Request {
         let (opcode, key, payload) = coordinator::decode(body)?;
         let (ticket, rest) = payload.split_first_chunk()?;
         match opcode {
-            TAKE => Some(Self::Take(key, *ticket)),
-            END => Some(Self::End(key, *ticket, decode_stamp(rest)?)),
+            ACQUIRE => Some(Self::Acquire(key, *ticket)),
+            RELEASE => Some(Self::Release(key, *ticket, decode_stamp(rest)?)),
             _ => None,
         }
     }
@@ -209,13 +211,13 @@ fn decode_stamp(bytes: &[u8]) -> Option<Stamp> {
 
 /// The locks that this node coordinates.
 #[derive(Debug, Default)]
-struct LockTable(BTreeMap<Key, RowLock>);
+struct LockTable(BTreeMap<Key, LockState>);
 
 /// The holder and wait queue of one row's lock.
 #[derive(Debug)]
-struct RowLock {
+struct LockState {
     /// The current holder and the time of its last renewal.
-    turn: Option<(Ticket, Instant)>,
+    holder: Option<(Ticket, Instant)>,
     /// The waiters in order of arrival, each with the time of its last poll.
     waiting: VecDeque<(Ticket, Instant)>,
     last: Stamp,
@@ -225,51 +227,51 @@ struct RowLock {
 impl LockTable {
     fn handle(&mut self, request: Request, now: Instant) -> Vec<u8> {
         match request {
-            Request::Take(key, ticket) => {
-                self.take(key, ticket, now).map(encode_stamp).unwrap_or_default()
+            Request::Acquire(key, ticket) => {
+                self.acquire(key, ticket, now).map(encode_stamp).unwrap_or_default()
             }
-            Request::End(key, ticket, written) => {
-                self.end(&key, ticket, written);
+            Request::Release(key, ticket, written) => {
+                self.release(&key, ticket, written);
                 Vec::new()
             }
         }
     }
 
-    fn take(&mut self, key: Key, ticket: Ticket, now: Instant) -> Option<Stamp> {
+    fn acquire(&mut self, key: Key, ticket: Ticket, now: Instant) -> Option<Stamp> {
         if !self.0.contains_key(&key) && self.0.len() >= MAX_ROWS {
             self.0.retain(|_, lock| now.duration_since(lock.last_request) < STAMP_RETENTION);
             if self.0.len() >= MAX_ROWS {
                 return Some(Stamp::default());
             }
         }
-        let lock = self.0.entry(key).or_insert_with(|| RowLock {
-            turn: None,
+        let lock = self.0.entry(key).or_insert_with(|| LockState {
+            holder: None,
             waiting: VecDeque::new(),
             last: Stamp::default(),
             last_request: now,
         });
         lock.last_request = now;
-        lock.take(ticket, now).then_some(lock.last)
+        lock.acquire(ticket, now).then_some(lock.last)
     }
 
-    fn end(&mut self, key: &Key, ticket: Ticket, written: Stamp) {
+    fn release(&mut self, key: &Key, ticket: Ticket, written: Stamp) {
         let Some(lock) = self.0.get_mut(key) else { return };
         // Record the write even if the lock has expired, because the write still took effect.
         lock.last = lock.last.max(written);
-        lock.turn = lock.turn.filter(|(id, _)| *id != ticket);
+        lock.holder = lock.holder.filter(|(id, _)| *id != ticket);
         lock.waiting.retain(|(id, _)| *id != ticket);
     }
 }
 
-impl RowLock {
+impl LockState {
     /// Grants or renews the lock for `ticket` and returns true, or else queues the ticket.
-    fn take(&mut self, ticket: Ticket, now: Instant) -> bool {
+    fn acquire(&mut self, ticket: Ticket, now: Instant) -> bool {
         let is_recent = |last_request: Instant, within| now.duration_since(last_request) < within;
         let others = self
-            .turn
+            .holder
             .filter(|(id, last_request)| *id != ticket && is_recent(*last_request, LEASE_DURATION));
-        if others.is_none() && self.turn.is_some_and(|(id, _)| id == ticket) {
-            self.turn = Some((ticket, now));
+        if others.is_none() && self.holder.is_some_and(|(id, _)| id == ticket) {
+            self.holder = Some((ticket, now));
             return true;
         }
         match self.waiting.iter_mut().find(|(id, _)| *id == ticket) {
@@ -281,7 +283,7 @@ impl RowLock {
             return false;
         }
         self.waiting.pop_front();
-        self.turn = Some((ticket, now));
+        self.holder = Some((ticket, now));
         true
     }
 }
@@ -321,11 +323,12 @@ mod tests {
 
     #[test]
     fn requests_keep_their_released_encoding() {
-        let take = [&[1][..], &ROW, &[3; 8]].concat();
-        let end = [&[2][..], &ROW, &[3; 8], &5_u64.to_be_bytes(), &[1; 16]].concat();
-        for (request, bytes) in
-            [(Request::Take(ROW, ticket(3)), take), (Request::End(ROW, ticket(3), written(5)), end)]
-        {
+        let acquire = [&[1][..], &ROW, &[3; 8]].concat();
+        let release = [&[2][..], &ROW, &[3; 8], &5_u64.to_be_bytes(), &[1; 16]].concat();
+        for (request, bytes) in [
+            (Request::Acquire(ROW, ticket(3)), acquire),
+            (Request::Release(ROW, ticket(3), written(5)), release),
+        ] {
             assert_eq!(request.encode(), bytes);
             assert_eq!(Request::decode(&bytes), Some(request));
         }
@@ -334,36 +337,40 @@ mod tests {
     #[test]
     fn turns_are_given_in_order_and_with_the_last_write() {
         let (mut locks, now) = (LockTable::default(), Instant::now());
-        assert_eq!(locks.take(ROW, ticket(1), now), Some(Stamp::default()));
-        assert_eq!(locks.take(ROW, ticket(2), now), None);
-        assert_eq!(locks.take(ROW, ticket(3), now), None);
-        assert_eq!(locks.take(ROW, ticket(1), now), Some(Stamp::default()), "it still holds");
-        assert_eq!(locks.take([8; 16], ticket(3), now), Some(Stamp::default()), "another row");
-        locks.end(&ROW, ticket(1), written(5));
-        assert_eq!(locks.take(ROW, ticket(3), now), None, "the other one has waited for longer");
-        assert_eq!(locks.take(ROW, ticket(2), now), Some(written(5)));
+        assert_eq!(locks.acquire(ROW, ticket(1), now), Some(Stamp::default()));
+        assert_eq!(locks.acquire(ROW, ticket(2), now), None);
+        assert_eq!(locks.acquire(ROW, ticket(3), now), None);
+        assert_eq!(locks.acquire(ROW, ticket(1), now), Some(Stamp::default()), "it still holds");
+        assert_eq!(locks.acquire([8; 16], ticket(3), now), Some(Stamp::default()), "another row");
+        locks.release(&ROW, ticket(1), written(5));
+        assert_eq!(locks.acquire(ROW, ticket(3), now), None, "the other one has waited for longer");
+        assert_eq!(locks.acquire(ROW, ticket(2), now), Some(written(5)));
         // Release a lock that was never granted, and then a lock without a write.
-        locks.end(&ROW, ticket(3), Stamp::default());
-        assert_eq!(locks.take(ROW, ticket(4), now), None);
-        locks.end(&ROW, ticket(2), Stamp::default());
-        assert_eq!(locks.take(ROW, ticket(4), now), Some(written(5)));
+        locks.release(&ROW, ticket(3), Stamp::default());
+        assert_eq!(locks.acquire(ROW, ticket(4), now), None);
+        locks.release(&ROW, ticket(2), Stamp::default());
+        assert_eq!(locks.acquire(ROW, ticket(4), now), Some(written(5)));
     }
 
     #[test]
     fn nobody_waits_for_ever_and_who_was_late_learns_of_it() {
         let (mut locks, now) = (LockTable::default(), Instant::now());
-        let first = locks.take(ROW, ticket(1), now);
-        assert_eq!(locks.take(ROW, ticket(2), now), None);
+        let first = locks.acquire(ROW, ticket(1), now);
+        assert_eq!(locks.acquire(ROW, ticket(2), now), None);
         assert_eq!(
-            locks.take(ROW, ticket(3), now + WAITER_TIMEOUT),
+            locks.acquire(ROW, ticket(3), now + WAITER_TIMEOUT),
             None,
             "the second has given up"
         );
-        assert_eq!(locks.take(ROW, ticket(3), now + LEASE_DURATION), Some(Stamp::default()));
-        assert_eq!(locks.take(ROW, ticket(1), now + LEASE_DURATION), None, "its turn is over");
-        locks.end(&ROW, ticket(3), written(9));
+        assert_eq!(locks.acquire(ROW, ticket(3), now + LEASE_DURATION), Some(Stamp::default()));
+        assert_eq!(
+            locks.acquire(ROW, ticket(1), now + LEASE_DURATION),
+            None,
+            "its lease has expired"
+        );
+        locks.release(&ROW, ticket(3), written(9));
         assert_ne!(
-            locks.take(ROW, ticket(1), now + LEASE_DURATION),
+            locks.acquire(ROW, ticket(1), now + LEASE_DURATION),
             first,
             "the row has changed meanwhile"
         );
@@ -374,22 +381,26 @@ mod tests {
         let (mut locks, now) = (LockTable::default(), Instant::now());
         let row = |n: usize| -> Key { (n as u128).to_be_bytes() };
         for n in 0..MAX_ROWS {
-            locks.take(row(n), ticket(1), now);
+            locks.acquire(row(n), ticket(1), now);
         }
-        assert_eq!(locks.take(ROW, ticket(1), now), Some(Stamp::default()));
-        assert_eq!(locks.take(ROW, ticket(2), now), Some(Stamp::default()), "in no order");
-        assert_eq!(locks.take(ROW, ticket(1), now + STAMP_RETENTION), Some(Stamp::default()));
-        assert_eq!((locks.0.len(), locks.take(ROW, ticket(2), now + STAMP_RETENTION)), (1, None));
+        assert_eq!(locks.acquire(ROW, ticket(1), now), Some(Stamp::default()));
+        assert_eq!(locks.acquire(ROW, ticket(2), now), Some(Stamp::default()), "in no order");
+        assert_eq!(locks.acquire(ROW, ticket(1), now + STAMP_RETENTION), Some(Stamp::default()));
+        assert_eq!(
+            (locks.0.len(), locks.acquire(ROW, ticket(2), now + STAMP_RETENTION)),
+            (1, None)
+        );
     }
 
     #[test]
     fn what_is_not_understood_is_left_alone() {
         let (mut locks, now) = (LockTable::default(), Instant::now());
-        for body in [&[][..], &[TAKE; 24], &[END; 25], &[9; 49]] {
+        for body in [&[][..], &[ACQUIRE; 24], &[RELEASE; 25], &[9; 49]] {
             assert_eq!(Request::decode(body), None, "{body:?}");
         }
         assert_eq!(
-            Request::decode(&[TAKE; 25]).map(|request| decode_stamp(&locks.handle(request, now))),
+            Request::decode(&[ACQUIRE; 25])
+                .map(|request| decode_stamp(&locks.handle(request, now))),
             Some(Some(Stamp::default()))
         );
     }
