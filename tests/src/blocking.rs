@@ -22,7 +22,7 @@ use crate::{
     command::Ended,
     hosts::Host,
     node::{FAST_DETECTION, Node},
-    wait::{PATIENCE, poll},
+    wait::{WAIT_TIMEOUT, poll},
 };
 
 /// The pause between two checks of [`until`].
@@ -144,7 +144,7 @@ impl Drop for BlockingNode {
 /// Polls until `reached` returns true, and panics on timeout.
 #[track_caller]
 pub fn until(what: &str, reached: impl FnMut() -> bool) {
-    within(PATIENCE, POLL_INTERVAL, what, reached);
+    within(WAIT_TIMEOUT, POLL_INTERVAL, what, reached);
 }
 
 /// Like [`until`], with a custom timeout and poll interval.

@@ -12,7 +12,7 @@ use std::{
 use anyhow::{Context, Result, anyhow};
 use tokio::task::spawn_blocking;
 
-use crate::{namespaces::inside, wait::PATIENCE};
+use crate::{namespaces::inside, wait::WAIT_TIMEOUT};
 
 /// The address of the resolver in a sandbox.
 const SERVER: (Ipv4Addr, u16) = (Ipv4Addr::new(127, 0, 0, 11), 53);
@@ -53,18 +53,18 @@ impl Asker {
 
     /// Resolves a name to its sorted IPv4 addresses. The list is empty if the name doesn't exist.
     pub fn addresses(&mut self, name: &str) -> Result<Vec<Ipv4Addr>> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         while Instant::now() < deadline {
             if let Some(addresses) = self.ask(name) {
                 return Ok(addresses);
             }
         }
-        Err(anyhow!("nobody answered what {name} is within {PATIENCE:?}"))
+        Err(anyhow!("nobody answered what {name} is within {WAIT_TIMEOUT:?}"))
     }
 
     /// Repeats the query until the addresses satisfy `is`; returns the time of that response.
     pub fn wait(&mut self, name: &str, is: impl Fn(&[Ipv4Addr]) -> bool) -> Result<Instant> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         let mut last = Vec::new();
         while Instant::now() < deadline {
             if let Some(addresses) = self.ask(name) {
@@ -75,7 +75,7 @@ impl Asker {
             }
             thread::sleep(QUERY_INTERVAL);
         }
-        Err(anyhow!("{name} was {last:?} last, after {PATIENCE:?}"))
+        Err(anyhow!("{name} was {last:?} last, after {WAIT_TIMEOUT:?}"))
     }
 
     /// Like [`Asker::wait`], while `work` runs. The first query is sent before `work` starts.

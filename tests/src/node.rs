@@ -24,7 +24,7 @@ use crate::{
     binaries::Binaries,
     command::{Ended, run, shown, wait},
     hosts::Host,
-    wait::{PATIENCE, POLL_INTERVAL, poll, until},
+    wait::{POLL_INTERVAL, WAIT_TIMEOUT, poll, until},
 };
 
 /// The prefix of netnode's environment variables. Nodes must not inherit the developer's settings.
@@ -299,7 +299,7 @@ impl Node {
         }
         child.kill()?;
         child.wait()?;
-        poll(PATIENCE, POLL_INTERVAL, "netnode has ended", || {
+        poll(WAIT_TIMEOUT, POLL_INTERVAL, "netnode has ended", || {
             launched.iter().copied().all(has_ended)
         })
     }

@@ -21,7 +21,7 @@ const RETRY_TIMEOUT: Duration = Duration::from_millis(200);
 /// The number of requests after which an address counts as unreachable.
 const ATTEMPTS: u16 = 10;
 /// How long to wait in total.
-const PATIENCE: Duration = Duration::from_secs(2);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a continuous ping waits for outstanding replies at its end. It only waits that long if a request was lost.
 const LATE_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause between two requests of a continuous ping.
@@ -68,7 +68,7 @@ pub fn first_answer(from: &Path, to: IpAddr, pause: Duration) -> Result<Instant>
     inside(from, || {
         let pinger = Pinger::new(to, PAYLOAD)?;
         pinger.socket.set_read_timeout(Some(pause))?;
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + REPLY_TIMEOUT;
         let mut sequences = (0..u16::MAX).cycle();
         while Instant::now() < deadline {
             // There may be no route yet.
@@ -77,7 +77,7 @@ pub fn first_answer(from: &Path, to: IpAddr, pause: Duration) -> Result<Instant>
                 return Ok(Instant::now());
             }
         }
-        Err(anyhow!("{to} did not answer within {PATIENCE:?}"))
+        Err(anyhow!("{to} did not answer within {REPLY_TIMEOUT:?}"))
     })?
 }
 

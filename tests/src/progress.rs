@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Result, ensure};
 
-use crate::wait::PATIENCE;
+use crate::wait::WAIT_TIMEOUT;
 
 /// The number of steps that a background thread has finished, such as pings or connections.
 #[derive(Debug, Default)]
@@ -25,7 +25,7 @@ impl Progress {
 
     /// Waits until `more` further steps are finished. Fails if the background thread stops advancing.
     pub fn wait_for(&self, more: usize) -> Result<()> {
-        self.wait_with_timeout(more, PATIENCE)
+        self.wait_with_timeout(more, WAIT_TIMEOUT)
     }
 
     fn wait_with_timeout(&self, more: usize, step_timeout: Duration) -> Result<()> {

@@ -7,14 +7,14 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 /// The default timeout. The value is generous, because load on the machine must not fail a test, and only a
 /// failing test waits this long.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The interval between two checks of a condition.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Waits until `probe` succeeds; its last error explains a timeout.
 pub async fn until<T>(what: &str, probe: impl AsyncFnMut() -> Result<T>) -> Result<T> {
-    until_in(PATIENCE, what, probe).await
+    until_in(WAIT_TIMEOUT, what, probe).await
 }
 
 /// Like [`until`], with a custom timeout.
@@ -54,11 +54,11 @@ pub fn poll(
     Ok(())
 }
 
-/// Waits for a future, no longer than [`PATIENCE`].
+/// Waits for a future, no longer than [`WAIT_TIMEOUT`].
 pub async fn in_time<T>(what: &str, future: impl Future<Output = T>) -> Result<T> {
-    match tokio::time::timeout(PATIENCE, future).await {
+    match tokio::time::timeout(WAIT_TIMEOUT, future).await {
         Ok(value) => Ok(value),
-        Err(_) => bail!("waited {PATIENCE:?} in vain until {what}"),
+        Err(_) => bail!("waited {WAIT_TIMEOUT:?} in vain until {what}"),
     }
 }
 

@@ -11,7 +11,7 @@ use std::{
 pub(crate) use netdb_tests::blocking::{until, within};
 use netdb_tests::{
     binaries::Binaries, blocking::BlockingNode, blocking::use_fast_detection, hosts::Host,
-    node::LAN_PROFILE, wait::PATIENCE,
+    node::LAN_PROFILE, wait::WAIT_TIMEOUT,
 };
 use netnode_api::{
     client::{Client, ClientError},
@@ -173,7 +173,7 @@ impl Daemon {
 /// Waits for a state that takes its time by design.
 #[track_caller]
 pub(crate) fn until_slowly(what: &str, reached: impl FnMut() -> bool) {
-    within(PATIENCE * 4, Duration::from_millis(300), what, reached);
+    within(WAIT_TIMEOUT * 4, Duration::from_millis(300), what, reached);
 }
 
 /// A cluster with an overlay `web`, one daemon on each of the first hosts.

@@ -7,7 +7,7 @@ use netdb_tests::{
     agreement::wait_agreed,
     node::Node,
     rows::EventLog,
-    wait::{PATIENCE, until_in},
+    wait::{WAIT_TIMEOUT, until_in},
 };
 use netnode_api::{client::Client, node::MemberState};
 
@@ -42,7 +42,7 @@ pub(crate) async fn publish_again(stage: &Stage) -> Result<()> {
     let generation = owner.client().status().await?.generation;
     for node in stage.watchers() {
         let what = format!("{} holds the rows of the new generation", node.name());
-        until_in(PATIENCE, &what, async || {
+        until_in(WAIT_TIMEOUT, &what, async || {
             replaced(node, owner.name(), generation, stage.services.rows.len()).await
         })
         .await?;

@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use futures_util::future::try_join_all;
-use netdb_tests::{dns::Asker, endpoints::plug, wait::PATIENCE};
+use netdb_tests::{dns::Asker, endpoints::plug, wait::WAIT_TIMEOUT};
 use netnode_api::endpoints::{AttachEndpoint, EndpointState};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::time::sleep;
@@ -128,7 +128,7 @@ impl Crowd<'_> {
         let wanted = AttachEndpoint { network, name, netns, ..AttachEndpoint::default() };
         let (mut endpoint, began) = (client.attach_endpoint(&wanted).await?, Instant::now());
         while endpoint.state != EndpointState::Ready {
-            ensure!(began.elapsed() < PATIENCE, "{} is {:?}", wanted.name, endpoint.state);
+            ensure!(began.elapsed() < WAIT_TIMEOUT, "{} is {:?}", wanted.name, endpoint.state);
             sleep(POLL_INTERVAL).await;
             endpoint = client.endpoint(&endpoint.id).await?;
         }
