@@ -213,7 +213,7 @@ impl Timeline {
         for (kind, name) in LEGEND {
             let left = if kind <= Kind::Cut { 0.0 } else { SAMPLE - 4.0 };
             plot.legend(name, |plot, (x, y)| {
-                kind.draw(plot, (x + left, y), (SAMPLE, BAR_HEIGHT), "")
+                kind.draw(plot, (x + left, y), (SAMPLE, BAR_HEIGHT), "");
             });
         }
         let top = plot.top;
