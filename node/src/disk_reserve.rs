@@ -1,7 +1,7 @@
-//! Space that is set aside in the state directory, so that netnode can start on a full disk.
+//! Reserves space in the state directory, so that netnode can start on a full disk.
 //!
-//! A node has to store its new generation before it sends anything. Without that write, a restart on a full disk would take
-//! the names and load balancing of running containers down until somebody frees space.
+//! A node must store its new generation before it sends anything. If that write failed after a restart,
+//! running containers would have no DNS or load balancing until space was freed.
 
 use std::{fs::File, io, path::PathBuf, time::Duration};
 
@@ -49,8 +49,8 @@ async fn refill(db: NetDb, path: PathBuf) {
     }
 }
 
-/// Reserves as much of [`SIZE`] as there is room for. Returns false if the disk was too full for all of it. The node runs
-/// without a reserve too, and `doctor` warns of a disk that is nearly full.
+/// Reserves up to [`SIZE`] bytes, and returns false if the disk is too full for the whole amount. The reserve
+/// is optional, and `doctor` warns when the disk is nearly full.
 async fn reserve(path: PathBuf) -> bool {
     let allocate = move || -> io::Result<()> {
         let file = File::options().write(true).create(true).truncate(false).open(path)?;

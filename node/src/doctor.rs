@@ -155,7 +155,7 @@ async fn plan_findings(
     Ok(findings)
 }
 
-/// Examines this host once after its start, and logs the faults.
+/// Checks this host once after startup and logs any faults.
 pub(crate) async fn examine_after_start(
     db: NetDb,
     networks: Networks,

@@ -75,9 +75,8 @@ pub(super) async fn end_drains(endpoints: Endpoints) {
     }
 }
 
-/// Maps each draining backend and its stored deadline to the time when it was first seen and the seconds that
-/// remained then. The countdown uses the monotonic clock, so changing the system clock neither shortens nor
-/// extends a drain.
+/// Countdowns of draining backends: `(endpoint, stored deadline)` maps to `(start, seconds remaining at
+/// start)`. They use the monotonic clock, so changing the system clock neither shortens nor extends a drain.
 #[derive(Default)]
 struct Drains(BTreeMap<(EndpointId, u64), (Instant, u64)>);
 

@@ -1,7 +1,9 @@
-//! Leaves a port of a service to Docker on this host while Docker publishes it for a container of that service.
+//! Releases a service's port on this host while Docker publishes the same port for one of the service's
+//! containers. Otherwise, that container could not start. Containers of other services still cannot take the
+//! port.
 //!
-//! This happens when a Compose file has a port in both `ports:` and `netnode.publish`, and while the hosts change from one
-//! to the other. If netnode held the port, the container could not start. Containers of other services still can't take it.
+//! This happens when a Compose file lists a port in both `ports:` and `netnode.publish`, or while hosts
+//! migrate between the two.
 
 use std::sync::Arc;
 
