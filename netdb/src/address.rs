@@ -159,14 +159,15 @@ impl AddressMonitor {
         peers: impl FnOnce() -> Vec<SocketAddr>,
     ) -> Option<IpAddr> {
         self.isolated_checks = if is_isolated { self.isolated_checks + 1 } else { 0 };
-        // The loopback address stays only while the route to the peers has it as its source.
+        // Treat loopback as unassigned, so that it is replaced as soon as a route has another source address.
         let is_assigned = !current.is_loopback() && host.has(current);
         if is_assigned && self.isolated_checks < ISOLATED_CHECKS {
             self.found = None;
             return None;
         }
         let peers = peers();
-        // While an uplink is briefly down, the only address may be that of another network.
+        // Don't fall back to the host's only address during a brief uplink outage, because that address may
+        // belong to another network.
         let only =
             peers.is_empty() || current.is_loopback() || self.isolated_checks >= ISOLATED_CHECKS;
         let mut next = host.find(&peers, only).filter(|ip| *ip != current);

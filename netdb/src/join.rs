@@ -146,7 +146,7 @@ impl NetDb {
     ) -> Result<(Joined, NodeId), JoinError> {
         let joined = Self::join_prepared(config, token, peers, Some(old), |_| Ok(())).await;
         let (joined, replaced) = joined?;
-        // Found before anything was written, so it can't be missing here.
+        // A successful join with `old` set always returns the replaced node.
         replaced.map(|replaced| (joined, replaced)).ok_or_else(|| JoinRejected.into())
     }
 

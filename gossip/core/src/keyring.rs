@@ -205,8 +205,10 @@ impl Keyring {
         records
     }
 
-    /// The canonical keyring: the [`MAX_KEYS`] highest records, and the primary. A primary that ranks below
-    /// those is never marked as removed: in whatever order keyrings merge, its record is gone by then.
+    /// Builds the canonical keyring from the primary key and the [`MAX_KEYS`] highest-ranked records.
+    ///
+    /// If the primary ranks below all of those, its tombstone is dropped like any other record. This keeps
+    /// the result independent of the merge order.
     fn normalise(primary: Key, mut records: BTreeMap<Rank, Record>) -> Self {
         while records.len() > MAX_KEYS {
             records.pop_first();
@@ -259,8 +261,8 @@ impl TryFrom<Stored> for Keyring {
         let keyring =
             Self { primary: stored.primary, primary_removed: stored.primary_removed, others };
         let canonical = Self::normalise(keyring.primary.clone(), keyring.records());
-        // Equal counts: no record came twice. Equal keyrings: within bounds, and the primary is not
-        // repeated.
+        // The count detects duplicate records. The comparison detects too many records, or a repeated primary
+        // key.
         if keyring.others.len() == count && canonical == keyring {
             Ok(keyring)
         } else {

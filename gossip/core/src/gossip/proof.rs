@@ -171,8 +171,8 @@ impl Gossip {
             return Some(packet::open_between(bytes, self.cluster, me, key));
         }
         if self.version >= SIGNED_SINCE && !packet::has_pass(bytes, self.cluster, me, key) {
-            // A member on an older protocol version sends no pass. Request its keys, so that its next packet
-            // can be decrypted.
+            // Older protocol versions don't send the pass (the proof of the cluster key). Request the
+            // sender's public keys, so that its next packet can be decrypted.
             self.outputs.push_back(Output::KeysWanted { of: sender, addr: None });
             return Some(Err(DropReason::NotOpened));
         }

@@ -246,7 +246,8 @@ impl Peer {
         }
     }
 
-    /// Fills one packet, to `addr` unless a membership message is for another address.
+    /// Builds the next packet. The destination is `addr`, unless the first queued membership message has a
+    /// different address.
     pub(crate) fn pack(
         &mut self,
         now: Now,
@@ -291,7 +292,8 @@ impl Peer {
             }
         }
         if let Some(body) = self.clock.take_reply(now) {
-            // An empty packet has room for both; if not, the peer asks again.
+            // The ack and the time reply both fit in an empty packet. A dropped reply only causes another
+            // probe.
             let _fits = draft.push(Kind::TimeReply as u8, &body);
         }
     }

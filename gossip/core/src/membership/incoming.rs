@@ -172,7 +172,7 @@ impl Membership {
         let mut gone: Vec<Update> = gone.map(super::view::MemberEntry::update).collect();
         let room = self.room;
         if codec::count_fitting(&gone, room) < gone.len() {
-            // Not all fit: a random part now, others after the next announcement.
+            // Send a random subset that fits in a frame. Later announcements get other subsets.
             let first = self.rng.random_range(0..gone.len());
             gone.rotate_left(first);
             gone.truncate(codec::count_fitting(&gone, room));
@@ -389,7 +389,7 @@ impl Membership {
                 self.health.worsen();
                 self.stats.refutations += 1;
             } else if update.state() == State::Suspect {
-                // Refuted already: the sender has not heard of that.
+                // The sender missed the earlier refutation, so gossip it again.
                 self.gossip_as_backup(now, [me.id]);
             }
             return true;

@@ -129,8 +129,8 @@ impl Membership {
         let Some(suspicion) = self.suspicions.running.get(&id).copied() else { return };
         let Some(known) = self.view.get(id).copied() else { return };
         if late || known.incarnation != suspicion.incarnation {
-            // This node was paused while a refutation may have come, or the suspicion is a new one:
-            // wait again.
+            // Restart the timeout. Either this node was paused and may have missed a refutation, or a newer
+            // incarnation is now suspected.
             return self.run_suspicion(now, id, known.incarnation, suspicion.accuser);
         }
         let down = Update::new(known.member, known.incarnation, State::Down);

@@ -65,8 +65,8 @@ impl<T: Framed> FrameQueue<T> {
         Ok(())
     }
 
-    /// Puts a frame that had been packed back to the front. Never refused: it was accepted once, so the
-    /// queue exceeds its limit at most by what was in flight.
+    /// Returns a frame to the front of the queue for retransmission. This ignores the byte limit, so the
+    /// queue can exceed it by the bytes that were in flight.
     pub fn requeue(&mut self, frame: T) {
         self.bytes += cost(&frame);
         self.frames.push_front(frame);
