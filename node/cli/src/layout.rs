@@ -30,7 +30,7 @@ impl Cell {
         Self { text: escape_controls(&text.into()), terminal_text: None, tone: Tone::Plain }
     }
 
-    /// Shows clearer text on a terminal, while scripts keep the released value.
+    /// Overrides the text on a terminal only. Piped output stays stable for scripts.
     pub(crate) fn on_terminal(mut self, text: &str) -> Self {
         self.terminal_text = Some(escape_controls(text));
         self

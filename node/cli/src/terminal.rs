@@ -53,7 +53,7 @@ impl Terminal {
         }
     }
 
-    /// Chooses between a released word that scripts may parse and a clearer word for a terminal.
+    /// Selects the text for a pipe, which must stay stable for scripts, or the clearer text for a terminal.
     pub(crate) fn wording<'a>(self, piped: &'a str, on_terminal: &'a str) -> &'a str {
         if self.width.is_some() { on_terminal } else { piped }
     }

@@ -50,10 +50,10 @@ impl ContainerEndpoint {
 }
 
 impl Plugin {
-    /// Registers a container as a backend on each network where it is not one yet.
+    /// Registers a container as a backend on each network where it is not registered yet.
     ///
-    /// The container's publish label replaces that of earlier containers on registration, and when a failed
-    /// sync is retried (`is_repeated`).
+    /// Registration overwrites the service's stored publish label with this container's label. So does the
+    /// retry of a failed sync (`is_repeated`).
     pub(crate) async fn serve(
         &self,
         spec: &ServiceSpec,

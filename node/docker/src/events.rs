@@ -199,8 +199,8 @@ impl Plugin {
                 if has_labels {
                     self.containers_changed.notify_one();
                 }
-                // A container that was starting when the stream opened has no `connect` event in it, and was
-                // not listed as running.
+                // Sync on `start` too. If a container was starting when the event stream opened, both the
+                // stream's `connect` events and the list of running containers miss it.
                 if action == "start" || action == "destroy" {
                     queue.enqueue(event.actor.id, PendingEvents::default());
                 }

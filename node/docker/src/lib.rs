@@ -192,7 +192,8 @@ enum CallError {
     Engine(#[from] EngineError),
     #[error("netnode failed to save the state of its Docker plugin: {0}")]
     State(#[from] io::Error),
-    /// A service on an additional network would divert all requests from the containers on older hosts.
+    /// A service cannot be created on an additional network yet. Hosts on older releases would not register
+    /// backends there, so their containers would receive no requests.
     #[error("some hosts still run an older release of netnode")]
     OlderHosts,
     #[error("{0}")]

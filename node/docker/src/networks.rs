@@ -136,7 +136,8 @@ pub(crate) fn spec_of(network: &Network, driver: &str) -> Spec {
     }
 }
 
-/// Prepares a configuration for use on another host. The null IPAM driver rejects the pool that it reports.
+/// Prepares a configuration for use on another host. With the null IPAM driver, Docker reports a placeholder
+/// pool but rejects that pool on creation.
 pub(crate) fn portable_spec(mut spec: Spec) -> Spec {
     if spec.ipam.driver == NULL {
         spec.ipam.config.clear();

@@ -1,8 +1,10 @@
-//! Containers whose health check has not succeeded yet. They get connections only while their service has no other ready
-//! backend: that is how they behave on Docker's own networks, and some need connections to become healthy.
+//! Load balancing for containers whose health check has not passed yet.
 //!
-//! A backend's record has no such state, and its format is fixed by the protocol. So the task name marks a starting
-//! container, and its host sets its weight to 0 while the service has a ready backend without that mark.
+//! A starting container receives connections only while its service has no other ready backend. It cannot be
+//! excluded entirely: it is reachable on Docker's own networks, and may need connections to become healthy.
+//!
+//! The protocol's backend record has no "starting" state, so a task name prefix marks these backends. Their
+//! host sets their weight to 0 while any unmarked backend is ready.
 
 use std::{
     collections::BTreeMap,

@@ -1,7 +1,9 @@
-//! Chooses virtual addresses on networks where containers may ask for fixed addresses. This module does no I/O.
+//! Chooses virtual addresses that are unlikely to collide with containers' static addresses. This module does
+//! no I/O.
 //!
-//! The allocator would give a service the address after that of its first container, which the next container of a Compose
-//! file often wants. People choose the first and last addresses of a subnet and round numbers, so these are avoided.
+//! By default, a service would get the address after its first container's, which a Compose file often
+//! assigns to the next container. Users also favour round numbers and both ends of a subnet, so this module
+//! avoids them.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

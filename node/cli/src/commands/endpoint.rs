@@ -79,7 +79,8 @@ pub(super) async fn list(args: List, client: &Client, io: &mut Io<'_>) -> Result
 
 async fn detach(args: Detach, client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
     let (name, network) = match (args.name, args.network) {
-        // This form never matches an ID, and succeeds if the endpoint has just ended with its container.
+        // `--name` with `--network` never matches an ID. It succeeds even if the endpoint was just removed
+        // because its container exited.
         (Some(name), Some(network)) => {
             if let Err(error) = client.detach_endpoint(&network, &name).await {
                 return Err(lookup::explain(client, &name, Some(&network), error).await.into());

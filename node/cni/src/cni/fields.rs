@@ -1,4 +1,5 @@
-//! Reads field names as Go plugins do, in any letter case, and finds fields that look like ours but would have no effect.
+//! Normalises configuration field names, which Go plugins match case-insensitively. Also detects misspelled
+//! or misplaced fields, which would have no effect.
 
 use serde_json::{Map, Value};
 
@@ -31,7 +32,8 @@ const IPAM_SUBNETS: [&str; 3] = ["subnet", "subnets", "ranges"];
 pub(crate) struct Review {
     /// A sentence for each field that has no effect.
     pub(crate) ignored: Vec<String>,
-    /// Whether a field has a spelling that earlier releases ignored. They may have created the network without it.
+    /// Whether a field's letter case was corrected. Earlier releases ignored such fields, so an existing
+    /// network may lack the setting.
     pub(crate) is_respelled: bool,
 }
 

@@ -94,8 +94,11 @@ impl ContainerInfo {
     }
 }
 
-/// The container's name and host name, which may exist on other hosts too, and the name of its Compose service. Without a
-/// service in the cluster, that last name resolves to all containers, because they use it to find each other.
+/// The names that the container resolves to its own address: its name, its host name and its Compose service
+/// name.
+///
+/// The Compose service name is excluded if there is no cluster service, because replicas then use that name
+/// to discover each other.
 fn own_names(container: &Container, has_service: bool) -> BTreeSet<String> {
     let own = [container.name.trim_start_matches('/'), &container.config.hostname];
     let mut names: BTreeSet<String> = own.map(str::to_ascii_lowercase).into();

@@ -96,7 +96,7 @@ impl Inventory {
         self.change(|index| index.created.insert(id.to_owned(), service).is_none());
     }
 
-    /// Adds the description of a new container, if there is one and no later description has arrived first.
+    /// Stores the result of inspecting a new container, unless a more recent entry already exists.
     pub(crate) fn add(&self, id: &str, described: Option<ContainerInfo>) {
         self.change(|index| {
             let was_announced = index.created.remove(id).is_some();
@@ -133,7 +133,7 @@ impl Inventory {
         all
     }
 
-    /// Applies a change, which returns whether Docker's ports have changed.
+    /// Modifies the index. The closure returns whether Docker's published ports have changed.
     fn change(&self, change: impl FnOnce(&mut Index) -> bool) {
         if change(&mut self.0.index.write().unwrap_or_else(PoisonError::into_inner)) {
             self.0.ports_version.send_modify(|version| *version += 1);

@@ -143,7 +143,7 @@ fn print_result(io: &mut Io<'_>, taken: &Takeovers, json: bool, what: &str) -> R
 }
 
 fn table(io: &mut Io<'_>, ranges: &[Takeover]) -> Result<(), Failure> {
-    // A reclaim can't be repeated to see hidden columns.
+    // Show all columns, because the user cannot rerun the reclaim to see hidden columns.
     print_items(io, &COLUMNS, true, ranges, |takeover| {
         vec![
             Cell::new(takeover.network.as_deref().unwrap_or("-")),

@@ -79,7 +79,8 @@ fn print(
     };
     fields.retain(|field| match field {
         Containers | Loss => stats.is_some(),
-        // Only WireGuard has paths, but the columns that follow in a pipe need fixed positions.
+        // Paths exist only with WireGuard. Piped output keeps the column anyway, so that later columns don't
+        // shift.
         Path => (is_piped && stats.is_some()) || members.iter().any(|member| member.way.is_some()),
         _ => true,
     });

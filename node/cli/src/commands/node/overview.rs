@@ -11,7 +11,8 @@ use netnode_api::{
 };
 use tokio::time::timeout;
 
-/// The daemon waits for seconds on a host that was just switched off; these commands don't.
+/// The timeout for cluster-wide queries. The daemon itself would wait several seconds for a host that has
+/// just failed.
 const REMOTE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Long enough for a busy daemon, and for its own checks to time out on an unresponsive Docker.
 const LOCAL_TIMEOUT: Duration = Duration::from_secs(4);
@@ -48,7 +49,8 @@ pub(super) async fn own_links(
     Some(links)
 }
 
-/// Counts the containers behind one host's endpoints. The routing mesh has an endpoint in the host's own namespace.
+/// Counts the distinct namespaces of one host's endpoints. Excludes the host namespace, where the routing
+/// mesh has an endpoint.
 pub(super) fn count_containers<'a>(endpoints: impl IntoIterator<Item = &'a Endpoint>) -> usize {
     let namespaces = endpoints.into_iter().map(|endpoint| endpoint.netns.as_str());
     namespaces.filter(|netns| *netns != "host").collect::<BTreeSet<_>>().len()
