@@ -186,8 +186,8 @@ pub fn plan(
         routes.difference(&seen.routes).cloned().map(PolicyChange::PutRoute).collect();
     changes.extend(left.into_iter().map(PolicyChange::AddRule));
     changes.extend(stale.into_iter().map(PolicyChange::RemoveRule));
-    // `ip rule del` removes the first match, so our copy must not precede the original. Adding and then
-    // removing the copy moves it behind, because our removal also takes the first match.
+    // Our copy of a foreign rule must follow the original, because `ip rule del` removes the first match. To
+    // move the copy, add it again and then remove its first instance.
     for copy in
         seen.ahead.iter().filter(|rule| rule.mask == u32::MAX && routing.rules.contains(rule))
     {

@@ -135,8 +135,9 @@ impl View<'_> {
         }
     }
 
-    /// The networks that may answer for a name. A network where several services share the name as an alias
-    /// is skipped if the name is unambiguous on another network, that of the sandbox's own project.
+    /// The networks that may answer for a name. On a shared network, several services may have the name as an
+    /// alias. That network is skipped if the name is unambiguous on another one, such as the network of the
+    /// sandbox's own Compose project.
     fn candidate_networks(&self, name: &str) -> impl Iterator<Item = &Seat<'_>> {
         let is_plain =
             move |seat: &Seat<'_>| seat.zone.has_name(name) && !seat.zone.is_contested(name);

@@ -21,8 +21,8 @@ pub type PortBackend = (u8, u16, Option<IpAddr>, SocketAddr, u16);
 pub struct RemoteBackends {
     /// The subnets that contain these backends.
     pub subnets: BTreeSet<IpNet>,
-    /// Backends whose connections are kept, though they may get no new ones. For connections to other addresses
-    /// there, [`Firewall::endpoints`] decides.
+    /// Backends that keep their existing connections, even if they get no new ones. For other destinations in
+    /// `subnets`, [`Firewall::endpoints`] decides which connections are kept.
     pub leads: BTreeSet<PortBackend>,
 }
 

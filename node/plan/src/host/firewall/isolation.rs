@@ -20,7 +20,8 @@ use crate::records::LinkName;
 const PORTS: &str = "ports";
 /// Just after the priority that `nft` calls `filter` in a `bridge` table.
 const FILTER: i32 = -195;
-/// `PACKET_HOST`: the frame was sent to the bridge's own address. Only a translation makes a bridge forward it.
+/// The packet type of a frame sent to the bridge's own MAC address. A bridge forwards such a frame only after
+/// DNAT.
 const TO_HOST: u8 = 0;
 
 /// Builds the `bridge` table, or returns `None` if `ports` is empty.

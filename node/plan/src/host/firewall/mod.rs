@@ -81,7 +81,8 @@ pub const TABLE: &str = "netnode";
 /// The administrator's chain in the host's table. Forwarded packets traverse it first.
 pub const USER: &str = "user";
 
-/// Maximum size of a port range that is also published on loopback addresses without being bound to one.
+/// The largest port range that is reachable on loopback when it is published on all addresses: see
+/// [`Front::skips_loopback`].
 const MAX_LOOPBACK_RANGE: u16 = 256;
 
 /// The desired packet filter of one namespace. An empty filter needs no table.

@@ -272,8 +272,8 @@ pub fn settle(
         let entrance = entrances.get(&Target::new(id, &port)).copied();
         for net in peers.get(&node).iter().flat_map(|peer| &peer.endpoint.addresses) {
             let fits = |(to, _): &(SocketAddr, usize)| to.is_ipv4() == net.addr().is_ipv4();
-            // Only a node that has had backends has an ingress port, and so receives connections that it
-            // can't serve.
+            // A node has an ingress port only if it has had backends. If none is left, peers may still send
+            // connections to that port, so forward them to other nodes.
             let passes_on = entrance.is_some() && !to_own.iter().any(fits);
             let to = if passes_on { &others } else { &to_own };
             let backs =
@@ -344,8 +344,8 @@ fn kept_remote_backends<'a>(
     })
 }
 
-/// The local backends whose existing connections are kept, even if they get no new ones: the backends of the
-/// service that owns the port. `addresses` are this node's addresses on the ingress network.
+/// The local backends that keep their existing connections, even if they get no new ones. Only backends of
+/// the service that owns the port qualify. `addresses` are this node's addresses on the ingress network.
 pub fn going_on_here(
     services: &Services,
     own: &[Own<'_>],

@@ -152,8 +152,9 @@ pub fn desired(network: &Network<'_>) -> Outcome {
     links.insert(bridge.clone(), inner_bridge(mark, outcome.mtu, network.node));
     let encrypted = network.record.options.encrypted;
     let port = if encrypted { network.sealed_port } else { network.port };
-    // Privileged source ports distinguish tunnel packets from forged ones. IPsec has no other criterion, and
-    // the host's own overlay traffic has a host socket, just like a forged packet.
+    // Tunnel packets must be distinguishable from packets forged by local users. In two cases only a
+    // privileged source port can do that: in IPsec policies, and when the host itself is attached, because
+    // its traffic then comes from a host socket too.
     let low_ports = encrypted || network.attached.values().any(|attached| attached.netns == HOST);
     let kind = Kind::Vxlan { vni, port, local: network.tunnels.source(), low_ports };
     // Without IPv6 on the device, the kernel keeps no IPv6 neighbours for it and answers no solicitations.

@@ -83,7 +83,8 @@ impl Planner {
         self.plan.mesh.open.retain(|open| !has(&Published::from(*open)));
         for (id, given) in &mut self.plan.ports.given {
             if given.extract_if(.., |had| has(had)).count() > 0 {
-                // The next plan can't tell any more that this container had the port.
+                // Mark the container now: with the port removed from the last plan, comparing plans won't
+                // reveal the change.
                 self.outdated.note_container_of(*id, &self.locals);
             }
         }

@@ -36,7 +36,7 @@ impl Part {
                 own.extend(bridge.chain([name]).cloned());
             }
         }
-        // Loopback is planned for with the rest of its namespace.
+        // Include the loopback interface of every affected namespace.
         for names in names.values_mut() {
             names.extend(LinkName::new(LOOPBACK));
         }
