@@ -173,7 +173,7 @@ impl Names {
         let first = hosts.first()?;
         let mut shown = Rows::listed(world, *first).remove(&network)?;
         let asked = shown.names();
-        // All hosts show the same rows; those that live owners show themselves are the truth.
+        // The expected answers come from the rows that each live host lists for its own endpoints.
         shown.endpoints = hosts
             .iter()
             .flat_map(|host| Rows::own(world, *host))

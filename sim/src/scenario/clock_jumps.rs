@@ -103,7 +103,7 @@ fn jumps(world: &mut World) -> Outcome {
         }
         world.settle(SETTLE_TIMEOUT)?;
     }
-    // The last jump may begin a rotation, once it is measured.
+    // The last clock jump may trigger a key rotation once the nodes detect it.
     world.run_for(SETTLE_TIMEOUT * 2)
 }
 

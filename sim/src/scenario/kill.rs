@@ -60,8 +60,7 @@ fn once(world: &mut World, table: &Table, victim: usize) -> Outcome {
     world.restart(victim, Disk::Kept)?;
     world.await_ready(victim)?;
     for n in 0..ROWS {
-        // New values: the others kept the old ones, and show them again before the host has written
-        // anything.
+        // Uses new values, because peers show the old values again as soon as the host returns.
         world.timed_put(victim, table, &format!("{victim}-{n}"), &value(ROWS + n))?;
     }
     world.mark_complete(victim, "net")?;

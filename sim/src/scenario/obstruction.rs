@@ -36,9 +36,9 @@ pub(super) const SCENARIO: Scenario = Scenario {
 };
 
 const NAME: &str = "obstruction";
-/// The host that stays up, and that the former member's keys are tried on.
+/// The host that stays up and receives the packets encrypted with the former member's keys.
 const FOUNDER: usize = 0;
-/// Long enough for two rotations that each wait for a key that no node has, and for stragglers.
+/// Allows for two key rotations that each stall on a nonexistent key, plus time for slow nodes.
 const LIMIT: Duration = Duration::from_mins(15);
 /// The frame kind of an introduction.
 const INTRODUCTION: u8 = 9;

@@ -72,8 +72,8 @@ fn short(world: &mut World, count: &mut Count) -> Outcome {
     Ok(())
 }
 
-/// Pauses a host for long, and counts if every other node declares it failed once and alive once afterwards,
-/// and no other host is declared failed.
+/// Pauses a host long enough to be declared failed. The pause counts as correctly detected if every other
+/// node reports exactly one failure and one recovery, and no other host is declared failed.
 fn long(world: &mut World, table: &Table, count: &mut Count) -> Outcome {
     let before = world.sightings().clone();
     let host = world.draws.index(world.hosts().len());

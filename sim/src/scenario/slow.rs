@@ -17,9 +17,9 @@ pub(super) const SCENARIO: Scenario = Scenario {
     run,
 };
 
-/// The time that a slow host needs for one datagram from each other host: 20 ms per datagram with
-/// twelve hosts. While hosts come and go, the number of datagrams grows with the number of hosts; at
-/// rest a slow host gets a tenth of what it can handle.
+/// The time that a slow host needs to process one datagram from every host (20 ms each with twelve hosts).
+/// The time is per round because traffic during restarts grows with the cluster size. Idle traffic uses a
+/// tenth of a slow host's capacity.
 const ROUND_TIME: Duration = Duration::from_millis(240);
 /// The maximum number of datagrams that may wait for a host that has caught up.
 const MAX_BACKLOG: usize = 5;

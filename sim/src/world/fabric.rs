@@ -342,8 +342,7 @@ impl Fabric {
         let Some(machine) = self.machines.get_mut(host) else { return };
         machine.timer.due = due.map(|due| machine.clock.when(due).max(now));
         let Some(due) = machine.timer.due else { return };
-        // An event that comes too early schedules itself again, so moving a deadline back costs
-        // nothing.
+        // A timer event that fires early reschedules itself, so postponing a deadline needs no new event.
         if machine.timer.queued.is_none_or(|queued| queued > due) {
             machine.timer.queued = Some(due);
             self.queue.push(due, Scheduled::Timer { host, process: machine.process });
@@ -532,8 +531,7 @@ impl Fabric {
         self.catch_up(host, paused);
     }
 
-    /// Delivers everything that waited for a process; for a slow one it is queued behind its other
-    /// tasks.
+    /// Delivers a backlog to a process. For a slow process, the backlog is queued behind its other tasks.
     fn catch_up(&mut self, host: usize, paused: Paused) {
         let now = self.now;
         let machine = self.machines.get_mut(host);

@@ -82,7 +82,7 @@ impl World {
         entry.watch = None;
         self.ledger.gone(host, entry.id);
         if behind {
-            // The lost commits may have been the only copy of writes that another lost disk held.
+            // If another disk was lost earlier, these commits may have held the last copy of some writes.
             self.excuse_all();
         }
         if how == Stop::Leave

@@ -42,8 +42,7 @@ const MOVE_DELAY: std::time::Duration = std::time::Duration::from_secs(3);
 #[derive(Debug)]
 pub(crate) struct Ipam {
     me: NodeId,
-    /// Peer requests are tagged with the sender and request ID; address requests with their true time and
-    /// `Wish`.
+    /// Tags each peer request with (sender, request ID), and each allocation with (virtual time, `Wish`).
     allocator: Allocator<(NodeId, u64), (Time, Wish)>,
     watch: WatchId,
     /// Pending requests to other nodes, by request ID.
@@ -234,8 +233,8 @@ impl World {
         }
     }
 
-    /// Detaches one user of each number that has two, as the daemon does once its host is in sync. From then on no earlier
-    /// allocation excuses a duplicate.
+    /// Resolves each duplicate allocation by detaching one user, as the daemon does once its host is in sync.
+    /// Afterwards, the checks no longer tolerate duplicates of numbers allocated before this call.
     pub fn end_duplicates(&mut self) -> Outcome {
         let now = self.now();
         for (n, host) in self.numbers.as_mut().map(Numbers::end_blindness).unwrap_or_default() {

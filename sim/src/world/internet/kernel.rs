@@ -9,7 +9,7 @@ use std::{
 use netdb_gossip_core::time::Time;
 use netnode_plan::wireguard::{Addresses, Device, DeviceChange, Key, Peer, PeerChange};
 
-/// `REKEY_TIMEOUT`, `KEEPALIVE_TIMEOUT`, `REKEY_ATTEMPT_TIME`, `REKEY_AFTER_TIME` and `REJECT_AFTER_TIME`.
+/// The protocol timers, named as in the WireGuard paper.
 const RETRY: Duration = Duration::from_secs(5);
 const KEEPALIVE: Duration = Duration::from_secs(10);
 const ATTEMPTS: Duration = Duration::from_secs(90);

@@ -118,7 +118,8 @@ impl Internet {
         }
     }
 
-    /// Sends data with this source address to a peer, or a keepalive; returns the host that accepts it.
+    /// Sends a data packet from `source` to the peer `key`, or a keepalive if `source` is `None`. Returns the
+    /// host that accepts the packet.
     fn transmit(
         &mut self,
         now: Time,
