@@ -210,10 +210,10 @@ pub(crate) fn parse(args: impl IntoIterator<Item = OsString>) -> Result<CommandL
         None => (&matches, Action::Run),
     };
     let config = deepest.get_one::<PathBuf>("config").cloned();
-    Ok(CommandLine { action, sources: Sources::of_process(config, flags(deepest)) })
+    Ok(CommandLine { action, sources: Sources::of_process(config, setting_overrides(deepest)) })
 }
 
-fn flags(matches: &ArgMatches) -> Vec<(&'static str, String)> {
+fn setting_overrides(matches: &ArgMatches) -> Vec<(&'static str, String)> {
     let value = |name: &'static str| Some((name, matches.get_one::<String>(name)?.clone()));
     SETTINGS.iter().flat_map(Setting::names).filter_map(value).collect()
 }
@@ -243,13 +243,13 @@ pub(crate) fn command() -> Command {
         .subcommand(
             Command::new("run").about("Run the daemon (the default command)").after_help(MAIN_HELP),
         )
-        .subcommands([init(), join(), config()])
+        .subcommands([init_command(), join_command(), config_command()])
         .subcommand(
             Command::new("cleanup")
                 .about("Remove the network configuration that netnode created on this host")
                 .after_help(CLEANUP_HELP),
         )
-        .subcommands(generators().map(without_settings))
+        .subcommands(generator_commands().map(without_settings))
 }
 
 /// Hides the settings flags from the help of a command that ignores them. The flags are still accepted.
@@ -259,7 +259,7 @@ fn without_settings(command: Command) -> Command {
     command.args(settings.chain([config]).map(|arg| arg.hide(true)))
 }
 
-fn init() -> Command {
+fn init_command() -> Command {
     let protocol = Arg::new("protocol")
         .long("protocol")
         .value_name("VERSION")
@@ -276,7 +276,7 @@ fn init() -> Command {
         .after_help(INIT_HELP)
 }
 
-fn join() -> Command {
+fn join_command() -> Command {
     let token = Arg::new("token")
         .required(true)
         .value_name("TOKEN")
@@ -293,7 +293,7 @@ fn join() -> Command {
     join.arg(token).arg(address).arg(replace)
 }
 
-fn config() -> Command {
+fn config_command() -> Command {
     Command::new("config")
         .about("Validate or show the configuration")
         .after_help(CONFIG_HELP)
@@ -325,7 +325,7 @@ fn config() -> Command {
 }
 
 /// The subcommands that generate documentation and shell completions.
-fn generators() -> [Command; 4] {
+fn generator_commands() -> [Command; 4] {
     let shell = Arg::new("shell")
         .required(true)
         .value_name("SHELL")

@@ -23,7 +23,7 @@ pub(crate) const FILE: &str = "contacts.json";
 /// Maximum number of stored contacts. The most recent contacts are kept.
 const MAX_CONTACTS: usize = 8;
 /// Maximum length of a contact in bytes, enough for a DNS name and a port.
-const MAX_LENGTH: usize = 260;
+const MAX_CONTACT_LENGTH: usize = 260;
 
 /// An address argument of `netnode join`, and the socket addresses that it resolves to.
 pub(crate) type ResolvedPeer = (String, Vec<SocketAddr>);
@@ -49,7 +49,7 @@ impl Contacts {
             ContactsFile::default()
         });
         let contacts = Self { state_dir: state_dir.to_owned(), peers: Arc::new(Mutex::new(peers)) };
-        tokio::spawn(contacts.clone().search(db.clone(), period));
+        tokio::spawn(contacts.clone().search_for_cluster(db.clone(), period));
         contacts
     }
 
@@ -58,12 +58,12 @@ impl Contacts {
         let mut peers = self.peers.lock().await;
         peers.retain(|old| !latest.contains(old));
         latest.append(&mut peers);
-        *peers = bounded(latest);
+        *peers = limit_contacts(latest);
         let (state_dir, all) = (self.state_dir.clone(), peers.clone());
         spawn_blocking(move || store(&state_dir, all)).await?
     }
 
-    async fn search(self, db: NetDb, period: Duration) -> Result<(), Stopped> {
+    async fn search_for_cluster(self, db: NetDb, period: Duration) -> Result<(), Stopped> {
         loop {
             sleep(period).await;
             let node = db.info().await?.node;
@@ -83,12 +83,12 @@ impl Contacts {
 /// Replaces the stored contacts.
 pub(crate) fn store(state_dir: &Path, peers: Vec<String>) -> io::Result<()> {
     StateFile::new(state_dir, FILE)
-        .save(&ContactsFile { peers: bounded(peers) })
+        .save(&ContactsFile { peers: limit_contacts(peers) })
         .map_err(io::Error::other)
 }
 
-fn bounded(peers: Vec<String>) -> Vec<String> {
-    peers.into_iter().filter(|peer| peer.len() <= MAX_LENGTH).take(MAX_CONTACTS).collect()
+fn limit_contacts(peers: Vec<String>) -> Vec<String> {
+    peers.into_iter().filter(|peer| peer.len() <= MAX_CONTACT_LENGTH).take(MAX_CONTACTS).collect()
 }
 
 /// Resolves `peers`, with a warning for each name that has no address. Fails if no name resolves.

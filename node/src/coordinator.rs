@@ -60,7 +60,7 @@ impl Client {
         let candidates =
             self.selection.candidates(key, members.iter().map(|info| (info.member.id, info.state)));
         for node in candidates {
-            if let Some(response) = self.ask_node(node, body).await {
+            if let Some(response) = self.send_to_node(node, body).await {
                 return Ok(Some((node, response)));
             }
         }
@@ -68,7 +68,7 @@ impl Client {
     }
 
     /// Sends a request to a known coordinator. Returns `None` if the request is refused or times out.
-    pub(crate) async fn ask_node(&self, node: NodeId, body: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) async fn send_to_node(&self, node: NodeId, body: &[u8]) -> Option<Vec<u8>> {
         timeout(RESPONSE_TIMEOUT, self.db.ask(node, self.topic, body)).await.ok()?.ok()
     }
 }

@@ -28,7 +28,7 @@ use crate::{
     disk_reserve,
     dns::Dns,
     doctor,
-    doctor::{back, examine_after_start, refused, remote},
+    doctor::{back, check_after_startup, refused, remote},
     duplicates,
     endpoints::Endpoints,
     ipam::{Handover, Ipam, replace},
@@ -115,7 +115,7 @@ pub(crate) async fn run(
             Some(command) = command_queue.recv() => match command {
                 DaemonCommand::Leave(reply) => {
                     tracing::info!("leaving the cluster permanently");
-                    service::stopping();
+                    service::notify_stopping();
                     let state_dir = &live.resolved.settings.state_dir;
                     // The client may have gone away.
                     let _ = reply.send(leave(&db, &ipam, &endpoints, state_dir).await);
@@ -130,11 +130,11 @@ pub(crate) async fn run(
                     let _ = reply.send(reload(&mut live, &status).await);
                 }
             },
-            () = tick(&mut watchdog_timer) => notify_if_responsive(&db).await,
-            () = ended(&db) => break ExitReason::Crashed,
+            () = watchdog_tick(&mut watchdog_timer) => notify_if_responsive(&db).await,
+            () = wait_node_stopped(&db) => break ExitReason::Crashed,
         }
     };
-    service::stopping();
+    service::notify_stopping();
     let result = stop_node(&db, &dns, end, &mut signals, &stop, servers).await;
     if end != ExitReason::Left {
         control.save_events().await;
@@ -148,7 +148,7 @@ fn announce_ready(db: &NetDb, settings: &Settings) -> String {
     let status = format!("host {} listening on {}", db.id(), db.local_addr());
     tracing::info!(node = %db.id(), cluster = %db.cluster(), listen = %db.local_addr(),
         socket = %settings.socket.display(), "running");
-    service::ready(&status);
+    service::notify_ready(&status);
     status
 }
 
@@ -159,7 +159,7 @@ fn start_monitors(db: &NetDb, parts: &Components, period: Duration) {
     tokio::spawn(back::serve(db.clone()));
     tokio::spawn(remote::serve(db.clone(), parts.endpoints.clone()));
     tokio::spawn(refused::watch(db.clone(), period));
-    tokio::spawn(examine_after_start(
+    tokio::spawn(check_after_startup(
         db.clone(),
         parts.networks.clone(),
         parts.endpoints.clone(),
@@ -176,7 +176,7 @@ async fn start_components(
 ) -> Result<Components, Failure> {
     let wireguard = WireGuard::start(db, settings).await?;
     let state_dir = &settings.state_dir;
-    let founding = setup::founding(state_dir)?;
+    let founding = setup::load_founder_pools(state_dir)?;
     let networks = Networks::start(db, founding, settings);
     let networks = networks
         .await
@@ -240,13 +240,13 @@ async fn leave(
 /// Returns a warning if some members cannot be notified that this node is leaving.
 async fn unnotified_members_warning(db: &NetDb) -> Option<String> {
     /// A sample is enough, because any reachable member gossips the leave to the others.
-    const MAX_PINGED: usize = 8;
+    const MAX_PINGED_MEMBERS: usize = 8;
     let mut others = db.members().await.ok()?;
     others.retain(|info| info.member.id != db.id() && info.state != MemberState::Left);
     let (up, down): (Vec<_>, Vec<_>) =
         others.iter().partition(|info| info.state == MemberState::Alive);
-    let asked = up.iter().take(MAX_PINGED).map(|info| info.member.id);
-    if !others.is_empty() && asked.len() == doctor::reach::unresponsive(db, asked).await.len() {
+    let asked = up.iter().take(MAX_PINGED_MEMBERS).map(|info| info.member.id);
+    if !others.is_empty() && asked.len() == doctor::reach::unresponsive_members(db, asked).await.len() {
         return Some(format!(
             "no other host could be notified that this host is leaving, so a backup of this host could still connect \
              to the cluster. To prevent that, run `netdbctl host evict {}` on the host that created the cluster",
@@ -295,9 +295,9 @@ async fn reload(
     live: &mut LiveSettings,
     status: &str,
 ) -> Result<netnode_api::node::Reloaded, netnode_api::error::Problem> {
-    service::reloading();
+    service::notify_reloading();
     let reloaded = live.reload().await;
-    service::ready(status);
+    service::notify_ready(status);
     reloaded
 }
 
@@ -375,7 +375,7 @@ fn watchdog() -> Option<Interval> {
 }
 
 /// Waits until a watchdog notification is due. Never returns if the watchdog is disabled.
-async fn tick(watchdog_timer: &mut Option<Interval>) {
+async fn watchdog_tick(watchdog_timer: &mut Option<Interval>) {
     match watchdog_timer {
         Some(interval) => {
             interval.tick().await;
@@ -387,14 +387,14 @@ async fn tick(watchdog_timer: &mut Option<Interval>) {
 /// Notifies the watchdog if the node answers. Without notifications, the service manager restarts netnode.
 async fn notify_if_responsive(db: &NetDb) {
     if let Ok(Ok(_)) = timeout(LIVENESS_TIMEOUT, db.info()).await {
-        service::alive();
+        service::notify_watchdog();
     } else {
         tracing::error!("watchdog check failed: netnode is not responding");
     }
 }
 
 /// Waits until the node has stopped.
-async fn ended(db: &NetDb) {
+async fn wait_node_stopped(db: &NetDb) {
     // Only the end of the event stream matters here.
     if let Ok(mut events) = db.events().await {
         while !matches!(events.next().await, Err(netdb::EventsError::Stopped(_))) {}

@@ -14,8 +14,8 @@ use crate::state_file::remove_file;
 /// The placeholder file in the state directory. Only its size matters.
 pub(crate) const FILE: &str = "reserve";
 /// The file's size and allocation step, in bytes. Startup writes on the order of ten kilobytes.
-const SIZE: u64 = 2 << 20;
-const STEP: u64 = 64 << 10;
+const RESERVE_BYTES: u64 = 2 << 20;
+const STEP_BYTES: u64 = 64 << 10;
 /// Interval between attempts to grow the reserve file to its full size.
 const REFILL_INTERVAL: Duration = Duration::from_mins(1);
 
@@ -49,14 +49,14 @@ async fn refill(db: NetDb, path: PathBuf) {
     }
 }
 
-/// Reserves up to [`SIZE`] bytes, and returns false if the disk is too full for the whole amount. The reserve
+/// Reserves up to [`RESERVE_BYTES`] bytes, and returns false if the disk is too full for the whole amount. The reserve
 /// is optional, and `doctor` warns when the disk is nearly full.
 async fn reserve(path: PathBuf) -> bool {
     let allocate = move || -> io::Result<()> {
         let file = File::options().write(true).create(true).truncate(false).open(path)?;
-        let mut offsets = (0..SIZE / STEP).map(|step| step * STEP);
+        let mut offsets = (0..RESERVE_BYTES / STEP_BYTES).map(|step| step * STEP_BYTES);
         Ok(offsets
-            .try_for_each(|offset| fallocate(&file, FallocateFlags::empty(), offset, STEP))?)
+            .try_for_each(|offset| fallocate(&file, FallocateFlags::empty(), offset, STEP_BYTES))?)
     };
     !matches!(spawn_blocking(allocate).await, Ok(Err(error)) if error.kind() == io::ErrorKind::StorageFull)
 }

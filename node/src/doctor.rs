@@ -66,11 +66,11 @@ pub(crate) async fn examine(
         info.state == MemberState::Alive && node != db.id() && !down.contains(&node)
     };
     let members = members.iter().filter(is_up).count();
-    Ok(Diagnosis { findings: sorted(findings), members, down: down.len(), paths: paths? })
+    Ok(Diagnosis { findings: sort_findings(findings), members, down: down.len(), paths: paths? })
 }
 
 /// Sorts findings with the most likely cause first, and removes duplicates.
-pub(crate) fn sorted(mut findings: Vec<Finding>) -> Vec<Finding> {
+pub(crate) fn sort_findings(mut findings: Vec<Finding>) -> Vec<Finding> {
     if findings.iter().any(|finding| finding.is_fault && finding.cause == Cause::Conntrack) {
         // A host with a full table drops packets of every kind.
         findings.retain(|finding| finding.cause != Cause::Blocked);
@@ -87,7 +87,7 @@ async fn test_members(
     endpoints: &Endpoints,
     members: &[MemberInfo],
 ) -> (reach::Reach, Option<Finding>) {
-    tokio::join!(reach::reach(db, members, endpoints), back::check_inbound(db, members))
+    tokio::join!(reach::check_reachability(db, members, endpoints), back::check_inbound(db, members))
 }
 
 /// Combines the connectivity tests with the local checks. Also returns the members that are completely
@@ -140,7 +140,7 @@ async fn plan_findings(
     let copies = duplicates::warnings(db, members).await?;
     let mut findings: Vec<_> = copies.into_iter().map(|copy| fault(Cause::Copy, copy)).collect();
     findings.extend(routing::examine(endpoints).await);
-    findings.extend(networks::removed(endpoints));
+    findings.extend(networks::check_removed_networks(endpoints));
     findings.extend(roster::check_minority(db, networks.ipam(), members).await?);
     findings.extend(
         endpoints
@@ -156,7 +156,7 @@ async fn plan_findings(
 }
 
 /// Checks this host once after startup and logs any faults.
-pub(crate) async fn examine_after_start(
+pub(crate) async fn check_after_startup(
     db: NetDb,
     networks: Networks,
     endpoints: Endpoints,
@@ -200,7 +200,7 @@ fn finding_from_advice(Advice { cause, what, remedy }: &Advice) -> Finding {
     Finding { command: Some(command.clone()), place: Some(place), is_safe, ..fault(cause, what) }
 }
 
-async fn is_open(at: SocketAddr, limit: Duration) -> bool {
+async fn is_port_open(at: SocketAddr, limit: Duration) -> bool {
     matches!(timeout(limit, TcpStream::connect(at)).await, Ok(Ok(_)))
 }
 
@@ -221,7 +221,7 @@ pub(crate) async fn node_findings(
         ));
     }
     let alive = members.iter().filter(|member| member.state == MemberState::Alive).count();
-    findings.extend(identity::clock(info.node.clock_offset, alive.saturating_sub(1)));
+    findings.extend(identity::check_clock(info.node.clock_offset, alive.saturating_sub(1)));
     findings.extend(identity::duplicate_identities(db, members).await?);
     findings.extend(identity::unusable_addresses(info.node.member.addr, members));
     findings.extend(keys::examine(db, members).await?);

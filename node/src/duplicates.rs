@@ -55,7 +55,7 @@ async fn wait_for_copy(events: &mut Events) {
 
 async fn publish(db: &NetDb, found: Option<String>) -> Result<(), Stopped> {
     let (table, own) = (table(db).await?, db.id());
-    let published = all(&table).await?.into_iter().find(|(node, _)| *node == own).map(|(_, at)| at);
+    let published = read_reports(&table).await?.into_iter().find(|(node, _)| *node == own).map(|(_, at)| at);
     if found == published {
         return Ok(());
     }
@@ -77,7 +77,7 @@ pub(crate) async fn warnings(db: &NetDb, members: &[MemberInfo]) -> Result<Vec<S
         let own = known(db.id()).map(|info| copy_warning(&name(info), info.member.addr, other));
         return Ok(own.into_iter().collect());
     }
-    let all = all(&table(db).await?).await?.into_iter();
+    let all = read_reports(&table(db).await?).await?.into_iter();
     let warnings = all.filter_map(|(node, at)| {
         let info = known(node)?;
         Some(original_warning(&name(info), node, info.member.addr, &at))
@@ -108,7 +108,7 @@ async fn table(db: &NetDb) -> Result<Table, Stopped> {
     network.table(TABLE, Lifetime::Cluster).map_err(|_| Stopped)
 }
 
-async fn all(table: &Table) -> Result<Vec<(NodeId, String)>, Stopped> {
+async fn read_reports(table: &Table) -> Result<Vec<(NodeId, String)>, Stopped> {
     let of_row = |Row { entry, .. }: Row| {
         let node = NodeId((*entry.row.key).try_into().ok()?);
         Some((node, String::from_utf8_lossy(entry.value.as_ref()?).into_owned()))

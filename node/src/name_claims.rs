@@ -21,11 +21,11 @@ use crate::{
 };
 
 /// Only the highest-ranked live node is asked. Older releases rely on this rule.
-const SELECTION: Selection = Selection { eligible: &[MemberState::Alive], max_candidates: 1 };
+const COORDINATOR_SELECTION: Selection = Selection { eligible: &[MemberState::Alive], max_candidates: 1 };
 /// Opcode that claims a name for an ID.
-const CLAIM: u8 = 1;
+const OP_CLAIM: u8 = 1;
 /// Opcode that drops a claim because the object was not created or was removed.
-const FORGET: u8 = 2;
+const OP_FORGET: u8 = 2;
 /// How long to wait for rows in transit when the coordinator and the local rows disagree.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay before retrying a claim on which the coordinator and the local rows disagree.
@@ -100,7 +100,7 @@ impl<N: Unique> NameClaims<N> {
                 }
             }
         });
-        Ok(Self { client: coordinator::Client::new(db, topic, SELECTION), marker: PhantomData })
+        Ok(Self { client: coordinator::Client::new(db, topic, COORDINATOR_SELECTION), marker: PhantomData })
     }
 
     /// Claims a name for `id`, and returns the ID that holds the name.
@@ -115,7 +115,7 @@ impl<N: Unique> NameClaims<N> {
     ) -> Result<Id, Stopped> {
         let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
         loop {
-            let granted = self.ask(CLAIM, name, id).await?;
+            let granted = self.ask(OP_CLAIM, name, id).await?;
             let holder = match (granted, local()) {
                 // The coordinator is unreachable. Any duplicate is resolved when the rows are merged.
                 (None, local) => return Ok(local.unwrap_or(id)),
@@ -133,7 +133,7 @@ impl<N: Unique> NameClaims<N> {
 
     /// Drops a claim, because its object was not created or was removed.
     pub(crate) async fn forget(&self, name: &N, id: Id) -> Result<(), Stopped> {
-        self.ask(FORGET, name, id).await.map(|_| ())
+        self.ask(OP_FORGET, name, id).await.map(|_| ())
     }
 
     /// Sends a request to the name's coordinator. Returns `None` if there is no valid response.
@@ -185,8 +185,8 @@ struct Claims<T, N> {
 impl<T, N: Unique> Claims<T, N> {
     fn handle(&mut self, rows: &T, body: &[u8]) -> Reply {
         let holder = match parse(body) {
-            Some((CLAIM, id, name)) => self.claim(rows, name, id, Instant::now()),
-            Some((FORGET, id, name)) => {
+            Some((OP_CLAIM, id, name)) => self.claim(rows, name, id, Instant::now()),
+            Some((OP_FORGET, id, name)) => {
                 self.forget(&name, id);
                 id
             }
@@ -251,7 +251,7 @@ mod tests {
             nodes.clone().zip([Alive, Suspect, Restarting, Failed, Left].into_iter().cycle());
         for key in 0..50 {
             let winner = rendezvous::winner(&[key], nodes.clone().step_by(5)).unwrap();
-            assert_eq!(SELECTION.candidates(&[key], members.clone()), [winner]);
+            assert_eq!(COORDINATOR_SELECTION.candidates(&[key], members.clone()), [winner]);
         }
     }
 
@@ -286,11 +286,11 @@ mod tests {
 
     #[test]
     fn a_claim_survives_its_bytes() {
-        let body = [&[CLAIM], [7; 16].as_slice(), b"web"].concat();
+        let body = [&[OP_CLAIM], [7; 16].as_slice(), b"web"].concat();
         let web = Name::new("web").unwrap();
-        assert_eq!(coordinator::encode(CLAIM, [7; 16], b"web"), body);
-        assert_eq!(parse(&body), Some((CLAIM, [7; 16], web)));
-        assert_eq!(parse::<Name>(&[CLAIM; 16]), None);
+        assert_eq!(coordinator::encode(OP_CLAIM, [7; 16], b"web"), body);
+        assert_eq!(parse(&body), Some((OP_CLAIM, [7; 16], web)));
+        assert_eq!(parse::<Name>(&[OP_CLAIM; 16]), None);
         assert_eq!(parse::<Name>(&[0xff; 20]), None);
     }
 }

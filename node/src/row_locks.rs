@@ -23,12 +23,12 @@ use crate::{
 
 /// Suspected nodes are eligible: they usually respond, and hosts that disagree about a suspicion would
 /// otherwise choose different coordinators. Older releases rely on this rule.
-const SELECTION: Selection =
+const COORDINATOR_SELECTION: Selection =
     Selection { eligible: &[MemberState::Alive, MemberState::Suspect], max_candidates: 8 };
 /// Opcode that acquires or renews a lock.
-const ACQUIRE: u8 = 1;
+const OP_ACQUIRE: u8 = 1;
 /// Opcode that releases a lock.
-const RELEASE: u8 = 2;
+const OP_RELEASE: u8 = 2;
 /// Polling interval while another host holds the lock.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long to wait for a lock.
@@ -122,7 +122,7 @@ impl RowLocks {
         let mut locks = LockTable::default();
         let handle = move |_, request| ready(Ok(Reply::Now(locks.handle(request, Instant::now()))));
         tokio::spawn(rpc::serve(db.serve(topic).await?, Request::decode, handle));
-        Ok(Self { client: coordinator::Client::new(db, topic, SELECTION) })
+        Ok(Self { client: coordinator::Client::new(db, topic, COORDINATOR_SELECTION) })
     }
 
     /// Waits until this host holds the lock on a row.
@@ -157,7 +157,7 @@ impl RowLocks {
         let Some(coordinator) = lock.coordinator else { return };
         let request = Request::Release(lock.key, lock.ticket, lock.written.unwrap_or(lock.last));
         // If the request is lost, the lease expires.
-        self.client.ask_node(coordinator, &request.encode()).await;
+        self.client.send_to_node(coordinator, &request.encode()).await;
     }
 
     /// Requests or renews a lock. Returns the coordinator and, if the lock was granted, the stamp of the last
@@ -183,9 +183,9 @@ enum Request {
 impl Request {
     fn encode(self) -> Vec<u8> {
         match self {
-            Self::Acquire(key, ticket) => coordinator::encode(ACQUIRE, key, &ticket),
+            Self::Acquire(key, ticket) => coordinator::encode(OP_ACQUIRE, key, &ticket),
             Self::Release(key, ticket, last) => coordinator::encode(
-                RELEASE,
+                OP_RELEASE,
                 key,
                 &[ticket.as_slice(), &encode_stamp(last)].concat(),
             ),
@@ -196,8 +196,8 @@ impl Request {
         let (opcode, key, payload) = coordinator::decode(body)?;
         let (ticket, rest) = payload.split_first_chunk()?;
         match opcode {
-            ACQUIRE => Some(Self::Acquire(key, *ticket)),
-            RELEASE => Some(Self::Release(key, *ticket, decode_stamp(rest)?)),
+            OP_ACQUIRE => Some(Self::Acquire(key, *ticket)),
+            OP_RELEASE => Some(Self::Release(key, *ticket, decode_stamp(rest)?)),
             _ => None,
         }
     }
@@ -317,7 +317,7 @@ mod tests {
         let mut eligible: Vec<_> = nodes.filter(|node| node.0[0] % 5 < 2).collect();
         for key in (0..50).map(|n| [n; 16]) {
             eligible.sort_by_key(|node| std::cmp::Reverse(rendezvous::bid(&key, node)));
-            assert_eq!(SELECTION.candidates(&key, members.clone()), eligible[..8]);
+            assert_eq!(COORDINATOR_SELECTION.candidates(&key, members.clone()), eligible[..8]);
         }
     }
 
@@ -395,11 +395,11 @@ mod tests {
     #[test]
     fn what_is_not_understood_is_left_alone() {
         let (mut locks, now) = (LockTable::default(), Instant::now());
-        for body in [&[][..], &[ACQUIRE; 24], &[RELEASE; 25], &[9; 49]] {
+        for body in [&[][..], &[OP_ACQUIRE; 24], &[OP_RELEASE; 25], &[9; 49]] {
             assert_eq!(Request::decode(body), None, "{body:?}");
         }
         assert_eq!(
-            Request::decode(&[ACQUIRE; 25])
+            Request::decode(&[OP_ACQUIRE; 25])
                 .map(|request| decode_stamp(&locks.handle(request, now))),
             Some(Some(Stamp::default()))
         );

@@ -73,7 +73,7 @@ pub(crate) fn ask_all<T: Copy, F: Future>(
     // Built outside the future: rustc cannot prove it `Send` if it holds the caller's iterator closures.
     let mut calls = Vec::new();
     for (index, target) in targets.into_iter().enumerate() {
-        calls.push(tagged((index, target), ask(target)));
+        calls.push(with_tag((index, target), ask(target)));
     }
     async move {
         let mut results: Vec<_> = stream::iter(calls).buffer_unordered(limit).collect().await;
@@ -82,7 +82,7 @@ pub(crate) fn ask_all<T: Copy, F: Future>(
     }
 }
 
-async fn tagged<T, F: Future>(tag: T, future: F) -> (T, F::Output) {
+async fn with_tag<T, F: Future>(tag: T, future: F) -> (T, F::Output) {
     (tag, future.await)
 }
 

@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 use crate::{ipam::Ipam, tables::Tables};
 
 /// How long an unused scope is kept, in case another endpoint is attached soon.
-const LINGER: Duration = Duration::from_secs(30);
+const LEAVE_DELAY: Duration = Duration::from_secs(30);
 /// How long to wait for a network's rows. An isolated node then continues with its local rows.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -70,7 +70,7 @@ impl Scopes {
     }
 
     pub(crate) fn lease(&self, network: NetworkId) -> Lease {
-        *counts(&self.leases).leases.entry(network).or_default() += 1;
+        *lock_counts(&self.leases).leases.entry(network).or_default() += 1;
         Lease { leases: Arc::clone(&self.leases), network }
     }
 
@@ -120,16 +120,16 @@ impl Scopes {
 
     /// Leaves a scope after a delay, once it has no leases.
     pub(crate) fn leave_later(&self, network: NetworkId) {
-        if !counts(&self.leases).leaving.insert(network) {
+        if !lock_counts(&self.leases).leaving.insert(network) {
             return;
         }
         let scopes = self.clone();
         tokio::spawn(async move {
-            sleep(LINGER).await;
+            sleep(LEAVE_DELAY).await;
             while scopes.is_needed(network) {
-                sleep(LINGER).await;
+                sleep(LEAVE_DELAY).await;
             }
-            counts(&scopes.leases).leaving.remove(&network);
+            lock_counts(&scopes.leases).leaving.remove(&network);
             scopes.leave_if_idle(network).await;
         });
     }
@@ -147,13 +147,13 @@ impl Scopes {
     }
 
     fn is_needed(&self, network: NetworkId) -> bool {
-        counts(&self.leases).leases.contains_key(&network)
+        lock_counts(&self.leases).leases.contains_key(&network)
     }
 }
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        let leases = &mut counts(&self.leases).leases;
+        let leases = &mut lock_counts(&self.leases).leases;
         if let Some(count) = leases.get_mut(&self.network) {
             *count = count.saturating_sub(1);
             if *count == 0 {
@@ -164,6 +164,6 @@ impl Drop for Lease {
 }
 
 /// Ignores lock poisoning. Each count changes in a single step, so a panic cannot leave it inconsistent.
-fn counts(leases: &Leases) -> MutexGuard<'_, LeaseCounts> {
+fn lock_counts(leases: &Leases) -> MutexGuard<'_, LeaseCounts> {
     leases.lock().unwrap_or_else(PoisonError::into_inner)
 }

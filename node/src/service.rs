@@ -29,12 +29,12 @@ fn notify(states: &[NotifyState<'_>]) {
 }
 
 /// Notifies systemd that the node is running and its control socket is ready.
-pub(crate) fn ready(status: &str) {
+pub(crate) fn notify_ready(status: &str) {
     notify(&[NotifyState::Ready, NotifyState::Status(status)]);
 }
 
-/// Notifies systemd that a reload has started. Call [`ready`] when it completes.
-pub(crate) fn reloading() {
+/// Notifies systemd that a reload has started. Call [`notify_ready`] when it completes.
+pub(crate) fn notify_reloading() {
     match NotifyState::monotonic_usec_now() {
         Ok(now) => notify(&[NotifyState::Reloading, now]),
         Err(_) => notify(&[NotifyState::Reloading]),
@@ -42,12 +42,12 @@ pub(crate) fn reloading() {
 }
 
 /// Notifies systemd that the node is stopping.
-pub(crate) fn stopping() {
+pub(crate) fn notify_stopping() {
     notify(&[NotifyState::Stopping]);
 }
 
 /// Resets systemd's watchdog timer.
-pub(crate) fn alive() {
+pub(crate) fn notify_watchdog() {
     notify(&[NotifyState::Watchdog]);
 }
 

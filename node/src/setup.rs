@@ -78,13 +78,13 @@ pub(crate) fn config_show(
             group = &setting.group;
         }
         let line = settings::file_line(&setting.name, setting.value.clone());
-        writeln!(out, "{line:<36} # {}", remark(setting))?;
+        writeln!(out, "{line:<36} # {}", setting_annotation(setting))?;
     }
     Ok(())
 }
 
 /// Describes a setting's unit, source and default, and whether it is reloadable.
-fn remark(setting: &Setting) -> String {
+fn setting_annotation(setting: &Setting) -> String {
     let mut remark = format!("{}, {}", setting.unit, setting.origin);
     if setting.value != setting.default {
         let default = setting.default.as_deref().unwrap_or("not set");
@@ -103,7 +103,7 @@ pub(crate) async fn init(
     out: &mut dyn Write,
 ) -> Result<(), Failure> {
     resolved.check_founding()?;
-    warn(resolved);
+    print_setting_warnings(resolved);
     let config = resolved.settings.to_node_config();
     let (dir, founding) = (config.state_dir.clone(), PoolSettings::from(&resolved.settings));
     if wireguard {
@@ -120,32 +120,32 @@ pub(crate) async fn init(
     let token = NetDb::init_at(protocol, &config, prepare).await.map_err(Failure::new)?;
     writeln!(out, "{}", token.text)?;
     out.flush()?;
-    note(&format!("Created a new cluster with state directory {}.", config.state_dir.display()));
+    print_note(&format!("Created a new cluster with state directory {}.", config.state_dir.display()));
     let port = resolved.settings.wireguard_port.map_or(wireguard::DEFAULT_PORT, NonZeroU16::get);
     // Test the firewall before the daemon starts its own tests.
     let closed = founder::examine(&resolved.settings, wireguard.then_some(port));
     start_service(resolved).await?;
     if protocol < LAST_VERSION {
-        note(&format!(
+        print_note(&format!(
             "The cluster will upgrade from protocol version {protocol} ten minutes after it starts, unless a host \
              running an older release has joined by then."
         ));
     }
     if wireguard {
         let joining = config.listen.port();
-        note(&format!(
+        print_note(&format!(
             "Allow incoming traffic to this host on UDP port {port} (for WireGuard) and TCP port {joining} (for joining)."
         ));
     }
-    note(
+    print_note(
         "To add a host, run `netnode join TOKEN ADDRESS` on it with the token above and this host's address.\nThe \
          token is valid for 24 hours. Keep it secret.",
     );
     for finding in &closed {
-        note(&format!("warning: {}.", settings::escape_message(&finding.what)));
+        print_note(&format!("warning: {}.", settings::escape_message(&finding.what)));
     }
     if closed.iter().any(|finding| finding.is_safe) {
-        note(&format!("Run `{FIX}` on this host to add the required firewall rules."));
+        print_note(&format!("Run `{FIX}` on this host to add the required firewall rules."));
     }
     Ok(())
 }
@@ -154,14 +154,14 @@ pub(crate) async fn init(
 /// whether the daemon was started.
 async fn start_service(resolved: &Resolved) -> Result<bool, Failure> {
     if !service::has_unit().await {
-        note(
+        print_note(
             "Run `netnode` to start the daemon. For Docker, add `--docker-plugin /run/docker/plugins/netnode.sock`.",
         );
         return Ok(false);
     }
     let others = settings::differences_from_service(resolved);
     if !others.is_empty() {
-        note(&format!(
+        print_note(&format!(
             "{UNIT} was not started because it would not use the settings that you passed to this command. Add these \
              lines to {DEFAULT_CONFIG}, then run `systemctl restart {UNIT}`:\n{}",
             others.join("\n")
@@ -174,7 +174,7 @@ async fn start_service(resolved: &Resolved) -> Result<bool, Failure> {
     let started = if let Ok(started) = timeout(PROGRESS_NOTE_DELAY, &mut starting).await {
         started
     } else {
-        note(&format!(
+        print_note(&format!(
             "Waiting for {UNIT}, which starts once the network is online. Run `systemctl list-jobs` to see what \
              systemd is waiting for. If you press Ctrl-C, the service will still start."
         ));
@@ -191,7 +191,7 @@ async fn start_service(resolved: &Resolved) -> Result<bool, Failure> {
         ))
         .with_hint(why));
     }
-    note(&format!("Started {UNIT}."));
+    print_note(&format!("Started {UNIT}."));
     Ok(true)
 }
 
@@ -227,7 +227,7 @@ fn prepare_member(state_dir: &Path, replaces: Option<NodeId>) -> io::Result<()> 
 }
 
 /// Returns the initial cluster settings, if this node created its cluster.
-pub(crate) fn founding(state_dir: &Path) -> Result<Option<PoolSettings>, Failure> {
+pub(crate) fn load_founder_pools(state_dir: &Path) -> Result<Option<PoolSettings>, Failure> {
     let path = state_dir.join(FOUNDER_FILE);
     let unusable = |what: &dyn std::fmt::Display| {
         Failure::new(format!("failed to load {}: {what}", path.display()))
@@ -254,7 +254,7 @@ pub(crate) async fn join(
     replaces: Option<&str>,
     out: &mut dyn Write,
 ) -> Result<(), Failure> {
-    warn(resolved);
+    print_setting_warnings(resolved);
     contacts::reject_tokens(peers)?;
     let config = resolved.settings.to_node_config();
     let token = if token == "-" { read_token(&mut io::stdin().lock())? } else { token.to_owned() };
@@ -269,7 +269,7 @@ pub(crate) async fn join(
         }
         newcomer => newcomer?,
     };
-    note_warnings(&warnings);
+    print_warnings(&warnings);
     let (addresses, stored) =
         joining::prepare(&newcomer, Host::from(&resolved.settings), &given).await?;
     if stored.is_none() && dual_stack.listen != config.listen {
@@ -287,20 +287,20 @@ pub(crate) async fn join(
     writeln!(out, "joined cluster {} as host {}", joined.cluster, joined.node)?;
     out.flush()?;
     if let Some(off_us) = joined.clock_off {
-        let (seconds, way) = (off_us.unsigned_abs() / 1_000_000, direction(off_us));
-        note(&format!(
+        let (seconds, way) = (off_us.unsigned_abs() / 1_000_000, clock_offset_direction(off_us));
+        print_note(&format!(
             "warning: this host's clock is {seconds} s {way} the rest of the cluster; run `timedatectl set-ntp true`."
         ));
     }
     if joined.name_taken {
-        note(&format!(
+        print_note(&format!(
             "warning: another running host has the same name. To rename this host, set `name = \"NEW-NAME\"` in \
              {DEFAULT_CONFIG}. If the other host is an earlier installation of this machine, wait until it is listed \
              as failed, then run `netdbctl doctor` for instructions."
         ));
     }
     if let Some(old) = replaces {
-        note(&format!(
+        print_note(&format!(
             "This host will take over the address ranges of host {old} once netnode is running and all other hosts \
              are reachable."
         ));
@@ -308,7 +308,7 @@ pub(crate) async fn join(
     if start_service(resolved).await? {
         print_faults(&resolved.settings.socket).await;
     } else {
-        note("Then run `netdbctl doctor` to check connectivity to the other hosts.");
+        print_note("Then run `netdbctl doctor` to check connectivity to the other hosts.");
     }
     Ok(())
 }
@@ -335,7 +335,7 @@ async fn rejoin(
         }
         error => Failure::new(error),
     })?;
-    note_warnings(&rejoined.warnings);
+    print_warnings(&rejoined.warnings);
     let member = settings::escape_message(&rejoined.member);
     if !rejoined.is_connected {
         let failure =
@@ -350,46 +350,46 @@ async fn rejoin(
 /// Prints the faults that prevent the new member from reaching other hosts.
 async fn print_faults(socket: &Path) {
     let Ok(Ok(found)) = timeout(DIAGNOSIS_TIMEOUT, Client::new(socket).doctor()).await else {
-        return note("Run `netdbctl doctor` to check connectivity to the other hosts.");
+        return print_note("Run `netdbctl doctor` to check connectivity to the other hosts.");
     };
     // A rule that overlays will need is worth adding now.
     let is_down = |finding: &&Finding| finding.cause == Cause::Down && found.members == 0;
     for finding in found.findings.iter().filter(|it| it.is_fault || it.is_safe || is_down(it)) {
         let text = if finding.is_safe { finding.what.clone() } else { finding.told() };
-        note(&format!("warning: {}.", settings::escape_message(&text)));
+        print_note(&format!("warning: {}.", settings::escape_message(&text)));
     }
     if found.findings.iter().any(|finding| finding.is_safe) {
-        note(&format!("Run `{FIX}` on this host to add the required firewall rules."));
+        print_note(&format!("Run `{FIX}` on this host to add the required firewall rules."));
     } else if found.members == 0 {
-        note(
+        print_note(
             "No other host has responded yet. To find the cause, run `netdbctl doctor` on this host and on the other \
              hosts.",
         );
     } else if !found.findings.iter().any(|finding| finding.is_fault) {
         let others = if found.members == 1 { "host" } else { "hosts" };
-        note(&format!(
+        print_note(&format!(
             "No faults were found between this host and {} other {others}.",
             found.members
         ));
     }
 }
 
-fn direction(off_us: i64) -> &'static str {
+fn clock_offset_direction(off_us: i64) -> &'static str {
     if off_us > 0 { "ahead of" } else { "behind" }
 }
 
-fn warn(resolved: &Resolved) {
-    note_warnings(&resolved.warnings);
+fn print_setting_warnings(resolved: &Resolved) {
+    print_warnings(&resolved.warnings);
 }
 
-fn note_warnings(warnings: &[impl std::fmt::Display]) {
+fn print_warnings(warnings: &[impl std::fmt::Display]) {
     for warning in warnings {
-        note(&format!("warning: {}", settings::escape_message(&warning.to_string())));
+        print_note(&format!("warning: {}", settings::escape_message(&warning.to_string())));
     }
 }
 
 /// Prints a note to standard error, ignoring write errors.
-fn note(text: &str) {
+fn print_note(text: &str) {
     let _ = writeln!(io::stderr(), "{text}");
 }
 

@@ -49,15 +49,15 @@ impl StateFile {
         let bytes = match fs::read(&self.path) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(T::default()),
-            Err(error) => return Err(self.failed(error)),
+            Err(error) => return Err(self.wrap_error(error)),
         };
-        let unreadable = |error: serde_json::Error| self.failed(error.into());
+        let unreadable = |error: serde_json::Error| self.wrap_error(error.into());
         let Version { version } = serde_json::from_slice(&bytes).map_err(unreadable)?;
         if version != VERSION {
             let message = format!(
                 "file format version {version} is not supported by this release of netnode"
             );
-            return Err(self.failed(io::Error::new(io::ErrorKind::InvalidData, message)));
+            return Err(self.wrap_error(io::Error::new(io::ErrorKind::InvalidData, message)));
         }
         serde_json::from_slice(&bytes).map_err(unreadable)
     }
@@ -72,7 +72,7 @@ impl StateFile {
     /// Replaces the file; the new content is durable when this returns.
     pub(crate) fn save<T: Serialize>(&self, content: &T) -> Result<(), StateFileError> {
         let text = serde_json::to_vec(&Versioned { version: VERSION, content });
-        self.write(&text.map_err(|error| self.failed(error.into()))?)
+        self.write(&text.map_err(|error| self.wrap_error(error.into()))?)
     }
 
     /// Like [`Self::save`], but `add` appends serialised JSON fields, such as `"names":["web"]`.
@@ -81,17 +81,17 @@ impl StateFile {
         add: impl FnOnce(&mut String) -> Result<(), serde_json::Error>,
     ) -> Result<(), StateFileError> {
         let mut json = format!(r#"{{"version":{VERSION},"#);
-        add(&mut json).map_err(|error| self.failed(error.into()))?;
+        add(&mut json).map_err(|error| self.wrap_error(error.into()))?;
         json.push('}');
         self.write(json.as_bytes())
     }
 
     fn write(&self, text: &[u8]) -> Result<(), StateFileError> {
         files::replace(&self.path, text, Fsync::FileAndDirectory)
-            .map_err(|error| self.failed(error))
+            .map_err(|error| self.wrap_error(error))
     }
 
-    fn failed(&self, error: io::Error) -> StateFileError {
+    fn wrap_error(&self, error: io::Error) -> StateFileError {
         StateFileError { path: self.path.clone(), error: Arc::new(error) }
     }
 }

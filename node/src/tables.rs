@@ -36,7 +36,7 @@ const NETWORK_TABLES: [&str; 6] =
 /// Capacity of the task's request queue. Senders wait while it is full.
 const MAX_REQUESTS: usize = 128;
 /// Maximum number of names kept for removed networks. At the limit, an arbitrary name is evicted.
-const MAX_REMOVED: usize = 1024;
+const MAX_REMOVED_NAMES: usize = 1024;
 
 /// Why the table reader failed to start.
 #[derive(Debug, thiserror::Error)]
@@ -161,10 +161,10 @@ impl Reader {
         loop {
             let mut requests = Vec::new();
             tokio::select! {
-                event = next(&mut self.watches) => {
+                event = next_event(&mut self.watches) => {
                     self.handle_event(&event.ok_or(Stopped)?);
                     // Publish ready events as one batch. tokio's cooperative scheduling bounds its size.
-                    while let Some(event) = next(&mut self.watches).now_or_never().flatten() {
+                    while let Some(event) = next_event(&mut self.watches).now_or_never().flatten() {
                         self.handle_event(&event);
                     }
                 }
@@ -216,7 +216,7 @@ impl Reader {
                     for (index, _) in (0..).zip(&record.subnets) {
                         self.ipam.close(SpaceId::Subnet(id, index), false).await?;
                     }
-                    self.removed.note(id, record.name);
+                    self.removed.insert_name(id, record.name);
                 }
                 Output::Users(space, source, users) => {
                     self.ipam.change_users(space, source, users).await?;
@@ -256,7 +256,7 @@ impl Reader {
 }
 
 /// The next event of any of these watches. Cancel-safe.
-async fn next(watches: &mut [Watch]) -> Option<Event> {
+async fn next_event(watches: &mut [Watch]) -> Option<Event> {
     select_all(watches.iter_mut().map(|watch| Box::pin(watch.next()))).await.0
 }
 
@@ -278,9 +278,9 @@ fn publish_if_changed<T: Clone>(
 struct RemovedNames(Arc<Mutex<BTreeMap<NetworkId, Name>>>);
 
 impl RemovedNames {
-    fn note(&self, network: NetworkId, name: Name) {
+    fn insert_name(&self, network: NetworkId, name: Name) {
         let mut names = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if names.len() >= MAX_REMOVED {
+        if names.len() >= MAX_REMOVED_NAMES {
             names.pop_first();
         }
         names.insert(network, name);
@@ -299,8 +299,8 @@ mod tests {
     fn names_of_removed_networks_are_remembered_up_to_a_limit() {
         let removed = RemovedNames::default();
         let id = |number: usize| NetworkId((number as u128).to_be_bytes());
-        (0..=MAX_REMOVED).for_each(|number| removed.note(id(number), Name::new("web").unwrap()));
+        (0..=MAX_REMOVED_NAMES).for_each(|number| removed.insert_name(id(number), Name::new("web").unwrap()));
         assert_eq!(removed.name(id(0)), None);
-        assert!((1..=MAX_REMOVED).all(|number| removed.name(id(number)).is_some()));
+        assert!((1..=MAX_REMOVED_NAMES).all(|number| removed.name(id(number)).is_some()));
     }
 }

@@ -47,7 +47,7 @@ impl Control {
             addresses: record.addresses.iter().map(ToString::to_string).collect(),
             mac: record.mac.to_string(),
             mtu: Some(record.mtu),
-            backend: record.backend.as_ref().map(endpoints::backend),
+            backend: record.backend.as_ref().map(endpoints::backend_to_api),
             state,
             works: is_up,
             ..Endpoint::default()

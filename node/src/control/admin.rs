@@ -266,8 +266,8 @@ pub(super) async fn reload(
     State(control): State<Arc<Control>>,
 ) -> Result<Json<Reloaded>, ApiError> {
     let (reply, answer) = oneshot::channel();
-    control.commands.send(DaemonCommand::Reload(reply)).await.map_err(|_| stopping())?;
-    let reloaded = answer.await.map_err(|_| stopping())??;
+    control.commands.send(DaemonCommand::Reload(reply)).await.map_err(|_| stopping_problem())?;
+    let reloaded = answer.await.map_err(|_| stopping_problem())??;
     control.record_event(Kind::Host, control.db.name().as_str(), None, "settings reloaded").await;
     Ok(Json(reloaded))
 }
@@ -276,11 +276,11 @@ pub(super) async fn settings(
     State(control): State<Arc<Control>>,
 ) -> Result<Json<Vec<Setting>>, ApiError> {
     let (reply, answer) = oneshot::channel();
-    control.commands.send(DaemonCommand::Settings(reply)).await.map_err(|_| stopping())?;
-    Ok(Json(answer.await.map_err(|_| stopping())?))
+    control.commands.send(DaemonCommand::Settings(reply)).await.map_err(|_| stopping_problem())?;
+    Ok(Json(answer.await.map_err(|_| stopping_problem())?))
 }
 
-fn stopping() -> Problem {
+fn stopping_problem() -> Problem {
     Problem::new(Code::Stopping, "netnode is stopping")
 }
 
@@ -288,8 +288,8 @@ pub(super) async fn leave(State(control): State<Arc<Control>>) -> Result<Json<Le
     control.record_event(Kind::Host, control.db.name().as_str(), None, "leaving the cluster").await;
     let Json(wireguard) = super::wireguard::show(State(Arc::clone(&control))).await?;
     let (reply, answer) = oneshot::channel();
-    control.commands.send(DaemonCommand::Leave(reply)).await.map_err(|_| stopping())?;
-    let mut left = answer.await.map_err(|_| stopping())??;
+    control.commands.send(DaemonCommand::Leave(reply)).await.map_err(|_| stopping_problem())?;
+    let mut left = answer.await.map_err(|_| stopping_problem())??;
     left.warnings.extend(wireguard.leave_warning(&control.db.id().to_string()));
     Ok(Json(left))
 }

@@ -32,7 +32,7 @@ pub(super) async fn repair(control: Arc<Control>) -> Option<()> {
         sleep(SCAN_INTERVAL).await;
         networks.mark_unchanged();
         services.mark_unchanged();
-        let found = find(&control).await.ok()?;
+        let found = find_clashes(&control).await.ok()?;
         if found.is_empty() {
             tokio::select! {
                 changed = networks.changed() => changed.ok()?,
@@ -40,11 +40,11 @@ pub(super) async fn repair(control: Arc<Control>) -> Option<()> {
             }
             continue;
         }
-        sleep(SCAN_INTERVAL + DELAY_PER_RANK * rank(&control).await.ok()?).await;
+        sleep(SCAN_INTERVAL + DELAY_PER_RANK * own_rank(&control).await.ok()?).await;
         if !control.networks.ipam().is_trusted() {
             continue;
         }
-        for clash in find(&control).await.ok()?.into_iter().filter(|it| found.contains(it)) {
+        for clash in find_clashes(&control).await.ok()?.into_iter().filter(|it| found.contains(it)) {
             // The clash stays visible in `ls` and `doctor`, and the next round tries again.
             if let Err(error) = repair_one(&control, clash).await {
                 tracing::debug!(?clash, "failed to resolve a network or service conflict: {error}");
@@ -53,7 +53,7 @@ pub(super) async fn repair(control: Arc<Control>) -> Option<()> {
     }
 }
 
-async fn find(control: &Control) -> Result<Vec<Clash>, Stopped> {
+async fn find_clashes(control: &Control) -> Result<Vec<Clash>, Stopped> {
     let mut vips = control.services.conflicting_vips();
     vips.extend(control.endpoints.addresses.vips_to_replace().await?);
     let vnis = control.networks.with_vni_conflict().into_iter().map(Clash::Vni);
@@ -62,7 +62,7 @@ async fn find(control: &Control) -> Result<Vec<Clash>, Stopped> {
 }
 
 /// Returns the number of live hosts that attempt a repair before this host.
-async fn rank(control: &Control) -> Result<u32, Stopped> {
+async fn own_rank(control: &Control) -> Result<u32, Stopped> {
     let members = control.db.members().await?;
     let alive = members.iter().filter(|info| info.state == MemberState::Alive);
     let before = alive.filter(|info| info.member.id < control.db.id()).take(MAX_RANK);

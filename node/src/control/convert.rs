@@ -29,13 +29,13 @@ impl RowConverter<'_> {
         rows::Row {
             network: network.to_owned(),
             table: entry.row.table.to_string(),
-            lifetime: lifetime(entry.row.lifetime),
+            lifetime: lifetime_to_api(entry.row.lifetime),
             key: Payload::from(&*entry.row.key),
-            value: value(network, entry),
-            decoded: decoded(network, entry),
+            value: value_to_api(network, entry),
+            decoded: decode_fields(network, entry),
             owner: owner.map(|owner| owner.to_string()),
             owner_name: owner.and_then(|owner| self.names.of(owner).map(ToOwned::to_owned)),
-            dot: dot(entry.dot),
+            dot: dot_to_api(entry.dot),
             stamp_us: entry.at,
             age_ms: self.now_us.saturating_sub(entry.at) / 1000,
             state: row_state(state),
@@ -48,8 +48,8 @@ impl RowConverter<'_> {
         match &event.kind {
             EventKind::Created { new } => rows::WatchEvent::Created { row: row(new) },
             EventKind::Updated { old, new } => {
-                let value = value(event.network.as_str(), old);
-                let old = rows::Old { value, dot: dot(old.dot), stamp_us: old.at };
+                let value = value_to_api(event.network.as_str(), old);
+                let old = rows::Old { value, dot: dot_to_api(old.dot), stamp_us: old.at };
                 rows::WatchEvent::Updated { row: row(new), old }
             }
             EventKind::Deleted { old, reason } => {
@@ -67,20 +67,20 @@ pub(super) fn cluster_time(clock_offset_us: i64) -> u64 {
     own.saturating_add_signed(clock_offset_us)
 }
 
-fn value(network: &str, entry: &Entry) -> Payload {
+fn value_to_api(network: &str, entry: &Entry) -> Payload {
     let secret = network == CLUSTER_NETWORK && &*entry.row.table == SECRET_TABLE;
     let bytes = entry.value.as_deref().filter(|_| !secret);
     Payload::from(bytes.unwrap_or_default())
 }
 
 /// Decodes the fields of a row in one of `netdb`'s internal tables. Returns `None` for other tables.
-fn decoded(network: &str, entry: &Entry) -> Option<BTreeMap<String, String>> {
+fn decode_fields(network: &str, entry: &Entry) -> Option<BTreeMap<String, String>> {
     let value = entry.value.as_deref().filter(|_| network == CLUSTER_NETWORK)?;
     let fields = netdb::describe(&entry.row.table, &entry.row.key, value)?;
     Some(fields.into_iter().map(|(name, text)| (name.to_owned(), text)).collect())
 }
 
-pub(super) fn dot(dot: netdb::Dot) -> rows::Dot {
+pub(super) fn dot_to_api(dot: netdb::Dot) -> rows::Dot {
     rows::Dot {
         node: dot.writer.node.to_string(),
         generation: dot.writer.generation.0,
@@ -89,14 +89,14 @@ pub(super) fn dot(dot: netdb::Dot) -> rows::Dot {
     }
 }
 
-pub(super) fn lifetime(lifetime: Lifetime) -> rows::Lifetime {
+pub(super) fn lifetime_to_api(lifetime: Lifetime) -> rows::Lifetime {
     match lifetime {
         Lifetime::Owner => rows::Lifetime::Owner,
         Lifetime::Cluster => rows::Lifetime::Cluster,
     }
 }
 
-pub(super) fn operation(operation: rows::Operation) -> Operation {
+pub(super) fn operation_from_api(operation: rows::Operation) -> Operation {
     match operation {
         rows::Operation::Create => Operation::Create,
         rows::Operation::Update => Operation::Update,
@@ -105,7 +105,7 @@ pub(super) fn operation(operation: rows::Operation) -> Operation {
     }
 }
 
-pub(super) fn to_lifetime(lifetime: rows::Lifetime) -> Lifetime {
+pub(super) fn lifetime_from_api(lifetime: rows::Lifetime) -> Lifetime {
     match lifetime {
         rows::Lifetime::Owner => Lifetime::Owner,
         rows::Lifetime::Cluster => Lifetime::Cluster,
@@ -184,10 +184,10 @@ pub(super) fn keys(info: &KeysInfo) -> keys::Keys {
         })
         .collect();
     keys.sort_by_key(|key| (!key.primary, std::cmp::Reverse(key.epoch)));
-    keys::Keys { keys, rotation: rotation(&info.rotation), live: info.live, stragglers: Vec::new() }
+    keys::Keys { keys, rotation: rotation_to_api(&info.rotation), live: info.live, stragglers: Vec::new() }
 }
 
-fn rotation(step: &RotationStep) -> keys::Rotation {
+fn rotation_to_api(step: &RotationStep) -> keys::Rotation {
     let to_api = |key: &dyn ToString, waiting_for: &[NodeId]| keys::RotationStep {
         key: key.to_string(),
         waiting_for: waiting_for.iter().map(ToString::to_string).collect(),

@@ -38,7 +38,7 @@ pub(super) async fn debug(State(control): State<Arc<Control>>) -> Result<Json<De
         drops,
         watch_events,
         networks: node.networks.iter().map(|network| shown.network(network)).collect(),
-        links: node.links.iter().map(|(id, link)| shown.link(*id, link)).collect(),
+        links: node.links.iter().map(|(id, link)| shown.link_to_api(*id, link)).collect(),
         timers: node.timers.iter().map(timer).collect(),
         timer_count: node.timer_count,
         next_deadline_us: node.next_deadline.map(micros),
@@ -80,10 +80,10 @@ impl Converter<'_> {
             written: network.written,
             received: format!("{:016x}", network.received),
             held: format!("{:016x}", network.held),
-            writers: network.writers.iter().map(|writer| self.writer(writer)).collect(),
+            writers: network.writers.iter().map(|writer| self.writer_to_api(writer)).collect(),
             writer_count: network.writer_count,
             retired: network.retired,
-            aside: network.aside.iter().map(|entry| self.aside(entry)).collect(),
+            aside: network.aside.iter().map(|entry| self.aside_to_api(entry)).collect(),
             aside_count: network.aside_count,
             children: network.children.iter().map(child).collect(),
             next_compare_us: micros(next_compare),
@@ -93,11 +93,11 @@ impl Converter<'_> {
         }
     }
 
-    fn writer(&self, shown: &WriterInsides) -> Writer {
+    fn writer_to_api(&self, shown: &WriterInsides) -> Writer {
         let missing = |(after, through)| Missing { from: after + 1, through };
         Writer {
             writer: self.names.who(shown.writer.node),
-            lifetime: convert::lifetime(shown.writer.lifetime),
+            lifetime: convert::lifetime_to_api(shown.writer.lifetime),
             generation: shown.writer.generation.0,
             attachment: shown.writer.attachment,
             contiguous: shown.contiguous,
@@ -106,17 +106,17 @@ impl Converter<'_> {
         }
     }
 
-    fn aside(&self, entry: &Entry) -> Aside {
+    fn aside_to_api(&self, entry: &Entry) -> Aside {
         Aside {
             table: entry.row.table.to_string(),
             key: Payload::from(&*entry.row.key),
-            dot: convert::dot(entry.dot),
+            dot: convert::dot_to_api(entry.dot),
             stamp_us: entry.at,
             ahead_ms: entry.at.saturating_sub(self.now_us) / 1000,
         }
     }
 
-    fn link(&self, id: NodeId, link: &LinkInfo) -> Link {
+    fn link_to_api(&self, id: NodeId, link: &LinkInfo) -> Link {
         Link {
             node: self.names.who(id),
             queued: link.queued,

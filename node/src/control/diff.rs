@@ -35,7 +35,7 @@ pub(super) async fn diff(
         None => None,
     };
     let found = control.db.diff(left, right, network.as_ref()).await;
-    let found = found.map_err(|error| problem(&names, &error))?;
+    let found = found.map_err(|error| diff_problem(&names, &error))?;
     let now_us = cluster_time(control.db.info().await?.node.clock_offset);
     let shown = Converter { names: &names, now_us };
     let networks: Vec<NetworkDiff> = found.networks.iter().map(|n| shown.network(n)).collect();
@@ -57,7 +57,7 @@ fn name_or_id(names: &Names, node: NodeId) -> String {
     names.of(node).map_or_else(|| node.to_string(), ToOwned::to_owned)
 }
 
-fn problem(names: &Names, error: &DiffError) -> Problem {
+fn diff_problem(names: &Names, error: &DiffError) -> Problem {
     let name = |node: &NodeId| name_or_id(names, *node);
     match error {
         DiffError::Unknown(node) => {
@@ -117,7 +117,7 @@ impl Converter<'_> {
     fn network(&self, found: &netdb::NetworkDiff) -> NetworkDiff {
         NetworkDiff {
             network: found.left.network.to_string(),
-            verdict: verdict(found.verdict),
+            verdict: verdict_to_api(found.verdict),
             left: replica_summary(&found.left),
             right: replica_summary(&found.right),
             writers: found.writers.iter().filter_map(|writer| self.writer(writer)).collect(),
@@ -131,10 +131,10 @@ impl Converter<'_> {
         let progress = |sum: WriterSum| Progress { contiguous: sum.contiguous, rows: sum.rows };
         Some(WriterDiff {
             writer: self.names.who(writer.node),
-            lifetime: convert::lifetime(writer.lifetime),
+            lifetime: convert::lifetime_to_api(writer.lifetime),
             generation: writer.generation.0,
             attachment: writer.attachment,
-            verdict: verdict(found.verdict),
+            verdict: verdict_to_api(found.verdict),
             left: found.left.map(progress),
             right: found.right.map(progress),
         })
@@ -145,7 +145,7 @@ impl Converter<'_> {
         let owner = (row.lifetime == Lifetime::Owner).then(|| self.names.who(row.owner));
         Some(RowDiff {
             table: row.table.to_string(),
-            lifetime: convert::lifetime(row.lifetime),
+            lifetime: convert::lifetime_to_api(row.lifetime),
             key: Payload::from(&*row.key),
             owner,
             left: row_status(&found.left),
@@ -156,7 +156,7 @@ impl Converter<'_> {
     }
 }
 
-fn verdict(verdict: netdb::Verdict) -> Verdict {
+fn verdict_to_api(verdict: netdb::Verdict) -> Verdict {
     match verdict {
         netdb::Verdict::Equal => Verdict::Equal,
         netdb::Verdict::OnItsWay => Verdict::OnItsWay,
@@ -175,8 +175,8 @@ fn replica_summary(sum: &NetworkSum) -> NetworkCopy {
 
 fn row_status(row_status: &netdb::Standing) -> Standing {
     match row_status {
-        netdb::Standing::Held(row) => Standing::Held { dot: convert::dot(row.dot) },
-        netdb::Standing::Deleted(row) => Standing::Deleted { dot: convert::dot(row.dot) },
+        netdb::Standing::Held(row) => Standing::Held { dot: convert::dot_to_api(row.dot) },
+        netdb::Standing::Deleted(row) => Standing::Deleted { dot: convert::dot_to_api(row.dot) },
         netdb::Standing::Gone => Standing::Gone,
         netdb::Standing::NotReceived => Standing::NotReceived,
     }

@@ -47,7 +47,7 @@ pub(super) fn case_conflict(kind: &str, there: &Name, wanted: &Name) -> Problem 
 }
 
 /// Parses and validates an endpoint's DNS aliases.
-pub(super) fn aliases(texts: Vec<String>) -> Result<Aliases, Problem> {
+pub(super) fn parse_aliases(texts: Vec<String>) -> Result<Aliases, Problem> {
     let alias = |text: String| {
         check_alias(&text)?;
         Alias::try_from(text).map_err(|error| error.to_string())
@@ -62,7 +62,7 @@ pub(super) async fn query(
     query: Result<Query<DnsQuery>, QueryRejection>,
 ) -> Result<Json<DnsAnswer>, ApiError> {
     let Query(DnsQuery { endpoint, name, kind }) = query?;
-    let sandbox = control.or_locate(&endpoint, control.endpoints.sandbox_of(&endpoint)).await?;
+    let sandbox = control.with_host_hint(&endpoint, control.endpoints.sandbox_of(&endpoint)).await?;
     let kind = kind.as_deref().unwrap_or(DEFAULT_RECORD_TYPE);
     let explained = control.dns.explain(sandbox, &name, kind).await.map_err(|error| {
         let what = match error {
@@ -81,7 +81,7 @@ async fn backends(control: &Control) -> Result<Backends, ApiError> {
     let tables = control.networks.tables().latest().await?;
     let records = tables.iter().flat_map(|(_, rows)| rows.records());
     let backends = records.filter_map(|(place, record)| {
-        let backend = super::endpoints::backend(record.backend.as_ref()?);
+        let backend = super::endpoints::backend_to_api(record.backend.as_ref()?);
         Some(((place.0, record.addresses.first()?.addr()), backend))
     });
     Ok(backends.collect())
@@ -149,7 +149,7 @@ fn part_to_api(
                 _ if told => None,
                 OwnerStatus::Failed => Some("the endpoint's host is down"),
                 _ if has_vip => Some("clients get the service's virtual IP"),
-                _ => Some(why_unready(addresses.first().and_then(|at| backends.get(&(node, *at))))),
+                _ => Some(unready_reason(addresses.first().and_then(|at| backends.get(&(node, *at))))),
             };
             DnsPart {
                 network,
@@ -169,7 +169,7 @@ fn part_to_api(
     }
 }
 
-fn why_unready(backend: Option<&Backend>) -> &'static str {
+fn unready_reason(backend: Option<&Backend>) -> &'static str {
     match backend.map(|it| (it.state.as_str(), it.health.as_str(), it.weight)) {
         Some(("draining", ..)) => "the backend is draining",
         Some(("disabled", ..)) => "the backend is disabled",

@@ -20,7 +20,7 @@ pub(super) async fn usages(db: &NetDb, only: Option<&ServiceRecord>) -> Result<U
         network: Name::new(CLUSTER_NETWORK).ok(),
         table: Name::new(USAGE).ok(),
         lifetime: Some(Lifetime::Cluster),
-        prefix: only.map(|record| format!("{}/", name_of(record))).unwrap_or_default().into(),
+        prefix: only.map(|record| format!("{}/", service_name(record))).unwrap_or_default().into(),
         ..Filter::default()
     };
     let mut usages = Usages::default();
@@ -32,7 +32,7 @@ pub(super) async fn usages(db: &NetDb, only: Option<&ServiceRecord>) -> Result<U
 
 pub(super) fn service_notes(usages: &Usages, record: &ServiceRecord, names: &Names) -> Vec<Note> {
     let host = |node: &str| names.name_if_up(node.parse().ok()?).map(str::to_owned);
-    usages.notes(name_of(record), &record.network.to_string(), host)
+    usages.notes(service_name(record), &record.network.to_string(), host)
 }
 
 pub(super) fn endpoint_notes(control: &Control, key: Option<&str>) -> Vec<Note> {
@@ -40,7 +40,7 @@ pub(super) fn endpoint_notes(control: &Control, key: Option<&str>) -> Vec<Note> 
     docker.map(|(docker, key)| docker.notes.of_endpoint(key)).unwrap_or_default()
 }
 
-pub(super) fn texts(notes: Vec<Note>) -> Vec<String> {
+pub(super) fn note_texts(notes: Vec<Note>) -> Vec<String> {
     notes.into_iter().map(|note| note.what).collect()
 }
 
@@ -51,7 +51,7 @@ pub(super) async fn findings(control: &Control) -> Vec<Finding> {
     let all: Vec<_> = catalog.iter().map(|(id, listed)| networks::network(id, listed)).collect();
     let differences = netnode_docker::differences(docker, &all).await;
     // An error means that the node is stopping, which ends the diagnosis anyway.
-    let mut notes = notes_of_own_services(control).await.unwrap_or_default();
+    let mut notes = local_service_notes(control).await.unwrap_or_default();
     notes.extend(docker.notes.all());
     notes.extend(blocked_containers(control, &docker.inventory));
     notes.sort_by_key(|note| !note.is_fault);
@@ -77,7 +77,7 @@ fn blocked_containers(control: &Control, inventory: &Inventory) -> Vec<Note> {
     let blocked = |(container, service, port): (&str, Option<&str>, &PublishedPort)| {
         let (holder, _) = open.iter().find(|(record, front)| {
             (front.port, front.protocol.to_string()) == (port.published, port.protocol.clone())
-                && service != Some(name_of(record))
+                && service != Some(service_name(record))
         })?;
         let what = format!(
             "container {container} cannot publish port {}, because service {} already publishes \
@@ -89,12 +89,12 @@ fn blocked_containers(control: &Control, inventory: &Inventory) -> Vec<Note> {
     inventory.read().unstarted_ports().filter_map(blocked).collect()
 }
 
-async fn notes_of_own_services(control: &Control) -> Result<Vec<Note>, Stopped> {
+async fn local_service_notes(control: &Control) -> Result<Vec<Note>, Stopped> {
     let (usages, names) = (usages(&control.db, None).await?, Names::load(&control.db).await?);
     let (own, mut notes) = (control.db.id().to_string(), Vec::new());
     for (_, listed) in control.services.all().iter() {
         let record = &listed.record;
-        if usages.nodes(name_of(record), &record.network.to_string()).contains(&own) {
+        if usages.nodes(service_name(record), &record.network.to_string()).contains(&own) {
             let (subject, all) =
                 (format!("service {}", record.name), service_notes(&usages, record, &names));
             notes.extend(all.iter().map(|note| note.about(&subject)));
@@ -119,6 +119,6 @@ fn mismatch_finding(Difference { name, network, what, is_used }: Difference) -> 
     fault(Cause::Network, message)
 }
 
-fn name_of(record: &ServiceRecord) -> &str {
+fn service_name(record: &ServiceRecord) -> &str {
     listed_as(record.name.as_str(), &record.labels)
 }

@@ -46,7 +46,7 @@ pub(super) async fn serve(
     State(control): State<Arc<Control>>,
     Path(driver): Path<String>,
 ) -> Result<Response, ApiError> {
-    let name = name(&driver)?;
+    let name = parse_driver_name(&driver)?;
     let serving = control.endpoints.planning.register_driver(name.as_str()).ok_or_else(|| {
         let message =
             format!("another process is already registered as driver {driver} on this host");
@@ -70,7 +70,7 @@ pub(super) async fn serve(
 }
 
 /// Validates a driver name. Network records store it in place of an interface name, so the same limits apply.
-pub(super) fn name(text: &str) -> Result<LinkName, Problem> {
+pub(super) fn parse_driver_name(text: &str) -> Result<LinkName, Problem> {
     let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_'));
     let built_in = text.parse::<netnode_plan::records::Driver>().is_ok();
     LinkName::new(text).ok().filter(|_| is_plain && !built_in).ok_or_else(|| {

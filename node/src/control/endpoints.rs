@@ -23,7 +23,7 @@ use netnode_plan::{
 
 use super::{
     Control,
-    dns::{aliases, case_conflict, parse_dns_name},
+    dns::{parse_aliases, case_conflict, parse_dns_name},
     docker, ipam,
     journal::{ATTACHED, is_provisional},
     networks::parse,
@@ -99,7 +99,7 @@ pub(super) async fn detach(
     Path((network, endpoint)): Path<(String, String)>,
 ) -> Result<StatusCode, ApiError> {
     match control.endpoints.detach(&network, &Name::new(&endpoint)?).await {
-        unknown @ Err(DetachError::Unknown(_)) => control.or_locate(&endpoint, unknown).await?,
+        unknown @ Err(DetachError::Unknown(_)) => control.with_host_hint(&endpoint, unknown).await?,
         detached => detached?,
     }
     control.record_event(Kind::Endpoint, &endpoint, Some(&network), "detached").await;
@@ -110,7 +110,7 @@ pub(super) async fn inspect(
     State(control): State<Arc<Control>>,
     Path(endpoint): Path<String>,
 ) -> Result<Json<Endpoint>, ApiError> {
-    let endpoint = control.or_locate(&endpoint, control.endpoints.lookup(&endpoint)).await?;
+    let endpoint = control.with_host_hint(&endpoint, control.endpoints.lookup(&endpoint)).await?;
     Ok(Json(to_api(&control, &endpoint)))
 }
 
@@ -119,8 +119,8 @@ pub(super) async fn change(
     Path(endpoint): Path<String>,
     bytes: Result<Bytes, BytesRejection>,
 ) -> Result<Json<Endpoint>, ApiError> {
-    let wanted = changes(body(bytes)?)?;
-    let before = control.or_locate(&endpoint, control.endpoints.lookup(&endpoint)).await?.local;
+    let wanted = parse_changes(body(bytes)?)?;
+    let before = control.with_host_hint(&endpoint, control.endpoints.lookup(&endpoint)).await?.local;
     if let Some(Some(service)) = &wanted.service {
         check_service(&control, service, before.network)?;
     }
@@ -151,7 +151,7 @@ pub(super) async fn remove(
     State(control): State<Arc<Control>>,
     Path(endpoint): Path<String>,
 ) -> Result<StatusCode, ApiError> {
-    let endpoint = control.or_locate(&endpoint, control.endpoints.lookup(&endpoint)).await?;
+    let endpoint = control.with_host_hint(&endpoint, control.endpoints.lookup(&endpoint)).await?;
     let (detached, local) = (to_api(&control, &endpoint), endpoint.local);
     control.endpoints.detach(&local.network.to_string(), &local.name).await?;
     record_change(&control, &detached, "detached").await;
@@ -168,7 +168,7 @@ pub(super) async fn change_backend(
     let state = state.map(|state| parse("state", &state)).transpose()?;
     let served =
         control.endpoints.update_backend(&endpoint, BackendUpdate { health, state, grace_s }).await;
-    let endpoint = control.or_locate(&endpoint, served).await?;
+    let endpoint = control.with_host_hint(&endpoint, served).await?;
     let changed = to_api(&control, &endpoint);
     if let Some(Backend { service, health, state, .. }) = &changed.backend {
         let what = format!("is {health} and {state} as a backend of {service}");
@@ -213,7 +213,7 @@ fn misspelt_service(control: &Control, name: &Name, network: NetworkId) -> Optio
     all.named(name).is_none().then(|| other.record.name.clone())
 }
 
-fn service(wanted: &AttachEndpoint) -> Result<Option<BackendRequest>, ApiError> {
+fn parse_backend(wanted: &AttachEndpoint) -> Result<Option<BackendRequest>, ApiError> {
     let AttachEndpoint { service, task, weight, .. } = wanted;
     let Some(service) = service else {
         if task.is_some() || weight.is_some() {
@@ -227,21 +227,21 @@ fn service(wanted: &AttachEndpoint) -> Result<Option<BackendRequest>, ApiError> 
     Ok(Some(BackendRequest { name: Name::new(service)?, task, weight: *weight }))
 }
 
-fn changes(wanted: ChangeEndpoint) -> Result<EndpointChanges, ApiError> {
+fn parse_changes(wanted: ChangeEndpoint) -> Result<EndpointChanges, ApiError> {
     let service = |name: String| (!name.is_empty()).then(|| Name::new(&name)).transpose();
     Ok(EndpointChanges {
         name: wanted.name.as_deref().map(parse_dns_name).transpose()?,
-        aliases: wanted.aliases.map(aliases).transpose()?,
+        aliases: wanted.aliases.map(parse_aliases).transpose()?,
         service: wanted.service.map(service).transpose()?,
         task: wanted.task.as_deref().map(parse_dns_name).transpose()?,
         weight: wanted.weight,
-        key: wanted.key.map(key).transpose()?,
+        key: wanted.key.map(validate_key).transpose()?,
         netns: wanted.netns,
     })
 }
 
 /// Validates an endpoint key, which is the caller's own ID for the endpoint.
-fn key(text: String) -> Result<String, ApiError> {
+fn validate_key(text: String) -> Result<String, ApiError> {
     if text.is_empty() || text.len() > MAX_KEY_BYTES {
         let message =
             format!("an endpoint key must be 1 to {MAX_KEY_BYTES} bytes long, not {}", text.len());
@@ -250,7 +250,7 @@ fn key(text: String) -> Result<String, ApiError> {
     Ok(text)
 }
 
-fn limits(
+fn parse_bandwidth(
     Bandwidth { ingress_bps, egress_bps }: Bandwidth,
 ) -> Result<firewall::Bandwidth, Problem> {
     let rates = Bandwidth::RATES_BPS;
@@ -264,7 +264,7 @@ fn limits(
 }
 
 fn attach_request(wanted: AttachEndpoint) -> Result<AttachRequest, ApiError> {
-    let service = service(&wanted)?;
+    let service = parse_backend(&wanted)?;
     let has_overrides = !(wanted.addresses.is_empty() && wanted.aliases.is_empty())
         || wanted.mac.is_some()
         || service.is_some();
@@ -283,7 +283,7 @@ fn attach_request(wanted: AttachEndpoint) -> Result<AttachRequest, ApiError> {
         } else {
             parse_dns_name(&wanted.name)?
         },
-        aliases: aliases(wanted.aliases)?,
+        aliases: parse_aliases(wanted.aliases)?,
         addresses: addresses.collect::<Result<_, _>>()?,
         mac: wanted.mac.map(|mac| parse("mac", &mac)).transpose()?,
         netns: wanted.netns,
@@ -296,10 +296,10 @@ fn attach_request(wanted: AttachEndpoint) -> Result<AttachRequest, ApiError> {
         gw_priority: wanted.gw_priority,
         move_here: wanted.move_here,
         resolv_conf: None,
-        key: wanted.key.map(key).transpose()?,
+        key: wanted.key.map(validate_key).transpose()?,
         hand_over: wanted.hand_over,
         ports_held: wanted.ports_held,
-        bandwidth: limits(wanted.bandwidth)?,
+        bandwidth: parse_bandwidth(wanted.bandwidth)?,
     })
 }
 
@@ -307,7 +307,7 @@ pub(super) fn to_api(control: &Control, endpoint: &endpoints::Endpoint) -> Endpo
     let endpoints::Endpoint { id, local, hosted, mtu, .. } = endpoint;
     let catalog = control.networks.catalog();
     let network = catalog.get(local.network).map(|listed| listed.record.name.to_string());
-    let state = state_of(control, endpoint);
+    let state = endpoint_state(control, endpoint);
     let works = matches!(state, EndpointState::Ready | EndpointState::Pending(_));
     let firewall::Bandwidth { ingress_bps, egress_bps } = local.bandwidth;
     let misspelt = local.backend.as_ref().and_then(|records::Backend { service, .. }| {
@@ -329,7 +329,7 @@ pub(super) fn to_api(control: &Control, endpoint: &endpoints::Endpoint) -> Endpo
         default_route: local.default_route,
         gw_priority: local.gw_priority,
         mtu: *mtu,
-        backend: local.backend.as_ref().map(backend),
+        backend: local.backend.as_ref().map(backend_to_api),
         resolv_conf: local.resolv_conf.as_ref().map(|file| file.path.clone()),
         state: match (state, endpoint.namesake.clone().or(misspelt)) {
             (EndpointState::Ready, Some(with)) => EndpointState::Conflict(with),
@@ -340,11 +340,11 @@ pub(super) fn to_api(control: &Control, endpoint: &endpoints::Endpoint) -> Endpo
         handed_over: local.handed_over,
         degraded: endpoint.degraded.clone(),
         bandwidth: Bandwidth { ingress_bps, egress_bps },
-        notes: docker::texts(docker::endpoint_notes(control, local.key.as_deref())),
+        notes: docker::note_texts(docker::endpoint_notes(control, local.key.as_deref())),
     }
 }
 
-pub(super) fn backend(backend: &records::Backend) -> Backend {
+pub(super) fn backend_to_api(backend: &records::Backend) -> Backend {
     Backend {
         service: backend.service.to_string(),
         task: backend.task.to_string(),
@@ -355,7 +355,7 @@ pub(super) fn backend(backend: &records::Backend) -> Backend {
 }
 
 /// Converts an endpoint's state to its API type, including DNS server errors but ignoring name conflicts.
-pub(super) fn state_of(control: &Control, endpoint: &endpoints::Endpoint) -> EndpointState {
+pub(super) fn endpoint_state(control: &Control, endpoint: &endpoints::Endpoint) -> EndpointState {
     match endpoint.state.clone() {
         planner::State::Ready => match control.dns.fault(&endpoint.local.netns) {
             Some(fault) => EndpointState::Error(fault),

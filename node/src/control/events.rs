@@ -125,7 +125,7 @@ impl EventStream {
 
 /// Records events that no API request causes, such as membership changes and endpoints that terminate or
 /// fail. Runs until the node stops.
-pub(crate) async fn observe(control: Arc<Control>) {
+pub(crate) async fn record_events(control: Arc<Control>) {
     let Ok(mut events) = control.db.events().await else { return };
     let (mut shown, mut ends) =
         (control.endpoints.watch(), control.endpoints.sandboxes.watch_ended());
@@ -169,7 +169,7 @@ pub(crate) async fn observe(control: Arc<Control>) {
                 let mut all: Vec<_> = all.iter().map(|it| (it.id, endpoints::to_api(&control, it))).collect();
                 // Skip provisional names. A persistent fault is recorded later, under the container's name.
                 all.retain(|(_, it)| !(it.handed_over && is_provisional(Kind::Endpoint, &it.name)));
-                let now = all.iter().filter(|(_, it)| is_faulty(it)).map(|(id, it)| (*id, find::state(it)));
+                let now = all.iter().filter(|(_, it)| is_faulty(it)).map(|(id, it)| (*id, find::describe_state(it)));
                 let now: BTreeMap<_, String> = now.collect();
                 for (id, endpoint) in &all {
                     let (was, is) = (faults.get(id), now.get(id));

@@ -68,17 +68,17 @@ pub(super) async fn find(
     let address = text.split('/').next().and_then(|address| address.parse().ok());
     let term = SearchTerm { text, address };
     let members = control.db.members().await?;
-    let mut found: Vec<Found> = members.iter().filter_map(|info| host(&term, info)).collect();
+    let mut found: Vec<Found> = members.iter().filter_map(|info| match_host(&term, info)).collect();
     let catalog = control.networks.catalog();
-    found.extend(catalog.iter().filter_map(|(id, listed)| network(&term, &id.to_string(), listed)));
-    let (services, endpoints) = tokio::join!(services(&control, &term), control.all_endpoints());
+    found.extend(catalog.iter().filter_map(|(id, listed)| match_network(&term, &id.to_string(), listed)));
+    let (services, endpoints) = tokio::join!(find_services(&control, &term), control.all_endpoints());
     found.extend(services?);
     let AllEndpoints { endpoints, silent } = endpoints?;
-    found.extend(endpoints.into_iter().filter_map(|it| endpoint(&term, it)));
+    found.extend(endpoints.into_iter().filter_map(|it| match_endpoint(&term, it)));
     Ok(Json(AllFound { found, silent }))
 }
 
-async fn services(control: &Control, term: &SearchTerm) -> Result<Vec<Found>, ApiError> {
+async fn find_services(control: &Control, term: &SearchTerm) -> Result<Vec<Found>, ApiError> {
     let (all, catalog) = (control.services.all(), control.networks.catalog());
     let mut found = Vec::new();
     for (id, listed) in all.iter() {
@@ -113,7 +113,7 @@ fn with_port(state: String, port: Option<impl std::fmt::Display>) -> String {
     }
 }
 
-fn host(term: &SearchTerm, info: &MemberInfo) -> Option<Found> {
+fn match_host(term: &SearchTerm, info: &MemberInfo) -> Option<Found> {
     let (id, at) = (info.member.id.to_string(), info.member.addr.to_string());
     let name = info.name.as_ref().map_or_else(|| id.clone(), ToString::to_string);
     let is_match = term.matches_name(&name) || term.matches_id(&id) || term.matches_address([&at]);
@@ -122,7 +122,7 @@ fn host(term: &SearchTerm, info: &MemberInfo) -> Option<Found> {
     is_match.then_some(Found { kind, name, host: None, network: None, addresses, state })
 }
 
-fn network(term: &SearchTerm, id: &str, listed: &Listed) -> Option<Found> {
+fn match_network(term: &SearchTerm, id: &str, listed: &Listed) -> Option<Found> {
     let record = &listed.record;
     let has_it =
         |address: &IpAddr| record.subnets.iter().any(|subnet| subnet.prefix.contains(address));
@@ -139,7 +139,7 @@ fn network(term: &SearchTerm, id: &str, listed: &Listed) -> Option<Found> {
     })
 }
 
-fn endpoint(term: &SearchTerm, HostEndpoint { host, endpoint }: HostEndpoint) -> Option<Found> {
+fn match_endpoint(term: &SearchTerm, HostEndpoint { host, endpoint }: HostEndpoint) -> Option<Found> {
     let Endpoint { id, name, aliases, addresses, mac, backend, key, .. } = &endpoint;
     let backend = backend.as_ref().map(|backend| [&backend.task, &backend.service]);
     let mut called = [name].into_iter().chain(aliases).chain(backend.into_iter().flatten());
@@ -158,12 +158,12 @@ fn endpoint(term: &SearchTerm, HostEndpoint { host, endpoint }: HostEndpoint) ->
         host: Some(host),
         network: Some(network),
         addresses: endpoint.addresses.clone(),
-        state: with_port(state(&endpoint), port),
+        state: with_port(describe_state(&endpoint), port),
     })
 }
 
 /// Formats the state of an endpoint for display.
-pub(super) fn state(endpoint: &Endpoint) -> String {
+pub(super) fn describe_state(endpoint: &Endpoint) -> String {
     match &endpoint.state {
         EndpointState::Ready if !endpoint.degraded.is_empty() => {
             format!("degraded: {}", endpoint.degraded.join("; "))

@@ -32,7 +32,7 @@ pub(super) async fn list(
     let (of_host, of_services) =
         tokio::join!(control.own_findings(), doctor::services::examine(&control.services));
     let of_host = of_host?.into_iter().map(|it| it.finding);
-    Ok(Json(doctor::sorted(of_host.chain(of_services).collect())))
+    Ok(Json(doctor::sort_findings(of_host.chain(of_services).collect())))
 }
 
 impl Control {

@@ -66,7 +66,7 @@ struct PagedEndpoint {
 }
 
 impl PagedEndpoint {
-    fn first_aliases(mut endpoint: Endpoint) -> Self {
+    fn with_inline_aliases(mut endpoint: Endpoint) -> Self {
         let more_aliases = endpoint.aliases.len() > MAX_INLINE_ALIASES;
         endpoint.aliases.truncate(MAX_INLINE_ALIASES);
         Self { endpoint, more_aliases }
@@ -103,33 +103,33 @@ async fn handle(control: &Control, request: Option<HostRequest>) -> Result<Reply
             let mut own = endpoints::all(control);
             own.retain(|endpoint| endpoint.id > after);
             own.sort_by(|one, other| one.id.cmp(&other.id));
-            page(own.into_iter().map(PagedEndpoint::first_aliases), true)
+            encode_page(own.into_iter().map(PagedEndpoint::with_inline_aliases), true)
         }
         HostRequest::Aliases { endpoint, from } => {
             let found = endpoint.parse().ok().and_then(|id| control.endpoints.get(id));
-            page(found.iter().flat_map(|it| it.local.aliases.iter()).skip(from), true)
+            encode_page(found.iter().flat_map(|it| it.local.aliases.iter()).skip(from), true)
         }
         // Omit membership events, because every host observes them directly.
         HostRequest::Events { after, since_us, most } => {
             let events = control.journal.since(after, since_us, most).into_iter();
-            page(events.filter(|JournalEntry { event, .. }| event.kind != Kind::Host), true)
+            encode_page(events.filter(|JournalEntry { event, .. }| event.kind != Kind::Host), true)
         }
         HostRequest::Links { after } => {
-            page(control.own_links().await?.into_iter().filter(|link| link.to > after), true)
+            encode_page(control.own_links().await?.into_iter().filter(|link| link.to > after), true)
         }
-        HostRequest::Flows => page(control.own_flows(), false),
-        HostRequest::Spread => page(control.propagation_histogram().await?, false),
+        HostRequest::Flows => encode_page(control.own_flows(), false),
+        HostRequest::Spread => encode_page(control.propagation_histogram().await?, false),
         HostRequest::Report { have, from } => {
-            page(control.report(have).into_iter().skip(from), true)
+            encode_page(control.report(have).into_iter().skip(from), true)
         }
         HostRequest::Ways { after } => {
-            page(control.own_paths().await?.into_iter().filter(|way| way.link.to > after), true)
+            encode_page(control.own_paths().await?.into_iter().filter(|way| way.link.to > after), true)
         }
     }))
 }
 
 /// Encodes as many items as fit in one response. `resumable` is true if another request can fetch the remainder.
-fn page<T: Serialize>(items: impl IntoIterator<Item = T>, resumable: bool) -> Vec<u8> {
+fn encode_page<T: Serialize>(items: impl IntoIterator<Item = T>, resumable: bool) -> Vec<u8> {
     let (mut text, mut more) = (String::from("{\"items\":["), false);
     for item in items {
         // Serialising plain data cannot fail.
@@ -151,7 +151,7 @@ fn page<T: Serialize>(items: impl IntoIterator<Item = T>, resumable: bool) -> Ve
 
 /// Fetches all pages from one host, or returns `None` on failure or timeout. `next` builds each request from
 /// the last item received.
-pub(super) async fn ask_host<T: DeserializeOwned>(
+pub(super) async fn query_host<T: DeserializeOwned>(
     db: &NetDb,
     node: NodeId,
     next: impl Fn(Option<&T>) -> HostRequest,
@@ -180,7 +180,7 @@ pub(super) async fn ask_host<T: DeserializeOwned>(
 impl Control {
     /// Queries every other member that has not failed or left, and adds `own` as this host's response. `next`
     /// builds each request from the last item received from that member.
-    pub(super) async fn ask_hosts<T: DeserializeOwned>(
+    pub(super) async fn query_hosts<T: DeserializeOwned>(
         &self,
         own: Vec<T>,
         next: impl Fn(NodeId, Option<&T>) -> HostRequest,
@@ -192,7 +192,7 @@ impl Control {
         let others = others.map(|info| (info.member.id, info.state));
         let ask = async |(node, state)| match state {
             MemberState::Failed => None,
-            _ => ask_host(&self.db, node, |last| next(node, last)).await,
+            _ => query_host(&self.db, node, |last| next(node, last)).await,
         };
         let responses = rpc::ask_all(others, MAX_CONCURRENT_HOSTS, ask).await;
         let mut responses: Vec<_> =
@@ -213,7 +213,7 @@ impl Control {
         };
         let own = endpoints::all(self).into_iter();
         let own = own.map(|endpoint| PagedEndpoint { endpoint, more_aliases: false }).collect();
-        let HostResponses { names, items, mut silent } = self.ask_hosts(own, next).await?;
+        let HostResponses { names, items, mut silent } = self.query_hosts(own, next).await?;
         let whole = items.into_iter().map(async |(node, listed)| {
             (node, timeout(HOST_TIMEOUT, self.with_all_aliases(node, listed)).await.ok().flatten())
         });
@@ -268,7 +268,7 @@ impl Control {
             since_us,
             most,
         };
-        let HostResponses { names, mut items, .. } = self.ask_hosts(own, next).await?;
+        let HostResponses { names, mut items, .. } = self.query_hosts(own, next).await?;
         for (node, events) in &mut items {
             let before = known(*node);
             events.retain(|noted| noted.number > before);
@@ -303,7 +303,7 @@ mod tests {
         let mut read: Vec<(usize, String)> = Vec::new();
         loop {
             let rest = items.iter().filter(|(n, _)| read.last().is_none_or(|(last, _)| n > last));
-            let bytes = page(rest, true);
+            let bytes = encode_page(rest, true);
             assert!(bytes.len() <= MAX_REQUEST);
             let Page { items, more } = serde_json::from_slice(&bytes).unwrap();
             read.extend::<Vec<(usize, String)>>(items);
@@ -313,7 +313,7 @@ mod tests {
         }
         assert_eq!(read, items);
         let Page::<String> { items, more } =
-            serde_json::from_slice(&page(["x".repeat(MAX_REQUEST)], true)).unwrap();
+            serde_json::from_slice(&encode_page(["x".repeat(MAX_REQUEST)], true)).unwrap();
         assert!(items.is_empty() && !more);
     }
 }

@@ -50,24 +50,24 @@ pub(super) async fn usage(
         Some(network) => Some(control.networks.find(&network)?.0),
         None => None,
     };
-    Ok(Json(usage_of(&control, network).await?))
+    Ok(Json(collect_usage(&control, network).await?))
 }
 
 /// Returns the usage of one network's allocation spaces, or of all spaces.
-pub(super) async fn usage_of(
+pub(super) async fn collect_usage(
     control: &Control,
     network: Option<NetworkId>,
 ) -> Result<Usage, Stopped> {
     let (listed, census) = control.networks.usage(network).await?;
     let names = Names::load_all(&control.db).await?;
     let spaces = listed.iter().filter_map(|one| {
-        census.spaces.get(&one.id).map(|totals| space(&one.what, totals, &names))
+        census.spaces.get(&one.id).map(|totals| space_to_api(&one.what, totals, &names))
     });
     let silent = census.silent.iter().map(|node| names.who(*node));
     Ok(Usage { spaces: spaces.collect(), silent: silent.collect() })
 }
 
-fn space(what: &SpaceName, totals: &Totals, names: &Names) -> SpaceUsage {
+fn space_to_api(what: &SpaceName, totals: &Totals, names: &Names) -> SpaceUsage {
     let nodes = totals.nodes.iter().map(|(node, part)| NodeUsage {
         node: names.who(*node),
         used: part.used.to_string(),

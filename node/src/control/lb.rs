@@ -36,14 +36,14 @@ pub(super) async fn show(
     let mut shown = Vec::new();
     for (id, addresses) in explained {
         if let Some(listed) = all.get(id) {
-            shown.extend(addresses.iter().map(|of| address(&control, &listed.record, of, &names)));
+            shown.extend(addresses.iter().map(|of| address_to_api(&control, &listed.record, of, &names)));
         }
     }
     shown.sort_by(|one, other| (&one.service, &one.vip).cmp(&(&other.service, &other.vip)));
     Ok(Json(shown))
 }
 
-fn address(
+fn address_to_api(
     control: &Control,
     record: &ServiceRecord,
     explained: &Explained,
@@ -56,11 +56,11 @@ fn address(
         network: listed.map(|listed| listed.record.name.to_string()),
         vip: explained.vip.to_string(),
         balanced: control.endpoints.is_used(record.network),
-        backends: explained.shares.iter().map(|of| share(of, names)).collect(),
+        backends: explained.shares.iter().map(|of| share_to_api(of, names)).collect(),
     }
 }
 
-fn share(share: &Share, names: &Names) -> BackendShare {
+fn share_to_api(share: &Share, names: &Names) -> BackendShare {
     let Share { endpoint, node, state, backend, address, slots: (own, all), idle, .. } = share;
     let count = |slots: &usize| f64::from(u32::try_from(*slots).unwrap_or(u32::MAX));
     BackendShare {

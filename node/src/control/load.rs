@@ -116,7 +116,7 @@ impl BulkLoad {
             let row: LoadRow = match serde_json::from_slice(&line) {
                 Ok(row) => row,
                 Err(error) => {
-                    self.outcome.refuse(lines.number, Problem::new(Code::Invalid, error));
+                    self.outcome.record_failure(lines.number, Problem::new(Code::Invalid, error));
                     continue;
                 }
             };
@@ -145,7 +145,7 @@ impl BulkLoad {
         self.keys.insert(row.key.0.clone());
         self.writes.push(Box::pin(async move {
             let written =
-                table.write(convert::operation(operation), &row.key.0, &row.value.0).await;
+                table.write(convert::operation_from_api(operation), &row.key.0, &row.value.0).await;
             (line, row.key.0, written)
         }));
     }
@@ -154,7 +154,7 @@ impl BulkLoad {
     async fn await_one_write(&mut self) -> bool {
         let Some((line, key, written)) = self.writes.next().await else { return false };
         self.keys.remove(&key);
-        self.outcome.count(line, written);
+        self.outcome.record_result(line, written);
         true
     }
 }
@@ -164,20 +164,20 @@ impl Outcome {
         self.keep_going || self.loaded.refused == 0
     }
 
-    fn count(&mut self, line: u64, written: Result<Receipt, WriteError>) {
+    fn record_result(&mut self, line: u64, written: Result<Receipt, WriteError>) {
         match written {
             Ok(_) => self.loaded.written += 1,
             // The row is written, and peers may have it: it doesn't count as refused.
             Err(WriteError::NotDurable { error, .. }) => {
                 self.loaded.written += 1;
-                let none = || Unsaved { rows: 0, error: problem::storage(error) };
+                let none = || Unsaved { rows: 0, error: problem::storage_problem(error) };
                 self.loaded.unsaved.get_or_insert_with(none).rows += 1;
             }
-            Err(error) => self.refuse(line, problem::write_problem(&error)),
+            Err(error) => self.record_failure(line, problem::write_problem(&error)),
         }
     }
 
-    fn refuse(&mut self, line: u64, error: Problem) {
+    fn record_failure(&mut self, line: u64, error: Problem) {
         // All subsequent rows would be rejected as well.
         if matches!(error.code, Code::NotAttached | Code::Stopping) {
             self.keep_going = false;
@@ -255,13 +255,13 @@ mod tests {
         let receipt = Receipt { dot: Dot { writer, sequence: 1 }, at: 1, commit: Some(1) };
         let full = || StorageError::DiskFull("netdb.redb".into());
         let mut outcome = Outcome::default();
-        outcome.count(1, Ok(receipt));
+        outcome.record_result(1, Ok(receipt));
         for line in 2..=3 {
-            outcome.count(line, Err(WriteError::NotDurable { receipt, error: full() }));
+            outcome.record_result(line, Err(WriteError::NotDurable { receipt, error: full() }));
         }
         assert!(outcome.should_continue());
-        outcome.count(4, Err(WriteError::Storage(full())));
-        outcome.count(5, Err(WriteError::Refused(WriteRefused::Exists)));
+        outcome.record_result(4, Err(WriteError::Storage(full())));
+        outcome.record_result(5, Err(WriteError::Refused(WriteRefused::Exists)));
         let Loaded { written, refused, refusals, unsaved } = outcome.loaded;
         assert_eq!((written, refused), (3, 2));
         assert_eq!(refusals.iter().map(|refusal| refusal.line).collect::<Vec<_>>(), [4, 5]);

@@ -12,20 +12,20 @@ use crate::members::short_list;
 
 impl Control {
     /// Replaces a "not found" error with the endpoint's location, if this host's tables contain it.
-    pub(super) async fn or_locate<T>(
+    pub(super) async fn with_host_hint<T>(
         &self,
         endpoint: &str,
         result: Result<T, impl Into<ApiError>>,
     ) -> Result<T, ApiError> {
         match result.map_err(Into::into) {
             Err(ApiError(problem)) if problem.code == Code::NotFound => {
-                Err(self.located(endpoint).await.unwrap_or(problem).into())
+                Err(self.wrong_host_problem(endpoint).await.unwrap_or(problem).into())
             }
             other => other,
         }
     }
 
-    async fn located(&self, endpoint: &str) -> Option<Problem> {
+    async fn wrong_host_problem(&self, endpoint: &str) -> Option<Problem> {
         let name = Name::new(endpoint).ok()?;
         let tables = self.networks.tables().latest().await.ok()?;
         let mut hosts = BTreeSet::<NodeId>::new();

@@ -33,7 +33,7 @@ pub(super) async fn metrics(
     let plane = DataPlaneStats {
         dns: control.dns.stats(),
         path_faults: control.endpoints.path_faults(),
-        endpoints: by_state(&control),
+        endpoints: count_by_state(&control),
         unserved: control.services.count_unavailable().await?,
         ranges: ranges.collect(),
     };
@@ -42,7 +42,7 @@ pub(super) async fn metrics(
 }
 
 /// Counts endpoints by state. Every state is included, so that its gauge returns to 0 when empty.
-fn by_state(control: &Control) -> [(&'static str, usize); 5] {
+fn count_by_state(control: &Control) -> [(&'static str, usize); 5] {
     let mut counts = ["ready", "degraded", "pending", "conflict", "error"].map(|name| (name, 0));
     for endpoint in endpoints::all(control) {
         let name = match endpoint.state {

@@ -165,7 +165,7 @@ impl Control {
     pub(crate) fn spawn_tasks(self: &Arc<Self>) {
         tokio::spawn(hosts::serve(Arc::clone(self)));
         tokio::spawn(why::serve(Arc::clone(self)));
-        tokio::spawn(events::observe(Arc::clone(self)));
+        tokio::spawn(events::record_events(Arc::clone(self)));
         tokio::spawn(clashes::repair(Arc::clone(self)));
         tokio::spawn(self.journal.clone().save_continuously());
     }

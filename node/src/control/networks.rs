@@ -54,7 +54,7 @@ pub(super) async fn create(
 ) -> Result<Json<Network>, ApiError> {
     let wanted: CreateNetwork = body(bytes)?;
     let (ipv6, or_existing) = (wanted.ipv6, wanted.or_existing);
-    let request = request(&control, wanted.clone())?;
+    let request = parse_request(&control, wanted.clone())?;
     let answer = |(id, listed): (NetworkId, Listed)| {
         let found = network(id, &listed);
         if wanted.compare {
@@ -84,7 +84,7 @@ pub(super) async fn inspect(
     Path(name): Path<String>,
 ) -> Result<Json<NetworkDetail>, ApiError> {
     let (id, listed) = control.networks.find(&name)?;
-    let Usage { spaces: usage, silent } = ipam::usage_of(&control, Some(id)).await?;
+    let Usage { spaces: usage, silent } = ipam::collect_usage(&control, Some(id)).await?;
     let endpoints = endpoints::on_network(&control, id);
     let is_ingress = listed.record.name.as_str() == INGRESS;
     let here = control.networks.check_host(&listed.record, is_ingress).await?;
@@ -117,7 +117,7 @@ fn with_name_conflicts(catalog: &Catalog, id: NetworkId, listed: &Listed) -> Net
     shown
 }
 
-fn request(control: &Control, mut wanted: CreateNetwork) -> Result<NetworkRequest, ApiError> {
+fn parse_request(control: &Control, mut wanted: CreateNetwork) -> Result<NetworkRequest, ApiError> {
     if wanted.driver.is_empty() {
         Driver::Overlay.to_string().clone_into(&mut wanted.driver);
     }
@@ -125,7 +125,7 @@ fn request(control: &Control, mut wanted: CreateNetwork) -> Result<NetworkReques
         .endpoints
         .planning
         .has_driver(&wanted.driver)
-        .then(|| drivers::name(&wanted.driver));
+        .then(|| drivers::parse_driver_name(&wanted.driver));
     let program = program.transpose()?;
     let mut aux = Vec::with_capacity(wanted.aux_addresses.len());
     for (name, address) in wanted.aux_addresses {
@@ -139,8 +139,8 @@ fn request(control: &Control, mut wanted: CreateNetwork) -> Result<NetworkReques
         name: parse_dns_name(&wanted.name)?,
         driver,
         scope: wanted.scope.map(|scope| parse("scope", &scope)).transpose()?,
-        subnets: prefixes("subnets", &wanted.subnets)?,
-        ranges: prefixes("ip_ranges", &wanted.ip_ranges)?,
+        subnets: parse_prefixes("subnets", &wanted.subnets)?,
+        ranges: parse_prefixes("ip_ranges", &wanted.ip_ranges)?,
         gateways: parse_all("gateways", &wanted.gateways)?,
         aux,
         options: wanted.options.into_iter().collect(),
@@ -156,7 +156,7 @@ fn request(control: &Control, mut wanted: CreateNetwork) -> Result<NetworkReques
 
 /// Parses CIDR prefixes. The error states the expected format, because the parser reports a missing length
 /// only as invalid syntax.
-fn prefixes(field: &str, texts: &[String]) -> Result<Vec<IpNet>, Problem> {
+fn parse_prefixes(field: &str, texts: &[String]) -> Result<Vec<IpNet>, Problem> {
     let wrong = |text: &str| {
         format!("invalid value {text:?} for {field}: expected ADDRESS/LENGTH, such as 10.9.0.0/16")
     };
@@ -192,7 +192,7 @@ pub(super) fn network(id: NetworkId, listed: &Listed) -> Network {
         name: name.to_string(),
         driver: listed.record.driver_name(),
         scope: listed.scope.to_string(),
-        subnets: subnets.iter().map(subnet).collect(),
+        subnets: subnets.iter().map(subnet_to_api).collect(),
         options: shown,
         internal: options.internal,
         attachable: options.attachable,
@@ -202,7 +202,7 @@ pub(super) fn network(id: NetworkId, listed: &Listed) -> Network {
     }
 }
 
-fn subnet(record: &SubnetRecord) -> Subnet {
+fn subnet_to_api(record: &SubnetRecord) -> Subnet {
     let aux = record.aux.iter().map(|(name, address)| (name.to_string(), address.to_string()));
     Subnet {
         subnet: record.prefix.to_string(),

@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 
 use super::routes::{Body, ResponseBody, Route, SchemaFn, routes};
 
-const ABOUT: &str = "netnode serves this API on a Unix socket, /run/netnode.sock by default. Long lists are returned \
+const API_DESCRIPTION: &str = "netnode serves this API on a Unix socket, /run/netnode.sock by default. Long lists are returned \
  as one JSON object per line, and watches as server-sent events. Every error response contains an \
  ErrorBody. Later releases may add fields, so clients must ignore unknown fields. In the \
  descriptions, \"this host\" is the host that handles the request.";
@@ -19,7 +19,7 @@ pub(crate) fn text() -> &'static str {
     static TEXT: OnceLock<String> = OnceLock::new();
     TEXT.get_or_init(|| {
         // Serialising a `Value` never fails.
-        let mut text = serde_json::to_string_pretty(&describe()).unwrap_or_default();
+        let mut text = serde_json::to_string_pretty(&build_document()).unwrap_or_default();
         text.push('\n');
         text
     })
@@ -29,7 +29,7 @@ pub(super) async fn serve() -> impl IntoResponse {
     ([(header::CONTENT_TYPE, "application/json")], text())
 }
 
-fn describe() -> Value {
+fn build_document() -> Value {
     let settings = SchemaSettings::draft2020_12().with(|settings| {
         settings.definitions_path = "/components/schemas".into();
         settings.meta_schema = None;
@@ -48,7 +48,7 @@ fn describe() -> Value {
         "info": {
             "title": "netnode control API",
             "version": env!("CARGO_PKG_VERSION"),
-            "description": ABOUT,
+            "description": API_DESCRIPTION,
             "license": { "name": "MIT OR Apache-2.0" },
         },
         "servers": [{ "url": "http://netnode", "description": "Connect to the Unix socket. The host name is ignored." }],
@@ -66,7 +66,7 @@ fn operation(route: &Route, generator: &mut SchemaGenerator) -> Value {
     let good = match route.response {
         ResponseBody::Nothing => json!({ "204": { "description": "The request succeeded." } }),
         response => {
-            json!({ "200": { "description": "The request succeeded.", "content": content(response, generator) } })
+            json!({ "200": { "description": "The request succeeded.", "content": response_content(response, generator) } })
         }
     };
     let mut responses = if let Value::Object(good) = good { good } else { Map::new() };
@@ -95,7 +95,7 @@ fn operation(route: &Route, generator: &mut SchemaGenerator) -> Value {
     operation.into()
 }
 
-fn content(response: ResponseBody, generator: &mut SchemaGenerator) -> Value {
+fn response_content(response: ResponseBody, generator: &mut SchemaGenerator) -> Value {
     match response {
         ResponseBody::Json(shape) => json!({ "application/json": { "schema": shape(generator) } }),
         ResponseBody::Lines(shape) => {

@@ -69,11 +69,11 @@ impl From<Stopped> for ApiError {
     }
 }
 
-fn starting(error: impl std::fmt::Display) -> Problem {
+fn starting_problem(error: impl std::fmt::Display) -> Problem {
     Problem::new(Code::Starting, error).with_hint("try again in a moment")
 }
 
-pub(super) fn storage(message: impl std::fmt::Display) -> Problem {
+pub(super) fn storage_problem(message: impl std::fmt::Display) -> Problem {
     Problem::new(Code::Storage, message).with_hint(
         "netnode keeps its state in memory and retries saving it; run `netdbctl status` to check",
     )
@@ -88,7 +88,7 @@ pub(crate) fn not_attached(network: &str) -> Problem {
 pub(crate) fn write_problem(error: &WriteError) -> Problem {
     match error {
         WriteError::Refused(refused) => refused_write_problem(refused),
-        WriteError::Storage(_) | WriteError::NotDurable { .. } => storage(error),
+        WriteError::Storage(_) | WriteError::NotDurable { .. } => storage_problem(error),
         WriteError::Stopped(_) => Problem::new(Code::Stopping, "netnode is stopping"),
     }
 }
@@ -96,7 +96,7 @@ pub(crate) fn write_problem(error: &WriteError) -> Problem {
 fn refused_write_problem(refused: &WriteRefused) -> Problem {
     let with = |code| Problem::new(code, refused);
     match refused {
-        WriteRefused::Starting => starting(refused),
+        WriteRefused::Starting => starting_problem(refused),
         WriteRefused::NotAttached(network) => not_attached(network.as_str()),
         WriteRefused::Exists => with(Code::Exists),
         WriteRefused::NotFound => with(Code::NotFound).with_hint(
@@ -115,7 +115,7 @@ impl From<AttachError> for ApiError {
         match error {
             AttachError::Name(error) => error.into(),
             AttachError::Refused(refused) => attach_problem(&refused).into(),
-            AttachError::NotDurable(_) => storage(error).into(),
+            AttachError::NotDurable(_) => storage_problem(error).into(),
             AttachError::Stopped(stopped) => stopped.into(),
         }
     }
@@ -124,7 +124,7 @@ impl From<AttachError> for ApiError {
 fn attach_problem(refused: &AttachRefused) -> Problem {
     let with = |code| Problem::new(code, refused);
     match refused {
-        AttachRefused::Starting => starting(refused),
+        AttachRefused::Starting => starting_problem(refused),
         AttachRefused::Attached(_) => with(Code::Exists),
         AttachRefused::NotAttached(network) => not_attached(network.as_str()),
         AttachRefused::Reserved(_) => with(Code::Reserved),
@@ -136,7 +136,7 @@ impl<E: std::error::Error + Into<Self>> From<ChangeError<E>> for ApiError {
     fn from(error: ChangeError<E>) -> Self {
         match error {
             ChangeError::Refused(refused) => refused.into(),
-            ChangeError::NotDurable(error) => not_durable(&error),
+            ChangeError::NotDurable(error) => not_durable_error(&error),
             ChangeError::Stopped(stopped) => stopped.into(),
         }
     }
@@ -145,7 +145,7 @@ impl<E: std::error::Error + Into<Self>> From<ChangeError<E>> for ApiError {
 impl From<RotateError> for ApiError {
     fn from(refused: RotateError) -> Self {
         match refused {
-            RotateError::Starting => starting(refused).into(),
+            RotateError::Starting => starting_problem(refused).into(),
             _ => Problem::new(Code::Conflict, refused).into(),
         }
     }
@@ -154,7 +154,7 @@ impl From<RotateError> for ApiError {
 impl From<UpgradeError> for ApiError {
     fn from(refused: UpgradeError) -> Self {
         match refused {
-            UpgradeError::Starting => starting(refused).into(),
+            UpgradeError::Starting => starting_problem(refused).into(),
             UpgradeError::Behind(_) => {
                 let hint = "run `netdbctl status` to see which hosts need an upgrade";
                 Problem::new(Code::Conflict, refused).with_hint(hint).into()
@@ -170,8 +170,8 @@ impl From<netdb::Never> for ApiError {
     }
 }
 
-fn not_durable(error: &StorageError) -> ApiError {
-    storage(format!("the change was applied but could not be saved to disk yet: {error}")).into()
+fn not_durable_error(error: &StorageError) -> ApiError {
+    storage_problem(format!("the change was applied but could not be saved to disk yet: {error}")).into()
 }
 
 impl From<StopError> for ApiError {

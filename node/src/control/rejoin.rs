@@ -20,7 +20,7 @@ use super::{
     Control,
     problem::{self, ApiError},
 };
-use crate::{Failure, contacts, doctor::reach::unresponsive};
+use crate::{Failure, contacts, doctor::reach::unresponsive_members};
 
 /// How long to wait for the contacted member to respond over gossip.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -32,11 +32,11 @@ pub(super) async fn rejoin(
     bytes: Result<Bytes, BytesRejection>,
 ) -> Result<Json<Rejoined>, ApiError> {
     let Rejoin { token, peers, .. } = problem::body(bytes)?;
-    let rejoiner = control.db.rejoiner(&token).map_err(|error| refusal(error.into()))?;
+    let rejoiner = control.db.rejoiner(&token).map_err(|error| rejoin_error(error.into()))?;
     let resolved = contacts::resolve_all(&peers).await;
-    let (given, warnings) = resolved.map_err(|failure| problem_of(Code::Invalid, failure))?;
+    let (given, warnings) = resolved.map_err(|failure| failure_to_problem(Code::Invalid, failure))?;
     let addresses: Vec<SocketAddr> = given.iter().flat_map(|(_, of)| of).copied().collect();
-    let member = rejoiner.join(&addresses).await.map_err(refusal)?;
+    let member = rejoiner.join(&addresses).await.map_err(rejoin_error)?;
     let mut answer = Rejoined::default();
     answer.warnings = warnings;
     control.wireguard.rejoin(&rejoiner, &given).await;
@@ -54,7 +54,7 @@ pub(super) async fn rejoin(
 async fn is_connected(db: &NetDb, member: NodeId) -> Result<bool, Stopped> {
     let deadline = Instant::now() + CONNECT_TIMEOUT;
     while Instant::now() < deadline {
-        if unresponsive(db, [member].into_iter()).await.is_empty()
+        if unresponsive_members(db, [member].into_iter()).await.is_empty()
             && db.name_of(member).await?.is_some()
         {
             return Ok(true);
@@ -70,22 +70,22 @@ async fn is_connected(db: &NetDb, member: NodeId) -> Result<bool, Stopped> {
     Ok(false)
 }
 
-fn refusal(error: RejoinError) -> ApiError {
+fn rejoin_error(error: RejoinError) -> ApiError {
     let problem = match error {
         RejoinError::Join(error @ JoinError::AlreadyMember(_)) => {
-            problem_of(Code::Conflict, error.into())
+            failure_to_problem(Code::Conflict, error.into())
         }
         RejoinError::Join(error @ JoinError::NotAdmitted(_)) => {
-            problem_of(Code::Unreachable, error.into())
+            failure_to_problem(Code::Unreachable, error.into())
         }
-        RejoinError::Join(error) => problem_of(Code::Invalid, error.into()),
+        RejoinError::Join(error) => failure_to_problem(Code::Invalid, error.into()),
         RejoinError::Stopped(stopped) => return stopped.into(),
         error => Problem::new(Code::Invalid, error),
     };
     problem.into()
 }
 
-fn problem_of(code: Code, Failure { message, hint, .. }: Failure) -> Problem {
+fn failure_to_problem(code: Code, Failure { message, hint, .. }: Failure) -> Problem {
     let mut problem = Problem::new(code, message);
     problem.hint = hint;
     problem

@@ -59,7 +59,7 @@ pub(super) struct Route {
     pub(super) handler: MethodRouter<Arc<Control>>,
 }
 
-fn shape<T: JsonSchema>(generator: &mut SchemaGenerator) -> Schema {
+fn schema_for<T: JsonSchema>(generator: &mut SchemaGenerator) -> Schema {
     generator.subschema_for::<T>()
 }
 
@@ -82,23 +82,23 @@ impl Route {
     }
 
     fn body<T: JsonSchema>(self) -> Self {
-        Self { body: Some(Body::Json(shape::<T>)), ..self }
+        Self { body: Some(Body::Json(schema_for::<T>)), ..self }
     }
 
     fn body_lines<T: JsonSchema>(self) -> Self {
-        Self { body: Some(Body::Lines(shape::<T>)), ..self }
+        Self { body: Some(Body::Lines(schema_for::<T>)), ..self }
     }
 
     fn json<T: JsonSchema>(self) -> Self {
-        Self { response: ResponseBody::Json(shape::<T>), ..self }
+        Self { response: ResponseBody::Json(schema_for::<T>), ..self }
     }
 
     fn lines<T: JsonSchema>(self) -> Self {
-        Self { response: ResponseBody::Lines(shape::<T>), ..self }
+        Self { response: ResponseBody::Lines(schema_for::<T>), ..self }
     }
 
     fn events<T: JsonSchema>(self) -> Self {
-        Self { response: ResponseBody::Events(shape::<T>), ..self }
+        Self { response: ResponseBody::Events(schema_for::<T>), ..self }
     }
 
     fn text(self, kind: &'static str) -> Self {

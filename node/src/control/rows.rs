@@ -21,7 +21,7 @@ use netnode_api::{
 
 use super::{
     Control,
-    convert::{self, RowConverter, cluster_time, operation, to_lifetime},
+    convert::{self, RowConverter, cluster_time, operation_from_api, lifetime_from_api},
     problem::{self, ApiError},
     select::Selection,
 };
@@ -66,14 +66,14 @@ impl List {
                 Ok(page) => page,
                 Err(ApiError(error)) => {
                     self.cursor = Cursor::End;
-                    return Some(line(&ErrorBody { error }).into());
+                    return Some(json_line(&ErrorBody { error }).into());
                 }
             };
             let viewer = RowConverter { names: &self.selection.names, now_us: self.now_us };
             let mut lines = Vec::new();
             for (network, row) in page.iter().filter(|(_, row)| self.selection.selects(row)) {
                 let row = viewer.row(network.as_str(), &row.entry, row.owner_state);
-                lines.extend(line(&row));
+                lines.extend(json_line(&row));
             }
             // An empty chunk would end the body.
             if !lines.is_empty() {
@@ -100,7 +100,7 @@ impl List {
 }
 
 /// Encodes an object as one line of JSON. Serialising an API type cannot fail.
-pub(super) fn line(object: &impl serde::Serialize) -> Vec<u8> {
+pub(super) fn json_line(object: &impl serde::Serialize) -> Vec<u8> {
     let mut line = serde_json::to_vec(object).unwrap_or_default();
     line.push(b'\n');
     line
@@ -137,7 +137,7 @@ pub(super) async fn tables(
             rows::Table {
                 network: network.to_string(),
                 table: table.to_string(),
-                lifetime: convert::lifetime(lifetime),
+                lifetime: convert::lifetime_to_api(lifetime),
                 rows: sum.rows,
                 bytes: sum.bytes,
                 owners: sum.owners.len(),
@@ -157,7 +157,7 @@ pub(super) async fn write(
     }
     let table = control.table(&write.network, &write.table, write.lifetime).await?;
     let value = write.value.map(|value| value.0).unwrap_or_default();
-    let written = table.write(operation(write.operation), &write.key.0, &value).await;
+    let written = table.write(operation_from_api(write.operation), &write.key.0, &value).await;
     // A write takes effect even if it could not be saved to disk.
     if matches!(written, Ok(_) | Err(WriteError::NotDurable { .. })) {
         control
@@ -169,7 +169,7 @@ pub(super) async fn write(
             .await;
     }
     let Receipt { dot, at, .. } = written.map_err(|error| problem::write_problem(&error))?;
-    Ok(Json(rows::Receipt { dot: convert::dot(dot), stamp_us: at }))
+    Ok(Json(rows::Receipt { dot: convert::dot_to_api(dot), stamp_us: at }))
 }
 
 impl Control {
@@ -180,6 +180,6 @@ impl Control {
         table: &str,
         lifetime: rows::Lifetime,
     ) -> Result<netdb::Table, ApiError> {
-        Ok(self.scope(network).await?.table(table, to_lifetime(lifetime))?)
+        Ok(self.scope(network).await?.table(table, lifetime_from_api(lifetime))?)
     }
 }

@@ -6,7 +6,7 @@ use netnode_api::{
     rows::RowQuery,
 };
 
-use super::{Control, convert::to_lifetime, names::Names, problem::ApiError};
+use super::{Control, convert::lifetime_from_api, names::Names, problem::ApiError};
 
 /// A row filter, with the member names needed to display the results.
 pub(super) struct Selection {
@@ -43,7 +43,7 @@ impl Control {
         let filter = Filter {
             network,
             table: query.table.as_deref().map(Name::new).transpose()?,
-            lifetime: query.lifetime.map(to_lifetime),
+            lifetime: query.lifetime.map(lifetime_from_api),
             prefix: bytes.clone(),
             owner: query.owner.as_deref().map(|owner| names.find(owner)).transpose()?,
             include_failed: query.failed,

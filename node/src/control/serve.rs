@@ -59,7 +59,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
 /// The maximum size of a request head in bytes, which also limits the read buffer.
-const MAX_HEAD: usize = 64 * 1024;
+const MAX_HEADER_BYTES: usize = 64 * 1024;
 
 /// The number of excess connections that receive an error response. Any more are closed immediately.
 const MAX_REFUSED: usize = 16;
@@ -118,7 +118,7 @@ impl Server {
 }
 
 async fn serve<L: Listen>(listener: L, router: Router, mut stopping: signal::Receiver<bool>) {
-    let full = Router::new().fallback(|| async { too_many(L::NAME) });
+    let full = Router::new().fallback(|| async { connection_limit_error(L::NAME) });
     let mut connections = JoinSet::new();
     let mut refused = JoinSet::new();
     loop {
@@ -131,11 +131,11 @@ async fn serve<L: Listen>(listener: L, router: Router, mut stopping: signal::Rec
         match accepted {
             Ok(stream) if connections.len() < MAX_CONNECTIONS => {
                 let caller = L::caller(&stream);
-                let served = connection(stream, router.clone(), HEAD_TIMEOUT, stopping.clone());
+                let served = handle_connection(stream, router.clone(), HEAD_TIMEOUT, stopping.clone());
                 connections.spawn(CALLER.scope(caller, served));
             }
             Ok(stream) if refused.len() < MAX_REFUSED => {
-                refused.spawn(connection(
+                refused.spawn(handle_connection(
                     stream,
                     full.clone(),
                     HEAD_TIMEOUT_WHEN_FULL,
@@ -175,14 +175,14 @@ pub(super) async fn limit_body_time(request: Request, next: Next) -> Response {
     next.run(request.map(limited)).await
 }
 
-fn too_many(name: &str) -> ApiError {
+fn connection_limit_error(name: &str) -> ApiError {
     let message = format!("too many connections to {name} (the limit is {MAX_CONNECTIONS})");
     Problem::new(Code::Full, message)
         .with_hint("close unused connections, such as running watches")
         .into()
 }
 
-async fn connection(
+async fn handle_connection(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     router: Router,
     head_timeout: Duration,
@@ -200,7 +200,7 @@ async fn connection(
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(head_timeout)
-        .max_buf_size(MAX_HEAD)
+        .max_buf_size(MAX_HEADER_BYTES)
         .serve_connection(TokioIo::new(stream), service);
     let mut connection = std::pin::pin!(connection);
     let served = tokio::select! {

@@ -36,7 +36,7 @@ use super::{
     Control,
     dns::{case_conflict, parse_dns_name},
     docker,
-    endpoints::state_of,
+    endpoints::endpoint_state,
     ipam,
     names::Names,
     networks::{parse, parse_all},
@@ -58,7 +58,7 @@ pub(super) async fn list(
     let (all, names) = (control.services.all(), Names::load(&control.db).await?);
     let lost = shadowed(all.iter(), |record| standing.is_empty(record));
     let usages = docker::usages(&control.db, None).await?;
-    let shown = all.iter().map(|one| service(&control, one, &standing, &names, &usages));
+    let shown = all.iter().map(|one| service_to_api(&control, one, &standing, &names, &usages));
     let shown = shown.map(|service| with_name_conflicts(&control, service, &lost));
     let earlier = control.services.hosts_without_ranges().await?;
     let shown = shown.map(|service| with_range_conflict(service, earlier.as_deref()));
@@ -91,7 +91,7 @@ pub(super) async fn inspect(
     let standing = control.services.backends(Some((*network, name))).await?;
     let names = Names::load(&control.db).await?;
     let backends = standing.of(*network, name).map(|serving| {
-        let mut all: Vec<Backend> = serving.iter().map(|one| backend(one, &names)).collect();
+        let mut all: Vec<Backend> = serving.iter().map(|one| backend_to_api(one, &names)).collect();
         all.sort_by(|one, other| (&one.task, &one.endpoint).cmp(&(&other.task, &other.endpoint)));
         all
     });
@@ -141,7 +141,7 @@ async fn detailed_service(
     names: &Names,
 ) -> Result<Service, ApiError> {
     let usages = docker::usages(&control.db, Some(&listed.record)).await?;
-    let service = service(control, (id, listed), standing, names, &usages);
+    let service = service_to_api(control, (id, listed), standing, names, &usages);
     let lost = shadowed(control.services.all().on(listed.record.network), |record| {
         standing.is_empty(record)
     });
@@ -167,14 +167,14 @@ fn with_range_conflict(mut service: Service, hosts: Option<&str>) -> Service {
 
 fn parse_create(wanted: CreateService) -> Result<NewService, ApiError> {
     let mode = wanted.mode.map(|mode| parse("mode", &mode)).transpose()?;
-    let external = external(wanted.external_traffic.as_deref())?;
+    let external = parse_external_traffic(wanted.external_traffic.as_deref())?;
     Ok(NewService {
         name: parse_dns_name(&wanted.name)?,
         network: wanted.network,
         mode: mode.unwrap_or(ServiceMode::Vip),
         vips: parse_all("vips", &wanted.vips)?,
-        ports: wanted.ports.iter().map(port).collect::<Result<_, _>>()?,
-        labels: labels(wanted.labels, &wanted.aliases)?,
+        ports: wanted.ports.iter().map(parse_port).collect::<Result<_, _>>()?,
+        labels: parse_labels(wanted.labels, &wanted.aliases)?,
         prefers_local: wanted.prefer_local,
         external: external.unwrap_or_default(),
         publish_on: wanted.publish_on,
@@ -183,7 +183,7 @@ fn parse_create(wanted: CreateService) -> Result<NewService, ApiError> {
 }
 
 /// Validates the service's aliases and stores them in its labels.
-fn labels(
+fn parse_labels(
     mut labels: BTreeMap<String, String>,
     aliases: &[String],
 ) -> Result<BTreeMap<String, String>, ApiError> {
@@ -206,7 +206,7 @@ fn labels(
     Ok(labels)
 }
 
-fn external(wanted: Option<&str>) -> Result<Option<ExternalTraffic>, Problem> {
+fn parse_external_traffic(wanted: Option<&str>) -> Result<Option<ExternalTraffic>, Problem> {
     wanted.map(|wanted| parse("external_traffic", wanted)).transpose()
 }
 
@@ -216,18 +216,18 @@ fn parse_update(wanted: UpdateService) -> Result<ServiceUpdate, ApiError> {
     Ok(ServiceUpdate {
         mode: wanted.mode.map(|mode| parse("mode", &mode)).transpose()?,
         vips: parse_all("vips", &wanted.vips)?,
-        publish: wanted.publish.iter().map(port).collect::<Result<_, _>>()?,
+        publish: wanted.publish.iter().map(parse_port).collect::<Result<_, _>>()?,
         unpublish: unpublish.collect::<Result<_, Problem>>()?,
-        label: labels(wanted.label, &[])?,
+        label: parse_labels(wanted.label, &[])?,
         unlabel: wanted.unlabel,
         prefers_local: wanted.prefer_local,
-        external: external(wanted.external_traffic.as_deref())?,
+        external: parse_external_traffic(wanted.external_traffic.as_deref())?,
         publish_on: wanted.publish_on,
         health_port: wanted.health_port,
     })
 }
 
-fn port(wanted: &PublishedPort) -> Result<Port, Problem> {
+fn parse_port(wanted: &PublishedPort) -> Result<Port, Problem> {
     Ok(Port {
         protocol: parse("protocol", &wanted.protocol)?,
         published: wanted.published,
@@ -238,7 +238,7 @@ fn port(wanted: &PublishedPort) -> Result<Port, Problem> {
     })
 }
 
-fn service(
+fn service_to_api(
     control: &Control,
     (id, listed): (ServiceId, &Listed),
     standing: &services::Backends,
@@ -295,7 +295,7 @@ fn service(
             .map(|tally| BackendCount { ready: count(tally.ready), all: count(tally.all) }),
         hindered,
         degraded: own.first().map(|endpoint| endpoint.degraded.clone()).unwrap_or_default(),
-        notes: docker::texts(docker::service_notes(usages, &listed.record, names)),
+        notes: docker::note_texts(docker::service_notes(usages, &listed.record, names)),
         state,
     }
 }
@@ -366,7 +366,7 @@ fn unready_backends(
     let shown = own.iter().map(|endpoint| Hindered {
         node: names.who(control.db.id()),
         endpoint: endpoint.local.name.to_string(),
-        state: state_of(control, endpoint),
+        state: endpoint_state(control, endpoint),
     });
     let mut all: Vec<Hindered> = shown.filter(|one| one.state != EndpointState::Ready).collect();
     all.sort_by(|one, other| one.endpoint.cmp(&other.endpoint));
@@ -407,7 +407,7 @@ fn port_to_api(port: &Port) -> PublishedPort {
     }
 }
 
-fn backend(serving: &Serving, names: &Names) -> Backend {
+fn backend_to_api(serving: &Serving, names: &Names) -> Backend {
     let Serving { id, node, standing, name, addresses, backend, .. } = serving;
     Backend {
         task: backend.task.to_string(),

@@ -19,7 +19,7 @@ use tokio::{
 };
 
 /// The socket's file mode: read and write access for the owner and group.
-const MODE: u32 = 0o660;
+const SOCKET_MODE: u32 = 0o660;
 
 /// The timeout for connecting to an existing socket. After a timeout, the socket counts as in use.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -30,7 +30,7 @@ pub(crate) enum SocketError {
     #[error(
         "control socket {} is already in use by {}; stop that process, or choose a different path \
          with --socket",
-        path.display(), holder(*pid)
+        path.display(), describe_owner(*pid)
     )]
     InUse { path: PathBuf, pid: Option<i32> },
     #[error("{} exists and is not a socket; choose a different path with --socket, or remove the file", .0.display())]
@@ -48,7 +48,7 @@ pub(crate) enum SocketError {
     Io { operation: &'static str, path: PathBuf, error: io::Error },
 }
 
-fn holder(pid: Option<i32>) -> String {
+fn describe_owner(pid: Option<i32>) -> String {
     pid.map_or_else(|| "another process".to_owned(), |pid| format!("process {pid}"))
 }
 
@@ -90,7 +90,7 @@ impl ControlSocket {
         let io =
             |operation| move |error| SocketError::Io { operation, path: path.to_owned(), error };
         let listener = StdListener::bind(temporary).map_err(io("create"))?;
-        let mode = fs::Permissions::from_mode(MODE);
+        let mode = fs::Permissions::from_mode(SOCKET_MODE);
         fs::set_permissions(temporary, mode).map_err(io("set the permissions of"))?;
         if let Some((group, gid)) = group {
             let refused =
@@ -160,7 +160,7 @@ mod tests {
         let path = dir.path().join("s");
         let gid = Gid::current().to_string();
         let socket = ControlSocket::bind(&path, Some(&gid)).await.unwrap();
-        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, MODE);
+        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, SOCKET_MODE);
         drop(socket);
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }

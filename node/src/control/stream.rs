@@ -10,7 +10,7 @@ use axum::{
 use futures_util::stream;
 use serde::Serialize;
 
-use super::rows::line;
+use super::rows::json_line;
 
 /// A server-sent events comment that keeps an idle stream alive. Clients ignore it.
 pub(super) const HEARTBEAT: Bytes = Bytes::from_static(b": heartbeat\n\n");
@@ -35,7 +35,7 @@ pub(super) fn respond(source: impl Source) -> Response {
 /// Encodes one server-sent event with a single line of JSON data.
 pub(super) fn sse_event(name: &str, event: &impl Serialize) -> Bytes {
     let mut text = format!("event: {name}\ndata: ").into_bytes();
-    text.extend(line(event));
+    text.extend(json_line(event));
     text.push(b'\n');
     text.into()
 }

@@ -27,7 +27,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// A flow that a host has measured, or the reason why the host cannot count flows.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Counted {
+pub(super) enum FlowReportItem {
     Flow(Flow),
     Uncounted(String),
 }
@@ -49,10 +49,10 @@ impl Control {
         Ok(links)
     }
 
-    pub(super) fn own_flows(&self) -> Vec<Counted> {
+    pub(super) fn own_flows(&self) -> Vec<FlowReportItem> {
         match self.endpoints.flows.rates() {
-            Ok(flows) => flows.into_iter().map(Counted::Flow).collect(),
-            Err(why) => vec![Counted::Uncounted(why)],
+            Ok(flows) => flows.into_iter().map(FlowReportItem::Flow).collect(),
+            Err(why) => vec![FlowReportItem::Uncounted(why)],
         }
     }
 
@@ -90,7 +90,7 @@ pub(super) async fn links(State(control): State<Arc<Control>>) -> Result<Json<Al
         after: last.map(|last| last.to.clone()).unwrap_or_default(),
     };
     let HostResponses { names, items, silent } =
-        control.ask_hosts(control.own_links().await?, after).await?;
+        control.query_hosts(control.own_links().await?, after).await?;
     let hosts = items.into_iter().map(|(node, links)| HostLinks { host: names.who(node), links });
     let mut hosts: Vec<HostLinks> = hosts.collect();
     hosts.sort_by(|one, other| {
@@ -101,13 +101,13 @@ pub(super) async fn links(State(control): State<Arc<Control>>) -> Result<Json<Al
 
 pub(super) async fn flows(State(control): State<Arc<Control>>) -> Result<Json<AllFlows>, ApiError> {
     let HostResponses { names, items, silent } =
-        control.ask_hosts(control.own_flows(), |_, _| HostRequest::Flows).await?;
+        control.query_hosts(control.own_flows(), |_, _| HostRequest::Flows).await?;
     let mut all = AllFlows::default();
     for (node, counted) in items {
         for one in counted {
             match one {
-                Counted::Flow(flow) => all.flows.push(flow),
-                Counted::Uncounted(why) => {
+                FlowReportItem::Flow(flow) => all.flows.push(flow),
+                FlowReportItem::Uncounted(why) => {
                     all.uncounted.push(Uncounted { host: names.who(node), why });
                 }
             }
@@ -138,7 +138,7 @@ pub(super) async fn spread(
 ) -> Result<Json<AllSpread>, ApiError> {
     control.write_probe_row().await?;
     let HostResponses { names, items, .. } = control
-        .ask_hosts(control.propagation_histogram().await?, |_, _| HostRequest::Spread)
+        .query_hosts(control.propagation_histogram().await?, |_, _| HostRequest::Spread)
         .await?;
     let hosts =
         items.into_iter().map(|(node, counts)| HostSpread { host: names.who(node), counts });

@@ -20,7 +20,7 @@ pub(crate) async fn watch(db: NetDb) {
             tracing::info!(version = agreed, "the cluster switched to a new protocol version");
         }
         if followed != Some(agreed) && speaks < agreed {
-            tracing::error!("{}", too_old(agreed, speaks));
+            tracing::error!("{}", old_protocol_message(agreed, speaks));
         }
         followed = Some(agreed);
         sleep(CHECK_INTERVAL).await;
@@ -58,7 +58,7 @@ pub(super) async fn status(db: &NetDb, members: &[MemberInfo]) -> Result<Upgrade
 pub(super) fn warnings(upgrade: &Upgrade) -> Vec<String> {
     let Upgrade { protocol, speaks, behind, .. } = upgrade;
     if speaks < protocol {
-        return vec![too_old(*protocol, *speaks)];
+        return vec![old_protocol_message(*protocol, *speaks)];
     }
     let left_out = behind.iter().filter(|host| host.speaks < *protocol);
     left_out
@@ -73,7 +73,7 @@ pub(super) fn warnings(upgrade: &Upgrade) -> Vec<String> {
         .collect()
 }
 
-fn too_old(protocol: u8, speaks: u8) -> String {
+fn old_protocol_message(protocol: u8, speaks: u8) -> String {
     format!(
         "this host is cut off from the cluster: it supports protocol versions up to {speaks}, but \
          the cluster uses version {protocol}. Upgrade netnode on this host"

@@ -32,9 +32,9 @@ pub(super) async fn show(
             wireguard.announcement(info.member.id).filter(|host| host.stage > Stage::Off);
         let observed = announced.iter().flat_map(|host| &host.observed);
         api::WireGuardHost {
-            node: who(info.member.id, &members),
+            node: identify_host(info.member.id, &members),
             is_up: info.state != MemberState::Failed,
-            stage: stage(announced.as_ref().map_or(Stage::Off, |host| host.stage)),
+            stage: stage_to_api(announced.as_ref().map_or(Stage::Off, |host| host.stage)),
             port: announced.as_ref().map(|host| host.port),
             is_public: announced.as_ref().is_some_and(|host| host.is_public),
             observed: observed.map(ToString::to_string).collect(),
@@ -45,7 +45,7 @@ pub(super) async fn show(
     Ok(Json(api::WireGuard {
         on: wireguard.is_on(),
         hosts: members.iter().filter(|info| info.state != MemberState::Left).map(host).collect(),
-        waits_for: waits_for.iter().map(|info| who(info.member.id, &members)).collect(),
+        waits_for: waits_for.iter().map(|info| identify_host(info.member.id, &members)).collect(),
         obstacle: shown.obstacle.map(|obstacle| obstacle.to_string()),
         mtu: (shown.own.stage > Stage::Off).then_some(shown.mtu),
     }))
@@ -79,18 +79,18 @@ pub(super) fn path_to(
 ) -> Option<api::Way> {
     Some(match shown.ways.get(&node)? {
         Way::Direct(at) => api::Way::Direct { endpoint: at.map(|at| at.to_string()) },
-        Way::By(relay, _) => api::Way::Relayed { by: who(*relay, members) },
+        Way::By(relay, _) => api::Way::Relayed { by: identify_host(*relay, members) },
         Way::None => api::Way::None,
     })
 }
 
-fn who(node: NodeId, members: &[MemberInfo]) -> Who {
+fn identify_host(node: NodeId, members: &[MemberInfo]) -> Who {
     let name =
         members.iter().find(|info| info.member.id == node).and_then(|info| info.name.as_ref());
     Who { id: node.to_string(), name: name.map(ToString::to_string) }
 }
 
-fn stage(stage: Stage) -> api::Stage {
+fn stage_to_api(stage: Stage) -> api::Stage {
     match stage {
         Stage::Off => api::Stage::Off,
         Stage::Ready => api::Stage::Ready,

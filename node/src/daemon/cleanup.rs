@@ -21,7 +21,7 @@ use crate::{
     drivers::{reconcile::reconcile, reconciler::RETRY},
     endpoints::Endpoints,
     kernel::{Linux, Sandboxes, Xfrm, remove_test_table},
-    planning::NAMESPACES,
+    planning::NAMESPACES_DIR,
     settings::Settings,
     state_file::remove_file,
     wireguard,
@@ -35,7 +35,7 @@ const MAX_CLEANUP_PASSES: u32 = 40;
 const MAX_CONCURRENT_DETACHES: usize = 32;
 /// The cluster-specific files in the state directory, which are deleted when the host leaves.
 const CLUSTER_FILES: [&str; 7] = [
-    ENDPOINTS,
+    ENDPOINTS_FILE,
     EVENTS_FILE,
     "founder",
     "replaces",
@@ -44,7 +44,7 @@ const CLUSTER_FILES: [&str; 7] = [
     disk_reserve::FILE,
 ];
 /// The file that lists the attached endpoints.
-const ENDPOINTS: &str = "endpoints.json";
+const ENDPOINTS_FILE: &str = "endpoints.json";
 
 /// Detaches all endpoints while the other nodes can still be notified to stop sending to them.
 pub(super) async fn detach_all(endpoints: &Endpoints) -> BTreeSet<String> {
@@ -73,7 +73,7 @@ pub(super) async fn sweep(
     // The channel closes when the planner and its reconciler have ended.
     let ended = async { while shown.changed().await.is_ok() {} };
     let _ = timeout(RECONCILER_EXIT_TIMEOUT, ended).await;
-    sweep_stopped(state_dir, endpoints.sandboxes(), sandboxes, &CLUSTER_FILES).await
+    clean_stopped_host(state_dir, endpoints.sandboxes(), sandboxes, &CLUSTER_FILES).await
 }
 
 /// Removes the kernel state of a host that remains a member. netnode must not be running.
@@ -85,21 +85,21 @@ pub(crate) async fn clean_up(settings: &Settings) -> Result<(), Failure> {
     // This fails if a netnode is running.
     let _socket = ControlSocket::bind(&settings.socket, None).await.map_err(Failure::new)?;
     let (held, sandboxes) = Endpoints::prepare_cleanup(state_dir).await.map_err(Failure::new)?;
-    let swept = sweep_stopped(state_dir, held, sandboxes, &[ENDPOINTS]).await;
+    let swept = clean_stopped_host(state_dir, held, sandboxes, &[ENDPOINTS_FILE]).await;
     swept.map_err(|why| Failure::new(format!("cleanup of this host is incomplete: {why}")))
 }
 
-async fn sweep_stopped(
+async fn clean_stopped_host(
     state_dir: &Path,
     held: Sandboxes,
     sandboxes: BTreeSet<String>,
     files: &[&str],
 ) -> Result<(), String> {
-    let folder = state_dir.join(NAMESPACES);
+    let folder = state_dir.join(NAMESPACES_DIR);
     let sweep = move || {
         // Remove the WireGuard interface first, because it must not outlive the rules that protect it.
         let removed = wireguard::remove_link();
-        sweep_kernel(&folder, held, &sandboxes).and(
+        remove_kernel_state(&folder, held, &sandboxes).and(
             removed.map_err(|error| format!("failed to remove the WireGuard interface: {error}")),
         )
     };
@@ -112,7 +112,7 @@ async fn sweep_stopped(
     swept
 }
 
-fn sweep_kernel(
+fn remove_kernel_state(
     folder: &Path,
     held: Sandboxes,
     sandboxes: &BTreeSet<String>,
@@ -134,7 +134,7 @@ fn sweep_kernel(
             remove_test_table().map_err(|error| {
                 format!("failed to remove the nftables table used for firewall tests: {error}")
             })?;
-            return sweep_ipsec()
+            return remove_ipsec_state()
                 .map_err(|error| format!("failed to remove the IPsec state: {error}"));
         }
         thread::sleep(RETRY);
@@ -142,7 +142,7 @@ fn sweep_kernel(
     Err("failed to remove some of the interfaces or rules that netnode created".to_owned())
 }
 
-fn sweep_ipsec() -> io::Result<()> {
+fn remove_ipsec_state() -> io::Result<()> {
     let xfrm = Xfrm::new()?;
     // A kernel without IPsec support has no state to remove.
     let Ok(seen) = xfrm.look() else { return Ok(()) };

@@ -18,7 +18,7 @@ pub(super) async fn log(db: NetDb) {
                     let members = members.into_iter();
                     names = members.filter_map(|m| Some((m.member.id, m.name?))).collect();
                 }
-                log_one(&event, &names);
+                log_event(&event, &names);
             }
             Err(EventsError::Missed(missed)) => {
                 tracing::debug!(
@@ -31,7 +31,7 @@ pub(super) async fn log(db: NetDb) {
     }
 }
 
-fn log_one(event: &NodeEvent, names: &BTreeMap<NodeId, Name>) {
+fn log_event(event: &NodeEvent, names: &BTreeMap<NodeId, Name>) {
     let called = |node| names.get(node).map(ToString::to_string);
     match event {
         NodeEvent::Member { node, state: MemberState::Failed } => {

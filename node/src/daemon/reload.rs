@@ -35,7 +35,7 @@ impl LiveSettings {
         for warning in &wanted.warnings {
             tracing::warn!("{warning}");
         }
-        let Plan { settings, reloaded } = plan(&self.resolved.settings, &wanted.settings)?;
+        let Plan { settings, reloaded } = plan_reload(&self.resolved.settings, &wanted.settings)?;
         let failed = |error: &dyn std::fmt::Display| Problem::new(Code::Invalid, error);
         self.db.reload(settings.node.clone()).await.map_err(|error| failed(&error))?;
         let before = &self.resolved.settings;
@@ -61,10 +61,10 @@ struct Plan {
     reloaded: Reloaded,
 }
 
-fn plan(now: &Settings, wanted: &Settings) -> Result<Plan, Problem> {
+fn plan_reload(now: &Settings, wanted: &Settings) -> Result<Plan, Problem> {
     let (mut settings, mut reloaded) = (now.clone(), Reloaded::default());
     for setting in SETTINGS {
-        let Some(change) = change(setting, now, wanted) else { continue };
+        let Some(change) = diff_setting(setting, now, wanted) else { continue };
         if setting.live {
             let text = change.to.as_deref().unwrap_or_default();
             let internal = |what| Problem::new(Code::Internal, format!("{}: {what}", setting.name));
@@ -77,7 +77,7 @@ fn plan(now: &Settings, wanted: &Settings) -> Result<Plan, Problem> {
     Ok(Plan { settings, reloaded })
 }
 
-fn change(setting: &Setting, now: &Settings, wanted: &Settings) -> Option<Change> {
+fn diff_setting(setting: &Setting, now: &Settings, wanted: &Settings) -> Option<Change> {
     let (from, to) = ((setting.get)(now), (setting.get)(wanted));
     (from != to).then(|| Change { setting: setting.name.to_owned(), from, to })
 }
@@ -95,7 +95,7 @@ mod tests {
     fn live_settings_change_and_the_others_are_named() {
         let now = settings(&[("max_entries", "10"), ("mtu", "1000")]);
         let wanted = settings(&[("max_entries", "20"), ("mtu", "1200"), ("log_level", "debug")]);
-        let Plan { settings, reloaded } = plan(&now, &wanted).unwrap();
+        let Plan { settings, reloaded } = plan_reload(&now, &wanted).unwrap();
         assert_eq!(settings.node.max_entries, 20);
         assert_eq!(settings.node.gossip.mtu, 1000);
         let names = |changes: &[Change]| -> Vec<String> {
@@ -106,7 +106,7 @@ mod tests {
         let mtu = &reloaded.needs_restart[0];
         assert_eq!((mtu.from.as_deref(), mtu.to.as_deref()), (Some("1000"), Some("1200")));
         // A setting that waits for a restart is reported at every reload.
-        assert_eq!(plan(&settings, &wanted).unwrap().reloaded.needs_restart.len(), 1);
+        assert_eq!(plan_reload(&settings, &wanted).unwrap().reloaded.needs_restart.len(), 1);
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use tokio::sync::watch;
 
-use super::{NO_CLUSTER_HINT, Signals, tick, watchdog};
+use super::{NO_CLUSTER_HINT, Signals, watchdog_tick, watchdog};
 use crate::{
     Failure,
     control::{self, ControlSocket, Server},
@@ -29,7 +29,7 @@ pub(super) async fn wait(
     let status = format!("{message}; {NO_CLUSTER_HINT}");
     tracing::info!("{status}");
     idle(&status, signals).await;
-    service::stopping();
+    service::notify_stopping();
     stop.send_replace(true);
     server.ended().await;
     Ok(())
@@ -48,13 +48,13 @@ pub(crate) async fn serve_error_to_docker(
         () = idle(&status, &mut signals) => {}
         never = netnode_docker::refuse(plugin, &status) => match never {},
     }
-    service::stopping();
+    service::notify_stopping();
     Ok(())
 }
 
 /// Reports `status` to the service manager, and keeps notifying its watchdog until SIGTERM or SIGINT.
 async fn idle(status: &str, signals: &mut Signals) {
-    service::ready(status);
+    service::notify_ready(status);
     let mut watchdog_timer = watchdog();
     loop {
         tokio::select! {
@@ -62,10 +62,10 @@ async fn idle(status: &str, signals: &mut Signals) {
             _ = signals.interrupt.recv() => break,
             _ = signals.hangup.recv() => {
                 // Settings are read when the service is started again.
-                service::reloading();
-                service::ready(status);
+                service::notify_reloading();
+                service::notify_ready(status);
             }
-            () = tick(&mut watchdog_timer) => service::alive(),
+            () = watchdog_tick(&mut watchdog_timer) => service::notify_watchdog(),
         }
     }
 }

@@ -6,7 +6,7 @@ use netdb::{MemberInfo, MemberState, NetDb, NodeId, Stopped, may_name};
 use netnode_api::doctor::{Cause, Finding};
 use tokio::sync::Semaphore;
 
-use super::{OPEN_PORT_ADVICE, fault, is_open};
+use super::{OPEN_PORT_ADVICE, fault, is_port_open};
 use crate::{
     members::{host_label, short_list},
     rpc::{self, Reply},
@@ -47,7 +47,7 @@ async fn connect_back(
     if !is_own || !may_name(info.node.member.addr.ip(), at.ip()) {
         return Ok(Reply::Now(Vec::new()));
     }
-    let response = async move { Some(vec![u8::from(is_open(at, CONNECT_TIMEOUT).await)]) };
+    let response = async move { Some(vec![u8::from(is_port_open(at, CONNECT_TIMEOUT).await)]) };
     Ok(Reply::Later(permit, Box::pin(response)))
 }
 

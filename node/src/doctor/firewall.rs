@@ -54,13 +54,13 @@ impl BlockedPort {
         let what = format!("{} blocks {}, which {purpose}", self.dropper.name(), self.opening);
         Finding {
             is_fault,
-            ..repairable(what, self.dropper.open_port(self.opening, self.is_inside))
+            ..fault_with_fix(what, self.dropper.open_port(self.opening, self.is_inside))
         }
     }
 }
 
 /// Builds a firewall fault. If `command` is set, `doctor --fix` may run it.
-pub(super) fn repairable(what: String, command: Option<String>) -> Finding {
+pub(super) fn fault_with_fix(what: String, command: Option<String>) -> Finding {
     let is_safe = command.is_some();
     Finding { command, place: Some(Place::Here), is_safe, ..fault(Cause::Firewall, what) }
 }
@@ -121,7 +121,7 @@ pub(super) async fn examine(
     let error =
         tested.as_ref().err().filter(|error| error.kind() != io::ErrorKind::PermissionDenied);
     findings.extend(
-        error.map(ToString::to_string).or(forwarding.error.clone()).as_deref().map(untested),
+        error.map(ToString::to_string).or(forwarding.error.clone()).as_deref().map(untested_warning),
     );
     let mut closed = tested.unwrap_or_default();
     // A test packet cannot arrive through IPsec, and a rule may accept only packets that do.
@@ -205,7 +205,7 @@ pub(crate) fn predict_blocked_forwarding(closed: &[BlockedPort]) -> Option<Findi
     let manager = Dropper { hook: Hook::Forward, ..manager.clone() };
     let what =
         format!("by default, {} also blocks outbound traffic from containers", manager.name());
-    Some(Finding { is_fault: false, ..repairable(what, manager.open_forwarding(&BTreeSet::new())) })
+    Some(Finding { is_fault: false, ..fault_with_fix(what, manager.open_forwarding(&BTreeSet::new())) })
 }
 
 fn forwarding_findings(forwarding: &Forwarding) -> Vec<Finding> {
@@ -222,7 +222,7 @@ fn forwarding_findings(forwarding: &Forwarding) -> Vec<Finding> {
             } else {
                 ""
             };
-            return repairable(
+            return fault_with_fix(
                 format!("{name} blocks outbound traffic from containers{ports}"),
                 command,
             );
@@ -233,14 +233,14 @@ fn forwarding_findings(forwarding: &Forwarding) -> Vec<Finding> {
             return warning(Cause::Firewall, what);
         }
         if !forwarding.has_bridges {
-            return repairable(format!("{name} blocks connections to published ports"), command);
+            return fault_with_fix(format!("{name} blocks connections to published ports"), command);
         }
         // The administrator has allowed the other traffic, and may have restricted these ports to certain
         // clients.
         let what = format!(
             "{name} blocks connections to published ports, except from any clients that you have explicitly allowed"
         );
-        Finding { is_fault: false, is_safe: false, ..repairable(what, command) }
+        Finding { is_fault: false, is_safe: false, ..fault_with_fix(what, command) }
     };
     let of_ipv6 =
         forwarding.blocked.iter().find(|it| it.is_ipv6_only).map(|Blocked { dropper, .. }| {
@@ -251,7 +251,7 @@ fn forwarding_findings(forwarding: &Forwarding) -> Vec<Finding> {
             Finding {
                 is_fault: false,
                 is_safe: false,
-                ..repairable(what, dropper.open_forwarding(&forwarding.links))
+                ..fault_with_fix(what, dropper.open_forwarding(&forwarding.links))
             }
         });
     droppers.into_iter().map(finding).chain(of_ipv6).collect()
@@ -276,7 +276,7 @@ fn check_docker_gateway(freshness: Freshness) -> Option<Finding> {
     Some(Finding { command, place: Some(Place::Here), ..fault(Cause::Firewall, what) })
 }
 
-fn untested(error: &str) -> Finding {
+fn untested_warning(error: &str) -> Finding {
     let what = format!(
         "failed to test this host's firewall: {error}. The test requires the kernel modules sch_ingress, cls_u32 and \
          act_mirred"

@@ -24,7 +24,7 @@ use crate::{
 const MIN_FREE_BYTES: u64 = 256 << 20;
 /// Conntrack usage thresholds in percent, for a warning and a fault. Entries expire constantly, so an
 /// overflowing table is rarely seen at 100 %.
-const CONNTRACK_LEVELS: (u64, u64) = (90, 99);
+const CONNTRACK_THRESHOLDS: (u64, u64) = (90, 99);
 /// Routes with a shorter prefix are treated as default routes, which VPNs often install in this form.
 const MIN_ROUTE_PREFIX_LEN: u8 = 7;
 
@@ -41,12 +41,12 @@ pub(super) async fn examine(
     let of_host: Vec<_> = of_host.map(|endpoint| endpoint.local.network).collect();
     let used: Vec<_> = used.map(|(id, it)| (it.record.clone(), of_host.contains(&id))).collect();
     let look = move || {
-        let mut findings: Vec<_> = conntrack()
+        let mut findings: Vec<_> = check_conntrack()
             .into_iter()
-            .chain(read_only(&state_dir).or_else(|| low_disk_space(&state_dir)))
+            .chain(check_writable(&state_dir).or_else(|| low_disk_space(&state_dir)))
             .collect();
         if let Ok(nets) = host_nets() {
-            findings.extend(addresses(&nets, own, &further));
+            findings.extend(check_addresses(&nets, own, &further));
             findings.extend(
                 used.iter()
                     .flat_map(|(record, has_host)| shadowed_routes(&nets, record, *has_host)),
@@ -58,13 +58,13 @@ pub(super) async fn examine(
 }
 
 /// Returns a finding if the conntrack table is full or nearly full.
-pub(super) fn conntrack() -> Option<Finding> {
+pub(super) fn check_conntrack() -> Option<Finding> {
     let (count, max) = conntrack_fill()?;
     conntrack_finding(count.into(), max.into())
 }
 
 fn conntrack_finding(count: u64, max: u64) -> Option<Finding> {
-    let (percent, (nearly, full)) = ((count * 100).checked_div(max)?, CONNTRACK_LEVELS);
+    let (percent, (nearly, full)) = ((count * 100).checked_div(max)?, CONNTRACK_THRESHOLDS);
     let is_fault = percent >= full;
     let (state, effect) =
         if is_fault { ("full", "drops") } else { ("nearly full", "may soon drop") };
@@ -80,7 +80,7 @@ fn conntrack_finding(count: u64, max: u64) -> Option<Finding> {
 
 /// Reports an unwritable state directory, for example after the kernel has remounted a failing disk
 /// read-only.
-fn read_only(state_dir: &Path) -> Option<Finding> {
+fn check_writable(state_dir: &Path) -> Option<Finding> {
     let error =
         std::io::Error::from(rustix::fs::access(state_dir, rustix::fs::Access::WRITE_OK).err()?);
     let what = format!(
@@ -106,7 +106,7 @@ fn low_disk_space(state_dir: &Path) -> Option<Finding> {
 }
 
 /// Reports addresses that this host advertises but that are not assigned to any interface.
-fn addresses(nets: &HostNets, own: IpAddr, further: &[IpAddr]) -> Vec<Finding> {
+fn check_addresses(nets: &HostNets, own: IpAddr, further: &[IpAddr]) -> Vec<Finding> {
     let has = |ip: IpAddr| nets.addresses.iter().any(|(_, net)| net.addr() == ip);
     let further = further.iter().filter(|ip| !has(**ip)).map(|ip| {
         let what = format!("the `advertise_additional` setting contains {ip}, which is not assigned to any interface \

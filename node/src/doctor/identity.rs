@@ -16,7 +16,7 @@ use crate::{
 const MAX_CLOCK_OFFSET_US: u64 = 60_000_000;
 
 /// Returns a fault if this host's clock is skewed. `offset_us` is cluster time minus local time.
-pub(super) fn clock(offset_us: i64, others: usize) -> Option<Finding> {
+pub(super) fn check_clock(offset_us: i64, others: usize) -> Option<Finding> {
     // With two hosts, cluster time lies halfway between their clocks.
     let offset_us = if others == 1 { offset_us.saturating_mul(2) } else { offset_us };
     let off = Duration::from_secs(offset_us.unsigned_abs().saturating_add(500_000) / 1_000_000);
@@ -106,12 +106,12 @@ mod tests {
 
     #[test]
     fn a_wrong_clock_is_told_with_its_offset_and_a_command() {
-        assert_eq!(clock(59_000_000, 2), None);
+        assert_eq!(check_clock(59_000_000, 2), None);
         assert_eq!(
-            clock(-3_899_900_000, 2).unwrap().told(),
+            check_clock(-3_899_900_000, 2).unwrap().told(),
             "this host's clock is 1h 5m ahead of the rest of the cluster; run `timedatectl set-ntp true`"
         );
-        assert!(clock(i64::MAX, 1).unwrap().told().contains("behind the other host's"));
-        assert!(clock(55_000_000, 1).unwrap().told().contains("is 1m 50s behind"));
+        assert!(check_clock(i64::MAX, 1).unwrap().told().contains("behind the other host's"));
+        assert!(check_clock(55_000_000, 1).unwrap().told().contains("is 1m 50s behind"));
     }
 }

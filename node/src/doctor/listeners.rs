@@ -16,7 +16,7 @@ use netnode_plan::{
 };
 use tokio::task::spawn_blocking;
 
-use super::{fault, is_open};
+use super::{fault, is_port_open};
 use crate::{
     endpoints::{Endpoint, Endpoints},
     kernel::{Sandboxes, listeners_in},
@@ -144,7 +144,7 @@ pub(crate) async fn examine(
     };
     // The container may translate the port itself, or be a virtual machine.
     let confirm = async |(by_tcp, finding): (Option<SocketAddr>, Finding)| match by_tcp {
-        Some(at) => (!is_open(at, CONNECT_TIMEOUT).await).then_some(finding),
+        Some(at) => (!is_port_open(at, CONNECT_TIMEOUT).await).then_some(finding),
         None => Some(Finding { is_fault: false, ..finding }),
     };
     let suspects = spawn_blocking(look).await.unwrap_or_default();

@@ -12,7 +12,7 @@ use super::{fault, warning};
 use crate::{endpoints::Endpoints, members::short_list};
 
 /// Returns a fault for each removed network that still has local endpoints.
-pub(super) fn removed(endpoints: &Endpoints) -> Vec<Finding> {
+pub(super) fn check_removed_networks(endpoints: &Endpoints) -> Vec<Finding> {
     let finding = |(network, names): (String, Vec<String>)| {
         let names = short_list(names.into_iter());
         let what = format!(

@@ -8,7 +8,7 @@ use netnode_api::doctor::{Cause, Finding};
 use tokio::time::sleep;
 
 use super::{
-    OPEN_PORT_ADVICE, fault, is_open, refused,
+    OPEN_PORT_ADVICE, fault, is_port_open, refused,
     remote::{self, BlockedTransport, HostDiagnosis},
     warning,
 };
@@ -28,7 +28,7 @@ const MAX_CONCURRENT_CONNECTS: usize = 32;
 /// Maximum number of members tested. Unresponsive members come first.
 const MAX_MEMBERS: usize = 256;
 /// Maximum number of members asked for their own diagnosis. Members with a fault come first.
-const MAX_DIAGNOSED: usize = 48;
+const MAX_DIAGNOSED_HOSTS: usize = 48;
 
 /// The results of the reachability tests.
 #[derive(Default)]
@@ -48,7 +48,7 @@ pub(super) struct Reach {
 }
 
 /// Connects to the other members over TCP, and compares the results with their gossip state.
-pub(super) async fn reach(db: &NetDb, members: &[MemberInfo], endpoints: &Endpoints) -> Reach {
+pub(super) async fn check_reachability(db: &NetDb, members: &[MemberInfo], endpoints: &Endpoints) -> Reach {
     let others = members.iter().filter(|info| info.member.id != db.id());
     let mut others: Vec<&MemberInfo> =
         others.filter(|info| info.state != MemberState::Left).collect();
@@ -84,16 +84,16 @@ pub(super) async fn reach(db: &NetDb, members: &[MemberInfo], endpoints: &Endpoi
     let asked = kinds
         .into_iter()
         .flat_map(|(group, missing)| group.iter().map(move |info| (*info, missing)));
-    let asked: Vec<(&MemberInfo, BlockedTransport)> = asked.take(MAX_DIAGNOSED).collect();
+    let asked: Vec<(&MemberInfo, BlockedTransport)> = asked.take(MAX_DIAGNOSED_HOSTS).collect();
     let answers =
-        remote::ask(db, asked.iter().map(|(info, missing)| (info.member.id, *missing))).await;
+        remote::request_diagnoses(db, asked.iter().map(|(info, missing)| (info.member.id, *missing))).await;
     let refused_by = refused::rejecting_hosts(db, no_udp.iter().copied())
         .await
         .ok()
         .flatten()
         .filter(|_| is_alone);
     // An open TCP port may belong to a different node or to a hung process.
-    no_udp.truncate(MAX_DIAGNOSED);
+    no_udp.truncate(MAX_DIAGNOSED_HOSTS);
     let hung: Vec<_> =
         no_udp.extract_if(.., |info| !answers.contains_key(&info.member.id)).collect();
     for group in [&mut no_tcp, &mut no_udp] {
@@ -103,10 +103,10 @@ pub(super) async fn reach(db: &NetDb, members: &[MemberInfo], endpoints: &Endpoi
     let hanging = hung_warning(&hung).filter(|_| refused_by.is_none());
     let unreached = [replaced_warning(&replaced), hanging, down_warning(&down)];
     Reach {
-        no_tcp: blocked(&no_tcp, |port| {
+        no_tcp: blocked_port_finding(&no_tcp, |port| {
             format!("cannot be reached on TCP port {port}, which is needed to join and sync")
         }),
-        no_udp: blocked(&no_udp, |port| {
+        no_udp: blocked_port_finding(&no_udp, |port| {
             format!("can be reached on TCP port {port} but not on UDP port {port}")
         }),
         unreached: unreached.into_iter().flatten().collect(),
@@ -118,21 +118,21 @@ pub(super) async fn reach(db: &NetDb, members: &[MemberInfo], endpoints: &Endpoi
 
 /// Returns the members that accept TCP connections, and the members that do not respond over UDP.
 async fn probe(db: &NetDb, others: &[&MemberInfo]) -> (BTreeSet<NodeId>, BTreeSet<NodeId>) {
-    let mut connected = connected(db, others).await;
-    let mut silent = silent(db).await;
+    let mut connected = connected_members(db, others).await;
+    let mut silent = silent_members(db).await;
     // Gossip can list a member as alive without any direct contact, for example just after a join.
     let doubtful = others
         .iter()
         .filter(|info| info.state == MemberState::Alive || !connected.contains(&info.member.id));
-    silent.extend(unresponsive(db, doubtful.map(|info| info.member.id)).await);
+    silent.extend(unresponsive_members(db, doubtful.map(|info| info.member.id)).await);
     // A member that answers now may have been restarting during the first attempt.
     let mut again = others.to_vec();
     again.retain(|info| !connected.contains(&info.member.id) && !silent.contains(&info.member.id));
-    connected.extend(self::connected(db, &again).await);
+    connected.extend(connected_members(db, &again).await);
     (connected, silent)
 }
 
-fn blocked(hosts: &[&MemberInfo], what: impl Fn(u16) -> String) -> Option<Finding> {
+fn blocked_port_finding(hosts: &[&MemberInfo], what: impl Fn(u16) -> String) -> Option<Finding> {
     let what = what(hosts.first()?.member.addr.port());
     Some(fault(Cause::Blocked, format!("{} {what}{OPEN_PORT_ADVICE}", host_list(hosts))))
 }
@@ -182,14 +182,14 @@ fn host_list(found: &[&MemberInfo]) -> String {
 }
 
 /// Returns the members in `others` that accept TCP connections.
-async fn connected(db: &NetDb, others: &[&MemberInfo]) -> BTreeSet<NodeId> {
+async fn connected_members(db: &NetDb, others: &[&MemberInfo]) -> BTreeSet<NodeId> {
     let routes = db.routes().await.unwrap_or_default();
     let Ok(own) = db.info().await.map(|info| info.node.member.addr.ip()) else {
         return BTreeSet::new();
     };
     let connect = async |(node, advertised)| {
         let at = routes.get(&node).copied().unwrap_or(advertised);
-        may_name(own, at.ip()) && is_open(at, CONNECT_TIMEOUT).await
+        may_name(own, at.ip()) && is_port_open(at, CONNECT_TIMEOUT).await
     };
     let targets = others.iter().map(|info| (info.member.id, info.member.addr));
     let results = rpc::ask_all(targets, MAX_CONCURRENT_CONNECTS, connect).await;
@@ -197,7 +197,7 @@ async fn connected(db: &NetDb, others: &[&MemberInfo]) -> BTreeSet<NodeId> {
 }
 
 /// Pings `members` and returns the nodes that do not respond, which may have only just stopped.
-pub(crate) async fn unresponsive(
+pub(crate) async fn unresponsive_members(
     db: &NetDb,
     members: impl Iterator<Item = NodeId>,
 ) -> BTreeSet<NodeId> {
@@ -207,7 +207,7 @@ pub(crate) async fn unresponsive(
 }
 
 /// Returns the members that do not acknowledge this host's packets, even if other hosts can reach them.
-async fn silent(db: &NetDb) -> BTreeSet<NodeId> {
+async fn silent_members(db: &NetDb) -> BTreeSet<NodeId> {
     let look = async || {
         let links = db.insides().await.map(|insides| insides.node.links).unwrap_or_default();
         let silent = links.into_iter().filter(|(_, link)| !link.responsive);

@@ -106,13 +106,13 @@ async fn own_diagnosis(
         State::Ready | State::Conflict(_) => None,
     });
     let broken = broken.collect::<BTreeMap<_, _>>().into_iter().take(MAX_LISTED).collect();
-    let conntrack_is_full = host::conntrack().is_some_and(|finding| finding.is_fault);
+    let conntrack_is_full = host::check_conntrack().is_some_and(|finding| finding.is_fault);
     Ok(HostDiagnosis { barriers, is_guess: false, conntrack_is_full, broken })
 }
 
 /// Requests a diagnosis from each member. If UDP is blocked, the request uses a stream, whose handshake also
 /// proves which node is listening.
-pub(super) async fn ask(
+pub(super) async fn request_diagnoses(
     db: &NetDb,
     members: impl Iterator<Item = (NodeId, BlockedTransport)>,
 ) -> Diagnoses {

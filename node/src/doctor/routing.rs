@@ -45,7 +45,7 @@ pub(super) async fn examine(endpoints: &Endpoints) -> Vec<Finding> {
 
 fn precedence_warning((rule, free): &(ForeignRule, u32)) -> Finding {
     let ForeignRule { family, priority, table, .. } = rule;
-    let ip = ip(*family);
+    let ip = ip_command(*family);
     let what = format!(
         "routing rule {priority} (see `{ip} rule`) takes precedence over netnode's rules, so table {table} may \
          divert container traffic; change the rule's priority to {free} or higher"
@@ -54,7 +54,7 @@ fn precedence_warning((rule, free): &(ForeignRule, u32)) -> Finding {
 }
 
 fn reject_rule_warning(ForeignRule { family, priority, .. }: &ForeignRule) -> Finding {
-    let ip = ip(*family);
+    let ip = ip_command(*family);
     let what = format!(
         "routing rule {priority} (see `{ip} rule`) rejects packets, so netnode does not insert its own rules ahead \
          of it. As a result, earlier rules may divert container traffic. Move the rule ahead of all rules that look \
@@ -63,7 +63,7 @@ fn reject_rule_warning(ForeignRule { family, priority, .. }: &ForeignRule) -> Fi
     warning(Cause::Routes, what)
 }
 
-fn ip(family: Family) -> &'static str {
+fn ip_command(family: Family) -> &'static str {
     if family == Family::V4 { "ip" } else { "ip -6" }
 }
 

@@ -18,7 +18,7 @@ use tokio::task::spawn_blocking;
 
 use super::{
     fault,
-    firewall::{blocked_ports_for, repairable},
+    firewall::{blocked_ports_for, fault_with_fix},
     warning,
 };
 use crate::{
@@ -231,7 +231,7 @@ pub(super) async fn firewall_findings(
             );
             Finding {
                 is_fault: !is_alone,
-                ..repairable(what, dropper.open_relay(&BTreeSet::new()))
+                ..fault_with_fix(what, dropper.open_relay(&BTreeSet::new()))
             }
         }));
         findings

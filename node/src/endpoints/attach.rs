@@ -29,7 +29,7 @@ use tokio::task;
 
 use super::{
     Endpoint, Endpoints,
-    backends::{BackendRequest, backend_of, drain_end},
+    backends::{BackendRequest, new_backend, drain_deadline},
     moves::GoneError,
     resolv_conf::{self, ResolvConfError, prepare_file},
     sandboxes::{SandboxError, check_hand_over, check_host, is_docker_container},
@@ -356,7 +356,7 @@ impl Endpoints {
             moves,
             published: request.published,
             egress_link: None,
-            drained_s: drain_end(backend.as_ref(), None),
+            drained_s: drain_deadline(backend.as_ref(), None),
             backend,
             resolv_conf,
             key: request.key,
@@ -411,7 +411,7 @@ impl Endpoints {
             (None, None) => random_mac()?,
         };
         let (id, aliases) = (new_id(&self.db).await?, request.aliases.clone());
-        let backend = backend_of(&request.name, request.service.clone());
+        let backend = new_backend(&request.name, request.service.clone());
         Ok(Identity { id, addresses, mac, aliases, moves: 0, backend })
     }
 

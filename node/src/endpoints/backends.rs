@@ -56,7 +56,7 @@ pub(super) async fn end_drains(endpoints: Endpoints) {
     loop {
         let locals = snapshot.borrow_and_update().locals.clone();
         let ends = locals.iter().filter_map(|(id, local)| Some((*id, local.drained_s?)));
-        let (due, wait) = drains.review(ends, Instant::now(), now_s());
+        let (due, wait) = drains.update_countdowns(ends, Instant::now(), now_s());
         for (id, wanted) in due {
             match endpoints.update_backend(&id.to_string(), wanted).await {
                 Ok(_) if wanted.grace_s.is_some() => {}
@@ -83,7 +83,7 @@ struct Drains(BTreeMap<(EndpointId, u64), (Instant, u64)>);
 impl Drains {
     /// Returns the updates that disable backends or correct their deadlines, and the delay until the next
     /// check.
-    fn review(
+    fn update_countdowns(
         &mut self,
         ends: impl IntoIterator<Item = (EndpointId, u64)>,
         now: Instant,
@@ -119,13 +119,13 @@ impl From<AttachError> for UpdateError {
 
 /// The deadline of a drain that starts now, in seconds since the Unix epoch. `None` if the backend is not
 /// draining.
-pub(super) fn drain_end(backend: Option<&Backend>, grace_s: Option<u64>) -> Option<u64> {
+pub(super) fn drain_deadline(backend: Option<&Backend>, grace_s: Option<u64>) -> Option<u64> {
     let drains = backend.is_some_and(|backend| backend.state == BackendState::Draining);
     drains.then(|| now_s().saturating_add(grace_s.unwrap_or(DEFAULT_GRACE_S)))
 }
 
 /// Builds the backend record of a new endpoint, if a service was requested.
-pub(super) fn backend_of(name: &Name, service: Option<BackendRequest>) -> Option<Backend> {
+pub(super) fn new_backend(name: &Name, service: Option<BackendRequest>) -> Option<Backend> {
     service.map(|BackendRequest { name: service, task, weight }| Backend {
         weight: weight.unwrap_or(Backend::DEFAULT_WEIGHT),
         ..Backend::new(service, task.unwrap_or_else(|| name.clone()))
@@ -151,7 +151,7 @@ mod tests {
             let (mut drains, start) = (Drains::default(), Instant::now());
             let mut after = |passed_s, now_s| {
                 let now = start + Duration::from_secs(passed_s);
-                let (mut changes, _) = drains.review([(EndpointId([1; 16]), 5_300)], now, now_s);
+                let (mut changes, _) = drains.update_countdowns([(EndpointId([1; 16]), 5_300)], now, now_s);
                 changes.pop().map(|(_, to)| (to.state.unwrap(), to.grace_s))
             };
             assert_eq!((after(0, 5_000), after(50, 5_050)), (None, None));

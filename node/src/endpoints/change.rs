@@ -18,7 +18,7 @@ use tokio::{
 };
 
 use super::{
-    AttachError, BackendUpdate, Endpoint, Endpoints, UpdateError, backends::drain_end,
+    AttachError, BackendUpdate, Endpoint, Endpoints, UpdateError, backends::drain_deadline,
     sandboxes::SandboxError,
 };
 use crate::kernel::{Hold, Namespace};
@@ -108,7 +108,7 @@ impl Endpoints {
         let BackendUpdate { health, state, grace_s } = wanted;
         backend.health = health.unwrap_or(backend.health);
         backend.state = state.unwrap_or(backend.state);
-        let until = drain_end(Some(&*backend), grace_s);
+        let until = drain_deadline(Some(&*backend), grace_s);
         local.drained_s = if state.is_some() { until } else { local.drained_s };
         self.addresses.store_endpoint(id, &local).await?;
         if !self.networks.is_host_local(local.network) {
@@ -208,7 +208,7 @@ fn apply(local: &mut Local, wanted: Changes) -> Result<(), UpdateError> {
         let serves = |backend: &Backend| Some(&backend.service) == service.as_ref();
         if !local.backend.as_ref().is_some_and(serves) {
             local.backend = service.map(|service| Backend::new(service, new_name.clone()));
-            local.drained_s = drain_end(local.backend.as_ref(), None);
+            local.drained_s = drain_deadline(local.backend.as_ref(), None);
         }
     }
     match &mut local.backend {

@@ -17,7 +17,7 @@ use tokio::{task::spawn_blocking, time::sleep};
 use crate::{
     kernel::{FlowCount, FlowCounter, FlowCounters, Sandboxes},
     networks::Networks,
-    planning::{NAMESPACES, PlanningClient},
+    planning::{NAMESPACES_DIR, PlanningClient},
 };
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
@@ -96,7 +96,7 @@ impl Flows {
             let elapsed = before.elapsed();
             before = Instant::now();
             let counted = spawn_blocking(move || {
-                let counted = read(&flows, &networks, &mut counters);
+                let counted = read_counters(&flows, &networks, &mut counters);
                 (counted, counters)
             });
             let Ok((counted, kept)) = counted.await else {
@@ -190,12 +190,12 @@ impl Flows {
 }
 
 /// Returns the traffic on each network since the previous reading.
-fn read(
+fn read_counters(
     flows: &Flows,
     networks: &[NetworkId],
     counters: &mut Counters,
 ) -> io::Result<BTreeMap<NetworkId, Counts>> {
-    let sockets = FlowCounters::new(&flows.state_dir.join(NAMESPACES), flows.sandboxes.clone())?;
+    let sockets = FlowCounters::new(&flows.state_dir.join(NAMESPACES_DIR), flows.sandboxes.clone())?;
     counters.retain(|network, (counter, _)| {
         networks.contains(network) && sockets.is_of(counter, *network)
     });

@@ -35,7 +35,7 @@ const MAX_BYTES: u64 = 64 * 1024;
 /// The host's own resolver file, by which netnode finds upstream resolvers (resolv.conf(5)).
 const HOST_RESOLV_CONF: &str = "/etc/resolv.conf";
 /// Mode of a new file: processes of the container that read it are often not root.
-const MODE: u32 = 0o644;
+const FILE_MODE: u32 = 0o644;
 /// Timeout for one operation on a file.
 const FILE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -282,7 +282,7 @@ fn open(path: &Path) -> Result<File, Fault> {
     let new = fs::symlink_metadata(path).is_err();
     let file = open_regular(OpenOptions::new().write(true).create(true).truncate(false), path)?;
     if new {
-        file.set_permissions(Permissions::from_mode(MODE))?;
+        file.set_permissions(Permissions::from_mode(FILE_MODE))?;
     }
     Ok(file)
 }

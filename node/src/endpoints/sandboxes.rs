@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// Maximum number of ended endpoints to remember, so that a later request to detach them succeeds.
-const MAX_ENDED: usize = 1024;
+const MAX_ENDED_ENDPOINTS: usize = 1024;
 
 /// The reason why an endpoint cannot be placed in the requested network namespace.
 #[derive(Debug, thiserror::Error)]
@@ -72,7 +72,7 @@ pub(crate) struct SandboxHandles {
     withdrawals: Mutex<u64>,
     /// The endpoints that were recently removed because their sandboxes terminated, oldest first.
     ended: Mutex<VecDeque<(NetworkId, Name)>>,
-    /// Announces each ended endpoint. A receiver that lags by [`MAX_ENDED`] misses the oldest events.
+    /// Announces each ended endpoint. A receiver that lags by [`MAX_ENDED_ENDPOINTS`] misses the oldest events.
     ended_events: broadcast::Sender<(NetworkId, Name)>,
 }
 
@@ -83,7 +83,7 @@ impl SandboxHandles {
             planning: planning.clone(),
             withdrawals: Mutex::default(),
             ended: Mutex::default(),
-            ended_events: broadcast::Sender::new(MAX_ENDED),
+            ended_events: broadcast::Sender::new(MAX_ENDED_ENDPOINTS),
         })
     }
 
@@ -120,12 +120,12 @@ impl SandboxHandles {
             };
         }
         let prefix = if sandbox == HOST || is_docker_container(sandbox) { "nn" } else { "eth" };
-        Ok(self.free_name(sandbox, prefix, &foreign)?)
+        Ok(self.unused_interface_name(sandbox, prefix, &foreign)?)
     }
 
     /// Returns the first numbered name with the prefix `prefix` that is neither in `taken` nor used by an
     /// endpoint in the sandbox.
-    pub(super) fn free_name<'a>(
+    pub(super) fn unused_interface_name<'a>(
         &self,
         sandbox: &str,
         prefix: &str,
@@ -183,7 +183,7 @@ impl SandboxHandles {
     /// Records and broadcasts that an endpoint was removed together with its sandbox.
     pub(super) async fn record_ended(&self, network: NetworkId, name: &Name) {
         let mut ended = self.ended.lock().await;
-        if ended.len() == MAX_ENDED {
+        if ended.len() == MAX_ENDED_ENDPOINTS {
             ended.pop_front();
         }
         ended.push_back((network, name.clone()));

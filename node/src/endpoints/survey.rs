@@ -50,7 +50,7 @@ pub(super) async fn watch_host(
                 }
                 Ok(_) => continue,
             },
-            () = changed(changes.as_ref().ok()) => {
+            () = wait_for_change(changes.as_ref().ok()) => {
                 sleep(DEBOUNCE).await;
                 sleep_until(last_survey + MIN_SURVEY_INTERVAL).await;
             }
@@ -101,7 +101,7 @@ pub(super) async fn survey(
 }
 
 /// Waits for a link or address change. Never returns if kernel notifications are unavailable.
-async fn changed(changes: Option<&HostChanges>) {
+async fn wait_for_change(changes: Option<&HostChanges>) {
     match changes {
         Some(changes) if changes.next().await.is_ok() => {}
         _ => future::pending().await,

@@ -155,7 +155,7 @@ impl Task {
                 self.read_inherited().await?;
             }
             () = sleep_until(self.last_refresh + ROSTER_PERIOD) => self.refresh_membership().await?,
-            event = self.events.next() => self.node_event(event).await?,
+            event = self.events.next() => self.handle_node_event(event).await?,
             changed = self.lost.changed() => {
                 changed.map_err(|_| Stopped)?;
                 self.refresh_membership().await?;
@@ -176,7 +176,7 @@ impl Task {
         Time(u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX))
     }
 
-    async fn node_event(&mut self, event: Result<NodeEvent, EventsError>) -> Result<(), Stopped> {
+    async fn handle_node_event(&mut self, event: Result<NodeEvent, EventsError>) -> Result<(), Stopped> {
         match event {
             Ok(NodeEvent::Synced(network)) if network.as_str() != CLUSTER_NETWORK => Ok(()),
             Ok(NodeEvent::Member { .. } | NodeEvent::Synced(_) | NodeEvent::Reborn(_))
@@ -195,7 +195,7 @@ impl Task {
         self.last_refresh = Instant::now();
         let states = members.iter().map(|info| (info.member.id, info.state));
         self.allocator.handle_cluster(self.now(), cluster.as_ref(), states, roster);
-        let departing = departing(&self.network).await?;
+        let departing = departing_nodes(&self.network).await?;
         self.allocator.handle_departing(self.now(), departing);
         Ok(())
     }
@@ -305,7 +305,7 @@ async fn wait_changed(watch: &mut Watch) -> Result<(), Stopped> {
 }
 
 /// The nodes that have announced that they are leaving the cluster.
-pub(super) async fn departing(network: &Network) -> Result<BTreeSet<NodeId>, Stopped> {
+pub(super) async fn departing_nodes(network: &Network) -> Result<BTreeSet<NodeId>, Stopped> {
     // The name is valid.
     let table = network.table(DEPARTING, Lifetime::Owner).map_err(|_| Stopped)?;
     let rows = table.list(DEPARTING_KEY).await?;

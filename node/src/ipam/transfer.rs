@@ -13,7 +13,7 @@ use netnode_plan::{
 };
 use tokio::time::{Instant, sleep};
 
-use super::{Ipam, task::departing};
+use super::{Ipam, task::departing_nodes};
 
 /// How long a leaving node waits for other nodes to accept its ranges. This is the client's timeout minus the
 /// time needed to leave.
@@ -104,7 +104,7 @@ impl Ipam {
     pub(crate) async fn hand_over(&self) -> Result<Handover, Stopped> {
         let begun = Instant::now();
         let network = self.db.network(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
-        self.announce(&network).await;
+        self.announce_departure(&network).await;
         let (held, _) = self.leave().await?;
         loop {
             let (left, is_promised) = self.leave().await?;
@@ -124,7 +124,7 @@ impl Ipam {
     }
 
     /// Announces that this node is about to leave.
-    async fn announce(&self, network: &Network) {
+    async fn announce_departure(&self, network: &Network) {
         let Ok(table) = network.table(DEPARTING, Lifetime::Owner) else { return };
         if let Err(error) = table.upsert(DEPARTING_KEY, b"").await {
             // Other leaving nodes still find out when they send this node a request.
@@ -133,7 +133,7 @@ impl Ipam {
     }
 
     async fn remaining_members(&self, network: &Network) -> Result<Vec<MemberState>, Stopped> {
-        let (me, departing) = (self.db.id(), departing(network).await?);
+        let (me, departing) = (self.db.id(), departing_nodes(network).await?);
         let members = self.db.members().await?.into_iter();
         let others = members.filter(|info| {
             let node = info.member.id;

@@ -218,7 +218,7 @@ impl Networks {
         let pool = if space == SpaceId::Pool4 { pools.v4 } else { pools.v6 };
         let of = SpaceName::Pool(pool);
         let mut number = self.allocate_number(&of, space, reserved).await?;
-        let choices = self.choices(&pool, host, attaches_host);
+        let choices = self.candidate_subnets(&pool, host, attaches_host);
         if choices.binary_search(&number).is_err()
             && let Some(better) = self.allocate_alternative(space, number, &choices).await
         {
@@ -231,7 +231,7 @@ impl Networks {
     }
 
     /// The pool indices of the subnets that overlap the fewest known routes of all hosts.
-    fn choices(&self, pool: &Pool, host: &HostNets, attaches_host: bool) -> Vec<u128> {
+    fn candidate_subnets(&self, pool: &Pool, host: &HostNets, attaches_host: bool) -> Vec<u128> {
         let (catalog, host_routes) = (self.catalog(), self.host_routes.borrow().clone());
         let prefixes = |scope| {
             let of = catalog.iter().filter(move |(_, listed)| listed.scope == scope);

@@ -14,7 +14,7 @@ use super::Networks;
 use crate::scopes::{self, JoinScopeError};
 
 /// The cluster-wide table in which each node publishes a record about itself.
-const NODES: &str = "_nodes";
+const NODES_TABLE: &str = "_nodes";
 
 impl Networks {
     /// Returns the unreachable or starting hosts that may have endpoints on a network. Hosts that have left,
@@ -38,9 +38,9 @@ impl Networks {
         if away.is_empty() || listed.scope == Scope::Local {
             return Ok(BTreeMap::new());
         }
-        let remembered = self.row_owners(NODES, "").await?;
+        let remembered = self.row_owners(NODES_TABLE, "").await?;
         let attached = self.row_owners(ATTACHMENTS, scopes::name_of(id)?.as_str()).await?;
-        let holders = self.holders(id, listed).await?;
+        let holders = self.range_owners(id, listed).await?;
         away.retain(|node, _| match (remembered.get(node), attached.get(node)) {
             // A starting node writes its node record after its attachment rows, and rewrites those rows once
             // its endpoints are published. The caller has already checked the endpoints of all other live
@@ -73,7 +73,7 @@ impl Networks {
     }
 
     /// The nodes that own address ranges in a network.
-    async fn holders(
+    async fn range_owners(
         &self,
         id: NetworkId,
         listed: &Listed,

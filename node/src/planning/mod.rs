@@ -68,7 +68,7 @@ use crate::{
 };
 
 /// The subdirectory of the state directory that holds the namespaces of networks.
-pub(crate) const NAMESPACES: &str = "namespaces";
+pub(crate) const NAMESPACES_DIR: &str = "namespaces";
 /// Capacity of the command queue. Senders wait when it is full.
 const MAX_COMMANDS: usize = 128;
 
@@ -120,7 +120,7 @@ pub(crate) async fn start(
     (locals, stored): (&Arc<Locals>, StoredEndpoints),
 ) -> Result<PlanningClient, StartError> {
     let state_dir = &settings.state_dir;
-    let (linux, kernel) = match Linux::new(&state_dir.join(NAMESPACES), sandboxes.clone()) {
+    let (linux, kernel) = match Linux::new(&state_dir.join(NAMESPACES_DIR), sandboxes.clone()) {
         Ok(linux) => (Some(linux), Ok(())),
         Err(error) => (None, Err(Arc::new(error))),
     };

@@ -50,7 +50,7 @@ pub(super) fn state_of(wanted: &Desired, report: &Report, id: EndpointId, local:
         return State::Ready;
     }
     match report.failures.iter().find(|failure| affects(&failure.action)) {
-        Some(failure) => state_of_failure(failure, wanted),
+        Some(failure) => failure_state(failure, wanted),
         None => State::Pending("network setup is still in progress".into()),
     }
 }
@@ -71,7 +71,7 @@ fn affects(action: &Action, wanted: &Desired, id: EndpointId, local: &Local) -> 
     match action {
         Action::AddNamespace(network) | Action::RemoveNamespace(network) => on(*network),
         Action::AddLink { at, name, .. } | Action::Change { at, name, .. } => {
-            let link = wanted_link(wanted, at, name);
+            let link = desired_link(wanted, at, name);
             // `lo` is never in a plan.
             link.map_or(*at != Netns::Host && uses_namespace(at), |link| {
                 let of = link.mark.endpoint;
@@ -86,17 +86,17 @@ fn affects(action: &Action, wanted: &Desired, id: EndpointId, local: &Local) -> 
     }
 }
 
-fn wanted_link<'a>(wanted: &'a Desired, at: &Netns, name: &LinkName) -> Option<&'a Link> {
+fn desired_link<'a>(wanted: &'a Desired, at: &Netns, name: &LinkName) -> Option<&'a Link> {
     wanted.links.get(at)?.get(name)
 }
 
 /// Converts a rejected action to an endpoint state, with a suggested fix if one is known. Unrecognised
 /// failures are reported as pending, because they are retried.
-fn state_of_failure(Failure { action, error }: &Failure, wanted: &Desired) -> State {
+fn failure_state(Failure { action, error }: &Failure, wanted: &Desired) -> State {
     let is = |code: Errno| error.raw_os_error() == Some(code as i32);
     if let Action::Change { at, name, change: LinkChange::Up } = action
         && is(Errno::EADDRINUSE)
-        && let Some(Kind::Vxlan { port, .. }) = wanted_link(wanted, at, name).map(|link| &link.kind)
+        && let Some(Kind::Vxlan { port, .. }) = desired_link(wanted, at, name).map(|link| &link.kind)
     {
         return State::Pending(format!(
             "UDP port {port} is already in use on this host by another process or tunnel, such as Open vSwitch; free \

@@ -20,7 +20,7 @@ use netnode_plan::{
 };
 use tokio::sync::watch;
 
-use super::NAMESPACES;
+use super::NAMESPACES_DIR;
 use crate::{
     drivers::paths::{self, Fault, Faults, TestTargets},
     kernel::{PathSockets, Sandboxes},
@@ -62,7 +62,7 @@ impl PathTests {
     ) -> Result<Self, ServeError> {
         // The error is ignored, because endpoints already report a lack of kernel access.
         let sockets =
-            PathSockets::new(&settings.state_dir.join(NAMESPACES), sandboxes.clone()).ok();
+            PathSockets::new(&settings.state_dir.join(NAMESPACES_DIR), sandboxes.clone()).ok();
         let (desired, wanted) = watch::channel(TestTargets::default());
         let period = settings.timings().path_test_period;
         Ok(Self { desired, faults: paths::start(db, sockets, wanted, period).await? })

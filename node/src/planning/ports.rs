@@ -105,7 +105,7 @@ pub(crate) fn check(
             return Err(PortError::NoLink(port.clone(), link.clone()));
         }
     }
-    if held { Ok(()) } else { ports.iter().try_for_each(is_free) }
+    if held { Ok(()) } else { ports.iter().try_for_each(check_port_free) }
 }
 
 /// Describes a missing kernel feature that some of these ports need. The endpoint works without those ports.
@@ -115,7 +115,7 @@ pub(crate) fn missing_support(ports: &[Published]) -> Option<String> {
 }
 
 /// Fails if a host process listens on the port, because publishing would divert its connections.
-fn is_free(port: &Published) -> Result<(), PortError> {
+fn check_port_free(port: &Published) -> Result<(), PortError> {
     probe(port).map_err(|error| PortError::InUse { port: port.clone(), error })
 }
 
@@ -144,7 +144,7 @@ impl Planning {
     pub(super) fn probe_ports(&self) -> Busy {
         let tried = self.planner.ports_to_try();
         self.ports.held.release(&tried);
-        tried.into_iter().filter_map(|port| Some((port.clone(), hindrance(&port)?))).collect()
+        tried.into_iter().filter_map(|port| Some((port.clone(), port_obstacle(&port)?))).collect()
     }
 
     /// Whether any port must be polled, because a host process may release it or bind it again.
@@ -185,14 +185,14 @@ impl Planning {
             // Ingress ports are on the mesh link, which other processes do not use.
             let open = host.published.iter().filter(|(front, _)| !host.is_entrance(front));
             let left = self.ports.host_processes.all().iter().chain(&self.ports.docker_candidates);
-            let left: BTreeSet<_> = left.map(|port| number(&port.front)).collect();
-            self.ports.held.reserve(open.filter(|(front, _)| !left.contains(&number(front))));
+            let left: BTreeSet<_> = left.map(|port| port_key(&port.front)).collect();
+            self.ports.held.reserve(open.filter(|(front, _)| !left.contains(&port_key(front))));
         }
     }
 }
 
 /// Returns the reason why a port is unavailable on this host, if any.
-fn hindrance(port: &Published) -> Option<Hindrance> {
+fn port_obstacle(port: &Published) -> Option<Hindrance> {
     let error = probe(port).err()?;
     Some(match error.kind() {
         io::ErrorKind::AddrNotAvailable => {
@@ -306,9 +306,9 @@ impl HeldPorts {
         for (front, versions) in wanted {
             if sockets.len() < MAX_RESERVED_PORTS
                 && !sockets.contains_key(front)
-                && !runtime_ports.contains(&number(front))
+                && !runtime_ports.contains(&port_key(front))
             {
-                match hold(front, versions) {
+                match bind_sockets(front, versions) {
                     Ok(bound) => drop(sockets.insert(front.clone(), (versions, bound))),
                     Err(error) => *is_incomplete |= error.kind() == io::ErrorKind::AddrNotAvailable,
                 }
@@ -331,7 +331,7 @@ impl HeldPorts {
     pub(crate) fn leave_to_runtime(&self, ports: &[Published], holds: bool) {
         let runtime_ports = &mut self.lock().runtime_ports;
         for port in ports.iter().filter(|port| has_socket(&port.front)) {
-            let port = number(&port.front);
+            let port = port_key(&port.front);
             if holds {
                 runtime_ports.insert(port);
             } else {
@@ -351,7 +351,7 @@ impl HeldPorts {
     }
 }
 
-fn number(front: &Front) -> (Protocol, u16) {
+fn port_key(front: &Front) -> (Protocol, u16) {
     (front.protocol, front.port)
 }
 
@@ -362,7 +362,7 @@ fn ip_versions(backs: &Backs) -> [bool; 2] {
 }
 
 /// Binds a port without listening, so that connections that are not forwarded are still refused.
-fn hold(front: &Front, [v4, v6]: [bool; 2]) -> io::Result<Vec<Socket>> {
+fn bind_sockets(front: &Front, [v4, v6]: [bool; 2]) -> io::Result<Vec<Socket>> {
     let all = [(v4, Ipv4Addr::UNSPECIFIED.into()), (v6, Ipv6Addr::UNSPECIFIED.into())];
     let all = all.into_iter().filter_map(|(is_held, address)| is_held.then_some(address));
     let (addresses, link): (Vec<IpAddr>, _) = match &front.bind {
@@ -454,7 +454,7 @@ mod tests {
         assert!(!is_used("127.0.0.78"));
         socket.connect(socket.local_addr().unwrap()).unwrap();
         assert!(!is_used("127.0.0.77"));
-        assert!(matches!(hindrance(&at("192.0.2.77")), Some(Hindrance::NoAddress { .. })));
+        assert!(matches!(port_obstacle(&at("192.0.2.77")), Some(Hindrance::NoAddress { .. })));
     }
 
     #[test]
@@ -506,9 +506,9 @@ mod tests {
         let number = listener.local_addr().unwrap().port();
         let port: Published = format!("192.0.2.77:{number}:80").parse().unwrap();
         // A listener on the wildcard address also covers this address.
-        assert_eq!(hindrance(&port), Some(Hindrance::NoAddress { is_free: false }));
+        assert_eq!(port_obstacle(&port), Some(Hindrance::NoAddress { is_free: false }));
         drop(listener);
-        assert_eq!(hindrance(&port), Some(Hindrance::NoAddress { is_free: true }));
+        assert_eq!(port_obstacle(&port), Some(Hindrance::NoAddress { is_free: true }));
         let held = HeldPorts::default();
         held.reserve([(&port.front, &Backs::default())].into_iter());
         assert!(held.is_incomplete(), "it is held once the address is here");

@@ -82,7 +82,7 @@ impl Reconciler {
         }
     }
 
-    fn start_if_due(&mut self) {
+    fn start_if_ready(&mut self) {
         let is_enabled = self.is_enabled;
         let Some((kernel, reports)) = self.unstarted.take_if(|_| is_enabled) else { return };
         tokio::spawn(reconciler::run(
@@ -251,7 +251,7 @@ impl Planning {
             self.reconciler.desired.send_replace(Arc::clone(&plan.desired));
         }
         self.hold_ports(is_new);
-        self.reconciler.start_if_due();
+        self.reconciler.start_if_ready();
         let settled = self.is_settled();
         self.update_tunnels(settled);
         let plan = self.planner.latest();

@@ -132,7 +132,7 @@ impl Services {
         let elsewhere = networks.into_iter().filter(|network| !found.0.contains_key(network));
         let service = only.map(|(_, service)| service);
         let answers = rpc::ask_all(elsewhere, MAX_CONCURRENT_NETWORKS, |network| {
-            ask(&self.db, network, service)
+            request_backends(&self.db, network, service)
         })
         .await;
         for (network, answer) in answers {
@@ -165,7 +165,7 @@ async fn local_backends(
 }
 
 /// Queries the nodes that replicate a network. If there are no such nodes, the network has no backends.
-async fn ask(
+async fn request_backends(
     db: &NetDb,
     network: NetworkId,
     service: Option<&Name>,

@@ -18,7 +18,7 @@ use crate::members::{host_id_label, host_label, short_list};
 const ADVERTISEMENT_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The first protocol version whose releases support port ranges.
-const RANGES_SINCE: u8 = 4;
+const MIN_PORT_RANGE_PROTOCOL: u8 = 4;
 
 impl Services {
     /// Rejects a new port range while any running host would open only its first port.
@@ -42,7 +42,7 @@ impl Services {
     /// Names the running hosts that do not support port ranges, if there are any.
     pub(crate) async fn hosts_without_ranges(&self) -> Result<Option<String>, Stopped> {
         let mut behind = self.db.versions().await?.behind;
-        behind.retain(|(_, speaks)| *speaks < RANGES_SINCE);
+        behind.retain(|(_, speaks)| *speaks < MIN_PORT_RANGE_PROTOCOL);
         if behind.is_empty() {
             return Ok(None);
         }

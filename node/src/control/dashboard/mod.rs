@@ -43,7 +43,7 @@ use tokio::{
 use self::{report::HostPath, survey::Survey};
 use super::{
     Control, Server,
-    hosts::{HostRequest, ask_host},
+    hosts::{HostRequest, query_host},
     names::Names,
     no_such_method, no_such_path,
     problem::{ApiError, body},
@@ -169,7 +169,7 @@ async fn host_paths(
     let next = |last: Option<&HostPath>| HostRequest::Ways {
         after: last.map(|last| last.link.to.clone()).unwrap_or_default(),
     };
-    Ok(Json(ask_host(&control.db, node, next).await.unwrap_or_default()))
+    Ok(Json(query_host(&control.db, node, next).await.unwrap_or_default()))
 }
 
 /// Rejects requests without the access token.

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
 use crate::{
-    control::{Control, endpoints, find, journal::JournalEntry, traffic::Counted, wireguard},
+    control::{Control, endpoints, find, journal::JournalEntry, traffic::FlowReportItem, wireguard},
     doctor::{self, passive::ReportedFinding},
 };
 
@@ -52,7 +52,7 @@ pub(in crate::control) enum ReportPart {
     CutOff(String),
     /// Some container packets to or from the node with this ID are lost or corrupted.
     Impaired(String),
-    Counted(Counted),
+    Counted(FlowReportItem),
     Event(JournalEntry),
     /// The endpoints have changed, and the complete list follows.
     Endpoints,
@@ -86,7 +86,7 @@ impl From<Endpoint> for EndpointSummary {
         let is_ready = it.state == EndpointState::Ready;
         let is_faulty =
             !it.works && !matches!(it.state, EndpointState::Ready | EndpointState::Pending(_));
-        let state = (!is_ready || !it.degraded.is_empty()).then(|| find::state(&it));
+        let state = (!is_ready || !it.degraded.is_empty()).then(|| find::describe_state(&it));
         let (fault, note) = if is_faulty { (state, None) } else { (None, state) };
         let serves = it.backend.as_ref().is_some_and(|backend| {
             (is_ready || it.works) && backend.health == "healthy" && backend.state == "ready"
@@ -137,7 +137,7 @@ impl Control {
         parts.extend(events.into_iter().map(ReportPart::Event));
         let own: Vec<EndpointSummary> =
             endpoints::all(self).into_iter().map(EndpointSummary::from).collect();
-        if have.endpoints != Some(hash_of(&own)) {
+        if have.endpoints != Some(hash_endpoints(&own)) {
             parts.push(ReportPart::Endpoints);
             parts.extend(own.into_iter().map(ReportPart::Endpoint));
         }
@@ -150,12 +150,12 @@ impl Control {
         let mut state = self.cached_diagnosis();
         let age = state.latest.as_ref().map_or(Duration::MAX, |(at, _)| at.elapsed());
         if age > REFRESH_AFTER && !std::mem::replace(&mut state.is_running, true) {
-            tokio::spawn(self.clone().examine());
+            tokio::spawn(self.clone().refresh_diagnosis());
         }
         state.latest.as_ref().filter(|_| age < DISCARD_AFTER).map(|(_, findings)| findings.clone())
     }
 
-    async fn examine(self) {
+    async fn refresh_diagnosis(self) {
         let mut found = self.own_findings().await.ok();
         let mut tcp_verified_at =
             self.cached_diagnosis().tcp_verified_at.filter(|at| at.elapsed() < TCP_TEST_TTL);
@@ -188,6 +188,6 @@ impl Control {
     }
 }
 
-pub(super) fn hash_of(endpoints: &[EndpointSummary]) -> u64 {
+pub(super) fn hash_endpoints(endpoints: &[EndpointSummary]) -> u64 {
     SipHasher13::new().hash(&serde_json::to_vec(endpoints).unwrap_or_default())
 }

@@ -18,7 +18,7 @@ use netnode_api::{
 use serde::Serialize;
 
 use super::{
-    report::{EndpointSummary, ReportCursor, ReportPart, hash_of},
+    report::{EndpointSummary, ReportCursor, ReportPart, hash_endpoints},
     verdict::{self, HostFindings, Line, Problem},
 };
 use crate::{
@@ -26,7 +26,7 @@ use crate::{
         Control, convert,
         hosts::{HostRequest, HostResponses},
         journal::is_provisional,
-        traffic::{Counted, sum_flows},
+        traffic::{FlowReportItem, sum_flows},
     },
     doctor::listeners,
 };
@@ -159,7 +159,7 @@ impl Survey {
             have: have(node),
             from: last.map_or(0, |(place, _)| place.saturating_add(1)),
         };
-        let HostResponses { names, items, silent } = control.ask_hosts(report, next).await?;
+        let HostResponses { names, items, silent } = control.query_hosts(report, next).await?;
         let absent = control.endpoints_from_rows(&silent, &BTreeSet::new()).await?;
 
         // There is no `await` below, so a cancelled request cannot leave a round half applied.
@@ -256,8 +256,8 @@ impl Survey {
                 }
                 ReportPart::CutOff(other) => drop(found.cut_off.insert(other)),
                 ReportPart::Impaired(other) => drop(found.impaired.insert(other)),
-                ReportPart::Counted(Counted::Flow(flow)) => self.latest.flows.push(flow),
-                ReportPart::Counted(Counted::Uncounted(what)) => {
+                ReportPart::Counted(FlowReportItem::Flow(flow)) => self.latest.flows.push(flow),
+                ReportPart::Counted(FlowReportItem::Uncounted(what)) => {
                     self.latest.uncounted.push(Line { host: node.to_string(), what });
                 }
                 ReportPart::Event(noted) if noted.number > host.have.event => {
@@ -275,7 +275,7 @@ impl Survey {
         }
         // Hash the received list, so that the next round repairs a change between two response pages.
         if host.changed == self.version {
-            host.have.endpoints = Some(hash_of(&host.endpoints));
+            host.have.endpoints = Some(hash_endpoints(&host.endpoints));
         }
         found
     }

@@ -102,7 +102,7 @@ pub(super) fn problems(
             Cause::Mtu => &impaired,
             _ => &BTreeSet::new(),
         };
-        let problem = problem(own, (cause, !is_warning), closest_to_cause(reports, common_hosts));
+        let problem = build_problem(own, (cause, !is_warning), closest_to_cause(reports, common_hosts));
         Problem {
             blocks: cause != Cause::Mtu && !problem.hosts.is_disjoint(common_hosts),
             ..problem
@@ -145,14 +145,14 @@ fn closest_to_cause<'a>(mut reports: Reports<'a>, common_hosts: &BTreeSet<String
     reports
 }
 
-fn problem(own: &str, (cause, is_fault): (Cause, bool), reports: Reports<'_>) -> Problem {
+fn build_problem(own: &str, (cause, is_fault): (Cause, bool), reports: Reports<'_>) -> Problem {
     let here = reports.iter().filter(|(_, it)| it.finding.place != Some(Place::There));
     let hosts: BTreeSet<String> = here.map(|(host, _)| (*host).clone()).collect();
     let mut rest: BTreeSet<String> = reports.iter().map(|(host, _)| (*host).clone()).collect();
     let (mut lines, mut commands) =
         (Vec::<Line>::new(), BTreeMap::<String, BTreeSet<String>>::new());
     for (host, ReportedFinding { finding, .. }) in reports {
-        let what = shortened(&finding.what);
+        let what = truncate_text(&finding.what);
         if lines.len() < MAX_LINES && lines.iter().all(|line| line.what != what) {
             lines.push(Line { host: host.clone(), what });
         }
@@ -176,7 +176,7 @@ fn problem(own: &str, (cause, is_fault): (Cause, bool), reports: Reports<'_>) ->
 }
 
 /// Strips the commands that older releases embed in a finding, and truncates it at a word boundary.
-fn shortened(what: &str) -> String {
+fn truncate_text(what: &str) -> String {
     let what = what.split("; to let it pass: ").next().unwrap_or(what);
     let Some((end, _)) = what.char_indices().nth(MAX_TEXT) else { return what.to_owned() };
     let start = what.get(..end).unwrap_or_default();
@@ -211,9 +211,9 @@ mod tests {
 
     #[test]
     fn a_long_finding_is_cut_between_words() {
-        assert!(shortened(&"wörter ".repeat(99)).ends_with(" wörter …"));
+        assert!(truncate_text(&"wörter ".repeat(99)).ends_with(" wörter …"));
         assert_eq!(
-            shortened("blocked by ufw; to let it pass: iptables -I FORWARD"),
+            truncate_text("blocked by ufw; to let it pass: iptables -I FORWARD"),
             "blocked by ufw"
         );
     }

@@ -14,7 +14,7 @@ use tokio::task::spawn_blocking;
 use super::{
     cluster::{Cluster, Container},
     missing,
-    probe::{ProbeResult, from_host, millis},
+    probe::{ProbeResult, from_host, format_millis},
     remote::{self, RemoteCheck},
 };
 use crate::{
@@ -45,7 +45,7 @@ fn why_unready(cluster: &Cluster, container: &Container) -> Option<String> {
 }
 
 /// Summarises why the backends are not ready.
-pub(super) fn reasons(cluster: &Cluster, all: &[&Container]) -> String {
+pub(super) fn unready_reasons(cluster: &Cluster, all: &[&Container]) -> String {
     let reasons = all
         .iter()
         .filter_map(|it| Some(format!("{} {}", it.endpoint.name, why_unready(cluster, it)?)));
@@ -58,7 +58,7 @@ pub(super) fn reasons(cluster: &Cluster, all: &[&Container]) -> String {
 }
 
 /// Appends the steps that describe a service's backends, and returns the ready backends.
-pub(super) async fn ready<'a>(
+pub(super) async fn check_readiness<'a>(
     control: &Control,
     cluster: &Cluster,
     all: &[&'a Container],
@@ -69,7 +69,7 @@ pub(super) async fn ready<'a>(
     let count = format!("{} of {} ready", ready.len(), all.len());
     match all.first() {
         Some(first) if all.iter().all(|it| cluster.is_down(it.node)) => {
-            steps.push(missing::host_down(control, cluster, "backends", first).await);
+            steps.push(missing::explain_host_down(control, cluster, "backends", first).await);
         }
         _ if ready.is_empty() => {
             let advice = if all.is_empty() {
@@ -82,7 +82,7 @@ pub(super) async fn ready<'a>(
                 Step::fail(
                     "backends",
                     "no-ready-backend",
-                    format!("{count}: {}", reasons(cluster, all)),
+                    format!("{count}: {}", unready_reasons(cluster, all)),
                 )
                 .with_advice(advice),
             );
@@ -93,7 +93,7 @@ pub(super) async fn ready<'a>(
                 format!("{count}: {}", short_list(ready.iter().map(|it| cluster.describe(it)))),
             ));
             steps.extend(
-                (ready.len() < all.len()).then(|| Step::warn("backends", reasons(cluster, all))),
+                (ready.len() < all.len()).then(|| Step::warn("backends", unready_reasons(cluster, all))),
             );
         }
     }
@@ -108,7 +108,7 @@ pub(super) async fn ready<'a>(
 }
 
 /// Returns a failed diagnostic step for each container whose endpoint is not working.
-pub(super) fn broken(cluster: &Cluster, all: &[&Container]) -> Vec<Step> {
+pub(super) fn fault_steps(cluster: &Cluster, all: &[&Container]) -> Vec<Step> {
     let step = |it: &&Container| match &it.endpoint.state {
         EndpointState::Error(why) | EndpointState::Conflict(why) if !it.endpoint.works => {
             Some(Step::fail("backends", "endpoint", format!("{}: {why}", cluster.describe(it))))
@@ -122,7 +122,7 @@ pub(super) fn broken(cluster: &Cluster, all: &[&Container]) -> Vec<Step> {
 }
 
 /// Tests the tunnels to the containers' hosts. `encrypted` selects the IPsec tunnels.
-pub(super) async fn paths(
+pub(super) async fn check_paths(
     control: &Control,
     cluster: &Cluster,
     all: &[&Container],
@@ -159,7 +159,7 @@ pub(super) async fn paths(
         };
         let rtt = member
             .and_then(|it| it.rtt)
-            .map(|rtt| format!(", {}", millis(rtt)))
+            .map(|rtt| format!(", {}", format_millis(rtt)))
             .unwrap_or_default();
         let mtu = all.iter().find_map(|it| shown.mtus.get(&it.endpoint.network.parse().ok()?));
         let mtu = mtu.map(|mtu| format!(", MTU {mtu}")).unwrap_or_default();
@@ -226,12 +226,12 @@ pub(super) async fn probe_from_its_host(
 ) -> Option<ProbeResult> {
     let endpoint = container.endpoint.id.clone();
     if container.node == control.db.id() {
-        return probe_own(control, &endpoint, port).await;
+        return probe_local_endpoint(control, &endpoint, port).await;
     }
     remote::ask(&control.db, container.node, RemoteCheck::Backend { endpoint, port }).await.ok()?
 }
 
-pub(super) async fn probe_own(control: &Control, endpoint: &str, port: u16) -> Option<ProbeResult> {
+pub(super) async fn probe_local_endpoint(control: &Control, endpoint: &str, port: u16) -> Option<ProbeResult> {
     let local = control.endpoints.get(endpoint.parse().ok()?)?.local;
     let address = local.egress_link?.addresses.iter().map(ipnet::IpNet::addr).min()?;
     Some(from_host((address, port).into(), Protocol::Tcp).await)
@@ -247,7 +247,7 @@ pub(super) fn no_listener(
 }
 
 /// Builds the diagnostic step that lists the containers listening on the destination port, if any.
-pub(super) fn listening(names: Vec<String>, port: u16, protocol: Protocol) -> Option<Step> {
+pub(super) fn listening_step(names: Vec<String>, port: u16, protocol: Protocol) -> Option<Step> {
     let verb = if names.len() == 1 { "listens" } else { "listen" };
     (!names.is_empty()).then(|| {
         Step::ok(

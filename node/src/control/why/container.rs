@@ -68,7 +68,7 @@ pub(super) async fn check(
         containers.retain(|it| !cluster.is_down(it.node));
     }
     if let Some(service) = services.find(|it| it.vips.contains(&address)) {
-        checks.service(service, address, origin).await?;
+        checks.check_service(service, address, origin).await?;
     } else if !containers.is_empty() {
         containers.truncate(backends::MAX_BACKENDS);
         checks.named_containers(&containers, address, origin).await?;
@@ -111,14 +111,14 @@ impl Checks<'_> {
             (true, false) => (v6, first, by_v4),
             _ => return Some((first, None)),
         };
-        let warning = Step::warn("connect", self.connection(fails, &probed).detail).with_advice(
+        let warning = Step::warn("connect", self.connection_step(fails, &probed).detail).with_advice(
             "Clients that use only this IP version cannot connect. Make the server listen on both \
              IPv4 and IPv6.",
         );
         Some((works, Some(warning)))
     }
 
-    async fn service(
+    async fn check_service(
         &mut self,
         service: &ServiceRecord,
         vip: IpAddr,
@@ -136,9 +136,9 @@ impl Checks<'_> {
             format!("{host} is service {name} on network {network} at {vip}{origin}"),
         ));
         let all = self.cluster.backends(service);
-        let ready = backends::ready(self.control, self.cluster, &all, &mut self.steps).await;
+        let ready = backends::check_readiness(self.control, self.cluster, &all, &mut self.steps).await;
         if !ready.is_empty() {
-            self.containers(&ready, vip, service.network).await?;
+            self.check_containers(&ready, vip, service.network).await?;
         }
         let published = service
             .ports
@@ -162,7 +162,7 @@ impl Checks<'_> {
     ) -> Result<(), Stopped> {
         let Some(first) = all.first() else { return Ok(()) };
         if self.cluster.is_down(first.node) {
-            self.steps.push(missing::host_down(self.control, self.cluster, "name", first).await);
+            self.steps.push(missing::explain_host_down(self.control, self.cluster, "name", first).await);
             return Ok(());
         }
         let (names, network) =
@@ -174,20 +174,20 @@ impl Checks<'_> {
                 self.to.host
             ),
         ));
-        let paused = all.iter().map(|it| missing::paused(self.control, self.cluster, it));
+        let paused = all.iter().map(|it| missing::explain_paused(self.control, self.cluster, it));
         self.steps.extend(join_all(paused.collect::<Vec<_>>()).await.into_iter().flatten());
-        self.containers(all, address, first.endpoint.network.parse().unwrap_or_default()).await
+        self.check_containers(all, address, first.endpoint.network.parse().unwrap_or_default()).await
     }
 
     /// Checks each container, and then the address that the name resolves to.
-    async fn containers(
+    async fn check_containers(
         &mut self,
         all: &[&Container],
         address: IpAddr,
         network: NetworkId,
     ) -> Result<(), Stopped> {
         let (control, cluster, protocol) = (self.control, self.cluster, self.to.protocol);
-        self.steps.extend(backends::broken(cluster, all));
+        self.steps.extend(backends::fault_steps(cluster, all));
         let record = control.networks.catalog().get(network).map(|it| it.record.clone());
         let encrypted = record.as_ref().is_some_and(|it| it.options.encrypted);
         let tunnelled = if record.is_some_and(|it| it.driver.is_tunnelled()) { all } else { &[] };
@@ -203,7 +203,7 @@ impl Checks<'_> {
         };
         let visits = join_all(all.iter().map(|it| visit(it)).collect::<Vec<_>>());
         let (paths, visits) =
-            tokio::join!(backends::paths(control, cluster, tunnelled, encrypted), visits);
+            tokio::join!(backends::check_paths(control, cluster, tunnelled, encrypted), visits);
         self.steps.extend(paths?);
         let has_path = self.has_no_failure();
         let (mut listening, mut failures) = (Vec::new(), Vec::new());
@@ -229,7 +229,7 @@ impl Checks<'_> {
             }
         }
         self.steps
-            .extend(self.to.port.and_then(|port| backends::listening(listening, port, protocol)));
+            .extend(self.to.port.and_then(|port| backends::listening_step(listening, port, protocol)));
         // A virtual address has no host that could answer a ping.
         let known = visits.iter().find(|(at, ..)| *at == address || self.to.port.is_none());
         let (address, last) = match known {
@@ -237,7 +237,7 @@ impl Checks<'_> {
             None => (address, self.probe(address).await),
         };
         if failures.is_empty() {
-            failures.push(self.connection(address, &last));
+            failures.push(self.connection_step(address, &last));
         }
         self.steps.extend(failures);
         Ok(())
@@ -305,7 +305,7 @@ impl Checks<'_> {
         let step = Step::fail("name", "loopback", detail.clone())
             .with_advice("Use the name of the other container or service.");
         self.steps.push(if probed.is_failure() { step } else { Step::ok("name", detail) });
-        self.steps.push(self.connection(address, &probed));
+        self.steps.push(self.connection_step(address, &probed));
     }
 
     /// Checks an address that belongs to no container or service on the source's networks.
@@ -359,7 +359,7 @@ impl Checks<'_> {
             format!("{host}{is} is outside the networks of {}", source.name),
         ));
         if probed == ProbeResult::NoRoute {
-            return self.steps.push(self.no_route(address));
+            return self.steps.push(self.no_route_step(address));
         }
         let traced = if matches!(probed, ProbeResult::Answered(_)) {
             None
@@ -368,7 +368,7 @@ impl Checks<'_> {
         };
         let (firewall, outcome) = traced.unzip();
         self.steps.extend(firewall);
-        let mut step = self.connection(address, &probed);
+        let mut step = self.connection_step(address, &probed);
         if probed.is_failure() && self.has_no_failure() {
             step = step.with_advice(self.advice_beyond_firewall(address, outcome).await);
         }
@@ -403,7 +403,7 @@ impl Checks<'_> {
     }
 
     /// Explains why the container has no route to an outside address.
-    fn no_route(&self, address: IpAddr) -> Step {
+    fn no_route_step(&self, address: IpAddr) -> Step {
         let catalog = self.control.networks.catalog();
         let is_internal =
             |it: &Local| catalog.get(it.network).is_some_and(|on| on.record.options.internal);
@@ -443,7 +443,7 @@ impl Checks<'_> {
         let outcome = firewall::trace(link.clone(), client, (to, port).into(), protocol).await;
         let step = match &outcome {
             Outcome::Dropped(dropper) => {
-                firewall::blocked(dropper, (&host, &link), &subject, (port, protocol))
+                firewall::blocked_step(dropper, (&host, &link), &subject, (port, protocol))
             }
             Outcome::Unrouted => {
                 Step::fail("path", "no-route", format!("{host} doesn't route {subject}"))
@@ -459,7 +459,7 @@ impl Checks<'_> {
         Some((step, outcome))
     }
 
-    fn connection(&self, address: IpAddr, probed: &ProbeResult) -> Step {
+    fn connection_step(&self, address: IpAddr, probed: &ProbeResult) -> Step {
         let detail = format!(
             "{} from {} to {} {}",
             self.kind(),

@@ -44,7 +44,7 @@ impl FromStr for Destination {
             Some((rest, "udp")) => (rest, Protocol::Udp),
             Some(_) => return Err(invalid("the protocol must be tcp or udp")),
         };
-        let is_address = |text: &str| unbracketed(text).parse::<IpAddr>().is_ok();
+        let is_address = |text: &str| strip_brackets(text).parse::<IpAddr>().is_ok();
         let (host, port) = match rest.rsplit_once(':') {
             _ if is_address(rest) => (rest, None),
             Some((host, port)) => (host, Some(port)),
@@ -70,7 +70,7 @@ impl FromStr for Destination {
         {
             return Err(invalid("each part of a name must be 1 to 63 characters long"));
         }
-        Ok(Self { host: unbracketed(host).to_ascii_lowercase(), port: port.transpose()?, protocol })
+        Ok(Self { host: strip_brackets(host).to_ascii_lowercase(), port: port.transpose()?, protocol })
     }
 }
 
@@ -84,7 +84,7 @@ impl fmt::Display for Destination {
     }
 }
 
-fn unbracketed(text: &str) -> &str {
+fn strip_brackets(text: &str) -> &str {
     text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text)
 }
 

@@ -33,7 +33,7 @@ pub(super) async fn trace(
 
 /// Builds the diagnostic step for a firewall on `host` that blocks a port. `subject` describes the packets,
 /// and `link` is their input interface.
-pub(super) fn blocked(
+pub(super) fn blocked_step(
     dropper: &Dropper,
     (host, link): (&str, &LinkName),
     subject: &str,

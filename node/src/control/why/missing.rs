@@ -19,7 +19,7 @@ const MAX_QUERIED_HOSTS: usize = 48;
 
 /// Builds the diagnostic step for a container on an unresponsive host. Reports the local firewall instead if
 /// it blocks that host.
-pub(super) async fn host_down(
+pub(super) async fn explain_host_down(
     control: &Control,
     cluster: &Cluster,
     check: &str,
@@ -71,7 +71,7 @@ pub(super) async fn docker_container(
 }
 
 /// Builds the diagnostic step that explains why a Docker container has no netnode endpoint.
-pub(super) fn in_docker(
+pub(super) fn explain_docker_container(
     cluster: &Cluster,
     check: &str,
     (node, found): &(NodeId, FoundContainer),
@@ -106,7 +106,7 @@ pub(super) fn in_docker(
 
 /// Returns a failed diagnostic step if the container is paused. A probe cannot detect this, because the
 /// kernel still accepts connections.
-pub(super) async fn paused(
+pub(super) async fn explain_paused(
     control: &Control,
     cluster: &Cluster,
     container: &Container,

@@ -105,7 +105,7 @@ fn run_remote_check(
                 json!(backends::own_listeners(&control, &endpoint, protocol).await)
             }
             RemoteCheck::Backend { endpoint, port } => {
-                json!(backends::probe_own(&control, &endpoint, port).await)
+                json!(backends::probe_local_endpoint(&control, &endpoint, port).await)
             }
             RemoteCheck::Container(name) => json!(missing::own_container(&control, &name).await),
             RemoteCheck::Forwarding => {

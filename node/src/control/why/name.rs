@@ -268,10 +268,10 @@ async fn explain_known_name(
         named.iter().copied().filter(|it| source.shares_network(it)).collect();
     if let Some(first) = shared.first().filter(|_| shared.iter().all(|it| cluster.is_down(it.node)))
     {
-        return Some(missing::host_down(control, cluster, "name", first).await);
+        return Some(missing::explain_host_down(control, cluster, "name", first).await);
     }
     if !shared.is_empty() || services().any(|it| source.is_on(it.network)) {
-        let reasons = super::backends::reasons(cluster, &shared);
+        let reasons = super::backends::unready_reasons(cluster, &shared);
         return Some(Step::fail(
             "backends",
             "no-ready-backend",
@@ -299,7 +299,7 @@ async fn explain_unknown_name(
     name: &str,
 ) -> Step {
     if let Some(found) = missing::find_in_docker(control, cluster, name).await {
-        return missing::in_docker(cluster, "name", &found);
+        return missing::explain_docker_container(cluster, "name", &found);
     }
     let containers = cluster.containers.iter().filter(|it| source.shares_network(it));
     let services = cluster.services.iter().filter(|it| source.is_on(it.network));

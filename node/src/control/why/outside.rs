@@ -32,9 +32,9 @@ use super::{
 use crate::{control::Control, doctor::listeners, kernel::outside_peers, rpc};
 
 /// The suffix of the warning about a firewall that allows only certain addresses.
-const BLOCKS_SOME: &str = "blocks some clients";
+const PARTIAL_BLOCK_TEXT: &str = "blocks some clients";
 /// The advice for a connection that fails although all other checks pass.
-const CHECK_FIREWALLS: &str = "Check any firewalls between the hosts, such as your cloud provider's, and the \
+const FIREWALL_ADVICE: &str = "Check any firewalls between the hosts, such as your cloud provider's, and the \
     firewall rules inside the container.";
 
 pub(super) async fn check(
@@ -60,7 +60,7 @@ pub(super) async fn check(
     // Assume that any other address forwards to this host, as a router's address might.
     let is_here = host.is_some() || to.host.is_empty() || to.address().is_some();
     let name = (is_named || !is_here).then_some(&to.host);
-    let mut all = publications::of_netnode(cluster, name);
+    let mut all = publications::from_netnode(cluster, name);
     all.retain(|it| name.is_some() || it.node.is_none_or(|node| node == cluster.own));
     all.sort_by_key(|it| it.node.map(|node| (cluster.is_down(node), node != cluster.own)));
     if !all.iter().any(|it| it.matches_port(to)) {
@@ -70,7 +70,7 @@ pub(super) async fn check(
         }
     }
     let Some(found) = all.iter().find(|it| it.matches_port(to)) else {
-        return Ok(Progress::Done(vec![publications::unpublished(
+        return Ok(Progress::Done(vec![publications::unpublished_step(
             cluster,
             to,
             name.is_some(),
@@ -107,15 +107,15 @@ async fn docker_publications<'a>(
         let all = control.docker_publishers().await;
         return Ok(all
             .iter()
-            .flat_map(|it| publications::of_docker(cluster, cluster.own, it))
+            .flat_map(|it| publications::from_docker(cluster, cluster.own, it))
             .collect());
     };
     match missing::find_in_docker(control, cluster, name).await {
         Some((node, found)) if found.is_running => {
-            Ok(publications::of_docker(cluster, node, &found))
+            Ok(publications::from_docker(cluster, node, &found))
         }
-        Some(found) => Err(missing::in_docker(cluster, "name", &found)),
-        None => Err(publications::unknown(cluster, name)),
+        Some(found) => Err(missing::explain_docker_container(cluster, "name", &found)),
+        None => Err(publications::unknown_name_step(cluster, name)),
     }
 }
 
@@ -130,13 +130,13 @@ async fn examine(
         return Ok(steps);
     }
     let ready = match found.mesh {
-        Some(_) => backends::ready(control, cluster, &found.backends, &mut steps).await,
+        Some(_) => backends::check_readiness(control, cluster, &found.backends, &mut steps).await,
         None => found.backends.clone(),
     };
     if ready.is_empty() && found.mesh.is_some() {
         return Ok(steps);
     }
-    steps.extend(backends::broken(cluster, &ready));
+    steps.extend(backends::fault_steps(cluster, &ready));
     let protocol = port.front.protocol;
     let listeners = join_all(
         ready.iter().map(|it| backends::listeners(control, it, protocol)).collect::<Vec<_>>(),
@@ -147,12 +147,12 @@ async fn examine(
         peers.iter_mut().filter(|_| !at.is_unspecified()).for_each(|peer| peer.own = at);
     }
     let (paths, listeners, firewalls, (client, probed)) = tokio::join!(
-        backends::paths(control, cluster, &ready, false),
+        backends::check_paths(control, cluster, &ready, false),
         listeners,
-        firewalls(control, cluster, &ready, (port, &peers)),
+        check_firewalls(control, cluster, &ready, (port, &peers)),
         connect(control, cluster, port, peers.first()),
     );
-    let blocks_some = firewalls.iter().any(|it| it.detail.ends_with(BLOCKS_SOME));
+    let blocks_some = firewalls.iter().any(|it| it.detail.ends_with(PARTIAL_BLOCK_TEXT));
     steps.extend(firewalls.into_iter().chain(paths?));
     let mut listening = Vec::new();
     for (container, found) in ready.iter().zip(listeners) {
@@ -169,7 +169,7 @@ async fn examine(
         }
     }
     let names = listening.iter().map(|it| cluster.label(it)).collect();
-    steps.extend(backends::listening(names, port.to, protocol));
+    steps.extend(backends::listening_step(names, port.to, protocol));
     if protocol == Protocol::Tcp {
         steps.extend(unreachable_backends(control, cluster, &listening, port.to, &probed).await);
     }
@@ -183,7 +183,7 @@ async fn examine(
             "The host that ran the test may be one of the blocked clients. Try from a client that \
              the rule allows.",
         ),
-        (true, false) => failure.with_advice(CHECK_FIREWALLS),
+        (true, false) => failure.with_advice(FIREWALL_ADVICE),
     });
     Ok(steps)
 }
@@ -248,7 +248,7 @@ fn port_step(
 }
 
 /// Tests this host's firewall with an external packet, and queries the backends' hosts about their firewalls.
-async fn firewalls(
+async fn check_firewalls(
     control: &Control,
     cluster: &Cluster,
     ready: &[&Container],
@@ -267,14 +267,14 @@ async fn firewalls(
     }
     let dropper = outcomes.iter().find_map(Outcome::foreign_dropper).zip(peers.first());
     match (dropper, outcomes.contains(&Outcome::Forwarded)) {
-        (Some((dropper, peer)), false) => steps.push(firewall::blocked(
+        (Some((dropper, peer)), false) => steps.push(firewall::blocked_step(
             dropper,
             (&host, &peer.link),
             &format!("connections to port {number}"),
             (number, protocol),
         )),
         (Some((dropper, _)), true) => steps
-            .push(Step::warn("firewall", format!("{} on {host} {BLOCKS_SOME}", dropper.name()))),
+            .push(Step::warn("firewall", format!("{} on {host} {PARTIAL_BLOCK_TEXT}", dropper.name()))),
         (None, true) => {
             steps.push(Step::ok(
                 "firewall",

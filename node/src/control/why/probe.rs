@@ -57,7 +57,7 @@ impl ProbeResult {
     /// Describes the result as the end of a sentence, such as "was refused" or "timed out".
     pub(super) fn describe(&self) -> String {
         match self {
-            Self::Answered(us) => format!("succeeded in {}", millis(Duration::from_micros(*us))),
+            Self::Answered(us) => format!("succeeded in {}", format_millis(Duration::from_micros(*us))),
             Self::Sent => "was sent without an error, but UDP does not confirm delivery".to_owned(),
             Self::Refused => "was refused".to_owned(),
             Self::TimedOut => "timed out".to_owned(),
@@ -67,7 +67,7 @@ impl ProbeResult {
     }
 }
 
-pub(super) fn millis(time: Duration) -> String {
+pub(super) fn format_millis(time: Duration) -> String {
     format!("{:.1} ms", time.as_secs_f64() * 1000.0)
 }
 
@@ -80,7 +80,7 @@ pub(super) async fn probe(
 ) -> ProbeResult {
     let result = match (port, protocol) {
         (None, _) => ping(from, address).await,
-        (Some(port), Protocol::Udp) => datagram(from, (address, port).into()).await,
+        (Some(port), Protocol::Udp) => probe_udp(from, (address, port).into()).await,
         (Some(port), _) => connect(from, (address, port).into()).await,
     };
     result.unwrap_or_else(|error| match error.kind() {
@@ -104,7 +104,7 @@ pub(super) async fn from_host(to: SocketAddr, protocol: Protocol) -> ProbeResult
 
 /// Returns the source address that a container would use for `to`, without sending anything.
 pub(super) async fn source_address(from: &Arc<Namespace>, to: SocketAddr) -> Option<IpAddr> {
-    let socket = connected(from, to, Type::DGRAM, socket2::Protocol::UDP).await.ok()?;
+    let socket = connected_socket(from, to, Type::DGRAM, socket2::Protocol::UDP).await.ok()?;
     Some(socket.local_addr().ok()?.ip())
 }
 
@@ -116,7 +116,7 @@ pub(super) async fn look_up(
     kind: &str,
 ) -> io::Result<Answered> {
     let query = Answered::question(name, kind).map_err(|_| ErrorKind::InvalidInput)?;
-    let socket = connected(from, resolver, Type::DGRAM, socket2::Protocol::UDP).await?;
+    let socket = connected_socket(from, resolver, Type::DGRAM, socket2::Protocol::UDP).await?;
     for _ in 0..DNS_ATTEMPTS {
         socket.send(&query).await?;
         if let Some(answer) = receive(&socket).await? {
@@ -127,17 +127,17 @@ pub(super) async fn look_up(
 }
 
 async fn connect(from: &Arc<Namespace>, to: SocketAddr) -> io::Result<ProbeResult> {
-    let socket = open(from, to.ip(), Type::STREAM, socket2::Protocol::TCP).await?;
+    let socket = open_socket(from, to.ip(), Type::STREAM, socket2::Protocol::TCP).await?;
     let started = Instant::now();
     timeout(CONNECT_TIMEOUT, TcpSocket::from_std_stream(socket.into()).connect(to)).await??;
-    Ok(answered(started))
+    Ok(success_result(started))
 }
 
-async fn datagram(from: &Arc<Namespace>, to: SocketAddr) -> io::Result<ProbeResult> {
-    let socket = connected(from, to, Type::DGRAM, socket2::Protocol::UDP).await?;
+async fn probe_udp(from: &Arc<Namespace>, to: SocketAddr) -> io::Result<ProbeResult> {
+    let socket = connected_socket(from, to, Type::DGRAM, socket2::Protocol::UDP).await?;
     let started = Instant::now();
     socket.send(&[]).await?;
-    Ok(receive(&socket).await?.map_or(ProbeResult::Sent, |_| answered(started)))
+    Ok(receive(&socket).await?.map_or(ProbeResult::Sent, |_| success_result(started)))
 }
 
 /// Sends echo requests (RFC 792, RFC 4443). The kernel calculates the checksum of `ICMPv6`.
@@ -148,7 +148,7 @@ async fn ping(from: &Arc<Namespace>, to: IpAddr) -> io::Result<ProbeResult> {
     } else {
         (socket2::Protocol::ICMPV6, 128, 129)
     };
-    let socket = connected(from, (to, 0).into(), Type::RAW, protocol).await?;
+    let socket = connected_socket(from, (to, 0).into(), Type::RAW, protocol).await?;
     let message = |sum: [u8; 2]| [&[request, 0][..], &sum, b"nn\0\x01", PAYLOAD].concat();
     let message = message(checksum(&message([0; 2])));
     // An IPv4 raw socket also receives the IP header.
@@ -163,7 +163,7 @@ async fn ping(from: &Arc<Namespace>, to: IpAddr) -> io::Result<ProbeResult> {
             receive(&socket).await?.filter(|_| started.elapsed() < REPLY_TIMEOUT)
         {
             if is_reply(&bytes) {
-                return Ok(answered(started));
+                return Ok(success_result(started));
             }
         }
     }
@@ -184,18 +184,18 @@ async fn receive(socket: &UdpSocket) -> io::Result<Option<Vec<u8>>> {
     Ok(Some(bytes))
 }
 
-async fn connected(
+async fn connected_socket(
     from: &Arc<Namespace>,
     to: SocketAddr,
     kind: Type,
     protocol: socket2::Protocol,
 ) -> io::Result<UdpSocket> {
-    let socket = open(from, to.ip(), kind, protocol).await?;
+    let socket = open_socket(from, to.ip(), kind, protocol).await?;
     socket.connect(&to.into())?;
     UdpSocket::from_std(socket.into())
 }
 
-async fn open(
+async fn open_socket(
     from: &Arc<Namespace>,
     to: IpAddr,
     kind: Type,
@@ -205,6 +205,6 @@ async fn open(
     spawn_blocking(move || socket_in(&from, to, kind, protocol)).await?
 }
 
-fn answered(since: Instant) -> ProbeResult {
+fn success_result(since: Instant) -> ProbeResult {
     ProbeResult::Answered(u64::try_from(since.elapsed().as_micros()).unwrap_or(u64::MAX))
 }

@@ -39,7 +39,7 @@ impl Publication<'_> {
 }
 
 /// Returns the ports of all services and containers, optionally filtered by name.
-pub(super) fn of_netnode<'a>(cluster: &'a Cluster, name: Option<&String>) -> Vec<Publication<'a>> {
+pub(super) fn from_netnode<'a>(cluster: &'a Cluster, name: Option<&String>) -> Vec<Publication<'a>> {
     let named = || cluster.containers.iter().filter(|it| name.is_none_or(|name| it.has_name(name)));
     let mut all = Vec::new();
     for service in &cluster.services {
@@ -74,7 +74,7 @@ pub(super) fn of_netnode<'a>(cluster: &'a Cluster, name: Option<&String>) -> Vec
 }
 
 /// The ports that Docker publishes for one of its containers.
-pub(super) fn of_docker<'a>(
+pub(super) fn from_docker<'a>(
     cluster: &'a Cluster,
     node: NodeId,
     found: &FoundContainer,
@@ -93,7 +93,7 @@ pub(super) fn of_docker<'a>(
 }
 
 /// Builds the diagnostic step for a name that matches no service, container or host.
-pub(super) fn unknown(cluster: &Cluster, name: &str) -> Step {
+pub(super) fn unknown_name_step(cluster: &Cluster, name: &str) -> Step {
     let known = cluster
         .containers
         .iter()
@@ -107,7 +107,7 @@ pub(super) fn unknown(cluster: &Cluster, name: &str) -> Step {
         .with_advice(advice)
 }
 
-pub(super) fn unpublished(
+pub(super) fn unpublished_step(
     cluster: &Cluster,
     to: &Destination,
     is_named: bool,

@@ -75,7 +75,7 @@ pub(super) async fn find(
         let owner = container.shares_network_of.as_ref().filter(|_| container.is_running);
         found = owner.and_then(|owner| select(cluster, owner, Some(*node)));
         if found.is_none() {
-            return Ok(Found::Unusable(missing::in_docker(cluster, "source", &in_docker)));
+            return Ok(Found::Unusable(missing::explain_docker_container(cluster, "source", &in_docker)));
         }
     }
     let Some(found) = found else {
@@ -90,7 +90,7 @@ pub(super) async fn find(
             .into());
     };
     Ok(if cluster.is_down(found.node) {
-        Found::Unusable(missing::host_down(control, cluster, "source", found).await)
+        Found::Unusable(missing::explain_host_down(control, cluster, "source", found).await)
     } else if found.node == cluster.own {
         local_source(control, cluster, found)
     } else {

@@ -52,7 +52,7 @@ async fn one_that_was_not_there_goes_and_everybody_may_read_it() {
     assert!(!path.exists());
     write(&file).await.unwrap();
     assert_eq!(read(&path), OURS);
-    assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, MODE);
+    assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, FILE_MODE);
     restore_if_unchanged(&file).await.unwrap();
     assert!(!path.exists());
     // Restoring succeeds even if the file has already been removed.
