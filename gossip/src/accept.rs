@@ -19,12 +19,12 @@ use tokio::{
 
 use crate::{
     admit,
-    bind::{canonical, tune_stream},
+    bind::{canonical, disable_nagle},
     handshake::{HandshakeError, SecureSession, respond},
     hello::{BadHello, HELLO_LEN, Hello, Mode, PREFIX_LEN, Refusal, Reply},
     incoming::{Incoming, TokenAnswer},
     limiter::{JoinSlot, Slot},
-    shell::{Shell, seal},
+    shell::{Shell, split_encrypted},
     stream::{StreamControl, StreamTask},
 };
 
@@ -35,14 +35,14 @@ const ERROR_RETRY_DELAY: Duration = Duration::from_millis(50);
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A peer that completed the handshake.
-enum Accepted {
+enum AcceptedPeer {
     Member(SecureSession),
     Joiner(SecureSession, TokenId, JoinSlot),
 }
 
 /// The reason for rejecting a connection.
 #[derive(Debug, thiserror::Error)]
-enum Rejected {
+enum RejectReason {
     #[error(transparent)]
     Handshake(#[from] HandshakeError),
     #[error("rejected a connection from a host that is not in the cluster")]
@@ -52,7 +52,7 @@ enum Rejected {
     Joiner(Refusal, u8),
 }
 
-impl From<std::io::Error> for Rejected {
+impl From<std::io::Error> for RejectReason {
     fn from(error: std::io::Error) -> Self {
         Self::Handshake(error.into())
     }
@@ -75,13 +75,13 @@ pub(crate) async fn accept(
             continue;
         };
         let slot = match shell.limiter.try_acquire(from.ip(), Instant::now()) {
-            Some(slot) if shell.peers.has_room() => slot,
+            Some(slot) if shell.peers.can_accept_stream() => slot,
             _ => {
                 shell.counters.connections_turned_away.add(1);
                 continue;
             }
         };
-        tune_stream(&stream);
+        disable_nagle(&stream);
         let accepted = serve(Arc::clone(&shell), stream, canonical(from), slot, owner.clone());
         shell.tasks.spawn(accepted);
     }
@@ -101,11 +101,11 @@ async fn serve(
     };
     drop(slot);
     match outcome {
-        Ok(Ok(Accepted::Member(secured))) => {
-            run_member(shell, stream, from, &secured, owner).await;
+        Ok(Ok(AcceptedPeer::Member(secured))) => {
+            run_member_stream(shell, stream, from, &secured, owner).await;
         }
-        Ok(Ok(Accepted::Joiner(secured, token_id, join))) => {
-            let (reader, writer) = seal(stream, &secured);
+        Ok(Ok(AcceptedPeer::Joiner(secured, token_id, join))) => {
+            let (reader, writer) = split_encrypted(stream, &secured);
             let joiner = admit::Joiner { identity: secured.peer, token_id };
             tokio::select! {
                 () = stop.wait() => {}
@@ -116,7 +116,7 @@ async fn serve(
         Ok(Err(rejected)) => {
             shell.counters.handshakes_refused.add(1);
             tracing::debug!(%from, reason = %rejected, "handshake refused");
-            if let Rejected::Joiner(refusal, version) = rejected {
+            if let RejectReason::Joiner(refusal, version) = rejected {
                 shell.counters.joins_refused.add(1);
                 tokio::select! {
                     () = stop.wait() => {}
@@ -137,7 +137,7 @@ async fn handshake(
     stream: &mut TcpStream,
     slot: &Slot,
     owner: &mpsc::Sender<Incoming>,
-) -> Result<Accepted, Rejected> {
+) -> Result<AcceptedPeer, RejectReason> {
     let hello = read_hello(stream).await?;
     let Mode::Join(token_id) = hello.mode else {
         if hello.tag != shell.tag {
@@ -145,39 +145,39 @@ async fn handshake(
         }
         let secured = respond(stream, &shell.keys, hello, None).await?;
         return if is_member(owner, secured.peer).await {
-            Ok(Accepted::Member(secured))
+            Ok(AcceptedPeer::Member(secured))
         } else {
-            Err(Rejected::NotMember)
+            Err(RejectReason::NotMember)
         };
     };
-    let refuse = |refusal| Rejected::Joiner(refusal, hello.version);
+    let refuse = |refusal| RejectReason::Joiner(refusal, hello.version);
     if hello.tag != shell.tag {
         return Err(refuse(Refusal::OtherCluster));
     }
     let join = slot.try_join().ok_or_else(|| refuse(Refusal::Busy))?;
-    let answer = ask(owner, |reply| Incoming::Token { token_id, reply }).await;
+    let answer = query_owner(owner, |reply| Incoming::Token { token_id, reply }).await;
     let min_join_version = shell.min_join_version.load(Ordering::Relaxed);
     if hello.version < min_join_version {
-        return Err(Rejected::Joiner(Refusal::Version, min_join_version));
+        return Err(RejectReason::Joiner(Refusal::Version, min_join_version));
     }
     match answer {
         Some(TokenAnswer::Good(psk)) => {
             let secured = respond(stream, &shell.keys, hello, Some(&psk)).await?;
-            Ok(Accepted::Joiner(secured, token_id, join))
+            Ok(AcceptedPeer::Joiner(secured, token_id, join))
         }
         Some(TokenAnswer::Refused(refusal)) => Err(refuse(refusal)),
         None => Err(refuse(Refusal::Busy)),
     }
 }
 
-async fn read_hello(stream: &mut TcpStream) -> Result<Hello, Rejected> {
+async fn read_hello(stream: &mut TcpStream) -> Result<Hello, RejectReason> {
     let mut bytes = [0; HELLO_LEN];
     let (prefix, rest) = bytes.split_at_mut(PREFIX_LEN);
     // A hello of another version may be shorter: its prefix decides.
     stream.read_exact(prefix).await?;
     let prefix = prefix.first_chunk().copied().unwrap_or_default();
     let rejected = |bad| match bad {
-        BadHello::Version { join: true } => Rejected::Joiner(Refusal::Version, LAST_VERSION),
+        BadHello::Version { join: true } => RejectReason::Joiner(Refusal::Version, LAST_VERSION),
         BadHello::Version { join: false } | BadHello::WrongProtocol => {
             HandshakeError::WrongProtocol.into()
         }
@@ -188,7 +188,7 @@ async fn read_hello(stream: &mut TcpStream) -> Result<Hello, Rejected> {
 }
 
 /// Sends a request to the transport's owner. Returns `None` if the owner drops it.
-pub(crate) async fn ask<T>(
+pub(crate) async fn query_owner<T>(
     owner: &mpsc::Sender<Incoming>,
     question: impl FnOnce(oneshot::Sender<T>) -> Incoming,
 ) -> Option<T> {
@@ -198,7 +198,7 @@ pub(crate) async fn ask<T>(
 }
 
 async fn is_member(owner: &mpsc::Sender<Incoming>, identity: PublicIdentity) -> bool {
-    ask(owner, |reply| Incoming::Admission { identity, reply }).await.unwrap_or(false)
+    query_owner(owner, |reply| Incoming::Admission { identity, reply }).await.unwrap_or(false)
 }
 
 /// Sends a joiner the refusal and reads until it closes: closing with unread bytes would reset the
@@ -215,7 +215,7 @@ async fn send_refusal(
     Ok(())
 }
 
-async fn run_member(
+async fn run_member_stream(
     shell: Arc<Shell>,
     stream: TcpStream,
     from: SocketAddr,
@@ -223,9 +223,9 @@ async fn run_member(
     owner: mpsc::Sender<Incoming>,
 ) {
     let peer = secured.peer.node_id();
-    let (reader, mut writer) = seal(stream, secured);
+    let (reader, mut writer) = split_encrypted(stream, secured);
     let control = StreamControl::new(true);
-    let Some(id) = shell.peers.accepted(peer, from, &control) else {
+    let Some(id) = shell.peers.add_inbound(peer, from, &control) else {
         shell.counters.connections_turned_away.add(1);
         return;
     };

@@ -9,10 +9,10 @@ use tokio::{
 };
 
 use crate::{
-    accept::ask,
+    accept::query_owner,
     hello::Refusal,
     incoming::{Incoming, JoinRefusal},
-    join::Answer,
+    join::JoinResponse,
     limits::{MAX_JOIN_ANSWER, MAX_JOIN_REQUEST},
     record::RecordError,
     shell::Shell,
@@ -46,7 +46,7 @@ pub(crate) async fn serve(
     let deadline = Instant::now() + shell.limits.message;
     writer.finish(deadline).await;
     // Closing first could reset the connection before the joiner has read the response.
-    reader.until_closed(deadline).await;
+    reader.wait_for_close(deadline).await;
 }
 
 /// Runs the exchange; returns whether the joiner was admitted.
@@ -63,17 +63,17 @@ async fn exchange(
     writer.ack(0, deadline).await?;
     let request = reader.message(MAX_JOIN_REQUEST, deadline).await?;
     let Joiner { identity, token_id } = joiner;
-    let question = ask(owner, |reply| Incoming::Join { identity, token_id, request, reply });
+    let question = query_owner(owner, |reply| Incoming::Join { identity, token_id, request, reply });
     let answer = match timeout(shell.limits.join_answer, question).await {
-        Ok(Some(Ok(bytes))) if bytes.len() <= MAX_JOIN_ANSWER => Answer::Admitted(bytes),
+        Ok(Some(Ok(bytes))) if bytes.len() <= MAX_JOIN_ANSWER => JoinResponse::Admitted(bytes),
         Ok(Some(Ok(_))) => {
             tracing::warn!("the response to a join request exceeds the size limit");
-            Answer::Refused(Refusal::Busy.into())
+            JoinResponse::Refused(Refusal::Busy.into())
         }
-        Ok(Some(Err(refusal))) => Answer::Refused(refusal),
-        Ok(None) | Err(_) => Answer::Refused(JoinRefusal::Known(Refusal::Busy)),
+        Ok(Some(Err(refusal))) => JoinResponse::Refused(refusal),
+        Ok(None) | Err(_) => JoinResponse::Refused(JoinRefusal::Known(Refusal::Busy)),
     };
-    let admitted = matches!(answer, Answer::Admitted(_));
+    let admitted = matches!(answer, JoinResponse::Admitted(_));
     writer.message(&answer.into_bytes(), Instant::now() + shell.limits.message).await?;
     Ok(admitted)
 }

@@ -106,7 +106,7 @@ fn bind_tcp(address: SocketAddr) -> io::Result<(TcpListener, SocketAddr)> {
 
 fn bind_udp(address: SocketAddr, limits: &Limits) -> io::Result<UdpSocket> {
     let socket = open(address, Type::DGRAM, Protocol::UDP)?;
-    size_buffers(&socket, limits);
+    set_buffer_sizes(&socket, limits);
     // An isolated node searches its subnet by broadcast. The node still runs if broadcast is not permitted.
     let _ = socket.set_broadcast(true);
     socket.bind(&address.into())?;
@@ -124,7 +124,7 @@ fn open(address: SocketAddr, kind: Type, protocol: Protocol) -> io::Result<Socke
 }
 
 /// Sets the socket buffer sizes. If the kernel grants less, bursts cause packet loss sooner.
-fn size_buffers(socket: &Socket, limits: &Limits) {
+fn set_buffer_sizes(socket: &Socket, limits: &Limits) {
     let _ = socket.set_recv_buffer_size(limits.receive_buffer);
     let _ = socket.set_send_buffer_size(limits.send_buffer);
     #[cfg(target_os = "linux")]
@@ -141,7 +141,7 @@ fn size_buffers(socket: &Socket, limits: &Limits) {
 /// peers' per-source limits.
 pub(crate) async fn dial(local: SocketAddr, to: SocketAddr) -> io::Result<TcpStream> {
     if local.ip().is_unspecified() || local.is_ipv4() != to.is_ipv4() {
-        return TcpStream::connect(reachable_from(local, to)).await;
+        return TcpStream::connect(map_to_local_family(local, to)).await;
     }
     let socket = if to.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     socket.bind(SocketAddr::new(local.ip(), 0))?;
@@ -149,7 +149,7 @@ pub(crate) async fn dial(local: SocketAddr, to: SocketAddr) -> io::Result<TcpStr
 }
 
 /// Converts `to` to an IPv4-mapped address if it is IPv4 and `local` is IPv6.
-pub(crate) fn reachable_from(local: SocketAddr, to: SocketAddr) -> SocketAddr {
+pub(crate) fn map_to_local_family(local: SocketAddr, to: SocketAddr) -> SocketAddr {
     match (local, to) {
         (SocketAddr::V6(_), SocketAddr::V4(v4)) => {
             SocketAddr::new(v4.ip().to_ipv6_mapped().into(), v4.port())
@@ -169,7 +169,7 @@ pub(crate) fn canonical(from: SocketAddr) -> SocketAddr {
 }
 
 /// Disables Nagle's algorithm: small messages are mostly answers that a peer waits for.
-pub(crate) fn tune_stream(stream: &TcpStream) {
+pub(crate) fn disable_nagle(stream: &TcpStream) {
     let _ = SockRef::from(stream).set_tcp_nodelay(true);
 }
 

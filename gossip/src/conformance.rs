@@ -65,16 +65,16 @@ fn violation<T>(promise: &'static str, found: impl std::fmt::Debug) -> Result<T,
     Err(Violation { promise, found })
 }
 
-fn numbered(n: usize, len: usize) -> Vec<u8> {
+fn numbered_message(n: usize, len: usize) -> Vec<u8> {
     let mut message = n.to_be_bytes().to_vec();
     message.resize(len.max(message.len()), u8::try_from(n % 251).unwrap_or_default());
     message
 }
 
 fn packets_arrive_as_sent(net: &mut impl Net) -> Verdict {
-    const PROMISE: &str = "packets arrive as they were sent";
+    const GUARANTEE: &str = "packets arrive as they were sent";
     let mut before = Vec::new();
-    for bytes in [vec![1], numbered(7, 1400)] {
+    for bytes in [vec![1], numbered_message(7, 1400)] {
         let mut tries = 0..PACKET_TRIES;
         let heard = tries.find_map(|_| {
             net.send_packet(0, 1, &bytes);
@@ -83,7 +83,7 @@ fn packets_arrive_as_sent(net: &mut impl Net) -> Verdict {
             net.hear(&[1]).filter(|heard| Some(heard) != repeated.as_ref())
         });
         if heard != Some((1, Heard::Packet(bytes.clone()))) {
-            return violation(PROMISE, heard);
+            return violation(GUARANTEE, heard);
         }
         before = bytes;
     }
@@ -91,103 +91,103 @@ fn packets_arrive_as_sent(net: &mut impl Net) -> Verdict {
 }
 
 fn messages_arrive_whole_and_in_order(net: &mut impl Net) -> Verdict {
-    const PROMISE: &str = "messages arrive whole, once and in order";
-    const MESSAGES: usize = 200;
+    const GUARANTEE: &str = "messages arrive whole, once and in order";
+    const MESSAGE_COUNT: usize = 200;
     let mut sent = VecDeque::new();
     let mut count = 0;
-    while count < MESSAGES || !sent.is_empty() {
-        let message = numbered(count, count * 97 % 40_000);
-        if count < MESSAGES && net.send_stream(0, 1, message.clone()) {
+    while count < MESSAGE_COUNT || !sent.is_empty() {
+        let message = numbered_message(count, count * 97 % 40_000);
+        if count < MESSAGE_COUNT && net.send_stream(0, 1, message.clone()) {
             sent.push_back(message);
             count += 1;
             continue;
         }
         match (net.hear(&[1]), sent.pop_front()) {
             (Some((1, Heard::Stream(0, got))), Some(expected)) if got == expected => {}
-            (other, _) => return violation(PROMISE, other),
+            (other, _) => return violation(GUARANTEE, other),
         }
     }
     Ok(())
 }
 
 fn answers_come_back(net: &mut impl Net) -> Verdict {
-    const PROMISE: &str = "any node answers any other";
+    const GUARANTEE: &str = "any node answers any other";
     for (from, to) in [(0, 1), (1, 0), (2, 0), (0, 2), (1, 2), (0, 1)] {
-        let message = numbered(from * 10 + to, 100);
+        let message = numbered_message(from * 10 + to, 100);
         if !net.send_stream(from, to, message.clone()) {
-            return violation(PROMISE, "refused");
+            return violation(GUARANTEE, "refused");
         }
         let heard = net.hear(&[to]);
         if heard != Some((to, Heard::Stream(from, message))) {
-            return violation(PROMISE, heard);
+            return violation(GUARANTEE, heard);
         }
     }
     Ok(())
 }
 
 fn the_size_limit_holds(net: &mut impl Net) -> Verdict {
-    const PROMISE: &str = "a message of the largest size arrives, a larger one is refused";
+    const GUARANTEE: &str = "a message of the largest size arrives, a larger one is refused";
     if net.send_stream(0, 1, vec![7; MAX_STREAM_MESSAGE + 1]) {
-        return violation(PROMISE, "taken over the limit");
+        return violation(GUARANTEE, "taken over the limit");
     }
     for len in [0, MAX_STREAM_MESSAGE] {
         if !net.send_stream(0, 1, vec![7; len]) {
-            return violation(PROMISE, "refused at the limit");
+            return violation(GUARANTEE, "refused at the limit");
         }
         match net.hear(&[1]) {
             Some((1, Heard::Stream(0, got))) if got == vec![7; len] => {}
-            other => return violation(PROMISE, other),
+            other => return violation(GUARANTEE, other),
         }
     }
     Ok(())
 }
 
 fn a_full_queue_refuses(net: &mut impl Net) -> Verdict {
-    const PROMISE: &str = "a queue that nobody empties refuses, and what it took arrives";
-    const MANY: usize = 2000;
-    let large = |n| numbered(n, MAX_STREAM_MESSAGE / 2);
-    let Some(taken) = (0..MANY).find(|n| !net.send_stream(0, 1, large(*n))) else {
-        return violation(PROMISE, "never refused");
+    const GUARANTEE: &str = "a queue that nobody empties refuses, and what it took arrives";
+    const MAX_SENDS: usize = 2000;
+    let large = |n| numbered_message(n, MAX_STREAM_MESSAGE / 2);
+    let Some(taken) = (0..MAX_SENDS).find(|n| !net.send_stream(0, 1, large(*n))) else {
+        return violation(GUARANTEE, "never refused");
     };
     for n in 0..taken {
         match net.hear(&[1]) {
             Some((1, Heard::Stream(0, got))) if got == large(n) => {}
-            other => return violation(PROMISE, other),
+            other => return violation(GUARANTEE, other),
         }
     }
     Ok(())
 }
 
 fn a_dead_peer_is_reported_once(net: &mut impl Net) -> Verdict {
-    const PROMISE: &str = "what could not be delivered is reported, once";
+    const GUARANTEE: &str = "what could not be delivered is reported, once";
     net.stop(1);
     if !net.send_stream(0, 1, vec![1]) {
-        return violation(PROMISE, "refused");
+        return violation(GUARANTEE, "refused");
     }
     let failed = net.hear(&[0]);
     if failed != Some((0, Heard::Failed(1))) {
-        return violation(PROMISE, failed);
+        return violation(GUARANTEE, failed);
     }
     // A second report would arrive before the peer's message.
     net.start(1);
     net.send_stream(1, 0, vec![2]);
     match net.hear(&[0, 1]) {
         Some((0, Heard::Stream(1, message))) if message == [2] => Ok(()),
-        other => violation(PROMISE, other),
+        other => violation(GUARANTEE, other),
     }
 }
 
 fn a_restarted_peer_is_reached_again(net: &mut impl Net) -> Verdict {
-    const PROMISE: &str = "a peer that was restarted is reached again";
+    const GUARANTEE: &str = "a peer that was restarted is reached again";
     for round in 0..3 {
-        let message = numbered(round, 1000);
+        let message = numbered_message(round, 1000);
         // A message may be sent just before the old stream is found to be dead.
         let arrived = (0..5).any(|_| {
             net.send_stream(0, 1, message.clone())
                 && net.hear(&[0, 1]) == Some((1, Heard::Stream(0, message.clone())))
         });
         if !arrived {
-            return violation(PROMISE, round);
+            return violation(GUARANTEE, round);
         }
         net.stop(1);
         net.start(1);

@@ -134,7 +134,7 @@ where
         return Err(HandshakeError::WrongPeer(peer.node_id()));
     }
     let mut last = Vec::new();
-    let proof = prove(keys, &noise, INITIATOR);
+    let proof = identity_proof(keys, &noise, INITIATOR);
     push_message(&mut noise, &proof, &mut last)?;
     stream.write_all(&last).await?;
     Ok(SecureSession { session: Arc::new(noise.into_stateless_transport_mode()?), peer })
@@ -156,7 +156,7 @@ where
         return Err(HandshakeError::NotOpened);
     }
     let mut answer = Reply::Proceed.to_bytes(hello.version).to_vec();
-    let proof = prove(keys, &noise, RESPONDER);
+    let proof = identity_proof(keys, &noise, RESPONDER);
     push_message(&mut noise, &proof, &mut answer)?;
     stream.write_all(&answer).await?;
     let peer = read_proof(stream, &mut noise, INITIATOR, keys).await?;
@@ -218,7 +218,7 @@ fn signed_bytes(noise: &HandshakeState, role: u8, exchange: &[u8; 32]) -> Vec<u8
 }
 
 /// Builds this node's identity proof: its Ed25519 public key and a signature over the handshake hash.
-fn prove(keys: &Keys, noise: &HandshakeState, role: u8) -> Vec<u8> {
+fn identity_proof(keys: &Keys, noise: &HandshakeState, role: u8) -> Vec<u8> {
     let public = keys.identity.public();
     let signature = keys.identity.sign(&signed_bytes(noise, role, &public.exchange));
     [public.sign.as_slice(), &signature].concat()

@@ -16,13 +16,13 @@ use tokio::{
 };
 
 use crate::{
-    bind::tune_stream,
+    bind::disable_nagle,
     handshake::{HandshakeError, Keys, initiate},
     hello::{Hello, Mode, Refusal},
     incoming::JoinRefusal,
     limits::{MAX_JOIN_REQUEST, MAX_REFUSAL_TEXT, MAX_STREAM_MESSAGE},
     record::{Record, RecordError},
-    shell::seal,
+    shell::split_encrypted,
 };
 
 /// Why a join failed. Nothing has changed on this side. The cluster may have admitted the node only if the
@@ -128,20 +128,20 @@ pub async fn join(
         return Err(JoinError::RequestTooLarge(request.len()));
     }
     let deadline = Instant::now() + timeout;
-    match attempt(addr, token, identity, &request, deadline, LAST_VERSION).await {
+    match try_join(addr, token, identity, &request, deadline, LAST_VERSION).await {
         // The peer runs an older release, so its cluster can't be on a higher version. Retry with the peer's
         // version.
         Err(JoinError::Version { theirs, .. })
             if (FIRST_VERSION..LAST_VERSION).contains(&theirs) =>
         {
-            attempt(addr, token, identity, &request, deadline, theirs).await
+            try_join(addr, token, identity, &request, deadline, theirs).await
         }
         other => other,
     }
 }
 
 /// Makes one join attempt with the given protocol version.
-async fn attempt(
+async fn try_join(
     addr: SocketAddr,
     token: &Token,
     identity: &Identity,
@@ -175,7 +175,7 @@ async fn exchange(
     deadline: Instant,
     version: u8,
 ) -> Result<Vec<u8>, JoinError> {
-    tune_stream(&stream);
+    disable_nagle(&stream);
     let keys = Keys { identity: identity.clone(), cluster: token.cluster() };
     let (tag, mode) = (ClusterTag::of(token.cluster()), Mode::Join(token.id()));
     let hello = Hello { version, tag, mode };
@@ -184,7 +184,7 @@ async fn exchange(
         Ok(secured) => secured,
         Err(error) => return Err(join_error(&error, addr)),
     };
-    let (mut reader, mut writer) = seal(stream, &secured);
+    let (mut reader, mut writer) = split_encrypted(stream, &secured);
     let broken = |error| match error {
         RecordError::Ended | RecordError::Io(_) => JoinError::Closed(addr),
         RecordError::Slow => JoinError::NoAnswer(addr),
@@ -199,10 +199,10 @@ async fn exchange(
     writer.message(request, deadline).await.map_err(broken)?;
     let answer = reader.message(MAX_STREAM_MESSAGE, deadline).await.map_err(broken)?;
     writer.finish(deadline).await;
-    match Answer::from_bytes(answer) {
-        Some(Answer::Admitted(bytes)) => Ok(bytes),
-        Some(Answer::Refused(JoinRefusal::Known(refusal))) => Err(refused(refusal, addr)),
-        Some(Answer::Refused(JoinRefusal::Text(text))) => Err(JoinError::Refused(text)),
+    match JoinResponse::from_bytes(answer) {
+        Some(JoinResponse::Admitted(bytes)) => Ok(bytes),
+        Some(JoinResponse::Refused(JoinRefusal::Known(refusal))) => Err(refusal_error(refusal, addr)),
+        Some(JoinResponse::Refused(JoinRefusal::Text(text))) => Err(JoinError::Refused(text)),
         None => Err(JoinError::NotProven(addr)),
     }
 }
@@ -212,7 +212,7 @@ fn join_error(error: &HandshakeError, addr: SocketAddr) -> JoinError {
         HandshakeError::Io(_) => JoinError::Closed(addr),
         HandshakeError::WrongProtocol => JoinError::NotNetnode(addr),
         HandshakeError::Version(theirs) => JoinError::Version { addr, theirs: *theirs },
-        HandshakeError::Refused(refusal) => refused(*refusal, addr),
+        HandshakeError::Refused(refusal) => refusal_error(*refusal, addr),
         HandshakeError::NotOpened
         | HandshakeError::Identity
         | HandshakeError::NotAdmitted
@@ -220,7 +220,7 @@ fn join_error(error: &HandshakeError, addr: SocketAddr) -> JoinError {
     }
 }
 
-fn refused(refusal: Refusal, addr: SocketAddr) -> JoinError {
+fn refusal_error(refusal: Refusal, addr: SocketAddr) -> JoinError {
     match refusal {
         Refusal::OtherCluster => JoinError::OtherCluster(addr),
         Refusal::TokenUnknown => JoinError::TokenUnknown,
@@ -233,7 +233,7 @@ fn refused(refusal: Refusal, addr: SocketAddr) -> JoinError {
 
 /// The response to a join request. Encoded as a status byte followed by the payload or the refusal.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Answer {
+pub(crate) enum JoinResponse {
     Admitted(Vec<u8>),
     Refused(JoinRefusal),
 }
@@ -242,7 +242,7 @@ const STATUS_ADMITTED: u8 = 0;
 const STATUS_REFUSAL_CODE: u8 = 1;
 const STATUS_REFUSAL_TEXT: u8 = 2;
 
-impl Answer {
+impl JoinResponse {
     pub(crate) fn into_bytes(self) -> Vec<u8> {
         match self {
             Self::Admitted(mut bytes) => {
@@ -285,31 +285,31 @@ mod tests {
     #[test]
     fn an_answer_survives_its_bytes() {
         for answer in [
-            Answer::Admitted(vec![]),
-            Answer::Admitted(vec![1, 2, 3]),
-            Answer::Refused(Refusal::ClusterFull.into()),
-            Answer::Refused(JoinRefusal::Text("clock off by 3 h".into())),
+            JoinResponse::Admitted(vec![]),
+            JoinResponse::Admitted(vec![1, 2, 3]),
+            JoinResponse::Refused(Refusal::ClusterFull.into()),
+            JoinResponse::Refused(JoinRefusal::Text("clock off by 3 h".into())),
         ] {
             let text = format!("{answer:?}");
-            let back = Answer::from_bytes(answer.into_bytes()).unwrap();
+            let back = JoinResponse::from_bytes(answer.into_bytes()).unwrap();
             assert_eq!(format!("{back:?}"), text);
         }
-        assert_eq!(Answer::from_bytes(vec![]), None);
-        assert_eq!(Answer::from_bytes(vec![STATUS_REFUSAL_CODE]), None);
-        assert_eq!(Answer::from_bytes(vec![9]), None);
+        assert_eq!(JoinResponse::from_bytes(vec![]), None);
+        assert_eq!(JoinResponse::from_bytes(vec![STATUS_REFUSAL_CODE]), None);
+        assert_eq!(JoinResponse::from_bytes(vec![9]), None);
     }
 
     #[test]
     fn a_long_text_is_cut_at_a_character_and_shows_no_control_codes() {
-        let long = Answer::Refused(JoinRefusal::Text("ä".repeat(MAX_REFUSAL_TEXT)));
-        let Some(Answer::Refused(JoinRefusal::Text(text))) = Answer::from_bytes(long.into_bytes())
+        let long = JoinResponse::Refused(JoinRefusal::Text("ä".repeat(MAX_REFUSAL_TEXT)));
+        let Some(JoinResponse::Refused(JoinRefusal::Text(text))) = JoinResponse::from_bytes(long.into_bytes())
         else {
             panic!("no text");
         };
         assert_eq!(text, "ä".repeat(MAX_REFUSAL_TEXT / 2));
-        let nasty = Answer::from_bytes(b"\x02a\x1b[2Jb".to_vec());
-        assert_eq!(nasty, Some(Answer::Refused(JoinRefusal::Text("a [2Jb".into()))));
+        let nasty = JoinResponse::from_bytes(b"\x02a\x1b[2Jb".to_vec());
+        assert_eq!(nasty, Some(JoinResponse::Refused(JoinRefusal::Text("a [2Jb".into()))));
         let over = [&[STATUS_REFUSAL_TEXT], "x".repeat(MAX_REFUSAL_TEXT + 1).as_bytes()].concat();
-        assert_eq!(Answer::from_bytes(over), None);
+        assert_eq!(JoinResponse::from_bytes(over), None);
     }
 }

@@ -32,8 +32,8 @@ struct Table {
 struct Source {
     in_progress: usize,
     joins: usize,
-    allowance: f64,
-    refilled: Instant,
+    tokens: f64,
+    refilled_at: Instant,
 }
 
 /// A handshake in progress; dropping it frees its slot.
@@ -61,13 +61,13 @@ impl HandshakeLimiter {
         }
         let key = self.source_key(&mut table, address, now);
         let burst = f64::from(self.limits.handshake_burst);
-        let fresh = Source { in_progress: 0, joins: 0, allowance: burst, refilled: now };
+        let fresh = Source { in_progress: 0, joins: 0, tokens: burst, refilled_at: now };
         let source = table.sources.entry(key).or_insert(fresh);
         self.refill(source, now);
-        if source.allowance < 1.0 || source.in_progress >= self.limits.handshakes_per_source {
+        if source.tokens < 1.0 || source.in_progress >= self.limits.handshakes_per_source {
             return None;
         }
-        source.allowance -= 1.0;
+        source.tokens -= 1.0;
         source.in_progress += 1;
         table.in_progress += 1;
         Some(Slot { limiter: Arc::clone(self), source: key })
@@ -89,18 +89,18 @@ impl HandshakeLimiter {
         let burst = f64::from(self.limits.handshake_burst);
         table.sources.retain(|_, source| {
             self.refill(source, now);
-            source.in_progress > 0 || source.joins > 0 || source.allowance < burst
+            source.in_progress > 0 || source.joins > 0 || source.tokens < burst
         });
         let full = table.sources.len() >= MAX_SOURCES;
         if full { Ipv6Addr::UNSPECIFIED.into() } else { key }
     }
 
     fn refill(&self, source: &mut Source, now: Instant) {
-        let elapsed = now.saturating_duration_since(source.refilled).as_secs_f64();
+        let elapsed = now.saturating_duration_since(source.refilled_at).as_secs_f64();
         let gained = elapsed * f64::from(self.limits.handshake_rate);
         let burst = f64::from(self.limits.handshake_burst);
-        source.allowance = (source.allowance + gained).min(burst);
-        source.refilled = now;
+        source.tokens = (source.tokens + gained).min(burst);
+        source.refilled_at = now;
     }
 }
 

@@ -1,8 +1,8 @@
 //! The message queue of every peer, and the streams to it.
 //!
-//! At most one stream of a peer, its *carrier*, takes messages from the queue, so they stay in order; it may
-//! be a stream that either side opened. This module must never do I/O or wait: every stream and every send
-//! locks this table.
+//! At most one stream of a peer, its *send stream*, takes messages from the queue, so they stay in order;
+//! it may be a stream that either side opened. This module must never do I/O or wait: every stream and
+//! every send locks this table.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// Maximum number of peers that are recorded as having rejected this node.
-const MAX_REFUSING: usize = 64;
+const MAX_REFUSING_PEERS: usize = 64;
 
 /// Why a message was refused. Nothing was queued, and no failure will be reported for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -48,7 +48,7 @@ pub(crate) struct StreamId(u64);
 
 /// The stream that takes messages from a peer's queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Carrier {
+enum SendStream {
     None,
     Dialing,
     Stream(StreamId),
@@ -58,7 +58,7 @@ struct Peer {
     addr: SocketAddr,
     queue: VecDeque<Vec<u8>>,
     bytes: usize,
-    carrier: Carrier,
+    send_stream: SendStream,
     streams: BTreeMap<StreamId, Arc<StreamControl>>,
 }
 
@@ -70,7 +70,7 @@ struct Table {
     inbound: usize,
     stopping: bool,
     /// Peers that did not admit this node at the last attempt, and opened no stream since.
-    refusing: BTreeSet<NodeId>,
+    refusing_peers: BTreeSet<NodeId>,
 }
 
 /// The send queues and open streams of all peers.
@@ -89,10 +89,10 @@ impl Peer {
 
     /// Assigns the send queue to the newest open stream, because older streams may be left over from a crash.
     /// Returns `false` if no stream is open.
-    fn adopt(&mut self) -> bool {
+    fn assign_open_stream(&mut self) -> bool {
         match self.streams.iter().rev().find(|(_, control)| control.is_open()) {
             Some((id, control)) => {
-                self.carrier = Carrier::Stream(*id);
+                self.send_stream = SendStream::Stream(*id);
                 control.wake();
                 true
             }
@@ -103,27 +103,27 @@ impl Peer {
 
 impl Table {
     /// Assigns a stream to a peer's queued messages. Returns the address to dial if none is open.
-    fn find_carrier(&mut self, id: NodeId) -> Option<SocketAddr> {
+    fn assign_stream(&mut self, id: NodeId) -> Option<SocketAddr> {
         let peer = self.peers.get_mut(&id)?;
         if peer.queue.is_empty() {
-            peer.carrier = Carrier::None;
+            peer.send_stream = SendStream::None;
             return None;
         }
-        if peer.adopt() {
+        if peer.assign_open_stream() {
             return None;
         }
-        peer.carrier = Carrier::Dialing;
+        peer.send_stream = SendStream::Dialing;
         self.outbound += 1;
         Some(peer.addr)
     }
 
-    fn is_crowded(&self, limits: &Limits) -> bool {
+    fn is_over_half_full(&self, limits: &Limits) -> bool {
         self.outbound > limits.outbound_streams / 2 || self.inbound > limits.inbound_streams / 2
     }
 
     /// Wakes idle streams when the number of streams has just passed half of the limit, so that they
     /// close sooner.
-    fn wake_if_crowded(&self, limits: &Limits) {
+    fn wake_at_half_full(&self, limits: &Limits) {
         let half = [limits.outbound_streams / 2, limits.inbound_streams / 2];
         if self.outbound == half[0] + 1 || self.inbound == half[1] + 1 {
             self.peers
@@ -137,7 +137,7 @@ impl Table {
         if let Some(peer) = self.peers.get(&id)
             && peer.streams.is_empty()
             && peer.queue.is_empty()
-            && peer.carrier == Carrier::None
+            && peer.send_stream == SendStream::None
         {
             self.peers.remove(&id);
         }
@@ -168,7 +168,7 @@ impl Peers {
             addr,
             queue: VecDeque::new(),
             bytes: 0,
-            carrier: Carrier::None,
+            send_stream: SendStream::None,
             streams: BTreeMap::new(),
         });
         if peer.queue.len() >= self.limits.queue_messages
@@ -178,7 +178,7 @@ impl Peers {
             return Err(SendError::Full);
         }
         let can_carry =
-            peer.carrier != Carrier::None || peer.streams.values().any(|control| control.is_open());
+            peer.send_stream != SendStream::None || peer.streams.values().any(|control| control.is_open());
         if !can_carry && !may_dial {
             table.forget_if_idle(to);
             return Err(SendError::TooManyStreams);
@@ -186,16 +186,16 @@ impl Peers {
         peer.addr = addr;
         peer.bytes += message.len();
         peer.queue.push_back(message);
-        match peer.carrier {
-            Carrier::None => {
-                let dial = table.find_carrier(to);
+        match peer.send_stream {
+            SendStream::None => {
+                let dial = table.assign_stream(to);
                 if dial.is_some() {
-                    table.wake_if_crowded(&self.limits);
+                    table.wake_at_half_full(&self.limits);
                 }
                 return Ok(dial);
             }
-            Carrier::Dialing => {}
-            Carrier::Stream(id) => {
+            SendStream::Dialing => {}
+            SendStream::Stream(id) => {
                 if let Some(control) = peer.streams.get(&id) {
                     control.wake();
                 }
@@ -208,7 +208,7 @@ impl Peers {
     pub(crate) fn take(&self, from: NodeId, control: StreamId) -> Option<Vec<u8>> {
         let mut table = lock(&self.table);
         let peer = table.peers.get_mut(&from)?;
-        if peer.carrier != Carrier::Stream(control) {
+        if peer.send_stream != SendStream::Stream(control) {
             return None;
         }
         let message = peer.queue.pop_front()?;
@@ -217,7 +217,7 @@ impl Peers {
     }
 
     /// The peers that have at least `count` messages queued or not acknowledged yet.
-    pub(crate) fn behind_by(&self, count: usize) -> Vec<NodeId> {
+    pub(crate) fn with_backlog(&self, count: usize) -> Vec<NodeId> {
         let pending = |peer: &Peer| {
             let sent = peer.streams.values().map(|control| control.unacknowledged());
             sent.fold(peer.queue.len(), usize::saturating_add)
@@ -227,7 +227,7 @@ impl Peers {
     }
 
     /// Registers a new outbound stream and assigns the peer's send queue to it.
-    pub(crate) fn dialled(&self, to: NodeId, control: &Arc<StreamControl>) -> Option<StreamId> {
+    pub(crate) fn add_outbound(&self, to: NodeId, control: &Arc<StreamControl>) -> Option<StreamId> {
         let mut table = lock(&self.table);
         table.next_stream += 1;
         let id = StreamId(table.next_stream);
@@ -235,7 +235,7 @@ impl Peers {
             table.outbound = table.outbound.saturating_sub(1);
             return None;
         };
-        peer.carrier = Carrier::Stream(id);
+        peer.send_stream = SendStream::Stream(id);
         peer.streams.insert(id, Arc::clone(control));
         Some(id)
     }
@@ -246,8 +246,8 @@ impl Peers {
         let mut table = lock(&self.table);
         table.outbound = table.outbound.saturating_sub(1);
         let Some(peer) = table.peers.get_mut(&to) else { return false };
-        peer.carrier = Carrier::None;
-        if peer.adopt() {
+        peer.send_stream = SendStream::None;
+        if peer.assign_open_stream() {
             return false;
         }
         let lost = peer.clear_queue();
@@ -256,28 +256,28 @@ impl Peers {
     }
 
     /// Records whether a peer admitted this node at the last attempt to open a stream.
-    pub(crate) fn note_refusal(&self, by: NodeId, is_refused: bool) {
-        let refusing = &mut lock(&self.table).refusing;
+    pub(crate) fn record_refusal(&self, by: NodeId, is_refused: bool) {
+        let refusing_peers = &mut lock(&self.table).refusing_peers;
         if !is_refused {
-            refusing.remove(&by);
-        } else if refusing.len() < MAX_REFUSING {
-            refusing.insert(by);
+            refusing_peers.remove(&by);
+        } else if refusing_peers.len() < MAX_REFUSING_PEERS {
+            refusing_peers.insert(by);
         }
     }
 
     /// Peers that did not admit this node at the last attempt, and opened no stream since.
-    pub(crate) fn refusing(&self) -> BTreeSet<NodeId> {
-        lock(&self.table).refusing.clone()
+    pub(crate) fn refusing_peers(&self) -> BTreeSet<NodeId> {
+        lock(&self.table).refusing_peers.clone()
     }
 
     /// Whether another incoming stream is allowed.
-    pub(crate) fn has_room(&self) -> bool {
+    pub(crate) fn can_accept_stream(&self) -> bool {
         lock(&self.table).inbound < self.limits.inbound_streams
     }
 
     /// Registers an inbound stream, aborting the peer's oldest stream at the per-peer limit. Returns `None`
     /// at the total limit or during shutdown.
-    pub(crate) fn accepted(
+    pub(crate) fn add_inbound(
         &self,
         from: NodeId,
         addr: SocketAddr,
@@ -288,7 +288,7 @@ impl Peers {
             return None;
         }
         // The peer opened a stream, so it now accepts this node as a member.
-        table.refusing.remove(&from);
+        table.refusing_peers.remove(&from);
         table.inbound += 1;
         table.next_stream += 1;
         let id = StreamId(table.next_stream);
@@ -296,24 +296,24 @@ impl Peers {
             addr,
             queue: VecDeque::new(),
             bytes: 0,
-            carrier: Carrier::None,
+            send_stream: SendStream::None,
             streams: BTreeMap::new(),
         });
         let theirs =
-            || peer.streams.values().filter(|control| control.is_inbound() && !control.is_cut());
+            || peer.streams.values().filter(|control| control.is_inbound() && !control.is_aborted());
         if theirs().count() >= self.limits.inbound_streams_per_peer
             && let Some(oldest) = theirs().next()
         {
-            oldest.cut();
+            oldest.abort();
         }
         peer.streams.insert(id, Arc::clone(control));
-        table.wake_if_crowded(&self.limits);
+        table.wake_at_half_full(&self.limits);
         Some(id)
     }
 
     /// The current idle timeout, which is shorter while many streams are open.
-    pub(crate) fn idle_limit(&self) -> Duration {
-        let crowded = lock(&self.table).is_crowded(&self.limits);
+    pub(crate) fn idle_timeout(&self) -> Duration {
+        let crowded = lock(&self.table).is_over_half_full(&self.limits);
         if crowded { self.limits.idle_crowded } else { self.limits.idle }
     }
 
@@ -323,18 +323,18 @@ impl Peers {
         let mut table = lock(&self.table);
         let peer = table.peers.get_mut(&peer_id)?;
         peer.streams.get(&id)?.retire();
-        if peer.carrier == Carrier::Stream(id) { table.find_carrier(peer_id) } else { None }
+        if peer.send_stream == SendStream::Stream(id) { table.assign_stream(peer_id) } else { None }
     }
 
     /// Removes a closed stream, and drops the send queue if it was assigned to that stream. Returns whether
     /// any queued or unacknowledged messages were lost.
-    pub(crate) fn ended(&self, peer_id: NodeId, id: StreamId, unconfirmed: bool) -> bool {
+    pub(crate) fn remove_stream(&self, peer_id: NodeId, id: StreamId, unconfirmed: bool) -> bool {
         let mut table = lock(&self.table);
         let Some(peer) = table.peers.get_mut(&peer_id) else { return unconfirmed };
         let control = peer.streams.remove(&id);
         let mut lost = unconfirmed;
-        if peer.carrier == Carrier::Stream(id) {
-            peer.carrier = Carrier::None;
+        if peer.send_stream == SendStream::Stream(id) {
+            peer.send_stream = SendStream::None;
             lost |= peer.clear_queue();
         }
         match control {
@@ -351,7 +351,7 @@ impl Peers {
     /// Aborts all streams of a peer.
     pub(crate) fn disconnect(&self, peer_id: NodeId) {
         if let Some(peer) = lock(&self.table).peers.get(&peer_id) {
-            peer.streams.values().for_each(|control| control.cut());
+            peer.streams.values().for_each(|control| control.abort());
         }
     }
 

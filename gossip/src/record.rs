@@ -27,10 +27,10 @@ const TAG_LEN: usize = 16;
 /// stream buffers stay small. A peer may use up to [`MAX_RECORD`].
 pub(crate) const MAX_PART: usize = 16 * 1024;
 
-const START: u8 = 0;
-const CONTINUE: u8 = 1;
-const ACK: u8 = 2;
-const CLOSE: u8 = 3;
+const KIND_START: u8 = 0;
+const KIND_CONTINUE: u8 = 1;
+const KIND_ACK: u8 = 2;
+const KIND_CLOSE: u8 = 3;
 
 /// Why no further record can be read or written.
 #[derive(Debug, thiserror::Error)]
@@ -66,19 +66,19 @@ pub(crate) enum Record<'a> {
 }
 
 impl<'a> Record<'a> {
-    fn parse(plain: &'a [u8]) -> Result<Self, RecordError> {
-        match plain.split_first() {
-            Some((&START, rest)) => {
+    fn parse(plaintext: &'a [u8]) -> Result<Self, RecordError> {
+        match plaintext.split_first() {
+            Some((&KIND_START, rest)) => {
                 let (total, part) = rest.split_first_chunk().ok_or(RecordError::Malformed)?;
                 let total = usize::try_from(u32::from_be_bytes(*total));
                 Ok(Self::Start { total: total.map_err(|_| RecordError::Malformed)?, part })
             }
-            Some((&CONTINUE, part)) if !part.is_empty() => Ok(Self::Continue(part)),
-            Some((&ACK, rest)) => {
+            Some((&KIND_CONTINUE, part)) if !part.is_empty() => Ok(Self::Continue(part)),
+            Some((&KIND_ACK, rest)) => {
                 let count = rest.try_into().map_err(|_| RecordError::Malformed)?;
                 Ok(Self::Ack(u64::from_be_bytes(count)))
             }
-            Some((&CLOSE, [])) => Ok(Self::Close),
+            Some((&KIND_CLOSE, [])) => Ok(Self::Close),
             _ => Err(RecordError::Malformed),
         }
     }
@@ -89,13 +89,13 @@ pub(crate) struct Reader<R> {
     io: R,
     session: Arc<StatelessTransportState>,
     nonce: u64,
-    sealed: Vec<u8>,
-    plain: Vec<u8>,
+    ciphertext: Vec<u8>,
+    plaintext: Vec<u8>,
 }
 
 impl<R: AsyncRead + Unpin> Reader<R> {
     pub(crate) fn new(io: R, session: Arc<StatelessTransportState>) -> Self {
-        Self { io, session, nonce: 0, sealed: Vec::new(), plain: Vec::new() }
+        Self { io, session, nonce: 0, ciphertext: Vec::new(), plaintext: Vec::new() }
     }
 
     /// Reads the next record. Waits for its first byte until `start_deadline` (without limit if `None`), then at
@@ -108,13 +108,13 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         let first = self.first_byte(start_deadline).await?;
         let rest = tokio::time::timeout(read_timeout, self.read_rest(first));
         rest.await.map_err(|_| RecordError::Slow)??;
-        let plain = self.sealed.len().checked_sub(TAG_LEN).ok_or(RecordError::Malformed)?;
-        self.plain.resize(plain, 0);
+        let len = self.ciphertext.len().checked_sub(TAG_LEN).ok_or(RecordError::Malformed)?;
+        self.plaintext.resize(len, 0);
         self.session
-            .read_message(self.nonce, &self.sealed, &mut self.plain)
+            .read_message(self.nonce, &self.ciphertext, &mut self.plaintext)
             .map_err(|_| RecordError::Malformed)?;
         self.nonce += 1;
-        Record::parse(&self.plain)
+        Record::parse(&self.plaintext)
     }
 
     async fn first_byte(&mut self, start_deadline: Option<Instant>) -> Result<u8, RecordError> {
@@ -133,8 +133,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
 
     async fn read_rest(&mut self, first: u8) -> Result<(), RecordError> {
         let second = self.io.read_u8().await?;
-        self.sealed.resize(usize::from(u16::from_be_bytes([first, second])), 0);
-        self.io.read_exact(&mut self.sealed).await?;
+        self.ciphertext.resize(usize::from(u16::from_be_bytes([first, second])), 0);
+        self.io.read_exact(&mut self.ciphertext).await?;
         Ok(())
     }
 
@@ -161,7 +161,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
 
     /// Reads and discards until the peer closes the connection, which proves that it has received
     /// everything.
-    pub(crate) async fn until_closed(&mut self, deadline: Instant) {
+    pub(crate) async fn wait_for_close(&mut self, deadline: Instant) {
         let mut discard = [0; 512];
         while let Ok(Ok(1..)) = tokio::time::timeout_at(deadline, self.io.read(&mut discard)).await
         {
@@ -210,23 +210,23 @@ pub(crate) struct Writer<W> {
     io: W,
     session: Arc<StatelessTransportState>,
     nonce: u64,
-    plain: Vec<u8>,
-    sealed: Vec<u8>,
+    plaintext: Vec<u8>,
+    ciphertext: Vec<u8>,
 }
 
 impl<W: AsyncWrite + Unpin> Writer<W> {
     pub(crate) fn new(io: W, session: Arc<StatelessTransportState>) -> Self {
-        Self { io, session, nonce: 0, plain: Vec::new(), sealed: Vec::new() }
+        Self { io, session, nonce: 0, plaintext: Vec::new(), ciphertext: Vec::new() }
     }
 
     /// Acknowledges that this many messages have been received.
     pub(crate) async fn ack(&mut self, taken: u64, deadline: Instant) -> Result<(), RecordError> {
-        self.write(ACK, &taken.to_be_bytes(), &[], deadline).await
+        self.write(KIND_ACK, &taken.to_be_bytes(), &[], deadline).await
     }
 
     /// Announces that no message follows.
     pub(crate) async fn close(&mut self, deadline: Instant) -> Result<(), RecordError> {
-        self.write(CLOSE, &[], &[], deadline).await
+        self.write(KIND_CLOSE, &[], &[], deadline).await
     }
 
     /// Begins a message: writes its first record and returns the rest.
@@ -237,7 +237,7 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
     ) -> Result<&'m [u8], RecordError> {
         let total = u32::try_from(message.len()).map_err(|_| RecordError::Oversized)?;
         let (part, rest) = message.split_at(message.len().min(MAX_PART));
-        self.write(START, &total.to_be_bytes(), part, deadline).await?;
+        self.write(KIND_START, &total.to_be_bytes(), part, deadline).await?;
         Ok(rest)
     }
 
@@ -248,7 +248,7 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         deadline: Instant,
     ) -> Result<&'m [u8], RecordError> {
         let (part, rest) = left.split_at(left.len().min(MAX_PART));
-        self.write(CONTINUE, &[], part, deadline).await?;
+        self.write(KIND_CONTINUE, &[], part, deadline).await?;
         Ok(rest)
     }
 
@@ -277,20 +277,20 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         part: &[u8],
         deadline: Instant,
     ) -> Result<(), RecordError> {
-        self.plain.clear();
-        self.plain.push(kind);
-        self.plain.extend_from_slice(head);
-        self.plain.extend_from_slice(part);
-        let len = self.plain.len() + TAG_LEN;
+        self.plaintext.clear();
+        self.plaintext.push(kind);
+        self.plaintext.extend_from_slice(head);
+        self.plaintext.extend_from_slice(part);
+        let len = self.plaintext.len() + TAG_LEN;
         let prefix = u16::try_from(len).map_err(|_| RecordError::Malformed)?;
-        self.sealed.resize(2 + len, 0);
-        let (length, body) = self.sealed.split_at_mut(2);
+        self.ciphertext.resize(2 + len, 0);
+        let (length, body) = self.ciphertext.split_at_mut(2);
         length.copy_from_slice(&prefix.to_be_bytes());
         self.session
-            .write_message(self.nonce, &self.plain, body)
+            .write_message(self.nonce, &self.plaintext, body)
             .map_err(|_| RecordError::Malformed)?;
         self.nonce += 1;
-        let write = tokio::time::timeout_at(deadline, self.io.write_all(&self.sealed));
+        let write = tokio::time::timeout_at(deadline, self.io.write_all(&self.ciphertext));
         Ok(write.await.map_err(|_| RecordError::Slow)??)
     }
 }

@@ -17,7 +17,7 @@ use tokio::{
 };
 
 use crate::{
-    bind::{dial, tune_stream},
+    bind::{dial, disable_nagle},
     handshake::{HandshakeError, Keys, SecureSession, initiate},
     hello::Hello,
     incoming::Incoming,
@@ -48,7 +48,7 @@ pub(crate) struct Shell {
 }
 
 /// Splits a connection into an encrypted reader and writer.
-pub(crate) fn seal(stream: TcpStream, secured: &SecureSession) -> (StreamReader, StreamWriter) {
+pub(crate) fn split_encrypted(stream: TcpStream, secured: &SecureSession) -> (StreamReader, StreamWriter) {
     let (read, write) = stream.into_split();
     let reader = Reader::new(BufReader::new(read), Arc::clone(&secured.session));
     (reader, Writer::new(write, Arc::clone(&secured.session)))
@@ -84,11 +84,11 @@ impl Shell {
     ) {
         let opened = tokio::time::timeout(self.limits.handshake, self.open(to, addr)).await;
         let is_refused = matches!(opened, Ok(Err(HandshakeError::NotAdmitted)));
-        self.peers.note_refusal(to, is_refused);
+        self.peers.record_refusal(to, is_refused);
         let error = match opened {
             Ok(Ok((reader, writer))) => {
                 let control = StreamControl::new(false);
-                let Some(id) = self.peers.dialled(to, &control) else { return };
+                let Some(id) = self.peers.add_outbound(to, &control) else { return };
                 self.counters.streams_opened.add(1);
                 let running = StreamTask { shell: self, peer: to, id, control };
                 return running.run(reader, writer, owner).await;
@@ -109,10 +109,10 @@ impl Shell {
         addr: SocketAddr,
     ) -> Result<(StreamReader, StreamWriter), HandshakeError> {
         let mut stream = dial(self.local, addr).await?;
-        tune_stream(&stream);
+        disable_nagle(&stream);
         let hello = Hello::member(self.tag);
         let secured = initiate(&mut stream, &self.keys, hello, None, Some(to)).await?;
-        let (mut reader, writer) = seal(stream, &secured);
+        let (mut reader, writer) = split_encrypted(stream, &secured);
         // Ack 0 says "admitted"; no message is sent before.
         let quiet = Instant::now() + self.limits.handshake;
         match reader.next(Some(quiet), self.limits.handshake).await {

@@ -39,8 +39,8 @@ pub(crate) struct StreamControl {
     inbound: bool,
     /// Whether the stream has stopped taking messages from the peer's send queue.
     retired: AtomicBool,
-    cut: AtomicBool,
-    cut_wake: Notify,
+    aborted: AtomicBool,
+    abort_signal: Notify,
     wake: Notify,
     flow: Mutex<Flow>,
 }
@@ -49,11 +49,11 @@ pub(crate) struct StreamControl {
 #[derive(Debug)]
 struct Flow {
     /// When a record was last sent or received.
-    active: Instant,
+    last_activity: Instant,
     /// When the current wait for an ack began, or `None` if all sent messages are acknowledged.
-    waiting: Option<Instant>,
+    unacked_since: Option<Instant>,
     sent: u64,
-    confirmed: u64,
+    acked: u64,
     received: u64,
     ack_sent: u64,
     close_sent: Option<Instant>,
@@ -75,14 +75,14 @@ impl StreamControl {
         Arc::new(Self {
             inbound,
             retired: AtomicBool::new(false),
-            cut: AtomicBool::new(false),
-            cut_wake: Notify::new(),
+            aborted: AtomicBool::new(false),
+            abort_signal: Notify::new(),
             wake: Notify::new(),
             flow: Mutex::new(Flow {
-                active: Instant::now(),
-                waiting: None,
+                last_activity: Instant::now(),
+                unacked_since: None,
                 sent: 0,
-                confirmed: 0,
+                acked: 0,
                 received: 0,
                 ack_sent: 0,
                 close_sent: None,
@@ -98,17 +98,17 @@ impl StreamControl {
 
     /// Whether the stream can still take messages from the peer's queue.
     pub(crate) fn is_open(&self) -> bool {
-        !self.retired.load(SeqCst) && !self.is_cut()
+        !self.retired.load(SeqCst) && !self.is_aborted()
     }
 
-    pub(crate) fn is_cut(&self) -> bool {
-        self.cut.load(SeqCst)
+    pub(crate) fn is_aborted(&self) -> bool {
+        self.aborted.load(SeqCst)
     }
 
     /// The number of messages that were sent and are not acknowledged yet.
     pub(crate) fn unacknowledged(&self) -> usize {
         let flow = lock(&self.flow);
-        usize::try_from(flow.sent.saturating_sub(flow.confirmed)).unwrap_or(usize::MAX)
+        usize::try_from(flow.sent.saturating_sub(flow.acked)).unwrap_or(usize::MAX)
     }
 
     /// Makes the writing half look for its next action.
@@ -122,22 +122,22 @@ impl StreamControl {
     }
 
     /// Ends the stream immediately.
-    pub(crate) fn cut(&self) {
-        self.cut.store(true, SeqCst);
-        self.cut_wake.notify_one();
+    pub(crate) fn abort(&self) {
+        self.aborted.store(true, SeqCst);
+        self.abort_signal.notify_one();
     }
 }
 
 impl Flow {
-    fn unconfirmed(&self) -> bool {
-        self.sent > self.confirmed
+    fn has_unacked(&self) -> bool {
+        self.sent > self.acked
     }
 
     /// Both sides have closed, and every message is acknowledged.
     fn is_done(&self) -> bool {
         self.close_sent.is_some()
             && self.peer_closed
-            && !self.unconfirmed()
+            && !self.has_unacked()
             && self.ack_sent == self.received
     }
 }
@@ -167,7 +167,7 @@ impl StreamTask {
         let ended = tokio::select! {
             // First, so that nothing more is read from a peer that is no longer admitted.
             biased;
-            () = self.control.cut_wake.notified() => Err(RecordError::Ended),
+            () = self.control.abort_signal.notified() => Err(RecordError::Ended),
             ended = talk => ended,
         };
         let limits = &self.shell.limits;
@@ -181,8 +181,8 @@ impl StreamTask {
                 self.shell.counters.streams_cut.add(1);
             }
         }
-        let unconfirmed = lock(&self.control.flow).unconfirmed();
-        if self.shell.peers.ended(self.peer, self.id, unconfirmed) {
+        let unconfirmed = lock(&self.control.flow).has_unacked();
+        if self.shell.peers.remove_stream(self.peer, self.id, unconfirmed) {
             let _ = owner.send(Incoming::StreamFailed { to: self.peer }).await;
         }
     }
@@ -217,12 +217,12 @@ impl StreamTask {
     /// Updates the flow state for a received record. Fails if the record is invalid in the current state.
     fn track_record(&self, record: &Record<'_>) -> Result<(), RecordError> {
         let mut flow = lock(&self.control.flow);
-        flow.active = Instant::now();
+        flow.last_activity = Instant::now();
         match record {
-            Record::Ack(count) if (flow.confirmed..=flow.sent).contains(count) => {
-                self.shell.counters.messages_delivered.add(count - flow.confirmed);
-                flow.confirmed = *count;
-                flow.waiting = flow.unconfirmed().then_some(flow.active);
+            Record::Ack(count) if (flow.acked..=flow.sent).contains(count) => {
+                self.shell.counters.messages_delivered.add(count - flow.acked);
+                flow.acked = *count;
+                flow.unacked_since = flow.has_unacked().then_some(flow.last_activity);
                 self.control.wake();
             }
             Record::Close if !flow.peer_closed => {
@@ -295,7 +295,7 @@ impl StreamTask {
                 return WriteAction::Close;
             }
         }
-        let idle_timeout = self.shell.peers.idle_limit();
+        let idle_timeout = self.shell.peers.idle_timeout();
         let flow = lock(&self.control.flow);
         if flow.is_done() {
             return WriteAction::Done;
@@ -303,7 +303,7 @@ impl StreamTask {
         if peer_closed && !closed {
             return WriteAction::Close;
         }
-        let silent = flow.waiting.map(|since| since + limits.idle);
+        let silent = flow.unacked_since.map(|since| since + limits.idle);
         let unanswered = flow.close_sent.map(|since| since + limits.message);
         let give_up = silent.into_iter().chain(unanswered).min();
         if give_up.is_some_and(|at| at <= now) {
@@ -312,13 +312,13 @@ impl StreamTask {
         // The accepting side waits a little longer, so that usually the side that opened the stream
         // closes it.
         let idle =
-            flow.active + if self.control.inbound { idle_timeout * 9 / 8 } else { idle_timeout };
-        if flow.close_sent.is_none() && !flow.unconfirmed() && idle <= now {
+            flow.last_activity + if self.control.inbound { idle_timeout * 9 / 8 } else { idle_timeout };
+        if flow.close_sent.is_none() && !flow.has_unacked() && idle <= now {
             return WriteAction::Close;
         }
         // Without another limit, check again when the stream becomes idle.
         let idle_check =
-            if flow.close_sent.is_none() && !flow.unconfirmed() { Some(idle) } else { None };
+            if flow.close_sent.is_none() && !flow.has_unacked() { Some(idle) } else { None };
         WriteAction::Wait(give_up.into_iter().chain(idle_check).min().unwrap_or(now + limits.idle))
     }
 
@@ -343,8 +343,8 @@ impl StreamTask {
             let mut flow = lock(&self.control.flow);
             flow.sent += 1;
             let now = Instant::now();
-            flow.active = now;
-            flow.waiting.get_or_insert(now);
+            flow.last_activity = now;
+            flow.unacked_since.get_or_insert(now);
         }
         self.shell.counters.messages_sent.add(1);
         self.shell.counters.message_bytes_sent.add(message.len() as u64);
@@ -357,7 +357,7 @@ impl StreamTask {
             }
             left = writer.continue_message(left, deadline).await?;
         }
-        lock(&self.control.flow).active = Instant::now();
+        lock(&self.control.flow).last_activity = Instant::now();
         Ok(())
     }
 }

@@ -47,12 +47,12 @@ pub struct Config {
 /// dropped or after [`Transport::shutdown`].
 #[derive(Clone)]
 pub struct Transport {
-    running: Arc<Running>,
+    running: Arc<AbortOnDrop>,
 }
 
-struct Running(Arc<Shell>);
+struct AbortOnDrop(Arc<Shell>);
 
-impl Drop for Running {
+impl Drop for AbortOnDrop {
     fn drop(&mut self) {
         self.0.tasks.abort();
     }
@@ -94,7 +94,7 @@ impl Transport {
             shell.stop(),
         ));
         shell.tasks.spawn(accept::accept(Arc::clone(&shell), sockets.tcp, channels.streams));
-        Ok((Self { running: Arc::new(Running(shell)) }, inbox))
+        Ok((Self { running: Arc::new(AbortOnDrop(shell)) }, inbox))
     }
 
     /// The address that both sockets are bound to.
@@ -135,7 +135,7 @@ impl Transport {
 
     /// The peers that have at least `count` stream messages queued or not acknowledged yet.
     pub fn peers_behind_by(&self, count: usize) -> Vec<NodeId> {
-        self.running.0.peers.behind_by(count)
+        self.running.0.peers.with_backlog(count)
     }
 
     /// From now on, refuses joiners that do not support this protocol version, and tells them why.
@@ -151,7 +151,7 @@ impl Transport {
     /// Returns up to 64 authenticated peers that rejected this node's last attempt to open a stream. A peer
     /// also rejects streams while it is stopping, or before it learns that this node has joined.
     pub fn refused_by(&self) -> BTreeSet<NodeId> {
-        self.running.0.peers.refusing()
+        self.running.0.peers.refusing_peers()
     }
 
     /// The counters since the sockets were bound.

@@ -14,7 +14,7 @@ use socket2::SockRef;
 use tokio::{net::UdpSocket, sync::mpsc};
 
 use crate::{
-    bind::{canonical, reachable_from},
+    bind::{canonical, map_to_local_family},
     limits::MAX_DATAGRAM,
     stats::Counters,
     stop::Stop,
@@ -88,7 +88,7 @@ pub(crate) fn send(
 ) {
     // Bypasses tokio's `try_send_to`, which reports "would block" until its reactor has seen the socket
     // writable once: that would drop the first packets after every start.
-    match SockRef::from(socket).send_to(bytes, &reachable_from(local, to).into()) {
+    match SockRef::from(socket).send_to(bytes, &map_to_local_family(local, to).into()) {
         Ok(len) => {
             counters.packets_sent.add(1);
             counters.packet_bytes_sent.add(len as u64);

@@ -21,21 +21,21 @@ const DOCUMENTATION_ADDRESSES: [IpAddr; 2] = [
 /// How often a node checks that its host still has the advertised address.
 pub(crate) const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of consecutive checks that must find the same new address, so that a brief flap is ignored.
-const CONFIRMATIONS: u32 = 2;
+const CHECKS_BEFORE_CHANGE: u32 = 2;
 /// Number of checks without a response from any peer before another local address is tried.
-const ISOLATED_CHECKS: u32 = 20;
+const MAX_ISOLATED_CHECKS: u32 = 20;
 /// Number of checks in isolation before the node searches for peers by broadcast. The search repeats every
-/// [`ISOLATED_CHECKS`] checks.
+/// [`MAX_ISOLATED_CHECKS`] checks.
 const CHECKS_BEFORE_SEARCH: u32 = 4;
 
 /// The address to advertise for a node that listens at `local`. If routes differ, the source address used for
 /// most of `peers` wins.
-pub(crate) fn advertised(
+pub(crate) fn address_to_advertise(
     config: &Config,
     local: SocketAddr,
     peers: &[SocketAddr],
 ) -> Result<SocketAddr, ConfigError> {
-    config.advertise.map_or_else(|| detected(local, peers), Ok)
+    config.advertise.map_or_else(|| detect_address(local, peers), Ok)
 }
 
 /// The address to advertise at startup. A host that is offline starts with the loopback address, so that its
@@ -47,11 +47,11 @@ pub(crate) fn initial_address(
     peers: &[SocketAddr],
 ) -> SocketAddr {
     let loopback = |_| SocketAddr::new(Ipv4Addr::LOCALHOST.into(), local.port());
-    advertised(config, local, peers).unwrap_or_else(loopback)
+    address_to_advertise(config, local, peers).unwrap_or_else(loopback)
 }
 
 /// The address to advertise if none is configured.
-pub(crate) fn detected(local: SocketAddr, peers: &[SocketAddr]) -> Result<SocketAddr, ConfigError> {
+pub(crate) fn detect_address(local: SocketAddr, peers: &[SocketAddr]) -> Result<SocketAddr, ConfigError> {
     if !local.ip().is_unspecified() {
         return Ok(local);
     }
@@ -80,17 +80,17 @@ fn most_frequent(found: &[IpAddr]) -> Option<IpAddr> {
 /// Queries this host's addresses and routes.
 trait Host {
     /// Whether this host has the address.
-    fn has(&self, ip: IpAddr) -> bool;
+    fn has_address(&self, ip: IpAddr) -> bool;
     /// The source address of packets to these peers; without a route, the host's only address if `only`
     /// is set.
     fn find(&self, peers: &[SocketAddr], only: bool) -> Option<IpAddr>;
 }
 
 /// The [`Host`] implementation that queries the operating system. Holds the node's listening address.
-struct System(SocketAddr);
+struct SystemHost(SocketAddr);
 
-impl Host for System {
-    fn has(&self, ip: IpAddr) -> bool {
+impl Host for SystemHost {
+    fn has_address(&self, ip: IpAddr) -> bool {
         // Looks up the route instead of binding, which succeeds for any address where
         // `net.ipv4.ip_nonlocal_bind` is set, as on load balancers.
         source(SocketAddr::new(ip, 9)) == Some(ip)
@@ -113,24 +113,24 @@ pub(crate) struct AddressMonitor {
     /// Consecutive checks without a response from any other node.
     isolated_checks: u32,
     /// The previously advertised address, if the host still had it at the change.
-    former: Option<IpAddr>,
+    previous_ip: Option<IpAddr>,
 }
 
 impl AddressMonitor {
     /// Creates a monitor for a node that listens at `local`. Returns `None` if the advertised address is
     /// configured.
     pub(crate) fn new(config: &Config, local: SocketAddr) -> Option<Self> {
-        Self::of(local).filter(|_| config.advertise.is_none())
+        Self::for_wildcard(local).filter(|_| config.advertise.is_none())
     }
 
     /// Creates a monitor regardless of the configuration. Returns `None` unless `local` is a wildcard
     /// address.
-    pub(crate) fn of(local: SocketAddr) -> Option<Self> {
-        local.ip().is_unspecified().then(|| Self::with_former(local, None))
+    pub(crate) fn for_wildcard(local: SocketAddr) -> Option<Self> {
+        local.ip().is_unspecified().then(|| Self::with_previous_ip(local, None))
     }
 
-    fn with_former(local: SocketAddr, former: Option<IpAddr>) -> Self {
-        Self { local, found: None, isolated_checks: 0, former }
+    fn with_previous_ip(local: SocketAddr, previous_ip: Option<IpAddr>) -> Self {
+        Self { local, found: None, isolated_checks: 0, previous_ip }
     }
 
     /// Runs one check, and returns the new address to advertise if it changed. `peers` is called only when a
@@ -141,13 +141,13 @@ impl AddressMonitor {
         is_isolated: bool,
         peers: impl FnOnce() -> Vec<SocketAddr>,
     ) -> Option<IpAddr> {
-        self.check_on(&System(self.local), current, is_isolated, peers)
+        self.check_on(&SystemHost(self.local), current, is_isolated, peers)
     }
 
     /// The broadcast address of the subnet of `current`, if it is time to search for peers there.
     pub(crate) fn search(&self, current: IpAddr) -> Option<IpAddr> {
-        (self.isolated_checks % ISOLATED_CHECKS == CHECKS_BEFORE_SEARCH)
-            .then(|| broadcast(current))
+        (self.isolated_checks % MAX_ISOLATED_CHECKS == CHECKS_BEFORE_SEARCH)
+            .then(|| broadcast_address(current))
             .flatten()
     }
 
@@ -160,8 +160,8 @@ impl AddressMonitor {
     ) -> Option<IpAddr> {
         self.isolated_checks = if is_isolated { self.isolated_checks + 1 } else { 0 };
         // Treat loopback as unassigned, so that it is replaced as soon as a route has another source address.
-        let is_assigned = !current.is_loopback() && host.has(current);
-        if is_assigned && self.isolated_checks < ISOLATED_CHECKS {
+        let is_assigned = !current.is_loopback() && host.has_address(current);
+        if is_assigned && self.isolated_checks < MAX_ISOLATED_CHECKS {
             self.found = None;
             return None;
         }
@@ -169,11 +169,11 @@ impl AddressMonitor {
         // Don't fall back to the host's only address during a brief uplink outage, because that address may
         // belong to another network.
         let only =
-            peers.is_empty() || current.is_loopback() || self.isolated_checks >= ISOLATED_CHECKS;
+            peers.is_empty() || current.is_loopback() || self.isolated_checks >= MAX_ISOLATED_CHECKS;
         let mut next = host.find(&peers, only).filter(|ip| *ip != current);
         if is_assigned {
             // The default route may not lead to the other nodes: try the previous address again.
-            next = next.or_else(|| self.former.filter(|ip| *ip != current && host.has(*ip)));
+            next = next.or_else(|| self.previous_ip.filter(|ip| *ip != current && host.has_address(*ip)));
         }
         let Some(next) = next else {
             self.found = None;
@@ -182,10 +182,10 @@ impl AddressMonitor {
         let times =
             self.found.filter(|(found, _)| *found == next).map_or(1, |(_, times)| times + 1);
         self.found = Some((next, times));
-        if times < CONFIRMATIONS {
+        if times < CHECKS_BEFORE_CHANGE {
             return None;
         }
-        *self = Self::with_former(self.local, is_assigned.then_some(current));
+        *self = Self::with_previous_ip(self.local, is_assigned.then_some(current));
         Some(next)
     }
 }
@@ -204,7 +204,7 @@ fn source(peer: SocketAddr) -> Option<IpAddr> {
 }
 
 /// The broadcast address of the subnet of `ip`, an address of this host. IPv6 has none.
-fn broadcast(ip: IpAddr) -> Option<IpAddr> {
+fn broadcast_address(ip: IpAddr) -> Option<IpAddr> {
     let IpAddr::V4(ip) = ip else { return None };
     let mut ours = getifaddrs().ok()?.filter(|interface| {
         interface.address.as_ref().and_then(|a| a.as_sockaddr_in()).is_some_and(|a| a.ip() == ip)
@@ -254,10 +254,10 @@ mod tests {
     fn configured_addresses_come_first() {
         let config = Config::local("x", Name::new("a").unwrap());
         let local: SocketAddr = "127.0.0.1:77".parse().unwrap();
-        assert_eq!(advertised(&config, local, &[]), Ok(local));
+        assert_eq!(address_to_advertise(&config, local, &[]), Ok(local));
         let everywhere: SocketAddr = "0.0.0.0:77".parse().unwrap();
         let peer: SocketAddr = "127.0.0.9:1".parse().unwrap();
-        let found = advertised(&config, everywhere, &[peer]).unwrap();
+        let found = address_to_advertise(&config, everywhere, &[peer]).unwrap();
         assert!(found.ip().is_loopback() && found.port() == 77, "{found}");
         let said: SocketAddr = "10.0.0.1:5".parse().unwrap();
         assert!(
@@ -265,7 +265,7 @@ mod tests {
                 && AddressMonitor::new(&config, local).is_none()
         );
         let config = Config { advertise: Some(said), ..config };
-        assert_eq!(advertised(&config, everywhere, &[peer]), Ok(said));
+        assert_eq!(address_to_advertise(&config, everywhere, &[peer]), Ok(said));
         assert!(AddressMonitor::new(&config, everywhere).is_none());
     }
 
@@ -279,7 +279,7 @@ mod tests {
     struct FakeHost(Vec<IpAddr>);
 
     impl Host for FakeHost {
-        fn has(&self, ip: IpAddr) -> bool {
+        fn has_address(&self, ip: IpAddr) -> bool {
             self.0.contains(&ip)
         }
 
@@ -308,24 +308,24 @@ mod tests {
 
     #[test]
     fn only_an_address_that_is_gone_is_replaced() {
-        let mut monitor = AddressMonitor::with_former(([0, 0, 0, 0], 1).into(), None);
+        let mut monitor = AddressMonitor::with_previous_ip(([0, 0, 0, 0], 1).into(), None);
         let mut look =
             |host: &[u8], current, count| after_checks(&mut monitor, host, current, false, count);
         assert_eq!(look(&[9, 1], ip(1), 100), ip(1), "it got another one beside it");
-        assert_eq!(look(&[9], ip(1), CONFIRMATIONS - 1), ip(1), "it may be back in a moment");
+        assert_eq!(look(&[9], ip(1), CHECKS_BEFORE_CHANGE - 1), ip(1), "it may be back in a moment");
         assert_eq!(look(&[1], ip(1), 100), ip(1), "and is");
         assert_eq!(look(&[], ip(1), 100), ip(1), "there is no other to tell");
-        assert_eq!(look(&[2], ip(1), CONFIRMATIONS), ip(2));
-        assert_eq!(look(&[1], ip(2), CONFIRMATIONS), ip(1), "it changes as often as it likes");
+        assert_eq!(look(&[2], ip(1), CHECKS_BEFORE_CHANGE), ip(2));
+        assert_eq!(look(&[1], ip(2), CHECKS_BEFORE_CHANGE), ip(1), "it changes as often as it likes");
     }
 
     #[test]
     fn a_host_that_started_offline_takes_its_first_address() {
-        let mut monitor = AddressMonitor::with_former(([0, 0, 0, 0], 1).into(), None);
+        let mut monitor = AddressMonitor::with_previous_ip(([0, 0, 0, 0], 1).into(), None);
         let loopback = IpAddr::V4(Ipv4Addr::LOCALHOST);
         let mut check = |host: FakeHost| monitor.check_on(&host, loopback, false, Vec::new);
         assert!((0..100).all(|_| check(FakeHost(vec![loopback])).is_none()));
-        let found = (0..CONFIRMATIONS).find_map(|_| check(FakeHost(vec![ip(1), loopback])));
+        let found = (0..CHECKS_BEFORE_CHANGE).find_map(|_| check(FakeHost(vec![ip(1), loopback])));
         assert_eq!(found, Some(ip(1)));
     }
 
@@ -337,11 +337,11 @@ mod tests {
 
     #[test]
     fn an_isolated_node_tries_its_addresses_in_turn() {
-        let mut monitor = AddressMonitor::with_former(([0, 0, 0, 0], 1).into(), None);
+        let mut monitor = AddressMonitor::with_previous_ip(([0, 0, 0, 0], 1).into(), None);
         let mut look = |current, count| after_checks(&mut monitor, &[9, 1], current, true, count);
-        assert_eq!(look(ip(1), ISOLATED_CHECKS), ip(1), "the others may only be starting again");
+        assert_eq!(look(ip(1), MAX_ISOLATED_CHECKS), ip(1), "the others may only be starting again");
         assert_eq!(look(ip(1), 1), ip(9));
-        assert_eq!(look(ip(9), ISOLATED_CHECKS + 1), ip(1));
-        assert_eq!(look(ip(1), ISOLATED_CHECKS + 1), ip(9));
+        assert_eq!(look(ip(9), MAX_ISOLATED_CHECKS + 1), ip(1));
+        assert_eq!(look(ip(1), MAX_ISOLATED_CHECKS + 1), ip(9));
     }
 }

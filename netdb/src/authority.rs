@@ -198,7 +198,7 @@ impl NetDb {
         let passphrase = Zeroizing::new(passphrase.to_owned());
         // Encryption can't fail with these parameters. A failure would mean that the export can't be
         // decrypted.
-        blocking(move || encrypt_key(&authority, &passphrase).ok_or(AuthorityError::NotOpened))
+        run_blocking(move || encrypt_key(&authority, &passphrase).ok_or(AuthorityError::NotOpened))
             .await
     }
 
@@ -210,7 +210,7 @@ impl NetDb {
     ) -> Result<AuthorityId, AuthorityError> {
         let text = Zeroizing::new(text.trim().to_owned());
         let passphrase = Zeroizing::new(passphrase.to_owned());
-        let authority = blocking(move || decrypt_key(&text, &passphrase)).await?;
+        let authority = run_blocking(move || decrypt_key(&text, &passphrase)).await?;
         self.set_authority(authority.id(), Node::obey).await?;
         self.store_authority(authority).await
     }
@@ -219,7 +219,7 @@ impl NetDb {
     pub async fn forget_authority(&self) -> Result<(), AuthorityError> {
         self.hold_authority(None).await?;
         let (dir, cluster) = (self.shared.state_dir.clone(), self.cluster());
-        blocking(move || {
+        run_blocking(move || {
             let Some(dir) = StateDir::find(&dir)? else { return Err(AuthorityError::NotHere) };
             let path = dir.authority(cluster);
             match fs::remove_file(&path) {
@@ -241,7 +241,7 @@ impl NetDb {
 
     async fn authority_key(&self) -> Result<Option<Authority>, AuthorityError> {
         let (dir, cluster) = (self.shared.state_dir.clone(), self.cluster());
-        blocking(move || match StateDir::find(&dir)? {
+        run_blocking(move || match StateDir::find(&dir)? {
             Some(dir) => Ok(load(&dir, cluster)?),
             None => Ok(None),
         })
@@ -251,7 +251,7 @@ impl NetDb {
     async fn store_authority(&self, authority: Authority) -> Result<AuthorityId, AuthorityError> {
         let (dir, cluster) = (self.shared.state_dir.clone(), self.cluster());
         let id = authority.id();
-        let stored = blocking(move || {
+        let stored = run_blocking(move || {
             let dir = StateDir::create(&dir)?;
             match load(&dir, cluster)? {
                 Some(kept) if kept.id() == authority.id() => {}
@@ -264,7 +264,7 @@ impl NetDb {
     }
 }
 
-async fn blocking<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, AuthorityError> + Send + 'static,
 ) -> Result<T, AuthorityError> {
     tokio::task::spawn_blocking(work).await.unwrap_or(Err(AuthorityError::Stopped(Stopped)))

@@ -31,7 +31,7 @@ pub(crate) struct Stop {
 }
 
 impl Stop {
-    pub(crate) fn quiet() -> Self {
+    pub(crate) fn unannounced() -> Self {
         Self { how: None, reply: None }
     }
 }

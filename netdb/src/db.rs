@@ -32,7 +32,7 @@ use tokio::{
 
 use crate::{
     Settings,
-    address::detected,
+    address::detect_address,
     command::{Command, Reply, Stop},
     config::{ConfigError, is_reachable},
     driver::{Driver, MAX_WATCHES},
@@ -234,7 +234,7 @@ impl NetDb {
     /// and detects its changes from now on.
     pub async fn advertise_towards(&self, peers: Vec<SocketAddr>) -> Result<(), AdvertiseError> {
         let local = self.local_addr();
-        let address = detected(local, &peers)?;
+        let address = detect_address(local, &peers)?;
         Ok(self.call(move |driver| driver.advertise_detected(address, local)).await?)
     }
 
@@ -484,14 +484,14 @@ impl NetDb {
         &self,
         call: impl FnOnce(&mut Driver) -> T + Send + 'static,
     ) -> Result<T, Stopped> {
-        self.call_later(move |driver, reply| {
+        self.call_with_reply(move |driver, reply| {
             let _ = reply.send(call(driver));
         })
         .await
     }
 
     /// Runs a function on the node's task, passing it a reply channel so that it can respond later.
-    pub(crate) async fn call_later<T: Send + 'static>(
+    pub(crate) async fn call_with_reply<T: Send + 'static>(
         &self,
         ask: impl FnOnce(&mut Driver, Reply<T>) + Send + 'static,
     ) -> Result<T, Stopped> {
@@ -512,7 +512,7 @@ impl NetDb {
         T: Send + 'static,
         E: std::error::Error + Send + 'static,
     {
-        self.call_later(move |driver, reply| {
+        self.call_with_reply(move |driver, reply| {
             let refused = |node: &mut _, now| change(node, now).map_err(ChangeError::Refused);
             driver.change_durably(reply, refused, ChangeError::NotDurable);
         })

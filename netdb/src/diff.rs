@@ -15,11 +15,11 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::{
     db::{NetDb, Stopped},
-    driver::NoAnswer,
+    driver::QueryError,
 };
 
 /// Timeout for one query.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time limit of a whole comparison.
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(20);
@@ -53,7 +53,7 @@ pub enum DiffError {
     Unreachable(NodeId),
     /// The member is alive but does not respond.
     #[error(
-        "host {0} did not respond within {ANSWER_TIMEOUT:?}; it may be overloaded, or run a release that \
+        "host {0} did not respond within {QUERY_TIMEOUT:?}; it may be overloaded, or run a release that \
          does not support comparisons"
     )]
     Silent(NodeId),
@@ -97,10 +97,10 @@ impl Ask for Members<'_> {
 
     async fn ask(&self, side: Side, question: Question) -> Result<Answer, DiffError> {
         let to = self.node(side);
-        let deadline = Instant::now() + ANSWER_TIMEOUT;
+        let deadline = Instant::now() + QUERY_TIMEOUT;
         loop {
             let asked = question.clone();
-            let answer = self.db.call_later(move |driver, reply| driver.ask(to, asked, reply));
+            let answer = self.db.call_with_reply(move |driver, reply| driver.ask(to, asked, reply));
             let answer = timeout_at(deadline, answer).await;
             match answer.map_err(|_| DiffError::Silent(to))?? {
                 Ok(Answer::Busy) if Instant::now() + BUSY_RETRY_DELAY < deadline => {
@@ -108,8 +108,8 @@ impl Ask for Members<'_> {
                 }
                 Ok(Answer::Busy) => return Err(DiffError::Silent(to)),
                 Ok(answer) => return Ok(answer),
-                Err(NoAnswer::Unreachable) => return Err(DiffError::Unreachable(to)),
-                Err(NoAnswer::Full) => return Err(DiffError::Busy),
+                Err(QueryError::Unreachable) => return Err(DiffError::Unreachable(to)),
+                Err(QueryError::Full) => return Err(DiffError::Busy),
             }
         }
     }

@@ -84,7 +84,7 @@ struct FinishedTransaction {
     storage: Storage,
     group: CommitGroup,
     result: Result<(), StorageError>,
-    took: Duration,
+    duration: Duration,
 }
 
 /// The database and its queue of pending commits.
@@ -126,7 +126,7 @@ fn run_transaction(mut storage: Storage, group: CommitGroup) -> FinishedTransact
     let began = Instant::now();
     let applied = catch_unwind(AssertUnwindSafe(|| storage.apply(&group.batch)));
     let result = applied.unwrap_or_else(|_| Err(storage.panic_error()));
-    FinishedTransaction { storage, group, result, took: began.elapsed() }
+    FinishedTransaction { storage, group, result, duration: began.elapsed() }
 }
 
 impl Disk {
@@ -197,7 +197,7 @@ impl Disk {
     /// Waits for the running transaction, starting one if there are changes; never returns while there
     /// are none. Cancel-safe.
     pub(crate) async fn next_outcome(&mut self) -> TransactionOutcome {
-        self.begin().await;
+        self.start_transaction().await;
         let Some(running) = &mut self.running else { return std::future::pending().await };
         // The thread does not panic; an error means that the runtime is shutting down, and this task
         // with it.
@@ -208,7 +208,7 @@ impl Disk {
 
     /// Starts a transaction if none runs and changes are waiting, after the pause that follows a
     /// failure.
-    async fn begin(&mut self) {
+    async fn start_transaction(&mut self) {
         if self.running.is_some() || self.waiting.is_none() {
             return;
         }
@@ -227,7 +227,7 @@ impl Disk {
         match work.result {
             Ok(()) => {
                 self.stats.transactions += 1;
-                self.stats.times.add(work.took);
+                self.stats.times.add(work.duration);
                 if self.failure.take().is_some() {
                     tracing::info!(path = %self.path.display(), "the disk is writable again");
                 }
@@ -237,12 +237,12 @@ impl Disk {
             }
             Err(error) => {
                 self.waiting = merge(Some(work.group), self.waiting.take());
-                self.failed(error)
+                self.record_failure(error)
             }
         }
     }
 
-    fn failed(&mut self, error: StorageError) -> TransactionOutcome {
+    fn record_failure(&mut self, error: StorageError) -> TransactionOutcome {
         self.stats.failures += 1;
         if self.failure() != Some(&error) {
             tracing::error!(%error, "failed to write to disk; retrying");

@@ -29,14 +29,14 @@ use tokio::{
 
 pub(crate) use self::acks::MAX_COMMIT_WAITERS;
 pub(crate) use self::backlog::WriterId;
-pub(crate) use self::questions::{MAX_QUESTIONS, NoAnswer};
+pub(crate) use self::questions::{MAX_QUERIES, QueryError};
 pub use self::watches::MAX_WATCHES;
 use self::{
-    acks::Acks,
-    backlog::{Backlogs, RoundTrips},
-    questions::Questions,
+    acks::CommitWaiters,
+    backlog::{Backlogs, MinRtts},
+    questions::PendingQueries,
     requests::WriteReply,
-    synced::Waiters,
+    synced::SyncWaiters,
     topics::Topics,
     watches::Watches,
 };
@@ -55,10 +55,10 @@ use crate::{
 const INPUT_BATCH: usize = 256;
 /// Maximum stream bytes handled before the outputs are drained. One stream message can carry as many rows as
 /// many packets.
-const STREAM_BATCH: usize = 64 * 1024;
+const STREAM_BATCH_BYTES: usize = 64 * 1024;
 
 /// The resources from which a [`Driver`] is built.
-pub(crate) struct Parts {
+pub(crate) struct DriverParts {
     pub(crate) node: Node,
     pub(crate) transport: Transport,
     pub(crate) inbox: Inbox,
@@ -83,20 +83,20 @@ pub(crate) struct Driver {
     clock: Clock,
     commands: mpsc::Receiver<Command>,
     watches: Watches,
-    acks: Acks,
-    questions: Questions,
+    acks: CommitWaiters,
+    questions: PendingQueries,
     topics: Topics,
     backlogs: Backlogs,
-    round_trips: RoundTrips,
-    deferred: Vec<(Write, WriteReply)>,
-    synced: Waiters,
+    min_rtts: MinRtts,
+    deferred_writes: Vec<(Write, WriteReply)>,
+    synced: SyncWaiters,
     /// Peers whose stream refused a message. The node is notified with the next inputs, not while its outputs
     /// are being drained.
-    refused: BTreeSet<NodeId>,
+    failed_streams: BTreeSet<NodeId>,
     lock: StateLock,
     address_monitor: Option<AddressMonitor>,
     /// When this host's addresses were last checked.
-    address_checked: Instant,
+    last_address_check: Instant,
 }
 
 enum Input {
@@ -110,8 +110,8 @@ enum Input {
 }
 
 impl Driver {
-    pub(crate) fn new(parts: Parts) -> Self {
-        let Parts { node, transport, inbox, disk, clock, commands, events, lock, address_monitor } =
+    pub(crate) fn new(parts: DriverParts) -> Self {
+        let DriverParts { node, transport, inbox, disk, clock, commands, events, lock, address_monitor } =
             parts;
         Self {
             node,
@@ -123,17 +123,17 @@ impl Driver {
             clock,
             commands,
             watches: Watches::default(),
-            acks: Acks::default(),
-            questions: Questions::default(),
+            acks: CommitWaiters::default(),
+            questions: PendingQueries::default(),
             topics: Topics::default(),
             backlogs: Backlogs::default(),
-            round_trips: RoundTrips::default(),
-            deferred: Vec::new(),
-            synced: Waiters::default(),
-            refused: BTreeSet::new(),
+            min_rtts: MinRtts::default(),
+            deferred_writes: Vec::new(),
+            synced: SyncWaiters::default(),
+            failed_streams: BTreeSet::new(),
             lock,
             address_monitor,
-            address_checked: Instant::now(),
+            last_address_check: Instant::now(),
         }
     }
 
@@ -161,7 +161,7 @@ impl Driver {
 
     /// Waits for the next input. Cancel-safe.
     async fn next(&mut self) -> Input {
-        if !self.refused.is_empty() {
+        if !self.failed_streams.is_empty() {
             // Yield, so that a node that keeps resending doesn't starve other tasks.
             tokio::task::yield_now().await;
             return Input::Due;
@@ -172,8 +172,8 @@ impl Driver {
             command = self.commands.recv() => Input::Command(command),
             incoming = self.inbox.recv() => Input::Incoming(incoming),
             outcome = self.disk.next_outcome() => Input::TransactionOutcome(outcome),
-            watch = self.watches.room() => Input::WatchCapacity(watch),
-            () = sleep_until(self.address_checked + ADDRESS_CHECK_INTERVAL), if self.address_monitor.is_some() => Input::CheckAddress,
+            watch = self.watches.next_with_capacity() => Input::WatchCapacity(watch),
+            () = sleep_until(self.last_address_check + ADDRESS_CHECK_INTERVAL), if self.address_monitor.is_some() => Input::CheckAddress,
             () = sleep(due) => Input::Due,
             () = release => Input::Due,
         }
@@ -185,7 +185,7 @@ impl Driver {
             Input::Command(Some(Command::Call(call))) => call(self),
             Input::Command(Some(Command::Stop(stop))) => return Some(stop),
             // The last handle was dropped; or the transport ended, which happens only with this task.
-            Input::Command(None) | Input::Incoming(None) => return Some(Stop::quiet()),
+            Input::Command(None) | Input::Incoming(None) => return Some(Stop::unannounced()),
             Input::Incoming(Some(incoming)) => self.handle_incoming(incoming),
             Input::TransactionOutcome(outcome) => self.handle_transaction_outcome(outcome),
             Input::WatchCapacity(watch) => self.watches.resume(&mut self.node, watch),
@@ -215,7 +215,7 @@ impl Driver {
             {
                 return Some(stop);
             }
-            if stream_bytes >= STREAM_BATCH {
+            if stream_bytes >= STREAM_BATCH_BYTES {
                 break;
             }
         }
@@ -224,8 +224,8 @@ impl Driver {
     }
 
     fn handle_timeout(&mut self) {
-        for peer in std::mem::take(&mut self.refused) {
-            self.stream_failed(peer);
+        for peer in std::mem::take(&mut self.failed_streams) {
+            self.on_stream_failure(peer);
         }
         let now = self.now();
         if self.node.poll_timeout().is_some_and(|due| due <= now.mono) {
@@ -240,11 +240,11 @@ impl Driver {
                 for id in ids.first..=ids.last {
                     self.node.handle_committed(now, id);
                 }
-                self.acks.durable(ids.last);
+                self.acks.notify_durable(ids.last);
             }
-            TransactionOutcome::Failed(error) => self.acks.failed(&error),
+            TransactionOutcome::Failed(error) => self.acks.notify_failure(&error),
         }
-        self.write_deferred();
+        self.retry_deferred_writes();
     }
 
     /// Drains the node's outputs: sends messages, queues commits and dispatches events.
@@ -255,7 +255,7 @@ impl Driver {
                 Output::Packet { to, bytes } => self.transport.send_packet(to, &bytes),
                 Output::Stream { to, addr, message } => {
                     if self.transport.send_stream(to, addr, message).is_err() {
-                        self.refused.insert(to);
+                        self.failed_streams.insert(to);
                     }
                 }
                 Output::Disconnect { peer } => self.transport.disconnect(peer),
@@ -272,8 +272,8 @@ impl Driver {
 
     fn handle_event(&mut self, event: NodeEvent) {
         match &event {
-            NodeEvent::WatchReady(watch) => return self.watches.pump(&mut self.node, *watch),
-            NodeEvent::Synced(network) => self.synced.synced(network),
+            NodeEvent::WatchReady(watch) => return self.watches.forward_events(&mut self.node, *watch),
+            NodeEvent::Synced(network) => self.synced.notify_synced(network),
             _ => {}
         }
         // An error only means that there are no listeners.

@@ -86,12 +86,12 @@ fn init(
     config.validate()?;
     let name = config.node_name()?;
     if let Some(dir) = StateDir::find(&config.state_dir)? {
-        refuse_member(&dir, &name)?;
+        ensure_not_member(&dir, &name)?;
     }
     let dir = StateDir::create(&config.state_dir)?;
     let _lock = dir.lock()?;
     // Check again, because another process may have initialised the directory before the lock was acquired.
-    refuse_member(&dir, &name)?;
+    ensure_not_member(&dir, &name)?;
     let kept = identity_file::load(&dir)?;
     let identity = kept.clone().unwrap_or_else(|| Identity::generate(&mut entropy::system()));
     let mut entropy = entropy::system();
@@ -108,7 +108,7 @@ fn init(
     Ok(token)
 }
 
-fn refuse_member(dir: &StateDir, name: &Name) -> Result<(), InitError> {
+fn ensure_not_member(dir: &StateDir, name: &Name) -> Result<(), InitError> {
     if is_member(dir, name)? {
         return Err(InitError::AlreadyMember(dir.path().display().to_string()));
     }
@@ -118,7 +118,7 @@ fn refuse_member(dir: &StateDir, name: &Name) -> Result<(), InitError> {
 /// Whether the directory holds the state of a node that has not left its cluster. An unreadable state
 /// is an error, since it must not be overwritten.
 pub(crate) fn is_member(dir: &StateDir, name: &Name) -> Result<bool, StateError> {
-    if !dir.holds_store()? {
+    if !dir.has_store()? {
         return Ok(false);
     }
     let identity = identity_file::load(dir)?

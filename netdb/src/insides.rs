@@ -6,7 +6,7 @@ use netdb_gossip_core::packet::Drops;
 use crate::{
     command::COMMAND_QUEUE_CAPACITY,
     db::{NetDb, Stopped},
-    driver::{Driver, MAX_COMMIT_WAITERS, MAX_QUESTIONS, MAX_WATCHES},
+    driver::{Driver, MAX_COMMIT_WAITERS, MAX_QUERIES, MAX_WATCHES},
 };
 
 /// The internal state of a node.
@@ -59,6 +59,6 @@ fn queues(driver: &Driver, node: &NodeInsides) -> Vec<Queue> {
         queue("bytes for the slowest peer", fullest, Some(node.queue_bytes)),
         queue("watches", driver.open_watches(), Some(MAX_WATCHES)),
         queue("watches that are behind", waiting.watches, Some(MAX_WATCHES)),
-        queue("questions to members", driver.open_questions(), Some(MAX_QUESTIONS)),
+        queue("questions to members", driver.pending_query_count(), Some(MAX_QUERIES)),
     ]
 }

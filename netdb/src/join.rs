@@ -12,7 +12,7 @@ use netdb_gossip_core::{
 };
 
 use crate::{
-    address::advertised,
+    address::address_to_advertise,
     clock::wall,
     config::{Config, ConfigError},
     db::NetDb,
@@ -88,7 +88,7 @@ impl Attempts {
     /// Returns the most informative error: an explicit rejection if there is one, and otherwise the first
     /// error.
     pub fn telling(&self) -> Option<&netdb_gossip::JoinError> {
-        let answered = self.0.iter().find(|(_, error)| is_answer(error));
+        let answered = self.0.iter().find(|(_, error)| is_rejection(error));
         answered.or_else(|| self.0.first()).map(|(_, error)| error)
     }
 }
@@ -104,7 +104,7 @@ impl fmt::Display for Attempts {
 }
 
 /// Whether the error is an explicit rejection by a member, as opposed to a connection failure.
-fn is_answer(error: &netdb_gossip::JoinError) -> bool {
+fn is_rejection(error: &netdb_gossip::JoinError) -> bool {
     use netdb_gossip::JoinError as E;
     matches!(
         error,
@@ -184,7 +184,7 @@ impl Joiner {
         let token: Token = token.trim().parse()?;
         let identity = {
             let (config, name) = (config.clone(), name.clone());
-            blocking(move || find_identity(&config, &name)).await?
+            run_blocking(move || find_identity(&config, &name)).await?
         };
         Ok(Self { config: config.clone(), name, token, identity })
     }
@@ -202,7 +202,7 @@ impl Joiner {
     /// Sends a request to the application that [serves joiners](NetDb::serve_joiners) on `peer`, without
     /// joining. Returns `None` if the peer has no handler, as in older releases.
     pub async fn ask(&self, peer: SocketAddr, body: &[u8]) -> Result<Option<Vec<u8>>, JoinError> {
-        ask_application(&self.token, &self.identity, peer, body).await
+        request_from_application(&self.token, &self.identity, peer, body).await
     }
 
     /// Joins, as [`NetDb::join_prepared`] does.
@@ -214,7 +214,7 @@ impl Joiner {
     ) -> Result<(Joined, Option<NodeId>), JoinError> {
         let Self { config, name, token, identity } = self;
         let local = SocketAddr::new(config.listen.ip(), config.listen.port());
-        let addr = advertised(&config, local, peers)?;
+        let addr = address_to_advertise(&config, local, peers)?;
         let mut replaced = match old {
             Some(old) => find_predecessor(&token, &identity, peers, old).await?,
             None => None,
@@ -235,13 +235,13 @@ impl Joiner {
             clock_off: adopted.clock_off,
             name_taken: adopted.name_taken,
         };
-        blocking(move || write(&config, &name, &identity, adopted, || prepare(replaced))).await?;
+        run_blocking(move || write_state(&config, &name, &identity, adopted, || prepare(replaced))).await?;
         Ok((joined, replaced))
     }
 }
 
 /// Sends a request to a member's application. Returns `None` if the member has no handler for joiners.
-pub(crate) async fn ask_application(
+pub(crate) async fn request_from_application(
     token: &Token,
     identity: &Identity,
     peer: SocketAddr,
@@ -289,7 +289,7 @@ fn is_refused((_, error): &(SocketAddr, netdb_gossip::JoinError)) -> bool {
     matches!(error, netdb_gossip::JoinError::Refused(_))
 }
 
-async fn blocking<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, JoinError> + Send + 'static,
 ) -> Result<T, JoinError> {
     let done = tokio::task::spawn_blocking(work);
@@ -308,7 +308,7 @@ fn find_identity(config: &Config, name: &Name) -> Result<Identity, JoinError> {
     Ok(identity_file::load(&dir)?.unwrap_or_else(generate))
 }
 
-fn write(
+fn write_state(
     config: &Config,
     name: &Name,
     identity: &Identity,

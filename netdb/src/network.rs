@@ -102,7 +102,7 @@ impl Network {
     /// the tables can be used, but rows may be missing.
     pub async fn wait_synced(&self) -> Result<(), SyncError> {
         let name = self.name.clone();
-        self.db.call_later(move |driver, reply| driver.wait_synced(name, reply)).await?
+        self.db.call_with_reply(move |driver, reply| driver.wait_synced(name, reply)).await?
     }
 
     /// Marks this node's `Owner` rows in this network as complete after a restart: older rows that were not
@@ -121,13 +121,13 @@ impl Network {
     /// dropped.
     pub async fn detach(self) -> Result<(), AttachError> {
         let name = self.name;
-        let detached = self.db.call_later(move |driver, reply| {
+        let detached = self.db.call_with_reply(move |driver, reply| {
             let change = |node: &mut netdb_core::node::Node, now| {
                 node.detach(now, &name).map_err(AttachError::Refused)
             };
             driver.change_durably(reply, change, AttachError::NotDurable);
             if !driver.is_attached(&name) {
-                driver.was_detached(&name);
+                driver.handle_detach(&name);
             }
         });
         detached.await?

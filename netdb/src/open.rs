@@ -18,7 +18,7 @@ use crate::{
     config::{Config, ConfigError},
     db::{NetDb, Shared},
     disk::{Disk, TransactionOutcome},
-    driver::{Driver, Parts},
+    driver::{Driver, DriverParts},
     entropy,
     events::EVENT_QUEUE_CAPACITY,
     identity_file,
@@ -80,7 +80,7 @@ impl NetDb {
         let state_dir = config.state_dir.clone();
         let State { lock, identity, storage, contents, authority } = {
             let path = state_dir.clone();
-            let read = tokio::task::spawn_blocking(move || read(&path));
+            let read = tokio::task::spawn_blocking(move || read_state(&path));
             let store = state_dir.join("netdb.redb");
             // redb panicked: it found a state that it considers impossible.
             read.await.unwrap_or_else(|error| {
@@ -132,7 +132,7 @@ impl NetDb {
         let events = broadcast::Sender::new(EVENT_QUEUE_CAPACITY);
         let commands = receiver;
         let parts =
-            Parts { node, transport, inbox, disk, clock, commands, events, lock, address_monitor };
+            DriverParts { node, transport, inbox, disk, clock, commands, events, lock, address_monitor };
         tokio::spawn(async move {
             Box::pin(Driver::new(parts).run()).await;
             drop(ended_sender);
@@ -141,13 +141,13 @@ impl NetDb {
     }
 }
 
-fn read(path: &std::path::Path) -> Result<State, OpenError> {
+fn read_state(path: &std::path::Path) -> Result<State, OpenError> {
     let shown = || path.display().to_string();
     let Some(dir) = StateDir::find(path)? else { return Err(OpenError::NotAMember(shown())) };
     let lock = dir.lock()?;
     let identity = identity_file::load(&dir)?;
     let store = dir.store();
-    if !dir.holds_store()? {
+    if !dir.has_store()? {
         // A join that was killed halfway leaves only the keys.
         return Err(OpenError::NotAMember(shown()));
     }

@@ -47,7 +47,7 @@ impl NetDb {
             opened => return Ok(opened?),
         }
         match Self::join(&config, token, peers).await {
-            Ok(joined) => warn(&joined),
+            Ok(joined) => log_join_warnings(&joined),
             // Another process was faster; `open` reports whether it still uses the directory.
             Err(JoinError::AlreadyMember(_)) => {}
             Err(error) => return Err(error.into()),
@@ -72,7 +72,7 @@ impl NetDb {
 }
 
 /// Logs the warnings that [`NetDb::join`] returns to its caller.
-fn warn(joined: &Joined) {
+fn log_join_warnings(joined: &Joined) {
     if let Some(off_us) = joined.clock_off {
         tracing::warn!(
             off_us,

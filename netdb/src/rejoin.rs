@@ -11,7 +11,7 @@ use netdb_gossip_core::{identity::NodeId, token::Token};
 use crate::{
     clock::wall,
     db::{NetDb, Stopped},
-    join::{JoinError, ask, ask_application},
+    join::{JoinError, ask, request_from_application},
 };
 
 /// Why a member failed to rejoin its cluster.
@@ -65,7 +65,7 @@ impl NetDb {
 impl Rejoiner {
     /// Sends a request to the application on `peer`, as [`Joiner::ask`](crate::Joiner::ask) does.
     pub async fn ask(&self, peer: SocketAddr, body: &[u8]) -> Result<Option<Vec<u8>>, JoinError> {
-        ask_application(&self.token, self.db.identity(), peer, body).await
+        request_from_application(&self.token, self.db.identity(), peer, body).await
     }
 
     /// Fetches the cluster's keys, members and addresses from the first of `peers` that responds, and returns

@@ -65,38 +65,38 @@ pub(crate) struct IncomingRequest {
 #[derive(Debug)]
 pub struct Request {
     db: NetDb,
-    asked: IncomingRequest,
+    incoming: IncomingRequest,
 }
 
 impl Requests {
     /// The next request; `None` when the node was stopped.
     pub async fn next(&mut self) -> Option<Request> {
-        let asked = self.queue.recv().await?;
-        Some(Request { db: self.db.clone(), asked })
+        let incoming = self.queue.recv().await?;
+        Some(Request { db: self.db.clone(), incoming })
     }
 }
 
 impl Request {
     /// The sender of the request, which is a cluster member and may be this node.
     pub fn from(&self) -> NodeId {
-        self.asked.from
+        self.incoming.from
     }
 
     /// The application-defined payload. A request may be delivered more than once, and responses may be lost.
     pub fn body(&self) -> &[u8] {
-        &self.asked.body
+        &self.incoming.body
     }
 
     /// Whether the request and its response are protected from being read or forged by other members. This is
     /// true if the request was sent with [`NetDb::ask_privately`] or was too long for a packet.
     pub fn is_private(&self) -> bool {
-        self.asked.private
+        self.incoming.private
     }
 
     /// Answers with at most [`MAX_REQUEST`](crate::MAX_REQUEST) bytes; a longer answer counts as a
     /// refusal.
     pub async fn answer(self, body: impl Into<Vec<u8>>) -> Result<(), Stopped> {
-        let (body, IncomingRequest { from, id, .. }) = (body.into(), self.asked);
+        let (body, IncomingRequest { from, id, .. }) = (body.into(), self.incoming);
         self.db.call(move |driver| driver.respond(from, id, Some(body))).await
     }
 }
@@ -135,9 +135,9 @@ impl NetDb {
         private: bool,
     ) -> Result<Vec<u8>, AskError> {
         let topic = Name::new(topic)?;
-        let asked =
-            self.call_later(move |driver, to| driver.request(node, &topic, body, private, to));
-        asked.await?
+        let response =
+            self.call_with_reply(move |driver, to| driver.request(node, &topic, body, private, to));
+        response.await?
     }
 
     /// Registers as the handler of `topic`, and returns a receiver for its requests.

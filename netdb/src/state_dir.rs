@@ -14,12 +14,12 @@ use std::{
 use netdb_gossip_core::identity::ClusterId;
 use nix::unistd::{AccessFlags, access, geteuid};
 
-const IDENTITY: &str = "identity";
-const STORE: &str = "netdb.redb";
-const AUTHORITY: &str = "authority";
-/// Temporary name of a new database file, which is renamed to [`STORE`] once it is complete and on disk.
-const STORE_NEW: &str = "netdb.redb.new";
-const LOCK: &str = "lock";
+const IDENTITY_FILE: &str = "identity";
+const STORE_FILE: &str = "netdb.redb";
+const AUTHORITY_FILE: &str = "authority";
+/// Temporary name of a new database file, which is renamed to [`STORE_FILE`] once it is complete and on disk.
+const NEW_STORE_FILE: &str = "netdb.redb.new";
+const LOCK_FILE: &str = "lock";
 
 const DIR_MODE: u32 = 0o700;
 const FILE_MODE: u32 = 0o600;
@@ -62,7 +62,7 @@ pub enum StateDirError {
     /// Another node is using the directory.
     #[error(
         "{} is in use by {}; stop that process first, or choose another state directory",
-        path.display(), holder(*pid)
+        path.display(), describe_lock_holder(*pid)
     )]
     Locked {
         /// The directory.
@@ -86,7 +86,7 @@ pub enum StateDirError {
     #[error(
         "the identity file {} is missing, although {} exists; restore the identity file from a backup, or \
          move {} aside and join again as a new host",
-        path.display(), STORE, parent(path)
+        path.display(), STORE_FILE, parent(path)
     )]
     IdentityMissing {
         /// The path of the affected file.
@@ -106,7 +106,7 @@ pub enum StateDirError {
     },
 }
 
-fn holder(pid: Option<u32>) -> String {
+fn describe_lock_holder(pid: Option<u32>) -> String {
     pid.map_or_else(|| "another process".to_owned(), |pid| format!("process {pid}"))
 }
 
@@ -205,7 +205,7 @@ impl StateDir {
 
     /// Locks the directory exclusively. Fails if it is already locked.
     pub(crate) fn lock(&self) -> Result<StateLock, StateDirError> {
-        let path = self.path.join(LOCK);
+        let path = self.path.join(LOCK_FILE);
         let fail = |doing, error: &io::Error| StateDirError::io(doing, &path, error);
         let mut file = OpenOptions::new()
             .read(true)
@@ -239,24 +239,24 @@ impl StateDir {
     }
 
     pub(crate) fn identity(&self) -> PathBuf {
-        self.path.join(IDENTITY)
+        self.path.join(IDENTITY_FILE)
     }
 
     /// The path of the cluster's authority key file.
     pub(crate) fn authority(&self, cluster: ClusterId) -> PathBuf {
-        self.path.join(format!("{AUTHORITY}-{cluster}"))
+        self.path.join(format!("{AUTHORITY_FILE}-{cluster}"))
     }
 
     pub(crate) fn store(&self) -> PathBuf {
-        self.path.join(STORE)
+        self.path.join(STORE_FILE)
     }
 
     pub(crate) fn new_store(&self) -> PathBuf {
-        self.path.join(STORE_NEW)
+        self.path.join(NEW_STORE_FILE)
     }
 
     /// Whether the directory contains a node's tables.
-    pub(crate) fn holds_store(&self) -> Result<bool, StateDirError> {
+    pub(crate) fn has_store(&self) -> Result<bool, StateDirError> {
         let path = self.store();
         path.try_exists().map_err(|error| StateDirError::io("access", &path, &error))
     }
@@ -333,6 +333,6 @@ mod tests {
         let _inherited = lock.file.try_clone().unwrap();
         drop(lock);
         dir.lock().unwrap();
-        assert_eq!(fs::metadata(dir.path().join(LOCK)).unwrap().mode() & 0o777, FILE_MODE);
+        assert_eq!(fs::metadata(dir.path().join(LOCK_FILE)).unwrap().mode() & 0o777, FILE_MODE);
     }
 }

@@ -28,12 +28,12 @@ use redb::{
 
 use crate::state_dir::create_private;
 
-const CORE: TableDefinition<&[u8], &[u8]> = TableDefinition::new("core");
-const SHELL: TableDefinition<&str, &[u8]> = TableDefinition::new("shell");
+const CORE_TABLE: TableDefinition<&[u8], &[u8]> = TableDefinition::new("core");
+const SHELL_TABLE: TableDefinition<&str, &[u8]> = TableDefinition::new("shell");
 
-/// Keys in the metadata table, [`SHELL`].
-const FORMAT: &str = "format";
-const CLUSTER: &str = "cluster";
+/// Keys in the metadata table, [`SHELL_TABLE`].
+const FORMAT_KEY: &str = "format";
+const CLUSTER_KEY: &str = "cluster";
 
 /// The version of the tables' layout. The core's records have versions of their own.
 const FORMAT_VERSION: u8 = 1;
@@ -123,23 +123,23 @@ impl Storage {
         cluster: ClusterId,
         ops: Vec<DiskOp>,
     ) -> Result<(), StorageError> {
-        let fail = |error: &io::Error| explain_io(path, error);
+        let fail = |error: &io::Error| map_io_error(path, error);
         // Left by a process that was killed at this point; it never became a store.
         match fs::remove_file(part) {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(fail(&error)),
             _ => {}
         }
-        let explain = |error| explain(path, error);
+        let map_redb_error = |error| map_redb_error(path, error);
         let file = create_private(part).map_err(|error| fail(&error))?;
-        let backend = FileBackend::new(file).map_err(|error| explain(error.into()))?;
+        let backend = FileBackend::new(file).map_err(|error| map_redb_error(error.into()))?;
         let database = Builder::new()
             .set_cache_size(CACHE_BYTES)
             .create_with_backend(backend)
-            .map_err(|error| explain(error.into()))?;
+            .map_err(|error| map_redb_error(error.into()))?;
         let batch = ops.into_iter().map(|op| (op.key, op.value)).collect();
-        let shell: [(&str, &[u8]); 2] = [(FORMAT, &[FORMAT_VERSION]), (CLUSTER, &cluster.0)];
-        write(&database, &batch, &shell).map_err(explain)?;
-        database.close().map_err(|error| explain(error.into()))?;
+        let shell: [(&str, &[u8]); 2] = [(FORMAT_KEY, &[FORMAT_VERSION]), (CLUSTER_KEY, &cluster.0)];
+        write(&database, &batch, &shell).map_err(map_redb_error)?;
+        database.close().map_err(|error| map_redb_error(error.into()))?;
         fs::rename(part, path).map_err(|error| fail(&error))
     }
 
@@ -162,7 +162,7 @@ impl Storage {
             Some(database) => database,
             None => open(&self.path)?,
         };
-        write(&database, batch, &[]).map_err(|error| explain(&self.path, error))?;
+        write(&database, batch, &[]).map_err(|error| map_redb_error(&self.path, error))?;
         self.database = Some(database);
         Ok(())
     }
@@ -180,7 +180,7 @@ impl Storage {
 
 fn open(path: &Path) -> Result<Database, StorageError> {
     // redb treats an empty file as a new database; here it is a truncated store.
-    let length = fs::metadata(path).map_err(|error| explain_io(path, &error))?.len();
+    let length = fs::metadata(path).map_err(|error| map_io_error(path, &error))?.len();
     if length == 0 {
         let detail = "the file is empty".to_owned();
         return Err(StorageError::Damaged { path: path.to_owned(), detail });
@@ -189,20 +189,20 @@ fn open(path: &Path) -> Result<Database, StorageError> {
         .set_cache_size(CACHE_BYTES)
         .set_check_integrity_on_open(true)
         .open(path)
-        .map_err(|error| explain(path, error.into()))
+        .map_err(|error| map_redb_error(path, error.into()))
 }
 
 fn write(database: &Database, batch: &Batch, shell: &[(&str, &[u8])]) -> Result<(), redb::Error> {
     let transaction = database.begin_write()?;
     {
-        let mut table = transaction.open_table(CORE)?;
+        let mut table = transaction.open_table(CORE_TABLE)?;
         for (key, value) in batch {
             match value {
                 Some(value) => table.insert(key.as_slice(), value.as_slice())?,
                 None => table.remove(key.as_slice())?,
             };
         }
-        let mut table = transaction.open_table(SHELL)?;
+        let mut table = transaction.open_table(SHELL_TABLE)?;
         for (key, value) in shell {
             table.insert(*key, *value)?;
         }
@@ -213,15 +213,15 @@ fn write(database: &Database, batch: &Batch, shell: &[(&str, &[u8])]) -> Result<
 fn read(path: &Path, database: &Database) -> Result<Contents, StorageError> {
     let damaged =
         |detail: &str| StorageError::Damaged { path: path.to_owned(), detail: detail.to_owned() };
-    let (shell, pairs) = read_tables(database).map_err(|error| explain(path, error))?;
-    match shell.get(FORMAT).map(Vec::as_slice) {
+    let (shell, pairs) = read_tables(database).map_err(|error| map_redb_error(path, error))?;
+    match shell.get(FORMAT_KEY).map(Vec::as_slice) {
         Some([FORMAT_VERSION]) => {}
         Some([version]) => {
             return Err(StorageError::Later { path: path.to_owned(), version: *version });
         }
         _ => return Err(damaged("the format version is missing")),
     }
-    let cluster = shell.get(CLUSTER).and_then(|bytes| bytes.as_slice().try_into().ok());
+    let cluster = shell.get(CLUSTER_KEY).and_then(|bytes| bytes.as_slice().try_into().ok());
     let cluster = ClusterId(cluster.ok_or_else(|| damaged("the cluster ID is missing"))?);
     Ok(Contents { cluster, pairs })
 }
@@ -231,22 +231,22 @@ type Tables = (BTreeMap<String, Vec<u8>>, Vec<(Vec<u8>, Vec<u8>)>);
 fn read_tables(database: &Database) -> Result<Tables, redb::Error> {
     let transaction = database.begin_read()?;
     let mut shell = BTreeMap::new();
-    for pair in transaction.open_table(SHELL)?.iter()? {
+    for pair in transaction.open_table(SHELL_TABLE)?.iter()? {
         let (key, value) = pair?;
         shell.insert(key.value().to_owned(), value.value().to_vec());
     }
     let mut pairs = Vec::new();
-    for pair in transaction.open_table(CORE)?.iter()? {
+    for pair in transaction.open_table(CORE_TABLE)?.iter()? {
         let (key, value) = pair?;
         pairs.push((key.value().to_vec(), value.value().to_vec()));
     }
     Ok((shell, pairs))
 }
 
-fn explain(path: &Path, error: redb::Error) -> StorageError {
+fn map_redb_error(path: &Path, error: redb::Error) -> StorageError {
     let damaged = |detail: String| StorageError::Damaged { path: path.to_owned(), detail };
     match error {
-        redb::Error::Io(error) => explain_io(path, &error),
+        redb::Error::Io(error) => map_io_error(path, &error),
         redb::Error::Corrupted(detail) => damaged(detail),
         redb::Error::DatabaseAlreadyOpen => StorageError::InUse(path.to_owned()),
         error @ (redb::Error::TableDoesNotExist(_)
@@ -259,7 +259,7 @@ fn explain(path: &Path, error: redb::Error) -> StorageError {
     }
 }
 
-fn explain_io(path: &Path, error: &io::Error) -> StorageError {
+fn map_io_error(path: &Path, error: &io::Error) -> StorageError {
     let path = path.to_owned();
     match error.kind() {
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge => {

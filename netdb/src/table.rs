@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// Page size for [`Table::get`]. A key has one row per owner, and most keys fit in one page.
-const GET_PAGE: usize = 64;
+const GET_PAGE_SIZE: usize = 64;
 
 /// Why a write was not acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -112,13 +112,13 @@ impl Table {
         let mut found: Vec<Row> = Vec::new();
         loop {
             let after = found.last().map(|row| (&self.network, &row.entry.row));
-            let page = self.db.rows_page(&filter, after, GET_PAGE).await?;
+            let page = self.db.rows_page(&filter, after, GET_PAGE_SIZE).await?;
             // The key itself sorts before all longer keys with this prefix.
             let before = found.len();
             found.extend(
                 page.into_iter().map(|(_, row)| row).take_while(|row| *row.entry.row.key == *key),
             );
-            if found.len() < before + GET_PAGE {
+            if found.len() < before + GET_PAGE_SIZE {
                 return Ok(found);
             }
         }
@@ -174,6 +174,6 @@ impl Table {
             value: Arc::from(value),
         };
         let writer = self.writer;
-        self.db.call_later(move |driver, reply| driver.enqueue_write(writer, write, reply)).await?
+        self.db.call_with_reply(move |driver, reply| driver.enqueue_write(writer, write, reply)).await?
     }
 }

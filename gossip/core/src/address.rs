@@ -24,7 +24,7 @@ pub fn may_name(own: IpAddr, named: IpAddr) -> bool {
         && (!is_link_local(named) || is_link_local(own))
 }
 
-pub(crate) fn may_name_socket(own: IpAddr, named: SocketAddr) -> bool {
+pub(crate) fn is_allowed_peer_addr(own: IpAddr, named: SocketAddr) -> bool {
     named.port() != 0 && may_name(own, named.ip())
 }
 

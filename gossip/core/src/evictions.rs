@@ -21,7 +21,7 @@ use crate::{
 pub const MAX_NAMED: usize = 60_000;
 /// Maximum number of concurrent evictions, which arise when copies of the authority key are used
 /// independently.
-const MAX_CONCURRENT: usize = 16;
+const MAX_CONCURRENT_EVICTIONS: usize = 16;
 
 /// The secret from which members derive the admission proofs of new nodes.
 pub type AdmissionSecret = [u8; 32];
@@ -198,7 +198,7 @@ impl Evictions {
             all.last().is_some_and(|latest| latest.secret == *Sha256::digest(secret))
         };
         let secret = [self.secret, secret].into_iter().flatten().find(belongs);
-        if all == self.known || all.len() > MAX_CONCURRENT || secret.is_none() {
+        if all == self.known || all.len() > MAX_CONCURRENT_EVICTIONS || secret.is_none() {
             return false;
         }
         (self.known, self.secret) = (all, secret);

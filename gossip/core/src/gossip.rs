@@ -10,7 +10,7 @@ use rand::CryptoRng;
 
 pub use self::{duplicate::Duplicate, proof::Agreement};
 use crate::{
-    address::may_name_socket,
+    address::is_allowed_peer_addr,
     config::Config,
     identity::{ClusterId, Generation, Identity, NodeId},
     keyring::{KeyId, Keyring},
@@ -200,7 +200,7 @@ pub struct Gossip {
     /// The protocol version of outgoing packets.
     version: u8,
     /// Until when packets of older versions are accepted.
-    grace_ends: Time,
+    version_grace_end: Time,
     /// The keys that are accepted for introduction payloads. `None` accepts all keys.
     newcomer_keys: Option<Vec<KeyId>>,
     /// Overrides the key agreement. By default, this node's X25519 key is used.
@@ -208,7 +208,7 @@ pub struct Gossip {
     /// Packets buffered until their senders' public keys are known.
     early: VecDeque<proof::EarlyPacket>,
     /// Rate limit for the introductions sent to each node.
-    introduced: Pauses,
+    introduction_limiter: Pauses,
 }
 
 impl Gossip {
@@ -229,11 +229,11 @@ impl Gossip {
             duplicate_challenge: 0,
             silent: false,
             version: packet::FIRST_VERSION,
-            grace_ends: Time(0),
+            version_grace_end: Time(0),
             newcomer_keys: None,
             agreement: None,
             early: VecDeque::new(),
-            introduced: Pauses::default(),
+            introduction_limiter: Pauses::default(),
             config,
         }
     }
@@ -241,19 +241,19 @@ impl Gossip {
     /// Handles a datagram. Never fails: a bad packet is counted in [`Gossip::stats`].
     pub fn handle_packet(&mut self, now: Now, from: SocketAddr, packet: &mut [u8]) {
         self.receive(now, from, packet);
-        self.route_outputs();
+        self.dispatch_outputs();
     }
 
     /// Fires the timers that are due. Calling this before [`Gossip::poll_timeout`] is harmless.
     pub fn handle_timeout(&mut self, now: Now) {
         self.membership.handle_timeout(now.mono);
         self.links.handle_timeout(now);
-        self.route_outputs();
+        self.dispatch_outputs();
     }
 
     /// When to call [`Gossip::handle_timeout`] at the latest.
     pub fn poll_timeout(&self) -> Option<Time> {
-        [self.membership.next_at(), self.links.next_at()].into_iter().flatten().min()
+        [self.membership.next_deadline(), self.links.next_deadline()].into_iter().flatten().min()
     }
 
     /// Returns the next output. Drain the outputs after every input to keep the queue bounded.
@@ -271,7 +271,7 @@ impl Gossip {
         let (id, to, draft) = loop {
             match self.links.pack(now, &me, proves, member)? {
                 // Drop packets to forbidden addresses. Failure detection then marks the peer as down.
-                Packed::Draft(_, to, _) if !may_name_socket(me.addr.ip(), to) => {}
+                Packed::Draft(_, to, _) if !is_allowed_peer_addr(me.addr.ip(), to) => {}
                 Packed::Draft(id, to, draft) => break (id, to, draft.of_version(version)),
                 Packed::NeedsKeys(of, addr) => return Some(Output::KeysWanted { of, addr }),
             }
@@ -299,7 +299,7 @@ impl Gossip {
     pub fn contact(&mut self, now: Now, members: &[(Member, MemberState)]) {
         self.update_generation_limit(now);
         self.membership.contact(now.mono, members);
-        self.route_outputs();
+        self.dispatch_outputs();
     }
 
     /// Copies the member list of `other`, sharing the state until either side changes it. Simulations use
@@ -313,20 +313,20 @@ impl Gossip {
     /// two gossip periods). From then on membership messages are ignored until [`Gossip::renew`].
     pub fn leave(&mut self, now: Now) {
         self.membership.leave(now.mono);
-        self.route_outputs();
+        self.dispatch_outputs();
     }
 
     /// Switches to a new generation, which must already be on disk. Ignored unless it is higher than the
     /// current generation.
     pub fn renew(&mut self, now: Now, generation: Generation) {
         self.membership.renew(now.mono, generation);
-        self.route_outputs();
+        self.dispatch_outputs();
     }
 
     /// Changes the address at which this node is reached.
     pub fn change_address(&mut self, now: Now, addr: SocketAddr) {
         self.membership.change_address(now.mono, addr);
-        self.route_outputs();
+        self.dispatch_outputs();
     }
 
     /// Upgrades outgoing packets to protocol `version`, capped at [`packet::LAST_VERSION`]. Older versions
@@ -334,7 +334,7 @@ impl Gossip {
     pub fn follow_version(&mut self, now: Now, version: u8) {
         let version = version.min(packet::LAST_VERSION);
         if version > self.version {
-            (self.version, self.grace_ends) = (version, now.mono + VERSION_GRACE);
+            (self.version, self.version_grace_end) = (version, now.mono + VERSION_GRACE);
             if version >= packet::SIGNED_SINCE {
                 self.membership.require_leave_confirmation();
             }
@@ -344,7 +344,7 @@ impl Gossip {
     /// Ends the grace period for older protocol versions. Use this when the version is not new, as after a
     /// restart.
     pub fn end_grace(&mut self) {
-        self.grace_ends = Time(0);
+        self.version_grace_end = Time(0);
     }
 
     /// Queues a small frame for a live member. With `acked` it is retransmitted until the peer confirms
@@ -430,14 +430,14 @@ impl Gossip {
     pub fn set_further(&mut self, id: NodeId, further: Vec<SocketAddr>) {
         let is_member = self.membership.view().get(id).is_some();
         self.links.set_further(id, further, is_member);
-        self.route_outputs();
+        self.dispatch_outputs();
     }
 
     /// Probes the addresses of each node whose preferred address did not respond. Call this every few
     /// seconds.
     pub fn review_routes(&mut self, now: Now) {
         self.links.review_routes(now.mono);
-        self.route_outputs();
+        self.dispatch_outputs();
     }
 
     /// The destination address in use for a member.
@@ -448,7 +448,7 @@ impl Gossip {
 
     /// Whether a peer's address is [acceptable](crate::address::may_name) as a destination.
     pub fn may_contact(&self, addr: SocketAddr) -> bool {
-        may_name_socket(self.me().addr.ip(), addr)
+        is_allowed_peer_addr(self.me().addr.ip(), addr)
     }
 
     /// The source address of the last packet from `id`. From protocol version 3, the packet's sender is
@@ -505,16 +505,16 @@ impl Gossip {
     }
 
     /// Routes pending outputs between the membership and the links, and queues events for the caller.
-    fn route_outputs(&mut self) {
+    fn dispatch_outputs(&mut self) {
         for (id, rtt) in self.membership.take_rtts() {
             self.links.sample(id, rtt);
         }
         while let Some(event) = self.membership.poll_event() {
             match &event {
-                MemberEvent::Up(member) => self.links.member_up(member.id),
+                MemberEvent::Up(member) => self.links.mark_as_member(member.id),
                 MemberEvent::Down(member) => self.links.fail(member.id),
                 MemberEvent::Renewed { old, new } if old.addr != new.addr => {
-                    self.links.moved(new.id);
+                    self.links.reset_route(new.id);
                 }
                 _ => {}
             }

@@ -42,7 +42,7 @@ use crate::{
     keyring::Key,
     membership::{Member, MemberState, Outgoing},
     nodes::{NodeMap, Seed},
-    packet::{Agreed, Draft, DropReason, Opened, Pair, SharedKey},
+    packet::{Agreed, Draft, DropReason, Opened, PairwiseKeys, SharedKey},
     stats::LinkStats,
     time::{Now, Time},
 };
@@ -198,7 +198,7 @@ impl Links {
         &self.stats
     }
 
-    pub(crate) fn next_at(&self) -> Option<Time> {
+    pub(crate) fn next_deadline(&self) -> Option<Time> {
         self.deadlines.first().map(|(at, _)| *at)
     }
 
@@ -273,18 +273,18 @@ impl Links {
             }
         }
         let peer = self.peer(id, is_member);
-        if !peer.seen.accept(number) {
+        if !peer.replay_window.accept(number) {
             return Err(DropReason::Replayed);
         }
-        peer.note(now, from);
+        peer.record_arrival(now, from);
         Ok(())
     }
 
     /// Records that the frames of a packet were handled. Only then may its number be acknowledged: frames of
     /// a down peer are dropped, and it has to send them again when it is back.
-    pub(crate) fn handled(&mut self, id: NodeId, number: u64) {
+    pub(crate) fn mark_handled(&mut self, id: NodeId, number: u64) {
         if let Some(peer) = self.peers.get_mut(&id) {
-            peer.handled(number);
+            peer.mark_handled(number);
         }
     }
 
@@ -311,12 +311,12 @@ impl Links {
                 let ack = Ack::decode(body)?;
                 // An ack for an earlier generation of this node is valid but ignored.
                 if ack.is_for(me.generation) {
-                    peer.acked(now.mono, &ack, &self.config, &mut self.stats).then_some(())?;
+                    peer.on_ack(now.mono, &ack, &self.config, &mut self.stats).then_some(())?;
                 }
             }
             Kind::TimeProbe => peer.clock.handle_probe(now, body)?,
             Kind::TimeReply
-                if self.routes.answered(id, clock::probe_timestamp(body)?).is_some() =>
+                if self.routes.on_reply(id, clock::probe_timestamp(body)?).is_some() =>
             {
                 self.select_route(now.mono, id);
             }
@@ -390,7 +390,7 @@ impl Links {
         epoch: &Key,
         is_member: bool,
     ) {
-        self.peer(id, is_member).pair = Some(Pair::new(agreed, epoch, me, id));
+        self.peer(id, is_member).pair = Some(PairwiseKeys::new(agreed, epoch, me, id));
         self.reindex(id);
     }
 
@@ -421,7 +421,7 @@ impl Links {
     }
 
     /// Marks the link to `id`, if any, as a member's link, which is exempt from [`MAX_STRANGERS`].
-    pub(crate) fn member_up(&mut self, id: NodeId) {
+    pub(crate) fn mark_as_member(&mut self, id: NodeId) {
         if let Some(peer) = self.peers.get_mut(&id) {
             let was_member = core::mem::replace(&mut peer.member, true);
             self.non_members -= usize::from(!was_member);
@@ -452,7 +452,7 @@ impl Links {
             peer.forget_messages();
             self.first_number = self.first_number.max(peer.next_number);
             self.ready.remove(&id);
-            if let Some(at) = peer.indexed_at {
+            if let Some(at) = peer.indexed_deadline {
                 self.deadlines.remove(&(at, id));
             }
         }
@@ -464,7 +464,7 @@ impl Links {
                 break;
             }
             if let Some(peer) = self.peers.get_mut(&id) {
-                let overdue = peer.expire(now.mono, &self.config);
+                let overdue = peer.expire_packets(now.mono, &self.config);
                 overdue.late.into_iter().for_each(|item| self.report(id, item, Delivery::Late));
                 self.report_lost(id, overdue.lost);
             }
@@ -497,13 +497,13 @@ impl Links {
             }
             if let Some((advertised, state)) = member
                 && let Some((to, draft)) = self
-                    .answer_probe(now, me, id, advertised)
+                    .reply_to_probe(now, me, id, advertised)
                     .or_else(|| self.probe_route(now, me, id, (advertised, state)))
             {
                 return Some(Packed::Draft(id, to, draft));
             }
             let Some(peer) = self.peers.get_mut(&id) else { continue };
-            peer.route_probe_due = false;
+            peer.needs_route_probe = false;
             let packed = peer.pack(now, me, advertised, (&self.config, &self.rtt), &mut self.stats);
             if let Some((to, draft)) = packed {
                 self.reindex(id);
@@ -523,14 +523,14 @@ impl Links {
 
     fn peer(&mut self, id: NodeId, is_member: bool) -> &mut Peer {
         if !is_member && !self.peers.contains_key(&id) {
-            self.make_room();
+            self.evict_non_member();
             self.non_members += 1;
         }
         let new = || Box::new(Peer::new(&self.config, self.first_number, is_member));
         self.peers.entry(id).or_insert_with(new)
     }
 
-    fn make_room(&mut self) {
+    fn evict_non_member(&mut self) {
         if self.non_members < MAX_STRANGERS {
             return;
         }
@@ -551,14 +551,14 @@ impl Links {
             self.ready.remove(&id);
         }
         let deadline = peer.deadline();
-        if peer.indexed_at != deadline {
-            if let Some(at) = peer.indexed_at {
+        if peer.indexed_deadline != deadline {
+            if let Some(at) = peer.indexed_deadline {
                 self.deadlines.remove(&(at, id));
             }
             if let Some(at) = deadline {
                 self.deadlines.insert((at, id));
             }
-            peer.indexed_at = deadline;
+            peer.indexed_deadline = deadline;
         }
     }
 
@@ -581,7 +581,7 @@ impl Links {
     /// Updates a peer's contribution to the median clock offset. Only live members contribute.
     fn update_peer_offset(&mut self, id: NodeId) {
         let Some(peer) = self.peers.get_mut(&id) else { return };
-        let ahead = peer.clock.ahead().filter(|_| peer.member);
+        let ahead = peer.clock.offset().filter(|_| peer.member);
         if peer.counted_offset != ahead {
             self.offsets.replace(peer.counted_offset, ahead);
             peer.counted_offset = ahead;

@@ -72,11 +72,11 @@ use crate::{
 };
 
 /// Address conflicts are checked this long after a change, so that many changes cost one check.
-const CONFLICT_DELAY: Duration = Duration::from_millis(100);
+const CONFLICT_CHECK_DELAY: Duration = Duration::from_millis(100);
 /// Interval between scans for members that have been down for `forget_down_after`.
 const FORGET_INTERVAL: Duration = Duration::from_mins(1);
 /// Number of random members to which a joining node announces itself.
-const CONTACT_ANNOUNCES: usize = 5;
+const JOIN_ANNOUNCE_FANOUT: usize = 5;
 
 /// A membership message that is queued for sending.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -138,7 +138,7 @@ pub(crate) struct Membership {
     suspicions: Suspicions,
     reconnects: Reconnects,
     renewal: renewal::Renewal,
-    compare: compare::Compare,
+    compare: compare::AntiEntropy,
     dissemination: dissemination::Dissemination,
     last_gossip: Option<Time>,
     leaving: bool,
@@ -149,7 +149,7 @@ pub(crate) struct Membership {
     excluded: BTreeSet<NodeId>,
     /// Members that announced their own leave, with the generation. `None` while third-party reports of a
     /// leave are trusted.
-    leavers: Option<BTreeMap<NodeId, Generation>>,
+    announced_leaves: Option<BTreeMap<NodeId, Generation>>,
     stats: MembershipStats,
 }
 
@@ -176,7 +176,7 @@ impl Membership {
             suspicions: Suspicions::default(),
             reconnects: Reconnects::new(config.announce_down_min, config.announce_down_max),
             renewal: renewal::Renewal::default(),
-            compare: compare::Compare::default(),
+            compare: compare::AntiEntropy::default(),
             dissemination: dissemination::Dissemination::default(),
             last_gossip: None,
             leaving: false,
@@ -184,7 +184,7 @@ impl Membership {
             rtts: Vec::new(),
             forgotten: Vec::new(),
             excluded: BTreeSet::new(),
-            leavers: None,
+            announced_leaves: None,
             stats: MembershipStats::default(),
         };
         this.start_timers(now);
@@ -249,8 +249,8 @@ impl Membership {
         }
     }
 
-    pub(crate) fn next_at(&self) -> Option<Time> {
-        self.timers.next_at()
+    pub(crate) fn next_deadline(&self) -> Option<Time> {
+        self.timers.next_deadline()
     }
 
     pub(crate) fn handle_timeout(&mut self, now: Time) {
@@ -270,8 +270,8 @@ impl Membership {
 
     fn handle_timer(&mut self, now: Time, timer: Timer, late: bool) {
         match timer {
-            Timer::ProbeStep(target) => self.probe_step(now, target, late),
-            Timer::Suspicion(id) => self.end_suspicion(now, id, late),
+            Timer::ProbeStep(target) => self.handle_ping_timeout(now, target, late),
+            Timer::Suspicion(id) => self.expire_suspicion(now, id, late),
             Timer::RemindSuspect(id) => self.remind_suspect(now, id),
             Timer::ProbeTick => self.probe_tick(now),
             Timer::Gossip => self.gossip(now),
@@ -283,7 +283,7 @@ impl Membership {
                     self.timers.set(now + view::CONFLICT_REPORT_INTERVAL, Timer::Conflicts);
                 }
             }
-            Timer::Forget => self.forget(now),
+            Timer::Forget => self.remove_expired_members(now),
         }
     }
 
@@ -365,7 +365,7 @@ impl Membership {
             Some(Suspect) => self.start_suspicion(now, change.id),
             Some(Down) => {
                 self.probes.remove(change.id);
-                let (after, live) = (now + self.config.announce_down_min, self.view.active() + 1);
+                let (after, live) = (now + self.config.announce_down_min, self.view.active_count() + 1);
                 self.reconnects.start(change.id, after, live, &mut self.rng);
             }
             Some(Alive) => {
@@ -376,7 +376,7 @@ impl Membership {
             None => {
                 self.probes.remove(change.id);
                 self.paths.remove(change.id);
-                self.leavers.as_mut().map(|leavers| leavers.remove(&change.id));
+                self.announced_leaves.as_mut().map(|leaves| leaves.remove(&change.id));
                 self.dissemination.remove(change.id);
                 self.forgotten.push(change.id);
             }
@@ -385,7 +385,7 @@ impl Membership {
             self.reconnects.stop(change.id);
         }
         if matches!(change.before, None | Some(Down)) {
-            self.timers.set_if_earlier(now + CONFLICT_DELAY, Timer::Conflicts);
+            self.timers.set_if_earlier(now + CONFLICT_CHECK_DELAY, Timer::Conflicts);
         }
     }
 
@@ -394,9 +394,9 @@ impl Membership {
     fn after_input(&mut self, now: Time, reporter: Option<Member>) {
         if self.renewal.declared_down {
             self.renewal.declared_down = false;
-            self.renew_soon(now, reporter);
+            self.schedule_renewal(now, reporter);
         }
-        if let Some(next) = self.reconnects.next_at() {
+        if let Some(next) = self.reconnects.next_deadline() {
             self.timers.set_if_earlier(next.max(now), Timer::Reconnect);
         }
     }
@@ -415,14 +415,14 @@ impl Membership {
     }
 
     /// Encodes an announcement that is not addressed to a specific member.
-    pub(crate) fn announcement(&self) -> Vec<u8> {
+    pub(crate) fn encode_announcement(&self) -> Vec<u8> {
         let (src, src_incarnation) = (*self.me(), self.incarnation);
         let header = codec::Header { src, src_incarnation, dst: src, message: Message::Announce };
         codec::encode(&header, self.digest(), &[])
     }
 
     fn announce_to_down(&mut self, now: Time) {
-        let live = self.view.active() + 1;
+        let live = self.view.active_count() + 1;
         for id in self.reconnects.take_due(now, live, &mut self.rng) {
             if let Some(known) = self.view.get(id) {
                 let member = known.member;
@@ -435,7 +435,7 @@ impl Membership {
     fn random_active(&mut self, except: &BTreeSet<NodeId>) -> Option<Member> {
         let taken: Vec<usize> =
             except.iter().filter_map(|id| self.view.active_index(*id)).collect();
-        match self.view.active() - taken.len() {
+        match self.view.active_count() - taken.len() {
             0 => None,
             count => {
                 let chosen = self.rng.random_range(0..count);
@@ -448,7 +448,7 @@ impl Membership {
         }
     }
 
-    fn forget(&mut self, now: Time) {
+    fn remove_expired_members(&mut self, now: Time) {
         self.timers.set(now + FORGET_INTERVAL, Timer::Forget);
         let limit = self.config.forget_down_after;
         let old: Vec<Member> = self

@@ -41,9 +41,9 @@ impl Hasher for IdHasher {
 
     fn write_u64(&mut self, word: u64) {
         // An odd number without a pattern: the digits of the golden ratio.
-        const FACTOR: u128 = 0x9e37_79b9_7f4a_7c15;
-        let wide = u128::from(self.0 ^ word) * FACTOR;
-        self.0 = halves(wide);
+        const HASH_MULTIPLIER: u128 = 0x9e37_79b9_7f4a_7c15;
+        let wide = u128::from(self.0 ^ word) * HASH_MULTIPLIER;
+        self.0 = xor_halves(wide);
     }
 
     fn write_usize(&mut self, _length: usize) {
@@ -56,7 +56,7 @@ impl Hasher for IdHasher {
 }
 
 #[allow(clippy::cast_possible_truncation)] // the halves are meant
-fn halves(wide: u128) -> u64 {
+fn xor_halves(wide: u128) -> u64 {
     wide as u64 ^ (wide >> 64) as u64
 }
 

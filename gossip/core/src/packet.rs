@@ -7,7 +7,7 @@
 //! frame: kind 1 | length varint | content
 //! ```
 //!
-//! The body is sealed with XChaCha20-Poly1305; the clear header and, if the ADDRESSED flag is set, the
+//! The body is sealed with XChaCha20-Poly1305; the clear header and, if `FLAG_ADDRESSED` is set, the
 //! receiver's [`NodeId`](crate::identity::NodeId) (which is not sent) are authenticated with it. So a
 //! packet recorded on its way to one node opens at no other.
 //!
@@ -55,9 +55,9 @@ pub use draft::Draft;
 pub use drops::{DropReason, Drops};
 pub use frame::{Frame, Frames};
 pub use header::{ClusterTag, FIRST_VERSION, LAST_VERSION, PROVEN_SINCE, SIGNED_SINCE};
-pub(crate) use open::has_pass;
+pub(crate) use open::has_cluster_key_proof;
 pub use open::{Opened, open, open_between, proven_sender};
-pub(crate) use pair_keys::Pair;
+pub(crate) use pair_keys::PairwiseKeys;
 pub use pair_keys::{Agreed, SharedKey};
 pub use queue::{FrameQueue, Framed, Refusal, Refused};
 pub use replay::{ReplayWindow, WINDOW};

@@ -75,10 +75,10 @@ pub fn split(
         // Few members come before this node: the sender did not know or did not trust them.
         let before = Span { after: span.after, through: me };
         let (first, second) = ring.split_at(ring.partition_point(|id| before.contains(*id)));
-        group(&mut hops, span.after, first, fanout, &trusted);
-        group(&mut hops, me, second, fanout, &trusted);
+        push_hops(&mut hops, span.after, first, fanout, &trusted);
+        push_hops(&mut hops, me, second, fanout, &trusted);
     } else {
-        group(&mut hops, span.after, &ring, fanout, &trusted);
+        push_hops(&mut hops, span.after, &ring, fanout, &trusted);
     }
     // A single-node span marks a retry over an alternative path. Preserve the marker, so that another loss
     // doesn't trigger another retry.
@@ -90,7 +90,7 @@ pub fn split(
     hops
 }
 
-fn group(
+fn push_hops(
     hops: &mut Vec<Hop>,
     mut after: NodeId,
     mut ring: &[NodeId],

@@ -30,7 +30,7 @@ pub const MAX_MESSAGE: usize = 64 * 1024;
 
 const VERSION: u8 = 1;
 const TAG_LEN: usize = 16;
-const INFO: &[u8] = b"netdb sealed v1";
+const HKDF_INFO: &[u8] = b"netdb sealed v1";
 
 /// Why a message was not sealed or opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -116,7 +116,7 @@ fn cipher(
     let mut key = Zeroizing::new([0; 32]);
     // HKDF refuses only outputs over 8,160 bytes.
     Hkdf::<Sha256>::new(Some(&salt), shared.as_bytes())
-        .expand(INFO, &mut *key)
+        .expand(HKDF_INFO, &mut *key)
         .map_err(|_| SealedError::Length)?;
     Ok(ChaCha20Poly1305::new((&*key).into()))
 }

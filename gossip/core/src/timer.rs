@@ -48,13 +48,13 @@ impl<K: Ord + Copy> TimerQueue<K> {
         self.set.clear();
     }
 
-    pub(crate) fn next_at(&self) -> Option<Time> {
+    pub(crate) fn next_deadline(&self) -> Option<Time> {
         self.queue.first().map(|(at, ..)| *at)
     }
 
     /// Removes the earliest expired timer, and returns its deadline and kind.
     pub(crate) fn pop_due(&mut self, now: Time) -> Option<(Time, K)> {
-        if self.next_at()? > now {
+        if self.next_deadline()? > now {
             return None;
         }
         let (at, kind, _) = self.queue.pop_first()?;
@@ -79,12 +79,12 @@ mod tests {
         assert_eq!(timers.pop_due(Time(0)), None);
         let due: Vec<_> = core::iter::from_fn(|| timers.pop_due(Time(1))).collect();
         assert_eq!(due, [(Time(1), 'b'), (Time(1), 'c'), (Time(1), 'd')]);
-        assert_eq!(timers.next_at(), Some(Time(2)));
+        assert_eq!(timers.next_deadline(), Some(Time(2)));
         timers.set_if_earlier(Time(1), 'e');
         assert_eq!(timers.pop_due(Time(1)), Some((Time(1), 'e')));
         timers.set(Time(1), 'f');
         timers.cancel('f');
         assert_eq!(timers.pop_due(Time(9)), Some((Time(2), 'a')));
-        assert_eq!(timers.next_at(), None);
+        assert_eq!(timers.next_deadline(), None);
     }
 }

@@ -98,7 +98,7 @@ async fn lie(noise_keys: &Keys, proof_keys: &Keys) -> Result<SecureSession, Hand
         left.write_all(&first).await.unwrap();
         left.read_exact(&mut [0; REPLY_LEN]).await.unwrap();
         read_message(&mut left, &mut noise).await.unwrap();
-        let proof = prove(proof_keys, &noise, INITIATOR);
+        let proof = identity_proof(proof_keys, &noise, INITIATOR);
         let mut last = Vec::new();
         push_message(&mut noise, &proof, &mut last).unwrap();
         left.write_all(&last).await.unwrap();
@@ -126,7 +126,7 @@ async fn a_proof_of_another_connection_is_refused() {
     let (one, two) = (keys(1), keys(2));
     let public = one.identity.public();
     let stale = build(&one, hello(), None, INITIATOR).unwrap();
-    let proof = prove(&one, &stale, INITIATOR);
+    let proof = identity_proof(&one, &stale, INITIATOR);
     let (mut left, mut right) = tokio::io::duplex(4096);
     let replayer = async {
         let mut noise = build(&one, hello(), None, INITIATOR).unwrap();

@@ -14,7 +14,7 @@ use crate::{
     handshake::{Keys, initiate},
     hello::Hello,
     record::{Record, RecordError},
-    shell::seal,
+    shell::split_encrypted,
     stream::{StreamReader, StreamWriter},
 };
 
@@ -38,7 +38,7 @@ async fn member(seed: u8, addr: SocketAddr) -> (StreamReader, StreamWriter) {
     let mut stream = tokio::net::TcpStream::connect(addr).await.unwrap();
     let hello = Hello::member(ClusterTag::of(CLUSTER));
     let secured = initiate(&mut stream, &keys, hello, None, None).await.unwrap();
-    let (mut reader, writer) = seal(stream, &secured);
+    let (mut reader, writer) = split_encrypted(stream, &secured);
     assert_eq!(reader.next(None, DEADLINE).await.unwrap(), Record::Ack(0));
     (reader, writer)
 }

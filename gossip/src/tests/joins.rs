@@ -11,7 +11,7 @@ use crate::{
     hello::{Hello, Mode},
     join,
     record::Record,
-    shell::seal,
+    shell::split_encrypted,
 };
 
 fn good(id: TokenId) -> Option<TokenAnswer> {
@@ -263,7 +263,7 @@ async fn an_oversized_request_is_refused_by_the_server_too() {
     let mut stream = tokio::net::TcpStream::connect(server.addr).await.unwrap();
     let psk = token().psk();
     let secured = initiate(&mut stream, &keys, hello, Some(&psk), None).await.unwrap();
-    let (mut reader, mut writer) = seal(stream, &secured);
+    let (mut reader, mut writer) = split_encrypted(stream, &secured);
     assert_eq!(reader.next(None, DEADLINE).await.unwrap(), Record::Ack(0));
     let deadline = tokio::time::Instant::now() + DEADLINE;
     let _ = writer.start(&vec![0; MAX_JOIN_REQUEST + 1], deadline).await.unwrap();

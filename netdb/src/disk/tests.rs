@@ -45,7 +45,7 @@ async fn commits_that_wait_together_are_one_transaction() {
 async fn commits_during_a_transaction_go_with_the_next() {
     let (_dir, mut disk) = disk();
     disk.push(1, set(1, 1));
-    disk.begin().await;
+    disk.start_transaction().await;
     assert!(disk.running.is_some());
     disk.push(2, set(2, 2));
     disk.push(3, set(3, 3));

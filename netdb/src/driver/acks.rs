@@ -14,12 +14,12 @@ type Ack = Box<dyn FnOnce(Result<(), StorageError>) + Send>;
 
 /// Waiting callers, by commit.
 #[derive(Default)]
-pub(crate) struct Acks {
+pub(crate) struct CommitWaiters {
     by_commit: BTreeMap<u64, Vec<Ack>>,
     waiting: usize,
 }
 
-impl Acks {
+impl CommitWaiters {
     pub(crate) fn has_room(&self) -> bool {
         self.waiting < MAX_COMMIT_WAITERS
     }
@@ -40,19 +40,19 @@ impl Acks {
     }
 
     /// Notifies the callers of all commits up to `last`, which are now durable.
-    pub(crate) fn durable(&mut self, last: u64) {
+    pub(crate) fn notify_durable(&mut self, last: u64) {
         let later = self.by_commit.split_off(&last.saturating_add(1));
-        self.answer_all(&Ok(()));
+        self.notify_all(&Ok(()));
         self.waiting = later.values().map(Vec::len).sum();
         self.by_commit = later;
     }
 
     /// Handles a failing disk: waiting callers get the error now, not when the disk recovers.
-    pub(crate) fn failed(&mut self, error: &StorageError) {
-        self.answer_all(&Err(error.clone()));
+    pub(crate) fn notify_failure(&mut self, error: &StorageError) {
+        self.notify_all(&Err(error.clone()));
     }
 
-    fn answer_all(&mut self, result: &Result<(), StorageError>) {
+    fn notify_all(&mut self, result: &Result<(), StorageError>) {
         for ack in std::mem::take(&mut self.by_commit).into_values().flatten() {
             ack(result.clone());
         }
@@ -69,29 +69,29 @@ mod tests {
     #[test]
     fn each_is_told_once_and_in_time() {
         let (told, heard) = mpsc::sync_channel(16);
-        let mut acks = Acks::default();
+        let mut acks = CommitWaiters::default();
         for id in [1, 2, 2, 5, 6] {
             let told = told.clone();
             acks.add(id, move |result| told.send((id, result.is_ok())).unwrap());
         }
-        acks.durable(4);
+        acks.notify_durable(4);
         assert_eq!(heard.try_iter().collect::<Vec<_>>(), [(1, true), (2, true), (2, true)]);
         assert_eq!(acks.waiting, 2);
-        acks.failed(&StorageError::DiskFull("x".into()));
+        acks.notify_failure(&StorageError::DiskFull("x".into()));
         assert_eq!(heard.try_iter().collect::<Vec<_>>(), [(5, false), (6, false)]);
-        acks.durable(9);
+        acks.notify_durable(9);
         assert_eq!((heard.try_iter().count(), acks.waiting), (0, 0));
     }
 
     #[test]
     fn there_is_room_up_to_the_limit() {
-        let mut acks = Acks::default();
+        let mut acks = CommitWaiters::default();
         for _ in 0..MAX_COMMIT_WAITERS {
             assert!(acks.has_room());
             acks.add(1, |_| {});
         }
         assert!(!acks.has_room());
-        acks.durable(1);
+        acks.notify_durable(1);
         assert!(acks.has_room());
     }
 }

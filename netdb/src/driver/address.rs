@@ -12,7 +12,7 @@ use crate::address::AddressMonitor;
 impl Driver {
     /// Checks whether this host still has the advertised address, and advertises a new one if not.
     pub(super) fn check_address(&mut self) {
-        self.address_checked = Instant::now();
+        self.last_address_check = Instant::now();
         let (current, is_isolated) = (self.node.gossip().me().addr, self.node.is_isolated());
         let (node, address_monitor) = (&self.node, self.address_monitor.as_mut());
         let found = address_monitor
@@ -34,7 +34,7 @@ impl Driver {
 
     /// Advertises a detected address, until the host loses it. The node listens at `local`.
     pub(crate) fn advertise_detected(&mut self, address: SocketAddr, local: SocketAddr) {
-        self.address_monitor = AddressMonitor::of(local);
+        self.address_monitor = AddressMonitor::for_wildcard(local);
         self.change_address(address);
     }
 

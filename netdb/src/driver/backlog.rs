@@ -44,7 +44,7 @@ const MIN_IN_FLIGHT: usize = 4;
 /// How long a minimum RTT sample is valid. Samples expire because routes can change.
 const MIN_RTT_WINDOW: Duration = Duration::from_secs(10);
 /// Maximum number of queued writes per network. On overflow, the next scheduled write is applied immediately.
-const MAX_WAITING: usize = 65_536;
+const MAX_QUEUED_WRITES: usize = 65_536;
 
 /// Identifies a writer: a [`Table`](crate::Table) with its clones.
 pub(crate) type WriterId = u64;
@@ -59,7 +59,7 @@ impl Backlogs {
         self.0.values().map(Backlog::len).sum()
     }
 
-    fn waiting(&self) -> Vec<Name> {
+    fn networks_with_writes(&self) -> Vec<Name> {
         let waiting = self.0.iter().filter(|(_, backlog)| backlog.len() > 0);
         waiting.map(|(name, _)| name.clone()).collect()
     }
@@ -100,7 +100,7 @@ impl<T> Backlog<T> {
     /// Queues a write of `bytes` bytes. Returns a write if one must be applied immediately.
     fn push(&mut self, writer: WriterId, bytes: usize, write: T) -> Option<T> {
         if self.count == 0 && self.credit > 0 && !self.mode.is_bulk(Instant::now()) {
-            self.spend(bytes);
+            self.spend_credit(bytes);
             return Some(write);
         }
         let queue = self.waiting.entry(writer).or_default();
@@ -109,7 +109,7 @@ impl<T> Backlog<T> {
         }
         queue.push_back((bytes, write));
         self.count += 1;
-        if self.count > MAX_WAITING { self.take() } else { None }
+        if self.count > MAX_QUEUED_WRITES { self.take() } else { None }
     }
 
     /// Refills the credit completely if the links have capacity, and otherwise at the minimum rate.
@@ -136,7 +136,7 @@ impl<T> Backlog<T> {
         let (mut batch, mut size) = (Vec::new(), 0);
         while batch.len() < bulk::BATCH_WRITES
             && size < bulk::BATCH_BYTES
-            && let Some((bytes, write)) = self.next_in_turn()
+            && let Some((bytes, write)) = self.pop_round_robin()
         {
             size += bytes;
             batch.push(write);
@@ -145,12 +145,12 @@ impl<T> Backlog<T> {
     }
 
     fn take(&mut self) -> Option<T> {
-        let (bytes, write) = self.next_in_turn()?;
-        self.spend(bytes);
+        let (bytes, write) = self.pop_round_robin()?;
+        self.spend_credit(bytes);
         Some(write)
     }
 
-    fn next_in_turn(&mut self) -> Option<(usize, T)> {
+    fn pop_round_robin(&mut self) -> Option<(usize, T)> {
         let writer = self.round_robin.pop_front()?;
         let queue = self.waiting.get_mut(&writer)?;
         let next = queue.pop_front()?;
@@ -164,7 +164,7 @@ impl<T> Backlog<T> {
     }
 
     /// Deducts credit. The debt is capped, so that one large row doesn't stall the following rows.
-    fn spend(&mut self, bytes: usize) {
+    fn spend_credit(&mut self, bytes: usize) {
         self.credit = self.credit.saturating_sub_unsigned(bytes as u64).max(-BURST_BYTES);
     }
 }
@@ -191,7 +191,7 @@ impl Driver {
     /// if this returns `true`.
     pub(super) fn release_writes(&mut self) -> bool {
         let mut has_written = false;
-        for name in self.backlogs.waiting() {
+        for name in self.backlogs.networks_with_writes() {
             let Some(mut backlog) = self.backlogs.0.remove(&name) else { continue };
             has_written |= self.release_from(&name, &mut backlog);
             self.backlogs.0.insert(name, backlog);
@@ -201,7 +201,7 @@ impl Driver {
 
     fn release_from(&mut self, name: &Name, backlog: &mut Backlog<(Write, WriteReply)>) -> bool {
         let (now, waiting) = (Instant::now(), backlog.len());
-        let links_are_good = || self.links_are_good(name);
+        let links_allow_bulk = || self.links_allow_bulk(name);
         let is_probing = matches!(backlog.mode, Mode::Probing { .. });
         let streams_are_ready = || {
             if is_probing {
@@ -212,10 +212,10 @@ impl Driver {
                 self.stream_backlogs_below(name, bulk::WINDOW)
             }
         };
-        match backlog.mode.decide(now, waiting, links_are_good, streams_are_ready) {
+        match backlog.mode.decide(now, waiting, links_allow_bulk, streams_are_ready) {
             Action::SendPackets => {
                 backlog.refill(now, self.links_have_room(name));
-                self.round_trips.0.retain(|_, (_, at)| now - *at <= MIN_RTT_WINDOW);
+                self.min_rtts.0.retain(|_, (_, at)| now - *at <= MIN_RTT_WINDOW);
                 while let Some(write) = backlog.pop() {
                     self.apply_queued_write(write);
                 }
@@ -239,7 +239,7 @@ impl Driver {
 
     /// Waits until more queued writes may be released. Never completes if no writes are queued.
     pub(super) fn next_release(&mut self) -> impl Future<Output = ()> + use<> {
-        let has_room = self.backlogs.waiting().iter().map(|name| self.can_release(name)).max();
+        let has_room = self.backlogs.networks_with_writes().iter().map(|name| self.can_release(name)).max();
         async move {
             match has_room {
                 Some(true) => tokio::task::yield_now().await,
@@ -263,16 +263,16 @@ impl Driver {
     pub(super) fn end_bulk_mode(&mut self, peer: NodeId) {
         for (name, backlog) in &mut self.backlogs.0 {
             if self.node.peers(name).contains(&peer) {
-                backlog.mode.stream_failed(Instant::now());
+                backlog.mode.on_stream_failure(Instant::now());
             }
         }
     }
 
-    fn links_are_good(&self, network: &Name) -> bool {
+    fn links_allow_bulk(&self, network: &Name) -> bool {
         let gossip = self.node.gossip();
         // The load itself makes peers busy, which raises the smoothed round trips.
         let link = |peer| Some(LinkInfo { rtt: gossip.min_rtt(peer), ..gossip.link(peer)? });
-        bulk::are_good(&self.node.peers(network).into_iter().filter_map(link).collect::<Vec<_>>())
+        bulk::is_suitable_for(&self.node.peers(network).into_iter().filter_map(link).collect::<Vec<_>>())
     }
 
     /// Whether each peer of the network has fewer than `pending` stream messages left to acknowledge.
@@ -308,17 +308,17 @@ impl Driver {
             Some((peer, gossip.link(peer).filter(|link| link.responsive)?))
         });
         let now = Instant::now();
-        used.filter(|(peer, link)| self.round_trips.is_full(now, *peer, link)).count() == 0
+        used.filter(|(peer, link)| self.min_rtts.is_congested(now, *peer, link)).count() == 0
     }
 }
 
 /// The recent minimum RTT to each peer. Any RTT above the minimum is spent in queues in the network or at the
 /// peer, which don't schedule writers fairly.
 #[derive(Default)]
-pub(super) struct RoundTrips(BTreeMap<NodeId, (Duration, Instant)>);
+pub(super) struct MinRtts(BTreeMap<NodeId, (Duration, Instant)>);
 
-impl RoundTrips {
-    fn is_full(&mut self, now: Instant, peer: NodeId, link: &LinkInfo) -> bool {
+impl MinRtts {
+    fn is_congested(&mut self, now: Instant, peer: NodeId, link: &LinkInfo) -> bool {
         let rtt = link.rtt.unwrap_or_default();
         if self
             .0
@@ -367,8 +367,8 @@ mod tests {
 
     #[test]
     fn a_link_is_full_when_its_round_trip_grows_and_not_because_it_is_long() {
-        let (mut trips, now) = (RoundTrips::default(), Instant::now());
-        let mut is_full = |peer: u8, ms, in_flight, queued| {
+        let (mut trips, now) = (MinRtts::default(), Instant::now());
+        let mut is_congested = |peer: u8, ms, in_flight, queued| {
             let (rtt, window) = (Some(Duration::from_millis(ms)), 64);
             let link = LinkInfo {
                 queued,
@@ -380,17 +380,17 @@ mod tests {
                 responsive: true,
                 loss: 0,
             };
-            trips.is_full(now, NodeId([peer; 16]), &link)
+            trips.is_congested(now, NodeId([peer; 16]), &link)
         };
-        assert!(!is_full(1, 1, 60, 0) && is_full(1, 9, 60, 0) && !is_full(1, 9, 3, 0));
-        assert!(!is_full(2, 200, 60, 0) && !is_full(2, 280, 60, 0) && is_full(2, 200, 64, 1));
+        assert!(!is_congested(1, 1, 60, 0) && is_congested(1, 9, 60, 0) && !is_congested(1, 9, 3, 0));
+        assert!(!is_congested(2, 200, 60, 0) && !is_congested(2, 280, 60, 0) && is_congested(2, 200, 64, 1));
     }
 
     #[test]
     fn what_waits_is_bounded_and_keeps_its_order() {
         let mut backlog = Backlog::new(Instant::now());
         let passed: Vec<usize> =
-            (0..MAX_WAITING + 100).filter_map(|row| backlog.push(1, 1_024, row)).collect();
-        assert_eq!((passed, backlog.len()), ((0..100).collect(), MAX_WAITING));
+            (0..MAX_QUEUED_WRITES + 100).filter_map(|row| backlog.push(1, 1_024, row)).collect();
+        assert_eq!((passed, backlog.len()), ((0..100).collect(), MAX_QUEUED_WRITES));
     }
 }

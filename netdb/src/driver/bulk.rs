@@ -38,7 +38,7 @@ const MAX_LOSS: u16 = 50;
 
 /// Whether the links to the peers of a network are good enough for bulk mode: most of them respond, are fast and lose little.
 /// A pause of one peer spoils the estimates for its link for a long time, so a minority doesn't count.
-pub(super) fn are_good(links: &[LinkInfo]) -> bool {
+pub(super) fn is_suitable_for(links: &[LinkInfo]) -> bool {
     let is_bad = |link: &&LinkInfo| {
         !link.responsive || link.loss > MAX_LOSS || link.rtt.is_some_and(|rtt| rtt > MAX_RTT)
     };
@@ -83,7 +83,7 @@ impl Mode {
         &mut self,
         now: Instant,
         waiting: usize,
-        links_are_good: impl FnOnce() -> bool,
+        links_allow_bulk: impl FnOnce() -> bool,
         streams_are_ready: impl Fn() -> bool,
     ) -> Action {
         let is_full = waiting >= BATCH_WRITES;
@@ -95,7 +95,7 @@ impl Mode {
         let packets_for = |time| (Self::Packets { until: now + time }, Action::SendPackets);
         let (mode, action) = match *self {
             Self::Packets { until } if !is_full || now < until => (*self, Action::SendPackets),
-            Self::Packets { .. } if links_are_good() => {
+            Self::Packets { .. } if links_allow_bulk() => {
                 (Self::Probing { deadline: now + STALL_TIMEOUT }, Action::SendProbes)
             }
             Self::Packets { .. } => packets_for(RETRY_AFTER_CHECK),
@@ -124,7 +124,7 @@ impl Mode {
     }
 
     /// Falls back to packets after stream messages to a peer of the network were lost.
-    pub(super) fn stream_failed(&mut self, now: Instant) {
+    pub(super) fn on_stream_failure(&mut self, now: Instant) {
         if matches!(self, Self::Probing { .. } | Self::Bulk { .. }) {
             *self = Self::Packets { until: now + RETRY_AFTER_FAILURE };
         }
@@ -164,9 +164,9 @@ mod tests {
             loss,
         };
         let (fast, slow, lossy) = (link(1, 0, true), link(40, 0, true), link(1, 100, true));
-        assert!(are_good(&[fast]) && are_good(&[fast, fast, slow]));
-        assert!(!are_good(&[fast, slow]) && !are_good(&[fast, slow, lossy]));
-        assert!(!are_good(&[fast, link(1, 0, false)]));
+        assert!(is_suitable_for(&[fast]) && is_suitable_for(&[fast, fast, slow]));
+        assert!(!is_suitable_for(&[fast, slow]) && !is_suitable_for(&[fast, slow, lossy]));
+        assert!(!is_suitable_for(&[fast, link(1, 0, false)]));
     }
 
     #[test]
@@ -198,7 +198,7 @@ mod tests {
         let mut no_room = |after| stalled.decide(now + after, BATCH_WRITES, || true, || false);
         assert_eq!(no_room(IDLE_TIMEOUT), Action::Wait);
         assert_eq!(no_room(STALL_TIMEOUT), Action::SendPackets);
-        broken.stream_failed(now);
+        broken.on_stream_failure(now);
         for mut mode in [stalled, broken] {
             let mut healthy = |after| mode.decide(now + after, BATCH_WRITES, || true, || true);
             assert_eq!(healthy(RETRY_AFTER_FAILURE / 2), Action::SendPackets);

@@ -23,7 +23,7 @@ impl Driver {
         if let Some(how) = stop.how {
             self.node.farewell(self.now(), how);
             self.drain().await;
-            self.shut_transport().await;
+            self.shut_down_transport().await;
         }
         self.flush();
         let Self { disk, mut acks, lock, transport, inbox, node, watches, .. } = self;
@@ -31,12 +31,12 @@ impl Driver {
         let (outcome, result) = disk.close(DISK_TIMEOUT).await;
         for outcome in outcome {
             if let TransactionOutcome::Durable(ids) = outcome {
-                acks.durable(ids.last);
+                acks.notify_durable(ids.last);
             }
         }
         if let Err(error) = &result {
             tracing::error!(%error, "failed to save the latest changes to disk");
-            acks.failed(error);
+            acks.notify_failure(error);
         }
         if stop.how == Some(Farewell::Leaving)
             && result.is_ok()
@@ -78,7 +78,7 @@ impl Driver {
     }
 
     /// Shuts down the transport, and keeps handling its input while the peers acknowledge the last messages.
-    async fn shut_transport(&mut self) {
+    async fn shut_down_transport(&mut self) {
         let transport = self.transport.clone();
         let mut shutdown = std::pin::pin!(transport.shutdown());
         loop {

@@ -11,41 +11,41 @@ use super::Driver;
 use crate::command::Reply;
 
 /// Maximum number of outstanding queries. Additional queries are rejected.
-pub(crate) const MAX_QUESTIONS: usize = 64;
+pub(crate) const MAX_QUERIES: usize = 64;
 
 /// Why a query failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum NoAnswer {
+pub(crate) enum QueryError {
     /// Too many queries are outstanding.
     Full,
     /// There is no stream to the member.
     Unreachable,
 }
 
-type AnswerReply = Reply<Result<Answer, NoAnswer>>;
+type QueryReply = Reply<Result<Answer, QueryError>>;
 
 /// Waiting callers, by query ID.
 #[derive(Default)]
-pub(super) struct Questions {
-    last: u64,
-    open: BTreeMap<u64, (NodeId, AnswerReply)>,
+pub(super) struct PendingQueries {
+    last_id: u64,
+    open: BTreeMap<u64, (NodeId, QueryReply)>,
 }
 
-impl Questions {
+impl PendingQueries {
     /// Registers a caller and returns its query ID, or `None` if the limit is reached.
-    fn add(&mut self, to: NodeId, reply: AnswerReply) -> Option<u64> {
+    fn add(&mut self, to: NodeId, reply: QueryReply) -> Option<u64> {
         // Forget callers that have gone away.
         self.open.retain(|_, (_, reply)| !reply.is_closed());
-        if self.open.len() >= MAX_QUESTIONS {
-            let _ = reply.send(Err(NoAnswer::Full));
+        if self.open.len() >= MAX_QUERIES {
+            let _ = reply.send(Err(QueryError::Full));
             return None;
         }
-        self.last += 1;
-        self.open.insert(self.last, (to, reply));
-        Some(self.last)
+        self.last_id += 1;
+        self.open.insert(self.last_id, (to, reply));
+        Some(self.last_id)
     }
 
-    fn answered(&mut self, from: NodeId, id: u64, answer: Answer) {
+    fn complete(&mut self, from: NodeId, id: u64, answer: Answer) {
         if self.open.get(&id).is_some_and(|(asked, _)| *asked == from)
             && let Some((_, reply)) = self.open.remove(&id)
         {
@@ -55,14 +55,14 @@ impl Questions {
 
     fn fail_peer(&mut self, peer: NodeId) {
         for (_, (_, reply)) in self.open.extract_if(.., |_, (asked, _)| *asked == peer) {
-            let _ = reply.send(Err(NoAnswer::Unreachable));
+            let _ = reply.send(Err(QueryError::Unreachable));
         }
     }
 }
 
 impl Driver {
     /// Sends a query to a member. A query to this node is answered directly.
-    pub(crate) fn ask(&mut self, to: NodeId, question: Question, reply: AnswerReply) {
+    pub(crate) fn ask(&mut self, to: NodeId, question: Question, reply: QueryReply) {
         if to == self.node.info().member.id {
             let _ = reply.send(Ok(self.node.answer(&question)));
             return;
@@ -74,16 +74,16 @@ impl Driver {
         }
     }
 
-    pub(crate) fn open_questions(&self) -> usize {
+    pub(crate) fn pending_query_count(&self) -> usize {
         self.questions.open.len()
     }
 
     pub(super) fn handle_answer(&mut self, from: NodeId, id: u64, answer: Answer) {
-        self.questions.answered(from, id, answer);
+        self.questions.complete(from, id, answer);
     }
 
     /// Fails all operations that depend on the stream to `peer`.
-    pub(super) fn stream_failed(&mut self, peer: NodeId) {
+    pub(super) fn on_stream_failure(&mut self, peer: NodeId) {
         let now = self.now();
         self.node.handle_stream_failed(now, peer);
         self.questions.fail_peer(peer);
@@ -102,13 +102,13 @@ mod tests {
 
     #[test]
     fn only_who_was_asked_answers_and_a_broken_stream_tells_at_once() {
-        let mut questions = Questions::default();
+        let mut questions = PendingQueries::default();
         let (reply, mut answer) = oneshot::channel();
         let id = questions.add(A, reply).unwrap();
-        questions.answered(B, id, Answer::Busy);
-        questions.answered(A, id + 1, Answer::Busy);
+        questions.complete(B, id, Answer::Busy);
+        questions.complete(A, id + 1, Answer::Busy);
         assert!(answer.try_recv().is_err());
-        questions.answered(A, id, Answer::NotAttached);
+        questions.complete(A, id, Answer::NotAttached);
         assert_eq!(answer.try_recv(), Ok(Ok(Answer::NotAttached)));
         let (reply, mut answer) = oneshot::channel();
         let later = questions.add(A, reply).unwrap();
@@ -116,21 +116,21 @@ mod tests {
         questions.fail_peer(B);
         assert!(answer.try_recv().is_err());
         questions.fail_peer(A);
-        assert_eq!(answer.try_recv(), Ok(Err(NoAnswer::Unreachable)));
+        assert_eq!(answer.try_recv(), Ok(Err(QueryError::Unreachable)));
     }
 
     #[test]
     fn there_is_room_up_to_the_limit_and_for_nobody_who_has_gone() {
-        let mut questions = Questions::default();
+        let mut questions = PendingQueries::default();
         let mut waiting = Vec::new();
-        for _ in 0..MAX_QUESTIONS {
+        for _ in 0..MAX_QUERIES {
             let (reply, answer) = oneshot::channel();
             assert!(questions.add(A, reply).is_some());
             waiting.push(answer);
         }
         let (reply, mut answer) = oneshot::channel();
         assert!(questions.add(A, reply).is_none());
-        assert_eq!(answer.try_recv(), Ok(Err(NoAnswer::Full)));
+        assert_eq!(answer.try_recv(), Ok(Err(QueryError::Full)));
         waiting.pop();
         let (reply, _answer) = oneshot::channel();
         assert!(questions.add(A, reply).is_some());

@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// Maximum number of writes deferred while the node commits a new generation. Additional writes are rejected.
-const MAX_DEFERRED: usize = 1024;
+const MAX_DEFERRED_WRITES: usize = 1024;
 
 /// Receives the result of a write.
 pub(crate) type WriteReply = Reply<Result<Receipt, WriteError>>;
@@ -34,9 +34,9 @@ impl Driver {
         }
         match self.node.write(self.now(), &write) {
             Err(Refused::Starting)
-                if self.disk.failure().is_none() && self.deferred.len() < MAX_DEFERRED =>
+                if self.disk.failure().is_none() && self.deferred_writes.len() < MAX_DEFERRED_WRITES =>
             {
-                self.deferred.push((write, reply));
+                self.deferred_writes.push((write, reply));
             }
             Err(refused) => {
                 let _ = reply.send(Err(WriteError::Refused(refused)));
@@ -56,8 +56,8 @@ impl Driver {
     }
 
     /// Retries the writes that were deferred until the node's new generation is on disk.
-    pub(super) fn write_deferred(&mut self) {
-        for (write, reply) in std::mem::take(&mut self.deferred) {
+    pub(super) fn retry_deferred_writes(&mut self) {
+        for (write, reply) in std::mem::take(&mut self.deferred_writes) {
             self.write(write, reply);
         }
     }
@@ -120,7 +120,7 @@ impl Driver {
         let gossip = self.node.gossip();
         Queues {
             calls: self.commands.len(),
-            callers: self.acks.len() + self.deferred.len() + self.backlogs.len(),
+            callers: self.acks.len() + self.deferred_writes.len() + self.backlogs.len(),
             records: self.disk.unsaved(),
             link_bytes: gossip.members().map(|(member, _)| gossip.queued(member.id)).sum(),
             watches: self.watches.behind(),
@@ -143,7 +143,7 @@ impl Driver {
         }
     }
 
-    pub(crate) fn was_detached(&mut self, network: &Name) {
-        self.synced.detached(network);
+    pub(crate) fn handle_detach(&mut self, network: &Name) {
+        self.synced.notify_detached(network);
     }
 }

@@ -11,9 +11,9 @@ type Waiter = Reply<Result<(), SyncError>>;
 
 /// Waiting callers, by network. Callers that have gone away are removed when the next one is added.
 #[derive(Default)]
-pub(crate) struct Waiters(BTreeMap<Name, Vec<Waiter>>);
+pub(crate) struct SyncWaiters(BTreeMap<Name, Vec<Waiter>>);
 
-impl Waiters {
+impl SyncWaiters {
     pub(crate) fn add(&mut self, network: Name, waiter: Waiter) {
         for waiters in self.0.values_mut() {
             waiters.retain(|waiter| !waiter.is_closed());
@@ -22,15 +22,15 @@ impl Waiters {
         self.0.entry(network).or_default().push(waiter);
     }
 
-    pub(crate) fn synced(&mut self, network: &Name) {
-        self.answer_all(network, &Ok(()));
+    pub(crate) fn notify_synced(&mut self, network: &Name) {
+        self.notify_all(network, &Ok(()));
     }
 
-    pub(crate) fn detached(&mut self, network: &Name) {
-        self.answer_all(network, &Err(SyncError::NotAttached(network.clone())));
+    pub(crate) fn notify_detached(&mut self, network: &Name) {
+        self.notify_all(network, &Err(SyncError::NotAttached(network.clone())));
     }
 
-    fn answer_all(&mut self, network: &Name, result: &Result<(), SyncError>) {
+    fn notify_all(&mut self, network: &Name, result: &Result<(), SyncError>) {
         for waiter in self.0.remove(network).unwrap_or_default() {
             let _ = waiter.send(result.clone());
         }
@@ -46,16 +46,16 @@ mod tests {
     #[test]
     fn callers_that_went_away_are_removed() {
         let (a, b) = (Name::new("a").unwrap(), Name::new("b").unwrap());
-        let mut waiters = Waiters::default();
+        let mut waiters = SyncWaiters::default();
         for _ in 0..100 {
             waiters.add(a.clone(), oneshot::channel().0);
         }
         let (waiter, mut told) = oneshot::channel();
         waiters.add(b.clone(), waiter);
         assert!(waiters.0.keys().eq([&b]));
-        waiters.synced(&a);
+        waiters.notify_synced(&a);
         assert!(told.try_recv().is_err());
-        waiters.detached(&b);
+        waiters.notify_detached(&b);
         assert_eq!(told.try_recv().unwrap(), Err(SyncError::NotAttached(b)));
     }
 }

@@ -21,7 +21,7 @@ type ResponseReply = Reply<Result<Vec<u8>, AskError>>;
 #[derive(Default)]
 pub(super) struct Topics {
     waiting: BTreeMap<u64, ResponseReply>,
-    served: BTreeMap<Name, mpsc::Sender<IncomingRequest>>,
+    handlers: BTreeMap<Name, mpsc::Sender<IncomingRequest>>,
 }
 
 impl Topics {
@@ -30,20 +30,20 @@ impl Topics {
         topic: Name,
         queue: mpsc::Sender<IncomingRequest>,
     ) -> Result<(), ServeError> {
-        self.served.retain(|_, queue| !queue.is_closed());
-        if self.served.contains_key(&topic) {
+        self.handlers.retain(|_, queue| !queue.is_closed());
+        if self.handlers.contains_key(&topic) {
             return Err(ServeError::Served(topic));
         }
-        if self.served.len() >= MAX_TOPICS {
+        if self.handlers.len() >= MAX_TOPICS {
             return Err(ServeError::TooMany);
         }
-        self.served.insert(topic, queue);
+        self.handlers.insert(topic, queue);
         Ok(())
     }
 
     /// Queues a request for its handler; false if there is none, or if its queue is full.
     fn dispatch(&self, topic: &Name, asked: IncomingRequest) -> bool {
-        self.served.get(topic).is_some_and(|queue| queue.try_send(asked).is_ok())
+        self.handlers.get(topic).is_some_and(|queue| queue.try_send(asked).is_ok())
     }
 }
 

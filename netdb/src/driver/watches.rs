@@ -54,14 +54,14 @@ impl Watches {
         now: Now,
         filter: Filter,
     ) -> Option<(WatchId, mpsc::Receiver<Event>)> {
-        self.sweep(node);
+        self.remove_closed(node);
         if self.open.len() >= MAX_WATCHES {
             return None;
         }
         let (events, receiver) = mpsc::channel(WATCH_BUFFER);
         let id = node.watch(now, filter);
         self.open.insert(id, OpenWatch { events, sent: 0, full: None });
-        self.pump(node, id);
+        self.forward_events(node, id);
         Some((id, receiver))
     }
 
@@ -75,7 +75,7 @@ impl Watches {
     }
 
     /// Moves events from the core into a watcher's channel until the channel is full.
-    pub(crate) fn pump(&mut self, node: &mut Node, id: WatchId) {
+    pub(crate) fn forward_events(&mut self, node: &mut Node, id: WatchId) {
         let Some(open) = self.open.get_mut(&id) else { return };
         let mut closed = false;
         while open.full.is_none() && !closed {
@@ -102,7 +102,7 @@ impl Watches {
     }
 
     /// Waits until a full channel has room, or its watcher is gone.
-    pub(crate) async fn room(&mut self) -> WatchId {
+    pub(crate) async fn next_with_capacity(&mut self) -> WatchId {
         match self.full.next().await {
             Some(id) => id,
             None => std::future::pending().await,
@@ -113,7 +113,7 @@ impl Watches {
     pub(crate) fn resume(&mut self, node: &mut Node, id: WatchId) {
         if let Some(open) = self.open.get_mut(&id) {
             open.full = None;
-            self.pump(node, id);
+            self.forward_events(node, id);
         }
     }
 
@@ -138,7 +138,7 @@ impl Watches {
     }
 
     /// Closes the watches whose receiver was dropped.
-    fn sweep(&mut self, node: &mut Node) {
+    fn remove_closed(&mut self, node: &mut Node) {
         self.open.retain(|id, open| {
             let gone = open.events.is_closed();
             if gone {

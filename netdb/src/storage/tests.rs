@@ -72,7 +72,7 @@ fn a_store_is_open_once() {
 fn a_later_format_is_refused_and_left_alone() {
     let place = store(1);
     let (storage, _) = Storage::open(&place.path).unwrap();
-    write(storage.database.as_ref().unwrap(), &Batch::new(), &[(FORMAT, &[9])]).unwrap();
+    write(storage.database.as_ref().unwrap(), &Batch::new(), &[(FORMAT_KEY, &[9])]).unwrap();
     drop(storage);
     let error = Storage::open(&place.path).unwrap_err();
     assert_eq!(error, StorageError::Later { path: place.path.clone(), version: 9 });
@@ -124,7 +124,7 @@ fn overwritten_pages_are_never_read_as_something_else() {
 #[test]
 fn errors_of_the_system_are_told_apart() {
     let path = Path::new("/x");
-    let of = |kind: ErrorKind| explain_io(path, &io::Error::from(kind));
+    let of = |kind: ErrorKind| map_io_error(path, &io::Error::from(kind));
     assert_eq!(of(ErrorKind::StorageFull), StorageError::DiskFull(path.to_owned()));
     assert_eq!(of(ErrorKind::QuotaExceeded), StorageError::DiskFull(path.to_owned()));
     assert_eq!(of(ErrorKind::ReadOnlyFilesystem), StorageError::ReadOnly(path.to_owned()));

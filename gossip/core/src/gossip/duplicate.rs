@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// Flag: the sender participates in the cluster and has not fenced itself.
-const TAKES_PART: u8 = 1;
+const FLAG_PARTICIPATES: u8 = 1;
 
 /// Another node that runs with this node's keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,23 +37,23 @@ pub struct Duplicate {
 struct Frame {
     takes_part: bool,
     /// A challenge for the receiver to echo, or 0 if no response is needed.
-    number: u64,
+    challenge: u64,
     /// The receiver's echoed challenge, or 0 in the first frame.
-    repeated: u64,
+    echo: u64,
     began: Generation,
 }
 
 impl Frame {
     fn encode(&self, identity: &Identity) -> Vec<u8> {
-        let mut bytes = self.unsigned();
-        bytes.extend(identity.sign(&signed(&bytes)));
+        let mut bytes = self.encode_unsigned();
+        bytes.extend(identity.sign(&signing_input(&bytes)));
         bytes
     }
 
-    fn unsigned(&self) -> Vec<u8> {
-        let mut bytes = Vec::from([if self.takes_part { TAKES_PART } else { 0 }]);
-        bytes.extend(self.number.to_be_bytes());
-        bytes.extend(self.repeated.to_be_bytes());
+    fn encode_unsigned(&self) -> Vec<u8> {
+        let mut bytes = Vec::from([if self.takes_part { FLAG_PARTICIPATES } else { 0 }]);
+        bytes.extend(self.challenge.to_be_bytes());
+        bytes.extend(self.echo.to_be_bytes());
         varint::put(self.began.0, &mut bytes);
         bytes
     }
@@ -61,21 +61,21 @@ impl Frame {
     fn decode(bytes: &[u8], identity: &Identity) -> Option<Self> {
         let (bytes, signature) = bytes.split_last_chunk::<64>()?;
         // Both sides hold the same key, and Ed25519 is deterministic (RFC 8032): compare signatures.
-        if identity.sign(&signed(bytes)) != *signature {
+        if identity.sign(&signing_input(bytes)) != *signature {
             return None;
         }
         let ([flags], rest) = bytes.split_first_chunk()?;
-        let (number, rest) = rest.split_first_chunk()?;
-        let (repeated, mut rest) = rest.split_first_chunk()?;
+        let (challenge, rest) = rest.split_first_chunk()?;
+        let (echo, mut rest) = rest.split_first_chunk()?;
         let began = Generation(varint::take(&mut rest)?);
-        let (number, repeated) = (u64::from_be_bytes(*number), u64::from_be_bytes(*repeated));
+        let (challenge, echo) = (u64::from_be_bytes(*challenge), u64::from_be_bytes(*echo));
         // Trailing bytes are reserved for later versions.
-        Some(Self { takes_part: flags & TAKES_PART != 0, number, repeated, began })
+        Some(Self { takes_part: flags & FLAG_PARTICIPATES != 0, challenge, echo, began })
     }
 }
 
 /// Returns the message to sign: `bytes` with a domain separation prefix.
-fn signed(bytes: &[u8]) -> Vec<u8> {
+fn signing_input(bytes: &[u8]) -> Vec<u8> {
     [b"netdb duplicate", bytes].concat()
 }
 
@@ -87,8 +87,8 @@ impl Gossip {
 
     /// Asks whether a node with this node's own keys runs at `addr`; [`Output::Duplicate`] reports it.
     pub fn ask_duplicate(&mut self, addr: SocketAddr) {
-        let number = self.duplicate_challenge();
-        self.send_duplicate_frame(addr, number, 0);
+        let challenge = self.duplicate_challenge();
+        self.send_duplicate_frame(addr, challenge, 0);
     }
 
     /// Fences or unfences this node. A fenced node sends and accepts only duplicate checks, so it appears
@@ -111,11 +111,11 @@ impl Gossip {
         self.duplicate_challenge
     }
 
-    fn send_duplicate_frame(&mut self, to: SocketAddr, number: u64, repeated: u64) {
+    fn send_duplicate_frame(&mut self, to: SocketAddr, challenge: u64, echo: u64) {
         let Some(identity) = &self.identity else { return };
         let me = *self.membership.me();
         let (takes_part, began) = (!self.silent, self.began);
-        let frame = Frame { takes_part, number, repeated, began }.encode(identity);
+        let frame = Frame { takes_part, challenge, echo, began }.encode(identity);
         let mut draft = Draft::new(self.config.mtu, me.id, me.generation, 0);
         if draft.push(Kind::Duplicate as u8, &frame) {
             let key = self.keyring.primary();
@@ -137,14 +137,14 @@ impl Gossip {
         let identity = self.identity.as_ref();
         let Some(frame) = identity.and_then(|own| Frame::decode(frame.body, own)) else { return };
         let own = self.duplicate_challenge();
-        if frame.number == own || !opened.addressed {
+        if frame.challenge == own || !opened.addressed {
             // The check was sent to one of this node's own addresses.
             return;
         }
-        let is_confirmed = frame.repeated == own;
-        if frame.number != 0 {
+        let is_confirmed = frame.echo == own;
+        if frame.challenge != 0 {
             // If the duplicate is already confirmed, respond without a new challenge.
-            self.send_duplicate_frame(from, if is_confirmed { 0 } else { own }, frame.number);
+            self.send_duplicate_frame(from, if is_confirmed { 0 } else { own }, frame.challenge);
         }
         if is_confirmed {
             self.duplicate_challenge = 0;

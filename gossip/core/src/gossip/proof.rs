@@ -64,7 +64,7 @@ impl Gossip {
         for EarlyPacket { from, mut bytes, .. } in waited {
             self.receive(now, from, &mut bytes);
         }
-        self.route_outputs();
+        self.dispatch_outputs();
     }
 
     /// Whether traffic to or from `id` is waiting for that node's public keys.
@@ -88,7 +88,7 @@ impl Gossip {
         self.links.part(id);
         self.early.retain(|early| early.sender != id);
         self.membership.exclude(now.mono, id);
-        self.route_outputs();
+        self.dispatch_outputs();
     }
 
     /// Sends an introduction with the caller's `body` to `addr`. `asks` requests an introduction in return.
@@ -103,7 +103,7 @@ impl Gossip {
     ) {
         if self.silent
             || to
-                .is_some_and(|id| !self.may_contact(addr) || !self.introduced.is_over(now.mono, id))
+                .is_some_and(|id| !self.may_contact(addr) || !self.introduction_limiter.is_over(now.mono, id))
         {
             return;
         }
@@ -127,7 +127,7 @@ impl Gossip {
         let known = self.membership.view().get(id).map(|known| known.member);
         let unknown = Member { id, generation: Generation(0), revision: 0, addr };
         self.membership.announce(Member { addr, ..known.unwrap_or(unknown) });
-        self.route_outputs();
+        self.dispatch_outputs();
     }
 
     /// Decrypts a packet that this node sealed for `to`, so that simulators can inspect traffic.
@@ -170,7 +170,7 @@ impl Gossip {
         if let Some(key) = self.links.shared_key((me, sender), key) {
             return Some(packet::open_between(bytes, self.cluster, me, key));
         }
-        if self.version >= SIGNED_SINCE && !packet::has_pass(bytes, self.cluster, me, key) {
+        if self.version >= SIGNED_SINCE && !packet::has_cluster_key_proof(bytes, self.cluster, me, key) {
             // Older protocol versions don't send the pass (the proof of the cluster key). Request the
             // sender's public keys, so that its next packet can be decrypted.
             self.outputs.push_back(Output::KeysWanted { of: sender, addr: None });

@@ -61,7 +61,7 @@ impl Gossip {
             return Ok(None);
         }
         if opened.proven || opened.version < PROVEN_SINCE {
-            self.admit(now, from, &opened)?;
+            self.check_replay(now, from, &opened)?;
         }
         Ok(Some(opened).filter(|_| !self.silent))
     }
@@ -73,13 +73,13 @@ impl Gossip {
         if opened.version > version {
             self.outputs.push_back(Output::NewerVersion(opened.version));
         }
-        opened.version < version && now.mono >= self.grace_ends
+        opened.version < version && now.mono >= self.version_grace_end
     }
 
     /// Rejects replayed packets, and packets from an earlier generation of the sender.
-    fn admit(&mut self, now: Now, from: SocketAddr, opened: &Opened) -> Result<(), DropReason> {
+    fn check_replay(&mut self, now: Now, from: SocketAddr, opened: &Opened) -> Result<(), DropReason> {
         let (id, generation) = (opened.sender, opened.generation);
-        if !opened.addressed && !all_announces(opened.frames.clone()) {
+        if !opened.addressed && !has_only_announcements(opened.frames.clone()) {
             return Err(DropReason::Unaddressed);
         }
         let known = self.membership.view().get(id).map(|known| known.member.generation);
@@ -102,7 +102,7 @@ impl Gossip {
             membership = true;
             self.membership.handle_frame(now.mono, id, opened.generation, frame.body);
         }
-        self.membership.heard(id);
+        self.membership.record_packet_from(id);
         let state = self.membership.view().get(id).map(|known| known.state);
         if state == Some(MemberState::Down) {
             self.stats.from_down += 1;
@@ -115,7 +115,7 @@ impl Gossip {
                 return;
             }
         }
-        self.links.handled(id, opened.number);
+        self.links.mark_handled(id, opened.number);
         self.handle_frames(now, id, opened.frames.clone());
     }
 
@@ -153,6 +153,6 @@ impl Gossip {
 }
 
 /// Announcements are the only frames allowed in an unaddressed packet.
-fn all_announces(mut frames: Frames) -> bool {
+fn has_only_announcements(mut frames: Frames) -> bool {
     frames.all(|frame| frame.kind == Kind::Membership as u8 && membership::is_announce(frame.body))
 }

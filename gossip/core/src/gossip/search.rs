@@ -15,7 +15,7 @@ impl Gossip {
         }
         let (me, number) = (*self.membership.me(), self.links.next_broadcast_number());
         let mut draft = Draft::new(self.config.mtu, me.id, me.generation, number);
-        if draft.push(Kind::Membership as u8, &self.membership.announcement()) {
+        if draft.push(Kind::Membership as u8, &self.membership.encode_announcement()) {
             let draft = draft.of_version(self.version);
             let bytes = draft.seal(self.keyring.primary(), self.cluster, None, &mut *self.entropy);
             self.outputs.push_back(Output::Packet { to: addr, bytes });

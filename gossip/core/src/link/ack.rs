@@ -20,38 +20,38 @@ pub(crate) struct Received {
     largest: u64,
     /// Bit `i` of the two words together is set if packet `largest - 1 - i` arrived. (A `u128` would be
     /// aligned to 16 bytes and leave padding between the other fields.)
-    below: [u64; 2],
-    any: bool,
+    bitmap: [u64; 2],
+    has_packets: bool,
 }
 
 impl Received {
     pub(crate) fn insert(&mut self, number: u64) {
-        let below = from_halves(self.below);
-        if !self.any {
-            *self = Self { largest: number, below: [0; 2], any: true };
+        let bitmap = from_halves(self.bitmap);
+        if !self.has_packets {
+            *self = Self { largest: number, bitmap: [0; 2], has_packets: true };
         } else if number > self.largest {
             let ahead = number - self.largest;
             let shift = |bits: u128, by: u64| {
                 u32::try_from(by).ok().and_then(|by| bits.checked_shl(by)).unwrap_or(0)
             };
-            self.below = halves(shift(below, ahead) | shift(1, ahead - 1));
+            self.bitmap = to_halves(shift(bitmap, ahead) | shift(1, ahead - 1));
             self.largest = number;
         } else if number < self.largest && self.largest - number <= ACK_RANGE {
-            self.below = halves(below | 1 << (self.largest - number - 1));
+            self.bitmap = to_halves(bitmap | 1 << (self.largest - number - 1));
         }
     }
 
     pub(crate) fn put_ack(&self, sender: Generation, to: &mut Vec<u8>) {
         to.push(generation_byte(sender));
         varint::put(self.largest, to);
-        let [low, high] = halves(!from_halves(self.below) & numbers_below(self.largest));
+        let [low, high] = to_halves(!from_halves(self.bitmap) & mask_below(self.largest));
         varint::put(low, to);
         varint::put(high, to);
     }
 }
 
 /// Returns the bitmask of the valid packet numbers below `largest`. Packet numbers start at 1.
-fn numbers_below(largest: u64) -> u128 {
+fn mask_below(largest: u64) -> u128 {
     let count = largest.saturating_sub(1);
     if count >= ACK_RANGE { u128::MAX } else { (1 << count) - 1 }
 }
@@ -62,7 +62,7 @@ fn generation_byte(generation: Generation) -> u8 {
 }
 
 #[allow(clippy::cast_possible_truncation)] // the halves are meant
-fn halves(bits: u128) -> [u64; 2] {
+fn to_halves(bits: u128) -> [u64; 2] {
     [bits as u64, (bits >> 64) as u64]
 }
 

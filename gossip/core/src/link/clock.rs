@@ -44,27 +44,27 @@ pub(crate) fn probe_timestamp(body: &[u8]) -> Option<u64> {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Clock {
     /// The wall-clock (t1) and monotonic send times of the outstanding probe.
-    outstanding: Option<(u64, Time)>,
+    pending_probe: Option<(u64, Time)>,
     last_probe: Option<Time>,
-    ahead: Option<ClockOffset>,
+    peer_offset: Option<ClockOffset>,
     /// The peer's unanswered probe: its send timestamp (t1) and its arrival time (t2).
     reply: Option<(u64, Wall)>,
 }
 
 impl Clock {
     /// Whether to probe again; `pause` is the minimum time between two probes.
-    pub(crate) fn probe_due(&self, now: Time, pause: Duration) -> bool {
-        let pause = if self.ahead.is_some() { pause * MEASURED_INTERVAL_FACTOR } else { pause };
+    pub(crate) fn is_probe_due(&self, now: Time, pause: Duration) -> bool {
+        let pause = if self.peer_offset.is_some() { pause * MEASURED_INTERVAL_FACTOR } else { pause };
         self.last_probe.is_none_or(|last| now >= last + pause)
     }
 
-    pub(crate) fn reply_due(&self) -> bool {
+    pub(crate) fn has_pending_reply(&self) -> bool {
         self.reply.is_some()
     }
 
     /// Starts a time probe and returns its frame body.
     pub(crate) fn probe(&mut self, now: Now) -> [u8; 8] {
-        self.outstanding = Some((now.wall.0, now.mono));
+        self.pending_probe = Some((now.wall.0, now.mono));
         self.last_probe = Some(now.mono);
         now.wall.0.to_le_bytes()
     }
@@ -90,19 +90,19 @@ impl Clock {
         let (t1, mut rest) = body.split_first_chunk::<8>()?;
         let outbound = unzigzag(varint::take(&mut rest)?);
         let held = Duration::from_micros(varint::take(&mut rest)?);
-        let (asked, at) = self.outstanding.filter(|(asked, _)| asked.to_le_bytes() == *t1)?;
+        let (asked, at) = self.pending_probe.filter(|(asked, _)| asked.to_le_bytes() == *t1)?;
         let rtt = now.mono.since(at).checked_sub(held).filter(|_| rest.is_empty())?;
-        self.outstanding = None;
+        self.pending_probe = None;
         let half = i64::try_from(micros(rtt / 2)).unwrap_or(i64::MAX);
         let offset = outbound.saturating_sub(half);
         let sent = Now { mono: at, wall: Wall(asked) };
-        self.ahead = Some(ClockOffset { micros: offset.saturating_add(skew(sent)), at: now.mono });
+        self.peer_offset = Some(ClockOffset { micros: offset.saturating_add(skew(sent)), at: now.mono });
         Some(rtt)
     }
 
     /// The most recently measured offset of the peer's clock.
-    pub(crate) fn ahead(&self) -> Option<ClockOffset> {
-        self.ahead
+    pub(crate) fn offset(&self) -> Option<ClockOffset> {
+        self.peer_offset
     }
 
     /// Discards all state, because the peer's clock may be different after a restart.
@@ -140,10 +140,10 @@ mod tests {
         // 2 ms there, 1 ms held, 2 ms back; the peer's clock is 3 s behind.
         there.handle_probe(at(9, 2_002_000), &question).unwrap();
         let reply = there.take_reply(at(9, 2_003_000)).unwrap();
-        assert!(!there.reply_due());
+        assert!(!there.has_pending_reply());
         let now = at(6_000, 5_005_000);
         assert_eq!(here.handle_reply(now, &reply), Some(Duration::from_millis(4)));
-        let offset = |clock: &Clock, now| clock.ahead().map(|ahead| ahead.micros - skew(now));
+        let offset = |clock: &Clock, now| clock.offset().map(|ahead| ahead.micros - skew(now));
         assert_eq!(offset(&here, now), Some(-3_000_000));
         assert_eq!(offset(&here, at(7_000, 9_006_000)), Some(-7_000_000));
         assert_eq!(here.handle_reply(now, &reply), None, "answered once");

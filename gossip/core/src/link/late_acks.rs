@@ -6,7 +6,7 @@ use super::ack::Ack;
 use crate::time::Time;
 
 /// Maximum number of timed-out packets tracked. At the limit, every other entry is dropped.
-const MAX_TRACKED: usize = 8;
+const MAX_TRACKED_PACKETS: usize = 8;
 
 /// Send times of packets that timed out, by packet number.
 #[derive(Debug, Default)]
@@ -14,7 +14,7 @@ pub(super) struct LateAcks(BTreeMap<u64, Time>);
 
 impl LateAcks {
     pub(super) fn add(&mut self, number: u64, sent: Time) {
-        if self.0.len() >= MAX_TRACKED {
+        if self.0.len() >= MAX_TRACKED_PACKETS {
             let mut kept = false;
             self.0.retain(|_, _| {
                 kept = !kept;
@@ -25,7 +25,7 @@ impl LateAcks {
     }
 
     /// Counts the timed-out packets that `ack` covers, excluding its largest packet number.
-    pub(super) fn covered_earlier(&self, ack: &Ack) -> u32 {
+    pub(super) fn count_acked_below_largest(&self, ack: &Ack) -> u32 {
         self.0.range(..ack.largest).map(|(number, _)| u32::from(ack.covers(*number))).sum()
     }
 
@@ -34,7 +34,7 @@ impl LateAcks {
     ///
     /// A slow peer acknowledges many packets at once. If `largest` is no longer tracked, the send time of the
     /// next tracked packet is used.
-    pub(super) fn confirmed(&mut self, largest: u64) -> Option<Time> {
+    pub(super) fn take_send_time(&mut self, largest: u64) -> Option<Time> {
         self.0 = self.0.split_off(&largest);
         let left = self.0.first_key_value().map(|(_, sent)| *sent);
         self.0.remove(&largest);
@@ -53,15 +53,15 @@ mod tests {
     #[test]
     fn a_late_ack_uses_the_send_time_of_the_next_known_packet() {
         let mut late = LateAcks::default();
-        assert_eq!(late.confirmed(7), None);
+        assert_eq!(late.take_send_time(7), None);
         (10..=100).for_each(|number| late.add(number, Time(number * 10)));
-        assert!(late.0.len() <= MAX_TRACKED);
-        let left = late.confirmed(50).unwrap();
+        assert!(late.0.len() <= MAX_TRACKED_PACKETS);
+        let left = late.take_send_time(50).unwrap();
         assert!((Time(500)..=Time(1000)).contains(&left), "{left:?}");
-        assert_eq!(late.confirmed(100), Some(Time(1000)), "the last is always there");
-        assert_eq!(late.confirmed(100), None, "and counts once");
+        assert_eq!(late.take_send_time(100), Some(Time(1000)), "the last is always there");
+        assert_eq!(late.take_send_time(100), None, "and counts once");
         late.add(101, Time(2000));
-        assert_eq!(late.confirmed(102), None, "what came in time says nothing of those before");
+        assert_eq!(late.take_send_time(102), None, "what came in time says nothing of those before");
         assert!(late.0.is_empty());
     }
 }

@@ -9,7 +9,7 @@ use super::clock::{ClockOffset, MAX_AGE};
 use crate::time::Time;
 
 /// Maximum number of outdated measurements kept in `by_age` beside the current ones.
-const MAX_STALE: usize = 64;
+const MAX_STALE_SAMPLES: usize = 64;
 
 /// The current clock offsets of all members, sorted. Peer IDs are not stored, because equal measurements are
 /// interchangeable.
@@ -56,7 +56,7 @@ impl Offsets {
 
     fn index_by_age(&mut self, ahead: ClockOffset) {
         self.by_age.push_back((ahead.at, ahead.micros));
-        if self.by_age.len() > 2 * self.by_value.len() + MAX_STALE {
+        if self.by_age.len() > 2 * self.by_value.len() + MAX_STALE_SAMPLES {
             self.by_age = self.by_value.iter().map(|(micros, at)| (*at, *micros)).collect();
             self.by_age.make_contiguous().sort_unstable();
         }
@@ -145,7 +145,7 @@ mod tests {
             let new = Some(ClockOffset { micros: 5, at: Time(at) });
             offsets.replace(last, new);
             last = new;
-            assert!(offsets.by_age.len() <= 2 * offsets.by_value.len() + MAX_STALE);
+            assert!(offsets.by_age.len() <= 2 * offsets.by_value.len() + MAX_STALE_SAMPLES);
         }
         assert_eq!(offsets.median(Time(9_999), 0), 3);
         assert_eq!(offsets.median(Time(1) + MAX_AGE, 0), 2, "the first is too old");

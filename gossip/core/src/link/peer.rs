@@ -16,7 +16,7 @@ use crate::{
     config::Config,
     identity::Generation,
     membership::{Member, Outgoing},
-    packet::{Draft, Pair, ReplayWindow},
+    packet::{Draft, PairwiseKeys, ReplayWindow},
     stats::LinkStats,
     time::{Now, Time},
 };
@@ -25,7 +25,7 @@ use crate::{
 /// start of a burst, and packets queued there count as lost.
 const MIN_WINDOW: u32 = 8;
 /// Maximum number of membership messages queued for one peer. On overflow, the oldest is dropped.
-pub(crate) const MAX_MESSAGES: usize = 64;
+pub(crate) const MAX_QUEUED_MESSAGES: usize = 64;
 
 /// Timeouts in a row before a frame is reported late, so that its sender may take another path while
 /// retransmission goes on. If the peer was unresponsive before, the first timeout is enough.
@@ -49,7 +49,7 @@ const MIN_ACK_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Scheduling state of the next ack to the peer.
 #[derive(Clone, Copy, Debug, Default)]
-struct AckDue {
+struct AckSchedule {
     now: bool,
     /// Deadline of a delayed ack, which is sent alone unless an earlier packet carries it.
     later: Option<Time>,
@@ -58,7 +58,7 @@ struct AckDue {
 
 /// Frames of packets whose retransmission timeout expired.
 #[derive(Debug, Default)]
-pub(crate) struct Overdue {
+pub(crate) struct OverdueFrames {
     /// Frames that are still being retransmitted.
     pub(crate) late: Vec<Item>,
     /// Frames that exceeded the retry limit.
@@ -68,21 +68,21 @@ pub(crate) struct Overdue {
 #[derive(Debug)]
 pub(crate) struct Peer {
     /// The secret shared with the peer, from which the key of their packets is derived.
-    pub(crate) pair: Option<Pair>,
+    pub(crate) pair: Option<PairwiseKeys>,
     /// Whether the peer has sent a packet that was authenticated with the pairwise key.
     pub(crate) proven: bool,
     /// The peer's generation, once it has sent anything.
     pub(crate) generation: Option<Generation>,
-    pub(crate) seen: ReplayWindow,
+    pub(crate) replay_window: ReplayWindow,
     received: Received,
-    ack: AckDue,
+    ack: AckSchedule,
     /// Source address of the peer's last packet. Replies to non-members are sent there.
     pub(crate) source: Option<SocketAddr>,
     pub(crate) last_heard: Time,
     /// When the first request since `last_heard` was sent.
     unanswered_since: Option<Time>,
     /// Whether to probe the peer's addresses even if there is nothing else to send.
-    pub(crate) route_probe_due: bool,
+    pub(crate) needs_route_probe: bool,
     /// Whether the peer is a member. Links to non-members may be dropped to make room.
     pub(crate) member: bool,
     pub(crate) next_number: u64,
@@ -98,7 +98,7 @@ pub(crate) struct Peer {
     /// The peer's current contribution to the median clock offset.
     pub(crate) counted_offset: Option<ClockOffset>,
     /// This peer's current key in `Links::deadlines`.
-    pub(crate) indexed_at: Option<Time>,
+    pub(crate) indexed_deadline: Option<Time>,
 }
 
 impl Peer {
@@ -107,13 +107,13 @@ impl Peer {
             pair: None,
             proven: false,
             generation: None,
-            seen: ReplayWindow::new(),
+            replay_window: ReplayWindow::new(),
             received: Received::default(),
-            ack: AckDue::default(),
+            ack: AckSchedule::default(),
             source: None,
             last_heard: Time::default(),
             unanswered_since: None,
-            route_probe_due: false,
+            needs_route_probe: false,
             member,
             next_number,
             traffic: None,
@@ -124,19 +124,19 @@ impl Peer {
             late_acks: LateAcks::default(),
             clock: Clock::default(),
             counted_offset: None,
-            indexed_at: None,
+            indexed_deadline: None,
         }
     }
 
     /// Records the time and source of a packet that passed the replay window.
-    pub(crate) fn note(&mut self, now: Time, from: SocketAddr) {
+    pub(crate) fn record_arrival(&mut self, now: Time, from: SocketAddr) {
         self.last_heard = now;
         self.unanswered_since = None;
         self.source = Some(from);
     }
 
     /// Records that the frames of this packet were handled: it may be acknowledged.
-    pub(crate) fn handled(&mut self, number: u64) {
+    pub(crate) fn mark_handled(&mut self, number: u64) {
         self.received.insert(number);
     }
 
@@ -144,9 +144,9 @@ impl Peer {
     pub(crate) fn restart(&mut self, generation: Generation) -> Vec<Item> {
         let first = self.generation.is_none();
         self.generation = Some(generation);
-        self.seen = ReplayWindow::new();
+        self.replay_window = ReplayWindow::new();
         self.received = Received::default();
-        self.ack = AckDue::default();
+        self.ack = AckSchedule::default();
         if first {
             return Vec::new();
         }
@@ -188,7 +188,7 @@ impl Peer {
     pub(crate) fn push_message(&mut self, message: Outgoing, config: &Config) -> bool {
         let messages = &mut self.traffic(config).messages;
         messages.push_back(message);
-        let full = messages.len() > MAX_MESSAGES;
+        let full = messages.len() > MAX_QUEUED_MESSAGES;
         if full {
             messages.pop_front();
         }
@@ -223,12 +223,12 @@ impl Peer {
     pub(crate) fn is_ready(&self) -> bool {
         let waits = |traffic: &Traffic| {
             !traffic.messages.is_empty()
-                || !traffic.plain.is_empty()
-                || (!traffic.acked.is_empty() && traffic.window_open(self.window))
+                || !traffic.unreliable.is_empty()
+                || (!traffic.reliable.is_empty() && traffic.is_window_open(self.window))
         };
         self.ack.now
-            || self.route_probe_due
-            || self.clock.reply_due()
+            || self.needs_route_probe
+            || self.clock.has_pending_reply()
             || self.traffic.as_ref().is_some_and(|t| waits(t))
     }
 
@@ -269,7 +269,7 @@ impl Peer {
             self.unanswered_since.get_or_insert(now.mono);
         }
         if addr == Some(to) {
-            if expects_reply && self.clock.probe_due(now.mono, config.probe_period) {
+            if expects_reply && self.clock.is_probe_due(now.mono, config.probe_period) {
                 self.pack_time_probe(now, &mut draft);
             }
             self.pack_frames(now, &mut draft, (config, others), stats);
@@ -288,7 +288,7 @@ impl Peer {
             self.received.put_ack(self.generation.unwrap_or_default(), &mut body);
             if draft.push(Kind::Ack as u8, &body) {
                 self.ack =
-                    AckDue { next_ack_only_at: now.mono + MIN_ACK_INTERVAL, ..AckDue::default() };
+                    AckSchedule { next_ack_only_at: now.mono + MIN_ACK_INTERVAL, ..AckSchedule::default() };
             }
         }
         if let Some(body) = self.clock.take_reply(now) {
@@ -312,7 +312,7 @@ impl Peer {
     }
 
     /// Builds a packet that contains only the pending time reply, if there is one.
-    pub(crate) fn time_reply(&mut self, now: Now, me: &Member, config: &Config) -> Option<Draft> {
+    pub(crate) fn time_reply_packet(&mut self, now: Now, me: &Member, config: &Config) -> Option<Draft> {
         let body = self.clock.take_reply(now)?;
         Some(self.single_frame_packet(me, config, Kind::TimeReply, &body))
     }
@@ -353,28 +353,28 @@ impl Peer {
     ) {
         let mut items = Vec::new();
         let Some(traffic) = &mut self.traffic else { return };
-        if traffic.window_open(self.window) {
-            draft.fill(&mut [&mut traffic.acked], |_, item| items.push(item));
+        if traffic.is_window_open(self.window) {
+            draft.fill(&mut [&mut traffic.reliable], |_, item| items.push(item));
         }
-        draft.fill(&mut [&mut traffic.plain], |_, _| {});
+        draft.fill(&mut [&mut traffic.unreliable], |_, _| {});
         if items.is_empty() {
             return;
         }
-        if self.clock.probe_due(now.mono, config.probe_period) {
+        if self.clock.is_probe_due(now.mono, config.probe_period) {
             self.pack_time_probe(now, draft);
         }
-        let tries = items.iter().map(|item| item.tries).max().unwrap_or(0);
-        let repeated = items.iter().filter(|item| item.tries > 0).count() as u64;
+        let retries = items.iter().map(|item| item.retries).max().unwrap_or(0);
+        let repeated = items.iter().filter(|item| item.retries > 0).count() as u64;
         stats.frames_repeated += repeated;
         stats.frames_sent += items.len() as u64 - repeated;
-        let deadline = now.mono + self.rtt.timeout(self.backoff.max(tries), others, config);
+        let deadline = now.mono + self.rtt.timeout(self.backoff.max(retries), others, config);
         let flight = InFlight { sent: now.mono, deadline, items };
         let number = self.next_number;
         self.traffic(config).add_in_flight(number, flight);
     }
 
     /// Handles an ack; `false` if it is for packets never sent.
-    pub(crate) fn acked(
+    pub(crate) fn on_ack(
         &mut self,
         now: Time,
         ack: &Ack,
@@ -398,8 +398,8 @@ impl Peer {
             }
         }
         // A busy peer confirms a packet together with its retransmissions. None of them was lost.
-        let mut not_lost = self.late_acks.covered_earlier(ack);
-        if let Some(sent) = self.late_acks.confirmed(ack.largest) {
+        let mut not_lost = self.late_acks.count_acked_below_largest(ack);
+        if let Some(sent) = self.late_acks.take_send_time(ack.largest) {
             // A slow peer needs a longer timeout, not more retransmissions. But one late ack may come
             // from a pause, so the sample is bounded.
             let most = self.rtt.timeout(0, &Rtt::default(), config) * MAX_LATE_SAMPLE_RTOS;
@@ -430,11 +430,11 @@ impl Peer {
     }
 
     /// Expires overdue packets: their frames are queued again or lost.
-    pub(crate) fn expire(&mut self, now: Time, config: &Config) -> Overdue {
+    pub(crate) fn expire_packets(&mut self, now: Time, config: &Config) -> OverdueFrames {
         if self.ack.later.take_if(|at| *at <= now).is_some() {
             self.ack.now = true;
         }
-        let mut overdue = Overdue::default();
+        let mut overdue = OverdueFrames::default();
         let Some(traffic) = &mut self.traffic else { return overdue };
         let late = traffic.flight.iter().filter(|(_, flight)| flight.deadline <= now);
         let over: Vec<u64> = late.map(|(number, _)| *number).collect();
@@ -448,15 +448,15 @@ impl Peer {
             self.loss += (LOSS_SCALE - self.loss) >> LOSS_SHIFT;
             self.late_acks.add(number, flight.sent);
             for mut item in flight.items.into_iter().rev() {
-                item.tries += 1;
-                if item.tries > config.max_retries {
+                item.retries += 1;
+                if item.retries > config.max_retries {
                     overdue.lost.push(item);
                 } else {
-                    if !item.reported_late && item.tries.max(self.backoff) >= TIMEOUTS_UNTIL_LATE {
+                    if !item.reported_late && item.retries.max(self.backoff) >= TIMEOUTS_UNTIL_LATE {
                         item.reported_late = true;
                         overdue.late.push(item.clone());
                     }
-                    traffic.acked.requeue(item);
+                    traffic.reliable.requeue(item);
                 }
             }
         }

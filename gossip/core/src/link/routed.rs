@@ -33,19 +33,19 @@ impl Links {
     /// Schedules the address probes that are due. This can't depend on gossip traffic, because other users of
     /// the address may be busy while gossip is idle.
     pub(crate) fn review_routes(&mut self, now: Time) {
-        for id in self.routes.due(now) {
+        for id in self.routes.peers_to_probe(now) {
             self.schedule_route_probe(id, true);
         }
     }
 
     fn schedule_route_probe(&mut self, id: NodeId, is_member: bool) {
-        self.peer(id, is_member).route_probe_due = true;
+        self.peer(id, is_member).needs_route_probe = true;
         self.reindex(id);
     }
 
     /// Resets the address selection after a peer's advertised address changed.
-    pub(crate) fn moved(&mut self, id: NodeId) {
-        self.routes.moved(id);
+    pub(crate) fn reset_route(&mut self, id: NodeId) {
+        self.routes.reset_route(id);
     }
 
     pub(crate) fn poll_rerouted(&mut self) -> Option<(NodeId, bool)> {
@@ -54,7 +54,7 @@ impl Links {
 
     /// Builds the reply to a probe whose source is not the peer's current destination address. The reply goes
     /// to that source, because the peer may be probing after the current path failed.
-    pub(super) fn answer_probe(
+    pub(super) fn reply_to_probe(
         &mut self,
         now: Now,
         me: &Member,
@@ -64,11 +64,11 @@ impl Links {
         let used = self.routes.of(id).unwrap_or(advertised);
         let peer = self.peers.get_mut(&id)?;
         let source = peer.source.filter(|source| *source != used)?;
-        Some((source, peer.time_reply(now, me, &self.config)?))
+        Some((source, peer.time_reply_packet(now, me, &self.config)?))
     }
 
     pub(super) fn select_route(&mut self, now: Time, id: NodeId) {
-        if let Some(is_lost) = self.routes.settle(now, id) {
+        if let Some(is_lost) = self.routes.select_best(now, id) {
             self.rerouted.push_back((id, is_lost));
         }
     }

@@ -28,18 +28,18 @@ pub(crate) struct Routes(BTreeMap<NodeId, Route>);
 
 #[derive(Debug, Default)]
 struct Route {
-    further: Vec<SocketAddr>,
+    extra_addrs: Vec<SocketAddr>,
     /// The peer's advertised address during the latest round.
     advertised: Option<SocketAddr>,
     /// The address in use, if it differs from the advertised address.
     selected: Option<SocketAddr>,
     /// The addresses of the latest probe round, each with the timestamp that identifies its probe.
-    tried: Vec<(SocketAddr, u64)>,
-    /// Number of addresses in `tried` that have not been probed yet.
+    candidates: Vec<(SocketAddr, u64)>,
+    /// Number of addresses in `candidates` that have not been probed yet.
     unprobed: usize,
-    /// Index in `tried` of the most preferred address that responded.
-    answered: Option<usize>,
-    began: Option<Time>,
+    /// Index in `candidates` of the most preferred address that responded.
+    best_reply: Option<usize>,
+    round_start: Option<Time>,
     /// Number of consecutive rounds in which the preferred address did not respond.
     failed_rounds: u32,
 }
@@ -63,21 +63,21 @@ impl Routes {
     }
 
     /// Replaces the additional addresses of a node.
-    pub(crate) fn set_further(&mut self, id: NodeId, mut further: Vec<SocketAddr>) {
-        further.truncate(MAX_FURTHER);
-        if self.0.get(&id).map(|route| &*route.further).unwrap_or_default() == further {
+    pub(crate) fn set_further(&mut self, id: NodeId, mut extra_addrs: Vec<SocketAddr>) {
+        extra_addrs.truncate(MAX_FURTHER);
+        if self.0.get(&id).map(|route| &*route.extra_addrs).unwrap_or_default() == extra_addrs {
             return;
         }
         self.0.remove(&id);
-        if !further.is_empty() {
-            self.0.insert(id, Route { further, ..Route::default() });
+        if !extra_addrs.is_empty() {
+            self.0.insert(id, Route { extra_addrs, ..Route::default() });
         }
     }
 
     /// Resets the selection after a peer's advertised address changed.
-    pub(crate) fn moved(&mut self, id: NodeId) {
+    pub(crate) fn reset_route(&mut self, id: NodeId) {
         if let Some(route) = self.0.get_mut(&id) {
-            *route = Route { further: core::mem::take(&mut route.further), ..Route::default() };
+            *route = Route { extra_addrs: core::mem::take(&mut route.extra_addrs), ..Route::default() };
         }
     }
 
@@ -85,10 +85,10 @@ impl Routes {
     /// whether one was in use.
     pub(crate) fn fail(&mut self, id: NodeId) -> bool {
         let is_further =
-            |route: &Route| route.selected.is_some_and(|at| route.further.contains(&at));
+            |route: &Route| route.selected.is_some_and(|at| route.extra_addrs.contains(&at));
         let was_used = self.0.get(&id).is_some_and(is_further);
         if was_used {
-            self.moved(id);
+            self.reset_route(id);
         }
         was_used
     }
@@ -106,49 +106,49 @@ impl Routes {
         }
         let route = self.0.entry(id).or_default();
         if route.unprobed == 0 {
-            if !route.is_due(now.mono, is_silent) {
+            if !route.is_round_due(now.mono, is_silent) {
                 return None;
             }
-            let mut all = route.further.clone();
+            let mut all = route.extra_addrs.clone();
             for address in [Some(advertised), elsewhere, route.selected].into_iter().flatten() {
                 if !all.contains(&address) {
                     all.push(address);
                 }
             }
-            let is_first = route.answered == Some(0);
+            let is_first = route.best_reply == Some(0);
             route.failed_rounds =
                 if is_first || is_silent { 0 } else { route.failed_rounds.saturating_add(1) };
             let times = (now.wall.0..).skip(1);
-            route.tried = all.into_iter().zip(times).collect();
+            route.candidates = all.into_iter().zip(times).collect();
             route.advertised = Some(advertised);
-            (route.unprobed, route.answered, route.began) =
-                (route.tried.len(), None, Some(now.mono));
+            (route.unprobed, route.best_reply, route.round_start) =
+                (route.candidates.len(), None, Some(now.mono));
         }
         // Probe the preferred address last. If several probes arrive together, the peer replies only to the
         // last.
         route.unprobed -= 1;
-        route.tried.get(route.unprobed).copied()
+        route.candidates.get(route.unprobed).copied()
     }
 
     /// Records a probe reply. Returns `None` if it matches no probe of the latest round.
-    pub(crate) fn answered(&mut self, id: NodeId, time: u64) -> Option<()> {
+    pub(crate) fn on_reply(&mut self, id: NodeId, time: u64) -> Option<()> {
         let route = self.0.get_mut(&id)?;
-        let place = route.tried.iter().position(|(_, sent)| *sent == time)?;
-        route.answered = Some(route.answered.map_or(place, |first| first.min(place)));
+        let place = route.candidates.iter().position(|(_, sent)| *sent == time)?;
+        route.best_reply = Some(route.best_reply.map_or(place, |first| first.min(place)));
         Some(())
     }
 
     /// Returns the peers that are due for a probe round or an address switch.
-    pub(crate) fn due(&self, now: Time) -> Vec<NodeId> {
-        let is_due = |route: &Route| route.unprobed == 0 && route.is_due(now, false);
+    pub(crate) fn peers_to_probe(&self, now: Time) -> Vec<NodeId> {
+        let is_round_due = |route: &Route| route.unprobed == 0 && route.is_round_due(now, false);
         let due =
-            self.0.iter().filter(|(_, route)| is_due(route) || route.better_address(now).is_some());
+            self.0.iter().filter(|(_, route)| is_round_due(route) || route.better_address(now).is_some());
         due.map(|(id, _)| *id).collect()
     }
 
     /// Switches to the most preferred address that responded. If the address changed, returns whether the
     /// previous address stopped responding.
-    pub(crate) fn settle(&mut self, now: Time, id: NodeId) -> Option<bool> {
+    pub(crate) fn select_best(&mut self, now: Time, id: NodeId) -> Option<bool> {
         let route = self.0.get_mut(&id)?;
         let (better, is_lost) = route.better_address(now)?;
         route.selected = Some(better).filter(|better| Some(*better) != route.advertised);
@@ -160,25 +160,25 @@ impl Route {
     /// Returns the address to switch to, and whether the current address has failed. The current address gets
     /// [`FAILOVER_DELAY`] to respond.
     fn better_address(&self, now: Time) -> Option<(SocketAddr, bool)> {
-        let place = self.answered?;
-        let (first, _) = *self.tried.get(place)?;
+        let place = self.best_reply?;
+        let (first, _) = *self.candidates.get(place)?;
         let used = self.selected.or(self.advertised)?;
-        let used_place = self.tried.iter().position(|(address, _)| *address == used);
+        let used_place = self.candidates.iter().position(|(address, _)| *address == used);
         let is_lost = used_place.is_none_or(|used| used < place);
-        let may_answer = is_lost && self.began.is_some_and(|began| now < began + FAILOVER_DELAY);
+        let may_answer = is_lost && self.round_start.is_some_and(|start| now < start + FAILOVER_DELAY);
         (first != used && !may_answer).then_some((first, is_lost))
     }
 
-    fn is_due(&self, now: Time, is_silent: bool) -> bool {
-        let Some(began) = self.began else { return true };
-        let pause = match self.answered {
+    fn is_round_due(&self, now: Time, is_silent: bool) -> bool {
+        let Some(round_start) = self.round_start else { return true };
+        let pause = match self.best_reply {
             _ if is_silent => MIN_PROBE_INTERVAL,
             Some(0) => return false,
             _ => MIN_PROBE_INTERVAL
                 .saturating_mul(1 << self.failed_rounds.min(6))
                 .min(MAX_PROBE_INTERVAL),
         };
-        now >= began + pause
+        now >= round_start + pause
     }
 }
 
@@ -198,7 +198,7 @@ mod tests {
     }
 
     /// Runs a probe round in which these addresses answer; returns the address in use afterwards.
-    fn tried(routes: &mut Routes, ms: u64, silent: bool, answers: &[u8]) -> (usize, SocketAddr) {
+    fn round(routes: &mut Routes, ms: u64, silent: bool, answers: &[u8]) -> (usize, SocketAddr) {
         let peer = Peer { id: ID, advertised: at(9), source: Some(at(7)), is_silent: silent };
         let mut probes = Vec::new();
         while let Some(probe) = routes.probe(now(ms), peer) {
@@ -206,45 +206,45 @@ mod tests {
         }
         for (address, time) in &probes {
             if answers.iter().any(|last| at(*last) == *address) {
-                routes.answered(ID, *time).unwrap();
-                routes.settle(now(ms + 1).mono, ID);
+                routes.on_reply(ID, *time).unwrap();
+                routes.select_best(now(ms + 1).mono, ID);
             }
         }
-        routes.settle(now(ms + 500).mono, ID);
+        routes.select_best(now(ms + 500).mono, ID);
         (probes.len(), routes.of(ID).unwrap_or(at(9)))
     }
 
     #[test]
     fn the_first_address_that_answers_is_taken() {
         let mut routes = Routes::default();
-        assert_eq!(tried(&mut routes, 0, false, &[9]), (0, at(9)), "there is nothing to try");
+        assert_eq!(round(&mut routes, 0, false, &[9]), (0, at(9)), "there is nothing to try");
         routes.set_further(ID, alloc::vec![at(1), at(2)]);
-        assert_eq!(tried(&mut routes, 1_000, false, &[1, 2, 9]), (3, at(1)));
-        assert_eq!(tried(&mut routes, 900_000, false, &[]), (0, at(1)), "it goes on like that");
-        assert_eq!(tried(&mut routes, 901_000, true, &[9, 2]), (4, at(2)));
-        assert_eq!(tried(&mut routes, 901_500, true, &[9, 2]), (0, at(2)));
-        assert_eq!(tried(&mut routes, 902_000, true, &[]), (4, at(2)), "nothing answers at all");
-        assert_eq!(tried(&mut routes, 963_000, false, &[1, 9]), (3, at(1)), "it is back");
+        assert_eq!(round(&mut routes, 1_000, false, &[1, 2, 9]), (3, at(1)));
+        assert_eq!(round(&mut routes, 900_000, false, &[]), (0, at(1)), "it goes on like that");
+        assert_eq!(round(&mut routes, 901_000, true, &[9, 2]), (4, at(2)));
+        assert_eq!(round(&mut routes, 901_500, true, &[9, 2]), (0, at(2)));
+        assert_eq!(round(&mut routes, 902_000, true, &[]), (4, at(2)), "nothing answers at all");
+        assert_eq!(round(&mut routes, 963_000, false, &[1, 9]), (3, at(1)), "it is back");
     }
 
     #[test]
     fn a_node_whose_address_never_answers_is_answered_where_it_sends_from() {
         let mut routes = Routes::default();
-        assert_eq!(tried(&mut routes, 0, true, &[7]), (2, at(7)));
-        assert_eq!(tried(&mut routes, 70_000, false, &[7, 9]), (2, at(9)));
+        assert_eq!(round(&mut routes, 0, true, &[7]), (2, at(7)));
+        assert_eq!(round(&mut routes, 70_000, false, &[7, 9]), (2, at(9)));
     }
 
     #[test]
     fn an_address_in_use_is_kept_if_it_answers_a_moment_later() {
         let mut routes = Routes::default();
         routes.set_further(ID, alloc::vec![at(1)]);
-        assert_eq!(tried(&mut routes, 0, false, &[1]).1, at(1));
+        assert_eq!(round(&mut routes, 0, false, &[1]).1, at(1));
         let peer = Peer { id: ID, advertised: at(9), source: None, is_silent: true };
         let [(_, advertised), (_, near)] = [0; 2].map(|_| routes.probe(now(5_000), peer).unwrap());
-        routes.answered(ID, advertised).unwrap();
-        assert_eq!(routes.settle(now(5_001).mono, ID), None);
-        routes.answered(ID, near).unwrap();
-        assert_eq!(routes.settle(now(5_002).mono, ID), None);
+        routes.on_reply(ID, advertised).unwrap();
+        assert_eq!(routes.select_best(now(5_001).mono, ID), None);
+        routes.on_reply(ID, near).unwrap();
+        assert_eq!(routes.select_best(now(5_002).mono, ID), None);
         assert_eq!(routes.of(ID), Some(at(1)));
     }
 }

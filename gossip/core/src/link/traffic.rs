@@ -22,14 +22,14 @@ pub(crate) struct Item {
     pub(crate) kind: Kind,
     pub(crate) frame: Arc<[u8]>,
     pub(crate) token: u64,
-    pub(super) tries: u32,
+    pub(super) retries: u32,
     /// Whether the frame has been reported as late.
     pub(crate) reported_late: bool,
 }
 
 impl Item {
     pub(crate) fn new(kind: Kind, frame: Arc<[u8]>, token: u64) -> Self {
-        Self { kind, frame, token, tries: 0, reported_late: false }
+        Self { kind, frame, token, retries: 0, reported_late: false }
     }
 }
 
@@ -54,8 +54,8 @@ pub(super) struct InFlight {
 #[derive(Debug)]
 pub(super) struct Traffic {
     pub(super) messages: VecDeque<Outgoing>,
-    pub(super) acked: FrameQueue<Item>,
-    pub(super) plain: FrameQueue<Item>,
+    pub(super) reliable: FrameQueue<Item>,
+    pub(super) unreliable: FrameQueue<Item>,
     pub(super) flight: BTreeMap<u64, InFlight>,
     flight_bytes: usize,
 }
@@ -64,8 +64,8 @@ impl Traffic {
     pub(super) fn new(config: &Config) -> Self {
         Self {
             messages: VecDeque::new(),
-            acked: FrameQueue::new(config.mtu, config.queue_bytes),
-            plain: FrameQueue::new(config.mtu, config.queue_bytes),
+            reliable: FrameQueue::new(config.mtu, config.queue_bytes),
+            unreliable: FrameQueue::new(config.mtu, config.queue_bytes),
             flight: BTreeMap::new(),
             flight_bytes: 0,
         }
@@ -73,46 +73,46 @@ impl Traffic {
 
     pub(super) fn is_empty(&self) -> bool {
         self.messages.is_empty()
-            && self.acked.is_empty()
-            && self.plain.is_empty()
+            && self.reliable.is_empty()
+            && self.unreliable.is_empty()
             && self.flight.is_empty()
     }
 
     /// Bytes of frames queued and in flight.
     pub(super) fn bytes(&self) -> usize {
-        self.acked.bytes() + self.plain.bytes() + self.flight_bytes
+        self.reliable.bytes() + self.unreliable.bytes() + self.flight_bytes
     }
 
     /// The number of queued frames and membership messages.
     pub(super) fn queued(&self) -> usize {
-        self.acked.len() + self.plain.len() + self.messages.len()
+        self.reliable.len() + self.unreliable.len() + self.messages.len()
     }
 
     /// Iterates over the reliable frames that are in flight or queued.
     pub(super) fn unconfirmed(&self) -> impl Iterator<Item = &Item> {
-        self.flight.values().flat_map(|flight| &flight.items).chain(self.acked.iter())
+        self.flight.values().flat_map(|flight| &flight.items).chain(self.reliable.iter())
     }
 
     /// Whether the congestion window allows another packet with reliable frames.
-    pub(super) fn window_open(&self, window: u32) -> bool {
+    pub(super) fn is_window_open(&self, window: u32) -> bool {
         u32::try_from(self.flight.len()).is_ok_and(|flying| flying < window)
     }
 
     /// Queues a frame whose size was checked; `false` if the queue is full.
     pub(super) fn push(&mut self, item: Item, limit: usize) -> bool {
         let room = self.bytes() + item.frame.len() <= limit;
-        let queue = if item.kind.is_acked() { &mut self.acked } else { &mut self.plain };
+        let queue = if item.kind.is_acked() { &mut self.reliable } else { &mut self.unreliable };
         room && queue.push(item).is_ok()
     }
 
     pub(super) fn add_in_flight(&mut self, number: u64, flight: InFlight) {
-        self.flight_bytes += bytes_of(&flight.items);
+        self.flight_bytes += total_bytes(&flight.items);
         self.flight.insert(number, flight);
     }
 
     pub(super) fn remove_in_flight(&mut self, number: u64) -> Option<InFlight> {
         let flight = self.flight.remove(&number)?;
-        self.flight_bytes -= bytes_of(&flight.items);
+        self.flight_bytes -= total_bytes(&flight.items);
         Some(flight)
     }
 
@@ -121,14 +121,14 @@ impl Traffic {
         let flight = core::mem::take(&mut self.flight);
         self.flight_bytes = 0;
         let mut items: Vec<Item> = flight.into_values().flat_map(|flight| flight.items).collect();
-        while let Some(item) = self.acked.pop() {
+        while let Some(item) = self.reliable.pop() {
             items.push(item);
         }
-        while self.plain.pop().is_some() {}
+        while self.unreliable.pop().is_some() {}
         items
     }
 }
 
-fn bytes_of(items: &[Item]) -> usize {
+fn total_bytes(items: &[Item]) -> usize {
     items.iter().map(|item| item.frame.len()).sum()
 }

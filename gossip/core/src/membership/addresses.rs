@@ -12,27 +12,27 @@ type AddrAndId = (SocketAddr, NodeId);
 pub(crate) struct Addresses {
     all: BTreeSet<AddrAndId>,
     /// Number of adjacent pairs in `all` that have the same address.
-    shared: usize,
+    conflict_count: usize,
 }
 
 impl Addresses {
     pub(crate) fn insert(&mut self, addr: SocketAddr, id: NodeId) {
         if self.all.insert((addr, id)) {
             let (adjacent, between) = self.matching_neighbours((addr, id));
-            self.shared = self.shared + adjacent - between;
+            self.conflict_count = self.conflict_count + adjacent - between;
         }
     }
 
     pub(crate) fn remove(&mut self, addr: SocketAddr, id: NodeId) {
         if self.all.remove(&(addr, id)) {
             let (adjacent, between) = self.matching_neighbours((addr, id));
-            self.shared = self.shared + between - adjacent;
+            self.conflict_count = self.conflict_count + between - adjacent;
         }
     }
 
     /// Returns pairs of members that share an address, with the lower ID first.
-    pub(crate) fn shared(&self) -> Vec<(SocketAddr, NodeId, NodeId)> {
-        if self.shared == 0 {
+    pub(crate) fn conflicting_pairs(&self) -> Vec<(SocketAddr, NodeId, NodeId)> {
+        if self.conflict_count == 0 {
             return Vec::new();
         }
         let pairs = self.all.iter().zip(self.all.iter().skip(1));
@@ -82,8 +82,8 @@ mod tests {
                 let sorted: Vec<AddrAndId> = model.iter().copied().collect();
                 let pairs = sorted.windows(2).filter(|pair| pair[0].0 == pair[1].0);
                 let pairs: Vec<_> = pairs.map(|pair| (pair[0].0, pair[0].1, pair[1].1)).collect();
-                prop_assert_eq!(addresses.shared, pairs.len());
-                prop_assert_eq!(addresses.shared(), pairs);
+                prop_assert_eq!(addresses.conflict_count, pairs.len());
+                prop_assert_eq!(addresses.conflicting_pairs(), pairs);
             }
         }
     }

@@ -89,7 +89,7 @@ pub(crate) fn encode(header: &Header, view: u32, updates: &[Update]) -> Vec<u8> 
     varint::put(header.src.revision.into(), to);
     varint::put(header.src_incarnation.into(), to);
     put_address(header.src.addr, to);
-    to.extend_from_slice(&tag(&header.dst).to_le_bytes());
+    to.extend_from_slice(&receiver_tag(&header.dst).to_le_bytes());
     put_message(&header.message, to);
     if carries_digest(&header.message) {
         to.extend_from_slice(&view.to_le_bytes());
@@ -110,7 +110,7 @@ pub(crate) fn decode(
     let revision = take_u16(from)?;
     let src_incarnation = take_u16(from)?;
     let addr = take_address(from)?;
-    let is_for_me = u32::from_le_bytes(take_array(from)?) == tag(me);
+    let is_for_me = u32::from_le_bytes(take_array(from)?) == receiver_tag(me);
     let message = take_message(kind, from)?;
     let view =
         if carries_digest(&message) { Some(u32::from_le_bytes(take_array(from)?)) } else { None };
@@ -145,7 +145,7 @@ pub(crate) fn count_fitting(updates: &[Update], size: usize) -> usize {
 }
 
 /// A four-byte FNV-1a hash of the receiver's identity. The tag provides no security.
-fn tag(member: &Member) -> u32 {
+fn receiver_tag(member: &Member) -> u32 {
     let mut bytes = Vec::with_capacity(32);
     put_member_version(member, &mut bytes);
     fnv(&bytes)

@@ -11,30 +11,30 @@ use crate::time::Time;
 /// Maximum number of times that the interval between member list requests is doubled.
 const MAX_BACKOFF: u32 = 3;
 /// Number of gossip rounds for which the member list must be stable before a digest mismatch is acted on.
-const QUIET_ROUNDS: u32 = 10;
+const MIN_STABLE_ROUNDS: u32 = 10;
 
 #[derive(Debug, Default)]
-pub(crate) struct Compare {
-    asked: Option<Time>,
+pub(crate) struct AntiEntropy {
+    last_request: Option<Time>,
     backoff: u32,
 }
 
 impl Membership {
     /// Handles the digest in a peer's ping or ack.
-    pub(super) fn compare(&mut self, now: Time, peer: Member, theirs: u32) {
+    pub(super) fn compare_digest(&mut self, now: Time, peer: Member, theirs: u32) {
         if theirs == self.digest() {
             self.compare.backoff = 0;
             return;
         }
-        let quiet = now.since(self.view.changed()) >= self.config.gossip_period * QUIET_ROUNDS;
+        let quiet = now.since(self.view.last_change()) >= self.config.gossip_period * MIN_STABLE_ROUNDS;
         let pause = self.config.probe_period * (1 << self.compare.backoff);
-        let due = self.compare.asked.is_none_or(|asked| now >= asked + pause);
+        let due = self.compare.last_request.is_none_or(|last_request| now >= last_request + pause);
         if quiet && due {
-            self.compare.asked = Some(now);
+            self.compare.last_request = Some(now);
             self.compare.backoff = (self.compare.backoff + 1).min(MAX_BACKOFF);
             self.stats.differences += 1;
             if let Some(lacking) =
-                self.view.with_digest(theirs ^ self.digest()).map(MemberEntry::update)
+                self.view.find_by_digest(theirs ^ self.digest()).map(MemberEntry::update)
             {
                 self.send(peer, Message::Gossip, &[lacking]);
             }
@@ -68,7 +68,7 @@ mod tests {
         node.contact(Time(0), &[peer, other].map(|member| (member, MemberState::Alive)));
         while node.poll_outgoing().is_some() {}
         let lacking_one = codec::digest(&me) ^ codec::digest(&peer);
-        node.compare(Time(0) + Duration::from_secs(5), peer, lacking_one);
+        node.compare_digest(Time(0) + Duration::from_secs(5), peer, lacking_one);
         let header = |message| Header { src: me, src_incarnation: 0, dst: peer, message };
         let told: Vec<_> = node.view.get(other.id).map(MemberEntry::update).into_iter().collect();
         let sent = [(Message::Gossip, &told[..]), (Message::Announce, &[])].map(|(what, news)| {

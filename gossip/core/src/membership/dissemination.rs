@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// Number of pending updates at which new updates use gossip instead of a tree broadcast.
-const TREE_LIMIT: usize = 8;
+const MAX_PENDING_FOR_TREE: usize = 8;
 /// Number of random peers to which each node gossips an update that is also broadcast by tree.
 const GOSSIP_COPIES_AFTER_TREE: u8 = 2;
 /// Fan-out of the broadcast tree. Two levels reach 300 members, and three levels reach 5,000.
@@ -43,7 +43,7 @@ pub(crate) struct Dissemination {
 #[derive(Debug)]
 struct Pending {
     /// Number of remaining transmissions to random members.
-    left: u8,
+    remaining: u8,
     /// Whether the update was forwarded down the tree. A tree copy may arrive after a gossip copy, or more
     /// than once.
     relayed: bool,
@@ -58,43 +58,43 @@ impl Dissemination {
         self.pending.remove(&id);
     }
 
-    fn add(&mut self, id: NodeId, left: u8) {
-        self.pending.insert(id, Pending { left, relayed: false });
+    fn add(&mut self, id: NodeId, remaining: u8) {
+        self.pending.insert(id, Pending { remaining, relayed: false });
     }
 
-    fn sent(&mut self, id: NodeId) {
+    fn record_transmission(&mut self, id: NodeId) {
         if let Some(one) = self.pending.get_mut(&id) {
-            one.left = one.left.saturating_sub(1);
+            one.remaining = one.remaining.saturating_sub(1);
         }
     }
 
     /// Marks the update about `id` as forwarded down the broadcast tree. Returns `false` if it already was.
     fn relay(&mut self, id: NodeId) -> bool {
-        let one = self.pending.entry(id).or_insert(Pending { left: 0, relayed: false });
+        let one = self.pending.entry(id).or_insert(Pending { remaining: 0, relayed: false });
         !core::mem::replace(&mut one.relayed, true)
     }
 
     /// The members with pending updates, sorted by remaining transmissions in descending order.
-    fn left(&self) -> Vec<NodeId> {
-        let mut left: Vec<(u8, NodeId)> = self
+    fn pending_ids(&self) -> Vec<NodeId> {
+        let mut remaining: Vec<(u8, NodeId)> = self
             .pending
             .iter()
-            .filter(|(_, one)| one.left > 0)
-            .map(|(id, one)| (one.left, *id))
+            .filter(|(_, one)| one.remaining > 0)
+            .map(|(id, one)| (one.remaining, *id))
             .collect();
-        left.sort_by_key(|(left, _)| core::cmp::Reverse(*left));
-        left.into_iter().map(|(_, id)| id).collect()
+        remaining.sort_by_key(|(remaining, _)| core::cmp::Reverse(*remaining));
+        remaining.into_iter().map(|(_, id)| id).collect()
     }
 }
 
 impl Membership {
     /// Disseminates a locally originated update about `id`.
     pub(super) fn publish(&mut self, now: Time, id: NodeId) {
-        if self.dissemination.left().len() >= TREE_LIMIT {
+        if self.dissemination.pending_ids().len() >= MAX_PENDING_FOR_TREE {
             return self.gossip_to_all(now, [id]);
         }
         self.gossip_as_backup(now, [id]);
-        let update = self.newest(id);
+        let update = self.current_update(id);
         self.relay(Span::all_but(self.me().id), update.into_iter().collect());
     }
 
@@ -132,7 +132,7 @@ impl Membership {
     /// Schedules the updates about `ids` for dissemination by gossip alone, with O(log n) transmissions per
     /// node.
     pub(super) fn gossip_to_all(&mut self, now: Time, ids: impl IntoIterator<Item = NodeId>) {
-        let bits = usize::BITS - (self.view.active() + 1).leading_zeros();
+        let bits = usize::BITS - (self.view.active_count() + 1).leading_zeros();
         let copies = u8::try_from(4 + bits).unwrap_or(u8::MAX);
         ids.into_iter().for_each(|id| self.dissemination.add(id, copies));
         if !self.dissemination.pending.is_empty() {
@@ -145,18 +145,18 @@ impl Membership {
     pub(super) fn gossip(&mut self, now: Time) {
         self.last_gossip = Some(now);
         // Discard updates while there are no live peers, because they would be stale when a peer returns.
-        let alone = self.view.active() == 0;
-        self.dissemination.pending.retain(|_, one| one.left > 0 && !alone);
+        let alone = self.view.active_count() == 0;
+        self.dissemination.pending.retain(|_, one| one.remaining > 0 && !alone);
         let mut targets = BTreeSet::new();
         while targets.len() < self.config.gossip_fanout {
-            let left = self.dissemination.left();
-            let Some(to) = self.random_active(&targets).filter(|_| !left.is_empty()) else { break };
+            let remaining = self.dissemination.pending_ids();
+            let Some(to) = self.random_active(&targets).filter(|_| !remaining.is_empty()) else { break };
             targets.insert(to.id);
-            let mut updates: Vec<Update> = left.iter().filter_map(|id| self.newest(*id)).collect();
+            let mut updates: Vec<Update> = remaining.iter().filter_map(|id| self.current_update(*id)).collect();
             updates.truncate(codec::count_fitting(&updates, self.room));
             self.send(to, Message::Gossip, &updates);
             for update in &updates {
-                self.dissemination.sent(update.id().id);
+                self.dissemination.record_transmission(update.id().id);
             }
         }
         if !self.dissemination.pending.is_empty() {
@@ -165,7 +165,7 @@ impl Membership {
     }
 
     /// The current state of `id` as an update.
-    fn newest(&self, id: NodeId) -> Option<Update> {
+    fn current_update(&self, id: NodeId) -> Option<Update> {
         let me = *self.me();
         if id == me.id {
             let (incarnation, state) = if self.leaving {
@@ -234,7 +234,7 @@ mod tests {
     #[test]
     fn an_update_reaches_all_at_once_in_one_copy() {
         let mut nodes: Vec<Membership> = (0..NODES).map(settled).collect();
-        nodes[7].accuse(NOW, member(50).id);
+        nodes[7].mark_suspect(NOW, member(50).id);
         let copies = deliver(&mut nodes);
         // The suspect refuted that immediately, down a tree of its own.
         let of = |n: usize| copies[n];
@@ -266,16 +266,16 @@ mod tests {
     #[test]
     fn many_updates_share_one_frame() {
         let mut node = settled(0);
-        for n in 1..=TREE_LIMIT {
-            node.accuse(NOW, member(n).id);
+        for n in 1..=MAX_PENDING_FOR_TREE {
+            node.mark_suspect(NOW, member(n).id);
             assert!(drain(&mut node).iter().any(|sent| sent.acked));
         }
-        node.accuse(NOW, member(TREE_LIMIT + 1).id);
+        node.mark_suspect(NOW, member(MAX_PENDING_FOR_TREE + 1).id);
         assert!(!drain(&mut node).iter().any(|sent| sent.acked));
         node.gossip(NOW);
         let round = drain(&mut node);
         assert_eq!(round.len(), Config::lan().gossip_fanout);
         let said = codec::decode(&round[0].frame, member(0).id, Generation(1), &round[0].to);
-        assert_eq!(said.unwrap().updates.len(), TREE_LIMIT + 1);
+        assert_eq!(said.unwrap().updates.len(), MAX_PENDING_FOR_TREE + 1);
     }
 }

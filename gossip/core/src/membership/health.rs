@@ -28,7 +28,7 @@ impl LocalHealth {
         self.score = self.score.saturating_sub(1);
     }
 
-    pub(crate) fn stretch(&self, interval: Duration) -> Duration {
+    pub(crate) fn scale_timeout(&self, interval: Duration) -> Duration {
         interval * (u32::from(self.score) + 1)
     }
 }
@@ -44,7 +44,7 @@ mod tests {
         assert_eq!(health.score(), 0);
         (0..20).for_each(|_| health.worsen());
         assert_eq!(health.score(), MAX_SCORE);
-        assert_eq!(health.stretch(Duration::from_millis(10)), Duration::from_millis(90));
+        assert_eq!(health.scale_timeout(Duration::from_millis(10)), Duration::from_millis(90));
         health.improve();
         assert_eq!(health.score(), 7);
     }

@@ -44,7 +44,7 @@ impl Membership {
         }
         let src = header.src;
         if self.is_stale(&src) {
-            self.correct(now, src);
+            self.send_correction(now, src);
             return;
         }
         if !self.has_room(src.id) {
@@ -62,7 +62,7 @@ impl Membership {
         self.handle_acks(now, &header);
         self.handle_message(now, &header, updates);
         if let Some(theirs) = view {
-            self.compare(now, src, theirs);
+            self.compare_digest(now, src, theirs);
         }
         self.after_input(now, Some(src));
     }
@@ -71,7 +71,7 @@ impl Membership {
     fn handle_message(&mut self, now: Time, header: &Header, updates: Vec<Update>) {
         let src = header.src;
         let mut changed = BTreeSet::new();
-        if self.updates_sender(header) {
+        if self.has_sender_update(header) {
             // The message proves that the sender is alive.
             let update = Update::new(src, header.src_incarnation, State::Alive);
             changed = self.apply_updates(now, Vec::from([update]));
@@ -94,7 +94,7 @@ impl Membership {
             }
             return;
         }
-        self.note_path(now, src.id, header.message);
+        self.record_path(now, src.id, header.message);
         let news = self.filter_updates(now, updates.clone());
         changed.append(&mut self.apply_updates(now, news));
         if let Message::Relay(rest) = header.message {
@@ -120,14 +120,14 @@ impl Membership {
             Message::Ping(number) => self.send(src, Message::Ack(number), &[]),
             Message::PingReq { target, probe_number } => {
                 let ping = Message::IndirectPing { origin: src, probe_number };
-                self.send(target, ping, &self.accusation(target.id));
+                self.send(target, ping, &self.suspect_update(target.id));
             }
             Message::IndirectPing { origin, probe_number } => {
                 self.send(src, Message::IndirectAck { target: origin, probe_number }, &[]);
             }
             Message::IndirectAck { target, probe_number } => {
                 let ack = Message::ForwardedAck { origin: src, probe_number };
-                self.send(target, ack, &self.refutation(src.id));
+                self.send(target, ack, &self.alive_update(src.id));
             }
             Message::Announce => {
                 self.send_live_members(src);
@@ -165,7 +165,7 @@ impl Membership {
     /// Sends the down members in response to an announcement. A restarted node may still list them as alive.
     /// They are no longer gossiped about, and that node rarely probes them.
     fn send_down_members(&mut self, to: Member) {
-        if self.view.active() == self.view.len() {
+        if self.view.active_count() == self.view.len() {
             return;
         }
         let gone = self.view.iter().filter(|known| !known.is_active() && known.member.id != to.id);
@@ -183,9 +183,9 @@ impl Membership {
     }
 
     /// Records a packet from `id` as proof that the node is alive.
-    pub(crate) fn heard(&mut self, id: NodeId) {
-        if self.probes.heard(id) {
-            self.probe_answered(id);
+    pub(crate) fn record_packet_from(&mut self, id: NodeId) {
+        if self.probes.record_packet_from(id) {
+            self.complete_probe(id);
         }
     }
 
@@ -202,7 +202,7 @@ impl Membership {
         if self.leaving {
             return;
         }
-        self.correct(now, Member { generation, addr, ..known.member });
+        self.send_correction(now, Member { generation, addr, ..known.member });
     }
 
     /// Adds members learnt outside of gossip, from a join response or a full member list exchange.
@@ -210,7 +210,7 @@ impl Membership {
         if self.leaving {
             return;
         }
-        let joining = self.view.active() == 0;
+        let joining = self.view.active_count() == 0;
         let mut updates = Vec::new();
         for (member, state) in members {
             // A suspicion is valid only with its incarnation number, which arrives by gossip.
@@ -227,7 +227,7 @@ impl Membership {
             self.gossip_to_all(now, changed);
         }
         let mut announced = BTreeSet::new();
-        let wanted = if joining { super::CONTACT_ANNOUNCES } else { 1 };
+        let wanted = if joining { super::JOIN_ANNOUNCE_FANOUT } else { 1 };
         while announced.len() < wanted {
             let Some(member) = self.random_active(&announced) else { break };
             announced.insert(member.id);
@@ -247,13 +247,13 @@ impl Membership {
 
     /// Stops trusting third-party reports that a member has left.
     pub(crate) fn require_leave_confirmation(&mut self) {
-        self.leavers.get_or_insert_default();
+        self.announced_leaves.get_or_insert_default();
     }
 
     /// Records that a member has announced its own leave.
     pub(crate) fn expect_leave(&mut self, id: NodeId, generation: Generation) {
-        if let Some(leavers) = self.leavers.as_mut().filter(|_| self.view.get(id).is_some()) {
-            leavers.insert(id, generation);
+        if let Some(leaves) = self.announced_leaves.as_mut().filter(|_| self.view.get(id).is_some()) {
+            leaves.insert(id, generation);
         }
     }
 
@@ -262,9 +262,9 @@ impl Membership {
     fn downgrade_unconfirmed_leave(&self, sender: NodeId, update: &mut Update) {
         let member = *update.id();
         let is_leave = update.state() == State::Down && update.incarnation() == LEAVE_INCARNATION;
-        let leavers = self.leavers.as_ref().filter(|_| is_leave && member.id != sender);
-        let Some(leavers) = leavers else { return };
-        let is_expected = leavers.get(&member.id) == Some(&member.generation);
+        let leaves = self.announced_leaves.as_ref().filter(|_| is_leave && member.id != sender);
+        let Some(leaves) = leaves else { return };
+        let is_expected = leaves.get(&member.id) == Some(&member.generation);
         if let Some(known) = self.view.get(member.id).filter(|k| k.is_active() && !is_expected) {
             let incarnation = known.incarnation.min(LEAVE_INCARNATION - 1);
             *update = Update::new(member, incarnation, State::Down);
@@ -292,7 +292,7 @@ impl Membership {
 
     /// Whether the header contains new information about its sender. This check avoids calling foca, which
     /// scans all members.
-    fn updates_sender(&self, header: &Header) -> bool {
+    fn has_sender_update(&self, header: &Header) -> bool {
         self.view.get(header.src.id).is_none_or(|known| {
             known.member != header.src
                 || known.incarnation < header.src_incarnation
@@ -306,7 +306,7 @@ impl Membership {
     }
 
     /// Sends a stale sender the local entry for its ID, subject to a rate limit.
-    fn correct(&mut self, now: Time, to: Member) {
+    fn send_correction(&mut self, now: Time, to: Member) {
         if !self.renewal.may_correct(now, to.id) {
             return;
         }
@@ -324,12 +324,12 @@ impl Membership {
         match &header.message {
             Message::Ack(number) => {
                 let from = header.src.id;
-                if let Some(rtt) = self.probe_acked(now, from, *number) {
+                if let Some(rtt) = self.handle_probe_ack(now, from, *number) {
                     self.rtts.push((from, rtt));
                 }
             }
             Message::ForwardedAck { origin, probe_number } => {
-                self.probe_acked_indirectly(origin.id, *probe_number);
+                self.handle_indirect_ack(origin.id, *probe_number);
             }
             _ => {}
         }
@@ -344,7 +344,7 @@ impl Membership {
         let id = update.id().id;
         let condemned = self.view.get(id).is_none_or(|known| match known.state {
             MemberState::Alive => false,
-            MemberState::Suspect => self.is_suspected_for_long(now, id),
+            MemberState::Suspect => self.had_time_to_refute(now, id),
             MemberState::Down => true,
         });
         if !condemned {
@@ -395,13 +395,13 @@ impl Membership {
             return true;
         }
         if member.replaces(&me) {
-            self.renewal.report_elsewhere(me.addr, &member, &mut self.view);
+            self.renewal.report_other_address(me.addr, &member, &mut self.view);
         }
         if member.generation > me.generation {
             self.renewal.report_generation(member.generation, &mut self.view);
         } else if member.replaces(&me) {
             // This node never used that revision. Either a duplicate is running, or this node lost state.
-            self.renewal.note_claimed_revision(member.revision);
+            self.renewal.record_claimed_revision(member.revision);
             self.timers.set_if_earlier(now.max(self.renewal.next_renewal()), Timer::Renew);
         }
         false

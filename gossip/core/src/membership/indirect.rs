@@ -23,7 +23,7 @@ use crate::{identity::NodeId, time::Time};
 /// health score.
 const NEIGHBOUR_PERIODS: u32 = 2 * (MAX_SCORE as u32 + 1);
 /// Multiplier for the number of indirect probes when searching for a working relay.
-const SEARCH_FACTOR: usize = 5;
+const RELAY_SEARCH_FACTOR: usize = 5;
 
 /// Recently working direct and relayed paths to members. Each map has at most one entry per member.
 #[derive(Debug, Default)]
@@ -47,7 +47,7 @@ impl Paths {
 
 impl Membership {
     /// Records the direct or relayed path over which a live member's message arrived.
-    pub(super) fn note_path(&mut self, now: Time, from: NodeId, message: Message) {
+    pub(super) fn record_path(&mut self, now: Time, from: NodeId, message: Message) {
         self.paths.last_heard = Some(from);
         match message {
             Message::Gossip | Message::Relay(_) => return,
@@ -67,13 +67,13 @@ impl Membership {
     }
 
     /// Asks other members to ping an unresponsive target. `first` is set after the probe's first timeout.
-    pub(super) fn ask_relays(&mut self, target: Member, probe_number: ProbeNumber, first: bool) {
+    pub(super) fn request_indirect_pings(&mut self, target: Member, probe_number: ProbeNumber, first: bool) {
         let usual = self.config.indirect_probes;
         // A member that has refuted a suspicion before may be alive behind a few relays only.
         let has_refuted = self.view.get(target.id).is_some_and(|known| known.incarnation > 0);
         let random = match (first, has_refuted) {
             (true, _) => usual,
-            (false, true) => usual * SEARCH_FACTOR,
+            (false, true) => usual * RELAY_SEARCH_FACTOR,
             (false, false) => 0,
         };
         let mut asked = BTreeSet::from([target.id]);
@@ -108,18 +108,18 @@ impl Membership {
         }
         if let Some(relay) = self.view.get(relay).filter(|known| known.is_active()) {
             let request = Message::PingReq { target, probe_number };
-            self.send(relay.member, request, &self.accusation(target.id));
+            self.send(relay.member, request, &self.suspect_update(target.id));
         }
     }
 
     /// Returns the `Suspect` update to piggyback for `id`, or nothing if the member is not suspected.
-    pub(super) fn accusation(&self, id: NodeId) -> Vec<Update> {
+    pub(super) fn suspect_update(&self, id: NodeId) -> Vec<Update> {
         let suspect = self.view.get(id).filter(|known| known.state == MemberState::Suspect);
         suspect.map(MemberEntry::update).into_iter().collect()
     }
 
     /// Returns the `Alive` update to piggyback for `id`, if the member has refuted a suspicion.
-    pub(super) fn refutation(&self, id: NodeId) -> Vec<Update> {
+    pub(super) fn alive_update(&self, id: NodeId) -> Vec<Update> {
         let has_refuted =
             |known: &&MemberEntry| known.state == MemberState::Alive && known.incarnation > 0;
         self.view.get(id).filter(has_refuted).map(MemberEntry::update).into_iter().collect()

@@ -84,7 +84,7 @@ impl Member {
 impl foca::Identity for Member {
     type Addr = NodeId;
 
-    // A node declared down renews in `Membership::renew_soon` instead, which limits how often.
+    // A node declared down renews in `Membership::schedule_renewal` instead, which limits how often.
     fn renew(&self) -> Option<Self> {
         None
     }

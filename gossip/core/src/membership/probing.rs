@@ -26,7 +26,7 @@ struct Probe {
     target: Member,
     number: ProbeNumber,
     started: Time,
-    steps: u8,
+    timeouts: u8,
     heard_others: bool,
 }
 
@@ -42,7 +42,7 @@ pub(crate) struct Probes {
 
 impl Probes {
     /// Records a packet from `id`. Returns whether the packet completes a probe.
-    pub(crate) fn heard(&mut self, id: NodeId) -> bool {
+    pub(crate) fn record_packet_from(&mut self, id: NodeId) -> bool {
         if self.running.contains_key(&id) {
             return true;
         }
@@ -68,7 +68,7 @@ impl Probes {
 
 impl Membership {
     pub(super) fn probe_tick(&mut self, now: Time) {
-        let period = self.health.stretch(self.config.probe_period);
+        let period = self.health.scale_timeout(self.config.probe_period);
         let jitter = self.random_delay(period / 16);
         self.timers.set(now + period + jitter, Timer::ProbeTick);
         let neighbour = self
@@ -97,14 +97,14 @@ impl Membership {
         }
         self.stats.probes += 1;
         let number = self.probes.next_number();
-        let probe = Probe { target, number, started: now, steps: 0, heard_others: false };
+        let probe = Probe { target, number, started: now, timeouts: 0, heard_others: false };
         self.probes.running.insert(target.id, probe);
         self.ping(target, number);
-        let timeout = self.health.stretch(self.config.probe_timeout);
+        let timeout = self.health.scale_timeout(self.config.probe_timeout);
         self.timers.set(now + timeout, Timer::ProbeStep(target.id));
     }
 
-    pub(super) fn probe_step(&mut self, now: Time, id: NodeId, late: bool) {
+    pub(super) fn handle_ping_timeout(&mut self, now: Time, id: NodeId, late: bool) {
         let Some(probe) = self.probes.running.get_mut(&id) else { return };
         let (target, number) = (probe.target, probe.number);
         let known = self.view.get(id);
@@ -116,15 +116,15 @@ impl Membership {
             self.probes.running.remove(&id);
             return self.start_probe(now, target);
         }
-        probe.steps += 1;
-        let (steps, heard_others) = (probe.steps, probe.heard_others);
-        if steps >= PROBE_ATTEMPTS {
+        probe.timeouts += 1;
+        let (timeouts, heard_others) = (probe.timeouts, probe.heard_others);
+        if timeouts >= PROBE_ATTEMPTS {
             self.probes.running.remove(&id);
             return self.handle_probe_failure(now, target, heard_others);
         }
         self.ping(target, number);
-        self.ask_relays(target, number, steps == 1);
-        let timeout = self.health.stretch(self.config.probe_timeout);
+        self.request_indirect_pings(target, number, timeouts == 1);
+        let timeout = self.health.scale_timeout(self.config.probe_timeout);
         self.timers.set(now + timeout, Timer::ProbeStep(id));
     }
 
@@ -133,18 +133,18 @@ impl Membership {
         self.stats.probes_failed += 1;
         if !heard_others {
             self.health.worsen();
-            let others = self.view.active() > 1;
+            let others = self.view.active_count() > 1;
             if others && self.probes.failed_once.insert(target.id) {
                 return self.start_probe(now, target);
             }
         }
         self.probes.failed_once.remove(&target.id);
-        self.accuse(now, target.id);
+        self.mark_suspect(now, target.id);
         // Neighbours often fail together: probe the next one now.
         self.timers.set_if_earlier(now, Timer::ProbeTick);
     }
 
-    pub(super) fn probe_answered(&mut self, id: NodeId) {
+    pub(super) fn complete_probe(&mut self, id: NodeId) {
         self.end_probe(id);
         self.health.improve();
     }
@@ -155,7 +155,7 @@ impl Membership {
     }
 
     /// Handles an ack; returns the round trip that it measured.
-    pub(super) fn probe_acked(
+    pub(super) fn handle_probe_ack(
         &mut self,
         now: Time,
         id: NodeId,
@@ -163,14 +163,14 @@ impl Membership {
     ) -> Option<Duration> {
         let probe = self.probes.running.get(&id).filter(|probe| probe.number == number)?;
         // After a second ping the ack could belong to either.
-        let rtt = (probe.steps == 0).then(|| now.since(probe.started));
-        self.probe_answered(id);
+        let rtt = (probe.timeouts == 0).then(|| now.since(probe.started));
+        self.complete_probe(id);
         rtt
     }
 
     /// Handles a relayed ack. The target is alive, but this node's direct path may be faulty, so the local
     /// health score doesn't improve.
-    pub(super) fn probe_acked_indirectly(&mut self, id: NodeId, number: ProbeNumber) {
+    pub(super) fn handle_indirect_ack(&mut self, id: NodeId, number: ProbeNumber) {
         if self.probes.running.get(&id).is_some_and(|probe| probe.number == number) {
             self.end_probe(id);
         }
@@ -178,7 +178,7 @@ impl Membership {
 
     /// Sends a ping. Any suspicion of the target is piggybacked, so that the target can refute it.
     pub(super) fn ping(&mut self, target: Member, number: ProbeNumber) {
-        self.send(target, Message::Ping(number), &self.accusation(target.id));
+        self.send(target, Message::Ping(number), &self.suspect_update(target.id));
     }
 
     /// Queues a message. Messages to this node itself, which a peer can cause with an indirect ping, are

@@ -18,7 +18,7 @@ use crate::{
 /// Maximum number of down members contacted per [`BURST_INTERVAL`].
 pub(crate) const MAX_BURST: usize = 3;
 /// Approximate number of nodes that contact a down member during the first interval.
-const FIRST_ATTEMPTS: usize = 8;
+const INITIAL_RECONNECTING_NODES: usize = 8;
 /// Minimum interval between bursts of reconnect attempts.
 pub(crate) const BURST_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -30,47 +30,47 @@ struct Schedule {
 
 #[derive(Debug)]
 pub(crate) struct Reconnects {
-    due: BTreeMap<NodeId, Schedule>,
-    shortest: Duration,
-    longest: Duration,
+    schedules: BTreeMap<NodeId, Schedule>,
+    min_interval: Duration,
+    max_interval: Duration,
     not_before: Time,
 }
 
 impl Reconnects {
-    pub(crate) fn new(shortest: Duration, longest: Duration) -> Self {
-        Self { due: BTreeMap::new(), shortest, longest, not_before: Time::default() }
+    pub(crate) fn new(min_interval: Duration, max_interval: Duration) -> Self {
+        Self { schedules: BTreeMap::new(), min_interval, max_interval, not_before: Time::default() }
     }
 
     /// Schedules announcements to `id`, which went down, from `after` on. Only a share of the `live` nodes
     /// starts early, because simultaneous announcements would flood a node that restarts.
     pub(crate) fn start(&mut self, id: NodeId, after: Time, live: usize, rng: &mut impl Rng) {
-        let share = u32::try_from(live / FIRST_ATTEMPTS).unwrap_or(u32::MAX);
-        let interval = self.shortest.saturating_mul(share.max(1)).min(self.longest);
-        let spread = rng.random_range(0..=micros(interval.saturating_sub(self.shortest)));
-        self.due.insert(id, Schedule { next: after + Duration::from_micros(spread), interval });
+        let share = u32::try_from(live / INITIAL_RECONNECTING_NODES).unwrap_or(u32::MAX);
+        let interval = self.min_interval.saturating_mul(share.max(1)).min(self.max_interval);
+        let spread = rng.random_range(0..=micros(interval.saturating_sub(self.min_interval)));
+        self.schedules.insert(id, Schedule { next: after + Duration::from_micros(spread), interval });
     }
 
     pub(crate) fn stop(&mut self, id: NodeId) {
-        self.due.remove(&id);
+        self.schedules.remove(&id);
     }
 
     /// Makes all attempts due now: one member came back, so others probably did as well.
     pub(crate) fn retry_now(&mut self, now: Time) {
-        for attempt in self.due.values_mut() {
+        for attempt in self.schedules.values_mut() {
             attempt.next = attempt.next.min(now);
-            attempt.interval = self.shortest;
+            attempt.interval = self.min_interval;
         }
     }
 
-    pub(crate) fn next_at(&self) -> Option<Time> {
-        self.due.values().map(|attempt| attempt.next).min().map(|next| next.max(self.not_before))
+    pub(crate) fn next_deadline(&self) -> Option<Time> {
+        self.schedules.values().map(|attempt| attempt.next).min().map(|next| next.max(self.not_before))
     }
 
     /// The backoff limit. It is chosen so that all node pairs across the partition together still make one
     /// attempt per two minimum intervals.
-    fn longest(&self, live: usize) -> Duration {
-        let pairs = u32::try_from(live.max(1).saturating_mul(self.due.len())).unwrap_or(u32::MAX);
-        self.shortest.saturating_mul(pairs.saturating_mul(2)).min(self.longest)
+    fn backoff_limit(&self, live: usize) -> Duration {
+        let pairs = u32::try_from(live.max(1).saturating_mul(self.schedules.len())).unwrap_or(u32::MAX);
+        self.min_interval.saturating_mul(pairs.saturating_mul(2)).min(self.max_interval)
     }
 
     /// Returns the down members to contact now, most overdue first, and reschedules them. `live` is the
@@ -80,19 +80,19 @@ impl Reconnects {
             return Vec::new();
         }
         let mut chosen: Vec<(Time, NodeId)> = self
-            .due
+            .schedules
             .iter()
             .filter(|(_, attempt)| attempt.next <= now)
             .map(|(id, attempt)| (attempt.next, *id))
             .collect();
         chosen.sort_unstable();
         chosen.truncate(MAX_BURST);
-        let longest = self.longest(live);
+        let max_interval = self.backoff_limit(live);
         for (_, id) in &chosen {
-            if let Some(attempt) = self.due.get_mut(id) {
+            if let Some(attempt) = self.schedules.get_mut(id) {
                 let spread = rng.random_range(0..=micros(attempt.interval));
                 attempt.next = now + attempt.interval / 2 + Duration::from_micros(spread);
-                attempt.interval = (attempt.interval * 3 / 2).min(longest);
+                attempt.interval = (attempt.interval * 3 / 2).min(max_interval);
             }
         }
         if !chosen.is_empty() {
@@ -114,26 +114,26 @@ mod tests {
         let second = Duration::from_secs(1);
         let rng = &mut ChaCha8Rng::seed_from_u64(1);
         let mut reconnects = Reconnects::new(second, 4 * second);
-        assert_eq!(reconnects.next_at(), None);
+        assert_eq!(reconnects.next_deadline(), None);
         for n in 0..4 {
             reconnects.start(NodeId([n; 16]), Time(u64::from(n)), 1, rng);
         }
         let mut now = Time(10);
         assert_eq!(reconnects.take_due(now, 1, rng).len(), MAX_BURST);
         assert!(reconnects.take_due(now, 1, rng).is_empty());
-        now = reconnects.next_at().unwrap();
+        now = reconnects.next_deadline().unwrap();
         assert_eq!(now, Time(10) + BURST_INTERVAL);
         assert_eq!(reconnects.take_due(now, 1, rng), [NodeId([3; 16])]);
         for _ in 0..100 {
-            now = reconnects.next_at().unwrap();
+            now = reconnects.next_deadline().unwrap();
             assert!(!reconnects.take_due(now, 1, rng).is_empty());
         }
-        assert!(reconnects.due.values().all(|attempt| attempt.interval == 4 * second));
+        assert!(reconnects.schedules.values().all(|attempt| attempt.interval == 4 * second));
         reconnects.retry_now(now);
         reconnects.stop(NodeId([3; 16]));
         now += BURST_INTERVAL;
         assert_eq!(reconnects.take_due(now, 1, rng).len(), 3);
-        assert!(reconnects.next_at().unwrap() <= now + 3 * second / 2);
+        assert!(reconnects.next_deadline().unwrap() <= now + 3 * second / 2);
     }
 
     #[test]
@@ -143,7 +143,7 @@ mod tests {
             let rng = &mut ChaCha8Rng::seed_from_u64(*seed);
             let mut reconnects = Reconnects::new(second, 1000 * second);
             reconnects.start(NodeId([1; 16]), Time(0), 1000, rng);
-            reconnects.next_at().is_some_and(|next| next < Time(0) + second)
+            reconnects.next_deadline().is_some_and(|next| next < Time(0) + second)
         });
         let soon = soon.count();
         assert!((2..20).contains(&soon), "{soon}");
@@ -154,8 +154,8 @@ mod tests {
         let second = Duration::from_secs(1);
         let mut reconnects = Reconnects::new(second, 30 * second);
         reconnects.start(NodeId([1; 16]), Time(0), 1, &mut ChaCha8Rng::seed_from_u64(1));
-        assert_eq!(reconnects.longest(1), 2 * second);
-        assert_eq!(reconnects.longest(3), 6 * second);
-        assert_eq!(reconnects.longest(usize::MAX / 2), 30 * second);
+        assert_eq!(reconnects.backoff_limit(1), 2 * second);
+        assert_eq!(reconnects.backoff_limit(3), 6 * second);
+        assert_eq!(reconnects.backoff_limit(usize::MAX / 2), 30 * second);
     }
 }

@@ -31,34 +31,34 @@ pub(crate) struct Renewal {
     /// The highest revision that any peer claims for this generation.
     highest_claimed: u16,
     /// The highest generation reported in a [`MemberEvent::GenerationSeen`].
-    seen: Generation,
+    reported_generation: Generation,
     /// The generation and revision that caused the last [`MemberEvent::Elsewhere`].
-    elsewhere: (Generation, u16),
+    reported_identity: (Generation, u16),
     renewed_at: Option<Time>,
     renewals: u32,
     /// Rate limiter for the corrections sent to peers with stale state.
-    corrected: Pauses,
+    correction_limiter: Pauses,
 }
 
 impl Renewal {
     /// Reports that a peer knows this node at a higher generation. Each generation is reported once.
     pub(crate) fn report_generation(&mut self, generation: Generation, view: &mut View) {
-        if generation > self.seen {
-            self.seen = generation;
+        if generation > self.reported_generation {
+            self.reported_generation = generation;
             view.push_event(MemberEvent::GenerationSeen(generation));
         }
     }
 
     /// Reports that a peer knows a later identity of this node at an address other than `here`.
-    pub(crate) fn report_elsewhere(&mut self, here: SocketAddr, member: &Member, view: &mut View) {
+    pub(crate) fn report_other_address(&mut self, here: SocketAddr, member: &Member, view: &mut View) {
         let identity = (member.generation, member.revision);
-        if member.addr != here && identity > self.elsewhere {
-            self.elsewhere = identity;
+        if member.addr != here && identity > self.reported_identity {
+            self.reported_identity = identity;
             view.push_event(MemberEvent::Elsewhere(member.addr));
         }
     }
 
-    pub(crate) fn note_claimed_revision(&mut self, revision: u16) {
+    pub(crate) fn record_claimed_revision(&mut self, revision: u16) {
         self.highest_claimed = self.highest_claimed.max(revision);
     }
 
@@ -69,7 +69,7 @@ impl Renewal {
         last + gap.min(MAX_RENEW_GAP)
     }
 
-    fn renewed(&mut self, now: Time) {
+    fn record_renewal(&mut self, now: Time) {
         let quiet = self.renewed_at.is_none_or(|last| now.since(last) > RENEWAL_BACKOFF_RESET);
         self.renewals = if quiet { 0 } else { self.renewals.saturating_add(1) };
         self.renewed_at = Some(now);
@@ -77,13 +77,13 @@ impl Renewal {
 
     /// Whether the rate limit allows sending a correction to `id`. If so, records the correction.
     pub(crate) fn may_correct(&mut self, now: Time, id: NodeId) -> bool {
-        self.corrected.is_over(now, id)
+        self.correction_limiter.is_over(now, id)
     }
 }
 
 impl Membership {
     /// Increments this node's revision now, or schedules the increment for the end of the backoff.
-    pub(super) fn renew_soon(&mut self, now: Time, reporter: Option<Member>) {
+    pub(super) fn schedule_renewal(&mut self, now: Time, reporter: Option<Member>) {
         let due = self.renewal.next_renewal();
         if due <= now {
             self.renew_now(now, reporter);
@@ -99,11 +99,11 @@ impl Membership {
             // No revision is left. A new generation has to be on disk first, so the owner is asked for
             // it.
             let generation = me.generation;
-            self.renewal.seen = self.renewal.seen.min(Generation(generation.0.saturating_sub(1)));
+            self.renewal.reported_generation = self.renewal.reported_generation.min(Generation(generation.0.saturating_sub(1)));
             self.renewal.report_generation(generation, &mut self.view);
             return;
         };
-        self.renewal.renewed(now);
+        self.renewal.record_renewal(now);
         self.stats.renewals += 1;
         self.set_identity(now, next);
         if let Some(known) = reporter.and_then(|reporter| self.view.get(reporter.id)) {
@@ -124,7 +124,7 @@ impl Membership {
             foca.apply_many(core::iter::empty(), false, out)
         });
         self.publish(now, next.id);
-        self.timers.set_if_earlier(now + super::CONFLICT_DELAY, Timer::Conflicts);
+        self.timers.set_if_earlier(now + super::CONFLICT_CHECK_DELAY, Timer::Conflicts);
     }
 
     /// Switches to `generation`, if it is higher than the current generation.

@@ -18,7 +18,7 @@ use crate::{identity::NodeId, time::Time};
 const MAX_HEALTH_PENALTY: u8 = 3;
 /// Above this many concurrent suspicions, as in a partition, reminders are not relayed, because they would
 /// flood the relay.
-const MAX_RELAYED: usize = 8;
+const MAX_RELAYED_SUSPICIONS: usize = 8;
 
 #[derive(Clone, Copy, Debug)]
 struct Suspicion {
@@ -30,7 +30,7 @@ struct Suspicion {
 #[derive(Debug, Default)]
 pub(crate) struct Suspicions {
     running: BTreeMap<NodeId, Suspicion>,
-    /// The member being marked as suspect after a local probe failure. Set only during `accuse`.
+    /// The member being marked as suspect after a local probe failure. Set only during `mark_suspect`.
     accusing: Option<NodeId>,
 }
 
@@ -46,12 +46,12 @@ impl Suspicions {
 
 impl Membership {
     /// Marks `id` as suspect after a local probe failed.
-    pub(super) fn accuse(&mut self, now: Time, id: NodeId) {
+    pub(super) fn mark_suspect(&mut self, now: Time, id: NodeId) {
         let Some(known) = self.view.get(id).copied() else { return };
         match known.state {
             MemberState::Down => {}
             // Others suspected it before: from now on this node is an accuser as well.
-            MemberState::Suspect => self.run_suspicion(now, id, known.incarnation, true),
+            MemberState::Suspect => self.arm_suspicion_timer(now, id, known.incarnation, true),
             MemberState::Alive => {
                 let update = Update::new(known.member, known.incarnation, State::Suspect);
                 self.suspicions.accusing = Some(id);
@@ -74,15 +74,15 @@ impl Membership {
         let accuser = self.suspicions.accusing == Some(id);
         if let Some(known) = self.view.get(id) {
             let incarnation = known.incarnation;
-            self.run_suspicion(now, id, incarnation, accuser);
+            self.arm_suspicion_timer(now, id, incarnation, accuser);
         }
     }
 
-    fn run_suspicion(&mut self, now: Time, id: NodeId, incarnation: Incarnation, accuser: bool) {
+    fn arm_suspicion_timer(&mut self, now: Time, id: NodeId, incarnation: Incarnation, accuser: bool) {
         let before = self.suspicions.running.get(&id).filter(|s| s.incarnation == incarnation);
         let since = before.map_or(now, |before| before.since);
         self.suspicions.running.insert(id, Suspicion { incarnation, accuser, since });
-        self.timers.set(now + self.suspicion_limit(accuser), Timer::Suspicion(id));
+        self.timers.set(now + self.suspicion_timeout(accuser), Timer::Suspicion(id));
         if accuser {
             self.stats.accusations += 1;
             self.remind_suspect(now, id);
@@ -92,19 +92,19 @@ impl Membership {
         } else {
             // By then, the accuser's failure report or the refutation should have arrived. Either may have
             // been lost, so ping the suspect before declaring it down.
-            let verdict = now + self.suspicion_limit(true) + self.config.gossip_period;
+            let verdict = now + self.suspicion_timeout(true) + self.config.gossip_period;
             self.timers.set(verdict, Timer::RemindSuspect(id));
         }
     }
 
     /// Whether a member has had enough time to refute its suspicion for another node's failure report to be
     /// accepted.
-    pub(super) fn is_suspected_for_long(&self, now: Time, id: NodeId) -> bool {
+    pub(super) fn had_time_to_refute(&self, now: Time, id: NodeId) -> bool {
         let running = self.suspicions.running.get(&id);
         running.is_some_and(|running| now.since(running.since) >= self.config.suspicion / 2)
     }
 
-    fn suspicion_limit(&self, accuser: bool) -> Duration {
+    fn suspicion_timeout(&self, accuser: bool) -> Duration {
         let stretch = u32::from(self.health.score().min(MAX_HEALTH_PENALTY)) + 1;
         let limit = self.config.suspicion * stretch;
         if accuser { limit } else { limit * 3 / 2 }
@@ -117,7 +117,7 @@ impl Membership {
         let member = known.member;
         let number = self.probes.next_number();
         self.ping(member, number);
-        if self.suspicions.running.len() <= MAX_RELAYED
+        if self.suspicions.running.len() <= MAX_RELAYED_SUSPICIONS
             && let Some(relay) = self.known_relay(id)
         {
             self.ping_through(relay, member, number);
@@ -125,13 +125,13 @@ impl Membership {
         self.timers.set(now + self.config.probe_timeout * 2, Timer::RemindSuspect(id));
     }
 
-    pub(super) fn end_suspicion(&mut self, now: Time, id: NodeId, late: bool) {
+    pub(super) fn expire_suspicion(&mut self, now: Time, id: NodeId, late: bool) {
         let Some(suspicion) = self.suspicions.running.get(&id).copied() else { return };
         let Some(known) = self.view.get(id).copied() else { return };
         if late || known.incarnation != suspicion.incarnation {
             // Restart the timeout. Either this node was paused and may have missed a refutation, or a newer
             // incarnation is now suspected.
-            return self.run_suspicion(now, id, known.incarnation, suspicion.accuser);
+            return self.arm_suspicion_timer(now, id, known.incarnation, suspicion.accuser);
         }
         let down = Update::new(known.member, known.incarnation, State::Down);
         self.apply_verdict(now, down);

@@ -145,7 +145,7 @@ impl View {
     }
 
     /// How many other nodes are not down.
-    pub(crate) fn active(&self) -> usize {
+    pub(crate) fn active_count(&self) -> usize {
         self.roster.active.len() - 1
     }
 
@@ -167,13 +167,13 @@ impl View {
     }
 
     /// Finds the live member whose individual hash equals `digest`.
-    pub(crate) fn with_digest(&self, digest: u32) -> Option<&MemberEntry> {
+    pub(crate) fn find_by_digest(&self, digest: u32) -> Option<&MemberEntry> {
         let mut active = self.roster.active.iter().filter_map(|id| self.get(*id));
         active.find(|known| codec::digest(&known.member) == digest)
     }
 
     /// When the set of live members last changed.
-    pub(crate) fn changed(&self) -> Time {
+    pub(crate) fn last_change(&self) -> Time {
         self.changed
     }
 
@@ -262,7 +262,7 @@ impl View {
     /// Reports live nodes that share an address, this one included, each pair once in
     /// [`CONFLICT_REPORT_INTERVAL`]. Returns whether there are any.
     pub(crate) fn check_conflicts(&mut self, now: Time) -> bool {
-        let pairs = self.roster.addresses.shared();
+        let pairs = self.roster.addresses.conflicting_pairs();
         for (address, one, other) in &pairs {
             self.report_conflict(now, *address, *one, *other);
         }

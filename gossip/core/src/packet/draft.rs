@@ -25,9 +25,9 @@ use crate::{
 pub struct Draft {
     bytes: Vec<u8>,
     /// Length of `bytes` without any frame.
-    empty: usize,
+    empty_len: usize,
     /// Maximum length of `bytes`: the MTU minus the authentication tag.
-    budget: usize,
+    max_len: usize,
     version: u8,
     sender: NodeId,
 }
@@ -41,8 +41,8 @@ impl Draft {
         bytes.extend_from_slice(&sender.0);
         varint::put(generation.0, &mut bytes);
         varint::put(number, &mut bytes);
-        let (empty, budget) = (bytes.len(), mtu - TAG_LEN);
-        Self { bytes, empty, budget, version: FIRST_VERSION, sender }
+        let (empty_len, max_len) = (bytes.len(), mtu - TAG_LEN);
+        Self { bytes, empty_len, max_len, version: FIRST_VERSION, sender }
     }
 
     /// Sets the packet's protocol version, which defaults to the first version.
@@ -53,7 +53,7 @@ impl Draft {
 
     /// Bytes left for frames, their kind and length included.
     pub fn room(&self) -> usize {
-        self.budget.saturating_sub(self.bytes.len())
+        self.max_len.saturating_sub(self.bytes.len())
     }
 
     #[cfg(test)]
@@ -63,12 +63,12 @@ impl Draft {
 
     /// Whether the packet has no frames.
     pub fn is_empty(&self) -> bool {
-        self.bytes.len() == self.empty
+        self.bytes.len() == self.empty_len
     }
 
     /// Whether a frame with a body of `len` bytes fits in the remaining space.
     pub fn fits(&self, len: usize) -> bool {
-        frame::cost(len) <= self.room()
+        frame::encoded_len(len) <= self.room()
     }
 
     /// Appends a frame; `false`, and nothing changed, if it does not fit.

@@ -18,12 +18,12 @@ pub const PROVEN_SINCE: u8 = 3;
 /// The first version in which rows are signed by their writer, and packets between two nodes carry a [pass](super::SharedKey).
 pub const SIGNED_SINCE: u8 = 6;
 /// Flag: the receiver's ID is authenticated with the packet.
-pub(super) const ADDRESSED: u8 = 1;
+pub(super) const FLAG_ADDRESSED: u8 = 1;
 /// Flag: sealed under a key that only sender and receiver have. The sender's ID follows the header in
 /// plaintext, since the receiver needs it to find the key.
-pub(super) const PROVEN: u8 = 2;
+pub(super) const FLAG_AUTHENTICATED: u8 = 2;
 /// The flags of a packet that is encrypted with a pairwise key.
-const PAIRWISE: u8 = ADDRESSED | PROVEN;
+const PAIRWISE_FLAGS: u8 = FLAG_ADDRESSED | FLAG_AUTHENTICATED;
 /// Length of the header, in bytes.
 pub(super) const LEN: usize = 1 + 1 + 4 + 8 + NONCE_LEN;
 /// Length of a nonce, in bytes.
@@ -65,8 +65,8 @@ impl Header {
     /// Encodes the header.
     pub(super) fn to_bytes(self) -> [u8; LEN] {
         let mut bytes = [0; LEN];
-        let addressed = if self.addressed { ADDRESSED } else { 0 };
-        let flags = addressed | if self.sender.is_some() { PROVEN } else { 0 };
+        let addressed = if self.addressed { FLAG_ADDRESSED } else { 0 };
+        let flags = addressed | if self.sender.is_some() { FLAG_AUTHENTICATED } else { 0 };
         let parts = [self.version, flags]
             .into_iter()
             .chain(self.cluster.0)
@@ -97,8 +97,8 @@ impl Header {
         }
         let (addressed, proven) = match flags {
             [0] => (false, false),
-            [ADDRESSED] => (true, false),
-            [PAIRWISE] if version >= PROVEN_SINCE => (true, true),
+            [FLAG_ADDRESSED] => (true, false),
+            [PAIRWISE_FLAGS] if version >= PROVEN_SINCE => (true, true),
             _ => return Err(DropReason::Malformed),
         };
         let sender = rest.first_chunk().filter(|_| proven).map(|id| NodeId(*id));

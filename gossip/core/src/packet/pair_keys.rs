@@ -28,11 +28,11 @@ use crate::{
 pub type Agreed = Zeroizing<[u8; 32]>;
 
 /// Length in bytes of the tag that proves knowledge of the cluster key.
-const PASS_LEN: usize = 8;
+const KEY_PROOF_LEN: usize = 8;
 
 /// Computes the pass, a tag that proves knowledge of the cluster key. The order of the two nodes doesn't
 /// matter.
-pub(super) fn pass(epoch: &Key, one: NodeId, other: NodeId) -> [u8; PASS_LEN] {
+pub(super) fn pass(epoch: &Key, one: NodeId, other: NodeId) -> [u8; KEY_PROOF_LEN] {
     let hash = Sha256::new().chain_update(b"netdb packet pass").chain_update(epoch.secret());
     let hash = hash.chain_update(one.min(other).0).chain_update(one.max(other).0).finalize();
     hash.first_chunk().copied().unwrap_or_default()
@@ -43,7 +43,7 @@ pub(super) fn pass(epoch: &Key, one: NodeId, other: NodeId) -> [u8; PASS_LEN] {
 pub struct SharedKey {
     epoch: KeyId,
     secret: Zeroizing<[u8; 32]>,
-    pub(super) pass: [u8; PASS_LEN],
+    pub(super) pass: [u8; KEY_PROOF_LEN],
 }
 
 impl SharedKey {
@@ -79,12 +79,12 @@ impl core::fmt::Debug for SharedKey {
 
 /// The X25519 shared secret of two nodes, and the cached pairwise key derived from it.
 #[derive(Debug)]
-pub(crate) struct Pair {
+pub(crate) struct PairwiseKeys {
     agreed: Agreed,
     key: SharedKey,
 }
 
-impl Pair {
+impl PairwiseKeys {
     pub(crate) fn new(agreed: Agreed, epoch: &Key, one: NodeId, other: NodeId) -> Self {
         let key = SharedKey::derive(epoch, &agreed, one, other);
         Self { agreed, key }

@@ -40,7 +40,7 @@ pub struct Refused<T> {
 pub struct FrameQueue<T> {
     frames: VecDeque<T>,
     bytes: usize,
-    largest: usize,
+    max_frame_len: usize,
     limit: usize,
 }
 
@@ -48,15 +48,15 @@ impl<T: Framed> FrameQueue<T> {
     /// An empty queue of frames for packets of `mtu` bytes, holding at most `limit` bytes (each frame
     /// counts with its kind and length).
     pub fn new(mtu: usize, limit: usize) -> Self {
-        Self { frames: VecDeque::new(), bytes: 0, largest: max_frame(mtu), limit }
+        Self { frames: VecDeque::new(), bytes: 0, max_frame_len: max_frame(mtu), limit }
     }
 
     /// Queues a frame. Returns it in the error if it is too large or the queue is full.
     pub fn push(&mut self, frame: T) -> Result<(), Refused<T>> {
-        if frame.body().len() > self.largest {
+        if frame.body().len() > self.max_frame_len {
             return Err(Refused { frame, why: Refusal::TooLarge });
         }
-        let bytes = self.bytes + cost(&frame);
+        let bytes = self.bytes + encoded_len(&frame);
         if bytes > self.limit {
             return Err(Refused { frame, why: Refusal::Full });
         }
@@ -68,7 +68,7 @@ impl<T: Framed> FrameQueue<T> {
     /// Returns a frame to the front of the queue for retransmission. This ignores the byte limit, so the
     /// queue can exceed it by the bytes that were in flight.
     pub fn requeue(&mut self, frame: T) {
-        self.bytes += cost(&frame);
+        self.bytes += encoded_len(&frame);
         self.frames.push_front(frame);
     }
 
@@ -78,7 +78,7 @@ impl<T: Framed> FrameQueue<T> {
             return None;
         }
         let frame = self.frames.pop_front()?;
-        self.bytes -= cost(&frame);
+        self.bytes -= encoded_len(&frame);
         if self.frames.is_empty() {
             // Frees the buffer: most queues are seldom used, and there are a thousand of them.
             self.frames = VecDeque::new();
@@ -117,6 +117,6 @@ impl<T: Framed> FrameQueue<T> {
     }
 }
 
-fn cost(frame: &impl Framed) -> usize {
-    frame::cost(frame.body().len())
+fn encoded_len(frame: &impl Framed) -> usize {
+    frame::encoded_len(frame.body().len())
 }

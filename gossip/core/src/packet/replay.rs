@@ -10,7 +10,7 @@ use alloc::boxed::Box;
 /// Size of the window: a full second of packets at the rate of a busy peer.
 pub const WINDOW: u64 = 1024;
 
-const WORDS: usize = 16;
+const BITMAP_WORDS: usize = 16;
 
 /// The packet numbers seen from one sender and generation.
 #[derive(Clone, Debug, Default)]
@@ -20,7 +20,7 @@ pub struct ReplayWindow {
     lowest: u64,
     /// Bit `n % WINDOW` is set if `n` was seen, for the `WINDOW` numbers up to `highest`. `None` while
     /// no number from `lowest` on is missing, as for most of a thousand peers.
-    seen: Option<Box<[u64; WORDS]>>,
+    seen: Option<Box<[u64; BITMAP_WORDS]>>,
 }
 
 impl ReplayWindow {
@@ -58,7 +58,7 @@ impl ReplayWindow {
     fn accept_out_of_order(&mut self, highest: u64, number: u64) -> bool {
         let lowest = self.lowest.max(highest.saturating_sub(WINDOW - 1));
         let seen = self.seen.get_or_insert_with(|| {
-            let mut seen = Box::new([0; WORDS]);
+            let mut seen = Box::new([0; BITMAP_WORDS]);
             (lowest..=highest).for_each(|number| mark(&mut seen, number, true));
             seen
         });
@@ -79,20 +79,20 @@ impl ReplayWindow {
 }
 
 /// Clears the numbers that leave the window as it moves from `highest` up to `number`.
-fn forget_between(seen: &mut [u64; WORDS], highest: u64, number: u64) {
+fn forget_between(seen: &mut [u64; BITMAP_WORDS], highest: u64, number: u64) {
     if number - highest >= WINDOW {
-        *seen = [0; WORDS];
+        *seen = [0; BITMAP_WORDS];
         return;
     }
     (highest + 1..=number).for_each(|skipped| mark(seen, skipped, false));
 }
 
-fn is_marked(seen: &[u64; WORDS], number: u64) -> bool {
+fn is_marked(seen: &[u64; BITMAP_WORDS], number: u64) -> bool {
     let (word, bit) = bit_position(number);
     seen.get(word).is_some_and(|word| word & bit != 0)
 }
 
-fn mark(seen: &mut [u64; WORDS], number: u64, received: bool) {
+fn mark(seen: &mut [u64; BITMAP_WORDS], number: u64, received: bool) {
     let (word, bit) = bit_position(number);
     if let Some(word) = seen.get_mut(word) {
         *word = if received { *word | bit } else { *word & !bit };
@@ -101,7 +101,7 @@ fn mark(seen: &mut [u64; WORDS], number: u64, received: bool) {
 
 fn bit_position(number: u64) -> (usize, u64) {
     let index = number % WINDOW;
-    // Below WORDS, so the cast is exact on every target.
+    // Below `BITMAP_WORDS`, so the cast is exact on every target.
     #[allow(clippy::cast_possible_truncation)]
     let word = (index / 64) as usize;
     (word, 1 << (index % 64))

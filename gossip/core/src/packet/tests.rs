@@ -88,7 +88,7 @@ fn the_bytes_of_a_packet_stay_as_they_are() {
     let key = Key::from_secret(1, zeroize::Zeroizing::new([9; 32]));
     let packet = draft.seal(&key, tag(), Some(ME), &mut Fixed);
     let expected = concat!(
-        "0101cf86c023",     // version, ADDRESSED, cluster tag
+        "0101cf86c023",     // version, FLAG_ADDRESSED, cluster tag
         "b98a1e8467319e04", // key id
         "2a2a2a2a2a2a2a2a2a2a2a2a2a2a2a2a2a2a2a2a2a2a2a2a",
         "72be61445b3997a3e49ac7dee0d62d1a60346a47f9d2e0c5f7", // body
@@ -455,7 +455,7 @@ proptest! {
         }
         let mut packet = sealed_body(&body);
         if let Ok(opened) = open(&mut packet, tag(), ME, &keyring()) {
-            let frames: usize = opened.frames.map(|frame| frame::cost(frame.body.len())).sum();
+            let frames: usize = opened.frames.map(|frame| frame::encoded_len(frame.body.len())).sum();
             prop_assert!(frames <= body.len() - 18);
         }
     }
