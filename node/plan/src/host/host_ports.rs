@@ -142,7 +142,7 @@ impl HostPorts {
             let denied = match candidate.reached {
                 Err(why) => Some(Denied::NoWay { port, service, why }),
                 Ok(at) if published.lead_to(at).is_none() => Some(Denied::Family { port, service }),
-                Ok(_) => self.holder(all, &published).map(|(to, by)| {
+                Ok(_) => self.find_conflict(all, &published).map(|(to, by)| {
                     let (to, by) = (to.clone(), by.clone());
                     Denied::Taken { port, service, to, by }
                 }),
@@ -155,7 +155,7 @@ impl HostPorts {
     }
 
     /// The endpoint that has a conflicting port.
-    fn holder<'a>(
+    fn find_conflict<'a>(
         &'a self,
         all: &'a BTreeMap<EndpointId, Candidate<'_>>,
         port: &Published,

@@ -40,13 +40,13 @@ pub const TABLE: u32 = 0x6e6e;
 pub const PRIORITY: u32 = 30_077;
 
 /// The main table (`RT_TABLE_MAIN`).
-const MAIN: u32 = 254;
+const MAIN_TABLE: u32 = 254;
 
 /// Gateways of our routes. Link-local addresses exist on every link, and are never forwarded.
 const GATEWAY_V4: Ipv4Addr = Ipv4Addr::new(169, 254, 77, 1);
 const GATEWAY_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0x4d, 1);
 /// MAC address of the gateways, locally administered.
-const GATEWAY: Mac = Mac([0x02, 0x4e, 0x4e, 0, 0, 0x4d]);
+const GATEWAY_MAC: Mac = Mac([0x02, 0x4e, 0x4e, 0, 0, 0x4d]);
 
 /// The desired policy routing.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -123,7 +123,7 @@ pub enum PolicyChange {
 impl Policy {
     /// Neighbour entries that the link needs: the MAC address of the gateways.
     pub fn neighbours(&self) -> BTreeMap<IpAddr, Mac> {
-        self.families.iter().map(|family| (gateway(*family), GATEWAY)).collect_small()
+        self.families.iter().map(|family| (gateway(*family), GATEWAY_MAC)).collect_small()
     }
 
     fn rules(&self, routing: &Routing) -> Vec<Rule> {
@@ -137,7 +137,7 @@ impl Policy {
             // The packet's own route lookup has the same mark as the `rp_filter` lookup, but only the former
             // has the mesh link as its input interface.
             let link = Some(self.link.clone());
-            rules.push(rule(Family::V4, 1, mark::CAME, link, MAIN));
+            rules.push(rule(Family::V4, 1, mark::CAME, link, MAIN_TABLE));
             rules.push(rule(Family::V4, 2, mark::CAME, None, TABLE));
         }
         rules

@@ -70,10 +70,10 @@ impl FromStr for Published {
             protocol.parse().map_err(|_| PublishError::Protocol(protocol.into()))?;
         let (front, to) = ports.rsplit_once(':').ok_or_else(form)?;
         let (bind, host_port) = match front.rsplit_once(':') {
-            Some((bind, host_port)) => (self::bind(bind)?, host_port),
+            Some((bind, host_port)) => (self::parse_bind(bind)?, host_port),
             None => (Bind::Any, front),
         };
-        let (numbers, to) = (range(host_port)?, range(to)?);
+        let (numbers, to) = (parse_range(host_port)?, parse_range(to)?);
         if numbers.count != to.count {
             return Err(PublishError::Lengths(numbers, to));
         }
@@ -83,19 +83,19 @@ impl FromStr for Published {
     }
 }
 
-fn range(text: &str) -> Result<PortRange, PublishError> {
+fn parse_range(text: &str) -> Result<PortRange, PublishError> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
-    let (first, last) = (port(first)?, port(last)?);
+    let (first, last) = (parse_port(first)?, parse_port(last)?);
     let more = last.checked_sub(first).ok_or_else(|| PublishError::Backwards(text.into()))?;
     Ok(PortRange { first, count: more.saturating_add(1) })
 }
 
-fn port(text: &str) -> Result<u16, PublishError> {
+fn parse_port(text: &str) -> Result<u16, PublishError> {
     let number = text.parse().ok().filter(|number| *number > 0);
     number.ok_or_else(|| PublishError::Port(text.into()))
 }
 
-fn bind(text: &str) -> Result<Bind, PublishError> {
+fn parse_bind(text: &str) -> Result<Bind, PublishError> {
     let bad = || PublishError::Bind(text.into());
     if let Some(address) = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')) {
         return Ok(Bind::Address(IpAddr::V6(address.parse().map_err(|_| bad())?)));
@@ -147,7 +147,7 @@ impl From<PublishedPort> for Published {
 impl Published {
     /// Whether the two mappings conflict, because a packet could match both.
     pub fn clashes(&self, other: &Self) -> bool {
-        self.front.shares_number(&other.front) && overlap(&self.front.bind, &other.front.bind)
+        self.front.shares_number(&other.front) && binds_overlap(&self.front.bind, &other.front.bind)
     }
 
     /// Extracts the mapping of one port from a range, or returns `None` if the port is outside the range.
@@ -217,7 +217,7 @@ pub(crate) mod stored {
     }
 }
 
-fn overlap(one: &Bind, other: &Bind) -> bool {
+fn binds_overlap(one: &Bind, other: &Bind) -> bool {
     match (one, other) {
         (Bind::Any | Bind::Link(_), Bind::Any)
         | (Bind::Any, Bind::Link(_) | Bind::Address(_))

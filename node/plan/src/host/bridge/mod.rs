@@ -84,13 +84,13 @@ pub fn desired(network: &Network<'_>, endpoints: &[&Endpoint]) -> Desired {
         return desired;
     };
     let publishes = endpoints.iter().any(|endpoint| endpoint.has_published_ports());
-    let mut link = bridge(network, publishes);
-    if network.isolates() {
+    let mut link = bridge_link(network, publishes);
+    if network.isolates_endpoints() {
         // Otherwise a container could claim the address of another network's container by ARP or neighbour discovery.
         link.neighbours = endpoints.iter().flat_map(|endpoint| endpoint.neighbours()).collect();
     }
     desired.add_link(Netns::Host, name.clone(), link);
-    desired.firewalls.insert(Netns::Host, firewall(network, name, endpoints, publishes));
+    desired.firewalls.insert(Netns::Host, desired_firewall(network, name, endpoints, publishes));
     desired
 }
 
@@ -101,7 +101,7 @@ pub fn plug(network: &Network<'_>, endpoint: &Endpoint) -> Desired {
     let (Some(bridge), Some(name)) = (bridge_name(network.id), port_name(interface.id)) else {
         return desired;
     };
-    let isolated = network.isolates() && !network.isolates_by_filter(endpoint);
+    let isolated = network.isolates_endpoints() && !network.isolates_by_filter(endpoint);
     let port = Port { isolated, hairpin: endpoint.has_published_ports(), ..Port::STATIC };
     let (mtu, v6) = (mtu(record, network.uplink_mtu), record.has_v6());
     let plug = Plug { network: network.id, interface, bridge: &bridge, mtu, v6, port };
@@ -118,21 +118,21 @@ pub fn plug(network: &Network<'_>, endpoint: &Endpoint) -> Desired {
 impl Network<'_> {
     /// Whether endpoints must be isolated from each other. Sandboxes of different overlays share the gateway
     /// network.
-    fn isolates(&self) -> bool {
+    fn isolates_endpoints(&self) -> bool {
         self.record.name.as_str() == GATEWAY
     }
 
     /// Whether the packet filter isolates this endpoint instead of the bridge. With `br_netfilter`, the
     /// bridge would drop connections from neighbouring endpoints to this endpoint's published ports.
     fn isolates_by_filter(&self, endpoint: &Endpoint) -> bool {
-        self.filters_bridges && endpoint.has_published_ports() && self.isolates()
+        self.filters_bridges && endpoint.has_published_ports() && self.isolates_endpoints()
     }
 }
 
 /// Builds the bridge link with the gateway addresses. The MAC address is derived from the network ID.
 /// Otherwise the bridge would adopt the address of a port, which changes as ports are added and removed,
 /// leaving neighbours with stale entries.
-fn bridge(network: &Network<'_>, publishes: bool) -> Link {
+fn bridge_link(network: &Network<'_>, publishes: bool) -> Link {
     let (record, mtu) = (network.record, mtu(network.record, network.uplink_mtu));
     let egress = u32::from(!record.options.internal);
     let mut link = Link::new(Mark::network(network.id), Kind::Bridge, mtu)
@@ -153,7 +153,7 @@ fn bridge(network: &Network<'_>, publishes: bool) -> Link {
     link
 }
 
-fn firewall(
+fn desired_firewall(
     network: &Network<'_>,
     name: LinkName,
     endpoints: &[&Endpoint],
@@ -169,7 +169,7 @@ fn firewall(
             IpAddr::V4(_) => None,
         });
     }
-    if network.isolates() {
+    if network.isolates_endpoints() {
         firewall.isolating.insert(name.clone());
     }
     firewall.bridges.insert(name, firewall::Bridge { subnets, egress });

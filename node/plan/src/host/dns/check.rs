@@ -9,7 +9,7 @@ use alloc::string::{String, ToString};
 use netdb_gossip_core::identity::Name;
 
 /// Maximum length of a label in bytes (RFC 1035, section 2.3.4).
-const MAX_LABEL: usize = 63;
+const MAX_LABEL_LEN: usize = 63;
 
 /// Why containers can't look up a name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -21,7 +21,7 @@ pub enum DnsNameError {
     Dots(Name),
     /// A label is too long.
     #[error(
-        "{name} is not a valid DNS name: each part between dots is limited to {MAX_LABEL} bytes, but {} has {}",
+        "{name} is not a valid DNS name: each part between dots is limited to {MAX_LABEL_LEN} bytes, but {} has {}",
         .label, .label.len()
     )]
     Long {
@@ -40,7 +40,7 @@ pub fn check(name: &Name) -> Result<(), DnsNameError> {
     for label in name.as_str().split('.') {
         match label.len() {
             0 => return Err(DnsNameError::Dots(name.clone())),
-            1..=MAX_LABEL => {}
+            1..=MAX_LABEL_LEN => {}
             _ => return Err(DnsNameError::Long { name: name.clone(), label: label.to_string() }),
         }
     }
@@ -54,7 +54,7 @@ mod tests {
     #[test]
     fn parts_have_one_to_63_bytes() {
         let check = |text: &str| check(&text.parse().unwrap()).map_err(|error| error.to_string());
-        let long = "a".repeat(MAX_LABEL + 1);
+        let long = "a".repeat(MAX_LABEL_LEN + 1);
         for good in ["web", "shop.1", "under_score", "end-", &long[1..]] {
             assert_eq!(check(good), Ok(()), "{good}");
         }

@@ -58,7 +58,7 @@ impl View<'_> {
         random: u64,
         out: &mut Vec<IpAddr>,
     ) -> Verdict {
-        let short = self.within_domain(name);
+        let short = self.strip_own_domain(name);
         let (mut late, mut known) = (Vec::new(), false);
         for seat in self.candidate_networks(short.unwrap_or(name)) {
             known |= seat.zone.addresses(short.unwrap_or(name), family, out, &mut late);
@@ -68,7 +68,7 @@ impl View<'_> {
             if known {
                 break;
             }
-            if self.may_arrive(seat, short.unwrap_or(name)) {
+            if self.may_still_receive_name(seat, short.unwrap_or(name)) {
                 return Verdict::Unsure;
             }
         }
@@ -91,7 +91,7 @@ impl View<'_> {
         let synced = self.seats.iter().all(|seat| seat.synced);
         match short {
             Some(_) if synced => Verdict::NoName,
-            None if synced || !self.may_be_ours(name) => Verdict::NotOurs,
+            None if synced || !self.may_be_internal_name(name) => Verdict::NotOurs,
             _ => Verdict::Unsure,
         }
     }
@@ -99,13 +99,13 @@ impl View<'_> {
     /// Explains a response by listing the services and endpoints that match the name on the answering
     /// network.
     pub fn parts(&self, name: &str) -> Vec<(String, Part)> {
-        let short = self.within_domain(name).unwrap_or(name);
+        let short = self.strip_own_domain(name).unwrap_or(name);
         let mut parts = Vec::new();
         for seat in self.candidate_networks(short) {
             let names = [Some(short), strip_domain(short, seat.network)];
             let found = names.into_iter().flatten().flat_map(|name| seat.zone.parts(name));
             parts.extend(found.map(|part| (String::from(seat.network), part)));
-            if !parts.is_empty() || self.may_arrive(seat, short) {
+            if !parts.is_empty() || self.may_still_receive_name(seat, short) {
                 break;
             }
         }
@@ -140,26 +140,26 @@ impl View<'_> {
     /// sandbox's own Compose project.
     fn candidate_networks(&self, name: &str) -> impl Iterator<Item = &Seat<'_>> {
         let is_plain =
-            move |seat: &Seat<'_>| seat.zone.has_name(name) && !seat.zone.is_contested(name);
+            move |seat: &Seat<'_>| seat.zone.has_name(name) && !seat.zone.is_shared_alias(name);
         let is_only = self.seats.len() == 1;
         self.seats.iter().filter(move |seat| {
-            is_only || !seat.zone.is_contested(name) || !self.seats.iter().any(is_plain)
+            is_only || !seat.zone.is_shared_alias(name) || !self.seats.iter().any(is_plain)
         })
     }
 
     /// The part of a name before our domain.
-    fn within_domain<'n>(&self, name: &'n str) -> Option<&'n str> {
+    fn strip_own_domain<'n>(&self, name: &'n str) -> Option<&'n str> {
         if name == self.domain { Some("") } else { strip_domain(name, self.domain) }
     }
 
     /// Whether `seat` is still synchronising and may yet receive a name that another network has. The other
     /// network must not answer in its place.
-    fn may_arrive(&self, seat: &Seat<'_>, name: &str) -> bool {
+    fn may_still_receive_name(&self, seat: &Seat<'_>, name: &str) -> bool {
         !seat.synced && self.seats.iter().any(|other| other.zone.has_name(name))
     }
 
     /// Whether an unknown name could be an internal name whose row has not arrived yet.
-    fn may_be_ours(&self, name: &str) -> bool {
+    fn may_be_internal_name(&self, name: &str) -> bool {
         let backends =
             name.strip_prefix(TASKS_PREFIX).is_some_and(|service| !service.contains('.'));
         let on_network = |seat: &Seat<'_>| strip_domain(name, seat.network).is_some();

@@ -84,7 +84,7 @@ struct EndpointNames {
 
 /// The reason why an endpoint matches a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Role {
+enum MatchKind {
     /// The name belongs to the endpoint.
     OwnName,
     /// The name belongs to the endpoint's service.
@@ -94,7 +94,7 @@ enum Role {
 /// The endpoints and services that match one name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct NameEntry {
-    endpoints: BTreeMap<(EndpointId, Role), Arc<EndpointNames>>,
+    endpoints: BTreeMap<(EndpointId, MatchKind), Arc<EndpointNames>>,
     /// Services with this name, oldest first. The oldest owns the name.
     services: BTreeMap<(u64, ServiceId), Arc<ServiceRecord>>,
 }
@@ -213,7 +213,7 @@ impl Zone {
         latest(self.endpoints.get(&id)?, |held| held.moves).map(|(_, held)| held)
     }
 
-    fn names_of(&self, id: EndpointId, held: &EndpointNames) -> BTreeSet<(String, Role)> {
+    fn names_of(&self, id: EndpointId, held: &EndpointNames) -> BTreeSet<(String, MatchKind)> {
         let parts = self.alias_parts.range((id, held.node, 0)..=(id, held.node, u8::MAX));
         held.names(parts.flat_map(|(_, part)| &part.aliases))
     }
@@ -306,18 +306,18 @@ impl Zone {
         let yields = self.names.get(alias).is_some_and(NameEntry::has_endpoints)
             && outlasts_backends(service)
             && !self.has_backends(service);
-        (!yields).then(|| format!("{backends}{}", lower(&service.name)))
+        (!yields).then(|| format!("{backends}{}", to_lowercase(&service.name)))
     }
 
     /// Whether several services have this alias, as Compose projects on a shared network do.
-    pub(super) fn is_contested(&self, name: &str) -> bool {
+    pub(super) fn is_shared_alias(&self, name: &str) -> bool {
         let alias = name.strip_prefix(TASKS_PREFIX).unwrap_or(name);
         self.aliases.get(alias).is_some_and(|claimants| claimants.len() > 1)
     }
 
     /// Whether a service has backends, whatever their state.
     fn has_backends(&self, service: &ServiceRecord) -> bool {
-        self.names.get(&lower(&service.name)).is_some_and(NameEntry::has_backends)
+        self.names.get(&to_lowercase(&service.name)).is_some_and(NameEntry::has_backends)
     }
 
     /// Whether an endpoint owns an address that it claims. In a conflict, packets reach only the winner, so
@@ -348,12 +348,12 @@ impl Zone {
             Part::Service { name, id: *id, vips, has_name: holder == Some(*id) }
         };
         let endpoint =
-            |((_, role), held): (&(EndpointId, Role), &Arc<EndpointNames>)| Part::Endpoint {
+            |((_, role), held): (&(EndpointId, MatchKind), &Arc<EndpointNames>)| Part::Endpoint {
                 name: held.name.clone(),
                 node: held.node,
                 addresses: held.addresses.clone(),
                 standing: held.standing,
-                serves: *role == Role::ServiceName,
+                serves: *role == MatchKind::ServiceName,
                 told: vip_service.is_none()
                     && held.standing != OwnerStatus::Failed
                     && held.is_in_response(*role, any_ready),
@@ -366,13 +366,13 @@ impl Zone {
         for holder in self.holders.get(&address).into_iter().flatten() {
             match holder {
                 Holder::Service(id) => {
-                    out.extend(self.services.get(id).map(|service| lower(&service.name)));
+                    out.extend(self.services.get(id).map(|service| to_lowercase(&service.name)));
                 }
                 Holder::Endpoint(id) => {
                     let held =
                         self.current_row(*id).filter(|held| held.standing != OwnerStatus::Failed);
                     let held = held.filter(|held| self.owns_address(*id, held, &address));
-                    out.extend(held.map(|held| lower(&held.name)));
+                    out.extend(held.map(|held| to_lowercase(&held.name)));
                 }
             }
         }
@@ -388,7 +388,7 @@ impl Zone {
     pub fn has_endpoints(&self, name: &str) -> bool {
         let service = self.resolve_service_alias(name);
         let entry = self.names.get(service.as_deref().unwrap_or(name));
-        entry.is_some_and(NameEntry::has_endpoints) && !self.is_contested(name)
+        entry.is_some_and(NameEntry::has_endpoints) && !self.is_shared_alias(name)
     }
 
     /// Whether there is a service of this name, or backends of it.
@@ -407,7 +407,7 @@ impl NameEntry {
     }
 
     fn has_backends(&self) -> bool {
-        self.endpoints.keys().any(|(_, role)| *role == Role::ServiceName)
+        self.endpoints.keys().any(|(_, role)| *role == MatchKind::ServiceName)
     }
 
     /// Whether any matching endpoint accepts new connections.
@@ -460,23 +460,23 @@ impl EndpointNames {
 
     /// Whether responses include this endpoint. A backend that is not ready resolves only by its own names,
     /// and only if no ready endpoint shares the name.
-    fn is_in_response(&self, role: Role, any_ready: bool) -> bool {
-        self.is_ready() || (role == Role::OwnName && !any_ready)
+    fn is_in_response(&self, role: MatchKind, any_ready: bool) -> bool {
+        self.is_ready() || (role == MatchKind::OwnName && !any_ready)
     }
 
     /// All names of the endpoint, including the additional `aliases`.
-    fn names<'a>(&self, aliases: impl Iterator<Item = &'a Alias>) -> BTreeSet<(String, Role)> {
+    fn names<'a>(&self, aliases: impl Iterator<Item = &'a Alias>) -> BTreeSet<(String, MatchKind)> {
         // The service name must resolve to this endpoint only while it accepts new connections.
         let is_services = |name: &String| {
-            self.serves.as_ref().is_some_and(|(service, ..)| *name == lower(service))
+            self.serves.as_ref().is_some_and(|(service, ..)| *name == to_lowercase(service))
         };
-        let own = [&self.name].into_iter().chain(&self.aliases).map(lower);
+        let own = [&self.name].into_iter().chain(&self.aliases).map(to_lowercase);
         let own = own.chain(aliases.map(|alias| alias.as_str().to_ascii_lowercase()));
         let own = own.filter(|name| !is_services(name));
-        let mut names: BTreeSet<_> = own.map(|name| (name, Role::OwnName)).collect_small();
+        let mut names: BTreeSet<_> = own.map(|name| (name, MatchKind::OwnName)).collect_small();
         if let Some((service, task, _)) = &self.serves {
-            names.extend(service_names(service).map(|name| (name, Role::ServiceName)));
-            names.insert((format!("{}.{}", lower(task), lower(service)), Role::OwnName));
+            names.extend(service_names(service).map(|name| (name, MatchKind::ServiceName)));
+            names.insert((format!("{}.{}", to_lowercase(task), to_lowercase(service)), MatchKind::OwnName));
         }
         names
     }
@@ -484,10 +484,10 @@ impl EndpointNames {
 
 /// The two names of a service: `tasks.SERVICE` and `SERVICE`.
 fn service_names(service: &Name) -> [String; 2] {
-    let name = lower(service);
+    let name = to_lowercase(service);
     [format!("{TASKS_PREFIX}{name}"), name]
 }
 
-fn lower(name: &Name) -> String {
+fn to_lowercase(name: &Name) -> String {
     name.as_str().to_ascii_lowercase()
 }

@@ -48,7 +48,7 @@ enum SetKind {
 
 impl SetKind {
     fn name(self, family: Family) -> String {
-        let family = suffix(family);
+        let family = family_suffix(family);
         match self {
             Self::Services(slots) => format!("services-{family}-{slots}"),
             Self::Backends => format!("backends-{family}"),
@@ -56,7 +56,7 @@ impl SetKind {
         }
     }
 
-    fn empty(self, family: Family) -> Set {
+    fn empty_set(self, family: Family) -> Set {
         let at = address_field(family);
         match self {
             Self::Services(_) | Self::Unserved => Set::new(&[at], &[]),
@@ -65,7 +65,7 @@ impl SetKind {
     }
 }
 
-fn suffix(family: Family) -> &'static str {
+fn family_suffix(family: Family) -> &'static str {
     match family {
         Family::V4 => "v4",
         Family::V6 => "v6",
@@ -73,7 +73,7 @@ fn suffix(family: Family) -> &'static str {
 }
 
 fn chain_name(family: Family) -> String {
-    format!("balance-{}", suffix(family))
+    format!("balance-{}", family_suffix(family))
 }
 
 /// Keys and values for one set.
@@ -84,14 +84,14 @@ pub(super) fn render(firewall: &Firewall, table: &mut Table) {
     let tiers = tiers(firewall);
     for family in Family::BOTH {
         for kind in [SetKind::Backends, SetKind::Unserved] {
-            table.sets.insert(kind.name(family), kind.empty(family));
+            table.sets.insert(kind.name(family), kind.empty_set(family));
         }
-        let rules = rules(&tiers, family);
+        let rules = dnat_rules(&tiers, family);
         table.chains.insert(chain_name(family), Chain { base: None, rules });
     }
     for (family, slots) in tiers {
         let kind = SetKind::Services(slots);
-        table.sets.insert(kind.name(family), kind.empty(family));
+        table.sets.insert(kind.name(family), kind.empty_set(family));
     }
     // There may be 100,000 elements, and building a map in bulk is faster than inserting them individually.
     let mut all: BTreeMap<(SetKind, Family), ElementList> = BTreeMap::new();
@@ -106,15 +106,15 @@ pub(super) fn render(firewall: &Firewall, table: &mut Table) {
         }
     }
     let balance: Vec<Rule> = Family::BOTH.map(goto_family_chain).into();
-    let refuse: Vec<Rule> = Family::BOTH.map(refuse).into_iter().flatten().collect();
+    let reject_rules: Vec<Rule> = Family::BOTH.map(reject_rules).into_iter().flatten().collect();
     let chains = [
         ("balance-in", chain(Kind::Nat, Hook::Prerouting, DSTNAT, balance.clone())),
         ("balance-out", chain(Kind::Nat, Hook::Output, DSTNAT, balance)),
-        ("refuse-out", chain(Kind::Filter, Hook::Output, FILTER, refuse.clone())),
-        ("refuse-through", chain(Kind::Filter, Hook::Forward, FILTER, refuse)),
+        ("refuse-out", chain(Kind::Filter, Hook::Output, FILTER, reject_rules.clone())),
+        ("refuse-through", chain(Kind::Filter, Hook::Forward, FILTER, reject_rules)),
     ];
     table.chains.extend(chains.map(|(name, chain)| (name.into(), chain)));
-    table.chains.extend([invalid::resets()]);
+    table.chains.extend([invalid::resets_chain()]);
 }
 
 /// Computes the load balancing edits from `before` to `now`, visiting only the addresses that changed.
@@ -166,7 +166,7 @@ pub fn rebalance(before: &Firewall, now: &Firewall) -> Option<Edits> {
     let mut edits = Vec::new();
     for (family, slots) in new.difference(&old).copied() {
         let kind = SetKind::Services(slots);
-        edits.push(Edit::AddSet(kind.name(family), kind.empty(family)));
+        edits.push(Edit::AddSet(kind.name(family), kind.empty_set(family)));
     }
     for ((kind, family), (gone, added)) in changes {
         // Removals first: a key must be free before it can get another value.
@@ -178,7 +178,7 @@ pub fn rebalance(before: &Firewall, now: &Firewall) -> Option<Edits> {
     let changed_families: BTreeSet<Family> =
         old.symmetric_difference(&new).map(|(of, _)| *of).collect_small();
     edits.extend(
-        changed_families.into_iter().map(|of| Edit::SetRules(chain_name(of), rules(&new, of))),
+        changed_families.into_iter().map(|of| Edit::SetRules(chain_name(of), dnat_rules(&new, of))),
     );
     let stale = old.difference(&new).copied();
     edits.extend(stale.map(|(of, slots)| Edit::RemoveSet(SetKind::Services(slots).name(of))));
@@ -239,7 +239,7 @@ fn goto_family_chain(of: Family) -> Rule {
     [family(of), vec![Expr::Verdict(Verdict::Goto(chain_name(of)))]].concat()
 }
 
-fn rules(tiers: &BTreeSet<(Family, usize)>, of: Family) -> Vec<Rule> {
+fn dnat_rules(tiers: &BTreeSet<(Family, usize)>, of: Family) -> Vec<Rule> {
     let tiers = tiers.iter().filter(|(family, _)| *family == of);
     tiers.map(|(_, slots)| dnat_rule(of, *slots)).collect()
 }
@@ -260,7 +260,7 @@ fn dnat_rule(of: Family, slots: usize) -> Rule {
 }
 
 /// Rejects packets for addresses without a backend, as a closed port would.
-fn refuse(of: Family) -> [Rule; 2] {
+fn reject_rules(of: Family) -> [Rule; 2] {
     let mut unserved = family(of);
     unserved.push(load(address_field(of), FIRST));
     unserved.push(Expr::Lookup { set: SetKind::Unserved.name(of), key: FIRST, into: None });

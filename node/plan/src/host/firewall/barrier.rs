@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::testing::Dropper;
 
 /// Maximum length in bytes of a name in a suggested command.
-const MAX_NAME: usize = 64;
+const MAX_NAME_LEN: usize = 64;
 /// Maximum number of firewalls in a message from another host.
 pub const MAX_BARRIERS: usize = 8;
 
@@ -79,7 +79,7 @@ impl Barrier {
 /// Whether a shell and the firewall tools take a name as one ordinary word.
 pub(super) fn is_shell_safe(name: &str) -> bool {
     let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.');
-    name.len() <= MAX_NAME && !name.starts_with('-') && name.chars().all(fits)
+    name.len() <= MAX_NAME_LEN && !name.starts_with('-') && name.chars().all(fits)
 }
 
 #[cfg(test)]

@@ -257,7 +257,7 @@ pub mod status {
     pub const DNAT: u32 = 1 << 5;
 }
 
-/// `RTN_LOCAL`: an address of this host.
-pub(super) const LOCAL: u32 = 2;
+/// The route type of an address of this host.
+pub(super) const RTN_LOCAL: u32 = 2;
 /// The padded length of an interface name in rules and sets (`IFNAMSIZ`).
 pub const LINK_NAME: usize = 16;

@@ -26,7 +26,7 @@ pub struct Flow {
 
 impl Flow {
     /// Whether this is a TCP or SCTP connection that has had a reply, and would break without the entry.
-    pub(super) fn is_connection(&self) -> bool {
+    pub(super) fn is_established(&self) -> bool {
         [Protocol::Tcp, Protocol::Sctp].map(Protocol::number).contains(&self.protocol)
             && self.is_answered
     }
@@ -39,7 +39,7 @@ impl Flow {
         if front == to {
             // The flow is untranslated, so it may predate the virtual address.
             let is_balanced = balances.iter().any(|balance| balance.get(front).is_some());
-            return self.is_connection() || !is_balanced;
+            return self.is_established() || !is_balanced;
         }
         (is_tcp || !gone.contains(&front))
             && balances.iter().all(|balance| balance.keeps(front, to, is_tcp))

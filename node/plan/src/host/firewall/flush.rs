@@ -108,7 +108,7 @@ impl ConntrackFlush {
             return self.keeps_translated(flow, is_own);
         }
         let is_forwarded = || self.backends_for(flow).next().is_some() && is_own(flow.front.ip());
-        flow.is_connection() || !(self.lacks_snat(flow, &is_own) || is_forwarded())
+        flow.is_established() || !(self.lacks_snat(flow, &is_own) || is_forwarded())
     }
 
     /// Whether a translated connection is kept. A connection to an endpoint is kept while the port forwards
@@ -119,7 +119,7 @@ impl ConntrackFlush {
         if !self.subnets.iter().any(|subnet| subnet.contains(&to.ip())) {
             return true;
         }
-        if self.is_yielded(flow) && is_own(flow.front.ip()) {
+        if self.targets_host_process(flow) && is_own(flow.front.ip()) {
             return false;
         }
         if is_forwarded() {
@@ -139,7 +139,7 @@ impl ConntrackFlush {
     }
 
     /// Whether this is a UDP flow to a port that a host process has taken over.
-    fn is_yielded(&self, flow: &Flow) -> bool {
+    fn targets_host_process(&self, flow: &Flow) -> bool {
         let at = flow.front.ip();
         let has_address = |front: &Front| match front.bind {
             Bind::Address(all) if all.is_unspecified() => all.is_ipv4() == at.is_ipv4(),
@@ -317,7 +317,7 @@ mod tests {
             assert!(others.iter().all(|to| keeps(&ends, &flow(Protocol::Udp, to, to))));
             // TCP connections to the host itself, from before the port was published, are kept.
             assert!(keeps(&ends, &flow(Protocol::Tcp, FRONT, FRONT)));
-            assert!(flow(Protocol::Sctp, FRONT, FRONT).is_connection());
+            assert!(flow(Protocol::Sctp, FRONT, FRONT).is_established());
         }
         // The endpoint may not be known yet.
         assert!(keeps(&now.untranslated().unwrap(), &flow(Protocol::Udp, FRONT, "10.1.0.7:53")));

@@ -21,8 +21,8 @@ use alloc::{borrow::Cow, collections::BTreeMap, format, string::String, vec, vec
 use super::{
     Expr, Family, Field, Firewall, Header, Hook, Kind, Meta, Register, Rule, Set, Table, Verdict,
     render::{
-        BRIDGES, FIRST, RAW, address, address_field, chain, equals, family, match_udp_port,
-        meta_in_set, register_after, sender,
+        BRIDGES_SET, FIRST, RAW, address, address_field, chain, equals, family, match_udp_port,
+        meta_in_set, register_after, load_source,
     },
 };
 use crate::host::links;
@@ -55,7 +55,7 @@ pub(super) fn render(firewall: &Firewall, table: &mut Table) {
         let mut set = Set::new(&[address_field(family), Field::Mark], &[]);
         for (vni, hosts) in &firewall.frames {
             let hosts = hosts.iter().filter(|host| Family::of(**host) == family);
-            set.elements.extend(hosts.map(|host| ([address(*host), key(*vni)].concat(), vec![])));
+            set.elements.extend(hosts.map(|host| ([address(*host), encode_vni(*vni)].concat(), vec![])));
         }
         table.sets.insert(hosts_set_name(family), set);
     }
@@ -67,7 +67,7 @@ pub(super) fn render(firewall: &Firewall, table: &mut Table) {
 /// bridges of container engines.
 pub(super) fn guard_containers(firewall: &Firewall, table: &mut Table) {
     if firewall.needs_guards() {
-        guard_links(firewall, BRIDGES, table);
+        guard_links(firewall, BRIDGES_SET, table);
     }
     let (Some(port), Some(chain)) = (firewall.vxlan_port, table.chains.get_mut(INBOUND_CHAIN))
     else {
@@ -75,13 +75,13 @@ pub(super) fn guard_containers(firewall: &Firewall, table: &mut Table) {
     };
     let forged = ENGINE_PREFIXES.map(|prefix| {
         let is_engines = vec![Expr::Meta(Meta::InLink, FIRST), equals(prefix.into())];
-        [is_engines, match_udp_port(port), is_forged().into(), vec![Expr::Verdict(Verdict::Drop)]]
+        [is_engines, match_udp_port(port), match_forged_source().into(), vec![Expr::Verdict(Verdict::Drop)]]
             .concat()
     });
     chain.rules.splice(..0, forged);
 }
 
-fn is_forged() -> [Expr; 2] {
+fn match_forged_source() -> [Expr; 2] {
     [Expr::ReversePath(FIRST), equals(vec![0; 4])]
 }
 
@@ -97,8 +97,8 @@ pub(super) fn guard_links(firewall: &Firewall, links: &str, table: &mut Table) {
     };
     let empty = || chain(Kind::Filter, Hook::Prerouting, RAW, Vec::new());
     let rules = &mut table.chains.entry(INBOUND_CHAIN.into()).or_insert_with(empty).rules;
-    rules.insert(0, drop(is_forged()));
-    rules.push(drop(has_vni_in(CLUSTER_VNIS_SET)));
+    rules.insert(0, drop(match_forged_source()));
+    rules.push(drop(match_vni_in(CLUSTER_VNIS_SET)));
 }
 
 /// Copies the hosts that the kernel already accepts into the desired table, because their rows may not have
@@ -138,22 +138,22 @@ fn hosts_set_name(family: Family) -> String {
 }
 
 /// Encodes a VNI as in the VXLAN header, followed by the reserved byte.
-fn key(vni: u32) -> Vec<u8> {
+fn encode_vni(vni: u32) -> Vec<u8> {
     (vni << 8).to_be_bytes().into()
 }
 
-fn vni(into: Register) -> Expr {
+fn load_vni(into: Register) -> Expr {
     Expr::Payload { base: Header::Transport, offset: VNI_OFFSET, length: 4, into }
 }
 
 fn vni_set<'a>(vnis: impl IntoIterator<Item = &'a u32>) -> Set {
     let mut set = Set::new(&[Field::Mark], &[]);
-    set.elements.extend(vnis.into_iter().map(|vni| (key(*vni), Vec::new())));
+    set.elements.extend(vnis.into_iter().map(|vni| (encode_vni(*vni), Vec::new())));
     set
 }
 
-fn has_vni_in(set: &str) -> [Expr; 2] {
-    [vni(FIRST), Expr::Lookup { set: set.into(), key: FIRST, into: None }]
+fn match_vni_in(set: &str) -> [Expr; 2] {
+    [load_vni(FIRST), Expr::Lookup { set: set.into(), key: FIRST, into: None }]
 }
 
 /// Drops VXLAN packets forged by a local process.
@@ -167,7 +167,7 @@ fn drop_local_forgeries(port: u16) -> Rule {
         Expr::Mask(FIRST, SOURCE_MASK.to_be_bytes().into()),
         Expr::Compare { from: FIRST, equal: false, value: first.to_be_bytes().into() },
     ]);
-    rule.extend(has_vni_in(LOCAL_VNIS_SET));
+    rule.extend(match_vni_in(LOCAL_VNIS_SET));
     rule.push(Expr::Verdict(Verdict::Drop));
     rule
 }
@@ -175,14 +175,14 @@ fn drop_local_forgeries(port: u16) -> Rule {
 /// Accepts a network's VXLAN packets from its hosts, and drops them from any other source.
 fn inbound_rules(port: u16) -> Vec<Rule> {
     let from_host = |of: Family| {
-        let vni = vni(register_after(FIRST, address_field(of)));
+        let vni = load_vni(register_after(FIRST, address_field(of)));
         let known = Expr::Lookup { set: hosts_set_name(of), key: FIRST, into: None };
-        let matches = vec![sender(of), vni, known, Expr::Verdict(Verdict::Accept)];
+        let matches = vec![load_source(of), vni, known, Expr::Verdict(Verdict::Accept)];
         [family(of), match_udp_port(port), matches].concat()
     };
     let others = [
         match_udp_port(port),
-        has_vni_in(LOCAL_VNIS_SET).into(),
+        match_vni_in(LOCAL_VNIS_SET).into(),
         vec![Expr::Verdict(Verdict::Drop)],
     ]
     .concat();

@@ -13,7 +13,7 @@ use alloc::vec;
 
 use super::{
     Ct, Expr, Firewall, Hook, Kind, Meta, Table,
-    render::{BRIDGES, chain, ct_has, meta_in_set},
+    render::{BRIDGES_SET, chain, ct_has, meta_in_set},
     status,
 };
 use crate::host::lb::Balance;
@@ -29,7 +29,7 @@ const BEFORE_SRCNAT: i32 = 95;
 pub(super) fn render(firewall: &Firewall, table: &mut Table) {
     let ours = if firewall.needs_guards() {
         // Other programs publish ports on the host too.
-        meta_in_set(Meta::OutLink, BRIDGES)
+        meta_in_set(Meta::OutLink, BRIDGES_SET)
     } else if firewall.balances.values().all(Balance::is_empty) {
         return;
     } else {

@@ -21,13 +21,13 @@ const TCP_FLAGS_OFFSET: u32 = 13;
 const TCP_RST: u8 = 4;
 
 /// Matches `ct state invalid`.
-pub(super) fn is_invalid() -> Vec<Expr> {
+pub(super) fn match_invalid() -> Vec<Expr> {
     ct_has(Ct::State, state::INVALID)
 }
 
 /// Builds the `resets` chain, which is used on the host and in sandboxes.
-pub(super) fn resets() -> (String, Chain) {
-    let mut rule: Rule = is_invalid();
+pub(super) fn resets_chain() -> (String, Chain) {
+    let mut rule: Rule = match_invalid();
     rule.extend([protocol(FIRST), equals(vec![Protocol::Tcp.number()])]);
     rule.extend([
         Expr::Payload { base: Header::Transport, offset: TCP_FLAGS_OFFSET, length: 1, into: FIRST },

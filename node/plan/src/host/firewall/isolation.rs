@@ -17,12 +17,12 @@ use super::{
 };
 use crate::records::LinkName;
 
-const PORTS: &str = "ports";
+const PORTS_SET: &str = "ports";
 /// Just after the priority that `nft` calls `filter` in a `bridge` table.
-const FILTER: i32 = -195;
+const FILTER_PRIORITY: i32 = -195;
 /// The packet type of a frame sent to the bridge's own MAC address. A bridge forwards such a frame only after
 /// DNAT.
-const TO_HOST: u8 = 0;
+const PACKET_HOST: u8 = 0;
 
 /// Builds the `bridge` table, or returns `None` if `ports` is empty.
 pub(super) fn table(ports: &BTreeSet<LinkName>) -> Option<Table> {
@@ -32,11 +32,11 @@ pub(super) fn table(ports: &BTreeSet<LinkName>) -> Option<Table> {
     let mut set = Set::new(&[Field::Link], &[]);
     set.elements.extend(ports.iter().map(|port| (link(port), Vec::new())));
     let rule = |end| {
-        let direct = Expr::Compare { from: FIRST, equal: false, value: vec![TO_HOST] };
+        let direct = Expr::Compare { from: FIRST, equal: false, value: vec![PACKET_HOST] };
         let drop = vec![Expr::Meta(Meta::PacketType, FIRST), direct, Expr::Verdict(Verdict::Drop)];
-        [meta_in_set(end, PORTS), drop].concat()
+        [meta_in_set(end, PORTS_SET), drop].concat()
     };
     let rules = [Meta::InLink, Meta::OutLink].map(rule).into();
-    let isolate = chain(Kind::Filter, Hook::Forward, FILTER, rules);
-    Some(Table { sets: [(PORTS.into(), set)].into(), chains: [("isolate".into(), isolate)].into() })
+    let isolate = chain(Kind::Filter, Hook::Forward, FILTER_PRIORITY, rules);
+    Some(Table { sets: [(PORTS_SET.into(), set)].into(), chains: [("isolate".into(), isolate)].into() })
 }

@@ -17,7 +17,7 @@ use core::net::{IpAddr, Ipv6Addr};
 use super::{
     Chain, Ct, Expr, Family, Header, Hook, Kind, Meta, Rule,
     render::{
-        BRIDGES, DSTNAT, FIRST, SRCNAT, address, chain, equals, family, meta_in_set, source_v6,
+        BRIDGES_SET, DSTNAT, FIRST, SRCNAT, address, chain, equals, family, meta_in_set, match_source_v6,
     },
 };
 
@@ -26,7 +26,7 @@ const DESTINATION_OFFSET: u32 = 24;
 
 /// Builds both chains. Replies are temporarily addressed to `by`, another address of this host.
 pub(super) fn chains(by: Ipv6Addr) -> [(String, Chain); 2] {
-    let comes = || [meta_in_set(Meta::InLink, BRIDGES), family(Family::V6)].concat();
+    let comes = || [meta_in_set(Meta::InLink, BRIDGES_SET), family(Family::V6)].concat();
     let rewrite_to = |to: Ipv6Addr| {
         let from = FIRST;
         [
@@ -51,7 +51,7 @@ pub(super) fn chains(by: Ipv6Addr) -> [(String, Chain); 2] {
     back.push(equals(address(IpAddr::V6(Ipv6Addr::LOCALHOST))));
     back.extend(rewrite_to(by));
     let mut comes_in: Rule = comes();
-    comes_in.extend(source_v6(Ipv6Addr::LOCALHOST));
+    comes_in.extend(match_source_v6(Ipv6Addr::LOCALHOST));
     comes_in.extend(rewrite_to(Ipv6Addr::LOCALHOST));
     [
         ("localhost-back".into(), chain(Kind::Filter, Hook::Prerouting, DSTNAT, vec![back])),
@@ -62,8 +62,8 @@ pub(super) fn chains(by: Ipv6Addr) -> [(String, Chain); 2] {
 /// Masquerades the host's requests from `::1` to endpoints.
 pub(super) fn masquerade_rules() -> Vec<Expr> {
     let mut rule = family(Family::V6);
-    rule.extend(source_v6(Ipv6Addr::LOCALHOST));
-    rule.extend(meta_in_set(Meta::OutLink, BRIDGES));
+    rule.extend(match_source_v6(Ipv6Addr::LOCALHOST));
+    rule.extend(meta_in_set(Meta::OutLink, BRIDGES_SET));
     rule.push(Expr::Masquerade);
     rule
 }

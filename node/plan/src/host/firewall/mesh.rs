@@ -30,7 +30,7 @@ use super::{
     Ct, Expr, Family, Field, Header, Hook, Kind, Layer, Meta, Protocol, Refusal, Register, Rule,
     SeenFirewall, Set, Table, Target, Verdict,
     render::{
-        BRIDGES, FILTER, FIRST, address, address_field, chain, ct_has, encode_link_name, equals,
+        BRIDGES_SET, FILTER, FIRST, address, address_field, chain, ct_has, encode_link_name, equals,
         family, jump_to_publish, link, load, protocol, register_after,
     },
     state, status,
@@ -40,20 +40,20 @@ use crate::{
     records::{LinkName, Mac},
 };
 
-const ZONES: &str = "mesh-zones";
-const MARKS: &str = "mesh-marks";
-const MACS: &str = "mesh-macs";
-const PUBLISH: &str = "mesh-publish";
+const ZONES_MAP: &str = "mesh-zones";
+const MARKS_MAP: &str = "mesh-marks";
+const MACS_MAP: &str = "mesh-macs";
+const PUBLISH_CHAIN: &str = "mesh-publish";
 
 /// Just after the priority that `nft` calls `mangle` (`NF_IP_PRI_MANGLE`).
-const MANGLE: i32 = -145;
+const MANGLE_PRIORITY: i32 = -145;
 /// Just before `dstnat` (`NF_IP_PRI_NAT_DST`), the priority at which container engines translate their
 /// published ports.
 const BEFORE_DSTNAT: i32 = -105;
 /// The priority that `nft` calls `filter` in a `netdev` table.
 const NETDEV_FILTER: i32 = 0;
-/// `ARPHRD_ETHER`.
-const ETHERNET: u16 = 1;
+/// The interface type of Ethernet links.
+const ARPHRD_ETHER: u16 = 1;
 /// The TCP SYN flag.
 const SYN: u8 = 2;
 
@@ -94,7 +94,7 @@ pub struct Mesh {
 
 impl Mesh {
     /// The `netdev` table, which can exist only while the link does.
-    pub(super) fn frames(&self, links: &BTreeMap<LinkName, SeenLink>) -> Option<Table> {
+    pub(super) fn netdev_table(&self, links: &BTreeMap<LinkName, SeenLink>) -> Option<Table> {
         let is_there = links.get(&self.link).is_some_and(|link| link.mark.is_some());
         if !is_there || self.nodes.is_empty() {
             return None;
@@ -105,7 +105,7 @@ impl Mesh {
         let hook = Hook::Egress(self.link.clone());
         let back = chain(Kind::Filter, hook, NETDEV_FILTER, vec![set_reply_mac(), clear_mark()]);
         Some(Table {
-            sets: [(MACS.into(), macs)].into(),
+            sets: [(MACS_MAP.into(), macs)].into(),
             chains: [("mesh-back".into(), back)].into(),
         })
     }
@@ -131,7 +131,7 @@ impl Mesh {
 
     /// `ether saddr map @MAP`
     fn lookup_source_mac(map: &str) -> Vec<Expr> {
-        let mut sender: Vec<Expr> = is_ethernet().into();
+        let mut sender: Vec<Expr> = match_ethernet().into();
         sender.extend([load(Field::Mac, FIRST), map_lookup(map)]);
         sender
     }
@@ -158,7 +158,7 @@ impl Mesh {
     /// `ct original zone set ether saddr map @mesh-zones`. Replies need no zone: they come in by links that set none.
     fn set_zone(&self) -> Rule {
         let mut rule = self.match_input();
-        rule.extend(Self::lookup_source_mac(ZONES));
+        rule.extend(Self::lookup_source_mac(ZONES_MAP));
         rule.push(Expr::Put(Target::OriginalZone, FIRST));
         rule
     }
@@ -166,7 +166,7 @@ impl Mesh {
     fn mark_connection(&self) -> Rule {
         let mut rule = self.match_input();
         rule.extend(ct_has(Ct::State, state::NEW));
-        rule.extend(Self::lookup_source_mac(MARKS));
+        rule.extend(Self::lookup_source_mac(MARKS_MAP));
         rule.push(Expr::Put(Target::ConnectionMark, FIRST));
         rule
     }
@@ -176,7 +176,7 @@ impl Mesh {
     fn mark_for_rp_filter(&self) -> Rule {
         let mut rule = self.match_input();
         rule.extend(family(Family::V4));
-        rule.extend(direction(0));
+        rule.extend(match_direction(0));
         rule.push(Expr::Immediate(mark::CAME.to_ne_bytes().into(), FIRST));
         rule.push(Expr::Put(Target::Mark, FIRST));
         rule
@@ -214,12 +214,12 @@ impl Mesh {
         let mut rule = [self.match_output(), family(of)].concat();
         rule.push(Expr::Payload { base: Header::Network, offset, length, into: FIRST });
         rule.push(load(field, register_after(FIRST, field)));
-        rule.push(Expr::Lookup { set: hosts_name(of), key: FIRST, into: None });
+        rule.push(Expr::Lookup { set: hosts_set_name(of), key: FIRST, into: None });
         rule.push(Expr::Masquerade);
         rule
     }
 
-    fn hosts(&self, of: Family) -> Set {
+    fn hosts_set(&self, of: Family) -> Set {
         let field = address_field(of);
         let mut hosts = Set::new(&[field, field], &[]);
         let both = self
@@ -244,7 +244,7 @@ impl Mesh {
 /// Whether the host's rules accept connections on its mesh ingress ports. False after a reboot, or if an
 /// earlier release wrote the rules.
 pub fn has_entrances(host: &SeenFirewall) -> bool {
-    host.ours.get(&Layer::Packets).is_some_and(|table| table.chains.contains_key(PUBLISH))
+    host.ours.get(&Layer::Packets).is_some_and(|table| table.chains.contains_key(PUBLISH_CHAIN))
 }
 
 /// Adds the mesh rules to the `inet` table, which must already have the chains for published ports.
@@ -263,9 +263,9 @@ pub(super) fn render(mesh: &Mesh, table: &mut Table) {
     table.chains.insert("mesh-own".into(), own);
     let publish = [mesh.match_input(), jump_to_publish()].concat();
     let publish = chain(Kind::Nat, Hook::Prerouting, BEFORE_DSTNAT, vec![publish]);
-    table.chains.insert(PUBLISH.into(), publish);
+    table.chains.insert(PUBLISH_CHAIN.into(), publish);
     // Treat the link like a bridge: only replies and connections to published ports are forwarded to it.
-    if let Some(bridges) = table.sets.get_mut(BRIDGES) {
+    if let Some(bridges) = table.sets.get_mut(BRIDGES_SET) {
         bridges.elements.insert(link(&mesh.link), Vec::new());
     }
     if mesh.nodes.is_empty() {
@@ -278,12 +278,12 @@ pub(super) fn render(mesh: &Mesh, table: &mut Table) {
         if let Some(postrouting) = table.chains.get_mut("postrouting") {
             postrouting.rules.push(mesh.masquerade_hairpin(of));
         }
-        table.sets.insert(hosts_name(of), mesh.hosts(of));
+        table.sets.insert(hosts_set_name(of), mesh.hosts_set(of));
     }
     let comes = vec![mesh.mark_connection(), mark_replies(), mesh.mark_for_rp_filter()];
     let chains = [
-        ("mesh-in", chain(Kind::Filter, Hook::Prerouting, MANGLE, comes)),
-        ("mesh-out", chain(Kind::Route, Hook::Output, MANGLE, vec![mark_replies()])),
+        ("mesh-in", chain(Kind::Filter, Hook::Prerouting, MANGLE_PRIORITY, comes)),
+        ("mesh-out", chain(Kind::Route, Hook::Output, MANGLE_PRIORITY, vec![mark_replies()])),
     ];
     table.chains.extend(chains.map(|(name, chain)| (String::from(name), chain)));
     // The kernel reads a zone as a 16-bit number at the start of the register.
@@ -295,10 +295,10 @@ pub(super) fn render(mesh: &Mesh, table: &mut Table) {
     let marks = mesh.map(&[Field::Mac], &[Field::Mark], |mac, number| {
         (mac.0.into(), reply_mark(number).to_ne_bytes().into())
     });
-    table.sets.extend([(ZONES, zones), (MARKS, marks)].map(|(name, set)| (name.into(), set)));
+    table.sets.extend([(ZONES_MAP, zones), (MARKS_MAP, marks)].map(|(name, set)| (name.into(), set)));
 }
 
-fn hosts_name(of: Family) -> String {
+fn hosts_set_name(of: Family) -> String {
     match of {
         Family::V4 => "mesh-hosts-v4".into(),
         Family::V6 => "mesh-hosts-v6".into(),
@@ -306,8 +306,8 @@ fn hosts_name(of: Family) -> String {
 }
 
 /// Checks the type of the link, as `nft` does before it looks at a frame's addresses.
-fn is_ethernet() -> [Expr; 2] {
-    [Expr::Meta(Meta::InType, FIRST), equals(ETHERNET.to_ne_bytes().into())]
+fn match_ethernet() -> [Expr; 2] {
+    [Expr::Meta(Meta::InType, FIRST), equals(ARPHRD_ETHER.to_ne_bytes().into())]
 }
 
 fn reply_mark(number: u32) -> u32 {
@@ -318,7 +318,7 @@ fn map_lookup(map: &str) -> Expr {
     Expr::Lookup { set: map.into(), key: FIRST, into: Some(FIRST) }
 }
 
-pub(super) fn direction(which: u8) -> [Expr; 2] {
+pub(super) fn match_direction(which: u8) -> [Expr; 2] {
     [Expr::Ct(Ct::Direction, FIRST), equals(vec![which])]
 }
 
@@ -329,7 +329,7 @@ fn match_reply_mark(at: Register) -> [Expr; 2] {
 
 /// `ct direction reply ct mark & KIND == BACK meta mark set ct mark`
 fn mark_replies() -> Rule {
-    let mut rule: Rule = direction(1).into();
+    let mut rule: Rule = match_direction(1).into();
     rule.push(Expr::Ct(Ct::Mark, FIRST));
     rule.extend(match_reply_mark(FIRST));
     rule.extend([Expr::Ct(Ct::Mark, FIRST), Expr::Put(Target::Mark, FIRST)]);
@@ -340,10 +340,10 @@ fn mark_replies() -> Rule {
 fn set_reply_mac() -> Rule {
     let mut rule = vec![Expr::Meta(Meta::Mark, FIRST)];
     rule.extend(match_reply_mark(FIRST));
-    rule.extend(is_ethernet());
+    rule.extend(match_ethernet());
     rule.extend([
         Expr::Meta(Meta::Mark, FIRST),
-        map_lookup(MACS),
+        map_lookup(MACS_MAP),
         Expr::Write { base: Header::Link, offset: 0, length: 6, from: FIRST, summed: false },
     ]);
     rule

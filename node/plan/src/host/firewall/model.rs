@@ -8,13 +8,13 @@ impl SeenFirewall {
     pub fn edited(&self, generation: u32, edits: &Edits) -> Option<Self> {
         let mut after = self.clone();
         for (layer, edits) in edits {
-            edits.iter().try_for_each(|edit| after.edit(*layer, edit))?;
+            edits.iter().try_for_each(|edit| after.apply_edit(*layer, edit))?;
         }
         after.generation = next_generation(after.generation);
         (generation == self.generation).then_some(after)
     }
 
-    fn edit(&mut self, layer: Layer, edit: &Edit) -> Option<()> {
+    fn apply_edit(&mut self, layer: Layer, edit: &Edit) -> Option<()> {
         if let Edit::AddPass(scope, _) | Edit::RemovePass(scope, _) = edit {
             let user = &mut self.others.iter_mut().find(|other| other.scope == *scope)?.user;
             if let Edit::RemovePass(_, handle) = edit {

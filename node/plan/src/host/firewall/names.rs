@@ -23,7 +23,7 @@ use super::{
     Ct, Expr, Family, Field, Firewall, Hook, Kind, Rule, Set, Table, Target, Verdict,
     render::{
         DSTNAT, FIRST, RAW, SRCNAT, address, address_field, chain, dnat_by_map, encode_socket_addr,
-        equals, family, load, load_key, port, protocol_number, source,
+        equals, family, load, load_key, port, encode_protocol, match_source,
     },
 };
 use crate::{
@@ -62,19 +62,19 @@ fn map_name(family: Family) -> String {
     }
 }
 
-fn key(family: Family) -> [Field; 3] {
+fn key_fields(family: Family) -> [Field; 3] {
     [address_field(family), Field::Protocol, Field::Port]
 }
 
 /// Adds the redirection of DNS queries to a table.
 pub(super) fn render(firewall: &Firewall, table: &mut Table) {
     for family in Family::BOTH {
-        let mut map = Set::new(&key(family), &[address_field(family), Field::Port]);
+        let mut map = Set::new(&key_fields(family), &[address_field(family), Field::Port]);
         for (router, at) in &firewall.names {
             if [*router, at.ip()].map(Family::of) == [family; 2] {
                 for protocol in [Protocol::Udp, Protocol::Tcp] {
                     let key =
-                        [address(*router), protocol_number(protocol), port(DNS_PORT)].concat();
+                        [address(*router), encode_protocol(protocol), port(DNS_PORT)].concat();
                     map.elements.insert(key, encode_socket_addr(*at));
                 }
             }
@@ -82,17 +82,17 @@ pub(super) fn render(firewall: &Firewall, table: &mut Table) {
         table.sets.insert(map_name(family), map);
     }
     let rule = |of| {
-        let (mut rule, _) = load_key(of, &key(of));
+        let (mut rule, _) = load_key(of, &key_fields(of));
         rule.extend(dnat_by_map(map_name(of), of));
         rule
     };
     let rules: Vec<Rule> = Family::BOTH.map(rule).into();
     table.chains.insert("names".into(), chain(Kind::Nat, Hook::Output, DSTNAT, rules));
-    render_routed(firewall, table);
+    render_nested_queries(firewall, table);
 }
 
 /// Adds the chains for queries of containers and virtual machines inside of the sandbox, by IPv4.
-fn render_routed(firewall: &Firewall, table: &mut Table) {
+fn render_nested_queries(firewall: &Firewall, table: &mut Table) {
     let of = Family::V4;
     let own = || firewall.own_addresses.iter().filter(|net| net.addr().is_ipv4());
     let resolver = firewall.names.values().find(|at| at.is_ipv4());
@@ -101,9 +101,9 @@ fn render_routed(firewall: &Firewall, table: &mut Table) {
     let write = |offset, ip| vec![constant(ip), Expr::WriteV4 { offset, from: FIRST }];
     let (mark, routed) = (ROUTED_MARK.to_ne_bytes(), IpAddr::V4(ROUTED_QUERIES));
     // A neighbour must not see the names of the sandbox's other networks.
-    let pass = |net| [family(of), source(net), vec![Expr::Verdict(Verdict::Accept)]].concat();
+    let pass = |net| [family(of), match_source(net), vec![Expr::Verdict(Verdict::Accept)]].concat();
     let [look_up, translate] = dnat_by_map(map_name(of), of);
-    let (mut lead, _) = load_key(of, &key(of));
+    let (mut lead, _) = load_key(of, &key_fields(of));
     lead.extend([look_up, Expr::Immediate(mark.into(), FIRST)]);
     lead.extend([Expr::Put(Target::ConnectionMark, FIRST), constant(via), translate]);
     let lead = own().map(pass).chain([lead]).collect();

@@ -27,7 +27,7 @@ pub(super) fn rule(
     match &front.bind {
         Bind::Address(at) => rule.extend([load(address_field(of), FIRST), equals(address(*at))]),
         Bind::Link(by) => rule.extend([load(Field::Link, FIRST), equals(link(by))]),
-        Bind::Any if front.skips_loopback() => rule.extend(not_loopback(of)),
+        Bind::Any if front.skips_loopback() => rule.extend(match_non_loopback(of)),
         Bind::Any => {}
     }
     rule.extend([protocol(FIRST), equals(vec![front.protocol.number()])]);
@@ -53,7 +53,7 @@ pub(super) fn rule(
 }
 
 /// `ip daddr != 127.0.0.0/8`, or `ip6 daddr != ::1`.
-fn not_loopback(of: Family) -> Rule {
+fn match_non_loopback(of: Family) -> Rule {
     let to = load(address_field(of), FIRST);
     let differs = |value| Expr::Compare { from: FIRST, equal: false, value };
     match of {
@@ -68,7 +68,7 @@ pub(super) fn is_shifted(front: &Front, backs: &Backs) -> bool {
 }
 
 /// Expands all shifted ranges into single ports, except for ports that are also published individually.
-pub(super) fn shifted(published: &BTreeMap<Front, Backs>) -> BTreeMap<Front, Backs> {
+pub(super) fn expand_shifted(published: &BTreeMap<Front, Backs>) -> BTreeMap<Front, Backs> {
     let mut singles: BTreeMap<Front, Backs> = BTreeMap::new();
     for (front, backs) in published.iter().filter(|(front, backs)| is_shifted(front, backs)) {
         for offset in 0..front.count {
@@ -122,7 +122,7 @@ mod tests {
     fn a_shifted_range_is_single_ports() {
         let mut published = range(3, &["10.1.0.2:9000"]);
         let ends = |published: &BTreeMap<Front, Backs>| -> Vec<(u16, u16)> {
-            shifted(published).iter().map(|(front, to)| (front.port, to.v4[0].port())).collect()
+            expand_shifted(published).iter().map(|(front, to)| (front.port, to.v4[0].port())).collect()
         };
         assert_eq!(ends(&published), [(30_000, 9000), (30_001, 9001), (30_002, 9002)]);
         assert_eq!(size(&published), (1, 6));

@@ -25,7 +25,7 @@ use super::{
     Backs, Bind, Expr, Family, Field, Front, Register, Rule, Set, Verdict, port_ranges,
     render::{
         FIRST, address, address_field, dnat_by_map, encode_socket_addr, link, load_key, number,
-        port, protocol_number, sender_into,
+        port, encode_protocol, load_source_into,
     },
 };
 
@@ -45,7 +45,7 @@ const BIND_KINDS: [BindKind; 3] = [BindKind::Address, BindKind::Link, BindKind::
 
 impl BindKind {
     /// Name of the map from slots to backends.
-    fn name(self, family: Family) -> String {
+    fn map_name(self, family: Family) -> String {
         match (self, family) {
             (Self::Address, Family::V4) => "address-ports-v4",
             (Self::Address, Family::V6) => "address-ports-v6",
@@ -60,12 +60,12 @@ impl BindKind {
     /// Name of the set of ports that share a slot count and hash seed.
     fn set_name(self, family: Family, SlotSelector { slots, hash_seed }: SlotSelector) -> String {
         match hash_seed {
-            Some(seed) => format!("{}-{slots}-hash-{seed}", self.name(family)),
-            None => format!("{}-{slots}", self.name(family)),
+            Some(seed) => format!("{}-{slots}-hash-{seed}", self.map_name(family)),
+            None => format!("{}-{slots}", self.map_name(family)),
         }
     }
 
-    fn key(self, family: Family) -> Vec<Field> {
+    fn key_fields(self, family: Family) -> Vec<Field> {
         match self {
             Self::Address => vec![address_field(family), Field::Protocol, Field::Port],
             Self::Link => vec![Field::Link, Field::Protocol, Field::Port],
@@ -74,7 +74,7 @@ impl BindKind {
     }
 
     /// Encodes a port as a set key, if it has this kind of binding.
-    fn key_of(self, family: Family, front: &Front) -> Option<Vec<u8>> {
+    fn encode_key(self, family: Family, front: &Front) -> Option<Vec<u8>> {
         let bound = match (self, &front.bind) {
             (Self::Address, Bind::Address(bound)) if Family::of(*bound) == family => {
                 address(*bound)
@@ -83,7 +83,7 @@ impl BindKind {
             (Self::All, Bind::Any) => Vec::new(),
             _ => return None,
         };
-        Some([bound, protocol_number(front.protocol), port(front.port)].concat())
+        Some([bound, encode_protocol(front.protocol), port(front.port)].concat())
     }
 }
 
@@ -104,7 +104,7 @@ impl SlotSelector {
         let modulus = u32::try_from(self.slots).unwrap_or(u32::MAX);
         let Some(seed) = self.hash_seed else { return vec![Expr::Random { modulus, into }] };
         let length = if of == Family::V4 { 4 } else { 16 };
-        vec![sender_into(of, into), Expr::Hash { at: into, length, modulus, seed }]
+        vec![load_source_into(of, into), Expr::Hash { at: into, length, modulus, seed }]
     }
 }
 
@@ -120,20 +120,20 @@ impl Backs {
 /// The rules of the chain `publish`, and their sets and maps.
 pub(super) fn render(published: &BTreeMap<Front, Backs>) -> (Vec<Rule>, BTreeMap<String, Set>) {
     let (mut rules, mut sets) = (Vec::new(), BTreeMap::new());
-    let shifted = port_ranges::shifted(published);
-    for (kind, family) in kinds() {
-        let key = kind.key(family);
+    let shifted = port_ranges::expand_shifted(published);
+    for (kind, family) in kinds_and_families() {
+        let key = kind.key_fields(family);
         let with_slot = [key.clone(), vec![Field::Mark]].concat();
         let mut map = Set::new(&with_slot, &[address_field(family), Field::Port]);
         let (mut tiers, mut ranges) = (BTreeSet::new(), Vec::new());
         for (front, backs) in published.iter().chain(&shifted) {
-            let (Some(at), Some(slots)) = (kind.key_of(family, front), backs.slots(family)) else {
+            let (Some(at), Some(slots)) = (kind.encode_key(family, front), backs.slots(family)) else {
                 continue;
             };
             let choice = SlotSelector::new(slots.len(), backs);
             if front.is_range() {
                 if !port_ranges::is_shifted(front, backs) {
-                    let name = format!("{}-range-{}", kind.name(family), ranges.len());
+                    let name = format!("{}-range-{}", kind.map_name(family), ranges.len());
                     let (rule, map) = port_ranges::rule(front, family, &slots, choice, &name);
                     ranges.push(rule);
                     sets.extend(map.map(|map| (name, map)));
@@ -149,26 +149,26 @@ pub(super) fn render(published: &BTreeMap<Front, Backs>) -> (Vec<Rule>, BTreeMap
                     .insert([at.as_slice(), &number(slot)].concat(), encode_socket_addr(to));
             }
         }
-        sets.insert(kind.name(family), map);
+        sets.insert(kind.map_name(family), map);
         rules.extend(tiers.into_iter().map(|choice| rule(kind, family, choice)));
         rules.append(&mut ranges);
     }
     (rules, sets)
 }
 
-fn kinds() -> impl Iterator<Item = (BindKind, Family)> {
+fn kinds_and_families() -> impl Iterator<Item = (BindKind, Family)> {
     BIND_KINDS.into_iter().flat_map(|kind| Family::BOTH.map(|family| (kind, family)))
 }
 
 /// `th dport . meta l4proto @ports-v4-N dnat ip to … . numgen random mod N map @ports-v4`
 fn rule(kind: BindKind, of: Family, choice: SlotSelector) -> Rule {
-    let (mut rule, at) = load_key(of, &kind.key(of));
+    let (mut rule, at) = load_key(of, &kind.key_fields(of));
     rule.push(Expr::Lookup { set: kind.set_name(of, choice), key: FIRST, into: None });
     if choice.slots == 0 {
         rule.push(Expr::Verdict(Verdict::Accept));
         return rule;
     }
     rule.extend(choice.load(of, at));
-    rule.extend(dnat_by_map(kind.name(of), of));
+    rule.extend(dnat_by_map(kind.map_name(of), of));
     rule
 }

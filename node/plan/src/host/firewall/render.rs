@@ -29,7 +29,7 @@ use ipnet::IpNet;
 
 use super::{
     Base, Chain, Ct, Egress, Expr, Family, Field, Firewall, Header, Hook, Kind, LINK_NAME, Meta,
-    Protocol, Register, Rule, Set, Table, USER, Verdict, balance, bandwidth, expr::LOCAL, frames,
+    Protocol, Register, Rule, Set, Table, USER, Verdict, balance, bandwidth, expr::RTN_LOCAL, frames,
     half_closed, invalid, localhost, mesh, names, ports, state, status, uplinks, wireguard,
 };
 use crate::{
@@ -39,13 +39,13 @@ use crate::{
 };
 
 /// The name of the set of netnode's bridges, and of the links that attach the host itself to networks.
-pub(super) const BRIDGES: &str = "bridges";
+pub(super) const BRIDGES_SET: &str = "bridges";
 /// The name of the set of bridges and links of internal networks.
 const INTERNAL_SET: &str = "closed";
 /// The name of the set that allows traffic within a bridge. It holds `(bridge, bridge)` for each
 /// non-isolating bridge.
 const SAME_BRIDGE_SET: &str = "within";
-const PUBLISH: &str = "publish";
+const PUBLISH_CHAIN: &str = "publish";
 
 /// Just after the priorities that `nft` has names for (`NF_IP_PRI_*`): -300, -100, 0 and 100.
 pub(super) const RAW: i32 = -295;
@@ -98,19 +98,19 @@ impl Firewall {
         let nat = |hook, priority, rules| chain(Kind::Nat, hook, priority, rules);
         let (publish, port_sets) = ports::render(&self.published);
         let chains = [
-            ("guard", filter(Hook::Prerouting, RAW, self.guard())),
+            ("guard", filter(Hook::Prerouting, RAW, self.guard_rules())),
             ("leaving", filter(Hook::Output, RAW, self.untrack_outbound())),
             ("prerouting", nat(Hook::Prerouting, DSTNAT, vec![jump_to_publish()])),
             ("output", nat(Hook::Output, DSTNAT, vec![jump_to_publish()])),
-            (PUBLISH, Chain { base: None, rules: publish }),
+            (PUBLISH_CHAIN, Chain { base: None, rules: publish }),
             (USER, Chain::default()),
-            ("forward", filter(Hook::Forward, FILTER, forward())),
-            ("postrouting", nat(Hook::Postrouting, SRCNAT, self.postrouting())),
+            ("forward", filter(Hook::Forward, FILTER, forward_rules())),
+            ("postrouting", nat(Hook::Postrouting, SRCNAT, self.postrouting_rules())),
         ];
-        table.chains.extend(named(chains));
-        table.chains.extend([invalid::resets()]);
+        table.chains.extend(map_by_name(chains));
+        table.chains.extend([invalid::resets_chain()]);
         table.chains.extend(self.localhost_via.into_iter().flat_map(localhost::chains));
-        table.sets.extend(named(self.bridge_sets()));
+        table.sets.extend(map_by_name(self.bridge_sets()));
         table.sets.extend(port_sets);
         uplinks::render(&self.uplinks, table);
     }
@@ -123,7 +123,7 @@ impl Firewall {
             self.sealed.iter().map(|port| [match_udp_port(*port), drop.to_vec()].concat()).collect()
         };
         let filter = |hook, rules| chain(Kind::Filter, hook, RAW, rules);
-        table.chains.extend(named([
+        table.chains.extend(map_by_name([
             ("clear-in", filter(Hook::Prerouting, rules(Expr::Meta(Meta::Secured, FIRST)))),
             ("clear-out", filter(Hook::Output, rules(Expr::RouteSecured(FIRST)))),
         ]));
@@ -149,26 +149,26 @@ impl Firewall {
             }
             bridges.elements.insert(link(name), Vec::new());
         }
-        [(BRIDGES, bridges), (INTERNAL_SET, closed), (SAME_BRIDGE_SET, within)]
+        [(BRIDGES_SET, bridges), (INTERNAL_SET, closed), (SAME_BRIDGE_SET, within)]
     }
 
-    fn guard(&self) -> Vec<Rule> {
-        let arriving = |port| [match_local_destination(), untracked(port)].concat();
+    fn guard_rules(&self) -> Vec<Rule> {
+        let arriving = |port| [match_local_destination(), notrack_rule(port)].concat();
         core::iter::once(guard_loopback())
             .chain(self.tunnels.iter().copied().map(arriving))
             .collect()
     }
 
     fn untrack_outbound(&self) -> Vec<Rule> {
-        self.tunnels.iter().copied().map(untracked).collect()
+        self.tunnels.iter().copied().map(notrack_rule).collect()
     }
 
     /// Masquerades traffic that leaves a network. Hairpin connections through a published port and the host's
     /// connections from loopback are masqueraded too, so that their replies pass through the host.
-    fn postrouting(&self) -> Vec<Rule> {
+    fn postrouting_rules(&self) -> Vec<Rule> {
         let mut loopback = family(Family::V4);
-        loopback.extend(source(&LOOPBACK));
-        loopback.extend(meta_in_set(Meta::OutLink, BRIDGES));
+        loopback.extend(match_source(&LOOPBACK));
+        loopback.extend(meta_in_set(Meta::OutLink, BRIDGES_SET));
         loopback.push(Expr::Masquerade);
         let mut rules = vec![loopback];
         rules.extend(self.localhost_via.map(|_| localhost::masquerade_rules()));
@@ -176,7 +176,7 @@ impl Firewall {
             for subnet in &bridge.subnets {
                 let out = |equal| {
                     let mut rule = family(family_of(subnet));
-                    rule.extend(source(subnet));
+                    rule.extend(match_source(subnet));
                     rule.push(Expr::Meta(Meta::OutLink, FIRST));
                     rule.push(Expr::Compare { from: FIRST, equal, value: link(name) });
                     rule
@@ -204,20 +204,20 @@ fn guard_loopback() -> Rule {
     let mut rule =
         vec![Expr::Meta(Meta::InLink, FIRST), Expr::Compare { from: FIRST, equal: false, value }];
     rule.extend(family(Family::V4));
-    rule.extend(address_in(&LOOPBACK, load(Field::V4, FIRST)));
+    rule.extend(match_subnet(&LOOPBACK, load(Field::V4, FIRST)));
     rule.push(Expr::Verdict(Verdict::Drop));
     rule
 }
 
 pub(super) fn jump_to_publish() -> Rule {
-    [match_local_destination(), vec![Expr::Verdict(Verdict::Jump(PUBLISH.into()))]].concat()
+    [match_local_destination(), vec![Expr::Verdict(Verdict::Jump(PUBLISH_CHAIN.into()))]].concat()
 }
 
 pub(super) fn match_local_destination() -> Rule {
-    vec![Expr::DestinationType(FIRST), equals(LOCAL.to_ne_bytes().into())]
+    vec![Expr::DestinationType(FIRST), equals(RTN_LOCAL.to_ne_bytes().into())]
 }
 
-fn untracked(port: u16) -> Rule {
+fn notrack_rule(port: u16) -> Rule {
     [match_udp_port(port), vec![Expr::Untracked]].concat()
 }
 
@@ -240,7 +240,7 @@ pub(super) fn equals(value: Vec<u8>) -> Expr {
     Expr::Compare { from: FIRST, equal: true, value }
 }
 
-fn forward() -> Vec<Rule> {
+fn forward_rules() -> Vec<Rule> {
     let then = |matches: Vec<Expr>, verdict| [matches, vec![Expr::Verdict(verdict)]].concat();
     // Frames between two ports of one bridge come here where `br_netfilter` is loaded.
     let (first, second) = (FIRST, register_after(FIRST, Field::Link));
@@ -250,16 +250,16 @@ fn forward() -> Vec<Rule> {
         Expr::Lookup { set: SAME_BRIDGE_SET.into(), key: first, into: None },
     ];
     let published =
-        [meta_in_set(Meta::OutLink, BRIDGES), ct_has(Ct::Status, status::DNAT)].concat();
+        [meta_in_set(Meta::OutLink, BRIDGES_SET), ct_has(Ct::Status, status::DNAT)].concat();
     vec![
         vec![Expr::Verdict(Verdict::Jump(USER.into()))],
         then(within, Verdict::Accept),
-        then([invalid::is_invalid(), meta_in_set(Meta::InLink, BRIDGES)].concat(), Verdict::Drop),
+        then([invalid::match_invalid(), meta_in_set(Meta::InLink, BRIDGES_SET)].concat(), Verdict::Drop),
         then(meta_in_set(Meta::InLink, INTERNAL_SET), Verdict::Drop),
         then(meta_in_set(Meta::OutLink, INTERNAL_SET), Verdict::Drop),
         then(ct_has(Ct::State, state::ESTABLISHED | state::RELATED), Verdict::Accept),
         then(published, Verdict::Accept),
-        then(meta_in_set(Meta::OutLink, BRIDGES), Verdict::Drop),
+        then(meta_in_set(Meta::OutLink, BRIDGES_SET), Verdict::Drop),
     ]
 }
 
@@ -329,27 +329,27 @@ pub(super) fn family(family: Family) -> Vec<Expr> {
 }
 
 /// Loads the source address of packets of one IP version.
-pub(super) fn sender(of: Family) -> Expr {
-    sender_into(of, FIRST)
+pub(super) fn load_source(of: Family) -> Expr {
+    load_source_into(of, FIRST)
 }
 
-pub(super) fn sender_into(of: Family, into: Register) -> Expr {
+pub(super) fn load_source_into(of: Family, into: Register) -> Expr {
     let (offset, length) = if of == Family::V4 { (12, 4) } else { (8, 16) };
     Expr::Payload { base: Header::Network, offset, length, into }
 }
 
 /// Matches source addresses in a subnet.
-pub(super) fn source(subnet: &IpNet) -> Vec<Expr> {
-    address_in(subnet, sender(family_of(subnet)))
+pub(super) fn match_source(subnet: &IpNet) -> Vec<Expr> {
+    match_subnet(subnet, load_source(family_of(subnet)))
 }
 
 /// Matches a source address.
-pub(super) fn source_v6(address: Ipv6Addr) -> [Expr; 2] {
+pub(super) fn match_source_v6(address: Ipv6Addr) -> [Expr; 2] {
     let bytes = address.octets().into();
-    [sender(Family::V6), equals(bytes)]
+    [load_source(Family::V6), equals(bytes)]
 }
 
-pub(super) fn address_in(subnet: &IpNet, loaded: Expr) -> Vec<Expr> {
+pub(super) fn match_subnet(subnet: &IpNet, loaded: Expr) -> Vec<Expr> {
     let (network, mask) = (address(subnet.network()), address(subnet.netmask()));
     vec![loaded, Expr::Mask(FIRST, mask), equals(network)]
 }
@@ -373,7 +373,7 @@ pub(super) fn address(address: IpAddr) -> Vec<u8> {
 }
 
 /// Encodes a protocol as a padded field of a set key.
-pub(super) fn protocol_number(protocol: Protocol) -> Vec<u8> {
+pub(super) fn encode_protocol(protocol: Protocol) -> Vec<u8> {
     vec![protocol.number(), 0, 0, 0]
 }
 
@@ -403,6 +403,6 @@ pub(super) fn chain(kind: Kind, hook: Hook, priority: i32, rules: Vec<Rule>) -> 
     Chain { base: Some(Base { kind, hook, priority, drops: false }), rules }
 }
 
-fn named<T, const N: usize>(things: [(&str, T); N]) -> alloc::collections::BTreeMap<String, T> {
+fn map_by_name<T, const N: usize>(things: [(&str, T); N]) -> alloc::collections::BTreeMap<String, T> {
     things.into_iter().map(|(name, thing)| (name.into(), thing)).collect_small()
 }

@@ -24,10 +24,10 @@ use ipnet::IpNet;
 
 use super::{
     Chain, Ct, Expr, Family, Field, Hook, Kind, Meta, Rule, Set, Table, Target, Verdict, mark,
-    mesh::{clear_mark, direction},
+    mesh::{clear_mark, match_direction},
     render::{
-        BRIDGES, DSTNAT, FILTER, FIRST, address, address_field, address_in, chain, ct_has, equals,
-        family, load, meta_in_set, source,
+        BRIDGES_SET, DSTNAT, FILTER, FIRST, address, address_field, match_subnet, chain, ct_has, equals,
+        family, load, meta_in_set, match_source,
     },
     state, status,
 };
@@ -52,7 +52,7 @@ pub(super) fn render(uplinks: &Uplinks, table: &mut Table) {
     if uplinks.marks.is_empty() {
         return;
     }
-    let mut rules: Vec<Rule> = uplinks.direct.iter().flat_map(exempt).collect();
+    let mut rules: Vec<Rule> = uplinks.direct.iter().flat_map(exemption_rules).collect();
     for (of, name) in [(Family::V4, "uplinks-v4"), (Family::V6, "uplinks-v6")] {
         let mut map = Set::new(&[address_field(of)], &[Field::Mark]);
         let marks = uplinks.marks.iter().filter(|(at, _)| Family::of(**at) == of);
@@ -65,7 +65,7 @@ pub(super) fn render(uplinks: &Uplinks, table: &mut Table) {
         ];
         rules.push([family(of), marked].concat());
     }
-    let mut arriving = vec![mark_published(1, meta_in_set(Meta::InLink, BRIDGES))];
+    let mut arriving = vec![mark_published(1, meta_in_set(Meta::InLink, BRIDGES_SET))];
     let v4 = uplinks.ours.iter().filter(|net| net.addr().is_ipv4());
     arriving.extend(v4.map(|net| mark_published(0, match_destination(net))));
     let errors = mark_published(1, ct_has(Ct::State, state::RELATED));
@@ -88,21 +88,21 @@ pub(super) fn render(uplinks: &Uplinks, table: &mut Table) {
 /// them.
 fn mark_published(ct_direction: u8, matches: Vec<Expr>) -> Rule {
     let mut rule =
-        [ct_has(Ct::Status, status::DNAT), direction(ct_direction).into(), matches].concat();
+        [ct_has(Ct::Status, status::DNAT), match_direction(ct_direction).into(), matches].concat();
     rule.extend([Expr::Meta(Meta::Mark, FIRST), equals(vec![0; 4])]);
     rule.push(Expr::Verdict(Verdict::Jump(MARK_CHAIN.into())));
     rule
 }
 
 /// Leaves requests and replies of clients in a subnet without a mark.
-fn exempt(clients: &IpNet) -> [Rule; 2] {
-    let from = [family(Family::of(clients.addr())), source(clients)].concat();
+fn exemption_rules(clients: &IpNet) -> [Rule; 2] {
+    let from = [family(Family::of(clients.addr())), match_source(clients)].concat();
     [(0, from), (1, match_destination(clients))].map(|(ct_direction, matches)| {
-        [direction(ct_direction).into(), matches, vec![Expr::Verdict(Verdict::Return)]].concat()
+        [match_direction(ct_direction).into(), matches, vec![Expr::Verdict(Verdict::Return)]].concat()
     })
 }
 
 fn match_destination(subnet: &IpNet) -> Vec<Expr> {
     let of = Family::of(subnet.addr());
-    [family(of), address_in(subnet, load(address_field(of), FIRST))].concat()
+    [family(of), match_subnet(subnet, load(address_field(of), FIRST))].concat()
 }

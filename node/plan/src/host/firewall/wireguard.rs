@@ -18,8 +18,8 @@ use ipnet::IpNet;
 use super::{
     Ct, Expr, Family, Field, Header, Hook, Kind, Mesh, Meta, Rule, Table, Verdict,
     render::{
-        FILTER, FIRST, RAW, address_in, chain, ct_has, encode_link_name, equals, family, load,
-        protocol, source,
+        FILTER, FIRST, RAW, match_subnet, chain, ct_has, encode_link_name, equals, family, load,
+        protocol, match_source,
     },
     status,
 };
@@ -39,12 +39,12 @@ pub(super) fn render(mesh: Option<&Mesh>, table: &mut Table) {
         [parts.concat(), vec![Expr::Verdict(verdict)]].concat()
     };
     let (all, members) = (IpNet::V4(RANGE), IpNet::V4(CLUSTER_RANGE));
-    let to = |range| address_in(range, load(Field::V4, FIRST));
+    let to = |range| match_subnet(range, load(Field::V4, FIRST));
     let (v4, published) = (|| family(Family::V4), || ct_has(Ct::Status, status::DNAT));
-    let forged = then(&[v4(), source(&all)], Verdict::Drop);
+    let forged = then(&[v4(), match_source(&all)], Verdict::Drop);
     let of_mesh = mesh.map(|mesh| then(&[on(Meta::InLink, mesh.link.as_str())], Verdict::Accept));
     let (from, into) = (|| on(Meta::InLink, LINK), || on(Meta::OutLink, LINK));
-    let errors = ICMP_ERRORS.map(|kind| then(&[v4(), icmp(kind)], Verdict::Accept));
+    let errors = ICMP_ERRORS.map(|kind| then(&[v4(), match_icmp_type(kind)], Verdict::Accept));
     let mut arriving = vec![
         then(&[from(), v4(), to(&all)], Verdict::Accept),
         then(&[from()], Verdict::Drop),
@@ -57,7 +57,7 @@ pub(super) fn render(mesh: Option<&Mesh>, table: &mut Table) {
     let own = [LINK, LOOPBACK].map(|name| then(&[on(Meta::OutLink, name)], Verdict::Accept));
     let leaving = [own.into(), astray].concat();
     let forward = vec![
-        then(&[from(), into(), v4(), source(&members), to(&members)], Verdict::Accept),
+        then(&[from(), into(), v4(), match_source(&members), to(&members)], Verdict::Accept),
         then(&[published()], Verdict::Accept),
         then(&[from()], Verdict::Drop),
         then(&[into()], Verdict::Drop),
@@ -70,7 +70,7 @@ pub(super) fn render(mesh: Option<&Mesh>, table: &mut Table) {
 }
 
 /// Matches ICMP messages of one type.
-fn icmp(kind: u8) -> Vec<Expr> {
+fn match_icmp_type(kind: u8) -> Vec<Expr> {
     let loaded = Expr::Payload { base: Header::Transport, offset: 0, length: 1, into: FIRST };
     vec![protocol(FIRST), equals(vec![ICMP]), loaded, equals(vec![kind])]
 }

@@ -75,7 +75,7 @@ impl History {
         self.owners.get(&at).is_some_and(|owner| owner.is_present && owner.node != node)
     }
 
-    pub(super) fn is_copied(&self, association: &Association) -> bool {
+    pub(super) fn is_shared_with_clone(&self, association: &Association) -> bool {
         self.copied.contains(association)
     }
 }

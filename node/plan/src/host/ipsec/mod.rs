@@ -45,11 +45,11 @@ const MAX_KEYS: usize = 8;
 
 /// Bytes that ESP adds around the encrypted part: 16 for its header and nonce, 16 to authenticate it (RFC 4303, RFC
 /// 4106).
-const ESP: u32 = 16 + 16;
+const ESP_FRAMING_LEN: u32 = 16 + 16;
 /// Bytes of the ESP trailer. It is encrypted with the rest, which is padded to a multiple of four.
 const ESP_TRAILER_LEN: u32 = 2;
 /// Extra overhead in bytes of an encrypted overlay over a plain overlay, for an underlay MTU of 1,500.
-pub const OVERHEAD: u32 = ESP + ESP_TRAILER_LEN;
+pub const OVERHEAD: u32 = ESP_FRAMING_LEN + ESP_TRAILER_LEN;
 /// Bytes of the headers in front of an inner IP packet that are encrypted with it: UDP, VXLAN, Ethernet.
 const INNER_HEADERS_LEN: u32 = 8 + 8 + 14;
 
@@ -155,7 +155,7 @@ pub struct Plan {
 
 /// The MTU of an encrypted overlay, given the MTU of a plain overlay on the same underlay.
 pub fn mtu_of(plain: u32) -> u32 {
-    let sealed = plain.saturating_add(INNER_HEADERS_LEN).saturating_sub(ESP) & !3;
+    let sealed = plain.saturating_add(INNER_HEADERS_LEN).saturating_sub(ESP_FRAMING_LEN) & !3;
     sealed.saturating_sub(INNER_HEADERS_LEN + ESP_TRAILER_LEN)
 }
 
@@ -203,7 +203,7 @@ pub fn plan(
         if wanted.is_disputed(*node, *at, members) && history.first_owner(*at).is_none() {
             // Remove the keys once per address, because they may be shared with the wrong claimant.
             if plan.apart.insert(*at) {
-                let both = seen.between(local, *at).chain(seen.between(*at, local));
+                let both = seen.keys_between(local, *at).chain(seen.keys_between(*at, local));
                 plan.changes.extend(both.map(|(association, _)| IpsecChange::Remove(*association)));
             }
             continue;
@@ -211,14 +211,14 @@ pub fn plan(
         if history.is_owned_by_other(*at, *node) {
             continue;
         }
-        plan.changes.extend(seen.superseded(*at, local));
-        let sent = seen.latest(local, *at);
+        plan.changes.extend(seen.superseded_key_removals(*at, local));
+        let sent = seen.newest_key(local, *at);
         let lacks_keys = sent.is_none() || !seen.has_keys(*at, local);
         if lacks_keys {
             plan.apart.insert(*at);
         }
         let is_stale =
-            |(of, made): (&Association, Made)| of.is_old(made, now_s) || history.is_copied(of);
+            |(of, made): (&Association, Made)| of.needs_renewal(made, now_s) || history.is_shared_with_clone(of);
         if (lacks_keys || sent.is_some_and(is_stale))
             && wanted.is_owner(*node, *at, members, history)
         {
@@ -241,12 +241,12 @@ impl Wanted {
 
     /// Whether another live node claims the same address and responds there.
     fn is_disputed(&self, node: NodeId, at: IpAddr, members: &Members) -> bool {
-        self.claims(at)
+        self.claimants(at)
             .any(|(other, live)| live && *other != node && members.get(other) == Some(&at))
     }
 
     /// The nodes that claim a tunnel address, and whether each is up.
-    fn claims(&self, at: IpAddr) -> impl Iterator<Item = (&NodeId, bool)> {
+    fn claimants(&self, at: IpAddr) -> impl Iterator<Item = (&NodeId, bool)> {
         let all = (at, NodeId([0; 16]))..=(at, NodeId([u8::MAX; 16]));
         self.peers.range(all).map(|((_, node), live)| (node, *live))
     }
@@ -264,14 +264,14 @@ impl Wanted {
     fn belongs_to_peer(&self, association: &Association) -> bool {
         let Association { from, to, .. } = *association;
         let leads =
-            |own, other| own == self.tunnels.from(other) && self.claims(other).next().is_some();
+            |own, other| own == self.tunnels.from(other) && self.claimants(other).next().is_some();
         leads(from, to) || leads(to, from)
     }
 }
 
 impl Association {
     /// Whether the key is due for renewal. Setting the clock back also ages keys.
-    fn is_old(&self, made: Made, now_s: u64) -> bool {
+    fn needs_renewal(&self, made: Made, now_s: u64) -> bool {
         made.at_s.abs_diff(now_s) >= RENEW_S - u64::from(self.spi) % (RENEW_S / 4)
     }
 }
@@ -305,21 +305,21 @@ impl Seen {
     pub fn question(&self, local: IpAddr, other: IpAddr) -> Question {
         Question {
             from: local,
-            uses: self.latest(local, other).map(|(association, _)| association.spi),
-            knows: self.between(other, local).map(|(of, _)| of.spi).take(MAX_KEYS).collect(),
+            uses: self.newest_key(local, other).map(|(association, _)| association.spi),
+            knows: self.keys_between(other, local).map(|(of, _)| of.spi).take(MAX_KEYS).collect(),
         }
     }
 
     /// Whether `local` may generate another key for a requester. A node that sends repeated requests must
     /// wait until its earlier keys are deleted.
     pub fn has_room(&self, local: IpAddr, question: &Question, now_s: u64) -> bool {
-        let kept = self.between(question.from, local).count();
+        let kept = self.keys_between(question.from, local).count();
         kept.saturating_sub(self.forgotten(local, question, now_s).len()) < MAX_KEYS
     }
 
     /// Lists the inbound keys to remove when `local` serves a request: those that the requester doesn't use.
     pub fn forgotten(&self, local: IpAddr, question: &Question, now_s: u64) -> Vec<IpsecChange> {
-        let unused = self.between(question.from, local).filter(|(association, made)| {
+        let unused = self.keys_between(question.from, local).filter(|(association, made)| {
             Some(association.spi) != question.uses && made.at_s.abs_diff(now_s) >= NEW_KEY_GRACE_S
         });
         unused.map(|(association, _)| IpsecChange::Remove(*association)).collect()
@@ -328,7 +328,7 @@ impl Seen {
     /// Lists the outbound keys to remove because the requester no longer has them, after a reboot or a
     /// removal on its host.
     pub fn useless(&self, local: IpAddr, question: &Question) -> Vec<IpsecChange> {
-        let sent = self.between(local, question.from).map(|(association, _)| *association);
+        let sent = self.keys_between(local, question.from).map(|(association, _)| *association);
         sent.filter(|sent| !question.knows.contains(&sent.spi)).map(IpsecChange::Remove).collect()
     }
 
@@ -340,32 +340,32 @@ impl Seen {
 
     /// Whether one host has keys to send to another.
     pub fn has_keys(&self, from: IpAddr, to: IpAddr) -> bool {
-        self.between(from, to).next().is_some()
+        self.keys_between(from, to).next().is_some()
     }
 
     /// Returns the changes that install a new outbound key and then remove the old keys.
     pub fn renewed(&self, local: IpAddr, other: IpAddr, answer: Answer) -> Vec<IpsecChange> {
         let new = Association { from: local, to: other, spi: answer.spi };
-        let old = self.between(local, other).map(|(association, _)| *association);
+        let old = self.keys_between(local, other).map(|(association, _)| *association);
         let old = old.filter(|association| *association != new).map(IpsecChange::Remove);
         core::iter::once(self.add(new, answer.key)).chain(old).collect()
     }
 
     /// Removes older inbound keys once the sender uses the latest key, so that a loss of the latest key is
     /// detected.
-    fn superseded(&self, from: IpAddr, to: IpAddr) -> Vec<IpsecChange> {
-        let latest = self.latest(from, to).filter(|(_, latest)| latest.used);
+    fn superseded_key_removals(&self, from: IpAddr, to: IpAddr) -> Vec<IpsecChange> {
+        let latest = self.newest_key(from, to).filter(|(_, latest)| latest.used);
         let is_older = |made: Made| latest.is_some_and(|(_, latest)| made.nth < latest.nth);
-        let older = self.between(from, to).filter(|(_, made)| is_older(*made));
+        let older = self.keys_between(from, to).filter(|(_, made)| is_older(*made));
         older.map(|(association, _)| IpsecChange::Remove(*association)).collect()
     }
 
     /// The newest security association from `from` to `to`.
-    fn latest(&self, from: IpAddr, to: IpAddr) -> Option<(&Association, Made)> {
-        self.between(from, to).max_by_key(|(_, made)| made.nth)
+    fn newest_key(&self, from: IpAddr, to: IpAddr) -> Option<(&Association, Made)> {
+        self.keys_between(from, to).max_by_key(|(_, made)| made.nth)
     }
 
-    fn between(&self, from: IpAddr, to: IpAddr) -> impl Iterator<Item = (&Association, Made)> {
+    fn keys_between(&self, from: IpAddr, to: IpAddr) -> impl Iterator<Item = (&Association, Made)> {
         let first = |spi| Association { from, to, spi };
         let range = self.associations.range(first(0)..=first(u32::MAX));
         range.map(|(association, made)| (association, *made))

@@ -36,8 +36,8 @@ fn inner_packets_are_as_long_as_they_can_be() {
     for plain in 1_300..1_460 {
         let sealed = (mtu_of(plain) + INNER_HEADERS_LEN + ESP_TRAILER_LEN).next_multiple_of(4);
         assert!(
-            sealed + ESP <= plain + INNER_HEADERS_LEN
-                && sealed + 4 + ESP > plain + INNER_HEADERS_LEN
+            sealed + ESP_FRAMING_LEN <= plain + INNER_HEADERS_LEN
+                && sealed + 4 + ESP_FRAMING_LEN > plain + INNER_HEADERS_LEN
         );
     }
 }
@@ -228,7 +228,7 @@ impl Pair {
     /// Whether the other end accepts what one end sends; `None` if it sends nothing.
     fn is_taken(&self, from: usize) -> Option<bool> {
         let (to, at) = (1 - from, [A, B]);
-        let (used, _) = self.ends[from].latest(at[from], at[to])?;
+        let (used, _) = self.ends[from].newest_key(at[from], at[to])?;
         Some(self.ends[to].associations.contains_key(used))
     }
 }

@@ -59,21 +59,21 @@ impl fmt::Display for Idle {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Choice {
     /// Whether an eligible backend is on a node that is not suspected.
-    sound: bool,
+    has_unsuspected_backend: bool,
     /// This node, if the service prefers local backends and has one here.
     local: Option<NodeId>,
 }
 
 impl Choice {
     /// Summarises the backends of a service. `here` is the local node if the service prefers local backends.
-    pub(super) fn among<'a>(
+    pub(super) fn from_backends<'a>(
         all: impl Iterator<Item = (NodeId, OwnerState, &'a Backend)>,
         here: Option<NodeId>,
     ) -> Self {
         let mut choice = Self::default();
         for (node, state, backend) in all {
             if intrinsic_idle_reason(state, backend).is_none() && state != OwnerState::Suspect {
-                choice.sound = true;
+                choice.has_unsuspected_backend = true;
                 choice.local = choice.local.or(here.filter(|here| *here == node));
             }
         }
@@ -86,9 +86,9 @@ impl Choice {
     }
 
     /// The reason why a backend gets no new connections, or `None` if it is eligible.
-    pub(super) fn idle(self, node: NodeId, state: OwnerState, backend: &Backend) -> Option<Idle> {
+    pub(super) fn idle_reason(self, node: NodeId, state: OwnerState, backend: &Backend) -> Option<Idle> {
         intrinsic_idle_reason(state, backend).or_else(|| match state {
-            OwnerState::Suspect if self.sound => Some(Idle::Suspected),
+            OwnerState::Suspect if self.has_unsuspected_backend => Some(Idle::Suspected),
             _ if self.local.is_some_and(|local| local != node) => Some(Idle::Elsewhere),
             _ => None,
         })

@@ -37,13 +37,13 @@ impl Remembered {
     }
 
     /// Treats the backends' nodes as failed, so that they get no new connections.
-    pub(super) fn fail(&mut self) {
+    pub(super) fn mark_failed(&mut self) {
         self.failed = true;
     }
 
     /// Adds the recovered backends of `vip` that have no row, with their previous shares. If `is_local_only` is
     /// set, they only keep their existing flows.
-    pub(super) fn add(
+    pub(super) fn add_backends(
         &self,
         (vip, is_local_only): (IpAddr, bool),
         is_described: impl Fn(&IpAddr) -> bool,

@@ -46,13 +46,13 @@ struct VipService {
 
 #[derive(Clone, Debug, Default)]
 struct Network {
-    members: BTreeMap<EndpointId, BTreeMap<NodeId, EndpointRow>>,
+    endpoints: BTreeMap<EndpointId, BTreeMap<NodeId, EndpointRow>>,
     /// The endpoints that claim each address. More than one indicates a conflict.
     claimants: BTreeMap<IpAddr, BTreeSet<EndpointId>>,
     /// The backends of each service.
-    serving: BTreeMap<Name, BTreeSet<EndpointId>>,
+    backends_by_service: BTreeMap<Name, BTreeSet<EndpointId>>,
     /// Services by name. If two services share a name, both keep working.
-    fronts: BTreeMap<Name, BTreeSet<ServiceId>>,
+    services_by_name: BTreeMap<Name, BTreeSet<ServiceId>>,
     balance: Balance,
     /// Remote backends recovered from the kernel at startup.
     remembered: Remembered,
@@ -116,37 +116,37 @@ impl Balances {
         row: Option<(&EndpointRecord, OwnerState)>,
     ) {
         let on = self.networks.entry(network).or_default();
-        let before = on.current_copy(id);
-        let rows = on.members.entry(id).or_default();
+        let before = on.clone_current_row(id);
+        let rows = on.endpoints.entry(id).or_default();
         match row {
             Some((record, state)) => drop(rows.insert(node, EndpointRow::new(record, state))),
             None => drop(rows.remove(&node)),
         }
         if rows.is_empty() {
-            on.members.remove(&id);
+            on.endpoints.remove(&id);
         }
-        let after = on.current_copy(id);
+        let after = on.clone_current_row(id);
         if before == after {
             return self.drop_if_empty(network);
         }
         let addresses = |of: &Option<(NodeId, EndpointRow)>| {
             of.as_ref().map(|(_, member)| member.addresses.clone()).unwrap_or_default()
         };
-        let rival_services = on.claim(id, &addresses(&before), &addresses(&after));
+        let rival_services = on.update_claims(id, &addresses(&before), &addresses(&after));
         let name = |of: &Option<(NodeId, EndpointRow)>| {
             Some(of.as_ref()?.1.backend.as_ref()?.service.clone())
         };
         let (before, after) = (name(&before), name(&after));
         if let Some(name) = &before
-            && let Some(ids) = on.serving.get_mut(name)
+            && let Some(ids) = on.backends_by_service.get_mut(name)
         {
             ids.remove(&id);
             if ids.is_empty() {
-                on.serving.remove(name);
+                on.backends_by_service.remove(name);
             }
         }
         if let Some(name) = &after {
-            on.serving.entry(name.clone()).or_default().insert(id);
+            on.backends_by_service.entry(name.clone()).or_default().insert(id);
         }
         let concerned = [before, after].into_iter().flatten().chain(rival_services);
         for name in concerned.collect_small::<BTreeSet<Name>>() {
@@ -157,7 +157,7 @@ impl Balances {
 
     fn drop_if_empty(&mut self, network: NetworkId) {
         let is_empty = |on: &Network| {
-            on.members.is_empty() && on.fronts.is_empty() && on.remembered.is_empty()
+            on.endpoints.is_empty() && on.services_by_name.is_empty() && on.remembered.is_empty()
         };
         if self.networks.get(&network).is_some_and(is_empty) {
             self.networks.remove(&network);
@@ -174,17 +174,17 @@ impl Balances {
         for (id, old) in changes.iter().filter_map(|(id, old, _)| Some((id, old.as_ref()?))) {
             let Some(on) = self.networks.get_mut(&old.network) else { continue };
             old.vips.iter().for_each(|vip| on.balance.put(*vip, None));
-            if let Some(ids) = on.fronts.get_mut(&old.name) {
+            if let Some(ids) = on.services_by_name.get_mut(&old.name) {
                 ids.remove(id);
                 if ids.is_empty() {
-                    on.fronts.remove(&old.name);
+                    on.services_by_name.remove(&old.name);
                 }
             }
         }
         let new = || changes.iter().filter_map(|(id, _, new)| Some((id, new.as_ref()?)));
         for (id, new) in new() {
             let on = self.networks.entry(new.network).or_default();
-            on.fronts.entry(new.name.clone()).or_default().insert(*id);
+            on.services_by_name.entry(new.name.clone()).or_default().insert(*id);
         }
         for (_, new) in new() {
             self.rebalance(new.network, &new.name);
@@ -202,7 +202,7 @@ impl Balances {
 
     /// Treats the nodes of all recovered backends as failed.
     pub fn fail_remembered(&mut self) {
-        self.change_remembered(Remembered::fail);
+        self.change_remembered(Remembered::mark_failed);
     }
 
     /// Discards the recovered backends, so that only rows determine the backends.
@@ -225,7 +225,7 @@ impl Balances {
 
     /// Drops the networks that have no services and for which `stays` returns false.
     pub fn retain(&mut self, stays: impl Fn(NetworkId) -> bool) {
-        self.networks.retain(|id, network| stays(*id) || !network.fronts.is_empty());
+        self.networks.retain(|id, network| stays(*id) || !network.services_by_name.is_empty());
     }
 
     /// Reports each backend's share of a service's virtual addresses, and why any backend has none.
@@ -234,10 +234,10 @@ impl Balances {
         let Some(on) = self.networks.get(&vip_service.network) else { return Vec::new() };
         let explain = |vip: &IpAddr| {
             let spread = on.balance.get(*vip).cloned().unwrap_or_default();
-            let choice = on.choice(&vip_service, self.node);
+            let choice = on.backend_summary(&vip_service, self.node);
             let share = |(id, node, member, backend): (_, _, &EndpointRow, &Backend)| {
-                let address = on.address((node, id), member, Family::of(*vip));
-                let idle = choice.idle(node, member.state, backend);
+                let address = on.backend_address((node, id), member, Family::of(*vip));
+                let idle = choice.idle_reason(node, member.state, backend);
                 Share {
                     id,
                     endpoint: member.name.clone(),
@@ -261,7 +261,7 @@ impl Balances {
     }
 
     fn rebalance_all(&mut self, network: NetworkId) {
-        let names = self.networks.get(&network).map(|on| on.fronts.keys().cloned().collect());
+        let names = self.networks.get(&network).map(|on| on.services_by_name.keys().cloned().collect());
         let names: Vec<Name> = names.unwrap_or_default();
         for name in &names {
             self.rebalance(network, name);
@@ -270,13 +270,13 @@ impl Balances {
 
     /// Recomputes the backends of the services with this name.
     fn rebalance(&mut self, network: NetworkId, name: &Name) {
-        let ids = self.networks.get(&network).and_then(|on| on.fronts.get(name));
+        let ids = self.networks.get(&network).and_then(|on| on.services_by_name.get(name));
         let fronts: Vec<VipService> =
             ids.into_iter().flatten().filter_map(|id| self.vip_service(*id)).collect();
         let Some(on) = self.networks.get_mut(&network) else { return };
         for vip_service in &fronts {
             for vip in &vip_service.vips {
-                let spread = on.spread(vip_service, *vip, self.node);
+                let spread = on.assign_slots(vip_service, *vip, self.node);
                 on.balance.put(*vip, Some(spread));
             }
         }
@@ -313,17 +313,17 @@ impl EndpointRow {
 
 impl Network {
     /// The authoritative row of an endpoint, from the node that it last moved to.
-    fn current(&self, id: EndpointId) -> Option<(NodeId, &EndpointRow)> {
-        latest(self.members.get(&id)?, |member| member.moves)
+    fn current_row(&self, id: EndpointId) -> Option<(NodeId, &EndpointRow)> {
+        latest(self.endpoints.get(&id)?, |member| member.moves)
     }
 
-    fn current_copy(&self, id: EndpointId) -> Option<(NodeId, EndpointRow)> {
-        self.current(id).map(|(node, member)| (node, member.clone()))
+    fn clone_current_row(&self, id: EndpointId) -> Option<(NodeId, EndpointRow)> {
+        self.current_row(id).map(|(node, member)| (node, member.clone()))
     }
 
     /// Updates an endpoint's address claims. Returns the services of other endpoints that claim an affected
     /// address.
-    fn claim(&mut self, id: EndpointId, before: &[IpAddr], after: &[IpAddr]) -> Vec<Name> {
+    fn update_claims(&mut self, id: EndpointId, before: &[IpAddr], after: &[IpAddr]) -> Vec<Name> {
         for address in before {
             if let Some(claimants) = self.claimants.get_mut(address) {
                 claimants.remove(&id);
@@ -338,13 +338,13 @@ impl Network {
         let others = before.iter().chain(after).filter_map(|address| self.claimants.get(address));
         let others = others.flatten().filter(|other| **other != id);
         let service =
-            |other: &EndpointId| Some(self.current(*other)?.1.backend.as_ref()?.service.clone());
+            |other: &EndpointId| Some(self.current_row(*other)?.1.backend.as_ref()?.service.clone());
         others.filter_map(service).collect()
     }
 
     /// The address at which a backend receives traffic. An address lost in a conflict is skipped, because
     /// packets would reach the winner instead.
-    fn address(&self, place: Holder, member: &EndpointRow, family: Family) -> Option<IpAddr> {
+    fn backend_address(&self, place: Holder, member: &EndpointRow, family: Family) -> Option<IpAddr> {
         let rank = |place: Holder, member: &EndpointRow| {
             precedence(place, member.state != OwnerState::Failed, member.moves)
         };
@@ -353,7 +353,7 @@ impl Network {
             let claimants = self.claimants.get(*address).into_iter().flatten();
             let mut others = claimants.filter(|other| **other != place.1);
             others.all(|other| {
-                self.current(*other)
+                self.current_row(*other)
                     .is_none_or(|(node, there)| rank((node, *other), there) < rank_here)
             })
         };
@@ -365,24 +365,24 @@ impl Network {
         &self,
         service: &Name,
     ) -> impl Iterator<Item = (EndpointId, NodeId, &EndpointRow, &Backend)> {
-        self.serving.get(service).into_iter().flatten().filter_map(|id| {
-            let (node, member) = self.current(*id)?;
+        self.backends_by_service.get(service).into_iter().flatten().filter_map(|id| {
+            let (node, member) = self.current_row(*id)?;
             Some((*id, node, member, member.backend.as_ref()?))
         })
     }
 
-    fn choice(&self, vip_service: &VipService, node: NodeId) -> Choice {
+    fn backend_summary(&self, vip_service: &VipService, node: NodeId) -> Choice {
         let all =
             self.backends(&vip_service.name).map(|(_, node, m, backend)| (node, m.state, backend));
-        Choice::among(all, vip_service.prefers_local.then_some(node))
+        Choice::from_backends(all, vip_service.prefers_local.then_some(node))
     }
 
-    fn spread(&self, vip_service: &VipService, vip: IpAddr, node: NodeId) -> Spread {
-        let choice = self.choice(vip_service, node);
+    fn assign_slots(&self, vip_service: &VipService, vip: IpAddr, node: NodeId) -> Spread {
+        let choice = self.backend_summary(vip_service, node);
         let (mut weights, mut keeps) = (BTreeMap::new(), BTreeMap::new());
         for (id, node, member, backend) in self.backends(&vip_service.name) {
-            let Some(address) = self.address((node, id), member, Family::of(vip)) else { continue };
-            if choice.idle(node, member.state, backend).is_none() {
+            let Some(address) = self.backend_address((node, id), member, Family::of(vip)) else { continue };
+            if choice.idle_reason(node, member.state, backend).is_none() {
                 weights.insert(address, backend.weight);
             }
             if let Some(kept) = kept(member.state, backend) {
@@ -390,7 +390,7 @@ impl Network {
             }
         }
         let is_described = |to: &IpAddr| self.claimants.contains_key(to);
-        self.remembered.add((vip, choice.is_local_only()), is_described, &mut weights, &mut keeps);
+        self.remembered.add_backends((vip, choice.is_local_only()), is_described, &mut weights, &mut keeps);
         Spread::new(self.balance.get(vip), &weights, keeps)
     }
 }

@@ -11,7 +11,7 @@ use crate::{collect::CollectSmall, records::NetworkRecord};
 /// The metric of our IPv4 default route in Docker containers. Docker adds a default route without a metric
 /// whenever the container joins a Docker network, and fails if such a route exists. With this metric,
 /// Docker's route takes precedence and ours is the fallback.
-const METRIC_BESIDE_DOCKER: u32 = 512;
+const METRIC_V4_IN_DOCKER: u32 = 512;
 /// The metric of our IPv6 default route. IPv6 routes with equal metrics share traffic, so this is below 1024,
 /// the default metric of the sandbox's own routes. In IPv4, the newest route with a given metric gets all
 /// traffic.
@@ -44,7 +44,7 @@ pub fn default_routes(
         if let Some(mut route) = Route::default_over(gateway) {
             route.metric = match gateway {
                 IpAddr::V6(_) => METRIC_V6,
-                IpAddr::V4(_) if attached.beside_docker => METRIC_BESIDE_DOCKER,
+                IpAddr::V4(_) if attached.beside_docker => METRIC_V4_IN_DOCKER,
                 IpAddr::V4(_) => 0,
             };
             routes.entry(gateway.is_ipv4()).or_insert(route);

@@ -6,7 +6,7 @@ use core::{fmt, str::FromStr};
 use crate::records::{EndpointId, NetworkId};
 
 /// Prefix of our aliases.
-const PREFIX: &str = "netnode:";
+const ALIAS_PREFIX: &str = "netnode:";
 
 /// The owner of a link. The `Display` form is stored as the link's alias.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -40,7 +40,7 @@ impl Mark {
 
 impl fmt::Display for Mark {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{PREFIX}{}", self.network)?;
+        write!(f, "{ALIAS_PREFIX}{}", self.network)?;
         self.endpoint.map_or(Ok(()), |endpoint| write!(f, ":{endpoint}"))
     }
 }
@@ -49,7 +49,7 @@ impl FromStr for Mark {
     type Err = NotAMark;
 
     fn from_str(text: &str) -> Result<Self, NotAMark> {
-        let rest = text.strip_prefix(PREFIX).ok_or(NotAMark)?;
+        let rest = text.strip_prefix(ALIAS_PREFIX).ok_or(NotAMark)?;
         let (network, endpoint) = match rest.split_once(':') {
             Some((network, endpoint)) => (network, Some(endpoint)),
             None => (rest, None),

@@ -49,8 +49,8 @@ pub use peers::{peers, published_by};
 
 /// Seeds for hashing the client's address on the entry node and on the backend's node. With equal seeds, the
 /// clients sent to a node would hash to only some of its backends.
-const FIRST_SEED: u32 = 1;
-const SECOND_SEED: u32 = 2;
+const ENTRY_SEED: u32 = 1;
+const BACKEND_SEED: u32 = 2;
 
 /// Finds the ingress network. Returns `None` if it doesn't exist, or if another kind of network has its name.
 pub fn network(catalog: &Catalog) -> Option<(NetworkId, &catalog::Listed)> {
@@ -192,7 +192,7 @@ pub struct Rows {
 pub fn rows(services: &Services, own: &[Own<'_>], ports: &IngressPorts) -> Rows {
     let mut shares = shares(services, own);
     let announce = |(id, share): (&ServiceId, &MeshRecord)| {
-        let ports = numbers::of_service(ports, *id);
+        let ports = numbers::service_ports(ports, *id);
         (!ports.is_empty()).then_some((*id, IngressRecord { share: *share, ports }))
     };
     let mut announced: BTreeMap<_, _> = shares.iter().filter_map(announce).collect_small();
@@ -277,7 +277,7 @@ pub fn settle(
             let passes_on = entrance.is_some() && !to_own.iter().any(fits);
             let to = if passes_on { &others } else { &to_own };
             let backs =
-                weights_to_slots(to.iter().copied().filter(fits), by_client.then_some(SECOND_SEED));
+                weights_to_slots(to.iter().copied().filter(fits), by_client.then_some(BACKEND_SEED));
             for number in by_number.into_iter().chain(entrance) {
                 let front = front(Bind::Address(net.addr()), &port, number);
                 mesh.published.insert(front, backs.clone());
@@ -293,7 +293,7 @@ pub fn settle(
         let fits = |to: &SocketAddr| port.bind.is_none_or(|bind| bind.is_ipv4() == to.is_ipv4());
         mesh.leads.extend(kept_remote_backends(node, (id, record), port, peers, &numbers));
         let all = to_own.into_iter().chain(others).filter(|(to, _)| fits(to));
-        let backs = weights_to_slots(all, by_client.then_some(FIRST_SEED));
+        let backs = weights_to_slots(all, by_client.then_some(ENTRY_SEED));
         // A port without a backend is refused like any closed port. Two services can share one, each with the addresses
         // of one IP version.
         if backs != Backs::default() {

@@ -129,7 +129,7 @@ pub fn choose(services: &Services, own: &[Own<'_>], before: &IngressPorts) -> In
 }
 
 /// The ingress ports of one service.
-pub(super) fn of_service(ports: &IngressPorts, service: ServiceId) -> Vec<IngressPort> {
+pub(super) fn service_ports(ports: &IngressPorts, service: ServiceId) -> Vec<IngressPort> {
     let first = Target { service, protocol: Protocol::Tcp, port: 0, range: None };
     let of = ports.range(first..).take_while(|(target, _)| target.service == service);
     let row = |(target, port): (&Target, &u16)| IngressPort {
@@ -163,9 +163,9 @@ pub fn shares_number(
 #[derive(Clone, Debug, Default)]
 pub struct ByNumber {
     /// The mapping on current nodes, where the oldest service wins.
-    here: BTreeMap<(Protocol, u16), (u64, Target)>,
+    current_targets: BTreeMap<(Protocol, u16), (u64, Target)>,
     /// The mapping on nodes of earlier releases, where the highest service ID wins.
-    earlier: BTreeMap<(Protocol, u16), Target>,
+    legacy_targets: BTreeMap<(Protocol, u16), Target>,
 }
 
 impl ByNumber {
@@ -174,16 +174,16 @@ impl ByNumber {
         let mut numbers = Self::default();
         for (id, record, port) in open(services) {
             let (number, target) = ((port.protocol, port.published), Target::new(id, &port));
-            let oldest = numbers.here.entry(number).or_insert((record.created_us, target));
+            let oldest = numbers.current_targets.entry(number).or_insert((record.created_us, target));
             *oldest = (*oldest).min((record.created_us, target));
-            numbers.earlier.insert(number, target);
+            numbers.legacy_targets.insert(number, target);
         }
         numbers
     }
 
     /// The target of a published port on current nodes.
     pub fn target(&self, port: &PublishedPort) -> Option<Target> {
-        self.here.get(&(port.protocol, port.published)).map(|(_, target)| *target)
+        self.current_targets.get(&(port.protocol, port.published)).map(|(_, target)| *target)
     }
 
     /// Whether a published port reaches `service` on a node that has announced no ingress port for it. A node
@@ -194,7 +194,7 @@ impl ByNumber {
         port: &PublishedPort,
         announces: bool,
     ) -> bool {
-        let target = self.earlier.get(&(port.protocol, port.published));
+        let target = self.legacy_targets.get(&(port.protocol, port.published));
         let is_own = target == Some(&Target::new(service, port));
         is_own && (!announces || self.maps_to(service, port))
     }

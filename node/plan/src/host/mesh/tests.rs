@@ -299,7 +299,7 @@ fn a_range_leads_to_nodes_that_announce_it_by_the_address_of_the_client() {
     let range = at(Bind::Any, 49_152, 16_384);
     let to: BTreeSet<String> = range.iter().map(|to| to.to_string()).collect();
     assert!(to.iter().eq(["10.255.0.2:49152", "172.18.0.2:49152", "172.18.0.3:49152"]), "{to:?}");
-    assert_eq!([range.hash_seed, at(Bind::Any, 8080, 1).hash_seed], [Some(FIRST_SEED); 2]);
+    assert_eq!([range.hash_seed, at(Bind::Any, 8080, 1).hash_seed], [Some(ENTRY_SEED); 2]);
     let entrance = at(Bind::Address([10, 255, 0, 1].into()), 49_152, 16_384);
-    assert_eq!((entrance.v4.len(), entrance.hash_seed), (2, Some(SECOND_SEED)));
+    assert_eq!((entrance.v4.len(), entrance.hash_seed), (2, Some(BACKEND_SEED)));
 }

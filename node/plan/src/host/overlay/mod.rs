@@ -126,10 +126,10 @@ pub enum Fault {
 
 /// The inner MTU in bytes that a node advertises: the underlay MTU minus the VXLAN overhead.
 pub fn mtu_over(local: IpAddr, underlay_mtu: u32) -> u32 {
-    underlay_mtu.saturating_sub(overhead(local))
+    underlay_mtu.saturating_sub(vxlan_overhead(local))
 }
 
-fn overhead(local: IpAddr) -> u32 {
+fn vxlan_overhead(local: IpAddr) -> u32 {
     if local.is_ipv4() { OVERHEAD_V4 } else { OVERHEAD_V6 }
 }
 
@@ -171,8 +171,8 @@ pub fn desired(network: &Network<'_>) -> Outcome {
     outcome.wanted.links.insert(place, links);
     let tunnels = [port].into();
     let sealed = encrypted.then_some(port).into_iter().collect_small();
-    let frames = [(vni, hosts(network))].into();
-    let (own_links, lacks_hosts) = (own_links(network), !network.heard);
+    let frames = [(vni, peer_addresses(network))].into();
+    let (own_links, lacks_hosts) = (host_attachments(network), !network.heard);
     let firewall =
         Firewall { own_links, tunnels, frames, lacks_hosts, sealed, ..Firewall::default() };
     outcome.wanted.firewalls.insert(Netns::Host, firewall);
@@ -227,7 +227,7 @@ pub fn plug(
 
 /// The links that attach the host itself to the network. Links that wait for a container runtime are
 /// excluded, because they have no address yet.
-fn own_links(network: &Network<'_>) -> BTreeMap<LinkName, Egress> {
+fn host_attachments(network: &Network<'_>) -> BTreeMap<LinkName, Egress> {
     let internal = network.record.options.internal;
     let egress = if internal { Egress::Closed } else { Egress::Masqueraded };
     let of_host = network.attached.values().filter(|at| at.netns == HOST && !at.is_waiting());
@@ -244,7 +244,7 @@ impl Network<'_> {
     /// The parameters for testing the path to each live host, given the network's MTU.
     pub fn ways(&self, mtu: u32) -> impl Iterator<Item = (Path, Way)> {
         let (network, encrypted) = (self.id, self.record.options.encrypted);
-        let plain = overhead(self.tunnels.local);
+        let plain = vxlan_overhead(self.tunnels.local);
         let overhead = if encrypted { plain + ipsec::OVERHEAD } else { plain };
         let size = |bytes: u32| u16::try_from(bytes).unwrap_or(u16::MAX);
         let (mtu, overhead) = (size(mtu), size(overhead));
@@ -257,7 +257,7 @@ impl Network<'_> {
 }
 
 /// The tunnel addresses of the other hosts on the network.
-fn hosts(network: &Network<'_>) -> BTreeSet<IpAddr> {
+fn peer_addresses(network: &Network<'_>) -> BTreeSet<IpAddr> {
     let peers = network.peers.iter().map(|row| (row.owner, &row.record.tunnels));
     let endpoints = network.endpoints.values().map(|row| (row.owner, &row.record.tunnels));
     let others = peers.chain(endpoints).filter(|(owner, _)| *owner != network.node);

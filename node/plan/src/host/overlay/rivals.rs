@@ -87,14 +87,14 @@ pub fn namesakes(
     node: NodeId,
     rows: &BTreeMap<Holder, Row<'_, EndpointRecord>>,
 ) -> BTreeMap<EndpointId, Rival> {
-    let mut own: BTreeMap<NoCase<'_>, Vec<(Holder, &Row<'_, EndpointRecord>)>> = BTreeMap::new();
+    let mut own: BTreeMap<CaselessName<'_>, Vec<(Holder, &Row<'_, EndpointRecord>)>> = BTreeMap::new();
     for (place, row) in rows.iter().filter(|((owner, _), _)| *owner == node) {
-        own.entry(NoCase(row.record.name.as_str())).or_default().push((*place, row));
+        own.entry(CaselessName(row.record.name.as_str())).or_default().push((*place, row));
     }
     let mut found = BTreeMap::new();
     for (place, row) in rows.iter().filter(|(_, row)| row.live) {
         let (there, name) = (rank(*place, row), &row.record.name);
-        for (at, here) in own.get(&NoCase(name.as_str())).into_iter().flatten() {
+        for (at, here) in own.get(&CaselessName(name.as_str())).into_iter().flatten() {
             // An endpoint that moves has a row on both nodes.
             let is_other = at.1 != place.1 && !is_replica(here.record, row.record);
             if is_other && found.get(&at.1).is_none_or(|(known, _)| there > *known) {
@@ -118,30 +118,30 @@ fn is_replica(one: &EndpointRecord, other: &EndpointRecord) -> bool {
 
 /// A name that compares case-insensitively, as in DNS (RFC 4343).
 #[derive(Clone, Copy, Debug)]
-struct NoCase<'a>(&'a str);
+struct CaselessName<'a>(&'a str);
 
-impl NoCase<'_> {
-    fn letters(self) -> impl Iterator<Item = u8> {
+impl CaselessName<'_> {
+    fn lowercase_bytes(self) -> impl Iterator<Item = u8> {
         self.0.bytes().map(|byte| byte.to_ascii_lowercase())
     }
 }
 
-impl Ord for NoCase<'_> {
+impl Ord for CaselessName<'_> {
     fn cmp(&self, other: &Self) -> Ordering {
-        self.letters().cmp(other.letters())
+        self.lowercase_bytes().cmp(other.lowercase_bytes())
     }
 }
 
-impl PartialOrd for NoCase<'_> {
+impl PartialOrd for CaselessName<'_> {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for NoCase<'_> {
+impl PartialEq for CaselessName<'_> {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other).is_eq()
     }
 }
 
-impl Eq for NoCase<'_> {}
+impl Eq for CaselessName<'_> {}

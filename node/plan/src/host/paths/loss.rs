@@ -15,7 +15,7 @@ use super::{Frame, Packet, Path, Way, packet::MIN_SIZE};
 use crate::records::NetworkId;
 
 /// The number of batches per series, and of packets per batch.
-const BATCHES: u16 = 10;
+const BATCHES_PER_SERIES: u16 = 10;
 const BATCH_SIZE: u16 = 10;
 /// The interval between batches, and the time to wait for the echoes of the last batch.
 const BATCH_INTERVAL: Duration = Duration::from_millis(100);
@@ -40,10 +40,10 @@ pub struct LossTests {
 struct Series {
     network: NetworkId,
     nonce: u64,
-    due: Time,
+    next_step_at: Time,
     /// The number of batches that were sent.
     sent: u16,
-    returned: BTreeSet<u16>,
+    echoed_packets: BTreeSet<u16>,
 }
 
 impl LossTests {
@@ -55,7 +55,7 @@ impl LossTests {
     /// Starts a loss measurement on a path, unless it is already being measured or too many measurements are
     /// running. `nonce` must be random.
     pub fn measure(&mut self, now: Time, path: Path, way: &Way, nonce: u64) {
-        let running = self.series.values().filter(|series| series.sent > 0 || series.due <= now);
+        let running = self.series.values().filter(|series| series.sent > 0 || series.next_step_at <= now);
         if running.count() < MAX_SERIES && self.series.get(&path).is_none_or(|it| it.sent == 0) {
             self.series.insert(path, Series::new(way.network, nonce, now));
         }
@@ -77,21 +77,21 @@ impl LossTests {
                 && let Some(number) = packet.size.checked_sub(MIN_SIZE)
                 && number < series.sent * BATCH_SIZE
             {
-                series.returned.insert(number);
+                series.echoed_packets.insert(number);
             }
         }
     }
 
     /// When to call [`Self::handle_timeout`].
     pub fn poll_timeout(&self) -> Option<Time> {
-        self.series.values().map(|series| series.due).min()
+        self.series.values().map(|series| series.next_step_at).min()
     }
 
     /// Advances the measurements that are due, and returns the test frames to send.
     pub fn handle_timeout(&mut self, now: Time) -> Vec<(NetworkId, Frame)> {
         let (mut frames, mut ended) = (Vec::new(), Vec::new());
-        for (path, series) in self.series.iter_mut().filter(|(_, series)| series.due <= now) {
-            if series.sent == BATCHES {
+        for (path, series) in self.series.iter_mut().filter(|(_, series)| series.next_step_at <= now) {
+            if series.sent == BATCHES_PER_SERIES {
                 ended.push(*path);
                 continue;
             }
@@ -101,10 +101,10 @@ impl LossTests {
                 (series.network, packet.encode(path.node))
             }));
             series.sent += 1;
-            series.due = now + if series.sent < BATCHES { BATCH_INTERVAL } else { ECHO_TIMEOUT };
+            series.next_step_at = now + if series.sent < BATCHES_PER_SERIES { BATCH_INTERVAL } else { ECHO_TIMEOUT };
         }
         for path in ended {
-            self.conclude(now, path);
+            self.finish_series(now, path);
         }
         frames
     }
@@ -119,7 +119,7 @@ impl LossTests {
         core::mem::take(&mut self.changed)
     }
 
-    fn conclude(&mut self, now: Time, path: Path) {
+    fn finish_series(&mut self, now: Time, path: Path) {
         let Some(series) = self.series.remove(&path) else { return };
         let (loss, before) = (series.loss_percent(), self.losses.get(&path).copied());
         // Apply hysteresis, because measurements are noisy and each change causes an event for every
@@ -138,16 +138,16 @@ impl LossTests {
 }
 
 impl Series {
-    fn new(network: NetworkId, nonce: u64, due: Time) -> Self {
-        Self { network, nonce, due, sent: 0, returned: BTreeSet::new() }
+    fn new(network: NetworkId, nonce: u64, next_step_at: Time) -> Self {
+        Self { network, nonce, next_step_at, sent: 0, echoed_packets: BTreeSet::new() }
     }
 
     /// Ignores batches that were lost entirely, because the peer's daemon may have been restarting.
     fn loss_percent(&self) -> u16 {
         let batches: BTreeSet<u16> =
-            self.returned.iter().map(|number| number / BATCH_SIZE).collect();
+            self.echoed_packets.iter().map(|number| number / BATCH_SIZE).collect();
         let sent = batches.len() * usize::from(BATCH_SIZE);
-        let percent = ((sent - self.returned.len()) * 100).checked_div(sent).unwrap_or(0);
+        let percent = ((sent - self.echoed_packets.len()) * 100).checked_div(sent).unwrap_or(0);
         u16::try_from(percent).unwrap_or(100)
     }
 }
@@ -160,7 +160,7 @@ mod tests {
 
     /// Runs one series, in which the packets with these numbers are lost.
     fn run(tests: &mut LossTests, is_lost: fn(u16) -> bool) -> Option<u16> {
-        for _ in 0..=BATCHES {
+        for _ in 0..=BATCHES_PER_SERIES {
             for (_, frame) in tests.handle_timeout(tests.poll_timeout().unwrap()) {
                 let (packet, _) = Packet::decode(&frame.bytes).unwrap();
                 if !is_lost(packet.size - MIN_SIZE) {

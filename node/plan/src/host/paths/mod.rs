@@ -119,7 +119,7 @@ struct PathState {
     due: Time,
     running: Option<RunningTest>,
     /// The faults found by the last test. They are reported only after a second test confirms them.
-    suspected: Troubles,
+    unconfirmed_faults: Troubles,
     fault: Option<Fault>,
 }
 
@@ -129,8 +129,8 @@ struct RunningTest {
     sizes: Vec<u16>,
     /// The number of times that the packets have been sent.
     rounds: u32,
-    back: Arrived,
-    asked: bool,
+    echoes: Arrived,
+    report_requested: bool,
     answer: Option<(Arrived, End)>,
 }
 
@@ -159,7 +159,7 @@ pub struct Paths {
     echo_window: (Time, u32),
     outputs: VecDeque<Output>,
     /// Paths that work, but whose last test had to repeat packets.
-    retried: BTreeSet<Path>,
+    retried_paths: BTreeSet<Path>,
     /// Whether [`Paths::faults`] has changed since the last call of [`Paths::take_changed`].
     changed: bool,
 }
@@ -179,7 +179,7 @@ impl Paths {
             peer_test_order: VecDeque::new(),
             echo_window: (Time::default(), 0),
             outputs: VecDeque::new(),
-            retried: BTreeSet::new(),
+            retried_paths: BTreeSet::new(),
             changed: false,
         }
     }
@@ -209,7 +209,7 @@ impl Paths {
 
     /// The paths that have lost a test packet since the last call, although they work: see [`LossTests`].
     pub fn take_retried(&mut self) -> BTreeSet<Path> {
-        core::mem::take(&mut self.retried)
+        core::mem::take(&mut self.retried_paths)
     }
 
     /// The paths that don't work.
@@ -224,7 +224,7 @@ impl Paths {
         for path in gone {
             if let Some(tested) = self.tested.remove(&path) {
                 self.unschedule(&(tested.due, path));
-                self.retried.remove(&path);
+                self.retried_paths.remove(&path);
                 self.changed |= tested.fault.is_some();
             }
         }
@@ -239,7 +239,7 @@ impl Paths {
                         way: *way,
                         due: now,
                         running: None,
-                        suspected: Troubles::default(),
+                        unconfirmed_faults: Troubles::default(),
                         fault: None,
                     };
                     self.tested.insert(*path, tested);
@@ -266,7 +266,7 @@ impl Paths {
             self.faults().filter(|(_, f)| is_damaged(f)).map(|(p, _)| p).collect();
         for path in damaged {
             if let Some(tested) = self.tested.get_mut(&path) {
-                (tested.fault, tested.suspected) = (None, Troubles::default());
+                (tested.fault, tested.unconfirmed_faults) = (None, Troubles::default());
             }
             self.test_soon(now, path);
         }
@@ -277,66 +277,66 @@ impl Paths {
         if self.next_routine_test <= now {
             self.next_routine_test = now + self.period;
             let next = self.idle.iter().filter_map(|idle| idle.first()).map(|(_, path)| *path);
-            next.collect::<Vec<_>>().into_iter().for_each(|path| self.set_due(path, now));
+            next.collect::<Vec<_>>().into_iter().for_each(|path| self.schedule_step(path, now));
         }
         let due: Vec<Path> =
             self.due.iter().take_while(|(due, _)| *due <= now).map(|(_, path)| *path).collect();
         for (count, path) in (0_u64..).zip(due) {
             let nonce = random.wrapping_add(count.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-            self.step(now, path, nonce);
+            self.advance_test(now, path, nonce);
         }
     }
 
-    fn step(&mut self, now: Time, path: Path, nonce: u64) {
+    fn advance_test(&mut self, now: Time, path: Path, nonce: u64) {
         let Some(tested) = self.tested.get_mut(&path) else { return };
         let way = tested.way;
-        let sizes = tested.sizes();
+        let sizes = tested.packet_sizes();
         let running = tested.running.get_or_insert_with(|| RunningTest {
             nonce,
             sizes,
             rounds: 0,
-            back: Arrived::default(),
-            asked: false,
+            echoes: Arrived::default(),
+            report_requested: false,
             answer: None,
         });
         if running.rounds < MAX_ROUNDS {
             running.rounds += 1;
             let (nonce, sizes) = (running.nonce, running.sizes.clone());
-            self.send(way.network, path.node, nonce, &sizes, false);
-            self.set_due(path, now + ECHO_TIMEOUT);
-        } else if !running.asked {
-            running.asked = true;
+            self.send_packets(way.network, path.node, nonce, &sizes, false);
+            self.schedule_step(path, now + ECHO_TIMEOUT);
+        } else if !running.report_requested {
+            running.report_requested = true;
             let (nonce, sizes) = (running.nonce, running.sizes.clone());
             let question =
                 ReportRequest { network: way.network, nonce, encrypted: path.encrypted, sizes };
             self.outputs.push_back(Output::Ask(path, records::encode(&question)));
-            self.set_due(path, now + REPORT_TIMEOUT);
+            self.schedule_step(path, now + REPORT_TIMEOUT);
         } else {
             let found = running.answer.take().map(|(arrived, there)| {
-                let judge = |arrived| Trouble::of(&running.sizes, arrived, way.overhead);
-                let troubles = Troubles { from: judge(&running.back), to: judge(&arrived) };
+                let judge = |arrived| Trouble::diagnose(&running.sizes, arrived, way.overhead);
+                let troubles = Troubles { from: judge(&running.echoes), to: judge(&arrived) };
                 Fault { troubles, there }
             });
-            self.conclude(now, path, found);
+            self.finish_test(now, path, found);
         }
     }
 
     /// Finishes a test. `found` is `None` if the test was inconclusive, because the peer is down or runs a
     /// release that doesn't echo packets.
-    fn conclude(&mut self, now: Time, path: Path, found: Option<Fault>) {
+    fn finish_test(&mut self, now: Time, path: Path, found: Option<Fault>) {
         let Some(tested) = self.tested.get_mut(&path) else { return };
         tested.running = None;
         let Some(found) = found else { return self.set_idle(now, path) };
         let had = tested.fault.as_ref().map(|fault| fault.troubles).unwrap_or_default();
         if found.troubles.is_none() {
-            tested.suspected = Troubles::default();
+            tested.unconfirmed_faults = Troubles::default();
             self.changed |= tested.fault.take().is_some();
             return self.set_idle(now, path);
         }
         // Require a second test to confirm, because packets are also lost by chance or on an overloaded host.
         let is_certain =
-            found.troubles.are_same_kind(had) || found.troubles.are_same_kind(tested.suspected);
-        tested.suspected = found.troubles;
+            found.troubles.are_same_kind(had) || found.troubles.are_same_kind(tested.unconfirmed_faults);
+        tested.unconfirmed_faults = found.troubles;
         if !is_certain {
             return self.test_soon(now, path);
         }
@@ -365,10 +365,10 @@ impl Paths {
         }
         let at = self.next_expedited_test.max(now);
         self.next_expedited_test = at + TEST_SPACING;
-        self.set_due(path, at);
+        self.schedule_step(path, at);
     }
 
-    fn set_due(&mut self, path: Path, at: Time) {
+    fn schedule_step(&mut self, path: Path, at: Time) {
         let Some(tested) = self.tested.get_mut(&path) else { return };
         let before = core::mem::replace(&mut tested.due, at);
         self.unschedule(&(before, path));
@@ -392,7 +392,7 @@ impl Paths {
         }
     }
 
-    fn send(&mut self, network: NetworkId, to: NodeId, nonce: u64, sizes: &[u16], is_back: bool) {
+    fn send_packets(&mut self, network: NetworkId, to: NodeId, nonce: u64, sizes: &[u16], is_back: bool) {
         for size in sizes {
             let packet = Packet { is_back, from: self.me, nonce, size: *size };
             self.outputs.push_back(Output::Send(network, packet.encode(to)));
@@ -417,14 +417,14 @@ impl Paths {
         if !self.is_peer(from) {
             return;
         }
-        let arrived = self.peer_test(from, nonce);
-        arrived.note(size, is_intact);
+        let arrived = self.peer_test_arrivals(from, nonce);
+        arrived.record_packet(size, is_intact);
         if now.since(self.echo_window.0) >= Duration::from_secs(1) {
             self.echo_window = (now, 0);
         }
         if is_intact && self.echo_window.1 < MAX_ECHOES_PER_SECOND {
             self.echo_window.1 += 1;
-            self.send(network, from, nonce, &[size], true);
+            self.send_packets(network, from, nonce, &[size], true);
         }
     }
 
@@ -441,19 +441,19 @@ impl Paths {
             let Some(running) = tested.running.as_mut().filter(|r| r.nonce == packet.nonce) else {
                 continue;
             };
-            running.back.note(packet.size, is_intact);
+            running.echoes.record_packet(packet.size, is_intact);
             // After a report request, the peer sends echoes even for packets that it never received.
-            let is_whole = running.sizes.iter().all(|size| running.back.intact.contains(size));
-            if is_whole && !running.asked {
-                self.retried.extend((running.rounds > 1).then_some(path));
+            let is_whole = running.sizes.iter().all(|size| running.echoes.intact.contains(size));
+            if is_whole && !running.report_requested {
+                self.retried_paths.extend((running.rounds > 1).then_some(path));
                 let fault = Fault { troubles: Troubles::default(), there: End::default() };
-                self.conclude(now, path, Some(fault));
+                self.finish_test(now, path, Some(fault));
             }
         }
     }
 
     /// Returns the arrival record for a peer's test, creating it if necessary.
-    fn peer_test(&mut self, from: NodeId, nonce: u64) -> &mut Arrived {
+    fn peer_test_arrivals(&mut self, from: NodeId, nonce: u64) -> &mut Arrived {
         let test = (from, nonce);
         if !self.peer_tests.contains_key(&test) {
             self.peer_test_order.push_back(test);
@@ -491,11 +491,11 @@ impl Paths {
         }
         let mut sizes = question.sizes.clone();
         sizes.retain(|size| *size <= mtu);
-        self.send(question.network, from, question.nonce, &sizes, true);
-        let arrived = self.peer_test(from, question.nonce);
+        self.send_packets(question.network, from, question.nonce, &sizes, true);
+        let arrived = self.peer_test_arrivals(from, question.nonce);
         let is_missing = question.sizes.iter().any(|size| !arrived.intact.contains(size));
         // The peer suspects a fault, so test the path from this side too.
-        let is_news = |tested: &PathState| tested.fault.is_none() && tested.suspected.is_none();
+        let is_news = |tested: &PathState| tested.fault.is_none() && tested.unconfirmed_faults.is_none();
         if self.tested.get(&path).is_some_and(is_news) {
             self.test_soon(now, path);
         }
@@ -506,7 +506,7 @@ impl Paths {
     /// in flight.
     pub fn answer(&mut self, from: NodeId, question: &[u8], end: &End) -> Vec<u8> {
         let Ok(question) = records::decode::<ReportRequest>(question) else { return Vec::new() };
-        let arrived = self.peer_test(from, question.nonce).clone();
+        let arrived = self.peer_test_arrivals(from, question.nonce).clone();
         records::encode_with(&Report { arrived, barrier: end.barriers.first().cloned() }, end)
     }
 
@@ -523,19 +523,19 @@ impl Paths {
             )
         });
         let Some(tested) = self.tested.get_mut(&path) else { return };
-        let Some(running) = tested.running.as_mut().filter(|running| running.asked) else { return };
+        let Some(running) = tested.running.as_mut().filter(|running| running.report_requested) else { return };
         running.answer =
             answer.filter(|(arrived, end)| arrived.intact.len() <= MAX_SIZES && end.is_sound());
         if running.answer.is_some() {
-            self.set_due(path, now + ECHO_TIMEOUT);
+            self.schedule_step(path, now + ECHO_TIMEOUT);
         } else {
-            self.conclude(now, path, None);
+            self.finish_test(now, path, None);
         }
     }
 }
 
 impl Arrived {
-    fn note(&mut self, size: u16, is_intact: bool) {
+    fn record_packet(&mut self, size: u16, is_intact: bool) {
         if !is_intact {
             self.damaged = true;
         } else if self.intact.len() < MAX_SIZES {
@@ -547,10 +547,10 @@ impl Arrived {
 impl PathState {
     /// The packet sizes to test: two small packets, one of them without checksum offload, and one of the full
     /// MTU. Intermediate sizes are added if large packets were lost.
-    fn sizes(&self) -> Vec<u16> {
+    fn packet_sizes(&self) -> Vec<u16> {
         let Way { mtu, overhead, .. } = self.way;
         let had = self.fault.as_ref().is_some_and(|fault| fault.troubles.has_mtu_fault());
-        let between = COMMON_MTUS.iter().filter(|_| had || self.suspected.has_mtu_fault());
+        let between = COMMON_MTUS.iter().filter(|_| had || self.unconfirmed_faults.has_mtu_fault());
         let between = between.map(|size| size.saturating_sub(overhead));
         let between = between.filter(|size| (packet::MIN_SIZE + 2..mtu).contains(size));
         [packet::MIN_SIZE, packet::MIN_SIZE + 1, mtu].into_iter().chain(between).collect()

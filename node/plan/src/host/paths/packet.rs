@@ -28,8 +28,8 @@ const MAGIC: &[u8; 8] = b"netnodep";
 /// The size of an unpadded test packet. Packets of this size don't use checksum offload.
 pub(super) const MIN_SIZE: u16 = 61;
 
-const IPV4: [u8; 2] = [0x08, 0x00];
-const UDP_NUMBER: u8 = 17;
+const ETH_P_IP: [u8; 2] = [0x08, 0x00];
+const IPPROTO_UDP: u8 = 17;
 /// Link-local addresses (RFC 3927), so that the packet goes no further than the destination bridge.
 const SOURCE_IP: [u8; 4] = [169, 254, 77, 2];
 const DESTINATION_IP: [u8; 4] = [169, 254, 77, 3];
@@ -75,7 +75,7 @@ impl Packet {
         let size = self.size.max(MIN_SIZE);
         let udp_len = size.saturating_sub(20).to_be_bytes();
         let [high, low] = size.to_be_bytes();
-        let mut ip = [0x45, 0, high, low, 0, 0, 0, 0, 1, UDP_NUMBER, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+        let mut ip = [0x45, 0, high, low, 0, 0, 0, 0, 1, IPPROTO_UDP, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
         for (into, byte) in ip.iter_mut().skip(12).zip(SOURCE_IP.iter().chain(&DESTINATION_IP)) {
             *into = *byte;
         }
@@ -86,9 +86,9 @@ impl Packet {
         let mut frame = Vec::with_capacity(ETHERNET_LEN + usize::from(size));
         frame.extend(mac_of(to).0);
         frame.extend(mac_of(self.from).0);
-        frame.extend(IPV4);
+        frame.extend(ETH_P_IP);
         frame.extend(ip);
-        frame.extend([PORT, PORT, udp_len, pseudo_header(udp_len).to_be_bytes()].concat());
+        frame.extend([PORT, PORT, udp_len, pseudo_header_sum(udp_len).to_be_bytes()].concat());
         frame.extend(MAGIC);
         frame.push(u8::from(self.is_back));
         frame.extend(self.from.0);
@@ -96,7 +96,7 @@ impl Packet {
         frame.resize(ETHERNET_LEN + usize::from(size), 0);
         let is_unfinished = size > MIN_SIZE;
         if !is_unfinished {
-            finish(&mut frame);
+            finish_checksum(&mut frame);
         }
         Frame { bytes: frame, is_unfinished }
     }
@@ -114,17 +114,17 @@ impl Packet {
         let (is_back, payload) = payload.split_first()?;
         let (from, payload) = payload.split_first_chunk()?;
         let (nonce, _) = payload.split_first_chunk()?;
-        let is_test_packet = magic == MAGIC && ip.get(9) == Some(&UDP_NUMBER) && *is_back <= 1;
+        let is_test_packet = magic == MAGIC && ip.get(9) == Some(&IPPROTO_UDP) && *is_back <= 1;
         let nonce = u64::from_be_bytes(*nonce);
         let packet = Self { is_back: *is_back == 1, from: NodeId(*from), nonce, size };
         let udp_len = header.get(4..6)?.try_into().ok()?;
-        let is_right = sum(datagram, pseudo_header(udp_len)) == u16::MAX;
+        let is_right = sum(datagram, pseudo_header_sum(udp_len)) == u16::MAX;
         is_test_packet.then_some((packet, is_right))
     }
 }
 
 /// Finishes the checksum, as a network card does.
-fn finish(frame: &mut [u8]) {
+fn finish_checksum(frame: &mut [u8]) {
     let checksum = !sum(frame.get(usize::from(SUM_FROM)..).unwrap_or_default(), 0);
     let field = frame.iter_mut().skip(usize::from(SUM_FROM + SUM_AT));
     for (into, byte) in field.zip(checksum.to_be_bytes()) {
@@ -133,9 +133,9 @@ fn finish(frame: &mut [u8]) {
 }
 
 /// The one's complement sum of the UDP pseudo-header.
-fn pseudo_header(udp_len: [u8; 2]) -> u16 {
+fn pseudo_header_sum(udp_len: [u8; 2]) -> u16 {
     sum(
-        &[SOURCE_IP, DESTINATION_IP, [0, UDP_NUMBER, 0, 0], [udp_len[0], udp_len[1], 0, 0]]
+        &[SOURCE_IP, DESTINATION_IP, [0, IPPROTO_UDP, 0, 0], [udp_len[0], udp_len[1], 0, 0]]
             .concat(),
         0,
     )
@@ -157,7 +157,7 @@ mod tests {
             assert_eq!(frame.len(), usize::from(whole.size) + ETHERNET_LEN);
             assert_eq!(Packet::decode(&frame), Some((whole, !is_unfinished)));
             if is_unfinished {
-                finish(&mut frame);
+                finish_checksum(&mut frame);
             }
             assert_eq!(Packet::decode(&frame), Some((whole, true)));
             assert_eq!(sum(&frame[ETHERNET_LEN..ETHERNET_LEN + IP_LEN], 0), u16::MAX);
@@ -172,7 +172,7 @@ mod tests {
             let _ = Packet::decode(&bytes);
             let packet = Packet { is_back: false, from: NodeId([1; 16]), nonce: 1, size: 80 };
             let mut frame = packet.encode(NodeId([2; 16])).bytes;
-            finish(&mut frame);
+            finish_checksum(&mut frame);
             frame[at] ^= by;
             // Ethernet has a checksum of its own, and the source address of IP is not looked at.
             if at >= ETHERNET_LEN + IP_LEN {

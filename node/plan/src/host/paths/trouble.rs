@@ -47,7 +47,7 @@ impl End {
 
     /// The interface name for a command line, or the placeholder `LINK` if the name is unknown or not
     /// shell-safe.
-    fn link(&self) -> &str {
+    fn shell_safe_link(&self) -> &str {
         let is_plain = |name: &&str| {
             let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.');
             !name.starts_with('-') && name.chars().all(fits)
@@ -79,7 +79,7 @@ pub struct Troubles {
 impl Trouble {
     /// Diagnoses one direction from the packet sizes sent and received. The tunnel adds `overhead` bytes to
     /// each packet.
-    pub(super) fn of(sent: &[u16], arrived: &Arrived, overhead: u16) -> Option<Self> {
+    pub(super) fn diagnose(sent: &[u16], arrived: &Arrived, overhead: u16) -> Option<Self> {
         let largest = sent.iter().max()?;
         match arrived.intact.last() {
             Some(most) if most >= largest => None,
@@ -104,12 +104,12 @@ impl Troubles {
 
     /// Whether at least one direction is blocked completely.
     pub fn cuts_off(self) -> bool {
-        self.both().any(|trouble| trouble == Trouble::Silent)
+        self.iter_faults().any(|trouble| trouble == Trouble::Silent)
     }
 
     /// Whether large packets get lost in one direction.
     pub(super) fn has_mtu_fault(self) -> bool {
-        self.both().any(|trouble| matches!(trouble, Trouble::Narrow(_)))
+        self.iter_faults().any(|trouble| matches!(trouble, Trouble::Narrow(_)))
     }
 
     /// Whether both have the same kinds of fault, ignoring the measured sizes.
@@ -121,7 +121,7 @@ impl Troubles {
         alike(self.from, other.from) && alike(self.to, other.to)
     }
 
-    fn both(self) -> impl Iterator<Item = Trouble> {
+    fn iter_faults(self) -> impl Iterator<Item = Trouble> {
         [self.from, self.to].into_iter().flatten()
     }
 
@@ -153,7 +153,7 @@ impl Troubles {
                     let (at, sender) =
                         if is_inbound { (Side::There, there) } else { (Side::Here, here) };
                     let what = format!("packets {way} {host} arrive with invalid checksums");
-                    let command = format!("ethtool --offload {} tx off", sender.link());
+                    let command = format!("ethtool --offload {} tx off", sender.shell_safe_link());
                     all.push(Advice {
                         cause: Cause::Checksums,
                         what,
@@ -166,9 +166,9 @@ impl Troubles {
                     );
                     let ends = [(Side::Here, here), (Side::There, there)];
                     let alike = [(Side::Both, here)];
-                    let ends: &[_] = if here.link() == there.link() { &alike } else { &ends };
+                    let ends: &[_] = if here.shell_safe_link() == there.shell_safe_link() { &alike } else { &ends };
                     all.extend(ends.iter().map(|(at, end)| {
-                        let command = format!("ip link set dev {} mtu {most}", end.link());
+                        let command = format!("ip link set dev {} mtu {most}", end.shell_safe_link());
                         Advice {
                             cause: Cause::Mtu,
                             what: what.clone(),

@@ -4,7 +4,7 @@
 use alloc::{collections::BTreeMap, string::String, vec::Vec};
 use core::mem;
 
-use super::{Local, Locals, Plan, Planner, egress::Exits};
+use super::{Local, Locals, Plan, Planner, egress::EgressInterfaces};
 use crate::{
     host::{
         bridge,
@@ -33,13 +33,13 @@ pub(super) struct Containers {
 #[derive(Clone, Debug, Default)]
 struct ContainerPlan {
     links: Vec<(Netns, LinkName)>,
-    on_bridges: Vec<(NetworkId, bridge::Endpoint)>,
+    bridge_endpoints: Vec<(NetworkId, bridge::Endpoint)>,
 }
 
 impl Containers {
     /// The endpoints on a network of the bridge driver.
     pub(super) fn on_bridge(&self, network: NetworkId) -> Vec<&bridge::Endpoint> {
-        let all = self.parts.values().flat_map(|part| &part.on_bridges);
+        let all = self.parts.values().flat_map(|part| &part.bridge_endpoints);
         all.filter(|(on, _)| *on == network).map(|(_, endpoint)| endpoint).collect()
     }
 
@@ -47,12 +47,12 @@ impl Containers {
         &mut self,
         sandbox: &str,
         desired: &Desired,
-        on_bridges: Vec<(NetworkId, bridge::Endpoint)>,
+        bridge_endpoints: Vec<(NetworkId, bridge::Endpoint)>,
     ) {
         let links = desired.links.iter();
         let links =
             links.flat_map(|(at, links)| links.keys().map(|name| (at.clone(), name.clone())));
-        self.parts.insert(sandbox.into(), ContainerPlan { links: links.collect(), on_bridges });
+        self.parts.insert(sandbox.into(), ContainerPlan { links: links.collect(), bridge_endpoints });
         self.desired.absorb(desired);
     }
 
@@ -74,7 +74,7 @@ impl Planner {
         let (before, now) = (&self.plan.ports.given, &plan.ports.given);
         let given = before.keys().chain(now.keys()).filter(|id| before.get(id) != now.get(id));
         for id in given.chain(self.plan.mesh.led_to.symmetric_difference(&plan.mesh.led_to)) {
-            self.outdated.note_container_of(*id, &self.locals);
+            self.outdated.mark_container_of(*id, &self.locals);
         }
         let (all, outdated) = (self.outdated.all, &self.outdated.containers);
         let mut containers = mem::take(&mut self.containers);
@@ -92,8 +92,8 @@ impl Planner {
             by_sandbox.entry(&local.netns).or_default().insert(*id, local.clone());
         }
         for (sandbox, locals) in by_sandbox {
-            let (desired, on_bridges) = self.plan_container(&locals, plan);
-            containers.insert(sandbox, &desired, on_bridges);
+            let (desired, bridge_endpoints) = self.plan_container(&locals, plan);
+            containers.insert(sandbox, &desired, bridge_endpoints);
         }
         self.containers = containers;
     }
@@ -124,24 +124,24 @@ impl Planner {
         locals: &Locals,
         plan: &Plan,
     ) -> (Desired, Vec<(NetworkId, bridge::Endpoint)>) {
-        let exits = Exits::new(locals, &self.catalog);
-        let (mut desired, mut on_bridges) = (Desired::default(), Vec::new());
+        let exits = EgressInterfaces::new(locals, &self.catalog);
+        let (mut desired, mut bridge_endpoints) = (Desired::default(), Vec::new());
         let is_mesh_backend = |endpoint| plan.mesh.led_to.contains(&endpoint);
         for (id, local) in locals {
             desired.absorb(&self.plug(*id, local).unwrap_or_default());
-            for network in local.networks().filter_map(|network| self.bridge(network)) {
+            for network in local.networks().filter_map(|network| self.bridge_inputs(network)) {
                 let endpoint =
                     exits.on_bridge(network.id, (*id, local), &plan.ports, is_mesh_backend);
                 let Some(endpoint) = endpoint else { continue };
                 desired.absorb(&bridge::plug(&network, &endpoint));
-                on_bridges.push((network.id, endpoint));
+                bridge_endpoints.push((network.id, endpoint));
             }
             if !local.is_waiting() {
-                desired.add_firewall(Netns::of_sandbox(&local.netns), self.firewall(local));
+                desired.add_firewall(Netns::of_sandbox(&local.netns), self.endpoint_firewall(local));
             }
         }
         self.plan_other_family_routes(&exits, &mut desired);
-        (desired, on_bridges)
+        (desired, bridge_endpoints)
     }
 
     /// The links of an endpoint on its own network, unless that is a bridge.
@@ -162,7 +162,7 @@ impl Planner {
 
     /// An endpoint's contribution to its container's packet filter: load balancing, bandwidth limits and DNS
     /// redirection.
-    fn firewall(&self, local: &Local) -> Firewall {
+    fn endpoint_firewall(&self, local: &Local) -> Firewall {
         let mut firewall =
             Firewall { lacks_timeouts: self.setup.lacks_timeouts, ..Firewall::default() };
         firewall.balances.insert(local.network, self.balances.of(local.network));

@@ -47,13 +47,13 @@ pub fn settle(
     if sandbox == HOST {
         return spare.map(|(_, link)| link).collect();
     }
-    let there: Vec<EndpointId> = in_sandbox(locals, sandbox).map(|(id, _)| id).collect();
-    let ranked = in_sandbox(locals, sandbox).filter_map(|(id, local)| {
+    let there: Vec<EndpointId> = sandbox_endpoints(locals, sandbox).map(|(id, _)| id).collect();
+    let ranked = sandbox_endpoints(locals, sandbox).filter_map(|(id, local)| {
         Some((default_route_rank(local, catalog)?, id, is_on_overlay(local, catalog)))
     });
     let leading = ranked.min().map(|(_, id, on_overlay)| (id, on_overlay));
     let runtimes = || {
-        let mut all = in_sandbox(locals, sandbox);
+        let mut all = sandbox_endpoints(locals, sandbox);
         all.find(|(_, local)| local.handed_over && is_on_overlay(local, catalog)).map(|(id, _)| id)
     };
     let link_owner =
@@ -87,10 +87,10 @@ pub fn unreached(
     locals: &Locals,
     catalog: &Catalog,
 ) -> Option<(EndpointId, Published, Option<NoWay>)> {
-    let exits = Exits::new(locals, catalog);
+    let exits = EgressInterfaces::new(locals, catalog);
     locals.iter().find_map(|(id, local)| {
         let first = local.published.first()?;
-        let reached = catalog.get(local.network).map(|on| exits.reached(local, &on.record))?;
+        let reached = catalog.get(local.network).map(|on| exits.dnat_addresses(local, &on.record))?;
         let (port, why) = match reached {
             Err(why) => (first, Some(why)),
             Ok(at) => (local.published.iter().find(|port| port.lead_to(at).is_none())?, None),
@@ -100,13 +100,13 @@ pub fn unreached(
 }
 
 /// All endpoints of the containers that may have published ports.
-pub(super) fn with_ports(locals: &Locals) -> Locals {
+pub(super) fn locals_with_ports(locals: &Locals) -> Locals {
     let sandboxes = locals.values().filter(|local| local.may_have_ports());
     let sandboxes: BTreeSet<&str> = sandboxes.map(|local| &*local.netns).collect();
     locals.filtered(|_, local| sandboxes.contains(&*local.netns))
 }
 
-fn in_sandbox<'a>(
+fn sandbox_endpoints<'a>(
     locals: &'a Locals,
     sandbox: &'a str,
 ) -> impl Iterator<Item = (EndpointId, &'a Local)> {
@@ -146,47 +146,47 @@ fn is_on_overlay(local: &Local, catalog: &Catalog) -> bool {
 /// The interface that published ports forward to. It carries the container's default route, so that replies
 /// take the same path as requests.
 #[derive(Clone, Debug)]
-struct Exit {
-    of: EndpointId,
-    on: NetworkId,
+struct EgressInterface {
+    endpoint: EndpointId,
+    network: NetworkId,
     addresses: Vec<IpNet>,
     /// The endpoint that provides the default route for the IP version that this interface lacks.
-    second: Option<EndpointId>,
+    secondary: Option<EndpointId>,
 }
 
 /// The egress interfaces of a set of local containers.
 #[derive(Clone, Debug)]
-pub(super) struct Exits<'a> {
+pub(super) struct EgressInterfaces<'a> {
     /// All endpoints of these containers.
     pub(super) locals: &'a Locals,
-    of: BTreeMap<&'a str, Exit>,
+    by_sandbox: BTreeMap<&'a str, EgressInterface>,
     /// The endpoints of each container.
     containers: BTreeMap<&'a str, Vec<(EndpointId, &'a Local)>>,
 }
 
-impl<'a> Exits<'a> {
+impl<'a> EgressInterfaces<'a> {
     pub(super) fn new(locals: &'a Locals, catalog: &Catalog) -> Self {
-        let mut exits = Self { locals, of: BTreeMap::new(), containers: BTreeMap::new() };
+        let mut exits = Self { locals, by_sandbox: BTreeMap::new(), containers: BTreeMap::new() };
         for (id, local) in locals.iter().filter(|(_, local)| local.netns != HOST) {
             exits.containers.entry(&local.netns).or_default().push((*id, local));
-            let (second, of) = (None, *id);
+            let (secondary, endpoint) = (None, *id);
             let exit = match &local.egress_link {
-                Some(out) => Exit { of, on: out.network, addresses: out.addresses.clone(), second },
+                Some(out) => EgressInterface { endpoint, network: out.network, addresses: out.addresses.clone(), secondary },
                 None if local.default_route && is_on_bridge(local, catalog) => {
-                    Exit { of, on: local.network, addresses: local.addresses.clone(), second }
+                    EgressInterface { endpoint, network: local.network, addresses: local.addresses.clone(), secondary }
                 }
                 None => continue,
             };
-            exits.of.insert(&local.netns, exit);
+            exits.by_sandbox.insert(&local.netns, exit);
         }
-        for (path, exit) in &mut exits.of {
+        for (path, exit) in &mut exits.by_sandbox {
             let there = exits.containers.get(path).map_or(&[][..], Vec::as_slice);
-            if let Some((id, local, is_v4)) = other_family_exit(there, &exit.addresses, catalog)
+            if let Some((id, local, is_v4)) = other_family_egress(there, &exit.addresses, catalog)
                 && is_on_bridge(local, catalog)
             {
                 let more = local.addresses.iter().filter(|net| net.addr().is_ipv4() == is_v4);
                 exit.addresses.extend(more);
-                exit.second = Some(id);
+                exit.secondary = Some(id);
             }
         }
         exits
@@ -196,12 +196,12 @@ impl<'a> Exits<'a> {
     ///
     /// # Errors
     /// Host ports can't forward to the container.
-    pub(super) fn reached<'b>(
+    pub(super) fn dnat_addresses<'b>(
         &'b self,
         local: &'b Local,
         network: &NetworkRecord,
     ) -> Result<&'b [IpNet], NoWay> {
-        let exit = self.of.get(&*local.netns).map(|exit| exit.addresses.as_slice());
+        let exit = self.by_sandbox.get(&*local.netns).map(|exit| exit.addresses.as_slice());
         match network.driver {
             _ if network.options.internal => Err(NoWay::Internal),
             driver if driver.is_routed() => Ok(exit.unwrap_or(&local.addresses)),
@@ -238,17 +238,17 @@ impl<'a> Exits<'a> {
         };
         let own = [(id, local)];
         // All published ports of a container forward to one of its interfaces.
-        let exit = self.of.get(&*local.netns);
+        let exit = self.by_sandbox.get(&*local.netns);
         let of = match exit {
             None => &own[..],
-            Some(exit) if (exit.of, exit.on) == (id, network) => {
+            Some(exit) if (exit.endpoint, exit.network) == (id, network) => {
                 self.containers.get(&*local.netns).map_or(&own[..], Vec::as_slice)
             }
             Some(_) => &[],
         };
         let given = |id| ports.given.get(&id).into_iter().flatten();
         let published = of.iter().flat_map(|(id, of)| of.published.iter().chain(given(*id)));
-        let is_second = exit.is_some_and(|exit| exit.second == Some(id));
+        let is_second = exit.is_some_and(|exit| exit.secondary == Some(id));
         Some(bridge::Endpoint {
             interface: Interface { id: link, attached, mac, addresses: addresses.clone() },
             published: published.cloned().collect(),
@@ -260,7 +260,7 @@ impl<'a> Exits<'a> {
 
     /// The ports that endpoints publish directly but that can't be forwarded to their containers.
     fn unreachable_ports(&self) -> impl Iterator<Item = (EndpointId, &'a Published)> {
-        let all = self.containers.iter().filter_map(|(path, of)| Some((of, self.of.get(path)?)));
+        let all = self.containers.iter().filter_map(|(path, of)| Some((of, self.by_sandbox.get(path)?)));
         all.flat_map(|(of, exit)| {
             let ports = of
                 .iter()
@@ -273,14 +273,14 @@ impl<'a> Exits<'a> {
 impl Planner {
     /// If the network of a container's default route lacks an IP version, adds a default route for that
     /// version on the next best network.
-    pub(super) fn plan_other_family_routes(&self, exits: &Exits<'_>, wanted: &mut Desired) {
+    pub(super) fn plan_other_family_routes(&self, exits: &EgressInterfaces<'_>, wanted: &mut Desired) {
         for there in exits.containers.values() {
             let Some((_, leading)) = there.iter().find(|(_, local)| local.default_route) else {
                 continue;
             };
             let link =
                 leading.egress_link.as_ref().map_or(&leading.addresses, |out| &out.addresses);
-            let second = other_family_exit(there, link, &self.catalog);
+            let second = other_family_egress(there, link, &self.catalog);
             let Some((_, local, is_v4)) = second else { continue };
             let place = Netns::of_sandbox(&local.netns);
             if let Some(link) = wanted.link_mut(&place, &local.interface)
@@ -295,7 +295,7 @@ impl Planner {
 
     /// Records faults for endpoints whose containers lack external connectivity or have an unreachable
     /// published port.
-    pub(super) fn plan_egress(&self, exits: &Exits<'_>, plan: &mut Plan) {
+    pub(super) fn plan_egress(&self, exits: &EgressInterfaces<'_>, plan: &mut Plan) {
         for (id, port) in exits.unreachable_ports() {
             let why = format!(
                 "cannot publish {port}: the network that provides the container's default route has no address of \
@@ -324,7 +324,7 @@ fn is_on_bridge(local: &Local, catalog: &Catalog) -> bool {
 
 /// If the default route's `addresses` cover only one IP version, returns the endpoint to use for the other
 /// version, and whether that version is IPv4.
-fn other_family_exit<'a>(
+fn other_family_egress<'a>(
     there: &[(EndpointId, &'a Local)],
     addresses: &[IpNet],
     catalog: &Catalog,

@@ -13,7 +13,7 @@ use netdb_gossip_core::identity::NodeId;
 
 use super::{
     Local, Locals, Plan, Planner,
-    egress::{Exits, with_ports},
+    egress::{EgressInterfaces, locals_with_ports},
     seen_as,
 };
 use crate::{
@@ -34,7 +34,7 @@ pub fn shares(
     catalog: &Catalog,
     locals: &Locals,
 ) -> BTreeMap<ServiceId, MeshRecord> {
-    mesh::shares(services, &local_backends(catalog, &Exits::new(&with_ports(locals), catalog)))
+    mesh::shares(services, &local_backends(catalog, &EgressInterfaces::new(&locals_with_ports(locals), catalog)))
 }
 
 /// The rows that advertise the local backends of each service with mesh ports.
@@ -46,24 +46,24 @@ pub fn mesh_rows(
 ) -> mesh::Rows {
     mesh::rows(
         services,
-        &local_backends(catalog, &Exits::new(&with_ports(locals), catalog)),
+        &local_backends(catalog, &EgressInterfaces::new(&locals_with_ports(locals), catalog)),
         entrances,
     )
 }
 
 /// The local endpoints that are service backends.
-fn local_backends<'a>(catalog: &Catalog, exits: &'a Exits<'a>) -> Vec<Own<'a>> {
+fn local_backends<'a>(catalog: &Catalog, exits: &'a EgressInterfaces<'a>) -> Vec<Own<'a>> {
     let own = exits.locals.values().filter_map(|local| {
         let listed = catalog.get(local.network)?;
         let (network, backend) = (local.network, local.backend.as_ref()?);
-        Some(Own { network, backend, reached: exits.reached(local, &listed.record) })
+        Some(Own { network, backend, reached: exits.dnat_addresses(local, &listed.record) })
     });
     own.collect()
 }
 
 impl Planner {
     /// Plans the forwarding of mesh ports to local backends and to other nodes.
-    pub(super) fn plan_ingress(&self, exits: &Exits<'_>, plan: &mut Plan) {
+    pub(super) fn plan_ingress(&self, exits: &EgressInterfaces<'_>, plan: &mut Plan) {
         let own = local_backends(&self.catalog, exits);
         let (ingress, network) = mesh::network(&self.catalog).unzip();
         let here = self.locals.values().find(|local| Some(local.network) == ingress);
@@ -101,7 +101,7 @@ impl Planner {
         let families = local.addresses.iter().map(|net| Family::of(net.addr())).collect_small();
         let policy = Policy { link: local.interface.clone(), families };
         if let Some(link) = wanted.link_mut(&Netns::Host, &local.interface) {
-            link.settings.extend(settings(local));
+            link.settings.extend(mesh_link_sysctls(local));
             link.neighbours.extend(policy.neighbours());
             // Use static entries, because the kernel's source address for solicitations takes a second or two
             // to become usable.
@@ -143,7 +143,7 @@ impl Planner {
 
 /// The sysctls of the mesh link, which carries traffic from arbitrary client addresses and replies to local
 /// clients on 127.0.0.1.
-fn settings(local: &Local) -> impl Iterator<Item = (Setting, u32)> {
+fn mesh_link_sysctls(local: &Local) -> impl Iterator<Item = (Setting, u32)> {
     let v6 = local.addresses.iter().any(|net| net.addr().is_ipv6());
     let v4 = [
         (Setting::Forwarding, 1),

@@ -43,7 +43,7 @@ use netdb_core::view::OwnerState;
 use netdb_gossip_core::identity::NodeId;
 
 use containers::Containers;
-use egress::{Exits, with_ports};
+use egress::{EgressInterfaces, locals_with_ports};
 pub use egress::{lacks_link, settle, unreached};
 pub use ingress::{mesh_rows, shares};
 pub use local::{EgressLink, Local, Locals, ResolvConf, Taken};
@@ -284,7 +284,7 @@ impl Planner {
         }
         for (network, listed) in self.networks.keys().map(|id| (*id, catalog.get(*id))) {
             if listed != self.catalog.get(network) {
-                self.outdated.note_containers_on(network, &self.locals);
+                self.outdated.mark_containers_on(network, &self.locals);
             }
             // Replan a displaced network too, because its conflict message names the other network.
             if listed != self.catalog.get(network) || catalog.displaced(network).is_some() {
@@ -318,7 +318,7 @@ impl Planner {
                 self.outdated.containers.insert(local.netns.clone());
                 if local.netns == HOST
                     || changes.len() > MAX_CONFLICT_CHECKS
-                    || self.is_contested(among, **id, local)
+                    || self.has_conflict(among, **id, local)
                 {
                     self.outdated.networks.insert(local.network);
                 }
@@ -385,8 +385,8 @@ impl Planner {
     /// Computes a new plan. `busy` lists the unavailable ports among [`Planner::ports_to_try`].
     pub fn plan(&mut self, busy: &Busy) -> &Plan {
         let mut plan = Plan::default();
-        let with_ports = with_ports(&self.locals);
-        let exits = Exits::new(&with_ports, &self.catalog);
+        let locals_with_ports = locals_with_ports(&self.locals);
+        let exits = EgressInterfaces::new(&locals_with_ports, &self.catalog);
         self.plan_host_ports(busy, &exits, &mut plan);
         self.plan_mesh_ports(busy, &exits, &mut plan);
         self.plan_egress(&exits, &mut plan);

@@ -71,10 +71,10 @@ impl Planner {
             let now = self.plan_network(network);
             let before = self.networks.remove(&network).unwrap_or_default();
             if before.link_mtu() != now.link_mtu() {
-                self.outdated.note_containers_on(network, &self.locals);
+                self.outdated.mark_containers_on(network, &self.locals);
             }
             for (id, _) in before.lost.symmetric_difference(&now.lost) {
-                self.outdated.note_container_of(*id, &self.locals);
+                self.outdated.mark_container_of(*id, &self.locals);
             }
             self.networks.insert(network, now);
         }
@@ -85,7 +85,7 @@ impl Planner {
         for (id, network) in &self.networks {
             let wanted = Arc::make_mut(&mut plan.desired);
             wanted.absorb(&network.desired);
-            if let Some(bridge) = self.bridge(*id) {
+            if let Some(bridge) = self.bridge_inputs(*id) {
                 wanted.absorb(&bridge::desired(&bridge, &self.containers.on_bridge(*id)));
             }
             plan.mtus.extend(network.mtu.map(|mtu| (*id, mtu)));
@@ -106,7 +106,7 @@ impl Planner {
 
     /// Whether a local endpoint conflicts with any other endpoint, local or remote. If not, adding or
     /// removing it leaves the network's plan unchanged.
-    pub(super) fn is_contested(&self, locals: &Locals, id: EndpointId, local: &Local) -> bool {
+    pub(super) fn has_conflict(&self, locals: &Locals, id: EndpointId, local: &Local) -> bool {
         let claims = |name: &Name, mac: Mac, addresses: &[ipnet::IpNet]| {
             mac == local.mac
                 || name.as_str().eq_ignore_ascii_case(local.name.as_str())
@@ -121,7 +121,7 @@ impl Planner {
     }
 
     fn plan_network(&self, id: NetworkId) -> NetworkPlan {
-        let mut plan = NetworkPlan { moved: self.moved(id), ..NetworkPlan::default() };
+        let mut plan = NetworkPlan { moved: self.moved_endpoints(id), ..NetworkPlan::default() };
         let Some(listed) = self.catalog.get(id) else {
             plan.fault = Some(State::Error(
                 "a network that this endpoint uses was removed; detach the endpoint".into(),
@@ -215,7 +215,7 @@ impl Planner {
     }
 
     /// The inputs for the bridge driver, or `None` if the network uses another driver.
-    pub(super) fn bridge(&self, id: NetworkId) -> Option<bridge::Network<'_>> {
+    pub(super) fn bridge_inputs(&self, id: NetworkId) -> Option<bridge::Network<'_>> {
         let record = &self.catalog.get(id)?.record;
         let (uplink_mtu, filters_bridges) = (self.host.uplink_mtu, self.setup.filters_bridges);
         let network = bridge::Network { id, record, uplink_mtu, filters_bridges };
@@ -281,7 +281,7 @@ impl Planner {
     }
 
     /// The local endpoints that have moved to another node.
-    fn moved(&self, network: NetworkId) -> BTreeMap<EndpointId, NodeId> {
+    fn moved_endpoints(&self, network: NetworkId) -> BTreeMap<EndpointId, NodeId> {
         let own = self.locals_on(network).filter(|(_, local)| local.network == network);
         let own = own.map(|(id, local)| (id, local.moves)).collect();
         let rows = self.tables.of(network).into_iter().flat_map(Rows::records);

@@ -15,12 +15,12 @@ pub(super) struct Outdated {
 }
 
 impl Outdated {
-    pub(super) fn note_containers_on(&mut self, network: NetworkId, locals: &Locals) {
+    pub(super) fn mark_containers_on(&mut self, network: NetworkId, locals: &Locals) {
         let on = locals.values().filter(|local| local.is_on(network));
         self.containers.extend(on.map(|local| local.netns.clone()));
     }
 
-    pub(super) fn note_container_of(&mut self, id: EndpointId, locals: &Locals) {
+    pub(super) fn mark_container_of(&mut self, id: EndpointId, locals: &Locals) {
         self.containers.extend(locals.get(&id).map(|local| local.netns.clone()));
     }
 }

@@ -9,7 +9,7 @@ use alloc::{
 
 use netdb_gossip_core::identity::NodeId;
 
-use super::{Locals, Plan, Planner, State, egress::Exits};
+use super::{Locals, Plan, Planner, State, egress::EgressInterfaces};
 use crate::{
     collect::CollectSmall,
     host::{
@@ -85,18 +85,18 @@ impl Planner {
             if given.extract_if(.., |had| has(had)).count() > 0 {
                 // Mark the container now: with the port removed from the last plan, comparing plans won't
                 // reveal the change.
-                self.outdated.note_container_of(*id, &self.locals);
+                self.outdated.mark_container_of(*id, &self.locals);
             }
         }
     }
 
     /// Assigns `host` mode service ports to local backends.
-    pub(super) fn plan_host_ports(&self, busy: &Busy, exits: &Exits<'_>, plan: &mut Plan) {
+    pub(super) fn plan_host_ports(&self, busy: &Busy, exits: &EgressInterfaces<'_>, plan: &mut Plan) {
         let mut all = BTreeMap::new();
         for (id, local) in exits.locals {
             let Some(listed) = self.catalog.get(local.network) else { continue };
             let (name, network, backend) = (&local.name, local.network, local.backend.as_ref());
-            let (published, reached) = (&*local.published, exits.reached(local, &listed.record));
+            let (published, reached) = (&*local.published, exits.dnat_addresses(local, &listed.record));
             all.insert(*id, Candidate { name, network, backend, published, reached });
         }
         let mut ports = HostPorts::settle(&self.services, &all, &self.plan.ports);
@@ -124,12 +124,12 @@ impl Planner {
     }
 
     /// Opens the routing mesh ports that are not otherwise in use on this host.
-    pub(super) fn plan_mesh_ports(&self, busy: &Busy, exits: &Exits<'_>, plan: &mut Plan) {
+    pub(super) fn plan_mesh_ports(&self, busy: &Busy, exits: &EgressInterfaces<'_>, plan: &mut Plan) {
         let mut ports = MeshPorts::default();
         for (_, service, port) in mesh::open(&self.services) {
             if !mesh::is_for(service, &self.host.labels) {
                 ports.elsewhere.insert(port);
-            } else if let Some(why) = holder(&port, exits.locals, busy, plan) {
+            } else if let Some(why) = describe_port_conflict(&port, exits.locals, busy, plan) {
                 ports.closed.insert(port, why);
             } else if let Some(Hindrance::NoAddress { is_free }) = busy.get(&port.into()) {
                 let here = if *is_free { &mut ports.absent } else { &mut ports.elsewhere };
@@ -143,7 +143,7 @@ impl Planner {
                     continue;
                 }
                 let Some(listed) = self.catalog.get(local.network) else { continue };
-                match exits.reached(local, &listed.record) {
+                match exits.dnat_addresses(local, &listed.record) {
                     Ok(_) => drop(ports.led_to.insert(*id)),
                     Err(why) => {
                         let denied = Denied::NoWay { port, service: service.name.clone(), why };
@@ -157,7 +157,7 @@ impl Planner {
 }
 
 /// Describes the local endpoint or process that already uses a mesh port, if any.
-fn holder(port: &PublishedPort, locals: &Locals, busy: &Busy, plan: &Plan) -> Option<String> {
+fn describe_port_conflict(port: &PublishedPort, locals: &Locals, busy: &Busy, plan: &Plan) -> Option<String> {
     let wanted = Published::from(*port);
     let mut given = locals.iter().flat_map(|(id, local)| {
         let of_service = plan.ports.given.get(id).into_iter().flatten();

@@ -15,7 +15,7 @@ use core::net::IpAddr;
 
 use ipnet::IpNet;
 
-use super::{MAIN, PRIORITY, Rule};
+use super::{MAIN_TABLE, PRIORITY, Rule};
 use crate::{
     collect::CollectSmall,
     host::{
@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// The local table (`RT_TABLE_LOCAL`).
-const LOCAL: u32 = 255;
+const LOCAL_TABLE: u32 = 255;
 /// Priority of the kernel's rule for the main table.
 const MAIN_PRIORITY: u32 = 32_766;
 /// The number of consecutive priorities that the routing mesh rules occupy.
@@ -72,7 +72,7 @@ impl ForeignRule {
 
     /// Whether a rejecting rule bans clients of containers. Other rejecting rules are kill switches for the
     /// host's own packets.
-    fn bans(&self, setup: &HostSetup, ours: &BTreeSet<IpNet>) -> bool {
+    fn bans_clients(&self, setup: &HostSetup, ours: &BTreeSet<IpNet>) -> bool {
         let is_ours = |net: IpNet| ours.iter().any(|own| own.contains(&net) || net.contains(own));
         let is_hosts = |net| setup.addresses.iter().any(|own| IpNet::from(own.addr()) == net);
         let from_others = self.from.is_some_and(|from| !is_hosts(from) && !ours.contains(&from));
@@ -116,7 +116,7 @@ impl Fit {
         let families: BTreeSet<Family> =
             ours.iter().map(|net| Family::of(net.addr())).collect_small();
         for family in families {
-            fit.add(setup, ours, family);
+            fit.add_family_rules(setup, ours, family);
         }
         let Uplinks { marks, ours: subnets, direct } = &mut fit.uplinks;
         if !marks.is_empty() {
@@ -129,18 +129,18 @@ impl Fit {
         fit
     }
 
-    fn add(&mut self, setup: &HostSetup, ours: &BTreeSet<IpNet>, family: Family) {
+    fn add_family_rules(&mut self, setup: &HostSetup, ours: &BTreeSet<IpNet>, family: Family) {
         let all = || setup.rules.iter().filter(|rule| rule.family == family);
         // Our rules must follow the local table, which holds the gateway addresses.
-        let local = all().find(|rule| rule.table == LOCAL && rule.is_catch_all());
+        let local = all().find(|rule| rule.table == LOCAL_TABLE && rule.is_catch_all());
         let local = local.map_or(0, |rule| rule.priority);
         let lowest = local.saturating_add(1);
         let between = |rule: &&ForeignRule| {
-            rule.table != LOCAL && (local..MAIN_PRIORITY).contains(&rule.priority)
+            rule.table != LOCAL_TABLE && (local..MAIN_PRIORITY).contains(&rule.priority)
         };
         let (refusing, theirs): (Vec<_>, Vec<_>) = all().filter(between).partition(|r| r.refuses);
         let Some(first) = theirs.first().map(|rule| rule.priority) else { return };
-        if let Some(ban) = refusing.iter().find(|r| r.priority >= first && r.bans(setup, ours)) {
+        if let Some(ban) = refusing.iter().find(|r| r.priority >= first && r.bans_clients(setup, ours)) {
             return self.bans.push((*ban).clone());
         }
         self.routing
@@ -148,7 +148,7 @@ impl Fit {
             .insert(family, first.saturating_sub(MESH_RULE_COUNT).max(lowest).min(PRIORITY));
         let priority = first.saturating_sub(1).max(lowest);
         let subnets = ours.iter().filter(|net| Family::of(net.addr()) == family);
-        let to = |net: &IpNet| Rule { to: Some(*net), ..Rule::new(family, priority, MAIN) };
+        let to = |net: &IpNet| Rule { to: Some(*net), ..Rule::new(family, priority, MAIN_TABLE) };
         self.routing.rules.extend(subnets.map(to));
         let free = lowest.saturating_add(MESH_RULE_COUNT);
         let early = theirs.iter().filter(|rule| rule.priority < free && rule.is_catch_all());
@@ -156,7 +156,7 @@ impl Fit {
         self.duplicate_source_rules(setup, &theirs, priority.saturating_add(1));
         if self.uplinks.marks.keys().any(|at| Family::of(*at) == family) {
             // Use specific routes of the main table, but not the two /1 routes that emulate a default route.
-            let main = Rule { suppress: Some(1), ..Rule::new(family, priority, MAIN) };
+            let main = Rule { suppress: Some(1), ..Rule::new(family, priority, MAIN_TABLE) };
             self.routing.rules.push(Rule {
                 mark: mark::UPLINK,
                 mask: !mark::UPLINK_NUMBER,
@@ -216,9 +216,9 @@ mod tests {
 
     #[test]
     fn ours_come_between_the_local_table_and_the_first_rule_of_others() {
-        assert_eq!(fit(1, vec![all(0, LOCAL), all(MAIN_PRIORITY, MAIN)]), Fit::default());
+        assert_eq!(fit(1, vec![all(0, LOCAL_TABLE), all(MAIN_PRIORITY, MAIN_TABLE)]), Fit::default());
         // With VRFs the local table comes last.
-        assert_eq!(fit(1, vec![all(1000, 0), all(32_765, LOCAL)]), Fit::default());
+        assert_eq!(fit(1, vec![all(1000, 0), all(32_765, LOCAL_TABLE)]), Fit::default());
         for (local, theirs, expected) in [
             (0, 5270, (5267, 5269, 0)),
             (0, 32_765, (PRIORITY, 32_764, 0)),
@@ -226,7 +226,7 @@ mod tests {
             (0, 0, (1, 1, 1)),
             (100, 102, (101, 101, 1)),
         ] {
-            let Fit { routing, too_early, .. } = fit(1, vec![all(local, LOCAL), all(theirs, 52)]);
+            let Fit { routing, too_early, .. } = fit(1, vec![all(local, LOCAL_TABLE), all(theirs, 52)]);
             assert_eq!(
                 (routing.mesh[&Family::V4], routing.rules[0].priority, too_early.len()),
                 expected

@@ -20,9 +20,9 @@ use crate::{
     records::{LinkName, Mac},
 };
 
-/// `ETH_P_ARP` and `ETH_P_IPV6`.
-const ARP: [u8; 2] = [0x08, 0x06];
-const IPV6: [u8; 2] = [0x86, 0xdd];
+/// Ethernet frame types.
+const ETH_P_ARP: [u8; 2] = [0x08, 0x06];
+const ETH_P_IPV6: [u8; 2] = [0x86, 0xdd];
 /// All nodes on a link (RFC 4291, section 2.7.1), and the multicast MAC address for it (RFC 2464, section 7).
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 const ALL_NODES_MAC: [u8; 6] = [0x33, 0x33, 0, 0, 0, 1];
@@ -129,12 +129,12 @@ fn new_addresses(link: &Link, changes: &[&LinkChange]) -> Vec<Neighbour> {
 /// neighbour advertisement that overrides older entries (RFC 4861, section 7.2.6).
 pub fn frame((address, mac): Neighbour, form: ArpForm) -> Vec<u8> {
     match address {
-        IpAddr::V4(address) => arp(address, mac, form),
-        IpAddr::V6(address) => advertisement(address, mac),
+        IpAddr::V4(address) => arp_frame(address, mac, form),
+        IpAddr::V6(address) => advertisement_frame(address, mac),
     }
 }
 
-fn arp(address: Ipv4Addr, Mac(mac): Mac, form: ArpForm) -> Vec<u8> {
+fn arp_frame(address: Ipv4Addr, Mac(mac): Mac, form: ArpForm) -> Vec<u8> {
     let address = address.octets();
     // Linux treats a reply as gratuitous only if the target's MAC address is the sender's.
     let (opcode, target) = match form {
@@ -144,10 +144,10 @@ fn arp(address: Ipv4Addr, Mac(mac): Mac, form: ArpForm) -> Vec<u8> {
     // Ethernet and IPv4, with addresses of 6 and 4 bytes.
     let kind = [0, 1, 8, 0, 6, 4, 0, opcode];
     let body = [&kind[..], &mac, &address, &target, &address].concat();
-    [&[0xff; 6][..], &mac, &ARP, &body].concat()
+    [&[0xff; 6][..], &mac, &ETH_P_ARP, &body].concat()
 }
 
-fn advertisement(address: Ipv6Addr, Mac(mac): Mac) -> Vec<u8> {
+fn advertisement_frame(address: Ipv6Addr, Mac(mac): Mac) -> Vec<u8> {
     let (from, to) = (address.octets(), ALL_NODES.octets());
     // Type 136 with the flag "override", the target address, and the option "target link-layer address".
     let message = |sum: [u8; 2]| {
@@ -159,7 +159,7 @@ fn advertisement(address: Ipv6Addr, Mac(mac): Mac) -> Vec<u8> {
     // The checksum covers this pseudo-header, too (RFC 8200, section 8.1).
     let pseudo = [&from[..], &to, &[0, 0], &length, &[0, 0, 0, ICMPV6], &unsummed].concat();
     let header = [&[0x60, 0, 0, 0][..], &length, &[ICMPV6, 255], &from, &to].concat();
-    [&ALL_NODES_MAC[..], &mac, &IPV6, &header, &message(checksum(&pseudo))].concat()
+    [&ALL_NODES_MAC[..], &mac, &ETH_P_IPV6, &header, &message(checksum(&pseudo))].concat()
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use alloc::{
 };
 use core::{cmp::Ordering, iter};
 
-use super::{Action, LinkChange, announce, fresh::fresh};
+use super::{Action, LinkChange, announce, fresh::initial_state};
 use crate::{
     host::links::{Kind, LOOPBACK, Link, Links, Mark, Netns, Seen, SeenLink, Setting, Wanted},
     records::LinkName,
@@ -48,7 +48,7 @@ pub enum Obstacle {
 /// Returns the actions that turn `seen` into `wanted`. Once they are applied, the next plan has no actions.
 pub fn plan(wanted: &Wanted, seen: &Seen) -> Plan {
     let mut plan = Plan::default();
-    let obstacles = obstacles(wanted, seen);
+    let obstacles = find_obstacles(wanted, seen);
     let blocked = |at: &Netns, name: &LinkName| {
         obstacles.iter().any(|obstacle| match obstacle {
             Obstacle::Foreign { at: place, name: taken } => place == at && taken == name,
@@ -70,18 +70,18 @@ pub fn plan(wanted: &Wanted, seen: &Seen) -> Plan {
             Kind::Veth { peer_at, peer } => !blocked(place, name) && !blocked(peer_at, peer),
             _ => !blocked(place, name),
         })
-        .filter(|(place, name, link)| !comparison.is_away((place, name), link))
+        .filter(|(place, name, link)| !comparison.is_moved_by_runtime((place, name), link))
         .collect();
     // Creating one end of a veth pair creates the other; a link on top of another needs that first.
     links.sort_by_key(|(_, _, link)| creation_order(&link.kind));
     let mut kept = Vec::with_capacity(links.len());
     for (at, name, link) in links {
-        let there = comparison.kept((at, name));
+        let there = comparison.reusable_link((at, name));
         if there.is_none() && link.kind != Kind::VethEnd {
             let (at, name, link) = (at.clone(), name.clone(), Box::new(link.clone()));
             plan.actions.push(Action::AddLink { at, name, link });
         }
-        let there = there.map_or_else(|| Cow::Owned(fresh(link)), Cow::Borrowed);
+        let there = there.map_or_else(|| Cow::Owned(initial_state(link)), Cow::Borrowed);
         kept.push((at, name, link, there));
     }
     for (at, name, link, there) in &kept {
@@ -104,7 +104,7 @@ pub fn plan(wanted: &Wanted, seen: &Seen) -> Plan {
     plan
 }
 
-fn obstacles(wanted: &Wanted, seen: &Seen) -> Vec<Obstacle> {
+fn find_obstacles(wanted: &Wanted, seen: &Seen) -> Vec<Obstacle> {
     let mut found = Vec::new();
     for (at, links) in wanted {
         let Some(there) = seen.get(at) else {
@@ -155,30 +155,30 @@ impl<'a> Comparison<'a> {
     }
 
     /// Whether a container runtime has moved the link to another namespace.
-    fn is_away(&self, end: LinkRef<'_>, link: &Link) -> bool {
-        let creator = self.veth_creators.get(&end).and_then(|creator| self.seen(*creator));
-        link.handed_over && self.seen(end).is_none() && creator.is_some_and(is_veth)
+    fn is_moved_by_runtime(&self, end: LinkRef<'_>, link: &Link) -> bool {
+        let creator = self.veth_creators.get(&end).and_then(|creator| self.observed_link(*creator));
+        link.handed_over && self.observed_link(end).is_none() && creator.is_some_and(is_veth)
     }
 
-    fn seen(&self, (at, name): LinkRef<'_>) -> Option<&'a SeenLink> {
+    fn observed_link(&self, (at, name): LinkRef<'_>) -> Option<&'a SeenLink> {
         self.seen.get(at)?.get(name)
     }
 
     /// Returns the observed link if it can be kept: it is ours, still desired, of the right type, and has its
     /// veth peer.
-    fn kept(&self, end: LinkRef<'_>) -> Option<&'a SeenLink> {
+    fn reusable_link(&self, end: LinkRef<'_>) -> Option<&'a SeenLink> {
         let (at, name) = end;
         let link = self.wanted.get(at)?.get(name)?;
-        let there = self.seen(end)?;
+        let there = self.observed_link(end)?;
         let alike = match (&link.kind, &there.kind) {
             // The kernel doesn't say where the peer end is, so look where it should be.
             (Kind::Veth { peer_at, peer }, Some(Kind::Veth { .. } | Kind::VethEnd)) => {
-                let other = self.seen((peer_at, peer));
+                let other = self.observed_link((peer_at, peer));
                 self.handed_over.contains(&link.mark)
                     || other.is_some_and(|other| is_veth(other) && other.mark == Some(link.mark))
             }
             (Kind::VethEnd, Some(Kind::Veth { .. } | Kind::VethEnd)) => {
-                let creator = self.veth_creators.get(&end).and_then(|creator| self.seen(*creator));
+                let creator = self.veth_creators.get(&end).and_then(|creator| self.observed_link(*creator));
                 creator.is_some_and(is_veth)
             }
             // Accept privileged source ports even if they aren't required, because recreating a tunnel loses
@@ -199,14 +199,14 @@ impl<'a> Comparison<'a> {
     fn remove_links(&self, actions: &mut Vec<Action>) {
         for (at, links) in self.seen {
             let wanted = self.wanted.get(at);
-            let is_away = |name, mark| {
+            let is_moved_by_runtime = |name, mark| {
                 self.handed_over.contains(&mark)
                     && !wanted.is_some_and(|all| all.contains_key(name))
             };
             let ours = links
                 .iter()
-                .filter(|(name, link)| link.mark.is_some_and(|mark| !is_away(*name, mark)));
-            for (name, _) in ours.filter(|(name, _)| self.kept((at, *name)).is_none()) {
+                .filter(|(name, link)| link.mark.is_some_and(|mark| !is_moved_by_runtime(*name, mark)));
+            for (name, _) in ours.filter(|(name, _)| self.reusable_link((at, *name)).is_none()) {
                 actions.push(Action::RemoveLink { at: at.clone(), name: name.clone() });
             }
         }

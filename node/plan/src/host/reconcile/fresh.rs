@@ -4,7 +4,7 @@ use crate::host::links::{Kind, Link, SeenLink};
 
 /// The state of a link after [`AddLink`](super::Action::AddLink). All other properties, including the alias,
 /// are still unset.
-pub(super) fn fresh(link: &Link) -> SeenLink {
+pub(super) fn initial_state(link: &Link) -> SeenLink {
     // Only the name of a veth peer is specified at creation.
     let is_configured = link.kind != Kind::VethEnd;
     SeenLink {

@@ -43,10 +43,10 @@ impl Model {
     /// doesn't exist.
     #[allow(clippy::result_large_err, reason = "a refusal ends a test, and shows the action")]
     pub fn apply(&mut self, action: &Action) -> Result<(), Refused> {
-        self.step(action).ok_or_else(|| Refused(action.clone()))
+        self.try_apply(action).ok_or_else(|| Refused(action.clone()))
     }
 
-    fn step(&mut self, action: &Action) -> Option<()> {
+    fn try_apply(&mut self, action: &Action) -> Option<()> {
         match action {
             Action::AddNamespace(network) => {
                 let links = [(LinkName::new("lo").ok()?, SeenLink::default())].into();
@@ -60,7 +60,7 @@ impl Model {
                 }
                 self.seen.remove(&place).map(drop)
             }
-            Action::AddLink { at, name, link } => self.add(at, name, link),
+            Action::AddLink { at, name, link } => self.add_link(at, name, link),
             Action::RemoveLink { at, name } => {
                 self.remove(at, name);
                 Some(())
@@ -94,7 +94,7 @@ impl Model {
         }
     }
 
-    fn add(&mut self, at: &Netns, name: &LinkName, link: &Link) -> Option<()> {
+    fn add_link(&mut self, at: &Netns, name: &LinkName, link: &Link) -> Option<()> {
         let taken = |seen: &Seen, at, name| seen.get(at).map(|links| links.contains_key(name));
         if taken(&self.seen, at, name)? {
             return None;

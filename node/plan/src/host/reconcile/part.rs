@@ -21,7 +21,7 @@ pub struct Part {
 impl Part {
     /// Collects the links affected by the change from `before` to `now`.
     pub fn new(before: &Wanted, now: &Wanted) -> Self {
-        let (mut names, mut marks) = changed(before, now);
+        let (mut names, mut marks) = changed_links(before, now);
         let is_sandbox = |at: &Netns| matches!(at, Netns::Sandbox(_));
         let sandboxes = names.keys().filter(|at| is_sandbox(at)).filter_map(|at| now.get(at));
         marks.extend(sandboxes.flat_map(|links| links.values().map(|link| link.mark)));
@@ -69,7 +69,7 @@ impl Part {
 
 /// Collects the changed links with their marks, the namespaces of their veth peers, and any added or removed
 /// namespaces.
-fn changed(before: &Wanted, now: &Wanted) -> (BTreeMap<Netns, BTreeSet<LinkName>>, BTreeSet<Mark>) {
+fn changed_links(before: &Wanted, now: &Wanted) -> (BTreeMap<Netns, BTreeSet<LinkName>>, BTreeSet<Mark>) {
     let mut names: BTreeMap<Netns, BTreeSet<LinkName>> = BTreeMap::new();
     let mut marks = BTreeSet::new();
     let none = Links::new();

@@ -116,7 +116,7 @@ impl TestPacket {
                 // A SYN with 8 words of header, and the start of the timestamp option.
                 Transport::Tcp => {
                     let flags = [0, 0, 0, 0, 0x80, 0x02, 0xff, 0xff];
-                    [&sequence(nonce).to_be_bytes()[..], &flags, &sum, &[0, 0, 1, 1, 8, 10]]
+                    [&sequence_number(nonce).to_be_bytes()[..], &flags, &sum, &[0, 0, 1, 1, 8, 10]]
                         .concat()
                 }
                 Transport::Udp | Transport::Esp => [&[0, SEGMENT_LEN][..], &sum, &[0; 16]].concat(),
@@ -145,7 +145,7 @@ impl TestPacket {
 }
 
 /// The sequence number of TCP packets. A reset acknowledges the next one.
-fn sequence([a, b, c, d, ..]: [u8; 8]) -> u32 {
+fn sequence_number([a, b, c, d, ..]: [u8; 8]) -> u32 {
     u32::from_be_bytes([a, b, c, d])
 }
 
@@ -163,14 +163,14 @@ pub fn test_chains(packets: &[TestPacket], nonce: [u8; 8]) -> Vec<(&'static str,
         let is_it = [is_test(), has(0, &packet.client_end(number).port().to_be_bytes())].concat();
         match packet.kind {
             PacketKind::Decrypted => decrypt.push([is_it, set_port(packet.server.port())].concat()),
-            PacketKind::Published(to) => publish.push([is_it, translate(to)].concat()),
+            PacketKind::Published(to) => publish.push([is_it, dnat_rule(to)].concat()),
             PacketKind::First | PacketKind::Reply => {}
         }
     }
     let trace = vec![Expr::Immediate(vec![1], FIRST), Expr::Put(Target::Trace, FIRST)];
     // An ICMP error has 8 bytes of header, and then the packet with its IPv4 or IPv6 header.
     let errors = [20, 40].map(|header| drop(has(8 + header + NONCE_OFFSET, &nonce)));
-    let reset = drop(has(8, &sequence(nonce).wrapping_add(1).to_be_bytes()));
+    let reset = drop(has(8, &sequence_number(nonce).wrapping_add(1).to_be_bytes()));
     let filter = |hook, priority, rules| chain(Kind::Filter, hook, priority, rules);
     let mut chains = vec![
         (START, filter(Hook::Prerouting, FIRST_PRIORITY, vec![[is_test(), trace].concat()])),
@@ -199,7 +199,7 @@ fn set_port(port: u16) -> Rule {
     vec![Expr::Immediate(port.to_be_bytes().into(), FIRST), write, Expr::Untracked]
 }
 
-fn translate(to: SocketAddr) -> Rule {
+fn dnat_rule(to: SocketAddr) -> Rule {
     let of = Family::of(to.ip());
     let port = register_after(FIRST, address_field(of));
     let mut rule = family(of);

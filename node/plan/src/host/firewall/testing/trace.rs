@@ -70,8 +70,8 @@ impl Outcome {
             _ => Hook::Prerouting,
         };
         let tool = match since.iter().find(|event| event.drops) {
-            Some(drop) => Some(tool(drop, since)),
-            None => legacy.tool(&hook, family, since),
+            Some(drop) => Some(identify_tool(drop, since)),
+            None => legacy.identify_tool(&hook, family, since),
         };
         tool.map_or(Self::Unknown, |tool| Self::Dropped(Dropper { tool, hook }))
     }
@@ -93,7 +93,7 @@ impl Outcome {
 }
 
 /// Infers the tool that manages the rule in `drop`. `events` are the trace events at the same hook.
-fn tool(drop: &TraceEvent, events: &[TraceEvent]) -> Tool {
+fn identify_tool(drop: &TraceEvent, events: &[TraceEvent]) -> Tool {
     let TraceEvent { scope, table, chain, .. } = drop;
     let is_iptables = *scope != Scope::Inet && ["filter", "mangle", "raw"].contains(&&**table);
     // The chains of iptables are upper case, and those of hand-written nft tables with the same name are not.
@@ -103,7 +103,7 @@ fn tool(drop: &TraceEvent, events: &[TraceEvent]) -> Tool {
     match (table.as_str(), chain.as_str()) {
         (TABLE, USER) | (_, ENGINE_USER) => Tool::User { chain: chain.clone() },
         (TABLE, _) => Tool::Netnode { chain: chain.clone() },
-        ("firewalld", _) => Tool::Firewalld { zone: chains(events).find_map(zone).map(Into::into) },
+        ("firewalld", _) => Tool::Firewalld { zone: chain_names(events).find_map(firewalld_zone).map(Into::into) },
         _ if is_iptables && (chain.starts_with("ufw") || is_after_ufw(events)) => Tool::Ufw,
         _ if is_iptables && events.iter().any(has_iptables_chain) => {
             Tool::Iptables { v4: *scope == Scope::Ip, is_legacy: false, table: table.clone() }
@@ -112,24 +112,24 @@ fn tool(drop: &TraceEvent, events: &[TraceEvent]) -> Tool {
     }
 }
 
-fn chains(events: &[TraceEvent]) -> impl Iterator<Item = &str> {
+fn chain_names(events: &[TraceEvent]) -> impl Iterator<Item = &str> {
     events.iter().flat_map(|event| [Some(&*event.chain), event.target.as_deref()]).flatten()
 }
 
 /// Whether a packet went through ufw's rules. A disabled ufw leaves its other chains behind.
 fn is_after_ufw(events: &[TraceEvent]) -> bool {
-    chains(events).any(|chain| chain.starts_with("ufw-user-") || chain.starts_with("ufw6-user-"))
+    chain_names(events).any(|chain| chain.starts_with("ufw-user-") || chain.starts_with("ufw6-user-"))
 }
 
 /// The zone of firewalld that a chain belongs to.
-fn zone(chain: &str) -> Option<&str> {
+fn firewalld_zone(chain: &str) -> Option<&str> {
     let zone = chain.strip_prefix("filter_IN_")?;
     (!zone.starts_with("pol_") && !zone.starts_with("policy_")).then_some(zone)
 }
 
 impl LegacyTables {
     /// The tool that probably dropped a packet whose trace stops at a hook without a verdict.
-    fn tool(&self, hook: &Hook, family: Family, events: &[TraceEvent]) -> Option<Tool> {
+    fn identify_tool(&self, hook: &Hook, family: Family, events: &[TraceEvent]) -> Option<Tool> {
         let tables: &[&str] = match hook {
             Hook::Input | Hook::Forward => &["filter", "mangle"],
             _ => &["raw", "mangle"],
