@@ -25,7 +25,7 @@ use std::{panic::resume_unwind, thread};
 use netdb_core::{node::MemberState, view::Event};
 use netdb_gossip_core::identity::{Name, NodeId};
 
-use crate::world::{LARGE, World};
+use crate::world::{LARGE_WORLD_HOSTS, World};
 
 /// The result of a check: an error says what is wrong.
 pub type Verdict = Result<(), String>;
@@ -78,7 +78,7 @@ pub trait Check: Send + Sync {
 /// deterministic because `look` has no side effects.
 fn find<T: Send>(hosts: &[usize], look: impl Fn(usize) -> Option<T> + Sync) -> Option<T> {
     let all = |hosts: &[usize]| hosts.iter().find_map(|host| look(*host));
-    if hosts.len() < LARGE {
+    if hosts.len() < LARGE_WORLD_HOSTS {
         return all(hosts);
     }
     let (first, second) = hosts.split_at(hosts.len() / 2);

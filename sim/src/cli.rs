@@ -145,7 +145,7 @@ impl Network {
             let delay = std::time::Duration::from_secs_f64(delay / 1000.0);
             options.link = world::link::Link::with_delay(delay);
         }
-        options.link.loss = self.lost();
+        options.link.loss = self.loss_ppm();
         if self.first_protocol {
             options.protocol = Protocol::First;
         }
@@ -157,7 +157,7 @@ impl Network {
     }
 
     /// The datagram loss rate, in parts per million.
-    fn lost(&self) -> u32 {
+    fn loss_ppm(&self) -> u32 {
         let share = std::time::Duration::from_secs_f64(self.loss / 100.0);
         u32::try_from(share.as_micros()).unwrap_or(0)
     }
@@ -202,7 +202,7 @@ pub(crate) fn main() -> ExitCode {
         Command::Report(options) => page::main(&options),
         Command::List => list(),
     };
-    if out::is_cut_off() { ExitCode::from(2) } else { ended }
+    if out::is_truncated() { ExitCode::from(2) } else { ended }
 }
 
 fn list() -> ExitCode {
@@ -219,13 +219,13 @@ fn named(name: &str) -> Option<Vec<Scenario>> {
     if name == "all" { Some(scenario::all()) } else { Some(vec![scenario::named(name)?]) }
 }
 
-fn unknown(name: &str) -> ExitCode {
+fn unknown_scenario(name: &str) -> ExitCode {
     let known: Vec<&str> = scenario::all().iter().map(|scenario| scenario.name).collect();
-    wrong(&format!("unknown scenario {name:?}; the scenarios are: {}", known.join(", ")))
+    report_error(&format!("unknown scenario {name:?}; the scenarios are: {}", known.join(", ")))
 }
 
 /// Prints an error message and returns exit code 2.
-fn wrong(what: &str) -> ExitCode {
+fn report_error(what: &str) -> ExitCode {
     out::error(format_args!("error: {what}"));
     ExitCode::from(2)
 }

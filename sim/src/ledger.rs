@@ -68,14 +68,14 @@ impl History {
 }
 
 /// A write: its network, row and dot.
-type Written = (Name, RowKey, Dot);
+type WriteId = (Name, RowKey, Dot);
 
 /// The write history of every row that the scenario has written.
 #[derive(Clone, Debug, Default)]
 pub struct Ledger {
     rows: BTreeMap<(Name, RowKey), History>,
     /// The writes that are acknowledged once a commit is durable, by host and commit.
-    waiting: BTreeMap<(usize, u64), Vec<Written>>,
+    waiting: BTreeMap<(usize, u64), Vec<WriteId>>,
 }
 
 impl Ledger {

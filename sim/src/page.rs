@@ -27,7 +27,7 @@ pub struct Section {
 const COLOURS: &str = include_str!("page/colours.css");
 const STYLE: &str = include_str!("page/style.css");
 /// The CSS for plots, both inline and in standalone SVG files.
-const PICTURE: &str = include_str!("page/picture.css");
+const PLOT_STYLE: &str = include_str!("page/picture.css");
 
 /// Renders the HTML page; `about` describes the source of the measurements.
 pub fn html(title: &str, about: &str, sections: &[Section]) -> String {
@@ -37,7 +37,7 @@ pub fn html(title: &str, about: &str, sections: &[Section]) -> String {
         "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n\
          <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
          <meta name=\"color-scheme\" content=\"light dark\">\n<title>{title}</title>\n\
-         <style>\n{COLOURS}{STYLE}{PICTURE}</style>\n</head>\n<body>\n<main>\n<h1>{title}</h1>\n\
+         <style>\n{COLOURS}{STYLE}{PLOT_STYLE}</style>\n</head>\n<body>\n<main>\n<h1>{title}</h1>\n\
          <p>{about}</p>\n{sections}</main>\n</body>\n</html>\n"
     )
 }
@@ -49,7 +49,7 @@ impl Section {
         let light = COLOURS.split('}').next().unwrap_or_default();
         let colours = light.split(['{', ';']).filter_map(|one| one.trim().split_once(": "));
         let style = colours.fold(
-            format!("svg {{ background: var(--back); }}\n{PICTURE}"),
+            format!("svg {{ background: var(--back); }}\n{PLOT_STYLE}"),
             |style, (name, value)| style.replace(&format!("var({name})"), value),
         );
         self.svg(&format!("\n<style>\n{style}</style>"))

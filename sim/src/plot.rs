@@ -8,7 +8,7 @@ mod axis;
 use std::fmt::Write as _;
 
 pub use self::axis::Axis;
-use self::axis::short;
+use self::axis::format_compact;
 
 /// A position in a picture, or a pair of values.
 pub type Point = (f64, f64);
@@ -40,7 +40,7 @@ const LEGEND_ROW_HEIGHT: f64 = 20.0;
 /// The approximate width of a letter.
 const CHAR_WIDTH: f64 = 7.2;
 /// The width of a symbol in the legend.
-pub(crate) const SAMPLE: f64 = 22.0;
+pub(crate) const SYMBOL_WIDTH: f64 = 22.0;
 /// The CSS classes of lines.
 const LINE_CLASSES: [&str; 6] = ["s0", "s1", "s2", "s3", "s4", "s5"];
 
@@ -63,13 +63,13 @@ impl Plot {
         let mut plot = Self::new();
         let series = series.iter().zip(LINE_CLASSES.into_iter().cycle());
         for ((name, _), class) in series.clone() {
-            plot.legend(name, |plot, (x, y)| plot.path(class, &[(x, y), (x + SAMPLE, y)]));
+            plot.legend(name, |plot, (x, y)| plot.path(class, &[(x, y), (x + SYMBOL_WIDTH, y)]));
         }
         let bottom = plot.top + CHART_HEIGHT;
         let y_of = |value| bottom - CHART_HEIGHT * y.position(value);
         for &tick in &y.ticks {
             plot.line("grid", (LEFT, y_of(tick)), (RIGHT, y_of(tick)));
-            plot.row_label(y_of(tick), &short(tick));
+            plot.row_label(y_of(tick), &format_compact(tick));
         }
         plot.frame(x, CHART_HEIGHT);
         plot.text("label", (LEFT - 8.0, TOP_MARGIN - 8.0), "start", y.label);
@@ -81,7 +81,7 @@ impl Plot {
             }
             plot.path(class, &points);
             for (point, (x, y)) in points.iter().zip(values) {
-                plot.dot(class, *point, 4.0, &format!("{name}: {} at {}", short(*y), short(*x)));
+                plot.dot(class, *point, 4.0, &format!("{name}: {} at {}", format_compact(*y), format_compact(*x)));
             }
         }
         if series.clone().all(|((_, values), _)| values.is_empty()) {
@@ -106,13 +106,13 @@ impl Plot {
 
     /// Adds an entry to the legend; `sample` draws its symbol to the right of a point.
     pub(crate) fn legend(&mut self, name: &str, sample: impl FnOnce(&mut Self, Point)) {
-        let width = SAMPLE + 24.0 + CHAR_WIDTH * float(name.chars().count() as u64);
+        let width = SYMBOL_WIDTH + 24.0 + CHAR_WIDTH * float(name.chars().count() as u64);
         if self.legend_left > LEFT && self.legend_left + width > RIGHT {
             (self.legend_left, self.top) = (LEFT, self.top + LEGEND_ROW_HEIGHT);
         }
         let (x, y) = (self.legend_left, self.top - LEGEND_ROW_HEIGHT / 2.0);
         sample(self, (x, y));
-        self.text("label", (x + SAMPLE + 8.0, y + 4.0), "start", name);
+        self.text("label", (x + SYMBOL_WIDTH + 8.0, y + 4.0), "start", name);
         self.legend_left += width;
     }
 
@@ -123,7 +123,7 @@ impl Plot {
         for &tick in &axis.ticks {
             let x = x_of(axis, tick);
             self.line("grid", (x, top), (x, bottom));
-            self.text("tick", (x, bottom + 18.0), "middle", &short(tick));
+            self.text("tick", (x, bottom + 18.0), "middle", &format_compact(tick));
         }
         self.line("axis", (LEFT, bottom), (RIGHT, bottom));
         self.line("axis", (LEFT, top), (LEFT, bottom));

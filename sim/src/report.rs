@@ -81,7 +81,7 @@ pub fn run(
     let broken = match result {
         Ok(Ok(())) => None,
         Ok(Err(broken)) => Some(broken),
-        Err(panic) => Some(panicked(&world, panic.as_ref())),
+        Err(panic) => Some(panic_to_error(&world, panic.as_ref())),
     };
     if let Some(broken) = &broken {
         let text = broken.to_string();
@@ -126,7 +126,7 @@ fn run_to_end(scenario: &Scenario, world: &mut World) -> Outcome {
     world.settle(Duration::from_secs(10)).map(|_| ())
 }
 
-fn panicked(world: &World, panic: &(dyn std::any::Any + Send)) -> Broken {
+fn panic_to_error(world: &World, panic: &(dyn std::any::Any + Send)) -> Broken {
     let text = panic.downcast_ref::<String>().cloned();
     let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
     world.broken("no panic", text.unwrap_or_default())

@@ -146,7 +146,7 @@ impl Statistic {
     }
 
     /// Returns this statistic of the named measurement, and the sample count.
-    fn of(self, figures: &Figures, name: &str, aim: Aim) -> Option<(u64, usize)> {
+    fn evaluate(self, figures: &Figures, name: &str, aim: Aim) -> Option<(u64, usize)> {
         if let Self::Number(_) = self {
             let worst = match aim {
                 Aim::AtMost(_) => figures.numbers().get(name).copied(),
@@ -202,7 +202,7 @@ impl Row {
         let Some(evidence) = evidence else { return none(Verdict::NotRun) };
         let broken = evidence.broken > 0;
         let absent = none(if broken { Verdict::Broken } else { Verdict::Absent });
-        let value = self.statistic.of(&evidence.figures, self.figure, self.aim);
+        let value = self.statistic.evaluate(&evidence.figures, self.figure, self.aim);
         let Some((value, samples)) = value else { return absent };
         let Some(reached) = self.aim.is_reached(value, &evidence.figures) else { return absent };
         let few = samples < self.least && !quick;

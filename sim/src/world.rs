@@ -48,7 +48,7 @@ use netdb_gossip_core::{
     time::Time,
 };
 
-pub(crate) use self::wait::LARGE;
+pub(crate) use self::wait::LARGE_WORLD_HOSTS;
 use self::{fabric::Fabric, ipam::Ipam, machine::Delivery, wiretap::Wiretap};
 pub use self::{
     faults::{Disk, Stop},
@@ -90,20 +90,20 @@ pub struct World {
     checks: Vec<Box<dyn Check>>,
     application: Option<Application>,
     /// Events that the application has not seen yet; `None` if there is no application.
-    unseen: Option<VecDeque<(usize, Event)>>,
+    application_events: Option<VecDeque<(usize, Event)>>,
     probes: Vec<Probe>,
     actions: BTreeMap<u64, Action>,
     next_action: u64,
     next_tick: Time,
     wiretap: Wiretap,
     sightings: Sightings,
-    at_once: (Time, u64),
+    events_at_instant: (Time, u64),
     /// Whether there has been a fault so far.
-    faulty: bool,
+    has_had_fault: bool,
     /// For each host, the time of the last fault or start that could affect failure detection.
-    /// `all_disturbed` covers faults that affect every host.
+    /// `all_disturbed_at` covers faults that affect every host.
     disturbed: Vec<Time>,
-    all_disturbed: Time,
+    all_disturbed_at: Time,
     /// The number of calls to `heal`. Scheduled link flaps are cancelled when this changes.
     heals: u64,
     /// The script's writes, and which of them were acknowledged.
@@ -145,17 +145,17 @@ impl World {
             hosts,
             checks: check::standard(),
             application: None,
-            unseen: None,
+            application_events: None,
             probes: Vec::new(),
             actions: BTreeMap::new(),
             next_action: 0,
             wiretap: Wiretap::default(),
             sightings: Sightings::default(),
-            at_once: (Time(0), 0),
-            faulty: false,
+            events_at_instant: (Time(0), 0),
+            has_had_fault: false,
             heals: 0,
             disturbed: vec![Time(0); options.nodes],
-            all_disturbed: Time(0),
+            all_disturbed_at: Time(0),
             ledger: Ledger::default(),
             numbers: None,
             figures: Figures::default(),
@@ -231,8 +231,8 @@ impl World {
         if let (Delivery::Datagram { bytes, .. }, Some(Sabotage::Lies)) =
             (&delivery, &entry.sabotage)
         {
-            entry.heard.truncate(MAX_RECORDED - 1);
-            entry.heard.push_front(bytes.clone());
+            entry.recorded_packets.truncate(MAX_RECORDED - 1);
+            entry.recorded_packets.push_front(bytes.clone());
         }
         let Some(node) = entry.node.as_mut() else { return Ok(()) };
         match delivery {
@@ -268,11 +268,11 @@ impl World {
 
     fn check_time_advances(&mut self) -> Outcome {
         let now = self.fabric.now();
-        if self.at_once.0 != now {
-            self.at_once = (now, 0);
+        if self.events_at_instant.0 != now {
+            self.events_at_instant = (now, 0);
         }
-        self.at_once.1 += 1;
-        if self.at_once.1 > MAX_EVENTS_PER_INSTANT {
+        self.events_at_instant.1 += 1;
+        if self.events_at_instant.1 > MAX_EVENTS_PER_INSTANT {
             let what =
                 format!("time stands still: {MAX_EVENTS_PER_INSTANT} events in one microsecond");
             return Err(self.broken("bounds", what));
@@ -325,7 +325,7 @@ impl World {
                 }
             }
         }
-        events.iter().try_for_each(|event| self.node_event(host, event))?;
+        events.iter().try_for_each(|event| self.handle_node_event(host, event))?;
         let ipam = self.hosts.get(host).and_then(|host| host.ipam.as_ref());
         let ipam = ipam.map(|ipam| ipam.poll_timeout());
         self.fabric.set_timer(host, [timer, ipam].into_iter().flatten().min());
@@ -344,11 +344,11 @@ impl World {
         let receiver = self.fabric.host_at(to).and_then(|to| self.hosts.get(to));
         let receiver = receiver.map(|receiver| receiver.id).unwrap_or_default();
         let node = self.hosts.get(host).and_then(Host::node);
-        node.is_some_and(|node| self.wiretap.datagram(node, receiver, bytes))
+        node.is_some_and(|node| self.wiretap.inspect_datagram(node, receiver, bytes))
     }
 
     fn send_stream(&mut self, host: usize, to: NodeId, addr: SocketAddr, message: Vec<u8>) {
-        self.wiretap.message(&message);
+        self.wiretap.inspect_message(&message);
         // Another host at that address could not prove the expected identity.
         let meant =
             self.by_id.get(&to).copied().filter(|meant| self.fabric.host_at(addr) == Some(*meant));
@@ -361,7 +361,7 @@ impl World {
         }
     }
 
-    fn node_event(&mut self, host: usize, event: &NodeEvent) -> Outcome {
+    fn handle_node_event(&mut self, host: usize, event: &NodeEvent) -> Outcome {
         match *event {
             NodeEvent::WatchReady(_) => {
                 self.with_ipam(host, Ipam::poll_watch);
@@ -376,7 +376,7 @@ impl World {
                     .trace
                     .note(now, format_args!("member    n{host} sees {shown} {state:?}"));
                 if let Some(subject) = subject {
-                    self.sightings.note(host, subject, state);
+                    self.sightings.record(host, subject, state);
                 }
                 self.with_ipam(host, Ipam::update_cluster);
                 return self.run_checks(|check, world| check.member(world, host, node, state));
@@ -402,13 +402,13 @@ impl World {
             let Some(event) = node.poll_watch(watch) else { return Ok(()) };
             let sabotage = entry.sabotage.clone();
             for event in sabotage::tamper_with(sabotage.as_ref(), event) {
-                self.view_event(host, &event)?;
+                self.handle_view_event(host, &event)?;
                 self.notify_application(host, event)?;
             }
         }
     }
 
-    fn view_event(&mut self, host: usize, event: &Event) -> Outcome {
+    fn handle_view_event(&mut self, host: usize, event: &Event) -> Outcome {
         let mark = match &event.kind {
             EventKind::Created { new } | EventKind::Updated { new, .. } => new.mark(),
             EventKind::Deleted { old, .. } => !old.mark(),
@@ -453,15 +453,15 @@ impl World {
         application: impl FnMut(&mut Self, usize, &Event) -> Outcome + Send + Sync + 'static,
     ) {
         self.application = Some(Box::new(application));
-        self.unseen = Some(VecDeque::new());
+        self.application_events = Some(VecDeque::new());
     }
 
     fn notify_application(&mut self, host: usize, event: Event) -> Outcome {
-        let Some(unseen) = &mut self.unseen else { return Ok(()) };
-        unseen.push_back((host, event));
+        let Some(application_events) = &mut self.application_events else { return Ok(()) };
+        application_events.push_back((host, event));
         // The handler is taken out while it runs, so events from its own writes are delivered afterwards.
         let Some(mut application) = self.application.take() else { return Ok(()) };
-        while let Some((host, event)) = self.unseen.as_mut().and_then(VecDeque::pop_front) {
+        while let Some((host, event)) = self.application_events.as_mut().and_then(VecDeque::pop_front) {
             application(self, host, &event)?;
         }
         self.application = Some(application);

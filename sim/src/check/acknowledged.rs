@@ -21,7 +21,7 @@ use crate::{ledger::History, world::World};
 /// Compares rows with acknowledged writes: at one host each second, and at all hosts at rest.
 #[derive(Default)]
 pub struct Acknowledged {
-    next: usize,
+    host_cursor: usize,
 }
 
 impl Check for Acknowledged {
@@ -30,8 +30,8 @@ impl Check for Acknowledged {
     }
 
     fn tick(&mut self, world: &World) -> Verdict {
-        self.next = (self.next + 1) % world.hosts().len().max(1);
-        if world.is_running(self.next) { own_rows(world, self.next) } else { Ok(()) }
+        self.host_cursor = (self.host_cursor + 1) % world.hosts().len().max(1);
+        if world.is_running(self.host_cursor) { check_own_rows(world, self.host_cursor) } else { Ok(()) }
     }
 
     fn at_rest(&mut self, world: &World) -> Verdict {
@@ -39,9 +39,9 @@ impl Check for Acknowledged {
             let Some(host) = world.attached(&network).first().copied() else { continue };
             let rows = world.rows_of(host, &network);
             for (name, row, history) in world.ledger.rows().filter(|(name, ..)| **name == network) {
-                if !history.excused && owner_lives(world, name, row) {
-                    judge(&rows, row, history, world.forgets_tombstones)
-                        .map_err(|what| format!("{name}/{}: {what} on n{host}", words(row)))?;
+                if !history.excused && is_owner_alive(world, name, row) {
+                    check_row(&rows, row, history, world.forgets_tombstones)
+                        .map_err(|what| format!("{name}/{}: {what} on n{host}", describe_row(row)))?;
                 }
             }
         }
@@ -50,7 +50,7 @@ impl Check for Acknowledged {
 }
 
 /// Checks a host's own `Owner` rows.
-fn own_rows(world: &World, host: usize) -> Verdict {
+fn check_own_rows(world: &World, host: usize) -> Verdict {
     let Some(owner) = world.host(host).map(|host| host.id) else { return Ok(()) };
     let lifetime = Some(Lifetime::Owner);
     let listed = world.list(host, &Filter { owner: Some(owner), lifetime, ..Filter::default() });
@@ -66,14 +66,14 @@ fn own_rows(world: &World, host: usize) -> Verdict {
         let standing = listed.get(&(name.clone(), row.clone()));
         let value = standing.and_then(|entry| entry.value.as_ref());
         if !since.iter().any(|write| write.value.as_ref() == value) {
-            let what = format!("its owner n{host} shows {}", dot(standing));
-            return Err(format!("{name}/{}: {what}", words(row)));
+            let what = format!("its owner n{host} shows {}", describe_dot(standing));
+            return Err(format!("{name}/{}: {what}", describe_row(row)));
         }
     }
     Ok(())
 }
 
-fn owner_lives(world: &World, network: &Name, row: &RowKey) -> bool {
+fn is_owner_alive(world: &World, network: &Name, row: &RowKey) -> bool {
     row.lifetime == Lifetime::Cluster
         || world
             .attached(network)
@@ -81,11 +81,11 @@ fn owner_lives(world: &World, network: &Name, row: &RowKey) -> bool {
             .any(|host| world.host(*host).is_some_and(|h| h.id == row.owner))
 }
 
-fn words(row: &RowKey) -> String {
+fn describe_row(row: &RowKey) -> String {
     format!("{}/{} ({})", row.table, super::replay::key_words(&row.key), row.lifetime)
 }
 
-fn judge(
+fn check_row(
     rows: &BTreeMap<RowKey, Arc<Entry>>,
     row: &RowKey,
     history: &History,
@@ -100,7 +100,7 @@ fn judge(
         return if is == should {
             Ok(())
         } else {
-            Err(format!("{} stands instead of {:?}", dot(standing), last.dot))
+            Err(format!("{} stands instead of {:?}", describe_dot(standing), last.dot))
         };
     }
     if lenient {
@@ -110,7 +110,7 @@ fn judge(
             Some(entry) => open.any(|write| write.dot == entry.dot),
             None => open.any(|write| write.value.is_none()),
         };
-        return if may_stand { Ok(()) } else { Err(format!("{} stands", dot(standing))) };
+        return if may_stand { Ok(()) } else { Err(format!("{} stands", describe_dot(standing))) };
     }
     let fits = if let Some(entry) = standing {
         let known = history.writes.iter().any(|write| write.dot == entry.dot);
@@ -123,9 +123,9 @@ fn judge(
         };
         history.writes.iter().any(|write| later(&write))
     };
-    if fits { Ok(()) } else { Err(format!("{} stands instead of {:?}", dot(standing), last.dot)) }
+    if fits { Ok(()) } else { Err(format!("{} stands instead of {:?}", describe_dot(standing), last.dot)) }
 }
 
-fn dot(standing: Option<&Arc<Entry>>) -> String {
+fn describe_dot(standing: Option<&Arc<Entry>>) -> String {
     standing.map_or_else(|| "nothing".into(), |entry| format!("{:?}", entry.dot))
 }

@@ -18,13 +18,13 @@ impl Check for Agreement {
 
     fn pending(&self, world: &World) -> Option<String> {
         // If the rows and owner states agree here, they also agree without the rows of failed nodes.
-        networks(world).iter().find_map(|name| differs(world, name, true))
+        networks(world).iter().find_map(|name| find_difference(world, name, true))
     }
 }
 
 /// The first difference between the rows that two hosts show of a network, with or without those of
 /// failed nodes.
-pub(super) fn differs(world: &World, name: &Name, include_failed: bool) -> Option<String> {
+pub(super) fn find_difference(world: &World, name: &Name, include_failed: bool) -> Option<String> {
     let filter = Filter { network: Some(name.clone()), include_failed, ..Filter::default() };
     let hosts = world.attached(name);
     let (one, others) = hosts.split_first()?;
@@ -34,13 +34,13 @@ pub(super) fn differs(world: &World, name: &Name, include_failed: bool) -> Optio
             return None;
         }
         let rows = world.list(host, &filter);
-        let same = |(here, there): (&Listed, &Listed)| {
+        let same = |(here, there): (&ListedRow, &ListedRow)| {
             here.1.entry == there.1.entry && here.1.owner_state == there.1.owner_state
         };
         if rows.len() == expected.len() && expected.iter().zip(&rows).all(same) {
             return None;
         }
-        let [here, there] = example(&expected, &rows);
+        let [here, there] = describe_differing_row(&expected, &rows);
         let (here_count, there_count) = (expected.len(), rows.len());
         Some(format!(
             "{name}: n{one} shows {here_count} rows, {here}; n{host} {there_count}, {there}"
@@ -48,11 +48,11 @@ pub(super) fn differs(world: &World, name: &Name, include_failed: bool) -> Optio
     })
 }
 
-type Listed = (Arc<Name>, Row);
+type ListedRow = (Arc<Name>, Row);
 
 /// Finds a row that differs between two listings, and describes both versions.
-fn example(one: &[Listed], other: &[Listed]) -> [String; 2] {
-    let words = |rows: &[Listed], row: &Row| {
+fn describe_differing_row(one: &[ListedRow], other: &[ListedRow]) -> [String; 2] {
+    let words = |rows: &[ListedRow], row: &Row| {
         let found = rows.iter().find(|(_, listed)| listed.entry.row == row.entry.row);
         found.map_or_else(
             || "not this one".into(),

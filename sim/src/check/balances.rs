@@ -14,15 +14,15 @@ use netnode_plan::records::{Backend, NetworkId};
 use super::{
     Check, Verdict,
     planner::{HostPlanner, Shares, shares},
-    rows::{Rows, change, networks, sees_all},
+    rows::{Rows, change, networks, watches_failed_rows},
 };
 use crate::world::World;
 
 /// Checks one node each second, in turn, and all nodes at rest.
 #[derive(Default)]
 pub struct Balances {
-    kept: BTreeMap<usize, HostPlanner>,
-    next: usize,
+    planners: BTreeMap<usize, HostPlanner>,
+    host_cursor: usize,
 }
 
 impl Check for Balances {
@@ -31,23 +31,23 @@ impl Check for Balances {
     }
 
     fn started(&mut self, host: usize) {
-        self.kept.remove(&host);
+        self.planners.remove(&host);
     }
 
     fn event(&mut self, host: usize, event: &Event) -> Verdict {
         if let Some(change) = change(event) {
-            self.kept.entry(host).or_default().take(change);
+            self.planners.entry(host).or_default().apply_change(change);
         }
         Ok(())
     }
 
     fn tick(&mut self, world: &World) -> Verdict {
-        self.next = (self.next + 1) % world.hosts().len().max(1);
-        let observer = self.next;
-        let kept = self.kept.get_mut(&observer).filter(|_| sees_all(world, observer));
+        self.host_cursor = (self.host_cursor + 1) % world.hosts().len().max(1);
+        let observer = self.host_cursor;
+        let kept = self.planners.get_mut(&observer).filter(|_| watches_failed_rows(world, observer));
         let (Some(planner), Some(host)) = (kept, world.host(observer)) else { return Ok(()) };
         let listed = Rows::listed(world, observer);
-        let mut made = HostPlanner::of(&listed);
+        let mut made = HostPlanner::from_rows(&listed);
         let (own, networks) = (Rows::own(world, observer), networks(world));
         if planner.plan(host.id, &own, &networks) != made.plan(host.id, &own, &networks) {
             return Err(format!("n{observer} plans otherwise than its rows make"));
@@ -65,21 +65,21 @@ impl Check for Balances {
     }
 
     fn pending(&self, world: &World) -> Option<String> {
-        networks(world).into_iter().find_map(|(network, name)| self.differs(world, network, &name))
+        networks(world).into_iter().find_map(|(network, name)| self.find_difference(world, network, &name))
     }
 }
 
 impl Balances {
     /// Finds the first node whose load balancing differs from the plan computed from the rows of live owners.
-    fn differs(&self, world: &World, network: NetworkId, name: &Name) -> Option<String> {
+    fn find_difference(&self, world: &World, network: NetworkId, name: &Name) -> Option<String> {
         let hosts: Vec<usize> = world.attached(name);
-        let hosts: Vec<usize> = hosts.into_iter().filter(|host| sees_all(world, *host)).collect();
+        let hosts: Vec<usize> = hosts.into_iter().filter(|host| watches_failed_rows(world, *host)).collect();
         let mut there = Rows::listed(world, *hosts.first()?).remove(&network)?;
         let own = hosts.iter().filter_map(|host| Rows::own(world, *host).remove(&network));
         there.endpoints = own.flat_map(|rows| rows.endpoints).collect();
-        let expected = shares(&HostPlanner::of(&[(network, there)].into()).balance(network));
+        let expected = shares(&HostPlanner::from_rows(&[(network, there)].into()).balance(network));
         hosts.into_iter().find_map(|host| {
-            let kept = shares(&self.kept.get(&host)?.balance(network));
+            let kept = shares(&self.planners.get(&host)?.balance(network));
             (kept != expected).then(|| format!("n{host} balances {kept:?}, not {expected:?}"))
         })
     }

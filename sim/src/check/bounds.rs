@@ -22,7 +22,7 @@ pub fn quiet_limit(options: &Options) -> u64 {
 /// Checks one host each second, in turn, and all hosts at rest.
 #[derive(Default)]
 pub struct Bounds {
-    next: usize,
+    host_cursor: usize,
 }
 
 impl Check for Bounds {
@@ -32,17 +32,17 @@ impl Check for Bounds {
 
     fn tick(&mut self, world: &World) -> Verdict {
         let running = world.running();
-        self.next = self.next.wrapping_add(1);
-        let Some(host) = running.get(self.next % running.len().max(1)) else { return Ok(()) };
-        one_host(world, *host)
+        self.host_cursor = self.host_cursor.wrapping_add(1);
+        let Some(host) = running.get(self.host_cursor % running.len().max(1)) else { return Ok(()) };
+        check_host(world, *host)
     }
 
     fn at_rest(&mut self, world: &World) -> Verdict {
-        world.running().into_iter().try_for_each(|host| one_host(world, host))
+        world.running().into_iter().try_for_each(|host| check_host(world, host))
     }
 }
 
-fn one_host(world: &World, index: usize) -> Verdict {
+fn check_host(world: &World, index: usize) -> Verdict {
     let Some(node) = world.host(index).and_then(|host| host.node()) else { return Ok(()) };
     let config = &world.options().config;
     let limit = config.gossip.queue_bytes;

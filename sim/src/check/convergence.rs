@@ -17,15 +17,15 @@ impl Check for Convergence {
     }
 
     fn pending(&self, world: &World) -> Option<String> {
-        networks(world).iter().find_map(|name| hashes(world, name))
+        networks(world).iter().find_map(|name| find_hash_mismatch(world, name))
     }
 }
 
 /// Describes the first difference between the stored rows, or else the visible rows, of two nodes.
 pub fn difference(world: &World) -> Option<String> {
     let names = networks(world);
-    let held = names.iter().find_map(|name| hashes(world, name));
-    held.or_else(|| names.iter().find_map(|name| agreement::differs(world, name, false)))
+    let held = names.iter().find_map(|name| find_hash_mismatch(world, name));
+    held.or_else(|| names.iter().find_map(|name| agreement::find_difference(world, name, false)))
 }
 
 /// All networks of a world, the built-in one first.
@@ -35,14 +35,14 @@ pub(super) fn networks(world: &World) -> Vec<Name> {
     names
 }
 
-fn hashes(world: &World, name: &Name) -> Option<String> {
+fn find_hash_mismatch(world: &World, name: &Name) -> Option<String> {
     let mut first = None;
     for host in world.attached(name) {
         let Some(info) = world.network_info(host, name) else {
             return Some(format!("n{host} does not know that it is attached to {name}"));
         };
         if !info.synced {
-            let differs = received(world, name, host);
+            let differs = describe_sync_gap(world, name, host);
             return Some(format!("n{host} is not in sync in {name}{differs}"));
         }
         let (one, hash, entries) = *first.get_or_insert((host, info.hash, info.entries));
@@ -51,7 +51,7 @@ fn hashes(world: &World, name: &Name) -> Option<String> {
                 "{name}: n{one} holds {entries} rows (hash {hash:016x}), n{host} {} ({:016x}){}",
                 info.entries,
                 info.hash,
-                example(world, name, one, host)
+                describe_differing_row(world, name, one, host)
             ));
         }
     }
@@ -59,7 +59,7 @@ fn hashes(world: &World, name: &Name) -> Option<String> {
 }
 
 /// Describes a writer from which a host and one of its peers have received different numbers of writes.
-fn received(world: &World, name: &Name, host: usize) -> String {
+fn describe_sync_gap(world: &World, name: &Name, host: usize) -> String {
     let of = |host: usize| -> BTreeMap<Writer, u64> {
         world.node(host).map(|node| node.received(name)).unwrap_or_default().into_iter().collect()
     };
@@ -76,7 +76,7 @@ fn received(world: &World, name: &Name, host: usize) -> String {
 }
 
 /// Describes a row that differs between two nodes.
-fn example(world: &World, name: &Name, one: usize, other: usize) -> String {
+fn describe_differing_row(world: &World, name: &Name, one: usize, other: usize) -> String {
     let (one_rows, other_rows) = (world.held_rows(one, name), world.held_rows(other, name));
     let keys = one_rows.keys().chain(other_rows.keys());
     for key in keys {

@@ -16,14 +16,14 @@ use crate::world::World;
 const MAX_LOSS: u32 = 50_000;
 /// How long a healthy node may be declared failed by mistake.
 const MAX_FALSE_FAILURE: Duration = Duration::from_secs(30);
-const MARGIN: Duration = Duration::from_secs(10);
+const GRACE_MARGIN: Duration = Duration::from_secs(10);
 
 /// Checks the members that one node sees each second, in turn.
 #[derive(Default)]
 pub struct Detection {
-    next: usize,
+    host_cursor: usize,
     /// The start of each ongoing false positive, by (observer, subject).
-    mistaken: BTreeMap<(usize, usize), Time>,
+    false_positives: BTreeMap<(usize, usize), Time>,
 }
 
 impl Check for Detection {
@@ -32,24 +32,24 @@ impl Check for Detection {
     }
 
     fn started(&mut self, host: usize) {
-        self.mistaken.retain(|(observer, subject), _| *observer != host && *subject != host);
+        self.false_positives.retain(|(observer, subject), _| *observer != host && *subject != host);
     }
 
     fn member(&mut self, world: &World, host: usize, node: NodeId, state: MemberState) -> Verdict {
         if state != MemberState::Failed
             && let Some(subject) = world.index_of(node)
         {
-            self.mistaken.remove(&(host, subject));
+            self.false_positives.remove(&(host, subject));
         }
         Ok(())
     }
 
     fn tick(&mut self, world: &World) -> Verdict {
         let hosts = world.hosts().len();
-        self.next = (self.next + 1) % hosts.max(1);
-        let (observer, now) = (self.next, world.now());
+        self.host_cursor = (self.host_cursor + 1) % hosts.max(1);
+        let (observer, now) = (self.host_cursor, world.now());
         let gossip = &world.options().config.gossip;
-        let grace = gossip.announce_down_max * 2 + gossip.suspicion * 2 + MARGIN;
+        let grace = gossip.announce_down_max * 2 + gossip.suspicion * 2 + GRACE_MARGIN;
         let undisturbed = |host: usize| now.since(world.disturbed(host)) > grace;
         if !world.is_running(observer) || !undisturbed(observer) || is_lossy(world) {
             return Ok(());
@@ -66,10 +66,10 @@ impl Check for Detection {
                 ));
             }
             if !world.is_running(subject) || state != MemberState::Failed {
-                self.mistaken.remove(&(observer, subject));
+                self.false_positives.remove(&(observer, subject));
                 continue;
             }
-            let since = *self.mistaken.entry((observer, subject)).or_insert(now);
+            let since = *self.false_positives.entry((observer, subject)).or_insert(now);
             if now.since(since) > MAX_FALSE_FAILURE {
                 return Err(format!(
                     "n{observer} calls n{subject} failed since {since}, and nothing is wrong with it"

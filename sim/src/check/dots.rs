@@ -13,7 +13,7 @@ use super::{Check, Verdict, replay::show};
 /// Detects reused dots (write IDs) by recording a hash of each write, per network.
 #[derive(Default)]
 pub struct Dots {
-    seen: BTreeMap<(String, Dot), u64>,
+    write_hashes: BTreeMap<(String, Dot), u64>,
 }
 
 impl Check for Dots {
@@ -27,7 +27,7 @@ impl Check for Dots {
         };
         let mark = mark(new);
         let key = (event.network.to_string(), new.dot);
-        if *self.seen.entry(key).or_insert(mark) == mark {
+        if *self.write_hashes.entry(key).or_insert(mark) == mark {
             Ok(())
         } else {
             Err(format!("n{host} shows {} as another write than was seen before", show(new)))

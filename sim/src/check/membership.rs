@@ -16,10 +16,10 @@ use crate::world::World;
 #[derive(Default)]
 pub struct Membership {
     /// For each host, which nodes it has seen alive since it started.
-    met: BTreeMap<usize, Vec<bool>>,
+    seen_alive: BTreeMap<usize, Vec<bool>>,
     /// The host that failed the previous check. The next check starts there, because checking a host is
     /// expensive.
-    suspect: AtomicUsize,
+    last_pending_host: AtomicUsize,
 }
 
 impl Check for Membership {
@@ -28,16 +28,16 @@ impl Check for Membership {
     }
 
     fn started(&mut self, host: usize) {
-        self.met.remove(&host);
+        self.seen_alive.remove(&host);
     }
 
     fn member(&mut self, world: &World, host: usize, node: NodeId, state: MemberState) -> Verdict {
         let Some(subject) = world.index_of(node) else { return Ok(()) };
-        let met = self.met.entry(host).or_insert_with(|| vec![false; world.hosts().len()]);
-        let Some(met) = met.get_mut(subject) else { return Ok(()) };
-        *met |= state == MemberState::Alive;
+        let seen_alive = self.seen_alive.entry(host).or_insert_with(|| vec![false; world.hosts().len()]);
+        let Some(seen_alive) = seen_alive.get_mut(subject) else { return Ok(()) };
+        *seen_alive |= state == MemberState::Alive;
         // An admitted node counts as failed until first contact, which is not a false positive.
-        let accused = *met && matches!(state, MemberState::Suspect | MemberState::Failed);
+        let accused = *seen_alive && matches!(state, MemberState::Suspect | MemberState::Failed);
         if accused && world.is_calm() && world.is_healthy(host) && world.is_healthy(subject) {
             return Err(format!(
                 "n{host} says that n{subject} is {state:?}, and nothing is wrong with it"
@@ -48,20 +48,20 @@ impl Check for Membership {
 
     fn pending(&self, world: &World) -> Option<String> {
         let live = world.running();
-        let first = self.suspect.load(Relaxed);
+        let first = self.last_pending_host.load(Relaxed);
         let start = live.partition_point(|host| *host < first);
         let (before, after) = live.split_at(start);
         after.iter().chain(before).find_map(|host| {
-            let wrong = view_of(world, *host, live.len());
+            let wrong = find_view_error(world, *host, live.len());
             if wrong.is_some() {
-                self.suspect.store(*host, Relaxed);
+                self.last_pending_host.store(*host, Relaxed);
             }
             wrong
         })
     }
 }
 
-fn view_of(world: &World, host: usize, live: usize) -> Option<String> {
+fn find_view_error(world: &World, host: usize, live: usize) -> Option<String> {
     let node = world.host(host)?.node()?;
     let mut alive = 0;
     for (member, state) in node.states() {

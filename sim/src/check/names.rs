@@ -27,28 +27,28 @@ use self::zones::{NodeZones, addresses, names};
 use super::{
     Check, Verdict,
     detection::is_lossy,
-    rows::{Endpoint, Rows, networks, sees_all},
+    rows::{Endpoint, Rows, networks, watches_failed_rows},
 };
 use crate::world::World;
 
 /// The time allowed for a new row's names to resolve on every node, in the absence of faults.
-const KNOWN_AFTER: Duration = Duration::from_secs(5);
-const MARGIN: Duration = Duration::from_secs(10);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
+const GRACE_MARGIN: Duration = Duration::from_secs(10);
 
 /// Checks the answers of one node each second, in turn, and those of all nodes at rest.
 #[derive(Default)]
 pub struct Names {
-    kept: BTreeMap<usize, NodeZones>,
+    node_zones: BTreeMap<usize, NodeZones>,
     next: usize,
     /// The current endpoint rows of live owners, each with the time when it was first seen.
-    standing: BTreeMap<EndpointKey, (Content, Time)>,
-    /// The rows of `standing` whose names each observer has resolved.
+    live_rows: BTreeMap<EndpointKey, (RowContent, Time)>,
+    /// The rows of `live_rows` whose names each observer has resolved.
     resolved: BTreeSet<(usize, EndpointKey)>,
 }
 
 /// The names and writer of an endpoint row. A change to either makes the row count as new.
 #[derive(PartialEq, Eq)]
-struct Content {
+struct RowContent {
     names: BTreeSet<String>,
     writer: Writer,
 }
@@ -62,7 +62,7 @@ impl Check for Names {
     }
 
     fn started(&mut self, host: usize) {
-        self.kept.remove(&host);
+        self.node_zones.remove(&host);
         self.forget_host(host);
     }
 
@@ -71,59 +71,59 @@ impl Check for Names {
     }
 
     fn event(&mut self, host: usize, event: &Event) -> Verdict {
-        self.kept.entry(host).or_default().handle(event);
+        self.node_zones.entry(host).or_default().handle(event);
         Ok(())
     }
 
     fn tick(&mut self, world: &World) -> Verdict {
-        if self.kept.values().all(NodeZones::is_empty) {
+        if self.node_zones.values().all(NodeZones::is_empty) {
             return Ok(());
         }
-        self.update_standing(world);
+        self.update_live_rows(world);
         self.next = (self.next + 1) % world.hosts().len().max(1);
         let observer = self.next;
-        let Some(kept) = self.kept.get(&observer).filter(|_| sees_all(world, observer)) else {
+        let Some(node_zones) = self.node_zones.get(&observer).filter(|_| watches_failed_rows(world, observer)) else {
             return Ok(());
         };
         let listed = Rows::listed(world, observer);
         let made = listed.iter().map(|(network, rows)| (*network, rows.zone())).collect::<Vec<_>>();
-        if !kept.zones().into_iter().eq(made.iter().map(|(network, zone)| (*network, zone))) {
+        if !node_zones.zones().into_iter().eq(made.iter().map(|(network, zone)| (*network, zone))) {
             return Err(format!("n{observer} keeps other names than its rows make"));
         }
         for (network, rows) in &listed {
-            check_answers(world, observer, kept, *network, rows)?;
+            check_answers(world, observer, node_zones, *network, rows)?;
         }
         self.check_resolution(world, observer, &listed)
     }
 
     fn pending(&self, world: &World) -> Option<String> {
-        networks(world).into_iter().find_map(|(network, name)| self.differs(world, network, &name))
+        networks(world).into_iter().find_map(|(network, name)| self.find_difference(world, network, &name))
     }
 }
 
 impl Names {
     fn forget_host(&mut self, host: usize) {
-        self.standing.retain(|(owner, ..), _| *owner != host);
+        self.live_rows.retain(|(owner, ..), _| *owner != host);
         self.resolved.retain(|(observer, (owner, ..))| *observer != host && *owner != host);
     }
 
     /// Refreshes the set of endpoint rows that live owners have.
-    fn update_standing(&mut self, world: &World) {
+    fn update_live_rows(&mut self, world: &World) {
         let mut found = BTreeMap::new();
         for owner in world.running() {
             for (network, rows) in Rows::own(world, owner) {
                 for row in rows.endpoints {
-                    let content = Content { names: names(&row.record), writer: row.writer };
+                    let content = RowContent { names: names(&row.record), writer: row.writer };
                     found.insert((owner, network, row.id), content);
                 }
             }
         }
-        self.standing.retain(|owned, (content, _)| found.get(owned) == Some(content));
+        self.live_rows.retain(|owned, (content, _)| found.get(owned) == Some(content));
         self.resolved.retain(|(observer, owned)| {
-            self.standing.contains_key(owned) && is_on(world, *observer, owned.1)
+            self.live_rows.contains_key(owned) && is_attached(world, *observer, owned.1)
         });
         for (owned, content) in found {
-            self.standing.entry(owned).or_insert((content, world.now()));
+            self.live_rows.entry(owned).or_insert((content, world.now()));
         }
     }
 
@@ -134,14 +134,14 @@ impl Names {
         observer: usize,
         listed: &BTreeMap<NetworkId, Rows>,
     ) -> Verdict {
-        let Some(kept) = self.kept.get(&observer) else { return Ok(()) };
+        let Some(node_zones) = self.node_zones.get(&observer) else { return Ok(()) };
         let now = world.now();
-        for (owned, (Content { names, writer }, since)) in &self.standing {
+        for (owned, (RowContent { names, writer }, since)) in &self.live_rows {
             let (owner, network, id) = *owned;
-            if !is_on(world, observer, network) || !is_synced(world, observer, network) {
+            if !is_attached(world, observer, network) || !is_synced(world, observer, network) {
                 continue;
             }
-            let unknown = names.iter().find(|name| !kept.answer(network, true, name).known);
+            let unknown = names.iter().find(|name| !node_zones.answer(network, true, name).known);
             let Some(name) = unknown else {
                 // A row of an earlier generation does not count: it is deleted some time after the
                 // node's restart.
@@ -157,7 +157,7 @@ impl Names {
                 ));
             }
             let undisturbed = is_undisturbed(world, observer) && is_undisturbed(world, owner);
-            if undisturbed && now.since(*since) > KNOWN_AFTER {
+            if undisturbed && now.since(*since) > RESOLVE_TIMEOUT {
                 return Err(format!(
                     "n{observer} would say there is no {name}, which n{owner} has since {since}"
                 ));
@@ -167,9 +167,9 @@ impl Names {
     }
 
     /// The first answer that differs from the one computed from the rows of live owners.
-    fn differs(&self, world: &World, network: NetworkId, name: &Name) -> Option<String> {
+    fn find_difference(&self, world: &World, network: NetworkId, name: &Name) -> Option<String> {
         let hosts = world.attached(name).into_iter();
-        let hosts: Vec<usize> = hosts.filter(|host| sees_all(world, *host)).collect();
+        let hosts: Vec<usize> = hosts.filter(|host| watches_failed_rows(world, *host)).collect();
         let first = hosts.first()?;
         let mut shown = Rows::listed(world, *first).remove(&network)?;
         let asked = shown.names();
@@ -183,8 +183,8 @@ impl Names {
         for name in asked.union(&shown.names()) {
             let expected = shown.addresses(name);
             for host in &hosts {
-                let kept = self.kept.get(host)?;
-                let answer = kept.answer(network, is_synced(world, *host, network), name);
+                let node_zones = self.node_zones.get(host)?;
+                let answer = node_zones.answer(network, is_synced(world, *host, network), name);
                 if !answer.known || answer.addresses != expected {
                     return Some(format!(
                         "n{host} answers {name} with {answer:?}, not {expected:?}"
@@ -201,7 +201,7 @@ impl Names {
 fn check_answers(
     world: &World,
     observer: usize,
-    kept: &NodeZones,
+    node_zones: &NodeZones,
     network: NetworkId,
     rows: &Rows,
 ) -> Verdict {
@@ -223,14 +223,14 @@ fn check_answers(
             && rows.services.values().all(|service| service.name != row.record.name)
     };
     for row in rows.endpoints.iter().filter(is_clear) {
-        let answer = kept.answer(network, synced, row.record.name.as_str());
+        let answer = node_zones.answer(network, synced, row.record.name.as_str());
         if !addresses(&row.record).is_subset(&answer.addresses) {
             let name = &row.record.name;
             return Err(format!("n{observer} would not tell where {name} is, which it shows well"));
         }
     }
     for name in rows.names() {
-        let answer = kept.answer(network, synced, &name);
+        let answer = node_zones.answer(network, synced, &name);
         if !answer.known {
             return Err(format!("n{observer} shows {name} and would say that there is none"));
         }
@@ -243,7 +243,7 @@ fn check_answers(
     Ok(())
 }
 
-fn is_on(world: &World, host: usize, network: NetworkId) -> bool {
+fn is_attached(world: &World, host: usize, network: NetworkId) -> bool {
     Name::new(&network.to_string()).is_ok_and(|name| world.attached(&name).contains(&host))
 }
 
@@ -256,6 +256,6 @@ fn is_synced(world: &World, host: usize, network: NetworkId) -> bool {
 /// Whether a host has been undisturbed for so long that every node knows its state.
 fn is_undisturbed(world: &World, host: usize) -> bool {
     let gossip = &world.options().config.gossip;
-    let grace = gossip.announce_down_max * 2 + gossip.suspicion * 2 + MARGIN;
+    let grace = gossip.announce_down_max * 2 + gossip.suspicion * 2 + GRACE_MARGIN;
     world.now().since(world.disturbed(host)) > grace && !is_lossy(world)
 }

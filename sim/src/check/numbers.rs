@@ -31,19 +31,19 @@ pub struct Numbers {
     /// Duplicate allocations, as (number, host).
     duplicates: BTreeSet<(u128, usize)>,
     /// Numbers allocated by an outdated host before it was in sync, as (number, host).
-    blind: BTreeSet<(u128, usize)>,
+    unsynced_allocations: BTreeSet<(u128, usize)>,
     /// Hosts whose ranges were ever reclaimed, or whose disk was ever restored from a copy.
-    pub(crate) outdated: BTreeSet<usize>,
+    pub(crate) outdated_hosts: BTreeSet<usize>,
     /// When each free number was released.
-    freed: BTreeMap<u128, Time>,
+    released_at: BTreeMap<u128, Time>,
     /// Describes the latest allocation that was refused while a running host had free numbers.
-    pub(crate) in_vain: Option<String>,
+    pub(crate) needless_refusal: Option<String>,
 }
 
 impl Numbers {
     pub(crate) fn new(space: Space) -> Self {
-        let (users, duplicates, blind, outdated, freed) = Default::default();
-        Self { space, users, duplicates, blind, outdated, freed, in_vain: None }
+        let (users, duplicates, unsynced_allocations, outdated_hosts, released_at) = Default::default();
+        Self { space, users, duplicates, unsynced_allocations, outdated_hosts, released_at, needless_refusal: None }
     }
 
     /// The space that numbers are taken from.
@@ -63,22 +63,22 @@ impl Numbers {
 
     /// Stops tolerating duplicates, once all hosts are in sync. Returns the (number, host) allocations that
     /// must be released.
-    pub(crate) fn end_blindness(&mut self) -> Vec<(u128, usize)> {
-        let blind = std::mem::take(&mut self.blind);
+    pub(crate) fn stop_tolerating_duplicates(&mut self) -> Vec<(u128, usize)> {
+        let unsynced_allocations = std::mem::take(&mut self.unsynced_allocations);
         let loser = |&(n, second): &(u128, usize)| {
-            let first = self.users.get(&n).copied().filter(|first| blind.contains(&(n, *first)));
-            (n, first.filter(|_| !blind.contains(&(n, second))).unwrap_or(second))
+            let first = self.users.get(&n).copied().filter(|first| unsynced_allocations.contains(&(n, *first)));
+            (n, first.filter(|_| !unsynced_allocations.contains(&(n, second))).unwrap_or(second))
         };
         self.duplicates.iter().map(loser).collect()
     }
 
-    pub(crate) fn given(&mut self, host: usize, n: u128, is_synced: bool) -> Verdict {
+    pub(crate) fn record_allocation(&mut self, host: usize, n: u128, is_synced: bool) -> Verdict {
         if n >= self.space.size() || self.space.reserved().contains(&n) {
             return Err(format!("{n} is no number to give"));
         }
-        self.freed.remove(&n);
-        if !is_synced && self.outdated.contains(&host) {
-            self.blind.insert((n, host));
+        self.released_at.remove(&n);
+        if !is_synced && self.outdated_hosts.contains(&host) {
+            self.unsynced_allocations.insert((n, host));
         }
         let Some(first) = self.users.get(&n).copied() else {
             self.users.insert(n, host);
@@ -86,7 +86,7 @@ impl Numbers {
         };
         let further = self.duplicates.range((n, 0)..=(n, usize::MAX)).map(|(_, user)| *user);
         let is_excused = |other: usize| {
-            other != host && [host, other].iter().any(|user| self.blind.contains(&(n, *user)))
+            other != host && [host, other].iter().any(|user| self.unsynced_allocations.contains(&(n, *user)))
         };
         if let Some(other) = [first].into_iter().chain(further).find(|other| !is_excused(*other)) {
             return Err(format!("{n} is in use at n{other}"));
@@ -96,10 +96,10 @@ impl Numbers {
     }
 
     /// Checks that the refusal of a request for any free number was justified.
-    pub(crate) fn refused(&self, me: NodeId, ring: &Ring) -> Verdict {
+    pub(crate) fn check_refusal(&self, me: NodeId, ring: &Ring) -> Verdict {
         let is_unused = |n: &u128| {
             !self.users.contains_key(n)
-                && !self.freed.contains_key(n)
+                && !self.released_at.contains_key(n)
                 && !self.space.reserved().contains(n)
                 && ring.holder_of(*n) == Some(me)
         };
@@ -109,12 +109,12 @@ impl Numbers {
         unused.map_or(Ok(()), |n| Err(format!("was refused a number, and holds the unused {n}")))
     }
 
-    pub(crate) fn moved(&mut self, n: u128, to: usize) {
+    pub(crate) fn record_move(&mut self, n: u128, to: usize) {
         self.users.insert(n, to);
     }
 
-    pub(crate) fn released(&mut self, host: usize, n: u128, now: Time) {
-        self.blind.remove(&(n, host));
+    pub(crate) fn record_release(&mut self, host: usize, n: u128, now: Time) {
+        self.unsynced_allocations.remove(&(n, host));
         if self.duplicates.remove(&(n, host)) {
             return;
         }
@@ -123,25 +123,25 @@ impl Numbers {
             self.users.insert(n, next.1);
         } else {
             self.users.remove(&n);
-            self.freed.insert(n, now);
+            self.released_at.insert(n, now);
         }
     }
 
     /// Releases all numbers of a host that has lost its disk, and with it its containers.
-    pub(crate) fn lost(&mut self, host: usize, now: Time) {
+    pub(crate) fn release_all(&mut self, host: usize, now: Time) {
         let all = self.users.iter().map(|(n, user)| (*n, *user)).chain(self.duplicates.clone());
         for (n, _) in all.filter(|(_, user)| *user == host).collect::<Vec<_>>() {
-            self.released(host, n, now);
+            self.record_release(host, n, now);
         }
     }
 
     /// Checks an "exhausted" response to a request made at `since`.
-    pub(crate) fn full(&self, since: Time) -> Verdict {
+    pub(crate) fn check_exhausted(&self, since: Time) -> Verdict {
         let long_ago = |n: &u128| {
-            let freed = self.freed.get(n).copied().unwrap_or_default();
+            let released_at = self.released_at.get(n).copied().unwrap_or_default();
             !self.users.contains_key(n)
                 && !self.space.reserved().contains(n)
-                && freed + RELEASE_PROPAGATION <= since
+                && released_at + RELEASE_PROPAGATION <= since
         };
         match self.space.window().find(long_ago) {
             None => Ok(()),
@@ -164,7 +164,7 @@ impl Check for Tiling {
             let Some(ring) = world.host(host).and_then(|host| host.ring()) else {
                 return Some(format!("n{host} has no ring"));
             };
-            let what = fault(ring, numbers.space().size())?;
+            let what = find_coverage_error(ring, numbers.space().size())?;
             Some(format!("n{host}: {what}"))
         })
     }
@@ -184,7 +184,7 @@ impl Check for Tiling {
 }
 
 /// Describes the first gap, overlap or unfinished transfer among the ranges.
-fn fault(ring: &Ring, size: u128) -> Option<String> {
+fn find_coverage_error(ring: &Ring, size: u128) -> Option<String> {
     let mut at = 0;
     for (start, row) in ring.rows() {
         if start != at {

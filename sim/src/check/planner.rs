@@ -53,21 +53,21 @@ impl HostPlanner {
     }
 
     /// Builds the planner from a full listing of a host's rows.
-    pub(super) fn of(listed: &BTreeMap<NetworkId, Rows>) -> Self {
+    pub(super) fn from_rows(listed: &BTreeMap<NetworkId, Rows>) -> Self {
         let mut kept = Self::new();
         for (network, rows) in listed {
             for Endpoint { node, id, state, record, .. } in &rows.endpoints {
                 let row = OwnedRow { state: *state, record: Arc::new(record.clone()) };
-                kept.take(RowChange::Endpoint(*network, (*node, *id), Some(row)));
+                kept.apply_change(RowChange::Endpoint(*network, (*node, *id), Some(row)));
             }
             for (id, record) in &rows.services {
-                kept.take(RowChange::Service(*id, Some(ServiceRecord::clone(record))));
+                kept.apply_change(RowChange::Service(*id, Some(ServiceRecord::clone(record))));
             }
         }
         kept
     }
 
-    pub(super) fn take(&mut self, change: RowChange) {
+    pub(super) fn apply_change(&mut self, change: RowChange) {
         if let RowChange::Service(id, record) = change {
             self.services.handle_row(id, record);
             self.planner.handle_services(Arc::new(self.services.clone()));
@@ -89,7 +89,7 @@ impl HostPlanner {
         networks: &[(NetworkId, Name)],
     ) -> Plan {
         let rows = own.values().flat_map(|rows| &rows.endpoints);
-        let locals: Locals = rows.filter_map(|row| Some((row.id, local(&row.record)?))).collect();
+        let locals: Locals = rows.filter_map(|row| Some((row.id, local_endpoint(&row.record)?))).collect();
         self.planner.handle_host(Host { node, ..self.planner.host().clone() });
         self.planner.handle_locals(Arc::new(locals));
         self.planner.handle_catalog(Arc::new(catalog(networks)));
@@ -115,7 +115,7 @@ fn catalog(networks: &[(NetworkId, Name)]) -> Catalog {
 }
 
 /// Converts a record to a local endpoint with a dedicated sandbox.
-fn local(record: &EndpointRecord) -> Option<Local> {
+fn local_endpoint(record: &EndpointRecord) -> Option<Local> {
     Some(Local {
         aliases: record.aliases.clone().into(),
         moves: record.moves,

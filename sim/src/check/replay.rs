@@ -21,7 +21,7 @@ use crate::world::{Host, World};
 #[derive(Clone, Debug, Default)]
 pub struct View {
     /// The rows, by network. To save memory across all views, a row's key is stored only in its entry.
-    rows: BTreeMap<Arc<Name>, Shared<BTreeSet<Reported>>>,
+    rows: BTreeMap<Arc<Name>, Shared<BTreeSet<ReportedRow>>>,
     snapshot_ended: bool,
     /// By network, the number of rows created, deleted or changed since the snapshot.
     changes: BTreeMap<String, u64>,
@@ -29,29 +29,29 @@ pub struct View {
 
 /// A row as last reported, ordered by its key.
 #[derive(Clone, Debug)]
-struct Reported(Arc<Entry>, OwnerState);
+struct ReportedRow(Arc<Entry>, OwnerState);
 
-impl Borrow<RowKey> for Reported {
+impl Borrow<RowKey> for ReportedRow {
     fn borrow(&self) -> &RowKey {
         &self.0.row
     }
 }
-impl Ord for Reported {
+impl Ord for ReportedRow {
     fn cmp(&self, other: &Self) -> Ordering {
         self.0.row.cmp(&other.0.row)
     }
 }
-impl PartialOrd for Reported {
+impl PartialOrd for ReportedRow {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
-impl PartialEq for Reported {
+impl PartialEq for ReportedRow {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other) == Ordering::Equal
     }
 }
-impl Eq for Reported {}
+impl Eq for ReportedRow {}
 
 /// The invariant's name.
 pub const NAME: &str = "event order";
@@ -60,7 +60,7 @@ impl View {
     /// Applies an event; an error says how it contradicts the events before.
     pub fn replay(&mut self, event: &Event) -> Verdict {
         let state = event.owner_state;
-        self.count(event);
+        self.count_change(event);
         match &event.kind {
             EventKind::SnapshotEnd if self.snapshot_ended => Err("the snapshot ended twice".into()),
             EventKind::SnapshotEnd => {
@@ -68,17 +68,17 @@ impl View {
                 Ok(())
             }
             EventKind::Created { new } => {
-                match self.note(&event.network, Reported(Arc::clone(new), state)) {
+                match self.replace_row(&event.network, ReportedRow(Arc::clone(new), state)) {
                     None => Ok(()),
-                    Some(Reported(old, _)) => {
+                    Some(ReportedRow(old, _)) => {
                         Err(format!("created {} over {}", show(new), show(&old)))
                     }
                 }
             }
             EventKind::Updated { old, new } => {
-                let reported = self.note(&event.network, Reported(Arc::clone(new), state));
+                let reported = self.replace_row(&event.network, ReportedRow(Arc::clone(new), state));
                 match reported {
-                    Some(Reported(reported, before)) if reported.value == old.value => {
+                    Some(ReportedRow(reported, before)) if reported.value == old.value => {
                         let news = old.value != new.value || before != state;
                         if news {
                             Ok(())
@@ -92,7 +92,7 @@ impl View {
                         show(new),
                         reported.map_or_else(
                             || "nothing".into(),
-                            |Reported(reported, _)| show(&reported)
+                            |ReportedRow(reported, _)| show(&reported)
                         ),
                     )),
                 }
@@ -100,13 +100,13 @@ impl View {
             EventKind::Deleted { old, .. } => {
                 let rows = self.rows.get_mut(&event.network);
                 match rows.and_then(|rows| rows.take(&old.row)) {
-                    Some(Reported(reported, _)) if reported.value == old.value => Ok(()),
+                    Some(ReportedRow(reported, _)) if reported.value == old.value => Ok(()),
                     reported => Err(format!(
                         "deleted {}, but told before was {}",
                         show(old),
                         reported.map_or_else(
                             || "nothing".into(),
-                            |Reported(reported, _)| show(&reported)
+                            |ReportedRow(reported, _)| show(&reported)
                         ),
                     )),
                 }
@@ -115,7 +115,7 @@ impl View {
     }
 
     /// Stores a row as reported; returns what was reported before.
-    fn note(&mut self, network: &Arc<Name>, reported: Reported) -> Option<Reported> {
+    fn replace_row(&mut self, network: &Arc<Name>, reported: ReportedRow) -> Option<ReportedRow> {
         let rows = match self.rows.get_mut(network) {
             Some(rows) => rows,
             None => self.rows.entry(Arc::clone(network)).or_default(),
@@ -123,7 +123,7 @@ impl View {
         rows.replace(reported)
     }
 
-    fn count(&mut self, event: &Event) {
+    fn count_change(&mut self, event: &Event) {
         let changed = match &event.kind {
             EventKind::Updated { old, new } => old.value != new.value,
             EventKind::Created { .. } | EventKind::Deleted { .. } => true,
@@ -146,7 +146,7 @@ impl View {
 
     /// The entry of a row as last reported: a write that repeats the value is not reported.
     pub fn standing(&self, network: &Arc<Name>, row: &RowKey) -> Option<&Arc<Entry>> {
-        self.rows.get(network)?.get(row).map(|Reported(entry, _)| entry)
+        self.rows.get(network)?.get(row).map(|ReportedRow(entry, _)| entry)
     }
 
     /// The number of rows.
@@ -211,33 +211,33 @@ impl Check for ReplayEqualsRows {
             let mut differ = names
                 .iter()
                 .chain(gone)
-                .filter(|name| alike.is_none_or(|alike| !shares(world, host, alike, name)));
-            differ.find_map(|name| compare(world, host, view, name).err())
+                .filter(|name| alike.is_none_or(|alike| !shares_memory(world, host, alike, name)));
+            differ.find_map(|name| check_view(world, host, view, name).err())
         });
         wrong.map_or(Ok(()), Err)
     }
 }
 
 /// Whether two hosts share the memory of both their listed rows and their replayed rows for a network.
-fn shares(world: &World, one: usize, other: usize, network: &Name) -> bool {
+fn shares_memory(world: &World, one: usize, other: usize, network: &Name) -> bool {
     let reported = |host| world.view(host)?.rows.get(network);
     let reported = reported(one).zip(reported(other)).is_some_and(|(one, other)| one.is(other));
     reported && world.shares_view(one, other, network)
 }
 
 /// Checks that a host's replayed view of a network equals the rows that the host lists.
-fn compare(world: &World, host: usize, view: &View, network: &Name) -> Verdict {
+fn check_view(world: &World, host: usize, view: &View, network: &Name) -> Verdict {
     let listed = world.watched_rows(host, network);
     // Only watchers that include the rows of failed nodes get events about owner states.
     let with_state = world.host(host).is_some_and(Host::sees_failed);
     let nothing = BTreeSet::new();
     let reported = view.rows.get(network).map_or(&nothing, |rows| rows);
-    let differs = reported.iter().zip(&listed).find(|(Reported(reported, state), (_, row))| {
+    let differs = reported.iter().zip(&listed).find(|(ReportedRow(reported, state), (_, row))| {
         reported.row != row.entry.row
             || reported.value != row.entry.value
             || (with_state && *state != row.owner_state)
     });
-    if let Some((Reported(reported, state), (_, row))) = differs {
+    if let Some((ReportedRow(reported, state), (_, row))) = differs {
         return Err(format!(
             "n{host} lists {network}/{} {:?}, but its watcher was told {} {state:?}",
             show(&row.entry),

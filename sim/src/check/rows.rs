@@ -83,7 +83,7 @@ impl Rows {
 }
 
 /// Whether a host watches failed nodes' rows too, as the daemon does.
-pub(super) fn sees_all(world: &World, host: usize) -> bool {
+pub(super) fn watches_failed_rows(world: &World, host: usize) -> bool {
     world.is_running(host)
         && world.view(host).is_some()
         && world.host(host).is_some_and(Host::sees_failed)

@@ -17,7 +17,7 @@ use super::{
     pool::{self, Done, Job},
     progress::Progress,
     sweep::Options,
-    wrong,
+    report_error,
 };
 
 /// One line of JSON output: a target and its result.
@@ -32,11 +32,11 @@ struct Line<'a> {
 pub(super) fn main(options: &Options) -> ExitCode {
     let chosen: Vec<&Row> = ROWS.iter().filter(|row| is_chosen(options, row)).collect();
     if chosen.is_empty() {
-        return wrong("no row of the suite matches the selection");
+        return report_error("no row of the suite matches the selection");
     }
     let page = options.of_suites.markdown.as_deref();
-    if let Some(what) = page.and_then(|page| has_table(page).err()) {
-        return wrong(&what);
+    if let Some(what) = page.and_then(|page| check_page(page).err()) {
+        return report_error(&what);
     }
     let benches = benches(chosen.iter().copied());
     let (jobs, of): (Vec<Job>, Vec<Bench>) =
@@ -44,7 +44,7 @@ pub(super) fn main(options: &Options) -> ExitCode {
     // A benchmark that this build can't run is left with empty results.
     let mut evidence: BTreeMap<Bench, Evidence> =
         benches.iter().map(|bench| (*bench, Evidence::default())).collect();
-    let mut progress = Progress::of(jobs.len());
+    let mut progress = Progress::new(jobs.len());
     pool::run(&jobs, options.jobs, |Done { index, report, .. }| {
         if let Some(evidence) = of.get(index).and_then(|bench| evidence.get_mut(bench)) {
             evidence.runs += 1;
@@ -62,7 +62,7 @@ pub(super) fn main(options: &Options) -> ExitCode {
     print(options, &findings);
     progress.finish();
     if let Some(what) = page.and_then(|page| write(page, &findings).err()) {
-        return wrong(&what);
+        return report_error(&what);
     }
     let fails = findings.iter().any(|(_, found)| found.verdict.is_failure());
     if fails { ExitCode::FAILURE } else { ExitCode::SUCCESS }
@@ -105,17 +105,17 @@ fn print(options: &Options, findings: &[(&Row, Finding)]) {
 }
 
 /// Checks that the page is writable and has the table markers, so that an error shows before hours of runs.
-fn has_table(page: &Path) -> Result<(), String> {
-    updated(page, &[])?;
+fn check_page(page: &Path) -> Result<(), String> {
+    updated_page(page, &[])?;
     out::can_write(page)
 }
 
 fn write(page: &Path, findings: &[(&Row, Finding)]) -> Result<(), String> {
-    out::file(page, &updated(page, findings)?)
+    out::file(page, &updated_page(page, findings)?)
 }
 
 /// Reads the page and returns its text with the table replaced.
-fn updated(page: &Path, findings: &[(&Row, Finding)]) -> Result<String, String> {
+fn updated_page(page: &Path, findings: &[(&Row, Finding)]) -> Result<String, String> {
     let text = fs::read_to_string(page).map_err(|what| what.to_string());
     let text = text.and_then(|text| table::update(&text, findings));
     text.map_err(|what| format!("{}: {what}", page.display()))

@@ -13,7 +13,7 @@ use std::{
 
 use netdb_sim::{figures::Summary, report::Report, suite::value::Unit};
 
-static CUT_OFF: AtomicBool = AtomicBool::new(false);
+static IS_TRUNCATED: AtomicBool = AtomicBool::new(false);
 
 /// The stream that a line goes to.
 #[derive(Clone, Copy)]
@@ -44,7 +44,7 @@ pub(super) fn check_write(written: io::Result<()>) -> bool {
         Ok(()) => true,
         Err(closed) if closed.kind() == ErrorKind::BrokenPipe => false,
         Err(what) => {
-            if !CUT_OFF.swap(true, Ordering::Relaxed) {
+            if !IS_TRUNCATED.swap(true, Ordering::Relaxed) {
                 error(format_args!("error: standard output: {what}"));
             }
             false
@@ -53,8 +53,8 @@ pub(super) fn check_write(written: io::Result<()>) -> bool {
 }
 
 /// Whether some of the output could not be written.
-pub(super) fn is_cut_off() -> bool {
-    CUT_OFF.load(Ordering::Relaxed)
+pub(super) fn is_truncated() -> bool {
+    IS_TRUNCATED.load(Ordering::Relaxed)
 }
 
 /// Checks that a file is writable, without truncating it, so that a long run can fail early.

@@ -16,13 +16,13 @@ use super::{
     Network, numbers, out,
     pool::{self, Done, Job},
     progress::Progress,
-    unknown, wrong,
+    unknown_scenario, report_error,
 };
 
 /// The packet loss for the lossy-network plots, in percent.
-const LOSSY: f64 = 20.0;
+const HIGH_LOSS_PERCENT: f64 = 20.0;
 const CREATE: &str = "create";
-const SEEN: &str = "one write seen by all";
+const LATENCY_FIGURE: &str = "one write seen by all";
 const IDLE: &str = "idle";
 const IDLE_RATE: &str = "idle bytes per second and node";
 /// The bytes per second and node that an idle `NetworkDB` sends, by number of nodes.
@@ -58,7 +58,7 @@ pub(super) struct Options {
 impl Options {
     /// The loss rates to compare, in percent: the requested rate, or else zero and a high rate.
     fn losses(&self) -> Vec<f64> {
-        if self.network.loss > 0.0 { vec![self.network.loss] } else { vec![0.0, LOSSY] }
+        if self.network.loss > 0.0 { vec![self.network.loss] } else { vec![0.0, HIGH_LOSS_PERCENT] }
     }
 
     fn network(&self, loss: f64) -> Network {
@@ -71,20 +71,20 @@ type Runs = Vec<(Job, Report)>;
 
 pub(super) fn main(options: &Options) -> ExitCode {
     let Some(scenario) = scenario::named(&options.scenario) else {
-        return unknown(&options.scenario);
+        return unknown_scenario(&options.scenario);
     };
     if let Err(what) = can_write(options) {
-        return wrong(&what);
+        return report_error(&what);
     }
     let runs = measure(options);
     let (seed, network, recorder) = (options.seed, &options.network, Recorder::default());
     let settings = network.options(seed, scenario.nodes);
     let command = network.replay(&scenario, scenario.nodes, seed);
     let run = report::run(&scenario, settings, Some(Box::new(recorder.clone())), command);
-    let by_loss = options.losses().into_iter().map(|loss| convergence(options, &runs, loss));
-    let by_size: Vec<_> = by_loss.chain([spreads(options), idle(options, &runs)]).collect();
+    let by_loss = options.losses().into_iter().map(|loss| convergence_section(options, &runs, loss));
+    let by_size: Vec<_> = by_loss.chain([spread_section(options), idle_section(options, &runs)]).collect();
     if let Err(what) = write(options, &by_size, &recorder.sections(&run)) {
-        return wrong(&what);
+        return report_error(&what);
     }
     let mut code = ExitCode::SUCCESS;
     for report in runs.iter().map(|(_, report)| report).chain([&run]) {
@@ -138,7 +138,7 @@ fn measure(options: &Options) -> Runs {
         add(IDLE, nodes, options.network.loss, 1);
     }
     let mut runs = Runs::new();
-    let mut progress = Progress::of(jobs.len());
+    let mut progress = Progress::new(jobs.len());
     pool::run(&jobs, options.jobs, |Done { index, report, .. }| {
         progress.done(&report);
         runs.extend(jobs.get(index).map(|job| (job.clone(), report)));
@@ -148,27 +148,27 @@ fn measure(options: &Options) -> Runs {
 }
 
 /// The figures of all seeds of a scenario, size and network.
-fn merged(runs: &Runs, scenario: &str, nodes: usize, network: &Network) -> Figures {
+fn merged_figures(runs: &Runs, scenario: &str, nodes: usize, network: &Network) -> Figures {
     let mut figures = Figures::default();
     for (job, report) in runs {
-        if (job.scenario.name, job.nodes, job.network.lost()) == (scenario, nodes, network.lost()) {
+        if (job.scenario.name, job.nodes, job.network.loss_ppm()) == (scenario, nodes, network.loss_ppm()) {
             figures.merge(&report.figures);
         }
     }
     figures
 }
 
-fn convergence(options: &Options, runs: &Runs, loss: f64) -> Section {
+fn convergence_section(options: &Options, runs: &Runs, loss: f64) -> Section {
     let (mut series, mut rows) = (Vec::new(), Vec::new());
     for &nodes in &options.nodes {
-        let figures = merged(runs, CREATE, nodes, &options.network(loss));
+        let figures = merged_figures(runs, CREATE, nodes, &options.network(loss));
         let name = format!("{nodes} nodes");
-        if let Some(all) = figures.summary(SEEN) {
+        if let Some(all) = figures.summary(LATENCY_FIGURE) {
             let times = [all.p50_us, all.p90_us, all.p99_us, all.max_us];
             let times = times.map(|us| Unit::Time.show(us));
             rows.push([name.clone(), all.count.to_string()].into_iter().chain(times).collect());
         }
-        series.push((name, distribution(figures.samples(SEEN))));
+        series.push((name, distribution(figures.samples(LATENCY_FIGURE))));
     }
     let times = points(&series).map(|point| point.0);
     let (id, title, x, description) = if loss > options.network.loss {
@@ -194,7 +194,7 @@ fn convergence(options: &Options, runs: &Runs, loss: f64) -> Section {
 
 /// Plots the propagation of an update for each cluster size, and for the largest size at the second loss
 /// rate.
-fn spreads(options: &Options) -> Section {
+fn spread_section(options: &Options) -> Section {
     let (mut series, mut rows) = (Vec::new(), Vec::new());
     let by_size = options.nodes.iter().map(|nodes| (nodes, options.network.loss));
     let lossy = options.nodes.iter().max().zip(options.losses().get(1).copied());
@@ -225,10 +225,10 @@ fn spreads(options: &Options) -> Section {
     }
 }
 
-fn idle(options: &Options, runs: &Runs) -> Section {
+fn idle_section(options: &Options, runs: &Runs) -> Section {
     let (mut ours, mut rows) = (Vec::new(), Vec::new());
     for &nodes in BTreeSet::from_iter(&options.nodes) {
-        if let Some(rate) = merged(runs, IDLE, nodes, &options.network).lowest(IDLE_RATE) {
+        if let Some(rate) = merged_figures(runs, IDLE, nodes, &options.network).lowest(IDLE_RATE) {
             ours.push((float(nodes as u64), float(rate)));
             rows.push(vec![nodes.to_string(), format!("{rate} B/s")]);
         }

@@ -7,14 +7,14 @@
 use std::{env, os::unix::process::CommandExt, process::Command};
 
 /// The minimum number of hosts at which huge pages are worthwhile.
-const LARGE: usize = 200;
+const MIN_HOSTS: usize = 200;
 /// The environment variable with the settings of glibc.
 const TUNABLES: &str = "GLIBC_TUNABLES";
 
 /// Restarts the program with huge pages if the world is large, unless the user set the tunables of
 /// glibc.
-pub(super) fn for_world_of(nodes: usize) {
-    if !cfg!(all(target_os = "linux", target_env = "gnu")) || nodes < LARGE {
+pub(super) fn enable_huge_pages(nodes: usize) {
+    if !cfg!(all(target_os = "linux", target_env = "gnu")) || nodes < MIN_HOSTS {
         return;
     }
     if let (None, Ok(program)) = (env::var_os(TUNABLES), env::current_exe()) {

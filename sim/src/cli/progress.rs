@@ -23,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The progress of a number of runs.
 pub(super) struct Progress {
-    all: usize,
+    total: usize,
     done: usize,
     /// The commands that replay the failed runs.
     failed: Vec<String>,
@@ -32,8 +32,8 @@ pub(super) struct Progress {
 }
 
 impl Progress {
-    pub(super) fn of(all: usize) -> Self {
-        Self { all, done: 0, failed: Vec::new(), started: Instant::now(), line: Line::new() }
+    pub(super) fn new(total: usize) -> Self {
+        Self { total, done: 0, failed: Vec::new(), started: Instant::now(), line: Line::new() }
     }
 
     /// Counts a finished run; a failure is always printed.
@@ -44,20 +44,20 @@ impl Progress {
             self.clear();
             out::error(format_args!("BROKEN: {what}\nreplay: {}", report.replay));
         }
-        let words = self.words(report);
-        self.line.say(&words);
+        let words = self.status_text(report);
+        self.line.print(&words);
     }
 
-    fn words(&self, report: &Report) -> String {
+    fn status_text(&self, report: &Report) -> String {
         let times = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
-        let left = self.all.saturating_sub(self.done);
+        let left = self.total.saturating_sub(self.done);
         let left = self.started.elapsed() / times(self.done).max(1) * times(left);
         format!(
             "{} of {}, {} failed, about {} left · {} n{} seed {}",
             self.done,
-            self.all,
+            self.total,
             self.failed.len(),
-            span(left),
+            format_duration(left),
             report.scenario,
             report.nodes,
             report.seed
@@ -72,7 +72,7 @@ impl Progress {
     /// Prints the result, and the commands that replay the failed runs.
     pub(super) fn finish(&self) {
         self.clear();
-        let took = span(self.started.elapsed());
+        let took = format_duration(self.started.elapsed());
         out::error(format_args!("{} runs in {took}, {} failed", self.done, self.failed.len()));
         for replay in &self.failed {
             out::error(format_args!("  {replay}"));
@@ -93,7 +93,7 @@ pub(super) fn show_during<T>(virtual_seconds: &AtomicU64, run: impl FnOnce() -> 
             let (started, mut line) = (Instant::now(), Line::new());
             while over.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 let seconds = virtual_seconds.load(Ordering::Relaxed);
-                line.say(&format!("{seconds} s virtual in {}", span(started.elapsed())));
+                line.print(&format!("{seconds} s virtual in {}", format_duration(started.elapsed())));
             }
             line.clear();
         });
@@ -114,7 +114,7 @@ impl Line {
         Self { terminal: io::stderr().is_terminal(), last: Instant::now() }
     }
 
-    fn say(&mut self, words: &str) {
+    fn print(&mut self, words: &str) {
         if self.terminal {
             draw(format_args!("{words}"));
         } else if self.last.elapsed() >= PRINT_INTERVAL {
@@ -137,7 +137,7 @@ fn draw(text: Arguments<'_>) {
     let _ = stderr.flush();
 }
 
-fn span(time: Duration) -> String {
+fn format_duration(time: Duration) -> String {
     let seconds = time.as_secs();
     match seconds / 3600 {
         0 => format!("{}:{:02}", seconds / 60, seconds % 60),
@@ -151,7 +151,7 @@ mod tests {
 
     #[test]
     fn spans_are_read_like_a_clock() {
-        assert_eq!(span(Duration::from_secs(65)), "1:05");
-        assert_eq!(span(Duration::from_secs(3 * 3600 + 62)), "3:01:02");
+        assert_eq!(format_duration(Duration::from_secs(65)), "1:05");
+        assert_eq!(format_duration(Duration::from_secs(3 * 3600 + 62)), "3:01:02");
     }
 }

@@ -20,7 +20,7 @@ use netdb_sim::{
 use super::{
     Network, numbers,
     out::{self, To},
-    pages, progress, unknown, wrong,
+    pages, progress, unknown_scenario, report_error,
 };
 
 #[derive(Args)]
@@ -80,7 +80,7 @@ struct Filter {
 
 impl Filter {
     /// Rejects a filter that cannot match any event of a run with `nodes` hosts.
-    fn fits(&self, nodes: usize) -> Result<(), String> {
+    fn validate(&self, nodes: usize) -> Result<(), String> {
         if let Some(host) = self.only.filter(|host| *host >= nodes) {
             return Err(format!("host n{host} does not exist; the hosts are n0 to n{}", nodes - 1));
         }
@@ -90,7 +90,7 @@ impl Filter {
         }
     }
 
-    fn lets_through(&self, event: &Event<'_>) -> bool {
+    fn accepts(&self, event: &Event<'_>) -> bool {
         self.from.is_none_or(|from| event.at >= from)
             && self.until.is_none_or(|until| event.at <= until)
             // An "action" line only says that the script acts next; the following lines name the hosts.
@@ -107,7 +107,7 @@ struct Printer {
 impl Reader for Printer {
     fn event(&mut self, event: &Event<'_>) -> bool {
         // A closed pipe ends the printing, not the run: its report is still wanted.
-        !self.filter.lets_through(event) || out::check_write(writeln!(self.to, "{event}"))
+        !self.filter.accepts(event) || out::check_write(writeln!(self.to, "{event}"))
     }
 }
 
@@ -119,25 +119,25 @@ impl Drop for Printer {
 
 pub(super) fn run(options: &Run) -> ExitCode {
     match &options.page {
-        Some(page) => draw(&options.which, page),
-        None if options.trace => print(&options.which, Filter::default()),
+        Some(page) => run_with_page(&options.which, page),
+        None if options.trace => run_with_trace(&options.which, Filter::default()),
         None => exit_code(execute(&options.which, To::Output, |_| Ok(None))),
     }
 }
 
 pub(super) fn replay(options: &Replay) -> ExitCode {
-    print(&options.which, options.filter)
+    run_with_trace(&options.which, options.filter)
 }
 
-fn print(which: &Which, filter: Filter) -> ExitCode {
+fn run_with_trace(which: &Which, filter: Filter) -> ExitCode {
     // The trace goes to standard output, so the report goes to standard error.
     exit_code(execute(which, To::Error, |nodes| {
-        filter.fits(nodes)?;
+        filter.validate(nodes)?;
         Ok(Some(Box::new(Printer { filter, to: BufWriter::new(io::stdout()) })))
     }))
 }
 
-fn draw(which: &Which, path: &Path) -> ExitCode {
+fn run_with_page(which: &Which, path: &Path) -> ExitCode {
     let recorder = Recorder::default();
     let run = execute(which, To::Output, |_| {
         out::can_write(path)?;
@@ -150,7 +150,7 @@ fn draw(which: &Which, path: &Path) -> ExitCode {
             Some(what) => format!("An invariant broke: {what}"),
         };
         if let Err(what) = out::file(path, &page::html(&title, &about, &recorder.sections(run))) {
-            return wrong(&what);
+            return report_error(&what);
         }
     }
     exit_code(run)
@@ -162,10 +162,10 @@ fn execute(
     to: To,
     reader: impl FnOnce(usize) -> Result<Option<Box<dyn Reader>>, String>,
 ) -> Result<Report, ExitCode> {
-    let scenario = scenario::named(&which.scenario).ok_or_else(|| unknown(&which.scenario))?;
+    let scenario = scenario::named(&which.scenario).ok_or_else(|| unknown_scenario(&which.scenario))?;
     let nodes = which.nodes.unwrap_or(scenario.nodes);
-    let reader = reader(nodes).map_err(|what| wrong(&what))?;
-    pages::for_world_of(nodes);
+    let reader = reader(nodes).map_err(|what| report_error(&what))?;
+    pages::enable_huge_pages(nodes);
     let settings = which.network.options(which.seed, nodes);
     let command = which.network.replay(&scenario, nodes, which.seed);
     let started = Instant::now();
@@ -209,21 +209,21 @@ mod tests {
         };
         let filter =
             Filter { only: Some(3), from: Some(Time(1_000_000)), until: Some(Time(2_500_000)) };
-        assert!(filter.lets_through(&event(1_000_000, 3, None)));
-        assert!(filter.lets_through(&event(2_500_000, 1, Some(3))));
-        assert!(!filter.lets_through(&event(2_500_001, 3, None)));
-        assert!(!filter.lets_through(&event(999_999, 3, None)));
-        assert!(!filter.lets_through(&event(2_000_000, 4, Some(33))));
-        assert!(Filter::default().lets_through(&event(0, 0, None)));
+        assert!(filter.accepts(&event(1_000_000, 3, None)));
+        assert!(filter.accepts(&event(2_500_000, 1, Some(3))));
+        assert!(!filter.accepts(&event(2_500_001, 3, None)));
+        assert!(!filter.accepts(&event(999_999, 3, None)));
+        assert!(!filter.accepts(&event(2_000_000, 4, Some(33))));
+        assert!(Filter::default().accepts(&event(0, 0, None)));
         let world = |what| Event { what, host: None, ..event(2_000_000, 0, None) };
-        assert!(filter.lets_through(&world("heal")) && !filter.lets_through(&world("action")));
+        assert!(filter.accepts(&world("heal")) && !filter.accepts(&world("action")));
     }
 
     #[test]
     fn a_filter_that_lets_nothing_through_is_refused() {
         let filter = |only, from, until| Filter { only, from, until };
-        assert!(filter(Some(4), None, Some(Time(9))).fits(5).is_ok());
-        assert!(filter(Some(5), None, None).fits(5).is_err());
-        assert!(filter(None, Some(Time(9)), Some(Time(8))).fits(5).is_err());
+        assert!(filter(Some(4), None, Some(Time(9))).validate(5).is_ok());
+        assert!(filter(Some(5), None, None).validate(5).is_err());
+        assert!(filter(None, Some(Time(9)), Some(Time(8))).validate(5).is_err());
     }
 }

@@ -8,24 +8,24 @@ use netdb_core::config::Config;
 type Field = (&'static str, fn(&mut Config, &str) -> Result<(), String>);
 
 const FIELDS: [Field; 18] = [
-    ("fanout", |config, text| number(&mut config.fanout, text)),
-    ("compare_interval", |config, text| span(&mut config.compare_interval, text)),
-    ("compare_interval_max", |config, text| span(&mut config.compare_interval_max, text)),
-    ("tombstone_life", |config, text| span(&mut config.tombstone_life, text)),
-    ("restart_hold", |config, text| span(&mut config.restart_hold, text)),
-    ("replace_after", |config, text| span(&mut config.replace_after, text)),
-    ("purge_failed_after", |config, text| span(&mut config.purge_failed_after, text)),
-    ("give_up_after", |config, text| span(config.give_up_after.insert(Duration::ZERO), text)),
-    ("max_members", |config, text| number(&mut config.max_members, text)),
-    ("probe_period", |config, text| span(&mut config.gossip.probe_period, text)),
-    ("probe_timeout", |config, text| span(&mut config.gossip.probe_timeout, text)),
-    ("indirect_probes", |config, text| number(&mut config.gossip.indirect_probes, text)),
-    ("suspicion", |config, text| span(&mut config.gossip.suspicion, text)),
-    ("gossip_period", |config, text| span(&mut config.gossip.gossip_period, text)),
-    ("gossip_fanout", |config, text| number(&mut config.gossip.gossip_fanout, text)),
-    ("min_rto", |config, text| span(&mut config.gossip.min_rto, text)),
-    ("max_retries", |config, text| number(&mut config.gossip.max_retries, text)),
-    ("window", |config, text| number(&mut config.gossip.window, text)),
+    ("fanout", |config, text| set_number(&mut config.fanout, text)),
+    ("compare_interval", |config, text| set_duration(&mut config.compare_interval, text)),
+    ("compare_interval_max", |config, text| set_duration(&mut config.compare_interval_max, text)),
+    ("tombstone_life", |config, text| set_duration(&mut config.tombstone_life, text)),
+    ("restart_hold", |config, text| set_duration(&mut config.restart_hold, text)),
+    ("replace_after", |config, text| set_duration(&mut config.replace_after, text)),
+    ("purge_failed_after", |config, text| set_duration(&mut config.purge_failed_after, text)),
+    ("give_up_after", |config, text| set_duration(config.give_up_after.insert(Duration::ZERO), text)),
+    ("max_members", |config, text| set_number(&mut config.max_members, text)),
+    ("probe_period", |config, text| set_duration(&mut config.gossip.probe_period, text)),
+    ("probe_timeout", |config, text| set_duration(&mut config.gossip.probe_timeout, text)),
+    ("indirect_probes", |config, text| set_number(&mut config.gossip.indirect_probes, text)),
+    ("suspicion", |config, text| set_duration(&mut config.gossip.suspicion, text)),
+    ("gossip_period", |config, text| set_duration(&mut config.gossip.gossip_period, text)),
+    ("gossip_fanout", |config, text| set_number(&mut config.gossip.gossip_fanout, text)),
+    ("min_rto", |config, text| set_duration(&mut config.gossip.min_rto, text)),
+    ("max_retries", |config, text| set_number(&mut config.gossip.max_retries, text)),
+    ("window", |config, text| set_number(&mut config.gossip.window, text)),
 ];
 
 /// A setting with its value, as on the command line.
@@ -61,13 +61,13 @@ impl Setting {
     }
 }
 
-fn number<T: FromStr>(field: &mut T, text: &str) -> Result<(), String> {
+fn set_number<T: FromStr>(field: &mut T, text: &str) -> Result<(), String> {
     *field = text.parse().map_err(|_| format!("{text}: expected a number"))?;
     Ok(())
 }
 
 /// Parses a duration such as `500ms` or `2s` into `field`.
-fn span(field: &mut Duration, text: &str) -> Result<(), String> {
+fn set_duration(field: &mut Duration, text: &str) -> Result<(), String> {
     let (number, unit) = text.split_at(text.trim_end_matches(char::is_alphabetic).len());
     let wrong = || format!("{text}: expected a time such as 500ms, 2s or 10m");
     let number: f64 = number.parse().map_err(|_| wrong())?;

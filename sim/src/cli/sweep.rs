@@ -15,7 +15,7 @@ use super::{
     out::{self, To},
     pool::{self, Done, Job},
     progress::Progress,
-    unknown, wrong,
+    unknown_scenario, report_error,
 };
 
 /// The default number of seeds.
@@ -78,13 +78,13 @@ pub(super) struct OfSuites {
 
 impl OfSuites {
     /// Whether any option that requires `--suite anchors` is set.
-    fn asks_for_rows(&self) -> bool {
+    fn has_anchor_options(&self) -> bool {
         !self.rows.is_empty() || self.markdown.is_some()
     }
 
     /// Whether any of these options is set.
-    fn asks(&self) -> bool {
-        self.quick || self.largest.is_some() || self.asks_for_rows()
+    fn is_any_set(&self) -> bool {
+        self.quick || self.largest.is_some() || self.has_anchor_options()
     }
 }
 
@@ -99,14 +99,14 @@ enum Suite {
 pub(super) fn main(options: &Options) -> ExitCode {
     match options.suite {
         Some(Suite::Anchors) if options.network != Network::default() => {
-            wrong("--suite anchors defines its own links; remove --loss, --delay and --links")
+            report_error("--suite anchors defines its own links; remove --loss, --delay and --links")
         }
         Some(Suite::Standard) if options.network.loss > 0.0 => {
-            wrong("--suite standard defines its own loss rates; remove --loss")
+            report_error("--suite standard defines its own loss rates; remove --loss")
         }
         Some(Suite::Anchors) => anchors::main(options),
-        Some(Suite::Standard) if options.of_suites.asks_for_rows() => {
-            wrong("--rows and --markdown require --suite anchors")
+        Some(Suite::Standard) if options.of_suites.has_anchor_options() => {
+            report_error("--rows and --markdown require --suite anchors")
         }
         Some(Suite::Standard) => {
             let (seeds, largest) = if options.of_suites.quick {
@@ -117,21 +117,21 @@ pub(super) fn main(options: &Options) -> ExitCode {
             let seeds = options.seeds.unwrap_or(seeds);
             let largest = options.of_suites.largest.unwrap_or(largest);
             let runs = standard::runs(options.first, seeds, largest);
-            sweep(options, &runs.iter().map(|run| of_suite(options, run)).collect::<Vec<_>>())
+            sweep(options, &runs.iter().map(|run| suite_job(options, run)).collect::<Vec<_>>())
         }
-        None if options.of_suites.asks() => {
-            wrong("--quick, --rows, --largest and --markdown require --suite")
+        None if options.of_suites.is_any_set() => {
+            report_error("--quick, --rows, --largest and --markdown require --suite")
         }
         None => {
             let Some(scenarios) = named(&options.scenario) else {
-                return unknown(&options.scenario);
+                return unknown_scenario(&options.scenario);
             };
             sweep(options, &jobs(options, &scenarios))
         }
     }
 }
 
-fn of_suite(options: &Options, run: &Run) -> Job {
+fn suite_job(options: &Options, run: &Run) -> Job {
     let network = Network { loss: run.loss.into(), ..options.network.clone() };
     let (scenario, nodes, seed) = (run.scenario, run.nodes, run.seed);
     Job { scenario, nodes, seed, network, twice: options.twice }
@@ -193,14 +193,14 @@ impl Total {
 
 fn sweep(options: &Options, jobs: &[Job]) -> ExitCode {
     let mut totals: BTreeMap<(&str, usize, u32, String), Total> = BTreeMap::new();
-    let mut progress = Progress::of(jobs.len());
+    let mut progress = Progress::new(jobs.len());
     if options.csv {
         out::line(format_args!("{}", out::CSV));
     }
     pool::run(jobs, options.jobs, |done| {
         let report = &done.report;
         if let Some(Job { network, .. }) = jobs.get(done.index) {
-            let which = (report.scenario, report.nodes, network.lost(), network.arguments());
+            let which = (report.scenario, report.nodes, network.loss_ppm(), network.arguments());
             totals.entry(which).or_default().add(&done);
             if options.csv {
                 out::csv(To::Output, report, &network.arguments());

@@ -56,7 +56,7 @@ impl Packet {
     }
 }
 
-/// One combination of values for all random numbers. [`Choices::turn`] advances to the next.
+/// One combination of values for all random numbers. [`Choices::advance`] advances to the next.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Choices {
     /// Each value with its exclusive upper bound.
@@ -75,7 +75,7 @@ impl Choices {
     }
 
     /// Advances to the next combination; returns false after the last.
-    pub(super) fn turn(&mut self) -> bool {
+    pub(super) fn advance(&mut self) -> bool {
         self.next = 0;
         while let Some((number, modulus)) = self.all.pop() {
             if number + 1 < modulus {
@@ -89,16 +89,16 @@ impl Choices {
 
 /// The netfilter hook that a packet is at, with its input and output interfaces.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct At<'a> {
+pub(super) struct HookContext<'a> {
     pub(super) hook: &'a Hook,
-    pub(super) came_by: Option<&'a LinkName>,
-    pub(super) leaves_by: Option<&'a LinkName>,
+    pub(super) in_link: Option<&'a LinkName>,
+    pub(super) out_link: Option<&'a LinkName>,
     /// Whether the destination is an address of this namespace.
-    pub(super) is_here: bool,
+    pub(super) is_local: bool,
 }
 
 /// Runs a packet through the chains of a hook; returns `None` if it is dropped.
-pub(super) fn pass(tables: &Tables, at: At<'_>, packet: &mut Packet) -> Option<()> {
+pub(super) fn run_hook(tables: &Tables, at: HookContext<'_>, packet: &mut Packet) -> Option<()> {
     let Some(table) = tables.get(&Layer::Packets) else { return Some(()) };
     let mut chains = Vec::new();
     for (name, chain) in &table.chains {
@@ -117,9 +117,9 @@ pub(super) fn pass(tables: &Tables, at: At<'_>, packet: &mut Packet) -> Option<(
         }
         let evaluation = Evaluation { table, at };
         match evaluation.chain(name, packet, MAX_JUMPS) {
-            End::Dropped => return None,
-            End::Open if base.drops => return None,
-            End::Accepted | End::Open => {}
+            ChainResult::Dropped => return None,
+            ChainResult::Open if base.drops => return None,
+            ChainResult::Accepted | ChainResult::Open => {}
         }
     }
     Some(())
@@ -127,7 +127,7 @@ pub(super) fn pass(tables: &Tables, at: At<'_>, packet: &mut Packet) -> Option<(
 
 /// The result of evaluating a chain.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum End {
+enum ChainResult {
     Accepted,
     Dropped,
     /// No rule accepted or dropped the packet.
@@ -136,28 +136,28 @@ enum End {
 
 struct Evaluation<'a> {
     table: &'a Table,
-    at: At<'a>,
+    at: HookContext<'a>,
 }
 
 impl Evaluation<'_> {
-    fn chain(&self, name: &str, packet: &mut Packet, depth: usize) -> End {
+    fn chain(&self, name: &str, packet: &mut Packet, depth: usize) -> ChainResult {
         let (Some(chain), Some(depth)) = (self.table.chains.get(name), depth.checked_sub(1)) else {
-            return End::Dropped;
+            return ChainResult::Dropped;
         };
         for rule in &chain.rules {
             match self.rule(rule, packet) {
-                Verdict::Accept => return End::Accepted,
-                Verdict::Drop | Verdict::Other => return End::Dropped,
+                Verdict::Accept => return ChainResult::Accepted,
+                Verdict::Drop | Verdict::Other => return ChainResult::Dropped,
                 Verdict::Continue => {}
-                Verdict::Return => return End::Open,
+                Verdict::Return => return ChainResult::Open,
                 Verdict::Goto(to) => return self.chain(&to, packet, depth),
                 Verdict::Jump(to) => match self.chain(&to, packet, depth) {
-                    End::Open => {}
+                    ChainResult::Open => {}
                     end => return end,
                 },
             }
         }
-        End::Open
+        ChainResult::Open
     }
 
     fn rule(&self, rule: &Rule, packet: &mut Packet) -> Verdict {
@@ -204,8 +204,8 @@ impl Evaluation<'_> {
         match expression {
             Expr::Meta(what, into) => {
                 let bytes = match what {
-                    Meta::InLink => link(self.at.came_by),
-                    Meta::OutLink => link(self.at.leaves_by),
+                    Meta::InLink => link(self.at.in_link),
+                    Meta::OutLink => link(self.at.out_link),
                     Meta::Family => vec![Family::of(packet.to).number()],
                     Meta::Protocol => vec![TCP],
                     Meta::Mark => packet.mark.to_ne_bytes().into(),
@@ -227,7 +227,7 @@ impl Evaluation<'_> {
                 registers.put(*into, &value.to_ne_bytes());
             }
             Expr::DestinationType(into) => {
-                let kind = if self.at.is_here { LOCAL } else { REMOTE };
+                let kind = if self.at.is_local { LOCAL } else { REMOTE };
                 registers.put(*into, &kind.to_ne_bytes());
             }
             // Simulated packets have no forged sources.

@@ -41,11 +41,11 @@ pub fn default_routes(links: &Links, v4: bool) -> usize {
     routes.filter(|route| route.to.prefix_len() == 0 && route.to.addr().is_ipv4() == v4).count()
 }
 
-pub(super) fn is_here(links: &Links, address: IpAddr) -> bool {
-    links.values().any(|link| has(link, address))
+pub(super) fn is_local(links: &Links, address: IpAddr) -> bool {
+    links.values().any(|link| has_address(link, address))
 }
 
-fn has(link: &SeenLink, address: IpAddr) -> bool {
+fn has_address(link: &SeenLink, address: IpAddr) -> bool {
     link.addresses.keys().any(|net| net.addr() == address)
 }
 
@@ -59,11 +59,11 @@ pub(super) fn source(links: &Links, by: &LinkName, to: IpAddr) -> Option<IpAddr>
 }
 
 /// Finds the host with this underlay address, if it is reachable.
-fn on_wire(machines: &[Machine<'_>], from: &Machine<'_>, to: IpAddr) -> Option<usize> {
+fn underlay_host(machines: &[Machine<'_>], from: &Machine<'_>, to: IpAddr) -> Option<usize> {
     let has_it = |machine: &Machine<'_>| {
         let links = machine.kernel.seen.get(&Netns::Host);
         links.is_some_and(|links| {
-            links.iter().any(|(name, link)| name.as_str() == WIRE && has(link, to))
+            links.iter().any(|(name, link)| name.as_str() == WIRE && has_address(link, to))
         })
     };
     let found = machines.iter().position(has_it)?;
@@ -71,24 +71,24 @@ fn on_wire(machines: &[Machine<'_>], from: &Machine<'_>, to: IpAddr) -> Option<u
 }
 
 /// Finds the interface that receives a packet sent on `from` to the next hop.
-pub(super) fn arrival(machines: &[Machine<'_>], from: &Port, next: IpAddr) -> Option<Port> {
+pub(super) fn receiving_port(machines: &[Machine<'_>], from: &Port, next: IpAddr) -> Option<Port> {
     let machine = machines.get(from.spot.host)?;
     let links = machine.kernel.seen.get(&from.spot.place)?;
     if from.link.as_str() == WIRE && from.spot.place == Netns::Host {
-        let host = on_wire(machines, machine, next)?;
+        let host = underlay_host(machines, machine, next)?;
         return Some(Port { spot: Spot { host, place: Netns::Host }, link: from.link.clone() });
     }
     if links.get(&from.link)?.kind == Some(Kind::Bridge) {
         let bridge = (&from.spot.place, &from.link);
-        return across(machines, from.spot.host, bridge, None, next);
+        return find_behind_bridge(machines, from.spot.host, bridge, None, next);
     }
     // The other end of the pair is a port of a bridge.
-    let (place, port, bridge) = plugged(machine, &from.spot.place, &from.link)?;
-    across(machines, from.spot.host, (place, bridge), Some(port), next)
+    let (place, port, bridge) = veth_peer(machine, &from.spot.place, &from.link)?;
+    find_behind_bridge(machines, from.spot.host, (place, bridge), Some(port), next)
 }
 
 /// Finds the veth peer of an interface, as (namespace, bridge port, bridge).
-fn plugged<'a>(
+fn veth_peer<'a>(
     machine: &Machine<'a>,
     at: &Netns,
     interface: &LinkName,
@@ -102,16 +102,16 @@ fn plugged<'a>(
 }
 
 /// Finds the interface with an address behind a bridge, locally or through the bridge's tunnels.
-fn across(
+fn find_behind_bridge(
     machines: &[Machine<'_>],
     host: usize,
     (place, bridge): (&Netns, &LinkName),
-    came_by: Option<&LinkName>,
+    in_link: Option<&LinkName>,
     next: IpAddr,
 ) -> Option<Port> {
     let machine = machines.get(host)?;
     let links = machine.kernel.seen.get(place)?;
-    if has(links.get(bridge)?, next) {
+    if has_address(links.get(bridge)?, next) {
         let spot = Spot { host, place: place.clone() };
         return Some(Port { spot, link: bridge.clone() });
     }
@@ -123,28 +123,28 @@ fn across(
             .is_some_and(|(_, port)| port.isolated)
     };
     for (name, link) in links.iter().filter(|(_, link)| of_bridge(link)) {
-        let Some((end, mac)) = behind(machine, link) else { continue };
-        let passes = !came_by.is_some_and(|from| from == name || isolated(from) && isolated(name));
+        let Some((end, mac)) = port_peer(machine, link) else { continue };
+        let passes = !in_link.is_some_and(|from| from == name || isolated(from) && isolated(name));
         let seen = machine.kernel.seen.get(&end.0).and_then(|links| links.get(&end.1));
-        if passes && seen.is_some_and(|seen| has(seen, next)) && link.fdb_local.contains(&mac) {
+        if passes && seen.is_some_and(|seen| has_address(seen, next)) && link.fdb_local.contains(&mac) {
             return Some(Port { spot: Spot { host, place: end.0 }, link: end.1 });
         }
     }
     let tunnel = links.values().find(|link| matches!(link.kind, Some(Kind::Vxlan { .. })))?;
     let (mac, _) = tunnel.neighbours.get(&next)?;
     let (remote, _) = tunnel.fdb_remote.get(mac)?;
-    let host = on_wire(machines, machine, *remote)?;
+    let host = underlay_host(machines, machine, *remote)?;
     let other = machines.get(host)?;
     let links = other.kernel.seen.get(place)?;
     let port = links.values().find(|link| {
         matches!(link.kind, Some(Kind::Veth { .. })) && link.fdb_local.contains(mac)
     })?;
-    let ((place, link), _) = behind(other, port)?;
+    let ((place, link), _) = port_peer(other, port)?;
     Some(Port { spot: Spot { host, place }, link })
 }
 
 /// The interface at the other end of a bridge port, and its hardware address.
-fn behind(machine: &Machine<'_>, port: &SeenLink) -> Option<((Netns, LinkName), Mac)> {
+fn port_peer(machine: &Machine<'_>, port: &SeenLink) -> Option<((Netns, LinkName), Mac)> {
     let Some(Kind::Veth { peer_at, peer }) = &port.kind else { return None };
     let mac = machine.kernel.seen.get(peer_at)?.get(peer)?.mac?;
     Some(((peer_at.clone(), peer.clone()), mac))

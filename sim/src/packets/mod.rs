@@ -16,11 +16,11 @@ use netnode_plan::{
     records::{LinkName, Mac},
 };
 
-use self::filter::{At, Choices, Packet, pass};
+use self::filter::{HookContext, Choices, Packet, run_hook};
 pub use self::links::{WIRE, default_routes};
 
 /// The maximum number of namespaces that a packet may cross; more than any valid path needs.
-const HOPS: usize = 8;
+const MAX_HOPS: usize = 8;
 
 /// A host. Its link [`WIRE`] connects it to the others.
 #[derive(Clone, Copy, Debug)]
@@ -69,43 +69,43 @@ impl Site<'_> {
         let (mut fates, mut choices) = (BTreeSet::new(), Choices::default());
         loop {
             let mut packet = Packet::new(to, port, choices);
-            fates.insert(self.sent(from, &mut packet).unwrap_or(Fate::Lost));
+            fates.insert(self.send(from, &mut packet).unwrap_or(Fate::Lost));
             choices = packet.choices;
-            if !choices.turn() {
+            if !choices.advance() {
                 return fates;
             }
         }
     }
 
-    fn sent(&self, from: &Spot, packet: &mut Packet) -> Option<Fate> {
+    fn send(&self, from: &Spot, packet: &mut Packet) -> Option<Fate> {
         let kernel = self.0.get(from.host)?.kernel;
         let links = kernel.seen.get(&from.place)?;
         // The source is chosen by the route to the first destination.
         let first = links::route(links, packet.to)?;
         packet.from = links::source(links, &first.link, packet.to)?;
-        let at = At {
+        let at = HookContext {
             hook: &Hook::Output,
-            came_by: None,
-            leaves_by: Some(&first.link),
-            is_here: links::is_here(links, packet.to),
+            in_link: None,
+            out_link: Some(&first.link),
+            is_local: links::is_local(links, packet.to),
         };
         self.filter(from, at, packet)?;
-        if links::is_here(links, packet.to) {
+        if links::is_local(links, packet.to) {
             return Some(Fate::Answered(from.clone(), packet.port));
         }
-        self.leave(from, None, packet, HOPS)
+        self.route_out(from, None, packet, MAX_HOPS)
     }
 
-    fn filter(&self, at: &Spot, how: At<'_>, packet: &mut Packet) -> Option<()> {
+    fn filter(&self, at: &Spot, how: HookContext<'_>, packet: &mut Packet) -> Option<()> {
         let tables = self.0.get(at.host)?.kernel.firewalls.get(&at.place);
-        tables.map_or(Some(()), |there| pass(&there.ours, how, packet))
+        tables.map_or(Some(()), |there| run_hook(&there.ours, how, packet))
     }
 
     /// Routes a packet out of a namespace.
-    fn leave(
+    fn route_out(
         &self,
         from: &Spot,
-        came_by: Option<&LinkName>,
+        in_link: Option<&LinkName>,
         packet: &mut Packet,
         hops: usize,
     ) -> Option<Fate> {
@@ -113,23 +113,23 @@ impl Site<'_> {
         let machine = self.0.get(from.host)?;
         let links = machine.kernel.seen.get(&from.place)?;
         let route = links::route(links, packet.to)?;
-        let leaves_by = Some(&route.link);
-        if came_by.is_some() {
-            let at = At { hook: &Hook::Forward, came_by, leaves_by, is_here: false };
+        let out_link = Some(&route.link);
+        if in_link.is_some() {
+            let at = HookContext { hook: &Hook::Forward, in_link, out_link, is_local: false };
             self.filter(from, at, packet)?;
         }
-        let at = At { hook: &Hook::Postrouting, came_by, leaves_by, is_here: false };
+        let at = HookContext { hook: &Hook::Postrouting, in_link, out_link, is_local: false };
         self.filter(from, at, packet)?;
         if std::mem::take(&mut packet.masqueraded) {
             packet.from = links::source(links, &route.link, packet.to)?;
         }
         packet.sender = links.get(&route.link)?.mac.unwrap_or(Mac([0; 6]));
         let port = Port { spot: from.clone(), link: route.link };
-        let to = links::arrival(self.0, &port, route.next)?;
-        self.arrive(to, from, packet, hops)
+        let to = links::receiving_port(self.0, &port, route.next)?;
+        self.receive(to, from, packet, hops)
     }
 
-    fn arrive(
+    fn receive(
         &self,
         Port { spot, link }: Port,
         last: &Spot,
@@ -139,27 +139,27 @@ impl Site<'_> {
         let links = self.0.get(spot.host)?.kernel.seen.get(&spot.place)?;
         // Each namespace tracks connections for itself.
         (packet.translated, packet.mark) = (false, 0);
-        let is_here = links::is_here(links, packet.to);
-        let at = At { hook: &Hook::Prerouting, came_by: Some(&link), leaves_by: None, is_here };
+        let is_local = links::is_local(links, packet.to);
+        let at = HookContext { hook: &Hook::Prerouting, in_link: Some(&link), out_link: None, is_local };
         self.filter(&spot, at, packet)?;
-        if links::is_here(links, packet.to) {
-            let at = At { hook: &Hook::Input, is_here: true, ..at };
+        if links::is_local(links, packet.to) {
+            let at = HookContext { hook: &Hook::Input, is_local: true, ..at };
             self.filter(&spot, at, packet)?;
-            let comes_back = self.comes_back(&spot, last, packet.from);
-            let fate = if comes_back { Fate::Answered } else { Fate::Unanswered };
+            let has_return_path = self.has_return_path(&spot, last, packet.from);
+            let fate = if has_return_path { Fate::Answered } else { Fate::Unanswered };
             return Some(fate(spot, packet.port));
         }
         // Sandboxes forward nothing.
-        if spot.place == Netns::Host { self.leave(&spot, Some(&link), packet, hops) } else { None }
+        if spot.place == Netns::Host { self.route_out(&spot, Some(&link), packet, hops) } else { None }
     }
 
     /// Whether a reply reaches the namespace that the request came from, which tracks the connection.
-    fn comes_back(&self, from: &Spot, last: &Spot, to: IpAddr) -> bool {
+    fn has_return_path(&self, from: &Spot, last: &Spot, to: IpAddr) -> bool {
         let back = || {
             let links = self.0.get(from.host)?.kernel.seen.get(&from.place)?;
             let route = links::route(links, to)?;
             let port = Port { spot: from.clone(), link: route.link };
-            links::arrival(self.0, &port, route.next)
+            links::receiving_port(self.0, &port, route.next)
         };
         // The routing mesh steers replies by marks, not by routes.
         from.place == Netns::Host || back().is_some_and(|port| port.spot == *last)

@@ -17,7 +17,7 @@ use crate::{
 /// The number of updates; the one with the median duration is shown.
 const UPDATES: usize = 21;
 const KEY: &str = "endpoint-spread0";
-const LIMIT: Duration = Duration::from_secs(10);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// For each host, when its watcher got the update: microseconds since the write, sorted.
 pub type SpreadTimes = Vec<u64>;
@@ -62,7 +62,7 @@ pub fn measure(options: Options) -> Outcome<SpreadTimes> {
         listener.take();
         let written = world.now();
         world.timed_put(writer, &table, KEY, &format!("{n:0>100}"))?;
-        world.await_timed("an update seen by all", LIMIT)?;
+        world.await_timed("an update seen by all", WAIT_TIMEOUT)?;
         let mut told: SpreadTimes =
             listener.take().values().map(|at| at.0.saturating_sub(written.0)).collect();
         told.sort_unstable();

@@ -9,7 +9,7 @@ use std::{
 
 use super::Section;
 use crate::{
-    plot::{Axis, Plot, Point, SAMPLE, Style, float, x_of},
+    plot::{Axis, Plot, Point, SYMBOL_WIDTH, Style, float, x_of},
     report::Report,
     trace::{Event, Reader},
     world::fabric::HEADERS,
@@ -211,9 +211,9 @@ impl Timeline {
     fn plot(&self) -> Plot {
         let mut plot = Plot::new();
         for (kind, name) in LEGEND {
-            let left = if kind <= Kind::Cut { 0.0 } else { SAMPLE - 4.0 };
+            let left = if kind <= Kind::Cut { 0.0 } else { SYMBOL_WIDTH - 4.0 };
             plot.legend(name, |plot, (x, y)| {
-                kind.draw(plot, (x + left, y), (SAMPLE, BAR_HEIGHT), "");
+                kind.draw(plot, (x + left, y), (SYMBOL_WIDTH, BAR_HEIGHT), "");
             });
         }
         let top = plot.top;

@@ -54,7 +54,7 @@ fn round_numbers() -> impl DoubleEndedIterator<Item = f64> {
 }
 
 /// Formats a value with as few digits as possible.
-pub(super) fn short(value: f64) -> String {
+pub(super) fn format_compact(value: f64) -> String {
     if value >= 10_000.0 && value % 1_000.0 == 0.0 {
         return format!("{}k", value / 1_000.0);
     }
@@ -67,7 +67,7 @@ mod tests {
 
     #[test]
     fn ticks_are_round() {
-        let ticks = |axis: Axis| axis.ticks.into_iter().map(short).collect::<Vec<_>>().join(" ");
+        let ticks = |axis: Axis| axis.ticks.into_iter().map(format_compact).collect::<Vec<_>>().join(" ");
         assert_eq!(ticks(Axis::from_zero("ms", [3.6])), "0 1 2 3 4");
         assert_eq!(ticks(Axis::from_zero("%", [100.0])), "0 20 40 60 80 100");
         assert_eq!(ticks(Axis::from_zero("s", [0.03])), "0 0.005 0.01 0.015 0.02 0.025 0.03");

@@ -25,7 +25,7 @@ pub(super) const FULL: Scenario = Scenario {
     about: "a subnet is 99 % full; every free address must be allocated before requests are refused",
     nodes: 10,
     tune,
-    run: full,
+    run: run_full,
 };
 
 pub(super) const CROWD: Scenario = Scenario {
@@ -33,7 +33,7 @@ pub(super) const CROWD: Scenario = Scenario {
     about: "many nodes share a 99 % full subnet during crashes, partitions and loss; no duplicates may occur",
     nodes: 25,
     tune,
-    run: crowd,
+    run: run_crowded,
 };
 
 const FAULT_PHASE: Duration = Duration::from_mins(3);
@@ -41,7 +41,7 @@ const FAULT_PHASE: Duration = Duration::from_mins(3);
 const CROWD_FAULT_PHASE: Duration = Duration::from_secs(30);
 /// The cluster size from which the subnet has only one address per host, because every range change is
 /// replicated to every node.
-const CROWDED: usize = 400;
+const LARGE_CLUSTER_HOSTS: usize = 400;
 /// The time allowed to allocate 99 % of the addresses.
 const FILL_TIMEOUT: Duration = Duration::from_mins(10);
 const SETTLE_TIMEOUT: Duration = Duration::from_mins(20);
@@ -63,11 +63,11 @@ fn subnet(world: &World, each: u128) -> Outcome<Space> {
 
 pub(super) fn start(world: &mut World, each: u128) -> Outcome {
     world.start()?;
-    share_out(world, each)
+    distribute_space(world, each)
 }
 
 /// Creates a space and gives every node a part of it.
-fn share_out(world: &mut World, each: u128) -> Outcome {
+fn distribute_space(world: &mut World, each: u128) -> Outcome {
     let space = subnet(world, each)?;
     world.found_space(0, space)?;
     // Long enough for every node to make two attempts to acquire a range.
@@ -141,7 +141,7 @@ fn revive(world: &mut World, host: usize) -> Outcome {
     if world.is_running(host) { Ok(()) } else { world.restart(host, Disk::Kept) }
 }
 
-fn full(world: &mut World) -> Outcome {
+fn run_full(world: &mut World) -> Outcome {
     start(world, 100)?;
     let hosts = world.hosts().len();
     let dynamic = world.numbers.as_ref().map_or(0, |numbers| numbers.space().dynamic());
@@ -183,12 +183,12 @@ fn full(world: &mut World) -> Outcome {
     world.settle(SETTLE_TIMEOUT).map(drop)
 }
 
-fn crowd(world: &mut World) -> Outcome {
+fn run_crowded(world: &mut World) -> Outcome {
     let loss = world.fabric.topology.link.loss;
     // Starts already converged, because joining is not under test here.
     world.start_settled(|_| "net".to_owned())?;
     let hosts = world.hosts().len();
-    share_out(world, if hosts < CROWDED { 4 } else { 1 })?;
+    distribute_space(world, if hosts < LARGE_CLUSTER_HOSTS { 4 } else { 1 })?;
     fill(world, "99 % in use", 2_000)?;
     let end = world.now() + CROWD_FAULT_PHASE;
     while world.now() < end {

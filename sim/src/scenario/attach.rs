@@ -33,7 +33,7 @@ pub(super) const LEAVE: Scenario = Scenario {
 };
 
 const SAMPLES: usize = 200;
-const LIMIT: Duration = Duration::from_secs(10);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Attaches all hosts but the last one; each of them writes a row.
 fn prepare(world: &mut World) -> Outcome<(Table, usize)> {
@@ -49,16 +49,16 @@ fn prepare(world: &mut World) -> Outcome<(Table, usize)> {
 }
 
 /// Detaches a random host other than `joined`, so that it can attach next.
-fn next(world: &mut World, joined: usize) -> Outcome<usize> {
+fn detach_random_host(world: &mut World, joined: usize) -> Outcome<usize> {
     let others = world.hosts().len() - 1;
     let host = (joined + 1 + world.draws.index(others)) % world.hosts().len();
-    rest(world)?;
+    wait_randomly(world)?;
     world.detach(host, "net")?;
-    rest(world)?;
+    wait_randomly(world)?;
     Ok(host)
 }
 
-fn rest(world: &mut World) -> Outcome {
+fn wait_randomly(world: &mut World) -> Outcome {
     world.run_for_between(10_000, 1_000_000)
 }
 
@@ -66,10 +66,10 @@ fn join(world: &mut World) -> Outcome {
     let (table, mut host) = prepare(world)?;
     for _ in 0..SAMPLES {
         world.attach(host, "net")?;
-        let took = world.await_agreement("net", LIMIT)?;
+        let took = world.await_agreement("net", WAIT_TIMEOUT)?;
         world.figures.time("attached and in sync", took);
         world.put(host, &table, "endpoint-0000000", &value(host))?;
-        host = next(world, host)?;
+        host = detach_random_host(world, host)?;
     }
     Ok(())
 }
@@ -79,8 +79,8 @@ fn write(world: &mut World) -> Outcome {
     for n in 0..SAMPLES {
         world.attach(host, "net")?;
         world.timed_put(host, &table, "endpoint-0000000", &value(n))?;
-        world.await_timed("written after joining, seen by all", LIMIT)?;
-        host = next(world, host)?;
+        world.await_timed("written after joining, seen by all", WAIT_TIMEOUT)?;
+        host = detach_random_host(world, host)?;
     }
     Ok(())
 }
@@ -90,24 +90,24 @@ fn leave(world: &mut World) -> Outcome {
     for n in 0..SAMPLES * 2 {
         world.attach(host, "net")?;
         world.timed_put(host, &table, "endpoint-0000000", &value(n))?;
-        world.await_timed("attached, a row seen by all", LIMIT)?;
-        rest(world)?;
+        world.await_timed("attached, a row seen by all", WAIT_TIMEOUT)?;
+        wait_randomly(world)?;
         let joined = host;
         host = (host + 1 + world.draws.index(world.hosts().len() - 1)) % world.hosts().len();
         let row = world.row_of(host, &table, "endpoint-0000000")?;
         if n % 2 == 0 {
             world.detach(host, "net")?;
             world.time_gone_everywhere(&table, &row)?;
-            world.await_timed("rows gone from all views", LIMIT)?;
+            world.await_timed("rows gone from all views", WAIT_TIMEOUT)?;
         } else {
             // The writer still counts the detaching node among those that forward pushes.
             world.put(joined, &table, "endpoint-0000001", &value(n))?;
             world.detach(host, "net")?;
             let row = world.row_of(joined, &table, "endpoint-0000001")?;
             world.time_write(&table, &row, &value(n))?;
-            world.await_timed("written while a node detaches, seen by all", LIMIT)?;
+            world.await_timed("written while a node detaches, seen by all", WAIT_TIMEOUT)?;
         }
-        rest(world)?;
+        wait_randomly(world)?;
     }
     Ok(())
 }

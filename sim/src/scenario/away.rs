@@ -36,7 +36,7 @@ const ADDRESSES_PER_HOST: u128 = 6;
 fn run(world: &mut World) -> Outcome {
     addresses::start(world, ADDRESSES_PER_HOST)?;
     for _ in 0..ROUNDS {
-        let away = draw(world);
+        let away = pick_minority(world);
         for host in &away {
             if world.draws.chance(MILLION / 2) {
                 world.copy_disk(*host);
@@ -48,7 +48,7 @@ fn run(world: &mut World) -> Outcome {
             world.stop(*host, how)?;
         }
         take_over(world, &away)?;
-        come_back(world, &away)?;
+        restart_partitioned(world, &away)?;
     }
     world.heal();
     world.settle(Duration::from_mins(20)).map(drop)
@@ -91,7 +91,7 @@ fn run_roomy(world: &mut World) -> Outcome {
 }
 
 /// Picks one or two random hosts, always a minority.
-fn draw(world: &mut World) -> Vec<usize> {
+fn pick_minority(world: &mut World) -> Vec<usize> {
     let mut hosts: Vec<usize> = (0..world.hosts().len()).collect();
     world.draws.shuffle(&mut hosts);
     hosts.truncate(world.draws.index(2) + 1);
@@ -141,7 +141,7 @@ fn take_over(world: &mut World, away: &[usize]) -> Outcome {
 
 /// Restarts the `away` hosts in a partition, together or separately, and allocates on them before and after
 /// the partition heals.
-fn come_back(world: &mut World, away: &[usize]) -> Outcome {
+fn restart_partitioned(world: &mut World, away: &[usize]) -> Outcome {
     let together = world.draws.chance(MILLION / 2);
     let alone = || away.iter().map(|host| vec![*host]).collect();
     world.partition(&if together { vec![away.to_vec()] } else { alone() });

@@ -26,12 +26,12 @@ pub(super) const CUT: Scenario = Scenario {
 
 const SAMPLES: usize = 200;
 /// How long writes go on after the kill.
-const UNNOTICED: Duration = Duration::from_secs(2);
+const WRITE_PHASE: Duration = Duration::from_secs(2);
 /// The number of cuts, one after the other, with writes during each.
 const CUTS: usize = 20;
-const LIMIT: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-fn some_write(world: &mut World, table: &Table, n: usize) -> Outcome {
+fn write_on_random_host(world: &mut World, table: &Table, n: usize) -> Outcome {
     let hosts = world.running();
     let host = world.draws.pick(&hosts).copied().unwrap_or(0);
     world.timed_put(host, table, &format!("endpoint-{n:07}"), &value(n))
@@ -47,10 +47,10 @@ fn kill(world: &mut World) -> Outcome {
         world.stop(host, Stop::PowerOff)?;
     }
     for n in 0..SAMPLES {
-        some_write(world, &table, n)?;
-        world.run_for(UNNOTICED / u32::try_from(SAMPLES).unwrap_or(1))?;
+        write_on_random_host(world, &table, n)?;
+        world.run_for(WRITE_PHASE / u32::try_from(SAMPLES).unwrap_or(1))?;
     }
-    world.await_timed("written after a kill, seen by all survivors", LIMIT)
+    world.await_timed("written after a kill, seen by all survivors", WAIT_TIMEOUT)
 }
 
 fn cut(world: &mut World) -> Outcome {
@@ -65,10 +65,10 @@ fn cut(world: &mut World) -> Outcome {
         let (from, to) = if round % 2 == 0 { (low, high) } else { (high, low) };
         world.cut(from, to);
         for n in 0..SAMPLES / CUTS {
-            some_write(world, &table, round * SAMPLES / CUTS + n)?;
+            write_on_random_host(world, &table, round * SAMPLES / CUTS + n)?;
             world.run_for_between(1, 400_000)?;
         }
-        world.await_timed("written under a one-way cut, seen by all", LIMIT)?;
+        world.await_timed("written under a one-way cut, seen by all", WAIT_TIMEOUT)?;
         world.heal();
         world.run_for(Duration::from_secs(5))?;
     }

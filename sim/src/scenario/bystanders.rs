@@ -18,7 +18,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
     run,
 };
 
-const SPAN: Duration = Duration::from_mins(10);
+const RUN_TIME: Duration = Duration::from_mins(10);
 /// How long a dead host may be seen as alive. The ring neighbour that must detect the failure may just have
 /// had a fault itself, in which case Lifeguard makes its probe interval up to nine times as long.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(20);
@@ -26,7 +26,7 @@ const DETECTION_TIMEOUT: Duration = Duration::from_secs(20);
 fn run(world: &mut World) -> Outcome {
     start_attached(world)?;
     let healthy = world.hosts().len() / 2;
-    let end = world.now() + SPAN;
+    let end = world.now() + RUN_TIME;
     while world.now() < end {
         let (host, other) = (healthy + world.draws.index(healthy), world.draws.index(healthy));
         inject_fault(world, host, other)?;
@@ -40,8 +40,8 @@ fn run(world: &mut World) -> Outcome {
 fn inject_fault(world: &mut World, host: usize, other: usize) -> Outcome {
     let span = Duration::from_secs(world.draws.between(1, 30));
     match world.draws.below(6) {
-        0 => return gone(world, host, Stop::Kill, span),
-        1 => return gone(world, host, Stop::PowerOff, span),
+        0 => return stop_and_restart(world, host, Stop::Kill, span),
+        1 => return stop_and_restart(world, host, Stop::PowerOff, span),
         2 => world.pause(host, span),
         3 => world.partition(&[vec![host]]),
         4 => world.cut(host, other),
@@ -52,7 +52,7 @@ fn inject_fault(world: &mut World, host: usize, other: usize) -> Outcome {
     world.run_for_between(0, 5_000_000)
 }
 
-fn gone(world: &mut World, host: usize, how: Stop, span: Duration) -> Outcome {
+fn stop_and_restart(world: &mut World, host: usize, how: Stop, span: Duration) -> Outcome {
     world.stop(host, how)?;
     world.await_until("failure detection", DETECTION_TIMEOUT, |world| {
         let id = world.host(host)?.id;

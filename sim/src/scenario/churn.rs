@@ -28,7 +28,7 @@ const KEYS: u64 = 40;
 
 /// The kinds of steps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
+enum StepKind {
     Write,
     Revive,
     Heal,
@@ -51,23 +51,23 @@ enum Kind {
 }
 
 /// Faults, each with the highest weight that it can have in the mix.
-const FAULTS: [(Kind, u64); 16] = [
-    (Kind::Kill, 8),
-    (Kind::Split, 6),
-    (Kind::Cut, 4),
-    (Kind::Flap, 4),
-    (Kind::Clog, 6),
-    (Kind::Bursts, 3),
-    (Kind::Loss, 2),
-    (Kind::Nat, 3),
-    (Kind::Pause, 6),
-    (Kind::Slow, 6),
-    (Kind::Clock, 4),
-    (Kind::Membership, 6),
-    (Kind::Disk, 2),
-    (Kind::Copy, 2),
-    (Kind::Rotate, 2),
-    (Kind::Rolling, 1),
+const FAULTS: [(StepKind, u64); 16] = [
+    (StepKind::Kill, 8),
+    (StepKind::Split, 6),
+    (StepKind::Cut, 4),
+    (StepKind::Flap, 4),
+    (StepKind::Clog, 6),
+    (StepKind::Bursts, 3),
+    (StepKind::Loss, 2),
+    (StepKind::Nat, 3),
+    (StepKind::Pause, 6),
+    (StepKind::Slow, 6),
+    (StepKind::Clock, 4),
+    (StepKind::Membership, 6),
+    (StepKind::Disk, 2),
+    (StepKind::Copy, 2),
+    (StepKind::Rotate, 2),
+    (StepKind::Rolling, 1),
 ];
 
 /// Draws the quality of the links from the seed.
@@ -78,7 +78,7 @@ fn tune(options: &mut Options) {
     options.link.duplicate = up_to(2) * up_to(50_000);
     options.link.reorder = up_to(2) * up_to(100_000);
     options.config.key_retire_after = Duration::from_secs(10);
-    place(options, &mut draws);
+    pick_topology(options, &mut draws);
     if draws.chance(MILLION / 4) {
         // The path has the MTU of a tunnel, and nodes send packets that fit.
         options.link.mtu = draws.index(880) + 620;
@@ -87,7 +87,7 @@ fn tune(options: &mut Options) {
 }
 
 /// Picks a random topology: one or several locations, with slow or fast ports.
-fn place(options: &mut Options, draws: &mut Draws) {
+fn pick_topology(options: &mut Options, draws: &mut Draws) {
     let (seed, nodes) = (options.seed.0, options.nodes);
     let elsewhere = match draws.below(4) {
         0 => Options::multi_zone(seed, nodes),
@@ -110,8 +110,8 @@ fn place(options: &mut Options, draws: &mut Draws) {
 }
 
 /// Draws the faults of this run and their weights from the seed: about two thirds of the kinds.
-fn mix(world: &mut World) -> Vec<(Kind, u64)> {
-    let mut mix = vec![(Kind::Write, 60), (Kind::Revive, 12), (Kind::Heal, 6)];
+fn pick_fault_mix(world: &mut World) -> Vec<(StepKind, u64)> {
+    let mut mix = vec![(StepKind::Write, 60), (StepKind::Revive, 12), (StepKind::Heal, 6)];
     for (kind, most) in FAULTS {
         if world.draws.chance(MILLION / 3 * 2) {
             mix.push((kind, world.draws.between(1, most)));
@@ -123,7 +123,7 @@ fn mix(world: &mut World) -> Vec<(Kind, u64)> {
 
 fn run(world: &mut World) -> Outcome {
     let loss = world.fabric.topology.link.loss;
-    let mix = mix(world);
+    let mix = pick_fault_mix(world);
     world.start()?;
     for host in world.running() {
         for network in NETWORKS {
@@ -157,7 +157,7 @@ fn run(world: &mut World) -> Outcome {
     Ok(())
 }
 
-fn pick(world: &mut World, mix: &[(Kind, u64)]) -> Kind {
+fn pick(world: &mut World, mix: &[(StepKind, u64)]) -> StepKind {
     let mut at = world.draws.below(mix.iter().map(|(_, weight)| weight).sum());
     for (kind, weight) in mix {
         match at.checked_sub(*weight) {
@@ -165,80 +165,80 @@ fn pick(world: &mut World, mix: &[(Kind, u64)]) -> Kind {
             None => return *kind,
         }
     }
-    Kind::Write
+    StepKind::Write
 }
 
 /// Does one random step.
-fn step(world: &mut World, kind: Kind, host: usize) -> Outcome {
+fn step(world: &mut World, kind: StepKind, host: usize) -> Outcome {
     match kind {
-        Kind::Write => return writes(world, host),
-        Kind::Revive => return revive(world, host),
-        Kind::Heal => world.heal(),
-        Kind::Kill => return kill(world, host),
-        Kind::Pause => {
+        StepKind::Write => return write_random_rows(world, host),
+        StepKind::Revive => return revive(world, host),
+        StepKind::Heal => world.heal(),
+        StepKind::Kill => return kill(world, host),
+        StepKind::Pause => {
             let span = world.draws.between(50, 8_000);
             world.pause(host, Duration::from_millis(span));
         }
-        Kind::Slow => {
+        StepKind::Slow => {
             let each = world.draws.below(2) * world.draws.between(100, 20_000);
             world.slow_down(host, Duration::from_micros(each));
         }
-        Kind::Clock => {
+        StepKind::Clock => {
             let by = Duration::from_millis(world.draws.below(30_000));
             let back = world.draws.chance(MILLION / 2);
             world.jump_clock(host, by, back);
             let ppm = world.draws.between(0, 400);
             world.drift_clock(host, i32::try_from(ppm).unwrap_or(0) - 200)?;
         }
-        Kind::Membership => return membership(world, host),
-        Kind::Disk => {
+        StepKind::Membership => return toggle_attachment(world, host),
+        StepKind::Disk => {
             let full = world.draws.chance(MILLION / 2);
             world.stall_disk(host, full);
         }
-        Kind::Copy => world.copy_disk(host),
+        StepKind::Copy => world.copy_disk(host),
         // It is fine if the node refuses because a rotation is under way.
-        Kind::Rotate if world.is_running(host) => {
+        StepKind::Rotate if world.is_running(host) => {
             world.on(host, |node, now| node.rotate(now).is_ok())?;
         }
-        Kind::Rotate => {}
-        Kind::Rolling => return rolling(world),
-        Kind::Split
-        | Kind::Cut
-        | Kind::Flap
-        | Kind::Clog
-        | Kind::Bursts
-        | Kind::Loss
-        | Kind::Nat => links(world, kind, host),
+        StepKind::Rotate => {}
+        StepKind::Rolling => return rolling_restart(world),
+        StepKind::Split
+        | StepKind::Cut
+        | StepKind::Flap
+        | StepKind::Clog
+        | StepKind::Bursts
+        | StepKind::Loss
+        | StepKind::Nat => inject_link_fault(world, kind, host),
     }
     Ok(())
 }
 
 /// Does one random step that concerns links.
-fn links(world: &mut World, kind: Kind, host: usize) {
+fn inject_link_fault(world: &mut World, kind: StepKind, host: usize) {
     let other = world.draws.index(world.hosts().len());
     match kind {
-        Kind::Split => split(world),
-        Kind::Cut if other != host => world.cut(host, other),
-        Kind::Flap if other != host => {
+        StepKind::Split => partition_randomly(world),
+        StepKind::Cut if other != host => world.cut(host, other),
+        StepKind::Flap if other != host => {
             let span = Duration::from_millis(world.draws.between(10, 3_000));
             let times = world.draws.between(2, 10);
             world.flap(host, other, span, u32::try_from(times).unwrap_or(2));
         }
-        Kind::Clog if other != host => {
+        StepKind::Clog if other != host => {
             let span = world.draws.between(10, 5_000);
             world.clog(host, other, Duration::from_millis(span));
         }
-        Kind::Bursts => {
+        StepKind::Bursts => {
             let well = Duration::from_millis(world.draws.between(500, 20_000));
             let bad = Duration::from_millis(world.draws.between(10, 3_000));
             let loss = u32::try_from(world.draws.between(300_000, 1_000_000)).unwrap_or(0);
             world.set_bursts(Some(Bursts { well, bad, loss }));
         }
-        Kind::Loss => {
+        StepKind::Loss => {
             let loss = u32::try_from(world.draws.below(250_000)).unwrap_or(0);
             world.set_loss(loss);
         }
-        Kind::Nat => {
+        StepKind::Nat => {
             let behind = world.draws.chance(MILLION / 2);
             world.set_nat(host, behind);
         }
@@ -247,7 +247,7 @@ fn links(world: &mut World, kind: Kind, host: usize) {
 }
 
 /// Restarts some nodes gracefully, one after the other.
-fn rolling(world: &mut World) -> Outcome {
+fn rolling_restart(world: &mut World) -> Outcome {
     let mut hosts = world.running();
     world.draws.shuffle(&mut hosts);
     for host in hosts.into_iter().take(ROLLING_RESTARTS) {
@@ -262,16 +262,16 @@ fn rolling(world: &mut World) -> Outcome {
     Ok(())
 }
 
-fn some_network(world: &mut World) -> &'static str {
+fn random_network(world: &mut World) -> &'static str {
     world.draws.pick(&NETWORKS).copied().unwrap_or("red")
 }
 
 /// Writes and deletes a few rows on one node; refusals are fine.
-fn writes(world: &mut World, host: usize) -> Outcome {
+fn write_random_rows(world: &mut World, host: usize) -> Outcome {
     if !world.is_running(host) {
         return Ok(());
     }
-    let network = some_network(world);
+    let network = random_network(world);
     let shared = world.draws.chance(MILLION / 2);
     let table = if shared {
         Table::cluster(network, "services")
@@ -322,7 +322,7 @@ fn revive(world: &mut World, host: usize) -> Outcome {
     world.restart(host, disk)
 }
 
-fn split(world: &mut World) {
+fn partition_randomly(world: &mut World) {
     let mut hosts: Vec<usize> = (0..world.hosts().len()).collect();
     world.draws.shuffle(&mut hosts);
     let size = world.draws.index(hosts.len());
@@ -331,11 +331,11 @@ fn split(world: &mut World) {
 }
 
 /// Attaches a node to a network, or detaches it.
-fn membership(world: &mut World, host: usize) -> Outcome {
+fn toggle_attachment(world: &mut World, host: usize) -> Outcome {
     if !world.is_running(host) {
         return Ok(());
     }
-    let network = some_network(world);
+    let network = random_network(world);
     let name = world.name(network)?;
     let attached = world.network_info(host, &name).is_some();
     let starting = world.node(host).is_none_or(|node| node.info().member.generation.0 == 0);

@@ -17,7 +17,7 @@ pub(super) const AHEAD: Scenario = Scenario {
     about: "the first node's clock is ahead, then corrected; rows must spread, and tokens and keys expire on time",
     nodes: 4,
     tune: untuned,
-    run: ahead,
+    run: run_clock_ahead,
 };
 
 pub(super) const JUMPS: Scenario = Scenario {
@@ -25,20 +25,20 @@ pub(super) const JUMPS: Scenario = Scenario {
     about: "clocks jump by up to 300 days during joins and restarts; all nodes must show the last write",
     nodes: 4,
     tune: untuned,
-    run: jumps,
+    run: run_clock_jumps,
 };
 
 const ROWS: usize = 100;
 const ROUNDS: usize = 12;
 const SETTLE_TIMEOUT: Duration = Duration::from_mins(2);
 
-fn leap(world: &mut World) -> Duration {
+fn random_jump(world: &mut World) -> Duration {
     let most = if world.draws.chance(MILLION / 2) { 12 } else { 300 * 24 };
     Duration::from_hours(world.draws.between(1, most))
 }
 
-fn ahead(world: &mut World) -> Outcome {
-    let (table, by) = (Table::cluster("net", "services"), leap(world));
+fn run_clock_ahead(world: &mut World) -> Outcome {
+    let (table, by) = (Table::cluster("net", "services"), random_jump(world));
     world.jump_clock(0, by, false);
     world.start_some(1)?;
     world.attach(0, "net")?;
@@ -68,7 +68,7 @@ fn ahead(world: &mut World) -> Outcome {
     Ok(())
 }
 
-fn jumps(world: &mut World) -> Outcome {
+fn run_clock_jumps(world: &mut World) -> Outcome {
     let table = Table::cluster("net", "services");
     // With only two clocks, no majority can identify the wrong one.
     world.start_some(2)?;
@@ -78,7 +78,7 @@ fn jumps(world: &mut World) -> Outcome {
     world.settle(SETTLE_TIMEOUT)?;
     let mut hosts = 2;
     for round in 0..ROUNDS {
-        let (host, by) = (world.draws.index(hosts), leap(world));
+        let (host, by) = (world.draws.index(hosts), random_jump(world));
         let back = world.draws.chance(MILLION / 2);
         world.jump_clock(host, by, back);
         if world.draws.chance(MILLION / 3) {

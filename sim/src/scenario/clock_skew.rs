@@ -39,7 +39,7 @@ fn skew(world: &mut World) -> Outcome {
         let ppm = i32::try_from(world.draws.below(400)).unwrap_or(0) - 200;
         world.drift_clock(host, ppm)?;
     }
-    replace_each_other(world, |world, n| {
+    overwrite_in_turn(world, |world, n| {
         if n % 20 == 19 {
             let host = world.draws.index(world.hosts().len());
             let by = Duration::from_millis(world.draws.below(10_000));
@@ -54,11 +54,11 @@ fn off(world: &mut World) -> Outcome {
     let off = Duration::from_secs(world.draws.between(90, 1800));
     let back = world.draws.chance(MILLION / 2);
     world.jump_clock(host, off, back);
-    replace_each_other(world, |_, _| {})
+    overwrite_in_turn(world, |_, _| {})
 }
 
 /// Random nodes write to a few keys; each write must be visible everywhere before the next one.
-fn replace_each_other(world: &mut World, between: impl Fn(&mut World, usize)) -> Outcome {
+fn overwrite_in_turn(world: &mut World, between: impl Fn(&mut World, usize)) -> Outcome {
     let table = Table::cluster("net", "services");
     start_attached(world)?;
     for n in 0..WRITES {

@@ -17,7 +17,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
 };
 
 /// How long all nodes are down: too short for a key rotation to become due, which would take longer.
-const OFF: Duration = Duration::from_hours(1);
+const DOWNTIME: Duration = Duration::from_hours(1);
 const ROWS: usize = 4;
 
 fn run(world: &mut World) -> Outcome {
@@ -34,7 +34,7 @@ fn run(world: &mut World) -> Outcome {
     for host in &hosts {
         world.stop(*host, Stop::PowerOff)?;
     }
-    world.run_for(OFF)?;
+    world.run_for(DOWNTIME)?;
     for host in &hosts {
         world.restart(*host, Disk::Kept)?;
     }

@@ -76,9 +76,9 @@ struct Workload {
 
 struct Hosts {
     daemons: Vec<Daemon>,
-    places: Vec<Workload>,
+    workloads: Vec<Workload>,
     events: Events,
-    cut_off: Option<usize>,
+    isolated_host: Option<usize>,
     /// The services that currently exist.
     services: Vec<&'static str>,
 }
@@ -108,7 +108,7 @@ fn run(world: &mut World) -> Outcome {
             hosts.await_invariants(world)?;
         }
     }
-    if let Some(host) = hosts.cut_off.take() {
+    if let Some(host) = hosts.isolated_host.take() {
         world.note(format_args!("step      n{host} is joined again"));
         world.heal();
     }
@@ -120,24 +120,24 @@ impl Hosts {
     fn new(nodes: &[NodeId], events: Events) -> Self {
         let all = nodes.iter().enumerate().map(|(host, node)| Daemon::new(host, *node));
         let mut daemons: Vec<Daemon> = all.collect();
-        let (count, mut places) = (daemons.len(), Vec::new());
+        let (count, mut workloads) = (daemons.len(), Vec::new());
         for (number, host) in (0..=CONTAINERS).flat_map(|_| 0..count).enumerate() {
             let sandbox = if number < count { HOST.into() } else { format!("c{number}") };
             if let Some(daemon) = daemons.get_mut(host).filter(|_| number >= count) {
                 daemon.add_sandbox(&sandbox);
             }
-            places.push(Workload {
+            workloads.push(Workload {
                 host,
                 number: u8::try_from(number).unwrap_or(u8::MAX),
                 sandbox,
             });
         }
-        Self { daemons, places, events, cut_off: None, services: Vec::new() }
+        Self { daemons, workloads, events, isolated_host: None, services: Vec::new() }
     }
 
     /// Performs one random action or fault.
     fn step(&mut self, world: &mut World) -> Outcome {
-        let Some(place) = world.draws.pick(&self.places).cloned() else { return Ok(()) };
+        let Some(place) = world.draws.pick(&self.workloads).cloned() else { return Ok(()) };
         let (network, how) = random_attachment(world, &place);
         match world.draws.below(20) {
             0..10 => self.toggle(world, &place, network, how),
@@ -151,14 +151,14 @@ impl Hosts {
                 self.restart(world, place.host, Stop::Kill)?;
             }
             15 => self.restart(world, place.host, Stop::Terminate)?,
-            16 | 17 if self.cut_off.take().is_some() => {
+            16 | 17 if self.isolated_host.take().is_some() => {
                 world.note(format_args!("step      all are joined again"));
                 world.heal();
             }
             16 | 17 => {
                 world.note(format_args!("step      n{} is cut off", place.host));
                 world.partition(&[vec![place.host]]);
-                self.cut_off = Some(place.host);
+                self.isolated_host = Some(place.host);
             }
             _ => {
                 let (service, ..) = *world.draws.pick(&PUBLISHED).unwrap_or(&PUBLISHED[0]);
@@ -202,7 +202,7 @@ impl Hosts {
         let found = (0_u8..).zip(PUBLISHED).find(|(_, (name, ..))| *name == service);
         let Some((number, (_, network, bind, published))) = found else { return Ok(()) };
         let is_there = self.services.contains(&service);
-        let host = usize::from(self.cut_off == Some(0));
+        let host = usize::from(self.isolated_host == Some(0));
         let bind = bind.parse().ok();
         let (protocol, mode) = (Protocol::Tcp, PublishMode::Ingress);
         let record = ServiceRecord {
@@ -239,10 +239,10 @@ impl Hosts {
         for (host, daemon) in self.daemons.iter_mut().enumerate() {
             let is_isolated = world.node(host).is_none_or(Node::is_isolated);
             daemon
-                .follow(is_isolated)
+                .reconcile(is_isolated)
                 .map_err(|what| world.broken(laws::NAME, format!("n{host}: {what}")))?;
             if world.is_running(host) {
-                daemon.tell(world)?;
+                daemon.publish_rows(world)?;
             }
         }
         Ok(())

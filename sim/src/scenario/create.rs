@@ -34,7 +34,7 @@ pub(super) const DELETE: Scenario = Scenario {
 
 const SAMPLES: usize = 200;
 /// The number of rows that are updated in turn.
-const UPDATED: usize = 20;
+const UPDATED_ROWS: usize = 20;
 /// The common prefix of all written values, used to count payload copies on the wire.
 const MARKER: [u8; 90] = [b'0'; 90];
 
@@ -64,12 +64,12 @@ fn update(world: &mut World) -> Outcome {
     let table = Table::owner("net", "endpoints");
     start_attached(world)?;
     let hosts = world.hosts().len();
-    for n in 0..UPDATED {
+    for n in 0..UPDATED_ROWS {
         world.put(n % hosts, &table, &format!("endpoint-{n:07}"), "before")?;
     }
     world.settle(Duration::from_secs(30))?;
     for n in 0..SAMPLES {
-        let row = n % UPDATED;
+        let row = n % UPDATED_ROWS;
         world.timed_put(row % hosts, &table, &format!("endpoint-{row:07}"), &value(n))?;
         world.await_timed("one update seen by all", Duration::from_secs(10))?;
         pause(world)?;

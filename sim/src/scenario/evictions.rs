@@ -35,7 +35,7 @@ const FOUNDER: usize = 0;
 const STEPS: u32 = 60;
 const SETTLE_TIMEOUT: Duration = Duration::from_mins(3);
 /// Longer than any run, so that an evicted node's view of the membership is never checked.
-pub(super) const EVER: Duration = Duration::from_hours(24);
+pub(super) const WHOLE_RUN: Duration = Duration::from_hours(24);
 
 pub(super) fn tune(options: &mut Options) {
     let mut draws = options.seed.stream("evictions", 0);
@@ -55,13 +55,13 @@ fn run(world: &mut World) -> Outcome {
     world.draws.shuffle(&mut others);
     let liars = others.split_off(others.len() - 1 - world.draws.index(2));
     for liar in &liars {
-        let until = world.now() + EVER;
-        world.disturb(*liar, until);
+        let until = world.now() + WHOLE_RUN;
+        world.mark_disturbed(*liar, until);
         world.sabotage(*liar, Sabotage::Lies);
     }
-    run_attacks(world, &liars, &others, lie)?;
+    run_attacks(world, &liars, &others, attack)?;
     evict(world, &liars)?;
-    run_attacks(world, &liars, &others, lie)?;
+    run_attacks(world, &liars, &others, attack)?;
 
     world.heal();
     world.set_loss(loss);
@@ -73,12 +73,12 @@ fn run(world: &mut World) -> Outcome {
     // The attacks continue while the honest nodes converge.
     for _ in 0..STEPS / 2 {
         let liar = world.draws.pick(&liars).copied().unwrap_or(1);
-        lie(world, liar)?;
+        attack(world, liar)?;
         world.run_for(Duration::from_secs(1))?;
     }
     others.push(FOUNDER);
     let took = world.await_until("eviction", SETTLE_TIMEOUT, |world| {
-        others.iter().find_map(|host| unfinished(world, *host, &liars, &others))
+        others.iter().find_map(|host| find_eviction_error(world, *host, &liars, &others))
     })?;
     world.figures.time("faults over, evicted everywhere", took);
     for liar in &liars {
@@ -88,7 +88,7 @@ fn run(world: &mut World) -> Outcome {
 }
 
 /// Describes where a remaining node's view of the evicted and honest nodes is still wrong.
-fn unfinished(world: &World, host: usize, liars: &[usize], others: &[usize]) -> Option<String> {
+fn find_eviction_error(world: &World, host: usize, liars: &[usize], others: &[usize]) -> Option<String> {
     let Some(node) = world.node(host) else { return Some(format!("n{host} does not run")) };
     let state = |of: usize| {
         let id = world.host(of)?.id;
@@ -128,7 +128,7 @@ pub(super) fn run_attacks(
     world: &mut World,
     liars: &[usize],
     others: &[usize],
-    mut lie: impl FnMut(&mut World, usize) -> Outcome,
+    mut attack: impl FnMut(&mut World, usize) -> Outcome,
 ) -> Outcome {
     for _ in 0..STEPS {
         let liar = world.draws.pick(liars).copied().unwrap_or(1);
@@ -152,7 +152,7 @@ pub(super) fn run_attacks(
                 // It is fine if a rotation is under way.
                 world.on(other, |node, now| node.rotate(now).is_ok())?;
             }
-            _ => lie(world, liar)?,
+            _ => attack(world, liar)?,
         }
         world.run_for_between(0, 900_000)?;
     }
@@ -160,7 +160,7 @@ pub(super) fn run_attacks(
 }
 
 /// Attempts one attack, ignoring whether the attacker's own node accepts it.
-fn lie(world: &mut World, liar: usize) -> Outcome {
+fn attack(world: &mut World, liar: usize) -> Outcome {
     if !world.is_running(liar) {
         return Ok(());
     }

@@ -27,7 +27,7 @@ pub(super) const MANY: Scenario = Scenario {
 const UPDATES: usize = 100;
 /// The writer's clock error: too large for other nodes to accept its timestamps, but small enough to elapse
 /// during the run.
-const AHEAD: Duration = Duration::from_mins(2);
+const CLOCK_ERROR: Duration = Duration::from_mins(2);
 
 fn run(world: &mut World, keys: usize) -> Outcome {
     let table = Table::cluster("net", "services");
@@ -39,7 +39,7 @@ fn run(world: &mut World, keys: usize) -> Outcome {
     world.settle(Duration::from_secs(30))?;
 
     // Writes before probes can tell the node that its clock is wrong.
-    world.jump_clock(1, AHEAD, false);
+    world.jump_clock(1, CLOCK_ERROR, false);
     for n in 0..keys {
         world.put(1, &table, &format!("service-{n}"), "from the future")?;
     }
@@ -60,7 +60,7 @@ fn run(world: &mut World, keys: usize) -> Outcome {
     first_unseen?;
 
     // The write must still be replaceable after its timestamp has passed.
-    world.run_for(AHEAD + Duration::from_secs(10))?;
+    world.run_for(CLOCK_ERROR + Duration::from_secs(10))?;
     world.settle(Duration::from_mins(1))?;
     for n in 0..keys {
         world.timed_put(2, &table, &format!("service-{n}"), "after")?;

@@ -18,7 +18,7 @@ use netdb_gossip_core::{
 
 use super::{
     Scenario,
-    evictions::{self, EVER},
+    evictions::{self, WHOLE_RUN},
     value,
 };
 use crate::{
@@ -39,8 +39,8 @@ pub(super) const SCENARIO: Scenario = Scenario {
 const NAME: &str = "forgeries";
 const NETWORK: &str = "net";
 /// The key of a row that each honest host publishes and never deletes.
-const STABLE: &str = "stable";
-const FORGED: &[u8] = b"forged";
+const STABLE_KEY: &str = "stable";
+const FORGED_VALUE: &[u8] = b"forged";
 const STEPS: usize = 150;
 const SETTLE_TIMEOUT: Duration = Duration::from_mins(3);
 
@@ -50,9 +50,9 @@ fn tune(options: &mut Options) {
 }
 
 /// Checks that no honest host ever sees the effect of a forgery.
-struct Unharmed;
+struct NoForgeryVisible;
 
-impl Check for Unharmed {
+impl Check for NoForgeryVisible {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -60,12 +60,12 @@ impl Check for Unharmed {
     fn event(&mut self, host: usize, event: &Event) -> Verdict {
         match &event.kind {
             EventKind::Created { new } | EventKind::Updated { new, .. }
-                if new.value() == FORGED =>
+                if new.value() == FORGED_VALUE =>
             {
                 Err(format!("n{host} shows the forged write {}", new.dot))
             }
             EventKind::Deleted { old, reason: DeleteReason::Deleted | DeleteReason::OwnerLeft }
-                if old.key() == STABLE.as_bytes() && event.owner_state != OwnerState::Failed =>
+                if old.key() == STABLE_KEY.as_bytes() && event.owner_state != OwnerState::Failed =>
             {
                 Err(format!("n{host} has lost the write {}, which nobody deleted", old.dot))
             }
@@ -83,7 +83,7 @@ impl Check for Unharmed {
     }
 }
 
-struct Cast {
+struct Participants {
     table: Table,
     liars: Vec<usize>,
     /// The generation that each honest host started with.
@@ -95,23 +95,23 @@ struct Cast {
 fn run(world: &mut World) -> Outcome {
     let loss = world.fabric.topology.link.loss;
     super::start_attached(world)?;
-    world.add_check(Box::new(Unharmed));
+    world.add_check(Box::new(NoForgeryVisible));
     let mut honest: Vec<usize> = (1..world.hosts().len()).collect();
     world.draws.shuffle(&mut honest);
     let liars = honest.split_off(honest.len() - world.hosts().len() / 4);
     let table = Table::owner(NETWORK, "endpoints");
-    let mut cast = Cast { table, liars, honest: BTreeMap::new(), seen: Vec::new() };
+    let mut cast = Participants { table, liars, honest: BTreeMap::new(), seen: Vec::new() };
     for host in honest.into_iter().chain([0]) {
         publish(world, &mut cast, host)?;
     }
     for liar in &cast.liars {
-        let until = world.now() + EVER;
-        world.disturb(*liar, until);
+        let until = world.now() + WHOLE_RUN;
+        world.mark_disturbed(*liar, until);
         world.sabotage(*liar, Sabotage::Forges);
     }
     for step in 0..STEPS {
         if world.draws.chance(MILLION / 2) {
-            lie(world, &mut cast)?;
+            attack(world, &mut cast)?;
         } else {
             honest_step(world, &mut cast, step)?;
         }
@@ -121,11 +121,11 @@ fn run(world: &mut World) -> Outcome {
     world.set_loss(loss);
     // The attacks continue while the honest nodes converge.
     let begun = world.now();
-    while let Some(what) = wrong(world, &cast) {
+    while let Some(what) = find_view_error(world, &cast) {
         if world.now() > begun + SETTLE_TIMEOUT {
             return Err(world.broken(NAME, what));
         }
-        lie(world, &mut cast)?;
+        attack(world, &mut cast)?;
         world.run_for(Duration::from_secs(1))?;
     }
     world.figures.time("faults over, honest hosts agree", world.now().since(begun));
@@ -137,15 +137,15 @@ fn run(world: &mut World) -> Outcome {
 }
 
 /// Has a host write its stable row, as at each start.
-fn publish(world: &mut World, cast: &mut Cast, host: usize) -> Outcome {
+fn publish(world: &mut World, cast: &mut Participants, host: usize) -> Outcome {
     world.await_ready(host)?;
-    world.put(host, &cast.table, STABLE, &value(host))?;
+    world.put(host, &cast.table, STABLE_KEY, &value(host))?;
     cast.honest.insert(host, world.on(host, |node, _| node.info().member.generation)?);
     world.mark_complete(host, NETWORK)
 }
 
 /// Applies one random action or fault to an honest host.
-fn honest_step(world: &mut World, cast: &mut Cast, step: usize) -> Outcome {
+fn honest_step(world: &mut World, cast: &mut Participants, step: usize) -> Outcome {
     let mut honest: Vec<usize> = cast.honest.keys().copied().collect();
     world.draws.shuffle(&mut honest);
     let (host, key) = (honest.first().copied().unwrap_or(0), world.draws.below(3).to_string());
@@ -170,7 +170,7 @@ fn honest_step(world: &mut World, cast: &mut Cast, step: usize) -> Outcome {
 }
 
 /// Describes an error in one honest host's view of another.
-fn wrong(world: &World, cast: &Cast) -> Option<String> {
+fn find_view_error(world: &World, cast: &Participants) -> Option<String> {
     let network = world.name(NETWORK).ok()?;
     let rows_of = |host: usize, owner: NodeId| {
         let rows = world.rows_of(host, &network).into_values();
@@ -199,7 +199,7 @@ fn wrong(world: &World, cast: &Cast) -> Option<String> {
 }
 
 /// Makes one attack on a write of an honest host.
-fn lie(world: &mut World, cast: &mut Cast) -> Outcome {
+fn attack(world: &mut World, cast: &mut Participants) -> Outcome {
     let liar = world.draws.pick(&cast.liars).copied().unwrap_or(1);
     let network = if world.draws.chance(MILLION / 3) { CLUSTER_NETWORK } else { NETWORK };
     let network = world.name(network)?;
@@ -278,7 +278,7 @@ fn forge(liar: &Node, (network, real): (&Name, &Entry), variant: u64, now: Now) 
             (record.status, record.member.generation) = (NodeStatus::Left, dot.writer.generation);
             records::encode(&record)
         }
-        _ => FORGED.to_vec(),
+        _ => FORGED_VALUE.to_vec(),
     };
     let forged = Arc::new(Entry::new(real.row.clone(), dot, now.wall.0, Some(value.into())));
     if variant.is_multiple_of(2) {

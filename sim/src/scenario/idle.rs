@@ -16,15 +16,15 @@ pub(super) const SCENARIO: Scenario = Scenario {
     },
 };
 
-const SPAN: Duration = Duration::from_mins(5);
+const RUN_TIME: Duration = Duration::from_mins(5);
 
 /// Measures what an idle world sends.
 pub(super) fn measure(world: &mut World) -> Outcome {
     world.run_for(Duration::from_mins(1))?;
     let before = world.bytes_sent();
-    world.run_for(SPAN)?;
+    world.run_for(RUN_TIME)?;
     let sent = world.bytes_sent() - before;
-    let per_node = sent / SPAN.as_secs() / world.hosts().len() as u64;
+    let per_node = sent / RUN_TIME.as_secs() / world.hosts().len() as u64;
     world.figures.number("idle bytes per second and node", per_node);
     Ok(())
 }

@@ -33,12 +33,12 @@ fn run(world: &mut World) -> Outcome {
     for _ in 0..3 {
         let victim = world.draws.index(world.hosts().len());
         world.run_for_between(0, 1_000_000)?;
-        once(world, &table, victim)?;
+        kill_and_restart(world, &table, victim)?;
     }
     Ok(())
 }
 
-fn once(world: &mut World, table: &Table, victim: usize) -> Outcome {
+fn kill_and_restart(world: &mut World, table: &Table, victim: usize) -> Outcome {
     let row = world.row_of(victim, table, &format!("{victim}-0"))?;
     let Some(id) = world.host(victim).map(|host| host.id) else { return Ok(()) };
     world.stop(victim, Stop::PowerOff)?;

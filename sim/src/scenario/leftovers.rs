@@ -19,14 +19,14 @@ pub(super) const SCENARIO: Scenario = Scenario {
 const TOMBSTONE_LIFE: Duration = Duration::from_secs(10);
 const SETTLE_TIMEOUT: Duration = Duration::from_mins(1);
 /// The name prefix of everything that the scenario deletes.
-const GONE: &str = "short-lived";
+const DELETED_PREFIX: &str = "short-lived";
 
 fn run(world: &mut World) -> Outcome {
     let table = Table::cluster("net", "jobs");
     start_attached(world)?;
     for host in 0..3 {
         for n in 0..10 {
-            let name = format!("{GONE}-{host}-{n}");
+            let name = format!("{DELETED_PREFIX}-{host}-{n}");
             world.attach(host, &name)?;
             world.put(host, &table, &name, "runs")?;
             world.delete(host, &table, &name)?;
@@ -42,7 +42,7 @@ fn run(world: &mut World) -> Outcome {
         world.running().into_iter().find_map(|host| {
             let disk = world.fabric.disk(host);
             let keys = disk.iter().map(|(key, _)| String::from_utf8_lossy(key));
-            let count = keys.filter(|key| key.contains(GONE)).count();
+            let count = keys.filter(|key| key.contains(DELETED_PREFIX)).count();
             (count > 0).then(|| format!("n{host} stores {count} rows and networks that are gone"))
         })
     };

@@ -16,7 +16,7 @@ pub(super) const MINORITY: Scenario = Scenario {
     about: "a minority is disconnected until it expires; it must keep allocating, and reconnect later",
     nodes: 5,
     tune,
-    run: minority,
+    run: run_minority,
 };
 
 pub(super) const MOVED: Scenario = Scenario {
@@ -24,21 +24,21 @@ pub(super) const MOVED: Scenario = Scenario {
     about: "a host receives addresses and is disconnected while all others restart; no duplicates may occur",
     nodes: 4,
     tune,
-    run: moved,
+    run: run_moved_address,
 };
 
 const RETENTION: Duration = Duration::from_mins(1);
-const GIVEN_UP: Duration = Duration::from_mins(8);
+const MEMBER_EXPIRY: Duration = Duration::from_mins(8);
 /// Few addresses per host, so that they can be used up.
 const ADDRESSES_PER_HOST: u128 = 4;
 
 fn tune(options: &mut Options) {
     let config = &mut options.config;
     (config.purge_failed_after, config.gossip.forget_down_after) = (RETENTION, RETENTION);
-    (config.give_up_after, config.key_rotation) = (Some(GIVEN_UP), Some(RETENTION * 3));
+    (config.give_up_after, config.key_rotation) = (Some(MEMBER_EXPIRY), Some(RETENTION * 3));
 }
 
-fn minority(world: &mut World) -> Outcome {
+fn run_minority(world: &mut World) -> Outcome {
     addresses::start(world, ADDRESSES_PER_HOST)?;
     for restarts in [false, true] {
         let mut few = world.running();
@@ -56,19 +56,19 @@ fn minority(world: &mut World) -> Outcome {
         if restarts {
             restart_all(world, &few)?;
         }
-        if use_up(world, &few)? == 0 {
+        if exhaust_addresses(world, &few)? == 0 {
             return Err(world.broken("share", "a minority got no address"));
         }
         release_all(world)?;
-        world.run_for(GIVEN_UP)?;
+        world.run_for(MEMBER_EXPIRY)?;
         world.mark_outdated(&few);
-        let (used, all) = (use_up(world, &most)?, ADDRESSES_PER_HOST * world.hosts().len() as u128);
+        let (used, all) = (exhaust_addresses(world, &most)?, ADDRESSES_PER_HOST * world.hosts().len() as u128);
         if used as u128 != all {
             return Err(world.broken("takeover", format!("the majority got {used} of {all}")));
         }
-        use_up(world, &few)?;
+        exhaust_addresses(world, &few)?;
         world.heal();
-        use_up(world, &few)?;
+        exhaust_addresses(world, &few)?;
         world.settle(Duration::from_mins(2))?;
         world.end_duplicates()?;
         release_all(world)?;
@@ -77,7 +77,7 @@ fn minority(world: &mut World) -> Outcome {
     Ok(())
 }
 
-fn moved(world: &mut World) -> Outcome {
+fn run_moved_address(world: &mut World) -> Outcome {
     addresses::start(world, ADDRESSES_PER_HOST)?;
     for (old, new, is_down) in [(0, 1, false), (2, 3, true)] {
         world.take_number(old, Wish::Any)?;
@@ -95,7 +95,7 @@ fn moved(world: &mut World) -> Outcome {
             restart_all(world, &others)?;
         }
         world.run_for(RETENTION * 3)?;
-        use_up(world, &others)?;
+        exhaust_addresses(world, &others)?;
         world.heal();
         world.await_until("transfer", Duration::from_mins(3), |world| {
             let holder = world.host(old)?.ring()?.holder_of(n).and_then(|id| world.index_of(id));
@@ -113,7 +113,7 @@ fn restart_all(world: &mut World, hosts: &[usize]) -> Outcome {
 }
 
 /// Requests more addresses on `hosts` than exist. Returns how many the hosts then use.
-fn use_up(world: &mut World, hosts: &[usize]) -> Outcome<usize> {
+fn exhaust_addresses(world: &mut World, hosts: &[usize]) -> Outcome<usize> {
     let asks = usize::try_from(ADDRESSES_PER_HOST).unwrap_or(0) * world.hosts().len() * 2;
     for host in hosts.iter().cycle().take(asks) {
         world.take_number(*host, Wish::Any)?;

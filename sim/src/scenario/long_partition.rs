@@ -77,7 +77,7 @@ fn run(world: &mut World) -> Outcome {
     world.figures.time("healed, all agree", took);
 
     let gone = ["deleted-here", "deleted-both", "passing"];
-    let revived = revived(world, &table, &gone)?;
+    let revived = count_resurrected(world, &table, &gone)?;
     world.figures.number("deleted rows alive again", revived);
     for case in gone {
         (0..KEYS).try_for_each(|n| world.expect_row(there, &table, &key(case, n), false))?;
@@ -96,7 +96,7 @@ fn run(world: &mut World) -> Outcome {
 }
 
 /// Counts the rows of these cases that any host shows.
-fn revived(world: &World, table: &Table, cases: &[&str]) -> Outcome<u64> {
+fn count_resurrected(world: &World, table: &Table, cases: &[&str]) -> Outcome<u64> {
     let network = world.name("net")?;
     let mut alive = BTreeSet::new();
     for host in world.running() {

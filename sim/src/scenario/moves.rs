@@ -44,7 +44,7 @@ const SETTLE_TIMEOUT: Duration = Duration::from_mins(3);
 const RELEASE_INTERVAL: Duration = Duration::from_millis(50);
 const ENDPOINTS: u8 = 30;
 const NETWORK: &str = "net";
-const ID: NetworkId = NetworkId([7; 16]);
+const NETWORK_ID: NetworkId = NetworkId([7; 16]);
 /// The name of the network's VXLAN device.
 const TUNNEL: &str = "vxlan0";
 
@@ -56,10 +56,10 @@ fn tune(options: &mut Options) {
 
 /// The endpoints on each host's disk: how often each has moved, and whether its row is published.
 #[derive(Default)]
-struct Hosts(Vec<BTreeMap<u8, Local>>);
+struct Hosts(Vec<BTreeMap<u8, LocalEndpoint>>);
 
 #[derive(Clone, Copy)]
-struct Local {
+struct LocalEndpoint {
     moves: u32,
     published: bool,
 }
@@ -72,7 +72,7 @@ fn run(world: &mut World) -> Outcome {
     let mut hosts = Hosts(vec![BTreeMap::new(); world.hosts().len()]);
     for n in 0..ENDPOINTS {
         let host = world.draws.index(world.hosts().len());
-        hosts.has(host, n, 0);
+        hosts.add_endpoint(host, n, 0);
     }
     hosts.publish(world)?;
     let end = world.now() + FAULT_PHASE;
@@ -81,7 +81,7 @@ fn run(world: &mut World) -> Outcome {
         step(world, &mut hosts, host)?;
         world.run_for_between(0, 199_999)?;
         hosts.publish(world)?;
-        hosts.give_up(world)?;
+        hosts.release_moved(world)?;
     }
     world.heal();
     world.set_loss(loss);
@@ -97,7 +97,7 @@ fn run(world: &mut World) -> Outcome {
         }
         world.run_for(RELEASE_INTERVAL)?;
         hosts.publish(world)?;
-        hosts.give_up(world)?;
+        hosts.release_moved(world)?;
     }
     world.settle(SETTLE_TIMEOUT)?;
     let took = world.now().since(since);
@@ -163,7 +163,7 @@ fn record(world: &World, n: u8, host: usize, moves: u32) -> Outcome<EndpointReco
     let net = format!("{}/24", address(n));
     let net = net.parse().map_err(|_| world.broken("script", format!("{net} is no prefix")))?;
     Ok(EndpointRecord {
-        network: ID,
+        network: NETWORK_ID,
         name: world.name(&format!("e{n}"))?,
         aliases: Vec::new(),
         addresses: vec![net],
@@ -194,13 +194,13 @@ fn node_of(world: &World, host: usize) -> NodeId {
 }
 
 impl Hosts {
-    fn has(&mut self, host: usize, n: u8, moves: u32) {
+    fn add_endpoint(&mut self, host: usize, n: u8, moves: u32) {
         if let Some(locals) = self.0.get_mut(host) {
-            locals.insert(n, Local { moves, published: false });
+            locals.insert(n, LocalEndpoint { moves, published: false });
         }
     }
 
-    fn of(&self, host: usize) -> BTreeMap<u8, Local> {
+    fn endpoints_on(&self, host: usize) -> BTreeMap<u8, LocalEndpoint> {
         self.0.get(host).cloned().unwrap_or_default()
     }
 
@@ -214,8 +214,8 @@ impl Hosts {
         let rows = view(world, host)?;
         let elsewhere = rows.iter().filter(|((owner, of), _)| *of == id(n) && *owner != me);
         let latest = elsewhere.map(|(_, (_, record))| record.moves).max();
-        if let Some(moves) = latest.filter(|_| !self.of(host).contains_key(&n)) {
-            self.has(host, n, moves + 1);
+        if let Some(moves) = latest.filter(|_| !self.endpoints_on(host).contains_key(&n)) {
+            self.add_endpoint(host, n, moves + 1);
         }
         Ok(())
     }
@@ -226,7 +226,7 @@ impl Hosts {
         for host in world.running() {
             let mut all = true;
             let mut news = false;
-            for (n, local) in self.of(host).into_iter().filter(|(_, local)| !local.published) {
+            for (n, local) in self.endpoints_on(host).into_iter().filter(|(_, local)| !local.published) {
                 let value = written(&record(world, n, host, local.moves)?);
                 let operation = netdb_core::node::Operation::Upsert;
                 // A starting node refuses writes for a moment.
@@ -244,18 +244,18 @@ impl Hosts {
     }
 
     /// The endpoints of this host that have moved to another host by now.
-    fn moved(&self, world: &World, host: usize) -> Outcome<BTreeSet<u8>> {
+    fn moved_endpoints(&self, world: &World, host: usize) -> Outcome<BTreeSet<u8>> {
         let rows = view(world, host)?;
-        let own = self.of(host).into_iter().map(|(n, local)| (id(n), local.moves)).collect();
+        let own = self.endpoints_on(host).into_iter().map(|(n, local)| (id(n), local.moves)).collect();
         let records = rows.iter().map(|(holder, (_, record))| (holder, record));
         let moved = moved_away(records, node_of(world, host), &own);
         Ok(moved.keys().filter_map(|EndpointId(bytes)| bytes.first().copied()).collect())
     }
 
-    fn give_up(&mut self, world: &mut World) -> Outcome {
+    fn release_moved(&mut self, world: &mut World) -> Outcome {
         let table = Table::owner(NETWORK, "endpoints");
         for host in world.running() {
-            for n in self.moved(world, host)? {
+            for n in self.moved_endpoints(world, host)? {
                 world.try_delete(host, &table, &key(n))?;
                 if let Some(locals) = self.0.get_mut(host) {
                     locals.remove(&n);
@@ -267,8 +267,8 @@ impl Hosts {
 
     fn is_busy(&self, world: &World) -> bool {
         world.running().into_iter().any(|host| {
-            let out = self.of(host).values().all(|local| local.published);
-            !out || self.moved(world, host).is_ok_and(|moved| !moved.is_empty())
+            let out = self.endpoints_on(host).values().all(|local| local.published);
+            !out || self.moved_endpoints(world, host).is_ok_and(|moved| !moved.is_empty())
         }) || crate::check::convergence::difference(world).is_some()
     }
 
@@ -276,17 +276,17 @@ impl Hosts {
     /// there.
     fn check(&self, world: &World) -> Outcome {
         for n in 0..ENDPOINTS {
-            let here = (0..world.hosts().len()).filter(|host| self.of(*host).contains_key(&n));
+            let here = (0..world.hosts().len()).filter(|host| self.endpoints_on(*host).contains_key(&n));
             // Two partitioned hosts may have taken it over at once: the higher node ID wins.
             let place = here.max_by_key(|host| {
-                let moves = self.of(*host).get(&n).map(|local| local.moves);
+                let moves = self.endpoints_on(*host).get(&n).map(|local| local.moves);
                 (moves, node_of(world, *host))
             });
             let Some(place) = place else {
                 return Err(world.broken("endpoint moves", format!("e{n} is nowhere")));
             };
             for host in world.running().into_iter().filter(|host| *host != place) {
-                let leads = self.leads_to(world, host, n)?;
+                let leads = self.tunnel_destination(world, host, n)?;
                 if leads.is_some_and(|leads| leads != tunnel(place)) {
                     let what = format!("e{n} is on n{place}, and n{host} sends it to {leads:?}");
                     return Err(world.broken("endpoint moves", what));
@@ -298,14 +298,14 @@ impl Hosts {
 
     /// The host to which `host` sends packets for an endpoint; `None` if `host` is not part of the
     /// network.
-    fn leads_to(&self, world: &World, host: usize, n: u8) -> Outcome<Option<IpAddr>> {
+    fn tunnel_destination(&self, world: &World, host: usize, n: u8) -> Outcome<Option<IpAddr>> {
         let rows = view(world, host)?;
         let endpoints = rows.iter().map(|(holder, (live, record))| {
             (*holder, Row { owner: holder.0, live: *live, record })
         });
         let interface =
             LinkName::new("eth0").map_err(|what| world.broken("script", what.to_string()))?;
-        let attached = self.of(host).into_keys().map(|n| {
+        let attached = self.endpoints_on(host).into_keys().map(|n| {
             let sandbox = format!("/run/{n}");
             (
                 id(n),
@@ -320,7 +320,7 @@ impl Hosts {
         });
         let network = network(world)?;
         let wanted = overlay::desired(&overlay::Network {
-            id: ID,
+            id: NETWORK_ID,
             record: &network,
             node: node_of(world, host),
             tunnels: &Tunnels::at(tunnel(host)),
@@ -334,7 +334,7 @@ impl Hosts {
         })
         .wanted
         .links;
-        let Some(links) = wanted.get(&Netns::Network(ID)) else { return Ok(None) };
+        let Some(links) = wanted.get(&Netns::Network(NETWORK_ID)) else { return Ok(None) };
         let link = links.iter().find(|(name, _)| name.as_str() == TUNNEL).map(|(_, link)| link);
         let mac = link.and_then(|link| link.neighbours.get(&address(n)));
         let leads = link.zip(mac).and_then(|(link, mac)| link.fdb_remote.get(mac).copied());

@@ -28,7 +28,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
     run,
 };
 
-const ID: NetworkId = NetworkId([7; 16]);
+const NETWORK_ID: NetworkId = NetworkId([7; 16]);
 const ROUNDS: usize = 3;
 const FAULT_PHASE: Duration = Duration::from_secs(30);
 /// The length of a fault-free phase: enough for membership to converge and for the checks to run afterwards.
@@ -48,7 +48,7 @@ fn tune(options: &mut Options) {
 
 /// The endpoints on each host's disk.
 struct Hosts {
-    endpoints: Vec<BTreeMap<u16, Local>>,
+    endpoints: Vec<BTreeMap<u16, LocalEndpoint>>,
     next: u16,
     /// Hosts that have restarted and not yet marked their rows complete.
     restarted: BTreeSet<usize>,
@@ -56,14 +56,14 @@ struct Hosts {
 
 /// An endpoint, and whether its current row is published.
 #[derive(Clone, Copy)]
-struct Local {
+struct LocalEndpoint {
     serves: Option<(u64, BackendState)>,
     published: bool,
 }
 
 fn run(world: &mut World) -> Outcome {
     world.start()?;
-    world.attach_all(&ID.to_string())?;
+    world.attach_all(&NETWORK_ID.to_string())?;
     world.settle(Duration::from_secs(30))?;
     let endpoints = vec![BTreeMap::new(); world.hosts().len()];
     let mut hosts = Hosts { endpoints, next: 1, restarted: BTreeSet::new() };
@@ -97,9 +97,9 @@ fn run_phase(world: &mut World, hosts: &mut Hosts, span: Duration, storm: bool) 
         match world.draws.below(100) {
             0..40 => hosts.attach(world, host),
             40..60 => hosts.detach(world, host)?,
-            60..80 => hosts.drain(world, host),
+            60..80 => hosts.toggle_draining(world, host),
             80..90 => change_service(world, host)?,
-            _ if storm => fault(world, hosts, host)?,
+            _ if storm => inject_fault(world, hosts, host)?,
             _ => {}
         }
         hosts.publish(world)?;
@@ -108,7 +108,7 @@ fn run_phase(world: &mut World, hosts: &mut Hosts, span: Duration, storm: bool) 
     Ok(())
 }
 
-fn fault(world: &mut World, hosts: &mut Hosts, host: usize) -> Outcome {
+fn inject_fault(world: &mut World, hosts: &mut Hosts, host: usize) -> Outcome {
     match world.draws.below(6) {
         0 if world.is_running(host) && world.running().len() > 2 => {
             let how = if world.draws.chance(MILLION / 2) { Stop::Kill } else { Stop::Terminate };
@@ -154,14 +154,14 @@ fn change_service(world: &mut World, host: usize) -> Outcome {
         created_us: world.fabric.clocks(host).wall.unix_secs() * 1_000_000,
         ..ServiceRecord::new(
             world.name(&format!("s{name}"))?,
-            ID,
+            NETWORK_ID,
             if by_address { ServiceMode::Vip } else { ServiceMode::DnsRr },
         )
     };
     world.try_put(host, &table, &key, &written(&record))
 }
 
-fn record(world: &World, n: u16, local: Local) -> Outcome<EndpointRecord> {
+fn record(world: &World, n: u16, local: LocalEndpoint) -> Outcome<EndpointRecord> {
     let [high, low] = n.to_be_bytes();
     let net = format!("10.0.{high}.{low}/16");
     let net = net.parse().map_err(|_| world.broken("script", format!("{net} is no prefix")))?;
@@ -172,7 +172,7 @@ fn record(world: &World, n: u16, local: Local) -> Outcome<EndpointRecord> {
         backend = Some(Backend { state, weight: n % 4, ..Backend::new(service, name.clone()) });
     }
     Ok(EndpointRecord {
-        network: ID,
+        network: NETWORK_ID,
         name,
         // Some endpoints share an alias.
         aliases: vec![world.name(&format!("a{}", n % 7))?],
@@ -187,7 +187,7 @@ fn record(world: &World, n: u16, local: Local) -> Outcome<EndpointRecord> {
 }
 
 fn endpoints() -> Table {
-    Table::owner(&ID.to_string(), "endpoints")
+    Table::owner(&NETWORK_ID.to_string(), "endpoints")
 }
 
 /// The row key of endpoint `n`. The digits come first, because bridge ports are named after a prefix of the
@@ -202,18 +202,18 @@ impl Hosts {
         let serves = serves.then(|| (world.draws.below(SERVICES), BackendState::Ready));
         let Some(locals) = self.endpoints.get_mut(host) else { return };
         if world.is_running(host) && locals.len() < MAX_ENDPOINTS {
-            locals.insert(self.next, Local { serves, published: false });
+            locals.insert(self.next, LocalEndpoint { serves, published: false });
             self.next += 1;
         }
     }
 
-    fn some(&self, world: &mut World, host: usize) -> Option<u16> {
+    fn random_endpoint(&self, world: &mut World, host: usize) -> Option<u16> {
         let own: Vec<u16> = self.endpoints.get(host)?.keys().copied().collect();
         world.draws.pick(&own).copied()
     }
 
     fn detach(&mut self, world: &mut World, host: usize) -> Outcome {
-        let Some(n) = self.some(world, host) else { return Ok(()) };
+        let Some(n) = self.random_endpoint(world, host) else { return Ok(()) };
         let locals = self.endpoints.get_mut(host);
         let Some(local) = locals.as_ref().and_then(|locals| locals.get(&n)) else { return Ok(()) };
         // A starting node refuses writes for a moment.
@@ -224,10 +224,10 @@ impl Hosts {
         Ok(())
     }
 
-    fn drain(&mut self, world: &mut World, host: usize) {
-        let Some(n) = self.some(world, host) else { return };
+    fn toggle_draining(&mut self, world: &mut World, host: usize) {
+        let Some(n) = self.random_endpoint(world, host) else { return };
         let local = self.endpoints.get_mut(host).and_then(|locals| locals.get_mut(&n));
-        if let Some(Local { serves: Some((_, state)), published }) = local {
+        if let Some(LocalEndpoint { serves: Some((_, state)), published }) = local {
             let drains = *state == BackendState::Draining;
             *state = if drains { BackendState::Ready } else { BackendState::Draining };
             *published = false;
@@ -250,7 +250,7 @@ impl Hosts {
                 all &= out.is_ok();
             }
             if all && self.restarted.contains(&host) {
-                let name = world.name(&ID.to_string())?;
+                let name = world.name(&NETWORK_ID.to_string())?;
                 all = world.on(host, |node, now| node.mark_complete(now, &name).is_ok())?;
             }
             if all {

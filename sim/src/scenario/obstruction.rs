@@ -20,7 +20,7 @@ use netdb_gossip_core::{
 
 use super::{
     Scenario,
-    evictions::{EVER, run_attacks, tune},
+    evictions::{WHOLE_RUN, run_attacks, tune},
 };
 use crate::{
     broken::Outcome,
@@ -39,12 +39,12 @@ const NAME: &str = "obstruction";
 /// The host that stays up and receives the packets encrypted with the former member's keys.
 const FOUNDER: usize = 0;
 /// Allows for two key rotations that each stall on a nonexistent key, plus time for slow nodes.
-const LIMIT: Duration = Duration::from_mins(15);
+const WAIT_TIMEOUT: Duration = Duration::from_mins(15);
 /// The frame kind of an introduction.
 const INTRODUCTION: u8 = 9;
 
 /// The state left on the former member's disk.
-struct Former {
+struct FormerMember {
     public: PublicIdentity,
     keyring: Keyring,
     token: Option<TokenId>,
@@ -59,12 +59,12 @@ fn run(world: &mut World) -> Outcome {
     let liars = others.split_off(others.len() - 1 - world.draws.index(2));
     let Some(former) = others.pop() else { return Ok(()) };
     for liar in &liars {
-        let until = world.now() + EVER;
-        world.disturb(*liar, until);
+        let until = world.now() + WHOLE_RUN;
+        world.mark_disturbed(*liar, until);
         world.sabotage(*liar, Sabotage::DeniesKeys);
     }
     let former = leave(world, former)?;
-    run_attacks(world, &liars, &others, |world, liar| lie(world, liar, &former))?;
+    run_attacks(world, &liars, &others, |world, liar| attack(world, liar, &former))?;
 
     world.heal();
     world.set_loss(loss);
@@ -75,43 +75,43 @@ fn run(world: &mut World) -> Outcome {
     }
     others.push(FOUNDER);
     let begun = world.now();
-    while let Some(what) = others.iter().find_map(|host| exposed(world, *host, &former)) {
-        if world.now() > begun + LIMIT {
+    while let Some(what) = others.iter().find_map(|host| find_shared_secret(world, *host, &former)) {
+        if world.now() > begun + WAIT_TIMEOUT {
             return Err(world.broken(NAME, what));
         }
         let liar = world.draws.pick(&liars).copied().unwrap_or(1);
-        lie(world, liar, &former)?;
+        attack(world, liar, &former)?;
         world.run_for(Duration::from_secs(3))?;
     }
     world.figures.time("faults over, old keys gone everywhere", world.now().since(begun));
     for liar in &liars {
         world.stop(*liar, Stop::PowerOff)?;
     }
-    world.await_until(NAME, LIMIT, |world| {
-        others.iter().find_map(|host| apart(world, *host, &others))
+    world.await_until(NAME, WAIT_TIMEOUT, |world| {
+        others.iter().find_map(|host| find_unreachable_peer(world, *host, &others))
     })?;
     if others.iter().filter_map(|host| world.node(*host)).any(|n| n.is_admitted(&former.stranger)) {
         return Err(world.broken(NAME, "the former member has let a stranger in"));
     }
-    world.settle(LIMIT).map(drop)
+    world.settle(WAIT_TIMEOUT).map(drop)
 }
 
 /// Has a host leave, and waits until the founder knows.
-fn leave(world: &mut World, host: usize) -> Outcome<Former> {
+fn leave(world: &mut World, host: usize) -> Outcome<FormerMember> {
     let (keyring, token) =
         world.on(host, |node, _| (node.gossip().keyring().clone(), node.token().map(|t| t.id)))?;
     let stranger =
         Identity::generate(&mut world.options().seed.stream(NAME, 0).into_rng()).public();
     let public = world.host(host).map_or(stranger, |host| host.public);
     world.stop(host, Stop::Leave)?;
-    world.await_until(NAME, LIMIT, |world| {
+    world.await_until(NAME, WAIT_TIMEOUT, |world| {
         world.node(FOUNDER)?.is_admitted(&public).then(|| format!("n{host} has not left"))
     })?;
-    Ok(Former { public, keyring, token, stranger })
+    Ok(FormerMember { public, keyring, token, stranger })
 }
 
 /// Describes a secret that a node still shares with the former member.
-fn exposed(world: &World, host: usize, former: &Former) -> Option<String> {
+fn find_shared_secret(world: &World, host: usize, former: &FormerMember) -> Option<String> {
     let Some(node) = world.node(host) else { return Some(format!("n{host} does not run")) };
     if node.is_admitted(&former.public) || node.token().map(|token| token.id) == former.token {
         return Some(format!("n{host} still takes the former member, or its token"));
@@ -121,7 +121,7 @@ fn exposed(world: &World, host: usize, former: &Former) -> Option<String> {
 }
 
 /// Describes an honest node that `host` does not find at its real address.
-fn apart(world: &World, host: usize, others: &[usize]) -> Option<String> {
+fn find_unreachable_peer(world: &World, host: usize, others: &[usize]) -> Option<String> {
     let members = world.node(host)?.members();
     let is_found = |other: &&usize| {
         world.host(**other).is_some_and(|other| {
@@ -132,7 +132,7 @@ fn apart(world: &World, host: usize, others: &[usize]) -> Option<String> {
     others.iter().find(|other| !is_found(other)).map(|other| format!("n{host} has lost n{other}"))
 }
 
-fn lie(world: &mut World, liar: usize, former: &Former) -> Outcome {
+fn attack(world: &mut World, liar: usize, former: &FormerMember) -> Outcome {
     let victim = world.draws.index(world.hosts().len());
     let addresses = world.host(liar).zip(world.host(victim)).map(|(l, v)| (l.addr, v.addr));
     let Some((own, theirs)) = addresses.filter(|_| liar != victim) else { return Ok(()) };
@@ -141,9 +141,9 @@ fn lie(world: &mut World, liar: usize, former: &Former) -> Outcome {
     let newest = keyring.iter().max_by_key(|key| key.rank()).unwrap_or(keyring.primary()).clone();
     let unknown = Key::generate(newest.epoch() + 1, &mut entropy);
     match world.draws.below(7) {
-        0 => announce(world, liar, unknown.id(), unknown.epoch()),
+        0 => announce_key(world, liar, unknown.id(), unknown.epoch()),
         // Turns the rotation back to its first step.
-        1 => announce(world, liar, newest.id(), newest.epoch()),
+        1 => announce_key(world, liar, newest.id(), newest.epoch()),
         2 => {
             let _ = (keyring.remove(newest.id()), keyring.install(unknown));
             let keys = Message::Keys { keyring, admitted: Batch::default() };
@@ -158,11 +158,11 @@ fn lie(world: &mut World, liar: usize, former: &Former) -> Outcome {
             world.run_for_between(0, 2_000_000)?;
             world.on(liar, |node, now| node.change_address(now, own))
         }
-        _ => vouch(world, liar, former),
+        _ => forge_admission(world, liar, former),
     }
 }
 
-fn announce(world: &mut World, liar: usize, key: KeyId, epoch: u64) -> Outcome {
+fn announce_key(world: &mut World, liar: usize, key: KeyId, epoch: u64) -> Outcome {
     world.on(liar, |node: &mut Node, now| {
         let record = KeyRecord { epoch, stage: KeyStage::Install, made_at: now.wall.0 };
         node.write_own_table(now, records::KEYS, &key.0, Some(records::encode(&record)));
@@ -171,7 +171,7 @@ fn announce(world: &mut World, liar: usize, key: KeyId, epoch: u64) -> Outcome {
 
 /// Sends a forged admission of an outsider, encrypted with the former member's key and attributed to a
 /// current member.
-fn vouch(world: &mut World, from: usize, former: &Former) -> Outcome {
+fn forge_admission(world: &mut World, from: usize, former: &FormerMember) -> Outcome {
     let (founder, wall) = world.on(FOUNDER, |node, now| (node.info(), now.wall))?;
     let Some(node) = world.host(from).map(|host| host.id) else { return Ok(()) };
     let (identity, id) = (former.stranger, former.stranger.node_id());

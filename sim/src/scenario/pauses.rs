@@ -19,8 +19,8 @@ pub(super) const SCENARIO: Scenario = Scenario {
 
 const HOURS: u64 = 24;
 const MINUTES: u64 = 60;
-const SHORT: Duration = Duration::from_secs(2);
-const LONG: Duration = Duration::from_secs(10);
+const SHORT_PAUSE: Duration = Duration::from_secs(2);
+const LONG_PAUSE: Duration = Duration::from_secs(10);
 /// A packet loss of 1 %, in parts per million.
 const LOSS: u32 = 10_000;
 const KEY: &str = "endpoint-0000000";
@@ -30,7 +30,7 @@ fn tune(options: &mut Options) {
 }
 
 #[derive(Default)]
-struct Count {
+struct PauseCounts {
     removed_by_short: u64,
     long: u64,
     removed_by_long: u64,
@@ -44,14 +44,14 @@ fn run(world: &mut World) -> Outcome {
         world.put(host, &table, KEY, &value(host))?;
     }
     world.settle(Duration::from_secs(30))?;
-    let mut count = Count::default();
+    let mut count = PauseCounts::default();
     for _ in 0..HOURS {
         for minute in 0..MINUTES {
             let minute_ends = world.now() + Duration::from_mins(1);
             if minute == MINUTES / 2 {
-                long(world, &table, &mut count)?;
+                run_long_pause(world, &table, &mut count)?;
             } else {
-                short(world, &mut count)?;
+                run_short_pause(world, &mut count)?;
             }
             world.run_until(minute_ends)?;
         }
@@ -63,10 +63,10 @@ fn run(world: &mut World) -> Outcome {
 }
 
 /// Pauses a host briefly, and counts if any host was declared failed before the next pause.
-fn short(world: &mut World, count: &mut Count) -> Outcome {
+fn run_short_pause(world: &mut World, count: &mut PauseCounts) -> Outcome {
     let before = world.sightings().failed.clone();
     let host = world.draws.index(world.hosts().len());
-    world.pause(host, SHORT);
+    world.pause(host, SHORT_PAUSE);
     world.run_for(Duration::from_secs(50))?;
     count.removed_by_short += u64::from(world.sightings().failed != before);
     Ok(())
@@ -74,12 +74,12 @@ fn short(world: &mut World, count: &mut Count) -> Outcome {
 
 /// Pauses a host long enough to be declared failed. The pause counts as correctly detected if every other
 /// node reports exactly one failure and one recovery, and no other host is declared failed.
-fn long(world: &mut World, table: &Table, count: &mut Count) -> Outcome {
+fn run_long_pause(world: &mut World, table: &Table, count: &mut PauseCounts) -> Outcome {
     let before = world.sightings().clone();
     let host = world.draws.index(world.hosts().len());
     let row = world.row_of(host, table, KEY)?;
-    world.pause(host, LONG);
-    world.run_for(LONG)?;
+    world.pause(host, LONG_PAUSE);
+    world.run_for(LONG_PAUSE)?;
     world.time_write_but(table, &row, &value(host), &[host])?;
     world.await_timed("awake, its rows visible again", Duration::from_secs(30))?;
     world.run_for(Duration::from_secs(20))?;

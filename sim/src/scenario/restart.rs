@@ -27,13 +27,13 @@ fn run(world: &mut World) -> Outcome {
     }
     world.settle(Duration::from_secs(30))?;
     for how in [Stop::Terminate, Stop::Kill, Stop::Terminate, Stop::Kill] {
-        once(world, &table, how)?;
+        restart_once(world, &table, how)?;
     }
     Ok(())
 }
 
-fn once(world: &mut World, table: &Table, how: Stop) -> Outcome {
-    let before = changes(world);
+fn restart_once(world: &mut World, table: &Table, how: Stop) -> Outcome {
+    let before = count_remote_events(world);
     world.stop(1, how)?;
     world.run_for_between(100_000, 900_000)?;
     world.restart(1, Disk::Kept)?;
@@ -47,7 +47,7 @@ fn once(world: &mut World, table: &Table, how: Stop) -> Outcome {
     world.settle(Duration::from_mins(1))?;
     // Also after the grace period of a restarting node its rows must be visible.
     world.run_for(Duration::from_secs(15))?;
-    let seen = changes(world) - before;
+    let seen = count_remote_events(world) - before;
     let earlier = world.figures.numbers().get("events elsewhere").copied().unwrap_or(0);
     world.figures.number("events elsewhere", earlier + seen);
     if seen > 0 {
@@ -59,7 +59,7 @@ fn once(world: &mut World, table: &Table, how: Stop) -> Outcome {
 }
 
 /// Counts the events of the network at watchers on other nodes, without changes of owner states.
-fn changes(world: &World) -> u64 {
+fn count_remote_events(world: &World) -> u64 {
     let others = world.running().into_iter().filter(|host| *host != 1);
     others.filter_map(|host| world.view(host)).map(|view| view.changes("net")).sum()
 }

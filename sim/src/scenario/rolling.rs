@@ -37,14 +37,14 @@ fn run(world: &mut World) -> Outcome {
             world.run_for_between(1, 100_000)?;
         }
         world.await_timed("written during a restart, seen by all", Duration::from_secs(10))?;
-        stays(world, &writers, &row)?;
+        check_row_visible(world, &writers, &row)?;
         world.restart(*host, Disk::Kept)?;
         world.await_ready(*host)?;
         publish(world, *host, &own)?;
         world.mark_complete(*host, "net")?;
         let took = world.await_agreement("net", Duration::from_secs(30))?;
         world.figures.time("restarted, all agree", took);
-        stays(world, &writers, &row)?;
+        check_row_visible(world, &writers, &row)?;
     }
     Ok(())
 }
@@ -57,7 +57,7 @@ fn publish(world: &mut World, host: usize, own: &Table) -> Outcome {
 }
 
 /// Fails the run if a host does not show the row of the restarting node.
-fn stays(world: &World, hosts: &[usize], row: &netdb_core::entry::RowKey) -> Outcome {
+fn check_row_visible(world: &World, hosts: &[usize], row: &netdb_core::entry::RowKey) -> Outcome {
     let network = world.name("net")?;
     match hosts.iter().find(|host| !world.rows_of(**host, &network).contains_key(row)) {
         None => Ok(()),

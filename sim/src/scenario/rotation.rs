@@ -15,31 +15,31 @@ pub(super) const LOAD: Scenario = Scenario {
     about: "the key is rotated twice under load; no write may be lost and no node locked out",
     nodes: 10,
     tune: untuned,
-    run: load,
+    run: rotate_under_load,
 };
 
 pub(super) const ASLEEP: Scenario = Scenario {
     name: "rotation-asleep",
     about: "a node misses two key rotations; it must recover soon after it returns",
     nodes: 10,
-    tune: short,
-    run: asleep,
+    tune: shorten_key_retention,
+    run: rotate_during_pause,
 };
 
 pub(super) const APART: Scenario = Scenario {
     name: "rotation-apart",
     about: "both halves of a partition rotate the key; they must reconnect afterwards",
     nodes: 10,
-    tune: short,
-    run: apart,
+    tune: shorten_key_retention,
+    run: rotate_during_partition,
 };
 
 /// How long retired keys are kept: short, so that a node can miss one.
-const RETIRE: Duration = Duration::from_secs(5);
+const KEY_RETENTION: Duration = Duration::from_secs(5);
 const ROTATION_TIMEOUT: Duration = Duration::from_mins(1);
 
-fn short(options: &mut Options) {
-    options.config.key_retire_after = RETIRE;
+fn shorten_key_retention(options: &mut Options) {
+    options.config.key_retire_after = KEY_RETENTION;
 }
 
 fn prepare(world: &mut World) -> Outcome<Table> {
@@ -53,13 +53,13 @@ fn prepare(world: &mut World) -> Outcome<Table> {
     Ok(table)
 }
 
-fn load(world: &mut World) -> Outcome {
+fn rotate_under_load(world: &mut World) -> Outcome {
     let table = prepare(world)?;
     for _ in 0..2 {
         let before = world.now();
         rotate(world, 0)?;
         let mut n = 0;
-        while let Some(what) = rotating(world, &[]) {
+        while let Some(what) = unfinished_rotation(world, &[]) {
             let hosts = world.running();
             let host = world.draws.pick(&hosts).copied().unwrap_or(0);
             world.timed_put(host, &table, &format!("endpoint-{}", n % 50), &value(n))?;
@@ -76,7 +76,7 @@ fn load(world: &mut World) -> Outcome {
     Ok(())
 }
 
-fn asleep(world: &mut World) -> Outcome {
+fn rotate_during_pause(world: &mut World) -> Outcome {
     let table = prepare(world)?;
     let sleeper = world.hosts().len() - 1;
     let wakes = world.now() + ROTATION_TIMEOUT * 3;
@@ -84,14 +84,14 @@ fn asleep(world: &mut World) -> Outcome {
     world.run_for(Duration::from_secs(10))?;
     for _ in 0..2 {
         rotate(world, 0)?;
-        world.await_until("keyring", ROTATION_TIMEOUT, |world| rotating(world, &[sleeper]))?;
+        world.await_until("keyring", ROTATION_TIMEOUT, |world| unfinished_rotation(world, &[sleeper]))?;
     }
     world.run_until(wakes)?;
     world.timed_put(0, &table, "endpoint-1", "read this")?;
     world.await_timed("awake, a write read", Duration::from_secs(30))
 }
 
-fn apart(world: &mut World) -> Outcome {
+fn rotate_during_partition(world: &mut World) -> Outcome {
     prepare(world)?;
     let [near, far] = world.halves();
     world.partition(core::slice::from_ref(&near));
@@ -99,9 +99,9 @@ fn apart(world: &mut World) -> Outcome {
     for (side, other) in [(&near, &far), (&far, &near)] {
         let Some(&host) = side.first() else { return Ok(()) };
         rotate(world, host)?;
-        world.await_until("keyring", ROTATION_TIMEOUT, |world| rotating(world, other))?;
+        world.await_until("keyring", ROTATION_TIMEOUT, |world| unfinished_rotation(world, other))?;
     }
-    world.run_for(RETIRE * 3)?;
+    world.run_for(KEY_RETENTION * 3)?;
     world.heal();
     let healed = world.now();
     world.settle(Duration::from_mins(2))?;
@@ -118,7 +118,7 @@ fn rotate(world: &mut World, host: usize) -> Outcome {
 }
 
 /// Describes a running node, outside `except`, whose key rotation is unfinished.
-fn rotating(world: &World, except: &[usize]) -> Option<String> {
+fn unfinished_rotation(world: &World, except: &[usize]) -> Option<String> {
     let hosts = world.running().into_iter().filter(|host| !except.contains(host));
     hosts.into_iter().find_map(|host| match world.node(host)?.keys().rotation {
         RotationStep::Idle => None,

@@ -8,7 +8,7 @@ mod sites;
 use std::time::Duration;
 
 use laws::{Pair, can_dial};
-use sites::{FOUNDER, Sites, in_lan};
+use sites::{FOUNDER, Sites, lan_address};
 
 use super::{Scenario, untuned};
 use crate::{
@@ -37,7 +37,7 @@ pub(super) const IDLE: Scenario = Scenario {
 };
 
 const CHANGES: usize = 6;
-const BEHIND: [Edge; 4] = [Edge::Strict, Edge::Rejecting, Edge::Random, Edge::Open];
+const NAT_EDGES: [Edge; 4] = [Edge::Strict, Edge::Rejecting, Edge::Random, Edge::Open];
 /// How long a pair may be unreachable if one end is public and the other has roamed. The next limit covers
 /// other changes.
 const ROAMING_LIMIT: Duration = Duration::from_secs(5);
@@ -55,7 +55,7 @@ fn run(world: &mut World) -> Outcome {
     let (edges, places) = draw_sites(world);
     world.note(format_args!("sites     {edges:?} {places:?}"));
     let mut sites = Sites::start(world, &edges, &places)?;
-    let mut watched = sites.connected()?;
+    let mut watched = sites.connected_pairs()?;
     sites.world.draws.shuffle(&mut watched);
     watched.truncate(MAX_PAIRS);
     sites.await_reachable(&watched, |_| CHANGE_LIMIT)?;
@@ -65,10 +65,10 @@ fn run(world: &mut World) -> Outcome {
         // Idle hosts detect a change later than active hosts.
         let pause = Duration::from_secs(sites.world.draws.between(20, 60));
         sites.run_for(pause)?;
-        change(&mut sites, &watched)?;
+        apply_random_change(&mut sites, &watched)?;
     }
     let host = sites.world.draws.index(places.len());
-    cut_line(&mut sites, &watched, host)?;
+    cut_uplink(&mut sites, &watched, host)?;
     // Packets get lost, too.
     sites.internet()?.loss = MILLION / 10;
     sites.run_for(REDISCOVERY_LIMIT)?;
@@ -89,7 +89,7 @@ fn draw_sites(world: &mut World) -> (Vec<Edge>, Vec<usize>) {
     for _ in open..hosts {
         if edges.len() < open + 2 || draws.chance(MILLION * 3 / 5) {
             places.push(edges.len());
-            edges.extend(draws.pick(&BEHIND));
+            edges.extend(draws.pick(&NAT_EDGES));
         } else {
             places.push(open + draws.index(edges.len() - open));
         }
@@ -97,7 +97,7 @@ fn draw_sites(world: &mut World) -> (Vec<Edge>, Vec<usize>) {
     (edges, places)
 }
 
-fn change(sites: &mut Sites<'_>, watched: &[Pair]) -> Outcome {
+fn apply_random_change(sites: &mut Sites<'_>, watched: &[Pair]) -> Outcome {
     let hosts = sites.daemons.len();
     let (host, other) = (sites.world.draws.index(hosts), sites.world.draws.index(hosts));
     let internet = sites.internet()?;
@@ -124,7 +124,7 @@ fn recover(
     what: &str,
     limit: impl Fn(Pair) -> Duration,
 ) -> Outcome {
-    let mut pairs = sites.connected()?;
+    let mut pairs = sites.connected_pairs()?;
     pairs.retain(|pair| watched.contains(pair));
     let took = sites.await_reachable(&pairs, limit)?;
     sites.world.figures.time(&format!("{what}, all pairs lit"), took);
@@ -132,7 +132,7 @@ fn recover(
 }
 
 /// Returns the recovery time limit for each pair after a host or router has changed address.
-fn roaming(sites: &mut Sites<'_>) -> Outcome<impl Fn(Pair) -> Duration + use<>> {
+fn roaming_limits(sites: &mut Sites<'_>) -> Outcome<impl Fn(Pair) -> Duration + use<>> {
     let is_public = |pair: &Pair| {
         let sure =
             |host: usize| sites.daemons.get(host).is_some_and(|daemon| daemon.announced.is_public);
@@ -161,7 +161,7 @@ fn readdress(sites: &mut Sites<'_>, watched: &[Pair], site: usize) -> Outcome {
         sites.named = address;
         return recover(sites, watched, "dynamic DNS has followed", |_| CHANGE_LIMIT);
     }
-    let limit = roaming(sites)?;
+    let limit = roaming_limits(sites)?;
     recover(sites, watched, "a router has a new address", limit)
 }
 
@@ -170,12 +170,12 @@ fn move_host(sites: &mut Sites<'_>, watched: &[Pair], host: usize, site: usize) 
     let internet = sites.internet()?;
     let is_free =
         |at: &_| !internet.kernels.iter().any(|kernel| (kernel.site, &kernel.local) == (site, at));
-    let local = (0..=internet.kernels.len()).map(in_lan).find(is_free);
+    let local = (0..=internet.kernels.len()).map(lan_address).find(is_free);
     if let (Some(kernel), Some(local)) = (internet.kernels.get_mut(host), local) {
         (kernel.site, kernel.local) = (site, local);
     }
     internet.readdress();
-    let limit = roaming(sites)?;
+    let limit = roaming_limits(sites)?;
     recover(sites, watched, "a laptop has moved", limit)
 }
 
@@ -222,7 +222,7 @@ fn block(sites: &mut Sites<'_>, watched: &[Pair], (from, to): (usize, usize)) ->
 }
 
 /// Takes the uplink of a host's site down for a while; its router loses all flows.
-fn cut_line(sites: &mut Sites<'_>, watched: &[Pair], host: usize) -> Outcome {
+fn cut_uplink(sites: &mut Sites<'_>, watched: &[Pair], host: usize) -> Outcome {
     let down = Duration::from_secs(sites.world.draws.between(5, 60));
     let internet = sites.internet()?;
     let site = internet.kernels.get(host).map_or(0, |kernel| kernel.site);
@@ -242,9 +242,9 @@ fn idle(world: &mut World) -> Outcome {
     const PUBLIC: usize = 3;
     const SPAN: Duration = Duration::from_secs(125);
     /// The number of hosts that join while the cluster is small. They keep their direct paths for minutes.
-    const EARLY: usize = 33;
+    const EARLY_HOSTS: usize = 33;
     let hosts = world.hosts().len();
-    let behind = BEHIND.into_iter().cycle().take(hosts - PUBLIC);
+    let behind = NAT_EDGES.into_iter().cycle().take(hosts - PUBLIC);
     let edges: Vec<Edge> = [Edge::Public; PUBLIC].into_iter().chain(behind).collect();
     let mut sites = Sites::start(world, &edges, &(0..hosts).collect::<Vec<_>>())?;
     sites.run_for(REDISCOVERY_LIMIT)?;
@@ -253,7 +253,7 @@ fn idle(world: &mut World) -> Outcome {
     sites.run_for(SPAN)?;
     let gossip = (sites.world.bytes_sent() - gossip) / hosts as u64;
     let sent: Vec<u64> = sites.internet()?.kernels.iter().map(|kernel| kernel.bytes.0).collect();
-    let passed = if hosts > EARLY { EARLY } else { PUBLIC };
+    let passed = if hosts > EARLY_HOSTS { EARLY_HOSTS } else { PUBLIC };
     let behind = sent.iter().skip(passed).sum::<u64>() / (hosts - passed) as u64;
     let relay = sent.iter().take(PUBLIC).copied().max().unwrap_or_default();
     for (name, bytes) in [

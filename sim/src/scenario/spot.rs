@@ -36,20 +36,20 @@ pub(super) const YEAR: Scenario = Scenario {
 
 /// The number of permanent hosts, which come first. The last of them is sometimes off until it expires.
 const PERMANENT_HOSTS: usize = 3;
-const SLEEPER: usize = PERMANENT_HOSTS - 1;
+const EXPIRING_HOST: usize = PERMANENT_HOSTS - 1;
 /// The lifetime of each batch of spot instances.
-const LIFE: Duration = Duration::from_mins(1);
+const LIFETIME: Duration = Duration::from_mins(1);
 const CONTAINERS: usize = 3;
 /// The size of a subnet from the default pool.
 const ADDRESSES: u128 = 4096;
-const SIZES: [&str; 5] = ["ranges", "rows", "writers", "bytes on disk", "copies of a key"];
+const METRICS: [&str; 5] = ["ranges", "rows", "writers", "bytes on disk", "copies of a key"];
 
 fn tune(options: &mut Options, lives_per_day: u32) {
-    let (config, day) = (&mut options.config, LIFE * lives_per_day);
+    let (config, day) = (&mut options.config, LIFETIME * lives_per_day);
     (config.purge_failed_after, config.gossip.forget_down_after) = (day, day);
     config.give_up_after = Some(day * 3);
-    config.key_rotation = Some((day / 2).max(LIFE * 2));
-    (config.key_retire_after, config.tombstone_life) = (LIFE / 4, LIFE / 2);
+    config.key_rotation = Some((day / 2).max(LIFETIME * 2));
+    (config.key_retire_after, config.tombstone_life) = (LIFETIME / 4, LIFETIME / 2);
     // A dead host is contacted at least as often per scaled day as per real day.
     config.gossip.announce_down_max = day / 2;
     options.watched = 1;
@@ -65,20 +65,20 @@ fn run(world: &mut World, lives_per_day: u32, days: usize) -> Outcome {
     let mut sizes = Vec::new();
     for day in 0..days {
         match day % 20 {
-            10 => world.stop(SLEEPER, Stop::PowerOff)?,
-            15 => world.restart(SLEEPER, Disk::Kept)?,
+            10 => world.stop(EXPIRING_HOST, Stop::PowerOff)?,
+            15 => world.restart(EXPIRING_HOST, Disk::Kept)?,
             19 => {
                 world.stop(0, Stop::Terminate)?;
                 world.restart(0, Disk::Kept)?;
             }
             _ => {}
         }
-        (0..lives_per_day).try_for_each(|_| one_life(world))?;
+        (0..lives_per_day).try_for_each(|_| replace_instances(world))?;
         sizes.push(measure(world)?);
     }
-    check_flat(world, &sizes)?;
+    check_bounded(world, &sizes)?;
     // The last machines expire, and successors take over their ranges.
-    world.run_for(LIFE * (3 * lives_per_day + 3))?;
+    world.run_for(LIFETIME * (3 * lives_per_day + 3))?;
     let holders = world.host(0).and_then(|host| host.ring()).map(|ring| ring.usage().holders);
     match holders.unwrap_or_default().into_keys().find(|node| world.index_of(*node).is_none()) {
         Some(dead) => Err(world.broken("takeover", format!("{dead} is dead, and holds addresses"))),
@@ -87,8 +87,8 @@ fn run(world: &mut World, lives_per_day: u32, days: usize) -> Outcome {
 }
 
 /// Replaces all spot instances, and checks that the new instances get addresses within their lifetime.
-fn one_life(world: &mut World) -> Outcome {
-    let (spots, end) = (PERMANENT_HOSTS..world.hosts().len(), world.now() + LIFE);
+fn replace_instances(world: &mut World) -> Outcome {
+    let (spots, end) = (PERMANENT_HOSTS..world.hosts().len(), world.now() + LIFETIME);
     world.run_for(Duration::from_secs(5))?;
     spots.clone().try_for_each(|host| world.stop(host, Stop::PowerOff))?;
     world.run_for(Duration::from_secs(8))?;
@@ -112,8 +112,8 @@ fn one_life(world: &mut World) -> Outcome {
     }
 }
 
-/// Measures the quantities named in [`SIZES`] on the first host.
-fn measure(world: &mut World) -> Outcome<[usize; SIZES.len()]> {
+/// Measures the quantities named in [`METRICS`] on the first host.
+fn measure(world: &mut World) -> Outcome<[usize; METRICS.len()]> {
     let disk = world.fabric.disk(0).iter().map(|(key, value)| key.len() + value.len()).sum();
     let cluster = world.name(CLUSTER_NETWORK)?;
     let sealed = Filter { table: Some(world.name(SEALED_KEYS)?), ..Filter::default() };
@@ -128,10 +128,10 @@ fn measure(world: &mut World) -> Outcome<[usize; SIZES.len()]> {
 
 /// Checks that state stays bounded. Linear growth would double each peak from the first half of the run to
 /// the second.
-fn check_flat(world: &mut World, sizes: &[[usize; SIZES.len()]]) -> Outcome {
+fn check_bounded(world: &mut World, sizes: &[[usize; METRICS.len()]]) -> Outcome {
     let (early, late) = sizes.split_at(sizes.len() / 2);
-    for (place, what) in SIZES.into_iter().enumerate() {
-        let peak = |days: &[[usize; SIZES.len()]]| {
+    for (place, what) in METRICS.into_iter().enumerate() {
+        let peak = |days: &[[usize; METRICS.len()]]| {
             days.iter().filter_map(|day| day.get(place)).max().copied()
         };
         let (early, late) = (peak(early).unwrap_or(0), peak(late).unwrap_or(0));

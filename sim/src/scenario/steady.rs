@@ -17,7 +17,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
 };
 
 const PER_SECOND: u64 = 50;
-const SPAN: Duration = Duration::from_mins(10);
+const RUN_TIME: Duration = Duration::from_mins(10);
 const IDLE: Duration = Duration::from_mins(1);
 const KEY: &str = "endpoint-0000000";
 
@@ -27,10 +27,10 @@ fn run(world: &mut World) -> Outcome {
     world.run_for(IDLE)?;
     let before = world.bytes_sent();
     world.run_for(IDLE)?;
-    let idle = (world.bytes_sent() - before) / IDLE.as_secs() * SPAN.as_secs();
+    let idle = (world.bytes_sent() - before) / IDLE.as_secs() * RUN_TIME.as_secs();
 
     let hosts = world.hosts().len();
-    let writes = SPAN.as_secs() * PER_SECOND;
+    let writes = RUN_TIME.as_secs() * PER_SECOND;
     let before = world.bytes_sent();
     for n in 0..writes {
         let host = world.draws.index(hosts);

@@ -87,14 +87,14 @@ const WRITE: &str = "One write reaches all nodes";
 const PAYLOAD: &str = "Copies of a write sent per node";
 const ONE_WRITER: &str = "10,000 entries of 100 bytes from one node, 25 nodes";
 const ALL_WRITERS: &str = "25 nodes write 400 entries each";
-const FRESH: &str = "A new node fetches 10,000 entries, 25 nodes";
-const SILENT: &str = "One of 25 nodes is killed";
-const UNNOTICED: &str = "Write latency during an undetected fault, 100 nodes";
+const NEW_NODE: &str = "A new node fetches 10,000 entries, 25 nodes";
+const NODE_KILLED: &str = "One of 25 nodes is killed";
+const UNDETECTED_FAULT: &str = "Write latency during an undetected fault, 100 nodes";
 const LOST: &str = "All copies of a push are lost, 3 of 1,000 nodes attached";
-const APART: &str = "Convergence after a 60 s partition into halves, 25 nodes";
-const RIGHT: &str = "Correctness";
-const QUIET: &str = "Bytes sent per node";
-const DAY: &str = "24 hours of pauses, 100 nodes, 1 % loss";
+const PARTITIONED: &str = "Convergence after a 60 s partition into halves, 25 nodes";
+const CORRECTNESS: &str = "Correctness";
+const TRAFFIC: &str = "Bytes sent per node";
+const DAY_OF_PAUSES: &str = "24 hours of pauses, 100 nodes, 1 % loss";
 
 /// The rows in the order in which they are shown.
 pub const ROWS: &[Row] = &[
@@ -116,16 +116,16 @@ pub const ROWS: &[Row] = &[
     row((ALL_WRITERS, "replicated, max"), ALL_WRITE, HELD, most(S / 2), is(86 * S), is(800 * MS)),
     row((ALL_WRITERS, "total bytes"), ALL_WRITE, BYTES, most(33 * MB), is(199 * MB), is(24 * MB)),
     row(
-        (FRESH, "in sync, max"),
+        (NEW_NODE, "in sync, max"),
         JOIN,
         ("fresh node in sync", Max),
         most(S / 10),
         is(600 * MS),
         is(1_100 * MS),
     ),
-    row((FRESH, "total bytes"), JOIN, BYTES, most(1_200_000), is(88 * MB), is(2_800_000)),
+    row((NEW_NODE, "total bytes"), JOIN, BYTES, most(1_200_000), is(88 * MB), is(2_800_000)),
     row(
-        (SILENT, "suspected on all, p50"),
+        (NODE_KILLED, "suspected on all, p50"),
         KILL,
         ("killed, suspected on all", P50),
         most(1_500 * MS),
@@ -133,7 +133,7 @@ pub const ROWS: &[Row] = &[
         NONE,
     ),
     row(
-        (SILENT, "suspected on all, max"),
+        (NODE_KILLED, "suspected on all, max"),
         KILL,
         ("killed, suspected on all", Max),
         most(2_500 * MS),
@@ -141,7 +141,7 @@ pub const ROWS: &[Row] = &[
         NONE,
     ),
     row(
-        (SILENT, "hidden on all, p50"),
+        (NODE_KILLED, "hidden on all, p50"),
         KILL,
         ("killed, hidden on all", P50),
         most(3 * S),
@@ -149,7 +149,7 @@ pub const ROWS: &[Row] = &[
         is(1_550 * MS),
     ),
     row(
-        (SILENT, "hidden on all, max"),
+        (NODE_KILLED, "hidden on all, max"),
         KILL,
         ("killed, hidden on all", Max),
         most(5 * S),
@@ -157,7 +157,7 @@ pub const ROWS: &[Row] = &[
         is(1_630 * MS),
     ),
     row(
-        (SILENT, "visible on return, p50"),
+        (NODE_KILLED, "visible on return, p50"),
         KILL,
         ("back, a row visible on all", P50),
         most(S / 5),
@@ -165,7 +165,7 @@ pub const ROWS: &[Row] = &[
         NONE,
     ),
     row(
-        (SILENT, "visible on return, max"),
+        (NODE_KILLED, "visible on return, max"),
         KILL,
         ("back, a row visible on all", Max),
         most(S),
@@ -173,7 +173,7 @@ pub const ROWS: &[Row] = &[
         NONE,
     ),
     row(
-        (UNNOTICED, "5 nodes dead, p99"),
+        (UNDETECTED_FAULT, "5 nodes dead, p99"),
         KILL_WRITES,
         ("written after a kill, seen by all survivors", P99),
         most(S / 10),
@@ -181,7 +181,7 @@ pub const ROWS: &[Row] = &[
         NONE,
     ),
     row(
-        (UNNOTICED, "one-way cut, p99"),
+        (UNDETECTED_FAULT, "one-way cut, p99"),
         ONE_WAY_CUT,
         ("written under a one-way cut, seen by all", P99),
         most(S / 10),
@@ -204,10 +204,10 @@ pub const ROWS: &[Row] = &[
         NONE,
         NONE,
     ),
-    row((APART, "p50"), PARTITION, ("healed, all agree", P50), most(2 * S), is(16_400 * MS), NONE),
-    row((APART, "max"), PARTITION, ("healed, all agree", Max), most(5 * S), is(30 * S), NONE),
+    row((PARTITIONED, "p50"), PARTITION, ("healed, all agree", P50), most(2 * S), is(16_400 * MS), NONE),
+    row((PARTITIONED, "max"), PARTITION, ("healed, all agree", Max), most(5 * S), is(30 * S), NONE),
     row(
-        (RIGHT, "events on quick restart"),
+        (CORRECTNESS, "events on quick restart"),
         RESTART,
         ("events elsewhere", Number(Unit::Count)),
         most(0),
@@ -215,7 +215,7 @@ pub const ROWS: &[Row] = &[
         NONE,
     ),
     row(
-        (RIGHT, "unresolved conflicts"),
+        (CORRECTNESS, "unresolved conflicts"),
         CONCURRENT,
         ("keys that never agree", Number(Unit::Count)),
         most(0),
@@ -223,7 +223,7 @@ pub const ROWS: &[Row] = &[
         NONE,
     ),
     row(
-        (RIGHT, "resurrected rows"),
+        (CORRECTNESS, "resurrected rows"),
         LONG_PARTITION,
         ("deleted rows alive again", Number(Unit::Count)),
         most(0),
@@ -231,7 +231,7 @@ pub const ROWS: &[Row] = &[
         NONE,
     ),
     row(
-        (RIGHT, "updates after a forgery"),
+        (CORRECTNESS, "updates after a forgery"),
         FORGED,
         ("later updates seen, of 100", Number(Unit::Count)),
         Aim::AtLeast(100),
@@ -239,16 +239,16 @@ pub const ROWS: &[Row] = &[
         NONE,
     ),
     row(
-        (RIGHT, "2 missed rotations, max"),
+        (CORRECTNESS, "2 missed rotations, max"),
         ASLEEP,
         ("awake, a write read", Max),
         most(2 * S),
         is(87 * S),
         NONE,
     ),
-    row((QUIET, "idle, 50 nodes"), IDLE, IDLE_RATE, most(400), is(166), is(72_700)),
+    row((TRAFFIC, "idle, 50 nodes"), IDLE, IDLE_RATE, most(400), is(166), is(72_700)),
     row(
-        (QUIET, "idle, 10,000 entries, 25"),
+        (TRAFFIC, "idle, 10,000 entries, 25"),
         IDLE_POPULATED,
         IDLE_RATE,
         most(450),
@@ -256,7 +256,7 @@ pub const ROWS: &[Row] = &[
         is(36_700),
     ),
     row(
-        (QUIET, "overhead, 1,000 nodes"),
+        (TRAFFIC, "overhead, 1,000 nodes"),
         STEADY,
         ("bytes sent per node over payload and idle, hundredths", Number(Unit::Hundredths)),
         most(200),
@@ -264,7 +264,7 @@ pub const ROWS: &[Row] = &[
         NONE,
     ),
     row(
-        (DAY, "removed by a 2 s pause"),
+        (DAY_OF_PAUSES, "removed by a 2 s pause"),
         PAUSES,
         ("removed by a short pause", Number(Unit::Count)),
         most(0),
@@ -272,7 +272,7 @@ pub const ROWS: &[Row] = &[
         NONE,
     ),
     row(
-        (DAY, "removed by a 10 s pause"),
+        (DAY_OF_PAUSES, "removed by a 10 s pause"),
         PAUSES,
         ("removed by a long pause", Number(Unit::Count)),
         Aim::AsManyAs("long pauses"),
@@ -283,7 +283,7 @@ pub const ROWS: &[Row] = &[
     Row {
         least: 24,
         ..row(
-            (DAY, "visible on resume, max"),
+            (DAY_OF_PAUSES, "visible on resume, max"),
             PAUSES,
             ("awake, its rows visible again", Max),
             most(S),

@@ -78,7 +78,7 @@ pub fn summary(findings: &[(&Row, Finding)]) -> String {
 
 /// The page with a new table; rows that were not run keep their line.
 pub fn update(page: &str, findings: &[(&Row, Finding)]) -> Result<String, String> {
-    let (before, old, after) = parts(page)?;
+    let (before, old, after) = split_at_markers(page)?;
     let mut table = HEAD.to_owned();
     for (row, found) in findings {
         let name = format!("| {}: {} | ", row.section, row.label);
@@ -91,7 +91,7 @@ pub fn update(page: &str, findings: &[(&Row, Finding)]) -> Result<String, String
 }
 
 /// The text before, between and after the markers.
-fn parts(page: &str) -> Result<(&str, &str, &str), String> {
+fn split_at_markers(page: &str) -> Result<(&str, &str, &str), String> {
     let (before, rest) = page.split_once(BEGIN).ok_or(format!("there is no line {BEGIN}"))?;
     let (table, after) = rest.split_once(END).ok_or(format!("there is no line {END} after it"))?;
     Ok((before, table, after))
@@ -158,7 +158,7 @@ mod tests {
 
     #[test]
     fn the_page_has_the_rows_and_aims_of_the_suite() {
-        let (_, table, _) = parts(PAGE).unwrap();
+        let (_, table, _) = split_at_markers(PAGE).unwrap();
         let shown: Vec<Vec<&str>> = table
             .lines()
             .filter(|line| line.starts_with("| ") && !line.starts_with("| ---"))

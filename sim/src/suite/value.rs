@@ -25,14 +25,14 @@ impl Unit {
     pub fn show(self, value: u64) -> String {
         match self {
             Self::Time if value < 1_000 => format!("{value} µs"),
-            Self::Time if value < 1_000_000 => format!("{} ms", digits(value, 1_000)),
-            Self::Time => format!("{} s", digits(value, 1_000_000)),
-            Self::Count => grouped(value),
+            Self::Time if value < 1_000_000 => format!("{} ms", format_quotient(value, 1_000)),
+            Self::Time => format!("{} s", format_quotient(value, 1_000_000)),
+            Self::Count => group_thousands(value),
             Self::Hundredths => format!("{}.{:02}", value / 100, value % 100),
-            Self::Bytes if value < 1_000_000 => format!("{} kB", digits(value, 1_000)),
-            Self::Bytes => format!("{} MB", digits(value, 1_000_000)),
-            Self::Rate if value < 10_000 => format!("{} B/s", grouped(value)),
-            Self::Rate => format!("{} kB/s", digits(value, 1_000)),
+            Self::Bytes if value < 1_000_000 => format!("{} kB", format_quotient(value, 1_000)),
+            Self::Bytes => format!("{} MB", format_quotient(value, 1_000_000)),
+            Self::Rate if value < 10_000 => format!("{} B/s", group_thousands(value)),
+            Self::Rate => format!("{} kB/s", format_quotient(value, 1_000)),
         }
     }
 
@@ -57,20 +57,20 @@ impl Unit {
 }
 
 /// A quotient, rounded to three digits, without trailing zeros.
-fn digits(value: u64, unit: u64) -> String {
+fn format_quotient(value: u64, unit: u64) -> String {
     let rounded = |parts: u64| (value * parts + unit / 2) / unit;
     let text = match value / unit {
         0..10 => format!("{}.{:02}", rounded(100) / 100, rounded(100) % 100),
         10..100 => format!("{}.{}", rounded(10) / 10, rounded(10) % 10),
-        _ => return grouped(rounded(1)),
+        _ => return group_thousands(rounded(1)),
     };
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 
 /// Groups digits by thousands.
-fn grouped(value: u64) -> String {
+fn group_thousands(value: u64) -> String {
     let (above, below) = (value / 1_000, value % 1_000);
-    if above == 0 { below.to_string() } else { format!("{},{below:03}", grouped(above)) }
+    if above == 0 { below.to_string() } else { format!("{},{below:03}", group_thousands(above)) }
 }
 
 /// The ratio of two values.

@@ -12,10 +12,10 @@ use super::content::{Common, Content};
 use crate::seed::{Draws, MILLION};
 
 /// The time of a commit in microseconds, like that of a solid-state disk with a flush.
-const COMMIT_LOW: u64 = 300;
-const COMMIT_HIGH: u64 = 2_000;
+const MIN_COMMIT_US: u64 = 300;
+const MAX_COMMIT_US: u64 = 2_000;
 /// The maximum latency of a slow commit (one in a hundred), in microseconds.
-const COMMIT_SLOW: u64 = 30_000;
+const MAX_SLOW_COMMIT_US: u64 = 30_000;
 
 struct Commit {
     id: u64,
@@ -82,17 +82,17 @@ impl Disk {
     /// Adds a commit; if that begins a new group, returns when the group will be durable.
     pub fn commit(&mut self, now: Time, id: u64, ops: Vec<DiskOp>) -> Option<Time> {
         self.waiting.push(Commit { id, ops });
-        self.begin(now)
+        self.start_group(now)
     }
 
-    fn begin(&mut self, now: Time) -> Option<Time> {
+    fn start_group(&mut self, now: Time) -> Option<Time> {
         if self.stalled || !self.writing.is_empty() || self.waiting.is_empty() {
             return None;
         }
         self.writing = mem::take(&mut self.waiting);
         let slow = self.draws.chance(MILLION / 100);
-        let high = if slow { COMMIT_SLOW } else { COMMIT_HIGH };
-        self.due = now + Duration::from_micros(self.draws.between(COMMIT_LOW, high));
+        let high = if slow { MAX_SLOW_COMMIT_US } else { MAX_COMMIT_US };
+        self.due = now + Duration::from_micros(self.draws.between(MIN_COMMIT_US, high));
         Some(self.due)
     }
 
@@ -108,7 +108,7 @@ impl Disk {
             ids.push(commit.id);
             commit.ops.into_iter().for_each(|op| self.content.apply(op));
         }
-        (ids, self.begin(now))
+        (ids, self.start_group(now))
     }
 
     /// Makes the disk full (or read-only), or writable again. Returns when the group that waited will
@@ -121,7 +121,7 @@ impl Disk {
         let mut back = mem::take(&mut self.writing);
         back.append(&mut self.waiting);
         self.waiting = back;
-        self.begin(now)
+        self.start_group(now)
     }
 
     /// Simulates a crash: queued commits are lost, and the group being written is either stored or lost at

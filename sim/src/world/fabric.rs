@@ -202,7 +202,7 @@ impl Fabric {
         if !each.is_zero() {
             machine.slow = Some(Slow { each, ..before.unwrap_or_default() });
         } else if let Some(slow) = before {
-            self.catch_up(host, slow.waiting);
+            self.deliver_backlog(host, slow.waiting);
         }
     }
 
@@ -212,25 +212,25 @@ impl Fabric {
         sender.traffic.datagrams += 1;
         sender.traffic.datagram_bytes += (bytes.len() + HEADERS) as u64;
         let passage = sender.out.datagram(&self.rate, self.now, bytes.len());
-        let Some(to) = self.by_addr.get(&to).copied() else { return self.lost(from, None) };
-        let Passage::At(left) = passage else { return self.lost(from, Some(to)) };
+        let Some(to) = self.by_addr.get(&to).copied() else { return self.record_loss(from, None) };
+        let Passage::At(left) = passage else { return self.record_loss(from, Some(to)) };
         let mut internet = self.internet.iter_mut();
         if !self.cuts.passes(from, to)
             || !internet.all(|it| it.carry(self.now, from, to, bytes.len()))
         {
-            return self.lost(from, Some(to));
+            return self.record_loss(from, Some(to));
         }
-        self.impairments.note_sent(self.now, from, to);
+        self.impairments.record_sent(self.now, from, to);
         let link = self.topology.link(from, to);
         let loss = link.loss.max(self.impairments.loss(self.now, from, to));
         let draws = &mut sender.draws;
         if bytes.len() + HEADERS > link.mtu || draws.chance(loss) {
-            return self.lost(from, Some(to));
+            return self.record_loss(from, Some(to));
         }
         let mut arrives = left + link.latency.draw(draws);
         match self.impairments.hold(self.now, from, to, bytes.len()) {
             Ok(held) => arrives = arrives.max(held.unwrap_or_default()),
-            Err(()) => return self.lost(from, Some(to)),
+            Err(()) => return self.record_loss(from, Some(to)),
         }
         if draws.chance(link.reorder) {
             let most = u64::try_from(link.reorder_by.as_micros()).unwrap_or(u64::MAX);
@@ -250,10 +250,10 @@ impl Fabric {
         sender.traffic.datagrams += 1;
         sender.traffic.datagram_bytes += (len + HEADERS) as u64;
         sender.out.datagram(&self.rate, self.now, len);
-        self.lost(from, self.by_addr.get(&to).copied());
+        self.record_loss(from, self.by_addr.get(&to).copied());
     }
 
-    fn lost(&mut self, from: usize, to: Option<usize>) {
+    fn record_loss(&mut self, from: usize, to: Option<usize>) {
         self.trace.event(self.now, "lost", from, to.map_or(NOBODY, |to| to as u64), &[]);
         if let Some(sender) = self.machines.get_mut(from) {
             sender.traffic.lost += 1;
@@ -367,7 +367,7 @@ impl Fabric {
             self.now = self.now.max(at);
             self.handled += 1;
             if let Some((host, delivery)) = self.handle(event)
-                && let Some(delivery) = self.unless_paused(host, delivery)
+                && let Some(delivery) = self.defer_if_paused(host, delivery)
             {
                 return Some(self.deliver((host, delivery)));
             }
@@ -388,26 +388,26 @@ impl Fabric {
         (host, delivery)
     }
 
-    fn unless_paused(&mut self, host: usize, delivery: Delivery) -> Option<Delivery> {
+    fn defer_if_paused(&mut self, host: usize, delivery: Delivery) -> Option<Delivery> {
         let planned = matches!(delivery, Delivery::Action(_));
         match self.machines.get_mut(host).and_then(|machine| machine.paused.as_mut()) {
             Some(paused) if !planned => {
-                if !paused.keep(delivery) {
+                if !paused.enqueue(delivery) {
                     self.trace.event(self.now, "overflow", host, 0, &[]);
                 }
                 None
             }
             _ if planned => Some(delivery),
-            _ => self.unless_busy(host, delivery),
+            _ => self.defer_if_busy(host, delivery),
         }
     }
 
-    fn unless_busy(&mut self, host: usize, delivery: Delivery) -> Option<Delivery> {
+    fn defer_if_busy(&mut self, host: usize, delivery: Delivery) -> Option<Delivery> {
         let now = self.now;
         let Some(machine) = self.machines.get_mut(host) else { return Some(delivery) };
         let Some(slow) = machine.slow.as_mut() else { return Some(delivery) };
         if slow.busy {
-            if !slow.waiting.keep(delivery) {
+            if !slow.waiting.enqueue(delivery) {
                 self.trace.event(now, "overflow", host, 0, &[]);
             }
             return None;
@@ -418,7 +418,7 @@ impl Fabric {
     }
 
     /// Returns the next queued task of a slow process that has finished one. The timer comes last.
-    fn done(&mut self, host: usize, process: u32) -> Option<(usize, Delivery)> {
+    fn handle_task_done(&mut self, host: usize, process: u32) -> Option<(usize, Delivery)> {
         let machine = self.machines.get_mut(host)?;
         if machine.process != process {
             return None;
@@ -435,21 +435,21 @@ impl Fabric {
 
     fn handle(&mut self, event: Scheduled) -> Option<(usize, Delivery)> {
         match event {
-            Scheduled::Datagram { to, from, bytes } => self.at_port(to, from, bytes),
-            Scheduled::Passed { to, from, bytes } => self.datagram(to, from, bytes),
-            Scheduled::Written { host, process } => self.written(host, process),
-            Scheduled::Timer { host, process } => self.timer(host, process),
+            Scheduled::Datagram { to, from, bytes } => self.receive_at_port(to, from, bytes),
+            Scheduled::Passed { to, from, bytes } => self.deliver_datagram(to, from, bytes),
+            Scheduled::Written { host, process } => self.handle_written(host, process),
+            Scheduled::Timer { host, process } => self.handle_timer(host, process),
             Scheduled::Resume { host, until } => {
                 self.resume(host, until);
                 None
             }
-            Scheduled::Done { host, process } => self.done(host, process),
+            Scheduled::Done { host, process } => self.handle_task_done(host, process),
             Scheduled::Dial { pair, id, since } => self.dial(pair, id, since),
             Scheduled::Opened { pair, id } => {
-                self.opened(pair, id);
+                self.handle_opened(pair, id);
                 None
             }
-            Scheduled::Arrive { pair, id, side, attempt } => self.arrive(pair, id, side, attempt),
+            Scheduled::Arrive { pair, id, side, attempt } => self.handle_arrival(pair, id, side, attempt),
             Scheduled::Reset { pair, id } => {
                 self.break_stream(pair, id, Duration::ZERO);
                 None
@@ -462,10 +462,10 @@ impl Fabric {
         }
     }
 
-    fn at_port(&mut self, to: usize, from: usize, bytes: Vec<u8>) -> Option<(usize, Delivery)> {
+    fn receive_at_port(&mut self, to: usize, from: usize, bytes: Vec<u8>) -> Option<(usize, Delivery)> {
         // Checked again: a cut also drops packets in flight.
         if !self.cuts.passes(from, to) || !self.impairments.admits(self.now, from, to) {
-            self.lost(from, Some(to));
+            self.record_loss(from, Some(to));
             return None;
         }
         let receiver = self.machines.get_mut(to)?;
@@ -473,29 +473,29 @@ impl Fabric {
         match receiver.into.datagram(&self.rate, self.now, bytes.len()) {
             // The port was free, and the time on the wire is already counted at the sender's port.
             Passage::At(passed) if passed <= self.now + takes + Duration::from_micros(1) => {
-                self.datagram(to, from, bytes)
+                self.deliver_datagram(to, from, bytes)
             }
             Passage::At(passed) => {
                 self.queue.push(passed, Scheduled::Passed { to, from, bytes });
                 None
             }
             Passage::Full => {
-                self.lost(from, Some(to));
+                self.record_loss(from, Some(to));
                 None
             }
         }
     }
 
-    fn datagram(&mut self, to: usize, from: usize, bytes: Vec<u8>) -> Option<(usize, Delivery)> {
+    fn deliver_datagram(&mut self, to: usize, from: usize, bytes: Vec<u8>) -> Option<(usize, Delivery)> {
         if !self.is_up(to) {
-            self.lost(from, Some(to));
+            self.record_loss(from, Some(to));
             return None;
         }
         let addr = self.machines.get(from)?.addr;
         Some((to, Delivery::Datagram { from, addr, bytes }))
     }
 
-    fn written(&mut self, host: usize, process: u32) -> Option<(usize, Delivery)> {
+    fn handle_written(&mut self, host: usize, process: u32) -> Option<(usize, Delivery)> {
         let now = self.now;
         let machine = self.machines.get_mut(host)?;
         if machine.process != process {
@@ -508,7 +508,7 @@ impl Fabric {
         (!ids.is_empty()).then_some((host, Delivery::Committed(ids)))
     }
 
-    fn timer(&mut self, host: usize, process: u32) -> Option<(usize, Delivery)> {
+    fn handle_timer(&mut self, host: usize, process: u32) -> Option<(usize, Delivery)> {
         let now = self.now;
         let machine = self.machines.get_mut(host)?;
         if machine.process != process || machine.timer.queued != Some(now) {
@@ -528,11 +528,11 @@ impl Fabric {
     fn resume(&mut self, host: usize, until: Time) {
         let Some(machine) = self.machines.get_mut(host) else { return };
         let Some(paused) = machine.paused.take_if(|paused| paused.until == until) else { return };
-        self.catch_up(host, paused);
+        self.deliver_backlog(host, paused);
     }
 
     /// Delivers a backlog to a process. For a slow process, the backlog is queued behind its other tasks.
-    fn catch_up(&mut self, host: usize, paused: Paused) {
+    fn deliver_backlog(&mut self, host: usize, paused: Paused) {
         let now = self.now;
         let machine = self.machines.get_mut(host);
         if let Some((slow, process)) = machine.and_then(|m| Some((m.slow.as_mut()?, m.process))) {

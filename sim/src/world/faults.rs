@@ -50,8 +50,8 @@ impl World {
             Stop::Leave => Some(Farewell::Leaving),
         };
         self.note(format_args!("stop      n{host} {how:?}"));
-        self.faulty = true;
-        self.disturb(host, self.now() + FAREWELL_TIMEOUT);
+        self.has_had_fault = true;
+        self.mark_disturbed(host, self.now() + FAREWELL_TIMEOUT);
         if let Some(farewell) = how_told {
             if farewell != Farewell::Restarting
                 && let Some(node) = self.hosts.get(host).map(|host| host.id)
@@ -76,14 +76,14 @@ impl World {
             *view = None;
         }
         let Some(entry) = self.hosts.get_mut(host) else { return Ok(()) };
-        entry.note_generation();
+        entry.record_generation();
         entry.node = None;
         entry.ipam = None;
         entry.watch = None;
         self.ledger.gone(host, entry.id);
         if behind {
             // If another disk was lost earlier, these commits may have held the last copy of some writes.
-            self.excuse_all();
+            self.exempt_lost_writes();
         }
         if how == Stop::Leave
             && let Some(entry) = self.hosts.get_mut(host)
@@ -106,7 +106,7 @@ impl World {
         match (disk, copy) {
             (Disk::Older, Some(copy)) if member => {
                 self.note(format_args!("disk      n{host} older"));
-                self.excuse_all();
+                self.exempt_lost_writes();
                 self.mark_outdated(&[host]);
                 self.fabric.replace_disk(host, copy);
                 self.boot(host)
@@ -130,7 +130,7 @@ impl World {
 
     fn rejoin(&mut self, host: usize) -> Outcome {
         self.note(format_args!("disk      n{host} empty"));
-        self.excuse_all();
+        self.exempt_lost_writes();
         self.fabric.replace_disk(host, super::content::Content::default());
         if let Some(entry) = self.hosts.get_mut(host) {
             entry.member = false;
@@ -150,7 +150,7 @@ impl World {
 
     /// Stops expecting the writes that no running node holds, in all networks. Called after disk data is
     /// lost.
-    fn excuse_all(&mut self) {
+    fn exempt_lost_writes(&mut self) {
         for network in self.ledger.networks() {
             self.excuse(&network);
         }
@@ -176,15 +176,15 @@ impl World {
 
     /// Partitions the hosts; see [`Cuts::partition`](super::cuts::Cuts::partition).
     pub fn partition(&mut self, groups: &[Vec<usize>]) {
-        self.faulty = true;
-        self.all_disturbed = self.now();
+        self.has_had_fault = true;
+        self.all_disturbed_at = self.now();
         self.note(format_args!("partition {groups:?}"));
         self.fabric.cuts.partition(groups);
     }
 
     /// Blocks packets from one host to another, in that direction only.
     pub fn cut(&mut self, from: usize, to: usize) {
-        self.faulty = true;
+        self.has_had_fault = true;
         self.note(format_args!("cut       n{from} to n{to}"));
         self.fabric.cuts.cut(from, to);
     }
@@ -192,7 +192,7 @@ impl World {
     /// Ends all partitions and cuts, flapping, loss bursts, stalled links and NAT.
     pub fn heal(&mut self) {
         self.note(format_args!("heal"));
-        self.all_disturbed = self.now();
+        self.all_disturbed_at = self.now();
         self.heals += 1;
         self.fabric.cuts.heal();
         self.fabric.impairments.clear();
@@ -200,8 +200,8 @@ impl World {
 
     /// Routes all packets through simulated routers and WireGuard links; `None` turns this off.
     pub fn connect(&mut self, internet: Option<Internet>) {
-        self.faulty = true;
-        self.all_disturbed = self.now();
+        self.has_had_fault = true;
+        self.all_disturbed_at = self.now();
         self.fabric.internet = internet;
     }
 
@@ -215,7 +215,7 @@ impl World {
 
     /// Takes the link between two hosts down and up again, `times` times, each state for `span`.
     pub fn flap(&mut self, one: usize, other: usize, span: Duration, times: u32) {
-        self.faulty = true;
+        self.has_had_fault = true;
         self.note(format_args!("flap      n{one} n{other} {times} times {span:?}"));
         let heals = self.heals;
         for n in 0..times {
@@ -229,7 +229,7 @@ impl World {
             });
             self.at(down + span, move |world| {
                 world.note(format_args!("mend      n{one} n{other}"));
-                world.all_disturbed = world.now();
+                world.all_disturbed_at = world.now();
                 world.fabric.cuts.mend(one, other);
                 world.fabric.cuts.mend(other, one);
                 Ok(())
@@ -239,39 +239,39 @@ impl World {
 
     /// Stalls the link from one host to another for a while; then everything arrives at once.
     pub fn clog(&mut self, from: usize, to: usize, span: Duration) {
-        self.faulty = true;
+        self.has_had_fault = true;
         self.note(format_args!("clog      n{from} to n{to} {span:?}"));
         let until = self.now() + span;
-        self.all_disturbed = self.all_disturbed.max(until);
+        self.all_disturbed_at = self.all_disturbed_at.max(until);
         self.fabric.impairments.clog(from, to, until);
     }
 
     /// Enables or disables burst loss on all links.
     pub fn set_bursts(&mut self, bursts: Option<Bursts>) {
-        self.faulty |= bursts.is_some();
-        self.all_disturbed = self.now();
+        self.has_had_fault |= bursts.is_some();
+        self.all_disturbed_at = self.now();
         self.note(format_args!("bursts    {bursts:?}"));
         self.fabric.impairments.set_bursts(bursts);
     }
 
     /// Sets whether a host is behind NAT, where it only receives from hosts that it has recently sent to.
     pub fn set_nat(&mut self, host: usize, behind: bool) {
-        self.faulty |= behind;
-        self.all_disturbed = self.now();
+        self.has_had_fault |= behind;
+        self.all_disturbed_at = self.now();
         self.note(format_args!("nat       n{host} {behind}"));
         self.fabric.impairments.set_nat(host, behind);
     }
 
     /// Makes every task of a host's process take `each`. Zero restores full speed.
     pub fn slow_down(&mut self, host: usize, each: Duration) {
-        self.faulty |= !each.is_zero();
-        self.all_disturbed = self.now();
+        self.has_had_fault |= !each.is_zero();
+        self.all_disturbed_at = self.now();
         self.note(format_args!("slow      n{host} {each:?}"));
         self.fabric.slow_down(host, each);
     }
 
     /// Records that failure detection may be wrong about a host until `until`.
-    pub(crate) fn disturb(&mut self, host: usize, until: Time) {
+    pub(crate) fn mark_disturbed(&mut self, host: usize, until: Time) {
         if let Some(disturbed) = self.disturbed.get_mut(host) {
             *disturbed = until.max(*disturbed);
         }
@@ -279,8 +279,8 @@ impl World {
 
     /// Pauses a host's process.
     pub fn pause(&mut self, host: usize, span: Duration) {
-        self.faulty = true;
-        self.disturb(host, self.now() + span);
+        self.has_had_fault = true;
+        self.mark_disturbed(host, self.now() + span);
         self.note(format_args!("pause     n{host} {span:?}"));
         self.fabric.pause(host, span);
     }
@@ -306,8 +306,8 @@ impl World {
 
     /// Sets the random loss of all links, in millionths.
     pub fn set_loss(&mut self, per_million: u32) {
-        self.faulty |= per_million > 0;
-        self.all_disturbed = self.now();
+        self.has_had_fault |= per_million > 0;
+        self.all_disturbed_at = self.now();
         self.note(format_args!("loss      {per_million} of a million"));
         let topology = &mut self.fabric.topology;
         topology.link.loss = per_million;
@@ -321,15 +321,15 @@ impl World {
 
     /// Like [`Self::tap`], but also drops every datagram that pushes the payload. Anti-entropy is unaffected.
     pub fn tap_and_lose_pushes(&mut self, payload: &[u8]) {
-        self.faulty = true;
+        self.has_had_fault = true;
         self.wiretap = Wiretap::new(payload, true);
     }
 
     /// Makes a malicious host replay a recorded packet, unchanged, to another host.
     pub fn repeat_old_packet(&mut self, host: usize, to: usize) {
-        let heard = self.hosts.get(host).map(|host| &host.heard);
-        let index = self.draws.index(heard.map_or(1, |heard| heard.len().max(1)));
-        let packet = self.hosts.get(host).and_then(|host| host.heard.get(index)).cloned();
+        let recorded_packets = self.hosts.get(host).map(|host| &host.recorded_packets);
+        let index = self.draws.index(recorded_packets.map_or(1, |recorded_packets| recorded_packets.len().max(1)));
+        let packet = self.hosts.get(host).and_then(|host| host.recorded_packets.get(index)).cloned();
         if let Some((bytes, addr)) = packet.zip(self.hosts.get(to).map(|to| to.addr)) {
             self.fabric.send(host, addr, bytes);
         }
@@ -350,7 +350,7 @@ impl World {
     /// Makes a host misbehave on purpose.
     pub fn sabotage(&mut self, host: usize, how: Sabotage) {
         // Attacks count as injected faults: honest nodes are not to blame for their effects.
-        self.faulty |= matches!(how, Sabotage::Lies | Sabotage::DeniesKeys | Sabotage::Forges);
+        self.has_had_fault |= matches!(how, Sabotage::Lies | Sabotage::DeniesKeys | Sabotage::Forges);
         if let Some(view) = self.views.get_mut(host).filter(|_| how == Sabotage::Forges) {
             *view = None;
         }

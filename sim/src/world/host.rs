@@ -23,7 +23,7 @@ use super::{
 };
 
 /// A cheap substitute for key agreement. Both sides derive the same value, which need not be secret here.
-fn agreement(own: PublicIdentity) -> Agreement {
+fn fake_agreement(own: PublicIdentity) -> Agreement {
     Box::new(move |other| {
         let mut agreed = Agreed::default();
         let pairs = own.exchange.iter().zip(&other.exchange);
@@ -34,7 +34,7 @@ fn agreement(own: PublicIdentity) -> Agreement {
 
 /// A cheap substitute for a signature. It is forgeable, but simulated attackers only sign with their own
 /// keys.
-fn signature(keys: &PublicIdentity, message: &[u8]) -> [u8; 64] {
+fn fake_signature(keys: &PublicIdentity, message: &[u8]) -> [u8; 64] {
     let key = keys.sign.first_chunk().copied().unwrap_or_default();
     let hash = SipHasher13::new_with_key(&key).hash(message).as_bytes();
     std::array::from_fn(|at| hash.get(at).copied().unwrap_or_default())
@@ -68,7 +68,7 @@ pub struct Host {
     sees_failed: bool,
     pub(crate) sabotage: Option<Sabotage>,
     /// Recently received packets, which a malicious host records for replay.
-    pub(crate) heard: VecDeque<Vec<u8>>,
+    pub(crate) recorded_packets: VecDeque<Vec<u8>>,
     identity: Identity,
     starts: u64,
 }
@@ -93,7 +93,7 @@ impl Host {
             ipam: None,
             sees_failed: options.all_see_failed || index % 2 == 1,
             sabotage: None,
-            heard: VecDeque::new(),
+            recorded_packets: VecDeque::new(),
             identity,
             starts: 0,
         }
@@ -145,17 +145,17 @@ impl Host {
         };
         let mut node = Node::start(setup, now)?;
         if options.protocol != Protocol::LastWithSecrets {
-            node.set_agreement(agreement(self.public));
-            node.set_signature(signature);
+            node.set_agreement(fake_agreement(self.public));
+            node.set_signature(fake_signature);
         }
         self.node = Some(node);
         self.watch = None;
-        self.note_generation();
+        self.record_generation();
         Ok(())
     }
 
     /// Records the node's generation.
-    pub(crate) fn note_generation(&mut self) {
+    pub(crate) fn record_generation(&mut self) {
         let now = self.node.as_ref().map(|node| node.info().member.generation);
         self.generation = self.generation.max(now.unwrap_or_default());
     }

@@ -147,7 +147,7 @@ impl Impairments {
     }
 
     /// Records that a host behind NAT sent to another one, whose answers then pass for a while.
-    pub(crate) fn note_sent(&mut self, now: Time, from: usize, to: usize) {
+    pub(crate) fn record_sent(&mut self, now: Time, from: usize, to: usize) {
         if self.nats.contains(&from) {
             self.last_sent.insert((from, to), now);
         }
@@ -205,7 +205,7 @@ mod tests {
         let mut impairments = Impairments::new(Seed(1));
         impairments.set_nat(0, true);
         assert!(!impairments.admits(Time(0), 1, 0) && impairments.admits(Time(0), 0, 1));
-        impairments.note_sent(Time(0), 0, 1);
+        impairments.record_sent(Time(0), 0, 1);
         assert!(impairments.admits(Time(0) + NAT_MEMORY, 1, 0));
         assert!(!impairments.admits(Time(1) + NAT_MEMORY, 1, 0));
         assert!(!impairments.admits(Time(0), 2, 0), "that one was not spoken to");

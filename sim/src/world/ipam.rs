@@ -31,7 +31,7 @@ use crate::{broken::Outcome, check::numbers::Numbers};
 /// The subnet that addresses are allocated from.
 const SPACE: SpaceId = SpaceId::Subnet(NetworkId([1; 16]), 0);
 /// The table of addresses in use, which stands in for the daemon's endpoint table.
-const USED: &str = "used";
+const USED_TABLE: &str = "used";
 /// The time allowed for a new space to become durable on its founder's disk.
 const CREATE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 
@@ -46,7 +46,7 @@ pub(crate) struct Ipam {
     allocator: Allocator<(NodeId, u64), (Time, Wish)>,
     watch: WatchId,
     /// Pending requests to other nodes, by request ID.
-    asks: BTreeMap<u64, Ticket>,
+    pending_requests: BTreeMap<u64, Ticket>,
     /// Range writes that are not durable yet, by commit ID.
     writes: BTreeMap<u64, Vec<(Ticket, Vec<u8>)>>,
     /// Numbers in use on this host that are not published yet.
@@ -85,9 +85,9 @@ fn write(table: &str, lifetime: Lifetime, key: &[u8], value: Option<&[u8]>) -> O
     })
 }
 
-/// Decodes the number from a row of the `USED` table.
+/// Decodes the number from a row of the `USED_TABLE` table.
 fn used_number(entry: &Entry) -> Option<u128> {
-    (&*entry.row.table == USED)
+    (&*entry.row.table == USED_TABLE)
         .then(|| (*entry.row.key).try_into().ok().map(u128::from_be_bytes))?
 }
 
@@ -123,7 +123,7 @@ impl World {
             me: entry.id,
             allocator,
             watch: node.watch(now, filter(None)),
-            asks: BTreeMap::new(),
+            pending_requests: BTreeMap::new(),
             writes: BTreeMap::new(),
             unpublished: known,
             lost: BTreeSet::new(),
@@ -164,7 +164,7 @@ impl World {
         }
         let at = self.now();
         if let Some(numbers) = &mut self.numbers {
-            numbers.released(host, n, at);
+            numbers.record_release(host, n, at);
         }
         self.stop_using(host, n).map(|()| true)
     }
@@ -173,7 +173,7 @@ impl World {
     pub fn move_number(&mut self, n: u128, from: usize, to: usize) -> Outcome {
         self.note(format_args!("number    {n} moves from n{from} to n{to}"));
         if let Some((numbers, entry)) = self.numbers.as_mut().zip(self.hosts.get_mut(to)) {
-            numbers.moved(n, to);
+            numbers.record_move(n, to);
             entry.given.insert(n);
         }
         self.with_ipam(to, |ipam, _, now| {
@@ -190,7 +190,7 @@ impl World {
     pub fn end_containers(&mut self, host: usize) {
         let now = self.now();
         if let Some((numbers, entry)) = self.numbers.as_mut().zip(self.hosts.get_mut(host)) {
-            numbers.lost(host, now);
+            numbers.release_all(host, now);
             entry.given.clear();
         }
     }
@@ -229,7 +229,7 @@ impl World {
     /// Tells the checks that these hosts were taken over or restored, so that their disks may be wrong about their ranges.
     pub fn mark_outdated(&mut self, hosts: &[usize]) {
         if let Some(numbers) = &mut self.numbers {
-            numbers.outdated.extend(hosts);
+            numbers.outdated_hosts.extend(hosts);
         }
     }
 
@@ -237,10 +237,10 @@ impl World {
     /// Afterwards, the checks no longer tolerate duplicates of numbers allocated before this call.
     pub fn end_duplicates(&mut self) -> Outcome {
         let now = self.now();
-        for (n, host) in self.numbers.as_mut().map(Numbers::end_blindness).unwrap_or_default() {
+        for (n, host) in self.numbers.as_mut().map(Numbers::stop_tolerating_duplicates).unwrap_or_default() {
             self.figures.count("duplicates");
             if let Some(numbers) = &mut self.numbers {
-                numbers.released(host, n, now);
+                numbers.record_release(host, n, now);
             }
             self.stop_using(host, n)?;
         }
@@ -254,7 +254,7 @@ impl World {
 
     /// Fails the run if a host was refused a number although another one that runs had free ones.
     pub fn refused_in_vain(&mut self) -> Outcome {
-        let what = self.numbers.as_mut().and_then(|numbers| numbers.in_vain.take());
+        let what = self.numbers.as_mut().and_then(|numbers| numbers.needless_refusal.take());
         what.map_or(Ok(()), |what| Err(self.broken("share", what)))
     }
 
@@ -285,7 +285,7 @@ impl World {
                         Some(Ask::Exact(_)) => "asked for one number",
                         _ => "asked to take a range",
                     });
-                    ipam.ask(node, now, ask, to, question);
+                    ipam.send_request(node, now, ask, to, question);
                 }
                 Output::Reply { to: (to, id), answer } => node.respond(now, to, id, Some(answer)),
                 Output::Given { taker: since, number, .. } => {
@@ -335,13 +335,13 @@ impl World {
         let ring = ipam.and_then(|ipam| Some((ipam.me, ipam.ring()?)));
         let Some((numbers, (me, ring))) = self.numbers.as_mut().zip(ring) else { return Ok(()) };
         if let Some(rich) = rich {
-            numbers.in_vain = Some(format!("n{host} got {end:?}, and n{rich} has free ones"));
+            numbers.needless_refusal = Some(format!("n{host} got {end:?}, and n{rich} has free ones"));
         }
         let verdict = match end {
-            Ok(n) => numbers.given(host, *n, ring.is_synced()),
-            Err(Refusal::Full(_)) => numbers.full(since),
+            Ok(n) => numbers.record_allocation(host, *n, ring.is_synced()),
+            Err(Refusal::Full(_)) => numbers.check_exhausted(since),
             Err(Refusal::Leaving | Refusal::Busy) => Ok(()),
-            Err(_) if wish == Wish::Any => numbers.refused(me, ring),
+            Err(_) if wish == Wish::Any => numbers.check_refusal(me, ring),
             Err(_) => Ok(()),
         };
         verdict.map_err(|what| self.broken(crate::check::numbers::NAME, format!("n{host}: {what}")))
@@ -350,7 +350,7 @@ impl World {
 
 /// Publishes whether a number is in use; returns false if the write is refused.
 fn publish_used(node: &mut Node, now: Now, number: u128, used: bool) -> bool {
-    let row = write(USED, Lifetime::Owner, &number.to_be_bytes(), used.then_some(&[]));
+    let row = write(USED_TABLE, Lifetime::Owner, &number.to_be_bytes(), used.then_some(&[]));
     row.is_some_and(|row| node.write(now, &row).is_ok())
 }
 
@@ -390,7 +390,7 @@ impl Ipam {
         let Some(last) = commits.iter().max() else { return };
         let later = self.writes.split_off(&(last + 1));
         for (write, key) in std::mem::replace(&mut self.writes, later).into_values().flatten() {
-            self.allocator.handle_write(now.mono, write, true, shown(node, key).as_deref());
+            self.allocator.handle_write(now.mono, write, true, range_row(node, key).as_deref());
         }
     }
 
@@ -399,7 +399,7 @@ impl Ipam {
     }
 
     pub(crate) fn handle_answer(&mut self, now: Now, id: u64, answer: Option<&[u8]>) {
-        if let Some(ask) = self.asks.remove(&id) {
+        if let Some(ask) = self.pending_requests.remove(&id) {
             self.allocator.handle_answer(now.mono, ask, answer);
         }
     }
@@ -410,7 +410,7 @@ impl Ipam {
         while let Some(event) = node.poll_watch(self.watch) {
             let Some(entry) = event.kind.entry() else { continue };
             if &*entry.row.table == LOST {
-                self.lost_changed(node, now, &event);
+                self.handle_lost_row(node, now, &event);
             } else if let Some(n) = used_number(entry) {
                 let (owner, mut changes) = (entry.row.owner, Changes::new());
                 let row = event.kind.standing().map(|_| (owner, [(SPACE, n)].into()));
@@ -431,7 +431,7 @@ impl Ipam {
         }
     }
 
-    fn lost_changed(&mut self, node: &mut Node, now: Now, event: &Event) {
+    fn handle_lost_row(&mut self, node: &mut Node, now: Now, event: &Event) {
         let key = event.kind.entry().and_then(|entry| (*entry.row.key).try_into().ok());
         let Some(lost) = key.map(NodeId) else { return };
         if event.kind.standing().is_none() {
@@ -451,20 +451,20 @@ impl Ipam {
         let receipt = row.and_then(|row| node.write(now, &row).ok());
         match receipt.and_then(|receipt| receipt.commit) {
             Some(commit) => self.writes.entry(commit).or_default().push((id, key)),
-            None => self.allocator.handle_write(now.mono, id, false, shown(node, key).as_deref()),
+            None => self.allocator.handle_write(now.mono, id, false, range_row(node, key).as_deref()),
         }
     }
 
-    fn ask(&mut self, node: &mut Node, now: Now, ask: Ticket, to: NodeId, question: Vec<u8>) {
+    fn send_request(&mut self, node: &mut Node, now: Now, ask: Ticket, to: NodeId, question: Vec<u8>) {
         match name(RANGES).and_then(|topic| node.request(now, to, &topic, question).ok()) {
-            Some(number) => drop(self.asks.insert(number, ask)),
+            Some(number) => drop(self.pending_requests.insert(number, ask)),
             None => self.allocator.handle_answer(now.mono, ask, None),
         }
     }
 }
 
 /// Looks up the row of one range on a node.
-fn shown(node: &Node, key: Vec<u8>) -> Option<std::sync::Arc<Entry>> {
+fn range_row(node: &Node, key: Vec<u8>) -> Option<std::sync::Arc<Entry>> {
     // Specifying the lifetime makes this a point lookup instead of a table scan.
     let lifetime = Some(Lifetime::Cluster);
     let filter = Filter { prefix: key, lifetime, ..filter(Some(RANGES)) };

@@ -136,7 +136,7 @@ pub(crate) struct Paused {
 
 impl Slow {
     /// The time needed to process the backlog.
-    pub(crate) fn behind(&self) -> Duration {
+    pub(crate) fn backlog_time(&self) -> Duration {
         self.each * u32::try_from(self.waiting.backlog.len()).unwrap_or(u32::MAX)
     }
 }
@@ -159,7 +159,7 @@ impl Paused {
     }
 
     /// Queues a delivery; returns false if the receive buffer has no room for a datagram.
-    pub(crate) fn keep(&mut self, delivery: Delivery) -> bool {
+    pub(crate) fn enqueue(&mut self, delivery: Delivery) -> bool {
         if let Delivery::Datagram { bytes, .. } = &delivery {
             let size = bytes.len() + RECEIVE_OVERHEAD;
             if self.backlog_bytes + size > RECEIVE_BUFFER {

@@ -39,8 +39,8 @@ impl Rate {
 /// less than a microsecond.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Port {
-    datagrams_free: u64,
-    streams_free: u64,
+    datagrams_busy_until: u64,
+    streams_busy_until: u64,
 }
 
 /// The result of queueing a datagram at a port.
@@ -67,21 +67,21 @@ impl Port {
         if takes.is_zero() {
             return Passage::At(now);
         }
-        let start = self.datagrams_free.max(nanos(now));
+        let start = self.datagrams_busy_until.max(nanos(now));
         if start - nanos(now) > micros(rate.queue_time()).saturating_mul(1000) {
             return Passage::Full;
         }
         let takes = u64::try_from(takes.as_nanos()).unwrap_or(u64::MAX);
-        self.datagrams_free = start + takes;
-        self.streams_free = self.streams_free.max(start) + takes;
-        Passage::At(ceil(self.datagrams_free))
+        self.datagrams_busy_until = start + takes;
+        self.streams_busy_until = self.streams_busy_until.max(start) + takes;
+        Passage::At(ceil(self.datagrams_busy_until))
     }
 
     /// Sends `bytes` of a stream now; returns when they have passed.
     pub fn stream(&mut self, rate: &Rate, now: Time, bytes: usize) -> Time {
         let takes = u64::try_from(rate.takes(bytes).as_nanos()).unwrap_or(u64::MAX);
-        self.streams_free = self.streams_free.max(nanos(now)).saturating_add(takes);
-        ceil(self.streams_free)
+        self.streams_busy_until = self.streams_busy_until.max(nanos(now)).saturating_add(takes);
+        ceil(self.streams_busy_until)
     }
 }
 

@@ -11,7 +11,7 @@ use netdb_gossip_core::time::Time;
 struct Entry {
     at: Time,
     sequence: u64,
-    place: usize,
+    slot: usize,
 }
 
 /// A queue of events.
@@ -33,12 +33,12 @@ impl<T> Queue<T> {
     /// Schedules an event. Events at the same time come in the order of scheduling.
     pub(crate) fn push(&mut self, at: Time, what: T) {
         self.sequence += 1;
-        let place = self.free.pop().unwrap_or(self.events.len());
-        match self.events.get_mut(place) {
+        let slot = self.free.pop().unwrap_or(self.events.len());
+        match self.events.get_mut(slot) {
             Some(free) => *free = Some(what),
             None => self.events.push(Some(what)),
         }
-        self.heap.push(Reverse(Entry { at, sequence: self.sequence, place }));
+        self.heap.push(Reverse(Entry { at, sequence: self.sequence, slot }));
     }
 
     /// The time of the next event.
@@ -51,9 +51,9 @@ impl<T> Queue<T> {
         if self.next_at()? > limit {
             return None;
         }
-        let Reverse(Entry { at, place, .. }) = self.heap.pop()?;
-        let what = self.events.get_mut(place)?.take()?;
-        self.free.push(place);
+        let Reverse(Entry { at, slot, .. }) = self.heap.pop()?;
+        let what = self.events.get_mut(slot)?.take()?;
+        self.free.push(slot);
         Some((at, what))
     }
 }

@@ -99,7 +99,7 @@ impl World {
 
     /// Like `join`, but returns a refusal as the inner error.
     pub fn try_join(&mut self, host: usize, via: usize) -> Outcome<Result<(), String>> {
-        let adopted = match self.let_in(host, via, Node::admit)? {
+        let adopted = match self.admit_host(host, via, Node::admit)? {
             Ok(adopted) => adopted,
             Err(what) => return Ok(Err(what)),
         };
@@ -110,7 +110,7 @@ impl World {
 
     /// Admits a host on `via` using `admit`, and returns the data for that host; the inner error is a
     /// refusal.
-    pub(super) fn let_in(
+    pub(super) fn admit_host(
         &mut self,
         host: usize,
         via: usize,
@@ -160,7 +160,7 @@ impl World {
         if let Some(view) = self.views.get_mut(host) {
             *view = None;
         }
-        self.disturb(host, self.now());
+        self.mark_disturbed(host, self.now());
         self.note(format_args!("boot      n{host}"));
         // The disk decides which networks the node is attached to: an older copy may differ from the
         // script.
@@ -210,7 +210,7 @@ impl World {
         let name = self.name(network)?;
         let done = self.on(host, |node, now| node.attach(now, &name))?;
         done.map_err(|what| self.broken(SCRIPT, format!("n{host}: {what}")))?;
-        self.attached_now(host, name);
+        self.record_attach(host, name);
         Ok(())
     }
 
@@ -224,7 +224,7 @@ impl World {
         let name = self.name(network)?;
         let done = self.on(host, |node, now| node.detach(now, &name))?;
         done.map_err(|what| self.broken(SCRIPT, format!("n{host}: {what}")))?;
-        self.detached_now(host, &name);
+        self.record_detach(host, &name);
         Ok(())
     }
 
@@ -334,7 +334,7 @@ impl World {
     pub fn try_attach(&mut self, host: usize, network: &str) -> Outcome {
         let name = self.name(network)?;
         if self.on(host, |node, now| node.attach(now, &name).is_ok())? {
-            self.attached_now(host, name);
+            self.record_attach(host, name);
         }
         Ok(())
     }
@@ -343,12 +343,12 @@ impl World {
     pub fn try_detach(&mut self, host: usize, network: &str) -> Outcome {
         let name = self.name(network)?;
         if self.on(host, |node, now| node.detach(now, &name).is_ok())? {
-            self.detached_now(host, &name);
+            self.record_detach(host, &name);
         }
         Ok(())
     }
 
-    fn attached_now(&mut self, host: usize, name: Name) {
+    fn record_attach(&mut self, host: usize, name: Name) {
         self.note(format_args!("attach    n{host} {name}"));
         for check in &mut self.checks {
             check.attached(host, &name);
@@ -358,7 +358,7 @@ impl World {
         }
     }
 
-    fn detached_now(&mut self, host: usize, name: &Name) {
+    fn record_detach(&mut self, host: usize, name: &Name) {
         self.note(format_args!("detach    n{host} {name}"));
         if let Some(entry) = self.hosts.get_mut(host) {
             entry.attached.remove(name);

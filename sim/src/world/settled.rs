@@ -19,11 +19,11 @@ use super::{World, script::SCRIPT};
 use crate::broken::Outcome;
 
 /// The time allowed for a node's first commit to become durable.
-const START_LIMIT: Duration = Duration::from_secs(1);
+const START_TIMEOUT: Duration = Duration::from_secs(1);
 /// After this time nodes have nothing left to send, and their writes are old enough to be compared.
 const QUIET_AFTER: Duration = Duration::from_millis(1500);
 /// The host that collects the state of all other hosts.
-const FIRST: usize = 0;
+const FIRST_HOST: usize = 0;
 
 /// The state that all nodes of a converged cluster have in common.
 #[derive(Default)]
@@ -38,15 +38,15 @@ impl World {
     /// check is pending. The report notes this shortcut.
     pub fn start_settled(&mut self, network: impl Fn(usize) -> String) -> Outcome {
         self.settled = true;
-        self.begin_cluster(FIRST)?;
+        self.begin_cluster(FIRST_HOST)?;
         let hosts = self.hosts.len();
         for host in 1..hosts {
-            let adopted = self.let_in(host, FIRST, Node::admit_alone)?;
+            let adopted = self.admit_host(host, FIRST_HOST, Node::admit_alone)?;
             let adopted =
                 adopted.map_err(|what| self.broken("join", format!("n{host}: {what}")))?;
             self.become_member(host, adopted.ops)?;
         }
-        self.await_until("start", START_LIMIT, |world| {
+        self.await_until("start", START_TIMEOUT, |world| {
             let sees_itself = |host: usize| {
                 let node = world.node(host).zip(world.host(host));
                 node.is_some_and(|(node, host)| node.states().any(|(id, _)| id == host.id))
@@ -58,36 +58,36 @@ impl World {
             self.attach(host, &network(host))?;
         }
         self.run_for(QUIET_AFTER)?;
-        self.share_knowledge()?;
+        self.distribute_state()?;
         self.settle(Duration::from_mins(2)).map(|_| ())
     }
 
     /// Gives one node the data of all others, and lets the others copy its state.
-    fn share_knowledge(&mut self) -> Outcome {
+    fn distribute_state(&mut self) -> Outcome {
         let known = self.shared_state()?;
         let name = self.name(CLUSTER_NETWORK)?;
-        self.on(FIRST, |node, now| {
+        self.on(FIRST_HOST, |node, now| {
             node.learn(now, &known.members, &name, &known.rows, &known.received);
             // The node writes its list of peers in its next call.
             node.handle_timeout(now);
         })?;
-        let common = self.fabric.common_of_disk(FIRST);
-        let view = self.views.get(FIRST).cloned().flatten().unwrap_or_default();
-        let Some(told) = self.hosts.get_mut(FIRST).and_then(|host| host.node.take()) else {
+        let common = self.fabric.common_of_disk(FIRST_HOST);
+        let view = self.views.get(FIRST_HOST).cloned().flatten().unwrap_or_default();
+        let Some(told) = self.hosts.get_mut(FIRST_HOST).and_then(|host| host.node.take()) else {
             return Ok(());
         };
-        for host in (0..self.hosts.len()).filter(|host| *host != FIRST) {
+        for host in (0..self.hosts.len()).filter(|host| *host != FIRST_HOST) {
             let took = self.on(host, |node, now| node.take_over(now, &told))?;
             if !took {
-                return Err(self.broken(SCRIPT, format!("n{FIRST} does not know n{host} as it is")));
+                return Err(self.broken(SCRIPT, format!("n{FIRST_HOST} does not know n{host} as it is")));
             }
             self.fabric.share_disk(host, &common);
-            self.sightings.take_over(host, FIRST);
+            self.sightings.take_over(host, FIRST_HOST);
             if let Some(Some(shown)) = self.views.get_mut(host) {
                 shown.take_over(&view);
             }
         }
-        if let Some(host) = self.hosts.get_mut(FIRST) {
+        if let Some(host) = self.hosts.get_mut(FIRST_HOST) {
             host.node = Some(told);
         }
         Ok(())

@@ -77,12 +77,12 @@ impl World {
 
     /// Whether there was no fault so far, and links have no loss.
     pub fn is_undisturbed(&self) -> bool {
-        !self.faulty && self.options.link.loss == 0
+        !self.has_had_fault && self.options.link.loss == 0
     }
 
     /// The time of the last fault or start that could affect failure detection for a host.
     pub fn disturbed(&self, host: usize) -> Time {
-        self.disturbed.get(host).copied().unwrap_or_default().max(self.all_disturbed)
+        self.disturbed.get(host).copied().unwrap_or_default().max(self.all_disturbed_at)
     }
 
     /// The networks that the script has attached hosts to.

@@ -12,19 +12,19 @@ pub struct Sightings {
     /// Times that a node saw another one alive after it had declared it failed.
     pub returned: BTreeMap<(usize, usize), u64>,
     /// By observer and subject: whether it was last seen alive, or failed.
-    last: Vec<Vec<Option<bool>>>,
+    last_state: Vec<Vec<Option<bool>>>,
 }
 
 impl Sightings {
     /// Records a member's new state as seen by a node.
-    pub(crate) fn note(&mut self, observer: usize, subject: usize, state: MemberState) {
+    pub(crate) fn record(&mut self, observer: usize, subject: usize, state: MemberState) {
         let alive = match state {
             MemberState::Alive => true,
             MemberState::Failed => false,
             _ => return,
         };
         let changes = if alive { &mut self.returned } else { &mut self.failed };
-        let seen = slot(&mut self.last, observer).and_then(|of| slot(of, subject));
+        let seen = slot(&mut self.last_state, observer).and_then(|of| slot(of, subject));
         if seen.and_then(|seen| seen.replace(alive)) == Some(!alive) {
             *changes.entry((observer, subject)).or_default() += 1;
         }
@@ -32,9 +32,9 @@ impl Sightings {
 
     /// Copies the last member states seen by `other` to `observer`, without counting them as changes.
     pub(crate) fn take_over(&mut self, observer: usize, other: usize) {
-        let seen = slot(&mut self.last, other).map(|seen| seen.clone());
-        if let Some((last, seen)) = slot(&mut self.last, observer).zip(seen) {
-            *last = seen;
+        let seen = slot(&mut self.last_state, other).map(|seen| seen.clone());
+        if let Some((last_state, seen)) = slot(&mut self.last_state, observer).zip(seen) {
+            *last_state = seen;
         }
     }
 }
@@ -63,7 +63,7 @@ mod tests {
             MemberState::Alive,
         ];
         for state in states {
-            sightings.note(1, 2, state);
+            sightings.record(1, 2, state);
         }
         let one = BTreeMap::from([((1, 2), 1)]);
         assert_eq!(sightings.failed, one, "who was never met can't be removed");

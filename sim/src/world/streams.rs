@@ -21,21 +21,21 @@ pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a connection may go without an acknowledgement.
 pub(crate) const ACK_TIMEOUT: Duration = Duration::from_secs(30);
 /// An open connection that has carried nothing for this long is closed.
-pub(crate) const IDLE: Duration = Duration::from_secs(30);
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum number of messages that wait for one peer.
 pub(crate) const QUEUE_MESSAGES: usize = 16;
 /// The maximum number of bytes that wait for one peer.
 pub(crate) const QUEUE_BYTES: usize = 4 << 20;
 
 /// The payload of a TCP segment, and its headers.
-const SEGMENT: usize = 1400;
+const SEGMENT_BYTES: usize = 1400;
 const SEGMENT_OVERHEAD: usize = 66;
 /// TCP's initial congestion window, and the largest one in this model.
-const FIRST_WINDOW: usize = 10 * SEGMENT;
-const LARGEST_WINDOW: usize = 4 << 20;
+const INITIAL_WINDOW: usize = 10 * SEGMENT_BYTES;
+const MAX_WINDOW: usize = 4 << 20;
 /// TCP's shortest retransmission timeout, as in Linux.
-const RETRANSMIT: Duration = Duration::from_millis(200);
-const LONGEST_RETRANSMIT: Duration = Duration::from_millis(6_400);
+const MIN_RTO: Duration = Duration::from_millis(200);
+const MAX_RTO: Duration = Duration::from_millis(6_400);
 /// How often a host that does not answer is dialled again.
 const REDIAL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -46,8 +46,8 @@ struct Message {
     bytes: Vec<u8>,
     sent: Time,
     /// When the last byte has left the sender.
-    left: Time,
-    arrives: Time,
+    departs_at: Time,
+    arrives_at: Time,
 }
 
 #[derive(Default)]
@@ -66,7 +66,7 @@ struct Connection {
     processes: [u32; 2],
     sides: [Side; 2],
     window: usize,
-    used: Time,
+    last_used: Time,
 }
 
 /// All connections.
@@ -102,7 +102,7 @@ impl Fabric {
         self.machines.get(host).map_or(0, |machine| machine.process)
     }
 
-    fn answers(&mut self, one: usize, other: usize) -> bool {
+    fn is_reachable(&mut self, one: usize, other: usize) -> bool {
         let now = self.now();
         [(one, other), (other, one)].into_iter().all(|(from, to)| {
             let mut internet = self.internet.iter_mut();
@@ -120,7 +120,7 @@ impl Fabric {
         let (pair, side) = pair(from, to);
         let processes = [self.process(pair.0), self.process(pair.1)];
         if let Some(old) = self.streams.connections.get(&pair) {
-            let idle = old.open && now.since(old.used) > IDLE;
+            let idle = old.open && now.since(old.last_used) > IDLE_TIMEOUT;
             let ours = if side == 0 {
                 old.processes[0] == processes[0]
             } else {
@@ -134,13 +134,13 @@ impl Fabric {
             self.open_stream(pair, side, processes);
         }
         let Some(connection) = self.streams.connections.get_mut(&pair) else { return };
-        let waiting = connection.side(side).messages.iter().filter(|queued| queued.left > now);
+        let waiting = connection.side(side).messages.iter().filter(|queued| queued.departs_at > now);
         let (count, bytes) = waiting.fold((0, 0), |(n, b), queued| (n + 1, b + queued.bytes.len()));
         if count >= QUEUE_MESSAGES || bytes + message.len() > QUEUE_BYTES {
             return self.report_failure(from, self.process(from), to, Duration::ZERO);
         }
         let never = Time(u64::MAX);
-        let queued = Message { bytes: message, sent: now, left: never, arrives: never };
+        let queued = Message { bytes: message, sent: now, departs_at: never, arrives_at: never };
         connection.side(side).messages.push_back(queued);
         if connection.open {
             self.transmit(pair, side);
@@ -158,8 +158,8 @@ impl Fabric {
             open: false,
             processes,
             sides,
-            window: FIRST_WINDOW,
-            used: now,
+            window: INITIAL_WINDOW,
+            last_used: now,
         };
         self.streams.connections.insert(pair, connection);
         let at = now + self.topology.round_trip(pair.0, pair.1);
@@ -171,12 +171,12 @@ impl Fabric {
         let now = self.now();
         let (from, to) =
             ends(pair, self.streams.connections.get(&pair).filter(|c| c.id == id)?.dialler);
-        let reached = self.answers(from, to) && self.impairments.accepts_connections(to);
+        let reached = self.is_reachable(from, to) && self.impairments.accepts_connections(to);
         let connection = self.streams.connections.get_mut(&pair)?;
         let to_side = 1 - connection.dialler;
         let machine = self.machines.get(to)?;
         let (power, process) = (machine.power, machine.process);
-        let late = machine.slow.as_ref().is_some_and(|slow| slow.behind() > CONNECT_TIMEOUT);
+        let late = machine.slow.as_ref().is_some_and(|slow| slow.backlog_time() > CONNECT_TIMEOUT);
         let paused = machine.paused.is_some() || late;
         match power {
             Power::Dead if reached => self.break_stream(pair, id, Duration::ZERO),
@@ -205,12 +205,12 @@ impl Fabric {
         }
     }
 
-    pub(crate) fn opened(&mut self, pair: Pair, id: u64) {
+    pub(crate) fn handle_opened(&mut self, pair: Pair, id: u64) {
         let now = self.now();
         let Some(connection) = self.streams.connections.get_mut(&pair) else { return };
         if connection.id == id {
             connection.open = true;
-            connection.used = now;
+            connection.last_used = now;
             self.transmit(pair, 0);
             self.transmit(pair, 1);
         }
@@ -225,42 +225,42 @@ impl Fabric {
         let loss = link.loss.max(self.impairments.loss(now, from, to));
         let held = self.impairments.held_until(now, from, to).unwrap_or_default();
         let Some(connection) = self.streams.connections.get_mut(&pair) else { return };
-        connection.used = now;
+        connection.last_used = now;
         let id = connection.id;
         let mut window = connection.window;
         let Side { messages, last_arrival } = connection.side(side);
-        for message in messages.iter_mut().filter(|message| message.left == Time(u64::MAX)) {
+        for message in messages.iter_mut().filter(|message| message.departs_at == Time(u64::MAX)) {
             let length = message.bytes.len();
-            let wire = length + length.div_ceil(SEGMENT).max(1) * SEGMENT_OVERHEAD;
+            let wire = length + length.div_ceil(SEGMENT_BYTES).max(1) * SEGMENT_OVERHEAD;
             let Some(receiver) = self.machines.get_mut(to) else { return };
             let taken_in = receiver.into.stream(&self.rate, now, wire);
             let Some(sender) = self.machines.get_mut(from) else { return };
             sender.traffic.messages += 1;
             sender.traffic.stream_bytes += wire as u64;
-            message.left = sender.out.stream(&self.rate, now, wire);
+            message.departs_at = sender.out.stream(&self.rate, now, wire);
             let mut extra = link.latency.draw(&mut sender.draws);
             let mut sent = window;
             while sent < length {
-                window = (window * 2).min(LARGEST_WINDOW);
+                window = (window * 2).min(MAX_WINDOW);
                 sent += window;
                 extra += round_trip;
             }
-            let mut wait = RETRANSMIT.max(round_trip * 2);
+            let mut wait = MIN_RTO.max(round_trip * 2);
             while loss > 0 && sender.draws.chance(loss) && wait < ACK_TIMEOUT {
                 extra += wait;
                 wait *= 2;
             }
-            extra += slowed_by_loss(length, loss, round_trip);
-            message.arrives = (message.left.max(taken_in) + extra).max(held).max(*last_arrival);
-            *last_arrival = message.arrives;
+            extra += loss_delay(length, loss, round_trip);
+            message.arrives_at = (message.departs_at.max(taken_in) + extra).max(held).max(*last_arrival);
+            *last_arrival = message.arrives_at;
             let arrive = Scheduled::Arrive { pair, id, side, attempt: 0 };
-            self.queue.push(message.arrives, arrive);
+            self.queue.push(message.arrives_at, arrive);
         }
         connection.window = window;
     }
 
     /// Delivers the oldest message from one side; if that fails, retries later or breaks the connection.
-    pub(crate) fn arrive(
+    pub(crate) fn handle_arrival(
         &mut self,
         pair: Pair,
         id: u64,
@@ -269,16 +269,16 @@ impl Fabric {
     ) -> Option<(usize, Delivery)> {
         let now = self.now();
         let (from, to) = ends(pair, side);
-        let reached = self.answers(from, to);
+        let reached = self.is_reachable(from, to);
         let (power, process) = self.machines.get(to).map(|m| (m.power, m.process))?;
         let connection = self.streams.connections.get_mut(&pair).filter(|c| c.id == id)?;
         let meant = connection.process(1 - side);
         let queue = &mut connection.side(side).messages;
-        let first = queue.front().filter(|message| message.arrives <= now)?;
+        let first = queue.front().filter(|message| message.arrives_at <= now)?;
         if reached && power == Power::Up && process == meant {
-            connection.used = now;
+            connection.last_used = now;
             let message = connection.side(side).messages.pop_front()?.bytes;
-            if connection.side(side).messages.front().is_some_and(|next| next.arrives <= now) {
+            if connection.side(side).messages.front().is_some_and(|next| next.arrives_at <= now) {
                 self.queue.push(now, Scheduled::Arrive { pair, id, side, attempt: 0 });
             }
             return Some((to, Delivery::Stream { from, message }));
@@ -287,7 +287,7 @@ impl Fabric {
         if refused || now.since(first.sent) >= ACK_TIMEOUT {
             self.break_stream(pair, id, Duration::ZERO);
         } else {
-            let wait = (RETRANSMIT * (1 << attempt.min(6))).min(LONGEST_RETRANSMIT);
+            let wait = (MIN_RTO * (1 << attempt.min(6))).min(MAX_RTO);
             let again = Scheduled::Arrive { pair, id, side, attempt: attempt + 1 };
             self.queue.push(now + wait, again);
         }
@@ -332,7 +332,7 @@ impl Fabric {
             .collect();
         for (pair, id) in of_host {
             let other = if pair.0 == host { pair.1 } else { pair.0 };
-            if self.answers(host, other) {
+            if self.is_reachable(host, other) {
                 let at = now + self.topology.link(host, other).latency.typical();
                 self.queue.push(at, Scheduled::Reset { pair, id });
             }
@@ -342,11 +342,11 @@ impl Fabric {
 
 /// The delay of a long transfer by random loss: TCP's rate is about 1.22 segments per round trip,
 /// divided by the square root of the loss rate (Mathis et al., 1997).
-fn slowed_by_loss(length: usize, loss: u32, round_trip: Duration) -> Duration {
-    if loss == 0 || length <= SEGMENT {
+fn loss_delay(length: usize, loss: u32, round_trip: Duration) -> Duration {
+    if loss == 0 || length <= SEGMENT_BYTES {
         return Duration::ZERO;
     }
-    let segments = length.div_ceil(SEGMENT) as u64;
+    let segments = length.div_ceil(SEGMENT_BYTES) as u64;
     let root = u64::from(loss).isqrt();
     Duration::from_micros(segments * micros(round_trip) * root / 1_220)
 }

@@ -13,7 +13,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The poll interval in large worlds, where checking is expensive.
 const POLL_INTERVAL_LARGE: Duration = Duration::from_millis(100);
 /// The minimum number of hosts in a large world.
-pub(crate) const LARGE: usize = 100;
+pub(crate) const LARGE_WORLD_HOSTS: usize = 100;
 
 impl World {
     /// Waits until `pending` returns `None`; returns how long that took.
@@ -24,7 +24,7 @@ impl World {
         mut pending: impl FnMut(&Self) -> Option<String>,
     ) -> Outcome<Duration> {
         let since = self.now();
-        let every = if self.hosts.len() >= LARGE { POLL_INTERVAL_LARGE } else { POLL_INTERVAL };
+        let every = if self.hosts.len() >= LARGE_WORLD_HOSTS { POLL_INTERVAL_LARGE } else { POLL_INTERVAL };
         while let Some(what) = pending(self) {
             if self.now().since(since) >= within {
                 return Err(self.broken(invariant, format!("after {within:?}: {what}")));
@@ -47,14 +47,14 @@ impl World {
         // The two hosts that differed last are checked first: most of the time they still differ.
         let last = Cell::new((0, 0));
         let apart = |world: &Self| {
-            if differ(world, &name, last.get()) {
+            if hosts_differ(world, &name, last.get()) {
                 return true;
             }
             let hosts = world.attached(&name);
             let Some((one, others)) = hosts.split_first() else { return false };
             let pairs = hosts.iter().map(|host| (*host, *host));
             let mut pairs = pairs.chain(others.iter().map(|other| (*one, *other)));
-            let found = pairs.find(|pair| differ(world, &name, *pair));
+            let found = pairs.find(|pair| hosts_differ(world, &name, *pair));
             found.inspect(|pair| last.set(*pair)).is_some()
         };
         if apart(self) && !self.run_while(since + within, apart)? {
@@ -68,7 +68,7 @@ impl World {
     /// it took.
     pub fn settle(&mut self, within: Duration) -> Outcome<Duration> {
         let since = self.now();
-        let every = if self.hosts.len() >= LARGE { POLL_INTERVAL_LARGE } else { POLL_INTERVAL * 4 };
+        let every = if self.hosts.len() >= LARGE_WORLD_HOSTS { POLL_INTERVAL_LARGE } else { POLL_INTERVAL * 4 };
         let mut last = 0;
         while let Some((at, name, what)) = self.pending(last) {
             if self.now().since(since) >= within {
@@ -105,14 +105,14 @@ impl World {
     /// Starts a stopwatch: until every running attached host sees this value.
     pub fn time_write(&mut self, table: &Table, row: &RowKey, value: &str) -> Outcome {
         let network = self.name(&table.network)?;
-        self.time(network, row.clone(), Want::Value(value.as_bytes().into()), |_| true);
+        self.start_probe(network, row.clone(), Want::Value(value.as_bytes().into()), |_| true);
         Ok(())
     }
 
     /// Starts a stopwatch: until the row is out of every view that hides the rows of failed nodes.
     pub fn time_gone(&mut self, table: &Table, row: &RowKey) -> Outcome {
         let network = self.name(&table.network)?;
-        self.time(network, row.clone(), Want::Gone, |host| !host.sees_failed());
+        self.start_probe(network, row.clone(), Want::Gone, |host| !host.sees_failed());
         Ok(())
     }
 
@@ -120,7 +120,7 @@ impl World {
     /// failed nodes.
     pub fn time_gone_everywhere(&mut self, table: &Table, row: &RowKey) -> Outcome {
         let network = self.name(&table.network)?;
-        self.time(network, row.clone(), Want::Gone, |_| true);
+        self.start_probe(network, row.clone(), Want::Gone, |_| true);
         Ok(())
     }
 
@@ -133,13 +133,13 @@ impl World {
         except: &[usize],
     ) -> Outcome {
         let network = self.name(&table.network)?;
-        self.time(network, row.clone(), Want::Value(value.as_bytes().into()), |host| {
+        self.start_probe(network, row.clone(), Want::Value(value.as_bytes().into()), |host| {
             !except.contains(&host.index)
         });
         Ok(())
     }
 
-    fn time(&mut self, network: Name, row: RowKey, want: Want, counts: impl Fn(&Host) -> bool) {
+    fn start_probe(&mut self, network: Name, row: RowKey, want: Want, counts: impl Fn(&Host) -> bool) {
         let shared = std::sync::Arc::new(network.clone());
         let hosts = self.attached(&network).into_iter();
         let missing: BTreeSet<usize> = hosts
@@ -184,7 +184,7 @@ impl World {
 }
 
 /// Whether one of two hosts is not in sync in a network, or the two hold different rows.
-fn differ(world: &World, network: &Name, (one, other): (usize, usize)) -> bool {
+fn hosts_differ(world: &World, network: &Name, (one, other): (usize, usize)) -> bool {
     let held = |host| {
         let info = world.network_info(host, network).filter(|info| info.synced);
         info.map(|info| info.hash)

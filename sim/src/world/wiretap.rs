@@ -35,7 +35,7 @@ impl Wiretap {
     }
 
     /// Examines a datagram from a node to `to`; returns whether it is to be lost.
-    pub(crate) fn datagram(&mut self, node: &Node, to: NodeId, bytes: &[u8]) -> bool {
+    pub(crate) fn inspect_datagram(&mut self, node: &Node, to: NodeId, bytes: &[u8]) -> bool {
         let mut copy = bytes.to_vec();
         let opened = node.gossip().look_into(to, &mut copy);
         let mut lost = false;
@@ -48,7 +48,7 @@ impl Wiretap {
     }
 
     /// Examines a message on a stream.
-    pub(crate) fn message(&mut self, message: &[u8]) {
+    pub(crate) fn inspect_message(&mut self, message: &[u8]) {
         self.found += occurrences(message, &self.marker) as u64;
     }
 }

@@ -15,7 +15,7 @@ use netnode_plan::{
 use crate::check::rows::{Endpoint, Rows, change};
 
 /// The label that every network has in queries.
-const LABEL: &str = "net";
+const NETWORK_LABEL: &str = "net";
 
 /// The zones of one node, updated event by event as in the daemon.
 #[derive(Default)]
@@ -47,11 +47,11 @@ impl NodeZones {
     pub(super) fn answer(&self, network: NetworkId, synced: bool, name: &str) -> Answer {
         let none = Zone::default();
         let zone = self.0.get(network).unwrap_or(&none);
-        let seats = [Seat { network: LABEL, subnets: &[], zone, synced }];
+        let seats = [Seat { network: NETWORK_LABEL, subnets: &[], zone, synced }];
         let view = View { seats: &seats, domain: DEFAULT_DOMAIN };
         let mut verdicts = BTreeSet::new();
         let mut all = BTreeSet::new();
-        for asked in [name.to_owned(), format!("{name}.{LABEL}.{DEFAULT_DOMAIN}")] {
+        for asked in [name.to_owned(), format!("{name}.{NETWORK_LABEL}.{DEFAULT_DOMAIN}")] {
             for family in [Family::V4, Family::V6] {
                 let mut addresses = Vec::new();
                 let verdict = view.addresses(&asked, family, 1, &mut addresses);
@@ -87,7 +87,7 @@ impl Rows {
 
     /// All names in these rows.
     pub(super) fn names(&self) -> BTreeSet<String> {
-        let services = self.services.values().flat_map(|service| of_service(service.name.as_str()));
+        let services = self.services.values().flat_map(|service| service_names(service.name.as_str()));
         self.endpoints.iter().flat_map(|row| names(&row.record)).chain(services).collect()
     }
 
@@ -115,7 +115,7 @@ fn is_in_answer(record: &EndpointRecord, name: &str) -> bool {
         return true;
     }
     let serves = record.backend.as_ref().filter(|backend| backend.takes_new());
-    serves.is_some_and(|backend| of_service(backend.service.as_str()).contains(&name.to_owned()))
+    serves.is_some_and(|backend| service_names(backend.service.as_str()).contains(&name.to_owned()))
 }
 
 /// The endpoint's name, aliases and task name, without the names of its service.
@@ -128,11 +128,11 @@ fn own_names(record: &EndpointRecord) -> BTreeSet<String> {
 
 /// All names of an endpoint, those of its service included.
 pub(super) fn names(record: &EndpointRecord) -> BTreeSet<String> {
-    let serves = record.backend.iter().flat_map(|backend| of_service(backend.service.as_str()));
+    let serves = record.backend.iter().flat_map(|backend| service_names(backend.service.as_str()));
     own_names(record).into_iter().chain(serves).collect()
 }
 
-fn of_service(name: &str) -> [String; 2] {
+fn service_names(name: &str) -> [String; 2] {
     [name.to_owned(), format!("tasks.{name}")]
 }
 

@@ -67,7 +67,7 @@ pub(super) fn addresses(network: u8, place: u8) -> Vec<IpNet> {
 }
 
 /// The underlay addresses of a host.
-pub(super) fn on_wire(host: usize) -> [IpNet; 2] {
+pub(super) fn underlay_addresses(host: usize) -> [IpNet; 2] {
     let host = u8::try_from(host + 1).unwrap_or(u8::MAX);
     let v6 = [0x2001, 0xdb8, 0, 0, 0, 0, 0, u16::from(host)];
     let net = |address, length| IpNet::new_assert(address, length);
@@ -114,15 +114,15 @@ pub(super) struct Daemon {
     /// Whether all rows have been published since start-up.
     complete: bool,
     /// All addresses that local endpoints have ever had.
-    used: BTreeSet<(NetworkId, IpAddr)>,
+    used_addresses: BTreeSet<(NetworkId, IpAddr)>,
     /// The number of polls since start-up without contact to another node; `None` after first contact.
-    isolated: Option<u32>,
+    isolated_polls: Option<u32>,
 }
 
 impl Daemon {
     pub(super) fn new(number: usize, node: NodeId) -> Self {
         let mut kernel = Model::default();
-        let addresses = on_wire(number).into_iter().map(|net| (net, false)).collect();
+        let addresses = underlay_addresses(number).into_iter().map(|net| (net, false)).collect();
         let wire = SeenLink { up: true, index: 1, addresses, ..SeenLink::default() };
         let links = LinkName::new(WIRE).ok().map(|name| (name, wire));
         kernel.seen.insert(Netns::Host, links.into_iter().collect());
@@ -140,8 +140,8 @@ impl Daemon {
             kernel,
             published_rows,
             complete: false,
-            used: BTreeSet::new(),
-            isolated: Some(0),
+            used_addresses: BTreeSet::new(),
+            isolated_polls: Some(0),
         }
     }
 
@@ -150,19 +150,19 @@ impl Daemon {
         let entrances = self.planner.latest().mesh.entrances.clone();
         self.planner = planner(self.number, self.node, &self.locals, &self.catalog);
         self.planner.handle_entrances(entrances);
-        self.planner.handle_remembered(self.remembered());
-        self.isolated = Some(0);
+        self.planner.handle_remembered(self.previous_backends());
+        self.isolated_polls = Some(0);
         (self.services, self.complete) = (Services::default(), false);
         self.published_rows.clear();
     }
 
     /// The backends left in the containers' packet filters from before the restart.
-    fn remembered(&self) -> BTreeMap<NetworkId, Remembered> {
+    fn previous_backends(&self) -> BTreeMap<NetworkId, Remembered> {
         let mut all = BTreeMap::new();
         for Local { network, netns: sandbox, .. } in self.locals.values() {
             let there = self.kernel.firewalls.get(&Netns::of_sandbox(sandbox));
             let slots = there.map(firewall::slots).unwrap_or_default();
-            let own = self.used.iter().filter(|(on, _)| on == network).map(|(_, own)| *own);
+            let own = self.used_addresses.iter().filter(|(on, _)| on == network).map(|(_, own)| *own);
             if !slots.is_empty() {
                 all.entry(*network).or_insert_with(|| Remembered::new(slots, own.collect()));
             }
@@ -203,7 +203,7 @@ impl Daemon {
     /// Attaches a workload to a network, and reselects its default route.
     pub(super) fn join(&mut self, network: u8, place: u8, sandbox: &str, how: How) {
         let Some(mut local) = local(network, place, sandbox) else { return };
-        self.used.extend(local.addresses.iter().map(|net| (local.network, net.addr())));
+        self.used_addresses.extend(local.addresses.iter().map(|net| (local.network, net.addr())));
         local.gw_priority = how.gw_priority;
         let service = how.service.and_then(|name| Name::new(name).ok());
         local.backend = service.map(|service| Backend::new(service, local.name.clone()));
@@ -220,7 +220,7 @@ impl Daemon {
     }
 
     /// Adds the gateway links that containers are missing.
-    fn keep_egress(&mut self) {
+    fn add_egress_links(&mut self) {
         let ids: Vec<EndpointId> = self.locals.keys().copied().collect();
         for (id, local) in ids.iter().zip(self.locals.values_mut()) {
             if planner::lacks_link(local, &self.catalog) {
@@ -231,7 +231,7 @@ impl Daemon {
     }
 
     /// Computes a plan and applies it to the kernel.
-    pub(super) fn follow(&mut self, is_isolated: bool) -> Result<(), String> {
+    pub(super) fn reconcile(&mut self, is_isolated: bool) -> Result<(), String> {
         let is_needed = mesh::open(&self.services).next().is_some();
         let host = u8::try_from(self.number).unwrap_or(0);
         let part = Self::endpoint(INGRESS_NETWORK, host);
@@ -241,16 +241,16 @@ impl Daemon {
             local.interface = LinkName::new("nn-ingress").map_err(|error| error.to_string())?;
             self.locals.insert(part, local);
         }
-        self.keep_egress();
-        match self.isolated {
+        self.add_egress_links();
+        match self.isolated_polls {
             Some(looks) if is_isolated => {
-                self.isolated = Some(looks + 1);
+                self.isolated_polls = Some(looks + 1);
                 if looks == ISOLATED_POLLS {
                     self.planner.handle_alone();
                 }
             }
             Some(_) => {
-                self.isolated = None;
+                self.isolated_polls = None;
                 self.planner.handle_met();
                 self.planner.handle_heard();
             }
@@ -313,7 +313,7 @@ impl Daemon {
     }
 
     /// Publishes the rows that have changed.
-    pub(super) fn tell(&mut self, world: &mut World) -> Outcome {
+    pub(super) fn publish_rows(&mut self, world: &mut World) -> Outcome {
         let (rows, mut all) = (self.rows(), true);
         let mut keys: BTreeSet<_> =
             rows.keys().chain(self.published_rows.keys()).cloned().collect();
@@ -352,7 +352,7 @@ impl Daemon {
 }
 
 fn planner(number: usize, node: NodeId, locals: &Locals, catalog: &Arc<Catalog>) -> Planner {
-    let [own, _] = on_wire(number);
+    let [own, _] = underlay_addresses(number);
     let host = Host {
         node,
         vxlan_port: DEFAULT_PORT,

@@ -26,29 +26,29 @@ pub(super) const NAME: &str = "packets get where they are to";
 const PORT: u16 = 80;
 
 /// An endpoint with its workload and network.
-type Attached<'a> = (&'a Workload, u8, &'a Local);
+type Attachment<'a> = (&'a Workload, u8, &'a Local);
 
 /// Describes the first violated invariant.
 pub(super) fn broken(hosts: &Hosts) -> Option<String> {
-    let attached = attached(hosts);
+    let attached = attachments(hosts);
     let neighbour = hosts.daemons.len();
     // An underlay neighbour routes traffic for the networks through each host in turn.
     for by in 0..neighbour {
-        let outside = outside(neighbour, by);
+        let outside = external_host(neighbour, by);
         let mut machines: Vec<Machine<'_>> = Vec::new();
         for (host, Daemon { kernel, .. }) in hosts.daemons.iter().enumerate() {
-            machines.push(Machine { kernel, is_joined: hosts.cut_off != Some(host) });
+            machines.push(Machine { kernel, is_joined: hosts.isolated_host != Some(host) });
         }
         machines.push(Machine { kernel: &outside, is_joined: true });
         let site = Site(&machines);
         let neighbour = Spot { host: neighbour, place: Namespace::Host };
         let first = || {
-            routes(hosts, site, &attached)
-                .or_else(|| together(hosts, site, &attached))
-                .or_else(|| services(hosts, site, &attached))
+            check_default_routes(hosts, site, &attached)
+                .or_else(|| check_reachability(hosts, site, &attached))
+                .or_else(|| check_services(hosts, site, &attached))
         };
         let found = if by == 0 { first() } else { None };
-        let found = found.or_else(|| apart(hosts, site, &attached, &neighbour));
+        let found = found.or_else(|| check_isolation(hosts, site, &attached, &neighbour));
         if found.is_some() {
             return found;
         }
@@ -56,9 +56,9 @@ pub(super) fn broken(hosts: &Hosts) -> Option<String> {
     None
 }
 
-fn attached(hosts: &Hosts) -> Vec<Attached<'_>> {
+fn attachments(hosts: &Hosts) -> Vec<Attachment<'_>> {
     let mut attached = Vec::new();
-    for place in &hosts.places {
+    for place in &hosts.workloads {
         let Some(daemon) = hosts.daemons.get(place.host) else { continue };
         for network in 0..=SIDE {
             let local = daemon.locals.get(&Daemon::endpoint(network, place.number));
@@ -69,9 +69,9 @@ fn attached(hosts: &Hosts) -> Vec<Attached<'_>> {
 }
 
 /// A host without netnode that routes to all networks through host `by`.
-fn outside(number: usize, by: usize) -> Model {
-    let addresses = daemon::on_wire(number).map(|net| (net, false)).into();
-    let via = daemon::on_wire(by).map(|net| net.addr());
+fn external_host(number: usize, by: usize) -> Model {
+    let addresses = daemon::underlay_addresses(number).map(|net| (net, false)).into();
+    let via = daemon::underlay_addresses(by).map(|net| net.addr());
     let nets = (0..=SIDE).flat_map(|network| daemon::addresses(network, 0));
     let route = |net: ipnet::IpNet| {
         let via = via.into_iter().find(|via| via.is_ipv4() == net.addr().is_ipv4());
@@ -90,16 +90,16 @@ impl Workload {
 }
 
 impl Hosts {
-    fn are_joined(&self, one: usize, other: usize) -> bool {
-        one == other || ![one, other].iter().any(|host| self.cut_off == Some(*host))
+    fn are_connected(&self, one: usize, other: usize) -> bool {
+        one == other || ![one, other].iter().any(|host| self.isolated_host == Some(*host))
     }
 }
 
 /// Checks that a container has one working default route if any of its networks has external connectivity,
 /// and none otherwise.
-fn routes(hosts: &Hosts, site: Site<'_>, attached: &[Attached<'_>]) -> Option<String> {
-    let [outside, _] = daemon::on_wire(hosts.daemons.len());
-    hosts.places.iter().filter(|place| place.sandbox != HOST).find_map(|place| {
+fn check_default_routes(hosts: &Hosts, site: Site<'_>, attached: &[Attachment<'_>]) -> Option<String> {
+    let [outside, _] = daemon::underlay_addresses(hosts.daemons.len());
+    hosts.workloads.iter().filter(|place| place.sandbox != HOST).find_map(|place| {
         let leads = attached.iter().any(|(of, network, _)| *of == place && has_egress(*network));
         let (spot, wanted) = (place.spot(), usize::from(leads));
         let links = site.0.get(place.host)?.kernel.seen.get(&spot.place)?;
@@ -111,19 +111,19 @@ fn routes(hosts: &Hosts, site: Site<'_>, attached: &[Attached<'_>]) -> Option<St
         }
         let fates = site.connect(&spot, outside.addr(), PORT);
         let gets_out = fates.iter().all(|fate| matches!(fate, Fate::Answered(..)));
-        let is_cut = leads && hosts.cut_off != Some(place.host) && !gets_out;
+        let is_cut = leads && hosts.isolated_host != Some(place.host) && !gets_out;
         is_cut.then(|| format!("{place:?} does not get out: {fates:?}"))
     })
 }
 
 /// Checks that the members of a network, and only they, reach all its other members.
-fn together(hosts: &Hosts, site: Site<'_>, attached: &[Attached<'_>]) -> Option<String> {
-    for from in &hosts.places {
+fn check_reachability(hosts: &Hosts, site: Site<'_>, attached: &[Attachment<'_>]) -> Option<String> {
+    for from in &hosts.workloads {
         let is_on = |network: u8| attached.iter().any(|(of, on, _)| *of == from && *on == network);
         for (to, network, local) in attached.iter().filter(|(to, ..)| *to != from) {
             let on_one = is_on(*network) && (*network != SIDE || from.host == to.host);
             for at in
-                local.addresses.iter().filter(|_| on_one && hosts.are_joined(from.host, to.host))
+                local.addresses.iter().filter(|_| on_one && hosts.are_connected(from.host, to.host))
             {
                 let fates = site.connect(&from.spot(), at.addr(), PORT);
                 if fates != [Fate::Answered(to.spot(), PORT)].into() {
@@ -131,7 +131,7 @@ fn together(hosts: &Hosts, site: Site<'_>, attached: &[Attached<'_>]) -> Option<
                 }
             }
         }
-        let strays = apart(hosts, site, attached, &from.spot());
+        let strays = check_isolation(hosts, site, attached, &from.spot());
         if strays.is_some() {
             return strays;
         }
@@ -140,9 +140,9 @@ fn together(hosts: &Hosts, site: Site<'_>, attached: &[Attached<'_>]) -> Option<
 }
 
 /// Checks that no packet reaches a container through a network that the sender is not on.
-fn apart(hosts: &Hosts, site: Site<'_>, attached: &[Attached<'_>], from: &Spot) -> Option<String> {
+fn check_isolation(hosts: &Hosts, site: Site<'_>, attached: &[Attachment<'_>], from: &Spot) -> Option<String> {
     let is_on = |network: u8, host: usize| {
-        let beside = |(of, on, _): &Attached<'_>| of.spot() == *from && *on == network;
+        let beside = |(of, on, _): &Attachment<'_>| of.spot() == *from && *on == network;
         let is_gateway = from.place == Namespace::Host && from.host == host;
         (network != SIDE || from.host == host) && attached.iter().any(beside)
             || network == SIDE && is_gateway
@@ -155,7 +155,7 @@ fn apart(hosts: &Hosts, site: Site<'_>, attached: &[Attached<'_>], from: &Spot) 
     for to in all {
         for fate in site.connect(from, to, PORT) {
             let (Fate::Answered(at, _) | Fate::Unanswered(at, _)) = &fate else { continue };
-            let may = |(of, on, local): &Attached<'_>| {
+            let may = |(of, on, local): &Attachment<'_>| {
                 of.spot() == *at
                     && local.addresses.iter().any(|net| net.addr() == to)
                     && is_on(*on, at.host)
@@ -176,11 +176,11 @@ fn apart(hosts: &Hosts, site: Site<'_>, attached: &[Attached<'_>], from: &Spot) 
 
 /// Checks that ports and virtual addresses forward only to their service's backends, and reach one if any
 /// exists.
-fn services(hosts: &Hosts, site: Site<'_>, attached: &[Attached<'_>]) -> Option<String> {
+fn check_services(hosts: &Hosts, site: Site<'_>, attached: &[Attachment<'_>]) -> Option<String> {
     requests(hosts, attached).into_iter().find_map(|(service, from, by, to, port)| {
         let backends = attached.iter().filter(|(of, _, local)| {
             let serves = local.backend.as_ref().is_some_and(|b| b.service.as_str() == service);
-            serves && hosts.are_joined(by, of.host)
+            serves && hosts.are_connected(by, of.host)
         });
         let backends: BTreeSet<Fate> =
             backends.map(|(of, ..)| Fate::Answered(of.spot(), PORT)).collect();
@@ -203,7 +203,7 @@ type Request = (&'static str, Spot, usize, IpAddr, u16);
 
 /// Lists requests from outside to each published port, and from containers to each virtual address of their
 /// networks.
-fn requests(hosts: &Hosts, attached: &[Attached<'_>]) -> Vec<Request> {
+fn requests(hosts: &Hosts, attached: &[Attachment<'_>]) -> Vec<Request> {
     let outside = Spot { host: hosts.daemons.len(), place: Namespace::Host };
     let mut requests = Vec::new();
     for (number, (service, network, bind, port)) in (0..).zip(PUBLISHED) {
@@ -211,8 +211,8 @@ fn requests(hosts: &Hosts, attached: &[Attached<'_>]) -> Vec<Request> {
         let is_open = |at: &IpAddr| {
             bind.is_some_and(|b| b == *at || b.is_unspecified() && b.is_ipv4() == at.is_ipv4())
         };
-        for by in (0..hosts.daemons.len()).filter(|by| hosts.cut_off != Some(*by)) {
-            let open = daemon::on_wire(by).map(|net| net.addr()).into_iter().filter(is_open);
+        for by in (0..hosts.daemons.len()).filter(|by| hosts.isolated_host != Some(*by)) {
+            let open = daemon::underlay_addresses(by).map(|net| net.addr()).into_iter().filter(is_open);
             requests.extend(open.map(|at| (service, outside.clone(), by, at, port)));
         }
         let on_it = attached.iter().filter(|(of, on, _)| *on == network && of.sandbox != HOST);

@@ -18,9 +18,9 @@ fn hosts() -> Hosts {
     let mut hosts = Hosts::new(&[NodeId([1; 16])], super::Events::default());
     let daemon = &mut hosts.daemons[0];
     for (place, network) in [(1, RED), (2, BLUE), (0, BLUE)] {
-        daemon.join(network, place, &hosts.places[usize::from(place)].sandbox, PLAIN);
+        daemon.join(network, place, &hosts.workloads[usize::from(place)].sandbox, PLAIN);
     }
-    daemon.follow(false).unwrap();
+    daemon.reconcile(false).unwrap();
     hosts
 }
 
@@ -28,7 +28,7 @@ fn hosts() -> Hosts {
 fn containers_without_a_default_route_are_found() {
     let mut hosts = hosts();
     hosts.daemons[0].leave(BLUE, 0);
-    hosts.daemons[0].follow(false).unwrap();
+    hosts.daemons[0].reconcile(false).unwrap();
     assert_eq!(broken(&hosts), None);
     let sandbox = Namespace::Sandbox("c1".into());
     for link in hosts.daemons[0].kernel.seen.get_mut(&sandbox).unwrap().values_mut() {
@@ -54,7 +54,7 @@ fn a_container_gets_out_although_netnode_was_killed_in_the_middle() {
     daemon.join(BLUE, 1, "c1", PLAIN);
     daemon.leave(RED, 1);
     daemon.restart();
-    daemon.follow(false).unwrap();
+    daemon.reconcile(false).unwrap();
     assert_eq!(broken(&hosts), None);
 }
 

@@ -36,9 +36,9 @@ pub(super) struct Daemon {
     pub(super) peers: Option<Peers>,
     /// The last input to the state machine: each member's serial and liveness, and the founder's address.
     last_input: (Vec<(u64, bool)>, Option<SocketAddr>),
-    counted: Time,
+    counters_read_at: Time,
     /// The hash of the tables when they were last read.
-    read: u64,
+    tables_hash: u64,
 }
 
 impl Daemon {
@@ -50,8 +50,8 @@ impl Daemon {
             peers: None,
             last_input: (Vec::new(), None),
             announced_at: Time(0),
-            counted: Time(0),
-            read: 0,
+            counters_read_at: Time(0),
+            tables_hash: 0,
         }
     }
 
@@ -90,15 +90,15 @@ impl Daemon {
             kernel.port = self.announced.addresses().spare_port();
         }
         peers.update_own(now, |own| (own.local, own.port) = (vec![kernel.local], kernel.port));
-        if peers.needs_sent() && now.since(self.counted) >= SENT_PERIOD {
-            self.counted = now;
+        if peers.needs_sent() && now.since(self.counters_read_at) >= SENT_PERIOD {
+            self.counters_read_at = now;
             peers.handle_sent(now, Some(&kernel.sent));
         }
     }
 
     fn read_rows(&mut self, node: &Node) {
         let hash = node.networks().iter().fold(0, |all, network| all ^ network.hash);
-        if std::mem::replace(&mut self.read, hash) == hash {
+        if std::mem::replace(&mut self.tables_hash, hash) == hash {
             return;
         }
         let filter = Filter {
@@ -116,7 +116,7 @@ impl Daemon {
     }
 
     /// Applies the state machine's changes to the kernel; returns its messages and probes.
-    pub(super) fn carry_out(
+    pub(super) fn apply_outputs(
         &mut self,
         now: Time,
         kernel: &mut Kernel,
@@ -133,7 +133,7 @@ impl Daemon {
     }
 
     /// Returns the next announcement to publish, if it has changed and the rate limit allows.
-    pub(super) fn news(&self, now: Time) -> Option<Announcement> {
+    pub(super) fn next_announcement(&self, now: Time) -> Option<Announcement> {
         let mut own = self.peers.as_ref()?.own().clone();
         own.serial = self.announced.serial;
         let is_new = own != self.announced && now.since(self.announced_at) >= SPACING;

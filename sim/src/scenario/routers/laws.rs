@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// The size of a VXLAN-encapsulated ping, in bytes.
-const PING: usize = 106;
+const PING_BYTES: usize = 106;
 const SECOND: Duration = Duration::from_secs(1);
 
 pub(super) type Pair = (usize, usize);
@@ -65,7 +65,7 @@ impl Sites<'_> {
     }
 
     /// The pairs between which a path exists.
-    pub(super) fn connected(&mut self) -> Outcome<Vec<Pair>> {
+    pub(super) fn connected_pairs(&mut self) -> Outcome<Vec<Pair>> {
         self.pairs(|internet, pair| can_dial(internet, pair) || has_relay(internet, pair))
     }
 
@@ -75,7 +75,7 @@ impl Sites<'_> {
         let now = self.world.now();
         let internet = self.internet()?;
         let mut ping =
-            |from, to| internet.carry(now, from, to, PING) && internet.carry(now, to, from, PING);
+            |from, to| internet.carry(now, from, to, PING_BYTES) && internet.carry(now, to, from, PING_BYTES);
         let unreachable = pairs
             .iter()
             .copied()
@@ -100,7 +100,7 @@ impl Sites<'_> {
                 return Ok(waited);
             }
             if let Some(pair) = unreachable.iter().find(|pair| waited >= limit(**pair)) {
-                return Err(self.fault(*pair, &format!("are dark after {waited:?}")));
+                return Err(self.pair_error(*pair, &format!("are dark after {waited:?}")));
             }
             waited += SECOND;
         }
@@ -110,7 +110,7 @@ impl Sites<'_> {
     pub(super) fn expect_reachable(&mut self, pairs: &[Pair], seconds: u32) -> Outcome {
         for _ in 0..seconds {
             if let Some(pair) = self.ping(pairs)?.first() {
-                return Err(self.fault(*pair, "have lost a ping"));
+                return Err(self.pair_error(*pair, "have lost a ping"));
             }
         }
         Ok(())
@@ -123,14 +123,14 @@ impl Sites<'_> {
         possible.retain(|pair| pairs.contains(pair));
         let mut waited = Duration::ZERO;
         loop {
-            let is_direct = |from, to| matches!(self.way(from, to), Some(Way::Direct(_)));
+            let is_direct = |from, to| matches!(self.path(from, to), Some(Way::Direct(_)));
             let relayed = possible
                 .iter()
                 .find(|(one, other)| !is_direct(*one, *other) || !is_direct(*other, *one));
             match relayed {
                 None => return Ok(waited),
                 Some(pair) if waited >= limit => {
-                    return Err(self.fault(*pair, "have no direct way"));
+                    return Err(self.pair_error(*pair, "have no direct way"));
                 }
                 Some(_) => drop(self.ping(pairs)?),
             }
@@ -138,11 +138,11 @@ impl Sites<'_> {
         }
     }
 
-    fn fault(&self, (one, other): Pair, what: &str) -> crate::broken::Broken {
+    fn pair_error(&self, (one, other): Pair, what: &str) -> crate::broken::Broken {
         let describe = |from: usize, to| {
             let edge =
                 self.world.fabric.internet.as_ref().and_then(|internet| edge(internet, from));
-            format!("n{from} (site {edge:?}, way {:?})", self.way(from, to))
+            format!("n{from} (site {edge:?}, way {:?})", self.path(from, to))
         };
         self.world
             .broken(NAME, format!("{} and {} {what}", describe(one, other), describe(other, one)))

@@ -21,7 +21,7 @@ use crate::{
 /// The time step of the daemons, which is also the latency of their messages.
 const STEP: Duration = Duration::from_millis(50);
 /// The number of joining hosts that have submitted their announcements but not started yet.
-const AHEAD: usize = 8;
+const PENDING_JOINS: usize = 8;
 /// The host that founds the cluster. The other hosts reach it by a DNS name.
 pub(super) const FOUNDER: usize = 0;
 pub(super) const NAME: &str = "ways between hosts";
@@ -34,7 +34,7 @@ pub(super) struct Sites<'a> {
     /// Messages in flight, as (receiver, sender's link address, payload).
     messages: Vec<(usize, Ipv4Addr, Vec<u8>)>,
     /// The number of public addresses allocated so far.
-    allocated: u32,
+    address_count: u32,
     steps: usize,
 }
 
@@ -44,7 +44,7 @@ impl<'a> Sites<'a> {
         world.begin_cluster(FOUNDER)?;
         let cluster = world.on(FOUNDER, |node, _| node.info().cluster)?;
         let (daemons, messages, named) = (Vec::new(), Vec::new(), IpAddr::from([0; 4]));
-        let mut sites = Self { world, daemons, named, messages, allocated: 0, steps: 0 };
+        let mut sites = Self { world, daemons, named, messages, address_count: 0, steps: 0 };
         let routers: Vec<Router> =
             edges.iter().map(|edge| Router::new(*edge, sites.new_address())).collect();
         let identities: Vec<Identity> =
@@ -54,7 +54,7 @@ impl<'a> Sites<'a> {
             let Some(router) = routers.get(*site) else { continue };
             // All LANs use the same address range.
             let nth = places.iter().take(host).filter(|other| *other == site).count();
-            let local = if router.edge == Edge::Public { router.address } else { in_lan(nth) };
+            let local = if router.edge == Edge::Public { router.address } else { lan_address(nth) };
             let keys = Keys::new(cluster, identity);
             let mut own = keys.announcement(host as u64, DEFAULT_PORT);
             (own.stage, own.local) = (Stage::On, vec![local]);
@@ -66,9 +66,9 @@ impl<'a> Sites<'a> {
         let draws = sites.world.options().seed.stream("internet", 0);
         sites.world.connect(Some(Internet::new(routers, kernels, draws)));
         // A joining host submits its announcement some time before it starts.
-        for step in 0..places.len() + AHEAD {
+        for step in 0..places.len() + PENDING_JOINS {
             sites.submit_announcement(step)?;
-            step.checked_sub(AHEAD).map_or(Ok(()), |host| sites.join(host))?;
+            step.checked_sub(PENDING_JOINS).map_or(Ok(()), |host| sites.join(host))?;
             sites.run_for(STEP * 2)?;
         }
         Ok(sites)
@@ -94,8 +94,8 @@ impl<'a> Sites<'a> {
 
     /// Allocates a fresh public address.
     pub(super) fn new_address(&mut self) -> IpAddr {
-        self.allocated += 1;
-        Ipv4Addr::from_bits(Ipv4Addr::new(198, 51, 100, 0).to_bits() + self.allocated).into()
+        self.address_count += 1;
+        Ipv4Addr::from_bits(Ipv4Addr::new(198, 51, 100, 0).to_bits() + self.address_count).into()
     }
 
     pub(super) fn internet(&mut self) -> Outcome<&mut Internet> {
@@ -112,7 +112,7 @@ impl<'a> Sites<'a> {
     }
 
     /// The current path from host `from` to host `to`, according to the daemon on `from`.
-    pub(super) fn way(&self, from: usize, to: usize) -> Option<Way> {
+    pub(super) fn path(&self, from: usize, to: usize) -> Option<Way> {
         let to = self.id(to);
         self.daemons
             .get(from)?
@@ -138,7 +138,7 @@ impl<'a> Sites<'a> {
                     self.daemons.get_mut(host).and_then(|daemon| daemon.peers.as_mut())
                 {
                     peers.handle_message(now, from, &bytes);
-                    self.carry_out(host)?;
+                    self.apply_outputs(host)?;
                     self.announce(host)?;
                 }
             }
@@ -161,19 +161,19 @@ impl<'a> Sites<'a> {
             daemon.tick(now, node, kernel, named);
         }
         self.world.fabric.internet = Some(internet);
-        self.carry_out(host)?;
+        self.apply_outputs(host)?;
         let device = self.internet()?.kernels.get(host).map(|kernel| kernel.device().clone());
         let Some(daemon) = self.daemons.get_mut(host) else { return Ok(()) };
         if let (Some(peers), Some(device)) = (&mut daemon.peers, device) {
             peers.handle_tick(now, device);
         }
-        self.carry_out(host)?;
+        self.apply_outputs(host)?;
         self.announce(host)
     }
 
     fn announce(&mut self, host: usize) -> Outcome {
         let Some(daemon) = self.daemons.get_mut(host) else { return Ok(()) };
-        if let Some(own) = daemon.news(self.world.now()) {
+        if let Some(own) = daemon.next_announcement(self.world.now()) {
             let (id, row) = (own.node(), daemon.keys.sign(&own));
             if self.world.on(host, |node, now| daemon::write(node, now, id, row))? {
                 self.world.note(format_args!(
@@ -186,14 +186,14 @@ impl<'a> Sites<'a> {
         Ok(())
     }
 
-    fn carry_out(&mut self, host: usize) -> Outcome {
+    fn apply_outputs(&mut self, host: usize) -> Outcome {
         let now = self.world.now();
         let (Some(internet), Some(daemon)) =
             (&mut self.world.fabric.internet, self.daemons.get_mut(host))
         else {
             return Err(self.world.broken(NAME, format!("n{host} has no daemon")));
         };
-        let outputs = internet.kernels.get_mut(host).map(|kernel| daemon.carry_out(now, kernel));
+        let outputs = internet.kernels.get_mut(host).map(|kernel| daemon.apply_outputs(now, kernel));
         let (messages, probes) = outputs.unwrap_or_default();
         for at in probes {
             if let Some(peers) = daemon.peers.as_mut().filter(|_| internet.is_refused(host, at)) {
@@ -210,7 +210,7 @@ impl<'a> Sites<'a> {
 }
 
 /// Returns the `nth` private address of a LAN.
-pub(super) fn in_lan(nth: usize) -> IpAddr {
+pub(super) fn lan_address(nth: usize) -> IpAddr {
     Ipv4Addr::from_bits(Ipv4Addr::new(192, 168, 1, 2).to_bits() + u32::try_from(nth).unwrap_or(0))
         .into()
 }

@@ -10,17 +10,17 @@ use netdb_gossip_core::time::Time;
 use netnode_plan::wireguard::{Addresses, Device, DeviceChange, Key, Peer, PeerChange};
 
 /// The protocol timers, named as in the WireGuard paper.
-const RETRY: Duration = Duration::from_secs(5);
-const KEEPALIVE: Duration = Duration::from_secs(10);
-const ATTEMPTS: Duration = Duration::from_secs(90);
-const REKEY: Duration = Duration::from_mins(2);
-const REJECT: Duration = Duration::from_mins(3);
+const REKEY_TIMEOUT: Duration = Duration::from_secs(5);
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
+const REKEY_ATTEMPT_TIME: Duration = Duration::from_secs(90);
+const REKEY_AFTER_TIME: Duration = Duration::from_mins(2);
+const REJECT_AFTER_TIME: Duration = Duration::from_mins(3);
 
 /// A WireGuard session established by a handshake.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Session {
     pub(super) number: u64,
-    pub(super) born: Time,
+    pub(super) created_at: Time,
     pub(super) is_initiator: bool,
 }
 
@@ -32,40 +32,40 @@ pub(super) struct Timers {
     pub(super) handshake: Option<Time>,
     pub(super) wanted_since: Option<Time>,
     /// When an authenticated packet was last sent or received.
-    pub(super) active: Time,
+    pub(super) last_active: Time,
     /// Since when sent data has been unanswered. The next field records since when a reply is due.
-    pub(super) unanswered: Option<Time>,
-    pub(super) owed: Option<Time>,
+    pub(super) unanswered_since: Option<Time>,
+    pub(super) reply_due_since: Option<Time>,
 }
 
 impl Timers {
     pub(super) fn session(&self, now: Time) -> Option<Session> {
-        self.session.filter(|session| now.since(session.born) < REJECT)
+        self.session.filter(|session| now.since(session.created_at) < REJECT_AFTER_TIME)
     }
 
     /// Whether a packet that is sent now begins a handshake.
     pub(super) fn needs_handshake(&self, now: Time) -> bool {
         self.session(now)
-            .is_none_or(|session| session.is_initiator && now.since(session.born) >= REKEY)
+            .is_none_or(|session| session.is_initiator && now.since(session.created_at) >= REKEY_AFTER_TIME)
     }
 
     pub(super) fn may_handshake(&self, now: Time) -> bool {
-        self.handshake.is_none_or(|last| now.since(last) >= RETRY)
+        self.handshake.is_none_or(|last| now.since(last) >= REKEY_TIMEOUT)
     }
 
     /// Whether a timer asks for a handshake.
     pub(super) fn is_handshake_due(&mut self, now: Time) -> bool {
-        if self.unanswered.take_if(|since| now.since(*since) >= KEEPALIVE + RETRY).is_some() {
+        if self.unanswered_since.take_if(|since| now.since(*since) >= KEEPALIVE_TIMEOUT + REKEY_TIMEOUT).is_some() {
             self.wanted_since = Some(now);
         }
-        self.wanted_since.take_if(|since| now.since(*since) > ATTEMPTS);
+        self.wanted_since.take_if(|since| now.since(*since) > REKEY_ATTEMPT_TIME);
         self.wanted_since.is_some()
     }
 
     /// Whether a timer asks for a keepalive. `persistent` is in seconds.
     pub(super) fn is_keepalive_due(&self, now: Time, persistent: u16) -> bool {
-        let is_idle = persistent > 0 && now.since(self.active).as_secs() >= persistent.into();
-        is_idle || self.owed.is_some_and(|since| now.since(since) >= KEEPALIVE)
+        let is_idle = persistent > 0 && now.since(self.last_active).as_secs() >= persistent.into();
+        is_idle || self.reply_due_since.is_some_and(|since| now.since(since) >= KEEPALIVE_TIMEOUT)
     }
 }
 
@@ -142,7 +142,7 @@ impl Kernel {
     }
 
     /// Handles an authentic packet of a peer.
-    pub(super) fn hear(
+    pub(super) fn receive(
         &mut self,
         now: Time,
         key: Key,
@@ -152,7 +152,7 @@ impl Kernel {
         let peer = self.device.0.get_mut(&key)?;
         (peer.endpoint, peer.received) = (Some(from), peer.received + counted);
         let timers = self.timers.get_mut(&key)?;
-        (timers.active, timers.unanswered) = (now, None);
+        (timers.last_active, timers.unanswered_since) = (now, None);
         Some(timers)
     }
 }

@@ -22,11 +22,11 @@ use super::fabric::HEADERS;
 use crate::seed::Draws;
 
 /// The sizes of WireGuard messages: handshake initiation, handshake response, and empty data.
-const INITIATION: u64 = 148;
-const RESPONSE: u64 = 92;
-const DATA: u64 = 32;
+const INITIATION_BYTES: u64 = 148;
+const RESPONSE_BYTES: u64 = 92;
+const EMPTY_DATA_BYTES: u64 = 32;
 /// The maximum number of hosts that a packet passes.
-const HOPS: usize = 4;
+const MAX_HOPS: usize = 4;
 
 /// A simulated internet of sites, with their routers and WireGuard hosts.
 pub struct Internet {
@@ -77,9 +77,9 @@ impl Internet {
         *sender.sent.entry(to).or_default() += 1;
         let is_direct = Addresses::with(to)?.link() == to;
         let source = if is_direct { sender.addresses.link() } else { sender.addresses.cluster() };
-        let length = DATA + (length + HEADERS).next_multiple_of(16) as u64;
+        let length = EMPTY_DATA_BYTES + (length + HEADERS).next_multiple_of(16) as u64;
         let mut at = from;
-        for _ in 0..HOPS {
+        for _ in 0..MAX_HOPS {
             let key = self.kernels.get(at)?.route(to)?;
             at = self.transmit(now, at, key, length, Some(source))?;
             if Addresses::with(to) == Some(self.kernels.get(at)?.addresses) {
@@ -95,7 +95,7 @@ impl Internet {
             return false;
         };
         let ways = [(kernel.site, far), (far, kernel.site)];
-        self.routers.get(far).is_some_and(|router| router.edge.answers())
+        self.routers.get(far).is_some_and(|router| router.edge.replies_to_unsolicited())
             && !ways.iter().any(|way| self.blocked.contains(way) || self.draws.chance(self.loss))
     }
 
@@ -106,7 +106,7 @@ impl Internet {
         for ((key, timers), peer) in kernel.timers.iter_mut().zip(kernel.device.0.values()) {
             handshakes.extend(timers.is_handshake_due(now).then_some(*key));
             if timers.is_keepalive_due(now, peer.keepalive) {
-                (timers.active, timers.owed) = (now, None);
+                (timers.last_active, timers.reply_due_since) = (now, None);
                 keepalives.push(*key);
             }
         }
@@ -114,7 +114,7 @@ impl Internet {
             self.handshake(now, host, key);
         }
         for key in keepalives {
-            self.transmit(now, host, key, DATA, None);
+            self.transmit(now, host, key, EMPTY_DATA_BYTES, None);
         }
     }
 
@@ -137,14 +137,14 @@ impl Internet {
         }
         let timers = self.kernels.get_mut(host)?.timers.get_mut(&key)?;
         let session = timers.session(now)?;
-        (timers.active, timers.owed) = (now, None);
-        timers.unanswered = timers.unanswered.or(source.map(|_| now));
-        let (to, from) = self.travel(now, host, key, length)?;
+        (timers.last_active, timers.reply_due_since) = (now, None);
+        timers.unanswered_since = timers.unanswered_since.or(source.map(|_| now));
+        let (to, from) = self.route_packet(now, host, key, length)?;
         let other = self.kernels.get_mut(to)?;
         other.timers.get(&own)?.session(now).filter(|theirs| theirs.number == session.number)?;
         let is_allowed = source.is_none_or(|source| other.route(source) == Some(own));
-        let timers = other.hear(now, own, from, if is_allowed { length } else { 0 })?;
-        timers.owed = timers.owed.or(source.map(|_| now));
+        let timers = other.receive(now, own, from, if is_allowed { length } else { 0 })?;
+        timers.reply_due_since = timers.reply_due_since.or(source.map(|_| now));
         is_allowed.then_some(to)
     }
 
@@ -153,14 +153,14 @@ impl Internet {
         let (own, timers) =
             (kernel.key, kernel.timers.get_mut(&key).filter(|timers| timers.may_handshake(now))?);
         timers.handshake = Some(now);
-        let (to, from) = self.travel(now, host, key, INITIATION)?;
+        let (to, from) = self.route_packet(now, host, key, INITIATION_BYTES)?;
         let other = self.kernels.get_mut(to).filter(|other| other.key == key)?;
-        other.hear(now, own, from, INITIATION)?.handshake = Some(now);
-        let (_, from) = self.travel(now, to, own, RESPONSE).filter(|(back, _)| *back == host)?;
+        other.receive(now, own, from, INITIATION_BYTES)?.handshake = Some(now);
+        let (_, from) = self.route_packet(now, to, own, RESPONSE_BYTES).filter(|(back, _)| *back == host)?;
         self.sessions += 1;
         let session =
-            |is_initiator| Some(Session { number: self.sessions, born: now, is_initiator });
-        let timers = self.kernels.get_mut(host)?.hear(now, key, from, RESPONSE)?;
+            |is_initiator| Some(Session { number: self.sessions, created_at: now, is_initiator });
+        let timers = self.kernels.get_mut(host)?.receive(now, key, from, RESPONSE_BYTES)?;
         (timers.session, timers.wanted_since) = (session(true), None);
         let timers = self.kernels.get_mut(to)?.timers.get_mut(&own)?;
         (timers.session, timers.wanted_since) = (session(false), None);
@@ -168,7 +168,7 @@ impl Internet {
     }
 
     /// Sends a packet to a peer's endpoint; returns the host that gets it, and the source that it sees.
-    fn travel(
+    fn route_packet(
         &mut self,
         now: Time,
         host: usize,
@@ -186,7 +186,7 @@ impl Internet {
             to.set_ip(self.kernels.iter().find(is_peer)?.local);
         }
         if !self.hosts.contains_key(&(site, to.ip())) {
-            from = self.routers.get_mut(site)?.leave(now, from, to);
+            from = self.routers.get_mut(site)?.translate_outbound(now, from, to);
             // No router supports hairpinning.
             let far = self.sites.get(&to.ip()).copied().filter(|far| *far != site)?;
             if self.blocked.contains(&(site, far)) || self.draws.chance(self.loss) {
@@ -197,7 +197,7 @@ impl Internet {
                 let mut of_site = self.hosts.range((far, IpAddr::from([0; 4]))..);
                 SocketAddr::new(of_site.next()?.0.1, to.port())
             } else {
-                router.enter(now, from, to.port())?
+                router.translate_inbound(now, from, to.port())?
             };
             site = far;
         }

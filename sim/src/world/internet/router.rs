@@ -9,8 +9,8 @@ use std::{
 use netdb_gossip_core::time::Time;
 
 /// The timeouts of unanswered and answered flows (`nf_conntrack_udp_timeout`, `…_stream`).
-const UNANSWERED: Duration = Duration::from_secs(30);
-const ANSWERED: Duration = Duration::from_mins(2);
+const UNANSWERED_TIMEOUT: Duration = Duration::from_secs(30);
+const ANSWERED_TIMEOUT: Duration = Duration::from_mins(2);
 /// The longest time between two collections of expired flows (`GC_SCAN_INTERVAL_MAX`).
 const GC_INTERVAL: Duration = Duration::from_mins(1);
 /// The first port allocated when a source port can't be preserved.
@@ -40,7 +40,7 @@ impl Edge {
     }
 
     /// Whether this edge replies to unsolicited datagrams.
-    pub(super) fn answers(self) -> bool {
+    pub(super) fn replies_to_unsolicited(self) -> bool {
         matches!(self, Self::Rejecting | Self::Open)
     }
 }
@@ -56,7 +56,7 @@ struct Flow {
 
 impl Flow {
     fn refresh(&mut self, now: Time) {
-        self.until = now + if self.is_answered { ANSWERED } else { UNANSWERED };
+        self.until = now + if self.is_answered { ANSWERED_TIMEOUT } else { UNANSWERED_TIMEOUT };
     }
 }
 
@@ -69,7 +69,7 @@ pub struct Router {
     pub address: IpAddr,
     /// The tracked flows, by remote socket and public port.
     flows: BTreeMap<(SocketAddr, u16), Flow>,
-    given: u16,
+    port_counter: u16,
     /// When expired flows are collected next.
     collect_at: Time,
 }
@@ -77,11 +77,11 @@ pub struct Router {
 impl Router {
     /// Creates a router without flows.
     pub fn new(edge: Edge, address: IpAddr) -> Self {
-        Self { edge, address, flows: BTreeMap::new(), given: 0, collect_at: Time(0) }
+        Self { edge, address, flows: BTreeMap::new(), port_counter: 0, collect_at: Time(0) }
     }
 
     /// Returns the translated source of an outbound packet.
-    pub(super) fn leave(&mut self, now: Time, from: SocketAddr, to: SocketAddr) -> SocketAddr {
+    pub(super) fn translate_outbound(&mut self, now: Time, from: SocketAddr, to: SocketAddr) -> SocketAddr {
         if self.edge.is_dialable() {
             return SocketAddr::new(self.address, from.port());
         }
@@ -107,13 +107,13 @@ impl Router {
         let mut wanted = inherited.into_iter().chain([from.port()]);
         let free = wanted.find(|port| !self.flows.contains_key(&(to, *port)));
         free.filter(|_| self.edge != Edge::Random).unwrap_or_else(|| {
-            self.given = (self.given + 1) % FIRST_SPARE_PORT;
-            FIRST_SPARE_PORT + self.given
+            self.port_counter = (self.port_counter + 1) % FIRST_SPARE_PORT;
+            FIRST_SPARE_PORT + self.port_counter
         })
     }
 
     /// Returns the internal destination of an inbound packet; `None` if it is not forwarded.
-    pub(super) fn enter(&mut self, now: Time, from: SocketAddr, port: u16) -> Option<SocketAddr> {
+    pub(super) fn translate_inbound(&mut self, now: Time, from: SocketAddr, port: u16) -> Option<SocketAddr> {
         if let Some(flow) = self.flows.get_mut(&(from, port)).filter(|flow| flow.until > now) {
             flow.is_answered = flow.inside.is_some();
             flow.refresh(now);
@@ -122,7 +122,7 @@ impl Router {
         if self.edge == Edge::Open {
             self.flows.insert(
                 (from, port),
-                Flow { inside: None, is_answered: false, created: now, until: now + UNANSWERED },
+                Flow { inside: None, is_answered: false, created: now, until: now + UNANSWERED_TIMEOUT },
             );
         }
         None
@@ -138,10 +138,10 @@ mod tests {
         let inside: SocketAddr = ([192, 168, 1, 2], 7941).into();
         let [mut one, mut other] =
             [(first, 1), (second, 2)].map(|(edge, n)| Router::new(edge, [198, 51, 100, n].into()));
-        let from = one.leave(Time(0), inside, (other.address, 7941).into());
-        assert_eq!(other.enter(Time(0), from, 7941), None);
-        let from = other.leave(Time(1), inside, (one.address, 7941).into());
-        one.enter(Time(1), from, 7941) == Some(inside)
+        let from = one.translate_outbound(Time(0), inside, (other.address, 7941).into());
+        assert_eq!(other.translate_inbound(Time(0), from, 7941), None);
+        let from = other.translate_outbound(Time(1), inside, (one.address, 7941).into());
+        one.translate_inbound(Time(1), from, 7941) == Some(inside)
     }
 
     /// Matches the behaviour observed with netfilter.
@@ -150,9 +150,9 @@ mod tests {
         let inside: SocketAddr = ([192, 168, 1, 2], 7941).into();
         let mut router = Router::new(Edge::Open, [198, 51, 100, 1].into());
         let remote = |port| SocketAddr::from(([198, 51, 100, 2], port));
-        router.enter(Time(0), remote(1), 7941);
+        router.translate_inbound(Time(0), remote(1), 7941);
         let mut port = |seconds, to| {
-            router.leave(Time(0) + Duration::from_secs(seconds), inside, remote(to)).port()
+            router.translate_outbound(Time(0) + Duration::from_secs(seconds), inside, remote(to)).port()
         };
         let changed = port(1, 1);
         assert_ne!(changed, 7941);
