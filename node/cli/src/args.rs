@@ -20,17 +20,17 @@ use clap_complete::Shell;
 use crate::{help, terminal::ColorChoice};
 
 /// The heading of options that all commands have.
-const GLOBAL: &str = "Global options";
+const GLOBAL_HEADING: &str = "Global options";
 
 /// Manage container networks, services and hosts through the netnode daemon.
 #[derive(Debug, Parser)]
-#[command(name = "netdbctl", version, after_help = help::TOP, max_term_width = 100)]
+#[command(name = "netdbctl", version, after_help = help::ROOT, max_term_width = 100)]
 #[command(propagate_version = true)]
 pub struct Args {
     /// Path of netnode's control socket
     #[arg(
         long,
-        help_heading = GLOBAL,
+        help_heading = GLOBAL_HEADING,
         global = true,
         value_name = "PATH",
         env = netnode_api::SOCKET_VARIABLE,
@@ -38,10 +38,10 @@ pub struct Args {
     )]
     pub(crate) socket: PathBuf,
     /// When to use colour in the output
-    #[arg(long, help_heading = GLOBAL, global = true, value_enum, value_name = "WHEN", default_value = "auto")]
+    #[arg(long, help_heading = GLOBAL_HEADING, global = true, value_enum, value_name = "WHEN", default_value = "auto")]
     pub(crate) color: ColorChoice,
     /// Maximum time to wait for a response from netnode
-    #[arg(long, help_heading = GLOBAL, global = true, value_name = "SECONDS", default_value = "30")]
+    #[arg(long, help_heading = GLOBAL_HEADING, global = true, value_name = "SECONDS", default_value = "30")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=86_400))]
     pub(crate) timeout: u64,
     #[command(subcommand)]
@@ -423,7 +423,7 @@ fn parse_since(text: &str) -> Result<u64, String> {
 }
 
 /// Joins `--prefer-local` with a following `true` or `false`. Any other following word is the service name.
-pub(crate) fn joined(words: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
+pub(crate) fn join_prefer_local_value(words: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     let mut all: Vec<OsString> = Vec::new();
     for word in words {
         let is_value =

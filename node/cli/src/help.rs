@@ -2,7 +2,7 @@
 
 pub(crate) mod groups;
 
-pub(crate) const TOP: &str = "\
+pub(crate) const ROOT: &str = "\
 Run `netdbctl COMMAND --help` for more information about a command.
 
 Examples:

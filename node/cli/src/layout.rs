@@ -1,7 +1,7 @@
 //! Lays out rows of cells: aligned and fitted to the width of a terminal, separated by tabs elsewhere.
 //!
 //! Scripts parse piped output, so a pipe always gets every column, under its released heading.
-//! Memory stays bounded: widths are chosen from the first [`LOOK_AHEAD`] rows and then kept.
+//! Memory stays bounded: widths are chosen from the first [`LOOK_AHEAD_ROWS`] rows and then kept.
 
 mod columns;
 
@@ -14,7 +14,7 @@ use crate::{
 pub(crate) use columns::Column;
 
 /// The number of rows that are buffered to choose column widths.
-pub(crate) const LOOK_AHEAD: usize = 1000;
+pub(crate) const LOOK_AHEAD_ROWS: usize = 1000;
 
 /// The text and style of one table cell.
 #[derive(Clone, Debug)]
@@ -82,7 +82,7 @@ impl<'c> Layout<'c> {
             return self.write_row(out, &cells);
         }
         self.buffered.push(cells);
-        let enough = if self.aligned { LOOK_AHEAD } else { 1 };
+        let enough = if self.aligned { LOOK_AHEAD_ROWS } else { 1 };
         if self.buffered.len() < enough { Ok(()) } else { self.flush_buffered(out) }
     }
 

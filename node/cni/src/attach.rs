@@ -28,7 +28,7 @@ pub(crate) struct Attachment {
     /// Candidate endpoint names, in order of preference.
     pub(crate) names: Vec<String>,
     /// Warnings about names and bandwidth limits that were omitted from the request.
-    pub(crate) left_out: Vec<String>,
+    pub(crate) warnings: Vec<String>,
     /// Name or id of the network.
     pub(crate) network: String,
     /// The definition for creating a missing network. An existing network must match it.
@@ -70,11 +70,11 @@ impl Attachment {
                 self.request.published.clear();
             }
         }
-        let mut endpoint = self.attach_named(client).await?;
+        let mut endpoint = self.attach_with_free_name(client).await?;
         if !is_same_namespace(&endpoint.netns, &self.request.netns) {
             // The container was restarted in a new namespace without being detached.
             self.detach(client).await?;
-            endpoint = self.attach_named(client).await?;
+            endpoint = self.attach_with_free_name(client).await?;
         }
         if let Some(why) = fault(&endpoint) {
             // Report the original error even if the detach fails. The runtime's cleanup retries the detach.
@@ -92,7 +92,7 @@ impl Attachment {
         let taken = best.map(|best| {
             format!("the name {best} is already used by another endpoint on this host")
         });
-        for why in self.left_out.iter().chain(&taken) {
+        for why in self.warnings.iter().chain(&taken) {
             let _ = writeln!(io::stderr(), "netnode-cni: endpoint {}: {why}", endpoint.name);
         }
     }
@@ -107,7 +107,7 @@ impl Attachment {
         }
         match self.create.take() {
             Some(wanted) => Ok(client.create_network(&wanted).await?),
-            None => Err(no_network(&self.network)),
+            None => Err(network_not_found(&self.network)),
         }
     }
 
@@ -117,7 +117,7 @@ impl Attachment {
     }
 
     /// Attaches with the first candidate name that is unused on this host.
-    async fn attach_named(&mut self, client: &Client) -> Result<Endpoint, Failure> {
+    async fn attach_with_free_name(&mut self, client: &Client) -> Result<Endpoint, Failure> {
         let mut names = self.names.iter();
         self.request.name = names.next().cloned().unwrap_or_default();
         loop {
@@ -165,7 +165,7 @@ pub(crate) fn find_network<'a>(all: &'a [Network], named: &str) -> Option<&'a Ne
     })
 }
 
-pub(crate) fn no_network(name: &str) -> Failure {
+pub(crate) fn network_not_found(name: &str) -> Failure {
     Failure::new(Kind::Config, format!("network {name} does not exist"))
         .with_hint(format!("create it with `netdbctl network create {name}` on any host"))
 }

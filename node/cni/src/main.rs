@@ -49,8 +49,8 @@ fn main() -> ExitCode {
     let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let variable = |name: &str| env::var(name).ok();
     let answer = match (words.as_slice(), variable("CNI_COMMAND")) {
-        ([], Some(_)) => cni::answer(&variable, input()),
-        (["info" | "create" | "setup" | "teardown", ..], _) => netavark::answer(&words, input),
+        ([], Some(_)) => cni::handle(&variable, input()),
+        (["info" | "create" | "setup" | "teardown", ..], _) => netavark::handle(&words, input),
         _ => {
             // A failure to write to standard error cannot be reported.
             let _ = writeln!(io::stderr(), "{USAGE}");

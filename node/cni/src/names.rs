@@ -11,20 +11,20 @@ const MAX_NAME: usize = 63;
 /// The length of a container ID as shown by `podman ps`.
 const SHORT_ID_LEN: usize = 12;
 /// Longer key parts are hashed, so that the network, container and interface fit in a 128-byte key.
-const MAX_NETWORK: usize = 32;
-const MAX_CONTAINER: usize = 72;
+const MAX_NETWORK_LEN: usize = 32;
+const MAX_CONTAINER_LEN: usize = 72;
 /// The number of hex digits in a hashed key part.
 const HASH_LEN: usize = 32;
 
 /// The endpoint key of a container's interface, which is stable across plugin calls.
 pub(crate) fn key(runtime: &str, network: &str, container: &str, interface: &str) -> String {
     let prefix = key_prefix(runtime, network);
-    format!("{prefix}{}:{interface}", hash_if_too_long(container, MAX_CONTAINER))
+    format!("{prefix}{}:{interface}", hash_if_too_long(container, MAX_CONTAINER_LEN))
 }
 
 /// The key prefix of a runtime's endpoints on one network.
 pub(crate) fn key_prefix(runtime: &str, network: &str) -> String {
-    format!("{runtime}:{}:", hash_if_too_long(network, MAX_NETWORK))
+    format!("{runtime}:{}:", hash_if_too_long(network, MAX_NETWORK_LEN))
 }
 
 /// Candidate endpoint names in order of preference. The fallbacks let a container start even if its name is
@@ -35,7 +35,7 @@ pub(crate) fn candidates(display_name: &str, container: &str, interface: &str) -
         display_name.get(..MAX_NAME - 1 - id.len()).unwrap_or(display_name).trim_end_matches('.');
     let all =
         [display_name.to_owned(), format!("{start}-{id}"), id.clone(), format!("{id}-{interface}")];
-    all.into_iter().filter(|name| is_name(name)).collect()
+    all.into_iter().filter(|name| is_valid_name(name)).collect()
 }
 
 /// Returns the valid DNS names in `wanted`, without duplicates or `name` itself. Also returns a message for
@@ -44,7 +44,7 @@ pub(crate) fn aliases(
     name: Option<&String>,
     wanted: impl IntoIterator<Item = String>,
 ) -> (Vec<String>, Vec<String>) {
-    let (mut aliases, mut left_out) = (Vec::new(), Vec::new());
+    let (mut aliases, mut warnings) = (Vec::new(), Vec::new());
     let mut seen: BTreeSet<String> = name.cloned().into_iter().collect();
     for alias in wanted {
         // A fully qualified name may end with the dot of the root.
@@ -54,14 +54,14 @@ pub(crate) fn aliases(
         }
         match check_alias(&alias) {
             Ok(()) => aliases.push(alias),
-            Err(why) => left_out.push(why),
+            Err(why) => warnings.push(why),
         }
     }
-    (aliases, left_out)
+    (aliases, warnings)
 }
 
 /// Whether `text` is valid both as a DNS name and as an endpoint name.
-fn is_name(text: &str) -> bool {
+fn is_valid_name(text: &str) -> bool {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
     text.len() <= MAX_NAME
         && text.chars().all(allowed)
@@ -75,7 +75,7 @@ fn short_id(container: &str) -> String {
         container.len() > SHORT_ID_LEN && container.bytes().all(|c| c.is_ascii_hexdigit());
     match container.get(..SHORT_ID_LEN) {
         Some(start) if is_random => start.to_owned(),
-        _ if is_name(container) && container.len() < MAX_NAME / 2 => container.to_owned(),
+        _ if is_valid_name(container) && container.len() < MAX_NAME / 2 => container.to_owned(),
         _ => hash(container).chars().take(SHORT_ID_LEN).collect(),
     }
 }
@@ -119,9 +119,9 @@ mod tests {
     #[test]
     fn aliases_come_once_and_the_others_with_a_reason() {
         let wanted = ["web", "api", "api.", "*.shop", ""].map(str::to_owned);
-        let (aliases, left_out) = aliases(Some(&"web".to_owned()), wanted);
+        let (aliases, warnings) = aliases(Some(&"web".to_owned()), wanted);
         assert_eq!(aliases, ["api"]);
-        assert!(matches!(&left_out[..], [why] if why.starts_with(r#"invalid alias "*.shop""#)));
+        assert!(matches!(&warnings[..], [why] if why.starts_with(r#"invalid alias "*.shop""#)));
     }
 
     #[test]
@@ -130,7 +130,7 @@ mod tests {
         let cut = candidates(&long, ID, "eth0");
         assert_eq!(cut[0], format!("{}-137851a576af", &long[..50]));
         assert!(candidates("dot.", ID, "eth0")[0].starts_with("dot-137"));
-        assert!(candidates(&long, &long, "e@0").iter().all(|name| is_name(name)));
-        assert!(!is_name("") && !is_name("a b") && !is_name("-a") && is_name("redis-0.shop"));
+        assert!(candidates(&long, &long, "e@0").iter().all(|name| is_valid_name(name)));
+        assert!(!is_valid_name("") && !is_valid_name("a b") && !is_valid_name("-a") && is_valid_name("redis-0.shop"));
     }
 }

@@ -22,12 +22,12 @@ use crate::{
 };
 
 /// The endpoint key prefix.
-const RUNTIME: &str = "netavark";
+const KEY_PREFIX: &str = "netavark";
 /// The Podman network options that this plugin interprets. All others are passed to the netnode driver.
-const NETWORK: &str = "netnode.network";
-const DRIVER: &str = "netnode.driver";
+const NETWORK_OPTION: &str = "netnode.network";
+const DRIVER_OPTION: &str = "netnode.driver";
 /// The option in which the plugin stores the cluster network's ID.
-const ID: &str = "netnode.id";
+const ID_OPTION: &str = "netnode.id";
 
 /// Podman's definition of a network.
 #[derive(Deserialize)]
@@ -78,7 +78,7 @@ struct NetworkOptions {
 }
 
 /// Handles a netavark invocation, given its command-line arguments.
-pub(crate) fn answer(arguments: &[&str], input: impl Fn() -> Result<Vec<u8>, Failure>) -> Response {
+pub(crate) fn handle(arguments: &[&str], input: impl Fn() -> Result<Vec<u8>, Failure>) -> Response {
     let done = match arguments {
         ["create"] => input().and_then(|input| create(&input)).map(Some),
         ["setup", netns] => input().and_then(|input| setup(&input, netns)).map(Some),
@@ -100,7 +100,7 @@ pub(crate) fn answer(arguments: &[&str], input: impl Fn() -> Result<Vec<u8>, Fai
 /// Ensures that the cluster network exists, and returns the definition for Podman to store.
 fn create(input: &[u8]) -> Result<Value, Failure> {
     let mut kept: Map<String, Value> = read(input)?;
-    let wanted = read::<PodmanNetwork>(input)?.creation()?;
+    let wanted = read::<PodmanNetwork>(input)?.create_request()?;
     let network = block_on(async { Ok(client().create_network(&wanted).await?) })?;
     let subnet = |subnet: &netnode_api::networks::Subnet| json!({ "subnet": subnet.subnet, "gateway": subnet.gateway });
     kept.insert("subnets".to_owned(), network.subnets.iter().map(subnet).collect());
@@ -110,7 +110,7 @@ fn create(input: &[u8]) -> Result<Value, Failure> {
         *options = Map::new().into();
     }
     if let Some(options) = options.as_object_mut() {
-        options.insert(ID.to_owned(), network.id.into());
+        options.insert(ID_OPTION.to_owned(), network.id.into());
     }
     // Disable Podman's IPAM and DNS, which only know about this host.
     kept.insert("ipam_options".to_owned(), json!({ "driver": "none" }));
@@ -147,12 +147,12 @@ fn teardown(input: &[u8]) -> Result<(), Failure> {
 
 impl PodmanNetwork {
     fn cluster_name(&self) -> String {
-        self.option(NETWORK).unwrap_or_else(|| self.name.clone())
+        self.option(NETWORK_OPTION).unwrap_or_else(|| self.name.clone())
     }
 
     /// Rejects a cluster network that was recreated with settings that differ from Podman's definition.
     fn check(&self, all: &[Network]) -> Result<(), Failure> {
-        let (Some(found), Some(id)) = (find_network(all, &self.cluster_name()), self.option(ID))
+        let (Some(found), Some(id)) = (find_network(all, &self.cluster_name()), self.option(ID_OPTION))
         else {
             return Ok(());
         };
@@ -161,7 +161,7 @@ impl PodmanNetwork {
         }
         // Don't compare subnets, because Podman copied them from the previous cluster network.
         let (subnets, gateways, ipv6) = (Vec::new(), Vec::new(), false);
-        let wanted = CreateNetwork { subnets, gateways, ipv6, ..self.creation()? };
+        let wanted = CreateNetwork { subnets, gateways, ipv6, ..self.create_request()? };
         Ok(wanted.check(found).map_err(ClientError::Refused)?)
     }
 
@@ -169,7 +169,7 @@ impl PodmanNetwork {
         self.options.as_ref()?.get(name).cloned()
     }
 
-    fn creation(&self) -> Result<CreateNetwork, Failure> {
+    fn create_request(&self) -> Result<CreateNetwork, Failure> {
         let subnets: Vec<&PodmanSubnet> = self.subnets.iter().flatten().collect();
         if subnets.iter().any(|subnet| subnet.lease_range.is_some()) {
             let message = "netnode does not support setting an IP range through Podman";
@@ -178,10 +178,10 @@ impl PodmanNetwork {
             return Err(Failure::new(Kind::Unsupported, message).with_hint(hint));
         }
         let options = self.options.iter().flatten();
-        let of_driver = options.filter(|(name, _)| ![NETWORK, DRIVER, ID].contains(&name.as_str()));
+        let of_driver = options.filter(|(name, _)| ![NETWORK_OPTION, DRIVER_OPTION, ID_OPTION].contains(&name.as_str()));
         Ok(CreateNetwork {
             name: self.cluster_name(),
-            driver: self.option(DRIVER).unwrap_or_default(),
+            driver: self.option(DRIVER_OPTION).unwrap_or_default(),
             subnets: subnets.iter().map(|subnet| subnet.subnet.clone()).collect(),
             gateways: subnets.iter().filter_map(|subnet| subnet.gateway.clone()).collect(),
             options: of_driver.map(|(name, value)| (name.clone(), value.clone())).collect(),
@@ -196,7 +196,7 @@ impl PodmanNetwork {
 
 impl ContainerRequest {
     fn key(&self) -> String {
-        key(RUNTIME, &self.network.name, &self.container_id, &self.network_options.interface_name)
+        key(KEY_PREFIX, &self.network.name, &self.container_id, &self.network_options.interface_name)
     }
 
     fn attachment(self, netns: &str) -> Attachment {
@@ -205,7 +205,7 @@ impl ContainerRequest {
         let names = candidates(&self.container_name, &self.container_id, &options.interface_name);
         // A name that is too long for an endpoint can still be an alias.
         let wanted = [self.container_name].into_iter().chain(options.aliases.into_iter().flatten());
-        let (aliases, left_out) = aliases(names.first(), wanted);
+        let (aliases, warnings) = aliases(names.first(), wanted);
         let request = AttachEndpoint {
             aliases,
             addresses: options.static_ips.unwrap_or_default(),
@@ -220,7 +220,7 @@ impl ContainerRequest {
             ports_held: true,
             ..AttachEndpoint::default()
         };
-        Attachment { request, names, left_out, network: self.network.cluster_name(), create: None }
+        Attachment { request, names, warnings, network: self.network.cluster_name(), create: None }
     }
 }
 
@@ -281,17 +281,17 @@ mod tests {
     fn options_say_what_netnode_makes() {
         let text = r#"{"name":"web","options":{"netnode.network":"shop","netnode.driver":"bridge","mtu":"1400"},
             "subnets":[{"subnet":"10.9.0.0/16"}]}"#;
-        let wanted = read::<PodmanNetwork>(text.as_bytes()).unwrap().creation().unwrap();
+        let wanted = read::<PodmanNetwork>(text.as_bytes()).unwrap().create_request().unwrap();
         assert_eq!((wanted.name.as_str(), wanted.driver.as_str()), ("shop", "bridge"));
         assert_eq!(wanted.options.into_iter().collect::<Vec<_>>(), [("mtu".into(), "1400".into())]);
         let ranged = r#"{"name":"web","subnets":[{"subnet":"10.9.0.0/16","lease_range":{}}]}"#;
-        assert!(read::<PodmanNetwork>(ranged.as_bytes()).unwrap().creation().is_err());
+        assert!(read::<PodmanNetwork>(ranged.as_bytes()).unwrap().create_request().is_err());
     }
 
     #[test]
     fn a_network_that_was_made_anew_has_to_be_as_before() {
         let asked = |id: &str| {
-            let options = json!({ "encrypted": "", ID: id });
+            let options = json!({ "encrypted": "", ID_OPTION: id });
             let text = json!({ "name": "shop", "options": options, "subnets": [{ "subnet": "10.9.0.0/16" }] });
             read::<PodmanNetwork>(text.to_string().as_bytes()).unwrap()
         };
@@ -320,7 +320,7 @@ mod tests {
         assert_eq!(message["interfaces"]["eth0"]["subnets"][0]["ipnet"], "10.0.0.2/20");
         assert_eq!(message["dns_server_ips"][0], "127.0.0.11");
         let input = || Ok(b"{}".to_vec());
-        assert_eq!(answer(&["info"], input).unwrap().unwrap()["api_version"], "1.0.0");
-        assert!(answer(&["setup", "/x"], input).unwrap_err()["error"].is_string());
+        assert_eq!(handle(&["info"], input).unwrap().unwrap()["api_version"], "1.0.0");
+        assert!(handle(&["setup", "/x"], input).unwrap_err()["error"].is_string());
     }
 }

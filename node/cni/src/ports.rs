@@ -5,7 +5,7 @@
 use netnode_api::{endpoints::Endpoint, networks::Network};
 
 /// The daemon's limit on ports and port ranges per endpoint.
-const MAX_PUBLISHED: usize = 256;
+const MAX_PUBLISHED_PORTS: usize = 256;
 
 /// Maps a range of host ports to container ports.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,7 +21,7 @@ pub(crate) struct Mapping<'a> {
 /// if there are too many. Otherwise they stay separate, because netnode reserves single ports by binding
 /// sockets.
 pub(crate) fn published(mut all: Vec<Mapping<'_>>) -> Vec<String> {
-    if all.len() > MAX_PUBLISHED {
+    if all.len() > MAX_PUBLISHED_PORTS {
         all.sort();
         all.dedup_by(|next, run| {
             let ends = [run.host_port, run.port].map(|first| first.checked_add(run.count));
@@ -94,7 +94,7 @@ mod tests {
     #[test]
     fn consecutive_ports_are_joined_if_they_are_too_many() {
         let both = |n| [one("", n, n, "udp"), one("", n, n, "tcp")];
-        assert_eq!(published((1..=128).flat_map(both).collect()).len(), MAX_PUBLISHED);
+        assert_eq!(published((1..=128).flat_map(both).collect()).len(), MAX_PUBLISHED_PORTS);
         let mut all: Vec<_> = (30_000..40_000).rev().flat_map(both).collect();
         all.extend([one("", 40_000, 80, "tcp"), one("::1", 40_000, 40_000, "udp")]);
         let joined = [

@@ -10,10 +10,10 @@ use crate::{
     CallError, Plugin,
     driver::ignore_not_found,
     health::Health,
-    names::{PREFER_LOCAL, PUBLISH, ServiceSpec},
+    names::{PREFER_LOCAL_LABEL, PUBLISH_LABEL, ServiceSpec},
     notes::Note,
     ports,
-    publish::Evict,
+    publish::PortEviction,
     services::{is_docker_managed, network_name},
 };
 
@@ -33,7 +33,7 @@ pub(crate) struct ContainerEndpoint {
 
 impl ContainerEndpoint {
     /// Records an error in `result` as a fault note, and returns `result` unchanged.
-    pub(crate) fn note_error<T>(
+    pub(crate) fn record_err<T>(
         &mut self,
         effect: &str,
         result: Result<T, CallError>,
@@ -42,9 +42,9 @@ impl ContainerEndpoint {
     }
 
     /// The endpoint's current service, if it matches `spec`.
-    fn backend_of(&self, spec: &ServiceSpec) -> Option<&str> {
+    fn current_service(&self, spec: &ServiceSpec) -> Option<&str> {
         let service = &self.endpoint.backend.as_ref()?.service;
-        let qualified = spec.name_on(network_name(&self.endpoint));
+        let qualified = spec.qualified_name(network_name(&self.endpoint));
         [&spec.service, &qualified].contains(&service).then_some(service)
     }
 }
@@ -53,12 +53,12 @@ impl Plugin {
     /// Registers a container as a backend on each network where it is not registered yet.
     ///
     /// Registration overwrites the service's stored publish label with this container's label. So does the
-    /// retry of a failed sync (`is_repeated`).
-    pub(crate) async fn serve(
+    /// retry of a failed sync (`is_retry`).
+    pub(crate) async fn join_services(
         &self,
         spec: &ServiceSpec,
         endpoints: &mut [ContainerEndpoint],
-        (health, is_repeated): (Health, bool),
+        (health, is_retry): (Health, bool),
     ) -> Result<(), CallError> {
         let networks: Vec<_> = endpoints.iter().map(|it| it.endpoint.network.clone()).collect();
         let (mut shared, local): (Vec<_>, Vec<_>) =
@@ -67,21 +67,21 @@ impl Plugin {
         if let Some(attached) = local.into_iter().next().filter(|_| shared.is_empty() && has_ports)
         {
             attached.notes.push(Note::fault(format!(
-                "the label {PUBLISH} has no effect, because the container's network is local to this host. \
+                "the label {PUBLISH_LABEL} has no effect, because the container's network is local to this host. \
                  Use Docker's own `ports:` instead"
             )));
         }
         let is_new = |attached: &ContainerEndpoint| {
-            attached.backend_of(spec).is_none() && health != Health::Unhealthy
+            attached.current_service(spec).is_none() && health != Health::Unhealthy
         };
-        if !has_ports && !is_repeated && !shared.iter().any(|attached| is_new(attached)) {
+        if !has_ports && !is_retry && !shared.iter().any(|attached| is_new(attached)) {
             return Ok(());
         }
         let (mut services, mut outcome) = (Vec::new(), Ok(()));
         let unserved = format!("the container is not a backend of service {}", spec.service);
         for attached in &mut shared {
             let (is_new, service) =
-                (is_new(attached), self.service_of(spec, attached, &networks, health).await);
+                (is_new(attached), self.ensure_service(spec, attached, &networks, health).await);
             let service = match service {
                 Err(CallError::OlderHosts) => {
                     let note = format!(
@@ -91,7 +91,7 @@ impl Plugin {
                     attached.notes.push(Note::warning(note));
                     Err(CallError::OlderHosts)
                 }
-                service => attached.note_error(&unserved, service),
+                service => attached.record_err(&unserved, service),
             };
             match service {
                 Ok(service) => services.extend(service.map(|service| (service, is_new, attached))),
@@ -103,9 +103,9 @@ impl Plugin {
         services.sort_by_key(|(service, _, it)| (it.is_internal, service.name != spec.service));
         // The service that publishes the ports may be on a network that the container has left.
         let lacks_label =
-            has_ports && services.iter().all(|(service, ..)| ports::label_of(service).is_empty());
+            has_ports && services.iter().all(|(service, ..)| ports::stored_label(service).is_empty());
         if let Some(((first, is_new, attached), others)) = services.split_first_mut() {
-            let applies = *is_new || ((is_repeated || lacks_label) && health != Health::Unhealthy);
+            let applies = *is_new || ((is_retry || lacks_label) && health != Health::Unhealthy);
             let others = others.iter().filter(|(_, other_is_new, _)| applies || *other_is_new);
             let others =
                 others.map(|(service, ..)| service.clone()).filter(is_docker_managed).collect();
@@ -113,12 +113,12 @@ impl Plugin {
             let first = Some(first.clone()).filter(|first| applies && is_docker_managed(first));
             let published = self.apply_publish_label(first, others, spec).await;
             outcome = attached
-                .note_error(&format!("failed to apply the label {PUBLISH}"), published)
+                .record_err(&format!("failed to apply the label {PUBLISH_LABEL}"), published)
                 .and(outcome);
         }
         for (service, _, attached) in services.into_iter().filter(|(_, is_new, _)| *is_new) {
             let added = self.add_backend(attached, (service, spec), health).await;
-            outcome = attached.note_error(&unserved, added).and(outcome);
+            outcome = attached.record_err(&unserved, added).and(outcome);
         }
         self.containers_changed.notify_one();
         outcome
@@ -130,11 +130,11 @@ impl Plugin {
         (service, spec): (Service, &ServiceSpec),
         health: Health,
     ) -> Result<(), CallError> {
-        if let Some(change) = with_preference(&service, spec.prefer_local) {
+        if let Some(change) = prefer_local_update(&service, spec.prefer_local) {
             self.node.update_service(&service.id, &change).await?;
         }
         let change = if health == Health::Starting {
-            self.as_starting(&attached.endpoint, service.name).await?
+            self.starting_backend_change(&attached.endpoint, service.name).await?
         } else {
             ChangeEndpoint { service: Some(service.name), ..ChangeEndpoint::default() }
         };
@@ -143,14 +143,14 @@ impl Plugin {
     }
 
     /// Returns the endpoint's service. Creates the service if necessary, unless the container is unhealthy.
-    async fn service_of(
+    async fn ensure_service(
         &self,
         spec: &ServiceSpec,
         attached: &ContainerEndpoint,
         networks: &[String],
         health: Health,
     ) -> Result<Option<Service>, CallError> {
-        if let Some(service) = attached.backend_of(spec) {
+        if let Some(service) = attached.current_service(spec) {
             return self.find(service).await;
         }
         if health == Health::Unhealthy {
@@ -171,24 +171,24 @@ impl Plugin {
         }
         if let Some(first) = first {
             // The next review reports any ports that could not be published.
-            self.publish(&self.relabel(first, &spec.publish).await?, Evict::Idle).await?;
+            self.publish(&self.relabel(first, &spec.publish).await?, PortEviction::Idle).await?;
         }
         Ok(())
     }
 }
 
-/// The update that applies a changed [`PREFER_LOCAL`] label. The service stores the last label, so that an
+/// The update that applies a changed [`PREFER_LOCAL_LABEL`] label. The service stores the last label, so that an
 /// unchanged label does not override a preference set with `netdbctl`.
-fn with_preference(service: &Service, label: Option<bool>) -> Option<UpdateService> {
+fn prefer_local_update(service: &Service, label: Option<bool>) -> Option<UpdateService> {
     let text = label.map(|label| label.to_string());
-    if !is_docker_managed(service) || service.labels.get(PREFER_LOCAL) == text.as_ref() {
+    if !is_docker_managed(service) || service.labels.get(PREFER_LOCAL_LABEL) == text.as_ref() {
         return None;
     }
     let mut change =
         UpdateService { prefer_local: label.or(Some(false)), ..UpdateService::default() };
     match text {
-        Some(text) => change.label.extend([(PREFER_LOCAL.to_owned(), text)]),
-        None => change.unlabel.push(PREFER_LOCAL.to_owned()),
+        Some(text) => change.label.extend([(PREFER_LOCAL_LABEL.to_owned(), text)]),
+        None => change.unlabel.push(PREFER_LOCAL_LABEL.to_owned()),
     }
     Some(change)
 }
@@ -199,7 +199,7 @@ fn manual_service_note(service: &Service, spec: &ServiceSpec) -> Option<Note> {
     let has_all = wrong.is_empty() && wanted.iter().all(|port| service.ports.contains(port));
     (!is_docker_managed(service) && !has_all).then(|| {
         Note::fault(format!(
-            "the label {PUBLISH} is ignored, because service {0} was created manually. Publish the port with \
+            "the label {PUBLISH_LABEL} is ignored, because service {0} was created manually. Publish the port with \
              `netdbctl service update {0}`",
             service.name
         ))

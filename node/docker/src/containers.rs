@@ -8,12 +8,12 @@ use netnode_api::endpoints::{ChangeBackend, ChangeEndpoint, Endpoint};
 use crate::{
     CallError, Plugin,
     backends::ContainerEndpoint,
-    driver::{HOST, endpoint_key, ignore_not_found},
+    driver::{HOST_NETNS, endpoint_key, ignore_not_found},
     engine::{Container, ContainerNetwork, is_not_found},
-    health::{Health, Stop, health},
+    health::{Health, StopPeriod, health},
     inventory::{ContainerInfo, docker_ports},
     names::{DnsNames, dns_names, label_notes, service_spec},
-    ports::published_twice,
+    ports::duplicate_port_warning,
     queue::PendingEvents,
 };
 
@@ -25,7 +25,7 @@ impl Plugin {
         pending: &PendingEvents,
     ) -> Result<(), CallError> {
         if let Some(network) = &pending.connects_to
-            && let Err(error) = self.name_early(id, network).await
+            && let Err(error) = self.register_name_early(id, network).await
         {
             tracing::debug!(container = id, %error, "failed to register a container's name before it started");
         }
@@ -43,14 +43,14 @@ impl Plugin {
             return Ok(());
         }
         let now = SystemTime::now();
-        let stops = [Stop::from_signals(&pending.signals, &container), self.state.stop(id)];
+        let stops = [StopPeriod::from_signals(&pending.signals, &container), self.state.stop(id)];
         let stop = stops.into_iter().flatten().find(|stop| stop.is_in_progress(&container, now));
         let health = if stop.is_some() { Health::Unhealthy } else { health(&container) };
         let mut synced = Ok(());
         for attached in &mut endpoints {
             let described = self.update_endpoint(&container, attached, health).await;
             synced = attached
-                .note_error("failed to update the container's name or health", described)
+                .record_err("failed to update the container's name or health", described)
                 .and(synced);
         }
         if let Some(stop) = stop {
@@ -60,13 +60,13 @@ impl Plugin {
         let (labels, mut notes) = (&container.config.labels, Vec::new());
         if let Some(spec) = service_spec(name, labels) {
             synced =
-                self.serve(&spec, &mut endpoints, (health, pending.has_failed)).await.and(synced);
-            notes.extend(published_twice(&spec.publish, &docker_ports(&container)));
+                self.join_services(&spec, &mut endpoints, (health, pending.has_failed)).await.and(synced);
+            notes.extend(duplicate_port_warning(&spec.publish, &docker_ports(&container)));
         }
         for attached in &mut endpoints {
             let weighed = self.update_weight(id, attached, health).await;
             synced = attached
-                .note_error("failed to update the container's load-balancing weight", weighed)
+                .record_err("failed to update the container's load-balancing weight", weighed)
                 .and(synced);
         }
         notes.extend(label_notes(name, labels));
@@ -81,7 +81,7 @@ impl Plugin {
     }
 
     /// Records the ports of a new container.
-    pub(crate) async fn add_created(&self, id: &str) {
+    pub(crate) async fn inspect_created_container(&self, id: &str) {
         let described =
             async { self.container_info(&self.engine.container(id).await?).await }.await;
         if let Err(error) = &described {
@@ -96,15 +96,15 @@ impl Plugin {
         let needs_order = joined.len() > 1 && joined.values().any(|on| is_ours(&on.network_id));
         let networks = if needs_order { self.engine.networks().await? } else { Vec::new() };
         let is_internal = |id: &str| networks.iter().any(|it| it.id == id && it.spec.internal);
-        Ok(ContainerInfo::of(container, is_ours, is_internal))
+        Ok(ContainerInfo::from_container(container, is_ours, is_internal))
     }
 
     /// Registers a starting container's name before its process runs. Docker reports the aliases only after
     /// the start.
-    async fn name_early(&self, container: &str, network: &str) -> Result<(), CallError> {
+    async fn register_name_early(&self, container: &str, network: &str) -> Result<(), CallError> {
         let there = self.engine.network(network).await?.containers;
         let Some(endpoint) = there.get(container) else { return Ok(()) };
-        let Some(listed) = self.engine.listed(container).await? else { return Ok(()) };
+        let Some(listed) = self.engine.container_summary(container).await? else { return Ok(()) };
         let host = &self.local_node().await?.name;
         let dns_names = dns_names((listed.name(), &listed.id), &listed.labels, &[], host);
         self.set_names(&endpoint_key(&endpoint.endpoint_id), dns_names).await
@@ -145,7 +145,7 @@ impl Plugin {
         health: Health,
     ) -> Result<(), CallError> {
         let ContainerEndpoint { key, endpoint, aliases, notes, .. } = attached;
-        if endpoint.netns == HOST && !self.is_joining(key) {
+        if endpoint.netns == HOST_NETNS && !self.is_joining(key) {
             // A restart of netnode interrupted the hand-over.
             self.clone().hand_over(key.clone(), container.network_settings.sandbox_key.clone());
         }
@@ -193,9 +193,9 @@ impl Plugin {
     }
 
     /// Persists a stop signal across restarts of netnode, because Docker has no "stopping" state to query.
-    fn remember_stop(&self, id: &str, stop: Stop, now: SystemTime) {
+    fn remember_stop(&self, id: &str, stop: StopPeriod, now: SystemTime) {
         let stored = self.state.change(|all| {
-            all.stops.retain(|_, stop| !stop.is_over(now));
+            all.stops.retain(|_, stop| !stop.has_expired(now));
             all.stops.insert(id.to_owned(), stop);
         });
         if let Err(error) = stored {

@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// The label with the paths of a container's Compose files, separated by commas.
-const CONFIG_FILES: &str = "com.docker.compose.project.config_files";
+const CONFIG_FILES_LABEL: &str = "com.docker.compose.project.config_files";
 /// The maximum number of Compose files to read per project, and the maximum bytes per file.
 const MAX_FILES: usize = 8;
 const MAX_BYTES: u64 = 1 << 20;
@@ -35,14 +35,14 @@ pub(crate) struct DeployLabels(Mutex<BTreeMap<String, BTreeSet<&'static str>>>);
 impl DeployLabels {
     /// A note for each label that a container has under `deploy.labels` only.
     pub(crate) async fn notes(&self, container: &str, labels: &Labels) -> Vec<Note> {
-        let Some((service, files)) = compose_service(labels).zip(labels.get(CONFIG_FILES)) else {
+        let Some((service, files)) = compose_service(labels).zip(labels.get(CONFIG_FILES_LABEL)) else {
             return Vec::new();
         };
         if !self.lock().contains_key(container) {
             let (service, files) = (service.clone(), files.clone());
             let reading = spawn_blocking(move || {
                 let texts = files.split(',').take(MAX_FILES).filter_map(read);
-                texts.flat_map(|text| misplaced(&text, &service)).collect()
+                texts.flat_map(|text| misplaced_labels(&text, &service)).collect()
             });
             let found = timeout(READ_TIMEOUT, reading).await.ok().and_then(Result::ok);
             self.lock().insert(container.to_owned(), found.unwrap_or_default());
@@ -83,7 +83,7 @@ struct Collection {
 }
 
 /// netnode's labels under `services.SERVICE.deploy.labels`, as a mapping or a list. Aliases are not followed.
-fn misplaced(text: &str, service: &str) -> BTreeSet<&'static str> {
+fn misplaced_labels(text: &str, service: &str) -> BTreeSet<&'static str> {
     let (mut open, mut found) = (Vec::<Collection>::new(), BTreeSet::new());
     let path = ["services", service, "deploy", "labels"].map(Some);
     for (event, _) in
@@ -136,10 +136,10 @@ services:\r
         netnode.publish: '80:80'\r
   api: { deploy: { labels: [a=b, netnode.service=x, netnode.volumes] } }\r
 ";
-        assert!(misplaced(file, "web").into_iter().eq(["netnode.publish"]));
-        assert!(misplaced(file, "api").into_iter().eq(["netnode.service", "netnode.volumes"]));
+        assert!(misplaced_labels(file, "web").into_iter().eq(["netnode.publish"]));
+        assert!(misplaced_labels(file, "api").into_iter().eq(["netnode.service", "netnode.volumes"]));
         for other in [file, "", "}{", &"[".repeat(100_000), &"- ".repeat(100_000)] {
-            assert!(misplaced(other, "db").is_empty());
+            assert!(misplaced_labels(other, "db").is_empty());
         }
     }
 

@@ -9,8 +9,8 @@ use tokio::time::timeout;
 use crate::{
     Config,
     engine::{Engine, EngineNetwork},
-    networks::{self, NETWORK, cluster_name},
-    state::{State, Stored},
+    networks::{self, NETWORK_OPTION, cluster_name},
+    state::{State, StoredState},
 };
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -41,12 +41,12 @@ pub async fn differences(config: &Config, cluster: &[Network]) -> Vec<Difference
 
 fn difference(
     in_docker: &EngineNetwork,
-    stored: &Stored,
+    stored: &StoredState,
     cluster: &[Network],
     driver: &str,
 ) -> Option<Difference> {
     let id = stored.networks.get(&in_docker.id).and_then(|known| known.network.as_ref());
-    let named = in_docker.spec.options.get(NETWORK).cloned();
+    let named = in_docker.spec.options.get(NETWORK_OPTION).cloned();
     let name = named.unwrap_or_else(|| cluster_name(&in_docker.spec.name));
     let network = cluster.iter().find(|network| match id {
         Some(id) => network.id == *id,

@@ -29,15 +29,15 @@ use crate::{
 };
 
 /// The network namespace of the host itself.
-pub(crate) const HOST: &str = "host";
+pub(crate) const HOST_NETNS: &str = "host";
 /// The time that Docker has after `Join` to bring the interface up. Each request to netnode waits for up to
 /// 10 s.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_mins(1);
-const HAND_OVER_RETRY: Duration = Duration::from_millis(100);
+const HAND_OVER_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The maximum number of retries when another host is creating the same network.
-const CREATE_TRIES: usize = 10;
-const CREATE_RETRY: Duration = Duration::from_millis(50);
+const MAX_CREATE_RETRIES: usize = 10;
+const CREATE_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Converts a Docker endpoint ID to a netnode endpoint key.
 pub(crate) fn endpoint_key(endpoint: &str) -> String {
@@ -59,10 +59,10 @@ impl Plugin {
         &self,
         request: protocol::CreateNetwork,
     ) -> Result<(), CallError> {
-        let definition = self.with_ranges(definition(&request, &self.driver)?);
+        let definition = self.apply_pending_pools(definition(&request, &self.driver)?);
         let id = request.network_id;
-        let chosen = self.has_chosen(&definition.subnets);
-        let registering = self.registering.lock().await;
+        let chosen = self.has_provisional_subnet(&definition.subnets);
+        let register_lock = self.register_lock.lock().await;
         let all = self.node.networks().await?;
         let is_known =
             !definition.name.is_empty() || find_by_subnet(&all, &definition.subnets).is_some();
@@ -70,23 +70,23 @@ impl Plugin {
             None
         } else {
             let name = self.provisional_name(&all).await?;
-            Some(self.create_shared(&CreateNetwork { name, ..definition.clone() }).await?.id)
+            Some(self.create_cluster_network(&CreateNetwork { name, ..definition.clone() }).await?.id)
         };
-        drop(registering);
+        drop(register_lock);
         let known = StoredNetwork { definition, held, chosen, ..StoredNetwork::default() };
         self.state.change(|all| all.networks.insert(id.clone(), known))?;
         if is_known && let Err(error) = self.register_network(&id).await {
             self.state.change(|all| all.networks.remove(&id))?;
             return Err(error);
         }
-        self.changed.notify_one();
+        self.networks_changed.notify_one();
         Ok(())
     }
 
     /// Returns the ID of the cluster network for a Docker network, and creates the cluster network if
     /// necessary.
     pub(crate) async fn register_network(&self, id: &str) -> Result<String, CallError> {
-        let _registering = self.registering.lock().await;
+        let _registering = self.register_lock.lock().await;
         let known = match self.state.network(id) {
             Some(StoredNetwork { network: Some(network), .. }) => return Ok(network),
             Some(known) => known,
@@ -117,7 +117,7 @@ impl Plugin {
             if let Some(held) = &known.held {
                 ignore_not_found(self.node.remove_network(held).await)?;
             }
-            self.create_shared(&definition).await?
+            self.create_cluster_network(&definition).await?
         };
         (definition.name, definition.driver) = (network.name, network.driver);
         self.state.change(|all| {
@@ -133,7 +133,7 @@ impl Plugin {
         Ok(network.id)
     }
 
-    async fn create_shared(
+    async fn create_cluster_network(
         &self,
         definition: &CreateNetwork,
     ) -> Result<netnode_api::networks::Network, CallError> {
@@ -148,10 +148,10 @@ impl Plugin {
             match self.node.create_network(&definition).await {
                 // Another host is creating the network, and its row has not arrived yet.
                 Err(ClientError::Refused(problem))
-                    if problem.code == Code::Exists && tries < CREATE_TRIES =>
+                    if problem.code == Code::Exists && tries < MAX_CREATE_RETRIES =>
                 {
                     tries += 1;
-                    sleep(CREATE_RETRY).await;
+                    sleep(CREATE_RETRY_DELAY).await;
                 }
                 created => return Ok(created?),
             }
@@ -200,7 +200,7 @@ impl Plugin {
             .map(|address| strip_prefix_len(address).to_owned())
             .collect();
         if !addresses.is_empty() {
-            let reserved = crate::ipam::reservation(network, mac_address);
+            let reserved = crate::ipam::reservation_key(network, mac_address);
             let change = ChangeEndpoint { key: Some(key.clone()), ..ChangeEndpoint::default() };
             match self.node.change_endpoint(&reserved, &change).await {
                 Err(error) if is_not_found(&error) => {}
@@ -212,7 +212,7 @@ impl Plugin {
             name: placeholder_name(&request.endpoint_id),
             addresses,
             mac: Some(mac_address.clone()).filter(|mac| !mac.is_empty()),
-            netns: HOST.to_owned(),
+            netns: HOST_NETNS.to_owned(),
             key: Some(key),
             hand_over: true,
             ..AttachEndpoint::default()
@@ -229,11 +229,11 @@ impl Plugin {
             known.is_some_and(|known| std::mem::take(&mut known.followed))
         })?;
         if is_new {
-            self.changed.notify_one();
+            self.networks_changed.notify_one();
         }
         let known = self.state.network(&network_id);
         // Docker binds the ports of the container next.
-        self.inventory.ports_released().await;
+        self.inventory.wait_for_port_release().await;
         self.hand_over(key, sandbox_key);
         if known.is_some_and(|known| known.definition.driver == MACVLAN) {
             // netnode creates the interface in the sandbox itself, and egress uses the physical network.
@@ -247,18 +247,18 @@ impl Plugin {
     pub(crate) fn hand_over(self: Arc<Self>, key: String, sandbox: String) {
         let (plugin, endpoint) = (self.clone(), key.clone());
         let task = tokio::spawn(async move {
-            plugin.follow_interface(&endpoint, sandbox).await;
-            plugin.joining.lock().unwrap_or_else(PoisonError::into_inner).remove(&endpoint);
+            plugin.report_sandbox(&endpoint, sandbox).await;
+            plugin.join_tasks.lock().unwrap_or_else(PoisonError::into_inner).remove(&endpoint);
         });
-        let mut joining = self.joining.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut join_tasks = self.join_tasks.lock().unwrap_or_else(PoisonError::into_inner);
         if !task.is_finished()
-            && let Some(earlier) = joining.insert(key, task.abort_handle())
+            && let Some(earlier) = join_tasks.insert(key, task.abort_handle())
         {
             earlier.abort();
         }
     }
 
-    async fn follow_interface(&self, key: &str, sandbox: String) {
+    async fn report_sandbox(&self, key: &str, sandbox: String) {
         let deadline = Instant::now() + HAND_OVER_TIMEOUT;
         let change = ChangeEndpoint { netns: Some(sandbox), ..ChangeEndpoint::default() };
         loop {
@@ -269,7 +269,7 @@ impl Plugin {
                     tracing::warn!(endpoint = key, %error, "failed to find a container's interface");
                     return;
                 }
-                Err(_) => sleep(HAND_OVER_RETRY).await,
+                Err(_) => sleep(HAND_OVER_RETRY_DELAY).await,
             }
         }
     }
@@ -277,14 +277,14 @@ impl Plugin {
     /// Removes netnode's DNS setup and rules from the sandbox before Docker moves the interface out.
     pub(crate) async fn leave(&self, endpoint: &str) -> Result<(), CallError> {
         let key = endpoint_key(endpoint);
-        self.stop_joining(&key);
-        let change = ChangeEndpoint { netns: Some(HOST.to_owned()), ..ChangeEndpoint::default() };
+        self.cancel_join(&key);
+        let change = ChangeEndpoint { netns: Some(HOST_NETNS.to_owned()), ..ChangeEndpoint::default() };
         ignore_not_found(self.node.change_endpoint(&key, &change).await.map(|_| ()))
     }
 
     pub(crate) async fn delete_endpoint(&self, endpoint: &str) -> Result<(), CallError> {
         let key = endpoint_key(endpoint);
-        self.stop_joining(&key);
+        self.cancel_join(&key);
         self.notes.forget(&key);
         self.starting.forget(&key);
         ignore_not_found(self.node.remove_endpoint(&key).await)
@@ -292,13 +292,13 @@ impl Plugin {
 
     /// Whether the endpoint's interface is being moved into a sandbox.
     pub(crate) fn is_joining(&self, key: &str) -> bool {
-        self.joining.lock().unwrap_or_else(PoisonError::into_inner).contains_key(key)
+        self.join_tasks.lock().unwrap_or_else(PoisonError::into_inner).contains_key(key)
     }
 
-    fn stop_joining(&self, key: &str) {
-        let joining = self.joining.lock().unwrap_or_else(PoisonError::into_inner).remove(key);
-        if let Some(joining) = joining {
-            joining.abort();
+    fn cancel_join(&self, key: &str) {
+        let task = self.join_tasks.lock().unwrap_or_else(PoisonError::into_inner).remove(key);
+        if let Some(task) = task {
+            task.abort();
         }
     }
 }

@@ -17,7 +17,7 @@ use crate::{
     CallError, Plugin,
     driver::{KEY, endpoint_key, ignore_not_found},
     engine::{Actor, ContainerSummary, Event, Events},
-    follow::SERVICES,
+    follow::SERVICES_TABLE,
     health::STOP_TIMEOUT,
     ipam::RESERVATION_PREFIX,
     names,
@@ -33,7 +33,7 @@ const RESYNC_INTERVAL: Duration = Duration::from_mins(5);
 /// a short delay.
 pub const FORGOTTEN_AFTER: Duration = Duration::from_secs(5);
 /// The minimum time between reviews, which coalesces bursts of events.
-const REVIEW_PAUSE: Duration = Duration::from_secs(1);
+const MIN_REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 /// At this number of tasks, new containers are inspected when they start instead of when they are created.
 const MAX_TASKS: usize = 256;
 
@@ -55,7 +55,7 @@ impl Plugin {
                 Ok(events) => {
                     tracing::info!("connected to Docker");
                     // Networks may have changed before the event stream was opened.
-                    self.changed.notify_one();
+                    self.networks_changed.notify_one();
                     self.inventory.set_connected(true);
                     tokio::select! {
                         () = self.clone().follow_events(events) => {}
@@ -63,7 +63,7 @@ impl Plugin {
                     }
                     self.inventory.set_connected(false);
                     self.notes.keys().iter().for_each(|key| self.notes.forget(key));
-                    self.notes.set_others(Vec::new());
+                    self.notes.set_unattached(Vec::new());
                     self.engine.record_disconnect();
                 }
                 Err(error) => tracing::trace!(%error, "Docker is not available yet"),
@@ -88,14 +88,14 @@ impl Plugin {
                         self.containers_changed.notify_one();
                     }
                 }
-                sleep(REVIEW_PAUSE).await;
+                sleep(MIN_REVIEW_INTERVAL).await;
                 tokio::select! {
                     _ = timeout_at(full_at, self.containers_changed.notified()) => {}
-                    () = changed.notified(), if review.lacks_ports => {}
+                    () = changed.notified(), if review.has_blocked_ports => {}
                 }
             }
         };
-        tokio::join!(reviews, self.watch(SERVICES, &changed), self.watch(USAGE, &changed));
+        tokio::join!(reviews, self.watch(SERVICES_TABLE, &changed), self.watch(USAGE, &changed));
     }
 
     async fn follow_events(self: Arc<Self>, mut events: Events) {
@@ -106,14 +106,14 @@ impl Plugin {
         to_list.set_missed_tick_behavior(MissedTickBehavior::Delay);
         to_clean.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            while let Some((id, pending)) = queue.begin(Instant::now().into_std()) {
+            while let Some((id, pending)) = queue.start_next(Instant::now().into_std()) {
                 work.spawn(self.clone().sync_task(id, pending));
             }
-            let due = queue.next_due().map(Instant::from_std);
+            let due = queue.next_retry_at().map(Instant::from_std);
             tokio::select! {
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
                 Some(done) = work.join_next() => match done {
-                    Ok(TaskResult::Synced(id, again)) => queue.done(id, again, Instant::now().into_std()),
+                    Ok(TaskResult::Synced(id, again)) => queue.finish(id, again, Instant::now().into_std()),
                     Ok(TaskResult::NeedsSync(all)) => all.into_iter().for_each(|(id, pending)| queue.enqueue(id, pending)),
                     Ok(TaskResult::WeightsOutdated(all)) => {
                         for id in all {
@@ -124,14 +124,14 @@ impl Plugin {
                     Ok(TaskResult::Finished) => {}
                     Err(_) => queue.reset_after_panic(),
                 },
-                _ = to_list.tick() => drop(work.spawn(self.clone().list())),
-                _ = to_clean.tick() => drop(work.spawn(self.clone().clean())),
+                _ = to_list.tick() => drop(work.spawn(self.clone().resync_all())),
+                _ = to_clean.tick() => drop(work.spawn(self.clone().remove_orphans())),
                 event = events.next(), if queue.has_room() => match event {
                     Ok(event) => {
                         if (&*event.kind, &*event.action) == ("container", "create") && work.len() < MAX_TASKS {
-                            work.spawn(self.clone().created(event.actor.clone()));
+                            work.spawn(self.clone().inspect_task(event.actor.clone()));
                         }
-                        self.handle(event, &mut queue);
+                        self.handle_event(event, &mut queue);
                     }
                     Err(error) => {
                         tracing::info!(%error, "disconnected from Docker");
@@ -156,16 +156,16 @@ impl Plugin {
 
     /// Adds a new container to the inventory. Bypasses the sync queue, because the inspection blocks if the
     /// container starts immediately, which would delay the early registration of its name.
-    fn created(
+    fn inspect_task(
         self: Arc<Self>,
         Actor { id, attributes }: Actor,
     ) -> impl Future<Output = TaskResult> {
         let name = attributes.get("name").map_or("", String::as_str);
         if let Some(spec) = names::service_spec(name, &attributes) {
-            self.inventory.announce(&id, spec.service);
+            self.inventory.record_created(&id, spec.service);
         }
         async move {
-            self.add_created(&id).await;
+            self.inspect_created_container(&id).await;
             TaskResult::Finished
         }
     }
@@ -174,7 +174,7 @@ impl Plugin {
         TaskResult::WeightsOutdated(self.outdated_weights().await)
     }
 
-    fn handle(&self, event: Event, queue: &mut SyncQueue) {
+    fn handle_event(&self, event: Event, queue: &mut SyncQueue) {
         let Event { kind, action, actor, .. } = &event;
         // Labels are among the attributes of a container's event.
         let has_labels = names::service_spec("", &actor.attributes).is_some()
@@ -194,7 +194,7 @@ impl Plugin {
                     self.containers_changed.notify_one();
                 }
             }
-            ("network", "create" | "destroy") => self.changed.notify_one(),
+            ("network", "create" | "destroy") => self.networks_changed.notify_one(),
             ("container", "create" | "start" | "die" | "destroy") => {
                 if has_labels {
                     self.containers_changed.notify_one();
@@ -205,7 +205,7 @@ impl Plugin {
                     queue.enqueue(event.actor.id, PendingEvents::default());
                 }
             }
-            ("container", "kill") => queue.enqueue(actor.id.clone(), signalled(&event)),
+            ("container", "kill") => queue.enqueue(actor.id.clone(), pending_signal(&event)),
             ("container", "pause" | "unpause" | "rename") => {
                 queue.enqueue(event.actor.id, PendingEvents::default());
             }
@@ -219,18 +219,18 @@ impl Plugin {
     /// Searches Docker's event history for signals sent before the event stream was opened.
     async fn missed_signals(self: Arc<Self>) -> TaskResult {
         let now = SystemTime::now();
-        let kills = self.engine.kills(now.checked_sub(STOP_TIMEOUT).unwrap_or(now)..now).await;
+        let kills = self.engine.kill_events(now.checked_sub(STOP_TIMEOUT).unwrap_or(now)..now).await;
         let kills = kills.unwrap_or_else(|error| {
             tracing::debug!(%error, "failed to read past events from Docker");
             Vec::new()
         });
         TaskResult::NeedsSync(
-            kills.iter().map(|kill| (kill.actor.id.clone(), signalled(kill))).collect(),
+            kills.iter().map(|kill| (kill.actor.id.clone(), pending_signal(kill))).collect(),
         )
     }
 
     /// Requests a sync of all containers, because events may have been missed or names may have become free.
-    async fn list(self: Arc<Self>) -> TaskResult {
+    async fn resync_all(self: Arc<Self>) -> TaskResult {
         let all = loop {
             match self.engine.containers().await {
                 Ok(all) => break all,
@@ -244,13 +244,13 @@ impl Plugin {
         let (running, stopped): (Vec<_>, Vec<_>) =
             all.into_iter().partition(ContainerSummary::is_running);
         let mut wanted =
-            self.inventory.expect(&running.into_iter().map(|container| container.id).collect());
+            self.inventory.begin_resync(&running.into_iter().map(|container| container.id).collect());
         wanted.extend(stopped.into_iter().filter(has_service).map(|container| container.id));
         TaskResult::NeedsSync(wanted.into_iter().map(|id| (id, PendingEvents::default())).collect())
     }
 
     /// Removes orphaned endpoints, which Docker leaves behind when it crashes or stops retrying a request.
-    async fn clean(self: Arc<Self>) -> TaskResult {
+    async fn remove_orphans(self: Arc<Self>) -> TaskResult {
         let removed = async {
             let before = self.orphaned_endpoints().await?;
             if before.is_empty() {
@@ -282,12 +282,12 @@ impl Plugin {
         if ours.is_empty() {
             return Ok(BTreeSet::new());
         }
-        let endpoints = self.known_by_engine().await?;
+        let endpoints = self.docker_endpoint_keys().await?;
         Ok(ours.into_iter().filter(|key| !endpoints.contains(key)).collect())
     }
 
     /// The keys of the endpoints that the engine has on our networks.
-    async fn known_by_engine(&self) -> Result<BTreeSet<String>, CallError> {
+    async fn docker_endpoint_keys(&self) -> Result<BTreeSet<String>, CallError> {
         let mut endpoints = BTreeSet::new();
         for network in self.state.snapshot().networks.keys() {
             let there = match self.engine.network(network).await {
@@ -300,7 +300,7 @@ impl Plugin {
     }
 }
 
-fn signalled(kill: &Event) -> PendingEvents {
+fn pending_signal(kill: &Event) -> PendingEvents {
     let signal = kill.actor.attributes.get("signal").and_then(|text| text.parse().ok());
     let at = UNIX_EPOCH + Duration::from_nanos(kill.time_ns);
     PendingEvents {

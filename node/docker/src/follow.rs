@@ -19,17 +19,17 @@ use crate::{
 };
 
 /// The name of the cluster's network table.
-const NETWORKS: &str = "networks";
+const NETWORKS_TABLE: &str = "networks";
 /// The name of the cluster's service table.
-pub(crate) const SERVICES: &str = "services";
+pub(crate) const SERVICES_TABLE: &str = "services";
 /// The table of [`Claim`]s. The key is `NETWORK/NODE`, and the value is the network's [`Spec`] on that node.
-const CLAIMS: &str = "docker-networks";
+const CLAIMS_TABLE: &str = "docker-networks";
 /// The interval between reconciliations when no change is signalled.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The time allowed for netnode to open its control socket. Docker itself times out after 30 s.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(20);
-const START_RETRY: Duration = Duration::from_millis(20);
+const STARTUP_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// The maximum number of planning rounds per reconciliation. Applying a step can make more steps necessary.
 const MAX_ROUNDS: usize = 8;
 
@@ -45,22 +45,22 @@ impl Plugin {
         let reconcile = async {
             loop {
                 // A timeout triggers a reconciliation too.
-                let _ = timeout(RECONCILE_INTERVAL, self.changed.notified()).await;
+                let _ = timeout(RECONCILE_INTERVAL, self.networks_changed.notified()).await;
                 match self.reconcile_networks().await {
-                    // If Docker is down, the event loop signals `changed` after it has reconnected.
+                    // If Docker is down, the event loop signals `networks_changed` after it has reconnected.
                     Ok(()) | Err(CallError::Engine(EngineError::Unreachable { .. })) => {}
                     Err(error) => {
                         tracing::debug!(%error, "failed to reconcile networks with Docker; retrying");
                         sleep(RETRY_DELAY).await;
-                        self.changed.notify_one();
+                        self.networks_changed.notify_one();
                     }
                 }
             }
         };
         tokio::join!(
             reconcile,
-            self.watch(NETWORKS, &self.changed),
-            self.watch(CLAIMS, &self.changed)
+            self.watch(NETWORKS_TABLE, &self.networks_changed),
+            self.watch(CLAIMS_TABLE, &self.networks_changed)
         );
     }
 
@@ -122,7 +122,7 @@ impl Plugin {
                     }
                 })?;
             }
-            Step::Remove { id } => return self.remove_unused(&id).await,
+            Step::Remove { id } => return self.remove_unused_network(&id).await,
             Step::Drop { network } => {
                 // This fails while the network is still in use.
                 return Ok(self.drop_network(&network).await.is_ok());
@@ -133,7 +133,7 @@ impl Plugin {
 
     /// Removes a Docker network that is a duplicate or no longer exists in the cluster. A network that
     /// containers refer to is kept, and is recreated in the cluster when one of them starts.
-    async fn remove_unused(&self, id: &str) -> Result<bool, CallError> {
+    async fn remove_unused_network(&self, id: &str) -> Result<bool, CallError> {
         if !self.is_synced().await? || !self.engine.containers_on(id).await?.is_empty() {
             return Ok(false);
         }
@@ -157,7 +157,7 @@ impl Plugin {
             all.removed.insert(network.clone());
             (!known.followed).then_some(network)
         })?;
-        self.changed.notify_one();
+        self.networks_changed.notify_one();
         match gone {
             Some(network) => self.release_claim(&network).await,
             None => Ok(()),
@@ -165,7 +165,7 @@ impl Plugin {
     }
 
     async fn release_claim(&self, network: &str) -> Result<(), CallError> {
-        self.delete(CLAIMS, network, &self.local_node().await?.id).await?;
+        self.delete(CLAIMS_TABLE, network, &self.local_node().await?.id).await?;
         let mut all = self.node.networks().await?.into_iter();
         let is_for_engines =
             all.any(|one| one.id == network && one.labels.contains_key(MANAGED_LABEL));
@@ -181,13 +181,13 @@ impl Plugin {
     async fn claim(&self, network: &str, spec: &Spec) -> Result<(), CallError> {
         let value = serde_json::to_vec(spec).map_err(EngineError::from)?;
         let own = &self.local_node().await?.id;
-        Ok(self.write(CLAIMS, (network, own), Operation::Upsert, Some(value)).await?)
+        Ok(self.write(CLAIMS_TABLE, (network, own), Operation::Upsert, Some(value)).await?)
     }
 
     /// Reads all claims, and deletes the claims of departed nodes. Skips unparsable rows, which come from
     /// newer releases.
     async fn claims(&self) -> Result<Vec<Claim>, CallError> {
-        let (rows, departure_check) = (self.rows(CLAIMS, "").await?, self.departure_check().await?);
+        let (rows, departure_check) = (self.rows(CLAIMS_TABLE, "").await?, self.departure_check().await?);
         let mut claims = Vec::new();
         for row in rows {
             let Some((network, node)) = row.key.as_text().and_then(|key| key.split_once('/'))
@@ -195,7 +195,7 @@ impl Plugin {
                 continue;
             };
             if departure_check(node) {
-                self.delete(CLAIMS, network, node).await?;
+                self.delete(CLAIMS_TABLE, network, node).await?;
             } else if let Ok(spec) = serde_json::from_slice(&row.value.0) {
                 let (network, node) = (network.to_owned(), node.to_owned());
                 claims.push(Claim { network, node, spec });
@@ -212,13 +212,13 @@ impl Plugin {
             loop {
                 match self.node.status().await {
                     Err(ClientError::Unreachable { .. }) if Instant::now() < deadline => {
-                        sleep(START_RETRY).await;
+                        sleep(STARTUP_RETRY_DELAY).await;
                     }
                     Err(error) => return Err(error),
                     Ok(status) => return Ok(NodeIdentity { id: status.node, name: status.name }),
                 }
             }
         };
-        Ok(self.own.get_or_try_init(ask).await?)
+        Ok(self.identity.get_or_try_init(ask).await?)
     }
 }

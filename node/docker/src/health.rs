@@ -15,7 +15,7 @@ use crate::engine::Container;
 /// is longer.
 pub(crate) const STOP_TIMEOUT: Duration = Duration::from_mins(10);
 /// The numbers that Docker gives `SIGRTMIN` and `SIGRTMAX`, whatever the C library.
-const REAL_TIME: [(&str, i32); 2] = [("RTMIN", 34), ("RTMAX", 64)];
+const REAL_TIME_SIGNALS: [(&str, i32); 2] = [("RTMIN", 34), ("RTMAX", 64)];
 
 /// The time at which each signal number was last sent to a container.
 pub(crate) type Signals = BTreeMap<i32, SystemTime>;
@@ -43,12 +43,12 @@ pub(crate) fn health(container: &Container) -> Health {
 
 /// The period after a stop signal. A container may refuse connections long before it exits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Stop {
+pub(crate) struct StopPeriod {
     since: SystemTime,
     until: SystemTime,
 }
 
-impl Stop {
+impl StopPeriod {
     /// Returns the stop period if `signals` includes the container's stop signal.
     pub(crate) fn from_signals(signals: &Signals, container: &Container) -> Option<Self> {
         let since = *signals.get(&stop_signal(&container.config.stop_signal))?;
@@ -62,10 +62,10 @@ impl Stop {
     pub(crate) fn is_in_progress(&self, container: &Container, now: SystemTime) -> bool {
         let started = humantime::parse_rfc3339(&container.state.started_at).ok();
         // A start time in the future means that the clock has been set back since the start.
-        !self.is_over(now) && started.is_none_or(|at| at <= self.since || at > now)
+        !self.has_expired(now) && started.is_none_or(|at| at <= self.since || at > now)
     }
 
-    pub(crate) fn is_over(&self, now: SystemTime) -> bool {
+    pub(crate) fn has_expired(&self, now: SystemTime) -> bool {
         now >= self.until
     }
 }
@@ -76,7 +76,7 @@ fn stop_signal(text: &str) -> i32 {
     let name = text.strip_prefix("SIG").unwrap_or(&text);
     let known = || format!("SIG{name}").parse::<Signal>().map(|signal| signal as i32).ok();
     let real_time = || {
-        REAL_TIME.into_iter().find_map(|(end, number)| match name.strip_prefix(end)? {
+        REAL_TIME_SIGNALS.into_iter().find_map(|(end, number)| match name.strip_prefix(end)? {
             "" => Some(number),
             offset => number.checked_add(offset.parse().ok()?),
         })
@@ -117,7 +117,7 @@ mod tests {
             container(&format!(r#""StartedAt":"2026-01-01T{time}Z""#), config)
         };
         let (running, signals) = (started("09:00:00.5", ""), [(15, at("10:00:00"))].into());
-        let stop = Stop::from_signals(&signals, &running).unwrap();
+        let stop = StopPeriod::from_signals(&signals, &running).unwrap();
         assert!(stop.is_in_progress(&running, at("10:09:00")));
         assert!(!stop.is_in_progress(&running, at("10:11:00")));
         assert!(!stop.is_in_progress(&started("10:00:00.001", ""), at("10:00:01")));
@@ -127,12 +127,12 @@ mod tests {
         );
         let patient = started("09:00:00", r#""StopTimeout":3600"#);
         assert!(
-            Stop::from_signals(&signals, &patient)
+            StopPeriod::from_signals(&signals, &patient)
                 .unwrap()
                 .is_in_progress(&patient, at("10:59:00"))
         );
         assert_eq!(
-            Stop::from_signals(&signals, &started("09:00:00", r#""StopSignal":"QUIT""#)),
+            StopPeriod::from_signals(&signals, &started("09:00:00", r#""StopSignal":"QUIT""#)),
             None
         );
     }

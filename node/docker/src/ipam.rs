@@ -19,9 +19,9 @@ use serde_json::{Value, json};
 
 use crate::{
     CallError, Plugin,
-    driver::{HOST, ignore_not_found},
+    driver::{HOST_NETNS, ignore_not_found},
     networks::{
-        MANAGED_LABEL, PROVISIONAL_PREFIX, find_by_subnet, is_null, network_option,
+        MANAGED_LABEL, PROVISIONAL_PREFIX, find_by_subnet, is_unspecified_pool, network_option,
         strip_prefix_len,
     },
     protocol::{self, MAC_ADDRESS, text},
@@ -45,13 +45,13 @@ pub(crate) struct PendingPool {
     /// The range for container addresses; empty for the whole subnet.
     range: String,
     /// The ID of the provisional network that reserves the subnet.
-    held: Option<String>,
+    provisional_network: Option<String>,
     /// The times at which netnode offered the subnet. Cleared when Docker accepts it.
     offers: Vec<Instant>,
 }
 
 /// The key of the endpoint that reserves addresses on a network.
-pub(crate) fn reservation(network: &str, mac: &str) -> String {
+pub(crate) fn reservation_key(network: &str, mac: &str) -> String {
     format!("{RESERVATION_PREFIX}{network}:{mac}")
 }
 
@@ -62,8 +62,8 @@ impl Plugin {
     ) -> Result<Value, CallError> {
         let protocol::RequestPool { pool, sub_pool: range, options, v6 } = request;
         let name = network_option(&options).to_owned();
-        let is_offer = is_null(&pool);
-        let (pool, held) = match pool.parse::<IpNet>() {
+        let is_offer = is_unspecified_pool(&pool);
+        let (pool, provisional_network) = match pool.parse::<IpNet>() {
             Ok(any) if is_offer => self.choose_sized_pool(&name, any).await?,
             _ if is_offer => self.choose_pool(&name, v6).await?,
             _ => (pool, None),
@@ -72,11 +72,11 @@ impl Plugin {
             let mut pools = self.pools.lock().unwrap_or_else(PoisonError::into_inner);
             let mut offers = pools.remove(&pool).map(|pending| pending.offers).unwrap_or_default();
             offers.extend(is_offer.then(Instant::now));
-            pools.insert(pool.clone(), PendingPool { name, range, held, offers });
+            pools.insert(pool.clone(), PendingPool { name, range, provisional_network, offers });
             if pools.len() > MAX_POOLS { pools.pop_first() } else { None }
         };
-        if let Some(held) = surplus.and_then(|(_, pending)| pending.held) {
-            ignore_not_found(self.node.remove_network(&held).await)?;
+        if let Some(provisional_network) = surplus.and_then(|(_, pending)| pending.provisional_network) {
+            ignore_not_found(self.node.remove_network(&provisional_network).await)?;
         }
         Ok(json!({ "PoolID": pool, "Pool": pool, "Data": {} }))
     }
@@ -89,7 +89,7 @@ impl Plugin {
         v6: bool,
     ) -> Result<(String, Option<String>), CallError> {
         // Concurrent requests would choose the same provisional name, and therefore the same subnet.
-        let _registering = self.registering.lock().await;
+        let _registering = self.register_lock.lock().await;
         self.check_offers()?;
         if !name.is_empty() {
             return Ok((subnet_of(&self.reserve_subnet(name.to_owned(), v6).await?, v6)?, None));
@@ -110,14 +110,14 @@ impl Plugin {
         if let Some(known) = self.node.networks().await?.iter().find(|known| known.name == name) {
             return Ok((subnet_of(known, v6)?, None));
         }
-        let (free, held) = self.choose_pool("", v6).await?;
+        let (free, provisional_network) = self.choose_pool("", v6).await?;
         let fitting =
             free.parse::<IpNet>().ok().and_then(|free| free.subnets(any.prefix_len()).ok()?.next());
         if let Some(pool) = fitting {
-            return Ok((pool.to_string(), held));
+            return Ok((pool.to_string(), provisional_network));
         }
-        if let Some(held) = held {
-            ignore_not_found(self.node.remove_network(&held).await)?;
+        if let Some(provisional_network) = provisional_network {
+            ignore_not_found(self.node.remove_network(&provisional_network).await)?;
         }
         Err(format!("the requested subnet {any} is larger than the subnets that the cluster allocates, such as \
              {free}. Specify an exact subnet, or request a smaller size").into())
@@ -139,9 +139,9 @@ impl Plugin {
     }
 
     /// Whether netnode allocated any of these subnets without knowing the network's name.
-    pub(crate) fn has_chosen(&self, subnets: &[String]) -> bool {
+    pub(crate) fn has_provisional_subnet(&self, subnets: &[String]) -> bool {
         let pools = self.pools.lock().unwrap_or_else(PoisonError::into_inner);
-        subnets.iter().filter_map(|subnet| pools.get(subnet)).any(|pending| pending.held.is_some())
+        subnets.iter().filter_map(|subnet| pools.get(subnet)).any(|pending| pending.provisional_network.is_some())
     }
 
     async fn reserve_subnet(&self, name: String, ipv6: bool) -> Result<Network, CallError> {
@@ -167,7 +167,7 @@ impl Plugin {
     }
 
     /// Completes a network definition with the IP ranges and name from its pending pools.
-    pub(crate) fn with_ranges(&self, mut definition: CreateNetwork) -> CreateNetwork {
+    pub(crate) fn apply_pending_pools(&self, mut definition: CreateNetwork) -> CreateNetwork {
         let pools = self.pools.lock().unwrap_or_else(PoisonError::into_inner);
         for pending in definition.subnets.iter().filter_map(|subnet| pools.get(subnet)) {
             if !pending.range.is_empty() {
@@ -183,8 +183,8 @@ impl Plugin {
     /// Releases a subnet's reservation, because its network is about to be created or has been abandoned.
     pub(crate) async fn release_pool(&self, pool: &str) {
         let pending = self.pools.lock().unwrap_or_else(PoisonError::into_inner).remove(pool);
-        let Some(held) = pending.and_then(|pending| pending.held) else { return };
-        if let Err(error) = self.node.remove_network(&held).await {
+        let Some(provisional_network) = pending.and_then(|pending| pending.provisional_network) else { return };
+        if let Err(error) = self.node.remove_network(&provisional_network).await {
             tracing::debug!(pool, %error, "failed to release a reserved subnet; retrying");
         }
     }
@@ -223,7 +223,7 @@ impl Plugin {
             return Ok(with_length(&request.address));
         }
         let network = self.network_of_pool(&request.pool_id).await?;
-        self.reserve(&network, pool, mac, &request.address).await
+        self.reserve_address(&network, pool, mac, &request.address).await
     }
 
     /// Returns the cluster network that has this subnet. A new network may have to be registered first.
@@ -251,20 +251,20 @@ impl Plugin {
     }
 
     /// Reserves an address, along with addresses in the network's other subnets, which Docker requests next.
-    async fn reserve(
+    async fn reserve_address(
         &self,
         network: &Network,
         pool: IpNet,
         mac: &str,
         address: &str,
     ) -> Result<String, CallError> {
-        let key = reservation(&network.id, mac);
+        let key = reservation_key(&network.id, mac);
         let named = |addresses: Vec<String>| AttachEndpoint {
             network: network.id.clone(),
             name: format!("docker-{}", mac.replace(':', "")),
             addresses,
             mac: Some(mac.to_owned()),
-            netns: HOST.to_owned(),
+            netns: HOST_NETNS.to_owned(),
             key: Some(key.clone()),
             hand_over: true,
             ..AttachEndpoint::default()

@@ -78,13 +78,13 @@ pub use events::FORGOTTEN_AFTER;
 pub use inventory::{DockerPort, Index, Inventory, Resolution, Resolver};
 pub use lookup::{FoundContainer, find_container, publishing_containers};
 pub use notes::{Note, Notes};
-use protocol::{failed, read};
+use protocol::{error_response, read};
 use socket::PluginSocket;
 use state::State;
 pub use usage::{USAGE, Usages, listed_as};
 
 /// The delay between attempts to bind the plugin socket.
-const BIND_RETRY: Duration = Duration::from_secs(10);
+const BIND_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Stored in the same directory as the state file.
 const INVENTORY_FILE: &str = "docker-containers.json";
 /// The driver name to use if the socket path has no file name.
@@ -126,13 +126,13 @@ pub async fn run(config: Config) -> Infallible {
     let shared = plugin.clone();
     let answer = move |method: String, body: Bytes| {
         let plugin = shared.clone();
-        async move { plugin.answer(&method, &body).await }
+        async move { plugin.handle_request(&method, &body).await }
     };
     tokio::join!(
         socket.serve(answer),
         plugin.clone().follow_networks(),
         plugin.follow_containers(),
-        config.inventory.keep_saved(&descriptions)
+        config.inventory.save_on_change(&descriptions)
     );
     std::future::pending().await
 }
@@ -143,7 +143,7 @@ pub async fn refuse(plugin: &Path, why: &str) -> Infallible {
     let why: Arc<str> = why.into();
     let answer = move |method: String, _: Bytes| {
         let why = why.clone();
-        async move { static_response(&method).unwrap_or_else(|| failed(&method, &why)) }
+        async move { static_response(&method).unwrap_or_else(|| error_response(&method, &why)) }
     };
     socket.serve(answer).await;
     std::future::pending().await
@@ -155,7 +155,7 @@ async fn bind_with_retry(path: &Path) -> PluginSocket {
             Ok(socket) => return socket,
             Err(error) => {
                 tracing::warn!(path = %path.display(), %error, "failed to open the Docker plugin socket; choose another path with the `docker_plugin` setting");
-                sleep(BIND_RETRY).await;
+                sleep(BIND_RETRY_DELAY).await;
             }
         }
     }
@@ -221,21 +221,21 @@ struct Plugin {
     engine: Engine,
     state: State,
     /// The local node's identity, fetched on first use.
-    own: OnceCell<follow::NodeIdentity>,
+    identity: OnceCell<follow::NodeIdentity>,
     /// Pending pools, by subnet.
     pools: Mutex<BTreeMap<String, ipam::PendingPool>>,
     /// The tasks that wait for an interface to move into its sandbox, by endpoint key.
-    joining: Mutex<BTreeMap<String, AbortHandle>>,
+    join_tasks: Mutex<BTreeMap<String, AbortHandle>>,
     /// Held while a subnet is allocated or a Docker network is registered in the cluster.
-    registering: tokio::sync::Mutex<()>,
+    register_lock: tokio::sync::Mutex<()>,
     /// Held while ports of a service are published.
-    publishing: tokio::sync::Mutex<()>,
+    publish_lock: tokio::sync::Mutex<()>,
     /// Held while a service is created with chosen virtual addresses.
-    choosing_vips: tokio::sync::Mutex<()>,
+    vip_lock: tokio::sync::Mutex<()>,
     /// Set while the plugin creates a Docker network to mirror an existing cluster network.
     is_mirroring: AtomicBool,
     /// Notified when Docker's or the cluster's networks may have changed.
-    changed: Notify,
+    networks_changed: Notify,
     /// Notified when the containers of a service may have changed.
     containers_changed: Notify,
     cleanup_period: Duration,
@@ -252,14 +252,14 @@ impl Plugin {
             node: Client::new(&config.node),
             engine: Engine::new(&config.engine),
             state: State::load(&config.state),
-            own: OnceCell::new(),
+            identity: OnceCell::new(),
             pools: Mutex::default(),
-            joining: Mutex::default(),
-            registering: tokio::sync::Mutex::default(),
-            publishing: tokio::sync::Mutex::default(),
-            choosing_vips: tokio::sync::Mutex::default(),
+            join_tasks: Mutex::default(),
+            register_lock: tokio::sync::Mutex::default(),
+            publish_lock: tokio::sync::Mutex::default(),
+            vip_lock: tokio::sync::Mutex::default(),
             is_mirroring: AtomicBool::new(false),
-            changed: Notify::new(),
+            networks_changed: Notify::new(),
             containers_changed: Notify::new(),
             cleanup_period: config.cleanup_period,
             notes: config.notes.clone(),
@@ -269,7 +269,7 @@ impl Plugin {
         }
     }
 
-    async fn answer(self: Arc<Self>, method: &str, body: &[u8]) -> Value {
+    async fn handle_request(self: Arc<Self>, method: &str, body: &[u8]) -> Value {
         if let Some(answer) = static_response(method) {
             return answer;
         }
@@ -278,7 +278,7 @@ impl Plugin {
             Ok(answer) => answer,
             Err(error) => {
                 tracing::warn!(method, %error, "rejected a request from Docker");
-                failed(method, &error.to_string())
+                error_response(method, &error.to_string())
             }
         }
     }

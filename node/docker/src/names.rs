@@ -12,15 +12,15 @@ const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 /// containers, because the two labels above can be inherited from an image that Compose built.
 const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
 /// The label that selects a container's service in the cluster.
-pub(crate) const SERVICE: &str = "netnode.service";
+pub(crate) const SERVICE_LABEL: &str = "netnode.service";
 /// The label that lists the ports that every host publishes for a container's service.
-pub(crate) const PUBLISH: &str = "netnode.publish";
+pub(crate) const PUBLISH_LABEL: &str = "netnode.publish";
 /// The label that makes clients use the containers on their own host.
-pub(crate) const PREFER_LOCAL: &str = "netnode.prefer-local";
+pub(crate) const PREFER_LOCAL_LABEL: &str = "netnode.prefer-local";
 /// The label that says that writable volumes on several hosts are intended, and its values.
-const VOLUMES: &str = "netnode.volumes";
-const INTENDED_VOLUMES: [&str; 2] = ["per-host", "shared"];
-pub(crate) const KNOWN_LABELS: [&str; 4] = [PREFER_LOCAL, PUBLISH, SERVICE, VOLUMES];
+const VOLUMES_LABEL: &str = "netnode.volumes";
+const VOLUMES_LABEL_VALUES: [&str; 2] = ["per-host", "shared"];
+pub(crate) const KNOWN_LABELS: [&str; 4] = [PREFER_LOCAL_LABEL, PUBLISH_LABEL, SERVICE_LABEL, VOLUMES_LABEL];
 
 /// The maximum lengths of a netnode name and of a DNS label.
 const MAX_NAME: usize = 64;
@@ -101,18 +101,18 @@ pub(crate) struct ServiceSpec {
     pub(crate) wanted: String,
     /// An alias within the network, so that each Compose project can have its own `web`.
     pub(crate) alias: Option<String>,
-    /// The unparsed value of the [`PUBLISH`] label.
+    /// The unparsed value of the [`PUBLISH_LABEL`] label.
     pub(crate) publish: String,
-    /// The value of the label [`PREFER_LOCAL`], if it has a valid one.
+    /// The value of the label [`PREFER_LOCAL_LABEL`], if it has a valid one.
     pub(crate) prefer_local: Option<bool>,
     /// Whether Compose created the container, possibly to replace another container.
-    pub(crate) by_compose: bool,
+    pub(crate) is_from_compose: bool,
 }
 
 impl ServiceSpec {
     /// The service's name on an additional network. Each network needs its own service, because a service has
     /// virtual addresses on only one network.
-    pub(crate) fn name_on(&self, network: &str) -> String {
+    pub(crate) fn qualified_name(&self, network: &str) -> String {
         to_valid_name(&format!("{}.{network}", self.service))
     }
 }
@@ -125,21 +125,21 @@ pub(crate) fn service_spec(name: &str, labels: &Labels) -> Option<ServiceSpec> {
     }
     let of_compose = compose_label(labels, COMPOSE_SERVICE);
     let with_project = || Some(format!("{}_{}", labels.get(COMPOSE_PROJECT)?, of_compose?));
-    let publish = labels.get(PUBLISH).cloned().unwrap_or_default();
+    let publish = labels.get(PUBLISH_LABEL).cloned().unwrap_or_default();
     let own = || Some(name.trim_start_matches('/').to_owned());
-    let wanted = labels.get(SERVICE).cloned().or_else(with_project);
+    let wanted = labels.get(SERVICE_LABEL).cloned().or_else(with_project);
     let wanted = wanted.or_else(|| own().filter(|_| !publish.is_empty()));
     let wanted = wanted.filter(|name| !name.is_empty())?;
     let service = to_valid_name(&wanted);
-    let alias = of_compose.filter(|alias| is_name(alias) && **alias != service).cloned();
-    let prefer_local = labels.get(PREFER_LOCAL).and_then(|value| boolean(value));
+    let alias = of_compose.filter(|alias| is_valid_name(alias) && **alias != service).cloned();
+    let prefer_local = labels.get(PREFER_LOCAL_LABEL).and_then(|value| parse_bool(value));
     Some(ServiceSpec {
         service,
         wanted,
         alias,
         publish,
         prefer_local,
-        by_compose: of_compose.is_some(),
+        is_from_compose: of_compose.is_some(),
     })
 }
 
@@ -155,22 +155,22 @@ pub(crate) fn label_notes(name: &str, labels: &Labels) -> Vec<Note> {
     });
     let invalid = netnode_labels(labels).filter_map(|(label, value)| {
         let expected = match label.as_str() {
-            PREFER_LOCAL if boolean(value).is_none() => "true or false".to_owned(),
-            VOLUMES if !intends_volumes(labels) => INTENDED_VOLUMES.join(" or "),
+            PREFER_LOCAL_LABEL if parse_bool(value).is_none() => "true or false".to_owned(),
+            VOLUMES_LABEL if !allows_multi_host_volumes(labels) => VOLUMES_LABEL_VALUES.join(" or "),
             _ => return None,
         };
         Some(Note::warning(format!(
             "the label {label} has an invalid value and is ignored; set it to {expected}"
         )))
     });
-    let publishes = labels.get(PUBLISH).is_some_and(|ports| !ports.is_empty());
+    let publishes = labels.get(PUBLISH_LABEL).is_some_and(|ports| !ports.is_empty());
     let of_service = match service_spec(name, labels) {
         Some(ServiceSpec { service, wanted, .. }) if service != wanted => Some(Note::warning(
             format!("{wanted:?} is not a valid service name, so the service is named {service}"),
         )),
         None if publishes && !is_one_off(labels) => Some(Note::fault(format!(
-            "the label {PUBLISH} has no effect, because only services can publish ports and the label \
-             {SERVICE} is empty"
+            "the label {PUBLISH_LABEL} has no effect, because only services can publish ports and the label \
+             {SERVICE_LABEL} is empty"
         ))),
         _ => None,
     };
@@ -178,11 +178,11 @@ pub(crate) fn label_notes(name: &str, labels: &Labels) -> Vec<Note> {
 }
 
 /// Whether a container's labels say that writable volumes on several hosts are intended.
-pub(crate) fn intends_volumes(labels: &Labels) -> bool {
-    labels.get(VOLUMES).is_some_and(|value| INTENDED_VOLUMES.contains(&value.as_str()))
+pub(crate) fn allows_multi_host_volumes(labels: &Labels) -> bool {
+    labels.get(VOLUMES_LABEL).is_some_and(|value| VOLUMES_LABEL_VALUES.contains(&value.as_str()))
 }
 
-fn boolean(text: &str) -> Option<bool> {
+fn parse_bool(text: &str) -> Option<bool> {
     match text.to_ascii_lowercase().as_str() {
         "true" | "yes" | "1" => Some(true),
         "false" | "no" | "0" => Some(false),
@@ -211,7 +211,7 @@ pub(crate) fn is_one_off(labels: &Labels) -> bool {
 
 /// Returns `text` if it is a valid name, or else a prefix and a hash. The result is the same on every host.
 fn to_valid_name(text: &str) -> String {
-    if is_name(text) {
+    if is_valid_name(text) {
         return text.to_owned();
     }
     let kept = text.chars().map(|c| if c.is_ascii_alphanumeric() || c == '_' { c } else { '-' });
@@ -227,7 +227,7 @@ pub(crate) fn hash(text: &str) -> u64 {
 }
 
 /// Whether `text` is valid both as a DNS name and as a netnode name.
-pub(crate) fn is_name(text: &str) -> bool {
+pub(crate) fn is_valid_name(text: &str) -> bool {
     let begins_well = text.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '_');
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
     begins_well
@@ -273,12 +273,12 @@ mod tests {
     fn names_that_are_too_long_are_shortened_and_stay_apart() {
         let [one, two] = ["1", "2"].map(|end| format!("{}{end}", "x".repeat(70)));
         let names = [&one, &two, "--", "my service", "\u{e9}"].map(to_valid_name);
-        assert!(names.iter().all(|name| is_name(name)) && names[0] != names[1], "{names:?}");
+        assert!(names.iter().all(|name| is_valid_name(name)) && names[0] != names[1], "{names:?}");
         let found = dns_names((&one, ID), &Labels::new(), &[], "h1");
         assert!(found.name == names[0] && found.notes[0].what.ends_with(&names[0]));
         let long = labels(&[(COMPOSE_PROJECT, &one), WEB[1], WEB[2]]);
         let service = service_spec("/c1", &long).unwrap();
-        assert!(is_name(&service.service) && is_name(&service.name_on("back")));
+        assert!(is_valid_name(&service.service) && is_valid_name(&service.qualified_name("back")));
         assert!(label_notes("/c1", &long)[0].what.ends_with(&service.service));
     }
 
@@ -290,13 +290,13 @@ mod tests {
         let found = dns_names(("/shop_web_1", "0123456789abcdef"), &labels(&WEB), &[], "h1");
         assert_eq!(found.name, "shop_web_1.h1");
         assert!(found.aliases.iter().eq(["0123456789ab", "shop_web_1", "web"]));
-        let named = labels(&[&WEB[..], &[(SERVICE, "api")]].concat());
+        let named = labels(&[&WEB[..], &[(SERVICE_LABEL, "api")]].concat());
         assert_eq!(serves_as(&named), Some(("api".into(), Some("web".into()))));
         let beside = labels(&[&WEB[..], &[(COMPOSE_ONE_OFF, "True")]].concat());
         assert_eq!(serves_as(&beside), None);
         // An empty label opts out, for clustered applications that discover their peers by name.
-        assert_eq!(serves_as(&labels(&[&WEB[..], &[(SERVICE, "")]].concat())), None);
-        assert_eq!(serves_as(&labels(&[(PUBLISH, "80:80")])), Some(("c1".into(), None)));
+        assert_eq!(serves_as(&labels(&[&WEB[..], &[(SERVICE_LABEL, "")]].concat())), None);
+        assert_eq!(serves_as(&labels(&[(PUBLISH_LABEL, "80:80")])), Some(("c1".into(), None)));
         assert_eq!(serves_as(&labels(&[])), None);
         let of_image = labels(&WEB[..2]);
         assert_eq!(serves_as(&of_image), None, "`docker run` of an image that Compose built");
@@ -308,13 +308,13 @@ mod tests {
     fn labels_without_effect_are_noted() {
         let message =
             |all: &[(&str, &str)]| label_notes("/c1", &labels(all)).pop().map(|it| it.what);
-        assert_eq!(message(&[(PUBLISH, "80"), (SERVICE, "web"), ("other", "x")]), None);
+        assert_eq!(message(&[(PUBLISH_LABEL, "80"), (SERVICE_LABEL, "web"), ("other", "x")]), None);
         assert!(
             message(&[("netnode.ports", "80")]).unwrap().contains("unknown label netnode.ports")
         );
-        assert!(message(&[(PUBLISH, "80"), (SERVICE, "")]).unwrap().contains("has no effect"));
-        assert_eq!(message(&[(PREFER_LOCAL, "True"), (VOLUMES, "per-host")]), None);
-        assert!(message(&[(PREFER_LOCAL, "local")]).unwrap().ends_with("true or false"));
-        assert!(message(&[(VOLUMES, "yes")]).unwrap().ends_with("per-host or shared"));
+        assert!(message(&[(PUBLISH_LABEL, "80"), (SERVICE_LABEL, "")]).unwrap().contains("has no effect"));
+        assert_eq!(message(&[(PREFER_LOCAL_LABEL, "True"), (VOLUMES_LABEL, "per-host")]), None);
+        assert!(message(&[(PREFER_LOCAL_LABEL, "local")]).unwrap().ends_with("true or false"));
+        assert!(message(&[(VOLUMES_LABEL, "yes")]).unwrap().ends_with("per-host or shared"));
     }
 }

@@ -7,14 +7,14 @@ use netnode_api::networks::{CreateNetwork, Network};
 
 use crate::{
     engine::{Ipam, IpamConfig, Spec},
-    names::{hash, is_name},
-    protocol::{self, GENERIC, Options, Pool, text},
+    names::{hash, is_valid_name},
+    protocol::{self, GENERIC_OPTIONS_KEY, Options, Pool, text},
 };
 
 /// The network or IPAM option that selects a cluster network by name.
-pub(crate) const NETWORK: &str = "netnode.network";
+pub(crate) const NETWORK_OPTION: &str = "netnode.network";
 /// The option that overrides netnode's default driver for the cluster network.
-const DRIVER: &str = "netnode.driver";
+const DRIVER_OPTION: &str = "netnode.driver";
 /// The drivers whose networks are mirrored to every Docker host.
 const OVERLAY: &str = "overlay";
 pub(crate) const MACVLAN: &str = "macvlan";
@@ -25,7 +25,7 @@ pub(crate) const PROVISIONAL_PREFIX: &str = "docker-subnet-";
 /// The address spaces of Docker's built-in IPAM driver.
 const DOCKER_ADDRESS_SPACES: [&str; 2] = ["LocalDefault", "GlobalDefault"];
 /// The IPAM driver with which Docker allocates no addresses.
-const NULL: &str = "null";
+const NULL_IPAM_DRIVER: &str = "null";
 /// The number of characters kept from a name that is invalid in the cluster.
 const MAX_PREFIX_LEN: usize = 32;
 
@@ -44,8 +44,8 @@ pub(crate) fn definition(
         ));
     }
     let flag = |name: &str| request.options.get(name).and_then(serde_json::Value::as_bool);
-    let mut options = generic(&request.options);
-    let named: Vec<&Pool> = pools().filter(|pool| !is_null(&pool.subnet)).collect();
+    let mut options = user_options(&request.options);
+    let named: Vec<&Pool> = pools().filter(|pool| !is_unspecified_pool(&pool.subnet)).collect();
     if named.is_empty() && flag("com.docker.network.enable_ipv4") == Some(false) {
         return Err(format!("a network without IPv4 needs `--ipam-driver {driver}`"));
     }
@@ -53,8 +53,8 @@ pub(crate) fn definition(
     let gateways =
         named.iter().map(|pool| strip_prefix_len(&pool.gateway)).filter(|text| !text.is_empty());
     Ok(CreateNetwork {
-        name: options.remove(NETWORK).unwrap_or_default(),
-        driver: options.remove(DRIVER).unwrap_or_default(),
+        name: options.remove(NETWORK_OPTION).unwrap_or_default(),
+        driver: options.remove(DRIVER_OPTION).unwrap_or_default(),
         subnets: named.iter().map(|pool| pool.subnet.clone()).collect(),
         gateways: gateways.map(str::to_owned).collect(),
         aux_addresses: aux
@@ -73,7 +73,7 @@ pub(crate) fn definition(
 /// Converts a Docker network name, which can be any text, into a cluster name. In a name that is invalid in
 /// DNS, special characters are replaced and a hash is appended to avoid collisions.
 pub(crate) fn cluster_name(text: &str) -> String {
-    if is_name(text) {
+    if is_valid_name(text) {
         return text.to_owned();
     }
     let replaced = text.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' });
@@ -82,8 +82,8 @@ pub(crate) fn cluster_name(text: &str) -> String {
 }
 
 /// The options from `docker network create -o`.
-fn generic(options: &Options) -> BTreeMap<String, String> {
-    let typed = options.get(GENERIC).and_then(serde_json::Value::as_object);
+fn user_options(options: &Options) -> BTreeMap<String, String> {
+    let typed = options.get(GENERIC_OPTIONS_KEY).and_then(serde_json::Value::as_object);
     let typed = typed.into_iter().flatten();
     typed.filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned()))).collect()
 }
@@ -113,7 +113,7 @@ pub(crate) fn differences(spec: &Spec, network: &Network, driver: &str) -> Vec<S
 }
 
 /// Converts a cluster network into a Docker network configuration.
-pub(crate) fn spec_of(network: &Network, driver: &str) -> Spec {
+pub(crate) fn to_docker_spec(network: &Network, driver: &str) -> Spec {
     let config = network.subnets.iter().map(|subnet| IpamConfig {
         subnet: subnet.subnet.clone(),
         ip_range: subnet.ip_range.clone().unwrap_or_default(),
@@ -139,7 +139,7 @@ pub(crate) fn spec_of(network: &Network, driver: &str) -> Spec {
 /// Prepares a configuration for use on another host. With the null IPAM driver, Docker reports a placeholder
 /// pool but rejects that pool on creation.
 pub(crate) fn portable_spec(mut spec: Spec) -> Spec {
-    if spec.ipam.driver == NULL {
+    if spec.ipam.driver == NULL_IPAM_DRIVER {
         spec.ipam.config.clear();
     }
     spec
@@ -148,8 +148,8 @@ pub(crate) fn portable_spec(mut spec: Spec) -> Spec {
 /// Adapts a configuration for Docker before version 28, which requires an IPv4 pool and rejects IPv6 with the
 /// null driver. With the null driver and IPv6 disabled, it accepts any addresses that netnode assigns.
 pub(crate) fn for_older_engine(mut spec: Spec) -> Spec {
-    if spec.enable_v4.take() == Some(false) || spec.ipam.driver == NULL {
-        spec.ipam = Ipam { driver: NULL.to_owned(), ..Ipam::default() };
+    if spec.enable_v4.take() == Some(false) || spec.ipam.driver == NULL_IPAM_DRIVER {
+        spec.ipam = Ipam { driver: NULL_IPAM_DRIVER.to_owned(), ..Ipam::default() };
         spec.enable_v6 = false;
     }
     spec
@@ -159,7 +159,7 @@ pub(crate) fn for_older_engine(mut spec: Spec) -> Spec {
 pub(crate) fn create_request(id: &str, spec: &Spec) -> protocol::CreateNetwork {
     let typed = spec.options.iter().map(|(name, value)| (name.clone(), value.clone().into()));
     let mut options = Options::new();
-    options.insert(GENERIC.to_owned(), typed.collect::<Options>().into());
+    options.insert(GENERIC_OPTIONS_KEY.to_owned(), typed.collect::<Options>().into());
     options.insert("com.docker.network.enable_ipv6".to_owned(), spec.enable_v6.into());
     options.insert("com.docker.network.internal".to_owned(), spec.internal.into());
     let space = if spec.ipam.driver == "default" { "LocalDefault" } else { "" };
@@ -179,18 +179,18 @@ pub(crate) fn create_request(id: &str, spec: &Spec) -> protocol::CreateNetwork {
 
 /// The cluster network selected with `--ipam-opt`; empty if unspecified.
 pub(crate) fn network_option(options: &Options) -> &str {
-    text(options, NETWORK)
+    text(options, NETWORK_OPTION)
 }
 
 /// Whether a pool names no subnet: the null driver's `0.0.0.0/0`, or `0.0.0.0/24` for any subnet of that size.
-pub(crate) fn is_null(pool: &str) -> bool {
+pub(crate) fn is_unspecified_pool(pool: &str) -> bool {
     pool.is_empty() || pool.parse().is_ok_and(|pool: IpNet| pool.addr().is_unspecified())
 }
 
 /// Replaces a request for any subnet with the subnets of the network, so that another engine gets the same ones.
 pub(crate) fn with_subnets(mut spec: Spec, network: &Network, driver: &str) -> Spec {
-    if spec.ipam.config.iter().any(|config| is_null(&config.subnet)) {
-        spec.ipam.config = spec_of(network, driver).ipam.config;
+    if spec.ipam.config.iter().any(|config| is_unspecified_pool(&config.subnet)) {
+        spec.ipam.config = to_docker_spec(network, driver).ipam.config;
     }
     spec
 }
@@ -255,14 +255,14 @@ mod tests {
             ..network
         };
         assert_eq!(differences(&spec(null), &same, "netnode"), [""; 0]);
-        assert_eq!(differences(&spec_of(&same, "netnode"), &same, "netnode"), [""; 0]);
+        assert_eq!(differences(&to_docker_spec(&same, "netnode"), &same, "netnode"), [""; 0]);
     }
 
     #[test]
     fn names_that_the_cluster_can_not_have_are_told_apart() {
         assert_eq!(cluster_name("shop_default"), "shop_default");
         let odd = ["my net", "my/net", "r\u{e9}seau", &"x".repeat(80)].map(cluster_name);
-        assert!(odd.iter().all(|name| is_name(name)), "{odd:?}");
+        assert!(odd.iter().all(|name| is_valid_name(name)), "{odd:?}");
         assert!(odd[0].starts_with("net-my-net-") && odd[0] != odd[1]);
     }
 

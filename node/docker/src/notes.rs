@@ -37,54 +37,54 @@ pub struct Notes(Arc<Mutex<Inner>>);
 #[derive(Debug, Default)]
 struct Inner {
     /// The container name and notes for each endpoint key.
-    of_endpoints: BTreeMap<String, (String, Vec<Note>)>,
+    by_endpoint: BTreeMap<String, (String, Vec<Note>)>,
     /// Notes about containers without an endpoint.
-    others: Vec<Note>,
+    unattached: Vec<Note>,
 }
 
 impl Notes {
     /// The notes about the endpoint with this key.
     pub fn of_endpoint(&self, key: &str) -> Vec<Note> {
-        self.lock().of_endpoints.get(key).map(|(_, notes)| notes.clone()).unwrap_or_default()
+        self.lock().by_endpoint.get(key).map(|(_, notes)| notes.clone()).unwrap_or_default()
     }
 
     /// All notes, each with the name of its container.
     pub fn all(&self) -> Vec<Note> {
         let all = self.lock();
-        let of_endpoints = all.of_endpoints.values().flat_map(|(container, notes)| {
+        let by_endpoint = all.by_endpoint.values().flat_map(|(container, notes)| {
             notes.iter().map(move |note| note.about(&format!("container {container}")))
         });
-        of_endpoints.chain(all.others.iter().cloned()).collect()
+        by_endpoint.chain(all.unattached.iter().cloned()).collect()
     }
 
     /// Replaces the notes about an endpoint, and logs the new ones.
     pub(crate) fn set(&self, key: &str, container: &str, notes: Vec<Note>) {
         let mut all = self.lock();
-        let (_, before) = all.of_endpoints.remove(key).unwrap_or_default();
+        let (_, before) = all.by_endpoint.remove(key).unwrap_or_default();
         for note in notes.iter().filter(|note| !before.contains(note)) {
             tracing::warn!(container, "{}", note.what);
         }
         if !notes.is_empty() {
-            all.of_endpoints.insert(key.to_owned(), (container.to_owned(), notes));
+            all.by_endpoint.insert(key.to_owned(), (container.to_owned(), notes));
         }
     }
 
     /// Replaces the notes about containers without an endpoint, and logs the new ones.
-    pub(crate) fn set_others(&self, notes: Vec<Note>) {
+    pub(crate) fn set_unattached(&self, notes: Vec<Note>) {
         let mut all = self.lock();
-        for note in notes.iter().filter(|note| !all.others.contains(note)) {
+        for note in notes.iter().filter(|note| !all.unattached.contains(note)) {
             tracing::warn!("{}", note.what);
         }
-        all.others = notes;
+        all.unattached = notes;
     }
 
     /// Keys of the endpoints that have notes.
     pub(crate) fn keys(&self) -> BTreeSet<String> {
-        self.lock().of_endpoints.keys().cloned().collect()
+        self.lock().by_endpoint.keys().cloned().collect()
     }
 
     pub(crate) fn forget(&self, key: &str) {
-        self.lock().of_endpoints.remove(key);
+        self.lock().by_endpoint.remove(key);
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {

@@ -10,9 +10,9 @@ use crate::{
     engine::{EngineNetwork, Spec},
     networks::{
         MANAGED_LABEL, PROVISIONAL_PREFIX, cluster_name, differences, for_older_engine,
-        is_cluster_wide, portable_spec, spec_of, with_subnets,
+        is_cluster_wide, portable_spec, to_docker_spec, with_subnets,
     },
-    state::{Stored, StoredNetwork},
+    state::{StoredState, StoredNetwork},
 };
 
 /// The grace period for a new network without a claim, while its creator waits for Docker to reveal the name.
@@ -36,7 +36,7 @@ pub(crate) struct Snapshot<'a> {
     pub(crate) cluster: &'a [Network],
     pub(crate) claims: &'a [Claim],
     pub(crate) engine: &'a [EngineNetwork],
-    pub(crate) stored: &'a Stored,
+    pub(crate) stored: &'a StoredState,
     /// The plugin's driver name in Docker.
     pub(crate) driver: &'a str,
     /// This node's id.
@@ -122,7 +122,7 @@ fn create_or_drop(snapshot: &Snapshot<'_>, network: &Network) -> Option<Step> {
     // Never copy a claim whose settings differ from the cluster network.
     let claim = claims.find(|claim| differences(&claim.spec, network, snapshot.driver).is_empty());
     let spec = claim.map(|claim| with_subnets(claim.spec.clone(), network, snapshot.driver));
-    let spec = spec.unwrap_or_else(|| spec_of(network, snapshot.driver));
+    let spec = spec.unwrap_or_else(|| to_docker_spec(network, snapshot.driver));
     let is_older = snapshot.engine.iter().all(|in_docker| in_docker.spec.enable_v4.is_none());
     let spec = if is_older { for_older_engine(spec) } else { spec };
     let mut known = snapshot.stored.networks.iter();

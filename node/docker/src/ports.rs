@@ -5,15 +5,15 @@ use std::collections::BTreeSet;
 use netnode_api::services::{PublishedPort, Service, TargetPort, UpdateService};
 
 use crate::{
-    names::{Labels, PUBLISH},
+    names::{Labels, PUBLISH_LABEL},
     notes::Note,
 };
 
 const INGRESS: &str = "ingress";
 const PROTOCOLS: [&str; 2] = ["tcp", "udp"];
-const EXPECTED: &str = "expected PORT:PORT[/udp][@host], such as 8080:80";
+const SYNTAX_HINT: &str = "expected PORT:PORT[/udp][@host], such as 8080:80";
 /// The maximum size of a service label, in bytes. A longer container label is split into parts.
-const MAX_PART: usize = 256;
+const MAX_PART_BYTES: usize = 256;
 /// Enough parts for more ports than a service can have.
 const MAX_PARTS: usize = 16;
 
@@ -24,7 +24,7 @@ pub(crate) fn parse(label: &str) -> (Vec<PublishedPort>, Vec<String>) {
         match port(text) {
             Ok(port) if ports.contains(&port) => {}
             Ok(port) => ports.push(port),
-            Err(why) => wrong.push(format!("{text:?} in the label {PUBLISH} is ignored: {why}")),
+            Err(why) => wrong.push(format!("{text:?} in the label {PUBLISH_LABEL} is ignored: {why}")),
         }
     }
     (ports, wrong)
@@ -36,46 +36,46 @@ fn port(text: &str) -> Result<PublishedPort, String> {
     let alone = text.split('/').next().filter(|ports| !ports.contains(':'));
     let both = alone.map_or_else(|| text.to_owned(), |port| format!("{port}:{text}"));
     if both.contains('=') {
-        return Err(EXPECTED.to_owned());
+        return Err(SYNTAX_HINT.to_owned());
     }
     let port: PublishedPort = both.parse()?;
     if port.bind.is_some()
         || !PROTOCOLS.contains(&&*port.protocol)
         || ![INGRESS, "host"].contains(&mode)
     {
-        return Err(EXPECTED.to_owned());
+        return Err(SYNTAX_HINT.to_owned());
     }
     Ok(PublishedPort { mode: mode.to_owned(), ..port })
 }
 
 /// Builds a single-port mapping, unless a service could not publish that port or protocol.
-pub(crate) fn single(protocol: &str, published: u16, target: u16) -> Option<PublishedPort> {
+pub(crate) fn single_port(protocol: &str, published: u16, target: u16) -> Option<PublishedPort> {
     let (protocol, mode) = (protocol.to_owned(), INGRESS.to_owned());
     let port = PublishedPort { protocol, published, target, mode, bind: None, count: None };
     Some(port).filter(|port| published != 0 && PROTOCOLS.contains(&&*port.protocol))
 }
 
 /// A warning if Docker publishes a port that a container's label names too.
-pub(crate) fn published_twice(label: &str, by_docker: &[PublishedPort]) -> Option<Note> {
+pub(crate) fn duplicate_port_warning(label: &str, by_docker: &[PublishedPort]) -> Option<Note> {
     let (of_label, _) = parse(label);
     let twice = by_docker.iter().find(|port| of_label.iter().any(|other| other.overlaps(port)))?;
     Some(Note::warning(format!(
-        "port {} is in both `ports:` and the label {PUBLISH}. On this host only `ports:` applies, so connections are \
+        "port {} is in both `ports:` and the label {PUBLISH_LABEL}. On this host only `ports:` applies, so connections are \
          not balanced. Remove the port from `ports:`",
         twice.published
     )))
 }
 
 /// Reassembles the publish label that a service stored from its latest container.
-pub(crate) fn label_of(service: &Service) -> String {
+pub(crate) fn stored_label(service: &Service) -> String {
     (0..MAX_PARTS).map_while(|part| service.labels.get(&part_name(part))).cloned().collect()
 }
 
 /// Splits a container's publish label into service labels.
-pub(crate) fn parts(label: &str) -> Labels {
+pub(crate) fn split_label(label: &str) -> Labels {
     let (mut rest, mut parts) = (label, Labels::new());
     for part in 0..MAX_PARTS {
-        let (mut start, end) = rest.split_at(rest.floor_char_boundary(MAX_PART));
+        let (mut start, end) = rest.split_at(rest.floor_char_boundary(MAX_PART_BYTES));
         if part + 1 == MAX_PARTS && !end.is_empty() {
             // Cut at a comma, because a truncated port number would be a different port.
             start = start.rsplit_once(',').map_or(start, |(whole, _)| whole);
@@ -90,13 +90,13 @@ pub(crate) fn parts(label: &str) -> Labels {
 }
 
 fn part_name(part: usize) -> String {
-    if part == 0 { PUBLISH.to_owned() } else { format!("{PUBLISH}.{part}") }
+    if part == 0 { PUBLISH_LABEL.to_owned() } else { format!("{PUBLISH_LABEL}.{part}") }
 }
 
 /// The update that replaces a service's label and unpublishes the ports that only the old label lists.
 /// Returns `None` if the label is unchanged.
-pub(crate) fn relabelled(service: &Service, label: &str) -> Option<UpdateService> {
-    let (before, parts) = (label_of(service), parts(label));
+pub(crate) fn relabel_update(service: &Service, label: &str) -> Option<UpdateService> {
+    let (before, parts) = (stored_label(service), split_label(label));
     let is_there = |part: &String| service.labels.contains_key(part);
     let unlabel: Vec<_> = (parts.len()..MAX_PARTS).map(part_name).filter(is_there).collect();
     if unlabel.is_empty() && parts.iter().all(|(part, text)| service.labels.get(part) == Some(text))
@@ -104,12 +104,12 @@ pub(crate) fn relabelled(service: &Service, label: &str) -> Option<UpdateService
         return None;
     }
     let ((before, _), (now, _)) = (parse(&before), parse(label));
-    let change = without(&service.ports, |port| before.contains(port) && !now.contains(port));
+    let change = unpublish_update(&service.ports, |port| before.contains(port) && !now.contains(port));
     Some(UpdateService { label: parts, unlabel, ..change })
 }
 
 /// The update that unpublishes the ports that match `is_gone`.
-pub(crate) fn without(
+pub(crate) fn unpublish_update(
     all: &[PublishedPort],
     is_gone: impl Fn(&PublishedPort) -> bool,
 ) -> UpdateService {
@@ -140,7 +140,7 @@ pub(crate) fn are_from_label<'a>(
     service: &Service,
     mut ports: impl Iterator<Item = &'a PublishedPort>,
 ) -> bool {
-    let (of_label, _) = parse(&label_of(service));
+    let (of_label, _) = parse(&stored_label(service));
     ports.all(|port| of_label.contains(port))
 }
 
@@ -153,7 +153,7 @@ mod tests {
     fn service(ports: &str, label: &str) -> Service {
         serde_json::from_value(json!({
             "id": "ab", "name": "web", "network": "cd", "mode": "vip", "vips": [], "ports": parse(ports).0,
-            "labels": parts(label), "prefer_local": false, "external_traffic": "cluster", "created_us": 1,
+            "labels": split_label(label), "prefer_local": false, "external_traffic": "cluster", "created_us": 1,
             "conflicts": [], "closed": [], "hindered": [], "state": { "state": "ready" },
         }))
         .unwrap()
@@ -177,7 +177,7 @@ mod tests {
     #[test]
     fn a_changed_label_takes_back_its_own_ports_alone() {
         let change = |all: &str, before: &str, now: &str| {
-            let UpdateService { publish, unpublish, .. } = relabelled(&service(all, before), now)?;
+            let UpdateService { publish, unpublish, .. } = relabel_update(&service(all, before), now)?;
             Some((publish, unpublish.iter().map(|port| port.target).collect::<Vec<_>>()))
         };
         assert_eq!(change("80:80,9:9", "80:80", "81:80"), Some((vec![], vec![80])));
@@ -193,10 +193,10 @@ mod tests {
             (0..count).map(|n| format!("{0}:{0}/udp", 10_000 + n)).collect::<Vec<_>>().join(", ")
         };
         let long = service("", &label(64));
-        assert!(long.labels.values().all(|part| part.len() <= MAX_PART));
-        assert_eq!(label_of(&long), label(64));
-        assert_eq!(relabelled(&long, "80").unwrap().unlabel.len(), long.labels.len() - 1);
-        let (ports, wrong) = parse(&label_of(&service("", &label(1000))));
+        assert!(long.labels.values().all(|part| part.len() <= MAX_PART_BYTES));
+        assert_eq!(stored_label(&long), label(64));
+        assert_eq!(relabel_update(&long, "80").unwrap().unlabel.len(), long.labels.len() - 1);
+        let (ports, wrong) = parse(&stored_label(&service("", &label(1000))));
         assert!(ports.len() > 64 && ports.iter().all(|port| port.protocol == "udp"));
         assert_eq!(wrong, [""; 0]);
     }

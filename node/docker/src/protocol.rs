@@ -11,7 +11,7 @@ use serde_json::{Map, Value, json};
 pub(crate) type Options = Map<String, Value>;
 
 /// The key under which Docker nests the user's options (`docker network create -o`).
-pub(crate) const GENERIC: &str = "com.docker.network.generic";
+pub(crate) const GENERIC_OPTIONS_KEY: &str = "com.docker.network.generic";
 /// The `RequestAddress` option that holds the container's MAC address.
 pub(crate) const MAC_ADDRESS: &str = "com.docker.network.endpoint.macaddress";
 const REQUEST_ADDRESS_TYPE: &str = "RequestAddressType";
@@ -138,7 +138,7 @@ pub(crate) fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
 }
 
 /// Builds an error response. The two driver protocols use different field names.
-pub(crate) fn failed(method: &str, why: &str) -> Value {
+pub(crate) fn error_response(method: &str, why: &str) -> Value {
     if method.starts_with("IpamDriver.") { json!({ "Error": why }) } else { json!({ "Err": why }) }
 }
 

@@ -12,7 +12,7 @@ use crate::{CallError, Plugin, ports, services::is_idle, with_hint};
 
 /// Selects which idle services (those without backends) lose a port that another service requests.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Evict<'a> {
+pub(crate) enum PortEviction<'a> {
     /// Every idle service. As in Docker, a starting container can take the ports of stopped containers.
     Idle,
     /// Services without any container, and the given long-idle services. A restarting service keeps its
@@ -27,7 +27,7 @@ impl Plugin {
         service: Service,
         label: &str,
     ) -> Result<Service, CallError> {
-        match ports::relabelled(&service, label) {
+        match ports::relabel_update(&service, label) {
             Some(change) => Ok(self.node.update_service(&service.id, &change).await?),
             None => Ok(service),
         }
@@ -37,21 +37,21 @@ impl Plugin {
     pub(crate) async fn publish(
         &self,
         service: &Service,
-        evict: Evict<'_>,
+        evict: PortEviction<'_>,
     ) -> Result<Vec<String>, CallError> {
-        let (mut missing, mut notes) = ports::parse(&ports::label_of(service));
+        let (mut missing, mut notes) = ports::parse(&ports::stored_label(service));
         missing.retain(|port| !service.ports.contains(port));
         if missing.is_empty() {
             return Ok(notes);
         }
         // Replicas start concurrently, and would all try to publish the same ports.
-        let _publishing = self.publishing.lock().await;
+        let _publishing = self.publish_lock.lock().await;
         let (all, mut free) = (self.node.services().await?, Vec::new());
         let Some(service) = all.iter().find(|now| now.id == service.id) else { return Ok(notes) };
-        let (wanted, _) = ports::parse(&ports::label_of(service));
+        let (wanted, _) = ports::parse(&ports::stored_label(service));
         missing.retain(|port| wanted.contains(port) && !service.ports.contains(port));
         for port in missing {
-            match self.free(&port, all.iter().filter(|other| other.id != service.id), evict).await?
+            match self.free_port(&port, all.iter().filter(|other| other.id != service.id), evict).await?
             {
                 Some(holder) => {
                     notes.push(format!(
@@ -61,21 +61,21 @@ impl Plugin {
                 None => free.push(port),
             }
         }
-        if free.is_empty() || self.add(service, &free).await?.is_none() {
+        if free.is_empty() || self.add_ports(service, &free).await?.is_none() {
             return Ok(notes);
         }
         // Retry individually. Another host may have published some ports, and the rest can fail for different
         // reasons.
         let there = self.node.service(&service.id).await?.service.ports;
         for port in free.into_iter().filter(|port| !there.contains(port)) {
-            let refused = self.add(service, std::slice::from_ref(&port)).await?;
+            let refused = self.add_ports(service, std::slice::from_ref(&port)).await?;
             notes.extend(refused.map(|why| format!("port {port} is not published: {why}")));
         }
         Ok(notes)
     }
 
     /// Publishes additional ports. Returns the reason if the daemon rejects them.
-    async fn add(
+    async fn add_ports(
         &self,
         service: &Service,
         ports: &[PublishedPort],
@@ -90,20 +90,20 @@ impl Plugin {
 
     /// Unpublishes a port from the services that hold it, or returns the name of a service that cannot be
     /// evicted.
-    async fn free(
+    async fn free_port(
         &self,
         port: &PublishedPort,
         others: impl Iterator<Item = &Service>,
-        evict: Evict<'_>,
+        evict: PortEviction<'_>,
     ) -> Result<Option<String>, CallError> {
         let mut holders = Vec::new();
         for holder in others.filter(|other| ports::conflicting(other, port).next().is_some()) {
             let yields = is_idle(holder)
                 && ports::are_from_label(holder, ports::conflicting(holder, port))
                 && match evict {
-                    Evict::Idle => true,
-                    Evict::Abandoned(idle) => {
-                        idle.contains(&holder.id) || self.users_of(holder).await?.is_empty()
+                    PortEviction::Idle => true,
+                    PortEviction::Abandoned(idle) => {
+                        idle.contains(&holder.id) || self.nodes_using(holder).await?.is_empty()
                     }
                 };
             if !yields {
@@ -116,7 +116,7 @@ impl Plugin {
             let holder = self.node.service(id).await?.service;
             let gone: Vec<_> = ports::conflicting(&holder, port).collect();
             if !gone.is_empty() {
-                let change = ports::without(&holder.ports, |own| gone.contains(&own));
+                let change = ports::unpublish_update(&holder.ports, |own| gone.contains(&own));
                 self.node.update_service(id, &change).await?;
             }
         }

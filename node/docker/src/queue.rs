@@ -59,7 +59,7 @@ impl SyncQueue {
     }
 
     /// Takes the next container to sync, and marks it as busy.
-    pub(crate) fn begin(&mut self, now: Instant) -> Option<(String, PendingEvents)> {
+    pub(crate) fn start_next(&mut self, now: Instant) -> Option<(String, PendingEvents)> {
         let due = self.retries.extract_if(.., |_, (at, _)| *at <= now);
         self.waiting.extend(due.map(|(id, (_, pending))| (id, pending)));
         let mut free = self.waiting.keys().filter(|id| !self.busy.contains(*id));
@@ -69,7 +69,7 @@ impl SyncQueue {
     }
 
     /// Ends a sync. If `retry` is set, the sync is repeated after a delay or on the next event.
-    pub(crate) fn done(&mut self, id: String, retry: Option<PendingEvents>, now: Instant) {
+    pub(crate) fn finish(&mut self, id: String, retry: Option<PendingEvents>, now: Instant) {
         self.busy.remove(&id);
         let Some(pending) = retry else { return };
         let pause_ms = RETRY_DELAYS_MS
@@ -87,7 +87,7 @@ impl SyncQueue {
     }
 
     /// The time of the earliest retry.
-    pub(crate) fn next_due(&self) -> Option<Instant> {
+    pub(crate) fn next_retry_at(&self) -> Option<Instant> {
         self.retries.values().map(|(at, _)| *at).min()
     }
 
@@ -116,14 +116,14 @@ mod tests {
         );
         queue.enqueue("a".into(), signal(15));
         queue.enqueue("a".into(), signal(1));
-        let (id, pending) = queue.begin(Instant::now()).unwrap();
+        let (id, pending) = queue.start_next(Instant::now()).unwrap();
         assert_eq!(pending.connects_to.as_deref(), Some("n"));
         assert!(pending.signals.into_keys().eq([1, 15]));
         queue.enqueue("a".into(), PendingEvents::default());
-        assert_eq!(queue.begin(Instant::now()), None);
-        queue.done(id.clone(), None, Instant::now());
-        assert_eq!(queue.begin(Instant::now()), Some((id, PendingEvents::default())));
-        assert_eq!(queue.begin(Instant::now()), None);
+        assert_eq!(queue.start_next(Instant::now()), None);
+        queue.finish(id.clone(), None, Instant::now());
+        assert_eq!(queue.start_next(Instant::now()), Some((id, PendingEvents::default())));
+        assert_eq!(queue.start_next(Instant::now()), None);
     }
 
     #[test]
@@ -131,15 +131,15 @@ mod tests {
         let (mut queue, mut now) = (SyncQueue::default(), Instant::now());
         queue.enqueue("a".into(), signal(15));
         for round in 0..20 {
-            let (id, pending) = queue.begin(now).unwrap();
+            let (id, pending) = queue.start_next(now).unwrap();
             assert!(pending.signals.contains_key(&15) && pending.has_failed == (round > 0));
-            queue.done(id, Some(PendingEvents { has_failed: true, ..pending }), now);
-            assert_eq!(queue.begin(now), None);
+            queue.finish(id, Some(PendingEvents { has_failed: true, ..pending }), now);
+            assert_eq!(queue.start_next(now), None);
             if round == 10 {
                 queue.enqueue("a".into(), PendingEvents::default());
-                assert_eq!(queue.next_due(), None);
+                assert_eq!(queue.next_retry_at(), None);
             } else {
-                now = queue.next_due().unwrap();
+                now = queue.next_retry_at().unwrap();
             }
         }
     }
@@ -153,7 +153,7 @@ mod tests {
         }
         assert!(!queue.has_room());
         assert_eq!(
-            std::iter::from_fn(|| queue.begin(Instant::now())).count(),
+            std::iter::from_fn(|| queue.start_next(Instant::now())).count(),
             MAX_CONCURRENT_SYNCS
         );
     }

@@ -9,9 +9,9 @@ use crate::{
     CallError, Plugin,
     driver::{endpoint_key, ignore_not_found},
     engine::{ContainerSummary, EngineError},
-    names::PUBLISH,
+    names::PUBLISH_LABEL,
     ports,
-    publish::Evict,
+    publish::PortEviction,
     services::{is_docker_managed, is_idle},
     usage::{self, ClusterIds, USAGE, Usage, Usages, listed_as},
 };
@@ -26,7 +26,7 @@ pub(crate) struct Review {
     /// The idle services without a container on any engine.
     unused: BTreeSet<String>,
     /// Whether a service is waiting for a port, which any change to the cluster's services could free.
-    pub(crate) lacks_ports: bool,
+    pub(crate) has_blocked_ports: bool,
 }
 
 impl Plugin {
@@ -35,22 +35,22 @@ impl Plugin {
         let containers = self.list_containers().await?;
         let mut rows = usage::rows(&containers, &self.cluster_ids().await?);
         let publishes =
-            |one: &ContainerSummary| one.is_running() && one.labels.contains_key(PUBLISH);
+            |one: &ContainerSummary| one.is_running() && one.labels.contains_key(PUBLISH_LABEL);
         let needs_services = full || containers.iter().any(publishes);
         let services = if needs_services { self.node.services().await? } else { Vec::new() };
-        review.lacks_ports = false;
+        review.has_blocked_ports = false;
         for service in services.iter().filter(|service| is_docker_managed(service)) {
             let row = rows.get_mut(listed_as(&service.name, &service.labels));
             let on = row.and_then(|row| row.get_mut(&service.network));
             // An idle service must not reclaim its ports from a service that has backends.
             if let Some(on) = on.filter(|on| !on.images.is_empty() && !is_idle(service)) {
-                let closed = self.publish(service, Evict::Abandoned(&review.idle)).await?;
-                review.lacks_ports |= !closed.is_empty();
-                on.set_closed(&closed);
+                let closed = self.publish(service, PortEviction::Abandoned(&review.idle)).await?;
+                review.has_blocked_ports |= !closed.is_empty();
+                on.set_port_errors(&closed);
             }
         }
         if full {
-            review.written = self.own_usage().await?;
+            review.written = self.read_local_usage().await?;
         }
         self.write_usage(&mut review.written, rows).await?;
         if full { self.remove_unused_services(review, &services).await } else { Ok(()) }
@@ -68,7 +68,7 @@ impl Plugin {
             self.notes.forget(&key);
         }
         let ours = self.state.snapshot().networks;
-        self.notes.set_others(usage::unused_labels(&containers, |id| ours.contains_key(id)));
+        self.notes.set_unattached(usage::unused_label_notes(&containers, |id| ours.contains_key(id)));
         Ok(containers)
     }
 
@@ -83,7 +83,7 @@ impl Plugin {
     }
 
     /// The nodes whose engines have containers of a service, running or not.
-    pub(crate) async fn users_of(&self, service: &Service) -> Result<Vec<String>, CallError> {
+    pub(crate) async fn nodes_using(&self, service: &Service) -> Result<Vec<String>, CallError> {
         let name = listed_as(&service.name, &service.labels);
         Ok(self.usages(&format!("{name}/")).await?.nodes(name, &service.network))
     }
@@ -97,7 +97,7 @@ impl Plugin {
     }
 
     /// Reads this host's rows from the table, and deletes the rows of departed nodes.
-    async fn own_usage(&self) -> Result<BTreeMap<String, Usage>, CallError> {
+    async fn read_local_usage(&self) -> Result<BTreeMap<String, Usage>, CallError> {
         let (all, departure_check) = (self.usages("").await?, self.departure_check().await?);
         let (own, mut rows) = (&self.local_node().await?.id, BTreeMap::new());
         for (service, node, usage) in all.iter() {
@@ -143,7 +143,7 @@ impl Plugin {
         for service in services.iter().filter(|service| is_idle(service)) {
             review.idle.insert(service.id.clone());
             if !ports::are_from_label(service, service.ports.iter())
-                || !self.users_of(service).await?.is_empty()
+                || !self.nodes_using(service).await?.is_empty()
             {
                 continue;
             }

@@ -16,16 +16,16 @@ use crate::{
     CallError, Plugin,
     driver::ignore_not_found,
     engine::is_not_found,
-    names::{SERVICE, ServiceSpec},
+    names::{SERVICE_LABEL, ServiceSpec},
     networks::MANAGED_LABEL,
     ports, vips,
 };
 
 /// The maximum number of retries when another node is creating the same service.
-const CREATE_TRIES: usize = 20;
-const CREATE_RETRY: Duration = Duration::from_millis(50);
+const MAX_CREATE_RETRIES: usize = 20;
+const CREATE_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The protocol version from which hosts register a container as a backend on all of its networks.
-const ALL_NETWORKS_SINCE: u8 = 4;
+const MULTI_NETWORK_PROTOCOL: u8 = 4;
 
 impl Plugin {
     /// Finds the service for an endpoint, or creates it without ports. `networks` lists all networks of the
@@ -36,7 +36,7 @@ impl Plugin {
         endpoint: &Endpoint,
         networks: &[String],
     ) -> Result<Service, CallError> {
-        let qualified = spec.name_on(network_name(endpoint));
+        let qualified = spec.qualified_name(network_name(endpoint));
         let mut tries = 0;
         loop {
             let (plain, other) = (self.find(&spec.service).await?, self.find(&qualified).await?);
@@ -45,10 +45,10 @@ impl Plugin {
             {
                 return Ok(found.clone());
             }
-            let mut create = new(spec, &spec.service);
+            let mut create = create_request(spec, &spec.service);
             if let Some(plain) = plain {
                 if self.remove_if_moved(spec, &plain, networks).await? {
-                    create = moved(plain);
+                    create = recreate_request(plain);
                 } else if self.has_older_hosts().await? {
                     return Err(CallError::OlderHosts);
                 } else {
@@ -56,16 +56,16 @@ impl Plugin {
                     if let Some(other) = other {
                         self.remove_if_moved(spec, &other, networks).await?;
                     }
-                    create = new(spec, &qualified);
+                    create = create_request(spec, &qualified);
                 }
             }
             create.network.clone_from(&endpoint.network);
             match self.create_service(create).await {
                 // Another node is creating the service concurrently.
                 Err(ClientError::Refused(why))
-                    if why.code == Code::Exists && tries < CREATE_TRIES =>
+                    if why.code == Code::Exists && tries < MAX_CREATE_RETRIES =>
                 {
-                    sleep(CREATE_RETRY).await;
+                    sleep(CREATE_RETRY_DELAY).await;
                 }
                 created => return Ok(created?),
             }
@@ -85,7 +85,7 @@ impl Plugin {
             .filter(|definition| !definition.subnets.is_empty() && definition.ip_ranges.is_empty())
         {
             // The services of a stack start together, and each would choose the same addresses.
-            let _choosing = self.choosing_vips.lock().await;
+            let _choosing = self.vip_lock.lock().await;
             let vips = vips::choose(&definition.subnets, &self.node.services().await?);
             if let Ok(created) =
                 self.node.create_service(&CreateService { vips, ..create.clone() }).await
@@ -118,7 +118,7 @@ impl Plugin {
         // Compose may remove this host's old container after it has started the new one.
         let own = &self.local_node().await?.id;
         let is_used =
-            self.users_of(service).await?.iter().any(|node| node != own || !spec.by_compose);
+            self.nodes_using(service).await?.iter().any(|node| node != own || !spec.is_from_compose);
         if is_used && service.network_name.is_some() {
             return Ok(false);
         }
@@ -128,7 +128,7 @@ impl Plugin {
     async fn has_older_hosts(&self) -> Result<bool, CallError> {
         let behind = self.node.upgrade().await?.behind;
         let mut up = behind.iter().filter(|host| host.state != MemberState::Failed);
-        Ok(up.any(|host| host.speaks < ALL_NETWORKS_SINCE))
+        Ok(up.any(|host| host.speaks < MULTI_NETWORK_PROTOCOL))
     }
 
     /// Removes a plugin-created network from the cluster, along with its idle services.
@@ -142,23 +142,23 @@ impl Plugin {
     }
 }
 
-fn new(spec: &ServiceSpec, name: &str) -> CreateService {
+fn create_request(spec: &ServiceSpec, name: &str) -> CreateService {
     let mut create = CreateService {
         name: name.to_owned(),
         aliases: spec.alias.iter().cloned().collect(),
-        labels: ports::parts(""),
+        labels: ports::split_label(""),
         ..CreateService::default()
     };
     create.labels.insert(MANAGED_LABEL.to_owned(), "yes".to_owned());
     if name != spec.service {
         create.aliases.push(spec.service.clone());
-        create.labels.insert(SERVICE.to_owned(), spec.service.clone());
+        create.labels.insert(SERVICE_LABEL.to_owned(), spec.service.clone());
     }
     create
 }
 
 /// The request that recreates a service with the same settings on another network.
-fn moved(service: Service) -> CreateService {
+fn recreate_request(service: Service) -> CreateService {
     CreateService {
         name: service.name,
         mode: Some(service.mode),

@@ -25,7 +25,7 @@ use tokio::{
     time::{interval, sleep, timeout},
 };
 
-use crate::protocol::failed;
+use crate::protocol::error_response;
 
 /// Connections beyond this limit wait in the listen backlog.
 const MAX_CONNECTIONS: usize = 256;
@@ -36,7 +36,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval between checks that the socket file still exists.
 const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The delay after `accept` fails, which means that the process is out of file descriptors or memory.
-const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 const CONTENT_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
 
 /// A listening socket that removes its file when dropped.
@@ -85,22 +85,22 @@ impl PluginSocket {
                 accepted = self.listener.accept(), if connections.len() < MAX_CONNECTIONS => accepted,
                 Some(_) = connections.join_next() => continue,
                 _ = period.tick() => {
-                    self.restore().await;
+                    self.rebind_if_removed().await;
                     continue;
                 }
             };
             match accepted {
-                Ok((stream, _)) => drop(connections.spawn(connection(stream, handler.clone()))),
+                Ok((stream, _)) => drop(connections.spawn(serve_connection(stream, handler.clone()))),
                 Err(error) => {
                     tracing::warn!(%error, "failed to accept a connection on the Docker plugin socket");
-                    sleep(ACCEPT_RETRY).await;
+                    sleep(ACCEPT_RETRY_DELAY).await;
                 }
             }
         }
     }
 
     /// Binds the socket again if its file is gone. Installing or removing Docker clears the plugin directory.
-    async fn restore(&mut self) {
+    async fn rebind_if_removed(&mut self) {
         if self.file.exists() {
             return;
         }
@@ -116,7 +116,7 @@ impl PluginSocket {
     }
 }
 
-async fn connection<A>(stream: UnixStream, handler: impl Fn(String, Bytes) -> A + Clone)
+async fn serve_connection<A>(stream: UnixStream, handler: impl Fn(String, Bytes) -> A + Clone)
 where
     A: Future<Output = Value> + Send + 'static,
 {
@@ -148,10 +148,10 @@ where
             // A separate task lets the handler finish even if Docker disconnects.
             let done = tokio::spawn(handler(method.clone(), body)).await;
             done.unwrap_or_else(|error| {
-                failed(&method, &format!("internal error in netnode: {error}"))
+                error_response(&method, &format!("internal error in netnode: {error}"))
             })
         }
-        Err(error) => failed(&method, &format!("netnode failed to read the request: {error}")),
+        Err(error) => error_response(&method, &format!("netnode failed to read the request: {error}")),
     };
     Response::builder()
         .status(StatusCode::OK)
@@ -176,7 +176,7 @@ mod tests {
         let mut stream = loop {
             match UnixStream::connect(&path).await {
                 Ok(stream) => break stream,
-                Err(_) => sleep(ACCEPT_RETRY).await,
+                Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
             }
         };
         stream.write_all(b"POST /Plugin.Activate HTTP/1.1\r\nHost: a\r\n\r\n").await.unwrap();

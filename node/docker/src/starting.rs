@@ -24,19 +24,19 @@ use crate::{
 };
 
 /// The prefix of the task names of starting containers.
-const STARTING: &str = "starting-";
+const STARTING_TASK_PREFIX: &str = "starting-";
 /// The interval between two checks of the other backends.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The starting backends of this host, by endpoint key.
 #[derive(Debug, Default)]
 pub(crate) struct Starting {
-    backends: Mutex<BTreeMap<String, Watched>>,
+    backends: Mutex<BTreeMap<String, StartingBackend>>,
     added: Notify,
 }
 
 #[derive(Clone, Debug)]
-struct Watched {
+struct StartingBackend {
     container: String,
     service: String,
     weight: u16,
@@ -47,19 +47,19 @@ impl Starting {
         self.lock().remove(key);
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Watched>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, StartingBackend>> {
         self.backends.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Plugin {
     /// The change that adds an endpoint to a service as a starting backend.
-    pub(crate) async fn as_starting(
+    pub(crate) async fn starting_backend_change(
         &self,
         endpoint: &Endpoint,
         service: String,
     ) -> Result<ChangeEndpoint, CallError> {
-        let task = format!("{STARTING}{}", endpoint.id.get(..12).unwrap_or_default());
+        let task = format!("{STARTING_TASK_PREFIX}{}", endpoint.id.get(..12).unwrap_or_default());
         let (task, weight) = (Some(task), Some(self.starting_weight(&service).await?));
         Ok(ChangeEndpoint { service: Some(service), task, weight, ..ChangeEndpoint::default() })
     }
@@ -73,7 +73,7 @@ impl Plugin {
     ) -> Result<(), CallError> {
         let ContainerEndpoint { key, endpoint, .. } = attached;
         self.starting.forget(key);
-        let backend = endpoint.backend.as_ref().filter(|it| it.task.starts_with(STARTING));
+        let backend = endpoint.backend.as_ref().filter(|it| it.task.starts_with(STARTING_TASK_PREFIX));
         let change = match (backend, health) {
             (Some(_), Health::Healthy) => ChangeEndpoint {
                 task: Some(endpoint.name.clone()),
@@ -83,7 +83,7 @@ impl Plugin {
             (Some(backend), Health::Starting) => {
                 let weight = self.starting_weight(&backend.service).await?;
                 let (container, service) = (container.to_owned(), backend.service.clone());
-                self.starting.lock().insert(key.clone(), Watched { container, service, weight });
+                self.starting.lock().insert(key.clone(), StartingBackend { container, service, weight });
                 self.starting.added.notify_one();
                 if weight == backend.weight {
                     return Ok(());
@@ -104,7 +104,7 @@ impl Plugin {
                 self.starting.added.notified().await;
             }
             let (mut weights, mut outdated) = (BTreeMap::new(), Vec::new());
-            for (key, Watched { container, service, weight }) in watched {
+            for (key, StartingBackend { container, service, weight }) in watched {
                 if !weights.contains_key(&service) {
                     weights.insert(service.clone(), self.starting_weight(&service).await.ok());
                 }
@@ -129,5 +129,5 @@ impl Plugin {
 fn has_started(backend: &Backend) -> bool {
     let Backend { task, node_state, weight, health, state, .. } = backend;
     let is_ready = *weight > 0 && health == "healthy" && state == "ready";
-    is_ready && *node_state != RowState::Failed && !task.starts_with(STARTING)
+    is_ready && *node_state != RowState::Failed && !task.starts_with(STARTING_TASK_PREFIX)
 }

@@ -14,19 +14,19 @@ use netnode_api::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::health::Stop;
+use crate::health::StopPeriod;
 
 /// The content of the state file.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Stored {
+pub(crate) struct StoredState {
     /// The plugin's networks, by Docker network ID.
     pub(crate) networks: BTreeMap<String, StoredNetwork>,
     /// The IDs of cluster networks that were removed from the local Docker Engine and must not be mirrored
     /// again.
     pub(crate) removed: BTreeSet<String>,
     /// Containers that were asked to stop, by their ids.
-    pub(crate) stops: BTreeMap<String, Stop>,
+    pub(crate) stops: BTreeMap<String, StopPeriod>,
 }
 
 /// The link between a Docker network and its cluster network.
@@ -62,7 +62,7 @@ impl StoredNetwork {
 #[derive(Debug)]
 pub(crate) struct State {
     path: PathBuf,
-    stored: Mutex<Stored>,
+    stored: Mutex<StoredState>,
 }
 
 impl State {
@@ -71,17 +71,17 @@ impl State {
     pub(crate) fn load(path: &Path) -> Self {
         let read = match fs::read(path) {
             Ok(bytes) => serde_json::from_slice(&bytes).map_err(io::Error::from),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Stored::default()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(StoredState::default()),
             Err(error) => Err(error),
         };
         let stored = read.unwrap_or_else(|error| {
             tracing::warn!(path = %path.display(), %error, "failed to load the saved state of Docker networks");
-            Stored::default()
+            StoredState::default()
         });
         Self { path: path.to_owned(), stored: Mutex::new(stored) }
     }
 
-    pub(crate) fn snapshot(&self) -> Stored {
+    pub(crate) fn snapshot(&self) -> StoredState {
         self.stored.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
@@ -89,12 +89,12 @@ impl State {
         self.stored.lock().unwrap_or_else(PoisonError::into_inner).networks.get(id).cloned()
     }
 
-    pub(crate) fn stop(&self, container: &str) -> Option<Stop> {
+    pub(crate) fn stop(&self, container: &str) -> Option<StopPeriod> {
         self.stored.lock().unwrap_or_else(PoisonError::into_inner).stops.get(container).copied()
     }
 
     /// Modifies the state. Any change is durable when this returns successfully.
-    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Stored) -> T) -> io::Result<T> {
+    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut StoredState) -> T) -> io::Result<T> {
         let mut stored = self.stored.lock().unwrap_or_else(PoisonError::into_inner);
         let before = stored.clone();
         let changed = change(&mut stored);
@@ -117,6 +117,6 @@ mod tests {
         State::load(&path).change(|all| all.networks.insert("d1".into(), known.clone())).unwrap();
         assert_eq!(State::load(&path).network("d1"), Some(known));
         fs::write(&path, "{").unwrap();
-        assert_eq!(State::load(&path).snapshot(), Stored::default());
+        assert_eq!(State::load(&path).snapshot(), StoredState::default());
     }
 }

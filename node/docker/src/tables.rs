@@ -14,9 +14,9 @@ use tokio::{sync::Notify, time::sleep};
 use crate::{CallError, Plugin, driver::ignore_not_found};
 
 /// The gossip scope that every node replicates.
-pub(crate) const SCOPE: &str = "_cluster";
+pub(crate) const CLUSTER_SCOPE: &str = "_cluster";
 /// The delay before a watch is reopened.
-const RETRY: Duration = Duration::from_secs(1);
+const WATCH_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Plugin {
     /// Notifies `changed` whenever the table changes. Never returns.
@@ -27,7 +27,7 @@ impl Plugin {
                     changed.notify_one();
                 }
             }
-            sleep(RETRY).await;
+            sleep(WATCH_RETRY_DELAY).await;
         }
     }
 
@@ -43,7 +43,7 @@ impl Plugin {
         value: Option<Vec<u8>>,
     ) -> Result<(), ClientError> {
         let write = Write {
-            network: SCOPE.to_owned(),
+            network: CLUSTER_SCOPE.to_owned(),
             table: table.to_owned(),
             lifetime: Lifetime::Cluster,
             operation,
@@ -65,7 +65,7 @@ impl Plugin {
     /// Whether this node's replica of the cluster-wide scope is in sync.
     pub(crate) async fn is_synced(&self) -> Result<bool, CallError> {
         let scopes = self.node.scopes().await?.attached;
-        Ok(scopes.iter().any(|scope| scope.name == SCOPE && scope.synced))
+        Ok(scopes.iter().any(|scope| scope.name == CLUSTER_SCOPE && scope.synced))
     }
 
     /// Returns a predicate for nodes that have left or expired, whose rows the remaining nodes delete. Call
@@ -81,7 +81,7 @@ impl Plugin {
 
 fn query(table: &str, prefix: &str) -> RowQuery {
     RowQuery {
-        network: Some(SCOPE.to_owned()),
+        network: Some(CLUSTER_SCOPE.to_owned()),
         table: Some(table.to_owned()),
         lifetime: Some(Lifetime::Cluster),
         prefix: Some(prefix.to_owned()).filter(|prefix| !prefix.is_empty()),

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     engine::ContainerSummary,
-    names::{self, Labels, SERVICE, hash},
+    names::{self, Labels, SERVICE_LABEL, hash},
     networks::MANAGED_LABEL,
     notes::Note,
     volumes::holds_data,
@@ -22,7 +22,7 @@ pub const USAGE: &str = "docker-services";
 /// The maximum number of images, hosts or notes that are stored or shown per service.
 const MAX_LISTED: usize = 8;
 /// The maximum length of a stored or displayed string, in characters.
-const MAX_TEXT: usize = 300;
+const MAX_TEXT_CHARS: usize = 300;
 
 /// One host's containers of one service, by cluster network ID.
 pub(crate) type Usage = BTreeMap<String, NetworkUsage>;
@@ -43,7 +43,7 @@ pub(crate) struct NetworkUsage {
 }
 
 impl NetworkUsage {
-    pub(crate) fn set_closed(&mut self, notes: &[String]) {
+    pub(crate) fn set_port_errors(&mut self, notes: &[String]) {
         self.closed = notes.iter().take(MAX_LISTED - 1).map(|note| truncate(note)).collect();
         if let Some(more @ 1..) = notes.len().checked_sub(self.closed.len()) {
             self.closed.push(format!("additional ports that are not published: {more}"));
@@ -77,7 +77,7 @@ pub(crate) fn rows(containers: &[ContainerSummary], ids: &ClusterIds) -> BTreeMa
                 let [low, high, ..] = hash(&container.command).to_le_bytes();
                 on.commands.insert(u16::from_le_bytes([low, high]));
                 let data = container.mounts.iter().filter(|mount| holds_data(mount));
-                let data = data.filter(|_| !names::intends_volumes(&container.labels));
+                let data = data.filter(|_| !names::allows_multi_host_volumes(&container.labels));
                 on.volume =
                     data.map(|mount| truncate(&mount.destination)).chain(on.volume.take()).min();
             }
@@ -87,7 +87,7 @@ pub(crate) fn rows(containers: &[ContainerSummary], ids: &ClusterIds) -> BTreeMa
 }
 
 /// Reports running containers that have netnode labels but are not on a netnode network.
-pub(crate) fn unused_labels(
+pub(crate) fn unused_label_notes(
     containers: &[ContainerSummary],
     ours: impl Fn(&str) -> bool,
 ) -> Vec<Note> {
@@ -117,7 +117,7 @@ pub(crate) fn unused_labels(
 /// The name under which the table lists a service. A service on an additional network is listed under its
 /// unqualified name.
 pub fn listed_as<'a>(name: &'a str, labels: &'a Labels) -> &'a str {
-    labels.get(SERVICE).filter(|_| labels.contains_key(MANAGED_LABEL)).map_or(name, String::as_str)
+    labels.get(SERVICE_LABEL).filter(|_| labels.contains_key(MANAGED_LABEL)).map_or(name, String::as_str)
 }
 
 /// The decoded [`USAGE`] table.
@@ -141,7 +141,7 @@ impl Usages {
 
     /// The nodes whose engines have containers of a service.
     pub fn nodes(&self, service: &str, network: &str) -> Vec<String> {
-        self.on(service, network).map(|(node, _)| node.clone()).collect()
+        self.rows_for(service, network).map(|(node, _)| node.clone()).collect()
     }
 
     /// Returns the warnings and faults of a service. `host` maps a node ID to its name, or to `None` if the
@@ -152,7 +152,7 @@ impl Usages {
         network: &str,
         host: impl Fn(&str) -> Option<String>,
     ) -> Vec<Note> {
-        let running = self.on(service, network).filter(|(_, on)| !on.images.is_empty());
+        let running = self.rows_for(service, network).filter(|(_, on)| !on.images.is_empty());
         let running: BTreeMap<_, _> =
             running.filter_map(|(node, on)| Some((host(node)?, on))).collect();
         let closed: BTreeSet<_> = running.values().flat_map(|on| &on.closed).collect();
@@ -160,7 +160,7 @@ impl Usages {
         closed.chain(split_data_warning(&running)).chain(mismatch_warning(&running)).collect()
     }
 
-    fn on(&self, service: &str, network: &str) -> impl Iterator<Item = (&String, &NetworkUsage)> {
+    fn rows_for(&self, service: &str, network: &str) -> impl Iterator<Item = (&String, &NetworkUsage)> {
         let rows = self.0.get(service).into_iter().flatten();
         rows.filter_map(move |(node, usage)| Some((node, usage.get(network)?)))
     }
@@ -216,7 +216,7 @@ fn short_image(image: &str) -> &str {
 }
 
 fn truncate(text: &str) -> String {
-    text.chars().take(MAX_TEXT).collect()
+    text.chars().take(MAX_TEXT_CHARS).collect()
 }
 
 #[cfg(test)]
@@ -298,7 +298,7 @@ mod tests {
         let on =
             |id: &str| container("running", ("pg", ""), &json!({ "net": { "NetworkID": id } }));
         let message =
-            |container: ContainerSummary| unused_labels(&[container], |id| id == "ours").pop();
+            |container: ContainerSummary| unused_label_notes(&[container], |id| id == "ours").pop();
         assert_eq!(message(on("ours")), None);
         assert!(
             message(on("bridge"))

@@ -49,7 +49,7 @@ impl LineBuffer {
     }
 
     /// Takes the unterminated last line after the body has ended.
-    pub(super) fn rest(&mut self) -> Vec<u8> {
+    pub(super) fn take_remainder(&mut self) -> Vec<u8> {
         self.searched = 0;
         std::mem::take(&mut self.bytes).into()
     }
@@ -83,7 +83,7 @@ impl Lines {
                 }
                 Some(Err(error)) => return Err(ClientError::broken(error)),
                 None => {
-                    let rest = self.buffer.rest();
+                    let rest = self.buffer.take_remainder();
                     return Ok((!rest.is_empty()).then_some(rest));
                 }
             }
@@ -106,7 +106,7 @@ mod tests {
             lines.push(line);
         }
         assert_eq!(lines, [b"ab".to_vec(), b"c".to_vec(), b"".to_vec()]);
-        assert_eq!(buffer.rest(), b"d");
+        assert_eq!(buffer.take_remainder(), b"d");
     }
 
     #[test]

@@ -183,20 +183,20 @@ impl Client {
     /// Opens a dashboard on a loopback port (0 for any free port) until the result is dropped.
     pub async fn open_dashboard(&self, port: u16) -> Result<OpenedDashboard, ClientError> {
         let request = json(&OpenDashboard { port })?;
-        let exchange = self.open_with(Method::POST, paths::DASHBOARD, request);
+        let exchange = self.open_stream(Method::POST, paths::DASHBOARD, request);
         OpenedDashboard::new(exchange.await?).await
     }
 
     /// Streams events from all hosts, starting `since_s` seconds ago.
     pub async fn events(&self, since_s: u64) -> Result<EventStream, ClientError> {
         let path = paths::with_query(paths::EVENTS, &[("since_s", &since_s.to_string())]);
-        Ok(EventStream::new(self.open(&path).await?))
+        Ok(EventStream::new(self.get_stream(&path).await?))
     }
 
     /// Like [`Self::events`], but ends after the past events.
     pub async fn past_events(&self, since_s: u64) -> Result<EventStream, ClientError> {
         let query = [("since_s", &*since_s.to_string()), ("once", "true")];
-        Ok(EventStream::new(self.open(&paths::with_query(paths::EVENTS, &query)).await?))
+        Ok(EventStream::new(self.get_stream(&paths::with_query(paths::EVENTS, &query)).await?))
     }
 
     /// Attaches a local sandbox to a network.
@@ -341,13 +341,13 @@ impl Client {
     /// Streams the matching rows, sorted by network, table, key and owner.
     pub async fn rows(&self, query: &RowQuery) -> Result<RowStream, ClientError> {
         let path = paths::with_query(paths::ROWS, &query.parameters());
-        Ok(RowStream::new(self.open(&path).await?))
+        Ok(RowStream::new(self.get_stream(&path).await?))
     }
 
     /// Streams the matching rows, and then every change to them.
     pub async fn watch(&self, query: &RowQuery) -> Result<WatchStream, ClientError> {
         let path = paths::with_query(paths::WATCH, &query.parameters());
-        Ok(WatchStream::new(self.open(&path).await?))
+        Ok(WatchStream::new(self.get_stream(&path).await?))
     }
 
     /// Writes one row and waits for the commit. A `Cluster` row is then on disk.
@@ -431,7 +431,7 @@ impl Client {
 
     /// Returns the node's metrics in the Prometheus text format 0.0.4.
     pub async fn metrics(&self) -> Result<String, ClientError> {
-        self.text(paths::METRICS).await
+        self.get_text(paths::METRICS).await
     }
 
     /// Compares the replicas of two members.
@@ -451,7 +451,7 @@ impl Client {
 
     /// The description of this API (`OpenAPI` 3.1), as the node serves it.
     pub async fn openapi(&self) -> Result<String, ClientError> {
-        self.text(paths::OPENAPI).await
+        self.get_text(paths::OPENAPI).await
     }
 
     /// Reloads the settings that can change without a restart.
@@ -472,7 +472,7 @@ impl Client {
         self.call(Method::POST, paths::LEAVE, Full::default()).await
     }
 
-    async fn text(&self, path: &str) -> Result<String, ClientError> {
+    async fn get_text(&self, path: &str) -> Result<String, ClientError> {
         let body = self.exchange(Method::GET, path, Full::default()).await?;
         String::from_utf8(body.into())
             .map_err(|error| ClientError::NotUnderstood(error.to_string()))
@@ -506,16 +506,16 @@ impl Client {
     }
 
     async fn call_without_body(&self, method: Method, path: &str) -> Result<(), ClientError> {
-        self.open_with(method, path, Full::default()).await.map(drop)
+        self.open_stream(method, path, Full::default()).await.map(drop)
     }
 
     /// Sends a `GET` request and returns the streaming response body.
-    async fn open(&self, path: &str) -> Result<Incoming, ClientError> {
-        self.open_with(Method::GET, path, Full::default()).await
+    async fn get_stream(&self, path: &str) -> Result<Incoming, ClientError> {
+        self.open_stream(Method::GET, path, Full::default()).await
     }
 
     /// Sends a request and returns the streaming response body, to which the timeout does not apply.
-    async fn open_with(
+    async fn open_stream(
         &self,
         method: Method,
         path: &str,
@@ -563,11 +563,11 @@ async fn success_body(response: Response<Incoming>) -> Result<Incoming, ClientEr
     let body = collect(response.into_body()).await?;
     Err(match serde_json::from_slice::<ErrorBody>(&body) {
         Ok(ErrorBody { error }) => ClientError::Refused(error),
-        Err(_) => ClientError::NotUnderstood(describe(status, &body)),
+        Err(_) => ClientError::NotUnderstood(describe_response(status, &body)),
     })
 }
 
-fn describe(status: StatusCode, body: &[u8]) -> String {
+fn describe_response(status: StatusCode, body: &[u8]) -> String {
     let start: String = String::from_utf8_lossy(body).chars().take(200).collect();
     format!("status {status}, {start:?}")
 }

@@ -5,7 +5,7 @@ use netnode_api::{
     debug::{Debug, NetworkDebug},
 };
 
-use super::{heading, host_name, print_items, print_json, sync_state};
+use super::{heading, host_name, print_items, print_json, sync_state_cell};
 use crate::{
     Io,
     failure::Failure,
@@ -41,21 +41,21 @@ pub(super) async fn debug(
     }
     let whole = network.is_none();
     if whole {
-        queues(io, &debug, wide)?;
-        drops(io, &debug, wide)?;
+        print_queues(io, &debug, wide)?;
+        print_drops(io, &debug, wide)?;
     }
-    networks(io, &debug, wide)?;
-    writers(io, &debug, wide, if whole { MAX_ROWS } else { usize::MAX })?;
-    deferred_writes(io, &debug, wide)?;
-    children(io, &debug, wide)?;
+    print_networks(io, &debug, wide)?;
+    print_writers(io, &debug, wide, if whole { MAX_ROWS } else { usize::MAX })?;
+    print_deferred_writes(io, &debug, wide)?;
+    print_children(io, &debug, wide)?;
     if whole {
-        links(io, &debug, wide)?;
+        print_links(io, &debug, wide)?;
     }
-    timers(io, &debug, wide)
+    print_timers(io, &debug, wide)
 }
 
 /// A cell that shows whether a peer has responded recently.
-fn responsiveness(answers: bool) -> Cell {
+fn responsiveness_cell(answers: bool) -> Cell {
     if answers {
         Cell::new("answers").on_terminal("responsive").tone(Tone::Good)
     } else {
@@ -71,7 +71,7 @@ fn print_omitted(io: &mut Io<'_>, shown: usize, all: usize) -> Result<(), Failur
     Ok(())
 }
 
-fn queues(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {
+fn print_queues(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {
     const COLUMNS: [Column; 3] = [
         Column::new("WAITING", 10).titled("QUEUE"),
         Column::new("NOW", 3).titled("LENGTH").right(),
@@ -98,7 +98,7 @@ fn queue_title(name: &str) -> &str {
     }
 }
 
-fn drops(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {
+fn print_drops(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {
     const COLUMNS: [Column; 2] = [Column::new("REASON", 10), Column::new("PACKETS", 5).right()];
     let some: Vec<_> = debug.drops.iter().filter(|(_, count)| **count > 0).collect();
     if some.is_empty() {
@@ -110,7 +110,7 @@ fn drops(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {
     })
 }
 
-fn networks(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {
+fn print_networks(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {
     const COLUMNS: [Column; 8] = [
         Column::new("NETWORK", 10),
         Column::new("STATE", 7),
@@ -131,7 +131,7 @@ fn networks(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {
         };
         vec![
             Cell::new(&*network.name),
-            sync_state(network.synced, network.aside.len()),
+            sync_state_cell(network.synced, network.aside.len()),
             Cell::new(network.writer_count.to_string()),
             Cell::new(network.retired.to_string()),
             Cell::new(network.aside_count.to_string()),
@@ -153,7 +153,7 @@ fn items_by_network<'d, T>(
     all.collect()
 }
 
-fn writers(io: &mut Io<'_>, debug: &Debug, wide: bool, limit: usize) -> Result<(), Failure> {
+fn print_writers(io: &mut Io<'_>, debug: &Debug, wide: bool, limit: usize) -> Result<(), Failure> {
     const COLUMNS: [Column; 7] = [
         Column::new("NETWORK", 8),
         Column::new("WRITER", 8),
@@ -185,7 +185,7 @@ fn writers(io: &mut Io<'_>, debug: &Debug, wide: bool, limit: usize) -> Result<(
     print_omitted(io, shown.len(), debug.networks.iter().map(|network| network.writer_count).sum())
 }
 
-fn deferred_writes(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {
+fn print_deferred_writes(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {
     const COLUMNS: [Column; 5] = [
         Column::new("NETWORK", 8),
         Column::new("TABLE", 8),
@@ -210,7 +210,7 @@ fn deferred_writes(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Fai
     print_omitted(io, shown.len(), debug.networks.iter().map(|network| network.aside_count).sum())
 }
 
-fn children(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {
+fn print_children(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {
     const COLUMNS: [Column; 4] = [
         Column::new("NETWORK", 8),
         Column::new("SENT TO", 8),
@@ -225,12 +225,12 @@ fn children(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {
             Cell::new(*network),
             Cell::new(host_name(&child.node)),
             others,
-            responsiveness(child.trusted),
+            responsiveness_cell(child.trusted),
         ]
     })
 }
 
-fn links(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {
+fn print_links(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {
     const COLUMNS: [Column; 8] = [
         Column::new("LINK TO", 8),
         Column::new("RTT", 6).right(),
@@ -254,13 +254,13 @@ fn links(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {
             Cell::new(link.in_flight.to_string()),
             Cell::new(link.window.to_string()),
             Cell::new(link.late.to_string()),
-            responsiveness(link.responsive),
+            responsiveness_cell(link.responsive),
         ]
     })?;
     print_omitted(io, shown.len(), links.len())
 }
 
-fn timers(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {
+fn print_timers(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure> {
     const COLUMNS: [Column; 3] = [
         Column::new("IN", 6).titled("DUE IN").right(),
         Column::new("DUE", 10).titled("TIMER").essential(),

@@ -23,8 +23,8 @@ pub(super) async fn diff(
     wide: bool,
     json: bool,
 ) -> Result<(), Failure> {
-    let trouble = |failure: Failure| Failure::DiffFailed(Box::new(failure));
-    let diff = client.diff(query).await.map_err(|error| trouble(error.into()))?;
+    let diff_failed = |failure: Failure| Failure::DiffFailed(Box::new(failure));
+    let diff = client.diff(query).await.map_err(|error| diff_failed(error.into()))?;
     let printed = if json { print_json(io, &diff) } else { print(io, &diff, wide) };
     match printed {
         // Report differences in the exit code even if the output pipe is closed.
@@ -32,7 +32,7 @@ pub(super) async fn diff(
             Err(Failure::Differs)
         }
         Err(Failure::Closed) => Err(Failure::Closed),
-        other => other.map_err(trouble),
+        other => other.map_err(diff_failed),
     }
 }
 
@@ -42,11 +42,11 @@ fn print(io: &mut Io<'_>, diff: &Diff, wide: bool) -> Result<(), Failure> {
         writeln!(io.out, "{label}  {} ({})", host_name(who), who.id)?;
     }
     writeln!(io.out)?;
-    networks(io, diff, wide)?;
+    print_networks(io, diff, wide)?;
     for network in diff.networks.iter().filter(|network| network.verdict != Verdict::Equal) {
         if !network.writers.is_empty() {
             heading(io, &format!("writers in network {}", network.network))?;
-            writers(io, network, wide)?;
+            print_writers(io, network, wide)?;
         }
         if !network.rows.is_empty() {
             heading(io, &format!("differing rows in network {}", network.network))?;
@@ -63,7 +63,7 @@ fn print(io: &mut Io<'_>, diff: &Diff, wide: bool) -> Result<(), Failure> {
     Ok(())
 }
 
-fn verdict(verdict: Verdict) -> Cell {
+fn verdict_cell(verdict: Verdict) -> Cell {
     let tone = match verdict {
         Verdict::Equal => Tone::Good,
         Verdict::OnItsWay => Tone::Warning,
@@ -73,7 +73,7 @@ fn verdict(verdict: Verdict) -> Cell {
     if verdict == Verdict::OnItsWay { cell.on_terminal("in transit") } else { cell }
 }
 
-fn networks(io: &mut Io<'_>, diff: &Diff, wide: bool) -> Result<(), Failure> {
+fn print_networks(io: &mut Io<'_>, diff: &Diff, wide: bool) -> Result<(), Failure> {
     const COLUMNS: [Column; 6] = [
         Column::new("NETWORK", 10),
         Column::new("VERDICT", 10),
@@ -87,7 +87,7 @@ fn networks(io: &mut Io<'_>, diff: &Diff, wide: bool) -> Result<(), Failure> {
         let (left, right) = (&network.left, &network.right);
         let cells = vec![
             Cell::new(&*network.network),
-            verdict(network.verdict),
+            verdict_cell(network.verdict),
             Cell::new(left.rows.to_string()),
             Cell::new(right.rows.to_string()),
             Cell::new(&*left.held),
@@ -105,7 +105,7 @@ fn networks(io: &mut Io<'_>, diff: &Diff, wide: bool) -> Result<(), Failure> {
     Ok(layout.finish(io.out)?)
 }
 
-fn writers(io: &mut Io<'_>, network: &NetworkDiff, wide: bool) -> Result<(), Failure> {
+fn print_writers(io: &mut Io<'_>, network: &NetworkDiff, wide: bool) -> Result<(), Failure> {
     const COLUMNS: [Column; 8] = [
         Column::new("WRITER", 8),
         Column::new("WRITES", 7),
@@ -129,7 +129,7 @@ fn writers(io: &mut Io<'_>, network: &NetworkDiff, wide: bool) -> Result<(), Fai
             number(right.map(|side| side.contiguous)),
             number(left.map(|side| side.rows)),
             number(right.map(|side| side.rows)),
-            verdict(writer.verdict),
+            verdict_cell(writer.verdict),
         ]
     })
 }
@@ -156,7 +156,7 @@ fn rows(io: &mut Io<'_>, diff: &Diff, network: &NetworkDiff, wide: bool) -> Resu
             shown(&row.left),
             shown(&row.right),
             Cell::new(text::age(row.age_ms)),
-            verdict(of),
+            verdict_cell(of),
         ]
     })
 }
@@ -171,7 +171,7 @@ fn describe_row_state(
         if wide {
             dot.to_string()
         } else {
-            format!("{}#{}", writer_of(dot, diff, network), dot.sequence)
+            format!("{}#{}", writer_name(dot, diff, network), dot.sequence)
         }
     };
     match standing {
@@ -183,7 +183,7 @@ fn describe_row_state(
 }
 
 /// The name of the node that made a write, or its short ID if the response lacks the name.
-fn writer_of(dot: &Dot, diff: &Diff, network: &NetworkDiff) -> String {
+fn writer_name(dot: &Dot, diff: &Diff, network: &NetworkDiff) -> String {
     let known = network.writers.iter().map(|writer| &writer.writer);
     let mut known = known.chain([&diff.left, &diff.right]);
     let found = known.find(|who| who.id == dot.node);

@@ -36,19 +36,19 @@ pub(super) async fn run(command: Dns, client: &Client, io: &mut Io<'_>) -> Resul
         if answer.records.is_empty() {
             return Ok(writeln!(io.out, "{}", text::escaped(&answer.status))?);
         }
-        return records(io, &answer);
+        return print_records(io, &answer);
     }
-    explain(io, &answer)
+    print_trace(io, &answer)
 }
 
-fn records(io: &mut Io<'_>, answer: &DnsAnswer) -> Result<(), Failure> {
+fn print_records(io: &mut Io<'_>, answer: &DnsAnswer) -> Result<(), Failure> {
     for record in &answer.records {
         writeln!(io.out, "{}", text::escaped(record))?;
     }
     Ok(())
 }
 
-fn explain(io: &mut Io<'_>, answer: &DnsAnswer) -> Result<(), Failure> {
+fn print_trace(io: &mut Io<'_>, answer: &DnsAnswer) -> Result<(), Failure> {
     let mut facts = vec![("status", answer.status.clone())];
     let has_no_resolvers = answer.resolvers.is_empty();
     facts.push(match (answer.ours, has_no_resolvers) {
@@ -63,7 +63,7 @@ fn explain(io: &mut Io<'_>, answer: &DnsAnswer) -> Result<(), Failure> {
             ("answered by", "none (internal networks have no upstream resolver)".to_owned())
         }
     });
-    facts.extend(answer.networks.iter().map(|on| ("network", network(on))));
+    facts.extend(answer.networks.iter().map(|on| ("network", describe_network(on))));
     print_fields(io, 12, &facts)?;
     if !answer.parts.is_empty() {
         heading(io, "matches")?;
@@ -72,10 +72,10 @@ fn explain(io: &mut Io<'_>, answer: &DnsAnswer) -> Result<(), Failure> {
     if !answer.records.is_empty() {
         heading(io, "answer")?;
     }
-    records(io, answer)
+    print_records(io, answer)
 }
 
-fn network(on: &DnsNetwork) -> String {
+fn describe_network(on: &DnsNetwork) -> String {
     let synced = if on.synced { "" } else { ", still syncing (NXDOMAIN is not returned yet)" };
     let internal = if on.internal { ", internal" } else { "" };
     format!("{}{internal}{synced}", on.name)

@@ -60,7 +60,7 @@ pub(super) async fn run(
             if json.json {
                 print_json(io, &endpoint)
             } else {
-                print_fields(io, 12, &facts(&endpoint))
+                print_fields(io, 12, &inspect_fields(&endpoint))
             }
         }
         Endpoint::Ls(args) => list(args, client, io).await,
@@ -83,7 +83,7 @@ async fn detach(args: Detach, client: &Client, io: &mut Io<'_>) -> Result<(), Fa
         // because its container exited.
         (Some(name), Some(network)) => {
             if let Err(error) = client.detach_endpoint(&network, &name).await {
-                return Err(lookup::explain(client, &name, Some(&network), error).await.into());
+                return Err(lookup::refine_not_found(client, &name, Some(&network), error).await.into());
             }
             (name, network)
         }
@@ -104,7 +104,7 @@ async fn detach(args: Detach, client: &Client, io: &mut Io<'_>) -> Result<(), Fa
     Ok(writeln!(io.out, "{}", text::escaped(&name))?)
 }
 
-fn facts(endpoint: &ApiEndpoint) -> Vec<(&'static str, String)> {
+fn inspect_fields(endpoint: &ApiEndpoint) -> Vec<(&'static str, String)> {
     let mut facts = vec![
         ("id", endpoint.id.clone()),
         ("name", endpoint.name.clone()),
@@ -144,7 +144,7 @@ async fn change_backend(
         return print_json(io, &changed);
     }
     if let Some(backend) = changed.backend.as_ref().filter(|_| io.terminal.width.is_some()) {
-        return Ok(writeln!(io.out, "{}", text::escaped(&confirmation(&changed.name, backend)))?);
+        return Ok(writeln!(io.out, "{}", text::escaped(&describe_backend_change(&changed.name, backend)))?);
     }
     let (name, serves) =
         (text::escaped(&changed.name), changed.backend.as_ref().map(backend_summary));
@@ -152,7 +152,7 @@ async fn change_backend(
 }
 
 /// Describes a backend after a change of its health or state.
-fn confirmation(name: &str, backend: &Backend) -> String {
+fn describe_backend_change(name: &str, backend: &Backend) -> String {
     let condition = match (backend.state.as_str(), backend.health.as_str()) {
         ("ready", "healthy") if backend.weight > 0 => {
             return format!("{name} is healthy and ready");
@@ -175,7 +175,7 @@ fn backend_summary(backend: &Backend) -> String {
 }
 
 /// The path of a namespace, which may be given by its name in `ip netns`.
-fn netns(text: String) -> String {
+fn netns_path(text: String) -> String {
     let named = Path::new("/run/netns").join(&text);
     let is_name = !text.is_empty() && text != "host" && !text.contains('/') && named.exists();
     if is_name { named.display().to_string() } else { text }
@@ -183,7 +183,7 @@ fn netns(text: String) -> String {
 
 async fn attach(wanted: Attach, client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
     let netns = match (wanted.netns, wanted.pid) {
-        (Some(name), _) => netns(name),
+        (Some(name), _) => netns_path(name),
         (None, Some(pid)) => format!("/proc/{pid}/ns/net"),
         (None, None) => String::new(),
     };
@@ -298,10 +298,10 @@ mod tests {
             state: "ready".into(),
         };
         assert_eq!(backend_summary(&backend), "web");
-        assert_eq!(confirmation("web-1", &backend), "web-1 is healthy and ready");
+        assert_eq!(describe_backend_change("web-1", &backend), "web-1 is healthy and ready");
         backend.state = "draining".into();
         assert!(
-            confirmation("web-1", &backend).starts_with("web-1 is draining, so it receives no")
+            describe_backend_change("web-1", &backend).starts_with("web-1 is draining, so it receives no")
         );
         assert_eq!(backend_summary(&backend), "web draining");
         (backend.health, backend.weight) = ("unhealthy".into(), 0);

@@ -42,7 +42,7 @@ pub(super) async fn node(command: Node, client: &Client, io: &mut Io<'_>) -> Res
                 writeln!(
                     io.err,
                     "hosts that have not yet confirmed every eviction: {}",
-                    list(&evictions.unconfirmed)
+                    join_host_names(&evictions.unconfirmed)
                 )?;
             }
             Ok(())
@@ -50,7 +50,7 @@ pub(super) async fn node(command: Node, client: &Client, io: &mut Io<'_>) -> Res
     }
 }
 
-fn list(nodes: &[Who]) -> String {
+fn join_host_names(nodes: &[Who]) -> String {
     nodes.iter().map(host_name).collect::<Vec<_>>().join(", ")
 }
 
@@ -60,13 +60,13 @@ fn confirm_eviction(io: &mut Io<'_>, plan: &Evicted) -> Result<(), Failure> {
         return Err(Failure::Usage(refused.to_owned()));
     }
     if !plan.let_in.is_empty() {
-        let (out, let_in) = (list(&plan.evicted), list(&plan.let_in));
+        let (out, let_in) = (join_host_names(&plan.evicted), join_host_names(&plan.let_in));
         writeln!(
             io.err,
             "{let_in} joined through {out} and will stay in the cluster unless you add --with-let-in."
         )?;
     }
-    let (out, staying) = (list(&plan.evicted), text::counted(plan.staying, "host"));
+    let (out, staying) = (join_host_names(&plan.evicted), text::counted(plan.staying, "host"));
     confirm(
         io,
         &format!(
@@ -76,12 +76,12 @@ fn confirm_eviction(io: &mut Io<'_>, plan: &Evicted) -> Result<(), Failure> {
 }
 
 fn print_evicted(io: &mut Io<'_>, evicted: &Evicted) -> Result<(), Failure> {
-    writeln!(io.out, "evicted {}", list(&evicted.evicted))?;
+    writeln!(io.out, "evicted {}", join_host_names(&evicted.evicted))?;
     if !evicted.let_in.is_empty() {
         writeln!(
             io.err,
             "These hosts joined through an evicted host and are still in the cluster: {}",
-            list(&evicted.let_in)
+            join_host_names(&evicted.let_in)
         )?;
     }
     let names: Vec<String> = evicted.evicted.iter().map(host_name).collect();
@@ -110,7 +110,7 @@ pub(super) async fn authority(
                     "an authority key is already trusted by {}; if you created that key, run \
                      `netdbctl authority show` on the host that holds it and follow the \
                      instructions; otherwise, pass --force to create a new key",
-                    list(&others)
+                    join_host_names(&others)
                 )));
             }
             (client.create_authority().await?, json)
@@ -124,7 +124,7 @@ pub(super) async fn authority(
                     this command on the host that holds the key";
                 return Err(Failure::NotFound(message.to_owned()));
             }
-            let passphrase = passphrase(io, true)?;
+            let passphrase = read_passphrase(io, true)?;
             let exported = client.export_authority(&ExportAuthority { passphrase }).await?;
             if json.json {
                 print_json(io, &exported)?;
@@ -150,7 +150,7 @@ pub(super) async fn authority(
                 io.err.flush()?;
             }
             io.input.read_line(&mut text)?;
-            let passphrase = passphrase(io, false)?;
+            let passphrase = read_passphrase(io, false)?;
             let text = text.trim().to_owned();
             (client.import_authority(&ImportAuthority { text, passphrase }).await?, json)
         }
@@ -160,7 +160,7 @@ pub(super) async fn authority(
     }
     writeln!(io.out, "{}", summary(&authority))?;
     if let Some(id) = authority.id.filter(|_| !authority.not_trusted_by.is_empty()) {
-        writeln!(io.out, "run this on {}:", list(&authority.not_trusted_by))?;
+        writeln!(io.out, "run this on {}:", join_host_names(&authority.not_trusted_by))?;
         writeln!(io.out, "  netdbctl authority trust {}", text::escaped(&id))?;
     }
     Ok(())
@@ -184,7 +184,7 @@ fn summary(authority: &Authority) -> String {
 }
 
 /// Reads a passphrase. On a terminal, echo is disabled and a new passphrase must be entered twice.
-fn passphrase(io: &mut Io<'_>, is_new: bool) -> Result<String, Failure> {
+fn read_passphrase(io: &mut Io<'_>, is_new: bool) -> Result<String, Failure> {
     if !io.terminal.interactive {
         let mut line = String::new();
         io.input.read_line(&mut line)?;

@@ -7,7 +7,7 @@ use netnode_api::{
     node::Who,
 };
 
-use super::{endpoint, host_name, print_line, print_list, print_notes};
+use super::{endpoint, host_name, print_json_line, print_list, print_notes};
 use crate::{
     Io,
     args::Format,
@@ -17,7 +17,7 @@ use crate::{
     text,
 };
 
-const ENDPOINTS: [Column; 8] = [
+const ENDPOINT_COLUMNS: [Column; 8] = [
     Column::new("HOST", 6),
     Column::new("NETWORK", 8).essential(),
     Column::new("NAME", 8),
@@ -28,7 +28,7 @@ const ENDPOINTS: [Column; 8] = [
     Column::new("ALIASES", 7).low_priority(),
 ];
 
-const FOUND: [Column; 6] = [
+const FIND_COLUMNS: [Column; 6] = [
     Column::new("KIND", 8),
     Column::new("NAME", 8),
     Column::new("HOST", 6),
@@ -43,7 +43,7 @@ pub(super) async fn endpoints(
     format: Format,
 ) -> Result<(), Failure> {
     let all = client.all_endpoints().await?;
-    print_list(io, format, &ENDPOINTS, &all.endpoints, |HostEndpoint { host, endpoint }| {
+    print_list(io, format, &ENDPOINT_COLUMNS, &all.endpoints, |HostEndpoint { host, endpoint }| {
         let mut cells = vec![Cell::new(host_name(host))];
         cells.extend(endpoint::cluster_cells(endpoint));
         cells
@@ -62,7 +62,7 @@ pub(super) async fn dashboard(
 ) -> Result<(), Failure> {
     let opened = client.open_dashboard(port).await?;
     if json {
-        print_line(io.out, &Dashboard { url: opened.url.clone() })?;
+        print_json_line(io.out, &Dashboard { url: opened.url.clone() })?;
     } else {
         writeln!(io.out, "{}", opened.url)?;
         writeln!(
@@ -95,7 +95,7 @@ pub(super) async fn find(
     format: Format,
 ) -> Result<(), Failure> {
     let all = client.find(what).await?;
-    print_list(io, format, &FOUND, &all.found, |found: &Found| {
+    print_list(io, format, &FIND_COLUMNS, &all.found, |found: &Found| {
         vec![
             Cell::new(found.kind.to_string()),
             Cell::new(&*found.name),
@@ -141,9 +141,9 @@ pub(super) async fn events(
             return if no_follow { Ok(()) } else { Err(Failure::Stopped) };
         };
         if json {
-            print_line(io.out, &event)?;
+            print_json_line(io.out, &event)?;
         } else {
-            writeln!(io.out, "{}", line(&event, io.terminal.color))?;
+            writeln!(io.out, "{}", format_event(&event, io.terminal.color))?;
         }
         // Flush, so that a pipe receives each event immediately.
         io.out.flush()?;
@@ -152,7 +152,7 @@ pub(super) async fn events(
     Ok(())
 }
 
-fn line(event: &HostEvent, color: bool) -> String {
+fn format_event(event: &HostEvent, color: bool) -> String {
     let HostEvent { at_us, host, kind, name, network, what, by, repeated } = event;
     let on = network.as_ref().map(|network| format!(" on {}", text::escaped(network)));
     let by = by.as_ref().map(|by| format!(", by {}", text::escaped(by)));
@@ -183,10 +183,10 @@ mod tests {
             by: Some("root (netdbctl)".into()),
             repeated: None,
         };
-        let told = line(&event, false);
+        let told = format_event(&event, false);
         let rest = "a: endpoint api-1 on web: attached, 10.0.0.2/20, by root (netdbctl)";
         assert!(told.ends_with(rest), "{told}");
         let repeated = Some(Repeated { times: 3, first_us: 1_797_923_000_000_000 });
-        assert!(line(&HostEvent { repeated, ..event }, false).contains(") (3 times since 2026-"));
+        assert!(format_event(&HostEvent { repeated, ..event }, false).contains(") (3 times since 2026-"));
     }
 }

@@ -30,7 +30,7 @@ const POOL_COLUMNS: [Column; 8] = [
     Column::new("NODES", 5).right(),
 ];
 
-pub(super) const NODES: [Column; 7] = [
+pub(super) const NODE_COLUMNS: [Column; 7] = [
     Column::new("NETWORK", 8),
     Column::new("SPACE", 16),
     Column::new("NODE", 8),
@@ -50,7 +50,7 @@ pub(super) async fn run(command: Ipam, client: &Client, io: &mut Io<'_>) -> Resu
             show(io, &usage, nodes, format)
         }
         Ipam::Reclaim { nodes, failed, yes, no_wait, json } => {
-            let nodes = if failed { reclaim::failed(client).await? } else { nodes };
+            let nodes = if failed { reclaim::failed_hosts(client).await? } else { nodes };
             let options = reclaim::Options { yes, wait: !no_wait, json: json.json };
             reclaim::reclaim(client, io, nodes, options).await
         }
@@ -61,7 +61,7 @@ fn show(io: &mut Io<'_>, usage: &Usage, nodes: bool, format: Format) -> Result<(
     if nodes {
         print_table(
             io.out,
-            &NODES,
+            &NODE_COLUMNS,
             io.terminal,
             format.wide,
             node_rows(&usage.spaces, format.wide),

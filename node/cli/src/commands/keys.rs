@@ -60,7 +60,7 @@ async fn list(client: &Client, io: &mut Io<'_>, format: Format) -> Result<(), Fa
     if format.jsonl || keys.rotation == Rotation::Idle {
         return Ok(());
     }
-    writeln!(io.out, "{}", step(&keys.rotation))?;
+    writeln!(io.out, "{}", describe_rotation(&keys.rotation))?;
     if let Some(hosts) = stragglers(&keys) {
         writeln!(
             io.out,
@@ -76,7 +76,7 @@ fn stragglers(keys: &Keyring) -> Option<String> {
 }
 
 /// Whether the rotation is complete on all hosts except stragglers.
-fn has_ended(keys: &Keyring) -> bool {
+fn is_rotation_complete(keys: &Keyring) -> bool {
     match &keys.rotation {
         Rotation::Idle => true,
         Rotation::Removing(step) => {
@@ -99,8 +99,8 @@ async fn rotate(client: &Client, io: &mut Io<'_>, wait: bool, json: bool) -> Res
         )?);
     }
     let mut last_printed = String::new();
-    while !has_ended(&now) || epoch(&now) <= epoch(&before) {
-        let step = step(&now.rotation);
+    while !is_rotation_complete(&now) || primary_epoch(&now) <= primary_epoch(&before) {
+        let step = describe_rotation(&now.rotation);
         if step != last_printed {
             writeln!(io.err, "{step}")?;
             last_printed = step;
@@ -116,16 +116,16 @@ async fn rotate(client: &Client, io: &mut Io<'_>, wait: bool, json: bool) -> Res
     Ok(writeln!(
         io.out,
         "every running host{but} now encrypts with key {key} (epoch {})",
-        epoch(&now)
+        primary_epoch(&now)
     )?)
 }
 
 /// The epoch of the primary key.
-fn epoch(keys: &Keyring) -> u64 {
+fn primary_epoch(keys: &Keyring) -> u64 {
     keys.keys.iter().find(|key| key.primary).map_or(0, |key| key.epoch)
 }
 
-fn step(rotation: &Rotation) -> String {
+fn describe_rotation(rotation: &Rotation) -> String {
     let waiting = |what: &str, step: &RotationStep, done: &str| {
         let nodes: Vec<_> = step.waiting_for.iter().map(|id| text::short_id(id)).collect();
         let rest = if nodes.is_empty() {
@@ -151,20 +151,20 @@ fn step(rotation: &Rotation) -> String {
 
 pub(super) async fn token(command: Token, client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
     match command {
-        Token::Show { json } => show(io, &client.token().await?, json.json),
+        Token::Show { json } => print_token(io, &client.token().await?, json.json),
         Token::Rotate { expires, json } => {
             let expires_after_secs = expires.map(|expiry| match expiry {
                 Expiry::After(secs) => secs,
                 Expiry::Never => 0,
             });
             let request = RotateToken { expires_after_secs };
-            show(io, &client.rotate_token(&request).await?, json.json)
+            print_token(io, &client.rotate_token(&request).await?, json.json)
         }
     }
 }
 
 /// Prints only the token to standard output, so that scripts can capture it.
-fn show(io: &mut Io<'_>, token: &JoinToken, json: bool) -> Result<(), Failure> {
+fn print_token(io: &mut Io<'_>, token: &JoinToken, json: bool) -> Result<(), Failure> {
     if json {
         return print_json(io, token);
     }

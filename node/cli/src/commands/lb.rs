@@ -15,7 +15,7 @@ use crate::{
     terminal::Tone,
 };
 
-const BACKENDS: [Column; 7] = [
+const BACKEND_COLUMNS: [Column; 7] = [
     Column::new("TASK", 8),
     Column::new("ADDRESS", 12),
     Column::new("NODE", 6),
@@ -49,7 +49,7 @@ fn show(io: &mut Io<'_>, of: &VirtualAddress) -> Result<(), Failure> {
     if of.backends.is_empty() {
         return Ok(());
     }
-    Ok(print_fitted(io.out, &BACKENDS, io.terminal, of.backends.iter().map(cells))?)
+    Ok(print_fitted(io.out, &BACKEND_COLUMNS, io.terminal, of.backends.iter().map(cells))?)
 }
 
 fn cells(backend: &BackendShare) -> Vec<Cell> {

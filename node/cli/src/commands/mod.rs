@@ -90,7 +90,7 @@ pub(crate) async fn run(command: Command, client: &Client, io: &mut Io<'_>) -> R
             debug::debug(client, io, network.as_deref(), wide, json.json).await
         }
         Command::Top { interval, once, json } => {
-            let view = top::View { interval: Duration::from_secs(interval), once, json: json.json };
+            let view = top::Options { interval: Duration::from_secs(interval), once, json: json.json };
             top::top(client, io, view).await
         }
         Command::Config { command: Config::Show { said, format } } => {
@@ -100,8 +100,8 @@ pub(crate) async fn run(command: Command, client: &Client, io: &mut Io<'_>) -> R
         Command::Network { command } => network::run(command, client, io).await,
         Command::Service { command } => service::run(command, client, io).await,
         Command::Endpoint { command } => endpoint::run(command, client, io).await,
-        Command::Dns { network, command } => dns_as(command, network.as_deref(), client, io).await,
-        Command::Lb { network, command } => lb_as(command, network.as_deref(), client, io).await,
+        Command::Dns { network, command } => run_dns(command, network.as_deref(), client, io).await,
+        Command::Lb { network, command } => run_lb(command, network.as_deref(), client, io).await,
         Command::Ipam { command } => ipam::run(command, client, io).await,
         Command::Scope { command, format } => scope::run(command, format, client, io).await,
         Command::Complete { network, json } => {
@@ -120,7 +120,7 @@ pub(crate) async fn run(command: Command, client: &Client, io: &mut Io<'_>) -> R
 }
 
 /// Runs a DNS command for the container that `--as` selects.
-async fn dns_as(
+async fn run_dns(
     command: Dns,
     network: Option<&str>,
     client: &Client,
@@ -128,11 +128,11 @@ async fn dns_as(
 ) -> Result<(), Failure> {
     let Dns::Query { endpoint, name, kind, trace, json } = command;
     let query = |endpoint| dns::run(Dns::Query { endpoint, name, kind, trace, json }, client, io);
-    endpoint::lookup::run_as(client, &endpoint, network, query).await
+    endpoint::lookup::run_for_container(client, &endpoint, network, query).await
 }
 
 /// Runs a load balancer command for the container that `--as` selects, if any.
-async fn lb_as(
+async fn run_lb(
     command: Lb,
     network: Option<&str>,
     client: &Client,
@@ -142,7 +142,7 @@ async fn lb_as(
     let show = |endpoint| lb::run(Lb::Show { service, endpoint, json }, client, io);
     match (endpoint, network) {
         (Some(name), _) => {
-            endpoint::lookup::run_as(client, &name, network, |name| show(Some(name))).await
+            endpoint::lookup::run_for_container(client, &name, network, |name| show(Some(name))).await
         }
         (None, None) => show(None).await,
         (None, Some(_)) => {
@@ -160,7 +160,7 @@ async fn table(command: Table, client: &Client, io: &mut Io<'_>) -> Result<(), F
             rows::dump(client, io, select, format, raw).await
         }
         Table::Watch { select, jsonl, raw, changes, count } => {
-            let view = watch::View { jsonl, raw, changes, count };
+            let view = watch::Options { jsonl, raw, changes, count };
             watch::watch(client, io, select, view).await
         }
         Table::Get { place, lifetime, format, value } => {
@@ -198,7 +198,7 @@ fn print_json(io: &mut Io<'_>, document: &impl Serialize) -> Result<(), Failure>
 }
 
 /// Prints one line of JSON Lines output.
-fn print_line(out: &mut dyn Write, object: &impl Serialize) -> Result<(), Failure> {
+fn print_json_line(out: &mut dyn Write, object: &impl Serialize) -> Result<(), Failure> {
     Ok(writeln!(out, "{}", text::json(&serde_json::to_string(object)?))?)
 }
 
@@ -214,7 +214,7 @@ fn print_list<T: Serialize>(
         return print_json(io, &items);
     }
     if format.jsonl {
-        return items.iter().try_for_each(|item| print_line(io.out, item));
+        return items.iter().try_for_each(|item| print_json_line(io.out, item));
     }
     print_items(io, columns, format.wide, items, cells)
 }
@@ -306,7 +306,7 @@ fn confirm(io: &mut Io<'_>, question: &str) -> Result<(), Failure> {
 }
 
 /// A cell that shows whether a network's replica is in sync.
-fn sync_state(synced: bool, aside: usize) -> Cell {
+fn sync_state_cell(synced: bool, aside: usize) -> Cell {
     if aside > 0 {
         Cell::new("rows set aside").on_terminal("rows deferred").tone(Tone::Bad)
     } else if synced {

@@ -11,7 +11,7 @@ use netnode_api::{
 
 use super::{
     endpoint, heading,
-    ipam::{NODES, node_rows, print_warnings},
+    ipam::{NODE_COLUMNS, node_rows, print_warnings},
     print_fields, print_json, print_list, remove_each,
 };
 use crate::{
@@ -32,7 +32,7 @@ const COLUMNS: [Column; 6] = [
     Column::new("STATE", 5),
 ];
 
-const ENDPOINTS: [Column; 4] = [
+const ENDPOINT_COLUMNS: [Column; 4] = [
     Column::new("NAME", 8),
     Column::new("ADDRESSES", 14),
     Column::new("INTERFACE", 5),
@@ -163,7 +163,7 @@ fn inspect(io: &mut Io<'_>, detail: &NetworkDetail) -> Result<(), Failure> {
     print_fields(io, 12, &facts)?;
     if !detail.endpoints.is_empty() {
         heading(io, "endpoints on this host")?;
-        print_fitted(io.out, &ENDPOINTS, io.terminal, detail.endpoints.iter().map(endpoint_cells))?;
+        print_fitted(io.out, &ENDPOINT_COLUMNS, io.terminal, detail.endpoints.iter().map(endpoint_cells))?;
     }
     // Every node owns some free addresses, so hide nodes that use none. `ipam usage --nodes` lists them all.
     let mut usage = detail.usage.clone();
@@ -172,7 +172,7 @@ fn inspect(io: &mut Io<'_>, detail: &NetworkDetail) -> Result<(), Failure> {
     }
     if usage.iter().any(|space| !space.nodes.is_empty()) {
         heading(io, "addresses in use per host")?;
-        print_fitted(io.out, &NODES, io.terminal, node_rows(&usage, false))?;
+        print_fitted(io.out, &NODE_COLUMNS, io.terminal, node_rows(&usage, false))?;
     }
     print_warnings(io, &detail.usage, &detail.silent)
 }

@@ -7,7 +7,7 @@ use netnode_api::{
     rows::{Row, RowQuery, RowState},
 };
 
-use super::{print_line, print_list, sheet};
+use super::{print_json_line, print_list, sheet};
 use crate::{
     Io,
     args::{
@@ -86,7 +86,7 @@ pub(super) async fn dump_csv(
     select: Select,
 ) -> Result<(), Failure> {
     let mut rows = client.rows(&select.into()).await?;
-    sheet::head(io.out)?;
+    sheet::write_header(io.out)?;
     while let Some(row) = rows.next().await? {
         sheet::row(io.out, &row)?;
     }
@@ -156,7 +156,7 @@ async fn print_rows(
             write!(io.out, "{}", if count == 0 { "\n" } else { ",\n" })?;
             write!(io.out, "{}", text::json(&serde_json::to_string(&row)?))?;
         } else if format.jsonl {
-            print_line(io.out, &row)?;
+            print_json_line(io.out, &row)?;
         } else {
             layout.row(io.out, view.cells(&row))?;
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use netnode_api::{client::Client, node::Scopes as Lists};
 use serde_json::json;
 
-use super::{node::print_members, print_json, print_line, sync_state};
+use super::{node::print_members, print_json, print_json_line, sync_state_cell};
 use crate::{
     Io,
     args::{Format, Scope},
@@ -60,14 +60,14 @@ async fn ls(client: &Client, io: &mut Io<'_>, format: Format) -> Result<(), Fail
     }
     let Lists { attached, elsewhere } = &networks;
     if format.jsonl {
-        attached.iter().try_for_each(|network| print_line(io.out, network))?;
-        return elsewhere.iter().try_for_each(|network| print_line(io.out, network));
+        attached.iter().try_for_each(|network| print_json_line(io.out, network))?;
+        return elsewhere.iter().try_for_each(|network| print_json_line(io.out, network));
     }
     let mut layout = Layout::new(&COLUMNS, io.terminal, format.wide);
     for network in attached {
         let cells = vec![
             Cell::new(&*network.name),
-            sync_state(network.synced, network.aside),
+            sync_state_cell(network.synced, network.aside),
             Cell::new(network.entries.to_string()),
             Cell::new(text::size(network.bytes)),
             Cell::new(network.tombstones.to_string()),

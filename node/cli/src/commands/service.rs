@@ -34,7 +34,7 @@ const COLUMNS: [Column; 7] = [
 ];
 
 /// There is no HEALTH column, because the API also reports `healthy` for a backend without a health check.
-const BACKEND_SUMMARY: [Column; 6] = [
+const BACKEND_SUMMARY_COLUMNS: [Column; 6] = [
     Column::new("BACKEND", 8),
     Column::new("HOST", 6).essential(),
     Column::new("ADDRESSES", 14),
@@ -44,7 +44,7 @@ const BACKEND_SUMMARY: [Column; 6] = [
 ];
 
 /// The columns of `service inspect` in piped output.
-const BACKENDS: [Column; 7] = [
+const BACKEND_COLUMNS: [Column; 7] = [
     Column::new("TASK", 8),
     Column::new("ADDRESSES", 14),
     Column::new("NODE", 6),
@@ -70,7 +70,7 @@ pub(super) async fn run(command: Service, client: &Client, io: &mut Io<'_>) -> R
                 let hint = "run `netdbctl hosts` to see which hosts are down";
                 ClientError::Refused(Problem::new(Code::Unreachable, message).with_hint(hint))
             })?;
-            print_list(io, format, &BACKEND_SUMMARY, &backends, backend_summary)
+            print_list(io, format, &BACKEND_SUMMARY_COLUMNS, &backends, backend_summary)
         }
         Service::Inspect { service, wide, json } => {
             let detail = client.service(&service).await?;
@@ -141,13 +141,13 @@ fn cells(service: &ApiService) -> Vec<Cell> {
         Cell::new(&*service.mode),
         Cell::new(service.vips.join(" ")),
         Cell::new(ports.join(" ")),
-        Cell::new(ready(service)),
+        Cell::new(ready_count(service)),
         Cell::new(state).tone(tone),
     ]
 }
 
 /// The backend count as `READY/TOTAL`, or a dash if no host on the network responded.
-fn ready(service: &ApiService) -> String {
+fn ready_count(service: &ApiService) -> String {
     service
         .backends
         .map_or_else(|| "-".to_owned(), |count| format!("{}/{}", count.ready, count.all))
@@ -177,7 +177,7 @@ fn inspect(io: &mut Io<'_>, detail: &ServiceDetail, wide: bool) -> Result<(), Fa
         ("mode", service.mode.clone()),
         ("created", text::timestamp(service.created_us)),
         ("state", state(&service.state).0),
-        ("ready", ready(service)),
+        ("ready", ready_count(service)),
     ];
     facts.extend(service.vips.iter().map(|vip| ("vip", vip.clone())));
     facts.extend(service.ports.iter().map(|published| ("port", port(published))));
@@ -221,9 +221,9 @@ fn inspect(io: &mut Io<'_>, detail: &ServiceDetail, wide: bool) -> Result<(), Fa
         Some(backends) => {
             heading(io, "backends")?;
             if io.terminal.width.is_some() {
-                print_items(io, &BACKEND_SUMMARY, wide, backends, backend_summary)
+                print_items(io, &BACKEND_SUMMARY_COLUMNS, wide, backends, backend_summary)
             } else {
-                print_items(io, &BACKENDS, wide, backends, backend)
+                print_items(io, &BACKEND_COLUMNS, wide, backends, backend)
             }
         }
         None => heading(io, "backends: unknown, because no host on the network responded"),

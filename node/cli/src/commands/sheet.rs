@@ -23,7 +23,7 @@ const SEPARATORS: [u8; 3] = *b",;\t";
 const FORMULA_PREFIXES: [char; 11] = ['=', '+', '-', '@', '\t', '\r', '\n', '＝', '＋', '－', '＠'];
 
 /// Prints the heading.
-pub(super) fn head(out: &mut dyn Write) -> Result<(), Failure> {
+pub(super) fn write_header(out: &mut dyn Write) -> Result<(), Failure> {
     write(out, &COLUMNS.map(ToOwned::to_owned))
 }
 
@@ -78,7 +78,7 @@ pub(super) struct Columns {
 
 impl Columns {
     /// Detects the separator and columns from the header row.
-    pub(super) fn of(heading: &[u8]) -> Result<Self, String> {
+    pub(super) fn from_header(heading: &[u8]) -> Result<Self, String> {
         let found = SEPARATORS.into_iter().find_map(|separator| {
             let names = cells(heading, separator).ok()?;
             let index = |wanted: &str| {
@@ -178,11 +178,11 @@ mod tests {
                 state: RowState::Alive,
             };
             let (mut heading, mut record) = (Vec::new(), Vec::new());
-            head(&mut heading).unwrap();
+            write_header(&mut heading).unwrap();
             row(&mut record, &one).unwrap();
             let shown = cells(&record, b',').unwrap();
             assert!(shown.iter().all(|cell| !cell.starts_with(FORMULA_PREFIXES)), "{shown:?}");
-            let read = Columns::of(&heading).unwrap().row(&record).unwrap();
+            let read = Columns::from_header(&heading).unwrap().row(&record).unwrap();
             assert_eq!((read.key, read.value), (one.key, one.value));
             assert_eq!(read.table.as_deref(), Some("t"));
         }

@@ -6,7 +6,7 @@ use netnode_api::{
 };
 
 use super::{
-    print_line,
+    print_json_line,
     rows::{owner, value},
 };
 use crate::{
@@ -19,7 +19,7 @@ use crate::{
 
 /// Format and duration of a watch.
 #[derive(Clone, Copy)]
-pub(super) struct View {
+pub(super) struct Options {
     pub(super) jsonl: bool,
     pub(super) raw: bool,
     /// Whether to skip the initial snapshot of existing rows.
@@ -31,7 +31,7 @@ pub(super) async fn watch(
     client: &Client,
     io: &mut Io<'_>,
     select: Select,
-    view: View,
+    view: Options,
 ) -> Result<(), Failure> {
     let mut events = client.watch(&select.into()).await?;
     let mut left = view.count;
@@ -43,9 +43,9 @@ pub(super) async fn watch(
             continue;
         }
         if view.jsonl {
-            print_line(io.out, &event)?;
+            print_json_line(io.out, &event)?;
         } else {
-            writeln!(io.out, "{}", line(&event, view.raw, io.terminal))?;
+            writeln!(io.out, "{}", format_event(&event, view.raw, io.terminal))?;
         }
         // Flush, so that a pipe receives each event immediately.
         io.out.flush()?;
@@ -54,7 +54,7 @@ pub(super) async fn watch(
     Ok(())
 }
 
-fn line(event: &WatchEvent, raw: bool, terminal: Terminal) -> String {
+fn format_event(event: &WatchEvent, raw: bool, terminal: Terminal) -> String {
     let color = terminal.color;
     let of = |row: &Row| {
         let (table, key) = (text::escaped(&row.table), text::payload(&row.key));

@@ -23,7 +23,7 @@ use crate::{
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-const HOSTS: [Column; 6] = [
+const HOST_COLUMNS: [Column; 6] = [
     Column::new("NAME", 8),
     Column::new("STAGE", 5),
     Column::new("WAY", 6),
@@ -46,7 +46,7 @@ pub(super) async fn run(command: Command, client: &Client, io: &mut Io<'_>) -> R
         return Ok(());
     }
     state.hosts.sort_by(|one, other| one.node.name.cmp(&other.node.name));
-    Ok(print_fitted(io.out, &HOSTS, io.terminal, state.hosts.iter().map(cells))?)
+    Ok(print_fitted(io.out, &HOST_COLUMNS, io.terminal, state.hosts.iter().map(cells))?)
 }
 
 async fn switch(

@@ -114,14 +114,14 @@ impl Column {
 }
 
 /// A column while its width is being chosen.
-struct Slot<'c> {
+struct MeasuredColumn<'c> {
     index: usize,
     column: &'c Column,
     priority: Priority,
     width: usize,
 }
 
-impl<'c> Slot<'c> {
+impl<'c> MeasuredColumn<'c> {
     fn measure(index: usize, column: &'c Column, rows: &[Vec<Cell>]) -> Self {
         let texts = || rows.iter().filter_map(|row| row.get(index)).map(Cell::displayed);
         let is_empty = !rows.is_empty() && texts().all(|text| matches!(text, "" | "-"));
@@ -146,7 +146,7 @@ pub(super) fn widths(columns: &[Column], rows: &[Vec<Cell>], limit: usize) -> Ve
     let mut slots: Vec<_> = columns
         .iter()
         .enumerate()
-        .map(|(index, column)| Slot::measure(index, column, rows))
+        .map(|(index, column)| MeasuredColumn::measure(index, column, rows))
         .collect();
     slots.sort_by_key(|slot| (Reverse(slot.priority), slot.index));
     while let [_, .., least_important] = slots.as_slice() {
@@ -170,13 +170,13 @@ pub(super) fn widths(columns: &[Column], rows: &[Vec<Cell>], limit: usize) -> Ve
     (0..columns.len()).map(width_of).collect()
 }
 
-fn table_width(slots: &[Slot<'_>], text_limit: usize) -> usize {
+fn table_width(slots: &[MeasuredColumn<'_>], text_limit: usize) -> usize {
     let widths = slots.iter().map(|slot| slot.width_with_text_limit(text_limit) + GAP);
     widths.sum::<usize>().saturating_sub(GAP)
 }
 
 /// Narrows the widest columns until the table fits or every column is at its `floor`.
-fn shrink(slots: &mut [Slot<'_>], limit: usize, floor: impl Fn(&Slot<'_>) -> usize) {
+fn shrink(slots: &mut [MeasuredColumn<'_>], limit: usize, floor: impl Fn(&MeasuredColumn<'_>) -> usize) {
     for _ in limit..table_width(slots, usize::MAX) {
         let shrinkable = slots.iter_mut().filter(|slot| slot.width > floor(slot));
         let Some(widest) = shrinkable.max_by_key(|slot| slot.width) else { return };

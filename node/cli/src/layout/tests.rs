@@ -33,14 +33,14 @@ fn colour_does_not_count_as_width() {
 #[test]
 fn rows_beyond_the_look_ahead_keep_the_widths_chosen() {
     let terminal = Terminal { width: Some(12), ..Terminal::default() };
-    let mut rows = vec![["key", "1"]; LOOK_AHEAD];
+    let mut rows = vec![["key", "1"]; LOOK_AHEAD_ROWS];
     rows.push(["a-much-longer-key", "2"]);
     let text = printed(terminal, false, &rows);
     assert!(text.contains("--wide"));
-    assert_eq!(text.lines().nth(LOOK_AHEAD + 1), Some("a-…  2"));
+    assert_eq!(text.lines().nth(LOOK_AHEAD_ROWS + 1), Some("a-…  2"));
 }
 
-const ENDPOINTS: [Column; 6] = [
+const ENDPOINT_COLUMNS: [Column; 6] = [
     Column::new("NAME", 8),
     Column::new("PORTS", 8),
     Column::new("NETNS", 8),
@@ -57,7 +57,7 @@ fn endpoint(state: &str) -> [Vec<Cell>; 1] {
 
 fn endpoints(width: Option<usize>, wide: bool, state: &str) -> String {
     let (mut out, terminal) = (Vec::new(), Terminal { width, ..Terminal::default() });
-    print_table(&mut out, &ENDPOINTS, terminal, wide, endpoint(state)).unwrap();
+    print_table(&mut out, &ENDPOINT_COLUMNS, terminal, wide, endpoint(state)).unwrap();
     String::from_utf8(out).unwrap()
 }
 
@@ -93,6 +93,6 @@ fn wide_output_has_every_column_and_a_pipe_has_the_released_headings() {
 #[test]
 fn a_command_without_wide_recommends_json() {
     let (mut out, terminal) = (Vec::new(), Terminal { width: Some(70), ..Terminal::default() });
-    print_fitted(&mut out, &ENDPOINTS, terminal, endpoint("ready")).unwrap();
+    print_fitted(&mut out, &ENDPOINT_COLUMNS, terminal, endpoint("ready")).unwrap();
     assert!(out.ends_with(b"Use --json to show everything.\n"));
 }

@@ -64,7 +64,7 @@ fn attachment() -> Attachment {
         ..AttachEndpoint::default()
     };
     let names = ["web", "web-c1", "c1"].map(str::to_owned).to_vec();
-    Attachment { request, names, left_out: Vec::new(), network: "shop".into(), create: None }
+    Attachment { request, names, warnings: Vec::new(), network: "shop".into(), create: None }
 }
 
 fn json(value: impl serde::Serialize) -> Value {

@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// The maximum length of an interface name (`IFNAMSIZ` without the terminating NUL).
-const MAX_INTERFACE: usize = 15;
+const MAX_INTERFACE_LEN: usize = 15;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Command {
@@ -57,7 +57,7 @@ impl Command {
     }
 
     /// The oldest supported CNI version that defines this command.
-    fn since(self) -> &'static str {
+    fn min_version(self) -> &'static str {
         match self {
             Self::Add | Self::Del | Self::Version => "0.3.1",
             Self::Check => "0.4.0",
@@ -90,7 +90,7 @@ impl Call {
         if self.command == Command::Version {
             return Ok(());
         }
-        let (asked, since) = (&self.config.cni_version, self.command.since());
+        let (asked, since) = (&self.config.cni_version, self.command.min_version());
         if self.config.known_version().is_none_or(|version| version < since) {
             let message = format!(
                 "unsupported cniVersion {asked:?} in the network configuration: {:?} requires a version from \
@@ -100,7 +100,7 @@ impl Call {
             );
             return Err(Failure::new(Kind::Version, message));
         }
-        if !is_id(&self.config.name) {
+        if !is_valid_id(&self.config.name) {
             let message =
                 format!("invalid name {:?} in the network configuration", self.config.name);
             return Err(Failure::new(Kind::Config, message));
@@ -108,8 +108,8 @@ impl Call {
         let of_container = !matches!(self.command, Command::Gc | Command::Status);
         let in_sandbox = matches!(self.command, Command::Add | Command::Check);
         let wrong = [
-            ("CNI_CONTAINERID", &self.container, of_container && !is_id(&self.container)),
-            ("CNI_IFNAME", &self.interface, of_container && !is_interface(&self.interface)),
+            ("CNI_CONTAINERID", &self.container, of_container && !is_valid_id(&self.container)),
+            ("CNI_IFNAME", &self.interface, of_container && !is_valid_interface(&self.interface)),
             ("CNI_NETNS", &self.netns, in_sandbox && self.netns.is_empty()),
         ];
         match wrong.into_iter().find(|(_, _, is_wrong)| *is_wrong) {
@@ -148,9 +148,9 @@ impl Call {
             arg("K8S_POD_NAMESPACE").map(|namespace| format!("{display_name}.{namespace}"));
         let in_namespace = in_namespace.filter(|_| !display_name.is_empty());
         // A name that is too long for an endpoint can still be an alias.
-        let wanted = runtime.aliases.on(&self.config.name).iter().cloned();
+        let wanted = runtime.aliases.for_network(&self.config.name).iter().cloned();
         let wanted = [display_name.to_owned()].into_iter().chain(wanted).chain(in_namespace);
-        let (aliases, mut left_out) = aliases(names.first(), wanted);
+        let (aliases, mut warnings) = aliases(names.first(), wanted);
         let ips = runtime.ips.iter().chain(&self.config.args.cni.ips).map(String::as_str);
         let ips = ips.chain(arg("IP").into_iter().flat_map(|ips| ips.split(',')));
         let ports = runtime.port_mappings.iter().filter(|port| port.host_port != 0);
@@ -172,23 +172,23 @@ impl Call {
             key: Some(self.key()),
             // This alias format identifies Podman, which keeps the host ports bound while the container runs.
             ports_held: matches!(runtime.aliases, Aliases::ByNetwork(_)),
-            bandwidth: self.config.bandwidth(&mut left_out),
+            bandwidth: self.config.bandwidth(&mut warnings),
             ..AttachEndpoint::default()
         };
-        let (network, create) = (self.config.network().to_owned(), self.config.creation());
-        Ok(Attachment { request, names, left_out, network, create })
+        let (network, create) = (self.config.network().to_owned(), self.config.create_request());
+        Ok(Attachment { request, names, warnings, network, create })
     }
 }
 
 /// Whether the CNI specification allows `text` as a container ID or network name.
-fn is_id(text: &str) -> bool {
+fn is_valid_id(text: &str) -> bool {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-');
     text.starts_with(|c: char| c.is_ascii_alphanumeric()) && text.chars().all(allowed)
 }
 
-fn is_interface(text: &str) -> bool {
+fn is_valid_interface(text: &str) -> bool {
     let refused = |c: char| matches!(c, '/' | ':') || c.is_whitespace();
-    (1..=MAX_INTERFACE).contains(&text.len())
+    (1..=MAX_INTERFACE_LEN).contains(&text.len())
         && !text.contains(refused)
         && text != "."
         && text != ".."

@@ -17,7 +17,7 @@ use serde_json::{Map, Value, json};
 
 use super::{
     VERSIONS,
-    fields::{self, Review},
+    fields::{self, FieldReport},
 };
 use crate::{
     failure::{Failure, Kind},
@@ -25,8 +25,8 @@ use crate::{
 };
 
 /// The endpoint key prefixes for containers and for the host itself.
-const RUNTIME: &str = "cni";
-const HOST: &str = "cni-host";
+const KEY_PREFIX: &str = "cni";
+const HOST_KEY_PREFIX: &str = "cni-host";
 /// The field that lists the attachments that GC must keep.
 const VALID_ATTACHMENTS: &str = "cni.dev/valid-attachments";
 /// The field's name in the original text of CNI 1.1.0.
@@ -67,7 +67,7 @@ pub(super) struct Config {
     #[serde(rename = "cni.dev/valid-attachments")]
     valid_attachments: Option<Vec<ValidAttachment>>,
     #[serde(skip)]
-    pub(super) review: Review,
+    pub(super) review: FieldReport,
     /// The parse error of a dropped field. It fails ADD, but must not prevent the runtime from removing
     /// containers.
     #[serde(skip)]
@@ -175,14 +175,14 @@ impl Config {
         }
         drop_nulls(&mut json);
         if let Some(runtime) = json.get_mut("runtimeConfig") {
-            lower_keys(runtime);
+            lowercase_keys(runtime);
         }
-        let (mut review, mut invalid) = (Review::default(), None);
+        let (mut review, mut invalid) = (FieldReport::default(), None);
         if let Some(fields) = json.as_object_mut() {
-            review = fields::normalize(fields, |name, value| Self::fault(name, value).is_none());
+            review = fields::normalize(fields, |name, value| Self::field_error(name, value).is_none());
             fields.retain(|name, value| {
                 let fault =
-                    Self::fault(name, value).filter(|_| !REQUIRED_FIELDS.contains(&name.as_str()));
+                    Self::field_error(name, value).filter(|_| !REQUIRED_FIELDS.contains(&name.as_str()));
                 let stays = fault.is_none();
                 invalid = invalid.take().or(fault);
                 stays
@@ -192,7 +192,7 @@ impl Config {
     }
 
     /// The reason why the value of one field is invalid.
-    fn fault(name: &str, value: &Value) -> Option<String> {
+    fn field_error(name: &str, value: &Value) -> Option<String> {
         let error = Self::deserialize(&json!({ name: value })).err()?;
         Some(format!("failed to parse the field {name:?} of the network configuration: {error}"))
     }
@@ -214,7 +214,7 @@ impl Config {
     }
 
     /// The request that creates the network, if `create` is set.
-    pub(super) fn creation(&self) -> Option<CreateNetwork> {
+    pub(super) fn create_request(&self) -> Option<CreateNetwork> {
         self.create.then(|| CreateNetwork {
             name: self.network().to_owned(),
             driver: self.driver.clone().unwrap_or_default(),
@@ -229,15 +229,15 @@ impl Config {
         })
     }
 
-    /// The container's bandwidth limits. Adds a warning to `left_out` for each limit that cannot be enforced.
-    pub(super) fn bandwidth(&self, left_out: &mut Vec<String>) -> Bandwidth {
+    /// The container's bandwidth limits. Adds a warning to `warnings` for each limit that cannot be enforced.
+    pub(super) fn bandwidth(&self, warnings: &mut Vec<String>) -> Bandwidth {
         let mut limit =
             |own: u64, of_network: u64| {
                 let bps = [own, of_network].into_iter().find(|bps| *bps > 0)?;
                 // Kubernetes allows up to a petabit. Rates below the supported range are mistakes, which the
                 // daemon rejects.
                 let is_too_high = bps > *Bandwidth::RATES_BPS.end();
-                left_out.extend(is_too_high.then(|| {
+                warnings.extend(is_too_high.then(|| {
                     format!("a bandwidth limit of {bps} bit/s is too high to be enforced")
                 }));
                 (!is_too_high).then_some(bps)
@@ -251,18 +251,18 @@ impl Config {
 
     /// netnode's key for the endpoint of an interface.
     pub(super) fn key(&self, container: &str, interface: &str) -> String {
-        names::key(RUNTIME, &self.name, container, interface)
+        names::key(KEY_PREFIX, &self.name, container, interface)
     }
 
     /// The key of the host's own endpoint, if enabled. Only overlays need one, because the host can already
     /// reach other networks.
     pub(super) fn host_key(&self, network: &Network) -> Option<String> {
-        (self.host && network.driver == "overlay").then(|| names::key_prefix(HOST, &self.name))
+        (self.host && network.driver == "overlay").then(|| names::key_prefix(HOST_KEY_PREFIX, &self.name))
     }
 
     /// The key prefix of all endpoints that were attached with this configuration.
     pub(super) fn key_prefix(&self) -> String {
-        names::key_prefix(RUNTIME, &self.name)
+        names::key_prefix(KEY_PREFIX, &self.name)
     }
 
     /// The keys of the endpoints that GC must keep.
@@ -289,7 +289,7 @@ impl Config {
 
 impl Aliases {
     /// The aliases that apply to `network`.
-    pub(super) fn on(&self, network: &str) -> &[String] {
+    pub(super) fn for_network(&self, network: &str) -> &[String] {
         match self {
             Self::Here(aliases) => aliases,
             Self::ByNetwork(all) => all.get(&network.to_lowercase()).map_or(&[], Vec::as_slice),
@@ -315,16 +315,16 @@ fn drop_nulls(json: &mut Value) {
     }
 }
 
-fn lower_keys(json: &mut Value) {
+fn lowercase_keys(json: &mut Value) {
     match json {
         Value::Object(fields) => {
             let lower = |(key, mut value): (String, Value)| {
-                lower_keys(&mut value);
+                lowercase_keys(&mut value);
                 (key.to_lowercase(), value)
             };
             *fields = std::mem::take(fields).into_iter().map(lower).collect();
         }
-        Value::Array(values) => values.iter_mut().for_each(lower_keys),
+        Value::Array(values) => values.iter_mut().for_each(lowercase_keys),
         _ => {}
     }
 }

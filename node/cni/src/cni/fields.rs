@@ -29,7 +29,7 @@ const IPAM_SUBNETS: [&str; 3] = ["subnet", "subnets", "ranges"];
 
 /// The ignored and respelled fields of a configuration.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Review {
+pub(crate) struct FieldReport {
     /// A sentence for each field that has no effect.
     pub(crate) ignored: Vec<String>,
     /// Whether a field's letter case was corrected. Earlier releases ignored such fields, so an existing
@@ -41,16 +41,16 @@ pub(crate) struct Review {
 pub(super) fn normalize(
     fields: &mut Map<String, Value>,
     is_valid: impl Fn(&str, &Value) -> bool,
-) -> Review {
-    let mut review = Review::default();
+) -> FieldReport {
+    let mut review = FieldReport::default();
     for (key, mut value) in fields.clone() {
         if key.eq_ignore_ascii_case("options") {
-            review.options(&mut value);
+            review.normalize_options(&mut value);
         } else if key.eq_ignore_ascii_case("ipam") {
-            review.ipam(&value);
+            review.check_ipam(&value);
         }
         let Some(name) = find_similar(&SETTINGS, &key) else {
-            review.foreign(&key);
+            review.check_unknown_field(&key);
             continue;
         };
         if key == name {
@@ -69,8 +69,8 @@ pub(super) fn normalize(
     review
 }
 
-impl Review {
-    fn options(&mut self, options: &mut Value) {
+impl FieldReport {
+    fn normalize_options(&mut self, options: &mut Value) {
         let Some(options) = options.as_object_mut() else { return };
         for (key, value) in std::mem::take(options) {
             if let Some(name) = find_similar(&SETTINGS, &key) {
@@ -85,7 +85,7 @@ impl Review {
         }
     }
 
-    fn ipam(&mut self, ipam: &Value) {
+    fn check_ipam(&mut self, ipam: &Value) {
         let keys = ipam.as_object().into_iter().flat_map(Map::keys);
         for key in keys.filter(|key| find_similar(&IPAM_SUBNETS, key).is_some()) {
             self.ignore(
@@ -95,7 +95,7 @@ impl Review {
         }
     }
 
-    fn foreign(&mut self, key: &str) {
+    fn check_unknown_field(&mut self, key: &str) {
         if let Some(name) = find_similar(&OPTIONS, key) {
             self.ignore(key, &format!("move it into \"options\": {{{name:?}: …}}"));
         } else if find_similar(&["encrypt", "encryption"], key).is_some() {

@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     Response,
-    attach::{Attachment, detach, fault, find_network, is_same_namespace, no_network},
+    attach::{Attachment, detach, fault, find_network, is_same_namespace, network_not_found},
     block_on,
     failure::{Failure, Kind},
     names::candidates,
@@ -37,7 +37,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 const CHECK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Handles a CNI invocation, given its environment variables and standard input.
-pub(crate) fn answer(
+pub(crate) fn handle(
     variable: &impl Fn(&str) -> Option<String>,
     input: Result<Vec<u8>, Failure>,
 ) -> Response {
@@ -54,12 +54,12 @@ async fn run(call: Call) -> Result<Option<Value>, Failure> {
         Command::Version => return Ok(Some(result::versions(&call.config.cni_version))),
         Command::Add => {
             let mut attachment = call.attachment()?;
-            review(&call.config, &mut attachment, &client).await?;
+            report_ignored_fields(&call.config, &mut attachment, &client).await?;
             let attached = attachment.attach(&client).await?;
             if let Some(key) = call.config.host_key(&attached.network) {
                 attach_host(&client, &attached.network, key).await?;
             }
-            return Ok(Some(result::added(call, &attached)));
+            return Ok(Some(result::add_result(call, &attached)));
         }
         Command::Del => detach(&client, &call.key()).await?,
         Command::Check => check(&call, &client).await?,
@@ -71,7 +71,7 @@ async fn run(call: Call) -> Result<Option<Value>, Failure> {
 
 /// Refuses to create a network from a configuration with ignored fields. If the network exists, containers keep starting, and
 /// `netdbctl doctor` gets the warnings.
-async fn review(config: &Config, wanted: &mut Attachment, client: &Client) -> Result<(), Failure> {
+async fn report_ignored_fields(config: &Config, wanted: &mut Attachment, client: &Client) -> Result<(), Failure> {
     let mut messages = config.review.ignored.clone();
     if wanted.create.is_some() && (config.review.is_respelled || !messages.is_empty()) {
         match find_network(&client.networks().await?, &wanted.network) {
@@ -104,8 +104,8 @@ async fn attach_host(client: &Client, network: &Network, key: String) -> Result<
     let names = candidates(&node.name, &node.node, "host");
     let request =
         AttachEndpoint { netns: "host".to_owned(), key: Some(key), ..AttachEndpoint::default() };
-    let (network, left_out) = (network.id.clone(), Vec::new());
-    let host = Attachment { request, names, left_out, network, create: None };
+    let (network, warnings) = (network.id.clone(), Vec::new());
+    let host = Attachment { request, names, warnings, network, create: None };
     host.attach(client).await.map(drop)
 }
 
@@ -130,7 +130,7 @@ async fn check(call: &Call, client: &Client) -> Result<(), Failure> {
             );
             return Err(Failure::new(Kind::Refused, message));
         }
-        match verdict(&endpoint, &call.config.previous_addresses()?) {
+        match check_endpoint(&endpoint, &call.config.previous_addresses()?) {
             Some(failure) if failure.kind != Kind::TryAgain || Instant::now() >= end => {
                 return Err(failure);
             }
@@ -142,7 +142,7 @@ async fn check(call: &Call, client: &Client) -> Result<(), Failure> {
 
 /// Checks an endpoint's state, and compares its addresses with the result of ADD. Transient failures have
 /// [`Kind::TryAgain`].
-fn verdict(endpoint: &Endpoint, before: &[String]) -> Option<Failure> {
+fn check_endpoint(endpoint: &Endpoint, before: &[String]) -> Option<Failure> {
     let name = &endpoint.name;
     if let Some(address) = endpoint.addresses.iter().find(|address| !before.contains(address)) {
         let message =
@@ -177,7 +177,7 @@ async fn status(config: &Config, client: &Client) -> Result<(), Failure> {
     if config.create || find_network(&all, config.network()).is_some() {
         return Ok(());
     }
-    Err(Failure { kind: Kind::Unavailable, ..no_network(config.network()) })
+    Err(Failure { kind: Kind::Unavailable, ..network_not_found(config.network()) })
 }
 
 #[cfg(test)]

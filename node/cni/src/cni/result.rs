@@ -24,7 +24,7 @@ pub(super) fn error(version: &str, failure: &Failure) -> Value {
 }
 
 /// Builds the result of ADD by appending the new interface to the result of earlier plugins.
-pub(super) fn added(call: Call, attached: &Attached) -> Value {
+pub(super) fn add_result(call: Call, attached: &Attached) -> Value {
     let Call { netns, config, .. } = call;
     let version = config.cni_version.as_str();
     let Attached { endpoint, network, resolver } = attached;

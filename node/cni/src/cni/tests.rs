@@ -62,7 +62,7 @@ fn config(fields: &str) -> Config {
 #[test]
 fn fields_are_read_as_go_plugins_read_them() {
     let config = config(r#""Internal": true, "OPTIONS": {"MTU": 1400, "encrypted": true}"#);
-    let wanted = config.creation().unwrap();
+    let wanted = config.create_request().unwrap();
     assert!(wanted.internal && config.review.is_respelled && config.review.ignored.is_empty());
     assert_eq!(json!(wanted.options), json!({ "mtu": "1400", "encrypted": "true" }));
 }
@@ -125,10 +125,10 @@ fn a_long_name_is_shortened_and_stays_as_an_alias() {
     };
     let long = format!("{0}.{0}", "a".repeat(40));
     let pod = named(&long);
-    assert!(pod.names[0].len() == 63 && pod.left_out.is_empty());
+    assert!(pod.names[0].len() == 63 && pod.warnings.is_empty());
     assert_eq!(pod.request.aliases, [long.clone(), format!("{long}.ns1")]);
     let pod = named(&"a".repeat(64));
-    assert_eq!((pod.request.aliases.len(), pod.left_out.len()), (0, 2));
+    assert_eq!((pod.request.aliases.len(), pod.warnings.len()), (0, 2));
 }
 
 #[test]
@@ -141,7 +141,7 @@ fn limits_of_a_pod_beat_those_of_its_network() {
         let pod = read(&call).unwrap().attachment().unwrap();
         let limits = pod.request.bandwidth;
         assert_eq!((limits.ingress_bps, limits.egress_bps), (Some(5_000), expected));
-        assert_eq!(pod.left_out.len(), usize::from(expected.is_none()));
+        assert_eq!(pod.warnings.len(), usize::from(expected.is_none()));
     }
 }
 
@@ -206,12 +206,12 @@ fn mistakes_have_the_codes_of_the_specification() {
 #[test]
 fn errors_are_answers_in_the_version_of_the_request() {
     let none = |_: &str| None;
-    let error = answer(&none, Ok(br#"{"cniVersion":"0.4.0","name":"a"}"#.to_vec())).unwrap_err();
+    let error = handle(&none, Ok(br#"{"cniVersion":"0.4.0","name":"a"}"#.to_vec())).unwrap_err();
     assert_eq!((&error["cniVersion"], &error["code"]), (&json!("0.4.0"), &json!(4)));
-    let error = answer(&none, Ok(b"{".to_vec())).unwrap_err();
+    let error = handle(&none, Ok(b"{".to_vec())).unwrap_err();
     assert_eq!((&error["cniVersion"], &error["code"]), (&json!("1.1.0"), &json!(6)));
     let version = |name: &str| (name == "CNI_COMMAND").then(|| "VERSION".to_owned());
-    let told = answer(&version, Ok(br#"{"cniVersion":"1.0.0"}"#.to_vec())).unwrap().unwrap();
+    let told = handle(&version, Ok(br#"{"cniVersion":"1.0.0"}"#.to_vec())).unwrap().unwrap();
     assert_eq!(told, json!({ "cniVersion": "1.0.0", "supportedVersions": VERSIONS }));
 }
 
@@ -223,7 +223,7 @@ fn result(version: &str, change: impl Fn(&mut Value, &mut Attached)) -> Value {
     let mut attached = Attached { endpoint, network, resolver: Some(resolver) };
     call.stdin["cniVersion"] = version.into();
     change(&mut call.stdin, &mut attached);
-    result::added(read(&call).unwrap(), &attached)
+    result::add_result(read(&call).unwrap(), &attached)
 }
 
 #[test]
@@ -285,7 +285,7 @@ fn the_host_is_on_overlays_if_asked_for() {
 fn a_check_waits_for_what_may_pass_only() {
     let kind = |state, before: &str| {
         let endpoint = Endpoint { state, works: false, ..endpoint("nn1", "p1") };
-        verdict(&endpoint, &[before.to_owned()]).map(|failure| failure.kind)
+        check_endpoint(&endpoint, &[before.to_owned()]).map(|failure| failure.kind)
     };
     let own = "10.0.0.2/20";
     assert_eq!(kind(EndpointState::Ready, own), None);

@@ -12,7 +12,7 @@ use std::{
 };
 
 /// The name of the engine's process.
-const ENGINE: &str = "dockerd";
+const DOCKERD_PROCESS_NAME: &str = "dockerd";
 /// The time allowed for Docker to shut down. A connection made during shutdown stays queued and starts Docker
 /// again.
 const STOP_TIMEOUT: Duration = Duration::from_mins(1);
@@ -25,8 +25,8 @@ pub(super) struct LastDisconnect(Mutex<Option<(BTreeSet<u32>, Instant)>>);
 
 impl LastDisconnect {
     /// Records the end of the event stream, which stays open for as long as Docker runs.
-    pub(super) fn note(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some((engines(), Instant::now()));
+    pub(super) fn record(&self) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some((dockerd_pids(), Instant::now()));
     }
 
     /// Whether connecting to the socket would start an engine.
@@ -36,7 +36,7 @@ impl LastDisconnect {
         }
         let last_disconnect = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let stopping = last_disconnect.as_ref().filter(|(_, at)| at.elapsed() < STOP_TIMEOUT);
-        engines().iter().all(|engine| stopping.is_some_and(|(old, _)| old.contains(engine)))
+        dockerd_pids().iter().all(|engine| stopping.is_some_and(|(old, _)| old.contains(engine)))
     }
 }
 
@@ -57,12 +57,12 @@ fn is_socket_activated(socket: &Path) -> bool {
 }
 
 /// The process IDs of all engines.
-fn engines() -> BTreeSet<u32> {
+fn dockerd_pids() -> BTreeSet<u32> {
     let all = fs::read_dir("/proc").into_iter().flatten().flatten();
     let numbers = all.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     let is_engine = |number: &u32| {
         fs::read_to_string(format!("/proc/{number}/comm"))
-            .is_ok_and(|name| name.trim_end() == ENGINE)
+            .is_ok_and(|name| name.trim_end() == DOCKERD_PROCESS_NAME)
     };
     numbers.filter(is_engine).collect()
 }

@@ -31,7 +31,7 @@ pub(crate) use objects::{
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// The maximum size of one event, in bytes.
-const MAX_EVENT: usize = 1 << 20;
+const MAX_EVENT_BYTES: usize = 1 << 20;
 
 /// A failed Engine API request.
 #[derive(Debug, thiserror::Error)]
@@ -104,7 +104,7 @@ impl Engine {
     }
 
     /// Returns the summary of a container in any state. Does not block while the container starts.
-    pub(crate) async fn listed(&self, id: &str) -> Result<Option<ContainerSummary>, EngineError> {
+    pub(crate) async fn container_summary(&self, id: &str) -> Result<Option<ContainerSummary>, EngineError> {
         Ok(self.containers_with(&json!({ "id": [id] })).await?.into_iter().next())
     }
 
@@ -124,16 +124,16 @@ impl Engine {
     }
 
     async fn containers_with(&self, wanted: &Value) -> Result<Vec<ContainerSummary>, EngineError> {
-        self.call(Method::GET, &format!("/containers/json?all=1&{}", filters(wanted)), None).await
+        self.call(Method::GET, &format!("/containers/json?all=1&{}", filters_query(wanted)), None).await
     }
 
     /// Returns the `kill` events in a past time range. Docker retains only a few hundred events.
-    pub(crate) async fn kills(&self, within: Range<SystemTime>) -> Result<Vec<Event>, EngineError> {
+    pub(crate) async fn kill_events(&self, within: Range<SystemTime>) -> Result<Vec<Event>, EngineError> {
         let [since, until] = [within.start, within.end].map(|time| {
             let time = time.duration_since(UNIX_EPOCH).unwrap_or_default();
             format!("{}.{:09}", time.as_secs(), time.subsec_nanos())
         });
-        let kills = filters(&json!({ "type": ["container"], "event": ["kill"] }));
+        let kills = filters_query(&json!({ "type": ["container"], "event": ["kill"] }));
         let path = format!("/events?since={since}&until={until}&{kills}");
         let lines = self.exchange(Method::GET, &path, None).await?;
         Ok(serde_json::Deserializer::from_slice(&lines).into_iter().collect::<Result<_, _>>()?)
@@ -146,7 +146,7 @@ impl Engine {
 
     /// Subscribes to container and network events.
     pub(crate) async fn events(&self) -> Result<Events, EngineError> {
-        let path = format!("/events?{}", filters(&json!({ "type": ["container", "network"] })));
+        let path = format!("/events?{}", filters_query(&json!({ "type": ["container", "network"] })));
         let opened = timeout(REQUEST_TIMEOUT, self.open(Method::GET, &path, None)).await;
         let body = opened.map_err(|_| EngineError::TimedOut)??;
         self.is_up.store(true, Ordering::Relaxed);
@@ -155,7 +155,7 @@ impl Engine {
 
     /// Records that the event stream has ended.
     pub(crate) fn record_disconnect(&self) {
-        self.last_disconnect.note();
+        self.last_disconnect.record();
         self.is_up.store(false, Ordering::Relaxed);
     }
 
@@ -214,7 +214,7 @@ impl Events {
                 }
                 return Ok(serde_json::from_slice(&line)?);
             }
-            if self.read.len() > MAX_EVENT {
+            if self.read.len() > MAX_EVENT_BYTES {
                 return Err(EngineError::Broken(
                     "an event exceeds the size limit of 1 MiB".to_owned(),
                 ));
@@ -243,7 +243,7 @@ pub(crate) fn is_not_found(error: &ClientError) -> bool {
 }
 
 /// Encodes filters as a query parameter. They need escaping because names can contain any character.
-fn filters(wanted: &Value) -> String {
+fn filters_query(wanted: &Value) -> String {
     format!("filters={}", utf8_percent_encode(&wanted.to_string(), NON_ALPHANUMERIC))
 }
 

@@ -49,7 +49,7 @@ pub(super) struct Attachment {
 
 impl ContainerInfo {
     /// Builds an inventory entry. Both predicates take a Docker network ID.
-    pub(crate) fn of(
+    pub(crate) fn from_container(
         container: &Container,
         is_ours: impl Fn(&str) -> bool,
         is_internal: impl Fn(&str) -> bool,
@@ -119,7 +119,7 @@ pub(crate) fn docker_ports(container: &Container) -> Vec<PublishedPort> {
         let published = bindings.iter().flatten().filter_map(|to| to.host_port.parse().ok());
         let both = published.filter_map(|published| Some((published, target.parse().ok()?)));
         all.extend(
-            both.filter_map(|(published, target)| ports::single(protocol, published, target)),
+            both.filter_map(|(published, target)| ports::single_port(protocol, published, target)),
         );
     }
     all

@@ -24,10 +24,10 @@ impl Inventory {
     }
 
     /// Saves the inventory whenever it changes. Never returns.
-    pub(crate) async fn keep_saved(&self, path: &Path) {
+    pub(crate) async fn save_on_change(&self, path: &Path) {
         let mut saved = BTreeMap::new();
         loop {
-            self.0.unsaved.notified().await;
+            self.0.needs_save.notified().await;
             let now = self.read().containers.clone();
             if now != saved {
                 let (path, content) = (path.to_owned(), now.clone());

@@ -37,7 +37,7 @@ pub struct Inventory(Arc<Shared>);
 struct Shared {
     index: RwLock<Index>,
     /// Notified when the inventory needs to be saved.
-    unsaved: Notify,
+    needs_save: Notify,
     /// Counts the changes of Docker's ports.
     ports_version: watch::Sender<u64>,
     /// The latest `ports_version` for which netnode has released ports.
@@ -58,7 +58,7 @@ pub struct Index {
     is_connected: bool,
     /// Containers not yet inspected since connecting to Docker; `None` until Docker has listed its
     /// containers.
-    missing: Option<BTreeSet<String>>,
+    uninspected: Option<BTreeSet<String>>,
 }
 
 /// A port that Docker publishes for a container, with `ports:` or `-p`.
@@ -92,7 +92,7 @@ impl Inventory {
     }
 
     /// Records that the engine has created a container of a service.
-    pub(crate) fn announce(&self, id: &str, service: String) {
+    pub(crate) fn record_created(&self, id: &str, service: String) {
         self.change(|index| index.created.insert(id.to_owned(), service).is_none());
     }
 
@@ -105,7 +105,7 @@ impl Inventory {
     }
 
     /// Waits until netnode has released the ports that Docker may need.
-    pub(crate) async fn ports_released(&self) {
+    pub(crate) async fn wait_for_port_release(&self) {
         let version = *self.0.ports_version.borrow();
         let mut released = self.0.released_version.subscribe();
         // After the timeout, Docker reports a port that is still in use.
@@ -116,18 +116,18 @@ impl Inventory {
     /// outlive Docker.
     pub(crate) fn set_connected(&self, is_connected: bool) {
         self.change(|index| {
-            (index.is_connected, index.missing) = (is_connected, None);
+            (index.is_connected, index.uninspected) = (is_connected, None);
             !std::mem::take(&mut index.created).is_empty()
         });
     }
 
     /// Records the running containers. Returns the IDs to inspect again, including containers that may have
     /// been removed.
-    pub(crate) fn expect(&self, running: &BTreeSet<String>) -> BTreeSet<String> {
+    pub(crate) fn begin_resync(&self, running: &BTreeSet<String>) -> BTreeSet<String> {
         let mut all = BTreeSet::new();
         self.change(|index| {
             all = running.iter().chain(index.containers.keys()).cloned().collect();
-            index.missing.get_or_insert_with(|| all.clone());
+            index.uninspected.get_or_insert_with(|| all.clone());
             false
         });
         all
@@ -138,7 +138,7 @@ impl Inventory {
         if change(&mut self.0.index.write().unwrap_or_else(PoisonError::into_inner)) {
             self.0.ports_version.send_modify(|version| *version += 1);
         }
-        self.0.unsaved.notify_one();
+        self.0.needs_save.notify_one();
     }
 }
 
@@ -179,8 +179,8 @@ impl Index {
 
     /// Returns whether Docker's ports have changed.
     fn put(&mut self, id: &str, described: Option<ContainerInfo>) -> bool {
-        if let Some(missing) = &mut self.missing {
-            missing.remove(id);
+        if let Some(uninspected) = &mut self.uninspected {
+            uninspected.remove(id);
         }
         let before = self.containers.remove(id);
         for attachment in before.iter().flat_map(|before| &before.networks) {

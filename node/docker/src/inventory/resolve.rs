@@ -27,7 +27,7 @@ pub enum Resolution<'a> {
 impl Resolver<'_> {
     /// Whether the inventory includes every container that is visible to this container.
     pub fn is_complete(&self) -> bool {
-        self.index.missing.as_ref().is_some_and(BTreeSet::is_empty) || !self.sees_dockers_names()
+        self.index.uninspected.as_ref().is_some_and(BTreeSet::is_empty) || !self.sees_dockers_names()
     }
 
     /// Whether the container is on a Docker-managed network that has DNS names.
@@ -60,12 +60,12 @@ impl Resolver<'_> {
             // Docker's resolver answers for its own networks.
             let target = link.filter(|_| network.endpoint_key.is_some());
             let target =
-                target.map(|it| format!("{}.{}", self.in_cluster(short, it), network.network_name));
+                target.map(|it| format!("{}.{}", self.link_target_name(short, it), network.network_name));
             return Resolution::Cluster(target.map_or(name.into(), Cow::Owned));
         }
         let in_docker = link.map_or(name, String::as_str);
         let in_cluster =
-            link.map_or(Cow::Borrowed(name), |target| self.in_cluster(name, target).into());
+            link.map_or(Cow::Borrowed(name), |target| self.link_target_name(name, target).into());
         let holders = self.index.by_name.get(in_docker).into_iter().flatten();
         let holders: Vec<_> = holders.filter_map(|id| self.index.containers.get(id)).collect();
         for on in self.container.networks.iter().filter(|_| !holders.is_empty()) {
@@ -94,7 +94,7 @@ impl Resolver<'_> {
     }
 
     /// The cluster's name for the target of a link.
-    fn in_cluster(&self, alias: &str, target: &str) -> String {
+    fn link_target_name(&self, alias: &str, target: &str) -> String {
         // Compose adds aliases for each replica, such as `web-1` and `shop-web-1`.
         if target.ends_with(alias) && alias.ends_with(|last: char| last.is_ascii_digit()) {
             return target.to_owned();

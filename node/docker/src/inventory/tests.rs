@@ -30,7 +30,7 @@ fn container(service: &str, number: u8, networks: &[&str], more: &Value) -> Valu
 
 fn put(inventory: &Inventory, container: Value) {
     let container: crate::engine::Container = serde_json::from_value(container).unwrap();
-    let described = ContainerInfo::of(&container, |id| OURS.contains(&id), |id| id == "b_internal");
+    let described = ContainerInfo::from_container(&container, |id| OURS.contains(&id), |id| id == "b_internal");
     inventory.put(&container.name, Some(described));
 }
 
@@ -113,7 +113,7 @@ fn lookups_on_dockers_networks_are_incomplete_until_all_containers_are_described
     assert!(is_complete());
     put(&inventory, container("worker", 1, &["default", "z_shared"], &json!({})));
     assert!(!is_complete());
-    assert_eq!(inventory.expect(&["/app-redis-2".to_owned()].into()).len(), 2);
+    assert_eq!(inventory.begin_resync(&["/app-redis-2".to_owned()].into()).len(), 2);
     assert!(!is_complete());
     put(&inventory, container("redis", 2, &["default"], &json!({})));
     put(&inventory, container("worker", 1, &["default", "z_shared"], &json!({})));
@@ -129,7 +129,7 @@ fn a_new_container_may_need_any_port_until_its_fixed_ports_are_known() {
         "80/tcp": [{ "HostPort": "8100" }, { "HostPort": "" }, { "HostPort": "0" }], "53/udp": [{ "HostPort": "50-60" }], "9/tcp": null,
     }});
     let of_web = |port| [DockerPort { service: "app_web".into(), port }];
-    inventory.announce("/app-web-1", "app_web".into());
+    inventory.record_created("/app-web-1", "app_web".into());
     assert_eq!(inventory.read().ports(), of_web(None));
     put(&inventory, web);
     inventory.add("/app-web-1", None);
@@ -150,7 +150,7 @@ async fn descriptions_outlive_netnode() {
         }
     };
     tokio::select! {
-        () = before.keep_saved(&path) => {}
+        () = before.save_on_change(&path) => {}
         () = saved => {}
     }
     after.load(&path);

@@ -11,7 +11,7 @@ use crate::state::StoredNetwork;
 #[derive(Default)]
 struct Host {
     engine: Vec<EngineNetwork>,
-    stored: Stored,
+    stored: StoredState,
 }
 
 /// A model of the cluster, in which replication is instantaneous.
@@ -252,7 +252,7 @@ fn networks_of_other_drivers_keep_their_names() {
 
 #[test]
 fn a_network_that_was_created_beside_the_users_is_removed() {
-    let (mut stored, mut engine) = (Stored::default(), Vec::<EngineNetwork>::new());
+    let (mut stored, mut engine) = (StoredState::default(), Vec::<EngineNetwork>::new());
     for (id, followed) in [("ours", true), ("users", false)] {
         let network = Some("ab".to_owned());
         stored

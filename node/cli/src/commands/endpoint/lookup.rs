@@ -31,8 +31,8 @@ pub(crate) async fn find(
         Err(error @ ClientError::Refused(_)) => Err(error),
         Err(error) => return Err(error),
     };
-    let local = on_network(client, client.endpoints().await?, network).await?;
-    if let Some(endpoint) = by_name(&local, name)? {
+    let local = filter_by_network(client, client.endpoints().await?, network).await?;
+    if let Some(endpoint) = find_unique(&local, name)? {
         return Ok(endpoint.clone());
     }
     let error = match by_id {
@@ -40,11 +40,11 @@ pub(crate) async fn find(
         Err(error) if network.is_none() => error,
         _ => not_found(name, network),
     };
-    Err(explain(client, name, network, error).await)
+    Err(refine_not_found(client, name, network, error).await)
 }
 
 /// Runs a command that applies to an endpoint's whole container, and passes it the endpoint's name or ID.
-pub(crate) async fn run_as<F: Future<Output = Result<(), Failure>>>(
+pub(crate) async fn run_for_container<F: Future<Output = Result<(), Failure>>>(
     client: &Client,
     name: &str,
     network: Option<&str>,
@@ -54,7 +54,7 @@ pub(crate) async fn run_as<F: Future<Output = Result<(), Failure>>>(
         Ok(endpoint) => endpoint.id,
         Err(error @ ClientError::Refused(Problem { code: Code::Conflict, .. })) => {
             let local = client.endpoints().await?;
-            match named(&local, name).as_slice() {
+            match filter_by_name(&local, name).as_slice() {
                 [first, rest @ ..] if rest.iter().all(|it| it.netns == first.netns) => {
                     first.name.clone()
                 }
@@ -67,7 +67,7 @@ pub(crate) async fn run_as<F: Future<Output = Result<(), Failure>>>(
 }
 
 /// Keeps the endpoints on a network. A network's name takes precedence over another network's ID prefix.
-async fn on_network(
+async fn filter_by_network(
     client: &Client,
     mut endpoints: Vec<Endpoint>,
     network: Option<&str>,
@@ -87,7 +87,7 @@ pub(super) fn has_name(endpoint: &Endpoint, name: &str) -> bool {
 }
 
 /// The endpoints with this exact name or, if there are none, with this container name.
-fn named<'a>(endpoints: &'a [Endpoint], name: &str) -> Vec<&'a Endpoint> {
+fn filter_by_name<'a>(endpoints: &'a [Endpoint], name: &str) -> Vec<&'a Endpoint> {
     let is_exact = endpoints.iter().any(|it| it.name == name);
     endpoints
         .iter()
@@ -95,8 +95,8 @@ fn named<'a>(endpoints: &'a [Endpoint], name: &str) -> Vec<&'a Endpoint> {
         .collect()
 }
 
-fn by_name<'a>(endpoints: &'a [Endpoint], name: &str) -> Result<Option<&'a Endpoint>, ClientError> {
-    let matches = named(endpoints, name);
+fn find_unique<'a>(endpoints: &'a [Endpoint], name: &str) -> Result<Option<&'a Endpoint>, ClientError> {
+    let matches = filter_by_name(endpoints, name);
     let networks: Vec<_> = matches.iter().map(|it| network_of(it)).collect();
     let [first, _, ..] = networks.as_slice() else { return Ok(matches.first().copied()) };
     let message = format!("endpoint {name} exists on several networks: {}", networks.join(", "));
@@ -112,18 +112,18 @@ pub(super) fn not_found(name: &str, network: Option<&str>) -> ClientError {
 }
 
 /// Replaces a lookup error with a more specific error if the name exists on another host.
-pub(super) async fn explain(
+pub(super) async fn refine_not_found(
     client: &Client,
     name: &str,
     network: Option<&str>,
     error: ClientError,
 ) -> ClientError {
     let ClientError::Refused(Problem { code: Code::NotFound, .. }) = &error else { return error };
-    on_other_hosts(client, name, network).await.map_or(error, ClientError::Refused)
+    search_other_hosts(client, name, network).await.map_or(error, ClientError::Refused)
 }
 
 /// Queries every host, because the daemon only knows the endpoints of networks that this host replicates.
-async fn on_other_hosts(client: &Client, name: &str, network: Option<&str>) -> Option<Problem> {
+async fn search_other_hosts(client: &Client, name: &str, network: Option<&str>) -> Option<Problem> {
     let all = tokio::time::timeout(SEARCH_TIMEOUT, client.all_endpoints()).await.ok()?.ok()?;
     let is_match = |endpoint: &Endpoint| {
         has_name(endpoint, name) && network.is_none_or(|network| network_of(endpoint) == network)

@@ -36,7 +36,7 @@ pub(super) struct Options {
 }
 
 /// Lists the failed members by name, or by ID if the name is missing or ambiguous.
-pub(super) async fn failed(client: &Client) -> Result<Vec<String>, Failure> {
+pub(super) async fn failed_hosts(client: &Client) -> Result<Vec<String>, Failure> {
     let members = client.members().await?;
     let is_unique = |name: &&String| {
         members.iter().filter(|member| member.name.as_ref() == Some(name)).count() == 1
@@ -79,7 +79,7 @@ pub(super) async fn reclaim(
             "the ranges will be reassigned once all remaining hosts are up",
         );
     }
-    wait(client, io, &taken).await?;
+    wait_for_takeover(client, io, &taken).await?;
     print_result(io, &taken, options.json, "the ranges have been reclaimed")
 }
 
@@ -103,14 +103,14 @@ fn confirm_reclaim(io: &mut Io<'_>, nodes: &[String], lost: &Takeovers) -> Resul
     let mut shown = Vec::new();
     let terminal = io.terminal;
     let mut aside = Io { out: &mut shown, err: &mut *io.err, input: &mut *io.input, terminal };
-    table(&mut aside, &lost.ranges)?;
+    print_takeovers(&mut aside, &lost.ranges)?;
     io.err.write_all(&shown)?;
     confirm(io, &format!("\n{verb} {nodes} permanently down?"))
 }
 
 /// Waits until the new owners have taken over the ranges. Interrupting the command does not stop the
 /// takeover.
-async fn wait(client: &Client, io: &mut Io<'_>, taken: &Takeovers) -> Result<(), Failure> {
+async fn wait_for_takeover(client: &Client, io: &mut Io<'_>, taken: &Takeovers) -> Result<(), Failure> {
     let from: Vec<&Who> = taken.ranges.iter().map(|takeover| &takeover.from).collect();
     let mut last_printed = String::new();
     loop {
@@ -139,10 +139,10 @@ fn print_result(io: &mut Io<'_>, taken: &Takeovers, json: bool, what: &str) -> R
         return print_json(io, taken);
     }
     writeln!(io.err, "{what}")?;
-    if taken.ranges.is_empty() { Ok(()) } else { table(io, &taken.ranges) }
+    if taken.ranges.is_empty() { Ok(()) } else { print_takeovers(io, &taken.ranges) }
 }
 
-fn table(io: &mut Io<'_>, ranges: &[Takeover]) -> Result<(), Failure> {
+fn print_takeovers(io: &mut Io<'_>, ranges: &[Takeover]) -> Result<(), Failure> {
     // Show all columns, because the user cannot rerun the reclaim to see hidden columns.
     print_items(io, &COLUMNS, true, ranges, |takeover| {
         vec![

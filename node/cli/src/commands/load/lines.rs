@@ -20,7 +20,7 @@ const MAX_RECORD: u64 = 512 * 1024;
 /// Byte order mark, with which Windows and spreadsheets begin a file in UTF-8.
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 /// The little-endian and big-endian UTF-16 byte order marks.
-const UTF_16: [&[u8]; 2] = [b"\xff\xfe", b"\xfe\xff"];
+const UTF_16_BOMS: [&[u8]; 2] = [b"\xff\xfe", b"\xfe\xff"];
 
 /// The result of parsing one input line.
 #[derive(Debug)]
@@ -61,7 +61,7 @@ pub(super) struct Lines<'a> {
     default_lifetime: Option<Lifetime>,
     /// Lines that have a value and no key.
     keyless: u64,
-    first_keyless: u64,
+    first_keyless_line: u64,
 }
 
 impl<'a> Lines<'a> {
@@ -72,7 +72,7 @@ impl<'a> Lines<'a> {
         default_lifetime: Option<Lifetime>,
     ) -> Self {
         let (columns, origin) = (None, None);
-        let (number, continuations, keyless, first_keyless) = (0, 0, 0, 0);
+        let (number, continuations, keyless, first_keyless_line) = (0, 0, 0, 0);
         Self {
             input,
             from,
@@ -83,13 +83,13 @@ impl<'a> Lines<'a> {
             origin,
             default_lifetime,
             keyless,
-            first_keyless,
+            first_keyless_line,
         }
     }
 
     /// The number of lines that have a value and no key, and the first of them.
     pub(super) fn keyless(&self) -> (u64, u64) {
-        (self.keyless, self.first_keyless)
+        (self.keyless, self.first_keyless_line)
     }
 
     /// The next line; `None` at the end.
@@ -99,7 +99,7 @@ impl<'a> Lines<'a> {
             return Ok(Some(Line::Blank));
         }
         let number = self.number + 1;
-        let record = self.record().map_err(|what| Failure::Failed(self.error_at(number, &what)))?;
+        let record = self.read_record().map_err(|what| Failure::Failed(self.error_at(number, &what)))?;
         let Some(record) = record else { return Ok(None) };
         self.continuations = self.number.saturating_sub(number);
         let is_heading = self.from == RowFormat::Csv && self.columns.is_none();
@@ -118,7 +118,7 @@ impl<'a> Lines<'a> {
         }
         if !value.0.is_empty() {
             self.keyless += 1;
-            self.first_keyless = if self.keyless == 1 { number } else { self.first_keyless };
+            self.first_keyless_line = if self.keyless == 1 { number } else { self.first_keyless_line };
         }
         Ok(Some(Line::Blank))
     }
@@ -130,7 +130,7 @@ impl<'a> Lines<'a> {
 
     /// Reads one record, which spans several lines if a quoted cell contains newlines. Returns `None` at the
     /// end of the file.
-    fn record(&mut self) -> Result<Option<Vec<u8>>, String> {
+    fn read_record(&mut self) -> Result<Option<Vec<u8>>, String> {
         let limit = if self.from == RowFormat::Tsv { MAX_LINE } else { MAX_RECORD };
         let (mut record, mut is_open) = (Vec::new(), false);
         loop {
@@ -191,7 +191,7 @@ impl<'a> Lines<'a> {
             },
             RowFormat::Csv => {
                 let Some(columns) = &self.columns else {
-                    self.columns = Some(sheet::Columns::of(record)?);
+                    self.columns = Some(sheet::Columns::from_header(record)?);
                     return Ok(None);
                 };
                 columns.row(record).map(Some)
@@ -227,7 +227,7 @@ impl<'a> Lines<'a> {
 
 /// Detects UTF-16 and CR-only line endings from the first line. Either would silently produce wrong rows.
 fn unsupported_encoding(first: &[u8]) -> Option<&'static str> {
-    if UTF_16.iter().any(|mark| first.starts_with(mark)) && first.contains(&0) {
+    if UTF_16_BOMS.iter().any(|mark| first.starts_with(mark)) && first.contains(&0) {
         return Some(
             "the input is UTF-16; save it as UTF-8, or pipe it through `iconv -f UTF-16 -t UTF-8`",
         );
@@ -294,7 +294,7 @@ mod tests {
         while let Some(line) = lines.next().unwrap() {
             rows += usize::from(matches!(line, Line::Row(_)));
         }
-        assert_eq!((rows, lines.keyless, lines.first_keyless), (1, 2, 2));
+        assert_eq!((rows, lines.keyless, lines.first_keyless_line), (1, 2, 2));
     }
 
     #[test]

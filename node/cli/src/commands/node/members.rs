@@ -7,7 +7,7 @@ use netnode_api::{
     traffic::HostLink,
 };
 
-use super::overview::{count_containers, from_all_hosts, own_links, percent};
+use super::overview::{count_containers, from_all_hosts, local_links, percent};
 use crate::{
     Io,
     args::Format,
@@ -39,7 +39,7 @@ pub(in crate::commands) async fn members(
     let own_id = members.iter().find(|member| member.is_self).map_or("", |member| &member.id);
     let live = members.iter().filter(|member| member.state == MemberState::Alive).count();
     let (links, endpoints) =
-        tokio::join!(own_links(client, own_id, live), from_all_hosts(live, client.all_endpoints()));
+        tokio::join!(local_links(client, own_id, live), from_all_hosts(live, client.all_endpoints()));
     let stats = HostStats { links: links.unwrap_or_default(), endpoints };
     print(io, format, &members, Some(&stats))?;
     let has_problem = |it: &Member| {
@@ -160,13 +160,13 @@ impl Field {
             Self::Generation => Cell::new(member.generation.to_string()),
             Self::Rtt => Cell::new(text::millis(member.rtt_us?)),
             Self::Path => wireguard::path_cell(member.way.as_ref()),
-            Self::Loss => loss(stats?.link(member)?),
+            Self::Loss => loss_cell(stats?.link(member)?),
             Self::Containers => Cell::new(stats?.containers(member)?.to_string()),
         })
     }
 }
 
-fn loss(link: &HostLink) -> Cell {
+fn loss_cell(link: &HostLink) -> Cell {
     let cell = Cell::new(percent(link.loss_permille));
     match link.loss_permille {
         _ if link.cut_off => cell.on_terminal("blocked").tone(Tone::Bad),

@@ -20,13 +20,13 @@ const LOCAL_TIMEOUT: Duration = Duration::from_secs(4);
 pub(super) const MAX_QUERIED_HOSTS: usize = 64;
 
 /// The response, unless the request is slow, fails, or is unknown to an older daemon.
-pub(super) async fn optional<T>(
+pub(super) async fn best_effort<T>(
     request: impl Future<Output = Result<T, ClientError>>,
 ) -> Option<T> {
     timeout(LOCAL_TIMEOUT, request).await.ok()?.ok()
 }
 
-/// Like [`optional`], for a request that the daemon forwards to all live hosts.
+/// Like [`best_effort`], for a request that the daemon forwards to all live hosts.
 pub(super) async fn from_all_hosts<T>(
     live_hosts: usize,
     request: impl Future<Output = Result<T, ClientError>>,
@@ -38,7 +38,7 @@ pub(super) async fn from_all_hosts<T>(
 }
 
 /// The measured links from the host `own_id` to the hosts that respond.
-pub(super) async fn own_links(
+pub(super) async fn local_links(
     client: &Client,
     own_id: &str,
     live_hosts: usize,

@@ -10,7 +10,7 @@ use netnode_api::{
     traffic::HostLink,
 };
 
-use super::overview::{MAX_QUERIED_HOSTS, count_containers, optional, own_links, percent};
+use super::overview::{MAX_QUERIED_HOSTS, count_containers, best_effort, local_links, percent};
 use crate::{
     Io,
     commands::{print_fields, print_json, upgrade},
@@ -22,7 +22,7 @@ use crate::{
 /// The maximum number of hosts that are named for one state.
 const MAX_NAMED_HOSTS: usize = 3;
 
-type Facts = Vec<(&'static str, String)>;
+type Fields = Vec<(&'static str, String)>;
 
 pub(in crate::commands) async fn status(
     client: &Client,
@@ -69,19 +69,19 @@ struct Report {
 impl Report {
     async fn collect(client: &Client, status: Status) -> Self {
         let (findings, members, endpoints, services, networks, links) = tokio::join!(
-            optional(client.findings()),
-            optional(client.members()),
-            optional(client.endpoints()),
-            optional(client.services()),
-            optional(client.networks()),
-            own_links(client, &status.node, live_hosts(&status)),
+            best_effort(client.findings()),
+            best_effort(client.members()),
+            best_effort(client.endpoints()),
+            best_effort(client.services()),
+            best_effort(client.networks()),
+            local_links(client, &status.node, live_hosts(&status)),
         );
         let members = members.unwrap_or_default();
         let networks = networks.map(|all| all.len());
         Self { status, members, findings, endpoints, services, networks, links }
     }
 
-    fn for_terminal(&self) -> Facts {
+    fn for_terminal(&self) -> Fields {
         let status = &self.status;
         let mut facts = vec![
             ("health", self.health()),
@@ -105,10 +105,10 @@ impl Report {
         facts
     }
 
-    fn for_pipe(&self) -> Facts {
-        let mut facts = released_facts(&self.status, self.faults());
+    fn for_pipe(&self) -> Fields {
+        let mut facts = stable_fields(&self.status, self.fault_count());
         facts.extend([
-            ("faults", or_unknown(self.faults())),
+            ("faults", or_unknown(self.fault_count())),
             ("containers", or_unknown(self.endpoints.as_ref().map(count_containers))),
             ("services", or_unknown(self.services.as_ref().map(Vec::len))),
             ("loss", or_unknown(self.worst_link().map(|link| percent(link.loss_permille)))),
@@ -134,13 +134,13 @@ impl Report {
         labelled.chain(others.map(|warning| ("warning", warning.clone()))).collect()
     }
 
-    fn faults(&self) -> Option<usize> {
+    fn fault_count(&self) -> Option<usize> {
         Some(self.findings.as_ref()?.iter().filter(|finding| finding.is_fault).count())
     }
 
     fn health(&self) -> String {
         let warnings = self.problems().iter().filter(|(label, _)| *label == "warning").count();
-        let mut parts = match self.faults() {
+        let mut parts = match self.fault_count() {
             None => vec!["not checked".to_owned()],
             Some(0) => Vec::new(),
             Some(faults) => vec![counted(faults, "fault")],
@@ -236,7 +236,7 @@ fn services(services: &[Service]) -> String {
 }
 
 /// Scripts depend on these keys, their order and the format of their values.
-fn released_facts(status: &Status, faults: Option<usize>) -> Facts {
+fn stable_fields(status: &Status, faults: Option<usize>) -> Fields {
     let members: Vec<_> =
         status.members.iter().map(|(state, count)| format!("{count} {}", state.as_str())).collect();
     let synced = status.networks.iter().filter(|network| network.synced).count();
@@ -255,16 +255,16 @@ fn released_facts(status: &Status, faults: Option<usize>) -> Facts {
         ("version", status.version.clone()),
         ("up", format!("{} in generation {}", text::duration(status.uptime_ms), status.generation)),
         ("health", health),
-        ("clock", clock(status.clock_offset_us)),
+        ("clock", describe_clock_offset(status.clock_offset_us)),
         ("members", members.join(", ")),
         ("networks", format!("{} attached, {synced} in sync, {rows} rows", status.networks.len())),
-        ("keys", keys(status)),
+        ("keys", describe_keys(status)),
     ];
     facts.extend(status.upgrade.as_ref().map(|upgrade| ("protocol", upgrade::summary(upgrade))));
     facts
 }
 
-fn clock(offset_us: i64) -> String {
+fn describe_clock_offset(offset_us: i64) -> String {
     let size = text::millis(offset_us.unsigned_abs());
     match offset_us {
         0 => "equals cluster time".to_owned(),
@@ -273,7 +273,7 @@ fn clock(offset_us: i64) -> String {
     }
 }
 
-fn keys(status: &Status) -> String {
+fn describe_keys(status: &Status) -> String {
     let keys = &status.keys;
     let primary = keys.keys.iter().find(|key| key.primary);
     let sealing = primary.map_or_else(

@@ -4,7 +4,7 @@ use netnode_api::node::MemberState;
 
 use super::sample::{Frame, Sample};
 use crate::{
-    commands::sync_state,
+    commands::sync_state_cell,
     failure::Failure,
     layout::{Cell, Column, print_fitted},
     terminal::{Terminal, Tone},
@@ -18,7 +18,7 @@ pub(super) fn lines(
     terminal: Terminal,
 ) -> Result<Vec<String>, Failure> {
     let color = terminal.color;
-    let mut lines = vec![cut(&heading(now, terminal), terminal)];
+    let mut lines = vec![truncate(&heading(now, terminal), terminal)];
     let members: Vec<String> = frame
         .members
         .iter()
@@ -26,23 +26,23 @@ pub(super) fn lines(
         .collect();
     lines.push(format!("{:<8} {}", terminal.wording("members", "hosts"), members.join(", ")));
     for warning in &now.status.warnings {
-        lines.push(Tone::Bad.paint(&cut(&text::escaped(warning), terminal), color));
+        lines.push(Tone::Bad.paint(&truncate(&text::escaped(warning), terminal), color));
     }
-    lines.extend(rates(frame, terminal));
+    lines.extend(rate_lines(frame, terminal));
     lines.push(String::new());
-    table(&mut lines, terminal, &PEERS, frame.slowest.iter().map(peer))?;
+    append_table(&mut lines, terminal, &PEER_COLUMNS, frame.slowest.iter().map(peer))?;
     lines.push(String::new());
-    table(&mut lines, terminal, &NETWORKS, frame.networks.iter().map(network))?;
+    append_table(&mut lines, terminal, &NETWORK_COLUMNS, frame.networks.iter().map(network))?;
     lines.push(String::new());
     let waiting = frame.queues.iter().filter(|queue| queue.depth > 0);
     let waiting: Vec<String> =
         waiting.map(|queue| format!("{} {}", queue.depth, queue.name)).collect();
     let waiting = if waiting.is_empty() { "nothing".to_owned() } else { waiting.join(", ") };
-    lines.push(cut(&format!("{:<8} {waiting}", terminal.wording("waiting", "queued")), terminal));
+    lines.push(truncate(&format!("{:<8} {waiting}", terminal.wording("waiting", "queued")), terminal));
     Ok(lines)
 }
 
-fn cut(line: &str, terminal: Terminal) -> String {
+fn truncate(line: &str, terminal: Terminal) -> String {
     terminal.width.map_or_else(|| line.to_owned(), |width| text::fit(line, width, text::Cut::End))
 }
 
@@ -61,29 +61,29 @@ fn heading(now: &Sample, terminal: Terminal) -> String {
     format!("node     {name} of cluster {cluster}, up {up}, {health}")
 }
 
-fn rates(frame: &Frame, terminal: Terminal) -> [String; 3] {
+fn rate_lines(frame: &Frame, terminal: Terminal) -> [String; 3] {
     let rates = &frame.rates;
     [
         format!(
             "in       {} packets/s, {}/s; {} dropped/s",
-            number(rates.packets_in),
-            bytes(rates.bytes_in),
-            number(rates.packets_dropped)
+            format_rate(rates.packets_in),
+            format_byte_rate(rates.bytes_in),
+            format_rate(rates.packets_dropped)
         ),
-        format!("out      {} packets/s, {}/s", number(rates.packets_out), bytes(rates.bytes_out)),
+        format!("out      {} packets/s, {}/s", format_rate(rates.packets_out), format_byte_rate(rates.bytes_out)),
         format!(
             "writes   {}/s {}, {}/s received, {} commits/s, {} events/s",
-            number(rates.writes_here),
+            format_rate(rates.writes_here),
             terminal.wording("here", "local"),
-            number(rates.writes_received),
-            number(rates.commits),
-            number(rates.watch_events)
+            format_rate(rates.writes_received),
+            format_rate(rates.commits),
+            format_rate(rates.watch_events)
         ),
     ]
 }
 
 /// Formats a rate, with one decimal place below 10.
-fn number(rate: f64) -> String {
+fn format_rate(rate: f64) -> String {
     if rate < 10.0 { format!("{rate:.1}") } else { format!("{rate:.0}") }
 }
 
@@ -92,7 +92,7 @@ fn number(rate: f64) -> String {
     clippy::cast_sign_loss,
     reason = "a rate of bytes is not negative, and far below what a usize holds"
 )]
-fn bytes(rate: f64) -> String {
+fn format_byte_rate(rate: f64) -> String {
     text::size(rate as usize)
 }
 
@@ -101,7 +101,7 @@ fn tone(state: MemberState) -> Tone {
     if state == MemberState::Alive { Tone::Good } else { Tone::Bad }
 }
 
-const PEERS: [Column; 6] = [
+const PEER_COLUMNS: [Column; 6] = [
     Column::new("SLOWEST PEER", 12).titled("SLOWEST HOSTS"),
     Column::new("STATE", 7),
     Column::new("RTT", 8).right(),
@@ -122,7 +122,7 @@ fn peer(peer: &super::sample::Peer) -> Vec<Cell> {
     ]
 }
 
-const NETWORKS: [Column; 7] = [
+const NETWORK_COLUMNS: [Column; 7] = [
     Column::new("NETWORK", 10),
     Column::new("STATE", 7),
     Column::new("ROWS", 4).right(),
@@ -135,7 +135,7 @@ const NETWORKS: [Column; 7] = [
 fn network(network: &netnode_api::node::Scope) -> Vec<Cell> {
     vec![
         Cell::new(&*network.name),
-        sync_state(network.synced, network.aside),
+        sync_state_cell(network.synced, network.aside),
         Cell::new(network.entries.to_string()),
         Cell::new(text::size(network.bytes)),
         Cell::new(network.tombstones.to_string()),
@@ -144,7 +144,7 @@ fn network(network: &netnode_api::node::Scope) -> Vec<Cell> {
     ]
 }
 
-fn table(
+fn append_table(
     lines: &mut Vec<String>,
     terminal: Terminal,
     columns: &[Column],

@@ -21,7 +21,7 @@ use sample::{Frame, Sample};
 use screen::{ExitSignals, Screen};
 
 /// Options of the `top` command.
-pub(super) struct View {
+pub(super) struct Options {
     pub(super) interval: Duration,
     /// Whether to exit after one frame.
     pub(super) once: bool,
@@ -29,7 +29,7 @@ pub(super) struct View {
 }
 
 /// Shows frames until the user quits.
-pub(super) async fn top(client: &Client, io: &mut Io<'_>, view: View) -> Result<(), Failure> {
+pub(super) async fn top(client: &Client, io: &mut Io<'_>, view: Options) -> Result<(), Failure> {
     let live = io.terminal.width.is_some() && io.terminal.interactive && !view.once && !view.json;
     let mut before = Sample::take(client).await?;
     let mut screen = if live { Some(Screen::open(io.out)?) } else { None };
@@ -42,7 +42,7 @@ pub(super) async fn top(client: &Client, io: &mut Io<'_>, view: View) -> Result<
         tokio::select! {
             () = sleep_until(next) => {}
             () = end.received() => return Ok(()),
-            () = quit(screen.as_mut()) => return Ok(()),
+            () = wait_for_quit(screen.as_mut()) => return Ok(()),
         }
         let now = Sample::take(client).await?;
         let frame = Frame::between(&before, &now);
@@ -68,9 +68,9 @@ pub(super) async fn top(client: &Client, io: &mut Io<'_>, view: View) -> Result<
 }
 
 /// Waits for the quit key. Never completes without a terminal.
-async fn quit(screen: Option<&mut Screen>) {
+async fn wait_for_quit(screen: Option<&mut Screen>) {
     match screen {
-        Some(screen) => screen.quit().await,
+        Some(screen) => screen.wait_for_quit().await,
         None => std::future::pending().await,
     }
 }

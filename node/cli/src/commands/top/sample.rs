@@ -14,7 +14,7 @@ const MAX_PEERS: usize = 8;
 
 /// A snapshot of the node's state and counters.
 pub(super) struct Sample {
-    pub(super) taken: Instant,
+    pub(super) taken_at: Instant,
     pub(super) status: Status,
     pub(super) members: Vec<Member>,
     pub(super) stats: Stats,
@@ -28,7 +28,7 @@ impl Sample {
             members: client.members().await?,
             debug: client.debug().await?,
             stats: client.stats().await?,
-            taken: Instant::now(),
+            taken_at: Instant::now(),
         })
     }
 
@@ -37,13 +37,13 @@ impl Sample {
     }
 
     /// The sum of the counters whose names start with `prefix`.
-    fn counters(&self, prefix: &str) -> u64 {
+    fn sum_counters(&self, prefix: &str) -> u64 {
         let all = self.stats.counters.iter().filter(|(name, _)| name.starts_with(prefix));
         all.map(|(_, count)| count).sum()
     }
 
     /// The number of local writes across all networks.
-    fn written(&self) -> u64 {
+    fn local_writes(&self) -> u64 {
         self.debug.networks.iter().map(|network| network.written).sum()
     }
 }
@@ -88,7 +88,7 @@ pub(super) struct Peer {
 
 impl Frame {
     pub(super) fn between(before: &Sample, now: &Sample) -> Self {
-        let elapsed = now.taken.saturating_duration_since(before.taken);
+        let elapsed = now.taken_at.saturating_duration_since(before.taken_at);
         let seconds = elapsed.as_secs_f64().max(0.001);
         let rate = |of: &dyn Fn(&Sample) -> u64| {
             // Counters reset when the daemon restarts.
@@ -100,8 +100,8 @@ impl Frame {
             packets_out: counter("packets_sent"),
             bytes_in: counter("packets_received_bytes"),
             bytes_out: counter("packets_sent_bytes"),
-            packets_dropped: rate(&|sample| sample.counters("packets_dropped_")),
-            writes_here: rate(&Sample::written),
+            packets_dropped: rate(&|sample| sample.sum_counters("packets_dropped_")),
+            writes_here: rate(&Sample::local_writes),
             writes_received: counter("tables_entries_fresh"),
             watch_events: rate(&|sample| sample.debug.watch_events),
             commits: counter("storage_commits"),
@@ -110,7 +110,7 @@ impl Frame {
             elapsed_ms: u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX),
             members: now.status.members.clone(),
             rates,
-            slowest: slowest(&now.members, &now.debug.links),
+            slowest: slowest_peers(&now.members, &now.debug.links),
             networks: now.status.networks.clone(),
             queues: now.debug.queues.clone(),
         }
@@ -123,7 +123,7 @@ fn per_second(count: u64, seconds: f64) -> f64 {
 }
 
 /// Ranks the peers: unresponsive peers first, then peers with overdue packets, then by round-trip time.
-fn slowest(members: &[Member], links: &[Link]) -> Vec<Peer> {
+fn slowest_peers(members: &[Member], links: &[Link]) -> Vec<Peer> {
     let others = members.iter().filter(|member| !member.is_self);
     let mut peers: Vec<Peer> = others
         .filter(|member| member.state != MemberState::Left)
@@ -209,7 +209,7 @@ pub(super) mod tests {
         let queue = Queue { name: "calls".to_owned(), depth: 3, limit: Some(10) };
         let states = [MemberState::Alive, MemberState::Failed];
         Sample {
-            taken: Instant::now(),
+            taken_at: Instant::now(),
             status: Status {
                 version: "1".to_owned(),
                 node: "me".to_owned(),
@@ -265,7 +265,7 @@ pub(super) mod tests {
             ("packets_dropped_malformed", 2),
         ];
         let mut now = sample(&counts, 25);
-        now.taken = before.taken + std::time::Duration::from_secs(2);
+        now.taken_at = before.taken_at + std::time::Duration::from_secs(2);
         let Frame { rates, elapsed_ms, .. } = Frame::between(&before, &now);
         assert_eq!(elapsed_ms, 2000);
         let shown = [
