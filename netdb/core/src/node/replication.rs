@@ -75,8 +75,8 @@ impl Node {
         }
     }
 
-    /// Counts a network without peers as in sync, once it is certain that there are none. If peers were
-    /// there, or may be attached without this node knowing, that holds only until one of them appears.
+    /// Marks a network as in sync once it is known to have no live peers. If absent peers may exist, the
+    /// network is out of sync again as soon as one appears.
     pub(super) fn check_alone(&mut self, now: Now, name: &Name) {
         if let Some(sync) = self.repair.sync_if_alone(cx!(self), now, name) {
             self.set_sync(name, sync);
@@ -445,7 +445,7 @@ impl Node {
     /// others take over the span that it should have forwarded to.
     pub(super) fn route_around(&mut self, now: Now, to: NodeId, frame: &[u8]) {
         let Ok(Message::Push(push)) = wire::decode(frame) else { return };
-        // This was the second path to that peer already.
+        // The failed frame was already a relay attempt for this peer, so don't retry.
         if push.span == Some(Span::only(to)) {
             return;
         }

@@ -203,7 +203,7 @@ pub(crate) fn send_keys(cx: &mut Context<'_>, to: NodeId) {
     if !cx.members.admitted().contains(&to) {
         return;
     }
-    // Evictions travel ahead of the keys that were made for them: the receiver may hand these on.
+    // Send the evictions first, or the receiver could pass the new keys to an evicted node.
     cx.send_evictions(to);
     if cx.members.has_other_authority(to) {
         return;

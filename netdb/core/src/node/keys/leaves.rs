@@ -80,7 +80,8 @@ impl Keys {
         if answers.is_empty() {
             return 0;
         }
-        // A forged epoch must not keep the key changing until it is reached.
+        // Ignore epochs above all known keys. A forged epoch would otherwise force one rotation after
+        // another.
         let highest = highest_epoch(env, store);
         answers.values().map(|answer| answer.epoch).filter(|e| *e <= highest).max().unwrap_or(0)
     }

@@ -190,7 +190,7 @@ impl Keys {
         };
         let is_confirmed = unconfirmed_by(cx.env, cx.members, step.id, step.stage).is_empty();
         let wait = if is_confirmed { Duration::ZERO } else { STRAGGLER_WAIT };
-        // Keys that replace each other before they are in use share the time of one rotation.
+        // A key that supersedes an unfinished rotation inherits that rotation's deadline.
         let latest = step.begun + STRAGGLER_WAIT * 3 + cx.env.config.key_retire_after;
         let at = (step.since + after + wait).min(latest.max(step.since));
         is_turn(cx.env, cx.members, now, at, &step.id.0)

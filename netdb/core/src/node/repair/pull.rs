@@ -309,7 +309,7 @@ impl Repair {
             None if takes_unsigned => claimed,
             signed => claimed.min(signed.unwrap_or(0)),
         };
-        // This node knows its current writer best; of its past ones, peers may know more.
+        // Ignore claims about this node's current writer, for which the local state is authoritative.
         if reached == 0 || *writer == network.writer(me.id, me.generation, writer.lifetime) {
             return false;
         }
@@ -350,8 +350,8 @@ impl Repair {
         }
     }
 
-    /// After writes that arrived beyond a gap: schedules a request for the missing ones to the peer
-    /// that sent them.
+    /// If any `fresh` write arrived beyond a sequence gap, schedules a request to its sender for the missing
+    /// writes.
     pub(crate) fn watch_gaps(
         &mut self,
         env: &mut Env,

@@ -255,7 +255,7 @@ impl Store {
         record.map_or(0, |record| record.number)
     }
 
-    /// Forgets an attachment that has ended. Later ones, to whichever network, get higher numbers.
+    /// Forgets an ended attachment. Later attachments to any network get higher numbers.
     fn forget_attachment(&mut self, env: &mut Env, name: &Name) {
         let Some(detached) = Name::new(DETACHED).ok().filter(|own| own != name) else { return };
         let Some(Attachment { number, .. }) = self.own_attachments.remove(name) else { return };

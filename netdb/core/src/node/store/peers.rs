@@ -31,8 +31,8 @@ impl Store {
         if network.unsynced_agreements >= MAX_UNSYNCED_AGREEMENTS
             && network.sync == SyncState::Behind
         {
-            // A few nodes that were away together may all have old copies: unless they are most of the
-            // cluster, others may have gone on without them.
+            // Nodes that were offline together may agree on stale rows, so the agreement is final only if a
+            // majority is reachable.
             let sync = if members.is_majority_reachable() {
                 SyncState::Whole
             } else {

@@ -183,8 +183,8 @@ impl Store {
         self.signing.unproven.remove(&node)
     }
 
-    /// Whether a writer's rows may be stored. From version 6, only members own rows, and nodes that have
-    /// left, which announce that in a row.
+    /// Whether a writer's rows may be stored. From version 6, `Owner` rows must belong to a member or to a
+    /// node that has left, because a node announces its leave in such a row.
     pub(crate) fn may_write(&self, env: &Env, members: &Membership, writer: &Writer) -> bool {
         !self.is_signing()
             || writer.lifetime == Lifetime::Cluster
