@@ -35,7 +35,7 @@ pub enum Verdict {
 pub enum Certainty {
     /// An answer from the tables is final.
     Final,
-    /// The engine is about to describe the container.
+    /// The engine's API is about to report which networks the container is on.
     Pending,
     /// The engine's API is unavailable, so its resolver has to be queried.
     Unknown,

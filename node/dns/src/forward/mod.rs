@@ -199,7 +199,8 @@ impl Forwarder {
         out
     }
 
-    /// Joins the same question if it is in flight, or sends it; `None` if no slot came free in time.
+    /// Joins an identical query in flight, or starts a new upstream query. Returns `None` if no in-flight
+    /// slot becomes free before the deadline.
     async fn source(&self, asked: &ForwardedQuery, permit: &Permit) -> Option<Source> {
         let key = asked.key();
         if let Some(source) = self.existing(&lock(&self.0.in_flight), &key) {
@@ -277,7 +278,7 @@ impl Inner {
             .take(MAX_TRIES)
             .flat_map(|round| (0..).zip(&order).map(move |next| (round, next)));
         let attempts: Vec<(u32, (usize, _))> = attempts.take(MAX_TRIES).collect();
-        // Only the first upstream's socket stays open, so that a question has two at most.
+        // Only the first upstream's socket stays open between attempts, so a query uses at most two sockets.
         let mut of_first: Option<PendingQuery> = None;
         for (round, (index, upstream)) in attempts {
             let now = Instant::now();
@@ -323,8 +324,8 @@ impl Inner {
         QuestionResult::failure(code, error, Instant::now().into_std())
     }
 
-    /// Asks one upstream, and checks whether it responds at all if the answer takes long. A slow answer
-    /// alone, for a zone whose servers are down, must not make other questions skip this upstream.
+    /// Queries one upstream, and probes its liveness if the response is slow. A single zone can be slow
+    /// because its servers are down, so other queries skip the upstream only if the probe also fails.
     async fn ask_one(
         &self,
         upstream: &Upstream,

@@ -62,7 +62,8 @@ impl Permit {
         timeout_at(self.deadline, self.quota.active.acquire()).await.ok()?.ok()
     }
 
-    /// Waits for a slot of the host, or a reserved one of the sandbox; `None` after the deadline.
+    /// Waits for an in-flight slot, from the host-wide pool or the sandbox's reserve. Returns `None` after
+    /// the deadline.
     pub(super) async fn slot(&self, of_host: &Arc<Semaphore>) -> Option<OwnedSemaphorePermit> {
         let either = async {
             tokio::select! {

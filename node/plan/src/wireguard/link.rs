@@ -164,7 +164,7 @@ impl Link {
                 self.switch_to_relay(now);
                 self.outbox.push(Outgoing::Relayed(Relayed::Agreed));
             } else if self.state == State::Relayed {
-                // The other end may have got a pong.
+                // The other end may have received a pong and activated the path, so report the loss.
                 self.loss_report = self.loss_report.or(Some((now, 0)));
                 self.reset = Some(Reset::Listen);
             }

@@ -120,7 +120,8 @@ impl Pair<'_> {
         let (far, near): (Vec<_>, Vec<_>) = local.partition(is_far);
         let is_alone = self.isolated_for.is_some_and(|span| span >= RELAY_WAIT_TIMEOUT);
         let dials_router = self.can_coordinate() || self.is_dialable() || is_alone;
-        // A router that has changed the port for a relay may keep it for this host, or forward it.
+        // Also try the listening port: a router that remapped it for a relay may still preserve or forward it
+        // for this host.
         let observed = other.observed.iter().filter(|_| dials_router);
         let observed = observed.flat_map(|at| [*at, SocketAddr::new(at.ip(), other.port)]);
         let named = self.named.iter().copied();

@@ -137,8 +137,9 @@ impl Members {
         absent.filter(|node| !lost.iter().all(|lost| self.failed_separately(*node, *lost)))
     }
 
-    /// Whether the majority has recorded `absent` as absent, and one of the two nodes had received the record of
-    /// the other's absence before it failed.
+    /// Whether the two nodes failed too far apart to have exchanged ranges unseen (rule 6). The majority must
+    /// have recorded the absence of `absent`, and the node that failed later must have known that the other
+    /// was absent.
     fn failed_separately(&self, absent: NodeId, lost: NodeId) -> bool {
         let down_since = |node| self.roster.nodes.get(&node)?.down_since;
         let knew = |later, earlier| {

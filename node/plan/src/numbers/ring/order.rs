@@ -51,10 +51,11 @@ impl AllocationOrder {
         self.cursor = self.cursor.max(n + 1);
     }
 
-    /// Moves the cursor to the numbers that are safest if the disk is a restored backup. Since the backup, this node has
-    /// allocated from the low end of its range, and has granted the upper half to nodes that begin at its low end. It may
-    /// also have started alone before, so the exact position is randomised with `now`, which never has the same
-    /// microsecond twice.
+    /// Moves the cursor past the numbers that may be in use if the disk was restored from a backup.
+    ///
+    /// Since the backup, this node may have allocated from the low end of its range. It may also have granted
+    /// the upper half to other nodes, which allocate from the low end of that half. The position is
+    /// randomised with `now`, so that repeated isolated starts don't choose the same numbers.
     pub(super) fn skip_likely_used(&mut self, now: Time, ledger: &Ledger) {
         let longest = self.preferred(ledger).into_iter().max_by_key(|span| span.end - span.start);
         let Some(span) = longest else { return };
