@@ -16,7 +16,7 @@ pub const MAX_AHEAD: Duration = Duration::from_mins(1);
 
 /// Stamps more than 10,000 years ahead are treated as forged, and their writes are quarantined. The limit
 /// advances with time, so an accepted stamp can always be exceeded.
-pub(crate) const HORIZON: Duration = Duration::from_hours(10_000 * 365 * 24);
+pub(crate) const STAMP_HORIZON: Duration = Duration::from_hours(10_000 * 365 * 24);
 
 /// A hybrid logical clock. Its state is the last timestamp that it issued or observed.
 #[derive(Clone, Copy, Debug, Default)]
@@ -57,11 +57,11 @@ impl Clock {
     /// The effective age of a tombstone, which is zero while its stamp is in the future. Until then the
     /// tombstone is needed, so that recreating the row produces a higher stamp.
     pub(crate) fn tombstone_age(cluster_time: Wall, entry: &Entry, age: Duration) -> Duration {
-        if Self::waits(cluster_time, entry) { Duration::ZERO } else { age }
+        if Self::is_expiry_postponed(cluster_time, entry) { Duration::ZERO } else { age }
     }
 
     /// Whether a tombstone's expiry is postponed because its stamp is in the future.
-    pub(crate) fn waits(cluster_time: Wall, entry: &Entry) -> bool {
+    pub(crate) fn is_expiry_postponed(cluster_time: Wall, entry: &Entry) -> bool {
         entry.row.lifetime == Lifetime::Cluster && Self::is_ahead(cluster_time, entry.at)
     }
 

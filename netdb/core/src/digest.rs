@@ -197,7 +197,7 @@ impl Digest {
     }
 
     /// Keeps a manifest of a known writer, if it is the latest.
-    pub(crate) fn note_manifest(&mut self, manifest: &Arc<Manifest>) {
+    pub(crate) fn record_manifest(&mut self, manifest: &Arc<Manifest>) {
         let writer = &manifest.statement.writer;
         let known = self.active.get_mut(writer).or_else(|| self.retired.get_mut(writer));
         if let Some(progress) = known.filter(|known| known.signed_through() < manifest.through()) {

@@ -140,7 +140,7 @@ pub struct Presences {
     changes: u64,
     /// Whether the list of peers on disk may be outdated: a node appeared, left, restarted or changed its
     /// address.
-    moved: bool,
+    peers_unsaved: bool,
     /// Evicted nodes.
     expelled: BTreeSet<NodeId>,
     /// Names and their nodes, from the latest records.
@@ -196,17 +196,17 @@ impl Presences {
 
     /// Whether the stored list of peers is outdated.
     pub(crate) fn has_unsaved_peers(&self) -> bool {
-        self.moved
+        self.peers_unsaved
     }
 
     /// Records that the stored list of peers may be outdated.
     pub(crate) fn mark_peers_unsaved(&mut self) {
-        self.moved = true;
+        self.peers_unsaved = true;
     }
 
     /// Records that the list of peers was stored.
     pub(crate) fn mark_peers_saved(&mut self) {
-        self.moved = false;
+        self.peers_unsaved = false;
     }
 
     /// Records the state that gossip reports for a member.
@@ -214,7 +214,7 @@ impl Presences {
         let before = self.get(member.id).map(Presence::state);
         let unknown = || Arc::new(Presence::new(member, seen));
         let presence = Arc::make_mut(self.nodes.entry(member.id).or_insert_with(unknown));
-        self.moved |= before.is_none() || presence.member != member;
+        self.peers_unsaved |= before.is_none() || presence.member != member;
         presence.member = member;
         presence.seen = seen;
         self.update_state(now, member.id, before)
@@ -241,7 +241,7 @@ impl Presences {
         if moves {
             presence.member = record.member;
         }
-        self.moved |= moves || before.is_none();
+        self.peers_unsaved |= moves || before.is_none();
         let name = record.name.clone();
         let old = presence.record.replace((generation, record));
         if let Some((_, old)) = old.filter(|(_, old)| old.name != name) {
@@ -289,7 +289,7 @@ impl Presences {
         }
         self.gone.remove(&node);
         self.reindex(node, false, false);
-        self.moved = true;
+        self.peers_unsaved = true;
     }
 
     /// Updates the lists of reachable and of unsuspected nodes.
@@ -317,7 +317,7 @@ impl Presences {
         let after = if is_out { MemberState::Left } else { presence.evaluate(now) };
         let was = core::mem::replace(&mut presence.state, after);
         let becomes = |state| (was == state) != (after == state);
-        self.moved |= becomes(MemberState::Left);
+        self.peers_unsaved |= becomes(MemberState::Left);
         if !matches!(after, MemberState::Failed | MemberState::Left) {
             presence.gone_since = None;
             self.gone.remove(&node);
@@ -424,9 +424,9 @@ mod tests {
     }
 
     fn take_moved(p: &mut Presences) -> bool {
-        let moved = p.has_unsaved_peers();
+        let peers_unsaved = p.has_unsaved_peers();
         p.mark_peers_saved();
-        moved
+        peers_unsaved
     }
 
     #[test]

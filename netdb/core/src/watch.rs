@@ -21,7 +21,7 @@ pub struct WatchId(pub u64);
 pub type Seen = Option<(Arc<Entry>, OwnerState)>;
 
 #[derive(Debug)]
-struct Pending {
+struct PendingChange {
     order: u64,
     reported: Seen,
     now: Seen,
@@ -32,7 +32,7 @@ struct Pending {
 #[derive(Debug)]
 struct Watcher {
     filter: Filter,
-    rows: BTreeMap<(Arc<Name>, RowKey), Pending>,
+    rows: BTreeMap<(Arc<Name>, RowKey), PendingChange>,
     queue: BTreeMap<u64, (Arc<Name>, RowKey)>,
     next: u64,
     /// The position in the queue at which the snapshot ends, until that is reported.
@@ -142,12 +142,12 @@ impl Watcher {
         let pending = self.rows.entry(key.clone()).or_insert_with(|| {
             self.next += 1;
             self.queue.insert(self.next, key.clone());
-            Pending { order: self.next, reported: before, now: None, reason: change.reason }
+            PendingChange { order: self.next, reported: before, now: None, reason: change.reason }
         });
         pending.now = after;
         pending.reason = change.reason;
         let marks_failed = self.filter.include_failed;
-        if same(&pending.reported, &pending.now, marks_failed) {
+        if is_same_view(&pending.reported, &pending.now, marks_failed) {
             let order = pending.order;
             self.rows.remove(&key);
             self.queue.remove(&order);
@@ -180,7 +180,7 @@ impl Watcher {
 
 /// Whether two views of a row are equal for a watcher. A new write with the same value is no change,
 /// and the owner's state counts only with `include_failed`.
-fn same(one: &Seen, other: &Seen, with_state: bool) -> bool {
+fn is_same_view(one: &Seen, other: &Seen, with_state: bool) -> bool {
     match (one, other) {
         (None, None) => true,
         (Some((a, state_a)), Some((b, state_b))) => {

@@ -18,7 +18,7 @@ use crate::hash::{Domain, Hash, Hasher, Leaf};
 
 /// Maximum number of new writes per manifest. Sending one of these writes alone requires the hashes of all
 /// the others.
-pub(crate) const MAX_NEWS: usize = 128;
+pub(crate) const MAX_NEW_WRITES: usize = 128;
 /// Maximum number of rows that are verified through an inventory. A larger writer's rows are sent with their
 /// original manifests.
 pub(crate) const MAX_LEAVES: usize = 1024;
@@ -67,7 +67,7 @@ pub(crate) struct Manifest {
 
 impl Manifest {
     /// Copies the manifest with a different list of write hashes.
-    pub(crate) fn listing(&self, lists: Lists, leaves: Box<[Leaf]>) -> Self {
+    pub(crate) fn with_leaves(&self, lists: Lists, leaves: Box<[Leaf]>) -> Self {
         Self {
             statement: self.statement,
             signature: self.signature,

@@ -133,7 +133,7 @@ impl Node {
         let protocol = records::encode(&ProtocolRecord { version: version.min(LAST_VERSION) });
         let protocol = (records::PROTOCOL, records::AGREED.to_vec(), protocol);
         let rows = rows.into_iter().chain((version > FIRST_VERSION).then_some(protocol));
-        let mut disk = first_disk(ClusterRecord { cluster, node: id }, &keyring, &[]);
+        let mut disk = initial_disk(ClusterRecord { cluster, node: id }, &keyring, &[]);
         let generation = Generation(now.unix_secs());
         disk.put_generation(generation);
         if version >= SIGNED_SINCE {
@@ -168,7 +168,7 @@ impl Node {
         let (welcome, later): (Welcome, _) =
             codec::decode_prefix(welcome).map_err(|_| JoinRejected)?;
         let record = ClusterRecord { cluster: welcome.cluster, node: welcome.you };
-        let mut disk = first_disk(record, &welcome.keyring, &welcome.peers);
+        let mut disk = initial_disk(record, &welcome.keyring, &welcome.peers);
         disk.put_generation(disk::plausible_generation(welcome.generation, welcome.wall));
         if !later.is_empty() {
             let (evictions, later): (Evictions, _) =
@@ -293,7 +293,7 @@ impl Node {
         }
         let (joiner, request) = self.admit_joiner(now, identity, request)?;
         let peers = self.members.welcome_peers(&self.env, joiner);
-        Ok(self.welcome(now, joiner, &request, self.store.admitted_batch(), peers))
+        Ok(self.encode_welcome(now, joiner, &request, self.store.admitted_batch(), peers))
     }
 
     /// Like [`Node::admit`], but the welcome lists no other member or admission. For nodes that [take
@@ -314,7 +314,7 @@ impl Node {
         if let Some(entry) = network.and_then(|network| network.replica.get(&row)) {
             admitted.add(entry, Duration::ZERO);
         }
-        Ok(self.welcome(now, joiner, &request, admitted.finish(), Vec::new()))
+        Ok(self.encode_welcome(now, joiner, &request, admitted.finish(), Vec::new()))
     }
 
     /// Replaces the key agreement, for simulators (see [`Agreement`]).
@@ -382,7 +382,7 @@ impl Node {
         Ok((id, request))
     }
 
-    fn welcome(
+    fn encode_welcome(
         &self,
         now: Now,
         joiner: NodeId,
@@ -434,7 +434,7 @@ impl Node {
     }
 
     /// Supplies the public keys that the gossip layer is waiting for, or requests them from their node.
-    pub(super) fn keys_wanted(&mut self, now: Now, of: NodeId, addr: Option<SocketAddr>) {
+    pub(super) fn supply_public_keys(&mut self, now: Now, of: NodeId, addr: Option<SocketAddr>) {
         if let Some(record) = self.members.admission(of) {
             self.env.gossip.meet(now, &record.identity);
         } else if let Some(addr) = addr {
@@ -484,7 +484,7 @@ impl Node {
     }
 }
 
-fn first_disk(cluster: ClusterRecord, keyring: &Keyring, peers: &[Member]) -> Disk {
+fn initial_disk(cluster: ClusterRecord, keyring: &Keyring, peers: &[Member]) -> Disk {
     let mut disk = Disk::default();
     disk.put_cluster(cluster);
     disk.put_generation(Generation(0));

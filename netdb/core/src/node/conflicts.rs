@@ -18,7 +18,7 @@ use super::{NodeEvent, env::Env, membership::Membership, timers::Timer};
 use crate::{presence::Presence, records::NodeRecord};
 
 /// The maximum number of unconfirmed claims; further ones are checked when they are seen again.
-const MAX_WAITING: usize = 64;
+const MAX_PENDING_CLAIMS: usize = 64;
 
 /// Suspected conflicts that are waiting to be confirmed.
 #[derive(Debug, Default)]
@@ -44,14 +44,14 @@ impl Conflicts {
         nodes: [NodeId; 2],
     ) {
         let is_known = |claim: &Claim| claim.claimed == claimed && claim.nodes == nodes;
-        if self.claims.len() < MAX_WAITING && !self.claims.iter().any(is_known) {
-            let due = now.mono + time_to_fail(env);
+        if self.claims.len() < MAX_PENDING_CLAIMS && !self.claims.iter().any(is_known) {
+            let due = now.mono + failure_detection_time(env);
             self.claims.push(Claim { due, claimed, nodes });
             env.timers.set(due, Timer::Claims);
         }
     }
 
-    pub(crate) fn claims_due(&mut self, env: &mut Env, members: &Membership, now: Now) {
+    pub(crate) fn confirm_conflicts(&mut self, env: &mut Env, members: &Membership, now: Now) {
         let claims = core::mem::take(&mut self.claims);
         let (due, later): (Vec<Claim>, Vec<Claim>) =
             claims.into_iter().partition(|claim| claim.due <= now.mono);
@@ -88,7 +88,7 @@ impl Conflicts {
 }
 
 /// The time in which a dead member is certainly detected.
-fn time_to_fail(env: &Env) -> Duration {
+fn failure_detection_time(env: &Env) -> Duration {
     (env.config.gossip.probe_period + env.config.gossip.suspicion) * 2
 }
 

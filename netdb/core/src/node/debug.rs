@@ -248,7 +248,7 @@ impl Node {
     }
 
     pub(super) fn handle_question(&mut self, now: Now, from: NodeId, id: u64, question: &Question) {
-        let answer = if self.question_limit.admit(now.mono) {
+        let answer = if self.query_rate_limit.admit(now.mono) {
             self.store.answer(&self.members, question)
         } else {
             Answer::Busy

@@ -41,12 +41,12 @@ mod kind {
     pub(super) const LAST_ADDRESS: u8 = b'h';
     pub(super) const EVICTIONS: u8 = b'e';
     pub(super) const LEASE: u8 = b'l';
-    pub(super) const MARKED: u8 = b'm';
+    pub(super) const MARKED_WRITERS: u8 = b'm';
     pub(super) const SIGNING: u8 = b's';
     /// A manifest that stored rows need.
     pub(super) const MANIFEST: u8 = b'n';
     /// The latest manifest of a writer.
-    pub(super) const LATEST: u8 = b'z';
+    pub(super) const LATEST_MANIFEST: u8 = b'z';
 }
 
 /// The IDs of the cluster and the node that the stored state belongs to.
@@ -93,7 +93,7 @@ pub(super) struct LoadedWriter {
 }
 
 /// The decoded content of a disk.
-pub(crate) struct Loaded {
+pub(crate) struct LoadedState {
     pub(super) cluster: ClusterRecord,
     pub(super) generation: Generation,
     pub(super) clock: u64,
@@ -171,17 +171,17 @@ impl Disk {
         self.pending.insert(manifest_key(network, manifest), None);
     }
 
-    pub(super) fn put_latest(&mut self, network: &Name, manifest: &Manifest) {
-        let key = writer_key(kind::LATEST, network, &manifest.statement.writer);
-        self.put(key, &manifest.listing(Lists::Nothing, Box::default()));
+    pub(super) fn put_latest_manifest(&mut self, network: &Name, manifest: &Manifest) {
+        let key = writer_key(kind::LATEST_MANIFEST, network, &manifest.statement.writer);
+        self.put(key, &manifest.with_leaves(Lists::Nothing, Box::default()));
     }
 
     pub(super) fn put_lease(&mut self, renewed: Wall) {
         self.put(alloc::vec![kind::LEASE], &renewed);
     }
 
-    pub(super) fn put_marked(&mut self, marked: Option<&MarkedWriters>) {
-        self.pending.insert(alloc::vec![kind::MARKED], marked.map(codec::encode));
+    pub(super) fn put_marked_writers(&mut self, marked: Option<&MarkedWriters>) {
+        self.pending.insert(alloc::vec![kind::MARKED_WRITERS], marked.map(codec::encode));
     }
 
     pub(super) fn put_generation(&mut self, generation: Generation) {
@@ -253,7 +253,7 @@ impl Disk {
     }
 
     pub(super) fn remove_writer(&mut self, network: &Name, writer: &Writer) {
-        for kind in [kind::WRITER, kind::LATEST] {
+        for kind in [kind::WRITER, kind::LATEST_MANIFEST] {
             self.pending.insert(writer_key(kind, network, writer), None);
         }
     }
@@ -266,7 +266,7 @@ fn peer_key(node: NodeId) -> Vec<u8> {
 }
 
 /// Decodes a disk record as a peer. Returns `None` for other or malformed records.
-pub(super) fn peer_in((key, value): &(Vec<u8>, Vec<u8>)) -> Option<Member> {
+pub(super) fn decode_peer((key, value): &(Vec<u8>, Vec<u8>)) -> Option<Member> {
     codec::decode(value).ok().filter(|_| key.first() == Some(&kind::PEER))
 }
 
@@ -288,7 +288,7 @@ impl DiskOp {
         let network = || codec::decode_prefix::<Name>(rest).map(|(network, _)| network);
         match *kind {
             kind::PEER => true,
-            kind::ROW | kind::WRITER | kind::MANIFEST | kind::LATEST => {
+            kind::ROW | kind::WRITER | kind::MANIFEST | kind::LATEST_MANIFEST => {
                 network().is_ok_and(|n| n.as_str() == CLUSTER_NETWORK)
             }
             _ => false,
@@ -312,7 +312,7 @@ fn damaged(what: &'static str) -> impl Fn(codec::Malformed) -> StartError {
 }
 
 /// Decodes all records, in any order.
-pub(super) fn load(disk: Vec<(Vec<u8>, Vec<u8>)>, now: Wall) -> Result<Loaded, StartError> {
+pub(super) fn load(disk: Vec<(Vec<u8>, Vec<u8>)>, now: Wall) -> Result<LoadedState, StartError> {
     let mut single: BTreeMap<u8, Vec<u8>> = BTreeMap::new();
     let (mut peers, mut attachments) = (Vec::new(), BTreeMap::new());
     let (mut rows, mut writers) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::<_, Vec<_>>::new());
@@ -333,7 +333,7 @@ pub(super) fn load(disk: Vec<(Vec<u8>, Vec<u8>)>, now: Wall) -> Result<Loaded, S
                     .extend([loaded.ok_or(StartError::Damaged { what: "list of networks" })?]);
             }
             kind::MANIFEST => manifests.push(load_manifest(rest, &value)?),
-            kind::LATEST => latest.push(load_manifest(rest, &value)?),
+            kind::LATEST_MANIFEST => latest.push(load_manifest(rest, &value)?),
             kind::ROW => {
                 let (network, row) = load_row(rest, &value, now).map_err(damaged("table row"))?;
                 rows.entry(network).or_default().push(row);
@@ -361,7 +361,7 @@ pub(super) fn load(disk: Vec<(Vec<u8>, Vec<u8>)>, now: Wall) -> Result<Loaded, S
     let signing =
         single.contains_key(&kind::SIGNING).then(|| record(&single, kind::SIGNING, "version"));
     link_manifests(&rows, &manifests);
-    Ok(Loaded {
+    Ok(LoadedState {
         evictions,
         signing: signing.transpose()?,
         manifests,
@@ -372,7 +372,7 @@ pub(super) fn load(disk: Vec<(Vec<u8>, Vec<u8>)>, now: Wall) -> Result<Loaded, S
         keyring: record(&single, kind::KEYRING, "keyring")?,
         last_addr: single.get(&kind::LAST_ADDRESS).and_then(|bytes| codec::decode(bytes).ok()),
         lease: single.get(&kind::LEASE).and_then(|bytes| codec::decode(bytes).ok()),
-        marked: single.get(&kind::MARKED).and_then(|bytes| codec::decode(bytes).ok()),
+        marked: single.get(&kind::MARKED_WRITERS).and_then(|bytes| codec::decode(bytes).ok()),
         peers,
         attachments,
         rows,

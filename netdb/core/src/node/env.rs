@@ -20,7 +20,7 @@ use crate::{config::Config, records, wire};
 /// The ratio of `max_members` to the number of former members that are remembered.
 const MEMBERS_PER_FORMER: usize = 10;
 /// The lower bound of the limit on remembered former members.
-const MIN_FORMER: usize = 16;
+const MIN_FORMER_MEMBERS: usize = 16;
 
 /// State shared by all components: the node's identity and settings, the gossip layer, timers and output
 /// queues.
@@ -95,8 +95,8 @@ impl Env {
     }
 
     /// The maximum number of remembered former members: nodes that left or were declared dead.
-    pub(crate) fn max_former(&self) -> usize {
-        (self.config.max_members / MEMBERS_PER_FORMER).max(MIN_FORMER)
+    pub(crate) fn max_former_members(&self) -> usize {
+        (self.config.max_members / MEMBERS_PER_FORMER).max(MIN_FORMER_MEMBERS)
     }
 
     /// Whether a generation is within the bound for the current time. A forged value near the maximum would
@@ -111,7 +111,7 @@ impl Env {
     }
 
     /// Encodes a record, followed by `proof` from protocol version 3.
-    pub(crate) fn encode_proven<T: Serialize, L: Serialize>(
+    pub(crate) fn encode_with_proof<T: Serialize, L: Serialize>(
         &self,
         record: &T,
         proof: &L,
@@ -124,7 +124,7 @@ impl Env {
     }
 
     /// The bytes of a packet that are left for the writes of a push.
-    pub(crate) fn packet_room(&self, network: &Name) -> usize {
+    pub(crate) fn packet_capacity(&self, network: &Name) -> usize {
         self.gossip.max_frame().saturating_sub(wire::push_overhead(network))
     }
 }

@@ -185,7 +185,7 @@ impl Node {
     pub(super) fn expel(&mut self, now: Now) {
         for node in self.members.evictions().out() {
             let transition = self.members.remove_evicted(&mut self.env, now, node);
-            self.transition(now, transition);
+            self.apply_transition(now, transition);
         }
         self.members.remove_unvouched(&mut self.env, now);
         self.drain_gossip(now);
@@ -209,11 +209,11 @@ impl Node {
 
     /// Merges evictions made in different partitions, and sends all evictions to some live nodes that
     /// advertise a different set.
-    pub(super) fn evictions_due(&mut self, now: Now) {
+    pub(super) fn announce_evictions(&mut self, now: Now) {
         if !self.env.is_authenticated() || self.members.evictions().is_empty() {
             return;
         }
-        if let Some(key) = self.members.key_to_unite(&self.env) {
+        if let Some(key) = self.members.authority_for_merge(&self.env) {
             self.sign_eviction(now, &key, &BTreeSet::new(), &self.members.undisputed_members());
         }
         for node in self.members.pick_uninformed(&mut self.env, &self.store, now) {

@@ -47,12 +47,12 @@ enum Standby {
 #[derive(Debug, Default)]
 pub(crate) struct Incarnation {
     /// The duplicate that answered last, and when.
-    confirmed: Option<(Duplicate, Time)>,
+    confirmed_duplicate: Option<(Duplicate, Time)>,
     /// The address of a suspected duplicate, and the number of probes left.
-    suspected: Option<(SocketAddr, u32)>,
+    suspected_duplicate: Option<(SocketAddr, u32)>,
     standby: Option<Standby>,
     /// The highest generation of this node that others know.
-    highest_seen: Generation,
+    highest_generation: Generation,
     /// When this node last took a new generation while running.
     renewed_at: Option<Time>,
     /// The address at which this node last took part in the cluster.
@@ -92,14 +92,14 @@ impl Incarnation {
         let addr = self.last_addr.filter(|addr| *addr != env.gossip.me().addr);
         let Some(addr) = addr else { return false };
         env.gossip.set_silent(true);
-        self.suspected = Some((addr, PROBE_ATTEMPTS));
+        self.suspected_duplicate = Some((addr, PROBE_ATTEMPTS));
         env.phase = Phase::Looking { next: now.mono };
         true
     }
 
     /// Sends the next start-up probe. Returns `false` once all attempts are used up.
     pub(crate) fn probe_again(&mut self, env: &mut Env, now: Now) -> bool {
-        match &mut self.suspected {
+        match &mut self.suspected_duplicate {
             Some((addr, left)) if *left > 0 => {
                 *left -= 1;
                 let addr = *addr;
@@ -108,7 +108,7 @@ impl Incarnation {
                 true
             }
             _ => {
-                self.suspected = None;
+                self.suspected_duplicate = None;
                 env.gossip.set_silent(false);
                 false
             }
@@ -127,7 +127,7 @@ impl Incarnation {
     /// Probes an address at which a peer has seen this node's ID. It is an old address or that of a
     /// duplicate.
     pub(crate) fn suspect_duplicate(&mut self, env: &mut Env, now: Now, addr: SocketAddr) {
-        self.suspected = Some((addr, PROBE_ATTEMPTS));
+        self.suspected_duplicate = Some((addr, PROBE_ATTEMPTS));
         env.timers.set(now.mono, Timer::Duplicate);
     }
 
@@ -139,8 +139,8 @@ impl Incarnation {
         now: Now,
         other: Duplicate,
     ) {
-        self.confirmed = Some((other, now.mono));
-        self.suspected = None;
+        self.confirmed_duplicate = Some((other, now.mono));
+        self.suspected_duplicate = None;
         env.timers.set(now.mono + PROBE_INTERVAL, Timer::Duplicate);
         let was_on_standby = env.gossip.is_silent();
         let own = (env.gossip.began(), env.gossip.me().addr);
@@ -158,19 +158,19 @@ impl Incarnation {
     }
 
     /// Probes the known or suspected duplicate again, and ends standby once it has stopped.
-    pub(crate) fn duplicates_due(&mut self, env: &mut Env, store: &mut Store, now: Now) {
-        if let Some((addr, left)) = self.suspected.take().filter(|(_, left)| *left > 0) {
-            self.suspected = Some((addr, left - 1));
+    pub(crate) fn probe_duplicates(&mut self, env: &mut Env, store: &mut Store, now: Now) {
+        if let Some((addr, left)) = self.suspected_duplicate.take().filter(|(_, left)| *left > 0) {
+            self.suspected_duplicate = Some((addr, left - 1));
             env.gossip.ask_duplicate(addr);
         }
-        if let Some((other, heard)) = self.confirmed {
+        if let Some((other, heard)) = self.confirmed_duplicate {
             env.gossip.ask_duplicate(other.addr);
             if now.mono.since(heard) >= DUPLICATE_TIMEOUT && self.standby != Some(Standby::Copy) {
-                self.confirmed = None;
+                self.confirmed_duplicate = None;
                 self.return_to_cluster(env, store, now);
             }
         }
-        if self.confirmed.is_some() || self.suspected.is_some() {
+        if self.confirmed_duplicate.is_some() || self.suspected_duplicate.is_some() {
             env.timers.set(now.mono + PROBE_INTERVAL, Timer::Duplicate);
         }
     }
@@ -179,20 +179,20 @@ impl Incarnation {
         if self.standby.take().is_some() {
             env.gossip.set_silent(false);
             self.renewed_at = None;
-            self.take_generation_above(env, store, now, self.highest_seen);
+            self.take_generation_above(env, store, now, self.highest_generation);
         }
     }
 
     /// Remembers the generation `seen`. Returns whether this node is on standby, and so can't take a new
     /// generation yet.
     fn defer_if_on_standby(&mut self, env: &Env, seen: Generation) -> bool {
-        self.highest_seen = self.highest_seen.max(seen);
+        self.highest_generation = self.highest_generation.max(seen);
         env.gossip.is_silent()
     }
 
     /// See [`Node::duplicate`](crate::node::Node::duplicate).
     pub(crate) fn duplicate(&self, env: &Env) -> Option<(SocketAddr, bool)> {
-        self.confirmed.map(|(other, _)| (other.addr, env.gossip.is_silent()))
+        self.confirmed_duplicate.map(|(other, _)| (other.addr, env.gossip.is_silent()))
     }
 
     /// Starts a new generation if a peer has a write under this node's ID that this node never made. That
@@ -249,8 +249,8 @@ impl Incarnation {
     }
 
     /// Retries a generation change that was postponed by [`MIN_GENERATION_INTERVAL`].
-    pub(crate) fn generation_due(&mut self, env: &mut Env, store: &mut Store, now: Now) {
-        let seen = self.highest_seen;
+    pub(crate) fn retry_generation_change(&mut self, env: &mut Env, store: &mut Store, now: Now) {
+        let seen = self.highest_generation;
         if seen >= env.gossip.me().generation {
             self.take_generation_above(env, store, now, seen);
         }

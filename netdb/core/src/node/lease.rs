@@ -21,9 +21,9 @@ const SAVE_INTERVAL_DIVISOR: u32 = 32;
 #[derive(Debug)]
 pub(crate) struct Lease {
     /// Cluster time of the last renewal.
-    renewed: Wall,
+    renewed_at: Wall,
     /// The renewal time on disk.
-    stored: Option<Wall>,
+    stored_renewal: Option<Wall>,
     /// Whether the lease was renewed since start-up, or since it last expired.
     is_running: bool,
     state: State,
@@ -38,14 +38,14 @@ enum State {
 }
 
 impl Lease {
-    pub(crate) fn resume(stored: Option<Wall>, now: Wall) -> Self {
-        Self { renewed: stored.unwrap_or(now), stored, is_running: false, state: State::Held }
+    pub(crate) fn resume(stored_renewal: Option<Wall>, now: Wall) -> Self {
+        Self { renewed_at: stored_renewal.unwrap_or(now), stored_renewal, is_running: false, state: State::Held }
     }
 
     pub(crate) fn lease_ends(&self, env: &Env) -> Option<Wall> {
         // The local protocol version is irrelevant, because the majority may have upgraded.
         let after = env.config.give_up_after?;
-        Some(self.renewed + after.saturating_sub(after / MARGIN_DIVISOR))
+        Some(self.renewed_at + after.saturating_sub(after / MARGIN_DIVISOR))
     }
 
     /// Whether the lease has expired, given the `outcome` of the majority count.
@@ -74,7 +74,7 @@ impl Lease {
 
     /// Renews or ends the lease. Returns whether the majority is back, so that the cluster network must be
     /// compared.
-    pub(crate) fn review_lease(&mut self, cx: &mut Context<'_>, now: Now) -> bool {
+    pub(crate) fn renew_or_expire(&mut self, cx: &mut Context<'_>, now: Now) -> bool {
         // The tally is linear in the number of members, so skip it when all are alive.
         let all_here = cx.members.presences().alive().len() >= cx.members.admitted().len();
         let outcome = if all_here { Ordering::Greater } else { cx.members.tally().outcome() };
@@ -92,20 +92,20 @@ impl Lease {
             && cx.store.is_synced(cx.members, &cluster)
             && !cx.members.absent().contains_key(&cx.env.id);
         // A renewal in the future is from before the clock was set back.
-        if is_counted || cx.env.config.give_up_after.is_none() || time < self.renewed {
-            (self.renewed, self.is_running) = (time, true);
+        if is_counted || cx.env.config.give_up_after.is_none() || time < self.renewed_at {
+            (self.renewed_at, self.is_running) = (time, true);
         }
-        let renewed = self.renewed;
+        let renewed_at = self.renewed_at;
         let step = cx.env.config.give_up_after.unwrap_or(GIVE_UP_AFTER) / SAVE_INTERVAL_DIVISOR;
-        if self.stored.is_none_or(|stored| stored.0.abs_diff(renewed.0) >= micros(step)) {
-            self.stored = Some(renewed);
-            cx.env.disk.put_lease(renewed);
+        if self.stored_renewal.is_none_or(|stored_renewal| stored_renewal.0.abs_diff(renewed_at.0) >= micros(step)) {
+            self.stored_renewal = Some(renewed_at);
+            cx.env.disk.put_lease(renewed_at);
         }
         must_catch_up
     }
 
     /// Reinstates an expired lease once the cluster network is in sync with the majority.
-    pub(crate) fn caught_up(&mut self) {
+    pub(crate) fn finish_catch_up(&mut self) {
         if self.state == State::CatchingUp {
             self.state = State::Held;
         }

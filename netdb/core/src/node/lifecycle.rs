@@ -18,7 +18,7 @@ use super::{
     CLUSTER_NETWORK, Farewell, Node, NodeEvent, NodeStats, Output, Setup, StartError,
     conflicts::Conflicts,
     context::cx,
-    disk::{self, Disk, Loaded},
+    disk::{self, Disk, LoadedState},
     env::{Env, Phase},
     incarnation::Incarnation,
     keys::{Keys, without_forged_keys},
@@ -57,7 +57,7 @@ impl Node {
         let generation = next_generation(loaded.generation, now, setup.seed);
         let mut disk = Disk::default();
         disk.put_generation(generation);
-        let of_gossip = GossipSetup {
+        let gossip_setup = GossipSetup {
             config: setup.config.gossip.clone(),
             cluster: loaded.cluster.cluster,
             member: Member { id, generation, revision: 0, addr: setup.addr },
@@ -65,7 +65,7 @@ impl Node {
             seed: setup.seed,
             entropy: setup.entropy,
         };
-        let mut gossip = Gossip::new(of_gossip, now);
+        let mut gossip = Gossip::new(gossip_setup, now);
         gossip.hear_newcomers_under(Vec::new());
         gossip.set_identity(setup.identity.clone());
         let env = Env {
@@ -97,7 +97,7 @@ impl Node {
             lease: Lease::resume(loaded.lease, now.wall),
             incarnation: Incarnation::new(loaded.last_addr),
             conflicts: Conflicts::default(),
-            question_limit: RateLimit::default(),
+            query_rate_limit: RateLimit::default(),
             further: Vec::new(),
             env,
         };
@@ -130,7 +130,7 @@ impl Node {
     pub fn set_further_addresses(&mut self, now: Now, further: Vec<SocketAddr>) {
         self.further = further;
         if !self.env.is_starting() && !self.env.is_leaving() {
-            self.publish_further(now);
+            self.publish_extra_addresses(now);
         }
     }
 
@@ -202,7 +202,7 @@ impl Node {
         self.env.timers.set(now.mono, Timer::Keys);
     }
 
-    fn load(&mut self, now: Now, loaded: Loaded) {
+    fn load(&mut self, now: Now, loaded: LoadedState) {
         self.store.restore(&mut self.env, &self.members, now, loaded);
         for name in self.store.names() {
             self.repair.add_network(&self.env, now, name);
@@ -212,7 +212,7 @@ impl Node {
 
     /// Completes start-up once the generation is durable: publishes this node's records and contacts its
     /// peers.
-    fn begin(&mut self, now: Now) {
+    fn finish_startup(&mut self, now: Now) {
         self.env.phase = Phase::Running;
         self.repair.await_stored_peers(&mut self.env, now);
         self.env.timers.set(now.mono + HOUSEKEEPING_INTERVAL, Timer::Housekeeping);
@@ -225,7 +225,7 @@ impl Node {
             self.store.sign_stored(&mut self.env, &self.members, now);
             self.publish_signing(now);
         }
-        let rows: Vec<_> = self.store.own_records();
+        let rows: Vec<_> = self.store.cluster_rows_as_changes();
         for change in rows {
             self.record_changed(now, &change);
         }
@@ -243,17 +243,17 @@ impl Node {
     }
 
     /// Ends the wait for stored peers: if none has responded, this node is alone.
-    pub(super) fn boot_due(&mut self, now: Now) {
+    pub(super) fn end_boot_wait(&mut self, now: Now) {
         if self.repair.is_boot_over(now) {
             let names = self.store.names();
             for name in names {
-                self.check_alone(now, &name);
+                self.mark_synced_if_alone(now, &name);
             }
         }
     }
 
     /// Publishes the additional addresses. Like older releases, a node without any publishes nothing.
-    fn publish_further(&mut self, now: Now) {
+    fn publish_extra_addresses(&mut self, now: Now) {
         let own = RowKey::within(ADDRESSES.into(), Lifetime::Owner, SELF_KEY, self.env.id);
         let cluster = self.store.cluster_network();
         let standing = cluster.and_then(|cluster| cluster.replica.get(&own)).is_some();
@@ -265,7 +265,7 @@ impl Node {
     }
 
     /// Handles a change of another node's additional addresses.
-    pub(super) fn further_changed(&mut self, change: &Change) {
+    pub(super) fn extra_addresses_changed(&mut self, change: &Change) {
         let Some(node) = change.entry().map(|entry| entry.dot.writer.node) else { return };
         let value = change.new.as_ref().and_then(|new| new.value.as_ref());
         let record: Option<AddressesRecord> = value.and_then(|value| records::decode(value).ok());
@@ -277,18 +277,18 @@ impl Node {
     }
 
     /// Continues start-up after the first commit, probing for a duplicate first if necessary.
-    pub(super) fn probe_or_begin(&mut self, now: Now) {
+    pub(super) fn continue_startup(&mut self, now: Now) {
         if self.incarnation.start_probing(&mut self.env, now) {
-            self.probe_due(now);
+            self.continue_startup_probe(now);
         } else {
-            self.begin(now);
+            self.finish_startup(now);
         }
     }
 
     /// Sends the next probe, or finishes start-up if no duplicate has responded.
-    pub(super) fn probe_due(&mut self, now: Now) {
+    pub(super) fn continue_startup_probe(&mut self, now: Now) {
         if !self.incarnation.probe_again(&mut self.env, now) {
-            self.begin(now);
+            self.finish_startup(now);
         }
     }
 
@@ -301,7 +301,7 @@ impl Node {
             if !other.takes_part {
                 return;
             }
-            self.begin(now);
+            self.finish_startup(now);
         }
         if is_new {
             let claimed = other.addr.to_string();
@@ -341,7 +341,7 @@ impl Node {
         }
         // These rows must precede the node record, which marks the set as complete.
         self.publish_version(now);
-        self.publish_further(now);
+        self.publish_extra_addresses(now);
         self.publish_lease(now);
         self.publish_self(now, NodeStatus::Active);
         for name in names {
@@ -352,7 +352,7 @@ impl Node {
 
     /// Writes this node's own record, if it changed.
     pub(super) fn publish_self(&mut self, now: Now, status: NodeStatus) {
-        let Some(complete) = self.store.complete_records() else { return };
+        let Some(complete) = self.store.completion_sequence() else { return };
         let keyring = self.env.gossip.keyring();
         let record = NodeRecord {
             name: self.env.name.clone(),
@@ -371,7 +371,7 @@ impl Node {
     }
 
     /// Publishes all rows of this node again under a new generation that has just been committed.
-    pub(super) fn resume_as(&mut self, now: Now, generation: Generation) {
+    pub(super) fn switch_generation(&mut self, now: Now, generation: Generation) {
         self.env.phase = Phase::Running;
         self.store.sign_pending(&mut self.env);
         let former = self.env.gossip.me().generation;
@@ -416,14 +416,14 @@ fn cluster_name() -> Result<Arc<Name>, StartError> {
 /// normally ensures that; if it is behind, a random step does.
 fn next_generation(last: Generation, now: Now, seed: u64) -> Generation {
     /// How many seconds quick restarts may push the generation ahead of a correct clock.
-    const AHEAD_S: u64 = 60;
+    const MAX_CLOCK_LEAD_SECS: u64 = 60;
     /// The maximum random step. A corrected clock overtakes it in about an hour.
     const MAX_STEP: u64 = 4_096;
     // A clock beyond all plausible generations would make peers reject the node.
     let clock = Some(now.wall.unix_secs()).filter(|secs| *secs < Generation::MAX_AHEAD);
     let clock = clock.unwrap_or_default();
     // After a generation that was forged near the bound, a step could lead beyond it.
-    let is_behind = last.0.saturating_sub(clock) > AHEAD_S && last.0 < Generation::MAX_AHEAD / 2;
+    let is_behind = last.0.saturating_sub(clock) > MAX_CLOCK_LEAD_SECS && last.0 < Generation::MAX_AHEAD / 2;
     let step = if is_behind { decision_rng(seed).random_range(1..=MAX_STEP) } else { 1 };
     Generation(last.0.saturating_add(step).max(clock))
 }

@@ -67,11 +67,11 @@ impl Node {
         for peer in self.store.targets(&self.members, &cluster).iter() {
             self.repair.compare_with(cx!(self), now, &cluster, *peer);
         }
-        self.answer_roll_call(now, self.env.id);
+        self.handle_roll_call_response(now, self.env.id);
     }
 
     /// Handles a node's confirmation that its replica of the cluster network equals the local one.
-    pub(super) fn answer_roll_call(&mut self, now: Now, from: NodeId) {
+    pub(super) fn handle_roll_call_response(&mut self, now: Now, from: NodeId) {
         for (node, due) in self.members.count_response(&self.env, &self.store, now, from) {
             self.write_roster_change(now, node, due);
         }
@@ -90,8 +90,8 @@ impl Node {
     }
 
     /// Drops the unsigned state of a node that has returned. The node writes its rows again.
-    fn forget_unproven(&mut self, now: Now, node: NodeId) {
-        if self.store.clear_unproven(node) {
+    fn purge_unsigned_rows(&mut self, now: Now, node: NodeId) {
+        if self.store.clear_unsigned_owner(node) {
             self.purge_presence(now, node);
         }
     }
@@ -99,10 +99,10 @@ impl Node {
     /// Drops the rows of failed non-members, which joiners would never accept.
     fn drop_non_members(&mut self, now: Now) {
         let failed = self.members.presences().failed().filter(|node| {
-            self.store.is_signing() && !self.members.may_own(&self.env, &self.store, *node)
+            self.store.is_signing() && !self.members.may_own_rows(&self.env, &self.store, *node)
         });
         for node in failed.collect::<Vec<_>>() {
-            self.drop_everywhere(now, node, DeleteReason::OwnerLeft);
+            self.drop_all_rows_of(now, node, DeleteReason::OwnerLeft);
         }
         self.store.prune_forgers(&self.members);
     }
@@ -120,12 +120,12 @@ impl Node {
 
     /// Drops the remaining state of nodes that have left. State remains if their last records were missed, or
     /// if rows arrived after those records.
-    fn clear_after_leaves(&mut self, now: Now) {
+    fn purge_departed_nodes(&mut self, now: Now) {
         for node in self.members.left().keys().copied().collect::<Vec<_>>() {
             match self.members.presences().get(node).map(Presence::state) {
                 Some(MemberState::Failed) => self.purge_presence(now, node),
                 None | Some(MemberState::Left) if self.store.has_rows_of(node) => {
-                    self.drop_everywhere(now, node, DeleteReason::OwnerLeft);
+                    self.drop_all_rows_of(now, node, DeleteReason::OwnerLeft);
                 }
                 _ => {}
             }
@@ -139,21 +139,21 @@ impl Node {
         }
     }
 
-    pub(super) fn member_event(&mut self, now: Now, event: MemberEvent) {
+    pub(super) fn handle_member_event(&mut self, now: Now, event: MemberEvent) {
         match event {
             MemberEvent::Up(member) | MemberEvent::Trusted(member) => {
-                self.member_seen(now, member, Seen::Alive);
+                self.update_liveness(now, member, Seen::Alive);
             }
             MemberEvent::Renewed { old, new } => {
-                self.member_seen(now, new, Seen::Alive);
+                self.update_liveness(now, new, Seen::Alive);
                 if old.addr != new.addr {
                     self.members.member_moved(&mut self.env, now, new.id);
                 }
             }
-            MemberEvent::Suspected(member) => self.member_seen(now, member, Seen::Suspect),
+            MemberEvent::Suspected(member) => self.update_liveness(now, member, Seen::Suspect),
             MemberEvent::Down(member) => {
                 self.env.outputs.push_back(Output::Disconnect { peer: member.id });
-                self.member_seen(now, member, Seen::Down);
+                self.update_liveness(now, member, Seen::Down);
             }
             MemberEvent::AddressConflict { address, one, other } => {
                 self.conflicts.check_claim_later(
@@ -175,29 +175,29 @@ impl Node {
         }
     }
 
-    fn member_seen(&mut self, now: Now, member: Member, seen: Seen) {
+    fn update_liveness(&mut self, now: Now, member: Member, seen: Seen) {
         if seen != Seen::Down {
-            self.forget_unproven(now, member.id);
+            self.purge_unsigned_rows(now, member.id);
         }
         let known = self.members.presences().get(member.id);
         // After a partition, updates from the other side can make nodes of this one look failed for a
         // moment.
-        let was_apart = known.is_some_and(|known| {
+        let was_partitioned = known.is_some_and(|known| {
             known.failed_for(now.mono) >= MIN_PARTITION_TIME
                 && known.member.generation == member.generation
         });
         let transition = self.members.observe(&mut self.store, now, member, seen);
         if seen == Seen::Alive {
-            self.repair.expect_purged_rows(cx!(self), now, member);
+            self.repair.refetch_purged_rows(cx!(self), now, member);
         }
-        self.transition(now, transition);
-        if was_apart && seen == Seen::Alive {
-            self.repair.compare_returned(cx!(self), now, member.id);
+        self.apply_transition(now, transition);
+        if was_partitioned && seen == Seen::Alive {
+            self.repair.compare_after_partition(cx!(self), now, member.id);
         }
     }
 
     /// Applies a node's new state to its rows in all networks.
-    pub(super) fn transition(&mut self, now: Now, transition: Option<Transition>) {
+    pub(super) fn apply_transition(&mut self, now: Now, transition: Option<Transition>) {
         let Some(Transition { node, before, after }) = transition else { return };
         self.store.mark_changed(node);
         let reason = match after {
@@ -220,12 +220,12 @@ impl Node {
                 );
             }
             if attached && after == MemberState::Alive {
-                self.repair.audit_returned(&mut self.env, &self.store, now, name, node);
+                self.repair.retry_audits_of(&mut self.env, &self.store, now, name, node);
                 self.expect_replacement(now, name, node);
             }
         }
         if after == MemberState::Left && node != self.env.id {
-            self.drop_everywhere(now, node, reason);
+            self.drop_all_rows_of(now, node, reason);
         }
         if after == MemberState::Alive {
             self.versions.clear_outdated(node);
@@ -247,7 +247,7 @@ impl Node {
 
     /// Drops all `Owner` rows of a node, in the cluster network last, since its rows there say where it
     /// is attached.
-    fn drop_everywhere(&mut self, now: Now, node: NodeId, reason: DeleteReason) {
+    fn drop_all_rows_of(&mut self, now: Now, node: NodeId, reason: DeleteReason) {
         let (cluster, others): (Vec<_>, Vec<_>) = self
             .store
             .iter()
@@ -258,9 +258,9 @@ impl Node {
         }
     }
 
-    pub(super) fn holds_due(&mut self, now: Now) {
+    pub(super) fn expire_restart_holds(&mut self, now: Now) {
         for transition in self.members.expire_holds(now) {
-            self.transition(now, Some(transition));
+            self.apply_transition(now, Some(transition));
         }
         if let Some(at) = self.members.presences().next_hold() {
             self.env.timers.set(at, Timer::Hold);
@@ -284,7 +284,7 @@ impl Node {
             records::PROTOCOL => self.protocol_changed(now),
             records::KEYS | records::SEALED_KEYS => self.env.timers.set(now.mono, Timer::Keys),
             records::VERSIONS => self.members.compare_evictions(&mut self.env, now, entry),
-            records::ADDRESSES => self.further_changed(change),
+            records::ADDRESSES => self.extra_addresses_changed(change),
             _ => {}
         }
     }
@@ -297,7 +297,7 @@ impl Node {
             self.env.stats.malformed += 1;
             return;
         }
-        if !self.store.is_unproven(node) {
+        if !self.store.has_unsigned_rows(node) {
             self.contact_from_record(now, entry, &record);
             if matches!(record.status, NodeStatus::Left | NodeStatus::ShuttingDown) {
                 self.env.gossip.expect_leave(node, generation);
@@ -306,7 +306,7 @@ impl Node {
         self.conflicts.check_name_conflict(&mut self.env, &self.members, now, &record);
         let transition = self.members.apply_record(&self.env, now, entry, record);
         self.store.mark_changed(node);
-        self.transition(now, transition);
+        self.apply_transition(now, transition);
         let cluster = Arc::clone(&self.env.cluster_name);
         self.expect_replacement(now, &cluster, node);
         self.env.timers.set(now.mono, Timer::Keys);
@@ -318,7 +318,7 @@ impl Node {
         let fresh = self.env.cluster_time(now).0.saturating_sub(entry.at) < FRESH_RECORD_AGE_US;
         let known = self.env.gossip.member(record.member.id).map(|(member, seen)| (*member, seen));
         if let Some((member, seen)) = known {
-            self.member_seen(now, member, seen);
+            self.update_liveness(now, member, seen);
         }
         let newer = known.is_none_or(|(member, _)| record.member.generation > member.generation);
         if fresh && newer && record.status == NodeStatus::Active && record.member.id != self.env.id
@@ -339,7 +339,7 @@ impl Node {
         self.store.mark_changed(node);
         if let Some(AttachmentRecord { attachment, .. }) = record {
             let (lifetime, generation) = (Lifetime::Owner, entry.dot.writer.generation);
-            self.drop_left_behind(now, &name, Writer { node, lifetime, generation, attachment });
+            self.drop_old_attachment_rows(now, &name, Writer { node, lifetime, generation, attachment });
         }
         let before = self.members.node_state(&name, node);
         self.members.set_attachment(&name, &entry.dot.writer, record);
@@ -350,7 +350,7 @@ impl Node {
             return;
         }
         if let Some((current, _)) = self.members.current_writer(&name, node) {
-            self.repair.expect_writer(&mut self.env, &mut self.store, now, &name, &current);
+            self.repair.reactivate_writer(&mut self.env, &mut self.store, now, &name, &current);
         }
         let after = self.members.node_state(&name, node);
         self.store.notify_owner_state(
@@ -369,7 +369,7 @@ impl Node {
         self.repair.compare_soon(&mut self.env, now, &name);
     }
 
-    pub(super) fn housekeeping_due(&mut self, now: Now) {
+    pub(super) fn run_housekeeping(&mut self, now: Now) {
         self.env.timers.set(now.mono + HOUSEKEEPING_INTERVAL, Timer::Housekeeping);
         self.env.gossip.review_routes(now);
         let names = self.store.names();
@@ -377,24 +377,24 @@ impl Node {
         {
             self.purge_presence(now, node);
         }
-        self.clear_after_leaves(now);
+        self.purge_departed_nodes(now);
         self.drop_non_members(now);
         for name in &names {
             self.store.retire_writers(&self.members, name);
         }
         self.members.save_peers(&mut self.env);
         self.contact_long_absent(now);
-        if self.lease.review_lease(cx!(self), now) {
+        if self.lease.renew_or_expire(cx!(self), now) {
             let cluster = Arc::clone(&self.env.cluster_name);
             self.repair.compare_soon(&mut self.env, now, &cluster);
         }
         self.review_absences(now);
-        self.store.review_retired(&mut self.env, &self.members, now);
+        self.store.prune_retired_writers(&mut self.env, &self.members, now);
     }
 
     /// Drops the rows and all other in-memory state of a node that is down.
     fn purge_presence(&mut self, now: Now, node: NodeId) {
-        self.drop_everywhere(now, node, DeleteReason::OwnerLeft);
+        self.drop_all_rows_of(now, node, DeleteReason::OwnerLeft);
         self.members.forget_presence(node);
         self.store.forget_owner(node);
         self.versions.clear_outdated(node);
@@ -436,7 +436,7 @@ impl Node {
     /// Restores admissions that another member has erased. Nodes take turns by rank.
     pub(super) fn restore_admissions(&mut self, now: Now) {
         for (node, since) in self.members.erased_admissions() {
-            if let Some(value) = self.members.take_erased(&mut self.env, now, node, since) {
+            if let Some(value) = self.members.take_erased_admission(&mut self.env, now, node, since) {
                 self.env.stats.admissions_restored += 1;
                 self.write_record(now, records::ADMITTED, &node.0, Some(value));
             }

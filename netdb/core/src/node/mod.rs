@@ -101,7 +101,7 @@ pub struct Node {
     lease: Lease,
     incarnation: Incarnation,
     conflicts: Conflicts,
-    question_limit: RateLimit,
+    query_rate_limit: RateLimit,
     /// This node's addresses other than the one that the gossip layer advertises.
     further: Vec<SocketAddr>,
 }
@@ -138,8 +138,8 @@ impl Node {
     /// Handles the completion of a commit.
     pub fn handle_committed(&mut self, now: Now, id: u64) {
         match self.env.phase {
-            Phase::Starting { commit } if id >= commit => self.probe_or_begin(now),
-            Phase::Reborn { commit, generation } if id >= commit => self.resume_as(now, generation),
+            Phase::Starting { commit } if id >= commit => self.continue_startup(now),
+            Phase::Reborn { commit, generation } if id >= commit => self.switch_generation(now, generation),
             _ => {}
         }
     }
@@ -147,7 +147,7 @@ impl Node {
     /// Handles all timers that are due.
     pub fn handle_timeout(&mut self, now: Now) {
         match self.env.phase {
-            Phase::Looking { next } if next <= now.mono => return self.probe_due(now),
+            Phase::Looking { next } if next <= now.mono => return self.continue_startup_probe(now),
             Phase::Starting { .. } | Phase::Looking { .. } => return,
             _ => {}
         }
@@ -237,7 +237,7 @@ impl Node {
         topic: &Name,
         body: Vec<u8>,
     ) -> Result<u64, RequestError> {
-        self.requests.request_by(cx!(self), now, to, topic, body, Channel::Frame)
+        self.requests.send_request(cx!(self), now, to, topic, body, Channel::Frame)
     }
 
     /// Like [`Node::request`], but no third node can read or forge the request or response: both travel on
@@ -252,7 +252,7 @@ impl Node {
         topic: &Name,
         body: Vec<u8>,
     ) -> Result<u64, RequestError> {
-        self.requests.request_by(cx!(self), now, to, topic, body, Channel::Stream)
+        self.requests.send_request(cx!(self), now, to, topic, body, Channel::Stream)
     }
 
     /// Answers a request that came as [`Output::Request`]; `None` means that its topic is not served.
@@ -266,30 +266,30 @@ impl Node {
             return;
         }
         match timer {
-            Timer::Compare(network) => self.compare_due(now, &network),
-            Timer::Gap(network) => self.repair.gap_due(cx!(self), now, &network),
-            Timer::Pull(network) => self.repair.pull_due(&mut self.env, now, &network),
-            Timer::Replace(network) => self.replace_due(now, &network),
-            Timer::Purge(network) => self.store.purge_due(&mut self.env, now, &network),
-            Timer::Release(network) => self.release_due(now, &network),
-            Timer::Audit(network) => self.audits_due(now, &network),
-            Timer::Hold => self.holds_due(now),
-            Timer::Keys => self.keys_due(now),
-            Timer::Boot => self.boot_due(now),
+            Timer::Compare(network) => self.handle_compare_timer(now, &network),
+            Timer::Gap(network) => self.repair.pull_gaps(cx!(self), now, &network),
+            Timer::Pull(network) => self.repair.expire_pull(&mut self.env, now, &network),
+            Timer::Replace(network) => self.expire_replacements(now, &network),
+            Timer::Purge(network) => self.store.purge_tombstones(&mut self.env, now, &network),
+            Timer::Release(network) => self.release_quarantined(now, &network),
+            Timer::Audit(network) => self.handle_audit_timer(now, &network),
+            Timer::Hold => self.expire_restart_holds(now),
+            Timer::Keys => self.maintain_keys(now),
+            Timer::Boot => self.end_boot_wait(now),
             Timer::Peers => self.members.save_peers(&mut self.env),
-            Timer::Requests => self.requests.requests_due(&mut self.env, now),
-            Timer::Housekeeping => self.housekeeping_due(now),
-            Timer::Versions => self.versions_due(now),
+            Timer::Requests => self.requests.expire_requests(&mut self.env, now),
+            Timer::Housekeeping => self.run_housekeeping(now),
+            Timer::Versions => self.upgrade_if_ready(now),
             Timer::Duplicate => {
-                self.incarnation.duplicates_due(&mut self.env, &mut self.store, now);
+                self.incarnation.probe_duplicates(&mut self.env, &mut self.store, now);
             }
-            Timer::Dismissed => self.members.dismissed_due(&mut self.env, now),
+            Timer::Dismissed => self.members.disconnect_dismissed(&mut self.env, now),
             Timer::Generation => {
-                self.incarnation.generation_due(&mut self.env, &mut self.store, now);
+                self.incarnation.retry_generation_change(&mut self.env, &mut self.store, now);
             }
-            Timer::Claims => self.conflicts.claims_due(&mut self.env, &self.members, now),
+            Timer::Claims => self.conflicts.confirm_conflicts(&mut self.env, &self.members, now),
             Timer::Admissions => self.restore_admissions(now),
-            Timer::Evictions => self.evictions_due(now),
+            Timer::Evictions => self.announce_evictions(now),
             Timer::Flush | Timer::Depart => {}
         }
     }
@@ -306,7 +306,7 @@ impl Node {
             gossip::Output::Packet { to, bytes } => {
                 self.env.outputs.push_back(Output::Packet { to, bytes });
             }
-            gossip::Output::Event(event) => self.member_event(now, event),
+            gossip::Output::Event(event) => self.handle_member_event(now, event),
             gossip::Output::Received { from, frame } => {
                 self.receive_message(now, from, &frame, Channel::Frame);
             }
@@ -315,7 +315,7 @@ impl Node {
                 if !was_late {
                     self.route_around(now, to, &frame);
                 }
-                self.requests.request_lost(&mut self.env, to, &frame);
+                self.requests.fail_lost_request(&mut self.env, to, &frame);
             }
             gossip::Output::UnknownKey { from } => {
                 self.keys.handle_unknown_key(cx!(self), now, from);
@@ -324,9 +324,9 @@ impl Node {
             gossip::Output::OutdatedVersion { from } => self.handle_outdated(now, from),
             gossip::Output::Duplicate(other) => self.handle_duplicate(now, other),
             gossip::Output::Rerouted { to, is_lost } => {
-                self.members.rerouted(&mut self.env, to, is_lost);
+                self.members.handle_reroute(&mut self.env, to, is_lost);
             }
-            gossip::Output::KeysWanted { of, addr } => self.keys_wanted(now, of, addr),
+            gossip::Output::KeysWanted { of, addr } => self.supply_public_keys(now, of, addr),
             gossip::Output::Introduced { from, addr, asks, body } => {
                 self.handle_introduction(now, (from, addr), asks, &body);
             }

@@ -117,7 +117,7 @@ fn admitted(record: &AdmittedRecord) -> Candidate {
 /// host may have been reinstalled repeatedly. A live node never matches, or a mistyped name would replace a
 /// healthy host at its next failure.
 fn find(all: &[Candidate], old: &str) -> Result<NodeId, NoPredecessor> {
-    let unknown = || NoPredecessor::Unknown { old: old.to_string(), members: listed(all) };
+    let unknown = || NoPredecessor::Unknown { old: old.to_string(), members: format_names(all) };
     let down = || all.iter().filter(|candidate| !candidate.is_up);
     let id: Option<NodeId> = old.parse().ok();
     let named = |candidate: &&Candidate| candidate.names.iter().any(|name| name.as_str() == old);
@@ -144,7 +144,7 @@ fn find(all: &[Candidate], old: &str) -> Result<NodeId, NoPredecessor> {
     }
 }
 
-fn listed(all: &[Candidate]) -> String {
+fn format_names(all: &[Candidate]) -> String {
     let mut is_up = BTreeMap::<&Name, bool>::new();
     for candidate in all {
         candidate.names.iter().for_each(|name| *is_up.entry(name).or_default() |= candidate.is_up);

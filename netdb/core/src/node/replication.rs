@@ -16,7 +16,7 @@ use super::{
     CLUSTER_NETWORK, Node, NodeEvent,
     context::{Channel, cx},
     outbox,
-    repair::{self, ChunkSummary, GoneVerdict, PullState, is_later, passes_audit},
+    repair::{self, ChunkSummary, GoneVerdict, PullState, is_later_write, passes_audit},
     store::{PROPAGATION_TIME, SyncState, VerifiedBatch},
 };
 use crate::{
@@ -56,28 +56,28 @@ impl Node {
         outbox::probe_streams(cx!(self), network)
     }
 
-    pub(super) fn audits_due(&mut self, now: Now, name: &Arc<Name>) {
+    pub(super) fn handle_audit_timer(&mut self, now: Now, name: &Arc<Name>) {
         let Some((passed, failed)) = self.repair.run_audits(cx!(self), now, name) else { return };
         for writer in passed {
             self.expect_replacement(now, name, writer.node);
         }
         for owner in failed {
             self.env.stats.differences += 1;
-            repair::compare_held(cx!(self), now, owner, name);
+            repair::compare_stored_rows(cx!(self), now, owner, name);
         }
     }
 
     /// Compares a network that is due, and with the same peer all others that are due soon.
-    pub(super) fn compare_due(&mut self, now: Now, name: &Arc<Name>) {
+    pub(super) fn handle_compare_timer(&mut self, now: Now, name: &Arc<Name>) {
         if self.repair.is_compare_due(&mut self.env, now, name) {
-            self.check_alone(now, name);
+            self.mark_synced_if_alone(now, name);
             self.repair.compare_with_any(cx!(self), now, name);
         }
     }
 
     /// Marks a network as in sync once it is known to have no live peers. If absent peers may exist, the
     /// network is out of sync again as soon as one appears.
-    pub(super) fn check_alone(&mut self, now: Now, name: &Name) {
+    pub(super) fn mark_synced_if_alone(&mut self, now: Now, name: &Name) {
         if let Some(sync) = self.repair.sync_if_alone(cx!(self), now, name) {
             self.set_sync(name, sync);
         }
@@ -85,8 +85,8 @@ impl Node {
 
     /// Handles a replica's agreement with a peer. If the peer is not in sync itself, more peers are
     /// consulted; if all have just started, their common state is accepted.
-    fn handle_agreement(&mut self, name: &Name, peer_is_whole: bool) {
-        if peer_is_whole {
+    fn handle_agreement(&mut self, name: &Name, peer_is_synced: bool) {
+        if peer_is_synced {
             return self.set_sync(name, SyncState::Whole);
         }
         if let Some(sync) = self.store.count_agreement(&self.members, name) {
@@ -99,7 +99,7 @@ impl Node {
             self.handle_agreement(name, *whole);
             self.repair.record_match(cx!(self), now, name);
             if name.as_str() == CLUSTER_NETWORK {
-                self.answer_roll_call(now, from);
+                self.handle_roll_call_response(now, from);
             }
         }
     }
@@ -174,7 +174,7 @@ impl Node {
                 continue;
             }
             let Some(entry) = network.replica.dot(dot).cloned() else { continue };
-            if let Some(by) = by.filter(|by| is_later(by, &entry)) {
+            if let Some(by) = by.filter(|by| is_later_write(by, &entry)) {
                 // The later write would have replaced the row here too, so it was withheld.
                 held_back.push(by);
                 continue;
@@ -194,7 +194,7 @@ impl Node {
             {
                 continue;
             }
-            match self.repair.judge_gone(cx!(self), now, from, &name, &entry) {
+            match self.repair.judge_deletion(cx!(self), now, from, &name, &entry) {
                 GoneVerdict::Keep => {}
                 GoneVerdict::Ask(witness) => {
                     let holding = Holding { place: entry.place(), dot: *dot };
@@ -218,7 +218,7 @@ impl Node {
             self.repair.audit_soon(&mut self.env, &self.store, now, &name, writer);
         }
         for (witness, held) in unconfirmed {
-            repair::ask_whether_held(cx!(self), now, witness, &name, held);
+            repair::confirm_deletions(cx!(self), now, witness, &name, held);
         }
         self.store.retire_writers(&self.members, &name);
     }
@@ -302,7 +302,7 @@ impl Node {
 
     /// Drops rows from before a node left a network, which may have arrived late. Only rows of the same
     /// attachment wait for their replacement.
-    pub(super) fn drop_left_behind(&mut self, now: Now, name: &Name, current: Writer) {
+    pub(super) fn drop_old_attachment_rows(&mut self, now: Now, name: &Name, current: Writer) {
         let Some(network) = self.store.get(name) else { return };
         let name = Arc::clone(&network.name);
         let stale = |writer: &Writer| writer.is_left_behind_by(&current);
@@ -338,7 +338,7 @@ impl Node {
         }
     }
 
-    pub(super) fn replace_due(&mut self, now: Now, name: &Arc<Name>) {
+    pub(super) fn expire_replacements(&mut self, now: Now, name: &Arc<Name>) {
         for node in self.store.due_replacements(&mut self.env, now, name) {
             if node != self.env.id
                 && !self.members.presences().get(node).is_some_and(Presence::is_up)
@@ -366,8 +366,8 @@ impl Node {
     fn set_sync(&mut self, name: &Name, sync: SyncState) {
         if self.store.get_mut(name).is_some_and(|network| network.update_sync(sync)) {
             if *name == *self.env.cluster_name {
-                self.outbox.release_early();
-                self.lease.caught_up();
+                self.outbox.release_deferred();
+                self.lease.finish_catch_up();
             }
             self.env.emit(NodeEvent::Synced(name.clone()));
         }
@@ -416,10 +416,10 @@ impl Node {
             self.expect_replacement(now, name, node);
         }
         if outcome.compare_rows {
-            repair::compare_held(cx!(self), now, outcome.from, name);
+            repair::compare_stored_rows(cx!(self), now, outcome.from, name);
         }
-        if let Some(peer_is_whole) = outcome.peer_is_whole {
-            self.handle_agreement(name, peer_is_whole);
+        if let Some(peer_is_synced) = outcome.peer_is_synced {
+            self.handle_agreement(name, peer_is_synced);
         }
         if outcome.compare_again {
             self.repair.compare_with(cx!(self), now, name, outcome.from);

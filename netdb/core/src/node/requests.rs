@@ -83,21 +83,21 @@ struct IncomingRequest {
 /// The pending requests in both directions.
 #[derive(Debug, Default)]
 pub(crate) struct Requests {
-    last: u64,
-    open: BTreeMap<u64, OutgoingRequest>,
-    served: BTreeMap<(NodeId, u64), IncomingRequest>,
+    last_id: u64,
+    outgoing: BTreeMap<u64, OutgoingRequest>,
+    incoming: BTreeMap<(NodeId, u64), IncomingRequest>,
 }
 
 impl Requests {
-    fn open_to(&self, node: NodeId) -> usize {
-        self.open.values().filter(|open| open.to == node).count()
+    fn outgoing_count(&self, node: NodeId) -> usize {
+        self.outgoing.values().filter(|outgoing| outgoing.to == node).count()
     }
 
-    fn served_from(&self, node: NodeId) -> usize {
-        self.served.range((node, 0)..=(node, u64::MAX)).count()
+    fn incoming_count(&self, node: NodeId) -> usize {
+        self.incoming.range((node, 0)..=(node, u64::MAX)).count()
     }
 
-    pub(crate) fn request_by(
+    pub(crate) fn send_request(
         &mut self,
         cx: &mut Context<'_>,
         now: Now,
@@ -115,16 +115,16 @@ impl Requests {
         if body.len() > MAX_REQUEST {
             return Err(RequestError::TooLarge(body.len()));
         }
-        if self.open.len() >= MAX_REQUESTS || self.open_to(to) >= MAX_REQUESTS_TO {
+        if self.outgoing.len() >= MAX_REQUESTS || self.outgoing_count(to) >= MAX_REQUESTS_TO {
             return Err(RequestError::Busy);
         }
-        self.last += 1;
-        let id = self.last;
-        self.open.insert(id, OutgoingRequest { to, until: now.mono + REQUEST_TIMEOUT, channel });
+        self.last_id += 1;
+        let id = self.last_id;
+        self.outgoing.insert(id, OutgoingRequest { to, until: now.mono + REQUEST_TIMEOUT, channel });
         if to == cx.env.id {
             self.handle_request(cx, now, (to, id), topic.clone(), body, channel);
         } else if !cx.send_on(now, to, &Message::Request(id, topic.clone(), body), channel) {
-            self.open.remove(&id);
+            self.outgoing.remove(&id);
             return Err(RequestError::Unreachable(to));
         }
         cx.env.timers.set(now.mono + REQUEST_TIMEOUT, Timer::Requests);
@@ -140,7 +140,7 @@ impl Requests {
         id: u64,
         body: Option<Vec<u8>>,
     ) {
-        let Some(IncomingRequest { channel, .. }) = self.served.remove(&(to, id)) else { return };
+        let Some(IncomingRequest { channel, .. }) = self.incoming.remove(&(to, id)) else { return };
         // An oversized response becomes a refusal.
         let body = body.filter(|body| body.len() <= MAX_REQUEST);
         if to == cx.env.id {
@@ -164,16 +164,16 @@ impl Requests {
             cx.env.stats.requests_dropped += 1;
             return;
         }
-        if self.served.contains_key(&(from, id)) {
+        if self.incoming.contains_key(&(from, id)) {
             return;
         }
-        if self.served_from(from) >= MAX_SERVED_FROM || cx.env.is_leaving() {
+        if self.incoming_count(from) >= MAX_SERVED_FROM || cx.env.is_leaving() {
             cx.env.stats.requests_dropped += 1;
             cx.send_on(now, from, &Message::Response(id, None), channel);
             return;
         }
         let until = now.mono + REQUEST_TIMEOUT;
-        self.served.insert((from, id), IncomingRequest { until, channel });
+        self.incoming.insert((from, id), IncomingRequest { until, channel });
         cx.env.timers.set(now.mono + REQUEST_TIMEOUT, Timer::Requests);
         let private = channel == Channel::Stream;
         cx.env.outputs.push_back(Output::Request { from, id, topic, body, private });
@@ -188,45 +188,45 @@ impl Requests {
         body: Option<Vec<u8>>,
         channel: Channel,
     ) {
-        let open = self.open.get(&id);
-        let expected = open.is_some_and(|open| {
-            open.to == from && (channel == Channel::Stream || open.channel == Channel::Frame)
+        let outgoing = self.outgoing.get(&id);
+        let expected = outgoing.is_some_and(|outgoing| {
+            outgoing.to == from && (channel == Channel::Stream || outgoing.channel == Channel::Frame)
         });
         if !expected || body.as_ref().is_some_and(|body| body.len() > MAX_REQUEST) {
             env.stats.requests_dropped += 1;
             return;
         }
-        self.open.remove(&id);
+        self.outgoing.remove(&id);
         let answer = body.ok_or(RequestFailure::Refused);
         env.outputs.push_back(Output::Response { from, id, answer });
     }
 
     /// Ends all requests to a node that failed or can't be reached.
     pub(crate) fn fail_requests(&mut self, env: &mut Env, to: NodeId) {
-        for (id, _) in self.open.extract_if(.., |_, open| open.to == to) {
+        for (id, _) in self.outgoing.extract_if(.., |_, outgoing| outgoing.to == to) {
             let answer = Err(RequestFailure::Unreachable);
             env.outputs.push_back(Output::Response { from: to, id, answer });
         }
     }
 
     /// Fails the request in a frame that could not be delivered.
-    pub(crate) fn request_lost(&mut self, env: &mut Env, to: NodeId, frame: &[u8]) {
+    pub(crate) fn fail_lost_request(&mut self, env: &mut Env, to: NodeId, frame: &[u8]) {
         let Ok(Message::Request(id, ..)) = wire::decode(frame) else { return };
-        if self.open.get(&id).is_some_and(|open| open.to == to) {
-            self.open.remove(&id);
+        if self.outgoing.get(&id).is_some_and(|outgoing| outgoing.to == to) {
+            self.outgoing.remove(&id);
             let answer = Err(RequestFailure::Unreachable);
             env.outputs.push_back(Output::Response { from: to, id, answer });
         }
     }
 
-    pub(crate) fn requests_due(&mut self, env: &mut Env, now: Now) {
-        for (id, open) in self.open.extract_if(.., |_, open| open.until <= now.mono) {
+    pub(crate) fn expire_requests(&mut self, env: &mut Env, now: Now) {
+        for (id, outgoing) in self.outgoing.extract_if(.., |_, outgoing| outgoing.until <= now.mono) {
             let answer = Err(RequestFailure::TimedOut);
-            env.outputs.push_back(Output::Response { from: open.to, id, answer });
+            env.outputs.push_back(Output::Response { from: outgoing.to, id, answer });
         }
-        self.served.retain(|_, served| served.until > now.mono);
-        let open = self.open.values().map(|open| open.until);
-        if let Some(next) = open.chain(self.served.values().map(|served| served.until)).min() {
+        self.incoming.retain(|_, incoming| incoming.until > now.mono);
+        let outgoing = self.outgoing.values().map(|outgoing| outgoing.until);
+        if let Some(next) = outgoing.chain(self.incoming.values().map(|incoming| incoming.until)).min() {
             env.timers.set(next, Timer::Requests);
         }
     }

@@ -31,7 +31,7 @@ use crate::{
 };
 
 /// The table of tombstones that are written only for their signature.
-const SIGNING: &str = "_signing";
+const SIGNING_TABLE: &str = "_signing";
 
 impl Node {
     /// The address of a node that seems to belong to this cluster, although this node knows neither it nor
@@ -125,7 +125,7 @@ impl Node {
         }
         if *self.env.gossip.keyring() != before {
             // Writes sealed with a key that this node lacked were lost to it, as in a partition.
-            self.repair.compare_returned(cx!(self), now, from);
+            self.repair.compare_after_partition(cx!(self), now, from);
         }
         if let Some(addr) = self.members.trial_address_of(&self.env, from) {
             self.env.gossip.announce_at(from, addr);
@@ -180,7 +180,7 @@ impl Node {
         let known = self.store.key_records().into_iter().find(|(known, _)| *known == id);
         let made_at = known.map_or(self.env.cluster_time(now).0, |(_, record)| record.made_at);
         let record = KeyRecord { epoch, stage, made_at };
-        let value = self.env.encode_proven(&record, &depth);
+        let value = self.env.encode_with_proof(&record, &depth);
         self.write_record(now, records::KEYS, &id.0, Some(value));
     }
 
@@ -198,7 +198,7 @@ impl Node {
     /// Replaces the join token after members have left, once their streams are closed and it is this node's
     /// turn.
     fn acknowledge_leaves(&mut self, now: Now) {
-        let Some(leaves) = self.keys.due_leaves(cx!(self), &self.versions, now) else { return };
+        let Some(leaves) = self.keys.leaves_to_acknowledge(cx!(self), &self.versions, now) else { return };
         self.replace_token_secret(now);
         let epoch = keys::highest_epoch(&self.env, &self.store);
         for (node, left_at) in leaves {
@@ -209,7 +209,7 @@ impl Node {
 
     /// Applies the rotation's state, takes the next step if it is this node's turn, and begins a
     /// rotation that is due.
-    pub(super) fn keys_due(&mut self, now: Now) {
+    pub(super) fn maintain_keys(&mut self, now: Now) {
         if self.env.is_leaving() {
             return;
         }
@@ -239,7 +239,7 @@ impl Node {
             Some(RotationAction::Advance(step, stage)) => {
                 self.write_stage(now, step.id, step.epoch, stage, step.depth);
                 if stage == KeyStage::RemoveOlder {
-                    self.clear_sealed(now, step.id);
+                    self.delete_other_key_rows(now, step.id);
                 }
                 self.env.timers.set(now.mono, Timer::Keys);
             }
@@ -253,7 +253,7 @@ impl Node {
     }
 
     /// Deletes the rows of all keys but `id`.
-    fn clear_sealed(&mut self, now: Now, id: KeyId) {
+    fn delete_other_key_rows(&mut self, now: Now, id: KeyId) {
         for entry in self.store.record_rows(records::SEALED_KEYS) {
             if !entry.row.key.starts_with(&id.0) {
                 self.write_record(now, records::SEALED_KEYS, &entry.row.key, None);
@@ -300,7 +300,7 @@ impl Node {
             let needs_one = network.written(Lifetime::Owner) > 0 && live.is_empty();
             self.write_again(now, &name, tombstones);
             self.write_again(now, &name, self.store.own_rows(&name, generation));
-            if let Some(table) = Name::new(SIGNING).ok().filter(|_| needs_one) {
+            if let Some(table) = Name::new(SIGNING_TABLE).ok().filter(|_| needs_one) {
                 let row = RowKey::of(&table, Lifetime::Owner, records::SELF_KEY, self.env.id);
                 let _ = self.write_row(now, &name, row, None, None);
             }
@@ -313,7 +313,7 @@ impl Node {
     pub(super) fn publish_signing(&mut self, now: Now) {
         if self.store.is_recently_upgraded(&self.env, now) {
             let id = self.env.id;
-            self.write_record(now, SIGNING, &id.0, None);
+            self.write_record(now, SIGNING_TABLE, &id.0, None);
         }
     }
 
@@ -321,7 +321,7 @@ impl Node {
     /// supports only the first version publishes nothing.
     pub(super) fn publish_version(&mut self, now: Now) {
         if let Some(record) = self.versions.record_to_publish(&self.env) {
-            let record = self.env.encode_proven(&record, &self.members.known_evictions());
+            let record = self.env.encode_with_proof(&record, &self.members.known_evictions());
             self.write_record(now, records::VERSIONS, records::SELF_KEY, Some(record));
         }
     }
@@ -350,13 +350,13 @@ impl Node {
     /// Handles a packet of a version that the cluster no longer accepts. A node that only missed the
     /// change learns of it with the keyring; one whose release is too old is told as well, but rarely.
     pub(super) fn handle_outdated(&mut self, now: Now, node: NodeId) {
-        if self.versions.note_outdated(&self.env, &self.members, &self.store, now, node) {
+        if self.versions.record_outdated_packet(&self.env, &self.members, &self.store, now, node) {
             self.keys.exchange_keyrings(cx!(self), now, node);
         }
     }
 
     /// Moves the cluster to the next version if that is due and it is this node's turn.
-    pub(super) fn versions_due(&mut self, now: Now) {
+    pub(super) fn upgrade_if_ready(&mut self, now: Now) {
         if let Some(version) = self.versions.version_to_write(cx!(self), now) {
             self.write_protocol(now, version);
         }

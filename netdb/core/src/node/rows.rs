@@ -11,10 +11,10 @@ use netdb_gossip_core::{
 
 use super::{
     AttachError, CLUSTER_NETWORK, NetworkInfo, Node, Operation, Receipt, WatchId, Write,
-    WriteError, env::Phase, outbox::QueuedWrite, store::Merged, timers::Timer,
+    WriteError, env::Phase, outbox::QueuedWrite, store::MergeOutcome, timers::Timer,
 };
 use crate::{
-    clock::{Clock, HORIZON},
+    clock::{Clock, STAMP_HORIZON},
     entry::{Entry, Lifetime, RowKey, Writer},
     records::{self, AttachmentRecord},
     replica::Change,
@@ -117,7 +117,7 @@ impl Node {
         let network = self.store.get(&write.network).ok_or_else(not_attached)?;
         let row = network.replica.row(&write.table, write.lifetime, &write.key, self.env.id);
         self.store.check_write(&self.env, &self.members, write, &network.replica, &row)?;
-        self.store.count_added(&self.env, write, &row);
+        self.store.charge_quota(&self.env, write, &row);
         let value = (write.operation != Operation::Delete).then(|| Arc::clone(&write.value));
         let (entry, commit) =
             self.write_row(now, &write.network, row, value, None).ok_or_else(not_attached)?;
@@ -208,8 +208,8 @@ impl Node {
         at: Option<u64>,
     ) -> Option<(Arc<Entry>, Option<u64>)> {
         let lifetime = row.lifetime;
-        let (name, entry, change) = self.store.apply_own(&self.env, now, name, row, value, at)?;
-        self.repair.compare_written(&mut self.env, now, &name);
+        let (name, entry, change) = self.store.apply_local_write(&self.env, now, name, row, value, at)?;
+        self.repair.compare_after_write(&mut self.env, now, &name);
         let commit = (lifetime == Lifetime::Cluster).then(|| self.env.disk.next_commit());
         if let Some(change) = change {
             self.row_changed(now, &name, &change, DeleteReason::Deleted);
@@ -259,8 +259,8 @@ impl Node {
             self.expect_replacement(now, name, entry.dot.writer.node);
         }
         if !fresh.is_empty() {
-            self.repair.compare_written(&mut self.env, now, name);
-            self.repair.watch_gaps(&mut self.env, &self.store, now, from, name, &fresh);
+            self.repair.compare_after_write(&mut self.env, now, name);
+            self.repair.schedule_gap_pull(&mut self.env, &self.store, now, from, name, &fresh);
         }
         !fresh.is_empty()
     }
@@ -277,12 +277,12 @@ impl Node {
             self.incarnation.check_own_dot(&mut self.env, &mut self.store, now, name, &entry.dot);
         }
         match self.store.merge(&mut self.env, &self.members, now, name, entry, age) {
-            Merged::Rejected => false,
-            Merged::Known => {
-                self.handle_known(now, name, entry, age);
+            MergeOutcome::Rejected => false,
+            MergeOutcome::Known => {
+                self.handle_known_write(now, name, entry, age);
                 false
             }
-            Merged::Applied { fresh, change } => {
+            MergeOutcome::Applied { fresh, change } => {
                 if let Some(change) = change {
                     self.row_changed(now, name, &change, DeleteReason::Deleted);
                 }
@@ -293,14 +293,14 @@ impl Node {
 
     /// Handles a write whose dot is known. If the stored write differs, its writer was cloned from a memory
     /// snapshot or is malicious, or an unsigned row was altered in transit. All nodes pick the same winner.
-    fn handle_known(&mut self, now: Now, name: &Arc<Name>, entry: &Arc<Entry>, age: Duration) {
+    fn handle_known_write(&mut self, now: Now, name: &Arc<Name>, entry: &Arc<Entry>, age: Duration) {
         let (me, cluster_time) = (*self.env.gossip.me(), self.env.cluster_time(now));
         let is_signing = self.store.is_signing();
         let network = self.store.get_mut(name).filter(|_| is_signing);
         let Some(network) = network else { return };
         let is_own = entry.dot.writer == network.writer(me.id, me.generation, entry.row.lifetime);
         let rank = |entry: &Entry| (entry.is_signed(), entry.leaf());
-        let wins = match network.replica.rival(entry) {
+        let wins = match network.replica.conflicting_write(entry) {
             Some(_) if is_own => {
                 return self.incarnation.take_generation_above(
                     &mut self.env,
@@ -310,10 +310,10 @@ impl Node {
                 );
             }
             Some(held) => {
-                rank(entry) > rank(held) && !Clock::is_ahead(cluster_time + HORIZON, entry.at)
+                rank(entry) > rank(held) && !Clock::is_ahead(cluster_time + STAMP_HORIZON, entry.at)
             }
             None => {
-                network.replica.was_held_back(entry)
+                network.replica.was_withheld(entry)
                     && !network.replica.digest().is_abandoned(&entry.dot.writer)
             }
         };
@@ -343,10 +343,10 @@ impl Node {
     }
 
     /// Applies future-dated writes that have become due.
-    pub(super) fn release_due(&mut self, now: Now, name: &Arc<Name>) {
+    pub(super) fn release_quarantined(&mut self, now: Now, name: &Arc<Name>) {
         let cluster_time = self.env.cluster_time(now);
         let Some(network) = self.store.get_mut(name) else { return };
-        for change in network.replica.release_aside(now.mono, cluster_time + HORIZON) {
+        for change in network.replica.release_aside(now.mono, cluster_time + STAMP_HORIZON) {
             self.row_changed(now, name, &change, DeleteReason::Deleted);
         }
         self.store.schedule_release(&mut self.env, now, name);

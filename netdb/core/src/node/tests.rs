@@ -512,7 +512,7 @@ fn refused_writes_are_not_fetched_with_every_comparison() {
     let mut net = Net::new(2);
     net.attach_all();
     net.run(Duration::from_secs(3));
-    let at = (net.now().wall + crate::clock::HORIZON + Duration::from_mins(2)).0;
+    let at = (net.now().wall + crate::clock::STAMP_HORIZON + Duration::from_mins(2)).0;
     let dot = Dot { writer: Writer::first_of(net.id(0), Lifetime::Cluster), sequence: 1 };
     let forged = (0..200_u8).map(|n| {
         let row = crate::entry::RowKey::shared("t", &[n]);

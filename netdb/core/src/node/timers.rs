@@ -59,21 +59,21 @@ pub(super) enum Timer {
 #[derive(Debug, Default)]
 pub(super) struct Timers {
     queue: BTreeSet<(Time, Timer)>,
-    due: BTreeMap<Timer, Time>,
+    deadlines: BTreeMap<Timer, Time>,
 }
 
 impl Timers {
     /// Sets the timer unless it is due earlier already. A handler that finds nothing due sets it again
     /// from its own state.
     pub(super) fn set(&mut self, at: Time, timer: Timer) {
-        if self.due.get(&timer).is_none_or(|known| *known > at) {
+        if self.deadlines.get(&timer).is_none_or(|known| *known > at) {
             self.put(at, timer);
         }
     }
 
     /// Sets or moves the timer.
     pub(super) fn put(&mut self, at: Time, timer: Timer) {
-        if let Some(before) = self.due.insert(timer.clone(), at) {
+        if let Some(before) = self.deadlines.insert(timer.clone(), at) {
             self.queue.remove(&(before, timer.clone()));
         }
         self.queue.insert((at, timer));
@@ -93,7 +93,7 @@ impl Timers {
             return None;
         }
         let (_, timer) = self.queue.pop_first()?;
-        self.due.remove(&timer);
+        self.deadlines.remove(&timer);
         Some(timer)
     }
 }

@@ -43,15 +43,15 @@ pub(crate) struct Versions {
     /// The highest version that this node supports.
     speaks: u8,
     /// A higher version that all nodes support, and when this node noticed that.
-    ready: Option<(u8, Time)>,
+    pending_upgrade: Option<(u8, Time)>,
     /// When the last packet of an old version was handled.
     checked_at: Option<Time>,
     /// When a node was last told that its release is too old.
     notified_at: Option<Time>,
     /// When the first packet of an old version came from each node that has not been alive since.
-    outdated: BTreeMap<NodeId, Time>,
+    outdated_since: BTreeMap<NodeId, Time>,
     /// The cluster's protocol version when this node last published its supported version.
-    published: Option<u8>,
+    published_under: Option<u8>,
 }
 
 impl Default for Versions {
@@ -79,17 +79,17 @@ impl Versions {
     pub(crate) fn new(speaks: u8) -> Self {
         Self {
             speaks,
-            ready: None,
+            pending_upgrade: None,
             checked_at: None,
             notified_at: None,
-            outdated: BTreeMap::new(),
-            published: None,
+            outdated_since: BTreeMap::new(),
+            published_under: None,
         }
     }
 
     /// Notes that a node is alive, and so follows the cluster's version.
     pub(crate) fn clear_outdated(&mut self, node: NodeId) {
-        self.outdated.remove(&node);
+        self.outdated_since.remove(&node);
     }
 
     /// The highest protocol version that this node supports.
@@ -100,7 +100,7 @@ impl Versions {
     /// Marks this node's version as published, and returns the record to write, if any.
     pub(crate) fn record_to_publish(&mut self, env: &Env) -> Option<VersionsRecord> {
         let newest = self.speaks;
-        self.published = Some(env.version);
+        self.published_under = Some(env.version);
         (newest > FIRST_VERSION).then_some(VersionsRecord { newest })
     }
 
@@ -138,7 +138,7 @@ impl Versions {
             *node != env.id && *state != MemberState::Left && members.admitted().contains(node)
         });
         let went_back = |node: &NodeId| {
-            self.outdated.get(node).is_some_and(|since| now.mono >= *since + VERSION_SWITCH_TIMEOUT)
+            self.outdated_since.get(node).is_some_and(|since| now.mono >= *since + VERSION_SWITCH_TIMEOUT)
         };
         let speaks = |node: &NodeId| {
             advertised.get(node).copied().filter(|_| !went_back(node)).unwrap_or(FIRST_VERSION)
@@ -150,13 +150,13 @@ impl Versions {
     /// Switches to a higher cluster version. Returns whether this node has to publish its record again.
     pub(crate) fn raise(&mut self, env: &mut Env, now: Now, version: u8) -> bool {
         env.version = version;
-        self.ready = None;
+        self.pending_upgrade = None;
         env.gossip.follow_version(now, version.min(self.speaks));
-        env.is_authenticated() && self.published.is_some_and(|then| then < PROVEN_SINCE)
+        env.is_authenticated() && self.published_under.is_some_and(|then| then < PROVEN_SINCE)
     }
 
     /// Records a packet of an outdated version. Returns whether to notify its sender now.
-    pub(crate) fn note_outdated(
+    pub(crate) fn record_outdated_packet(
         &mut self,
         env: &Env,
         members: &Membership,
@@ -167,7 +167,7 @@ impl Versions {
         if members.admitted().contains(&node)
             && members.presences().state(node) != MemberState::Alive
         {
-            self.outdated.entry(node).or_insert(now.mono);
+            self.outdated_since.entry(node).or_insert(now.mono);
         }
         let within = |at: Option<Time>, time| at.is_some_and(|at| now.mono < at + time);
         // Every packet of such a node ends up here.
@@ -209,11 +209,11 @@ impl Versions {
             .min()
             .unwrap_or(agreed);
         if lowest <= agreed {
-            self.ready = None;
+            self.pending_upgrade = None;
             return None;
         }
-        let known = self.ready.filter(|(version, _)| *version == lowest);
-        let (_, since) = *self.ready.insert(known.unwrap_or((lowest, now.mono)));
+        let known = self.pending_upgrade.filter(|(version, _)| *version == lowest);
+        let (_, since) = *self.pending_upgrade.insert(known.unwrap_or((lowest, now.mono)));
         let at = since + UPGRADE_SETTLE + cx.members.turn_delay(RANKING_KEY);
         if now.mono < at {
             cx.env.timers.set(at, Timer::Versions);
@@ -255,18 +255,18 @@ impl Versions {
         store: &Store,
         now: Now,
     ) -> VersionsInfo {
-        let (speaks, agreed, ready) = (self.speaks, env.version, self.ready);
+        let (speaks, agreed, pending_upgrade) = (self.speaks, env.version, self.pending_upgrade);
         let highest = speaks.max(agreed);
         let spoken = self.supported_versions(env, members, store, now).into_iter();
         // A node whose record has not arrived since start-up may run any release.
         let is_known = |node: NodeId| {
-            members.presences().record(node).is_some() || self.outdated.contains_key(&node)
+            members.presences().record(node).is_some() || self.outdated_since.contains_key(&node)
         };
         let behind: Vec<_> = spoken
             .filter(|(node, version)| *version < highest && (speaks > agreed || is_known(*node)))
             .collect();
-        // The periodic check may take up to a minute to set `ready`.
-        let since = ready.map(|(_, since)| since).or((speaks > agreed).then_some(now.mono));
+        // The periodic check may take up to a minute to set `pending_upgrade`.
+        let since = pending_upgrade.map(|(_, since)| since).or((speaks > agreed).then_some(now.mono));
         let since = since.filter(|_| behind.is_empty());
         let moves_in = since.map(|since| (since + UPGRADE_SETTLE).since(now.mono));
         VersionsInfo { agreed, speaks, behind, moves_in }

@@ -252,12 +252,12 @@ impl Replica {
             && entry.row.lifetime == Lifetime::Cluster
             && Clock::is_ahead(cluster_time, entry.at)
             && Clock::is_ahead(Wall(standing()), entry.at);
-        if ahead && self.aside_is_full(&entry.dot.writer) {
+        if ahead && self.is_quarantine_full(&entry.dot.writer) {
             return Applied { refused: true, ..Applied::default() };
         }
         let fresh = self.digest.add(&entry.dot);
         if let Some(manifest) = entry.manifest() {
-            self.digest.note_manifest(manifest);
+            self.digest.record_manifest(manifest);
         }
         if ahead {
             self.streams.insert(entry.clone());
@@ -271,7 +271,7 @@ impl Replica {
         let writer_recent = (entry.at, entry.dot);
         let before = self.hash;
         let change = self.merge_row(now, entry, age);
-        self.recent.note(cluster_time, writer_recent, self.hash.wrapping_sub(before));
+        self.recent.record(cluster_time, writer_recent, self.hash.wrapping_sub(before));
         Applied { fresh, change, ..Applied::default() }
     }
 
@@ -329,7 +329,7 @@ impl Replica {
         let mut purged = Vec::new();
         while let Some(dot) = self.expiry.next(now) {
             let Some(entry) = self.dot(&dot).cloned() else { break };
-            if Clock::waits(cluster_time, &entry) && self.expiry.renew(now, &entry) {
+            if Clock::is_expiry_postponed(cluster_time, &entry) && self.expiry.renew(now, &entry) {
                 continue;
             }
             self.rows.remove(&entry.row);
@@ -373,7 +373,7 @@ impl Replica {
         held.all(|e| writer.lifetime == Lifetime::Owner && e.is_tombstone())
     }
 
-    fn aside_is_full(&self, writer: &Writer) -> bool {
+    fn is_quarantine_full(&self, writer: &Writer) -> bool {
         let of_writer = || self.aside.iter().filter(|e| e.0.dot.writer == *writer).count();
         self.aside.len() >= MAX_ASIDE || of_writer() >= MAX_ASIDE_PER_WRITER
     }
@@ -423,7 +423,7 @@ impl Replica {
     fn place(&mut self, entry: &Arc<Entry>) {
         let mark = entry.mark();
         self.places.insert((entry.place(), mark), entry.clone());
-        self.hash = self.hash.wrapping_add(mark).wrapping_add(self.content_of(entry));
+        self.hash = self.hash.wrapping_add(mark).wrapping_add(self.content_hash_of(entry));
     }
 
     /// Removes a write from the hash and from every index but the rows.
@@ -435,7 +435,7 @@ impl Replica {
         }
         let mark = entry.mark();
         if self.places.remove(&(entry.place(), mark)).is_some() {
-            self.hash = self.hash.wrapping_sub(mark).wrapping_sub(self.content_of(entry));
+            self.hash = self.hash.wrapping_sub(mark).wrapping_sub(self.content_hash_of(entry));
         }
     }
 

@@ -47,7 +47,7 @@ impl AsOf {
 }
 
 impl Recent {
-    pub(super) fn note(&mut self, cluster_time: Wall, (at, dot): (u64, Dot), delta: u64) {
+    pub(super) fn record(&mut self, cluster_time: Wall, (at, dot): (u64, Dot), delta: u64) {
         let oldest = cluster_time.0.saturating_sub(RECENT_WINDOW_US);
         if at >= oldest && at <= cluster_time.0.saturating_add(RECENT_WINDOW_US) {
             self.writes.insert((at, dot), delta);

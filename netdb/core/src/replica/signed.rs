@@ -21,7 +21,7 @@ pub(crate) struct Usage {
 
 impl Replica {
     /// Includes stamps and values in the replica's hash from now on.
-    pub(crate) fn cover_content(&mut self) {
+    pub(crate) fn enable_content_hashing(&mut self) {
         if !core::mem::replace(&mut self.covers_content, true) {
             let contents = self.places.values().map(|entry| entry.content());
             self.hash = contents.fold(self.hash, u64::wrapping_add);
@@ -30,7 +30,7 @@ impl Replica {
     }
 
     /// The contribution of a write's stamp and value to the replica's hash.
-    pub(crate) fn content_of(&self, entry: &Entry) -> u64 {
+    pub(crate) fn content_hash_of(&self, entry: &Entry) -> u64 {
         if self.covers_content { entry.content() } else { 0 }
     }
 
@@ -41,7 +41,7 @@ impl Replica {
     }
 
     /// The live rows of a writer, up to a sequence.
-    pub(crate) fn live_of(
+    pub(crate) fn live_rows_of(
         &self,
         writer: &Writer,
         through: u64,
@@ -51,11 +51,11 @@ impl Replica {
 
     /// The Merkle root over a writer's live rows, up to sequence number `through`.
     pub(crate) fn inventory(&self, writer: &Writer, through: u64) -> Hash {
-        inventory::root(self.live_of(writer, through).map(|entry| entry.leaf()), through)
+        inventory::root(self.live_rows_of(writer, through).map(|entry| entry.leaf()), through)
     }
 
     /// Whether a stored write needs this manifest.
-    pub(crate) fn holds_any_of(&self, manifest: &Manifest) -> bool {
+    pub(crate) fn uses_manifest(&self, manifest: &Manifest) -> bool {
         let writer = manifest.statement.writer;
         let leaves = manifest.leaves.iter().rev();
         let mut held =
@@ -64,20 +64,20 @@ impl Replica {
     }
 
     /// Returns the stored write that has the same dot as `entry` but different content.
-    pub(crate) fn rival(&self, entry: &Entry) -> Option<&Arc<Entry>> {
+    pub(crate) fn conflicting_write(&self, entry: &Entry) -> Option<&Arc<Entry>> {
         self.dot(&entry.dot).filter(|held| held.leaf() != entry.leaf())
     }
 
     /// Whether `entry` is a signed `Owner` write that is newer than the stored row. If its dot is already
     /// marked as received, a peer has withheld the write.
-    pub(crate) fn was_held_back(&self, entry: &Entry) -> bool {
+    pub(crate) fn was_withheld(&self, entry: &Entry) -> bool {
         let is_proven = entry.row.lifetime == Lifetime::Owner && entry.is_signed();
         is_proven
             && self.get(&entry.row).is_some_and(|held| held.dot < entry.dot && !held.is_tombstone())
     }
 
     /// Merges a write whose dot is already marked as received, replacing any [conflicting
-    /// write](Self::rival).
+    /// write](Self::conflicting_write).
     pub(crate) fn swap(&mut self, now: Time, entry: Arc<Entry>, age: Duration) -> Vec<Change> {
         match (self.remove(&entry.dot), self.merge_row(now, entry, age)) {
             (Some(Change { old: Some(old), .. }), Some(Change { old: None, new: Some(new) }))

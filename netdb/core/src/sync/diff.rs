@@ -170,8 +170,8 @@ pub enum Standing {
 /// # Errors
 /// See [`DiffError`].
 pub async fn compare<A: Ask + Sync>(asked: &A, scope: &Scope) -> Result<Diff, DiffError<A::Error>> {
-    let left = networks(asked, Side::Left, scope).await?;
-    let mut right = networks(asked, Side::Right, scope).await?;
+    let left = fetch_networks(asked, Side::Left, scope).await?;
+    let mut right = fetch_networks(asked, Side::Right, scope).await?;
     if let Some(only) = &scope.only {
         for (side, found) in [(Side::Left, &left), (Side::Right, &right)] {
             if !found.contains_key(only) {
@@ -183,7 +183,7 @@ pub async fn compare<A: Ask + Sync>(asked: &A, scope: &Scope) -> Result<Diff, Di
     for (name, left) in left {
         match right.remove(&name) {
             None => diff.apart.push((name, Side::Left)),
-            Some(right) => match network(asked, scope, left, right).await {
+            Some(right) => match diff_network(asked, scope, left, right).await {
                 // One node detached during the comparison.
                 Err(DiffError::NotAttached(gone, name)) if scope.only.is_none() => {
                     let still = if gone == Side::Left { Side::Right } else { Side::Left };
@@ -210,7 +210,7 @@ async fn ask<A: Ask + Sync>(
     }
 }
 
-async fn networks<A: Ask + Sync>(
+async fn fetch_networks<A: Ask + Sync>(
     asked: &A,
     side: Side,
     scope: &Scope,
@@ -232,7 +232,7 @@ async fn networks<A: Ask + Sync>(
     Err(DiffError::Nonsense(side))
 }
 
-async fn network<A: Ask + Sync>(
+async fn diff_network<A: Ask + Sync>(
     asked: &A,
     scope: &Scope,
     left: NetworkSum,
@@ -248,15 +248,15 @@ async fn network<A: Ask + Sync>(
     if same {
         return Ok(diff);
     }
-    diff.writers = writers_of(asked, scope, &name).await?;
-    let (places, more) = narrow(asked, &name, &diff.writers).await?;
+    diff.writers = diff_writers(asked, scope, &name).await?;
+    let (places, more) = find_differing_rows(asked, &name, &diff.writers).await?;
     diff.more = more;
-    diff.rows = rows_at(asked, scope, &name, &diff.writers, places).await?;
+    diff.rows = diff_rows(asked, scope, &name, &diff.writers, places).await?;
     let row = |row: &RowDiff| {
         if row.on_its_way { Verdict::OnItsWay } else { Verdict::Different }
     };
-    let of_rows = diff.rows.iter().map(row);
-    let found = of_rows.chain(diff.writers.iter().map(|writer| writer.verdict)).max();
+    let row_verdicts = diff.rows.iter().map(row);
+    let found = row_verdicts.chain(diff.writers.iter().map(|writer| writer.verdict)).max();
     diff.verdict = found.unwrap_or(Verdict::Equal);
     // Row listings omit values. If writers differ but no listed row does, the difference is in the values.
     let has_other_rows = |writer: &WriterDiff| writer.verdict == Verdict::Equal;
@@ -269,13 +269,13 @@ async fn network<A: Ask + Sync>(
 }
 
 /// The writers in which the two sides differ.
-async fn writers_of<A: Ask + Sync>(
+async fn diff_writers<A: Ask + Sync>(
     asked: &A,
     scope: &Scope,
     name: &Name,
 ) -> Result<Vec<WriterDiff>, DiffError<A::Error>> {
-    let left = writers(asked, Side::Left, scope, name).await?;
-    let right = writers(asked, Side::Right, scope, name).await?;
+    let left = fetch_writers(asked, Side::Left, scope, name).await?;
+    let right = fetch_writers(asked, Side::Right, scope, name).await?;
     let all: BTreeSet<Writer> = left.keys().chain(right.keys()).copied().collect();
     let differing = |writer: Writer| {
         let (left, right) = (left.get(&writer).copied(), right.get(&writer).copied());
@@ -300,7 +300,7 @@ fn writer_verdict(left: Option<&WriterSum>, right: Option<&WriterSum>) -> Verdic
     }
 }
 
-async fn writers<A: Ask + Sync>(
+async fn fetch_writers<A: Ask + Sync>(
     asked: &A,
     side: Side,
     scope: &Scope,
@@ -324,7 +324,7 @@ async fn writers<A: Ask + Sync>(
 }
 
 /// The key hashes of the differing rows, and whether there may be more.
-async fn narrow<A: Ask + Sync>(
+async fn find_differing_rows<A: Ask + Sync>(
     asked: &A,
     name: &Name,
     writers: &[WriterDiff],
@@ -345,8 +345,8 @@ async fn narrow<A: Ask + Sync>(
         {
             ranges.push(Want { writer, after, through });
         }
-        let left = held(asked, Side::Left, name, &ranges).await?;
-        let right = held(asked, Side::Right, name, &ranges).await?;
+        let left = fetch_ranges(asked, Side::Left, name, &ranges).await?;
+        let right = fetch_ranges(asked, Side::Right, name, &ranges).await?;
         for ((left, right), range) in left.iter().zip(&right).zip(ranges) {
             match (left, right) {
                 (Rows::List(left), Rows::List(right)) => {
@@ -377,7 +377,7 @@ fn split_range(Want { writer, after, through }: Want) -> impl Iterator<Item = (W
     })
 }
 
-async fn held<A: Ask + Sync>(
+async fn fetch_ranges<A: Ask + Sync>(
     asked: &A,
     side: Side,
     name: &Name,
@@ -391,7 +391,7 @@ async fn held<A: Ask + Sync>(
 }
 
 /// Fetches the rows with these key hashes from both nodes, omitting rows that have converged in the meantime.
-async fn rows_at<A: Ask + Sync>(
+async fn diff_rows<A: Ask + Sync>(
     asked: &A,
     scope: &Scope,
     name: &Name,
@@ -407,12 +407,12 @@ async fn rows_at<A: Ask + Sync>(
             both.filter_map(|(left, right)| row(scope, writers, left.as_ref(), right.as_ref())),
         );
     }
-    rows.sort_by(|a, b| order(a).cmp(&order(b)));
+    rows.sort_by(|a, b| sort_key(a).cmp(&sort_key(b)));
     Ok(rows)
 }
 
 /// The sort order of the reported rows.
-fn order(diff: &RowDiff) -> Option<(&Name, &[u8])> {
+fn sort_key(diff: &RowDiff) -> Option<(&Name, &[u8])> {
     diff.row().map(|row| (&row.table, &*row.key))
 }
 

@@ -9,7 +9,7 @@ use alloc::{collections::BTreeSet, vec::Vec};
 use crate::wire::{Part, PartContent};
 
 /// Ranges with at most this many items on the answering side are listed, not cut.
-const LIST_AT_MOST: usize = 24;
+const MAX_LISTED_ITEMS: usize = 24;
 /// The number of subranges into which a range is cut.
 const SPLIT_FACTOR: usize = 12;
 /// Maximum number of items and hashes in one response; the next comparison finds the rest.
@@ -52,7 +52,7 @@ pub fn answer<T: Item>(items: &[T], parts: Vec<Part<T>>) -> Findings<T> {
         let mine = items.within(part.from, part.through);
         match part.content {
             PartContent::Hash(hash) if hash == mine.sum() => {}
-            PartContent::Hash(_) if mine.items().len() <= LIST_AT_MOST => {
+            PartContent::Hash(_) if mine.items().len() <= MAX_LISTED_ITEMS => {
                 parts_used += mine.items().len();
                 let content = PartContent::Items(mine.items().to_vec());
                 findings.answer.push(Part { content, ..part });
@@ -63,7 +63,7 @@ pub fn answer<T: Item>(items: &[T], parts: Vec<Part<T>>) -> Findings<T> {
             }
             // A short list from the other side, but many items here: listing all the missing ones might
             // send the whole table.
-            PartContent::Items(_) if mine.items().len() > LIST_AT_MOST * 4 => {
+            PartContent::Items(_) if mine.items().len() > MAX_LISTED_ITEMS * 4 => {
                 parts_used += SPLIT_FACTOR;
                 split_range(&mut findings.answer, mine, part.from, part.through);
             }

@@ -20,14 +20,14 @@ use crate::{
 pub const CHUNK_BUDGET: usize = 128 * 1024;
 
 /// Maximum number of writers completed by one chunk; the next comparison covers the others.
-const MAX_COMPLETE: usize = 8192;
+const MAX_COMPLETED_WRITERS: usize = 8192;
 
-/// Maximum number of writers in [`everything`]: the request for the rest has to fit a message.
+/// Maximum number of writers in [`all_ranges`]: the request for the rest has to fit a message.
 const MAX_WRITERS: usize = 16_384;
 
 /// Builds a pull of all rows, ordered by writer so that the rows of a manifest stay together. Returns `None`
 /// if there are too many writers.
-pub(crate) fn everything(replica: &Replica) -> Option<PullWhat> {
+pub(crate) fn all_ranges(replica: &Replica) -> Option<PullWhat> {
     let all = |(writer, _): (&Writer, _)| Want { writer: *writer, after: 0, through: MAX_SEQUENCE };
     let wants: Vec<Want> = replica.digest().writers().map(all).collect();
     (wants.len() <= MAX_WRITERS).then_some(PullWhat::Ranges(wants))
@@ -78,7 +78,7 @@ fn serve_all(
         chunk.complete = digest
             .map(|(writer, p)| Reached { writer: *writer, contiguous: p.contiguous() })
             .filter(|reached| reached.contiguous > 0 && !aside.contains(&reached.writer))
-            .take(MAX_COMPLETE)
+            .take(MAX_COMPLETED_WRITERS)
             .collect();
     }
     let mut last: Option<&RowKey> = start.as_ref();
@@ -159,7 +159,7 @@ fn add_inventory(replica: &Replica, want: &Want, rows: &mut BatchBuilder) -> Opt
     let is_whole = want.after == 0 && writer.lifetime == Lifetime::Owner;
     let latest = replica.digest().manifest(writer).filter(|_| is_whole)?;
     let through = Some(latest.through()).filter(|n| *n == replica.digest().contiguous(writer))?;
-    let live: Vec<&Arc<Entry>> = replica.live_of(writer, through).take(MAX_LEAVES + 1).collect();
+    let live: Vec<&Arc<Entry>> = replica.live_rows_of(writer, through).take(MAX_LEAVES + 1).collect();
     let bytes = live.iter().map(|entry| entry.size()).sum::<usize>();
     let is_small = (1..=MAX_LEAVES).contains(&live.len()) && bytes <= 2 * CHUNK_BUDGET;
     if !is_small || latest.statement.inventory != Some(replica.inventory(writer, through)) {
@@ -169,8 +169,8 @@ fn add_inventory(replica: &Replica, want: &Want, rows: &mut BatchBuilder) -> Opt
         return Some(0);
     }
     let leaves = live.iter().map(|entry| entry.leaf()).collect();
-    let manifest = Arc::new(latest.listing(Lists::Inventory, leaves));
-    rows.add_whole(live.into_iter().map(|entry| (&**entry, Duration::ZERO)), Some(&manifest));
+    let manifest = Arc::new(latest.with_leaves(Lists::Inventory, leaves));
+    rows.add_ignoring_budget(live.into_iter().map(|entry| (&**entry, Duration::ZERO)), Some(&manifest));
     Some(through)
 }
 

@@ -7,7 +7,7 @@ use core::time::Duration;
 use netdb_gossip_core::{codec::Malformed, identity::Name, time::micros};
 use serde::{Deserialize, Serialize};
 
-use super::manifests::{self, Include, Packer, Unchecked};
+use super::manifests::{self, Include, Packer, UnverifiedManifest};
 use crate::{
     digest::MAX_SEQUENCE,
     entry::{
@@ -40,17 +40,17 @@ struct Run {
 
 impl Run {
     /// Returns the combined run, if `next` continues this run.
-    fn with(self, next: Self) -> Option<Self> {
+    fn merged_with(self, next: Self) -> Option<Self> {
         let continues_run = (next.writer, next.table, next.step) == (self.writer, self.table, 1);
         continues_run.then_some(Self { writes: self.writes + next.writes, ..self })
     }
 
     /// Size in bytes.
     fn cost(self) -> usize {
-        width(u64::from(self.writer))
-            + width(u64::from(self.table))
-            + width_signed(self.step)
-            + width(u64::from(self.writes))
+        varint_len(u64::from(self.writer))
+            + varint_len(u64::from(self.table))
+            + signed_varint_len(self.step)
+            + varint_len(u64::from(self.writes))
     }
 }
 
@@ -87,7 +87,7 @@ pub struct Unpacked {
 impl Batch {
     /// A batch without writes that takes about this many bytes, because it repeats a writer that no write refers to.
     pub(crate) fn padding(writer: Writer, bytes: usize) -> Self {
-        Self { writers: alloc::vec![writer; bytes / width_of_writer(&writer)], ..Self::default() }
+        Self { writers: alloc::vec![writer; bytes / encoded_writer_len(&writer)], ..Self::default() }
     }
 
     /// Number of writes.
@@ -112,7 +112,7 @@ impl Batch {
     pub(crate) fn unpack_signed(
         self,
         mut intern: impl FnMut(&str) -> Arc<str>,
-    ) -> Result<(Vec<Unpacked>, Vec<Unchecked>), Malformed> {
+    ) -> Result<(Vec<Unpacked>, Vec<UnverifiedManifest>), Malformed> {
         let mut tables = Vec::with_capacity(self.tables.len().min(64));
         for table in &self.tables {
             Name::new(table).map_err(|_| Malformed)?;
@@ -130,7 +130,7 @@ impl Batch {
                 let (index, write) = packed.next().ok_or(Malformed)?;
                 let step = if n == 0 { run.step } else { 1 };
                 let (sequence, stamp) = last.advance(run.writer, (step, write.later));
-                let key = last.complete(write.shared, &write.key)?;
+                let key = last.decode_key(write.shared, &write.key)?;
                 let row = RowKey::within(Arc::clone(table), writer.lifetime, key, writer.node);
                 let tombstone = tombstones.next_if(|tombstone| tombstone.write == index);
                 let (value, age_ms) = match tombstone {
@@ -139,7 +139,7 @@ impl Batch {
                     None => (Some(write.value), 0),
                 };
                 let entry = Entry::new(row, Dot { writer, sequence }, stamp, value);
-                unpacked.push(checked(entry, age_ms)?);
+                unpacked.push(validate_entry(entry, age_ms)?);
             }
         }
         let whole = packed.next().is_none() && tombstones.next().is_none();
@@ -172,7 +172,7 @@ impl DeltaState {
     }
 
     /// Reconstructs the next key from `shared` bytes of the previous key and the suffix `rest`.
-    fn complete(&mut self, shared: u32, rest: &[u8]) -> Result<&[u8], Malformed> {
+    fn decode_key(&mut self, shared: u32, rest: &[u8]) -> Result<&[u8], Malformed> {
         let shared = usize::try_from(shared).map_err(|_| Malformed)?;
         if shared > self.key.len() || !(1..=MAX_KEY).contains(&(shared + rest.len())) {
             return Err(Malformed);
@@ -183,7 +183,7 @@ impl DeltaState {
     }
 }
 
-fn checked(entry: Entry, age_ms: u64) -> Result<Unpacked, Malformed> {
+fn validate_entry(entry: Entry, age_ms: u64) -> Result<Unpacked, Malformed> {
     let sane = (1..=MAX_SEQUENCE).contains(&entry.dot.sequence)
         && entry.dot.writer.generation <= MAX_GENERATION
         && entry.value.as_ref().is_none_or(|value| value.len() <= MAX_VALUE);
@@ -216,7 +216,7 @@ fn common_prefix_len(one: &[u8], other: &[u8]) -> usize {
 }
 
 /// Encoded size of a number (bincode's variable encoding).
-fn width(number: u64) -> usize {
+fn varint_len(number: u64) -> usize {
     match number {
         0..=250 => 1,
         251..=0xffff => 3,
@@ -226,17 +226,17 @@ fn width(number: u64) -> usize {
 }
 
 /// Encoded size of a signed number (zigzag encoding).
-fn width_signed(number: i64) -> usize {
-    width((number.cast_unsigned() << 1) ^ (number >> 63).cast_unsigned())
+fn signed_varint_len(number: i64) -> usize {
+    varint_len((number.cast_unsigned() << 1) ^ (number >> 63).cast_unsigned())
 }
 
-fn width_of(bytes: &[u8]) -> usize {
-    width(bytes.len() as u64) + bytes.len()
+fn encoded_bytes_len(bytes: &[u8]) -> usize {
+    varint_len(bytes.len() as u64) + bytes.len()
 }
 
 /// Encoded size of a writer: ID, lifetime, generation, attachment.
-fn width_of_writer(writer: &Writer) -> usize {
-    16 + 1 + width(writer.generation.0) + width(u64::from(writer.attachment))
+fn encoded_writer_len(writer: &Writer) -> usize {
+    16 + 1 + varint_len(writer.generation.0) + varint_len(u64::from(writer.attachment))
 }
 
 impl BatchBuilder {
@@ -268,12 +268,12 @@ impl BatchBuilder {
     /// number.
     pub(crate) fn add_manifest(&mut self, manifest: &Arc<Manifest>) {
         self.size += self.manifests.cost_of(manifest, 1);
-        self.manifests.begin(index(self.batch.len()), Arc::clone(manifest));
+        self.manifests.begin_run(index(self.batch.len()), Arc::clone(manifest));
     }
 
     /// The fixed size of a batch with the writer and table of `entry`, excluding the writes.
     pub fn overhead(entry: &Entry) -> usize {
-        BATCH_COST + width_of_writer(&entry.dot.writer) + entry.row.table.len() + 3
+        BATCH_COST + encoded_writer_len(&entry.dot.writer) + entry.row.table.len() + 3
     }
 
     /// The number of bytes that `entry` adds to a batch when it follows `before`.
@@ -297,10 +297,10 @@ impl BatchBuilder {
     }
 
     fn write_cost(entry: &Entry, later: i64, shared: usize) -> usize {
-        width_signed(later)
-            + width(shared as u64)
-            + width_of(entry.row.key.get(shared..).unwrap_or_default())
-            + entry.value.as_ref().map_or(TOMBSTONE_COST, |value| width_of(value))
+        signed_varint_len(later)
+            + varint_len(shared as u64)
+            + encoded_bytes_len(entry.row.key.get(shared..).unwrap_or_default())
+            + entry.value.as_ref().map_or(TOMBSTONE_COST, |value| encoded_bytes_len(value))
     }
 
     /// Whether nothing was added.
@@ -315,7 +315,7 @@ impl BatchBuilder {
     }
 
     /// Adds writes whatever the budget, with a manifest that lists them all.
-    pub(crate) fn add_whole<'a>(
+    pub(crate) fn add_ignoring_budget<'a>(
         &mut self,
         writes: impl Iterator<Item = (&'a Entry, Duration)>,
         manifest: Option<&Arc<Manifest>>,
@@ -344,11 +344,11 @@ impl BatchBuilder {
         let shared = common_prefix_len(&self.last.key, &entry.row.key);
         let next = Run { writer, table, step, writes: 1 };
         let before = self.batch.runs.last().copied();
-        let longer = before.and_then(|before| before.with(next));
+        let longer = before.and_then(|before| before.merged_with(next));
         let replaced = before.filter(|_| longer.is_some()).map_or(0, Run::cost);
         let cost = Self::write_cost(entry, later, shared) + longer.unwrap_or(next).cost()
             - replaced
-            + if known.is_none() { width_of_writer(&entry.dot.writer) } else { 0 }
+            + if known.is_none() { encoded_writer_len(&entry.dot.writer) } else { 0 }
             + if known_table.is_none() { entry.row.table.len() + 3 } else { 0 };
         let size = (self.size + cost).saturating_add_signed(signing);
         if size > self.budget && !self.is_empty() {

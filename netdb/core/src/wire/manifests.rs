@@ -61,7 +61,7 @@ struct OptionalFields {
 
 /// A received manifest whose signature has not been verified yet.
 #[derive(Debug)]
-pub(crate) struct Unchecked {
+pub(crate) struct UnverifiedManifest {
     /// The writes of the batch that it signs.
     pub(crate) writes: Range<usize>,
     pub(crate) statement: Statement,
@@ -71,7 +71,7 @@ pub(crate) struct Unchecked {
     leaves: Box<[Leaf]>,
 }
 
-impl Unchecked {
+impl UnverifiedManifest {
     /// Attaches the manifest to its rows. The caller must have verified the signature with `keys`.
     pub(crate) fn accept(self, keys: PublicIdentity, rows: &[Unpacked]) -> Arc<Manifest> {
         let Self { writes, statement, signature, lists, leaves, .. } = self;
@@ -82,7 +82,7 @@ impl Unchecked {
 }
 
 /// Reconstructs the manifests of a batch from their packed form and the batch's writes.
-pub(super) fn unpack(all: Vec<Packed>, rows: &[Unpacked]) -> Result<Vec<Unchecked>, Malformed> {
+pub(super) fn unpack(all: Vec<Packed>, rows: &[Unpacked]) -> Result<Vec<UnverifiedManifest>, Malformed> {
     let (mut end, mut keys) = (0, BTreeMap::new());
     let next = |packed: Packed| {
         let mut manifest = packed.unpack(end, rows).ok_or(Malformed)?;
@@ -97,7 +97,7 @@ pub(super) fn unpack(all: Vec<Packed>, rows: &[Unpacked]) -> Result<Vec<Unchecke
 }
 
 impl Packed {
-    fn unpack(self, after: usize, rows: &[Unpacked]) -> Option<Unchecked> {
+    fn unpack(self, after: usize, rows: &[Unpacked]) -> Option<UnverifiedManifest> {
         let OptionalFields { skipped, through, news, mut others, keys } =
             *self.rest.unwrap_or_default();
         let start = after.checked_add(usize::try_from(skipped).ok()?)?;
@@ -124,7 +124,7 @@ impl Packed {
             _ => return None,
         };
         let statement = Statement { writer, through, news, inventory };
-        Some(Unchecked {
+        Some(UnverifiedManifest {
             writes: signed,
             statement,
             signature: self.signature,
@@ -198,13 +198,13 @@ impl Packer {
     /// Adds the manifest of the write with this index.
     pub(super) fn add(&mut self, at: u32, entry: &Entry, manifest: &Arc<Manifest>) {
         if !self.continues_run(at, entry, manifest) {
-            self.begin(at, Arc::clone(manifest));
+            self.begin_run(at, Arc::clone(manifest));
         }
         self.runs.last_mut().into_iter().for_each(|run| run.sequences.push(entry.dot.sequence));
     }
 
     /// Starts a new run for `manifest`. The run may remain empty.
-    pub(super) fn begin(&mut self, start: u32, manifest: Arc<Manifest>) {
+    pub(super) fn begin_run(&mut self, start: u32, manifest: Arc<Manifest>) {
         let node = manifest.statement.writer.node;
         let has_keys = self.needs_keys(&manifest) && self.with_keys.insert(node);
         self.runs.push(Run { manifest, start, sequences: Vec::new(), has_keys });

@@ -18,7 +18,7 @@ use netdb_gossip_core::{
 use serde::{Deserialize, Serialize};
 
 use self::inspect::{Answer, Question};
-pub(crate) use self::manifests::{Include, KEYS_COST, MANIFEST_COST, Unchecked};
+pub(crate) use self::manifests::{Include, KEYS_COST, MANIFEST_COST, UnverifiedManifest};
 pub use self::{
     batch::{Batch, BatchBuilder, Unpacked},
     tally::{MessageKind, Tallies, Tally},

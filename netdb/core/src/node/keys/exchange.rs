@@ -38,11 +38,11 @@ const ADDRESS_TRIAL_TIMEOUT: Duration = Duration::from_secs(15);
 /// The rate limits of keyring exchanges.
 #[derive(Debug, Default)]
 pub(super) struct Exchanges {
-    asked_at: Option<Time>,
+    requested_at: Option<Time>,
     /// When this node last contacted failed nodes that lack the current key.
     contacted_at: Option<Time>,
     /// The number of useless exchanges in the current window, and the start of the window.
-    useless: (u32, Time),
+    useless_in_window: (u32, Time),
     /// The last unknown address that sent a packet under an unknown key, and when.
     unknown_sender: Option<(SocketAddr, Time)>,
 }
@@ -66,17 +66,17 @@ impl Keys {
                 return;
             }
         }
-        let (count, since) = self.exchanges.useless;
+        let (count, since) = self.exchanges.useless_in_window;
         if count == 0 || now.mono >= since + EXCHANGE_WINDOW {
-            self.exchanges.useless = (0, now.mono);
+            self.exchanges.useless_in_window = (0, now.mono);
         } else if count >= MAX_USELESS_EXCHANGES {
             cx.env.stats.unproven_ignored += 1;
             return;
         }
         if let Some(node) = known {
-            self.exchanges.useless.0 += u32::from(self.exchange_keyrings(cx, now, node));
+            self.exchanges.useless_in_window.0 += u32::from(self.exchange_keyrings(cx, now, node));
         } else {
-            self.exchanges.useless.0 += 1;
+            self.exchanges.useless_in_window.0 += 1;
             cx.env.trial_address = Some((from, now.mono + ADDRESS_TRIAL_TIMEOUT));
             self.try_new_address(cx, now);
         }
@@ -108,10 +108,10 @@ impl Keys {
         now: Now,
         node: NodeId,
     ) -> bool {
-        if self.exchanges.asked_at.is_some_and(|at| now.mono < at + MIN_REQUEST_INTERVAL) {
+        if self.exchanges.requested_at.is_some_and(|at| now.mono < at + MIN_REQUEST_INTERVAL) {
             return false;
         }
-        self.exchanges.asked_at = Some(now.mono);
+        self.exchanges.requested_at = Some(now.mono);
         send_keys(cx, node);
         cx.send_on_stream(node, wire::encode(&Message::KeysWanted))
     }
@@ -122,7 +122,7 @@ impl Keys {
         let pause =
             (now.mono.since(since) / 4).clamp(MIN_REQUEST_INTERVAL * 2, MAX_REQUEST_INTERVAL);
         if let Some(at) =
-            self.exchanges.asked_at.filter(|at| *at >= since && now.mono < *at + pause)
+            self.exchanges.requested_at.filter(|at| *at >= since && now.mono < *at + pause)
         {
             return cx.env.timers.set(at + pause, Timer::Keys);
         }
@@ -185,14 +185,14 @@ impl Keys {
 
     /// Exempts an exchange from [`MAX_USELESS_EXCHANGES`], because one side did lack a key.
     pub(crate) fn refund_exchange(&mut self) {
-        self.exchanges.useless.0 = self.exchanges.useless.0.saturating_sub(1);
+        self.exchanges.useless_in_window.0 = self.exchanges.useless_in_window.0.saturating_sub(1);
     }
 
     /// Stores a keyring that has changed from `before`.
     pub(crate) fn save_keyring(&mut self, env: &mut Env, before: &Keyring) {
         if env.gossip.keyring().iter().any(|key| before.get(key.id()).is_none()) {
             // This node did lack a key, which explains the packets that it could not read.
-            self.exchanges.useless.0 = 0;
+            self.exchanges.useless_in_window.0 = 0;
         }
         env.disk.put_keyring(env.gossip.keyring());
     }

@@ -15,7 +15,7 @@ use netdb_gossip_core::{
 
 use super::{
     Keys,
-    sealed::{depth_of_key, highest_epoch},
+    sealed::{eviction_depth, highest_epoch},
 };
 use crate::{
     node::{
@@ -48,7 +48,7 @@ impl Keys {
         let (exposed, depth) =
             (self.exposed_epoch(cx.env, cx.store), cx.members.evictions().depth());
         let is_safe = |key: &&Key| {
-            key.epoch() > exposed && depth_of_key(cx.env, cx.members, cx.store, key.id()) >= depth
+            key.epoch() > exposed && eviction_depth(cx.env, cx.members, cx.store, key.id()) >= depth
         };
         let keys =
             cx.env.gossip.keyring().iter().filter(|_| !self.is_token_exposed(cx.env, cx.members));
@@ -87,7 +87,7 @@ impl Keys {
     }
 
     /// The unacknowledged leaves with their timestamps, if it is time for this node to acknowledge them.
-    pub(crate) fn due_leaves(
+    pub(crate) fn leaves_to_acknowledge(
         &mut self,
         cx: &mut Context<'_>,
         versions: &Versions,

@@ -19,7 +19,7 @@ use netdb_gossip_core::{
 
 use super::{
     Keys,
-    sealed::{depth_of_key, install_sealed, newest_key},
+    sealed::{eviction_depth, install_sealed, newest_key},
 };
 use crate::{
     node::{
@@ -38,7 +38,7 @@ pub const STRAGGLER_WAIT: Duration = Duration::from_mins(1);
 /// How often the keyring is checked when no event triggers a check.
 pub(crate) const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// How long keyring and announced keys may disagree before this node makes a new key.
-const ABANDONED_AFTER: Duration = Duration::from_mins(2);
+const KEY_MISMATCH_TIMEOUT: Duration = Duration::from_mins(2);
 /// The delay from a member's departure to the key rotation, so that one rotation covers several departures.
 const LEAVE_ROTATION_DELAY: Duration = Duration::from_secs(10);
 
@@ -61,7 +61,7 @@ pub(super) struct Rotation {
     /// When this node noticed that a former member may hold the current key.
     exposed_since: Option<Time>,
     /// A key that is dated in the future, and the cluster time at which this node noticed that.
-    misdated: Option<(KeyId, u64)>,
+    future_dated_key: Option<(KeyId, u64)>,
 }
 
 /// The newest announced key that this node has held, at the furthest stage that it has seen.
@@ -78,7 +78,7 @@ pub(crate) struct Step {
     /// When this node learnt of the stage.
     since: Time,
     /// When this node learnt of the first key since the last finished rotation.
-    begun: Time,
+    started_at: Time,
 }
 
 impl Step {
@@ -106,7 +106,7 @@ impl Keys {
         }
         let since = self.rotation.disagree_since.unwrap_or(now.mono);
         self.rotation.disagree_since = self.keys_disagree(cx.env, cx.store).then_some(since);
-        if self.lacks_newest(cx.env, cx.store) {
+        if self.lacks_newest_key(cx.env, cx.store) {
             self.request_missing_key(cx, now, since);
         }
     }
@@ -115,10 +115,10 @@ impl Keys {
         let (keyring, since) = (cx.env.gossip.keyring(), now.mono);
         let held = cx.store.key_records().into_iter().filter_map(|(id, record)| {
             let (epoch, stage) = (keyring.get(id)?.epoch(), record.stage);
-            Some(Step { id, epoch, stage, made_at: record.made_at, depth: 0, since, begun: since })
+            Some(Step { id, epoch, stage, made_at: record.made_at, depth: 0, since, started_at: since })
         });
         let Some(mut next) = held.max_by_key(Step::rank) else { return };
-        next.depth = depth_of_key(cx.env, cx.members, cx.store, next.id);
+        next.depth = eviction_depth(cx.env, cx.members, cx.store, next.id);
         if let Some(step) = &mut self.rotation.step {
             if next.id == step.id {
                 // The sealed copy may come later than the key.
@@ -131,7 +131,7 @@ impl Keys {
                 return;
             }
             if !step.is_finished() {
-                next.begun = step.begun;
+                next.started_at = step.started_at;
             }
             if next.id != step.id {
                 (self.rotation.disagree_since, self.rotation.exposed_since) = (None, None);
@@ -142,7 +142,7 @@ impl Keys {
     }
 
     /// Whether the newest announced key is one that this node has never held.
-    fn lacks_newest(&self, env: &Env, store: &Store) -> bool {
+    fn lacks_newest_key(&self, env: &Env, store: &Store) -> bool {
         let followed = self.rotation.step.map(|step| step.rank());
         newest_key(env, store).is_some_and(|(id, record)| {
             Some((record.epoch, id)) > followed && env.gossip.keyring().get(id).is_none()
@@ -155,16 +155,16 @@ impl Keys {
         let keyring = env.gossip.keyring();
         let is_held =
             |step: Step| keyring.get(step.id).is_some() && keyring.primary().rank() <= step.rank();
-        self.lacks_newest(env, store) || !self.rotation.step.is_some_and(is_held)
+        self.lacks_newest_key(env, store) || !self.rotation.step.is_some_and(is_held)
     }
 
     /// Whether this node is waiting for an announced key, or for the announcement of the key that it already
     /// uses.
     fn awaits_key(&self, env: &Env, store: &Store, now: Now) -> bool {
-        let is_recent = |since| now.mono < since + ABANDONED_AFTER;
+        let is_recent = |since| now.mono < since + KEY_MISMATCH_TIMEOUT;
         let primary = env.gossip.keyring().primary().rank();
         self.rotation.disagree_since.is_some_and(is_recent)
-            && (self.lacks_newest(env, store)
+            && (self.lacks_newest_key(env, store)
                 || self.rotation.step.is_some_and(|step| step.rank() < primary))
     }
 
@@ -173,27 +173,27 @@ impl Keys {
         if self.awaits_key(cx.env, cx.store, now) {
             return None;
         }
-        let Some(step) = self.rotation.step else { return self.replace_abandoned(cx, now) };
+        let Some(step) = self.rotation.step else { return self.replace_abandoned_key(cx, now) };
         if cx.env.is_authenticated() && step.depth < cx.members.evictions().depth() {
             // The key's creator did not know of an eviction, so an evicted node may hold the key.
             let at = step.since.max(cx.members.evictions().since()) + TURN_TIMEOUT;
-            return is_turn(cx.env, cx.members, now, at, &step.id.0)
+            return is_own_turn(cx.env, cx.members, now, at, &step.id.0)
                 .then_some(RotationAction::NewKey);
         }
         let (stage, after) = match step.stage {
             KeyStage::Install => (KeyStage::Use, Duration::ZERO),
             KeyStage::Use => (KeyStage::RemoveOlder, cx.env.config.key_retire_after),
             KeyStage::RemoveOlder if self.rotation.disagree_since.is_some() => {
-                return self.replace_abandoned(cx, now);
+                return self.replace_abandoned_key(cx, now);
             }
             KeyStage::RemoveOlder => return Some(RotationAction::Finished(step)),
         };
         let is_confirmed = unconfirmed_by(cx.env, cx.members, step.id, step.stage).is_empty();
         let wait = if is_confirmed { Duration::ZERO } else { STRAGGLER_WAIT };
         // A key that supersedes an unfinished rotation inherits that rotation's deadline.
-        let latest = step.begun + STRAGGLER_WAIT * 3 + cx.env.config.key_retire_after;
+        let latest = step.started_at + STRAGGLER_WAIT * 3 + cx.env.config.key_retire_after;
         let at = (step.since + after + wait).min(latest.max(step.since));
-        is_turn(cx.env, cx.members, now, at, &step.id.0)
+        is_own_turn(cx.env, cx.members, now, at, &step.id.0)
             .then_some(RotationAction::Advance(step, stage))
     }
 
@@ -203,17 +203,17 @@ impl Keys {
         self.rotation.exposed_since =
             (step.epoch <= self.exposed_epoch(cx.env, cx.store)).then_some(since);
         let is_due = self.rotation.exposed_since.is_some()
-            && is_turn(cx.env, cx.members, now, since + LEAVE_ROTATION_DELAY, &step.id.0);
+            && is_own_turn(cx.env, cx.members, now, since + LEAVE_ROTATION_DELAY, &step.id.0);
         is_due || self.is_expired(cx.env, cx.members, now, step)
     }
 
     /// Asks for a new key if the keyring and the announced keys have disagreed for too long.
-    fn replace_abandoned(&self, cx: &mut Context<'_>, now: Now) -> Option<RotationAction> {
+    fn replace_abandoned_key(&self, cx: &mut Context<'_>, now: Now) -> Option<RotationAction> {
         let since = self.rotation.disagree_since?;
         let is_informed = (cx.members.has_live_peers() || cx.members.admitted().len() <= 1)
             && cx.store.is_cluster_synced(cx.members);
         let primary = cx.env.gossip.keyring().primary().id();
-        (is_informed && is_turn(cx.env, cx.members, now, since + ABANDONED_AFTER, &primary.0))
+        (is_informed && is_own_turn(cx.env, cx.members, now, since + KEY_MISMATCH_TIMEOUT, &primary.0))
             .then_some(RotationAction::NewKey)
     }
 
@@ -228,10 +228,10 @@ impl Keys {
         let Some(every) = env.config.key_rotation else { return false };
         let time = env.cluster_time(now).0;
         let left = |due: u64| due.saturating_sub(time);
-        let noticed = self.rotation.misdated.take().filter(|(key, at)| *key == id && *at <= time);
+        let noticed = self.rotation.future_dated_key.take().filter(|(key, at)| *key == id && *at <= time);
         let due = if members.is_in_future(env, now, made_at) {
             // A clock was set back, so the key's age is unknown.
-            self.rotation.misdated.insert(noticed.unwrap_or((id, time))).1
+            self.rotation.future_dated_key.insert(noticed.unwrap_or((id, time))).1
         } else {
             made_at.saturating_add(micros(every))
         };
@@ -261,7 +261,7 @@ impl Keys {
         let mut late = Vec::new();
         if is_over(step.since) {
             late = unconfirmed_by(env, members, step.id, step.stage.min(KeyStage::Use));
-        } else if is_over(step.begun) && step.stage > KeyStage::Install {
+        } else if is_over(step.started_at) && step.stage > KeyStage::Install {
             let before = if step.is_finished() { KeyStage::Use } else { KeyStage::Install };
             late = unconfirmed_by(env, members, step.id, before);
         }
@@ -287,7 +287,7 @@ fn apply_step(env: &mut Env, step: Step) {
 
 /// Whether the time `at`, plus this node's rank-based delay for the decision `about`, has passed. If not,
 /// sets the timer.
-fn is_turn(env: &mut Env, members: &Membership, now: Now, at: Time, about: &[u8]) -> bool {
+fn is_own_turn(env: &mut Env, members: &Membership, now: Now, at: Time, about: &[u8]) -> bool {
     let at = if now.mono < at { at } else { at + members.turn_delay(about) };
     if now.mono < at {
         env.timers.set(at, Timer::Keys);

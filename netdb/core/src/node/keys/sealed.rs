@@ -23,12 +23,12 @@ pub(crate) const SEAL_CONTEXT: &[u8] = b"netdb rotation";
 const MAX_EPOCHS_MISSED: u64 = 1 << 20;
 /// How far a key's epoch may exceed all known epochs. This is more than for a record, because a new key
 /// follows the highest record that its creator accepted.
-const MAX_KEY_AHEAD: u64 = 2 * MAX_EPOCHS_MISSED;
+const MAX_EPOCHS_AHEAD: u64 = 2 * MAX_EPOCHS_MISSED;
 
 /// Removes implausible keys from a peer's keyring and merges the rest. Returns `false` if the keyring is
 /// rejected.
 pub(crate) fn merge_keyring(cx: &mut Context<'_>, keyring: &mut Keyring) -> bool {
-    let max_epoch = cx.env.gossip.keyring().highest_epoch().saturating_add(MAX_KEY_AHEAD);
+    let max_epoch = cx.env.gossip.keyring().highest_epoch().saturating_add(MAX_EPOCHS_AHEAD);
     if keyring.primary().epoch() > max_epoch {
         cx.env.stats.malformed += 1;
         return false;
@@ -58,7 +58,7 @@ pub(crate) fn highest_epoch(env: &Env, store: &Store) -> u64 {
 
 /// The depth of the eviction history when a key was created. Any member can write the key's row, so the value
 /// encrypted with the key takes precedence.
-pub(super) fn depth_of_key(env: &Env, members: &Membership, store: &Store, id: KeyId) -> u64 {
+pub(super) fn eviction_depth(env: &Env, members: &Membership, store: &Store, id: KeyId) -> u64 {
     if !members.evictions().is_empty()
         && let Some((_, depth)) = unseal(env, store, id)
     {
@@ -93,7 +93,7 @@ fn unseal(env: &Env, store: &Store, id: KeyId) -> Option<(Key, u64)> {
 
 /// Installs the announced keys that are sealed to this node.
 pub(super) fn install_sealed(cx: &mut Context<'_>) {
-    let max_epoch = cx.env.gossip.keyring().highest_epoch().saturating_add(MAX_KEY_AHEAD);
+    let max_epoch = cx.env.gossip.keyring().highest_epoch().saturating_add(MAX_EPOCHS_AHEAD);
     for (id, _) in cx.store.key_records() {
         // Wait for the eviction that caused a key, or this node could pass the key to the evicted node.
         if cx.env.gossip.keyring().get(id).is_none()
@@ -108,7 +108,7 @@ pub(super) fn install_sealed(cx: &mut Context<'_>) {
 
 /// Removes keys with forged epochs, which earlier releases accepted, from a stored keyring.
 pub(crate) fn without_forged_keys(mut keyring: Keyring) -> Keyring {
-    keyring.forget_above(keyring.primary().epoch().saturating_add(MAX_KEY_AHEAD));
+    keyring.forget_above(keyring.primary().epoch().saturating_add(MAX_EPOCHS_AHEAD));
     keyring
 }
 

@@ -52,7 +52,7 @@ pub(super) struct Absences {
     due_since: Option<Time>,
     /// The nodes that have confirmed an identical replica in the current roll call; `None` if none is in
     /// progress.
-    answered: Option<BTreeSet<NodeId>>,
+    respondents: Option<BTreeSet<NodeId>>,
 }
 
 /// A pending change to a member's absence record or admission.
@@ -100,10 +100,10 @@ impl Membership {
         now: Now,
         is_supported: impl FnOnce(&Self) -> bool,
     ) -> bool {
-        self.absences.answered = None;
+        self.absences.respondents = None;
         let may_decide = env.phase == Phase::Running
             && store.is_cluster_synced(self)
-            && !self.changes_due(env, store, now).is_empty()
+            && !self.pending_changes(env, store, now).is_empty()
             && is_supported(self)
             && self.tally().outcome().is_gt();
         if !may_decide {
@@ -114,7 +114,7 @@ impl Membership {
         if now.mono < since + self.turn_delay(RANKING_KEY) {
             return false;
         }
-        self.absences.answered = Some(BTreeSet::new());
+        self.absences.respondents = Some(BTreeSet::new());
         true
     }
 
@@ -126,15 +126,15 @@ impl Membership {
         now: Now,
         from: NodeId,
     ) -> Vec<(NodeId, RosterChange)> {
-        let Some(mut answered) = self.absences.answered.take() else { return Vec::new() };
+        let Some(mut respondents) = self.absences.respondents.take() else { return Vec::new() };
         let mut due = Vec::new();
-        answered.insert(from);
-        let has_majority = self.tally_of(|node| answered.contains(&node)).outcome().is_gt();
+        respondents.insert(from);
+        let has_majority = self.tally_of(|node| respondents.contains(&node)).outcome().is_gt();
         if has_majority && env.phase == Phase::Running {
             self.absences.due_since = None;
-            due = self.changes_due(env, store, now);
+            due = self.pending_changes(env, store, now);
             // A returning node regains its vote only after it has caught up.
-            let is_behind = |node| self.admits(node) && !answered.contains(&node);
+            let is_behind = |node| self.admits(node) && !respondents.contains(&node);
             let waiting = |(node, due): &mut (_, RosterChange)| {
                 matches!(due, RosterChange::Clear) && is_behind(*node)
             };
@@ -144,30 +144,30 @@ impl Membership {
                 return due;
             }
         }
-        self.absences.answered = Some(answered);
+        self.absences.respondents = Some(respondents);
         due
     }
 
-    fn changes_due(&self, env: &Env, store: &Store, now: Now) -> Vec<(NodeId, RosterChange)> {
+    fn pending_changes(&self, env: &Env, store: &Store, now: Now) -> Vec<(NodeId, RosterChange)> {
         let records = &self.absences.records;
         let recorded = records.iter().filter_map(|(node, record)| {
-            Some((*node, self.due_for_recorded(env, store, now, *node, record)?))
+            Some((*node, self.next_absence_change(env, store, now, *node, record)?))
         });
         let mut due: Vec<_> = recorded.collect();
         if self.presences.alive().len() != self.admitted.len() {
             let others = self.admitted.iter().filter(|node| !records.contains_key(node));
-            let down = others.filter(|node| self.is_down_for_a_while(env, store, now, **node));
+            let down = others.filter(|node| self.is_absence_recordable(env, store, now, **node));
             due.extend(down.map(|node| {
                 (*node, RosterChange::Record(self.absence_of(env, store, now, *node)))
             }));
         }
         due.extend(
-            self.oldest_former(env, store).into_iter().map(|node| (node, RosterChange::Forget)),
+            self.excess_former_members(env, store).into_iter().map(|node| (node, RosterChange::Forget)),
         );
         due
     }
 
-    fn due_for_recorded(
+    fn next_absence_change(
         &self,
         env: &Env,
         store: &Store,
@@ -195,14 +195,14 @@ impl Membership {
         is_over.then(|| RosterChange::Record(AbsenceRecord { given_up: true, ..record.clone() }))
     }
 
-    fn is_down_for_a_while(&self, env: &Env, store: &Store, now: Now, node: NodeId) -> bool {
+    fn is_absence_recordable(&self, env: &Env, store: &Store, now: Now, node: NodeId) -> bool {
         if let Some(presence) = self.presences.get(node) {
             return presence.failed_for(now.mono) >= ABSENCE_RECORD_DELAY;
         }
         // The node may have joined a moment ago, and be about to start.
         let time = env.cluster_time(now).0;
         store
-            .stamp_in(records::ADMITTED, node)
+            .row_timestamp(records::ADMITTED, node)
             .is_some_and(|at| time.abs_diff(at) > micros(MAX_AHEAD))
     }
 
@@ -219,18 +219,18 @@ impl Membership {
         }
     }
 
-    /// The oldest former members in excess of [`Env::max_former`], whose admissions can be deleted.
-    fn oldest_former(&self, env: &Env, store: &Store) -> Vec<NodeId> {
+    /// The oldest former members in excess of [`Env::max_former_members`], whose admissions can be deleted.
+    fn excess_former_members(&self, env: &Env, store: &Store) -> Vec<NodeId> {
         let Absences { records, left, .. } = &*self.absences;
-        if records.len() + left.len() <= env.max_former() {
+        if records.len() + left.len() <= env.max_former_members() {
             return Vec::new();
         }
         let given_up = records.iter().filter(|(n, _)| self.is_given_up(**n) && self.admits(**n));
         // Oldest first, so that their resources have long been taken over.
         let given_up =
-            given_up.filter_map(|(n, _)| Some((store.stamp_in(records::ABSENT, *n)?, *n)));
+            given_up.filter_map(|(n, _)| Some((store.row_timestamp(records::ABSENT, *n)?, *n)));
         let mut former: Vec<_> = given_up.chain(left.iter().map(|(n, at)| (*at, *n))).collect();
-        let surplus = former.len().saturating_sub(env.max_former());
+        let surplus = former.len().saturating_sub(env.max_former_members());
         if surplus > 0 {
             former.sort_unstable();
         }
@@ -249,7 +249,7 @@ impl Membership {
     pub(crate) fn joined_during_absence_of(&self, store: &Store, peer: NodeId) -> bool {
         let Some(absence) = self.absences.records.get(&peer) else { return false };
         let is_older =
-            |node| store.stamp_in(records::ADMITTED, node).is_some_and(|at| at <= absence.since);
+            |node| store.row_timestamp(records::ADMITTED, node).is_some_and(|at| at <= absence.since);
         let mut voters = self.live().filter(|node| !self.absences.records.contains_key(node));
         !is_older(self.id) && voters.any(is_older)
     }

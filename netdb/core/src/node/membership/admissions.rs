@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// The maximum size in bytes of an admission in an introduction; keys, name and voucher take less.
-const MAX_ADMISSION: usize = 512;
+const MAX_ADMISSION_BYTES: usize = 512;
 
 /// The last valid admission of each node, as encoded in its row.
 pub(super) type Admissions = BTreeMap<NodeId, Arc<[u8]>>;
@@ -58,7 +58,7 @@ impl Membership {
         Ok(())
     }
 
-    pub(crate) fn may_own(&self, env: &Env, store: &Store, node: NodeId) -> bool {
+    pub(crate) fn may_own_rows(&self, env: &Env, store: &Store, node: NodeId) -> bool {
         self.admits(node)
             || node == self.id
             || (!self.evictions.is_out(node) && self.has_left(env, store, node))
@@ -68,7 +68,7 @@ impl Membership {
     /// node has missed, or this node itself before it was restored from a backup.
     pub(crate) fn is_newcomer(&self, env: &Env, node: NodeId, entry: &Entry) -> bool {
         let is_valid =
-            |value: &[u8]| value.len() <= MAX_ADMISSION && self.is_admission(env, node, value);
+            |value: &[u8]| value.len() <= MAX_ADMISSION_BYTES && self.is_admission(env, node, value);
         entry.row == RowKey::shared(records::ADMITTED, &node.0)
             && !self.admits(node)
             && entry.value.as_deref().is_some_and(is_valid)
@@ -142,7 +142,7 @@ impl Membership {
             let is_member = self.evictions.admits(identity, voucher);
             return if is_member { AdmissionStatus::Member } else { AdmissionStatus::Invalid };
         }
-        let signed = || is_signed(&identity.sign, &farewell(env.cluster, node), &signature);
+        let signed = || is_signed(&identity.sign, &leave_message(env.cluster, node), &signature);
         if !env.is_authenticated() || signed() {
             AdmissionStatus::Left
         } else {
@@ -220,7 +220,7 @@ impl Membership {
     }
 
     /// Ends the streams of nodes that are no longer admitted, and forgets the secrets shared with them.
-    pub(crate) fn dismissed_due(&mut self, env: &mut Env, now: Now) {
+    pub(crate) fn disconnect_dismissed(&mut self, env: &mut Env, now: Now) {
         let due: Vec<NodeId> = self
             .dismissed
             .extract_if(.., |_, end| *end <= now.mono)
@@ -241,7 +241,7 @@ impl Membership {
     }
 
     /// Returns an erased admission if it is this node's turn to restore it. Otherwise sets the timer.
-    pub(crate) fn take_erased(
+    pub(crate) fn take_erased_admission(
         &mut self,
         env: &mut Env,
         now: Now,
@@ -261,9 +261,9 @@ impl Membership {
     pub(crate) fn signed_leave(&self, env: &Env) -> Option<Vec<u8>> {
         let record = self.admission(self.id)?;
         let record = AdmittedRecord { admitted: false, ..record };
-        let signature = env.identity.sign(&farewell(env.cluster, self.id));
+        let signature = env.identity.sign(&leave_message(env.cluster, self.id));
         let proof = AdmissionProof { voucher: None, farewell: signature.to_vec() };
-        Some(env.encode_proven(&record, &proof))
+        Some(env.encode_with_proof(&record, &proof))
     }
 
     /// Encodes the row value that admits a node, with a voucher if one is required.
@@ -279,6 +279,6 @@ impl Membership {
 }
 
 /// The message that a leaving node signs.
-fn farewell(cluster: ClusterId, node: NodeId) -> Vec<u8> {
+fn leave_message(cluster: ClusterId, node: NodeId) -> Vec<u8> {
     [b"netdb leave v1", cluster.0.as_slice(), &node.0].concat()
 }

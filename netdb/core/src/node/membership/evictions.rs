@@ -229,7 +229,7 @@ impl Membership {
     }
 
     /// The authority's key, if evictions are split and this node can sign an eviction that unites them.
-    pub(crate) fn key_to_unite(&self, env: &Env) -> Option<Authority> {
+    pub(crate) fn authority_for_merge(&self, env: &Env) -> Option<Authority> {
         let key = self.evictions.key.as_ref().filter(|_| self.evictions.are_split())?;
         let may_sign =
             self.evictions.obeys(env.cluster, key.id()) && self.admitted.contains(&self.id);

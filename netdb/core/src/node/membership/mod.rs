@@ -57,19 +57,19 @@ pub(crate) struct Membership {
     evictions: EvictionState,
     absences: Box<Absences>,
     /// The attached nodes of each network.
-    attachments: Shared<BTreeMap<Name, Attached>>,
+    attachments: Shared<BTreeMap<Name, AttachedNodes>>,
     saved_peers: Shared<Vec<Member>>,
 }
 
 /// The nodes attached to a network, each with the generation that published it.
-type Attached = BTreeMap<NodeId, (Generation, AttachmentRecord)>;
+type AttachedNodes = BTreeMap<NodeId, (Generation, AttachmentRecord)>;
 
 impl Membership {
     pub(crate) fn new(id: NodeId, evictions: Evictions, peers: &[Member]) -> Self {
         Self {
             id,
             evictions: EvictionState::new(evictions),
-            saved_peers: Shared::new(by_id(peers)),
+            saved_peers: Shared::new(sorted_by_id(peers)),
             ..Self::default()
         }
     }
@@ -207,7 +207,7 @@ impl Membership {
     }
 
     /// Whether the writer is obsolete because its node has since detached from the network and reattached.
-    pub(crate) fn is_left_behind(&self, name: &Name, writer: &Writer) -> bool {
+    pub(crate) fn is_from_old_attachment(&self, name: &Name, writer: &Writer) -> bool {
         let attachment = self.attachment_of(name, writer.node);
         attachment.is_some_and(|(generation, AttachmentRecord { attachment, .. })| {
             writer.is_left_behind_by(&Writer { generation, attachment, ..*writer })
@@ -315,7 +315,7 @@ impl Membership {
 }
 
 /// Sorts peers by ID and removes duplicates.
-fn by_id(peers: &[Member]) -> Vec<Member> {
+fn sorted_by_id(peers: &[Member]) -> Vec<Member> {
     let by_id: BTreeMap<_, _> = peers.iter().map(|member| (member.id, *member)).collect();
     by_id.into_values().collect()
 }

@@ -26,7 +26,7 @@ const MAX_WELCOME_PEERS: usize = 2048;
 /// The delay before a changed list of peers is saved, so that changes are batched.
 const SAVE_PEERS_DELAY: Duration = Duration::from_secs(1);
 /// With fewer peers than this on disk, a new peer is saved immediately.
-const FEW_PEERS: usize = 16;
+const SMALL_CLUSTER_PEERS: usize = 16;
 /// The placeholder address of a member that never ran.
 pub(crate) const NO_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
@@ -40,7 +40,7 @@ impl Membership {
     }
 
     /// Handles the gossip layer's switch to another address of a node.
-    pub(crate) fn rerouted(&self, env: &mut Env, node: NodeId, is_lost: bool) {
+    pub(crate) fn handle_reroute(&self, env: &mut Env, node: NodeId, is_lost: bool) {
         if is_lost {
             // Streams to the former address would take minutes to time out.
             env.outputs.push_back(Output::Disconnect { peer: node });
@@ -90,7 +90,7 @@ impl Membership {
     /// Schedules saving the peers after the state of `node` has changed.
     pub(crate) fn save_peers_soon(&self, env: &mut Env, now: Now, node: NodeId) {
         // After a crash, a peer that is not on disk isn't counted. In a small cluster that changes the majority.
-        let is_urgent = self.saved_peers.len() < FEW_PEERS && self.saved_peer(node).is_none();
+        let is_urgent = self.saved_peers.len() < SMALL_CLUSTER_PEERS && self.saved_peer(node).is_none();
         let settle = if is_urgent { Duration::ZERO } else { SAVE_PEERS_DELAY };
         env.timers.set(now.mono + settle, Timer::Peers);
     }
@@ -175,5 +175,5 @@ impl Membership {
 /// Addresses of the members stored on a disk, at most 16. Records that don't decode are skipped;
 /// starting the node reports them.
 pub fn stored_peers(disk: &[(Vec<u8>, Vec<u8>)]) -> Vec<SocketAddr> {
-    disk.iter().filter_map(disk::peer_in).map(|member| member.addr).take(MAX_ADDRESSES).collect()
+    disk.iter().filter_map(disk::decode_peer).map(|member| member.addr).take(MAX_ADDRESSES).collect()
 }

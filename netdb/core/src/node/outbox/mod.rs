@@ -48,7 +48,7 @@ pub(crate) struct QueuedWrite {
     network: Arc<Name>,
     span: Span,
     /// A node to bypass, because it failed to acknowledge the write.
-    except: Option<NodeId>,
+    bypassed: Option<NodeId>,
     write: Unpacked,
 }
 
@@ -58,7 +58,7 @@ type Route = (Arc<Name>, Span, Option<NodeId>);
 impl QueuedWrite {
     /// A write to be sent to all nodes in `span`.
     pub(crate) fn new(network: Arc<Name>, span: Span, write: Unpacked) -> Self {
-        Self { network, span, except: None, write }
+        Self { network, span, bypassed: None, write }
     }
 }
 
@@ -92,7 +92,7 @@ impl Outbox {
     }
 
     /// Queues the writes that were held back until their recipients were known.
-    pub(crate) fn release_early(&mut self) {
+    pub(crate) fn release_deferred(&mut self) {
         for outgoing in core::mem::take(&mut self.early) {
             self.push(outgoing);
         }
@@ -128,13 +128,13 @@ impl Outbox {
                 }
                 continue;
             }
-            let route = (out.network, out.span, out.except);
+            let route = (out.network, out.span, out.bypassed);
             routes.entry(route).or_default().push(out.write);
         }
-        for ((name, span, except), writes) in routes {
+        for ((name, span, bypassed), writes) in routes {
             let targets = cx.store.targets(cx.members, &name);
             let others: Vec<NodeId>;
-            let members: &[NodeId] = match except {
+            let members: &[NodeId] = match bypassed {
                 None => &targets,
                 Some(lost) => {
                     others = targets.iter().copied().filter(|node| *node != lost).collect();
@@ -144,7 +144,7 @@ impl Outbox {
             let trusted = |node| cx.members.is_trusted(cx.env, node);
             let hops = relay::split(span, members, cx.env.id, cx.env.config.fanout, trusted);
             if !hops.is_empty() {
-                send_along(cx, now, &name, &writes, &hops);
+                send_to_hops(cx, now, &name, &writes, &hops);
             }
         }
     }
@@ -158,7 +158,7 @@ impl Outbox {
         span: Span,
         rows: &[Unpacked],
     ) {
-        if self.relayed_pushes.is_first((from, name, span), rows) {
+        if self.relayed_pushes.insert_if_new((from, name, span), rows) {
             env.stats.entries_relayed += u64::try_from(rows.len()).unwrap_or(0);
             for row in rows {
                 self.push(QueuedWrite::new(Arc::clone(name), span, row.clone()));
@@ -175,7 +175,7 @@ impl Outbox {
         rows: Vec<Unpacked>,
     ) {
         for write in rows {
-            self.push(QueuedWrite { network: Arc::clone(name), span, except: Some(failed), write });
+            self.push(QueuedWrite { network: Arc::clone(name), span, bypassed: Some(failed), write });
         }
     }
 }
@@ -207,15 +207,15 @@ pub(crate) fn probe_streams(cx: &mut Context<'_>, network: &Name) -> usize {
 }
 
 /// Sends writes to some nodes, each with the span that it has to forward them to.
-pub(crate) fn send_along(
+pub(crate) fn send_to_hops(
     cx: &mut Context<'_>,
     now: Now,
     name: &Name,
     writes: &[Unpacked],
     hops: &[Hop],
 ) {
-    let room = cx.env.packet_room(name);
-    for batch in batches(writes, room) {
+    let room = cx.env.packet_capacity(name);
+    for batch in pack_batches(writes, room) {
         let bytes = codec::encode(&batch);
         for hop in hops {
             let message = wire::encode_push(name, hop.rest, &bytes);
@@ -243,7 +243,7 @@ pub(crate) fn relay_via_peer(cx: &mut Context<'_>, now: Now, to: NodeId, push: &
 
 /// Packs writes into batches. Writes under one manifest stay together, and unsigned writes fill frames. An
 /// oversized write gets its own batch.
-fn batches(writes: &[Unpacked], room: usize) -> Vec<Batch> {
+fn pack_batches(writes: &[Unpacked], room: usize) -> Vec<Batch> {
     let new = |room| BatchBuilder::new(room).including(Include::WithoutKeys);
     let (mut batches, mut signed) = (Vec::new(), BTreeMap::new());
     let mut unsigned = new(room);

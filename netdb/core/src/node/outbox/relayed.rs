@@ -19,12 +19,12 @@ const MAX_REMEMBERED: usize = 2048;
 #[derive(Debug, Default)]
 pub(super) struct RelayedPushes {
     order: VecDeque<u64>,
-    marks: BTreeSet<u64>,
+    hashes: BTreeSet<u64>,
 }
 
 impl RelayedPushes {
     /// Whether this push arrives for the first time; if so it is remembered.
-    pub(super) fn is_first(
+    pub(super) fn insert_if_new(
         &mut self,
         (from, network, span): (NodeId, &Name, Span),
         rows: &[Unpacked],
@@ -35,14 +35,14 @@ impl RelayedPushes {
             row.entry.dot.hash(&mut hasher);
         }
         let mark = hasher.finish();
-        if !self.marks.insert(mark) {
+        if !self.hashes.insert(mark) {
             return false;
         }
         self.order.push_back(mark);
         if self.order.len() > MAX_REMEMBERED
             && let Some(oldest) = self.order.pop_front()
         {
-            self.marks.remove(&oldest);
+            self.hashes.remove(&oldest);
         }
         true
     }
@@ -71,17 +71,17 @@ mod tests {
         let (mut relayed_pushes, name) = (RelayedPushes::default(), Name::new("net").unwrap());
         let [from, other] = [2, 3].map(|n| NodeId([n; 16]));
         let (here, there) = (Span::all_but(from), Span::only(from));
-        assert!(relayed_pushes.is_first((from, &name, here), &rows(1)));
-        assert!(!relayed_pushes.is_first((from, &name, here), &rows(1)));
-        assert!(relayed_pushes.is_first((from, &name, there), &rows(1)));
-        assert!(relayed_pushes.is_first((other, &name, here), &rows(1)));
+        assert!(relayed_pushes.insert_if_new((from, &name, here), &rows(1)));
+        assert!(!relayed_pushes.insert_if_new((from, &name, here), &rows(1)));
+        assert!(relayed_pushes.insert_if_new((from, &name, there), &rows(1)));
+        assert!(relayed_pushes.insert_if_new((other, &name, here), &rows(1)));
         let most = u64::try_from(MAX_REMEMBERED).unwrap();
         assert!(
-            (2..most + 2).all(|first| relayed_pushes.is_first((from, &name, here), &rows(first)))
+            (2..most + 2).all(|first| relayed_pushes.insert_if_new((from, &name, here), &rows(first)))
         );
-        assert!(relayed_pushes.is_first((from, &name, here), &rows(1)));
+        assert!(relayed_pushes.insert_if_new((from, &name, here), &rows(1)));
         assert_eq!(
-            (relayed_pushes.order.len(), relayed_pushes.marks.len()),
+            (relayed_pushes.order.len(), relayed_pushes.hashes.len()),
             (MAX_REMEMBERED, MAX_REMEMBERED)
         );
     }

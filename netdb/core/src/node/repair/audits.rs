@@ -63,7 +63,7 @@ impl Repair {
     }
 
     /// Retries the pending audits of a node that has become reachable again.
-    pub(crate) fn audit_returned(
+    pub(crate) fn retry_audits_of(
         &mut self,
         env: &mut Env,
         store: &Store,

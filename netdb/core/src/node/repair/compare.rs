@@ -11,7 +11,7 @@ use netdb_gossip_core::{
 
 use super::{
     Repair,
-    held::{compare_held, send_held},
+    held::{compare_stored_rows, send_held},
     schedule::Schedule,
 };
 use crate::{
@@ -33,7 +33,7 @@ use crate::{
 /// How long a node waits for one of its stored peers before it assumes that it is alone.
 const BOOT_WAIT: Duration = Duration::from_secs(2);
 /// The maximum number of networks in one comparison message.
-const MAX_COMPARED: usize = 64;
+const MAX_COMPARED_NETWORKS: usize = 64;
 
 impl Repair {
     /// Starts the period in which a stored peer may still respond.
@@ -68,15 +68,15 @@ impl Repair {
     /// Picks a random peer: first those that returned from a partition, then those not compared with
     /// lately, and unsuspected ones if there are any.
     fn pick_peer(&mut self, cx: &mut Context<'_>, name: &Name) -> Option<NodeId> {
-        let returned = core::mem::take(&mut self.networks.get_mut(name)?.returned);
-        if let Some(peer) = cx.env.pick(&returned)
+        let returned_peers = core::mem::take(&mut self.networks.get_mut(name)?.returned_peers);
+        if let Some(peer) = cx.env.pick(&returned_peers)
             && cx.store.targets(cx.members, name).contains(&peer)
         {
             return Some(peer);
         }
         let alive = cx.store.alive_targets(cx.members, name);
         let peers = if alive.is_empty() { cx.store.targets(cx.members, name) } else { alive };
-        let due = self.networks.get(name)?.compared.due(&peers);
+        let due = self.networks.get(name)?.recent_peers.eligible(&peers);
         cx.env.pick(&due)
     }
 
@@ -93,14 +93,14 @@ impl Repair {
         let soon = now.mono + cx.env.config.compare_interval / 2;
         for (other, network) in &self.networks {
             let due = network.schedule.at <= soon && cx.store.is_synced(cx.members, other);
-            let room = names.len() < MAX_COMPARED;
+            let room = names.len() < MAX_COMPARED_NETWORKS;
             if due && other != name && room && cx.members.is_attached(other, peer) {
                 names.push(Arc::clone(other));
             }
         }
         for name in &names {
             self.reschedule(cx, now, name);
-            self.note_compared(name, peer);
+            self.record_comparison(name, peer);
         }
         if self.fetch_all_if_empty(cx, now, name, peer) {
             return;
@@ -113,33 +113,33 @@ impl Repair {
         cx.send(now, peer, &Message::Compare(items));
     }
 
-    fn note_compared(&mut self, name: &Name, peer: NodeId) {
+    fn record_comparison(&mut self, name: &Name, peer: NodeId) {
         if let Some(network) = self.networks.get_mut(name) {
-            network.compared.note(peer);
+            network.recent_peers.record(peer);
         }
     }
 
     fn reschedule(&mut self, cx: &mut Context<'_>, now: Now, name: &Name) {
         let (spread, synced) = (cx.env.random_byte(), cx.store.is_synced(cx.members, name));
-        self.plan_compare(cx.env, name, |schedule, _| schedule.advance(now.mono, synced, spread));
+        self.update_schedule(cx.env, name, |schedule, _| schedule.advance(now.mono, synced, spread));
     }
 
     /// Schedules a comparison after a write, once that has had time to arrive everywhere.
-    pub(crate) fn compare_written(&mut self, env: &mut Env, now: Now, name: &Name) {
-        self.plan_compare(env, name, |schedule, config| schedule.written(now.mono, config));
+    pub(crate) fn compare_after_write(&mut self, env: &mut Env, now: Now, name: &Name) {
+        self.update_schedule(env, name, |schedule, config| schedule.record_write(now.mono, config));
     }
 
     /// Schedules comparisons with a node that has returned from a partition, and so may have writes that this
     /// node lacks.
-    pub(crate) fn compare_returned(&mut self, cx: &mut Context<'_>, now: Now, node: NodeId) {
+    pub(crate) fn compare_after_partition(&mut self, cx: &mut Context<'_>, now: Now, node: NodeId) {
         let names = cx.store.names();
         for name in names {
             if cx.members.is_attached(&name, node) {
                 if let Some(network) = self.networks.get_mut(&name) {
-                    network.returned.push(node);
+                    network.returned_peers.push(node);
                 }
-                self.plan_compare(cx.env, &name, |schedule, config| {
-                    schedule.returned(now.mono, config);
+                self.update_schedule(cx.env, &name, |schedule, config| {
+                    schedule.record_peer_return(now.mono, config);
                 });
             }
         }
@@ -147,11 +147,11 @@ impl Repair {
 
     /// Schedules a comparison soon, and another once writes have had time to arrive.
     pub(crate) fn compare_soon(&mut self, env: &mut Env, now: Now, name: &Name) {
-        self.plan_compare(env, name, |schedule, config| schedule.hurry(now.mono, config));
+        self.update_schedule(env, name, |schedule, config| schedule.expedite(now.mono, config));
     }
 
     /// Changes the schedule of a network's next comparison.
-    pub(super) fn plan_compare(
+    pub(super) fn update_schedule(
         &mut self,
         env: &mut Env,
         name: &Name,
@@ -176,12 +176,12 @@ impl Repair {
             let only = cx.members.saved_peers().is_empty();
             (only || now.mono >= self.boot_until, only)
         } else {
-            (cx.store.is_cluster_synced(cx.members), cx.store.is_whole(&cx.env.cluster_name))
+            (cx.store.is_cluster_synced(cx.members), cx.store.is_fully_synced(&cx.env.cluster_name))
         };
         let known = cx.store.is_synced(cx.members, name) && !only;
         let is_alone = certain
             && !known
-            && !cx.store.is_whole(name)
+            && !cx.store.is_fully_synced(name)
             && cx.store.targets(cx.members, name).is_empty();
         is_alone.then(|| if only { SyncState::Whole } else { SyncState::Among(Arc::default()) })
     }
@@ -195,8 +195,8 @@ impl Repair {
     ) {
         let mut same = Vec::new();
         let mut seen = BTreeSet::new();
-        for item in items.into_iter().take(MAX_COMPARED) {
-            self.note_compared(&item.network, from);
+        for item in items.into_iter().take(MAX_COMPARED_NETWORKS) {
+            self.record_comparison(&item.network, from);
             if !seen.insert(item.network.clone()) {
                 cx.env.stats.malformed += 1;
                 continue;
@@ -209,18 +209,18 @@ impl Repair {
             let as_of = replica.recent().as_of(item.cutoff, replica.digest(), replica.hash());
             if as_of.received != item.received {
                 let items = sync::received_items(replica, item.cutoff);
-                let parts = begin(&items, item.received);
+                let parts = initial_ranges(&items, item.received);
                 let Compare { network, cutoff, .. } = item;
                 self.record_difference(cx.env, now, &network);
                 cx.send(now, from, &Message::Received { network, cutoff, parts });
             } else if as_of.held != item.held {
                 let by_content = cx.store.is_signing();
-                let parts = begin(&sync::contents(replica, by_content), item.held);
+                let parts = initial_ranges(&sync::contents(replica, by_content), item.held);
                 self.record_difference(cx.env, now, &item.network);
                 send_held(cx, now, from, &item.network, (parts, by_content));
             } else {
                 self.record_match(cx, now, &item.network);
-                let whole = cx.store.is_whole(&item.network);
+                let whole = cx.store.is_fully_synced(&item.network);
                 same.push((item.network, whole));
             }
         }
@@ -233,7 +233,7 @@ impl Repair {
     /// Counts a difference and brings the next comparison forward.
     pub(crate) fn record_difference(&mut self, env: &mut Env, now: Now, name: &Name) {
         env.stats.differences += 1;
-        self.plan_compare(env, name, |schedule, config| {
+        self.update_schedule(env, name, |schedule, config| {
             schedule.record_difference(now.mono, config);
         });
     }
@@ -241,7 +241,7 @@ impl Repair {
     /// Delays the next comparison after one that found no difference, whichever side began it.
     pub(crate) fn record_match(&mut self, cx: &mut Context<'_>, now: Now, name: &Name) {
         if cx.store.is_synced(cx.members, name) {
-            self.plan_compare(cx.env, name, |schedule, config| schedule.relax(now.mono, config));
+            self.update_schedule(cx.env, name, |schedule, config| schedule.back_off(now.mono, config));
         }
     }
 
@@ -262,13 +262,13 @@ impl Repair {
         } else if silent && !expects_repair(cx.store, now, name, theirs) {
             // Neither side will fetch anything, yet the digests differ: compare the rows as well, in
             // case they differ too.
-            compare_held(cx, now, from, name);
+            compare_stored_rows(cx, now, from, name);
         }
     }
 
     /// Fetches a node's purged rows again when it returns with the same generation. Its node record was
     /// purged too, so its writer in the cluster network is derived from `member`.
-    pub(crate) fn expect_purged_rows(&mut self, cx: &mut Context<'_>, now: Now, member: Member) {
+    pub(crate) fn refetch_purged_rows(&mut self, cx: &mut Context<'_>, now: Now, member: Member) {
         let Member { id: node, generation, .. } = member;
         let writer = Writer { node, lifetime: Lifetime::Owner, generation, attachment: 1 };
         let names = cx.store.names();
@@ -278,14 +278,14 @@ impl Repair {
                 _ => cx.members.current_writer(&name, node).map(|(current, _)| current),
             };
             if let Some(current) = current.filter(|c| c.generation == generation) {
-                self.expect_writer(cx.env, cx.store, now, &name, &current);
+                self.reactivate_writer(cx.env, cx.store, now, &name, &current);
             }
         }
     }
 
     /// Reactivates a writer whose node was considered gone. If its rows were dropped (after a long failure,
     /// or while its attachment was unknown), they are fetched again.
-    pub(crate) fn expect_writer(
+    pub(crate) fn reactivate_writer(
         &mut self,
         env: &mut Env,
         store: &mut Store,
@@ -348,7 +348,7 @@ fn expects_repair(store: &Store, now: Now, name: &Name, theirs: &[Reached]) -> b
 }
 
 /// The first subranges for a peer whose hash over everything is `theirs`.
-fn begin<T: narrow::Item>(items: &[T], theirs: u64) -> Vec<Part<T>> {
+fn initial_ranges<T: narrow::Item>(items: &[T], theirs: u64) -> Vec<Part<T>> {
     // The hashes as of the cutoff differ, even if the current ones happen to be equal.
     let whole = Part { from: 0, through: u64::MAX, content: PartContent::Hash(theirs) };
     let parts = narrow::answer(items, alloc::vec![whole]).answer;

@@ -47,7 +47,7 @@ impl Repair {
         }
     }
 
-    pub(crate) fn judge_gone(
+    pub(crate) fn judge_deletion(
         &mut self,
         cx: &mut Context<'_>,
         now: Now,
@@ -123,7 +123,7 @@ pub(crate) fn has_just_failed(
 }
 
 /// Asks a node to confirm that rows are deleted. It responds with `Gone` for those that are.
-pub(crate) fn ask_whether_held(
+pub(crate) fn confirm_deletions(
     cx: &mut Context<'_>,
     now: Now,
     node: NodeId,
@@ -140,6 +140,6 @@ pub(crate) fn ask_whether_held(
 }
 
 /// Whether a dot may name a later write of a signed `Owner` row.
-pub(crate) fn is_later(dot: &Dot, entry: &Entry) -> bool {
+pub(crate) fn is_later_write(dot: &Dot, entry: &Entry) -> bool {
     entry.is_signed() && entry.owner() == Some(dot.writer.node) && *dot > entry.dot
 }

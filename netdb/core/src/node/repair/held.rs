@@ -35,7 +35,7 @@ struct Repairs {
     gone: Vec<Gone>,
     forgotten: Vec<Gone>,
     wanted: Vec<Dot>,
-    overtaking: Vec<Unpacked>,
+    tombstones: Vec<Unpacked>,
 }
 
 impl Repair {
@@ -67,11 +67,11 @@ impl Repair {
         if in_full && found.answer.is_empty() {
             // The digests differ, but neither side lacks a row: one of them has retired a finished
             // writer earlier.
-            let same = alloc::vec![(name.clone(), network.is_whole())];
+            let same = alloc::vec![(name.clone(), network.is_fully_synced())];
             cx.send(now, from, &Message::Same(same));
             return;
         }
-        let Repairs { gone, forgotten, wanted, mut overtaking } = plan_repairs(
+        let Repairs { gone, forgotten, wanted, mut tombstones } = plan_repairs(
             cx.env,
             cx.members,
             cx.store,
@@ -80,9 +80,9 @@ impl Repair {
             replica,
             (found.theirs, by_content),
         );
-        overtaking.truncate(MAX_TOMBSTONES_PAST_GAP);
+        tombstones.truncate(MAX_TOMBSTONES_PAST_GAP);
         let hop = Hop { to: from, rest: None };
-        outbox::send_along(cx, now, name, &overtaking, &[hop]);
+        outbox::send_to_hops(cx, now, name, &tombstones, &[hop]);
         self.record_difference(cx.env, now, name);
         if !found.answer.is_empty() {
             send_held(cx, now, from, name, (found.answer, by_content));
@@ -110,7 +110,7 @@ fn plan_repairs(
 ) -> Repairs {
     let settled_before = env.cluster_time(now).0.saturating_sub(micros(PROPAGATION_TIME));
     let (mut gone, mut forgotten) = (Vec::new(), Vec::new());
-    let (mut wanted, mut overtaking) = (Vec::new(), Vec::new());
+    let (mut wanted, mut tombstones) = (Vec::new(), Vec::new());
     for Content { holding: Holding { place, dot }, hash } in theirs {
         let is_rival =
             |held: &Arc<Entry>| by_content && (held.place(), held.content()) != (place, hash);
@@ -150,10 +150,10 @@ fn plan_repairs(
             gone.push(Gone { dot, by: Some(standing.dot) });
         } else {
             let age = replica.age(now.mono, standing);
-            overtaking.push(Unpacked { entry: Arc::clone(standing), age });
+            tombstones.push(Unpacked { entry: Arc::clone(standing), age });
         }
     }
-    Repairs { gone, forgotten, wanted, overtaking }
+    Repairs { gone, forgotten, wanted, tombstones }
 }
 
 pub(super) fn send_held(
@@ -174,7 +174,7 @@ pub(super) fn send_held(
 }
 
 /// Compares all held rows, because tombstones may have been purged.
-pub(crate) fn compare_held(cx: &mut Context<'_>, now: Now, peer: NodeId, name: &Name) {
+pub(crate) fn compare_stored_rows(cx: &mut Context<'_>, now: Now, peer: NodeId, name: &Name) {
     let Some(network) = cx.store.get(name) else { return };
     let content = PartContent::Hash(network.replica.hash());
     let parts = alloc::vec![Part { from: 0, through: u64::MAX, content }];

@@ -25,8 +25,8 @@ use self::{
 };
 pub(crate) use self::{
     audits::passes_audit,
-    gone::{GoneVerdict, ask_whether_held, has_just_failed, is_later, is_protected},
-    held::compare_held,
+    gone::{GoneVerdict, confirm_deletions, has_just_failed, is_later_write, is_protected},
+    held::compare_stored_rows,
     pull::{ChunkSummary, PullState, handle_pull},
 };
 use crate::node::{debug::PullInsides, env::Env};
@@ -46,9 +46,9 @@ pub(crate) struct Repair {
 struct NetworkRepair {
     name: Arc<Name>,
     schedule: Schedule,
-    compared: RecentPeers,
+    recent_peers: RecentPeers,
     /// Nodes that have returned from a partition since the last comparison.
-    returned: Vec<NodeId>,
+    returned_peers: Vec<NodeId>,
     /// The running pull; there is at most one.
     pull: Option<PullState>,
     /// Whether the last pull timed out. The next pull is then requested on a stream.
@@ -69,8 +69,8 @@ impl NetworkRepair {
         Self {
             name,
             schedule,
-            compared: RecentPeers::default(),
-            returned: Vec::new(),
+            recent_peers: RecentPeers::default(),
+            returned_peers: Vec::new(),
             pull: None,
             pull_timed_out: false,
             gap: None,

@@ -53,7 +53,7 @@ pub(crate) struct PullOutcome {
     /// Whether the held rows may still differ, because tombstones were purged or writes refused.
     pub(crate) compare_rows: bool,
     /// If the peer's entire replica was fetched: whether the peer was in sync itself.
-    pub(crate) peer_is_whole: Option<bool>,
+    pub(crate) peer_is_synced: Option<bool>,
     pub(crate) compare_again: bool,
 }
 
@@ -78,7 +78,7 @@ pub(crate) struct PullState {
     has_new_writes: bool,
     purged: bool,
     /// Whether the peer was not in sync itself.
-    unconfirmed: bool,
+    peer_unsynced: bool,
 }
 
 impl Repair {
@@ -96,7 +96,7 @@ impl Repair {
             .filter(|network| network.pull.as_ref().is_some_and(|pull| pull.from == from));
         if let Some(network) = waiting {
             network.pull = None;
-            self.plan_compare(env, name, |schedule, _| schedule.at = now.mono);
+            self.update_schedule(env, name, |schedule, _| schedule.at = now.mono);
         }
     }
 
@@ -171,7 +171,7 @@ impl Repair {
                 skipped: BTreeSet::new(),
                 has_new_writes: false,
                 purged: false,
-                unconfirmed: false,
+                peer_unsynced: false,
             });
             cx.env.timers.set(deadline, Timer::Pull(Arc::clone(&network.name)));
         }
@@ -209,7 +209,7 @@ impl Repair {
         pull.skipped.extend(skipped);
         pull.has_new_writes |= has_new_writes;
         pull.purged |= purged;
-        pull.unconfirmed |= !synced;
+        pull.peer_unsynced |= !synced;
         if pull.complete.len().max(pull.manifests.len()).max(pull.skipped.len()) > MAX_WRITERS {
             self.drop_pull(env, now, name, id);
             return None;
@@ -248,7 +248,7 @@ impl Repair {
     pub(crate) fn drop_pull(&mut self, env: &mut Env, now: Now, name: &Name, id: u64) {
         let Some(network) = self.networks.get_mut(name) else { return };
         if network.pull.take_if(|pull| pull.id == id).is_some() {
-            self.plan_compare(env, name, |schedule, config| {
+            self.update_schedule(env, name, |schedule, config| {
                 schedule.at = now.mono + config.compare_interval / 4;
             });
         }
@@ -284,7 +284,7 @@ impl Repair {
             from: pull.from,
             nodes,
             compare_rows: pull.purged || refused,
-            peer_is_whole: is_full_copy.then_some(!pull.unconfirmed),
+            peer_is_synced: is_full_copy.then_some(!pull.peer_unsynced),
             // A peer that claims writes but delivers none must not monopolise this node's comparisons.
             compare_again: has_new_writes || is_full_copy || !cx.store.is_signing(),
         }
@@ -316,19 +316,19 @@ impl Repair {
         let digest = network.replica.digest_mut();
         let has_advanced = digest.advance(writer, reached);
         if let Some(manifest) = manifest {
-            digest.note_manifest(manifest);
+            digest.record_manifest(manifest);
         }
         if writer.lifetime == Lifetime::Cluster {
             cx.store.mark_unsaved(name, *writer);
         } else if has_advanced && signed.is_some() {
             self.audit_soon(cx.env, cx.store, now, name, *writer);
         } else if has_advanced {
-            cx.store.note_unsigned(writer);
+            cx.store.record_unsigned_writer(writer);
         }
         has_advanced
     }
 
-    pub(crate) fn pull_due(&mut self, env: &mut Env, now: Now, name: &Arc<Name>) {
+    pub(crate) fn expire_pull(&mut self, env: &mut Env, now: Now, name: &Arc<Name>) {
         let Some(network) = self.networks.get_mut(name) else { return };
         let Some(PullState { id, deadline, .. }) = network.pull else { return };
         if deadline <= now.mono {
@@ -352,7 +352,7 @@ impl Repair {
 
     /// If any `fresh` write arrived beyond a sequence gap, schedules a request to its sender for the missing
     /// writes.
-    pub(crate) fn watch_gaps(
+    pub(crate) fn schedule_gap_pull(
         &mut self,
         env: &mut Env,
         store: &Store,
@@ -377,7 +377,7 @@ impl Repair {
         }
     }
 
-    pub(crate) fn gap_due(&mut self, cx: &mut Context<'_>, now: Now, name: &Arc<Name>) {
+    pub(crate) fn pull_gaps(&mut self, cx: &mut Context<'_>, now: Now, name: &Arc<Name>) {
         let Some((network, state)) = cx.store.get(name).zip(self.networks.get_mut(name)) else {
             return;
         };
@@ -411,9 +411,9 @@ pub(crate) fn handle_pull(cx: &mut Context<'_>, now: Now, from: NodeId, mut pull
     cx.store.sign_pending(cx.env);
     let Some(network) = cx.store.get(&pull.network) else { return };
     if cx.store.is_signing() && matches!(pull.what, PullWhat::All(None)) {
-        pull.what = serve::everything(&network.replica).unwrap_or(pull.what);
+        pull.what = serve::all_ranges(&network.replica).unwrap_or(pull.what);
     }
-    let whole = network.is_whole();
+    let whole = network.is_fully_synced();
     let chunk = serve::serve(&network.replica, network.copy, whole, now.mono, pull);
     cx.env.stats.chunks_served += 1;
     cx.send(now, from, &Message::Chunk(chunk));

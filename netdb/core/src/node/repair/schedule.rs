@@ -26,7 +26,7 @@ impl RecentPeers {
     const MAX: usize = 8;
 
     /// Notes a comparison with `peer`.
-    pub(super) fn note(&mut self, peer: NodeId) {
+    pub(super) fn record(&mut self, peer: NodeId) {
         self.0.retain(|known| *known != peer);
         if self.0.len() == Self::MAX {
             self.0.pop_front();
@@ -35,7 +35,7 @@ impl RecentPeers {
     }
 
     /// The peers that have not been compared recently; empty only if `peers` is.
-    pub(super) fn due<'a>(&self, peers: &'a [NodeId]) -> Cow<'a, [NodeId]> {
+    pub(super) fn eligible<'a>(&self, peers: &'a [NodeId]) -> Cow<'a, [NodeId]> {
         if peers.len() > 2 * Self::MAX {
             return Cow::Borrowed(peers);
         }
@@ -53,7 +53,7 @@ impl Schedule {
 
     /// Schedules a comparison for when a new write has had time to propagate. An earlier comparison would
     /// ignore the write.
-    pub(super) fn written(&mut self, now: Time, config: &Config) {
+    pub(super) fn record_write(&mut self, now: Time, config: &Config) {
         let settled = now + PROPAGATION_TIME + config.compare_interval / 8;
         self.busy_until = self.busy_until.max(settled);
         self.interval = config.compare_interval;
@@ -62,14 +62,14 @@ impl Schedule {
 
     /// After a node returned from a partition: compares soon, since others may return as well, and
     /// again later, because the latest writes on either side don't count yet.
-    pub(super) fn returned(&mut self, now: Time, config: &Config) {
+    pub(super) fn record_peer_return(&mut self, now: Time, config: &Config) {
         self.busy_until = self.busy_until.max(now + PROPAGATION_TIME + config.compare_interval / 8);
         self.interval = config.compare_interval;
         self.at = self.at.min(now + config.compare_interval / 4);
     }
 
     /// Schedules a comparison soon, and another once writes have had time to arrive.
-    pub(super) fn hurry(&mut self, now: Time, config: &Config) {
+    pub(super) fn expedite(&mut self, now: Time, config: &Config) {
         self.busy_until = now + PROPAGATION_TIME + config.compare_interval * 2;
         self.interval = config.compare_interval;
         self.at = self.at.min(now + config.compare_interval);
@@ -77,7 +77,7 @@ impl Schedule {
 
     /// After a difference: compares soon, since other peers may differ as well.
     pub(super) fn record_difference(&mut self, now: Time, config: &Config) {
-        self.hurry(now, config);
+        self.expedite(now, config);
         self.at = self.at.min(now + config.compare_interval / 2);
     }
 
@@ -90,7 +90,7 @@ impl Schedule {
     }
 
     /// After a comparison without a difference: doubles the interval.
-    pub(super) fn relax(&mut self, now: Time, config: &Config) {
+    pub(super) fn back_off(&mut self, now: Time, config: &Config) {
         if now >= self.busy_until {
             self.interval = (self.interval * 2).min(config.compare_interval_max);
             self.at = self.at.max(now + self.interval - self.interval / 8);
@@ -115,15 +115,15 @@ mod tests {
     #[test]
     fn all_of_few_peers_have_their_turn_before_one_has_two() {
         let peers = nodes(5);
-        let mut compared = RecentPeers::default();
-        compared.note(NodeId([9; 16]));
+        let mut recent_peers = RecentPeers::default();
+        recent_peers.record(NodeId([9; 16]));
         for _ in 0..3 {
             let mut had = Vec::new();
             for _ in &peers {
-                let due = compared.due(&peers).into_owned();
+                let due = recent_peers.eligible(&peers).into_owned();
                 assert!(due.iter().all(|peer| !had.contains(peer)), "{due:?} after {had:?}");
                 let next = due[due.len() / 2];
-                compared.note(next);
+                recent_peers.record(next);
                 had.push(next);
             }
         }
@@ -137,25 +137,25 @@ mod tests {
             interval: config.compare_interval_max,
             busy_until: Time::default(),
         };
-        schedule.returned(Time::default(), &config);
+        schedule.record_peer_return(Time::default(), &config);
         let first = schedule.at;
         assert!(first < Time::default() + PROPAGATION_TIME);
         schedule.advance(first, true, 0);
-        schedule.relax(first + Duration::from_millis(2), &config);
+        schedule.back_off(first + Duration::from_millis(2), &config);
         assert!(schedule.at > Time::default() + PROPAGATION_TIME);
         assert!(schedule.at <= first + config.compare_interval);
     }
 
     #[test]
     fn there_is_always_somebody_to_compare_with() {
-        let mut compared = RecentPeers::default();
+        let mut recent_peers = RecentPeers::default();
         let (one, many) = (nodes(1), nodes(99));
         for peer in &many {
-            compared.note(*peer);
+            recent_peers.record(*peer);
         }
-        compared.note(one[0]);
-        assert_eq!(*compared.due(&one), one);
-        assert_eq!(*compared.due(&many), many);
-        assert!(compared.due(&[]).is_empty());
+        recent_peers.record(one[0]);
+        assert_eq!(*recent_peers.eligible(&one), one);
+        assert_eq!(*recent_peers.eligible(&many), many);
+        assert!(recent_peers.eligible(&[]).is_empty());
     }
 }

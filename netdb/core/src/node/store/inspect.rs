@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// The maximum number of queries answered per second; the rest get [`Answer::Busy`].
-const MAX_PER_SECOND: u32 = 200;
+const MAX_QUERIES_PER_SECOND: u32 = 200;
 const SECOND: core::time::Duration = core::time::Duration::from_secs(1);
 
 /// The rate limiter for diagnostic queries.
@@ -39,7 +39,7 @@ impl RateLimit {
             *self = Self { since: now, answered: 0 };
         }
         self.answered += 1;
-        self.answered <= MAX_PER_SECOND
+        self.answered <= MAX_QUERIES_PER_SECOND
     }
 }
 
@@ -59,7 +59,7 @@ impl Store {
         match question {
             Question::Writers { cutoff, after, .. } => sum_writers(replica, *cutoff, *after),
             Question::Held { ranges, .. } if are_disjoint(ranges) => {
-                Answer::Held(ranges.iter().map(|range| held(replica, range)).collect())
+                Answer::Held(ranges.iter().map(|range| summarise_range(replica, range)).collect())
             }
             Question::Standing { places, .. } if places.len() <= MAX_PLACES => {
                 let standing = |place: &u64| replica.standing(*place).and_then(|e| HeldRow::of(e));
@@ -109,7 +109,7 @@ fn sum_writers(replica: &Replica, cutoff: u64, after: Option<Writer>) -> Answer 
     let start = after.map_or(Bound::Unbounded, Bound::Excluded);
     let mut all = replica.digest().range((start, Bound::Unbounded));
     let sum = |(writer, progress): (&Writer, &Progress)| {
-        let (rows, hash, last) = marks(replica, replica.dots(writer, 0, u64::MAX));
+        let (rows, hash, last) = summarise_entries(replica, replica.dots(writer, 0, u64::MAX));
         let contiguous = progress.contiguous();
         let settled = settled.contiguous(writer, contiguous);
         WriterSum { writer: *writer, contiguous, settled, rows, hash, last }
@@ -128,12 +128,12 @@ fn are_disjoint(ranges: &[Want]) -> bool {
         })
 }
 
-fn held(replica: &Replica, range: &Want) -> Rows {
+fn summarise_range(replica: &Replica, range: &Want) -> Rows {
     let rows = || live(replica.dots(&range.writer, range.after, range.through));
     if rows().nth(LIST_AT_MOST).is_none() {
         Rows::List(rows().filter_map(|entry| HeldRow::of(entry)).collect())
     } else {
-        let (count, hash, _) = marks(replica, rows());
+        let (count, hash, _) = summarise_entries(replica, rows());
         Rows::Sum(count, hash)
     }
 }
@@ -145,9 +145,9 @@ fn live<'a>(entries: impl Iterator<Item = EntryRef<'a>>) -> impl Iterator<Item =
 }
 
 /// The number of live entries, the sum of their hashes, and their highest sequence number.
-fn marks<'a>(replica: &Replica, entries: impl Iterator<Item = EntryRef<'a>>) -> (u64, u64, u64) {
+fn summarise_entries<'a>(replica: &Replica, entries: impl Iterator<Item = EntryRef<'a>>) -> (u64, u64, u64) {
     live(entries).fold((0, 0u64, 0), |(count, sum, last), entry| {
-        let mark = entry.mark().wrapping_add(replica.content_of(entry));
+        let mark = entry.mark().wrapping_add(replica.content_hash_of(entry));
         (count + 1, sum.wrapping_add(mark), last.max(entry.dot.sequence))
     })
 }

@@ -35,7 +35,7 @@ pub(crate) use self::{
     inspect::RateLimit,
     network::{Network, PROPAGATION_TIME, SyncState},
     retired::MarkedWriters,
-    rows::Merged,
+    rows::MergeOutcome,
     signing::SignedSince,
     verify::VerifiedBatch,
 };
@@ -45,7 +45,7 @@ use crate::{
     entry::{Entry, Lifetime, Writer, manifest::Manifest},
     node::{
         AttachError, MAX_NETWORKS,
-        disk::{Attachment, Loaded, LoadedRow, LoadedWriter},
+        disk::{Attachment, LoadedState, LoadedRow, LoadedWriter},
         env::Env,
         membership::Membership,
     },
@@ -55,7 +55,7 @@ use crate::{
 };
 
 /// The reserved network name under which the highest number of any past attachment is stored.
-const DETACHED: &str = "_detached";
+const DETACHED_RECORD_NAME: &str = "_detached";
 
 /// The rows of all attached networks.
 pub(crate) struct Store {
@@ -67,7 +67,7 @@ pub(crate) struct Store {
     own_attachments: BTreeMap<Name, Attachment>,
     clock: Clock,
     /// `Cluster` writers whose progress is not on disk yet, by network.
-    unsaved: BTreeSet<(Arc<Name>, Writer)>,
+    unsaved_writers: BTreeSet<(Arc<Name>, Writer)>,
     /// Retired writers that will be forgotten once no absent node can hold their rows.
     marked: Option<MarkedWriters>,
     signing: Signing,
@@ -76,14 +76,14 @@ pub(crate) struct Store {
 
 impl Store {
     /// Creates a store without networks; [`Self::restore`] loads them.
-    pub(crate) fn new(env: &Env, loaded: &Loaded) -> Self {
+    pub(crate) fn new(env: &Env, loaded: &LoadedState) -> Self {
         Self {
             id: env.id,
             cluster_name: Arc::clone(&env.cluster_name),
             networks: BTreeMap::new(),
             own_attachments: loaded.attachments.clone(),
             clock: Clock::resume(loaded.clock),
-            unsaved: BTreeSet::new(),
+            unsaved_writers: BTreeSet::new(),
             marked: loaded.marked.clone(),
             signing: Signing::new(loaded.signing),
             watchers: Watchers::default(),
@@ -127,9 +127,9 @@ impl Store {
         env: &mut Env,
         members: &Membership,
         now: Now,
-        loaded: Loaded,
+        loaded: LoadedState,
     ) {
-        let Loaded { mut rows, mut writers, attachments, manifests, latest, .. } = loaded;
+        let LoadedState { mut rows, mut writers, attachments, manifests, latest, .. } = loaded;
         if !members.saved_peers().is_empty() {
             // Only the clock at boot says that these tombstones have expired. If it is wrong, peers still
             // have them and would discard a new row with a lower timestamp, so their lifetime restarts.
@@ -158,7 +158,7 @@ impl Store {
             }
             for expired in expired {
                 env.disk.remove_row(&name, &expired.row);
-                self.unsaved.insert((Arc::clone(&name), expired.dot.writer));
+                self.unsaved_writers.insert((Arc::clone(&name), expired.dot.writer));
             }
             self.schedule_purge(env, &name);
         }
@@ -174,17 +174,17 @@ impl Store {
     fn restore_manifests(
         &mut self,
         env: &mut Env,
-        of_rows: Vec<(Name, Arc<Manifest>)>,
+        row_manifests: Vec<(Name, Arc<Manifest>)>,
         latest: Vec<(Name, Arc<Manifest>)>,
     ) {
-        for (name, manifest) in of_rows {
-            if !self.networks.get(&name).is_some_and(|n| n.replica.holds_any_of(&manifest)) {
+        for (name, manifest) in row_manifests {
+            if !self.networks.get(&name).is_some_and(|n| n.replica.uses_manifest(&manifest)) {
                 env.disk.remove_manifest(&name, &manifest);
             }
         }
         for (name, manifest) in latest {
             if let Some(network) = self.networks.get_mut(&name) {
-                network.replica.digest_mut().note_manifest(&manifest);
+                network.replica.digest_mut().record_manifest(&manifest);
             }
         }
     }
@@ -251,13 +251,13 @@ impl Store {
 
     /// The highest number of all attachments that have ended.
     fn last_detached(&self) -> u32 {
-        let record = Name::new(DETACHED).ok().and_then(|name| self.own_attachments.get(&name));
+        let record = Name::new(DETACHED_RECORD_NAME).ok().and_then(|name| self.own_attachments.get(&name));
         record.map_or(0, |record| record.number)
     }
 
     /// Forgets an ended attachment. Later attachments to any network get higher numbers.
     fn forget_attachment(&mut self, env: &mut Env, name: &Name) {
-        let Some(detached) = Name::new(DETACHED).ok().filter(|own| own != name) else { return };
+        let Some(detached) = Name::new(DETACHED_RECORD_NAME).ok().filter(|own| own != name) else { return };
         let Some(Attachment { number, .. }) = self.own_attachments.remove(name) else { return };
         env.disk.remove_attachment(name);
         if number > self.last_detached() {

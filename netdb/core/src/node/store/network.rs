@@ -35,14 +35,14 @@ pub(crate) struct Network {
     /// Whether its `Cluster` writer is marked as [signing](Writer::signing).
     is_upgraded: bool,
     /// The `Cluster` rows and bytes that this node has added since the network became full.
-    pub(super) added: crate::replica::Usage,
+    pub(super) quota_used: crate::replica::Usage,
     /// The sequence number at which this node finished publishing its `Owner` rows; `None` until then.
     pub(crate) complete: Option<u64>,
     pub(super) sync: SyncState,
     /// How often this replica matched, or was fetched from, a peer that was not in sync itself.
     pub(super) unsynced_agreements: u32,
     /// Nodes whose older generation is still visible, with the deadline for dropping it.
-    pub(super) replacing: BTreeMap<NodeId, Time>,
+    pub(super) replace_deadlines: BTreeMap<NodeId, Time>,
     /// The oldest valid `Owner` writer of each node. Rows of earlier writers are stale.
     pub(super) replaced: Shared<BTreeMap<NodeId, Writer>>,
     /// Writers with a recently refused write, and until when they are excluded from pulls.
@@ -80,11 +80,11 @@ impl Network {
             written: [0; 2],
             own: OwnWrites::default(),
             is_upgraded: false,
-            added: crate::replica::Usage::default(),
+            quota_used: crate::replica::Usage::default(),
             complete: None,
             sync: SyncState::Behind,
             unsynced_agreements: 0,
-            replacing: BTreeMap::new(),
+            replace_deadlines: BTreeMap::new(),
             replaced: Shared::default(),
             refused: BTreeMap::new(),
             copy,
@@ -103,7 +103,7 @@ impl Network {
     pub(crate) fn begin_signing(&mut self, is_upgraded: bool) {
         let [_, cluster] = &mut self.written;
         (*cluster, self.is_upgraded) = (0, is_upgraded);
-        self.replica.cover_content();
+        self.replica.enable_content_hashing();
     }
 
     /// Allocates the ID of this node's next write.
@@ -155,7 +155,7 @@ impl Network {
     }
 
     /// Whether peers may treat this replica as complete.
-    pub(crate) fn is_whole(&self) -> bool {
+    pub(crate) fn is_fully_synced(&self) -> bool {
         self.sync == SyncState::Whole
     }
 

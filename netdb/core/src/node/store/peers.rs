@@ -92,7 +92,7 @@ impl Store {
     }
 
     /// Whether peers may treat this node's copy as complete.
-    pub(crate) fn is_whole(&self, name: &Name) -> bool {
+    pub(crate) fn is_fully_synced(&self, name: &Name) -> bool {
         self.networks.get(name).is_some_and(|network| network.sync == SyncState::Whole)
     }
 

@@ -15,7 +15,7 @@ use crate::{
 
 impl Store {
     /// Checks that this node may write a row of `size` bytes in place of one of `replaced` bytes.
-    pub(super) fn check_room(
+    pub(super) fn check_capacity(
         &self,
         env: &Env,
         members: &Membership,
@@ -26,13 +26,13 @@ impl Store {
         let (rows, bytes) = (env.config.max_entries, env.config.max_bytes);
         let share = || {
             let (left, whole) =
-                (self.share_left(env, members, replica, self.id, 1), shares(env, members, 1));
+                (self.remaining_quota(env, members, replica, self.id, 1), member_quota(env, members, 1));
             let network =
                 self.networks.get(&write.network).filter(|_| write.lifetime == Lifetime::Cluster);
-            let added = network.map(|network| network.added).unwrap_or_default();
+            let quota_used = network.map(|network| network.quota_used).unwrap_or_default();
             Usage {
-                rows: left.rows.min(whole.rows.saturating_sub(added.rows)),
-                bytes: left.bytes.min(whole.bytes.saturating_sub(added.bytes)),
+                rows: left.rows.min(whole.rows.saturating_sub(quota_used.rows)),
+                bytes: left.bytes.min(whole.bytes.saturating_sub(quota_used.bytes)),
             }
         };
         if replaced.is_none() && replica.live() >= rows && share().rows == 0 {
@@ -47,21 +47,21 @@ impl Store {
 
     /// Charges a `Cluster` write in a full network to this node's quota. Counting only stored rows would free
     /// the quota whenever another node overwrites them, and the network could grow without bound.
-    pub(crate) fn count_added(&mut self, env: &Env, write: &Write, row: &RowKey) {
+    pub(crate) fn charge_quota(&mut self, env: &Env, write: &Write, row: &RowKey) {
         let network = self.networks.get_mut(&write.network);
         let Some(network) = network.filter(|_| write.lifetime == Lifetime::Cluster) else { return };
-        let (replica, added) = (&network.replica, &mut network.added);
+        let (replica, quota_used) = (&network.replica, &mut network.quota_used);
         let size = row.table.len() + row.key.len() + write.value.len();
         let new = (write.operation != Operation::Delete).then_some(size);
         if replica.live() < env.config.max_entries && replica.bytes() + size <= env.config.max_bytes
         {
-            *added = Usage::default();
+            *quota_used = Usage::default();
             return;
         }
         let old = replica.get(row).filter(|old| !old.is_tombstone()).map(|old| old.size());
-        added.rows =
-            (added.rows + usize::from(new.is_some())).saturating_sub(usize::from(old.is_some()));
-        added.bytes = (added.bytes + new.unwrap_or(0)).saturating_sub(old.unwrap_or(0));
+        quota_used.rows =
+            (quota_used.rows + usize::from(new.is_some())).saturating_sub(usize::from(old.is_some()));
+        quota_used.bytes = (quota_used.bytes + new.unwrap_or(0)).saturating_sub(old.unwrap_or(0));
     }
 
     /// Whether there is room for a peer's write. The network limits and per-member quotas are doubled here,
@@ -86,7 +86,7 @@ impl Store {
         let is_within = bytes < max_bytes * 2
             && (standing.is_some() || rows < max_rows * 2 && is_within_owner_limit);
         let is_in_share = || {
-            let left = self.share_left(env, members, replica, writer.node, 2);
+            let left = self.remaining_quota(env, members, replica, writer.node, 2);
             self.is_proven(&writer)
                 && (standing.is_some() || left.rows > 0)
                 && entry.size() <= left.bytes
@@ -97,7 +97,7 @@ impl Store {
     }
 
     /// The rows and bytes that a node may still add, if it is allowed `count` times the per-member quota.
-    fn share_left(
+    fn remaining_quota(
         &self,
         env: &Env,
         members: &Membership,
@@ -108,7 +108,7 @@ impl Store {
         if !self.is_signing() || !members.admits(node) {
             return Usage::default();
         }
-        let mut left = shares(env, members, count);
+        let mut left = member_quota(env, members, count);
         for (_, used) in replica.usage(node).filter(|(writer, _)| self.is_proven(writer)) {
             left.rows = left.rows.saturating_sub(used.rows);
             left.bytes = left.bytes.saturating_sub(used.bytes);
@@ -124,7 +124,7 @@ impl Store {
     }
 }
 
-fn shares(env: &Env, members: &Membership, count: usize) -> Usage {
+fn member_quota(env: &Env, members: &Membership, count: usize) -> Usage {
     let share = |limit: usize| (limit / members.admitted().len().max(1)).saturating_mul(count);
     Usage { rows: share(env.config.max_entries), bytes: share(env.config.max_bytes) }
 }

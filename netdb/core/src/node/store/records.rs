@@ -18,17 +18,17 @@ use crate::{
 };
 
 /// The maximum size in bytes of the admission rows sent with a keyring.
-const ADMITTED_BUDGET: usize = 512 * 1024;
+const MAX_ADMISSION_BATCH_BYTES: usize = 512 * 1024;
 
 impl Store {
     /// The stored rows of the cluster network, as changes.
-    pub(crate) fn own_records(&self) -> Vec<Change> {
+    pub(crate) fn cluster_rows_as_changes(&self) -> Vec<Change> {
         let Some(cluster) = self.cluster_network() else { return Vec::new() };
         let rows = cluster.replica.rows_from(Bound::Unbounded);
         rows.map(|e| Change { old: None, new: Some(Arc::clone(e)) }).collect()
     }
 
-    pub(crate) fn stamp_in(&self, table: &str, node: NodeId) -> Option<u64> {
+    pub(crate) fn row_timestamp(&self, table: &str, node: NodeId) -> Option<u64> {
         let cluster = self.cluster_network()?;
         Some(cluster.replica.get(&RowKey::shared(table, &node.0))?.at)
     }
@@ -42,7 +42,7 @@ impl Store {
 
     /// The admission rows, as many as fit.
     pub(crate) fn admitted_batch(&self) -> Batch {
-        let mut batch = self.batch_with_version(BatchBuilder::new(ADMITTED_BUDGET));
+        let mut batch = self.batch_with_version(BatchBuilder::new(MAX_ADMISSION_BATCH_BYTES));
         for entry in self.record_rows(records::ADMITTED) {
             if !batch.add(&entry, Duration::ZERO) {
                 break;

@@ -20,7 +20,8 @@ use crate::{
 /// The minimum time that writers stay marked, in multiples of `purge_failed_after`. A backup up to that age
 /// can be restored.
 const MARK_RETENTION_FACTOR: u32 = 30;
-/// Retired writers are marked for removal once a network has more than this multiple of [`Env::max_former`].
+/// Retired writers are marked for removal once a network has more than this multiple of
+/// [`Env::max_former_members`].
 const RETIRED_WRITERS_PER_FORMER_MEMBER: usize = 2;
 
 /// The writers that were retired at one moment, each with its contiguous sequence, by network.
@@ -31,7 +32,7 @@ pub(crate) struct MarkedWriters {
 }
 
 impl Store {
-    pub(crate) fn review_retired(&mut self, env: &mut Env, members: &Membership, now: Now) {
+    pub(crate) fn prune_retired_writers(&mut self, env: &mut Env, members: &Membership, now: Now) {
         let time = env.cluster_time(now);
         let Some(at) = self.marked.as_ref().map(|marked| marked.at) else {
             return self.mark_retired(env, time);
@@ -53,7 +54,7 @@ impl Store {
     }
 
     fn mark_retired(&mut self, env: &mut Env, at: Wall) {
-        let kept = env.max_former() * RETIRED_WRITERS_PER_FORMER_MEMBER;
+        let kept = env.max_former_members() * RETIRED_WRITERS_PER_FORMER_MEMBER;
         let digests = self.networks.iter().map(|(name, network)| (name, network.replica.digest()));
         let crowded = digests.filter(|(_, digest)| digest.retired_count() > kept);
         let writers = crowded.map(|(name, digest)| {
@@ -62,13 +63,13 @@ impl Store {
         });
         let marked = MarkedWriters { at, writers: writers.collect() };
         if !marked.writers.is_empty() {
-            env.disk.put_marked(Some(&marked));
+            env.disk.put_marked_writers(Some(&marked));
             self.marked = Some(marked);
         }
     }
 
     fn sweep_retired(&mut self, env: &mut Env) {
-        env.disk.put_marked(None);
+        env.disk.put_marked_writers(None);
         for (name, writers) in self.marked.take().into_iter().flat_map(|marked| marked.writers) {
             let Some(network) = self.networks.get_mut(&name) else { continue };
             let digest = network.replica.digest_mut();

@@ -10,7 +10,7 @@ use netdb_gossip_core::{
 
 use super::Store;
 use crate::{
-    clock::{Clock, HORIZON, MAX_AHEAD},
+    clock::{Clock, STAMP_HORIZON, MAX_AHEAD},
     entry::{Entry, Lifetime, MAX_KEY, MAX_VALUE, RowKey, Writer},
     node::{Operation, Write, WriteError, env::Env, membership::Membership, timers::Timer},
     replica::{Change, Replica},
@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// The result of merging a peer's write.
-pub(crate) enum Merged {
+pub(crate) enum MergeOutcome {
     /// The write is invalid or outdated, or the network has no room for it.
     Rejected,
     /// The write was already received.
@@ -30,7 +30,7 @@ pub(crate) enum Merged {
 impl Store {
     /// Includes the progress of a `Cluster` writer in the next commit.
     pub(crate) fn mark_unsaved(&mut self, name: &Arc<Name>, writer: Writer) {
-        self.unsaved.insert((Arc::clone(name), writer));
+        self.unsaved_writers.insert((Arc::clone(name), writer));
     }
 
     pub(crate) fn check_write(
@@ -63,11 +63,11 @@ impl Store {
             _ => {}
         }
         let size = row.table.len() + row.key.len() + write.value.len();
-        self.check_room(env, members, write, replica, (size, standing.map(|entry| entry.size())))
+        self.check_capacity(env, members, write, replica, (size, standing.map(|entry| entry.size())))
     }
 
     /// Applies a local write with timestamp `at` or a new one. `None` if the network is not attached.
-    pub(crate) fn apply_own(
+    pub(crate) fn apply_local_write(
         &mut self,
         env: &Env,
         now: Now,
@@ -114,40 +114,40 @@ impl Store {
         name: &Arc<Name>,
         entry: &Arc<Entry>,
         age: Duration,
-    ) -> Merged {
+    ) -> MergeOutcome {
         let cluster_time = env.cluster_time(now);
         if !env.is_plausible(now, entry.dot.writer.generation) {
             env.stats.malformed += 1;
-            return Merged::Rejected;
+            return MergeOutcome::Rejected;
         }
         if self.is_outdated(members, name, &entry.dot.writer)
             || !self.may_write(env, members, &entry.dot.writer)
         {
-            return Merged::Rejected;
+            return MergeOutcome::Rejected;
         }
         if !entry.is_signed() {
-            self.note_unsigned(&entry.dot.writer);
+            self.record_unsigned_writer(&entry.dot.writer);
         }
         let Some(replica) = self.networks.get(name).map(|n| &n.replica) else {
-            return Merged::Rejected;
+            return MergeOutcome::Rejected;
         };
         let (has_room, is_known) =
             (self.has_room(env, members, replica, entry), replica.digest().covers(&entry.dot));
         if has_room && is_known {
-            return Merged::Known;
+            return MergeOutcome::Known;
         }
-        let Some(network) = self.networks.get_mut(name) else { return Merged::Rejected };
+        let Some(network) = self.networks.get_mut(name) else { return MergeOutcome::Rejected };
         if !has_room {
             network.refuse(now.mono, entry.dot.writer);
             env.stats.rows_refused += 1;
-            return Merged::Rejected;
+            return MergeOutcome::Rejected;
         }
         if entry.row.lifetime == Lifetime::Cluster {
             self.clock.observe(cluster_time, entry.at);
         }
         let age = Clock::tombstone_age(cluster_time, entry, age);
         // The write is already in effect on its node; deferring it for a wrong clock would hide it here.
-        let applied = if Clock::is_ahead(cluster_time + HORIZON, entry.at) {
+        let applied = if Clock::is_ahead(cluster_time + STAMP_HORIZON, entry.at) {
             network.replica.apply(now.mono, cluster_time, Arc::clone(entry), age)
         } else {
             network.replica.apply_believed(now.mono, cluster_time, Arc::clone(entry), age)
@@ -156,12 +156,12 @@ impl Store {
             network.refuse(now.mono, entry.dot.writer);
         }
         if applied.fresh && entry.row.lifetime == Lifetime::Cluster {
-            self.unsaved.insert((Arc::clone(name), entry.dot.writer));
+            self.unsaved_writers.insert((Arc::clone(name), entry.dot.writer));
         }
         if applied.aside {
             self.schedule_release(env, now, name);
         }
-        Merged::Applied { fresh: applied.fresh, change: applied.change }
+        MergeOutcome::Applied { fresh: applied.fresh, change: applied.change }
     }
 
     pub(crate) fn save_row(&mut self, env: &mut Env, now: Now, name: &Arc<Name>, change: &Change) {
@@ -170,7 +170,7 @@ impl Store {
             return;
         };
         let Some(network) = self.networks.get(name) else { return };
-        self.unsaved.insert((Arc::clone(name), entry.dot.writer));
+        self.unsaved_writers.insert((Arc::clone(name), entry.dot.writer));
         match &change.new {
             Some(new) => {
                 let age = network.replica.age(now.mono, new);
@@ -187,7 +187,7 @@ impl Store {
     /// Removes the manifest of a `Cluster` row from the disk, if that was the last one to need it.
     fn release_manifest(&self, env: &mut Env, name: &Name, gone: &Entry) {
         if let Some((manifest, network)) = gone.manifest().zip(self.networks.get(name))
-            && !network.replica.holds_any_of(manifest)
+            && !network.replica.uses_manifest(manifest)
         {
             env.disk.remove_manifest(name, manifest);
         }
@@ -195,7 +195,7 @@ impl Store {
 
     /// Adds the progress of changed writers to the commit that contains their rows.
     pub(crate) fn save_writers(&mut self, env: &mut Env) {
-        for (name, writer) in core::mem::take(&mut self.unsaved) {
+        for (name, writer) in core::mem::take(&mut self.unsaved_writers) {
             let Some(network) = self.networks.get(&name) else { continue };
             let replica = &network.replica;
             if let Some(progress) = replica.digest().progress(&writer) {
@@ -203,21 +203,21 @@ impl Store {
                 let retired = replica.digest().is_retired(&writer);
                 env.disk.put_writer(&name, &writer, contiguous, purged, retired);
                 if let Some(latest) = replica.digest().manifest(&writer) {
-                    env.disk.put_latest(&name, latest);
+                    env.disk.put_latest_manifest(&name, latest);
                 }
             }
         }
     }
 
     /// Purges tombstones that are due.
-    pub(crate) fn purge_due(&mut self, env: &mut Env, now: Now, name: &Arc<Name>) {
+    pub(crate) fn purge_tombstones(&mut self, env: &mut Env, now: Now, name: &Arc<Name>) {
         let cluster_time = env.cluster_time(now);
         let Some(network) = self.networks.get_mut(name) else { return };
         for entry in network.replica.purge_at(now.mono, cluster_time) {
             if entry.row.lifetime == Lifetime::Cluster {
                 env.disk.remove_row(name, &entry.row);
                 self.release_manifest(env, name, &entry);
-                self.unsaved.insert((Arc::clone(name), entry.dot.writer));
+                self.unsaved_writers.insert((Arc::clone(name), entry.dot.writer));
             }
         }
         self.schedule_purge(env, name);
@@ -236,7 +236,7 @@ impl Store {
         let Some(network) = self.networks.get(name) else { return };
         if let Some(first) = network.replica.aside().next() {
             let ahead = first.at.saturating_sub(env.cluster_time(now).0);
-            let wait = Duration::from_micros(ahead).saturating_sub(HORIZON + MAX_AHEAD);
+            let wait = Duration::from_micros(ahead).saturating_sub(STAMP_HORIZON + MAX_AHEAD);
             env.timers.set(now.mono + wait.min(MAX_AHEAD), Timer::Release(Arc::clone(name)));
         }
     }
@@ -272,7 +272,7 @@ impl Store {
                 if page.len() >= limit {
                     return page;
                 }
-                if let Some(row) = selected(members, filter, name, entry) {
+                if let Some(row) = select_row(members, filter, name, entry) {
                     page.push((Arc::clone(name), row));
                 }
             }
@@ -282,7 +282,7 @@ impl Store {
 }
 
 /// The row as seen by a reader, if the filter selects it.
-fn selected(members: &Membership, filter: &Filter, name: &Name, entry: &Arc<Entry>) -> Option<Row> {
+fn select_row(members: &Membership, filter: &Filter, name: &Name, entry: &Arc<Entry>) -> Option<Row> {
     if entry.is_tombstone() || !filter.selects_row(&entry.row) {
         return None;
     }

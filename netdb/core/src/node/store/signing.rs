@@ -22,7 +22,7 @@ use super::Store;
 use crate::{
     entry::{
         Entry, Lifetime, Writer,
-        manifest::{self, Lists, MAX_NEWS, Manifest, Statement},
+        manifest::{self, Lists, MAX_NEW_WRITES, Manifest, Statement},
     },
     hash::Hash,
     inventory::Tree,
@@ -51,9 +51,9 @@ pub(super) struct Signing {
     pub(super) since: Option<SignedSince>,
     stand_in: Option<StandInSignature>,
     /// Networks with own writes that are not signed yet.
-    waiting: BTreeSet<Arc<Name>>,
+    pending_networks: BTreeSet<Arc<Name>>,
     /// Absent nodes whose unsigned rows were accepted.
-    pub(super) unproven: BTreeSet<NodeId>,
+    pub(super) unsigned_owners: BTreeSet<NodeId>,
     /// Members that have sent a forged row, with the time of the latest.
     pub(super) forgers: BTreeMap<NodeId, Time>,
 }
@@ -105,7 +105,7 @@ impl Store {
         let network = self.networks.get_mut(name).filter(|_| is_signing);
         let Some(own) = network.map(|network| &mut network.own) else { return };
         if own.unsigned.is_empty() {
-            self.signing.waiting.insert(Arc::clone(name));
+            self.signing.pending_networks.insert(Arc::clone(name));
         }
         own.unsigned.push(Arc::clone(entry));
         if entry.row.lifetime == Lifetime::Owner {
@@ -119,8 +119,8 @@ impl Store {
 
     /// Signs all writes of this node that are not signed yet, with one manifest for each packet.
     pub(crate) fn sign_pending(&mut self, env: &mut Env) {
-        for name in core::mem::take(&mut self.signing.waiting) {
-            self.sign_pending_in(env, &name, env.packet_room(&name));
+        for name in core::mem::take(&mut self.signing.pending_networks) {
+            self.sign_pending_in(env, &name, env.packet_capacity(&name));
         }
     }
 
@@ -163,10 +163,10 @@ impl Store {
     ) {
         let (manifest, (writer, _)) = (self.manifest_for(env, name, end, entries, inventory), end);
         let Some(network) = self.networks.get_mut(name) else { return };
-        network.replica.digest_mut().note_manifest(&manifest);
+        network.replica.digest_mut().record_manifest(&manifest);
         if writer.lifetime == Lifetime::Cluster {
-            self.unsaved.insert((Arc::clone(name), writer));
-            if network.replica.holds_any_of(&manifest) {
+            self.unsaved_writers.insert((Arc::clone(name), writer));
+            if network.replica.uses_manifest(&manifest) {
                 env.disk.put_manifest(name, &manifest);
             }
         }
@@ -214,7 +214,7 @@ impl Store {
                 (unsigned, (!is_proven).then_some((*writer, progress.contiguous())))
             });
             for (unsigned, end) in own.collect::<Vec<_>>() {
-                self.sign_all(env, &name, &unsigned, None, env.packet_room(&name));
+                self.sign_all(env, &name, &unsigned, None, env.packet_capacity(&name));
                 if let Some(end) = end {
                     self.sign(env, &name, end, &[], None);
                 }
@@ -245,5 +245,5 @@ fn count_fitting(writes: &[Arc<Entry>], room: usize) -> usize {
     let fits = |entry: &&Arc<Entry>| {
         &*entry.row.table != records::ADMITTED && packet.add(entry, Duration::ZERO)
     };
-    if writes.len() == 1 { 1 } else { writes.iter().take(MAX_NEWS).take_while(fits).count().max(1) }
+    if writes.len() == 1 { 1 } else { writes.iter().take(MAX_NEW_WRITES).take_while(fits).count().max(1) }
 }

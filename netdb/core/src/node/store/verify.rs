@@ -16,7 +16,7 @@ use crate::{
     entry::{Lifetime, Writer, manifest::Manifest},
     node::{env::Env, membership::Membership},
     presence::Presence,
-    wire::{Batch, Unchecked, Unpacked},
+    wire::{Batch, UnverifiedManifest, Unpacked},
 };
 
 /// How long a member is reported after its last forgery.
@@ -91,10 +91,10 @@ impl Store {
         env: &Env,
         members: &Membership,
         name: &Name,
-        manifest: Unchecked,
+        manifest: UnverifiedManifest,
         rows: &[Unpacked],
     ) -> Verdict {
-        let Unchecked { statement, signature, .. } = manifest;
+        let UnverifiedManifest { statement, signature, .. } = manifest;
         let (writer, replica) = (statement.writer, self.networks.get(name).map(|n| &n.replica));
         let latest = replica.and_then(|replica| replica.digest().manifest(&writer));
         let first = rows.get(manifest.writes.clone()).and_then(<[_]>::first);
@@ -172,15 +172,15 @@ impl Store {
     }
 
     /// Records that unsigned rows or progress of a writer were accepted.
-    pub(crate) fn note_unsigned(&mut self, writer: &Writer) {
+    pub(crate) fn record_unsigned_writer(&mut self, writer: &Writer) {
         if self.is_signing() && writer.lifetime == Lifetime::Owner {
-            self.signing.unproven.insert(writer.node);
+            self.signing.unsigned_owners.insert(writer.node);
         }
     }
 
     /// Clears the mark that unsigned rows of a node were accepted. Returns whether it was set.
-    pub(crate) fn clear_unproven(&mut self, node: NodeId) -> bool {
-        self.signing.unproven.remove(&node)
+    pub(crate) fn clear_unsigned_owner(&mut self, node: NodeId) -> bool {
+        self.signing.unsigned_owners.remove(&node)
     }
 
     /// Whether a writer's rows may be stored. From version 6, `Owner` rows must belong to a member or to a
@@ -188,7 +188,7 @@ impl Store {
     pub(crate) fn may_write(&self, env: &Env, members: &Membership, writer: &Writer) -> bool {
         !self.is_signing()
             || writer.lifetime == Lifetime::Cluster
-            || members.may_own(env, self, writer.node)
+            || members.may_own_rows(env, self, writer.node)
     }
 
     /// Forgets forgers that are no longer members.
@@ -197,7 +197,7 @@ impl Store {
     }
 
     /// Whether unsigned rows of an absent node were accepted.
-    pub(crate) fn is_unproven(&self, node: NodeId) -> bool {
-        self.signing.unproven.contains(&node)
+    pub(crate) fn has_unsigned_rows(&self, node: NodeId) -> bool {
+        self.signing.unsigned_owners.contains(&node)
     }
 }

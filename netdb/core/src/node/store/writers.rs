@@ -33,7 +33,7 @@ impl Store {
 
     /// The sequence number at which this node has published all of its internal records. The first call fixes
     /// it at the next write.
-    pub(crate) fn complete_records(&mut self) -> Option<u64> {
+    pub(crate) fn completion_sequence(&mut self) -> Option<u64> {
         let cluster = self.networks.get_mut(&*self.cluster_name)?;
         let next = cluster.written(Lifetime::Owner) + 1;
         Some(*cluster.complete.get_or_insert(next))
@@ -50,13 +50,13 @@ impl Store {
         if let Some(keep) = keep {
             network.replaced.insert(node, keep);
         }
-        network.replacing.remove(&node);
+        network.replace_deadlines.remove(&node);
     }
 
     /// Whether a writer's rows no longer count, because its node has a later one.
     pub(crate) fn is_outdated(&self, members: &Membership, name: &Name, writer: &Writer) -> bool {
         let replaced = || self.networks.get(name).is_some_and(|n| n.is_replaced(writer));
-        writer.lifetime == Lifetime::Owner && (replaced() || members.is_left_behind(name, writer))
+        writer.lifetime == Lifetime::Owner && (replaced() || members.is_from_old_attachment(name, writer))
     }
 
     /// Whether missing writes of a writer are worth fetching from a peer now.
@@ -89,7 +89,7 @@ impl Store {
         let oldest = network.replica.owned_by(node).next().map(|e| e.dot.writer);
         if oldest.is_some_and(|oldest| oldest < current) {
             let until = now.mono + env.config.replace_after;
-            let until = *network.replacing.entry(node).or_insert(until);
+            let until = *network.replace_deadlines.entry(node).or_insert(until);
             env.timers.set(until, Timer::Replace(Arc::clone(name)));
         }
     }
@@ -100,7 +100,7 @@ impl Store {
     pub(crate) fn expect_own_replacement(&mut self, env: &mut Env, now: Now, name: &Arc<Name>) {
         let until = now.mono + env.config.replace_after;
         if let Some(network) = self.networks.get_mut(name) {
-            network.replacing.insert(self.id, until);
+            network.replace_deadlines.insert(self.id, until);
             env.timers.set(until, Timer::Replace(Arc::clone(name)));
         }
     }
@@ -114,8 +114,8 @@ impl Store {
     ) -> Vec<NodeId> {
         let Some(network) = self.networks.get(name) else { return Vec::new() };
         let due: Vec<NodeId> =
-            network.replacing.iter().filter(|(_, at)| **at <= now.mono).map(|(n, _)| *n).collect();
-        if let Some(at) = network.replacing.values().filter(|at| **at > now.mono).min() {
+            network.replace_deadlines.iter().filter(|(_, at)| **at <= now.mono).map(|(n, _)| *n).collect();
+        if let Some(at) = network.replace_deadlines.values().filter(|at| **at > now.mono).min() {
             env.timers.set(*at, Timer::Replace(Arc::clone(name)));
         }
         due
@@ -123,7 +123,7 @@ impl Store {
 
     /// Forgets the state kept about a node whose rows were purged.
     pub(crate) fn forget_owner(&mut self, node: NodeId) {
-        self.clear_unproven(node);
+        self.clear_unsigned_owner(node);
         self.mark_changed(node);
         for network in self.networks.values_mut() {
             network.replaced.remove(&node);
@@ -160,7 +160,7 @@ impl Store {
         if let Some(network) = self.networks.get_mut(name).filter(|_| !finished.is_empty()) {
             let done = network.replica.retire_finished(&finished).into_iter();
             let shared = done.filter(|writer| writer.lifetime == Lifetime::Cluster);
-            self.unsaved.extend(shared.map(|writer| (Arc::clone(name), writer)));
+            self.unsaved_writers.extend(shared.map(|writer| (Arc::clone(name), writer)));
         }
     }
 }

@@ -67,7 +67,7 @@ fn two_hosts_stay_the_majority_while_others_die_one_after_the_other() {
     }
     (0..2).for_each(|host| net.start(host));
     net.run(MINUTE / 2);
-    assert!(roster(&net, 0).has_majority && net.node(0).is_whole(&name(CLUSTER_NETWORK)));
+    assert!(roster(&net, 0).has_majority && net.node(0).is_fully_synced(&name(CLUSTER_NETWORK)));
     net.run(GIVEN_UP);
     assert!((2..6).all(|host| is_given_up(&net, host)));
 }
@@ -81,7 +81,7 @@ fn a_minority_stays_one_over_restarts_and_joins_and_is_fenced_first() {
     (5..7).for_each(|host| net.start(host));
     net.run(MINUTE);
     assert!((5..8).all(|host| !roster(&net, host).has_majority));
-    assert!(!net.node(5).is_whole(&name(CLUSTER_NETWORK)));
+    assert!(!net.node(5).is_fully_synced(&name(CLUSTER_NETWORK)));
     net.run(MINUTE);
     assert!(roster(&net, 5).is_fenced && !is_given_up(&net, 5));
     net.run(GIVEN_UP);
@@ -142,7 +142,7 @@ fn former_members_and_their_writers_are_forgotten_beyond_a_limit() {
         }
         most = most.max(net.hosts[1].disk.keys().filter(|key| key[0] == b'w').count());
     }
-    assert!(roster(&net, 1).nodes.len() <= 10 + net.node(1).max_former());
+    assert!(roster(&net, 1).nodes.len() <= 10 + net.node(1).max_former_members());
     assert!(most < 100, "{most} writers on disk");
     assert_eq!(net.node(0).stats().admissions_restored, 0);
 }

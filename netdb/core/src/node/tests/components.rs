@@ -66,12 +66,12 @@ fn a_request_times_out_once_and_a_late_response_is_ignored() {
     let (mut env, members, mut store) = founder();
     let (me, mut requests) = (env.id, Requests::default());
     let cx = &mut Context { env: &mut env, members: &members, store: &mut store };
-    let id = requests.request_by(cx, START, me, &name("t"), Vec::new(), Channel::Frame).unwrap();
+    let id = requests.send_request(cx, START, me, &name("t"), Vec::new(), Channel::Frame).unwrap();
     assert!(matches!(cx.env.outputs.pop_front(), Some(Output::Request { .. })));
 
     let deadline = after(REQUEST_TIMEOUT);
     assert_eq!(cx.env.timers.next(), Some(deadline.mono));
-    requests.requests_due(cx.env, deadline);
+    requests.expire_requests(cx.env, deadline);
     requests.respond(cx, deadline, me, id, Some(Vec::new()));
     let outputs = env.outputs.make_contiguous();
     assert!(matches!(outputs, [Output::Response { answer: Err(RequestFailure::TimedOut), .. }]));
@@ -86,7 +86,7 @@ fn a_conflict_is_reported_only_if_both_nodes_stay_alive() {
         members.observe(&mut store, START, other, Seen::Alive);
         conflicts.check_claim_later(&mut env, START, other.addr.to_string(), nodes);
         members.observe(&mut store, START, other, later);
-        conflicts.claims_due(&mut env, &members, after(SECOND * 600));
+        conflicts.confirm_conflicts(&mut env, &members, after(SECOND * 600));
         assert_eq!(env.outputs.len(), reports);
     }
 }

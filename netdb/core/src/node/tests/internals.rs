@@ -8,8 +8,8 @@ impl Node {
         self.env.pick(peers)
     }
 
-    pub(super) fn max_former(&self) -> usize {
-        self.env.max_former()
+    pub(super) fn max_former_members(&self) -> usize {
+        self.env.max_former_members()
     }
 
     pub(super) fn compare_with(&mut self, now: Now, name: &Arc<Name>, peer: NodeId) {
@@ -50,8 +50,8 @@ impl Node {
         self.store.retire_writers(&self.members, name);
     }
 
-    pub(super) fn is_whole(&self, name: &Name) -> bool {
-        self.store.is_whole(name)
+    pub(super) fn is_fully_synced(&self, name: &Name) -> bool {
+        self.store.is_fully_synced(name)
     }
 
     pub(super) fn targets(&mut self, name: &Name) -> Arc<[NodeId]> {

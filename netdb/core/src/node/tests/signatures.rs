@@ -395,7 +395,7 @@ fn the_keys_of_a_former_member_count_for_all_its_manifests_in_a_batch() {
         net.run(SECOND);
     }
     let replica = &net.node(0).store.get(&name("net")).unwrap().replica;
-    let what = sync::serve::everything(replica).unwrap();
+    let what = sync::serve::all_ranges(replica).unwrap();
     let pull = wire::Pull { network: name("net"), id: 1, what };
     let batch = sync::serve::serve(replica, 0, true, net.now().mono, pull).batch;
     let (now, node) = (net.now(), net.hosts[LIAR].node.as_mut().unwrap());
