@@ -85,7 +85,7 @@ impl Limits {
 
     /// Returns the default limits, reduced to fit `RLIMIT_NOFILE`. Each query in flight and each connection
     /// uses one or two descriptors, and the rest of the process needs some too.
-    pub(crate) fn of_process() -> Self {
+    pub(crate) fn from_rlimit() -> Self {
         let files = getrlimit(Resource::Nofile).current.and_then(|files| files.try_into().ok());
         let files: usize = files.unwrap_or(usize::MAX);
         Self {

@@ -70,7 +70,7 @@ impl Answered {
             };
         };
         Self {
-            status: status(u16::from(message.metadata.response_code)).to_owned(),
+            status: rcode_name(u16::from(message.metadata.response_code)).to_owned(),
             authoritative: message.metadata.authoritative,
             records: message.answers.iter().map(ToString::to_string).collect(),
         }
@@ -83,7 +83,7 @@ impl Answered {
 }
 
 /// The mnemonics in IANA's registry.
-fn status(code: u16) -> &'static str {
+fn rcode_name(code: u16) -> &'static str {
     match code {
         0 => "NOERROR",
         1 => "FORMERR",

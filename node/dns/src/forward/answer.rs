@@ -81,7 +81,7 @@ pub fn parse(query: &Query, id: u16, message: &[u8]) -> Parsed {
     if !has_plausible_header(id, message) {
         return Parsed::Stray;
     }
-    let (flags, asked) = (word(message, 2), word(message, 4));
+    let (flags, asked) = (header_word(message, 2), header_word(message, 4));
     let code = flags & flags::RCODE;
     if asked == 0 {
         // Servers that can't read a query can't repeat the question; the C library accepts that as
@@ -119,18 +119,18 @@ pub fn parse(query: &Query, id: u16, message: &[u8]) -> Parsed {
 }
 
 /// A 16-bit word of the header.
-fn word(message: &[u8], at: usize) -> u16 {
+fn header_word(message: &[u8], at: usize) -> u16 {
     let bytes = message.get(at..).and_then(|rest| rest.first_chunk());
     bytes.map_or(0, |bytes| u16::from_be_bytes(*bytes))
 }
 
 /// Cheap checks first, so that a forged message can't make us parse a thousand records.
 fn has_plausible_header(id: u16, message: &[u8]) -> bool {
-    let records = [6, 8, 10].map(|at| usize::from(word(message, at)));
+    let records = [6, 8, 10].map(|at| usize::from(header_word(message, at)));
     message.len() >= HEADER
-        && word(message, 0) == id
-        && word(message, 2) & (flags::QR | flags::OPCODE) == flags::QR
-        && word(message, 4) <= 1
+        && header_word(message, 0) == id
+        && header_word(message, 2) & (flags::QR | flags::OPCODE) == flags::QR
+        && header_word(message, 4) <= 1
         && records.iter().sum::<usize>() <= MAX_RECORDS
 }
 
@@ -198,7 +198,7 @@ impl QuestionResult {
         let written =
             asked.query().zip(Message::from_vec(wire).ok()).is_some_and(|(query, cached)| {
                 let age = u32::try_from(age).unwrap_or(u32::MAX);
-                let message = adapted(cached, query, asked, (*max_ttl, age));
+                let message = adapt_to_client(cached, query, asked, (*max_ttl, age));
                 fit::write(message, asked.limit, out)
             });
         if !written {
@@ -208,7 +208,7 @@ impl QuestionResult {
 }
 
 /// The cached answer with the client's id, letter case and flags, and our EDNS record.
-fn adapted(
+fn adapt_to_client(
     mut cached: Message,
     query: Query,
     asked: &ForwardedQuery,

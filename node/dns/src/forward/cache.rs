@@ -14,7 +14,7 @@ use super::{answer::QuestionResult, query::Key, quota::ClientId};
 use crate::limits::{MAX_CACHED, MAX_CACHED_BYTES};
 
 /// Estimated bytes per entry for map nodes and reference counts.
-const OVERHEAD: usize = 320;
+const ENTRY_OVERHEAD_BYTES: usize = 320;
 
 /// An entry's expiry time, with a sequence number that makes it unique.
 type Expiry = (Instant, u64);
@@ -57,7 +57,7 @@ impl Cache {
     ) {
         self.remove(&key);
         let Some(expiry) = found.ends().filter(|expiry| *expiry > now) else { return };
-        let cost = cost(&key, &found);
+        let cost = entry_size(&key, &found);
         if cost > MAX_CACHED_BYTES {
             return;
         }
@@ -101,7 +101,7 @@ impl Cache {
 
     fn remove(&mut self, key: &Key) {
         let Some(Entry { found, client, expiry }) = self.entries.remove(key) else { return };
-        let cost = cost(key, &found);
+        let cost = entry_size(key, &found);
         self.by_expiry.remove(&expiry);
         self.by_client.remove(&(client, expiry));
         self.bytes -= cost;
@@ -114,8 +114,8 @@ impl Cache {
     }
 }
 
-fn cost(key: &Key, found: &QuestionResult) -> usize {
-    2 * key.len() + found.size_bytes() + OVERHEAD
+fn entry_size(key: &Key, found: &QuestionResult) -> usize {
+    2 * key.len() + found.size_bytes() + ENTRY_OVERHEAD_BYTES
 }
 
 #[cfg(test)]
@@ -169,7 +169,7 @@ mod tests {
     #[test]
     fn at_the_bound_of_bytes_what_ends_soonest_goes() {
         let (mut cache, now) = (Cache::default(), Instant::now());
-        let large = MAX_CACHED_BYTES / 2 - OVERHEAD - 16;
+        let large = MAX_CACHED_BYTES / 2 - ENTRY_OVERHEAD_BYTES - 16;
         cache.put(key(1), found(large, 20, now), ONE, now);
         cache.put(key(2), found(large, 10, now), ONE, now);
         assert!(cache.bytes == MAX_CACHED_BYTES && cache.entries.len() == 2);

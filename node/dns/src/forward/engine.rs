@@ -25,7 +25,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay before an absent resolver is tried again. The engine starts it when the container joins a network.
 const ABSENT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of sockets being opened concurrently per sandbox. Each occupies a thread.
-const MAX_OPENING: usize = 4;
+const MAX_CONCURRENT_OPENS: usize = 4;
 
 /// The embedded resolver of one sandbox, which may start or stop at any time.
 pub(crate) struct Engine {
@@ -38,7 +38,7 @@ impl Engine {
     pub(crate) fn new(open: OpenSocket) -> Self {
         Self {
             open,
-            opening: Arc::new(Semaphore::new(MAX_OPENING)),
+            opening: Arc::new(Semaphore::new(MAX_CONCURRENT_OPENS)),
             absent_until: Mutex::default(),
         }
     }
@@ -65,7 +65,7 @@ impl Engine {
 
     /// Sends a query to the resolver. Returns `None` on a refusal, error or timeout.
     pub(crate) async fn ask(&self, asked: &ForwardedQuery) -> Option<Vec<u8>> {
-        let question = Question::of(asked)?;
+        let question = Question::from_query(asked)?;
         let limits = [1, 2].map(|times| Instant::now() + RESPONSE_TIMEOUT * times).into();
         // Discard the counts, because the metrics describe only the host's resolvers.
         let counters = Counters::default();

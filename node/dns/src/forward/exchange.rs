@@ -41,7 +41,7 @@ pub(super) struct Question {
 
 impl Question {
     /// Returns `None` if the question section is malformed.
-    pub(super) fn of(asked: &ForwardedQuery) -> Option<Self> {
+    pub(super) fn from_query(asked: &ForwardedQuery) -> Option<Self> {
         let mut query = asked.query()?;
         query.name = query.name.to_lowercase();
         let (dnssec_ok, checking_disabled) = (asked.dnssec_ok(), asked.checking_disabled());
@@ -75,14 +75,14 @@ pub(super) enum Resolver<'a> {
 }
 
 impl Resolver<'_> {
-    async fn datagrams(self) -> io::Result<UdpSocket> {
+    async fn connect_udp(self) -> io::Result<UdpSocket> {
         match self {
-            Self::Upstream(address) => connected(address).await,
+            Self::Upstream(address) => connected_udp_socket(address).await,
             Self::Engine(engine) => UdpSocket::from_std(engine.open(Via::Udp).await?.into()),
         }
     }
 
-    async fn stream(self) -> io::Result<TcpStream> {
+    async fn connect_tcp(self) -> io::Result<TcpStream> {
         match self {
             Self::Upstream(address) => TcpStream::connect(address).await,
             Self::Engine(engine) => TcpStream::from_std(engine.open(Via::Tcp).await?.into()),
@@ -97,7 +97,7 @@ pub(super) struct PendingQuery {
     socket: UdpSocket,
     id: u16,
     /// Whether the next attempt retransmits the query, or only waits.
-    pub(super) sends: bool,
+    pub(super) should_send: bool,
 }
 
 /// Asks over UDP until `until`, and over TCP until `tcp_deadline` if the answer was truncated.
@@ -110,7 +110,7 @@ pub(super) async fn exchange(
     counters: &Counters,
 ) -> Attempt {
     let id = unanswered.as_ref().map(|earlier| earlier.id).or_else(random_id);
-    let Some((id, message)) = id.and_then(|id| Some((id, message(question, id, without_edns)?)))
+    let Some((id, message)) = id.and_then(|id| Some((id, encode_query(question, id, without_edns)?)))
     else {
         return Attempt::Unreachable;
     };
@@ -118,16 +118,16 @@ pub(super) async fn exchange(
     let asking = async {
         let sent = match unanswered.take() {
             Some(earlier) => earlier,
-            None => PendingQuery { socket: resolver.datagrams().await?, id, sends: true },
+            None => PendingQuery { socket: resolver.connect_udp().await?, id, should_send: true },
         };
-        let parsed = datagram(unanswered.insert(sent), question, &message, counters).await;
+        let parsed = exchange_udp(unanswered.insert(sent), question, &message, counters).await;
         *unanswered = None;
         parsed
     };
     let parsed = match timeout_at(until, asking).await {
         Ok(Ok(Parsed::Truncated)) => {
             counters.upstream_truncated.add(1);
-            timeout_at(tcp_deadline, stream(resolver, question, id, &message)).await
+            timeout_at(tcp_deadline, exchange_tcp(resolver, question, id, &message)).await
         }
         other => other,
     };
@@ -159,7 +159,7 @@ fn random_id() -> Option<u16> {
     Some(u16::from_be_bytes([a, b]))
 }
 
-fn message(question: &Question, id: u16, without_edns: bool) -> Option<Vec<u8>> {
+fn encode_query(question: &Question, id: u16, without_edns: bool) -> Option<Vec<u8>> {
     let mut message = Message::new(id, MessageType::Query, OpCode::Query);
     message.metadata.recursion_desired = true;
     message.metadata.checking_disabled = question.checking_disabled;
@@ -177,13 +177,13 @@ fn message(question: &Question, id: u16, without_edns: bool) -> Option<Vec<u8>> 
 
 /// Asks from a connected socket: the system chooses an unpredictable port, and only accepts
 /// datagrams from the upstream.
-async fn datagram(
-    PendingQuery { socket, id, sends }: &PendingQuery,
+async fn exchange_udp(
+    PendingQuery { socket, id, should_send }: &PendingQuery,
     question: &Question,
     message: &[u8],
     counters: &Counters,
 ) -> io::Result<Parsed> {
-    if *sends {
+    if *should_send {
         socket.send(message).await?;
     }
     let mut buffer = vec![0; MAX_DATAGRAM];
@@ -197,7 +197,7 @@ async fn datagram(
     Ok(Parsed::Stray)
 }
 
-async fn connected(upstream: SocketAddr) -> io::Result<UdpSocket> {
+async fn connected_udp_socket(upstream: SocketAddr) -> io::Result<UdpSocket> {
     let any: SocketAddr = match upstream {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
@@ -218,19 +218,19 @@ pub(super) async fn responds(upstream: SocketAddr, until: Instant) -> bool {
 pub(super) async fn ping(upstream: SocketAddr) -> io::Result<()> {
     let mut message = Message::new(0, MessageType::Query, OpCode::Query);
     message.add_query(Query::query(Name::root(), RecordType::NS));
-    let socket = connected(upstream).await?;
+    let socket = connected_udp_socket(upstream).await?;
     socket.send(&message.to_vec().map_err(|_| ErrorKind::InvalidInput)?).await?;
     socket.recv(&mut [0]).await.map(drop)
 }
 
 /// Asks over TCP, with a length before each message (RFC 7766, section 8).
-async fn stream(
+async fn exchange_tcp(
     resolver: Resolver<'_>,
     question: &Question,
     id: u16,
     message: &[u8],
 ) -> io::Result<Parsed> {
-    let mut stream = resolver.stream().await?;
+    let mut stream = resolver.connect_tcp().await?;
     let length = u16::try_from(message.len()).map_err(|_| ErrorKind::InvalidInput)?;
     // One write, since some servers don't wait for a second segment.
     stream.write_all(&[&length.to_be_bytes(), message].concat()).await?;

@@ -85,7 +85,7 @@ struct Inner {
     deadline: Duration,
     cache: Mutex<Cache>,
     /// The next client ID.
-    clients: AtomicU64,
+    next_client_id: AtomicU64,
     /// Questions in flight, each with a channel that will receive its result.
     in_flight: Mutex<BTreeMap<Key, InFlight>>,
     /// Limits the number of upstream queries in flight.
@@ -97,7 +97,7 @@ struct Inner {
 type InFlight = watch::Receiver<Option<Arc<QuestionResult>>>;
 
 /// The source of a question's result.
-enum Source {
+enum ResultSource {
     Known(Arc<QuestionResult>),
     InFlight(InFlight),
 }
@@ -105,17 +105,17 @@ enum Source {
 impl Forwarder {
     /// A forwarder with an empty cache.
     pub fn new(settings: Settings) -> Self {
-        Self::with_limits(settings, Limits::of_process())
+        Self::with_limits(settings, Limits::from_rlimit())
     }
 
     pub(crate) fn with_limits(settings: Settings, limits: Limits) -> Self {
         let Settings { upstreams, patience, deadline } = settings;
         Self(Arc::new(Inner {
-            upstreams: Mutex::new(upstream::all(upstreams)),
+            upstreams: Mutex::new(upstream::from_addresses(upstreams)),
             patience,
             deadline,
             cache: Mutex::default(),
-            clients: AtomicU64::new(0),
+            next_client_id: AtomicU64::new(0),
             in_flight: Mutex::default(),
             slots: Arc::new(Semaphore::new(limits.in_flight)),
             limits,
@@ -125,7 +125,7 @@ impl Forwarder {
 
     /// Replaces the upstreams, and clears the cache if they changed.
     pub fn set_upstreams(&self, upstreams: Vec<SocketAddr>) {
-        let upstreams = upstream::all(upstreams);
+        let upstreams = upstream::from_addresses(upstreams);
         let mut current = lock(&self.0.upstreams);
         if !current.iter().map(|is| is.address).eq(upstreams.iter().map(|new| new.address)) {
             *current = upstreams;
@@ -155,7 +155,7 @@ impl Forwarder {
 
     /// The quota of a new client.
     pub(crate) fn new_quota(&self) -> Quota {
-        Quota::new(ClientId(self.0.clients.fetch_add(1, Relaxed)), self.0.limits)
+        Quota::new(ClientId(self.0.next_client_id.fetch_add(1, Relaxed)), self.0.limits)
     }
 
     pub(crate) fn limits(&self) -> Limits {
@@ -183,9 +183,9 @@ impl Forwarder {
     /// Answers from an upstream, within the deadline.
     pub(crate) async fn ask(&self, asked: &ForwardedQuery, permit: &Permit) -> Vec<u8> {
         self.0.counters.forwarded.add(1);
-        let found = match self.source(asked, permit).await {
-            Some(Source::Known(found)) => Some(found),
-            Some(Source::InFlight(mut flight)) => {
+        let found = match self.join_or_start_query(asked, permit).await {
+            Some(ResultSource::Known(found)) => Some(found),
+            Some(ResultSource::InFlight(mut flight)) => {
                 // An error means that the runtime ended the task.
                 flight.wait_for(Option::is_some).await.ok().and_then(|found| found.clone())
             }
@@ -201,20 +201,20 @@ impl Forwarder {
 
     /// Joins an identical query in flight, or starts a new upstream query. Returns `None` if no in-flight
     /// slot becomes free before the deadline.
-    async fn source(&self, asked: &ForwardedQuery, permit: &Permit) -> Option<Source> {
+    async fn join_or_start_query(&self, asked: &ForwardedQuery, permit: &Permit) -> Option<ResultSource> {
         let key = asked.key();
-        if let Some(source) = self.existing(&lock(&self.0.in_flight), &key) {
+        if let Some(source) = self.find_in_flight_or_cached(&lock(&self.0.in_flight), &key) {
             return Some(source);
         }
-        let Some(slot) = permit.slot(&self.0.slots).await else {
+        let Some(slot) = permit.acquire_slot(&self.0.slots).await else {
             self.0.counters.refused_by_load.add(1);
             return None;
         };
         let mut in_flight = lock(&self.0.in_flight);
-        if let Some(source) = self.existing(&in_flight, &key) {
+        if let Some(source) = self.find_in_flight_or_cached(&in_flight, &key) {
             return Some(source);
         }
-        let question = Question::of(asked)?;
+        let question = Question::from_query(asked)?;
         let (sender, flight) = watch::channel(None);
         in_flight.insert(Arc::clone(&key), flight.clone());
         let (inner, client) = (Arc::clone(&self.0), permit.client());
@@ -227,17 +227,17 @@ impl Forwarder {
             drop(guard);
             sender.send_replace(Some(found));
         });
-        Some(Source::InFlight(flight))
+        Some(ResultSource::InFlight(flight))
     }
 
     /// Looks for an identical query in flight, or a cached result.
-    fn existing(&self, in_flight: &BTreeMap<Key, InFlight>, key: &Key) -> Option<Source> {
+    fn find_in_flight_or_cached(&self, in_flight: &BTreeMap<Key, InFlight>, key: &Key) -> Option<ResultSource> {
         if let Some(flight) = in_flight.get(key) {
             self.0.counters.joined.add(1);
-            return Some(Source::InFlight(flight.clone()));
+            return Some(ResultSource::InFlight(flight.clone()));
         }
         // A finished question is cached before it leaves the map.
-        lock(&self.0.cache).get(key, Instant::now().into_std()).map(Source::Known)
+        lock(&self.0.cache).get(key, Instant::now().into_std()).map(ResultSource::Known)
     }
 }
 
@@ -273,13 +273,13 @@ impl Inner {
         let deadline = begun + self.deadline;
         let (mut refused, mut unreachable) = (0, 0);
         let mut error = ede::NO_REACHABLE_AUTHORITY;
-        let order = upstream::order(&upstreams, begun);
+        let order = upstream::in_query_order(&upstreams, begun);
         let attempts = (1..)
             .take(MAX_TRIES)
             .flat_map(|round| (0..).zip(&order).map(move |next| (round, next)));
         let attempts: Vec<(u32, (usize, _))> = attempts.take(MAX_TRIES).collect();
         // Only the first upstream's socket stays open between attempts, so a query uses at most two sockets.
-        let mut of_first: Option<PendingQuery> = None;
+        let mut first_pending: Option<PendingQuery> = None;
         for (round, (index, upstream)) in attempts {
             let now = Instant::now();
             if now >= deadline {
@@ -287,15 +287,15 @@ impl Inner {
             }
             // Each round waits longer: repeated questions add to the load of an upstream that is behind.
             let patience = self.patience * round;
-            let unanswered = if index == 0 { &mut of_first } else { &mut None };
+            let unanswered = if index == 0 { &mut first_pending } else { &mut None };
             if let Some(earlier) = unanswered {
-                earlier.sends = upstream.is_overdue(now - begun);
+                earlier.should_send = upstream.is_overdue(now - begun);
             }
             let limits = [1, 2].map(|times| (now + patience * times).min(deadline)).into();
-            match self.ask_one(upstream, question, limits, unanswered).await {
+            match self.query_upstream(upstream, question, limits, unanswered).await {
                 Attempt::Answer(answer) => {
                     if index == 0 {
-                        upstream.note_delay(begun.elapsed());
+                        upstream.record_latency(begun.elapsed());
                     }
                     let is_first =
                         upstreams.first().is_some_and(|first| std::ptr::eq(first, *upstream));
@@ -326,7 +326,7 @@ impl Inner {
 
     /// Queries one upstream, and probes its liveness if the response is slow. A single zone can be slow
     /// because its servers are down, so other queries skip the upstream only if the probe also fails.
-    async fn ask_one(
+    async fn query_upstream(
         &self,
         upstream: &Upstream,
         question: &Question,
@@ -360,10 +360,10 @@ impl Inner {
             },
         };
         if !matches!(tried, Attempt::TimedOut) {
-            upstream.note_response();
+            upstream.record_response();
         }
         let is_silent = matches!(tried, Attempt::TimedOut) && !responds;
-        upstream.set_silent(is_silent);
+        upstream.set_unresponsive(is_silent);
         upstream.set_failed(is_silent || matches!(tried, Attempt::Unreachable));
         tried
     }

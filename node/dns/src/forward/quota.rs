@@ -45,7 +45,7 @@ impl Quota {
     }
 
     /// A permit for one more query, unless the queue is full.
-    pub(crate) fn enter(self: &Arc<Self>, deadline: Instant) -> Option<Permit> {
+    pub(crate) fn try_enqueue(self: &Arc<Self>, deadline: Instant) -> Option<Permit> {
         let place = Arc::clone(&self.queued).try_acquire_owned().ok()?;
         Some(Permit { quota: Arc::clone(self), deadline, _queued: place })
     }
@@ -64,11 +64,11 @@ impl Permit {
 
     /// Waits for an in-flight slot, from the host-wide pool or the sandbox's reserve. Returns `None` after
     /// the deadline.
-    pub(super) async fn slot(&self, of_host: &Arc<Semaphore>) -> Option<OwnedSemaphorePermit> {
+    pub(super) async fn acquire_slot(&self, host_slots: &Arc<Semaphore>) -> Option<OwnedSemaphorePermit> {
         let either = async {
             tokio::select! {
                 biased;
-                slot = Arc::clone(of_host).acquire_owned() => slot,
+                slot = Arc::clone(host_slots).acquire_owned() => slot,
                 slot = Arc::clone(&self.quota.reserved).acquire_owned() => slot,
             }
         };
@@ -86,7 +86,7 @@ mod tests {
     async fn places_turns_and_slots_have_bounds_and_waiting_ends() {
         let limits = Limits { waiting: 2, asking: 1, ..Limits::SMALL };
         let quota = Arc::new(Quota::new(ClientId(1), limits));
-        let enter = || quota.enter(Instant::now() + Duration::from_secs(1));
+        let enter = || quota.try_enqueue(Instant::now() + Duration::from_secs(1));
         let (first, second) = (enter().unwrap(), enter().unwrap());
         assert!(enter().is_none());
         let turn = first.activate().await;
@@ -94,8 +94,8 @@ mod tests {
         drop((turn, second));
         let third = enter().unwrap();
         assert!(third.activate().await.is_some());
-        let (of_host, mut slots) = (Arc::new(Semaphore::new(1)), Vec::new());
-        while let Some(slot) = third.slot(&of_host).await {
+        let (host_slots, mut slots) = (Arc::new(Semaphore::new(1)), Vec::new());
+        while let Some(slot) = third.acquire_slot(&host_slots).await {
             slots.push(slot);
         }
         assert_eq!(slots.len(), 1 + RESERVED);

@@ -31,7 +31,7 @@ pub fn upstreams(
         if keyword != "nameserver" {
             continue;
         }
-        let Some(address) = words.next().and_then(|word| address(word, &scope)) else { continue };
+        let Some(address) = words.next().and_then(|word| parse_nameserver(word, &scope)) else { continue };
         if !is_ours(address.ip()) && !found.contains(&address) && found.len() < MAX_UPSTREAMS {
             found.push(address);
         }
@@ -103,7 +103,7 @@ fn split(line: &str) -> (&str, impl Iterator<Item = &str>) {
     (words.next().unwrap_or_default(), words.filter(|word| !word.is_empty()))
 }
 
-fn address(word: &str, scope: impl Fn(&str) -> Option<u32>) -> Option<SocketAddr> {
+fn parse_nameserver(word: &str, scope: impl Fn(&str) -> Option<u32>) -> Option<SocketAddr> {
     let Some((address, interface)) = word.split_once('%') else {
         return Some(SocketAddr::new(word.parse().ok()?, PORT));
     };

@@ -600,7 +600,7 @@ async fn a_container_engines_resolver_answers_its_sandbox_alone() {
 async fn a_question_is_not_repeated_to_an_upstream_that_is_behind() {
     let upstream = Upstream::silent().await;
     let forwarder = with_timeout(&[&upstream], SHORT);
-    super::lock(&forwarder.0.upstreams)[0].note_delay(LIMIT);
+    super::lock(&forwarder.0.upstreams)[0].record_latency(LIMIT);
     ask(&client(&forwarder), "a.example.").await;
     assert_eq!(upstream.count(), 1);
 }

@@ -28,32 +28,32 @@ const FAILURE_RETENTION: Duration = Duration::from_mins(10);
 pub(super) struct Upstream {
     pub(super) address: SocketAddr,
     /// The upstream is tried last until this time.
-    silent_until: Mutex<Option<Instant>>,
+    backoff_until: Mutex<Option<Instant>>,
     /// The time of the latest response.
-    responded: Mutex<Option<Instant>>,
+    last_response_at: Mutex<Option<Instant>>,
     /// The time of the latest query, if it got no response.
-    failed: Mutex<Option<Instant>>,
+    last_failure_at: Mutex<Option<Instant>>,
     /// The smoothed response time.
-    delay: Mutex<Duration>,
+    smoothed_latency: Mutex<Duration>,
     /// Allows one liveness probe at a time. A probe per query would double the load on a slow upstream.
-    checking: Semaphore,
+    probe_permit: Semaphore,
 }
 
 /// Upstreams at these addresses, up to the limit.
-pub(super) fn all(addresses: Vec<SocketAddr>) -> Arc<[Upstream]> {
+pub(super) fn from_addresses(addresses: Vec<SocketAddr>) -> Arc<[Upstream]> {
     let new = |address| Upstream {
         address,
-        silent_until: Mutex::default(),
-        responded: Mutex::default(),
-        failed: Mutex::default(),
-        delay: Mutex::default(),
-        checking: Semaphore::new(1),
+        backoff_until: Mutex::default(),
+        last_response_at: Mutex::default(),
+        last_failure_at: Mutex::default(),
+        smoothed_latency: Mutex::default(),
+        probe_permit: Semaphore::new(1),
     };
     addresses.into_iter().take(MAX_UPSTREAMS).map(new).collect()
 }
 
 /// The upstreams in the order in which a new question tries them.
-pub(super) fn order(upstreams: &[Upstream], now: Instant) -> Vec<&Upstream> {
+pub(super) fn in_query_order(upstreams: &[Upstream], now: Instant) -> Vec<&Upstream> {
     let (mut order, silent): (Vec<_>, Vec<_>) =
         upstreams.iter().partition(|upstream| upstream.is_eligible(now));
     order.extend(silent);
@@ -64,48 +64,48 @@ impl Upstream {
     /// Whether to try the upstream in its configured position. After the backoff, a single query tests
     /// whether it has recovered.
     fn is_eligible(&self, now: Instant) -> bool {
-        let mut silent_until = lock(&self.silent_until);
-        let is_eligible = silent_until.is_none_or(|end| end <= now);
-        if is_eligible && silent_until.is_some() {
-            *silent_until = Some(now + UNRESPONSIVE_BACKOFF);
+        let mut backoff_until = lock(&self.backoff_until);
+        let is_eligible = backoff_until.is_none_or(|end| end <= now);
+        if is_eligible && backoff_until.is_some() {
+            *backoff_until = Some(now + UNRESPONSIVE_BACKOFF);
         }
         is_eligible
     }
 
     /// Whether the upstream responds to any query between the two times. Sends a probe if necessary.
     pub(super) async fn responds(&self, since: Instant, until: Instant) -> bool {
-        let has_responded = || lock(&self.responded).is_some_and(|at| at >= since);
-        if let Ok(_turn) = timeout_at(until, self.checking.acquire()).await
+        let has_responded = || lock(&self.last_response_at).is_some_and(|at| at >= since);
+        if let Ok(_turn) = timeout_at(until, self.probe_permit.acquire()).await
             && !has_responded()
             && exchange::responds(self.address, until).await
         {
-            self.note_response();
+            self.record_response();
         }
         has_responded()
     }
 
-    pub(super) fn note_response(&self) {
-        *lock(&self.responded) = Some(Instant::now());
+    pub(super) fn record_response(&self) {
+        *lock(&self.last_response_at) = Some(Instant::now());
     }
 
     /// Updates the smoothed response time, as in RFC 6298, section 2.3.
-    pub(super) fn note_delay(&self, took: Duration) {
-        let mut delay = lock(&self.delay);
-        *delay = (*delay * 7 + took) / 8;
+    pub(super) fn record_latency(&self, took: Duration) {
+        let mut smoothed_latency = lock(&self.smoothed_latency);
+        *smoothed_latency = (*smoothed_latency * 7 + took) / 8;
     }
 
     /// Whether a question is likely lost by now, and not just in the upstream's queue.
     pub(super) fn is_overdue(&self, waited: Duration) -> bool {
-        waited >= *lock(&self.delay) * 2
+        waited >= *lock(&self.smoothed_latency) * 2
     }
 
     pub(super) fn set_failed(&self, has_failed: bool) {
-        *lock(&self.failed) = has_failed.then(Instant::now);
+        *lock(&self.last_failure_at) = has_failed.then(Instant::now);
     }
 
     /// Whether the latest query failed recently, and a probe fails too.
     pub(super) async fn is_dead(&self, timeout: Duration) -> bool {
-        if lock(&self.failed).is_none_or(|at| at.elapsed() > FAILURE_RETENTION) {
+        if lock(&self.last_failure_at).is_none_or(|at| at.elapsed() > FAILURE_RETENTION) {
             return false;
         }
         let answers = matches!(
@@ -119,8 +119,8 @@ impl Upstream {
     }
 
     /// Starts or clears the backoff for an unresponsive upstream.
-    pub(super) fn set_silent(&self, silent: bool) {
-        *lock(&self.silent_until) = silent.then(|| Instant::now() + UNRESPONSIVE_BACKOFF);
+    pub(super) fn set_unresponsive(&self, silent: bool) {
+        *lock(&self.backoff_until) = silent.then(|| Instant::now() + UNRESPONSIVE_BACKOFF);
     }
 }
 
@@ -130,22 +130,22 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_silent_one_is_asked_last_until_one_question_tries_it_again() {
-        let upstreams = all((1..=3).map(|port| ([127, 0, 0, 1], port).into()).collect());
+        let upstreams = from_addresses((1..=3).map(|port| ([127, 0, 0, 1], port).into()).collect());
         let order = || -> Vec<u16> {
-            order(&upstreams, Instant::now()).iter().map(|is| is.address.port()).collect()
+            in_query_order(&upstreams, Instant::now()).iter().map(|is| is.address.port()).collect()
         };
         assert_eq!(order(), [1, 2, 3]);
-        upstreams[0].set_silent(true);
+        upstreams[0].set_unresponsive(true);
         assert_eq!(order(), [2, 3, 1]);
         tokio::time::advance(UNRESPONSIVE_BACKOFF).await;
         assert_eq!((order(), order()), (vec![1, 2, 3], vec![2, 3, 1]));
-        upstreams[0].set_silent(false);
+        upstreams[0].set_unresponsive(false);
         assert_eq!(order(), [1, 2, 3]);
     }
 
     #[test]
     fn those_beyond_the_bound_are_left_out() {
-        let upstreams = all((0..=u16::try_from(MAX_UPSTREAMS).unwrap()).map(at).collect());
+        let upstreams = from_addresses((0..=u16::try_from(MAX_UPSTREAMS).unwrap()).map(at).collect());
         assert_eq!(upstreams.len(), MAX_UPSTREAMS);
         assert_eq!(upstreams[0].address, at(0));
     }

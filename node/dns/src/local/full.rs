@@ -11,7 +11,7 @@ use hickory_proto::{
     serialize::binary::{BinEncodable, BinEncoder},
 };
 
-use super::{Outcome, Scratch, without_records};
+use super::{Outcome, Scratch, answer_without_records};
 use crate::{
     limits::UDP_SIZE,
     names::{Family, Names, Verdict},
@@ -64,7 +64,7 @@ pub fn answer(
     if version != 0 {
         let mut response = response(&head, query);
         response.metadata.response_code = ResponseCode::BADVERS;
-        return written(response, &head, via, out);
+        return write_response(response, &head, via, out);
     }
     let asked = u16::from(query.query_type);
     let refused = asked == wire::kind::OPT || META_TYPES.contains(&asked);
@@ -112,25 +112,25 @@ fn answer_query(
             let mut response = response(head, query);
             let targets = mem::take(&mut scratch.names);
             // A table may contain an invalid name, which is left out.
-            let targets = targets.iter().filter_map(|target| absolute(target));
+            let targets = targets.iter().filter_map(|target| parse_fqdn(target));
             let of = |target| {
                 Record::from_rdata(query.name.clone(), names.ttl(), RData::PTR(PTR(target)))
             };
             response.answers = targets.map(of).collect();
-            written(response, head, via, out)
+            write_response(response, head, via, out)
         }
         // RFC 8482, section 4.2: a single record explains why there are no others.
         RecordType::ANY if found || verdict == Verdict::NoData => {
             let mut response = response(head, query);
             let data = RData::HINFO(HINFO::new("RFC8482".to_owned(), String::new()));
             response.answers.push(Record::from_rdata(query.name.clone(), names.ttl(), data));
-            written(response, head, via, out)
+            write_response(response, head, via, out)
         }
-        _ => without_records(names, verdict, head, via, out),
+        _ => answer_without_records(names, verdict, head, via, out),
     }
 }
 
-fn absolute(name: &str) -> Option<Name> {
+fn parse_fqdn(name: &str) -> Option<Name> {
     let mut name = Name::from_labels(name.split('.').map(str::as_bytes)).ok()?;
     name.set_fqdn(true);
     Some(name)
@@ -152,7 +152,7 @@ fn response(head: &Head<'_>, query: &Query) -> Message {
     response
 }
 
-fn written(response: Message, head: &Head<'_>, via: Via, out: &mut Vec<u8>) -> Outcome {
+fn write_response(response: Message, head: &Head<'_>, via: Via, out: &mut Vec<u8>) -> Outcome {
     if !fit::write(response, via.limit(head.edns), out) {
         reply::failure(head, rcode::SERV_FAIL, None, out);
     }

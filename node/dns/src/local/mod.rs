@@ -74,12 +74,12 @@ fn answer_plain(
             reply::addresses(head, *family, addresses, names.ttl(), limit, out);
             Outcome::Answered
         }
-        verdict => without_records(names, verdict, head, via, out),
+        verdict => answer_without_records(names, verdict, head, via, out),
     }
 }
 
 /// Answers a query without a matching record.
-fn without_records(
+fn answer_without_records(
     names: &dyn Names,
     verdict: Verdict,
     head: &Head<'_>,

@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// One byte more than allowed, to detect longer queries.
-const BUFFER: usize = MAX_UDP_QUERY + 1;
+const QUERY_BUFFER_LEN: usize = MAX_UDP_QUERY + 1;
 
 thread_local! {
     static BUFFERS: RefCell<Buffers> = RefCell::new(Buffers::new());
@@ -30,7 +30,7 @@ thread_local! {
 
 /// The buffers of a batch.
 struct Buffers {
-    queries: Box<[[u8; BUFFER]]>,
+    queries: Box<[[u8; QUERY_BUFFER_LEN]]>,
     from: Vec<(SocketAddr, usize)>,
     answers: Vec<Vec<u8>>,
     to: Vec<SocketAddr>,
@@ -44,7 +44,7 @@ impl Buffers {
     fn new() -> Self {
         let answer = || Vec::with_capacity(usize::from(UDP_SIZE));
         Self {
-            queries: vec![[0; BUFFER]; BATCH].into_boxed_slice(),
+            queries: vec![[0; QUERY_BUFFER_LEN]; BATCH].into_boxed_slice(),
             from: Vec::with_capacity(BATCH),
             answers: (0..BATCH).map(|_| answer()).collect(),
             to: Vec::with_capacity(BATCH),
@@ -76,7 +76,7 @@ pub(super) fn serve_batch(
         }
         counters.udp_queries.add(from.len());
         for (query, (from, length)) in queries.iter().zip(from.iter()) {
-            let Some(query) = query.get(..*length).filter(|query| query.len() < BUFFER) else {
+            let Some(query) = query.get(..*length).filter(|query| query.len() < QUERY_BUFFER_LEN) else {
                 counters.dropped_queries.add(1);
                 continue;
             };
@@ -95,7 +95,7 @@ pub(super) fn serve_batch(
 fn receive<S: SockaddrLike + Copy>(
     socket: &UdpSocket,
     headers: &mut MultiHeaders<S>,
-    queries: &mut [[u8; BUFFER]],
+    queries: &mut [[u8; QUERY_BUFFER_LEN]],
     from: &mut Vec<(SocketAddr, usize)>,
     address: impl Fn(&S) -> SocketAddr,
 ) -> io::Result<()> {

@@ -110,7 +110,7 @@ impl Client {
     /// The answer that the sandbox would get; `None` if the query would be dropped.
     pub async fn answer(&self, query: &[u8], via: Via) -> Option<Vec<u8>> {
         let mut out = Vec::new();
-        match self.step(query, via, &mut Scratch::default(), &mut out) {
+        match self.handle_query(query, via, &mut Scratch::default(), &mut out) {
             QueryAction::Answered => Some(out),
             QueryAction::Dropped => None,
             QueryAction::Wait(waiting) => Some(self.resolve_deferred(waiting).await),
@@ -118,7 +118,7 @@ impl Client {
     }
 
     /// Handles a query as far as possible without waiting.
-    fn step(
+    fn handle_query(
         &self,
         query: &[u8],
         via: Via,
@@ -132,7 +132,7 @@ impl Client {
         let (asked, fallback) = match local::answer(self.names.as_ref(), query, via, scratch, out) {
             Outcome::Denied(asked) if has_engine => (asked, Fallback::Denial(std::mem::take(out))),
             Outcome::Answered
-                if !is_final && let Some(asked) = provisional::forwarded(query, via) =>
+                if !is_final && let Some(asked) = provisional::to_forwarded_query(query, via) =>
             {
                 out.clear();
                 (asked, Fallback::Tables(query.to_vec(), via))
@@ -151,7 +151,7 @@ impl Client {
             counters.answered_from_cache.add(1);
             return QueryAction::Answered;
         }
-        let Some(permit) = self.quota.enter(self.forwarder.deadline()) else {
+        let Some(permit) = self.quota.try_enqueue(self.forwarder.deadline()) else {
             self.refuse(&asked, out);
             return QueryAction::Answered;
         };

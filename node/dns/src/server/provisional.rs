@@ -47,7 +47,7 @@ impl Names for NoNames {
 }
 
 /// The query in the form for another resolver; `None` if it is invalid or a reverse lookup.
-pub(super) fn forwarded(query: &[u8], via: Via) -> Option<ForwardedQuery> {
+pub(super) fn to_forwarded_query(query: &[u8], via: Via) -> Option<ForwardedQuery> {
     match local::answer(&NoNames, query, via, &mut Scratch::default(), &mut Vec::new()) {
         Outcome::Forward(asked) => Some(asked),
         Outcome::Answered | Outcome::Dropped | Outcome::Denied(_) => None,
@@ -65,13 +65,13 @@ impl Client {
             return None;
         }
         let answer = self.engine.as_ref()?.ask(asked).await?;
-        let (name, addresses) = own_records(&Message::from_vec(&answer).ok()?)?;
+        let (name, addresses) = engine_records(&Message::from_vec(&answer).ok()?)?;
         self.names.prefers_engine(&name, &addresses).then_some(answer)
     }
 }
 
 /// The name and its addresses, if the engine has answered from its own records.
-fn own_records(answer: &Message) -> Option<(String, Vec<IpAddr>)> {
+fn engine_records(answer: &Message) -> Option<(String, Vec<IpAddr>)> {
     let query = answer.queries.first()?;
     let address = |record: &Record| match &record.data {
         _ if record.ttl != ENGINE_TTL_S => None,

@@ -24,9 +24,9 @@ use crate::{
 };
 
 /// Maximum number of bytes per read.
-const CHUNK: usize = 2_048;
+const READ_CHUNK_LEN: usize = 2_048;
 /// Size of the length prefix of each message (RFC 1035, section 4.2.2).
-const PREFIX: usize = 2;
+const LENGTH_PREFIX_LEN: usize = 2;
 
 /// Serves the listener and its connections until the future is dropped.
 pub(super) async fn run(client: &Client, listener: TcpListener) -> io::Result<()> {
@@ -82,7 +82,7 @@ impl<'a> Connection<'a> {
     }
 
     async fn run(&mut self) -> Result<(), AbortConnection> {
-        let mut chunk = vec![0; CHUNK];
+        let mut chunk = vec![0; READ_CHUNK_LEN];
         let mut idle = Instant::now() + IDLE;
         let mut open = true;
         loop {
@@ -113,7 +113,7 @@ impl<'a> Connection<'a> {
 
     /// Removes a complete query from the bytes read.
     fn next_query(&mut self) -> Result<Option<Vec<u8>>, AbortConnection> {
-        let Some((prefix, rest)) = self.unread.split_first_chunk::<PREFIX>() else {
+        let Some((prefix, rest)) = self.unread.split_first_chunk::<LENGTH_PREFIX_LEN>() else {
             return Ok(None);
         };
         let length = usize::from(u16::from_be_bytes(*prefix));
@@ -121,14 +121,14 @@ impl<'a> Connection<'a> {
             return Err(AbortConnection);
         }
         let Some(query) = rest.get(..length).map(<[u8]>::to_vec) else { return Ok(None) };
-        self.unread.drain(..PREFIX + length);
+        self.unread.drain(..LENGTH_PREFIX_LEN + length);
         Ok(Some(query))
     }
 
     async fn answer(&mut self, query: &[u8]) -> Result<(), AbortConnection> {
         let client = self.client;
         client.forwarder.counters().tcp_queries.add(1);
-        match client.step(query, Via::Tcp, &mut self.scratch, &mut self.out) {
+        match client.handle_query(query, Via::Tcp, &mut self.scratch, &mut self.out) {
             QueryAction::Answered => {
                 let answer = std::mem::take(&mut self.out);
                 self.write(&answer).await?;

@@ -42,7 +42,7 @@ fn serve_batches(
     waiting: &mut JoinSet<()>,
 ) -> io::Result<()> {
     let counters = client.forwarder.counters();
-    let mut each = |query: &[u8], from, scratch: &mut Scratch, out: &mut Vec<u8>| match client.step(
+    let mut each = |query: &[u8], from, scratch: &mut Scratch, out: &mut Vec<u8>| match client.handle_query(
         query,
         Via::Udp,
         scratch,

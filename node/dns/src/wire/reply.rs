@@ -10,10 +10,10 @@ use crate::{limits::UDP_SIZE, names::Family};
 
 /// A pointer to the question's name (RFC 1035, section 4.1.4).
 #[expect(clippy::cast_possible_truncation, reason = "it is 12")]
-const NAME: [u8; 2] = (0xc000 | HEADER as u16).to_be_bytes();
+const NAME_POINTER: [u8; 2] = (0xc000 | HEADER as u16).to_be_bytes();
 /// Size of our OPT record without options, and of an extended error in it.
-const OPT: usize = 11;
-const EXTENDED_ERROR: u16 = 6;
+const OPT_RECORD_LEN: usize = 11;
+const EXTENDED_ERROR_LEN: u16 = 6;
 
 /// Writes the addresses of the requested family: as many as fit, with TC if some are missing.
 pub fn addresses(
@@ -28,15 +28,15 @@ pub fn addresses(
         Family::V4 => (kind::A, 4),
         Family::V6 => (kind::AAAA, 16),
     };
-    let before = HEADER + head.question.len() + head.edns.map_or(0, |_| OPT);
-    let room = limit.saturating_sub(before) / (NAME.len() + 10 + length);
+    let before = HEADER + head.question.len() + head.edns.map_or(0, |_| OPT_RECORD_LEN);
+    let room = limit.saturating_sub(before) / (NAME_POINTER.len() + 10 + length);
     let is_asked_for = |address: &&IpAddr| address.is_ipv4() == (family == Family::V4);
     let count = addresses.iter().filter(is_asked_for).count();
     let kept = u16::try_from(count.min(room)).unwrap_or(u16::MAX);
     let cut = if usize::from(kept) < count { flags::TC } else { 0 };
-    begin(head, flags::AA | cut | rcode::NO_ERROR, kept, 0, out);
+    write_head(head, flags::AA | cut | rcode::NO_ERROR, kept, 0, out);
     for address in addresses.iter().filter(is_asked_for).take(usize::from(kept)) {
-        out.extend_from_slice(&NAME);
+        out.extend_from_slice(&NAME_POINTER);
         out.extend_from_slice(&record_type.to_be_bytes());
         out.extend_from_slice(&CLASS_IN.to_be_bytes());
         out.extend_from_slice(&ttl.to_be_bytes());
@@ -51,7 +51,7 @@ pub fn addresses(
             }
         }
     }
-    end(head, None, out);
+    write_opt_record(head, None, out);
 }
 
 /// Writes a negative answer with this TTL in seconds (RFC 2308, section 3): the name does not exist, or
@@ -60,8 +60,8 @@ pub fn addresses(
 /// Its SOA record names the parent of the name, or a single label itself. An SOA of the root would make
 /// some caches deny all names with the same last label (`root-nx-trust` of `pdns_recursor`).
 pub fn negative(head: &Head<'_>, code: u16, ttl: u32, error: Option<u16>, out: &mut Vec<u8>) {
-    begin(head, flags::AA | code, 0, 1, out);
-    out.extend_from_slice(&zone_of(head.question));
+    write_head(head, flags::AA | code, 0, 1, out);
+    out.extend_from_slice(&zone_pointer(head.question));
     out.extend_from_slice(&kind::SOA.to_be_bytes());
     out.extend_from_slice(&CLASS_IN.to_be_bytes());
     out.extend_from_slice(&ttl.to_be_bytes());
@@ -71,12 +71,12 @@ pub fn negative(head: &Head<'_>, code: u16, ttl: u32, error: Option<u16>, out: &
     for _ in 0..4 {
         out.extend_from_slice(&ttl.to_be_bytes());
     }
-    end(head, error, out);
+    write_opt_record(head, error, out);
 }
 
 /// A pointer to the parent of the question's name, or to the name itself if its parent is the root.
-fn zone_of(question: &[u8]) -> [u8; 2] {
-    let [pointer, name] = NAME;
+fn zone_pointer(question: &[u8]) -> [u8; 2] {
+    let [pointer, name] = NAME_POINTER;
     let label = question.first().copied().unwrap_or_default();
     let parent = usize::from(label) + 1;
     let is_zone = label > 0 && question.get(parent).is_some_and(|next| *next > 0);
@@ -86,8 +86,8 @@ fn zone_of(question: &[u8]) -> [u8; 2] {
 
 /// Writes an error, with the reason for clients with EDNS (RFC 8914).
 pub fn failure(head: &Head<'_>, code: u16, error: Option<u16>, out: &mut Vec<u8>) {
-    begin(head, code, 0, 0, out);
-    end(head, error, out);
+    write_head(head, code, 0, 0, out);
+    write_opt_record(head, error, out);
 }
 
 /// Writes an error to a query of which only the header is readable.
@@ -99,7 +99,7 @@ pub fn bare(id: u16, query: u16, code: u16, out: &mut Vec<u8>) {
     out.extend_from_slice(&[0; HEADER - 4]);
 }
 
-fn begin(head: &Head<'_>, bits: u16, answers: u16, authorities: u16, out: &mut Vec<u8>) {
+fn write_head(head: &Head<'_>, bits: u16, answers: u16, authorities: u16, out: &mut Vec<u8>) {
     let flags = flags::QR | flags::RA | head.flags & (flags::RD | flags::CD) | bits;
     let additionals = u16::from(head.edns.is_some());
     out.clear();
@@ -109,7 +109,7 @@ fn begin(head: &Head<'_>, bits: u16, answers: u16, authorities: u16, out: &mut V
     out.extend_from_slice(head.question);
 }
 
-fn end(head: &Head<'_>, error: Option<u16>, out: &mut Vec<u8>) {
+fn write_opt_record(head: &Head<'_>, error: Option<u16>, out: &mut Vec<u8>) {
     let Some(edns) = head.edns else { return };
     let dnssec_ok = if edns.dnssec_ok { 0x80 } else { 0 };
     out.push(0);
@@ -119,7 +119,7 @@ fn end(head: &Head<'_>, error: Option<u16>, out: &mut Vec<u8>) {
     match error {
         None => out.extend_from_slice(&[0, 0]),
         Some(error) => {
-            out.extend_from_slice(&EXTENDED_ERROR.to_be_bytes());
+            out.extend_from_slice(&EXTENDED_ERROR_LEN.to_be_bytes());
             out.extend_from_slice(&ede::OPTION.to_be_bytes());
             out.extend_from_slice(&[0, 2]);
             out.extend_from_slice(&error.to_be_bytes());

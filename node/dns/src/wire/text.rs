@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use super::MAX_NAME;
 
 /// Each byte in lower case if it needs no escape in a name, else 0.
-const PLAIN: [u8; 256] = plain();
+const LOWERCASE_TABLE: [u8; 256] = lowercase_table();
 
 /// A buffer for the text of any name that needs no escape.
 pub struct Text {
@@ -49,7 +49,7 @@ impl Text {
             let room = self.bytes.get_mut(at..at + length)?;
             let mut every = true;
             for (place, byte) in room.iter_mut().zip(label) {
-                *place = *PLAIN.get(usize::from(*byte))?;
+                *place = *LOWERCASE_TABLE.get(usize::from(*byte))?;
                 every &= *place != 0;
             }
             if !every {
@@ -73,7 +73,7 @@ pub fn of_labels<'a>(labels: impl Iterator<Item = &'a [u8]>) -> String {
             text.push('.');
         }
         for byte in label {
-            match PLAIN.get(usize::from(*byte)) {
+            match LOWERCASE_TABLE.get(usize::from(*byte)) {
                 Some(plain) if *plain != 0 => text.push(char::from(*plain)),
                 _ => {
                     // Writing to a String can't fail.
@@ -85,7 +85,7 @@ pub fn of_labels<'a>(labels: impl Iterator<Item = &'a [u8]>) -> String {
     text
 }
 
-const fn plain() -> [u8; 256] {
+const fn lowercase_table() -> [u8; 256] {
     let mut table = [0; 256];
     let mut byte = 0_u8;
     while byte < u8::MAX {

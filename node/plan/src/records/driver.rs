@@ -61,13 +61,13 @@ impl Driver {
     }
 
     /// The driver as encoded in a network's row, where an external driver is stored as macvlan.
-    pub(super) fn stored(self) -> Self {
+    pub(super) fn stored_form(self) -> Self {
         if self == Self::Program { Self::Macvlan } else { self }
     }
 
     #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde's signature")]
     pub(super) fn serialize_stored<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        self.stored().serialize(to)
+        self.stored_form().serialize(to)
     }
 }
 

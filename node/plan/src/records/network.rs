@@ -242,7 +242,7 @@ impl NetworkRecord {
         {
             return Err(NetworkError::Parent(parent.name.as_str().into()));
         }
-        let driver = self.driver.stored();
+        let driver = self.driver.stored_form();
         let options = [
             ("vni", vni.is_some(), driver.is_tunnelled()),
             ("encrypted", *encrypted, driver.is_tunnelled()),

@@ -64,11 +64,11 @@ impl TableCache {
     pub fn handle_row(&mut self, change: RowChange, writer: NodeId) {
         match change {
             RowChange::Network(id, record) => {
-                set(&mut self.network_writers, id, record.as_ref().map(|_| writer));
+                set_writer(&mut self.network_writers, id, record.as_ref().map(|_| writer));
                 self.put_network(id, record.map(|record| (Scope::Cluster, record)));
             }
             RowChange::Service(id, record) => {
-                set(&mut self.service_writers, id, record.as_ref().map(|_| writer));
+                set_writer(&mut self.service_writers, id, record.as_ref().map(|_| writer));
                 self.services.handle_row(id, record);
                 self.index_service(id);
             }
@@ -182,7 +182,7 @@ impl TableCache {
     }
 }
 
-fn set<K: Ord>(writers: &mut BTreeMap<K, NodeId>, key: K, writer: Option<NodeId>) {
+fn set_writer<K: Ord>(writers: &mut BTreeMap<K, NodeId>, key: K, writer: Option<NodeId>) {
     match writer {
         Some(writer) => writers.insert(key, writer),
         None => writers.remove(&key),

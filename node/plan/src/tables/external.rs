@@ -16,19 +16,19 @@ use crate::{
     tables::request::{NetworkRequest, options_of},
 };
 
-const PARENT: &str = "parent";
-const MTU: &str = "mtu";
+const PARENT_OPTION: &str = "parent";
+const MTU_OPTION: &str = "mtu";
 
 /// Rewrites a request for an external driver. Options other than the MTU are opaque, and are stored as
 /// labels.
 pub fn request(wanted: NetworkRequest, driver: &LinkName) -> NetworkRequest {
     let (own, theirs): (Vec<_>, Vec<_>) =
-        wanted.options.into_iter().partition(|(name, _)| name == MTU);
+        wanted.options.into_iter().partition(|(name, _)| name == MTU_OPTION);
     let mut labels = wanted.labels;
     labels.insert(LABEL.into(), driver.to_string());
     labels.extend(theirs.into_iter().map(|(name, value)| (format!("{LABEL}.{name}"), value)));
     let mut options = own;
-    options.push((PARENT.into(), driver.to_string()));
+    options.push((PARENT_OPTION.into(), driver.to_string()));
     NetworkRequest { driver: Driver::Macvlan, options, labels, ..wanted }
 }
 
@@ -39,7 +39,7 @@ pub fn options_and_labels(
     let options = &record.options;
     let (mut shown, mut labels) = (options_of(options), options.labels.clone());
     if record.program().is_some() {
-        shown.remove(PARENT);
+        shown.remove(PARENT_OPTION);
         let ours = labels.extract_if(.., |name, _| name.starts_with(LABEL));
         let option = |(name, value): (String, String)| {
             Some((name.strip_prefix(LABEL)?.strip_prefix('.')?.to_string(), value))

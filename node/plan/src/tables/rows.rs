@@ -79,7 +79,7 @@ impl RowChange {
             return match (table, row.lifetime) {
                 (NETWORKS, Lifetime::Cluster) => {
                     let id = NetworkId(id()?);
-                    Some(decoded(value, |record: Option<NetworkRecord>| {
+                    Some(decode_row(value, |record: Option<NetworkRecord>| {
                         let sealed = |mut record: NetworkRecord| {
                             record.options.encrypted |= id.is_encrypted();
                             record
@@ -89,7 +89,7 @@ impl RowChange {
                 }
                 (SERVICES, Lifetime::Cluster) => {
                     let id = ServiceId(id()?);
-                    Some(decoded(value, |record| Self::Service(id, record)))
+                    Some(decode_row(value, |record| Self::Service(id, record)))
                 }
                 _ => None,
             };
@@ -101,31 +101,31 @@ impl RowChange {
         match table {
             ENDPOINTS => {
                 let holder = (owner, EndpointId(id()?));
-                Some(decoded(value, |row| Self::Endpoint(network, holder, owned(row, state))))
+                Some(decode_row(value, |row| Self::Endpoint(network, holder, owned(row, state))))
             }
             ENDPOINT_ALIASES => {
                 let (id, part) = parse_aliases_key(&row.key)?;
                 let of = ((owner, id), part);
-                Some(decoded(value, |row| Self::Aliases(network, of, owned(row, state))))
+                Some(decode_row(value, |row| Self::Aliases(network, of, owned(row, state))))
             }
-            PEERS => Some(decoded(value, |row| Self::Peer(network, owner, owned(row, state)))),
+            PEERS => Some(decode_row(value, |row| Self::Peer(network, owner, owned(row, state)))),
             INGRESS_HOSTS => {
-                Some(decoded(value, |row| Self::Addresses(network, owner, owned(row, state))))
+                Some(decode_row(value, |row| Self::Addresses(network, owner, owned(row, state))))
             }
             MESH => {
                 let of = (owner, ServiceId(id()?));
-                Some(decoded(value, |row| Self::Share(network, of, owned(row, state))))
+                Some(decode_row(value, |row| Self::Share(network, of, owned(row, state))))
             }
             INGRESS_PORTS => {
                 let of = (owner, ServiceId(id()?));
-                Some(decoded(value, |row| Self::IngressPorts(network, of, owned(row, state))))
+                Some(decode_row(value, |row| Self::IngressPorts(network, of, owned(row, state))))
             }
             _ => None,
         }
     }
 }
 
-fn decoded<T: Record>(
+fn decode_row<T: Record>(
     value: Option<&[u8]>,
     change: impl FnOnce(Option<T>) -> RowChange,
 ) -> (RowChange, Option<RecordError>) {

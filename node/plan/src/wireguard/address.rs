@@ -54,15 +54,15 @@ impl Addresses {
     /// An alternative port for a host that shares its router with another host. If both used the same port,
     /// the router would map the second host to a different port per destination, which defeats hole punching.
     pub fn spare_port(self) -> u16 {
-        const FIRST: u16 = 20_000;
-        FIRST + u16::try_from(self.0 % 10_000).unwrap_or_default()
+        const FIRST_SPARE_PORT: u16 = 20_000;
+        FIRST_SPARE_PORT + u16::try_from(self.0 % 10_000).unwrap_or_default()
     }
 }
 
 /// Whether an address may be routable on the internet.
 pub fn is_public(address: IpAddr) -> bool {
     /// Carrier NAT (RFC 6598), 464XLAT and DS-Lite (RFC 7335), and benchmarking (RFC 2544), which proxies use for their tunnels.
-    const SPECIAL: [Ipv4Net; 3] = [
+    const SPECIAL_PURPOSE_RANGES: [Ipv4Net; 3] = [
         Ipv4Net::new_assert(Ipv4Addr::new(100, 64, 0, 0), 10),
         Ipv4Net::new_assert(Ipv4Addr::new(192, 0, 0, 0), 24),
         Ipv4Net::new_assert(Ipv4Addr::new(198, 18, 0, 0), 15),
@@ -71,7 +71,7 @@ pub fn is_public(address: IpAddr) -> bool {
         IpAddr::V4(v4) => {
             let is_local = v4.is_private() || v4.is_loopback() || v4.is_link_local();
             !is_local
-                && !SPECIAL.iter().any(|net| net.contains(&v4))
+                && !SPECIAL_PURPOSE_RANGES.iter().any(|net| net.contains(&v4))
                 && v4.octets() < [224, 0, 0, 0]
         }
         IpAddr::V6(v6) => v6.segments().first().is_some_and(|first| first >> 13 == 1),

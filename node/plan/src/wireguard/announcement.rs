@@ -33,11 +33,11 @@ pub const MAX_MTU: u32 = 1420;
 /// Maximum length of a host name with its port, in bytes.
 pub const MAX_NAME: usize = 259;
 /// Maximum number of observed endpoints: one for each IP version.
-const MAX_OBSERVED: usize = 2;
+const MAX_OBSERVED_ENDPOINTS: usize = 2;
 /// Maximum number of relays that a host prefers.
 pub(super) const MAX_RELAYS: usize = 3;
 /// Maximum number of additional relays, for reaching hosts that share none of the preferred relays.
-pub(super) const MAX_MORE_RELAYS: usize = 8;
+pub(super) const MAX_EXTRA_RELAYS: usize = 8;
 /// Maximum size of a row in bytes, with room for fields of later releases.
 const MAX_ROW_LEN: usize = 2048;
 /// The flag for [`Announcement::spreads`].
@@ -148,13 +148,13 @@ impl Keys {
     pub fn sign(&self, announcement: &Announcement) -> Vec<u8> {
         let mut body = codec::encode(announcement);
         body.extend(announcement.spreads.then_some(SPREADS_FLAG));
-        let message = signed(self.cluster, &body);
+        let message = signing_input(self.cluster, &body);
         let signatures = [self.identity.sign(&message), self.wireguard.sign(&message).to_bytes()];
         [body, signatures.concat()].concat()
     }
 }
 
-fn signed(cluster: ClusterId, body: &[u8]) -> Vec<u8> {
+fn signing_input(cluster: ClusterId, body: &[u8]) -> Vec<u8> {
     [DOMAIN_SEPARATOR, &cluster.0, body].concat()
 }
 
@@ -173,7 +173,7 @@ impl Announcement {
         if !found.is_within_limits() {
             return Err(Invalid::Malformed);
         }
-        let message = signed(cluster, body);
+        let message = signing_input(cluster, body);
         let is_own = is_signed(&found.identity.sign, &message, of_node);
         (is_own && is_signed(&found.key, &message, of_key)).then_some(found).ok_or(Invalid::Forged)
     }
@@ -183,10 +183,10 @@ impl Announcement {
             && self.port != 0
             && (MIN_MTU..=MAX_MTU).contains(&self.mtu)
             && self.local.len() <= MAX_LOCAL
-            && self.observed.len() <= MAX_OBSERVED
+            && self.observed.len() <= MAX_OBSERVED_ENDPOINTS
             && self.name.as_deref().is_none_or(Self::is_name)
             && self.relays.len() <= MAX_RELAYS
-            && self.more_relays.len() <= MAX_MORE_RELAYS
+            && self.more_relays.len() <= MAX_EXTRA_RELAYS
     }
 
     /// Whether a text can be a host name or address, with or without a port.

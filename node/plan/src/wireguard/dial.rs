@@ -21,7 +21,7 @@ pub(super) struct Dial {
     /// The number of consecutive failed attempts.
     round: u8,
     /// When the next attempt is due.
-    due: Time,
+    next_attempt_at: Time,
     /// Set when the other host asks this host to dial. The value is whether the other host has already
     /// dialled.
     turn: Option<bool>,
@@ -37,13 +37,13 @@ pub(super) struct Dial {
 struct Attempt {
     /// The remaining endpoints, in reverse order.
     remaining: Vec<SocketAddr>,
-    next: Time,
+    next_step_at: Time,
     /// Whether to ask the other host to dial when this attempt ends.
     passes_turn: bool,
     /// A restart was requested after the endpoints were chosen.
     is_outdated: bool,
     /// The address of the other host's router, while the response to a probe is awaited.
-    probed: Option<SocketAddr>,
+    probed_router: Option<SocketAddr>,
     /// The router has answered the probe with "port unreachable".
     is_refused: bool,
 }
@@ -59,7 +59,7 @@ pub(super) struct DialStep {
 impl Dial {
     /// Resets the backoff. The next attempt starts immediately, or as soon as the current attempt ends.
     pub(super) fn restart(&mut self, now: Time) {
-        (self.round, self.due) = (0, self.due.min(now));
+        (self.round, self.next_attempt_at) = (0, self.next_attempt_at.min(now));
         if let Some(attempt) = &mut self.attempt {
             attempt.is_outdated = true;
         }
@@ -98,8 +98,8 @@ impl Dial {
         is_wanted: bool,
     ) -> Option<Time> {
         self.restart_if_changed(now, pair);
-        let due = self.turn.map(|_| Time(0)).or((is_wanted && self.due <= now).then_some(self.due));
-        due.filter(|_| self.attempt.is_none())
+        let next_attempt_at = self.turn.map(|_| Time(0)).or((is_wanted && self.next_attempt_at <= now).then_some(self.next_attempt_at));
+        next_attempt_at.filter(|_| self.attempt.is_none())
     }
 
     /// Handles the other host's request that this host dials next.
@@ -114,7 +114,7 @@ impl Dial {
     /// Handles a "port unreachable" response to a probe.
     pub(super) fn handle_refused(&mut self, at: SocketAddr) {
         if let Some(attempt) = &mut self.attempt {
-            attempt.is_refused |= attempt.probed == Some(at);
+            attempt.is_refused |= attempt.probed_router == Some(at);
         }
     }
 
@@ -126,38 +126,38 @@ impl Dial {
         last: Option<SocketAddr>,
     ) -> DialStep {
         let turn = self.turn.take();
-        if turn.is_none() && pair.can_coordinate() && !pair.is_first(self.round) {
-            return self.let_other_begin(now, pair);
+        if turn.is_none() && pair.can_coordinate() && !pair.dials_first(self.round) {
+            return self.yield_turn(now, pair);
         }
         let mut remaining = pair.endpoints(last);
         remaining.reverse();
         let passes_turn = turn.map_or(pair.can_coordinate(), |is_last| !is_last);
         // Only one host sends a probe in each round, so the turn can't bounce back and forth.
-        let probed = pair.router().filter(|_| passes_turn && pair.is_first(self.round));
-        let next = if probed.is_some() { now + pair.options.handshake_timeout } else { now };
+        let probed_router = pair.router().filter(|_| passes_turn && pair.dials_first(self.round));
+        let next_step_at = if probed_router.is_some() { now + pair.options.handshake_timeout } else { now };
         let (is_outdated, is_refused) = (false, false);
         self.attempt =
-            Some(Attempt { remaining, next, passes_turn, is_outdated, probed, is_refused });
-        DialStep { probe: probed, ..self.step(now, pair) }
+            Some(Attempt { remaining, next_step_at, passes_turn, is_outdated, probed_router, is_refused });
+        DialStep { probe: probed_router, ..self.step(now, pair) }
     }
 
-    fn let_other_begin(&mut self, now: Time, pair: &Pair<'_>) -> DialStep {
+    fn yield_turn(&mut self, now: Time, pair: &Pair<'_>) -> DialStep {
         let outgoing = Some(Relayed::Turn { round: self.round, is_last: false });
-        self.end(now, pair);
+        self.finish_attempt(now, pair);
         DialStep { outgoing, ..DialStep::default() }
     }
 
     /// Dials the next candidate endpoint once the previous handshake or probe has timed out.
     pub(super) fn step(&mut self, now: Time, pair: &Pair<'_>) -> DialStep {
         self.restart_if_changed(now, pair);
-        let Some(attempt) = self.attempt.as_mut().filter(|attempt| attempt.next <= now) else {
+        let Some(attempt) = self.attempt.as_mut().filter(|attempt| attempt.next_step_at <= now) else {
             return DialStep::default();
         };
-        if attempt.probed.take().is_some() && attempt.is_refused {
-            return self.let_other_begin(now, pair);
+        if attempt.probed_router.take().is_some() && attempt.is_refused {
+            return self.yield_turn(now, pair);
         }
         if let Some(at) = attempt.remaining.pop() {
-            attempt.next = now + pair.options.handshake_timeout;
+            attempt.next_step_at = now + pair.options.handshake_timeout;
             return DialStep { reset: Some(Reset::Dial(at)), ..DialStep::default() };
         }
         if attempt.is_outdated {
@@ -170,13 +170,13 @@ impl Dial {
         let is_early = self.round == 0 && pair.is_router_unknown();
         let passes_turn = attempt.passes_turn && !is_early;
         let outgoing = passes_turn.then_some(Relayed::Turn { round: self.round, is_last: true });
-        self.end(now, pair);
+        self.finish_attempt(now, pair);
         DialStep { reset: Some(Reset::Listen), outgoing, probe: None }
     }
 
-    fn end(&mut self, now: Time, pair: &Pair<'_>) {
+    fn finish_attempt(&mut self, now: Time, pair: &Pair<'_>) {
         self.attempt = None;
-        self.due = now + pair.backoff(self.round);
+        self.next_attempt_at = now + pair.backoff(self.round);
         // On overflow, keep alternating between odd and even rounds.
         self.round = self.round.checked_add(1).unwrap_or(u8::MAX - 1);
     }

@@ -11,13 +11,13 @@ use super::announcement::{Announcement, Invalid};
 #[derive(Clone, Debug)]
 pub struct Directory {
     cluster: ClusterId,
-    all: BTreeMap<NodeId, (Arc<[u8]>, Arc<Announcement>)>,
+    by_node: BTreeMap<NodeId, (Arc<[u8]>, Arc<Announcement>)>,
 }
 
 impl Directory {
     /// Creates an empty directory that accepts announcements for `cluster`.
     pub fn new(cluster: ClusterId) -> Self {
-        Self { cluster, all: BTreeMap::new() }
+        Self { cluster, by_node: BTreeMap::new() }
     }
 
     /// Verifies and stores a row, unless a newer announcement of its node is known. Returns that node.
@@ -28,29 +28,29 @@ impl Directory {
         let found = Announcement::open(self.cluster, row)?;
         let node = found.node();
         if self.get(node).is_none_or(|known| known.serial < found.serial) {
-            self.all.insert(node, (row.into(), Arc::new(found)));
+            self.by_node.insert(node, (row.into(), Arc::new(found)));
         }
         Ok(node)
     }
 
     /// Removes a node's announcement.
     pub fn remove(&mut self, node: NodeId) {
-        self.all.remove(&node);
+        self.by_node.remove(&node);
     }
 
     /// The announcement of a node.
     pub fn get(&self, node: NodeId) -> Option<&Arc<Announcement>> {
-        self.all.get(&node).map(|(_, announcement)| announcement)
+        self.by_node.get(&node).map(|(_, announcement)| announcement)
     }
 
     /// A node's announcement in its encoded, signed form.
     pub fn row(&self, node: NodeId) -> Option<&Arc<[u8]>> {
-        self.all.get(&node).map(|(row, _)| row)
+        self.by_node.get(&node).map(|(row, _)| row)
     }
 
     /// All announcements.
     pub fn iter(&self) -> impl Iterator<Item = (NodeId, &Arc<Announcement>)> {
-        self.all.iter().map(|(node, (_, announcement))| (*node, announcement))
+        self.by_node.iter().map(|(node, (_, announcement))| (*node, announcement))
     }
 }
 

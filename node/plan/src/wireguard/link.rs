@@ -77,13 +77,13 @@ pub(super) struct Link {
     /// The kernel's counts of bytes received from and sent to the peer.
     byte_counters: (u64, u64),
     /// The time since which sent traffic has been unanswered.
-    unanswered: Option<Time>,
+    unanswered_since: Option<Time>,
     check: Option<PingCheck>,
     /// The time of the next loss report and the number sent so far. Set while the other end may still use the
     /// path.
     loss_report: Option<(Time, u32)>,
     /// The earliest time at which the path may be closed as idle.
-    kept_until: Time,
+    idle_deadline: Time,
     /// Whether to reset the peer at the next tick. The delay lets the final message be sent.
     is_closing: bool,
     pub(super) reset: Option<Reset>,
@@ -103,11 +103,11 @@ impl Link {
             confirmed_endpoint: None,
             working_endpoint: None,
             byte_counters: (0, 0),
-            unanswered: None,
+            unanswered_since: None,
             check: None,
             // The other end may use a direct path from before this host restarted.
             loss_report: (!is_used).then_some((now, 0)),
-            kept_until: now + IDLE_TIMEOUT,
+            idle_deadline: now + IDLE_TIMEOUT,
             is_closing: false,
             reset: None,
             outbox: Vec::new(),
@@ -142,7 +142,7 @@ impl Link {
             return self.apply_step(DialStep { reset: Some(Reset::Listen), ..DialStep::default() });
         }
         if peer.received > received {
-            self.unanswered = None;
+            self.unanswered_since = None;
             match self.state {
                 State::Up => self.working_endpoint = peer.endpoint,
                 State::Silent => {
@@ -153,7 +153,7 @@ impl Link {
                 State::Relayed => self.begin_check(false),
             }
         } else if peer.sent > sent.saturating_add(KEEPALIVE_BYTES) {
-            self.unanswered.get_or_insert(now);
+            self.unanswered_since.get_or_insert(now);
         }
     }
 
@@ -172,7 +172,7 @@ impl Link {
         if let Some(check) = &mut self.check {
             check.ticks = check.ticks.saturating_add(1);
         }
-        let unanswered = self.unanswered.map(|since| now.since(since));
+        let unanswered = self.unanswered_since.map(|since| now.since(since));
         // A pong may be read after its session has ended. The kernel then has no endpoint, and counts nothing as sent.
         let is_lost =
             self.endpoint.is_none() || unanswered.is_some_and(|span| span >= SILENCE_TIMEOUT);
@@ -195,9 +195,9 @@ impl Link {
             self.apply_step(step);
         }
         if is_wanted {
-            self.kept_until = now + IDLE_TIMEOUT;
-        } else if self.state == State::Up && self.kept_until <= now {
-            self.kept_until = now + IDLE_TIMEOUT;
+            self.idle_deadline = now + IDLE_TIMEOUT;
+        } else if self.state == State::Up && self.idle_deadline <= now {
+            self.idle_deadline = now + IDLE_TIMEOUT;
             self.outbox.push(Outgoing::Direct(Direct::Idle));
         }
     }
@@ -265,8 +265,8 @@ impl Link {
     }
 
     fn activate(&mut self, now: Time) {
-        (self.state, self.loss_report, self.unanswered) = (State::Up, None, None);
-        (self.dial, self.reset, self.kept_until) = (Dial::default(), None, now + IDLE_TIMEOUT);
+        (self.state, self.loss_report, self.unanswered_since) = (State::Up, None, None);
+        (self.dial, self.reset, self.idle_deadline) = (Dial::default(), None, now + IDLE_TIMEOUT);
         self.upgrade = Upgrade::default();
     }
 
@@ -276,7 +276,7 @@ impl Link {
         if self.check.is_none() && !self.dial.is_dialling() {
             self.reset = Some(Reset::Listen);
         }
-        self.kept_until = now;
+        self.idle_deadline = now;
     }
 
     fn begin_check(&mut self, is_disputed: bool) {
@@ -302,7 +302,7 @@ impl Link {
     pub(super) fn take_reset(&mut self) -> Option<Reset> {
         let reset = self.reset.take()?;
         if !matches!(reset, Reset::Move(_)) {
-            (self.byte_counters, self.endpoint, self.unanswered) = ((0, 0), None, None);
+            (self.byte_counters, self.endpoint, self.unanswered_since) = ((0, 0), None, None);
         }
         Some(reset)
     }

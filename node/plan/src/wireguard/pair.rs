@@ -71,7 +71,7 @@ impl Pair<'_> {
     }
 
     /// Whether this host dials first in a round.
-    pub(super) fn is_first(&self, round: u8) -> bool {
+    pub(super) fn dials_first(&self, round: u8) -> bool {
         if self.is_dialable() == self.own.is_public {
             (self.nodes.0 < self.nodes.1) == round.is_multiple_of(2)
         } else {
@@ -82,13 +82,13 @@ impl Pair<'_> {
     /// The other host's router, if a hole has to be punched through it.
     pub(super) fn router(&self) -> Option<SocketAddr> {
         let Self { own, other, .. } = self;
-        let is_apart = !self.is_dialable() && !own.is_public && !own.shares_router(other);
-        other.observed.iter().copied().find(|at| is_apart && self.may_dial(*at))
+        let is_other_site = !self.is_dialable() && !own.is_public && !own.shares_router(other);
+        other.observed.iter().copied().find(|at| is_other_site && self.may_dial(*at))
     }
 
     /// The endpoints to prefer over all others: in a private network from this host's settings, or in a LAN
     /// shared with a public host.
-    pub(super) fn preferred(&self) -> impl Iterator<Item = SocketAddr> {
+    pub(super) fn preferred_endpoints(&self) -> impl Iterator<Item = SocketAddr> {
         let is_in_lan = self.other.is_public && self.own.shares_router(self.other);
         let is_preferred = move |at: &&IpAddr| {
             is_in_lan && !is_public(**at)
@@ -100,7 +100,7 @@ impl Pair<'_> {
 
     /// The LAN's broadcast address, as a fallback when no host can report the other host's endpoint. Only the
     /// host with the right key answers the handshake.
-    fn broadcast(&self) -> Option<SocketAddr> {
+    fn broadcast_endpoint(&self) -> Option<SocketAddr> {
         let is_in_lan = |host: &Announcement| {
             !host.is_public && host.local.iter().any(|at| at.is_ipv4() && !is_public(*at))
         };
@@ -114,8 +114,8 @@ impl Pair<'_> {
         /// How long a host waits for a relay before it dials routers without coordination.
         const RELAY_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
         let Self { own, other, .. } = self;
-        let is_apart = !own.shares_router(other) && !other.observed.is_empty();
-        let is_far = |at: &SocketAddr| !is_public(at.ip()) && (is_apart || other.is_public);
+        let is_other_site = !own.shares_router(other) && !other.observed.is_empty();
+        let is_far = |at: &SocketAddr| !is_public(at.ip()) && (is_other_site || other.is_public);
         let local = other.local.iter().map(|at| SocketAddr::new(*at, other.port));
         let (far, near): (Vec<_>, Vec<_>) = local.partition(is_far);
         let is_alone = self.isolated_for.is_some_and(|span| span >= RELAY_WAIT_TIMEOUT);
@@ -126,14 +126,14 @@ impl Pair<'_> {
         let observed = observed.flat_map(|at| [*at, SocketAddr::new(at.ip(), other.port)]);
         let named = self.named.iter().copied();
         let mut all = Vec::new();
-        let known = last.into_iter().chain(self.preferred()).chain(named);
+        let known = last.into_iter().chain(self.preferred_endpoints()).chain(named);
         for at in known.chain(near).chain(observed).chain(far) {
             if self.may_dial(at) && !all.contains(&at) {
                 all.push(at);
             }
         }
         all.truncate(MAX_ENDPOINTS);
-        all.extend(self.broadcast());
+        all.extend(self.broadcast_endpoint());
         all
     }
 

@@ -24,7 +24,7 @@ use super::{
     link::{Link, Outgoing, State},
     message::Message,
     pair::{Options, Pair},
-    relays::{self, Relays, SMALL_CLUSTER},
+    relays::{self, Relays, FULL_MESH_LIMIT},
 };
 
 /// The interval for polling the kernel's counters.
@@ -156,7 +156,7 @@ impl Peers {
             // Earlier observations may refer to the previous address.
             self.hosts.values_mut().for_each(|host| host.link.observed = None);
         }
-        if endpoints(&before) != endpoints(&self.own) {
+        if dial_parameters(&before) != dial_parameters(&self.own) {
             self.hosts.values_mut().for_each(|host| host.link.dial.restart(now));
         }
     }
@@ -167,7 +167,7 @@ impl Peers {
         members.remove(&self.node);
         self.hosts.retain(|node, host| {
             let (old, Some(new)) = (&host.member, members.get(node)) else { return false };
-            if endpoints(&old.announcement) != endpoints(&new.announcement)
+            if dial_parameters(&old.announcement) != dial_parameters(&new.announcement)
                 || old.named != new.named
             {
                 host.link.dial.restart(now);
@@ -180,7 +180,7 @@ impl Peers {
         });
         self.by_address.retain(|_, node| self.hosts.contains_key(node));
         for (node, member) in members {
-            self.add(now, node, member);
+            self.add_host(now, node, member);
         }
         self.ranked = self.hosts.keys().copied().collect();
         let rank =
@@ -189,7 +189,7 @@ impl Peers {
         self.reconcile(now);
     }
 
-    fn add(&mut self, now: Time, node: NodeId, member: Member) {
+    fn add_host(&mut self, now: Time, node: NodeId, member: Member) {
         let (key, addresses) = (member.announcement.key(), member.announcement.addresses());
         if addresses == self.own.addresses() {
             // The node with the higher ID changes its addresses, while it can still reach the hosts that knew
@@ -212,7 +212,7 @@ impl Peers {
     /// Whether the caller must supply packet counts to [`Self::handle_sent`]. A small cluster keeps all
     /// direct paths regardless of traffic.
     pub fn needs_sent(&self) -> bool {
-        self.hosts.len() >= SMALL_CLUSTER
+        self.hosts.len() >= FULL_MESH_LIMIT
     }
 
     /// Updates the cumulative packet counts per cluster address. Pass `None` if counting is unavailable,
@@ -261,7 +261,7 @@ impl Peers {
             host.link.start_dialling(now, &context.pair(node, &host.member));
             has_changes = true;
         }
-        if has_changes { self.reconcile(now) } else { self.send_all() }
+        if has_changes { self.reconcile(now) } else { self.flush_outboxes() }
     }
 
     /// Handles a message from a link address.
@@ -293,7 +293,7 @@ impl Peers {
         // Reply through the relay that delivered the message, because the other end may have lost the
         // preferred relay.
         self.outputs.extend(
-            outbox.into_iter().filter_map(|outgoing| send(outgoing, (about, to), Some(from))),
+            outbox.into_iter().filter_map(|outgoing| to_output(outgoing, (about, to), Some(from))),
         );
     }
 
@@ -353,14 +353,14 @@ impl Peers {
     /// Whether this host should switch to its [spare port](Addresses::spare_port), because its router has
     /// remapped the current port or forwards it to a public host.
     pub fn needs_spare_port(&self) -> bool {
-        let is_taken = || self.routers_of_neighbours().any(|at| at.port() == self.own.port);
+        let is_taken = || self.shared_router_endpoints().any(|at| at.port() == self.own.port);
         !self.own.is_public
             && (self.own.observed.iter().any(|at| at.port() != self.own.port) || is_taken())
     }
 
     /// The external endpoints of public hosts that observe this host at a private address. They are behind
     /// the same router, so they can't observe this host's external address.
-    fn routers_of_neighbours(&self) -> impl Iterator<Item = SocketAddr> {
+    fn shared_router_endpoints(&self) -> impl Iterator<Item = SocketAddr> {
         let is_neighbour = |Host { member, link, .. }: &&Host| {
             let is_near = link.observed.is_some_and(|at| !is_public(at.ip()));
             link.state == State::Up && member.announcement.is_public && is_near
@@ -394,28 +394,28 @@ impl Peers {
         self.isolated_since = (!has_public_path).then(|| self.isolated_since.unwrap_or(now));
         // The flag stays set when the cluster shrinks, so that pairs keep their relays. After a restart it is
         // recovered from other hosts.
-        self.own.spreads |= self.hosts.len() >= SMALL_CLUSTER
+        self.own.spreads |= self.hosts.len() >= FULL_MESH_LIMIT
             || self.hosts.values().any(|host| host.member.announcement.spreads);
         self.own.relays.clone_from(&self.relays.preferred);
         self.own.more_relays.clone_from(&self.relays.more);
-        let observed = [true, false].into_iter().filter_map(|is_v4| self.observed(is_v4)).collect();
+        let observed = [true, false].into_iter().filter_map(|is_v4| self.observed_endpoint(is_v4)).collect();
         self.update_own(now, |own| own.observed = observed);
         self.next_reconcile = now + RECONCILE_INTERVAL;
-        let wanted = self.wanted();
+        let wanted = self.desired_peers();
         for change in self.device.changes(&wanted) {
             self.device.apply(&change);
             self.outputs.push_back(Output::Change(change));
         }
-        self.send_all();
+        self.flush_outboxes();
     }
 
     /// This host's endpoint after NAT, for one IP version. The previous value is kept while no public host
     /// observes this host.
-    fn observed(&self, is_v4: bool) -> Option<SocketAddr> {
+    fn observed_endpoint(&self, is_v4: bool) -> Option<SocketAddr> {
         let all = || self.observations().filter(|(at, _)| at.is_ipv4() == is_v4);
         let translated = || all().map(|(at, _)| at).filter(|at| !self.own.local.contains(&at.ip()));
         let guessed = || {
-            let router = self.routers_of_neighbours().find(|at| at.is_ipv4() == is_v4)?;
+            let router = self.shared_router_endpoints().find(|at| at.is_ipv4() == is_v4)?;
             Some(SocketAddr::new(router.ip(), self.own.port))
         };
         let public = translated().find(|at| is_public(at.ip())).or_else(guessed);
@@ -425,7 +425,7 @@ impl Peers {
         translated.or_else(|| last.filter(|_| !all().any(|(_, is_public)| is_public)))
     }
 
-    fn wanted(&mut self) -> BTreeMap<Key, DesiredPeer> {
+    fn desired_peers(&mut self) -> BTreeMap<Key, DesiredPeer> {
         let mut wanted: BTreeMap<Key, DesiredPeer> = BTreeMap::new();
         for host in self.hosts.values_mut() {
             let keepalive = if host.link.state == State::Relayed { 0 } else { KEEPALIVE_S };
@@ -449,7 +449,7 @@ impl Peers {
         self.relays.between((self.node, &self.own), (node, &host.member.announcement))
     }
 
-    fn send_all(&mut self) {
+    fn flush_outboxes(&mut self) {
         let talking = self.hosts.iter_mut().filter(|(_, host)| !host.link.outbox.is_empty());
         let outbox: Vec<_> =
             talking.map(|(node, host)| (*node, mem::take(&mut host.link.outbox))).collect();
@@ -458,13 +458,13 @@ impl Peers {
             let relay = self.relay(node, host).map(|relay| relay.addresses.link());
             let to = (node, host.addresses.link());
             self.outputs
-                .extend(outbox.into_iter().filter_map(|outgoing| send(outgoing, to, relay)));
+                .extend(outbox.into_iter().filter_map(|outgoing| to_output(outgoing, to, relay)));
         }
     }
 }
 
 /// Builds the output for a queued message. Returns `None` if the message needs a relay and there is none.
-fn send(
+fn to_output(
     outgoing: Outgoing,
     (node, link): (NodeId, Ipv4Addr),
     relay: Option<Ipv4Addr>,
@@ -477,7 +477,7 @@ fn send(
 }
 
 /// The fields of an announcement that determine how its host is dialled.
-fn endpoints(host: &Announcement) -> impl PartialEq + '_ {
+fn dial_parameters(host: &Announcement) -> impl PartialEq + '_ {
     (host.port, &host.local, &host.observed, host.is_public)
 }
 

@@ -10,10 +10,10 @@ use alloc::{collections::BTreeSet, vec::Vec};
 
 use netdb_gossip_core::identity::NodeId;
 
-use super::announcement::{Announcement, MAX_MORE_RELAYS, MAX_RELAYS};
+use super::announcement::{Announcement, MAX_EXTRA_RELAYS, MAX_RELAYS};
 
 /// Up to this many hosts, the cluster keeps a full mesh of direct paths, and any host can be a relay.
-pub(super) const SMALL_CLUSTER: usize = 32;
+pub(super) const FULL_MESH_LIMIT: usize = 32;
 
 /// The sort key of a host as a relay. Lower is better.
 pub(super) fn rank(node: NodeId, host: &Announcement) -> impl Ord + use<> {
@@ -67,7 +67,7 @@ impl Relays {
         let has_public = forwarding().any(|host| host.is_up && host.announcement.is_public);
         let mut relays = Self { has_public, ..Self::default() };
         // Don't burden a host behind NAT with hundreds of direct paths while a public host is available.
-        let takes_any = hosts.len() < SMALL_CLUSTER || !has_public;
+        let takes_any = hosts.len() < FULL_MESH_LIMIT || !has_public;
         for host in forwarding().filter(|host| takes_any || host.announcement.is_public) {
             relays.wanted.insert(host.node);
             relays.preferred.extend(host.is_up.then_some(host.node));
@@ -86,7 +86,7 @@ impl Relays {
                 relays.more.push(best.node);
             }
         }
-        relays.more.truncate(MAX_MORE_RELAYS);
+        relays.more.truncate(MAX_EXTRA_RELAYS);
         let is_listed =
             |node: &NodeId| relays.preferred.contains(node) || relays.more.contains(node);
         relays.ranked = hosts

@@ -260,10 +260,10 @@ fn a_former_member_has_no_peer_and_no_address_at_the_relay() {
     assert_eq!(left, [[relay.cluster(), relay.link()].into()]);
 }
 
-/// A host behind its own router. `is_first` is whether it dials before the local host in the first round.
-fn behind_router(is_first: bool) -> Announcement {
+/// A host behind its own router. `dials_first` is whether it dials before the local host in the first round.
+fn behind_router(dials_first: bool) -> Announcement {
     let own = host(0).node();
-    let mut other = (2..u16::MAX).map(host).find(|other| (other.node() < own) == is_first).unwrap();
+    let mut other = (2..u16::MAX).map(host).find(|other| (other.node() < own) == dials_first).unwrap();
     other.observed.push(([203, 0, 113, 7], DEFAULT_PORT).into());
     other
 }

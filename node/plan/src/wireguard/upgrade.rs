@@ -19,7 +19,7 @@ const MAX_BACKOFF: Duration = Duration::from_mins(15);
 #[derive(Debug, Default)]
 pub(super) struct Upgrade {
     attempts: u16,
-    due: Time,
+    next_attempt_at: Time,
     /// The endpoint that is being tried, and the one that worked before.
     trial: Option<(SocketAddr, SocketAddr)>,
 }
@@ -35,12 +35,12 @@ impl Upgrade {
         if let Some((tried, before)) = self.trial.take() {
             return (present == tried).then_some(before);
         }
-        if now < self.due || pair.preferred().any(|at| at == present) {
+        if now < self.next_attempt_at || pair.preferred_endpoints().any(|at| at == present) {
             return None;
         }
-        let index = usize::from(self.attempts).checked_rem(pair.preferred().count())?;
-        let tried = pair.preferred().nth(index)?;
-        self.due = now + (INITIAL_BACKOFF * (1 << (self.attempts / 2).min(16))).min(MAX_BACKOFF);
+        let index = usize::from(self.attempts).checked_rem(pair.preferred_endpoints().count())?;
+        let tried = pair.preferred_endpoints().nth(index)?;
+        self.next_attempt_at = now + (INITIAL_BACKOFF * (1 << (self.attempts / 2).min(16))).min(MAX_BACKOFF);
         (self.attempts, self.trial) = (self.attempts.wrapping_add(1), Some((tried, present)));
         Some(tried)
     }

@@ -36,7 +36,7 @@ impl<Q, T> Allocator<Q, T> {
 
     /// Whether this node has used numbers from other nodes' ranges since the last reconciliation.
     pub fn borrows(&self) -> bool {
-        !self.borrowing.is_empty()
+        !self.spaces_with_loans.is_empty()
     }
 
     /// Reports the current users of these numbers to the rings, which already track this node's own
@@ -61,8 +61,8 @@ impl<Q, T> Allocator<Q, T> {
         if !self.is_trusted() {
             return;
         }
-        self.borrowing.clear();
-        for id in self.shared().map(|(id, _)| id).collect::<Vec<_>>() {
+        self.spaces_with_loans.clear();
+        for id in self.shared_rings().map(|(id, _)| id).collect::<Vec<_>>() {
             self.with_space(now, id, |open| open.ring.ask_for_borrowed());
             self.write_loans(id);
         }
@@ -71,7 +71,7 @@ impl<Q, T> Allocator<Q, T> {
             Some(ring) => ring.is_gone(*user) && ring.holder_of(*number) == Some(self.me),
             None => self.is_removed(*id),
         };
-        let over: Vec<_> = self.loans.iter().filter(is_over).map(|l| write(l, false)).collect();
+        let over: Vec<_> = self.loans.iter().filter(is_over).map(|l| loan_output(l, false)).collect();
         self.outputs.extend(over);
         self.prune_inheritances();
     }
@@ -85,19 +85,19 @@ impl<Q, T> Allocator<Q, T> {
     pub(super) fn write_loans(&mut self, id: SpaceId) {
         let Some(open) = self.spaces.get(&id).filter(|open| !open.is_local) else { return };
         let mut loans = open.ring.borrowed().map(|number| (id, number, self.me)).peekable();
-        self.borrowing.extend(loans.peek().map(|_| id));
+        self.spaces_with_loans.extend(loans.peek().map(|_| id));
         let missing = loans.filter(|loan| !self.loans.contains(loan));
-        self.outputs.extend(missing.map(|loan| write(&loan, true)));
+        self.outputs.extend(missing.map(|loan| loan_output(&loan, true)));
     }
 }
 
 pub(super) const MAX_NODE_ID: NodeId = NodeId([u8::MAX; 16]);
 
-fn write<Q, T>(loan: &Loan, in_use: bool) -> Output<Q, T> {
-    Output::Annotate { table: BORROWED, key: key_of(loan), value: in_use.then(Vec::new) }
+fn loan_output<Q, T>(loan: &Loan, in_use: bool) -> Output<Q, T> {
+    Output::Annotate { table: BORROWED, key: encode_loan_key(loan), value: in_use.then(Vec::new) }
 }
 
-pub(super) fn key_of((id, number, user): &Loan) -> Vec<u8> {
+pub(super) fn encode_loan_key((id, number, user): &Loan) -> Vec<u8> {
     [ring::key(&id.to_bytes(), *number).as_slice(), &user.0].concat()
 }
 

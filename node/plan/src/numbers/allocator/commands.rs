@@ -38,11 +38,11 @@ impl<Q, T> Allocator<Q, T> {
         if role == Role::Creator {
             ring.handle_created(now);
         }
-        if self.startup_ends.is_none() {
+        if self.startup_deadline.is_none() {
             ring.start_allocating(now);
         }
-        self.openings += 1;
-        self.spaces.insert(id, OpenSpace::new(ring, called, role, self.openings));
+        self.open_count += 1;
+        self.spaces.insert(id, OpenSpace::new(ring, called, role, self.open_count));
         self.report_borrowers(now, self.loans_in(id));
         self.report_inheritances(id);
         self.drain(now, id);

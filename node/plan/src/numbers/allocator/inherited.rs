@@ -11,7 +11,7 @@ use netdb_gossip_core::identity::NodeId;
 
 use super::{
     Allocator, Output,
-    borrowed::{Loan, MAX_NODE_ID, decode_loan, key_of},
+    borrowed::{Loan, MAX_NODE_ID, decode_loan, encode_loan_key},
 };
 use crate::numbers::{
     ring::{Row, State},
@@ -22,7 +22,7 @@ use crate::numbers::{
 /// holder. The value is the end of the range.
 pub const INHERITED: &str = "inherited";
 /// Maximum number of rows per space. The oldest rows are deleted first, because spot instances never return.
-const MAX_PER_SPACE: usize = 64;
+const MAX_ROWS_PER_SPACE: usize = 64;
 
 /// The end of an inherited range, and the timestamp of its row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,7 +61,7 @@ impl<Q, T> Allocator<Q, T> {
         let key = (id, start, from);
         if self.inheritances.get(&key).is_none_or(|known| known.end < row.end) {
             let value = Some(row.end.to_be_bytes().to_vec());
-            self.outputs.push_back(Output::Annotate { table: INHERITED, key: key_of(&key), value });
+            self.outputs.push_back(Output::Annotate { table: INHERITED, key: encode_loan_key(&key), value });
         }
     }
 
@@ -79,7 +79,7 @@ impl<Q, T> Allocator<Q, T> {
                 }
             };
             if is_expired {
-                expired.push(Output::Annotate { table: INHERITED, key: key_of(key), value: None });
+                expired.push(Output::Annotate { table: INHERITED, key: encode_loan_key(key), value: None });
             }
         }
         self.outputs.extend(expired);
@@ -87,6 +87,6 @@ impl<Q, T> Allocator<Q, T> {
 
     fn is_among_oldest(&self, key: &Loan) -> bool {
         let at = self.inheritances.get(key).map(|row| row.at);
-        self.inheritances_in(key.0).filter(|(_, row)| Some(row.at) > at).count() >= MAX_PER_SPACE
+        self.inheritances_in(key.0).filter(|(_, row)| Some(row.at) > at).count() >= MAX_ROWS_PER_SPACE
     }
 }

@@ -78,7 +78,7 @@ pub struct Allocator<Q, T> {
     config: Config,
     spaces: BTreeMap<SpaceId, OpenSpace<T>>,
     /// How many spaces were opened so far.
-    openings: u64,
+    open_count: u64,
     /// The next timeout of each ring.
     due: BTreeSet<(Time, SpaceId)>,
     /// The local copy of [`RANGES`], including spaces that are not open.
@@ -86,13 +86,13 @@ pub struct Allocator<Q, T> {
     /// The table of borrowed numbers.
     loans: BTreeSet<borrowed::Loan>,
     /// The spaces in which this node has borrowed numbers, whether or not their rows could be written.
-    borrowing: BTreeSet<SpaceId>,
+    spaces_with_loans: BTreeSet<SpaceId>,
     /// When to reconcile `loans` with the numbers in use.
     next_reconcile: Time,
     /// The table [`INHERITED`].
     inheritances: BTreeMap<borrowed::Loan, inherited::Inheritance>,
     /// The deadline of the startup wait for peers, or `None` after it has passed.
-    startup_ends: Option<Time>,
+    startup_deadline: Option<Time>,
     /// The cluster snapshot last passed to the rings.
     peers: Peers,
     /// Nodes that are about to leave the cluster.
@@ -116,14 +116,14 @@ impl<Q, T> Allocator<Q, T> {
             me,
             config,
             spaces: BTreeMap::new(),
-            openings: 0,
+            open_count: 0,
             due: BTreeSet::new(),
             rows: BTreeMap::new(),
             loans: BTreeSet::new(),
-            borrowing: BTreeSet::new(),
+            spaces_with_loans: BTreeSet::new(),
             next_reconcile: now + borrowed::RECONCILE_INTERVAL,
             inheritances: BTreeMap::new(),
-            startup_ends: Some(now + STARTUP_WAIT),
+            startup_deadline: Some(now + STARTUP_WAIT),
             peers: Peers::default(),
             departing: BTreeSet::new(),
             next_peers: None,
@@ -143,12 +143,12 @@ impl<Q, T> Allocator<Q, T> {
     /// When [`handle_timeout`](Self::handle_timeout) must be called at the latest.
     pub fn poll_timeout(&self) -> Time {
         let ring_due = self.due.first().map(|(due, _)| *due);
-        [ring_due, self.startup_ends].into_iter().flatten().fold(self.next_prefetch, Time::min)
+        [ring_due, self.startup_deadline].into_iter().flatten().fold(self.next_prefetch, Time::min)
     }
 
     /// Runs the ring timeouts, prefetches and reconciliation that are due.
     pub fn handle_timeout(&mut self, now: Time) {
-        if self.startup_ends.take_if(|end| *end <= now).is_some() {
+        if self.startup_deadline.take_if(|end| *end <= now).is_some() {
             self.spaces.values_mut().for_each(|open| open.ring.start_allocating(now));
             self.drain_all(now);
         }
@@ -163,7 +163,7 @@ impl<Q, T> Allocator<Q, T> {
 
     /// Whether this node allocates from its ranges, which begins at most [`STARTUP_WAIT`] after startup.
     pub fn is_allocating(&self) -> bool {
-        self.startup_ends.is_none() || self.is_trusted()
+        self.startup_deadline.is_none() || self.is_trusted()
     }
 
     /// Whether this node is sufficiently in sync with the cluster to modify its allocation ranges.
@@ -179,7 +179,7 @@ impl<Q, T> Allocator<Q, T> {
     /// Handles a change to a row of [`RANGES`].
     pub fn handle_event(&mut self, now: Time, event: &Event) {
         if let Some(range_key) = event.kind.entry().and_then(|entry| decode_range_key(entry)) {
-            self.row_changed(
+            self.apply_row(
                 now,
                 range_key,
                 event.kind.standing().and_then(|entry| decode_row(entry)),
@@ -195,11 +195,11 @@ impl<Q, T> Allocator<Q, T> {
         let gone: Vec<_> =
             self.rows.keys().filter(|range_key| !rows.contains_key(range_key)).copied().collect();
         for range_key in gone {
-            self.row_changed(now, range_key, None);
+            self.apply_row(now, range_key, None);
         }
         for (range_key, row) in rows {
             if self.rows.get(&range_key) != Some(&row) {
-                self.row_changed(now, range_key, Some(row));
+                self.apply_row(now, range_key, Some(row));
             }
         }
         if let Some(peers) = self.next_peers.take() {
@@ -207,7 +207,7 @@ impl<Q, T> Allocator<Q, T> {
         }
     }
 
-    fn row_changed(&mut self, now: Time, range_key: (SpaceId, u128), row: Option<Row>) {
+    fn apply_row(&mut self, now: Time, range_key: (SpaceId, u128), row: Option<Row>) {
         let is_mine = |row: &Row| row.holder == self.me;
         let was_held =
             self.rows.get(&range_key).is_some_and(|r| is_mine(r) && r.state == ring::State::Held);
@@ -348,7 +348,7 @@ impl<Q, T> Allocator<Q, T> {
             };
             self.outputs.extend(output);
         }
-        if let Some((used, size)) = open.alarm() {
+        if let Some((used, size)) = open.poll_usage_warning() {
             self.outputs.push_back(Output::Warn { called: open.display_name.clone(), used, size });
         }
         let due = open.ring.poll_timeout();

@@ -83,7 +83,7 @@ impl<T> OpenSpace<T> {
     }
 
     /// Returns the used and total counts if a usage warning is due.
-    pub(super) fn alarm(&mut self) -> Option<(u128, u128)> {
+    pub(super) fn poll_usage_warning(&mut self) -> Option<(u128, u128)> {
         let (used, size) = self.ring.fill();
         self.alarm.see(used, size).map(|_| (used, size))
     }

@@ -31,7 +31,7 @@ impl<Q, T> Allocator<Q, T> {
     /// See [`TakeoverError`].
     pub fn lost_with(&self, down: &[NodeId]) -> Result<Vec<Takeover>, TakeoverError> {
         let mut all = Vec::new();
-        for (space, ring) in self.shared() {
+        for (space, ring) in self.shared_rings() {
             for (from, numbers) in ring.lost_with(down)? {
                 all.push(Takeover {
                     space,
@@ -59,7 +59,7 @@ impl<Q, T> Allocator<Q, T> {
 
     /// The absent members that block a takeover from the `lost` nodes.
     pub fn awaited_for(&self, lost: &[NodeId]) -> Vec<NodeId> {
-        self.shared().take(1).flat_map(|(_, ring)| ring.awaited_for(lost)).collect()
+        self.shared_rings().take(1).flat_map(|(_, ring)| ring.awaited_for(lost)).collect()
     }
 
     /// The ranges that have been assigned to a successor but not yet accepted.
@@ -71,7 +71,7 @@ impl<Q, T> Allocator<Q, T> {
             });
             ranges.collect::<Vec<_>>()
         };
-        self.shared().flat_map(of_ring).collect()
+        self.shared_rings().flat_map(of_ring).collect()
     }
 
     /// Stops allocating and hands over all ranges. Returns how many ranges this node still holds.
@@ -79,13 +79,13 @@ impl<Q, T> Allocator<Q, T> {
         let shared = self.spaces.values_mut().filter(|open| !open.is_local);
         shared.for_each(|open| open.ring.leave(now));
         self.drain_all(now);
-        self.shared().map(|(_, ring)| ring.holdings()).sum()
+        self.shared_rings().map(|(_, ring)| ring.holdings()).sum()
     }
 
     /// Whether a live node has begun to transfer a range to this node. Leaving before declining the transfer
     /// would delay the range's reassignment.
     pub fn is_promised_ranges(&self) -> bool {
-        self.shared().any(|(_, ring)| ring.is_promised_ranges())
+        self.shared_rings().any(|(_, ring)| ring.is_promised_ranges())
     }
 
     /// Replaces the set of nodes that are about to leave the cluster.
@@ -99,7 +99,7 @@ impl<Q, T> Allocator<Q, T> {
     }
 
     /// The rings of all cluster-wide spaces, excluding host-local spaces.
-    pub(super) fn shared(&self) -> impl Iterator<Item = (SpaceId, &Ring)> {
+    pub(super) fn shared_rings(&self) -> impl Iterator<Item = (SpaceId, &Ring)> {
         let shared = self.spaces.iter().filter(|(_, open)| !open.is_local);
         shared.map(|(id, open)| (*id, &open.ring))
     }

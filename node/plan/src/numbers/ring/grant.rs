@@ -93,7 +93,7 @@ fn confirmation(start: u128, ledger: &mut Ledger) -> Reply {
 }
 
 /// Begins to transfer a run of free numbers, with a length within `wanted`, to node `to`.
-pub(super) fn share(
+pub(super) fn promise_share(
     now: Time,
     to: NodeId,
     wanted: RangeInclusive<u128>,
@@ -110,7 +110,7 @@ pub(super) fn share(
     // A node that has just joined may not know of the absent members yet.
     let max_len = share_limit(to, ledger, members).map_or(max_len, |limit| limit.min(max_len));
     let spare =
-        spare_piece(max_len, ledger).filter(|(_, piece)| piece.end - piece.start >= min_len);
+        choose_range_to_grant(max_len, ledger).filter(|(_, piece)| piece.end - piece.start >= min_len);
     let Some((start, piece)) = spare else {
         // A request for more than one number is a prefetch, which does not wait.
         let delay = time_until_free(now, ledger).filter(|_| min_len <= 1);
@@ -121,7 +121,7 @@ pub(super) fn share(
 }
 
 /// Begins to transfer the single number `n` to node `to`.
-pub(super) fn exact(to: NodeId, n: u128, ledger: &mut Ledger, outbox: &mut Outbox) -> GrantResult {
+pub(super) fn promise_number(to: NodeId, n: u128, ledger: &mut Ledger, outbox: &mut Outbox) -> GrantResult {
     if let Some(span) = promised_to(to, ledger).find(|span| span.contains(&n)) {
         return Ok(span.start);
     }
@@ -160,9 +160,9 @@ fn promised_to(to: NodeId, ledger: &Ledger) -> impl Iterator<Item = Range<u128>>
 
 /// Chooses the upper half of the longest free run, up to `max_len`, and returns it with the start of its range.
 /// The piece contains no used numbers, so the recipient never has to be notified of a release.
-fn spare_piece(max_len: u128, ledger: &Ledger) -> Option<(u128, Range<u128>)> {
+fn choose_range_to_grant(max_len: u128, ledger: &Ledger) -> Option<(u128, Range<u128>)> {
     let whole = ledger.ranges().len() >= MAX_ROWS;
-    let gaps = ledger.writable().flat_map(|span| {
+    let gaps = ledger.writable_ranges().flat_map(|span| {
         let gaps = ledger.numbers().busy().gaps(ledger.space().clip_to_window(&span));
         gaps.map(move |gap| (span.clone(), gap))
     });
@@ -210,7 +210,7 @@ pub(super) fn send_offers(ledger: &mut Ledger, members: &Members, outbox: &mut O
         };
         let rests = ledger.quarantined_until(start).is_some()
             || ledger.numbers().any_used_or_quarantined(&span);
-        outbox.ask(to, &Ask::Take { start, version, rests }, Purpose::Offer(start, version));
+        outbox.send_request(to, &Ask::Take { start, version, rests }, Purpose::Offer(start, version));
     }
 }
 
@@ -221,7 +221,7 @@ pub(super) fn hand_over(ledger: &mut Ledger, members: &Members, outbox: &mut Out
     let held = ledger.own_rows().filter(|(start, row)| ledger.is_held(*start, row));
     for span in ledger.ranges().spans(held).collect::<Vec<_>>() {
         let start = span.start;
-        let piece = free_piece(&span, ledger, members).unwrap_or(span);
+        let piece = free_run_to_hand_over(&span, ledger, members).unwrap_or(span);
         let block = ledger.space().block_key(piece.start);
         if let Some(to) = rendezvous::winner(&block, recipients.iter().copied()) {
             ledger.promise(start, piece, to, outbox);
@@ -231,7 +231,7 @@ pub(super) fn hand_over(ledger: &mut Ledger, members: &Members, outbox: &mut Out
 
 /// The longest free run in a range that needs a quarantine. The run is handed over separately, so that its
 /// recipient can allocate from it immediately.
-fn free_piece(span: &Range<u128>, ledger: &Ledger, members: &Members) -> Option<Range<u128>> {
+fn free_run_to_hand_over(span: &Range<u128>, ledger: &Ledger, members: &Members) -> Option<Range<u128>> {
     // If a range is quarantined as a whole, this node does not know which of its numbers were in use.
     if ledger.quarantined_until(span.start).is_some()
         || ledger.ranges().len() >= MAX_ROWS

@@ -79,13 +79,13 @@ impl Incoming {
                     return row.version <= version;
                 }
                 // Rows inside the range are left over from before the holder merged them.
-                for inner in ledger.ranges().inside(start..row.end) {
+                for inner in ledger.ranges().starts_within(start..row.end) {
                     ledger.write(inner, None, outbox);
                 }
                 if needs_quarantine {
                     ledger.quarantine_range(now, start);
                 }
-                ledger.hold(start, outbox);
+                ledger.mark_held(start, outbox);
                 false
             },
         );

@@ -126,7 +126,7 @@ impl Ledger {
 
     /// The rows of the ranges that are promised to this node.
     pub(super) fn incoming_rows(&self) -> impl Iterator<Item = (u128, &Row)> {
-        self.ranges.moving().filter(|(_, row)| row.state == State::Promised(self.me))
+        self.ranges.in_transfer().filter(|(_, row)| row.state == State::Promised(self.me))
     }
 
     pub(super) fn holder_of(&self, n: u128) -> Option<NodeId> {
@@ -171,13 +171,13 @@ impl Ledger {
     }
 
     /// The ranges that this node may allocate from now.
-    pub(super) fn allocatable(&self) -> impl Iterator<Item = Range<u128>> {
+    pub(super) fn allocatable_ranges(&self) -> impl Iterator<Item = Range<u128>> {
         self.ranges.spans(self.own_rows().filter(|(start, row)| self.is_allocatable(*start, row)))
     }
 
     /// The ranges that this node may change now.
-    pub(super) fn writable(&self) -> impl Iterator<Item = Range<u128>> {
-        self.allocatable().filter(|_| self.mode.synced)
+    pub(super) fn writable_ranges(&self) -> impl Iterator<Item = Range<u128>> {
+        self.allocatable_ranges().filter(|_| self.mode.synced)
     }
 
     /// Whether a number is in an allocatable range. The number itself may be in use.
@@ -196,7 +196,7 @@ impl Ledger {
 
     /// Whether a transfer, write, quarantine or missing row may yield free numbers soon.
     pub(super) fn is_unsettled(&self) -> bool {
-        self.ranges.is_moving()
+        self.ranges.has_transfers()
             || !self.writes.is_empty()
             || self.has_blocked_ranges()
             || !self.ranges.covers_all(self.space.size())
@@ -222,11 +222,11 @@ impl Ledger {
 
     /// Counts the numbers that this node could allocate dynamically now.
     pub(super) fn free(&self) -> u128 {
-        self.allocatable().map(|span| self.free_in(&span)).sum()
+        self.allocatable_ranges().map(|span| self.free_in(&span)).sum()
     }
 
     /// Counts the free numbers that this node holds or is about to receive.
-    pub(super) fn reserve(&self) -> u128 {
+    pub(super) fn reserve_size(&self) -> u128 {
         let kept = self.own_rows().filter(|(_, row)| !matches!(row.state, State::Promised(_)));
         self.ranges.spans(kept.chain(self.incoming_rows())).map(|span| self.free_in(&span)).sum()
     }
@@ -252,7 +252,7 @@ impl Ledger {
 
     /// Finds a number of `holder` that has no known user. If the holder reports no free numbers, then this number
     /// is quarantined there.
-    pub(super) fn unused_at(&self, holder: NodeId) -> Option<u128> {
+    pub(super) fn find_unused_held_by(&self, holder: NodeId) -> Option<u128> {
         let held = self.ranges.held_by(holder).filter(|(_, row)| row.state == State::Held);
         let spans: Vec<_> =
             self.ranges.spans(held).map(|span| self.space.clip_to_window(&span)).collect();
@@ -265,7 +265,7 @@ impl Ledger {
 /// Changes to numbers and timers.
 impl Ledger {
     pub(super) fn allocate(&mut self, n: u128) {
-        self.recheck_reserve();
+        self.invalidate_reserve_cache();
         self.numbers.allocate(n);
     }
 
@@ -274,7 +274,7 @@ impl Ledger {
         let period = self.numbers.quarantine_period(n, self.quarantine_period);
         let was_allocated = self.numbers.release(n, now + period);
         if was_allocated {
-            self.note_released(n);
+            self.record_release(n);
         }
         was_allocated
     }
@@ -291,18 +291,18 @@ impl Ledger {
         if n >= self.space.size() {
             return;
         }
-        self.recheck_reserve();
+        self.invalidate_reserve_cache();
         let previous = self.numbers.set_user(n, user);
         if previous.is_some() && user.is_none() {
             self.numbers.quarantine(n, now + self.quarantine_period);
-            self.note_released(n);
+            self.record_release(n);
         }
     }
 
     /// Records the order of release, which each node tracks only for its own ranges.
-    fn note_released(&mut self, n: u128) {
+    fn record_release(&mut self, n: u128) {
         if self.space.recycles() && self.holder_of(n) == Some(self.me) {
-            self.numbers.note_released(n);
+            self.numbers.record_release(n);
         }
     }
 
@@ -326,22 +326,22 @@ impl Ledger {
         self.quarantined.retain(|_, until| *until > now);
     }
 
-    /// Whether the reserve reaches `target`. A positive result is cached until [`Self::recheck_reserve`].
+    /// Whether the reserve reaches `target`. Success is cached until [`Self::invalidate_reserve_cache`].
     pub(super) fn has_reserve(&mut self, target: impl FnOnce(&Space) -> u128) -> bool {
         if !self.reserve_is_sufficient {
-            self.reserve_is_sufficient = self.reserve() >= target(&self.space);
+            self.reserve_is_sufficient = self.reserve_size() >= target(&self.space);
         }
         self.reserve_is_sufficient
     }
 
-    pub(super) fn recheck_reserve(&mut self) {
+    pub(super) fn invalidate_reserve_cache(&mut self) {
         self.reserve_is_sufficient = false;
     }
 
     /// Updates the idle timers, and returns the ranges of at most `max_len` numbers that have been unused for a
     /// full quarantine period.
     pub(super) fn poll_idle(&mut self, now: Time, max_len: u128) -> Vec<Range<u128>> {
-        let small = self.writable().filter(|span| span.end - span.start <= max_len);
+        let small = self.writable_ranges().filter(|span| span.end - span.start <= max_len);
         let mut idle: Vec<_> =
             small.filter(|span| !self.numbers.any_used_or_quarantined(span)).collect();
         self.idle_since.retain(|start, _| idle.iter().any(|span| span.start == *start));
@@ -378,7 +378,7 @@ impl Ledger {
     fn set_row(&mut self, start: u128, row: Option<Row>) {
         self.idle_since.remove(&start);
         self.unverified.remove(&start);
-        self.recheck_reserve();
+        self.invalidate_reserve_cache();
         self.ranges.set(start, row);
     }
 
@@ -418,7 +418,7 @@ impl Ledger {
     }
 
     /// Writes the next version of an existing range, with this node as its holder.
-    pub(super) fn hold(&mut self, start: u128, outbox: &mut Outbox) {
+    pub(super) fn mark_held(&mut self, start: u128, outbox: &mut Outbox) {
         if let Some((row, span)) = self.ranges.get_with_span(start) {
             self.write_held(span, row.version + 1, outbox);
         }
@@ -431,7 +431,7 @@ impl Ledger {
     /// Rewrites an own range with its current end and free-space hint.
     pub(super) fn rewrite(&mut self, start: u128, outbox: &mut Outbox) {
         if self.is_writable(start) && !self.fill_claimed_holes(start, outbox) {
-            self.hold(start, outbox);
+            self.mark_held(start, outbox);
         }
     }
 
@@ -474,7 +474,7 @@ impl Ledger {
         let is_current =
             self.ranges.get(start).is_some_and(|row| row.is_promise(self.me, to, version));
         if is_current && !self.writes.is_pending(start) {
-            self.hold(start, outbox);
+            self.mark_held(start, outbox);
         }
     }
 
@@ -587,7 +587,7 @@ impl Ledger {
         match self.ranges.get(end) {
             Some(_) if self.writes.is_pending(end) => Some(end..cover),
             Some(_) => None,
-            None => Some(end..self.ranges.inside(end..cover).first().copied().unwrap_or(cover)),
+            None => Some(end..self.ranges.starts_within(end..cover).first().copied().unwrap_or(cover)),
         }
     }
 }

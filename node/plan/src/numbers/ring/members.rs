@@ -120,17 +120,17 @@ impl Members {
 
     /// Whether a node is in `down` or is no longer a member.
     pub(super) fn is_gone(&self, node: NodeId, down: &[NodeId]) -> bool {
-        down.contains(&node) || self.left.contains(&node) || self.is_former(node)
+        down.contains(&node) || self.left.contains(&node) || self.is_former_member(node)
     }
 
     /// Whether a node left voluntarily or expired. Evicted nodes don't count, because they may still be allocating.
-    pub(super) fn is_former(&self, node: NodeId) -> bool {
+    pub(super) fn is_former_member(&self, node: NodeId) -> bool {
         let entry = self.roster.nodes.get(&node).filter(|_| node != self.me);
         entry.is_some_and(|e| e.has_left || e.is_given_up) && !self.alive_since.contains_key(&node)
     }
 
     /// The absent members that may have received ranges from the `lost` nodes without this node seeing the rows.
-    pub(super) fn blocking_takeover(&self, lost: &[NodeId]) -> impl Iterator<Item = NodeId> {
+    pub(super) fn takeover_blockers(&self, lost: &[NodeId]) -> impl Iterator<Item = NodeId> {
         let absent =
             self.alive_since.iter().filter(|(n, since)| since.is_none() && !lost.contains(n));
         let absent = absent.map(|(node, _)| *node);

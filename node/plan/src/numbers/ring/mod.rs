@@ -93,7 +93,7 @@ const TICK_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval between maintenance runs, which are the only timeouts of an idle ring.
 const TIDY_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of borrowed numbers requested in one round.
-const MAX_TRANSFERS: usize = 8;
+const MAX_TRANSFERS_PER_ROUND: usize = 8;
 
 /// One node's allocator for one space. The module documentation describes the protocol.
 ///
@@ -195,8 +195,8 @@ impl Ring {
     pub fn ask_for_borrowed(&mut self) {
         let holders = self.borrowed().filter_map(|n| Some((n, self.holder_of(n)?)));
         let due = holders.filter(|(_, holder)| self.members.accepts_ranges(*holder));
-        for (n, holder) in due.take(MAX_TRANSFERS).collect::<Vec<_>>() {
-            self.outbox.ask(holder, &Ask::Exact(n), Purpose::Borrowed);
+        for (n, holder) in due.take(MAX_TRANSFERS_PER_ROUND).collect::<Vec<_>>() {
+            self.outbox.send_request(holder, &Ask::Exact(n), Purpose::Borrowed);
         }
     }
 
@@ -254,7 +254,7 @@ impl Ring {
             self.cancel_follow_up(Some(step));
         }
         self.grants.reply_to_waiting(write.start, &mut self.ledger, &mut self.outbox);
-        self.search.promise_arrived();
+        self.search.handle_range_arrival();
         self.advance_and_search(now);
     }
 
@@ -299,11 +299,11 @@ impl Ring {
                 outbox.reply(handle, Reply::later(TICK_INTERVAL));
             }
             Ask::Share { least, most } => {
-                let promise = grant::share(now, from, least..=most.max(1), ledger, members, outbox);
+                let promise = grant::promise_share(now, from, least..=most.max(1), ledger, members, outbox);
                 grants.respond(handle, promise, ledger, outbox);
             }
             Ask::Exact(n) => {
-                let promise = grant::exact(from, n, ledger, outbox);
+                let promise = grant::promise_number(from, n, ledger, outbox);
                 grants.respond(handle, promise, ledger, outbox);
             }
         }
@@ -354,7 +354,7 @@ impl Ring {
     pub fn handle_members(&mut self, now: Time, members: impl IntoIterator<Item = (NodeId, bool)>) {
         self.members.replace(now, members);
         // The target size of the reserve depends on the number of members.
-        self.ledger.recheck_reserve();
+        self.ledger.invalidate_reserve_cache();
     }
 
     /// Replaces the set of nodes that are about to leave the cluster.
@@ -458,7 +458,7 @@ impl Ring {
     fn continue_search(&mut self, now: Time) {
         let Self { ledger, members, outbox, requests, .. } = self;
         if ledger.mode.allocates {
-            requests.ask_holders(now, ledger, members, outbox);
+            requests.request_from_holders(now, ledger, members, outbox);
             self.search.advance(now, requests, ledger, members, outbox);
         }
     }

@@ -9,7 +9,7 @@ use netdb_gossip_core::{identity::NodeId, time::Time};
 use super::{released::Released, runs::Runs};
 
 /// Maximum number of fixed addresses in a ring. Beyond it, the oldest becomes an ordinary address.
-const MAX_FIXED: usize = 256;
+const MAX_FIXED_ADDRESSES: usize = 256;
 /// A quarantine period that never expires in practice.
 const INDEFINITELY: Duration = Duration::from_hours(100 * 365 * 24);
 
@@ -54,7 +54,7 @@ impl Numbers {
         numbers
     }
 
-    fn change(&mut self, n: u128, change: impl FnOnce(&mut Status)) {
+    fn update_status(&mut self, n: u128, change: impl FnOnce(&mut Status)) {
         let mut status = self.status.get(&n).copied().unwrap_or_default();
         let before = status;
         change(&mut status);
@@ -91,7 +91,7 @@ impl Numbers {
     }
 
     /// Appends a number to the release order, unless it is still in use.
-    pub(super) fn note_released(&mut self, n: u128) {
+    pub(super) fn record_release(&mut self, n: u128) {
         if !self.is_used(n) {
             let dropped = self.released.push(n);
             dropped.into_iter().chain([n]).for_each(|n| self.index_recent(n));
@@ -119,14 +119,14 @@ impl Numbers {
 
     /// Marks a number as allocated by this node, which ends its quarantine.
     pub(super) fn allocate(&mut self, n: u128) {
-        self.change(n, |status| (status.allocated, status.quarantined_until) = (true, None));
+        self.update_status(n, |status| (status.allocated, status.quarantined_until) = (true, None));
     }
 
     /// Releases a number and quarantines it until `until`. Returns `false` if it was not allocated.
     pub(super) fn release(&mut self, n: u128, until: Time) -> bool {
         let allocated = self.is_allocated(n);
         if allocated {
-            self.change(n, |status| {
+            self.update_status(n, |status| {
                 (status.allocated, status.quarantined_until) = (false, Some(until));
             });
         }
@@ -134,14 +134,14 @@ impl Numbers {
     }
 
     pub(super) fn quarantine(&mut self, n: u128, until: Time) {
-        self.change(n, |status| {
+        self.update_status(n, |status| {
             status.quarantined_until =
                 Some(status.quarantined_until.map_or(until, |known| known.max(until)));
         });
     }
 
     fn end_quarantine(&mut self, n: u128) {
-        self.change(n, |status| status.quarantined_until = None);
+        self.update_status(n, |status| status.quarantined_until = None);
     }
 
     /// Marks an address as fixed, which keeps it available to the container that had it.
@@ -155,7 +155,7 @@ impl Numbers {
         if !self.is_allocated(n) {
             self.quarantine(n, now + INDEFINITELY);
         }
-        if let Some(oldest) = self.fixed.front().copied().filter(|_| self.fixed.len() > MAX_FIXED) {
+        if let Some(oldest) = self.fixed.front().copied().filter(|_| self.fixed.len() > MAX_FIXED_ADDRESSES) {
             self.forget_fixed(oldest);
         }
     }
@@ -175,7 +175,7 @@ impl Numbers {
     /// Sets the node whose endpoint uses the number, and returns the previous user.
     pub(super) fn set_user(&mut self, n: u128, user: Option<NodeId>) -> Option<NodeId> {
         let before = self.user(n);
-        self.change(n, |status| status.user = user);
+        self.update_status(n, |status| status.user = user);
         before
     }
 
@@ -201,7 +201,7 @@ impl Numbers {
     }
 
     /// How many numbers of a range are in use, by any node.
-    pub(super) fn used_in(&self, within: Range<u128>) -> usize {
+    pub(super) fn count_used_in(&self, within: Range<u128>) -> usize {
         self.status.range(within).filter(|(_, status)| status.is_used()).count()
     }
 
@@ -217,7 +217,7 @@ impl Numbers {
     }
 
     pub(super) fn any_used_or_quarantined(&self, within: &Range<u128>) -> bool {
-        self.used_in(within.clone()) > 0 || self.any_quarantined(within)
+        self.count_used_in(within.clone()) > 0 || self.any_quarantined(within)
     }
 
     /// Whether a range contains an unused number that is quarantined.
@@ -248,12 +248,12 @@ mod tests {
         // The local allocation ends, but a row still records a user.
         numbers.release(3, Time(9));
         assert!(!numbers.any_quarantined(&(0..8)));
-        assert_eq!((numbers.used_in(0..8), numbers.used()), (1, 1));
+        assert_eq!((numbers.count_used_in(0..8), numbers.used()), (1, 1));
         numbers.set_user(3, None);
         assert!(numbers.any_quarantined(&(0..8)) && !numbers.any_quarantined(&(4..8)));
         numbers.expire_quarantine(Time(9));
         assert!(!numbers.any_quarantined(&(0..8)));
         numbers.allocate(8);
-        assert_eq!((numbers.used_in(0..9), numbers.used()), (1, 0));
+        assert_eq!((numbers.count_used_in(0..9), numbers.used()), (1, 0));
     }
 }

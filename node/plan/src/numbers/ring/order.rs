@@ -57,7 +57,7 @@ impl AllocationOrder {
     /// the upper half to other nodes, which allocate from the low end of that half. The position is
     /// randomised with `now`, so that repeated isolated starts don't choose the same numbers.
     pub(super) fn skip_likely_used(&mut self, now: Time, ledger: &Ledger) {
-        let longest = self.preferred(ledger).into_iter().max_by_key(|span| span.end - span.start);
+        let longest = self.preferred_ranges(ledger).into_iter().max_by_key(|span| span.end - span.start);
         let Some(span) = longest else { return };
         let part = (span.end - span.start) / SKIP_DIVISOR;
         let random =
@@ -70,12 +70,12 @@ impl AllocationOrder {
     pub(super) fn next_free(&mut self, ledger: &Ledger, is_minority: bool) -> Option<u128> {
         let busy = ledger.numbers().busy();
         let all = || -> Vec<_> {
-            ledger.allocatable().map(|span| ledger.space().clip_to_window(&span)).collect()
+            ledger.allocatable_ranges().map(|span| ledger.space().clip_to_window(&span)).collect()
         };
         if ledger.space().recycles() {
             return self.least_recently_used(ledger).or_else(|| highest_free(busy, &all()));
         }
-        let preferred = self.preferred(ledger);
+        let preferred = self.preferred_ranges(ledger);
         let found = if !ledger.mode.synced || is_minority {
             let below_cursor = preferred.iter().map(|span| span.start..span.end.min(self.cursor));
             let below_cursor: Vec<_> = below_cursor.filter(|span| !span.is_empty()).collect();
@@ -88,7 +88,7 @@ impl AllocationOrder {
 
     /// The number that has been free longest, excluding numbers that are quarantined or were taken over.
     fn least_recently_used(&mut self, ledger: &Ledger) -> Option<u128> {
-        let (spans, numbers) = (self.preferred(ledger), ledger.numbers());
+        let (spans, numbers) = (self.preferred_ranges(ledger), ledger.numbers());
         let unused_from = |first: u128| {
             let recent = numbers.recent();
             spans.iter().find_map(|span| recent.first_gap(&(span.start.max(first)..span.end)))
@@ -102,9 +102,9 @@ impl AllocationOrder {
     }
 
     /// The parts of this node's ranges that were not taken over, in ascending order.
-    fn preferred(&self, ledger: &Ledger) -> Vec<Range<u128>> {
+    fn preferred_ranges(&self, ledger: &Ledger) -> Vec<Range<u128>> {
         let mut parts = Vec::new();
-        for span in ledger.allocatable() {
+        for span in ledger.allocatable_ranges() {
             let Range { mut start, end } = ledger.space().clip_to_window(&span);
             let first = self.taken_over.partition_point(|taken| taken.end <= start);
             for taken in self.taken_over.iter().skip(first).take_while(|taken| taken.start < end) {

@@ -13,7 +13,7 @@ use netdb_gossip_core::identity::NodeId;
 use super::{Ask, Output, Reply, members::Members};
 
 /// Maximum number of requests relayed concurrently for other nodes.
-const MAX_RELAYED: usize = 64;
+const MAX_RELAYED_REQUESTS: usize = 64;
 
 /// The reason for a request, which determines where its response is routed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,7 +70,7 @@ impl Outbox {
         self.push(Output::Reply { handle, bytes: reply.encode() });
     }
 
-    pub(super) fn ask(&mut self, to: NodeId, ask: &Ask, purpose: Purpose) {
+    pub(super) fn send_request(&mut self, to: NodeId, ask: &Ask, purpose: Purpose) {
         let (id, bytes) = (self.next_id(), ask.encode());
         self.in_flight
             .insert(id, SentRequest { to, purpose, bytes: bytes.clone(), relayed: false });
@@ -95,7 +95,7 @@ impl Outbox {
     ) {
         let relayed =
             self.in_flight.values().filter(|sent| matches!(sent.purpose, Purpose::Relay(_)));
-        if !members.is_alive(to) || relayed.count() >= MAX_RELAYED {
+        if !members.is_alive(to) || relayed.count() >= MAX_RELAYED_REQUESTS {
             return self.reply(handle, Reply::NotMine);
         }
         let id = self.next_id();

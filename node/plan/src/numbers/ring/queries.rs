@@ -68,7 +68,7 @@ impl Ring {
         match wish {
             Wish::Exact(n) => self.holder_of(n).is_some_and(|holder| returning.contains(&holder)),
             Wish::Any => {
-                returning.iter().any(|holder| self.ledger.unused_at(*holder).is_some())
+                returning.iter().any(|holder| self.ledger.find_unused_held_by(*holder).is_some())
                     && self.free() == 0
             }
         }
@@ -119,13 +119,13 @@ impl Ring {
     /// # Errors
     /// See [`TakeoverError`].
     pub fn lost_with(&self, down: &[NodeId]) -> Result<Vec<(NodeId, Range<u128>)>, TakeoverError> {
-        takeover::reclaimable(down, &self.ledger, &self.members)
+        takeover::reclaimable_ranges(down, &self.ledger, &self.members)
     }
 
     /// The absent members that block a takeover, because they may have received ranges from the `lost` nodes
     /// without this node seeing the rows.
     pub fn awaited_for(&self, lost: &[NodeId]) -> impl Iterator<Item = NodeId> {
-        self.members.blocking_takeover(lost)
+        self.members.takeover_blockers(lost)
     }
 
     /// The ranges that have been assigned to a successor but not yet accepted.

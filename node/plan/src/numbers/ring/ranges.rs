@@ -17,9 +17,9 @@ pub(super) struct Ranges {
     /// The starts of each holder's ranges. A node looks up its own ranges very frequently.
     held: BTreeMap<NodeId, BTreeSet<u128>>,
     /// The starts of the ranges that are being transferred.
-    moving: BTreeSet<u128>,
+    in_transfer: BTreeSet<u128>,
     /// How many numbers have a row.
-    covered: u128,
+    covered_count: u128,
 }
 
 impl Ranges {
@@ -29,9 +29,9 @@ impl Ranges {
 
     pub(super) fn set(&mut self, start: u128, row: Option<Row>) {
         let before = self.rows.range(..start).next_back().map(|(before, _)| *before);
-        self.covered -= self.span_len(before) + self.span_len(Some(start));
+        self.covered_count -= self.span_len(before) + self.span_len(Some(start));
         self.put(start, row);
-        self.covered += self.span_len(before) + self.span_len(Some(start));
+        self.covered_count += self.span_len(before) + self.span_len(Some(start));
     }
 
     fn span_len(&self, start: Option<u128>) -> u128 {
@@ -46,12 +46,12 @@ impl Ranges {
                     self.held.remove(&before.holder);
                 }
             }
-            self.moving.remove(&start);
+            self.in_transfer.remove(&start);
         }
         let Some(row) = row else { return };
         self.held.entry(row.holder).or_default().insert(start);
         if row.state != State::Held {
-            self.moving.insert(start);
+            self.in_transfer.insert(start);
         }
         self.rows.insert(start, row);
     }
@@ -121,21 +121,21 @@ impl Ranges {
 
     /// Whether every number of a space has a row.
     pub(super) fn covers_all(&self, size: u128) -> bool {
-        self.covered == size
+        self.covered_count == size
     }
 
     /// The ranges that are promised or inherited.
-    pub(super) fn moving(&self) -> impl Iterator<Item = (u128, &Row)> {
-        self.moving.iter().filter_map(|start| Some((*start, self.rows.get(start)?)))
+    pub(super) fn in_transfer(&self) -> impl Iterator<Item = (u128, &Row)> {
+        self.in_transfer.iter().filter_map(|start| Some((*start, self.rows.get(start)?)))
     }
 
     /// Whether any range is promised or inherited.
-    pub(super) fn is_moving(&self) -> bool {
-        !self.moving.is_empty()
+    pub(super) fn has_transfers(&self) -> bool {
+        !self.in_transfer.is_empty()
     }
 
     /// The starts of the rows inside `within`, excluding a row at `within.start`.
-    pub(super) fn inside(&self, within: Range<u128>) -> Vec<u128> {
+    pub(super) fn starts_within(&self, within: Range<u128>) -> Vec<u128> {
         let interior =
             within.start.saturating_add(1)..within.end.max(within.start.saturating_add(1));
         self.rows.range(interior).map(|(start, _)| *start).collect()
@@ -197,11 +197,11 @@ mod tests {
                     ranges.iter().filter(|(_, r)| r.holder == node).collect::<Vec<_>>()
                 );
             }
-            let found: Vec<_> = ranges.moving().collect();
-            let moving = ranges.iter().filter(|(_, r)| r.state != State::Held);
-            assert_eq!(found, moving.collect::<Vec<_>>());
+            let found: Vec<_> = ranges.in_transfer().collect();
+            let in_transfer = ranges.iter().filter(|(_, r)| r.state != State::Held);
+            assert_eq!(found, in_transfer.collect::<Vec<_>>());
             let holes: u128 = ranges.holes(9).iter().map(|hole| hole.end - hole.start).sum();
-            assert_eq!(ranges.covered, 9 - holes);
+            assert_eq!(ranges.covered_count, 9 - holes);
         }
         assert!(ranges.held.is_empty());
     }

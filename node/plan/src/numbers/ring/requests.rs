@@ -21,7 +21,7 @@ struct Request {
     wish: Wish,
     deadline: Time,
     /// When to ask the holder of a specific number next. `None` while a response is outstanding.
-    ask_at: Option<Time>,
+    next_request_at: Option<Time>,
 }
 
 /// Pending allocation requests by ID, which is their order of arrival.
@@ -59,7 +59,7 @@ impl Requests {
         if self.pending.len() >= MAX_WAITING {
             return Err(Refusal::Busy);
         }
-        self.pending.insert(id, Request { wish, deadline: now + self.timeout, ask_at: Some(now) });
+        self.pending.insert(id, Request { wish, deadline: now + self.timeout, next_request_at: Some(now) });
         Ok(())
     }
 
@@ -116,7 +116,7 @@ impl Requests {
     }
 
     /// Asks other holders for the specific numbers that requests are waiting for.
-    pub(super) fn ask_holders(
+    pub(super) fn request_from_holders(
         &mut self,
         now: Time,
         ledger: &Ledger,
@@ -125,14 +125,14 @@ impl Requests {
     ) {
         self.pending.retain(|&id, request| {
             if let Wish::Exact(n) = request.wish
-                && request.ask_at.is_some_and(|at| at <= now)
+                && request.next_request_at.is_some_and(|at| at <= now)
                 && let Some((_, row)) = ledger.ranges().containing(n)
                 && row.holder != ledger.me()
                 && row.state == State::Held
             {
                 if members.is_alive(row.holder) {
-                    request.ask_at = None;
-                    outbox.ask(row.holder, &Ask::Exact(n), Purpose::Exact(id));
+                    request.next_request_at = None;
+                    outbox.send_request(row.holder, &Ask::Exact(n), Purpose::Exact(id));
                 } else if !members.may_respond_soon(row.holder) {
                     let why = Refusal::HolderSilent(row.holder);
                     outbox.push(Output::Refused { request: id, why });
@@ -143,7 +143,7 @@ impl Requests {
         });
     }
 
-    /// Handles a holder's reply to [`Self::ask_holders`].
+    /// Handles a holder's reply to [`Self::request_from_holders`].
     pub(super) fn handle_reply(
         &mut self,
         now: Time,
@@ -159,7 +159,7 @@ impl Requests {
                 self.refuse(id, Refusal::HolderSilent(from), outbox);
             }
             Some(Reply::Taken(by)) => self.refuse(id, Refusal::Taken(by), outbox),
-            _ => request.ask_at = Some(now + TICK_INTERVAL),
+            _ => request.next_request_at = Some(now + TICK_INTERVAL),
         }
     }
 

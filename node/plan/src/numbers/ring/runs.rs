@@ -24,7 +24,7 @@ impl Runs {
     }
 
     pub(super) fn remove(&mut self, n: u128) {
-        let Some((start, end)) = self.run(n) else { return };
+        let Some((start, end)) = self.run_containing(n) else { return };
         if start == n {
             self.0.remove(&start);
         } else {
@@ -35,14 +35,14 @@ impl Runs {
         }
     }
 
-    fn run(&self, n: u128) -> Option<(u128, u128)> {
+    fn run_containing(&self, n: u128) -> Option<(u128, u128)> {
         let (start, end) = self.0.range(..=n).next_back()?;
         (n < *end).then_some((*start, *end))
     }
 
     /// The end of the run that a number is in.
     pub(super) fn end_of(&self, n: u128) -> Option<u128> {
-        self.run(n).map(|(_, end)| end)
+        self.run_containing(n).map(|(_, end)| end)
     }
 
     /// The lowest number of `within` that is not in the set.

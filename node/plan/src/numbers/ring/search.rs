@@ -48,7 +48,7 @@ struct Round {
     /// Minimum length of a useful run of free numbers.
     min_len: u128,
     /// The number at which the scan starts. It differs by node, so that not all nodes ask the same holder.
-    origin: u128,
+    scan_start: u128,
     concurrency: usize,
     asked: BTreeMap<NodeId, Outcome>,
     /// Holders that did not respond to their last request, even if they are being asked again.
@@ -114,7 +114,7 @@ impl Search {
             self.next_prefetch = now + PREFETCH_INTERVAL;
             // Accept a short run only if the reserve is empty, because each range costs a row.
             let min_len =
-                if ledger.reserve() == 0 { 1 } else { members.small_range_len(ledger.space()) };
+                if ledger.reserve_size() == 0 { 1 } else { members.small_range_len(ledger.space()) };
             let round = Round::new(now, self.timeout, seed, ledger);
             self.round = Some(Round { min_len, prefetch_budget: Some(PREFETCH_ATTEMPTS), ..round });
         }
@@ -140,9 +140,9 @@ impl Search {
             round.silent.remove(&from);
         }
         match (purpose, reply, &mut self.round) {
-            (Purpose::Share(min_len), ..) => self.handle_share(now, from, min_len, reply),
+            (Purpose::Share(min_len), ..) => self.handle_share_reply(now, from, min_len, reply),
             (Purpose::Quarantined, None | Some(Reply::Confirmed { .. }), _) => {
-                self.handle_share(now, from, 1, reply);
+                self.handle_share_reply(now, from, 1, reply);
             }
             // A refusal of one number says nothing about the holder's other numbers.
             (Purpose::Quarantined, _, Some(round)) => drop(round.asked.remove(&from)),
@@ -150,7 +150,7 @@ impl Search {
         }
     }
 
-    fn handle_share(&mut self, now: Time, from: NodeId, min_len: u128, reply: Option<Reply>) {
+    fn handle_share_reply(&mut self, now: Time, from: NodeId, min_len: u128, reply: Option<Reply>) {
         let is_temporary = matches!(reply, Some(Reply::Later(_)));
         let (outcome, ttl) = match reply {
             None => (Some(Outcome::Silent), None),
@@ -179,7 +179,7 @@ impl Search {
 
     /// Handles the arrival of a transferred range. Nodes that already granted a range in this round become
     /// eligible for another request.
-    pub(super) fn promise_arrived(&mut self) {
+    pub(super) fn handle_range_arrival(&mut self) {
         if let Some(round) = &mut self.round {
             round.asked.retain(|_, outcome| *outcome != Outcome::Promised);
             round.asked_for_quarantined.clear();
@@ -228,7 +228,7 @@ impl Search {
             let most = grant::share_limit(ledger.me(), ledger, members)
                 .unwrap_or_else(|| members.fair_share(ledger.space().dynamic()));
             let ask = Ask::Share { least: round.min_len, most };
-            outbox.ask(holder, &ask, Purpose::Share(round.min_len));
+            outbox.send_request(holder, &ask, Purpose::Share(round.min_len));
         }
         if round.prefetch_budget.is_some() {
             // A holder that expects free numbers before the deadline is asked again.
@@ -239,7 +239,7 @@ impl Search {
         }
         if open == 0
             && ledger.space().recycles()
-            && !self.expects_free(now, &round, ledger, members)
+            && !self.should_wait_for_range(now, &round, ledger, members)
         {
             if requests.serve_from_quarantine(ledger, outbox) {
                 return;
@@ -248,15 +248,15 @@ impl Search {
                 round.asked.insert(holder, Outcome::Pending);
                 round.asked_for_quarantined.insert(holder);
                 open += 1;
-                outbox.ask(holder, &Ask::Exact(n), Purpose::Quarantined);
+                outbox.send_request(holder, &Ask::Exact(n), Purpose::Quarantined);
             }
         }
         self.round = Some(round);
         let is_awaited =
-            |holder| members.may_respond_soon(holder) && ledger.unused_at(holder).is_some();
+            |holder| members.may_respond_soon(holder) && ledger.find_unused_held_by(holder).is_some();
         if open == 0
             && !self.is_unsettled(ledger)
-            && !self.silent_holders(ledger, members).any(is_awaited)
+            && !self.unresponsive_holders(ledger, members).any(is_awaited)
         {
             requests.refuse_dynamic(&self.refusal(ledger, members), outbox);
             self.round = None;
@@ -266,7 +266,7 @@ impl Search {
     /// The reason why no number is available for a dynamic request.
     pub(super) fn refusal(&self, ledger: &Ledger, members: &Members) -> Refusal {
         let figures = ledger.figures();
-        let silent: Vec<NodeId> = self.silent_holders(ledger, members).collect();
+        let silent: Vec<NodeId> = self.unresponsive_holders(ledger, members).collect();
         if !silent.is_empty() {
             Refusal::Silent { silent, figures }
         } else if self.is_unsettled(ledger) {
@@ -277,7 +277,7 @@ impl Search {
     }
 
     /// Whether a recently started round should wait for a briefly busy holder or a transfer between live nodes.
-    fn expects_free(&self, now: Time, round: &Round, ledger: &Ledger, members: &Members) -> bool {
+    fn should_wait_for_range(&self, now: Time, round: &Round, ledger: &Ledger, members: &Members) -> bool {
         let is_recent = now + self.timeout < round.deadline + PROMISE_TIMEOUT;
         let is_up = |node| members.is_me_or_alive(node);
         let arrives =
@@ -286,7 +286,7 @@ impl Search {
             |cached: &Exhausted| cached.is_temporary && cached.until <= now + TICK_INTERVAL;
         is_recent
             && (self.exhausted.values().any(recovers)
-                || ledger.ranges().moving().any(|(_, row)| arrives(row)))
+                || ledger.ranges().in_transfer().any(|(_, row)| arrives(row)))
     }
 
     /// Finds a number that is quarantined on a holder that has not been asked yet.
@@ -301,7 +301,7 @@ impl Search {
         };
         let holders = ledger.ranges().holders();
         holders.filter(|node| members.accepts_ranges(*node) && is_new(node)).find_map(|holder| {
-            let n = ledger.unused_at(holder)?;
+            let n = ledger.find_unused_held_by(holder)?;
             // Either the holder reported a quarantine, or this node saw the release.
             let reported = self.exhausted.get(&holder).is_some_and(|cached| cached.is_temporary);
             (reported || ledger.numbers().any_quarantined(&(n..n + 1))).then_some((holder, n))
@@ -325,7 +325,7 @@ impl Search {
         };
         let find = |min_len: u128, use_hint: bool| {
             let window = ledger.space().window();
-            let parts = [round.origin..window.end, window.start..round.origin];
+            let parts = [round.scan_start..window.end, window.start..round.scan_start];
             parts.into_iter().find_map(|part| {
                 // A holder grants half of a run, rounded up.
                 let run_len = min_len.saturating_mul(2) - u128::from(!is_prefetch);
@@ -347,7 +347,7 @@ impl Search {
     }
 
     /// The other holders that are not alive, or did not respond in this round.
-    fn silent_holders(&self, ledger: &Ledger, members: &Members) -> impl Iterator<Item = NodeId> {
+    fn unresponsive_holders(&self, ledger: &Ledger, members: &Members) -> impl Iterator<Item = NodeId> {
         ledger.ranges().holders().filter(|node| {
             let unanswered = self.round.as_ref().is_some_and(|round| round.silent.contains(node));
             *node != ledger.me() && (!members.is_alive(*node) || unanswered)
@@ -369,7 +369,7 @@ impl Round {
         Self {
             deadline: now + timeout,
             min_len: 1,
-            origin: window.start + u128::from(hash) % (window.end - window.start),
+            scan_start: window.start + u128::from(hash) % (window.end - window.start),
             concurrency: 1,
             asked: BTreeMap::new(),
             silent: BTreeSet::new(),
@@ -382,7 +382,7 @@ impl Round {
     fn is_satisfied(&self, ledger: &Ledger, members: &Members) -> bool {
         match self.prefetch_budget {
             Some(0) => true,
-            Some(_) => ledger.reserve() >= members.small_range_len(ledger.space()),
+            Some(_) => ledger.reserve_size() >= members.small_range_len(ledger.space()),
             None => ledger.free() > 0,
         }
     }

@@ -67,9 +67,9 @@ impl Takeover {
         outbox: &mut Outbox,
     ) {
         let ranges = ledger.ranges();
-        let former = ranges.holders().filter(|node| members.is_former(*node));
+        let former = ranges.holders().filter(|node| members.is_former_member(*node));
         let mut stranded = BTreeMap::new();
-        for (start, row) in former.flat_map(|node| ranges.held_by(node)).chain(ranges.moving()) {
+        for (start, row) in former.flat_map(|node| ranges.held_by(node)).chain(ranges.in_transfer()) {
             stranded.insert(start, row.version);
         }
         stranded.retain(|start, _| successor(*start, ledger, members) == Some(ledger.me()));
@@ -108,7 +108,7 @@ impl Takeover {
         for start in ready {
             self.inherited.remove(&start);
             ledger.quarantine_range(now, start);
-            ledger.hold(start, outbox);
+            ledger.mark_held(start, outbox);
         }
     }
 
@@ -117,12 +117,12 @@ impl Takeover {
     fn has_settled(&self, now: Time, since: Time, lost: &[NodeId], members: &Members) -> bool {
         since + self.settle_time <= now
             && members.are_stable_for(now, self.settle_time)
-            && members.blocking_takeover(lost).next().is_none()
+            && members.takeover_blockers(lost).next().is_none()
     }
 }
 
 /// Checks that a takeover from `down` is safe, and lists the affected ranges with their lost nodes.
-pub(super) fn reclaimable(
+pub(super) fn reclaimable_ranges(
     down: &[NodeId],
     ledger: &Ledger,
     members: &Members,
@@ -135,7 +135,7 @@ pub(super) fn reclaimable(
     if let Some(alive) = down.iter().find(|node| members.is_me_or_alive(**node)) {
         return Err(TakeoverError::Alive(*alive));
     }
-    let absent: Vec<NodeId> = members.blocking_takeover(down).collect();
+    let absent: Vec<NodeId> = members.takeover_blockers(down).collect();
     if !absent.is_empty() {
         return Err(TakeoverError::Absent(absent));
     }
@@ -173,10 +173,10 @@ fn successor(start: u128, ledger: &Ledger, members: &Members) -> Option<NodeId> 
     let stays = |node| !members.is_gone(node, &[]);
     match row.state {
         // The recipient knows whether it has already accepted the range.
-        State::Promised(to) if members.is_former(row.holder) && stays(to) => Some(to),
-        State::Promised(to) if members.is_former(to) && stays(row.holder) => Some(row.holder),
-        State::Promised(to) if !members.is_former(to) => None,
-        _ if members.is_former(row.holder) => {
+        State::Promised(to) if members.is_former_member(row.holder) && stays(to) => Some(to),
+        State::Promised(to) if members.is_former_member(to) && stays(row.holder) => Some(row.holder),
+        State::Promised(to) if !members.is_former_member(to) => None,
+        _ if members.is_former_member(row.holder) => {
             members.successor(&ledger.space().block_key(start), row.holder)
         }
         _ => None,

@@ -18,7 +18,7 @@ pub(super) fn run(now: Time, ledger: &mut Ledger, members: &Members, outbox: &mu
 
 fn merge_adjacent(ledger: &mut Ledger, outbox: &mut Outbox) {
     for _ in 0..MAX_CHANGES {
-        let own: Vec<_> = ledger.writable().collect();
+        let own: Vec<_> = ledger.writable_ranges().collect();
         let pair = own.iter().zip(own.iter().skip(1)).find(|(left, right)| left.end == right.start);
         let Some((left, right)) = pair else { return };
         ledger.merge(left.start, right.clone(), outbox);
@@ -32,12 +32,12 @@ fn donate_idle(now: Time, ledger: &mut Ledger, members: &Members, outbox: &mut O
     if idle.is_empty() {
         return;
     }
-    let (mut donated, mut reserve) = (0, ledger.reserve());
+    let (mut donated, mut reserve) = (0, ledger.reserve_size());
     for span in idle {
         let remaining = reserve.saturating_sub(span.end - span.start);
         if donated < MAX_CHANGES
             && remaining >= small
-            && let Some(to) = neighbour(&span, ledger, members)
+            && let Some(to) = adjacent_holder(&span, ledger, members)
         {
             (donated, reserve) = (donated + 1, remaining);
             ledger.promise(span.start, span, to, outbox);
@@ -46,7 +46,7 @@ fn donate_idle(now: Time, ledger: &mut Ledger, members: &Members, outbox: &mut O
 }
 
 /// A live node that holds an adjacent range.
-fn neighbour(span: &Range<u128>, ledger: &Ledger, members: &Members) -> Option<NodeId> {
+fn adjacent_holder(span: &Range<u128>, ledger: &Ledger, members: &Members) -> Option<NodeId> {
     let before = span.start.checked_sub(1).and_then(|n| ledger.ranges().containing(n));
     [before, ledger.ranges().containing(span.end)]
         .into_iter()
@@ -57,7 +57,7 @@ fn neighbour(span: &Range<u128>, ledger: &Ledger, members: &Members) -> Option<N
 
 /// Rewrites rows whose free-space hint is off by a factor of four or more, or that a later row has cut short.
 fn refresh_hints(ledger: &mut Ledger, outbox: &mut Outbox) {
-    let stale = ledger.writable().filter(|span| {
+    let stale = ledger.writable_ranges().filter(|span| {
         let Some(row) = ledger.ranges().get(span.start) else { return false };
         let (hint, actual) = (row.free_bits, ledger.free_bits(span));
         hint.abs_diff(actual) >= 2 || (hint == 0) != (actual == 0) || row.end != span.end

@@ -59,7 +59,7 @@ fn a_promise_is_accepted_only_with_a_matching_confirmation() {
 #[test]
 fn an_unanswered_request_is_relayed_once() {
     let mut outbox = Outbox::default();
-    outbox.ask(node(1), &Ask::Exact(3), Purpose::Borrowed);
+    outbox.send_request(node(1), &Ask::Exact(3), Purpose::Borrowed);
     for (via, result) in [(1, None), (2, Some((node(1), Purpose::Borrowed, None)))] {
         let Some(Output::Ask { id, to, .. }) = outbox.pop() else { panic!("no request") };
         assert_eq!((to, outbox.handle_response(id, None, &members())), (node(via), result));
