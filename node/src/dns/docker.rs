@@ -40,9 +40,10 @@ impl Container {
         Some(DescribedContainer { container: self, resolver })
     }
 
-    /// Whether the response of Docker's resolver takes precedence while the container is not yet described.
-    /// It does if the addresses are on a different network than our answer, because Docker knows the lookup
-    /// order, or if the name belongs to the container's own service.
+    /// Whether to prefer `answer`, from Docker's resolver, while Docker has not yet described the container.
+    ///
+    /// Docker's answer is preferred if it is on a different network than ours, because Docker knows the
+    /// lookup order. It is also preferred if the name belongs to the container's own service.
     pub(super) fn prefers_engine(&self, view: &View<'_>, name: &str, answer: &[IpAddr]) -> bool {
         let parts = view.parts(name);
         let answering =

@@ -38,9 +38,11 @@ pub(super) type SavedSockets = BTreeMap<String, Vec<OwnedFd>>;
 const HOLDER_LIFETIME_S: &str = "10";
 /// The lock file of the state directory, which contains the PID of its owner.
 const LOCK_FILE: &str = "lock";
-/// The holder's script. It waits for `$0` seconds, or until the lock `$1` no longer belongs to PID `$2`, and
-/// then leaves the new owner time to take over. The early exit is for releases without handover, whose own
-/// sockets receive no queries while the old sockets are open.
+/// The shell script of the holder process. It waits for `$0` seconds, or until the lock file `$1` no longer
+/// contains PID `$2`, and then gives the new netnode two seconds to take the sockets.
+///
+/// Exiting early matters if the new netnode is a release without handover: it opens its own sockets, which
+/// receive no queries until the old sockets are closed.
 const HOLDER_SCRIPT: &str = r#"left=$0
 while [ "$left" -gt 0 ] && [ "$(cat "$1")" = "$2" ]; do sleep 1; left=$((left - 1)); done
 exec sleep 2"#;

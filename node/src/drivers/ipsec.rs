@@ -124,7 +124,8 @@ impl KeyExchange {
                 }
             };
             tokio::select! {
-                // In the order of arrival: a request lists the keys that its sender had by then.
+                // Handle requests before responses, to preserve their order of arrival. A request lists only
+                // the keys that its sender had when it was sent.
                 biased;
                 changed = self.wants.changed() => if changed.is_err() { return },
                 request = requests.next() => match request {

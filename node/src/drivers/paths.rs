@@ -210,7 +210,7 @@ impl PathTester {
         let missing: Vec<NetworkId> =
             networks.into_iter().filter(|network| !self.open.contains_key(network)).collect();
         let mut no_offload = self.no_offload;
-        // Entering a namespace takes a thread.
+        // Entering a namespace blocks, so this runs on the blocking thread pool.
         let open = move || {
             // The offload setting of existing tunnels survives a restart of netnode.
             no_offload |=
@@ -278,7 +278,7 @@ impl PathTester {
             return;
         }
         let question = self.paths.handle_question(now, from, request.body());
-        // Without an answer nothing is concluded.
+        // Ignoring a request is safe, because the peer infers no fault from a missing response.
         let Some((encrypted, is_missing)) = question else { return };
         if self.answering.len() < MAX_PENDING_REQUESTS {
             let wants = self.wants.borrow().clone();

@@ -70,7 +70,7 @@ fn compare(
     let mut report = Report::default();
     for round in 0..=MAX_ROUNDS {
         let seen = view.seen();
-        // Rules come before the links that they guard.
+        // Install firewall rules before creating the links that they protect.
         let filters = firewalls(kernel, &wanted.firewalls, seen)?;
         report.pending = plan_filters(&wanted.firewalls, &filters, seen);
         let rules_were_missing = !report.pending.is_empty();

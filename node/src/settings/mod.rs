@@ -449,7 +449,7 @@ fn apply(
     Resolved { settings, origins, spellings, warnings, corrected }
 }
 
-/// Limits for `takeover_after`: longer than a partition can go unnoticed.
+/// The valid range of `takeover_after`, which must exceed the time needed to detect a partition.
 const TAKEOVER_AFTER: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_mins(10);
 
 /// Limits for `address_rest`.

@@ -25,8 +25,8 @@ const REPAIR_INTERVAL: Duration = Duration::from_secs(2);
 const SAVE_INTERVAL: Duration = Duration::from_secs(30);
 /// How long to wait for a write to become durable. The write itself takes effect immediately.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
-/// This many announcements for this node from another process within a minute indicate a duplicate node. A
-/// host restored from a backup sees only one.
+/// A duplicate node is reported once another process has written this node's announcement this many times in
+/// a minute. Restoring a host from a backup causes only one such write.
 const DUPLICATE_THRESHOLD: usize = 3;
 
 /// Publishes and saves changes until the node stops.

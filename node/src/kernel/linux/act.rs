@@ -196,8 +196,8 @@ impl<'a> Session<'a> {
             self.invalidate_indexes();
             return Ok(());
         }
-        // Before Linux 6.14 the name must also be free in the namespace where the link is created (`__rtnl_newlink`),
-        // and a host has an `eth0` as its sandboxes do.
+        // Use a temporary name. Before Linux 6.14, the name must also be free in the host's namespace
+        // (`__rtnl_newlink`), where a name such as `eth0` is usually taken.
         let interim = LinkName::new(TEMPORARY_NAME).map_err(io::Error::other)?;
         if let Some(request) = write::add(&interim, link, &placement) {
             entered.execute(request)?;
@@ -212,7 +212,7 @@ impl<'a> Session<'a> {
         let index = entered.indexes.of(&mut entered.socket, interim)?;
         let renamed = entered.execute(write::rename(index, name));
         if renamed.is_err() {
-            // If the link stays, its mark says that it is ours and unfinished: the next comparison removes it.
+            // If the removal fails, the next reconciliation removes the link, which is marked as unfinished.
             let _ = entered.execute(write::remove(index));
         }
         self.invalidate_indexes();

@@ -134,7 +134,7 @@ pub(super) fn own_addresses(namespace: &File) -> io::Result<BTreeSet<IpAddr>> {
         RouteNetlinkMessage::NewAddress(found) => Some(found.attributes),
         _ => None,
     });
-    // IPv6 addresses have no `Local` unless there is a peer; `Address` is the peer's then.
+    // An IPv6 address is in `Address`. If it has a peer, it is in `Local`, and `Address` is the peer.
     let own = attributes.flatten().filter_map(|attribute| match attribute {
         AddressAttribute::Local(address) | AddressAttribute::Address(address) => Some(address),
         _ => None,

@@ -1,7 +1,7 @@
-//! Dumps the links of a namespace, and decodes only what is asked for.
+//! Dumps the links of a namespace, and decodes their attributes on demand.
 //!
-//! Must never keep a whole dump decoded: a decoded link takes many times the kernel's bytes, a host has thousands, and
-//! glibc's allocator keeps that much for each thread that has read them.
+//! Never decode a whole dump at once. A decoded link is many times larger than its encoding, and a host may
+//! have thousands. glibc's allocator would retain that memory in every thread that has read a dump.
 
 use std::io;
 

@@ -261,8 +261,8 @@ impl Kernel for Linux {
         &mut self,
         sandbox: &str,
     ) -> Result<Option<BTreeMap<LinkName, SeenLink>>, KernelError> {
-        // The host may have thousands of links, and few sandboxes have a link whose parent is there: read them only
-        // then.
+        // Read the host's links only if a sandbox link needs its parent's name. That is rare, and the host
+        // may have thousands of links.
         let parents = OnceLock::new();
         let look = || self.namespaces.open(&Netns::Host).and_then(|host| read::parents(&host));
         let below = |index| parents.get_or_init(look).as_ref().ok()?.get(&index).cloned();

@@ -107,8 +107,8 @@ fn send_probes(
             result => result?,
         }
     }
-    // In a namespace that never had a route, the kernel treats all IPv4 addresses as broadcast and sends no ARP: `lo`
-    // comes up, too.
+    // Bring `lo` up too, which adds routes. In a namespace that has never had a route, the kernel treats all
+    // IPv4 addresses as broadcast and sends no ARP requests.
     let up =
         [LOOPBACK, index].into_iter().filter_map(|link| write::change(link, &LinkChange::Up, None));
     execute_all(&mut socket, up)?;

@@ -290,7 +290,7 @@ fn routes(socket: &mut Socket, names: &Parents, links: &mut Links) {
             let RouteNetlinkMessage::NewRoute(found) = message else { continue };
             let Some((index, route)) = route(&found) else { continue };
             let Some(link) = own_link_mut(links, names, index) else { continue };
-            // In any table: CNI plugins such as `sbr` and `vrf` move them on purpose.
+            // Accept the route in any table, because CNI plugins such as `sbr` and `vrf` move routes.
             link.lost.retain(|lost| lost.net() != route.to);
             if found.header.protocol == RouteProtocol::Other(PROTOCOL) && main_table(&found) {
                 link.routes.insert(route);

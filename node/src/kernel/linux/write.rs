@@ -171,8 +171,9 @@ pub(super) fn change(index: u32, change: &LinkChange, bridge: Option<u32>) -> Op
         LinkChange::RemoveAddress(net) => {
             (RouteNetlinkMessage::DelAddress(address(index, net.addr(), net.prefix_len())), 0)
         }
-        // Replacing an IPv4 route would overwrite another program's with the same destination and metric, so ours is
-        // put in front of it. IPv6 would merge the two into one multipath route, so ours have a metric of their own.
+        // Another program may have a route to the same destination. For IPv4, ours is inserted before it,
+        // because replacing would overwrite a route with the same metric. For IPv6, inserting would create a
+        // multipath route, so our routes use a distinct metric instead.
         LinkChange::PutRoute(spec) => {
             let flags = if spec.to.addr().is_ipv4() { NLM_F_CREATE } else { replace };
             (RouteNetlinkMessage::NewRoute(route(index, spec)), flags)
