@@ -36,7 +36,7 @@ const SYNC_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Capacity of the channel that reports newly synced networks.
 const SYNCED_QUEUE_LEN: usize = 64;
 
-pub(super) struct Follower {
+pub(super) struct UpdateTask {
     pub(super) db: NetDb,
     pub(super) tables: Tables,
     pub(super) local_state: watch::Receiver<Arc<EndpointsSnapshot>>,
@@ -47,9 +47,9 @@ pub(super) struct Follower {
     /// The networks of each sandbox.
     pub(super) sandboxes: Sandboxes,
     /// Networks of this host's sandboxes, each with the task that waits for its rows.
-    pub(super) syncing: BTreeMap<NetworkId, tokio::task::AbortHandle>,
+    pub(super) sync_tasks: BTreeMap<NetworkId, tokio::task::AbortHandle>,
     /// Shutdown requests, which are acknowledged once the sockets have been handed over.
-    pub(super) stopping: mpsc::Receiver<oneshot::Sender<()>>,
+    pub(super) stop_requests: mpsc::Receiver<oneshot::Sender<()>>,
 }
 
 /// The snapshots from which the current DNS records were built.
@@ -62,43 +62,43 @@ pub(super) struct LastInputs {
     cut_off: BTreeSet<NodeId>,
 }
 
-impl Follower {
+impl UpdateTask {
     /// Runs until the node stops.
     pub(super) async fn run(mut self) -> Result<(), Stopped> {
         let mut tick = interval(SANDBOX_CHECK_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (synced_tx, mut synced) = mpsc::channel(SYNCED_QUEUE_LEN);
-        self.follow_tables();
+        self.apply_table_changes();
         loop {
             let tables = &mut self.tables;
             tokio::select! {
-                changed = tables.rows.changed() => changed.map(|()| self.follow_tables()),
-                changed = tables.services.changed() => changed.map(|()| self.follow_tables()),
+                changed = tables.rows.changed() => changed.map(|()| self.apply_table_changes()),
+                changed = tables.services.changed() => changed.map(|()| self.apply_table_changes()),
                 changed = tables.catalog.changed() => {
-                    self.follow_tables();
-                    self.follow_sandboxes(&synced_tx, true).await;
+                    self.apply_table_changes();
+                    self.update_sandboxes(&synced_tx, true).await;
                     changed
                 }
                 changed = self.local_state.changed() => {
-                    self.follow_cut_off();
-                    self.follow_sandboxes(&synced_tx, false).await;
+                    self.update_unreachable_hosts();
+                    self.update_sandboxes(&synced_tx, false).await;
                     changed
                 }
                 Some(network) = synced.recv() => {
                     // Apply the newest rows first, so that an existing name never gets NXDOMAIN.
                     self.tables.latest().await?;
-                    self.follow_tables();
+                    self.apply_table_changes();
                     self.store.set_synced(network, true);
                     Ok(())
                 }
-                Some(done) = self.stopping.recv() => {
+                Some(done) = self.stop_requests.recv() => {
                     self.servers.hand_over().await;
                     // The caller may have timed out.
                     let _ = done.send(());
                     return Ok(());
                 }
                 _ = tick.tick() => {
-                    self.follow_sandboxes(&synced_tx, false).await;
+                    self.update_sandboxes(&synced_tx, false).await;
                     self.check_sandboxes().await;
                     Ok(())
                 }
@@ -108,14 +108,14 @@ impl Follower {
     }
 
     /// Applies the networks, services and rows that changed since the last snapshots.
-    fn follow_tables(&mut self) {
+    fn apply_table_changes(&mut self) {
         let (catalog, locals) =
             (self.tables.catalog.borrow().clone(), self.local_state.borrow().locals.clone());
         self.store.handle_catalog(&catalog, |id| locals.values().any(|local| local.network == id));
         let services = self.tables.services.borrow_and_update().clone();
         let before = mem::replace(&mut self.last.services, Arc::clone(&services));
         for (id, _, now) in services.changes_since(&before) {
-            self.store.change(|names| names.put_service(id, now.map(|now| &now.record)));
+            self.store.update_zones(|names| names.put_service(id, now.map(|now| &now.record)));
         }
         let rows = self.tables.rows.borrow_and_update().clone();
         let before = mem::replace(&mut self.last.rows, Arc::clone(&rows));
@@ -123,7 +123,7 @@ impl Follower {
     }
 
     /// Re-ranks the endpoints of hosts that became unreachable or reachable again.
-    fn follow_cut_off(&mut self) {
+    fn update_unreachable_hosts(&mut self) {
         let cut_off = self.local_state.borrow().paths.cut_off.clone();
         let changed = &mem::replace(&mut self.last.cut_off, cut_off) ^ &self.last.cut_off;
         if changed.is_empty() {
@@ -143,11 +143,11 @@ impl Follower {
             RowChange::Endpoint(network, (node, id), row) if node != self.db.id() => {
                 let state = |state| seen_as(&self.last.cut_off, node, state).into();
                 let row = row.as_ref().map(|held| (&*held.record, state(held.state)));
-                self.store.change(|names| names.put_endpoint(network, node, id, row));
+                self.store.update_zones(|names| names.put_endpoint(network, node, id, row));
             }
             RowChange::Aliases(network, of @ ((node, _), _), row) if node != self.db.id() => {
                 let row = row.map(|row| row.record);
-                self.store.change(|names| names.put_aliases(network, of, row));
+                self.store.update_zones(|names| names.put_aliases(network, of, row));
             }
             _ => {}
         }
@@ -155,10 +155,10 @@ impl Follower {
 
     /// Updates the servers of sandboxes whose endpoints changed. With `all`, also recomputes the lookup order
     /// of every other sandbox.
-    async fn follow_sandboxes(&mut self, synced: &mpsc::Sender<NetworkId>, all: bool) {
+    async fn update_sandboxes(&mut self, synced: &mpsc::Sender<NetworkId>, all: bool) {
         let locals = self.local_state.borrow().locals.clone();
         let before = mem::replace(&mut self.last.locals, Arc::clone(&locals));
-        let mut paths = self.put_own_names(&locals, &before);
+        let mut paths = self.update_local_names(&locals, &before);
         if all {
             paths.extend(self.sandboxes.keys().cloned());
         }
@@ -183,40 +183,40 @@ impl Follower {
         let mut networks = BTreeSet::new();
         networks.extend(self.sandboxes.values().flatten().copied());
         let is_own = |id| catalog.get(id).is_some_and(|entry| entry.scope == Scope::Local);
-        self.sync(&networks, is_own, synced);
-        let named = self.hostnames.of(&self.sandboxes, &endpoints).await;
+        self.update_sync_tasks(&networks, is_own, synced);
+        let named = self.hostnames.read(&self.sandboxes, &endpoints).await;
         self.store.set_hostnames(&paths, named);
         self.servers.reconcile(&self.sandboxes, Some(&paths)).await;
     }
 
     /// Rechecks every sandbox: a container may have changed its host name, or released the DNS port.
     async fn check_sandboxes(&mut self) {
-        let named = self.hostnames.of(&self.sandboxes, &self.last.locals).await;
+        let named = self.hostnames.read(&self.sandboxes, &self.last.locals).await;
         self.store.set_hostnames(self.sandboxes.keys(), named);
         self.servers.reconcile(&self.sandboxes, None).await;
     }
 
     /// Updates the records of local endpoints that changed, and returns their sandboxes.
-    fn put_own_names(&self, locals: &Locals, before: &Locals) -> BTreeSet<String> {
+    fn update_local_names(&self, locals: &Locals, before: &Locals) -> BTreeSet<String> {
         let (node, mut paths) = (self.db.id(), BTreeSet::new());
         for (id, was, is) in locals.differences(before) {
             paths.extend(was.iter().chain(&is).map(|local| local.netns.clone()));
             if let Some(local) = is {
                 let record = local.record(&[], 0);
                 let row = Some((&record, OwnerStatus::Up));
-                self.put_own_aliases(local.network, *id, &local.aliases);
-                self.store.change(|names| names.put_endpoint(local.network, node, *id, row));
+                self.update_local_aliases(local.network, *id, &local.aliases);
+                self.store.update_zones(|names| names.put_endpoint(local.network, node, *id, row));
             } else if let Some(gone) = was {
-                self.store.change(|names| names.put_endpoint(gone.network, node, *id, None));
-                self.put_own_aliases(gone.network, *id, &Aliases::default());
+                self.store.update_zones(|names| names.put_endpoint(gone.network, node, *id, None));
+                self.update_local_aliases(gone.network, *id, &Aliases::default());
             }
         }
         paths
     }
 
-    fn put_own_aliases(&self, network: NetworkId, id: EndpointId, aliases: &Aliases) {
+    fn update_local_aliases(&self, network: NetworkId, id: EndpointId, aliases: &Aliases) {
         let (place, mut rows) = ((self.db.id(), id), aliases.records());
-        self.store.change(|names| {
+        self.store.update_zones(|names| {
             for part in 0..MAX_ALIAS_PARTS {
                 names.put_aliases(network, (place, part), rows.next().map(|(_, row)| row.into()));
             }
@@ -224,13 +224,13 @@ impl Follower {
     }
 
     /// Starts waiting for newly used networks to sync, and stops tracking unused networks.
-    fn sync(
+    fn update_sync_tasks(
         &mut self,
         networks: &BTreeSet<NetworkId>,
         is_own: impl Fn(NetworkId) -> bool,
         synced: &mpsc::Sender<NetworkId>,
     ) {
-        self.syncing.retain(|network, task| {
+        self.sync_tasks.retain(|network, task| {
             let stays = networks.contains(network);
             if !stays {
                 task.abort();
@@ -246,9 +246,9 @@ impl Follower {
         for network in networks {
             if is_own(*network) {
                 self.store.set_synced(*network, true);
-            } else if !self.syncing.contains_key(network) {
+            } else if !self.sync_tasks.contains_key(network) {
                 let waiting = wait_synced(self.db.clone(), *network, synced.clone());
-                self.syncing.insert(*network, tokio::spawn(waiting).abort_handle());
+                self.sync_tasks.insert(*network, tokio::spawn(waiting).abort_handle());
             }
         }
     }

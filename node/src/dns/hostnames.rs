@@ -17,7 +17,7 @@ pub(super) struct Hostnames(pub(super) OpenSandboxes);
 
 impl Hostnames {
     /// Returns the host names of these endpoints' sandboxes. Only sandboxes attached by PID have a host name.
-    pub(super) async fn of(
+    pub(super) async fn read(
         &self,
         sandboxes: &Sandboxes,
         locals: &Locals,

@@ -41,7 +41,7 @@ use crate::{
     networks::Networks,
     settings::{self, DEFAULT_DNS, Switch},
 };
-use follow::{Follower, LastInputs};
+use follow::{UpdateTask, LastInputs};
 use hostnames::Hostnames;
 pub(crate) use query::{AttachedNetwork, ExplainedLookup};
 use servers::Servers;
@@ -127,8 +127,8 @@ impl Dns {
         let store = Arc::new(NameStore::new(inventory));
         let forwarder = upstreams::forwarder(&settings, &store);
         let (status_tx, statuses) = watch::channel(ServerStatuses::new());
-        let (stop, stopping) = mpsc::channel(1);
-        let follower = Follower {
+        let (stop, stop_requests) = mpsc::channel(1);
+        let update_task = UpdateTask {
             db: db.clone(),
             tables: networks.tables().clone(),
             local_state: endpoints.watch(),
@@ -144,10 +144,10 @@ impl Dns {
             hostnames: Hostnames(endpoints.sandboxes()),
             last: LastInputs::default(),
             sandboxes: BTreeMap::new(),
-            syncing: BTreeMap::new(),
-            stopping,
+            sync_tasks: BTreeMap::new(),
+            stop_requests,
         };
-        tokio::spawn(follower.run());
+        tokio::spawn(update_task.run());
         Ok(Self { settings, store, forwarder, statuses, stop })
     }
 

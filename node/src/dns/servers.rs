@@ -155,19 +155,19 @@ impl Servers {
                     let saved = self.saved.remove(&fd_store_name(pending.namespace.id()));
                     openings.push(pending.open(at, saved));
                 }
-                Err(error) => self.report(path, Err(describe_error(at, &error))),
+                Err(error) => self.publish_status(path, Err(describe_error(at, &error))),
             }
         }
         let mut openings = stream::iter(openings).buffer_unordered(MAX_CONCURRENT_OPENS);
         while let Some((pending, opened)) = openings.next().await {
             let path = pending.path.clone();
             let started = opened.map(|opened| self.start(pending, opened, at));
-            self.report(path, started.map_err(|error| describe_error(at, &error)));
+            self.publish_status(path, started.map_err(|error| describe_error(at, &error)));
         }
     }
 
     /// Publishes the status of a sandbox's server, and logs the error if it is new.
-    fn report(&self, path: String, status: Result<(), String>) {
+    fn publish_status(&self, path: String, status: Result<(), String>) {
         self.status_tx.send_if_modified(|statuses| {
             let is_new = statuses.get(&path) != Some(&status);
             if let Some(why) = status.as_ref().err().filter(|_| is_new) {

@@ -81,14 +81,14 @@ impl NameStore {
             containers.remove(path);
         }
         for local in locals.values() {
-            if let Some(key) = Container::key_of(local) {
+            if let Some(key) = Container::plugin_key(local) {
                 containers.entry(local.netns.clone()).or_default().add(key, local);
             }
         }
     }
 
     /// Modifies the zones under the write lock.
-    pub(super) fn change(&self, change: impl FnOnce(&mut Zones)) {
+    pub(super) fn update_zones(&self, change: impl FnOnce(&mut Zones)) {
         change(&mut self.write().zones);
     }
 
@@ -228,7 +228,7 @@ impl SandboxNames {
         let synced = self.store.synced.borrow();
         let container = data.containers.get(&self.path);
         let index = container.map(|_| self.store.inventory.read());
-        let described = container.zip(index.as_deref()).and_then(|(it, index)| it.described(index));
+        let described = container.zip(index.as_deref()).and_then(|(it, index)| it.find_description(index));
         let networks = self.networks();
         let mut own = Cow::Borrowed(networks.as_slice());
         // An added network comes last until it is in sync, so that names in use keep resolving.
@@ -279,7 +279,7 @@ impl Names for SandboxNames {
         };
         let order = self.order.fetch_add(1, Ordering::Relaxed);
         let found = self.with_scope(|scope| match (scope.resolve(name), scope.hostname) {
-            (Resolution::Addresses(all), _) => docker::answer(&all, family, order, out),
+            (Resolution::Addresses(all), _) => docker::write_rotated(&all, family, order, out),
             (Resolution::Cluster(name), Some(own)) => {
                 own.addresses(&scope.view, (&name, family), order, out)
             }
@@ -287,16 +287,16 @@ impl Names for SandboxNames {
         });
         let data = self.store.read();
         if data.search_domains.is_empty() {
-            return verdict(found);
+            return convert_verdict(found);
         }
         let list = SearchList { own: &self.settings.domain, others: &data.search_domains };
         let now_ms = u64::try_from(self.created_at.elapsed().as_millis()).unwrap_or(u64::MAX);
         let mut searches = self.searches.lock().unwrap_or_else(PoisonError::into_inner);
-        verdict(searches.handle(now_ms, list, (name, family), found))
+        convert_verdict(searches.handle(now_ms, list, (name, family), found))
     }
 
     fn pointers(&self, address: IpAddr, out: &mut Vec<String>) -> Verdict {
-        verdict(self.with_scope(|scope| scope.view.pointers(address, out)))
+        convert_verdict(self.with_scope(|scope| scope.view.pointers(address, out)))
     }
 
     fn ttl(&self) -> u32 {
@@ -315,7 +315,7 @@ impl Names for SandboxNames {
         let data = self.store.read();
         let Some(container) = data.containers.get(&self.path) else { return Certainty::Final };
         let index = self.store.inventory.read();
-        match container.described(&index) {
+        match container.find_description(&index) {
             Some(DescribedContainer { resolver, .. }) if resolver.is_complete() => {
                 self.is_final.store(!resolver.sees_dockers_names(), Ordering::Relaxed);
                 Certainty::Final
@@ -334,7 +334,7 @@ impl Names for SandboxNames {
     }
 }
 
-fn verdict(verdict: dns::Verdict) -> Verdict {
+fn convert_verdict(verdict: dns::Verdict) -> Verdict {
     match verdict {
         dns::Verdict::Found => Verdict::Found,
         dns::Verdict::NoData => Verdict::NoData,
@@ -360,7 +360,7 @@ mod tests {
         let name = Name::new("web").unwrap();
         let store = NameStore::default();
         let service = ServiceRecord::new(name.clone(), early, ServiceMode::Vip);
-        store.change(|zones| zones.put_service(ServiceId([1; 16]), Some(&service)));
+        store.update_zones(|zones| zones.put_service(ServiceId([1; 16]), Some(&service)));
         let (options, created_us) = (NetworkOptions::default(), 1);
         let record =
             NetworkRecord { name, driver: Driver::Overlay, subnets: vec![], options, created_us };

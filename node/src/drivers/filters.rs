@@ -77,11 +77,11 @@ impl FilterCache {
                 !view.is_fresh(at) || kernel.is_unchanged(at, applied.generation)
             };
             let applied = self.applied.get(at).filter(&mut is_current);
-            let applied = applied.filter(|applied| applied.limited == limited(firewall, seen, at));
+            let applied = applied.filter(|applied| applied.limited == rate_limited_indexes(firewall, seen, at));
             if applied.is_some_and(|applied| applied.rules == *firewall) || !seen.contains_key(at) {
                 continue;
             }
-            if let Some(step) = applied.and_then(|applied| applied.step(at, firewall)) {
+            if let Some(step) = applied.and_then(|applied| applied.build_update(at, firewall)) {
                 steps.push(step);
                 continue;
             }
@@ -100,7 +100,7 @@ impl FilterCache {
 
     /// Plans the updates from the cache alone, assuming that the kernel matches `before`. Returns `None` if
     /// the kernel has to be read.
-    pub(super) fn follow(
+    pub(super) fn plan_from_cache(
         &self,
         wanted: &firewall::Wanted,
         before: &firewall::Wanted,
@@ -119,7 +119,7 @@ impl FilterCache {
         }
         let changed = changed.into_iter();
         let steps: Option<Vec<FilterUpdate>> =
-            changed.map(|(at, firewall)| self.applied.get(at)?.step(at, firewall)).collect();
+            changed.map(|(at, firewall)| self.applied.get(at)?.build_update(at, firewall)).collect();
         steps.map(|steps| steps.into_iter().filter(|step| !step.actions.is_empty()).collect())
     }
 
@@ -150,7 +150,7 @@ impl FilterCache {
     /// Caches the results of applied updates, and invalidates the sandboxes whose update failed.
     pub(super) fn record_applied(&mut self, steps: Vec<FilterUpdate>, failures: &[Failure]) {
         for FilterUpdate { at, result, .. } in steps {
-            if failures.iter().any(|failure| is_about(&failure.action, &at)) {
+            if failures.iter().any(|failure| affects_ruleset(&failure.action, &at)) {
                 self.applied.remove(&at);
             } else {
                 self.applied.insert(at, result);
@@ -159,13 +159,13 @@ impl FilterCache {
     }
 }
 
-fn is_about(action: &Action, place: &Netns) -> bool {
+fn affects_ruleset(action: &Action, place: &Netns) -> bool {
     matches!(action, Action::Filter { at, .. } | Action::EndFlows { at, .. } if at == place)
 }
 
 impl AppliedFilter {
     /// Plans an incremental update, or returns `None` if the change requires a full comparison.
-    fn step(&self, at: &Netns, firewall: &Firewall) -> Option<FilterUpdate> {
+    fn build_update(&self, at: &Netns, firewall: &Firewall) -> Option<FilterUpdate> {
         let Self { generation, rules, limited } = self;
         let edits =
             if rules == firewall { Edits::new() } else { firewall::rebalance(rules, firewall)? };
@@ -177,7 +177,7 @@ impl AppliedFilter {
         let gone =
             pairs.map(|(balance, before)| balance.gone_since(before).collect::<BTreeSet<_>>());
         let ends = gone.reduce(|one, other| one.union(&other).copied().collect());
-        Some(step(at, (firewall, limited.clone()), *generation, edits, ends))
+        Some(build_update(at, (firewall, limited.clone()), *generation, edits, ends))
     }
 }
 
@@ -196,12 +196,12 @@ fn full_update(
     let none = BTreeMap::new();
     let edits =
         firewall::edits(&firewall.with_tunnel_hosts(seen), found, seen.get(at).unwrap_or(&none));
-    let wanted = (firewall, limited(firewall, seen, at));
-    step(at, wanted, found.generation, edits, ends.then_some(gone))
+    let wanted = (firewall, rate_limited_indexes(firewall, seen, at));
+    build_update(at, wanted, found.generation, edits, ends.then_some(gone))
 }
 
 /// The indices of the links with bandwidth limits that a sandbox has.
-fn limited(firewall: &Firewall, seen: &Seen, at: &Netns) -> Vec<u32> {
+fn rate_limited_indexes(firewall: &Firewall, seen: &Seen, at: &Netns) -> Vec<u32> {
     let names = firewall.limits.values().flat_map(|limited| &limited.links);
     let links = names.filter_map(|name| seen.get(at)?.get(name));
     links.filter(|link| link.mark.is_some()).map(|link| link.index).collect()
@@ -209,7 +209,7 @@ fn limited(firewall: &Firewall, seen: &Seen, at: &Netns) -> Vec<u32> {
 
 /// Builds an update from edits. If `gone` is set, stale flows are ended too, including flows to these
 /// addresses, which are no longer load-balanced.
-fn step(
+fn build_update(
     at: &Netns,
     (firewall, limited): (&Firewall, Vec<u32>),
     generation: u32,

@@ -57,16 +57,16 @@ pub(crate) struct Progress {
     pub(crate) fault: Option<String>,
 }
 
-/// Spawns the key exchange task, which runs until the sender of `wants` is dropped.
+/// Spawns the key exchange task, which runs until the sender of `desired` is dropped.
 pub(crate) async fn start(
     db: &NetDb,
-    wants: watch::Receiver<DesiredEncryption>,
+    desired: watch::Receiver<DesiredEncryption>,
 ) -> Result<watch::Receiver<Progress>, ServeError> {
     let requests = db.serve(TOPIC).await?;
     let (progress, receiver) = watch::channel(Progress::default());
     let exchange = KeyExchange {
         db: db.clone(),
-        wants,
+        desired,
         progress,
         members: Members::new(),
         history: History::default(),
@@ -74,7 +74,7 @@ pub(crate) async fn start(
         seen: Seen::default(),
         last_read: None,
         in_flight: JoinSet::new(),
-        asked: BTreeMap::new(),
+        key_requests: BTreeMap::new(),
     };
     tokio::spawn(exchange.run(requests));
     Ok(receiver)
@@ -82,7 +82,7 @@ pub(crate) async fn start(
 
 struct KeyExchange {
     db: NetDb,
-    wants: watch::Receiver<DesiredEncryption>,
+    desired: watch::Receiver<DesiredEncryption>,
     progress: watch::Sender<Progress>,
     members: Members,
     history: History,
@@ -93,29 +93,29 @@ struct KeyExchange {
     last_read: Option<Instant>,
     in_flight: JoinSet<(IpAddr, NodeId, Result<Vec<u8>, AskError>)>,
     /// The retry state for each peer that has not yet provided keys.
-    asked: BTreeMap<IpAddr, KeyRequestState>,
+    key_requests: BTreeMap<IpAddr, KeyRequestState>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct KeyRequestState {
     at: Instant,
-    times: u32,
+    retries: u32,
     /// Whether a request is still awaiting its response.
-    open: bool,
+    is_pending: bool,
 }
 
 impl KeyRequestState {
-    fn is_due(&self) -> bool {
-        !self.open
+    fn should_retry(&self) -> bool {
+        !self.is_pending
             && self.at.elapsed()
-                >= KEY_RETRY_DELAY.saturating_mul(1 << self.times.min(7)).min(RECONCILE_INTERVAL)
+                >= KEY_RETRY_DELAY.saturating_mul(1 << self.retries.min(7)).min(RECONCILE_INTERVAL)
     }
 }
 
 impl KeyExchange {
     async fn run(mut self, mut requests: Requests) {
         loop {
-            let pause = match self.compare().await {
+            let pause = match self.reconcile().await {
                 Ok(pause) => pause,
                 Err(error) => {
                     self.last_read = None;
@@ -127,13 +127,13 @@ impl KeyExchange {
                 // Handle requests before responses, to preserve their order of arrival. A request lists only
                 // the keys that its sender had when it was sent.
                 biased;
-                changed = self.wants.changed() => if changed.is_err() { return },
+                changed = self.desired.changed() => if changed.is_err() { return },
                 request = requests.next() => match request {
                     Some(request) => self.handle_request(request).await,
                     None => return,
                 },
                 Some(Ok((at, node, answer))) = self.in_flight.join_next() => {
-                    self.handle_answer(at, node, answer).await;
+                    self.handle_response(at, node, answer).await;
                 }
                 () = sleep(pause) => {}
             }
@@ -142,35 +142,35 @@ impl KeyExchange {
 
     /// Brings the kernel's state up to date, and asks other nodes for missing keys. Returns the time until the next
     /// comparison.
-    async fn compare(&mut self) -> io::Result<Duration> {
-        let has_changed = self.wants.has_changed().unwrap_or_default();
-        let wants = self.wants.borrow_and_update().clone();
-        let wanted = match &wants {
+    async fn reconcile(&mut self) -> io::Result<Duration> {
+        let has_changed = self.desired.has_changed().unwrap_or_default();
+        let desired = self.desired.borrow_and_update().clone();
+        let wanted = match &desired {
             DesiredEncryption::Unknown => return Ok(RECONCILE_INTERVAL),
             DesiredEncryption::Nothing => None,
             DesiredEncryption::Tunnels(wanted) => Some(wanted),
         };
         let is_due = self.last_read.is_none_or(|at| at.elapsed() >= RECONCILE_INTERVAL);
         if is_due {
-            self.seen = blocking(|xfrm| xfrm.look()).await?;
+            self.seen = with_xfrm(|xfrm| xfrm.look()).await?;
             self.last_read = Some(Instant::now());
         }
         if has_changed || is_due {
-            self.find_members(wanted).await;
+            self.refresh_members(wanted).await;
             self.check_for_clone(wanted).await?;
         }
         let plan = ipsec::plan(wanted, &self.members, &self.history, &self.seen, now_s());
-        self.act(plan.changes).await?;
-        self.asked.retain(|at, asked| asked.open || plan.ask.contains_key(at));
+        self.apply_changes(plan.changes).await?;
+        self.key_requests.retain(|at, state| state.is_pending || plan.ask.contains_key(at));
         // Wait until a tunnel owns the port. A user process that bound it first would receive the decrypted
         // traffic.
         let has_tunnel =
             !plan.ask.is_empty() && wanted.is_some_and(|wanted| is_tunnel_port(wanted.port));
         for (at, node) in plan.ask.iter().filter(|_| has_tunnel) {
-            if self.asked.get(at).is_none_or(KeyRequestState::is_due)
+            if self.key_requests.get(at).is_none_or(KeyRequestState::should_retry)
                 && let Some(Wanted { tunnels, .. }) = wanted
             {
-                self.ask(tunnels.from(*at), *at, *node);
+                self.request_keys(tunnels.from(*at), *at, *node);
             }
         }
         self.update_progress(|progress| {
@@ -184,7 +184,7 @@ impl KeyExchange {
     }
 
     /// Refreshes the tunnel address of each member.
-    async fn find_members(&mut self, wanted: Option<&Wanted>) {
+    async fn refresh_members(&mut self, wanted: Option<&Wanted>) {
         // An error means that the node is stopping.
         let Ok(all) = self.db.members().await else { return };
         self.members = all.iter().map(|info| (info.member.id, info.member.addr.ip())).collect();
@@ -209,7 +209,7 @@ impl KeyExchange {
             self.history.note_copy(&self.seen);
         }
         match wanted.filter(|_| twin.is_some_and(|(_, is_fenced)| is_fenced)) {
-            Some(wanted) => self.act(self.seen.without_sending(&wanted.tunnels.advertised())).await,
+            Some(wanted) => self.apply_changes(self.seen.without_sending(&wanted.tunnels.advertised())).await,
             None => Ok(()),
         }
     }
@@ -218,7 +218,7 @@ impl KeyExchange {
     async fn is_owner(&mut self, wanted: &Wanted, node: NodeId, at: IpAddr) -> bool {
         // The member may be new, or have another address by now.
         if !wanted.is_owner(node, at, &self.members, &self.history) {
-            self.find_members(Some(wanted)).await;
+            self.refresh_members(Some(wanted)).await;
         }
         wanted.is_owner(node, at, &self.members, &self.history)
     }
@@ -231,24 +231,24 @@ impl KeyExchange {
         });
     }
 
-    async fn act(&mut self, changes: Vec<IpsecChange>) -> io::Result<()> {
+    async fn apply_changes(&mut self, changes: Vec<IpsecChange>) -> io::Result<()> {
         if changes.is_empty() {
             return Ok(());
         }
         let steps = changes.clone();
-        blocking(move |xfrm| xfrm.act(&steps)).await?;
+        with_xfrm(move |xfrm| xfrm.act(&steps)).await?;
         self.seen.apply(&changes, now_s());
         Ok(())
     }
 
     /// Requests outbound keys from a node. At the concurrency limit, the request is left to a later
     /// comparison.
-    fn ask(&mut self, local: IpAddr, at: IpAddr, node: NodeId) {
+    fn request_keys(&mut self, local: IpAddr, at: IpAddr, node: NodeId) {
         if self.in_flight.len() >= MAX_KEY_REQUESTS {
             return;
         }
-        let times = self.asked.get(&at).map_or(0, |asked| asked.times.saturating_add(1));
-        self.asked.insert(at, KeyRequestState { at: Instant::now(), times, open: true });
+        let retries = self.key_requests.get(&at).map_or(0, |state| state.retries.saturating_add(1));
+        self.key_requests.insert(at, KeyRequestState { at: Instant::now(), retries, is_pending: true });
         let (db, question) = (self.db.clone(), self.seen.question(local, at).encode());
         self.in_flight.spawn(async move {
             // The request is private, because only these two nodes may see the keys.
@@ -256,9 +256,9 @@ impl KeyExchange {
         });
     }
 
-    async fn handle_answer(&mut self, at: IpAddr, node: NodeId, answer: Result<Vec<u8>, AskError>) {
-        if let Some(asked) = self.asked.get_mut(&at) {
-            asked.open = false;
+    async fn handle_response(&mut self, at: IpAddr, node: NodeId, answer: Result<Vec<u8>, AskError>) {
+        if let Some(state) = self.key_requests.get_mut(&at) {
+            state.is_pending = false;
         }
         let answer = match answer {
             Ok(bytes) => Answer::decode(&bytes).ok(),
@@ -267,7 +267,7 @@ impl KeyExchange {
                 None
             }
         };
-        let DesiredEncryption::Tunnels(wanted) = self.wants.borrow().clone() else { return };
+        let DesiredEncryption::Tunnels(wanted) = self.desired.borrow().clone() else { return };
         let local = wanted.tunnels.from(at);
         // The address may be another node's by now.
         if let Some(answer) = answer
@@ -275,7 +275,7 @@ impl KeyExchange {
         {
             self.history.note_keys(node, at, now_s());
             let changes = self.seen.renewed(local, at, answer);
-            if let Err(error) = self.act(changes).await {
+            if let Err(error) = self.apply_changes(changes).await {
                 tracing::warn!(%at, "failed to install new IPsec keys: {error}");
                 self.last_read = None;
             }
@@ -286,8 +286,8 @@ impl KeyExchange {
     async fn handle_request(&mut self, request: Request) {
         let asker = request.from();
         let question = Question::decode(request.body()).ok().filter(|_| request.is_private());
-        let wants = self.wants.borrow().clone();
-        let (DesiredEncryption::Tunnels(wanted), Some(question)) = (wants, question) else {
+        let desired = self.desired.borrow().clone();
+        let (DesiredEncryption::Tunnels(wanted), Some(question)) = (desired, question) else {
             return refuse(request).await;
         };
         let (at, now_s) = (question.from, now_s());
@@ -303,7 +303,7 @@ impl KeyExchange {
             return refuse(request).await;
         }
         self.history.note_keys(asker, at, now_s);
-        match self.make_keys(local, &question, now_s).await {
+        match self.generate_keys(local, &question, now_s).await {
             // It fails only if the node is stopping.
             Ok(answer) => drop(request.answer(answer.encode()).await),
             Err(error) => {
@@ -313,23 +313,23 @@ impl KeyExchange {
             }
         }
         // Request keys for the opposite direction immediately, skipping the backoff.
-        if !self.seen.has_keys(local, at) && self.asked.get(&at).is_none_or(|asked| !asked.open) {
-            self.asked.remove(&at);
-            self.ask(local, at, asker);
+        if !self.seen.has_keys(local, at) && self.key_requests.get(&at).is_none_or(|state| !state.is_pending) {
+            self.key_requests.remove(&at);
+            self.request_keys(local, at, asker);
         }
     }
 
-    async fn make_keys(
+    async fn generate_keys(
         &mut self,
         local: IpAddr,
         question: &Question,
         now_s: u64,
     ) -> io::Result<Answer> {
-        self.act(self.seen.useless(local, question)).await?;
+        self.apply_changes(self.seen.useless(local, question)).await?;
         if !self.seen.has_room(local, question, now_s) {
             return Err(io::Error::other("the remote host has requested too many keys recently"));
         }
-        self.act(self.seen.forgotten(local, question, now_s)).await?;
+        self.apply_changes(self.seen.forgotten(local, question, now_s)).await?;
         let mut made = Err(io::Error::other("no free security parameter index (SPI) was found"));
         for _ in 0..MAX_SPI_TRIES {
             let (mut spi, mut key) = ([0; 4], [0; 20]);
@@ -338,7 +338,7 @@ impl KeyExchange {
             let answer = Answer::of_random(spi, key);
             let new = Association { from: question.from, to: local, spi: answer.spi };
             let change = self.seen.add(new, answer.key.clone());
-            made = self.act(vec![change]).await.map(|()| answer);
+            made = self.apply_changes(vec![change]).await.map(|()| answer);
             if made.is_ok() {
                 break;
             }
@@ -360,7 +360,7 @@ async fn refuse(request: Request) {
 }
 
 /// Runs an `xfrm` operation on the blocking thread pool.
-async fn blocking<T: Send + 'static>(
+async fn with_xfrm<T: Send + 'static>(
     work: impl FnOnce(Xfrm) -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     let done = task::spawn_blocking(|| work(Xfrm::new()?)).await;

@@ -32,7 +32,7 @@ const RESPONSE_DELAY: Duration = Duration::from_millis(100);
 /// Delay before retrying a socket that failed to open.
 const SOCKET_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Capacity of the channel for received packets. Additional packets are queued in the kernel.
-const MAX_PACKETS: usize = 256;
+const PACKET_QUEUE_LEN: usize = 256;
 /// Maximum number of pending requests in each direction.
 const MAX_PENDING_REQUESTS: usize = 64;
 
@@ -69,32 +69,32 @@ pub(crate) type Faults = BTreeMap<Path, Fault>;
 
 /// A network, with a packet received on it and whether the checksum was valid. `None` means that the socket
 /// failed.
-type Received = (NetworkId, Option<(Packet, bool)>);
+type ReceivedPacket = (NetworkId, Option<(Packet, bool)>);
 
-/// Spawns the path test task, which runs until the sender of `wants` is dropped.
+/// Spawns the path test task, which runs until the sender of `targets` is dropped.
 pub(crate) async fn start(
     db: &NetDb,
     sockets: Option<PathSockets>,
-    wants: watch::Receiver<TestTargets>,
+    targets: watch::Receiver<TestTargets>,
     period: Duration,
 ) -> Result<watch::Receiver<Arc<Faults>>, ServeError> {
     let requests = db.serve(TOPIC).await?;
     let (faults, faults_rx) = watch::channel(Arc::default());
-    let (packets, received) = mpsc::channel(MAX_PACKETS);
+    let (packets, received) = mpsc::channel(PACKET_QUEUE_LEN);
     let tests = PathTester {
         db: db.clone(),
         paths: Paths::new(db.id()).with_period(period),
         losses: LossTests::new(db.id(), period),
-        wants,
+        targets,
         faults,
         sockets: sockets.map(Arc::new),
         open: BTreeMap::new(),
-        opened: Instant::now(),
+        last_open_attempt: Instant::now(),
         no_offload: false,
         handled_tests: 0,
         packets,
-        asking: JoinSet::new(),
-        answering: JoinSet::new(),
+        pending_requests: JoinSet::new(),
+        pending_responses: JoinSet::new(),
         started: Instant::now(),
     };
     tokio::spawn(tests.run(requests, received));
@@ -105,46 +105,46 @@ struct PathTester {
     db: NetDb,
     paths: Paths,
     losses: LossTests,
-    wants: watch::Receiver<TestTargets>,
+    targets: watch::Receiver<TestTargets>,
     faults: watch::Sender<Arc<Faults>>,
     /// Opens the test sockets. `None` if this process cannot access the kernel, which disables the tests.
     sockets: Option<Arc<PathSockets>>,
     open: BTreeMap<NetworkId, Socket>,
     /// The time of the last attempt to open missing sockets.
-    opened: Instant,
+    last_open_attempt: Instant,
     /// Whether checksum offload is disabled on tunnels, because the network card computes wrong checksums.
     no_offload: bool,
     /// The last handled value of [`TestTargets::tests`].
     handled_tests: u64,
-    packets: mpsc::Sender<Received>,
-    asking: JoinSet<(Path, Result<Vec<u8>, AskError>)>,
-    answering: JoinSet<(Request, End)>,
+    packets: mpsc::Sender<ReceivedPacket>,
+    pending_requests: JoinSet<(Path, Result<Vec<u8>, AskError>)>,
+    pending_responses: JoinSet<(Request, End)>,
     started: Instant,
 }
 
 /// An open socket, and the task that receives from it.
 struct Socket {
     socket: Arc<PathSocket>,
-    receiving: AbortHandle,
+    receive_task: AbortHandle,
 }
 
 impl Drop for Socket {
     fn drop(&mut self) {
-        self.receiving.abort();
+        self.receive_task.abort();
     }
 }
 
 impl PathTester {
-    async fn run(mut self, mut requests: Requests, mut received: mpsc::Receiver<Received>) {
+    async fn run(mut self, mut requests: Requests, mut received: mpsc::Receiver<ReceivedPacket>) {
         loop {
             let due = self.paths.poll_timeout().into_iter().chain(self.losses.poll_timeout()).min();
             let due = due.map(|at| self.started + Duration::from_micros(at.0));
-            let retry = self.lacks_socket().then(|| self.opened + SOCKET_RETRY_DELAY);
+            let retry = self.lacks_socket().then(|| self.last_open_attempt + SOCKET_RETRY_DELAY);
             let next = due.into_iter().chain(retry).min();
             tokio::select! {
                 // Handle received packets before timeouts, which would count them as lost.
                 biased;
-                changed = self.wants.changed() => {
+                changed = self.targets.changed() => {
                     if changed.is_err() {
                         return;
                     }
@@ -159,15 +159,15 @@ impl PathTester {
                     None => drop(self.open.remove(&network)),
                 },
                 request = requests.next() => match request {
-                    Some(request) => self.handle_question(request),
+                    Some(request) => self.handle_request(request),
                     None => return,
                 },
-                Some(Ok((request, end))) = self.answering.join_next() => {
+                Some(Ok((request, end))) = self.pending_responses.join_next() => {
                     let answer = self.paths.answer(request.from(), request.body(), &end);
                     // It fails only if the node is stopping.
                     let _ = request.answer(answer).await;
                 }
-                Some(Ok((path, answer))) = self.asking.join_next() => {
+                Some(Ok((path, answer))) = self.pending_requests.join_next() => {
                     let answer = answer.ok();
                     self.paths.handle_answer(self.now(), path, answer.as_deref());
                 }
@@ -181,7 +181,7 @@ impl PathTester {
                     }
                 }
             }
-            self.drain();
+            self.drain_outputs();
             let retried = self.paths.take_retried();
             self.measure_loss(retried);
             if self.paths.take_changed() | self.losses.take_changed() {
@@ -196,7 +196,7 @@ impl PathTester {
     }
 
     fn lacks_socket(&self) -> bool {
-        let is_whole = self.open.len() >= self.wants.borrow().networks.len();
+        let is_whole = self.open.len() >= self.targets.borrow().networks.len();
         self.sockets.is_some() && !is_whole
     }
 
@@ -205,7 +205,7 @@ impl PathTester {
     async fn open_sockets(&mut self) {
         let Some(sockets) = self.sockets.clone() else { return };
         let TestTargets { mut ways, networks, tests, focus, .. } =
-            self.wants.borrow_and_update().clone();
+            self.targets.borrow_and_update().clone();
         self.open.retain(|network, _| networks.contains(network));
         let missing: Vec<NetworkId> =
             networks.into_iter().filter(|network| !self.open.contains_key(network)).collect();
@@ -229,13 +229,13 @@ impl PathTester {
         self.no_offload |= no_offload;
         for (network, opened) in opened {
             match opened {
-                Ok(socket) => drop(self.open.insert(network, self.receive(network, socket))),
+                Ok(socket) => drop(self.open.insert(network, self.spawn_receiver(network, socket))),
                 Err(error) => {
                     tracing::debug!(%network, "cannot test the network's tunnels yet: {error}");
                 }
             }
         }
-        self.opened = Instant::now();
+        self.last_open_attempt = Instant::now();
         ways.retain(|_, way| self.open.contains_key(&way.network));
         self.paths.handle_ways(self.now(), &ways);
         self.losses.handle_ways(&ways);
@@ -249,17 +249,17 @@ impl PathTester {
 
     fn measure_loss(&mut self, paths: impl IntoIterator<Item = Path>) {
         for path in paths {
-            let way = self.wants.borrow().ways.get(&path).copied();
+            let way = self.targets.borrow().ways.get(&path).copied();
             if let Some(way) = way {
                 self.losses.measure(self.now(), path, &way, random());
             }
         }
     }
 
-    fn receive(&self, network: NetworkId, socket: PathSocket) -> Socket {
+    fn spawn_receiver(&self, network: NetworkId, socket: PathSocket) -> Socket {
         let (socket, packets) = (Arc::new(socket), self.packets.clone());
         let from = Arc::clone(&socket);
-        let receiving = tokio::spawn(async move {
+        let receive_task = tokio::spawn(async move {
             while let Ok(packet) = from.receive().await {
                 if packets.send((network, Some(packet))).await.is_err() {
                     return;
@@ -268,10 +268,10 @@ impl PathTester {
             // An error means that the node is stopping.
             let _ = packets.send((network, None)).await;
         });
-        Socket { socket, receiving: receiving.abort_handle() }
+        Socket { socket, receive_task: receive_task.abort_handle() }
     }
 
-    fn handle_question(&mut self, request: Request) {
+    fn handle_request(&mut self, request: Request) {
         let (from, now) = (request.from(), self.now());
         let network = Paths::network_asked(request.body());
         if network.is_none_or(|network| !self.open.contains_key(&network)) {
@@ -280,23 +280,23 @@ impl PathTester {
         let question = self.paths.handle_question(now, from, request.body());
         // Ignoring a request is safe, because the peer infers no fault from a missing response.
         let Some((encrypted, is_missing)) = question else { return };
-        if self.answering.len() < MAX_PENDING_REQUESTS {
-            let wants = self.wants.borrow().clone();
-            self.answering.spawn(async move {
+        if self.pending_responses.len() < MAX_PENDING_REQUESTS {
+            let targets = self.targets.borrow().clone();
+            self.pending_responses.spawn(async move {
                 sleep(RESPONSE_DELAY).await;
                 (
                     request,
-                    diagnose_local_end(wants, Path { node: from, encrypted }, is_missing).await,
+                    diagnose_local_end(targets, Path { node: from, encrypted }, is_missing).await,
                 )
             });
         }
     }
 
-    fn drain(&mut self) {
+    fn drain_outputs(&mut self) {
         while let Some(output) = self.paths.poll_output() {
             match output {
                 Output::Send(network, frame) => self.send(network, &frame),
-                Output::Ask(path, question) => self.ask(path, question),
+                Output::Ask(path, question) => self.send_request(path, question),
             }
         }
     }
@@ -309,11 +309,11 @@ impl PathTester {
         }
     }
 
-    fn ask(&mut self, path: Path, question: Vec<u8>) {
+    fn send_request(&mut self, path: Path, question: Vec<u8>) {
         let db = self.db.clone();
         let ask = async move |node: NodeId| db.ask(node, TOPIC, question).await;
-        if self.asking.len() < MAX_PENDING_REQUESTS {
-            self.asking.spawn(async move { (path, ask(path.node).await) });
+        if self.pending_requests.len() < MAX_PENDING_REQUESTS {
+            self.pending_requests.spawn(async move { (path, ask(path.node).await) });
         }
     }
 
@@ -347,8 +347,8 @@ impl PathTester {
         for (path, found) in found {
             let kind = kind(path, &found);
             if let Entry::Vacant(entry) = ends.entry(kind) {
-                let wants = self.wants.borrow().clone();
-                entry.insert(diagnose_local_end(wants, path, kind.1).await);
+                let targets = self.targets.borrow().clone();
+                entry.insert(diagnose_local_end(targets, path, kind.1).await);
             }
             let here = ends.get(&kind).cloned().unwrap_or_default();
             faults.insert(path, Fault { found, here, loss_percent: None });
@@ -370,8 +370,8 @@ fn stop_offload(sockets: &PathSockets, network: NetworkId) {
 
 /// Collects diagnostics for the local end of a path. If inbound packets are missing, looks for a firewall
 /// that drops them.
-async fn diagnose_local_end(wants: TestTargets, path: Path, is_missing: bool) -> End {
-    let TestTargets { openings: [plain, sealed], ways, source, .. } = wants;
+async fn diagnose_local_end(targets: TestTargets, path: Path, is_missing: bool) -> End {
+    let TestTargets { openings: [plain, sealed], ways, source, .. } = targets;
     let openings = if path.encrypted { sealed } else { plain };
     let sender = ways.get(&path).map(|way| way.tunnel).filter(|_| is_missing);
     let look = move || {

@@ -56,7 +56,7 @@ impl Report {
 /// # Errors
 /// The kernel can't be read. Actions that were already applied are not rolled back.
 pub fn reconcile(kernel: &mut impl Kernel, wanted: &Desired) -> Result<Report, KernelError> {
-    let view = KernelView::of(kernel, wanted)?;
+    let view = KernelView::read_all(kernel, wanted)?;
     compare(kernel, wanted, &mut FilterCache::default(), view).map(|(report, _)| report)
 }
 
@@ -71,14 +71,14 @@ fn compare(
     for round in 0..=MAX_ROUNDS {
         let seen = view.seen();
         // Install firewall rules before creating the links that they protect.
-        let filters = firewalls(kernel, &wanted.firewalls, seen)?;
+        let filters = read_firewalls(kernel, &wanted.firewalls, seen)?;
         report.pending = plan_filters(&wanted.firewalls, &filters, seen);
         let rules_were_missing = !report.pending.is_empty();
         let plan = view.plan(&wanted.links);
         report.obstacles = plan.obstacles;
         let mut steps = filter_cache.plan(kernel, &wanted.firewalls, &view)?;
-        report.pending.extend(in_order(plan.actions, &mut steps));
-        report.pending.extend(rules(kernel, wanted, seen)?);
+        report.pending.extend(order_actions(plan.actions, &mut steps));
+        report.pending.extend(plan_policy_routing(kernel, wanted, seen)?);
         let flush = filter_cache.plan_flush(&wanted.firewalls, rules_were_missing);
         report.pending.extend(flush.clone());
         let settled = report.is_settled();
@@ -100,7 +100,7 @@ fn compare(
         }
         let known = report.failures.is_empty() && view.record_if_partial(&report.pending, wanted);
         if !known {
-            view = KernelView::of(kernel, wanted)?;
+            view = KernelView::read_all(kernel, wanted)?;
         }
     }
     Ok((report, view))
@@ -129,7 +129,7 @@ fn act(kernel: &mut impl Kernel, pending: &[Action], wanted: &Desired) -> Vec<Fa
 }
 
 /// Plans the changes to the host's policy routing.
-fn rules(
+fn plan_policy_routing(
     kernel: &mut impl Kernel,
     wanted: &Desired,
     seen: &Seen,
@@ -143,7 +143,7 @@ fn rules(
 
 /// Orders actions as additions, ruleset updates, then removals, so that no rule forwards to a missing target.
 /// The actions are moved out of `steps`, because one action may hold 100,000 elements.
-fn in_order(
+fn order_actions(
     links: Vec<Action>,
     steps: &mut [FilterUpdate],
 ) -> impl Iterator<Item = Action> + use<> {
@@ -162,7 +162,7 @@ pub struct Comparer {
     settled: Option<ConvergedState>,
     filter_cache: FilterCache,
     /// The sandbox at which the last periodic scan stopped.
-    last: Option<Netns>,
+    scan_cursor: Option<Netns>,
 }
 
 #[derive(Debug)]
@@ -184,7 +184,7 @@ impl Comparer {
         wanted: &Arc<Desired>,
     ) -> Result<Report, KernelError> {
         self.settled = None;
-        let view = KernelView::of(kernel, wanted)?;
+        let view = KernelView::read_all(kernel, wanted)?;
         self.compare_with(kernel, wanted, view)
     }
 
@@ -201,12 +201,12 @@ impl Comparer {
         let Some(ConvergedState { mut view, .. }) = self.settled.take() else {
             return self.compare(kernel, wanted);
         };
-        let after = self.last.take();
+        let after = self.scan_cursor.take();
         let rest = wanted.links.keys().filter(|place| Some(*place) > after.as_ref());
         let batch: Vec<&Netns> =
             rest.filter(|place| is_sandbox(place)).take(SANDBOXES_PER_SCAN).collect();
         // Wrap around after the last sandbox.
-        self.last = batch
+        self.scan_cursor = batch
             .last()
             .filter(|_| batch.len() == SANDBOXES_PER_SCAN)
             .map(|place| (*place).clone());
@@ -217,7 +217,7 @@ impl Comparer {
             _ => None,
         });
         let paths = paths.collect();
-        view.retarget(wanted, None);
+        view.set_desired(wanted, None);
         view.read_partial(kernel, paths)?;
         self.compare_with(kernel, wanted, view)
     }
@@ -245,7 +245,7 @@ impl Comparer {
     ) -> Result<Report, KernelError> {
         let Some(mut settled) = self.settled.take() else { return self.compare(kernel, wanted) };
         let before = settled.complete.then_some(&*settled.wanted);
-        settled.view.retarget(wanted, before);
+        settled.view.set_desired(wanted, before);
         let plan = settled.view.plan(&wanted.links);
         if let Some(steps) = self.plan_entries_only(&settled, wanted, &plan) {
             return match self.apply_entries(kernel, wanted, settled, plan.actions, steps) {
@@ -290,7 +290,7 @@ impl Comparer {
             && plan.obstacles.is_empty()
             && plan.actions.iter().all(Action::is_entry);
         alike
-            .then(|| self.filter_cache.follow(&wanted.firewalls, &settled.wanted.firewalls))
+            .then(|| self.filter_cache.plan_from_cache(&wanted.firewalls, &settled.wanted.firewalls))
             .flatten()
     }
 
@@ -302,7 +302,7 @@ impl Comparer {
         entries: Vec<Action>,
         mut steps: Vec<FilterUpdate>,
     ) -> Option<Report> {
-        let actions: Vec<Action> = in_order(entries, &mut steps).collect();
+        let actions: Vec<Action> = order_actions(entries, &mut steps).collect();
         let failures = kernel.act(&actions);
         self.filter_cache.record_applied(steps, &failures);
         if !failures.is_empty() || !settled.view.record(&actions, wanted) {
@@ -316,7 +316,7 @@ impl Comparer {
 
 /// Reads the rulesets of the host and network namespaces that have a desired firewall. Namespaces that don't
 /// exist yet are left to a later round.
-fn firewalls(
+fn read_firewalls(
     kernel: &mut impl Kernel,
     wanted: &firewall::Wanted,
     seen: &Seen,

@@ -18,8 +18,8 @@ pub(super) struct KernelView {
     /// The sandboxes included in the latest partial read, or `None` after a full scan.
     last_read: Option<BTreeSet<String>>,
     /// The changed part of the desired links, if all other links are known to be correct.
-    part: Option<Part>,
-    /// The namespaces whose desired links or ruleset changed. Valid only while `part` is set.
+    changed_links: Option<Part>,
+    /// The namespaces whose desired links or ruleset changed. Valid only while `changed_links` is set.
     changed: BTreeSet<Netns>,
 }
 
@@ -28,7 +28,7 @@ impl KernelView {
     ///
     /// # Errors
     /// The kernel can't be read.
-    pub(super) fn of(kernel: &mut impl Kernel, wanted: &Desired) -> Result<Self, KernelError> {
+    pub(super) fn read_all(kernel: &mut impl Kernel, wanted: &Desired) -> Result<Self, KernelError> {
         let sandboxes = wanted.links.keys().filter_map(|place| match place {
             Netns::Sandbox(path) => Some(path.clone()),
             _ => None,
@@ -154,9 +154,9 @@ impl KernelView {
 
     /// Switches to a new desired state, and drops the sandboxes that it doesn't contain. If the kernel is
     /// known to match `before`, only the difference is planned.
-    pub(super) fn retarget(&mut self, wanted: &Desired, before: Option<&Desired>) {
+    pub(super) fn set_desired(&mut self, wanted: &Desired, before: Option<&Desired>) {
         let stays = |at: &Netns| !matches!(at, Netns::Sandbox(_)) || wanted.links.contains_key(at);
-        self.part = before.map(|before| Part::new(&before.links, &wanted.links));
+        self.changed_links = before.map(|before| Part::new(&before.links, &wanted.links));
         let Some(before) = before else { return self.model.seen.retain(|at, _| stays(at)) };
         let links = wanted.links.changes_since(&before.links).into_iter().map(|(at, ..)| at);
         let filters = wanted.firewalls.changes_since(&before.firewalls);
@@ -168,15 +168,15 @@ impl KernelView {
 
     /// The namespaces whose rulesets may be out of date, or `None` if all must be checked.
     pub(super) fn possibly_stale(&self) -> Option<BTreeSet<Netns>> {
-        self.part.as_ref()?;
+        self.changed_links.as_ref()?;
         let read = self.last_read.as_ref()?.iter().cloned().map(Netns::Sandbox);
         Some(read.chain(self.changed.iter().cloned()).collect())
     }
 
     /// Plans the actions that turn the cached links into the desired links.
     pub(super) fn plan(&self, wanted: &Wanted) -> Plan {
-        match &self.part {
-            Some(part) => part.plan(&self.model.seen),
+        match &self.changed_links {
+            Some(changed_links) => changed_links.plan(&self.model.seen),
             None => plan(wanted, &self.model.seen),
         }
     }

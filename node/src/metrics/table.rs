@@ -29,7 +29,7 @@ const fn gauge(
     Metric { name, kind: Kind::Gauge, labels: &[], help, read: ValueSource::One(read) }
 }
 
-const fn each(
+const fn labelled(
     (name, kind): (&'static str, Kind),
     labels: &'static [&'static str],
     read: fn(&Snapshot) -> Vec<LabelledValue>,
@@ -56,7 +56,7 @@ macro_rules! network {
 /// Every metric, in the order in which it is shown.
 pub(super) const METRICS: &[Metric] = &[
     // The node.
-    each(
+    labelled(
         ("info", Kind::Gauge),
         &["version", "cluster", "node", "name"],
         info,
@@ -84,7 +84,7 @@ pub(super) const METRICS: &[Metric] = &[
         "1 if the cluster has other hosts and this host can't reach any of them",
     ),
     // Members.
-    each(("members", Kind::Gauge), &["state"], members, "Hosts by state, including this host"),
+    labelled(("members", Kind::Gauge), &["state"], members, "Hosts by state, including this host"),
     gauge(
         "members_in_conflict",
         |s| s.members.iter().filter(|member| member.conflict).count().into(),
@@ -92,7 +92,7 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     gauge(
         "slowest_round_trip_seconds",
-        slowest,
+        max_round_trip,
         "Highest smoothed round-trip time to another host, or 0 before the first measurement",
     ),
     counter!("probes_total" gossip.membership.probes, "Liveness probes sent to other hosts"),
@@ -109,7 +109,7 @@ pub(super) const METRICS: &[Metric] = &[
     counter!("packets_sent_bytes_total" gossip.bytes_sent, "Bytes in packets encrypted and passed to the transport"),
     counter!("packets_received_total" gossip.packets_received, "Packets decrypted and accepted"),
     counter!("packets_received_bytes_total" gossip.bytes_received, "Bytes in packets decrypted and accepted"),
-    each(
+    labelled(
         ("packets_dropped_total", Kind::Counter),
         &["reason"],
         drops,
@@ -150,25 +150,25 @@ pub(super) const METRICS: &[Metric] = &[
     counter!("compares_different_total" node.differences, "Comparisons that found a difference"),
     counter!("pulled_chunks_served_total" node.chunks_served, "Chunks of rows sent to peers that requested them"),
     counter!("rows_gone_total" node.rows_gone, "Rows removed because a peer reported that they had been deleted"),
-    each(
+    labelled(
         ("table_messages_sent_total", Kind::Counter),
         &["kind"],
         |s| by_kind(&s.stats.node.sent, |tally| tally.messages),
         "Table and key messages sent over UDP or TCP, by kind",
     ),
-    each(
+    labelled(
         ("table_messages_sent_bytes_total", Kind::Counter),
         &["kind"],
         |s| by_kind(&s.stats.node.sent, |tally| tally.bytes),
         "Bytes in table and key messages sent, by kind",
     ),
-    each(
+    labelled(
         ("table_messages_received_total", Kind::Counter),
         &["kind"],
         |s| by_kind(&s.stats.node.received, |tally| tally.messages),
         "Table and key messages received, by kind",
     ),
-    each(
+    labelled(
         ("table_messages_received_bytes_total", Kind::Counter),
         &["kind"],
         |s| by_kind(&s.stats.node.received, |tally| tally.bytes),
@@ -230,7 +230,7 @@ pub(super) const METRICS: &[Metric] = &[
         |s| s.keys.keys.iter().find(|key| key.primary).map_or(0, |key| key.epoch).into(),
         "Epoch of the key that this host encrypts with, which increases with each rotation",
     ),
-    each(
+    labelled(
         ("key_rotation", Kind::Gauge),
         &["step"],
         rotation,
@@ -238,7 +238,7 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     gauge(
         "key_rotation_waiting_nodes",
-        |s| waiting(&s.keys.rotation).into(),
+        |s| pending_node_count(&s.keys.rotation).into(),
         "Running hosts that have not yet completed the current step of a key rotation",
     ),
     // Transport.
@@ -264,7 +264,7 @@ pub(super) const METRICS: &[Metric] = &[
     counter!("joins_answered_total" transport.joins_answered, "Join requests answered"),
     counter!("joins_refused_total" transport.joins_refused, "Join requests refused"),
     // DNS and the data plane.
-    each(
+    labelled(
         ("dns_events_total", Kind::Counter),
         &["event"],
         |s| {
@@ -276,7 +276,7 @@ pub(super) const METRICS: &[Metric] = &[
         },
         "DNS queries from this host's containers and to upstream resolvers, by outcome",
     ),
-    each(
+    labelled(
         ("path_faults", Kind::Gauge),
         &["cause"],
         |s| {
@@ -288,7 +288,7 @@ pub(super) const METRICS: &[Metric] = &[
         },
         "Hosts to or from which container traffic is being lost; run `netdbctl doctor` for the cause",
     ),
-    each(
+    labelled(
         ("endpoints", Kind::Gauge),
         &["state"],
         |s| {
@@ -305,7 +305,7 @@ pub(super) const METRICS: &[Metric] = &[
         |s| s.plane.unserved.into(),
         "Services on this host's networks that have no ready backend; run `netdbctl service ls` to list them",
     ),
-    each(
+    labelled(
         ("address_ranges", Kind::Gauge),
         &["kind", "fill"],
         ranges,
@@ -344,7 +344,7 @@ fn members(snapshot: &Snapshot) -> Vec<LabelledValue> {
     states.into_iter().map(|(name, state)| (vec![name.to_owned()], count(state).into())).collect()
 }
 
-fn slowest(snapshot: &Snapshot) -> MetricValue {
+fn max_round_trip(snapshot: &Snapshot) -> MetricValue {
     let measured = snapshot.members.iter().filter_map(|member| member.rtt);
     measured.max().unwrap_or_default().into()
 }
@@ -369,7 +369,7 @@ fn rotation(snapshot: &Snapshot) -> Vec<LabelledValue> {
     steps.into_iter().map(|step| (vec![step.to_owned()], (step == now).into())).collect()
 }
 
-fn waiting(rotation: &RotationStep) -> usize {
+fn pending_node_count(rotation: &RotationStep) -> usize {
     match rotation {
         RotationStep::Idle => 0,
         RotationStep::Installing { waiting_for, .. }

@@ -22,7 +22,7 @@ pub(crate) fn text(snapshot: &Snapshot) -> String {
 
 pub(super) fn write(out: &mut String, metric: &Metric, snapshot: &Snapshot) -> fmt::Result {
     let Metric { name, kind, labels, help, read } = metric;
-    writeln!(out, "# HELP {PREFIX}{name} {}", escaped_help(help))?;
+    writeln!(out, "# HELP {PREFIX}{name} {}", escape_help(help))?;
     writeln!(out, "# TYPE {PREFIX}{name} {}", kind.name())?;
     match read {
         ValueSource::One(read) => writeln!(out, "{PREFIX}{name} {}", read(snapshot)),
@@ -30,7 +30,7 @@ pub(super) fn write(out: &mut String, metric: &Metric, snapshot: &Snapshot) -> f
             let pairs: Vec<String> = labels
                 .iter()
                 .zip(values)
-                .map(|(label, value)| format!("{label}=\"{}\"", escaped(value)))
+                .map(|(label, value)| format!("{label}=\"{}\"", escape_label(value)))
                 .collect();
             writeln!(out, "{PREFIX}{name}{{{}}} {figure}", pairs.join(","))
         }),
@@ -63,10 +63,10 @@ impl fmt::Display for MetricValue {
 }
 
 /// Escapes backslashes, quotes and newlines in a label value.
-fn escaped(value: &str) -> String {
+fn escape_label(value: &str) -> String {
     value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
 }
 
-fn escaped_help(help: &str) -> String {
+fn escape_help(help: &str) -> String {
     help.replace('\\', "\\\\").replace('\n', "\\n")
 }

@@ -12,7 +12,7 @@ pub struct Further(pub(crate) Vec<IpAddr>);
 
 impl Further {
     /// Returns an error message if the `listen` address doesn't cover all the addresses.
-    pub(super) fn fault(&self, listen: SocketAddr) -> Option<String> {
+    pub(super) fn listen_error(&self, listen: SocketAddr) -> Option<String> {
         let is_covered = |ip: &IpAddr| {
             ip == &listen.ip() || listen.ip().is_unspecified() && (listen.is_ipv6() || ip.is_ipv4())
         };

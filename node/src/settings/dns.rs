@@ -7,7 +7,7 @@ use super::text::{SettingValue, address};
 /// The standard DNS port (RFC 1035, 4.2).
 const PORT: u16 = 53;
 /// The longest domain that leaves room for a name in front of it (RFC 1035, 2.3.4: 255 bytes in all).
-const MAX_DOMAIN: usize = 120;
+const MAX_DOMAIN_LEN: usize = 120;
 /// Maximum length of a DNS label in bytes (RFC 1035, 2.3.4).
 const MAX_LABEL: usize = 63;
 
@@ -47,9 +47,9 @@ impl SettingValue for Domain {
             let allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
             (1..=MAX_LABEL).contains(&label.len()) && label.bytes().all(allowed)
         };
-        if text.len() > MAX_DOMAIN || !text.split('.').all(is_label) {
+        if text.len() > MAX_DOMAIN_LEN || !text.split('.').all(is_label) {
             return Err(format!(
-                "expected a domain name of at most {MAX_DOMAIN} bytes, for example netnode.internal"
+                "expected a domain name of at most {MAX_DOMAIN_LEN} bytes, for example netnode.internal"
             ));
         }
         Ok(Self(text.to_ascii_lowercase()))

@@ -17,7 +17,7 @@ use super::{
 };
 
 /// Maximum size of a configuration file, in bytes.
-pub(super) const MAX_FILE: u64 = 1 << 20;
+pub(super) const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// Reads the file's assignments. Invalid keys and values are added to `problems`.
 pub(super) fn read(
@@ -28,29 +28,29 @@ pub(super) fn read(
     let unusable = |what: String| unreadable(io::Error::other(what));
     let mut content = Vec::new();
     let file = File::open(path).map_err(unreadable)?;
-    file.take(MAX_FILE + 1).read_to_end(&mut content).map_err(unreadable)?;
-    if content.len() as u64 > MAX_FILE {
-        return Err(unusable(format!("the file is larger than {MAX_FILE} bytes")));
+    file.take(MAX_FILE_BYTES + 1).read_to_end(&mut content).map_err(unreadable)?;
+    if content.len() as u64 > MAX_FILE_BYTES {
+        return Err(unusable(format!("the file is larger than {MAX_FILE_BYTES} bytes")));
     }
     let content = String::from_utf8(content).map_err(|_| {
         unusable("the file is not valid UTF-8; save it with UTF-8 encoding".to_owned())
     })?;
-    let content = with_line_feeds(&content);
+    let content = normalise_line_endings(&content);
     let values: BTreeMap<Spanned<String>, Value> = toml::from_str(&content).map_err(|error| {
-        let line = error.span().and_then(|at| content.lines().nth(line_of(&content, at) - 1));
-        let unseen = line.and_then(invisible::in_line);
+        let line = error.span().and_then(|at| content.lines().nth(line_number(&content, at) - 1));
+        let unseen = line.and_then(invisible::describe_in_line);
         SettingsError::Syntax { path: path.into(), error: Box::new(error), unseen }
     })?;
     let mut given = Vec::new();
     for (key, value) in values {
-        let origin = Origin::File { path: path.into(), line: line_of(&content, key.span()) };
+        let origin = Origin::File { path: path.into(), line: line_number(&content, key.span()) };
         let key = key.into_inner();
         let Some(setting) = table::find(&key) else {
-            let what = unknown(&key);
+            let what = unknown_key_message(&key);
             problems.push(Problem { setting: key, text: String::new(), origin, what });
             continue;
         };
-        if let Some(text) = text_of(setting, &value) {
+        if let Some(text) = to_flag_syntax(setting, &value) {
             given.push(Assignment { setting, name: key, text, origin });
         } else {
             let or_list = if setting.is_list() { ", or an array of these values" } else { "" };
@@ -61,18 +61,18 @@ pub(super) fn read(
     Ok(given)
 }
 
-fn line_of(content: &str, span: Range<usize>) -> usize {
+fn line_number(content: &str, span: Range<usize>) -> usize {
     content.as_bytes().iter().take(span.start).filter(|byte| **byte == b'\n').count() + 1
 }
 
 /// Replaces bare carriage returns, which some editors write and TOML rejects. Byte offsets are preserved.
-fn with_line_feeds(content: &str) -> String {
+fn normalise_line_endings(content: &str) -> String {
     let parts: Vec<String> = content.split("\r\n").map(|part| part.replace('\r', "\n")).collect();
     parts.join("\r\n")
 }
 
 /// Converts a TOML value to the syntax of the equivalent flag.
-fn text_of(setting: &Setting, value: &Value) -> Option<String> {
+fn to_flag_syntax(setting: &Setting, value: &Value) -> Option<String> {
     let text = |value: &Value| match value {
         Value::String(text) => Some(text.clone()),
         Value::Integer(number) => Some(number.to_string()),
@@ -92,7 +92,7 @@ fn text_of(setting: &Setting, value: &Value) -> Option<String> {
     }
 }
 
-fn unknown(key: &str) -> String {
+fn unknown_key_message(key: &str) -> String {
     let nearest =
         SETTINGS.iter().flat_map(Setting::names).map(|name| (levenshtein(key, name), name)).min();
     match nearest {

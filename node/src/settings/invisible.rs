@@ -15,13 +15,13 @@ const NAMES: [(char, &str); 9] = [
 ];
 
 /// Describes the first invisible character in a value. Line feeds and tabs are allowed, for lists.
-pub(super) fn in_value(text: &str) -> Option<String> {
+pub(super) fn describe_in_value(text: &str) -> Option<String> {
     let found = text.chars().find(|c| is_invisible(*c) && !matches!(c, '\n' | '\t'))?;
     Some(format!("the value contains {}; remove that character", name(found)))
 }
 
 /// Describes the first invisible character or typographic quotation mark in a line of invalid TOML.
-pub(super) fn in_line(line: &str) -> Option<String> {
+pub(super) fn describe_in_line(line: &str) -> Option<String> {
     let is_quote = |c| matches!(c, '\u{2018}' | '\u{2019}' | '\u{201c}' | '\u{201d}');
     let found = line.chars().find(|c| (is_invisible(*c) && *c != '\t') || is_quote(*c))?;
     let instead =
@@ -61,16 +61,16 @@ mod tests {
 
     #[test]
     fn what_nobody_sees_is_named() {
-        assert_eq!(in_value("10.0.0.1,\n\tzone=a grün \u{200d}"), None);
-        let message = in_value("10.0.0.1\u{a0}").unwrap();
+        assert_eq!(describe_in_value("10.0.0.1,\n\tzone=a grün \u{200d}"), None);
+        let message = describe_in_value("10.0.0.1\u{a0}").unwrap();
         assert_eq!(
             message,
             "the value contains a non-breaking space (U+00A0); remove that character"
         );
-        assert!(in_value("1000\r").unwrap().contains("a carriage return (U+000D)"));
-        assert!(in_value("a\u{2003}b").unwrap().contains("an invisible character (U+2003)"));
-        assert_eq!(in_line("mtu\t= "), None);
-        assert!(in_line("name = “a”").unwrap().ends_with("(U+201C); replace it with \""));
+        assert!(describe_in_value("1000\r").unwrap().contains("a carriage return (U+000D)"));
+        assert!(describe_in_value("a\u{2003}b").unwrap().contains("an invisible character (U+2003)"));
+        assert_eq!(describe_in_line("mtu\t= "), None);
+        assert!(describe_in_line("name = “a”").unwrap().ends_with("(U+201C); replace it with \""));
         assert_eq!(escape("a\u{a0}b c"), "a\\u{a0}b c");
         assert_eq!(escape_message("a\u{9b}2J\n\u{1b}b"), "a\\u{9b}2J\n\\u{1b}b");
     }

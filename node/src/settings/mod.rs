@@ -325,11 +325,11 @@ impl Sources {
             Some((name, value.to_string_lossy().into_owned()))
         };
         let variables = std::env::vars_os().filter_map(ours).collect();
-        Self { config, variables, flags, ..Self::of_service() }
+        Self { config, variables, flags, ..Self::for_systemd_service() }
     }
 
     /// Returns the sources that the systemd service uses, which is only the default configuration file.
-    pub(crate) fn of_service() -> Self {
+    pub(crate) fn for_systemd_service() -> Self {
         Self { usual_config: Some(DEFAULT_CONFIG.into()), ..Self::default() }
     }
 
@@ -422,7 +422,7 @@ fn apply(
         given.into_iter().partition(|given| given.setting.name == "profile");
     let last = profile.len();
     for (i, given) in profile.into_iter().chain(others).enumerate() {
-        let unseen = invisible::in_value(&given.text);
+        let unseen = invisible::describe_in_value(&given.text);
         if let Err(what) = (given.setting.set)(&mut settings, &given.text) {
             let Assignment { name, text, origin, .. } = given;
             let what = unseen.unwrap_or(what);
@@ -450,21 +450,21 @@ fn apply(
 }
 
 /// The valid range of `takeover_after`, which must exceed the time needed to detect a partition.
-const TAKEOVER_AFTER: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_mins(10);
+const TAKEOVER_AFTER_RANGE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_mins(10);
 
 /// Limits for `address_rest`.
 const QUARANTINE_RANGE: RangeInclusive<Duration> = Duration::ZERO..=Duration::from_hours(1);
 
 /// The valid range of `dns_ttl`. The maximum limits how long a client caches an outdated address.
-const DNS_TTL: RangeInclusive<Duration> = Duration::from_secs(0)..=Duration::from_hours(1);
+const DNS_TTL_RANGE: RangeInclusive<Duration> = Duration::from_secs(0)..=Duration::from_hours(1);
 
 /// Validates the merged settings, and returns the first range violation or inconsistency.
 fn check(resolved: &Resolved) -> Option<Problem> {
     let settings = &resolved.settings;
     let whole = settings.dns_ttl.subsec_nanos() == 0;
-    let uncovered = settings.advertise_further.fault(settings.listen);
+    let uncovered = settings.advertise_further.listen_error(settings.listen);
     let (name, what) = match settings.to_node_config().validate() {
-        Ok(()) if !TAKEOVER_AFTER.contains(&settings.takeover_after) => {
+        Ok(()) if !TAKEOVER_AFTER_RANGE.contains(&settings.takeover_after) => {
             ("takeover_after", "must be 1s to 10m".to_owned())
         }
         Ok(()) if !QUARANTINE_RANGE.contains(&settings.address_rest) => {
@@ -476,7 +476,7 @@ fn check(resolved: &Resolved) -> Option<Problem> {
         Ok(()) if settings.wireguard_mtu.is_some_and(|mtu| !(MIN_MTU..=MAX_MTU).contains(&mtu)) => {
             ("wireguard_mtu", format!("must be {MIN_MTU} to {MAX_MTU}"))
         }
-        Ok(()) if !whole || !DNS_TTL.contains(&settings.dns_ttl) => {
+        Ok(()) if !whole || !DNS_TTL_RANGE.contains(&settings.dns_ttl) => {
             ("dns_ttl", "must be 0s to 1h, in whole seconds".to_owned())
         }
         Ok(()) => match uncovered {

@@ -43,11 +43,11 @@ const INIT_ONLY: [&str; 2] = ["subnet_pool", "subnet_pool_v6"];
 /// configuration file.
 pub(crate) fn differences_from_service(resolved: &Resolved) -> Vec<String> {
     // The service itself reports mistakes in its file.
-    let service = Sources::of_service().resolve();
-    service.map_or_else(|_| Vec::new(), |service| differing(resolved, &service))
+    let service = Sources::for_systemd_service().resolve();
+    service.map_or_else(|_| Vec::new(), |service| differing_lines(resolved, &service))
 }
 
-fn differing(here: &Resolved, service: &Resolved) -> Vec<String> {
+fn differing_lines(here: &Resolved, service: &Resolved) -> Vec<String> {
     let line = |setting: &Setting| {
         let value = (setting.get)(&here.settings);
         // Most timings follow from the profile.
@@ -88,10 +88,10 @@ mod tests {
             ("subnet_pool", "172.20.0.0/14/24"),
             ("window", "64"),
         ];
-        let lines = differing(&resolved(&here), &resolved(&[]));
+        let lines = differing_lines(&resolved(&here), &resolved(&[]));
         assert_eq!(lines, ["profile = \"wan\"", "name = \"a\""]);
-        let lines = differing(&resolved(&[]), &resolved(&[("state_dir", "/srv/netnode")]));
+        let lines = differing_lines(&resolved(&[]), &resolved(&[("state_dir", "/srv/netnode")]));
         assert_eq!(lines, ["state_dir = \"/var/lib/netnode\""]);
-        assert!(differing(&resolved(&here), &resolved(&here)).is_empty());
+        assert!(differing_lines(&resolved(&here), &resolved(&here)).is_empty());
     }
 }

@@ -208,7 +208,7 @@ fn a_file_of_any_editor_is_read_or_told_what_is_wrong_with_it() {
 
 #[test]
 fn a_file_at_the_limit_is_read_and_one_over_it_is_not() {
-    let limit = usize::try_from(file::MAX_FILE).unwrap();
+    let limit = usize::try_from(file::MAX_FILE_BYTES).unwrap();
     let comment = |len: usize| format!("#{}", "x".repeat(len - 1));
     assert!(sources(&comment(limit), &[], &[]).resolve().is_ok());
     assert!(refused(&comment(limit + 1), &[], &[]).contains("larger than 1048576 bytes"));

@@ -61,7 +61,7 @@ pub(crate) enum Obstacle {
 
 impl Obstacle {
     /// Classifies a kernel error from setting up the interface on `port`.
-    pub(super) fn of(error: &io::Error, port: u16) -> Self {
+    pub(super) fn from_io_error(error: &io::Error, port: u16) -> Self {
         match error.kind() {
             io::ErrorKind::Unsupported => Self::Kernel,
             io::ErrorKind::AddrInUse => Self::Port(port),
@@ -123,7 +123,7 @@ impl Host {
         others.find(|at| is_inside(*at)).map_or(Ok(()), |at| Err(Obstacle::Range(at)))?;
         let port = self.port.unwrap_or(DEFAULT_PORT);
         let seen = WireGuardLink::open().and_then(|mut link| link.look());
-        if seen.map_err(|error| Obstacle::of(&error, port))?.is_some() {
+        if seen.map_err(|error| Obstacle::from_io_error(&error, port))?.is_some() {
             return Ok(());
         }
         let anywhere = [IpAddr::from(Ipv4Addr::UNSPECIFIED), Ipv6Addr::UNSPECIFIED.into()];
@@ -170,7 +170,7 @@ impl Host {
     }
 
     /// Copies the settings and uplink properties into the host's announcement.
-    pub(super) fn describe(&self, uplink: &Uplink, own: &mut Announcement) {
+    pub(super) fn fill_announcement(&self, uplink: &Uplink, own: &mut Announcement) {
         (own.is_public, own.is_filtered) = (uplink.is_public, uplink.is_filtered);
         (own.gossip_port, own.mtu) = (self.listen.port(), uplink.mtu);
         own.local.clone_from(&uplink.local);

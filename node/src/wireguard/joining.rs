@@ -67,7 +67,7 @@ pub(super) async fn serve(wireguard: WireGuard, mut joiners: JoinerQuestions) {
                         outside.record_dialled(&wireguard.status().own.local);
                     }
                 });
-                serde_json::to_vec(&announce(&wireguard, &request, &row).await.err())
+                serde_json::to_vec(&store_announcement(&wireguard, &request, &row).await.err())
             }
             Err(error) => Err(error),
         };
@@ -86,7 +86,7 @@ fn greeting(wireguard: &WireGuard) -> Greeting {
     Greeting { node: wireguard.db.id(), rows: is_on.then(|| rows.take(MAX_ROWS).collect()) }
 }
 
-async fn announce(
+async fn store_announcement(
     wireguard: &WireGuard,
     request: &JoinerQuestion,
     Row(row): &Row,
@@ -145,7 +145,7 @@ pub(crate) async fn prepare(
     let mut own = keys
         .announcement(unix_secs().max(newest.saturating_add(1)), host.port.unwrap_or(DEFAULT_PORT));
     (own.stage, own.serial) = (Stage::On, unix_secs());
-    host.describe(&uplink, &mut own);
+    host.fill_announcement(&uplink, &mut own);
     let node = own.node();
     let is_free = |addresses| {
         directory.iter().all(|(of, other)| of == node || other.addresses() != addresses)
@@ -154,7 +154,7 @@ pub(crate) async fn prepare(
         own.redraw(is_free);
     }
     let request = JoinRequest::Announce { row: Row(keys.sign(&own).into()), dialled: member.ip() };
-    let refusal: Option<Option<String>> = ask(joiner, member, &request).await?;
+    let refusal: Option<Option<String>> = send_request(joiner, member, &request).await?;
     if let Some(why) = refusal.unwrap_or_else(|| Some("invalid response".to_owned())) {
         return Err(Failure::new(format!(
             "the host at {member} did not accept this host's WireGuard key: {why}"
@@ -179,7 +179,7 @@ impl WireGuard {
             let Some((host, _)) = Endpoint::split(text) else { continue };
             for address in addresses {
                 let exchanged =
-                    timeout(GREETING_TIMEOUT * 2, self.exchange(rejoiner, *address)).await;
+                    timeout(GREETING_TIMEOUT * 2, self.exchange_announcements(rejoiner, *address)).await;
                 let Ok(Some(node)) = exchanged else { continue };
                 self.names.send_modify(|names| {
                     names.retain(|old| old.host != host);
@@ -192,7 +192,7 @@ impl WireGuard {
     }
 
     /// Exchanges announcements with the member at an address. Returns its ID if it uses WireGuard.
-    async fn exchange(&self, rejoiner: &Rejoiner, member: SocketAddr) -> Option<NodeId> {
+    async fn exchange_announcements(&self, rejoiner: &Rejoiner, member: SocketAddr) -> Option<NodeId> {
         let ask = async |request: JoinRequest| {
             rejoiner.ask(member, &serde_json::to_vec(&request).ok()?).await.ok().flatten()
         };
@@ -222,7 +222,7 @@ async fn first_greeting(
 ) -> Result<(usize, Option<Greeting>), JoinError> {
     let mut attempts = Vec::new();
     for (index, address) in addresses.iter().enumerate() {
-        match ask(joiner, *address, &JoinRequest::Hello).await {
+        match send_request(joiner, *address, &JoinRequest::Hello).await {
             Ok(greeting) => return Ok((index, greeting)),
             Err(JoinError::NotAdmitted(Attempts(failed))) => attempts.extend(failed),
             Err(error) => return Err(error),
@@ -244,7 +244,7 @@ async fn identify_peer(joiner: &Joiner, (text, addresses): &ResolvedPeer) -> Opt
     Some(PeerName { host: Endpoint::split(text)?.0.to_owned(), node })
 }
 
-async fn ask<T: serde::de::DeserializeOwned>(
+async fn send_request<T: serde::de::DeserializeOwned>(
     joiner: &Joiner,
     member: SocketAddr,
     request: &JoinRequest,

@@ -16,7 +16,7 @@ use super::host::Obstacle;
 use crate::kernel::{LinkSetup, SentCounter, WireGuardLink};
 
 /// Maximum size of a path message in bytes.
-const MAX_MESSAGE: usize = 256;
+const MAX_MESSAGE_BYTES: usize = 256;
 /// The socket's receive buffer size in bytes. A relay receives bursts from all hosts simultaneously.
 const RECEIVE_BUFFER_SIZE: usize = 1 << 20;
 
@@ -52,13 +52,13 @@ fn exists() -> bool {
 impl Link {
     /// Creates the interface, or corrects its configuration.
     pub(super) async fn set_up(&mut self, setup: LinkSetup) -> Result<(), Obstacle> {
-        let index = self.on_link(move |link| link.set_up(&setup)).await;
-        let bound = (index.map_err(|error| Obstacle::of(&error, setup.port))?, setup.addresses);
+        let index = self.with_link(move |link| link.set_up(&setup)).await;
+        let bound = (index.map_err(|error| Obstacle::from_io_error(&error, setup.port))?, setup.addresses);
         if self.socket.as_ref().is_none_or(|(_, to)| *to != bound) {
             self.socket = None;
             let socket = bind(setup.addresses.link()).map_err(|error| match error.kind() {
                 io::ErrorKind::AddrInUse => Obstacle::MessagePort(MESSAGE_PORT),
-                _ => Obstacle::of(&error, setup.port),
+                _ => Obstacle::from_io_error(&error, setup.port),
             });
             self.socket = Some((socket?, bound));
         }
@@ -68,7 +68,7 @@ impl Link {
     /// Whether the WireGuard interface exists and has this public key.
     pub(super) async fn has_key(&self, key: Key) -> bool {
         let look = move |link: &mut WireGuardLink| Ok(link.look()?.and_then(|seen| seen.public));
-        exists() && self.on_link(look).await.is_ok_and(|public| public == Some(key))
+        exists() && self.with_link(look).await.is_ok_and(|public| public == Some(key))
     }
 
     /// Closes the sockets and removes the interface.
@@ -79,7 +79,7 @@ impl Link {
 
     /// Reads the peers from the kernel. Returns `None` if the interface is gone.
     pub(super) async fn read_peers(&self) -> io::Result<Option<Device>> {
-        self.on_link(|link| Ok(link.look()?.map(|seen| seen.device))).await
+        self.with_link(|link| Ok(link.look()?.map(|seen| seen.device))).await
     }
 
     /// Attempts all changes. The next read of the peers reveals any that failed.
@@ -87,17 +87,17 @@ impl Link {
         let apply = move |link: &mut WireGuardLink| {
             changes.iter().map(|change| link.apply(change)).fold(Ok(()), Result::and)
         };
-        self.on_link(apply).await
+        self.with_link(apply).await
     }
 
     /// The packets sent to each address since the first call; `None` if the kernel can't count them.
-    pub(super) async fn sent(&self) -> Option<BTreeMap<Ipv4Addr, u64>> {
+    pub(super) async fn sent_packet_counts(&self) -> Option<BTreeMap<Ipv4Addr, u64>> {
         let read = |handles: &mut Handles| {
             let mut counter = handles.counter.take().map_or_else(SentCounter::start, Ok)?;
             // After an error, the next call recreates the counter table.
             counter.read().inspect(|_| handles.counter = Some(counter))
         };
-        self.blocking(read).await.ok()
+        self.with_handles(read).await.ok()
     }
 
     /// Sends a message on a best-effort basis.
@@ -112,7 +112,7 @@ impl Link {
     /// The next message, with the link address of its sender. Cancel-safe.
     pub(super) async fn receive(&self) -> (Ipv4Addr, Vec<u8>) {
         let Some((socket, _)) = &self.socket else { return future::pending().await };
-        let mut buffer = [0; MAX_MESSAGE];
+        let mut buffer = [0; MAX_MESSAGE_BYTES];
         loop {
             // Datagrams from other ports come from users of the remote host, not from netnode.
             if let Ok((length, from)) = socket.recv_from(&mut buffer).await
@@ -123,11 +123,11 @@ impl Link {
         }
     }
 
-    async fn on_link<T: Send + 'static>(
+    async fn with_link<T: Send + 'static>(
         &self,
         call: impl FnOnce(&mut WireGuardLink) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        self.blocking(|handles| {
+        self.with_handles(|handles| {
             let mut link = handles.link.take().map_or_else(WireGuardLink::open, Ok)?;
             // Reopen the sockets after an error, because the kernel module may have been reloaded.
             call(&mut link).inspect(|_| handles.link = Some(link))
@@ -135,7 +135,7 @@ impl Link {
         .await
     }
 
-    async fn blocking<T: Send + 'static>(
+    async fn with_handles<T: Send + 'static>(
         &self,
         call: impl FnOnce(&mut Handles) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {

@@ -39,7 +39,7 @@ struct Name {
     node: NodeId,
     host: String,
     port: u16,
-    is_reached: bool,
+    has_direct_path: bool,
 }
 
 /// Resolves names until the node stops.
@@ -57,7 +57,7 @@ pub(super) async fn run(mut wireguard: WireGuard, sender: watch::Sender<Resolved
         let is_due = |name: &&Name| {
             found
                 .get(&name.host)
-                .is_none_or(|(asked, _)| !name.is_reached && asked.elapsed() >= pause)
+                .is_none_or(|(asked, _)| !name.has_direct_path && asked.elapsed() >= pause)
         };
         let due: BTreeSet<String> =
             names.iter().filter(is_due).map(|name| name.host.clone()).collect();
@@ -94,7 +94,7 @@ fn names(wireguard: &WireGuard, remembered: &[PeerName]) -> Vec<Name> {
             node: *node,
             host: host.to_owned(),
             port: port.unwrap_or(other.port),
-            is_reached: matches!(way, Way::Direct(_)),
+            has_direct_path: matches!(way, Way::Direct(_)),
         }));
     }
     names

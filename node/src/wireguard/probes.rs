@@ -23,7 +23,7 @@ impl Probes {
     }
 
     /// Returns the destinations that have reported "port unreachable" since the last call.
-    pub(super) fn refused(&mut self) -> Vec<SocketAddr> {
+    pub(super) fn take_refused(&mut self) -> Vec<SocketAddr> {
         let is_refused = |socket: &UdpSocket| matches!(socket.take_error(), Ok(Some(error)) if error.kind() == io::ErrorKind::ConnectionRefused);
         let refused = self.0.extract_if(.., |(_, socket, _)| is_refused(socket));
         let refused = refused.map(|(to, ..)| to).collect();

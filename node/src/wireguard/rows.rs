@@ -85,12 +85,12 @@ impl ViewTask {
             };
             tokio::select! {
                 row = rows.next() => self.handle_row(&row?),
-                event = events.next(), if self.is_used() => {
+                event = events.next(), if self.has_announcements() => {
                     if let Err(EventsError::Stopped(_)) = event {
                         return None;
                     }
                 }
-                () = sleep(pause), if self.is_used() => {}
+                () = sleep(pause), if self.has_announcements() => {}
             }
             sleep(DEBOUNCE).await;
             while let Some(row) = rows.next().now_or_never() {
@@ -102,7 +102,7 @@ impl ViewTask {
         }
     }
 
-    fn is_used(&self) -> bool {
+    fn has_announcements(&self) -> bool {
         self.view.directory.iter().next().is_some()
     }
 
@@ -123,7 +123,7 @@ impl ViewTask {
 
     /// Refreshes the member list, and deletes stale rows of non-members.
     async fn refresh_members(&mut self) -> Result<(), Stopped> {
-        if !self.is_used() {
+        if !self.has_announcements() {
             return Ok(());
         }
         let (roster, members) = (self.db.roster().await?, self.db.members().await?);

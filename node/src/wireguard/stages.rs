@@ -23,7 +23,7 @@ const MIN_STAGE_DURATION: Duration = Duration::from_secs(3);
 /// Interval between attempts to contact members outside the tunnel.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of members contacted in one search.
-const MAX_SEARCHED: usize = 4;
+const MAX_MEMBERS_PER_SEARCH: usize = 4;
 
 pub(super) struct Stages {
     wireguard: WireGuard,
@@ -112,7 +112,7 @@ impl Stages {
             (Stage::On, ..) => db.advertise(SocketAddr::new(inside, port)).await?,
             (_, Stage::On, Some(set)) => db.advertise(set).await?,
             (_, Stage::On, None) => {
-                db.advertise_towards(self.outside()).await?;
+                db.advertise_towards(self.underlay_addresses()).await?;
             }
             _ => {}
         }
@@ -130,7 +130,7 @@ impl Stages {
     }
 
     /// Returns the addresses at which the other members may listen outside the tunnel.
-    fn outside(&self) -> Vec<SocketAddr> {
+    fn underlay_addresses(&self) -> Vec<SocketAddr> {
         let (view, db) = (self.wireguard.view(), &self.wireguard.db);
         let others = view
             .directory
@@ -155,12 +155,12 @@ impl Stages {
             return Ok(false);
         }
         if self.last_search.0.elapsed() >= SEARCH_INTERVAL {
-            let outside = self.outside();
+            let outside = self.underlay_addresses();
             let turn = outside.iter().cycle().skip(self.last_search.1 % outside.len().max(1));
-            for at in turn.take(MAX_SEARCHED.min(outside.len())) {
+            for at in turn.take(MAX_MEMBERS_PER_SEARCH.min(outside.len())) {
                 db.search(*at).await?;
             }
-            self.last_search = (Instant::now(), self.last_search.1.wrapping_add(MAX_SEARCHED));
+            self.last_search = (Instant::now(), self.last_search.1.wrapping_add(MAX_MEMBERS_PER_SEARCH));
         }
         Ok(true)
     }

@@ -74,10 +74,10 @@ struct PathTask {
     has_spare_port: bool,
     /// Whether the spare (fallback) UDP port was in use, in which case it is not tried again.
     spare_port_in_use: bool,
-    began: Instant,
+    started_at: Instant,
     /// The deadlines for the next interface setup and the next read of the packet counters.
-    set_up_at: Instant,
-    count_at: Instant,
+    next_setup: Instant,
+    next_counter_read: Instant,
 }
 
 /// Spawns the task, after a first attempt to set up the interface if WireGuard is active.
@@ -101,13 +101,13 @@ pub(super) async fn start(
         obstacle: None,
         has_spare_port: stored.has_spare_port,
         spare_port_in_use: false,
-        began: now,
-        set_up_at: now,
-        count_at: now,
+        started_at: now,
+        next_setup: now,
+        next_counter_read: now,
     };
     // The process may have been killed after creating the interface but before saving its stage.
     ways.has_link = stored.stage == Stage::Off && ways.link.has_key(ways.peers.own().key()).await;
-    ways.follow_stage().await;
+    ways.apply_target_stage().await;
     let (show, status) = watch::channel(Arc::new(ways.status()));
     tokio::spawn(ways.run(show));
     status
@@ -125,7 +125,7 @@ impl PathTask {
                 biased;
                 changed = self.inputs.wanted.changed() => {
                     changed.ok()?;
-                    self.follow_stage().await;
+                    self.apply_target_stage().await;
                 }
                 _ = ticks.tick(), if is_wanted => {
                     self.tick().await;
@@ -134,10 +134,10 @@ impl PathTask {
                     // removing namespaces).
                     ticks.reset();
                 }
-                changed = self.inputs.view.changed() => changed.map(|()| self.follow_members()).ok()?,
-                Ok(()) = self.inputs.named.changed() => self.follow_members(),
-                Ok(()) = self.inputs.outside.changed() => self.set_up_at = Instant::now(),
-                () = changed(notices.as_ref()) => self.set_up_at = Instant::now(),
+                changed = self.inputs.view.changed() => changed.map(|()| self.update_members()).ok()?,
+                Ok(()) = self.inputs.named.changed() => self.update_members(),
+                Ok(()) = self.inputs.outside.changed() => self.next_setup = Instant::now(),
+                () = changed(notices.as_ref()) => self.next_setup = Instant::now(),
                 (from, message) = self.link.receive() => {
                     self.peers.handle_message(self.now(), from, &message);
                     // A relay receives many messages, so most status updates wait for the next tick.
@@ -156,10 +156,10 @@ impl PathTask {
     }
 
     fn now(&self) -> Time {
-        Time(0) + self.began.elapsed()
+        Time(0) + self.started_at.elapsed()
     }
 
-    async fn follow_stage(&mut self) {
+    async fn apply_target_stage(&mut self) {
         if *self.inputs.wanted.borrow_and_update() > Stage::Off {
             return self.set_up().await;
         }
@@ -178,10 +178,10 @@ impl PathTask {
     async fn set_up(&mut self) {
         let (host, outside) = (Arc::clone(&self.host), *self.inputs.outside.borrow_and_update());
         self.uplink = spawn_blocking(move || host.uplink(outside)).await.unwrap_or_default();
-        let mut result = self.link.set_up(self.setup()).await;
+        let mut result = self.link.set_up(self.link_config()).await;
         if matches!(result, Err(Obstacle::Port(_))) && mem::take(&mut self.has_spare_port) {
             self.spare_port_in_use = true;
-            result = self.link.set_up(self.setup()).await;
+            result = self.link.set_up(self.link_config()).await;
         }
         let uplink = self.uplink.clone();
         self.uplink = spawn_blocking(|| uplink.with_relay_tested()).await.unwrap_or_default();
@@ -190,12 +190,12 @@ impl PathTask {
             tracing::error!("the WireGuard interface is unavailable on this host: {obstacle}");
         }
         self.obstacle = obstacle;
-        self.set_up_at =
+        self.next_setup =
             Instant::now() + if obstacle.is_some() { RETRY_DELAY } else { RECHECK_INTERVAL };
         let wanted = *self.inputs.wanted.borrow();
-        let (now, port) = (self.now(), self.setup().port);
+        let (now, port) = (self.now(), self.link_config().port);
         self.peers.update_own(now, |own| {
-            self.host.describe(&self.uplink, own);
+            self.host.fill_announcement(&self.uplink, own);
             own.port = port;
             // The stage cannot advance without a working interface.
             own.stage = if obstacle.is_some() { wanted.min(own.stage) } else { wanted };
@@ -206,11 +206,11 @@ impl PathTask {
         {
             self.peers = Peers::new(self.peers.own().clone(), device, self.host.options.clone());
             self.has_link = true;
-            self.follow_members();
+            self.update_members();
         }
     }
 
-    fn setup(&self) -> LinkSetup {
+    fn link_config(&self) -> LinkSetup {
         let (own, mtu) = (self.peers.own(), self.mtu());
         let addresses = own.addresses();
         let chosen = if self.has_spare_port { addresses.spare_port() } else { DEFAULT_PORT };
@@ -225,32 +225,32 @@ impl PathTask {
     async fn tick(&mut self) {
         let may_move = self.host.port.is_none() && !self.has_spare_port && !self.spare_port_in_use;
         if may_move && self.peers.needs_spare_port() {
-            (self.has_spare_port, self.set_up_at) = (true, Instant::now());
+            (self.has_spare_port, self.next_setup) = (true, Instant::now());
         }
         if let Some(mtu) =
             self.peers.mtu_of_relays().filter(|mtu| self.has_link && *mtu != self.relays_mtu)
         {
-            (self.relays_mtu, self.set_up_at) = (mtu, Instant::now());
+            (self.relays_mtu, self.next_setup) = (mtu, Instant::now());
         }
-        if self.set_up_at <= Instant::now() {
+        if self.next_setup <= Instant::now() {
             self.set_up().await;
         }
-        if self.peers.needs_sent() && self.count_at <= Instant::now() {
-            self.count_at = Instant::now() + SENT_PERIOD.saturating_sub(TICK / 2);
-            self.peers.handle_sent(self.now(), self.link.sent().await.as_ref());
+        if self.peers.needs_sent() && self.next_counter_read <= Instant::now() {
+            self.next_counter_read = Instant::now() + SENT_PERIOD.saturating_sub(TICK / 2);
+            self.peers.handle_sent(self.now(), self.link.sent_packet_counts().await.as_ref());
         }
-        for at in self.probes.refused() {
+        for at in self.probes.take_refused() {
             self.peers.handle_refused(at);
         }
         match self.link.read_peers().await {
             Ok(Some(device)) if self.has_link => self.peers.handle_tick(self.now(), device),
             // The interface was removed externally, so all paths must be rediscovered.
-            Ok(None) if self.has_link => (self.has_link, self.set_up_at) = (false, Instant::now()),
+            Ok(None) if self.has_link => (self.has_link, self.next_setup) = (false, Instant::now()),
             _ => {}
         }
     }
 
-    fn follow_members(&mut self) {
+    fn update_members(&mut self) {
         let view = Arc::clone(&self.inputs.view.borrow_and_update());
         let named = Arc::clone(&self.inputs.named.borrow_and_update());
         if !self.has_link {

@@ -23,12 +23,12 @@ use super::{
     super::Failure,
     announce::{Announcements, announce},
     conntrack, filter,
-    index::Indexes,
+    index::IndexCache,
     link_group,
     namespace::{Namespaces, inside},
     notifications::Watches,
     policy as rules, settings,
-    socket::{BATCH, Request, Socket},
+    socket::{MAX_BATCH, Request, Socket},
     write::{self, Placement},
 };
 
@@ -42,7 +42,7 @@ const MIN_GROUP_DELETE: usize = 3;
 struct OpenNamespace {
     file: File,
     socket: Socket,
-    indexes: Indexes,
+    indexes: IndexCache,
 }
 
 /// Applies one batch of actions, reusing open namespaces and sockets.
@@ -73,7 +73,7 @@ impl<'a> Session<'a> {
     }
 
     fn apply(&mut self, action: &Action) {
-        if let Err(error) = self.step(action)
+        if let Err(error) = self.try_apply(action)
             && !is_already_applied(action, &error)
         {
             self.failures.push(Failure { action: action.clone(), error });
@@ -100,13 +100,13 @@ impl<'a> Session<'a> {
 
     fn remove_link(&mut self, at: &Netns, name: &LinkName) -> io::Result<()> {
         let entered = self.enter(at)?;
-        let index = entered.indexes.of(&mut entered.socket, name)?;
+        let index = entered.indexes.resolve(&mut entered.socket, name)?;
         entered.execute(write::remove(index))?;
         self.invalidate_indexes();
         Ok(())
     }
 
-    fn step(&mut self, action: &Action) -> io::Result<()> {
+    fn try_apply(&mut self, action: &Action) -> io::Result<()> {
         match action {
             Action::AddNamespace(network) => self.namespaces.add(*network),
             Action::RemoveNamespace(network) => {
@@ -131,21 +131,21 @@ impl<'a> Session<'a> {
                 let index = match change {
                     policy::PolicyChange::PutRoute(route)
                     | policy::PolicyChange::RemoveRoute(route) => {
-                        entered.indexes.of(&mut entered.socket, &route.link)?
+                        entered.indexes.resolve(&mut entered.socket, &route.link)?
                     }
                     policy::PolicyChange::AddRule(_) | policy::PolicyChange::RemoveRule(_) => 0,
                 };
                 entered.execute(rules::request(change, index))
             }
             Action::EndFlows { at, balances, gone } => self.with_netfilter(at, |socket| {
-                conntrack::end(socket, |flow| !flow.is_kept_by(balances, gone))
+                conntrack::delete_matching(socket, |flow| !flow.is_kept_by(balances, gone))
             }),
             Action::FlushConntrack { at, flush } => {
                 let netns = self.namespaces.open(at)?;
                 let own = conntrack::own_addresses(&netns)?;
                 let is_own = |address: IpAddr| address.is_loopback() || own.contains(&address);
                 self.with_netfilter(at, |socket| {
-                    conntrack::end(socket, |flow| !flush.keeps(flow, is_own))
+                    conntrack::delete_matching(socket, |flow| !flush.keeps(flow, is_own))
                 })
             }
         }
@@ -169,7 +169,7 @@ impl<'a> Session<'a> {
         if !self.entered.contains_key(at) {
             let file = self.namespaces.open(at)?;
             let socket = inside(&file, Socket::route)??;
-            let indexes = Indexes::default();
+            let indexes = IndexCache::default();
             self.entered.insert(at.clone(), OpenNamespace { file, socket, indexes });
         }
         self.entered.get_mut(at).ok_or_else(|| io::ErrorKind::NotFound.into())
@@ -187,7 +187,7 @@ impl<'a> Session<'a> {
         };
         let into = into.map(|into| self.namespaces.open(into)).transpose()?;
         let entered = self.enter(&from)?;
-        let parent = below.map(|name| entered.indexes.of(&mut entered.socket, name)).transpose()?;
+        let parent = below.map(|name| entered.indexes.resolve(&mut entered.socket, name)).transpose()?;
         let placement = Placement { into: into.as_ref(), parent };
         if from == *at {
             if let Some(request) = write::add(name, link, &placement) {
@@ -209,7 +209,7 @@ impl<'a> Session<'a> {
     /// Gives a new link its final name, or removes the link if that fails.
     fn rename(&mut self, at: &Netns, interim: &LinkName, name: &LinkName) -> io::Result<()> {
         let entered = self.enter(at)?;
-        let index = entered.indexes.of(&mut entered.socket, interim)?;
+        let index = entered.indexes.resolve(&mut entered.socket, interim)?;
         let renamed = entered.execute(write::rename(index, name));
         if renamed.is_err() {
             // If the removal fails, the next reconciliation removes the link, which is marked as unfinished.
@@ -256,7 +256,7 @@ impl OpenNamespace {
     /// Applies link changes in one namespace. Sysctls come first, because they depend only on the link and
     /// must be set before it is up.
     fn change<'a>(&mut self, run: &'a [Action]) -> Vec<(&'a Action, io::Error)> {
-        let mut failed = self.set(run);
+        let mut failed = self.write_sysctls(run);
         let (mut requests, mut requested) = (Vec::new(), Vec::new());
         for action in run {
             match self.request(action) {
@@ -270,7 +270,7 @@ impl OpenNamespace {
         }
         let mut requested = requested.as_slice();
         while !requests.is_empty() {
-            let after = requests.split_off(BATCH.min(requests.len()));
+            let after = requests.split_off(MAX_BATCH.min(requests.len()));
             let (now, later) = requested.split_at_checked(requests.len()).unwrap_or_default();
             match self.socket.batch(requests) {
                 Ok(errors) => {
@@ -310,15 +310,15 @@ impl OpenNamespace {
         if matches!(change, LinkChange::Announce(..)) || sysctl(change).is_some() {
             return Ok(None);
         }
-        let index = self.indexes.of(&mut self.socket, name)?;
+        let index = self.indexes.resolve(&mut self.socket, name)?;
         let bridge = match change {
-            LinkChange::PortOf(Some(bridge)) => Some(self.indexes.of(&mut self.socket, bridge)?),
+            LinkChange::PortOf(Some(bridge)) => Some(self.indexes.resolve(&mut self.socket, bridge)?),
             _ => None,
         };
         Ok(write::change(index, change, bridge))
     }
 
-    fn set<'a>(&self, run: &'a [Action]) -> Vec<(&'a Action, io::Error)> {
+    fn write_sysctls<'a>(&self, run: &'a [Action]) -> Vec<(&'a Action, io::Error)> {
         let settings = run.iter().filter_map(|action| match action {
             Action::Change { name, change, .. } => {
                 sysctl(change).map(|(setting, value)| (action, name, setting, value))

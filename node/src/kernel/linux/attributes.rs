@@ -3,9 +3,9 @@
 /// Flag in the type: the payload consists of attributes (`NLA_F_NESTED`).
 const NESTED: u16 = 1 << 15;
 /// The mask that removes the flags from an attribute type (`NLA_TYPE_MASK`).
-const KIND: u16 = (1 << 14) - 1;
+const TYPE_MASK: u16 = (1 << 14) - 1;
 /// Size of an attribute's header, in bytes.
-const HEADER: usize = 4;
+const HEADER_LEN: usize = 4;
 
 /// Builds a list of attributes.
 #[derive(Default)]
@@ -14,7 +14,7 @@ pub(super) struct Attributes(Vec<u8>);
 impl Attributes {
     pub(super) fn bytes(mut self, kind: u16, bytes: &[u8]) -> Self {
         // The kernel refuses an attribute that is too long; callers keep their messages short enough.
-        let length = u16::try_from(HEADER.saturating_add(bytes.len())).unwrap_or(u16::MAX);
+        let length = u16::try_from(HEADER_LEN.saturating_add(bytes.len())).unwrap_or(u16::MAX);
         self.0.extend(length.to_ne_bytes());
         self.0.extend(kind.to_ne_bytes());
         self.0.extend(bytes);
@@ -77,9 +77,9 @@ impl<'a> AttributeReader<'a> {
         std::iter::from_fn(move || {
             let [a, b, c, d, ..] = *rest else { return None };
             let length = usize::from(u16::from_ne_bytes([a, b]));
-            let value = rest.get(HEADER..length)?;
+            let value = rest.get(HEADER_LEN..length)?;
             rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
-            Some((u16::from_ne_bytes([c, d]) & KIND, value))
+            Some((u16::from_ne_bytes([c, d]) & TYPE_MASK, value))
         })
     }
 

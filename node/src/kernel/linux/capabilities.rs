@@ -151,7 +151,7 @@ pub fn has_v6() -> bool {
 /// # Errors
 /// This process is not allowed to create namespaces.
 pub fn missing_features() -> io::Result<Vec<MissingFeature>> {
-    in_temporary_namespace(attempt)
+    in_temporary_namespace(probe_features)
 }
 
 /// Whether this kernel has tables of the family `bridge`.
@@ -177,7 +177,7 @@ fn in_temporary_namespace<T: Send>(attempt: fn(File) -> io::Result<T>) -> io::Re
     })
 }
 
-fn attempt(netns: File) -> io::Result<Vec<MissingFeature>> {
+fn probe_features(netns: File) -> io::Result<Vec<MissingFeature>> {
     let filter = filter::read_ruleset(&netns, None).err().map(|_| FILTER);
     let namespaces = Namespaces::new(netns, PathBuf::new());
     let name = |text: &str| {
@@ -228,17 +228,17 @@ fn attempt(netns: File) -> io::Result<Vec<MissingFeature>> {
 /// Tests whether the kernel supports nftables chains at this hook.
 fn has_chains(netns: &File, layer: Layer, hook: Hook) -> io::Result<bool> {
     let base = Base { kind: ChainKind::Filter, hook, priority: 0, drops: false };
-    accepts(netns, layer, vec![Edit::AddTable, Edit::AddChain("trial".into(), Some(base))])
+    supports_edits(netns, layer, vec![Edit::AddTable, Edit::AddChain("trial".into(), Some(base))])
 }
 
 /// Tries to create a rule with a timeout policy.
 fn has_timeouts(netns: &File) -> io::Result<bool> {
     let rule = Edit::SetRules("trial".into(), vec![vec![Expr::KeepHalfClosed]]);
-    accepts(netns, Layer::Packets, vec![Edit::AddTable, Edit::AddChain("trial".into(), None), rule])
+    supports_edits(netns, Layer::Packets, vec![Edit::AddTable, Edit::AddChain("trial".into(), None), rule])
 }
 
 /// Whether the kernel supports everything that these edits need.
-fn accepts(netns: &File, layer: Layer, edits: Vec<Edit>) -> io::Result<bool> {
+fn supports_edits(netns: &File, layer: Layer, edits: Vec<Edit>) -> io::Result<bool> {
     let mut socket = inside(netns, Socket::netfilter)??;
     let generation = filter::generation(&mut socket)?;
     let tried = filter::edit(&mut socket, generation, &[(layer, edits)].into());

@@ -22,7 +22,7 @@ use nix::errno::Errno;
 use super::{
     attributes::{AttributeReader, Attributes},
     namespace::inside,
-    socket::{BATCH, RawMessage, Socket},
+    socket::{MAX_BATCH, RawMessage, Socket},
 };
 
 /// The ctnetlink subsystem ID, which is the high byte of a message type (`NFNL_SUBSYS_CTNETLINK`).
@@ -34,7 +34,7 @@ const GET_STATS: u16 = 5;
 /// The attribute with the number of entries (`CTA_STATS_GLOBAL_ENTRIES`).
 const ENTRIES: u16 = 1;
 /// Size of `struct nfgenmsg`.
-const HEADER: usize = 4;
+const HEADER_LEN: usize = 4;
 
 /// The conntrack attribute types that netnode uses (`enum ctattr_type` and others).
 const TUPLE_ORIG: u16 = 1;
@@ -58,22 +58,22 @@ const TEST_TIMEOUT_S: u32 = 5;
 /// Maximum number of entries deleted per dump, which bounds memory use.
 const MAX_DELETES_PER_DUMP: usize = 100_000;
 
-/// Deletes the entries that match `ends`, up to [`MAX_DELETES_PER_DUMP`] per dump.
-pub(super) fn end(socket: &mut Socket, ends: impl Fn(&Flow) -> bool) -> io::Result<()> {
+/// Deletes the entries that match `should_delete`, up to [`MAX_DELETES_PER_DUMP`] per dump.
+pub(super) fn delete_matching(socket: &mut Socket, should_delete: impl Fn(&Flow) -> bool) -> io::Result<()> {
     // A dump walks the hash table that all namespaces share, which takes milliseconds even if this one has nothing in it.
-    if count(socket) == Some(0) {
+    if count_entries(socket) == Some(0) {
         return Ok(());
     }
     loop {
         let mut all: Vec<RawMessage> = Vec::new();
         socket.stream_raw(message(GET, &[0, 0, 0, 0]), |bytes| {
             if all.len() < MAX_DELETES_PER_DUMP {
-                all.extend(delete_request(bytes, &ends));
+                all.extend(delete_request(bytes, &should_delete));
             }
         })?;
         let is_last_dump = all.len() < MAX_DELETES_PER_DUMP;
         while !all.is_empty() {
-            let later = all.split_off(BATCH.min(all.len()));
+            let later = all.split_off(MAX_BATCH.min(all.len()));
             for error in socket.batch_raw(all)? {
                 // The entry may already have expired.
                 if error.raw_os_error() != Some(Errno::ENOENT as i32) {
@@ -90,23 +90,23 @@ pub(super) fn end(socket: &mut Socket, ends: impl Fn(&Flow) -> bool) -> io::Resu
 
 /// Adds a UDP connection, so that a test packet counts as its reply.
 pub(super) fn add_udp(socket: &mut Socket, from: SocketAddr, to: SocketAddr) -> io::Result<()> {
-    let tuples = Attributes::default().nest(TUPLE_ORIG, tuple(from, to));
-    let connection = tuples.nest(TUPLE_REPLY, tuple(to, from)).number(TIMEOUT, TEST_TIMEOUT_S);
-    socket.request_raw(change(NEW, NLM_F_CREATE, from, connection)).map(drop)
+    let tuples = Attributes::default().nest(TUPLE_ORIG, encode_tuple(from, to));
+    let connection = tuples.nest(TUPLE_REPLY, encode_tuple(to, from)).number(TIMEOUT, TEST_TIMEOUT_S);
+    socket.request_raw(change_request(NEW, NLM_F_CREATE, from, connection)).map(drop)
 }
 
 /// Removes an entry created by [`add_udp`]. Errors are ignored, because the entry also expires.
 pub(super) fn remove_udp(socket: &mut Socket, from: SocketAddr, to: SocketAddr) {
-    let which = Attributes::default().nest(TUPLE_ORIG, tuple(from, to));
-    let _ = socket.request_raw(change(DELETE, 0, from, which));
+    let which = Attributes::default().nest(TUPLE_ORIG, encode_tuple(from, to));
+    let _ = socket.request_raw(change_request(DELETE, 0, from, which));
 }
 
-fn change(kind: u16, flags: u16, of: SocketAddr, attributes: Attributes) -> RawMessage {
+fn change_request(kind: u16, flags: u16, of: SocketAddr, attributes: Attributes) -> RawMessage {
     let body = [vec![Family::of(of.ip()).number(), 0, 0, 0], attributes.end()].concat();
     RawMessage { flags: NLM_F_REQUEST | NLM_F_ACK | flags, ..message(kind, &body) }
 }
 
-fn tuple(from: SocketAddr, to: SocketAddr) -> Attributes {
+fn encode_tuple(from: SocketAddr, to: SocketAddr) -> Attributes {
     let add = |all: Attributes, address, [v4, v6]: [u16; 2]| match address {
         IpAddr::V4(address) => all.bytes(v4, &address.octets()),
         IpAddr::V6(address) => all.bytes(v6, &address.octets()),
@@ -121,9 +121,9 @@ fn tuple(from: SocketAddr, to: SocketAddr) -> Attributes {
 }
 
 /// The number of connections in the socket's namespace.
-fn count(socket: &mut Socket) -> Option<u32> {
+fn count_entries(socket: &mut Socket) -> Option<u32> {
     let answer = socket.request_raw(message(GET_STATS, &[0, 0, 0, 0])).ok()?;
-    AttributeReader(answer.get(HEADER..)?).number(ENTRIES)
+    AttributeReader(answer.get(HEADER_LEN..)?).number(ENTRIES)
 }
 
 /// The addresses of a namespace's links.
@@ -142,23 +142,23 @@ pub(super) fn own_addresses(namespace: &File) -> io::Result<BTreeSet<IpAddr>> {
     Ok(own.collect())
 }
 
-/// Builds the request that deletes an entry, if the entry matches `ends`.
-fn delete_request(bytes: &[u8], ends: impl Fn(&Flow) -> bool) -> Option<RawMessage> {
-    let read = AttributeReader(bytes.get(HEADER..)?);
+/// Builds the request that deletes an entry, if the entry matches `should_delete`.
+fn delete_request(bytes: &[u8], should_delete: impl Fn(&Flow) -> bool) -> Option<RawMessage> {
+    let read = AttributeReader(bytes.get(HEADER_LEN..)?);
     let (original, back) = (read.nested(TUPLE_ORIG)?, read.nested(TUPLE_REPLY)?);
-    let front = address(original, IP_V4_DST, IP_V6_DST)?;
-    let to = address(back, IP_V4_SRC, IP_V6_SRC)?;
+    let front = decode_address(original, IP_V4_DST, IP_V6_DST)?;
+    let to = decode_address(back, IP_V4_SRC, IP_V6_SRC)?;
     let protocol = *original.nested(TUPLE_PROTO)?.get(PROTO_NUMBER)?.first()?;
-    let front = SocketAddr::new(front, port(original, PROTO_DST_PORT));
+    let front = SocketAddr::new(front, decode_port(original, PROTO_DST_PORT));
     let flow = Flow {
         protocol,
-        from: address(original, IP_V4_SRC, IP_V6_SRC)?,
+        from: decode_address(original, IP_V4_SRC, IP_V6_SRC)?,
         front,
-        to: SocketAddr::new(to, port(back, PROTO_SRC_PORT)),
-        back: address(back, IP_V4_DST, IP_V6_DST)?,
+        to: SocketAddr::new(to, decode_port(back, PROTO_SRC_PORT)),
+        back: decode_address(back, IP_V4_DST, IP_V6_DST)?,
         is_answered: read.number(STATUS).is_some_and(|status| status & SEEN_REPLY != 0),
     };
-    if !ends(&flow) {
+    if !should_delete(&flow) {
         return None;
     }
     // Include the ID, because a new connection may have reused the tuple.
@@ -168,7 +168,7 @@ fn delete_request(bytes: &[u8], ends: impl Fn(&Flow) -> bool) -> Option<RawMessa
     Some(message(DELETE, &[&[family, 0, 0, 0], which.as_slice()].concat()))
 }
 
-fn address(tuple: AttributeReader<'_>, v4: u16, v6: u16) -> Option<IpAddr> {
+fn decode_address(tuple: AttributeReader<'_>, v4: u16, v6: u16) -> Option<IpAddr> {
     let ip = tuple.nested(TUPLE_IP)?;
     let of = |kind| ip.get(kind);
     let v4 = of(v4).and_then(|bytes| <[u8; 4]>::try_from(bytes).ok()).map(Ipv4Addr::from);
@@ -177,7 +177,7 @@ fn address(tuple: AttributeReader<'_>, v4: u16, v6: u16) -> Option<IpAddr> {
 }
 
 /// Reads a port from a conntrack tuple. Returns 0 for protocols without ports, such as ICMP.
-fn port(tuple: AttributeReader<'_>, kind: u16) -> u16 {
+fn decode_port(tuple: AttributeReader<'_>, kind: u16) -> u16 {
     let bytes = tuple.nested(TUPLE_PROTO).and_then(|proto| proto.get(kind));
     bytes.and_then(|bytes| <[u8; 2]>::try_from(bytes).ok()).map_or(0, u16::from_be_bytes)
 }

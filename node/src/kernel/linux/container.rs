@@ -12,7 +12,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use super::{identity::Namespace, namespace::inside, processes::Processes};
 
 /// Maximum number of bytes read from a file.
-const MAX_FILE: u64 = 256 * 1024;
+const MAX_FILE_BYTES: u64 = 256 * 1024;
 /// Maximum number of path components, including the targets of symbolic links.
 const MAX_COMPONENTS: usize = 64;
 
@@ -33,7 +33,7 @@ impl ProcessRoot {
         let file = self.open(path)?;
         let mut bytes = Vec::new();
         file.metadata().ok().filter(std::fs::Metadata::is_file)?;
-        file.take(MAX_FILE).read_to_end(&mut bytes).ok()?;
+        file.take(MAX_FILE_BYTES).read_to_end(&mut bytes).ok()?;
         Some(String::from_utf8_lossy(&bytes).into_owned())
     }
 

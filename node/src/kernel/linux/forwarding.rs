@@ -13,7 +13,7 @@ use netnode_plan::{
 
 use super::{nets, read, settings, socket::Socket};
 
-const CONF: &str = "/proc/sys/net/ipv6/conf";
+const IPV6_CONF_DIR: &str = "/proc/sys/net/ipv6/conf";
 
 /// Enables forwarding in the calling thread's namespace, and returns the links that were changed.
 pub(super) fn forward(families: &BTreeSet<Family>) -> io::Result<BTreeSet<LinkName>> {
@@ -21,16 +21,16 @@ pub(super) fn forward(families: &BTreeSet<Family>) -> io::Result<BTreeSet<LinkNa
     let mut changed = BTreeSet::new();
     for family in families {
         for index in read::uplinks(&mut socket, *family)? {
-            let Some(link) = nets::foreign(&mut socket, index) else { continue };
+            let Some(link) = nets::unmanaged_link(&mut socket, index) else { continue };
             let Some(name) = read::name(&link).filter(|name| name.as_str() != "lo") else {
                 continue;
             };
             let forwards =
-                settings::of_link(&link.attributes).get(&Setting::Forwarding) == Some(&1);
+                settings::link_sysctls(&link.attributes).get(&Setting::Forwarding) == Some(&1);
             let done = match family {
                 Family::V4 if forwards => false,
-                Family::V4 => switch_on(&format!("/proc/sys/net/ipv4/conf/{name}/forwarding"))?,
-                Family::V6 => forward_v6(&name)?,
+                Family::V4 => enable_sysctl(&format!("/proc/sys/net/ipv4/conf/{name}/forwarding"))?,
+                Family::V6 => enable_v6_forwarding(&name)?,
             };
             changed.extend(done.then_some(name));
         }
@@ -40,23 +40,23 @@ pub(super) fn forward(families: &BTreeSet<Family>) -> io::Result<BTreeSet<LinkNa
 
 /// Enables IPv6 forwarding on one link (`force_forwarding`), or on all links before Linux 6.17. Returns
 /// whether it was disabled before.
-fn forward_v6(name: &LinkName) -> io::Result<bool> {
-    let all = format!("{CONF}/all/forwarding");
+fn enable_v6_forwarding(name: &LinkName) -> io::Result<bool> {
+    let all = format!("{IPV6_CONF_DIR}/all/forwarding");
     if read_number(&all) == Some(1) {
         return Ok(false);
     }
-    let per_link = format!("{CONF}/{name}/force_forwarding");
+    let per_link = format!("{IPV6_CONF_DIR}/{name}/force_forwarding");
     if read_number(&per_link).is_some() {
-        return switch_on(&per_link);
+        return enable_sysctl(&per_link);
     }
     keep_accepting_ra()?;
-    switch_on(&all)
+    enable_sysctl(&all)
 }
 
 /// Raises `accept_ra` from 1 to 2 on all links. Otherwise, a forwarding host would ignore router
 /// advertisements and lose its routes.
 fn keep_accepting_ra() -> io::Result<()> {
-    for entry in fs::read_dir(CONF)? {
+    for entry in fs::read_dir(IPV6_CONF_DIR)? {
         let learns = entry?.path().join("accept_ra");
         if learns.to_str().and_then(read_number) == Some(1) {
             fs::write(learns, "2")?;
@@ -66,7 +66,7 @@ fn keep_accepting_ra() -> io::Result<()> {
 }
 
 /// Enables a sysctl if it exists, and returns whether it was disabled before.
-fn switch_on(path: &str) -> io::Result<bool> {
+fn enable_sysctl(path: &str) -> io::Result<bool> {
     match read_number(path) {
         Some(0) => fs::write(path, "1").map(|()| true),
         _ => Ok(false),

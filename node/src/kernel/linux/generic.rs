@@ -10,7 +10,7 @@ use super::{
 };
 
 /// Size of `struct genlmsghdr`, in bytes.
-pub(super) const HEADER: usize = 4;
+pub(super) const HEADER_LEN: usize = 4;
 
 /// `GENL_ID_CTRL`, the family that resolves family names.
 const CONTROLLER: u16 = 0x10;
@@ -22,7 +22,7 @@ const FAMILY_NAME: u16 = 2;
 pub(super) fn family(socket: &mut Socket, name: &str) -> io::Result<u16> {
     let name = Attributes::default().text(FAMILY_NAME, name).end();
     let answer = socket.request_raw(message(CONTROLLER, GET_FAMILY, &name))?;
-    let id = answer.get(HEADER..).and_then(|body| AttributeReader(body).get(FAMILY_ID));
+    let id = answer.get(HEADER_LEN..).and_then(|body| AttributeReader(body).get(FAMILY_ID));
     let id = id.and_then(|id| id.try_into().ok()).ok_or(io::ErrorKind::Unsupported)?;
     Ok(u16::from_ne_bytes(id))
 }

@@ -31,14 +31,14 @@ const HOST_NETNS: &str = "/proc/self/ns/net";
 /// The file that contains the kernel's random per-boot ID.
 const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 /// `SO_NETNS_COOKIE`, since Linux 5.14.
-const COOKIE: c_int = 71;
+const SO_NETNS_COOKIE: c_int = 71;
 
 sockopt_impl!(
     /// The cookie of a socket's network namespace.
     NamespaceCookie,
     GetOnly,
     libc::SOL_SOCKET,
-    COOKIE,
+    SO_NETNS_COOKIE,
     u64
 );
 

@@ -13,10 +13,10 @@ use super::socket::Socket;
 
 /// A cache of interface indexes by name.
 #[derive(Debug, Default)]
-pub(super) struct Indexes(BTreeMap<LinkName, u32>);
+pub(super) struct IndexCache(BTreeMap<LinkName, u32>);
 
-impl Indexes {
-    pub(super) fn of(&mut self, socket: &mut Socket, name: &LinkName) -> io::Result<u32> {
+impl IndexCache {
+    pub(super) fn resolve(&mut self, socket: &mut Socket, name: &LinkName) -> io::Result<u32> {
         if let Some(index) = self.0.get(name) {
             return Ok(*index);
         }

@@ -20,12 +20,12 @@ use nix::{
 use super::{
     LOOPBACK,
     attributes::Attributes,
-    index::Indexes,
+    index::IndexCache,
     socket::{RawMessage, Socket},
 };
 
 /// The handle of the `clsact` queueing discipline, its parent, and the parent of its egress filters (`pkt_sched.h`).
-const HANDLE: u32 = 0xffff_0000;
+const QDISC_HANDLE: u32 = 0xffff_0000;
 const CLSACT: u32 = 0xffff_fff1;
 const EGRESS: u32 = 0xffff_fff3;
 /// The priority of our traffic control filters (ASCII "nn").
@@ -40,15 +40,15 @@ const SELECTOR: u16 = 5;
 const ACTIONS: u16 = 7;
 const MIRRED: u16 = 2;
 /// `TC_ACT_STOLEN` and `TCA_INGRESS_REDIR`.
-const STOLEN: u32 = 4;
-const TO_INGRESS: u32 = 3;
+const TC_ACT_STOLEN: u32 = 4;
+const TCA_INGRESS_REDIR: u32 = 3;
 /// The offset of the source MAC address, relative to the IP header.
 const SOURCE_MAC_OFFSET: i32 = -8;
 
 /// Injects packets until it is dropped.
 pub(super) struct Injector {
     netlink: Socket,
-    frames: OwnedFd,
+    packet_socket: OwnedFd,
     loopback: LinkAddr,
     /// The links that have a filter, and their indexes.
     links: Vec<(LinkName, u32)>,
@@ -57,20 +57,20 @@ pub(super) struct Injector {
 
 impl Injector {
     pub(super) fn open() -> io::Result<Self> {
-        let frames = socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, None)?;
+        let packet_socket = socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, None)?;
         let mut named = getifaddrs()?.filter(|link| link.interface_name == LOOPBACK_NAME);
         let loopback = named.find_map(|link| Some(*link.address?.as_link_addr()?));
         let loopback = loopback.ok_or(io::ErrorKind::NotFound)?;
         let mut netlink = Socket::route()?;
-        let has_created_qdisc = match netlink.request_raw(qdisc(libc::RTM_NEWQDISC)) {
+        let has_created_qdisc = match netlink.request_raw(qdisc_request(libc::RTM_NEWQDISC)) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
                 // A process that was killed during a test may have left filters.
-                let _ = netlink.request_raw(filters(libc::RTM_DELTFILTER, Attributes::default()));
+                let _ = netlink.request_raw(filter_request(libc::RTM_DELTFILTER, Attributes::default()));
                 false
             }
             created => created.map(|_| true)?,
         };
-        Ok(Self { netlink, frames, loopback, links: Vec::new(), has_created_qdisc })
+        Ok(Self { netlink, packet_socket, loopback, links: Vec::new(), has_created_qdisc })
     }
 
     /// Injects an IP packet. Returns false if the link doesn't exist.
@@ -79,17 +79,17 @@ impl Injector {
         let index = if let Some(index) = known {
             index
         } else {
-            let Ok(index) = Indexes::default().of(&mut self.netlink, link) else {
+            let Ok(index) = IndexCache::default().resolve(&mut self.netlink, link) else {
                 return Ok(false);
             };
-            self.netlink.request_raw(filters(libc::RTM_NEWTFILTER, redirection(index)))?;
+            self.netlink.request_raw(filter_request(libc::RTM_NEWTFILTER, redirect_filter(index)))?;
             self.links.push((link.clone(), index));
             index
         };
         let is_v4 = packet.first().is_some_and(|first| first >> 4 == 4);
         let kind: [u8; 2] = if is_v4 { [0x08, 0x00] } else { [0x86, 0xdd] };
-        let frame = [&[0; 6][..], &tag(index), &[0; 2], &kind, packet].concat();
-        sendto(self.frames.as_raw_fd(), &frame, &self.loopback, MsgFlags::empty())?;
+        let frame = [&[0; 6][..], &source_mac_prefix(index), &[0; 2], &kind, packet].concat();
+        sendto(self.packet_socket.as_raw_fd(), &frame, &self.loopback, MsgFlags::empty())?;
         Ok(true)
     }
 }
@@ -97,9 +97,9 @@ impl Injector {
 impl Drop for Injector {
     fn drop(&mut self) {
         let removal = if self.has_created_qdisc {
-            qdisc(libc::RTM_DELQDISC)
+            qdisc_request(libc::RTM_DELQDISC)
         } else {
-            filters(libc::RTM_DELTFILTER, Attributes::default())
+            filter_request(libc::RTM_DELTFILTER, Attributes::default())
         };
         // Filters that remain match no other traffic, and the next test removes them.
         let _ = self.netlink.request_raw(removal);
@@ -107,29 +107,29 @@ impl Drop for Injector {
 }
 
 /// Returns the locally administered source MAC prefix that marks frames for the link with this index.
-fn tag(index: u32) -> [u8; 4] {
+fn source_mac_prefix(index: u32) -> [u8; 4] {
     let [_, high, middle, low] = index.to_be_bytes();
     [0x6e, high, middle, low]
 }
 
 /// A `u32` filter that redirects the frames for a link.
-fn redirection(index: u32) -> Attributes {
+fn redirect_filter(index: u32) -> Attributes {
     // `struct tc_u32_sel` with the flag `TC_U32_TERMINAL` and one key, then `struct tc_u32_key`.
-    let selector = [&[1, 0, 1][..], &[0; 13], &[0xff; 4], &tag(index)].concat();
+    let selector = [&[1, 0, 1][..], &[0; 13], &[0xff; 4], &source_mac_prefix(index)].concat();
     let selector = [selector, SOURCE_MAC_OFFSET.to_ne_bytes().into(), vec![0; 4]].concat();
     // `struct tc_mirred`.
-    let parameters = [0, 0, STOLEN, 0, 0, TO_INGRESS, index].map(u32::to_ne_bytes).concat();
+    let parameters = [0, 0, TC_ACT_STOLEN, 0, 0, TCA_INGRESS_REDIR, index].map(u32::to_ne_bytes).concat();
     let new = Attributes::default;
     let action = new().text(KIND, "mirred").nest(OPTIONS, new().bytes(MIRRED, &parameters));
     let options = new().bytes(SELECTOR, &selector).nest(ACTIONS, new().nest(1, action));
     new().text(KIND, "u32").nest(OPTIONS, options)
 }
 
-fn qdisc(kind: u16) -> RawMessage {
-    message(kind, [HANDLE, CLSACT, 0], Attributes::default().text(KIND, "clsact"))
+fn qdisc_request(kind: u16) -> RawMessage {
+    message(kind, [QDISC_HANDLE, CLSACT, 0], Attributes::default().text(KIND, "clsact"))
 }
 
-fn filters(kind: u16, attributes: Attributes) -> RawMessage {
+fn filter_request(kind: u16, attributes: Attributes) -> RawMessage {
     message(kind, [0, EGRESS, PRIORITY << 16 | u32::from(ALL_PROTOCOLS.to_be())], attributes)
 }
 

@@ -12,7 +12,7 @@ use netnode_plan::records::LinkName;
 
 use super::{
     links::{self, RawLink},
-    socket::{BATCH, Socket},
+    socket::{MAX_BATCH, Socket},
     write,
 };
 
@@ -42,7 +42,7 @@ pub(super) fn remove(
         })
         .collect();
     let mut moved = BTreeSet::new();
-    for batch in members.chunks(BATCH) {
+    for batch in members.chunks(MAX_BATCH) {
         let requests = batch.iter().map(|(index, _)| write::set_group(*index, group));
         let failed = socket.batch(requests.collect())?;
         let done = batch.iter().enumerate().filter(|(nth, _)| failed.iter().all(|f| f.0 != *nth));

@@ -20,14 +20,14 @@ use super::{
 };
 
 /// Size of `struct ifinfomsg`.
-const HEADER: usize = 16;
+const HEADER_LEN: usize = 16;
 /// Offsets of the index and flags in `struct ifinfomsg`.
-const INDEX: usize = 4;
-const FLAGS: usize = 8;
+const INDEX_OFFSET: usize = 4;
+const FLAGS_OFFSET: usize = 8;
 /// `RTEXT_FILTER_SKIP_STATS`: the kernel need not sum up the counters of all CPUs.
 const SKIP_STATS: u32 = 1 << 3;
 /// The attributes that [`RawLink::decode`] decodes.
-const DECODED: [u16; 6] =
+const DECODED_ATTRIBUTES: [u16; 6] =
     [IFLA_ADDRESS, IFLA_MASTER, IFLA_LINK, IFLA_LINKINFO, IFLA_OPERSTATE, IFLA_AF_SPEC];
 
 /// A link as the kernel encodes it: `struct ifinfomsg` and attributes.
@@ -36,14 +36,14 @@ pub(super) struct RawLink(Vec<u8>);
 /// All links in the namespace of a socket.
 pub(super) fn dump(socket: &mut Socket) -> io::Result<Vec<RawLink>> {
     let filter = Attributes::default().bytes(IFLA_EXT_MASK, &SKIP_STATS.to_ne_bytes());
-    let body = [vec![0; HEADER], filter.end()].concat();
+    let body = [vec![0; HEADER_LEN], filter.end()].concat();
     let found = socket.dump_raw(&RawMessage { kind: RTM_GETLINK, flags: NLM_F_REQUEST, body })?;
     Ok(found.into_iter().map(RawLink).collect())
 }
 
 impl RawLink {
     /// Copies a link from the body of a netlink notification.
-    pub(super) fn of(body: &[u8]) -> Self {
+    pub(super) fn from_bytes(body: &[u8]) -> Self {
         Self(body.to_vec())
     }
 
@@ -54,11 +54,11 @@ impl RawLink {
     }
 
     pub(super) fn index(&self) -> u32 {
-        number(self.0.get(INDEX..))
+        read_u32(self.0.get(INDEX_OFFSET..))
     }
 
     pub(super) fn is_up(&self) -> bool {
-        number(self.0.get(FLAGS..)) & IFF_UP.cast_unsigned() != 0
+        read_u32(self.0.get(FLAGS_OFFSET..)) & IFF_UP.cast_unsigned() != 0
     }
 
     pub(super) fn name(&self) -> Option<LinkName> {
@@ -66,11 +66,11 @@ impl RawLink {
     }
 
     pub(super) fn mtu(&self) -> u32 {
-        number(self.attributes().get(IFLA_MTU))
+        read_u32(self.attributes().get(IFLA_MTU))
     }
 
     pub(super) fn group(&self) -> u32 {
-        number(self.attributes().get(IFLA_GROUP))
+        read_u32(self.attributes().get(IFLA_GROUP))
     }
 
     /// The ownership mark in the link's alias.
@@ -84,20 +84,20 @@ impl RawLink {
         self.alias_mark().or_else(|| (self.group() == GROUP).then_some(Mark::UNFINISHED))
     }
 
-    /// Decodes the attributes in [`DECODED`].
+    /// Decodes the attributes in [`DECODED_ATTRIBUTES`].
     pub(super) fn decode(&self) -> Option<LinkMessage> {
-        let wanted = self.attributes().all().filter(|(kind, _)| DECODED.contains(kind));
+        let wanted = self.attributes().all().filter(|(kind, _)| DECODED_ATTRIBUTES.contains(kind));
         let wanted =
             wanted.fold(Attributes::default(), |all, (kind, value)| all.bytes(kind, value));
-        LinkMessage::parse([self.0.get(..HEADER)?, &wanted.end()].concat().as_slice()).ok()
+        LinkMessage::parse([self.0.get(..HEADER_LEN)?, &wanted.end()].concat().as_slice()).ok()
     }
 
     fn attributes(&self) -> AttributeReader<'_> {
-        AttributeReader(self.0.get(HEADER..).unwrap_or_default())
+        AttributeReader(self.0.get(HEADER_LEN..).unwrap_or_default())
     }
 }
 
 /// Reads a native-endian `u32`, or returns 0 if the bytes are missing or too short.
-fn number(bytes: Option<&[u8]>) -> u32 {
+fn read_u32(bytes: Option<&[u8]>) -> u32 {
     bytes.and_then(<[u8]>::first_chunk).copied().map_or(0, u32::from_ne_bytes)
 }

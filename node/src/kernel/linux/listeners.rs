@@ -41,14 +41,14 @@ pub fn listeners_in(namespace: &Namespace, protocol: Protocol) -> io::Result<BTr
     })
 }
 
-/// The ports of the sockets that pass the filter `counts`, which receives the local address and whether the
+/// The ports of the sockets that pass the filter `is_selected`, which receives the local address and whether the
 /// socket is connected.
-fn ports(protocol: Protocol, counts: impl Fn(IpAddr, bool) -> bool) -> BTreeSet<u16> {
+fn ports(protocol: Protocol, is_selected: impl Fn(IpAddr, bool) -> bool) -> BTreeSet<u16> {
     if protocol == Protocol::Sctp {
         // The file is missing until a program uses SCTP.
         return sctp_ports(&fs::read_to_string("/proc/net/sctp/eps").unwrap_or_default());
     }
-    let all = sockets("/proc/net", protocol).filter(|(at, connected)| counts(at.ip(), *connected));
+    let all = sockets("/proc/net", protocol).filter(|(at, connected)| is_selected(at.ip(), *connected));
     all.map(|(at, _)| at.port()).collect()
 }
 
@@ -63,13 +63,13 @@ fn sockets(folder: &str, protocol: Protocol) -> impl Iterator<Item = (SocketAddr
             let (local, state) = (columns.nth(1)?, columns.nth(1)?);
             // Listeners come first, and there may be very many connections.
             let is_server = protocol != Protocol::Tcp || state == LISTEN;
-            Some((socket_address(local).filter(|_| is_server)?, state == CONNECTED))
+            Some((parse_socket_address(local).filter(|_| is_server)?, state == CONNECTED))
         })
     })
 }
 
 /// Parses a socket address from `/proc/net`, which prints IP addresses as native-endian 32-bit words.
-fn socket_address(text: &str) -> Option<SocketAddr> {
+fn parse_socket_address(text: &str) -> Option<SocketAddr> {
     let (address, port) = text.split_once(':')?;
     let word = |at: usize| u32::from_str_radix(address.get(at * 8..at * 8 + 8)?, 16).ok();
     let bytes: Vec<u8> = (0..4).map_while(word).flat_map(u32::to_ne_bytes).collect();

@@ -133,13 +133,13 @@ impl Linux {
         Ok(Self { namespaces, filter: None, watches })
     }
 
-    fn sandbox(
+    fn read_sandbox_links(
         &self,
         path: &str,
-        below: ParentLookup<'_>,
+        parent_name: ParentLookup<'_>,
     ) -> io::Result<BTreeMap<LinkName, SeenLink>> {
         let place = self.namespaces.open(&Netns::Sandbox(path.to_owned()))?;
-        read::read_links(&place, Some(below))
+        read::read_links(&place, Some(parent_name))
     }
 
     /// Treats an arbitrary namespace as the host's. Sandboxes are opened by path on each use.
@@ -176,7 +176,7 @@ pub fn uplinks(to: &[IpAddr]) -> Result<Uplinks, KernelError> {
         host.map_err(|error| KernelError::new("list the host's interfaces", error))?;
     let found = |to: &IpAddr| Some((*to, underlay(&mut socket, &links, *to).ok()?));
     let underlays = to.iter().filter_map(found).collect();
-    Ok(Uplinks { foreign: foreign(&links), underlays })
+    Ok(Uplinks { foreign: unmanaged_link_mtus(&links), underlays })
 }
 
 /// The links in a sandbox that are not ours.
@@ -184,10 +184,10 @@ pub fn uplinks(to: &[IpAddr]) -> Result<Uplinks, KernelError> {
 /// # Errors
 /// The namespace can't be entered or read.
 pub fn foreign_links(sandbox: &Namespace) -> io::Result<BTreeSet<LinkName>> {
-    Ok(foreign(&read::raw_links(&sandbox.file)?).into_keys().collect())
+    Ok(unmanaged_link_mtus(&read::raw_links(&sandbox.file)?).into_keys().collect())
 }
 
-fn foreign(links: &[RawLink]) -> BTreeMap<LinkName, u32> {
+fn unmanaged_link_mtus(links: &[RawLink]) -> BTreeMap<LinkName, u32> {
     let foreign = links.iter().filter(|link| link.mark().is_none());
     foreign.filter_map(|link| Some((link.name()?, link.mtu()))).collect()
 }
@@ -227,15 +227,15 @@ fn underlay(socket: &mut Socket, links: &[RawLink], to: IpAddr) -> io::Result<Un
 
 impl Kernel for Linux {
     fn look(&mut self, sandboxes: &BTreeSet<String>) -> Result<Seen, KernelError> {
-        self.watches.close_ended(&self.namespaces);
+        self.watches.close_terminated(&self.namespaces);
         self.watches.discard_link_events();
         let host =
             self.namespaces.open(&Netns::Host).and_then(|host| read::read_links(&host, None));
         let host = host.map_err(|error| KernelError::new("list the host's interfaces", error))?;
         let marked = host.values().filter(|link| link.mark.is_some());
-        self.watches.handle_links(marked.map(|link| link.index));
+        self.watches.set_own_links(marked.map(|link| link.index));
         let parents = read::names(&host);
-        let below = |index| parents.get(&index).cloned();
+        let parent_name = |index| parents.get(&index).cloned();
         let mut seen: Seen = [(Netns::Host, host)].into();
         let ours = self.namespaces.list();
         let ours =
@@ -244,13 +244,13 @@ impl Kernel for Linux {
             let links = self
                 .namespaces
                 .open(&place)
-                .and_then(|place| read::read_links(&place, Some(&below)));
+                .and_then(|place| read::read_links(&place, Some(&parent_name)));
             let what = || format!("inspect {place}");
             let links = links.map_err(|error| KernelError::new(what(), error))?;
             seen.insert(place, links);
         }
         for path in sandboxes {
-            if let Ok(links) = self.sandbox(path, &below) {
+            if let Ok(links) = self.read_sandbox_links(path, &parent_name) {
                 seen.insert(Netns::Sandbox(path.clone()), links);
             }
         }
@@ -265,8 +265,8 @@ impl Kernel for Linux {
         // may have thousands of links.
         let parents = OnceLock::new();
         let look = || self.namespaces.open(&Netns::Host).and_then(|host| read::parents(&host));
-        let below = |index| parents.get_or_init(look).as_ref().ok()?.get(&index).cloned();
-        let links = self.sandbox(sandbox, &below).ok();
+        let parent_name = |index| parents.get_or_init(look).as_ref().ok()?.get(&index).cloned();
+        let links = self.read_sandbox_links(sandbox, &parent_name).ok();
         let failed = |error| KernelError::new("list the host's interfaces", error);
         parents.into_inner().transpose().map_err(failed)?;
         Ok(links)
@@ -329,9 +329,9 @@ impl Kernel for Linux {
     }
 
     fn act(&mut self, actions: &[Action]) -> Vec<Failure> {
-        let edited = || actions.iter().filter_map(edited);
+        let sandbox_edits = || actions.iter().filter_map(sandbox_edits);
         // Large edits would only flood us with notifications about themselves.
-        for (path, _) in edited().filter(|(_, elements)| *elements > MAX_NOTIFIED_EDIT) {
+        for (path, _) in sandbox_edits().filter(|(_, elements)| *elements > MAX_NOTIFIED_EDIT) {
             self.watches.mute(path);
         }
         let failures = act::Session::new(&self.namespaces, &mut self.watches).act(actions);
@@ -343,13 +343,13 @@ impl Kernel for Linux {
             self.filter = None;
         }
         // Notifications about our own edits are discarded.
-        edited().for_each(|(path, _)| self.watches.add(path, &self.namespaces));
+        sandbox_edits().for_each(|(path, _)| self.watches.add(path, &self.namespaces));
         failures
     }
 }
 
 /// The sandbox whose packet filter an action edits, and the number of elements in the edit.
-fn edited(action: &Action) -> Option<(&str, usize)> {
+fn sandbox_edits(action: &Action) -> Option<(&str, usize)> {
     match action {
         Action::Filter { at: Netns::Sandbox(path), edits, .. } => {
             Some((path, edits.values().flatten().map(Edit::elements).sum()))

@@ -24,12 +24,12 @@ const MAX_ANCESTORS: usize = 64;
 #[derive(Debug, Default)]
 pub(super) struct Mounts {
     /// The host's mount namespace, if it differs from ours.
-    host: Option<Host>,
+    host: Option<HostMounts>,
 }
 
 /// The host's mount namespace.
 #[derive(Debug)]
-struct Host {
+struct HostMounts {
     mounts: File,
     /// The root directory of the mount namespace.
     root: File,
@@ -38,12 +38,12 @@ struct Host {
 impl Mounts {
     /// Finds the mount namespace that outlives this process and has this folder, which must exist.
     pub(super) fn persistent(folder: &Path) -> Self {
-        if !is_alone().unwrap_or(false) {
+        if !is_only_process_in_namespace().unwrap_or(false) {
             return Self::default();
         }
         // PID 1 comes first: a process that entered a container from outside can't see its parent there.
         let mut all = iter::once(INIT_PID).chain(ancestors().into_iter().rev());
-        let host = all.find_map(|process| Host::of(process, folder));
+        let host = all.find_map(|process| HostMounts::for_process(process, folder));
         if host.is_none() && !is_shared(folder) {
             tracing::warn!(
                 "netnode is running in a private mount namespace, and {} is not shared with the host, so containers \
@@ -71,11 +71,11 @@ impl Mounts {
     }
 }
 
-impl Host {
+impl HostMounts {
     /// The mount namespace of a process, if it isn't ours and has the same folder at the same path.
-    fn of(process: u32, folder: &Path) -> Option<Self> {
-        let at = mounts_of(&process.to_string());
-        if file_id(&at).ok()? == file_id(&mounts_of("self")).ok()? {
+    fn for_process(process: u32, folder: &Path) -> Option<Self> {
+        let at = mount_namespace_path(&process.to_string());
+        if file_id(&at).ok()? == file_id(&mount_namespace_path("self")).ok()? {
             return None;
         }
         let host = Self {
@@ -91,7 +91,7 @@ impl Host {
     }
 }
 
-fn mounts_of(process: &str) -> PathBuf {
+fn mount_namespace_path(process: &str) -> PathBuf {
     Path::new("/proc").join(process).join("ns/mnt")
 }
 
@@ -110,9 +110,9 @@ fn ancestors() -> Vec<u32> {
 }
 
 /// Whether this is the only process in its mount namespace, which is then destroyed when it exits.
-fn is_alone() -> io::Result<bool> {
-    let own = file_id(&mounts_of("self"))?;
-    let first = file_id(&mounts_of(&INIT_PID.to_string()));
+fn is_only_process_in_namespace() -> io::Result<bool> {
+    let own = file_id(&mount_namespace_path("self"))?;
+    let first = file_id(&mount_namespace_path(&INIT_PID.to_string()));
     if process::id() != INIT_PID && first.is_ok_and(|first| first == own) {
         return Ok(false);
     }

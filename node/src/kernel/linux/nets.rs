@@ -74,13 +74,13 @@ pub(super) fn addresses(socket: &mut Socket) -> io::Result<Vec<(LinkName, IpNet)
     // Look up only links with an address, because a host may have hundreds of bridge ports.
     let foreign = links
         .into_iter()
-        .filter_map(|(index, nets)| Some((read::name(&foreign(socket, index)?)?, nets)));
+        .filter_map(|(index, nets)| Some((read::name(&unmanaged_link(socket, index)?)?, nets)));
     let all = foreign.flat_map(|(name, nets)| nets.into_iter().map(move |net| (name.clone(), net)));
     Ok(all.collect())
 }
 
 /// Reads a link by index. Returns `None` if netnode manages the link or it no longer exists.
-pub(super) fn foreign(socket: &mut Socket, index: u32) -> Option<LinkMessage> {
+pub(super) fn unmanaged_link(socket: &mut Socket, index: u32) -> Option<LinkMessage> {
     let mut message = LinkMessage::default();
     message.header.index = index;
     match socket.request(RouteNetlinkMessage::GetLink(message), NLM_F_REQUEST).ok()? {

@@ -43,11 +43,11 @@ use super::{
 /// `NFNLGRP_NFTABLES` as a bit.
 const NFTABLES_GROUP: u32 = 1 << (7 - 1);
 /// `RTNLGRP_IPV4_RULE` and `RTNLGRP_IPV6_RULE`.
-const ROUTING: u32 = 1 << (8 - 1) | 1 << (19 - 1);
+const RULE_GROUPS: u32 = 1 << (8 - 1) | 1 << (19 - 1);
 /// `RTNLGRP_LINK`, `RTNLGRP_IPV4_IFADDR` and `RTNLGRP_IPV6_IFADDR`.
-const ADDRESSES: u32 = 1 | 1 << (5 - 1) | 1 << (9 - 1);
+const LINK_AND_ADDRESS_GROUPS: u32 = 1 | 1 << (5 - 1) | 1 << (9 - 1);
 /// `RTNLGRP_IPV4_ROUTE` and `RTNLGRP_IPV6_ROUTE`.
-const ROUTES: u32 = 1 << (7 - 1) | 1 << (11 - 1);
+const ROUTE_GROUPS: u32 = 1 << (7 - 1) | 1 << (11 - 1);
 /// The read buffer size in bytes. Longer notifications are truncated, which is harmless.
 const READ_BUFFER_BYTES: usize = 64 * 1024;
 /// Receive buffer size in bytes. On overflow, the kernel reports that it dropped notifications.
@@ -57,11 +57,11 @@ const CLEANUP_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of events per `epoll_wait`.
 const MAX_EVENTS: usize = 64;
 /// The epoll token of the host's packet filter.
-const HOST: u64 = 0;
+const NFTABLES_TOKEN: u64 = 0;
 /// The epoll token of the host's routing rules.
-const RULES: u64 = 1;
+const RULES_TOKEN: u64 = 1;
 /// The epoll token of the host's links, with their addresses and routes.
-const LINKS: u64 = 2;
+const LINKS_TOKEN: u64 = 2;
 
 /// A subscription to notifications in one namespace.
 #[derive(Debug)]
@@ -103,15 +103,15 @@ impl Watches {
     /// Subscribes to notifications about the host.
     pub(super) fn new(host: &File) -> io::Result<Self> {
         let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
-        let rules = inside(host, Subscription::of_rules).flatten().ok();
-        let links = inside(host, Subscription::of_links).flatten().ok();
-        let host = inside(host, Subscription::of_filter).flatten().ok();
-        for (token, subscription) in [(HOST, &host), (RULES, &rules), (LINKS, &links)] {
+        let rules = inside(host, Subscription::for_routing_rules).flatten().ok();
+        let links = inside(host, Subscription::for_links).flatten().ok();
+        let host = inside(host, Subscription::for_nftables).flatten().ok();
+        for (token, subscription) in [(NFTABLES_TOKEN, &host), (RULES_TOKEN, &rules), (LINKS_TOKEN, &links)] {
             if let Some(Subscription { fd, .. }) = subscription {
                 epoll.add(fd, EpollEvent::new(EpollFlags::EPOLLIN, token))?;
             }
         }
-        let (sandboxes, next, last_cleanup) = (BTreeMap::new(), LINKS + 1, Instant::now());
+        let (sandboxes, next, last_cleanup) = (BTreeMap::new(), LINKS_TOKEN + 1, Instant::now());
         Ok(Self {
             epoll,
             host,
@@ -140,7 +140,7 @@ impl Watches {
     }
 
     /// Sets the indexes of our links in the host's namespace.
-    pub(super) fn handle_links(&mut self, ours: impl Iterator<Item = u32>) {
+    pub(super) fn set_own_links(&mut self, ours: impl Iterator<Item = u32>) {
         self.removals = Removals::new(ours.collect());
     }
 
@@ -151,11 +151,11 @@ impl Watches {
             self.sandboxes.remove(path);
             return;
         };
-        let before = self.sandboxes.remove(path).filter(|watched| watched.is_of(&netns));
+        let before = self.sandboxes.remove(path).filter(|watched| watched.is_in_namespace(&netns));
         let Some(mut watched) = before.or_else(|| self.open(&netns)) else { return };
         match &watched.subscription {
             Some(subscription) => subscription.discard(),
-            None => watched.subscription = self.listen(&netns, watched.token),
+            None => watched.subscription = self.subscribe(&netns, watched.token),
         }
         self.sandboxes.insert(path.to_owned(), watched);
     }
@@ -168,8 +168,8 @@ impl Watches {
         Some(WatchedSandbox { token, namespace, subscription: None, socket })
     }
 
-    fn listen(&self, netns: &File, token: u64) -> Option<Subscription> {
-        let subscription = inside(netns, Subscription::of_filter).flatten().ok()?;
+    fn subscribe(&self, netns: &File, token: u64) -> Option<Subscription> {
+        let subscription = inside(netns, Subscription::for_nftables).flatten().ok()?;
         self.epoll.add(&subscription.fd, EpollEvent::new(EpollFlags::EPOLLIN, token)).ok()?;
         Some(subscription)
     }
@@ -184,16 +184,16 @@ impl Watches {
     /// The socket that edits a sandbox's packet filter, if its path still leads to the same namespace.
     pub(super) fn socket(&mut self, at: &Netns, netns: &File) -> Option<&mut Socket> {
         let Netns::Sandbox(path) = at else { return None };
-        let watched = self.sandboxes.get_mut(path).filter(|watched| watched.is_of(netns))?;
+        let watched = self.sandboxes.get_mut(path).filter(|watched| watched.is_in_namespace(netns))?;
         Some(&mut watched.socket)
     }
 
     /// Closes the sockets in sandboxes that have ended.
-    pub(super) fn close_ended(&mut self, namespaces: &Namespaces) {
+    pub(super) fn close_terminated(&mut self, namespaces: &Namespaces) {
         self.last_cleanup = Instant::now();
         self.sandboxes.retain(|path, watched| {
             let netns = namespaces.open(&Netns::Sandbox(path.clone()));
-            netns.is_ok_and(|netns| watched.is_of(&netns))
+            netns.is_ok_and(|netns| watched.is_in_namespace(&netns))
         });
     }
 
@@ -217,7 +217,7 @@ impl Watches {
                     }
                     received.clear_ready();
                 }
-                () = sleep_until(self.last_cleanup + CLEANUP_INTERVAL) => self.close_ended(namespaces),
+                () = sleep_until(self.last_cleanup + CLEANUP_INTERVAL) => self.close_terminated(namespaces),
             }
         }
     }
@@ -234,7 +234,7 @@ impl Watches {
             }
             if let Some(links) = &self.links {
                 // Dropped notifications are left to the periodic comparison: a router has floods of them.
-                links.take(|received| self.removals.handle(received.unwrap_or_default()));
+                links.drain_with(|received| self.removals.handle(received.unwrap_or_default()));
                 is_ours |= self.removals.take_damaged();
             }
             if is_ours || count == 0 {
@@ -245,8 +245,8 @@ impl Watches {
 
     fn subscription(&self, token: u64) -> Option<&Subscription> {
         match token {
-            HOST => return self.host.as_ref(),
-            RULES => return self.rules.as_ref(),
+            NFTABLES_TOKEN => return self.host.as_ref(),
+            RULES_TOKEN => return self.rules.as_ref(),
             _ => {}
         }
         self.sandboxes.values().find(|watched| watched.token == token)?.subscription.as_ref()
@@ -266,7 +266,7 @@ impl HostChanges {
         // `self`, not `thread-self`: the process's main thread never leaves its namespace.
         let host = File::open("/proc/self/ns/net")?;
         let open =
-            || Subscription::open(SockProtocol::NetlinkRoute, ADDRESSES | ROUTING, is_not_our_link);
+            || Subscription::open(SockProtocol::NetlinkRoute, LINK_AND_ADDRESS_GROUPS | RULE_GROUPS, is_not_our_link);
         #[allow(
             deprecated,
             reason = "what is owned here stays open; its successor is unsafe to call"
@@ -294,7 +294,7 @@ impl HostChanges {
 /// Filters out notifications about our own links. Otherwise each attach would trigger a dump of all links,
 /// which delays the next attach.
 fn is_not_our_link(kind: u16, message: &[u8]) -> bool {
-    let link = message.get(super::socket::HEADER..).map(RawLink::of);
+    let link = message.get(super::socket::HEADER_LEN..).map(RawLink::from_bytes);
     let is_link = matches!(kind, nix::libc::RTM_NEWLINK | nix::libc::RTM_DELLINK);
     !(is_link && link.is_some_and(|link| link.is_bridge_port_notice() || link.mark().is_some()))
 }
@@ -306,22 +306,22 @@ impl AsRawFd for Subscription {
 }
 
 impl WatchedSandbox {
-    fn is_of(&self, netns: &File) -> bool {
+    fn is_in_namespace(&self, netns: &File) -> bool {
         netns.metadata().is_ok_and(|file| file.ino() == self.namespace)
     }
 }
 
 impl Subscription {
-    fn of_filter() -> io::Result<Self> {
-        Self::open(SockProtocol::NetlinkNetFilter, NFTABLES_GROUP, filter::is_about_ours)
+    fn for_nftables() -> io::Result<Self> {
+        Self::open(SockProtocol::NetlinkNetFilter, NFTABLES_GROUP, filter::is_relevant)
     }
 
-    fn of_links() -> io::Result<Self> {
-        Self::open(SockProtocol::NetlinkRoute, ADDRESSES | ROUTES, |_, _| false)
+    fn for_links() -> io::Result<Self> {
+        Self::open(SockProtocol::NetlinkRoute, LINK_AND_ADDRESS_GROUPS | ROUTE_GROUPS, |_, _| false)
     }
 
-    fn of_rules() -> io::Result<Self> {
-        Self::open(SockProtocol::NetlinkRoute, ROUTING, policy::is_about_ours)
+    fn for_routing_rules() -> io::Result<Self> {
+        Self::open(SockProtocol::NetlinkRoute, RULE_GROUPS, policy::is_relevant)
     }
 
     fn open(
@@ -339,20 +339,20 @@ impl Subscription {
 
     /// Discards all pending notifications.
     fn discard(&self) {
-        self.take(|_| ());
+        self.drain_with(|_| ());
     }
 
     /// Drains pending notifications, and returns whether any passes the subscription's filter.
     fn drain_relevant(&self) -> bool {
         let mut about_ours = false;
         // Assume that dropped notifications were relevant.
-        self.take(|received| {
-            about_ours |= received.is_none_or(|received| self.is_about_ours(received));
+        self.drain_with(|received| {
+            about_ours |= received.is_none_or(|received| self.is_relevant(received));
         });
         about_ours
     }
 
-    fn is_about_ours(&self, mut bytes: &[u8]) -> bool {
+    fn is_relevant(&self, mut bytes: &[u8]) -> bool {
         while let Some((header, message, rest)) = split(bytes) {
             if (self.is_ours)(header.message_type, message) {
                 return true;
@@ -362,7 +362,7 @@ impl Subscription {
         false
     }
 
-    fn take(&self, mut take: impl FnMut(Option<&[u8]>)) {
+    fn drain_with(&self, mut take: impl FnMut(Option<&[u8]>)) {
         let mut buffer = vec![0; READ_BUFFER_BYTES];
         loop {
             match recv(self.fd.as_raw_fd(), &mut buffer, MsgFlags::empty()) {

@@ -7,13 +7,13 @@ use std::{fs::File, io};
 
 use super::{
     attributes::{AttributeReader, Attributes},
-    generic::{self, HEADER},
+    generic::{self, HEADER_LEN},
     namespace::inside,
     socket::Socket,
 };
 
 /// The name of the feature (`ethtool -k`).
-const FEATURE: &str = "tx-checksum-ip-generic";
+const CHECKSUM_FEATURE: &str = "tx-checksum-ip-generic";
 
 /// Constants from `linux/ethtool_netlink.h`.
 mod number {
@@ -30,23 +30,23 @@ mod number {
 
 /// Whether transmit checksum offload is enabled on a link.
 pub(super) fn is_on(namespace: &File, link: &str) -> io::Result<bool> {
-    let answer = request(namespace, number::FEATURES_GET, of_link(link))?;
-    let read = answer.get(HEADER..).map(AttributeReader);
+    let answer = request(namespace, number::FEATURES_GET, link_header(link))?;
+    let read = answer.get(HEADER_LEN..).map(AttributeReader);
     let bits = read.and_then(|read| read.nested(number::ACTIVE)?.nested(number::BITS));
     let bits = bits.ok_or(io::ErrorKind::InvalidData)?;
-    Ok(bits.all().any(|(_, bit)| AttributeReader(bit).text(number::BIT_NAME) == Some(FEATURE)))
+    Ok(bits.all().any(|(_, bit)| AttributeReader(bit).text(number::BIT_NAME) == Some(CHECKSUM_FEATURE)))
 }
 
 /// Disables transmit checksum offload on a link.
 pub(super) fn switch_off(namespace: &File, link: &str) -> io::Result<()> {
     // A bit that is named without a value is cleared.
-    let bit = Attributes::default().text(number::BIT_NAME, FEATURE);
+    let bit = Attributes::default().text(number::BIT_NAME, CHECKSUM_FEATURE);
     let bits = Attributes::default().nest(number::BIT, bit);
     let wanted = Attributes::default().nest(number::BITS, bits);
-    request(namespace, number::FEATURES_SET, of_link(link).nest(number::WANTED, wanted)).map(drop)
+    request(namespace, number::FEATURES_SET, link_header(link).nest(number::WANTED, wanted)).map(drop)
 }
 
-fn of_link(link: &str) -> Attributes {
+fn link_header(link: &str) -> Attributes {
     Attributes::default().nest(number::LINK, Attributes::default().text(number::LINK_NAME, link))
 }
 

@@ -36,7 +36,7 @@ use super::{
 };
 
 /// Size of `struct virtio_net_hdr`.
-const HEADER: usize = 10;
+const HEADER_LEN: usize = 10;
 /// `VIRTIO_NET_HDR_F_NEEDS_CSUM`: the checksum has not been computed yet.
 const NEEDS_CSUM: u8 = 1;
 /// Maximum frame size in bytes.
@@ -115,7 +115,7 @@ impl PathSocket {
     /// # Errors
     /// The tunnel is down or gone, or the frame is too large for it.
     pub fn send(&self, frame: &Frame) -> io::Result<()> {
-        let mut header = vec![0; HEADER];
+        let mut header = vec![0; HEADER_LEN];
         if frame.is_unfinished {
             let [from, at] = [SUM_FROM, SUM_AT].map(u16::to_ne_bytes);
             header = [&[NEEDS_CSUM, 0, 0, 0, 0, 0][..], &from, &at].concat();
@@ -138,7 +138,7 @@ impl PathSocket {
                 _ = self.fd.ready(Interest::ERROR) => return Err(io::ErrorKind::NetworkDown.into()),
                 _ = self.sentinel.ready(Interest::ERROR) => return Err(io::ErrorKind::NetworkDown.into()),
             };
-            let frame = bytes.get(..length).and_then(|bytes| bytes.split_at_checked(HEADER));
+            let frame = bytes.get(..length).and_then(|bytes| bytes.split_at_checked(HEADER_LEN));
             let Some(([flags, ..], frame)) = frame else { continue };
             if let Some((packet, is_right)) = Packet::decode(frame) {
                 // Checksums are never computed for packets between namespaces on one machine.

@@ -21,13 +21,13 @@ use super::{
     PROTOCOL,
     attributes::AttributeReader,
     namespace::inside,
-    read::{main_table, route, table_of},
-    socket::{HEADER, Request, Socket},
+    read::{is_in_main_table, route, table_of},
+    socket::{HEADER_LEN, Request, Socket},
     write,
 };
 
 /// Size of `struct fib_rule_hdr`.
-const RULE_HEADER: usize = 12;
+const RULE_HEADER_LEN: usize = 12;
 /// `FRA_PROTOCOL`.
 const RULE_PROTOCOL: u16 = 21;
 /// `RTM_NEWRULE` and `RTM_DELRULE`.
@@ -79,7 +79,7 @@ fn record_rule(seen: &mut Seen, family: Family, found: &RuleMessage) {
 }
 
 fn is_ours(found: &RouteMessage) -> bool {
-    found.header.protocol == RouteProtocol::Other(PROTOCOL) && !main_table(found)
+    found.header.protocol == RouteProtocol::Other(PROTOCOL) && !is_in_main_table(found)
 }
 
 /// Decodes a routing rule. Returns `None` unless it has netnode's protocol number and only selectors that
@@ -165,8 +165,8 @@ pub(super) fn family_of(family: Family) -> AddressFamily {
 }
 
 /// Whether a notification is about a rule of ours.
-pub(super) fn is_about_ours(kind: u16, message: &[u8]) -> bool {
-    let read = message.get(HEADER + RULE_HEADER..).map(AttributeReader);
+pub(super) fn is_relevant(kind: u16, message: &[u8]) -> bool {
+    let read = message.get(HEADER_LEN + RULE_HEADER_LEN..).map(AttributeReader);
     let protocol = read.and_then(|read| read.get(RULE_PROTOCOL));
     RULE_MESSAGE_TYPES.contains(&kind) && protocol == Some(&[PROTOCOL])
 }

@@ -32,8 +32,8 @@ use nix::{
 
 use super::{
     LOOPBACK,
-    index::Indexes,
-    read::pair,
+    index::IndexCache,
+    read::neighbour_addresses,
     settings,
     socket::{Request, Socket},
     write::{self, Placement, family_of, neighbour_address},
@@ -59,7 +59,7 @@ const MTU: u32 = 1280;
 /// There is no such link ([`io::ErrorKind::NotFound`]), or the probes can't be sent.
 pub fn holders(parent: &LinkName, addresses: &[IpAddr]) -> io::Result<BTreeMap<IpAddr, Mac>> {
     let mut host = Socket::route()?;
-    let parent_index = Indexes::default().of(&mut host, parent).map_err(no_such_link)?;
+    let parent_index = IndexCache::default().resolve(&mut host, parent).map_err(no_such_link)?;
     thread::scope(|scope| {
         let asked = scope.spawn(|| {
             unshare(CloneFlags::CLONE_NEWNET)?;
@@ -96,7 +96,7 @@ fn send_probes(
     // The link must neither solicit routers nor take an address from them.
     settings::Writer::default().write(&name, Setting::AcceptRa, 0)?;
     let mut socket = Socket::route()?;
-    let index = Indexes::default().of(&mut socket, &name)?;
+    let index = IndexCache::default().resolve(&mut socket, &name)?;
     let counts = [(Setting::McastSolicit, MCAST_SOLICIT), (Setting::McastSolicitV6, MCAST_SOLICIT)];
     let intervals =
         [(Setting::RetransTime, RETRANS_TIME_MS), (Setting::RetransTimeV6, RETRANS_TIME_MS)];
@@ -147,7 +147,7 @@ fn resolved_neighbours(socket: &mut Socket, asked: &[IpAddr]) -> io::Result<BTre
     let all = socket.dump(&RouteNetlinkMessage::GetNeighbour(message))?;
     let answered = all.into_iter().filter_map(|message| {
         let RouteNetlinkMessage::NewNeighbour(found) = message else { return None };
-        let (address, mac) = pair(&found);
+        let (address, mac) = neighbour_addresses(&found);
         let address = address.filter(|address| asked.contains(address))?;
         Some((address, mac.filter(|mac| mac.is_an_interfaces())?))
     });

@@ -35,25 +35,25 @@ pub(super) struct Processes(Vec<(NamespaceId, i32)>);
 impl Processes {
     /// Finds a process in the network namespace. With `contained`, it must be in a separate PID namespace.
     pub(super) fn find_in(&mut self, namespace: &Namespace, contained: bool) -> Option<Process> {
-        let mut found = self.listed_in(namespace, contained);
+        let mut found = self.find_cached(namespace, contained);
         // Scan twice: the last process may have exited after forking a child whose PID the scan had already
         // passed.
         for _ in 0..2 {
             found = found.or_else(|| {
-                self.list();
-                self.listed_in(namespace, contained)
+                self.rescan();
+                self.find_cached(namespace, contained)
             });
         }
         found
     }
 
-    fn listed_in(&self, namespace: &Namespace, contained: bool) -> Option<Process> {
+    fn find_cached(&self, namespace: &Namespace, contained: bool) -> Option<Process> {
         let there = self.0.iter().filter(|(found, _)| *found == namespace.id());
         let mut there = there.map(|(_, pid)| Process::new(*pid));
         there.find(|process| process.is_in(namespace) && (process.is_contained || !contained))
     }
 
-    fn list(&mut self) {
+    fn rescan(&mut self) {
         let all = fs::read_dir("/proc").into_iter().flatten();
         let all = all.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
         let all = all.filter_map(|pid| Some((NamespaceId::at(&netns_path(pid)).ok()?, pid)));

@@ -55,22 +55,22 @@ pub(super) fn read_links(
         let parent_name = parent_name.unwrap_or(&here);
         let mut links: Links = found
             .into_iter()
-            .filter_map(|found| Some((found.name()?, link(&found, &names, parent_name)?)))
+            .filter_map(|found| Some((found.name()?, decode_link(&found, &names, parent_name)?)))
             .collect();
-        addresses(&mut socket, &names, &mut links)?;
+        read_addresses(&mut socket, &names, &mut links)?;
         if links.values().any(|link| link.mark.is_some()) {
-            routes(&mut socket, &names, &mut links);
-            entries(&mut socket, &names, &mut links)?;
+            read_routes(&mut socket, &names, &mut links);
+            read_neighbour_entries(&mut socket, &names, &mut links)?;
         }
         let is_end = |link: &SeenLink| link.mark.is_some() && link.kind == Some(Kind::VethEnd);
         let neighbour_settings = if links.values().any(is_end) {
-            settings::of_neighbours(&mut socket)?
+            settings::neighbour_sysctls(&mut socket)?
         } else {
             BTreeMap::new()
         };
         for (name, link) in links.iter_mut().filter(|(_, link)| link.mark.is_some()) {
             match link.kind {
-                Some(Kind::Bridge) => link.settings.extend(settings::of_bridges(name)),
+                Some(Kind::Bridge) => link.settings.extend(settings::bridge_sysctls(name)),
                 Some(Kind::VethEnd) => {
                     link.settings.extend(neighbour_settings.get(&link.index).into_iter().flatten());
                 }
@@ -126,7 +126,7 @@ pub(super) fn name(link: &LinkMessage) -> Option<LinkName> {
     })
 }
 
-fn link(raw: &RawLink, names: &Parents, parent_name: ParentLookup<'_>) -> Option<SeenLink> {
+fn decode_link(raw: &RawLink, names: &Parents, parent_name: ParentLookup<'_>) -> Option<SeenLink> {
     let found = raw.decode()?;
     let (index, up, mark, mtu) = (raw.index(), raw.is_up(), raw.mark(), raw.mtu());
     let mut link = SeenLink { index, up, mark, mtu, ..SeenLink::default() };
@@ -136,12 +136,12 @@ fn link(raw: &RawLink, names: &Parents, parent_name: ParentLookup<'_>) -> Option
             LinkAttribute::Address(bytes) => link.mac = mac(bytes),
             LinkAttribute::Controller(index) => bridge = names.get(index).cloned(),
             LinkAttribute::Link(index) => parent = Some(*index),
-            LinkAttribute::LinkInfo(infos) => port = self::port(infos),
+            LinkAttribute::LinkInfo(infos) => port = self::decode_bridge_port(infos),
             _ => {}
         }
     }
     if link.mark.is_some() {
-        link.settings = settings::of_link(&found.attributes);
+        link.settings = settings::link_sysctls(&found.attributes);
         let has_carrier = found.attributes.contains(&LinkAttribute::OperState(State::Up));
         let is = |setting, value| link.settings.get(&setting) == Some(&value);
         if has_carrier && is(Setting::DisableV6, 0) && !is(Setting::AddrGenMode, 1) {
@@ -150,7 +150,7 @@ fn link(raw: &RawLink, names: &Parents, parent_name: ParentLookup<'_>) -> Option
         }
     }
     link.port_of = bridge.map(|bridge| (bridge, port));
-    link.kind = kind(&found, || parent_name(parent?));
+    link.kind = decode_kind(&found, || parent_name(parent?));
     Some(link)
 }
 
@@ -158,7 +158,7 @@ fn mac(bytes: &[u8]) -> Option<Mac> {
     bytes.try_into().ok().map(Mac)
 }
 
-fn kind(found: &LinkMessage, parent: impl FnOnce() -> Option<LinkName>) -> Option<Kind> {
+fn decode_kind(found: &LinkMessage, parent: impl FnOnce() -> Option<LinkName>) -> Option<Kind> {
     let infos = found.attributes.iter().find_map(|attribute| match attribute {
         LinkAttribute::LinkInfo(infos) => Some(infos),
         _ => None,
@@ -217,7 +217,7 @@ fn vxlan(data: &[InfoVxlan]) -> Option<Kind> {
     Some(Kind::Vxlan { vni: vni?, port: port?, local, low_ports }).filter(|_| ours)
 }
 
-fn port(infos: &[LinkInfo]) -> Port {
+fn decode_bridge_port(infos: &[LinkInfo]) -> Port {
     let mut port = Port::LEARNING;
     for info in infos {
         let LinkInfo::PortData(InfoPortData::BridgePort(data)) = info else { continue };
@@ -238,7 +238,7 @@ fn own_link_mut<'a>(links: &'a mut Links, names: &Parents, index: u32) -> Option
     links.get_mut(names.get(&index)?).filter(|link| link.mark.is_some())
 }
 
-fn addresses(socket: &mut Socket, names: &Parents, links: &mut Links) -> io::Result<()> {
+fn read_addresses(socket: &mut Socket, names: &Parents, links: &mut Links) -> io::Result<()> {
     let message = RouteNetlinkMessage::GetAddress(AddressMessage::default());
     for message in socket.dump(&message)? {
         let RouteNetlinkMessage::NewAddress(found) = message else { continue };
@@ -273,7 +273,7 @@ fn addresses(socket: &mut Socket, names: &Parents, links: &mut Links) -> io::Res
     Ok(())
 }
 
-fn routes(socket: &mut Socket, names: &Parents, links: &mut Links) {
+fn read_routes(socket: &mut Socket, names: &Parents, links: &mut Links) {
     for family in [AddressFamily::Inet, AddressFamily::Inet6] {
         let mut message = RouteMessage::default();
         message.header.address_family = family;
@@ -292,7 +292,7 @@ fn routes(socket: &mut Socket, names: &Parents, links: &mut Links) {
             let Some(link) = own_link_mut(links, names, index) else { continue };
             // Accept the route in any table, because CNI plugins such as `sbr` and `vrf` move routes.
             link.lost.retain(|lost| lost.net() != route.to);
-            if found.header.protocol == RouteProtocol::Other(PROTOCOL) && main_table(&found) {
+            if found.header.protocol == RouteProtocol::Other(PROTOCOL) && is_in_main_table(&found) {
                 link.routes.insert(route);
             }
         }
@@ -313,7 +313,7 @@ pub(super) fn uplinks(socket: &mut Socket, family: Family) -> io::Result<BTreeSe
         }
         _ => None,
     });
-    Ok(routes.filter(|route| is_routable(route)).flat_map(links_of).collect())
+    Ok(routes.filter(|route| is_routable(route)).flat_map(output_links).collect())
 }
 
 /// Whether the destination is not link-local. Every link has link-local routes.
@@ -326,7 +326,7 @@ fn is_routable(found: &RouteMessage) -> bool {
 }
 
 /// The outgoing links of a route, including all next hops of a multipath route.
-fn links_of(found: &RouteMessage) -> Vec<u32> {
+fn output_links(found: &RouteMessage) -> Vec<u32> {
     let links = found.attributes.iter().flat_map(|attribute| match attribute {
         RouteAttribute::Oif(link) => vec![*link],
         RouteAttribute::MultiPath(hops) => hops.iter().map(|hop| hop.interface_index).collect(),
@@ -344,7 +344,7 @@ pub(super) fn table_of(found: &RouteMessage) -> u32 {
     from_attribute.unwrap_or(found.header.table.into())
 }
 
-pub(super) fn main_table(found: &RouteMessage) -> bool {
+pub(super) fn is_in_main_table(found: &RouteMessage) -> bool {
     table_of(found) == u32::from(RouteHeader::RT_TABLE_MAIN)
 }
 
@@ -374,7 +374,7 @@ pub(super) fn ip(address: &RouteAddress) -> Option<IpAddr> {
 }
 
 /// Reads permanent neighbour entries, and the forwarding entries of bridges and VXLAN devices.
-fn entries(socket: &mut Socket, names: &Parents, links: &mut Links) -> io::Result<()> {
+fn read_neighbour_entries(socket: &mut Socket, names: &Parents, links: &mut Links) -> io::Result<()> {
     for family in [AddressFamily::Unspec, AddressFamily::Bridge] {
         let mut message = NeighbourMessage::default();
         message.header.family = family;
@@ -382,7 +382,7 @@ fn entries(socket: &mut Socket, names: &Parents, links: &mut Links) -> io::Resul
             if let RouteNetlinkMessage::NewNeighbour(found) = message
                 && let Some(link) = own_link_mut(links, names, found.header.ifindex)
             {
-                entry(&found, link);
+                record_neighbour_entry(&found, link);
             }
         }
     }
@@ -390,7 +390,7 @@ fn entries(socket: &mut Socket, names: &Parents, links: &mut Links) -> io::Resul
 }
 
 /// Extracts the IP and MAC addresses from a neighbour or forwarding entry.
-pub(super) fn pair(found: &NeighbourMessage) -> (Option<IpAddr>, Option<Mac>) {
+pub(super) fn neighbour_addresses(found: &NeighbourMessage) -> (Option<IpAddr>, Option<Mac>) {
     let (mut ip_address, mut hardware) = (None, None);
     for attribute in &found.attributes {
         match attribute {
@@ -411,8 +411,8 @@ pub(super) fn pair(found: &NeighbourMessage) -> (Option<IpAddr>, Option<Mac>) {
     (ip_address, hardware)
 }
 
-fn entry(found: &NeighbourMessage, link: &mut SeenLink) {
-    let (ip_address, hardware) = pair(found);
+fn record_neighbour_entry(found: &NeighbourMessage, link: &mut SeenLink) {
+    let (ip_address, hardware) = neighbour_addresses(found);
     let header = &found.header;
     let ours = header.flags.contains(NeighbourFlags::ExtLearned);
     match (header.family, ip_address, hardware) {
@@ -450,10 +450,10 @@ mod tests {
         };
         let mut route = RouteMessage::default();
         route.attributes.push(RouteAttribute::MultiPath(vec![hop(3), hop(4)]));
-        assert_eq!((links_of(&route), is_routable(&route)), (vec![3, 4], true));
+        assert_eq!((output_links(&route), is_routable(&route)), (vec![3, 4], true));
         let mut local = RouteMessage::default();
         let to = RouteAddress::Inet([169, 254, 0, 0].into());
         local.attributes = vec![RouteAttribute::Destination(to), RouteAttribute::Oif(3)];
-        assert_eq!((links_of(&local), is_routable(&local)), (vec![3], false));
+        assert_eq!((output_links(&local), is_routable(&local)), (vec![3], false));
     }
 }

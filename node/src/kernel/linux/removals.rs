@@ -7,54 +7,54 @@ use nix::libc::{IFLA_GROUP, RTA_OIF, RTM_DELADDR, RTM_DELLINK, RTM_DELROUTE, RTM
 use super::{
     GROUP,
     attributes::AttributeReader,
-    socket::{HEADER, split},
+    socket::{HEADER_LEN, split},
 };
 
 /// Size of `struct ifinfomsg`.
-const LINK_HEADER: usize = 16;
+const LINK_HEADER_LEN: usize = 16;
 /// Size of `struct rtmsg`.
-const ROUTE_HEADER: usize = 12;
+const ROUTE_HEADER_LEN: usize = 12;
 /// Offset of the link's index in `struct ifinfomsg` and `struct ifaddrmsg`.
-const INDEX: usize = 4;
+const INDEX_OFFSET: usize = 4;
 
 /// Tracks our host links by index.
 #[derive(Debug, Default)]
 pub(super) struct Removals {
-    ours: BTreeSet<u32>,
+    own_links: BTreeSet<u32>,
     /// The links that have lost an address or a route.
     damaged: BTreeSet<u32>,
 }
 
 impl Removals {
     /// Starts with these links. Links created later are learnt from notifications.
-    pub(super) fn new(ours: BTreeSet<u32>) -> Self {
-        Self { ours, damaged: BTreeSet::new() }
+    pub(super) fn new(own_links: BTreeSet<u32>) -> Self {
+        Self { own_links, damaged: BTreeSet::new() }
     }
 
     /// Handles a datagram of notifications.
     pub(super) fn handle(&mut self, mut bytes: &[u8]) {
         while let Some((header, message, rest)) = split(bytes) {
-            self.handle_one(header.message_type, message.get(HEADER..).unwrap_or_default());
+            self.handle_message(header.message_type, message.get(HEADER_LEN..).unwrap_or_default());
             bytes = rest;
         }
     }
 
     /// Whether a link that still exists has lost an address or a route since the last call.
     pub(super) fn take_damaged(&mut self) -> bool {
-        !std::mem::take(&mut self.damaged).is_disjoint(&self.ours)
+        !std::mem::take(&mut self.damaged).is_disjoint(&self.own_links)
     }
 
-    fn handle_one(&mut self, kind: u16, body: &[u8]) -> Option<()> {
+    fn handle_message(&mut self, kind: u16, body: &[u8]) -> Option<()> {
         let number = |bytes: &[u8]| bytes.first_chunk().copied().map(u32::from_ne_bytes);
         let attribute = |header, kind| number(AttributeReader(body.get(header..)?).get(kind)?);
         let index = match kind {
-            RTM_DELROUTE => attribute(ROUTE_HEADER, RTA_OIF)?,
-            _ => number(body.get(INDEX..)?)?,
+            RTM_DELROUTE => attribute(ROUTE_HEADER_LEN, RTA_OIF)?,
+            _ => number(body.get(INDEX_OFFSET..)?)?,
         };
         match kind {
-            RTM_NEWLINK if attribute(LINK_HEADER, IFLA_GROUP)? == GROUP => self.ours.insert(index),
-            RTM_DELLINK => self.ours.remove(&index),
-            RTM_DELADDR | RTM_DELROUTE if self.ours.contains(&index) => self.damaged.insert(index),
+            RTM_NEWLINK if attribute(LINK_HEADER_LEN, IFLA_GROUP)? == GROUP => self.own_links.insert(index),
+            RTM_DELLINK => self.own_links.remove(&index),
+            RTM_DELADDR | RTM_DELROUTE if self.own_links.contains(&index) => self.damaged.insert(index),
             _ => false,
         };
         Some(())

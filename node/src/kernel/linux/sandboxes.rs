@@ -28,7 +28,7 @@ use super::{
 };
 
 /// Polling this file reports mounts and unmounts (`proc_pid_mountinfo(5)`).
-const MOUNTS: &str = "/proc/self/mountinfo";
+const MOUNTINFO_PATH: &str = "/proc/self/mountinfo";
 /// Maximum number of process exits per `epoll_wait`.
 const MAX_EVENTS: usize = 64;
 /// How long a new Docker sandbox may have no process before it counts as abandoned.
@@ -49,8 +49,8 @@ struct Inner {
 struct OpenSandbox {
     namespace: Arc<Namespace>,
     /// The number of live [`Hold`]s.
-    users: usize,
-    since: Instant,
+    hold_count: usize,
+    opened_at: Instant,
     /// A process in the sandbox, if the sandbox terminates with its last process.
     process: Option<WatchedProcess>,
 }
@@ -98,18 +98,18 @@ impl Sandboxes {
         if namespace.is_hosts() {
             return Ok(hold(HOST));
         }
-        let mut all = self.held();
+        let mut all = self.lock_registry();
         let same = all.iter_mut().find(|(_, held)| held.namespace.id() == namespace.id());
         if let Some((known, held)) = same {
-            held.users += 1;
+            held.hold_count += 1;
             return Ok(hold(known));
         }
         if all.contains_key(path) {
             return Err(Taken);
         }
-        let process = pid_in(path).map(|pid| self.follow(Process::new(pid)));
-        let (namespace, since) = (Arc::new(namespace), Instant::now());
-        all.insert(path.to_owned(), OpenSandbox { namespace, users: 1, since, process });
+        let process = pid_in(path).map(|pid| self.watch_process(Process::new(pid)));
+        let (namespace, opened_at) = (Arc::new(namespace), Instant::now());
+        all.insert(path.to_owned(), OpenSandbox { namespace, hold_count: 1, opened_at, process });
         Ok(hold(path))
     }
 
@@ -121,25 +121,25 @@ impl Sandboxes {
         if sandbox == HOST {
             return Namespace::open(HOST).map(Arc::new);
         }
-        let held = self.held().get(sandbox).map(|held| Arc::clone(&held.namespace));
+        let held = self.lock_registry().get(sandbox).map(|held| Arc::clone(&held.namespace));
         held.ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
     /// Whether no sandbox is registered.
     pub fn is_empty(&self) -> bool {
-        self.held().is_empty()
+        self.lock_registry().is_empty()
     }
 
     /// Returns the selected sandboxes that still exist. This may examine every process on the host.
     pub fn look(&self, is_selected: impl Fn(&str) -> bool) -> Vec<String> {
         let of = |(path, held): (&String, &OpenSandbox)| {
             let known = held.process.as_ref().map(|followed| followed.process);
-            (path.clone(), Arc::clone(&held.namespace), known, held.since)
+            (path.clone(), Arc::clone(&held.namespace), known, held.opened_at)
         };
         let all: Vec<_> =
-            self.held().iter().filter(|(path, _)| is_selected(path)).map(of).collect();
+            self.lock_registry().iter().filter(|(path, _)| is_selected(path)).map(of).collect();
         let mut processes = Processes::default();
-        let alive = all.into_iter().filter(|(path, namespace, known, since)| {
+        let alive = all.into_iter().filter(|(path, namespace, known, opened_at)| {
             if pid_in(path).is_none() && !namespace.is_at(path) {
                 return false;
             }
@@ -149,14 +149,14 @@ impl Sandboxes {
                 None if !is_dockers_mount(path) => return true,
                 None => match processes.find_in(namespace, true) {
                     // During startup, Docker's helper processes enter and leave the namespace.
-                    None if since.elapsed() < STARTUP_GRACE => return true,
+                    None if opened_at.elapsed() < STARTUP_GRACE => return true,
                     // A container may share the host's PID namespace.
                     found => found.or_else(|| processes.find_in(namespace, false)),
                 },
             };
             let Some(process) = found else { return false };
-            let followed = self.follow(process);
-            if let Some(held) = self.held().get_mut(path) {
+            let followed = self.watch_process(process);
+            if let Some(held) = self.lock_registry().get_mut(path) {
                 held.process = Some(followed);
             }
             true
@@ -167,25 +167,25 @@ impl Sandboxes {
     /// Returns the watched process and the namespace of a sandbox that was attached by PID.
     pub(super) fn process_of(&self, sandbox: &str) -> Option<(Process, Arc<Namespace>)> {
         pid_in(sandbox)?;
-        let all = self.held();
+        let all = self.lock_registry();
         let held = all.get(sandbox)?;
         Some((held.process.as_ref()?.process, Arc::clone(&held.namespace)))
     }
 
     /// Returns a guard that keeps a registered sandbox open. The guard has no effect for an unknown sandbox.
     pub fn keep(&self, sandbox: &str) -> Hold {
-        if let Some(held) = self.held().get_mut(sandbox) {
-            held.users += 1;
+        if let Some(held) = self.lock_registry().get_mut(sandbox) {
+            held.hold_count += 1;
         }
         Hold { sandboxes: self.clone(), sandbox: sandbox.to_owned() }
     }
 
     /// Closes all sandboxes that have no [`Hold`] and for which `is_kept` returns false.
     pub fn release(&self, mut is_kept: impl FnMut(&str) -> bool) {
-        self.held().retain(|sandbox, held| held.users > 0 || is_kept(sandbox));
+        self.lock_registry().retain(|sandbox, held| held.hold_count > 0 || is_kept(sandbox));
     }
 
-    fn follow(&self, process: Process) -> WatchedProcess {
+    fn watch_process(&self, process: Process) -> WatchedProcess {
         let end = || {
             let end = pidfd_open(Pid::from_raw(process.pid)?, PidfdFlags::empty()).ok()?;
             let once = EpollEvent::new(EpollFlags::EPOLLIN | EpollFlags::EPOLLONESHOT, 0);
@@ -196,7 +196,7 @@ impl Sandboxes {
     }
 
     /// Locks the map. Poisoning is harmless, because each update is a single step.
-    fn held(&self) -> MutexGuard<'_, BTreeMap<String, OpenSandbox>> {
+    fn lock_registry(&self) -> MutexGuard<'_, BTreeMap<String, OpenSandbox>> {
         self.0.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -210,8 +210,8 @@ impl Hold {
 
 impl Drop for Hold {
     fn drop(&mut self) {
-        if let Some(held) = self.sandboxes.held().get_mut(&self.sandbox) {
-            held.users = held.users.saturating_sub(1);
+        if let Some(held) = self.sandboxes.lock_registry().get_mut(&self.sandbox) {
+            held.hold_count = held.hold_count.saturating_sub(1);
         }
     }
 }
@@ -238,7 +238,7 @@ impl Ends {
         Ok(Self {
             sandboxes: sandboxes.clone(),
             processes: AsyncFd::with_interest(processes, Interest::READABLE)?,
-            mounts: AsyncFd::with_interest(File::open(MOUNTS)?, Interest::PRIORITY)?,
+            mounts: AsyncFd::with_interest(File::open(MOUNTINFO_PATH)?, Interest::PRIORITY)?,
         })
     }
 

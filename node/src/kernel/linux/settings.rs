@@ -23,20 +23,20 @@ use super::socket::{Request, Socket};
 const BRIDGE_SETTINGS: [Setting; 3] =
     [Setting::BridgeFilter, Setting::BridgeFilterV6, Setting::BridgeFilterArp];
 
-const ROOT: &str = "/proc/sys/net";
+const SYSCTL_DIR: &str = "/proc/sys/net";
 
-/// The directory of a setting in [`ROOT`], and its path in that directory.
+/// The directory of a setting in [`SYSCTL_DIR`], and its path in that directory.
 fn path(link: &LinkName, setting: Setting) -> (&'static str, String) {
-    let of_bridges = |what| ("bridge", format!("bridge-nf-call-{what}"));
-    let of_neighbours = |family, name| (family, format!("neigh/{link}/{name}"));
+    let bridge_sysctls = |what| ("bridge", format!("bridge-nf-call-{what}"));
+    let neighbour_sysctls = |family, name| (family, format!("neigh/{link}/{name}"));
     let (family, name) = match setting {
-        Setting::BridgeFilter => return of_bridges("iptables"),
-        Setting::BridgeFilterV6 => return of_bridges("ip6tables"),
-        Setting::BridgeFilterArp => return of_bridges("arptables"),
-        Setting::RetransTime => return of_neighbours("ipv4", "retrans_time_ms"),
-        Setting::RetransTimeV6 => return of_neighbours("ipv6", "retrans_time_ms"),
-        Setting::McastSolicit => return of_neighbours("ipv4", "mcast_solicit"),
-        Setting::McastSolicitV6 => return of_neighbours("ipv6", "mcast_solicit"),
+        Setting::BridgeFilter => return bridge_sysctls("iptables"),
+        Setting::BridgeFilterV6 => return bridge_sysctls("ip6tables"),
+        Setting::BridgeFilterArp => return bridge_sysctls("arptables"),
+        Setting::RetransTime => return neighbour_sysctls("ipv4", "retrans_time_ms"),
+        Setting::RetransTimeV6 => return neighbour_sysctls("ipv6", "retrans_time_ms"),
+        Setting::McastSolicit => return neighbour_sysctls("ipv4", "mcast_solicit"),
+        Setting::McastSolicitV6 => return neighbour_sysctls("ipv6", "mcast_solicit"),
         Setting::DisableV6 => ("ipv6", "disable_ipv6"),
         Setting::AcceptRa => ("ipv6", "accept_ra"),
         Setting::AddrGenMode => ("ipv6", "addr_gen_mode"),
@@ -49,15 +49,15 @@ fn path(link: &LinkName, setting: Setting) -> (&'static str, String) {
     (family, format!("conf/{link}/{name}"))
 }
 
-type Values = BTreeMap<Setting, u32>;
+type SysctlValues = BTreeMap<Setting, u32>;
 
 /// Extracts the sysctls from a link message. This is much faster than `/proc/sys`, where lookups slow down
 /// with the number of namespaces. With `ipv6.disable=1`, the IPv6 values are missing.
-pub(super) fn of_link(attributes: &[LinkAttribute]) -> Values {
+pub(super) fn link_sysctls(attributes: &[LinkAttribute]) -> SysctlValues {
     // On an older kernel the value is missing, and reads as 0.
     static HAS_FORCE_FORWARDING: LazyLock<bool> =
         LazyLock::new(|| Path::new("/proc/sys/net/ipv6/conf/all/force_forwarding").exists());
-    let mut values = Values::new();
+    let mut values = SysctlValues::new();
     let mut put = |setting, value: i32| {
         values.insert(setting, value.cast_unsigned());
     };
@@ -94,19 +94,19 @@ pub(super) fn of_link(attributes: &[LinkAttribute]) -> Values {
 }
 
 /// Settings of the bridges in the thread's namespace, where `br_netfilter` is loaded.
-pub(super) fn of_bridges(name: &LinkName) -> Values {
+pub(super) fn bridge_sysctls(name: &LinkName) -> SysctlValues {
     let value = |setting| {
         let (directory, file) = path(name, setting);
-        let text = fs::read_to_string(format!("{ROOT}/{directory}/{file}")).ok()?;
+        let text = fs::read_to_string(format!("{SYSCTL_DIR}/{directory}/{file}")).ok()?;
         Some((setting, text.trim().parse().ok()?))
     };
     BRIDGE_SETTINGS.into_iter().filter_map(value).collect()
 }
 
 /// Settings of neighbour discovery, by the index of the link.
-pub(super) fn of_neighbours(socket: &mut Socket) -> io::Result<BTreeMap<u32, Values>> {
+pub(super) fn neighbour_sysctls(socket: &mut Socket) -> io::Result<BTreeMap<u32, SysctlValues>> {
     let asked = RouteNetlinkMessage::GetNeighbourTable(NeighbourTableMessage::default());
-    let mut links: BTreeMap<u32, Values> = BTreeMap::new();
+    let mut links: BTreeMap<u32, SysctlValues> = BTreeMap::new();
     for message in socket.dump(&asked)? {
         let RouteNetlinkMessage::NewNeighbourTable(table) = message else { continue };
         let (retransmit, solicit) = match table.header.family {
@@ -118,7 +118,7 @@ pub(super) fn of_neighbours(socket: &mut Socket) -> io::Result<BTreeMap<u32, Val
             NeighbourTableAttribute::Parms(reported) => Some(reported),
             _ => None,
         });
-        let (mut index, mut values) = (None, Values::new());
+        let (mut index, mut values) = (None, SysctlValues::new());
         for part in reported.flatten() {
             match part {
                 NeighbourTableParameter::Ifindex(of) => index = Some(of),
@@ -169,7 +169,7 @@ pub(super) fn request(index: u32, setting: Setting, value: u32) -> Option<Reques
 
 /// Writes sysctls in the calling thread's namespace.
 ///
-/// Each directory of [`ROOT`] is opened only once, because the lookup scans the entries of all namespaces.
+/// Each directory of [`SYSCTL_DIR`] is opened only once, because the lookup scans the entries of all namespaces.
 #[derive(Default)]
 pub(super) struct Writer {
     directories: BTreeMap<&'static str, File>,
@@ -194,7 +194,7 @@ impl Writer {
         let (name, file) = path(link, setting);
         let directory = match self.directories.entry(name) {
             Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(new) => new.insert(File::open(Path::new(ROOT).join(name))?),
+            Entry::Vacant(new) => new.insert(File::open(Path::new(SYSCTL_DIR).join(name))?),
         };
         Ok(openat(&*directory, file, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())?.into())
     }

@@ -32,7 +32,7 @@ pub fn host_setup() -> Result<HostSetup, KernelError> {
     let read = || -> io::Result<HostSetup> {
         let mut socket = Socket::route()?;
         let addresses = nets::addresses(&mut socket)?.into_iter().map(|(_, net)| net).collect();
-        let rules = Family::BOTH.into_iter().flat_map(|of| rules(&mut socket, of)).collect();
+        let rules = Family::BOTH.into_iter().flat_map(|of| read_foreign_rules(&mut socket, of)).collect();
         let lacks_timeouts = !*HAS_TIMEOUTS.get_or_init(has_timeout_policies);
         Ok(HostSetup { addresses, rules, filters_bridges: filters_bridges(), lacks_timeouts })
     };
@@ -55,20 +55,20 @@ fn filters_bridges() -> bool {
     (is_on("iptables") || is_on("ip6tables")) && *HAS_TABLES.get_or_init(has_bridge_tables)
 }
 
-fn rules(socket: &mut Socket, family: Family) -> Vec<ForeignRule> {
+fn read_foreign_rules(socket: &mut Socket, family: Family) -> Vec<ForeignRule> {
     let mut asked = RuleMessage::default();
     asked.header.family = family_of(family);
     // A kernel without IPv6 or without policy routing has none.
     let all = socket.dump(&RouteNetlinkMessage::GetRule(asked)).unwrap_or_default();
     let rules = all.iter().filter_map(|message| match message {
-        RouteNetlinkMessage::NewRule(found) => rule(family, found),
+        RouteNetlinkMessage::NewRule(found) => decode_foreign_rule(family, found),
         _ => None,
     });
     rules.collect()
 }
 
 /// Decodes another program's rule, if it looks up a table or rejects packets.
-fn rule(family: Family, found: &RuleMessage) -> Option<ForeignRule> {
+fn decode_foreign_rule(family: Family, found: &RuleMessage) -> Option<ForeignRule> {
     let header = &found.header;
     let mut rule = ForeignRule::new(family, 0, header.table.into());
     rule.is_selective = header.tos != 0;

@@ -23,7 +23,7 @@ use socket2::{Domain, Protocol, Type};
 
 /// Maximum number of messages per `send`. This amortises the system call, and all errors still fit in the
 /// receive buffer.
-pub(super) const BATCH: usize = 400;
+pub(super) const MAX_BATCH: usize = 400;
 /// Receive timeout in seconds. It expires only if the kernel will never respond.
 const RECEIVE_TIMEOUT_S: i64 = 10;
 /// Buffer size for one datagram. Dump datagrams are at most 32 KiB (`NLMSG_GOODSIZE` and `netlink_dump`).
@@ -31,9 +31,9 @@ const READ_BUFFER_BYTES: usize = 64 * 1024;
 /// Maximum number of attempts at a dump that concurrent changes interrupt.
 const MAX_DUMP_ATTEMPTS: usize = 5;
 /// Size of `struct nlmsghdr`, in bytes.
-pub(super) const HEADER: usize = 16;
+pub(super) const HEADER_LEN: usize = 16;
 /// Maximum total size of a raw dump, in bytes.
-const MAX_DUMP: usize = 64 * 1024 * 1024;
+const MAX_DUMP_BYTES: usize = 64 * 1024 * 1024;
 /// Size of the send and the receive buffer, in bytes.
 const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 
@@ -88,14 +88,14 @@ impl Socket {
 
     /// A socket that receives the notifications of one group of nfnetlink.
     pub(super) fn netfilter_group(group: u32) -> io::Result<Self> {
-        Self::bound(libc::NETLINK_NETFILTER, 1 << (group - 1))
+        Self::open_with_groups(libc::NETLINK_NETFILTER, 1 << (group - 1))
     }
 
     fn open(protocol: i32) -> io::Result<Self> {
-        Self::bound(protocol, 0)
+        Self::open_with_groups(protocol, 0)
     }
 
-    fn bound(protocol: i32, groups: u32) -> io::Result<Self> {
+    fn open_with_groups(protocol: i32, groups: u32) -> io::Result<Self> {
         let (family, protocol) = (Domain::from(libc::AF_NETLINK), Protocol::from(protocol));
         let fd = OwnedFd::from(socket2::Socket::new(family, Type::RAW, Some(protocol))?);
         bind(fd.as_raw_fd(), &NetlinkAddr::new(0, groups))?;
@@ -151,7 +151,7 @@ impl Socket {
         ))
     }
 
-    /// Sends up to [`BATCH`] changes, and returns the index and error of each failure. The kernel continues
+    /// Sends up to [`MAX_BATCH`] changes, and returns the index and error of each failure. The kernel continues
     /// after a failure.
     pub(super) fn batch(&mut self, requests: Vec<Request>) -> io::Result<Vec<(usize, io::Error)>> {
         let first = self.sequence.wrapping_add(1);
@@ -163,20 +163,20 @@ impl Socket {
             bytes.extend(self.encode(message, flags | NLM_F_REQUEST | ack));
         }
         self.send(&bytes)?;
-        self.failures(first, last)
+        self.read_batch_errors(first, last)
     }
 
     /// Collects the errors of a batch that starts at sequence number `first`. The message at index `last` is
     /// always acknowledged.
-    fn failures(&self, first: u32, last: usize) -> io::Result<Vec<(usize, io::Error)>> {
+    fn read_batch_errors(&self, first: u32, last: usize) -> io::Result<Vec<(usize, io::Error)>> {
         let mut failed = Vec::new();
-        self.messages(|header, message| {
+        self.for_each_message(|header, message| {
             let index = usize::try_from(header.sequence_number.wrapping_sub(first));
             let index = index.ok().filter(|index| *index <= last);
             let (NLMSG_ERROR, Some(index)) = (header.message_type, index) else {
                 return ControlFlow::Continue(());
             };
-            failed.extend(error_of(message).map(|error| (index, error)));
+            failed.extend(decode_error(message).map(|error| (index, error)));
             if index == last { ControlFlow::Break(Ok(())) } else { ControlFlow::Continue(()) }
         })?;
         Ok(failed)
@@ -189,7 +189,7 @@ impl Socket {
         let mut answer = Vec::new();
         self.receive(self.sequence, |part| {
             if let ResponsePart::Message(bytes) = part {
-                answer = bytes.get(HEADER..).unwrap_or_default().to_vec();
+                answer = bytes.get(HEADER_LEN..).unwrap_or_default().to_vec();
             }
             true
         })?;
@@ -208,8 +208,8 @@ impl Socket {
                 match part {
                     ResponsePart::Message(bytes) => {
                         kept = kept.saturating_add(bytes.len());
-                        if kept <= MAX_DUMP {
-                            found.push(bytes.get(HEADER..).unwrap_or_default().to_vec());
+                        if kept <= MAX_DUMP_BYTES {
+                            found.push(bytes.get(HEADER_LEN..).unwrap_or_default().to_vec());
                         }
                     }
                     ResponsePart::Inconsistent => inconsistent = true,
@@ -217,7 +217,7 @@ impl Socket {
                 }
                 false
             })?;
-            if kept > MAX_DUMP {
+            if kept > MAX_DUMP_BYTES {
                 return Err(io::Error::new(
                     io::ErrorKind::FileTooLarge,
                     "the kernel's netlink response is too large",
@@ -245,7 +245,7 @@ impl Socket {
         self.send(&bytes)?;
         self.receive(self.sequence, |part| match part {
             ResponsePart::Message(bytes) => {
-                take(bytes.get(HEADER..).unwrap_or_default());
+                take(bytes.get(HEADER_LEN..).unwrap_or_default());
                 false
             }
             ResponsePart::Inconsistent => false,
@@ -254,7 +254,7 @@ impl Socket {
     }
 
     /// Returns the queued notifications without their headers. Never blocks.
-    pub(super) fn pending(&self) -> io::Result<Vec<Vec<u8>>> {
+    pub(super) fn drain_notifications(&self) -> io::Result<Vec<Vec<u8>>> {
         let (mut buffer, mut all, mut kept) = (vec![0; READ_BUFFER_BYTES], Vec::new(), 0);
         while kept < SOCKET_BUFFER_BYTES {
             let length = match recv(self.fd.as_raw_fd(), &mut buffer, MsgFlags::MSG_DONTWAIT) {
@@ -263,7 +263,7 @@ impl Socket {
             };
             let mut rest = buffer.get(..length).unwrap_or_default();
             while let Some((_, message, after)) = split(rest) {
-                all.push(message.get(HEADER..).unwrap_or_default().to_vec());
+                all.push(message.get(HEADER_LEN..).unwrap_or_default().to_vec());
                 rest = after;
             }
             kept += length;
@@ -289,13 +289,13 @@ impl Socket {
         }
         self.send(&bytes)?;
         let mut result = Ok(());
-        self.messages(|header, message| {
+        self.for_each_message(|header, message| {
             let index = usize::try_from(header.sequence_number.wrapping_sub(first));
             let index = index.ok().filter(|index| *index <= last);
             let (NLMSG_ERROR, Some(index)) = (header.message_type, index) else {
                 return ControlFlow::Continue(());
             };
-            let error = error_of(message);
+            let error = decode_error(message);
             // The first message is only answered if the whole transaction failed.
             let end = index == last || (index == 0 && error.is_some());
             if let (Ok(()), Some(error)) = (&result, error) {
@@ -306,7 +306,7 @@ impl Socket {
         result
     }
 
-    /// Sends many independent changes, [`BATCH`] at most; returns the errors.
+    /// Sends many independent changes, [`MAX_BATCH`] at most; returns the errors.
     pub(super) fn batch_raw(&mut self, messages: Vec<RawMessage>) -> io::Result<Vec<io::Error>> {
         let first = self.sequence.wrapping_add(1);
         let last = messages.len().saturating_sub(1);
@@ -318,13 +318,13 @@ impl Socket {
             bytes.extend(self.encode_raw(message));
         }
         self.send(&bytes)?;
-        self.failures(first, last).map(|failed| failed.into_iter().map(|(_, e)| e).collect())
+        self.read_batch_errors(first, last).map(|failed| failed.into_iter().map(|(_, e)| e).collect())
     }
 
     fn encode_raw(&mut self, message: RawMessage) -> Vec<u8> {
         self.sequence = self.sequence.wrapping_add(1);
         let RawMessage { kind, flags, body } = message;
-        let length = u32::try_from(HEADER.saturating_add(body.len())).unwrap_or(u32::MAX);
+        let length = u32::try_from(HEADER_LEN.saturating_add(body.len())).unwrap_or(u32::MAX);
         let mut bytes = length.to_ne_bytes().to_vec();
         bytes.extend(kind.to_ne_bytes());
         bytes.extend(flags.to_ne_bytes());
@@ -355,33 +355,33 @@ impl Socket {
         Ok(())
     }
 
-    /// Reads the answers to one request until `enough` returns true.
+    /// Reads the answers to one request until `handle_part` returns true.
     fn receive(
         &self,
         sequence: u32,
-        mut enough: impl FnMut(ResponsePart<'_>) -> bool,
+        mut handle_part: impl FnMut(ResponsePart<'_>) -> bool,
     ) -> io::Result<()> {
-        self.messages(|header, message| {
+        self.for_each_message(|header, message| {
             if header.sequence_number != sequence {
                 return ControlFlow::Continue(());
             }
             if header.flags & NLM_F_DUMP_INTR != 0 {
-                enough(ResponsePart::Inconsistent);
+                handle_part(ResponsePart::Inconsistent);
             }
             let end = match header.message_type {
-                NLMSG_ERROR => match error_of(message) {
+                NLMSG_ERROR => match decode_error(message) {
                     Some(error) => return ControlFlow::Break(Err(error)),
-                    None => enough(ResponsePart::End),
+                    None => handle_part(ResponsePart::End),
                 },
-                NLMSG_DONE => enough(ResponsePart::End),
-                _ => enough(ResponsePart::Message(message)),
+                NLMSG_DONE => handle_part(ResponsePart::End),
+                _ => handle_part(ResponsePart::Message(message)),
             };
             if end { ControlFlow::Break(Ok(())) } else { ControlFlow::Continue(()) }
         })
     }
 
     /// Passes received messages to `take` until it returns `Break`.
-    fn messages(
+    fn for_each_message(
         &self,
         mut take: impl FnMut(&NetlinkHeader, &[u8]) -> ControlFlow<io::Result<()>>,
     ) -> io::Result<()> {
@@ -423,7 +423,7 @@ pub(super) fn split(bytes: &[u8]) -> Option<(NetlinkHeader, &[u8], &[u8])> {
 }
 
 /// The kernel's error; `None` in an acknowledgement (netlink(7), `struct nlmsgerr`).
-fn error_of(message: &[u8]) -> Option<io::Error> {
+fn decode_error(message: &[u8]) -> Option<io::Error> {
     let code = message.get(16..20)?.try_into().ok().map(i32::from_ne_bytes)?;
     (code != 0).then(|| io::Error::from_raw_os_error(code.wrapping_neg()))
 }

@@ -33,7 +33,7 @@ use super::{
 };
 
 /// Maximum number of allowed IPs per message, because an attribute is limited to 64 KiB.
-const MAX_ALLOWED: usize = 1024;
+const MAX_ALLOWED_IPS: usize = 1024;
 
 /// The desired configuration of the WireGuard link.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -76,7 +76,7 @@ impl WireGuardLink {
     /// [`io::ErrorKind::Unsupported`]: the kernel has no WireGuard.
     pub fn open() -> io::Result<Self> {
         let mut generic = Socket::generic()?;
-        let family = generic::family(&mut generic, "wireguard").map_err(unsupported)?;
+        let family = generic::family(&mut generic, "wireguard").map_err(map_missing_module)?;
         Ok(Self { route: Socket::route()?, generic, family })
     }
 
@@ -96,7 +96,7 @@ impl WireGuardLink {
         };
         let mut seen = SeenWireGuard::default();
         for part in &parts {
-            for attribute in NlasIterator::new(part.get(generic::HEADER..).unwrap_or_default()) {
+            for attribute in NlasIterator::new(part.get(generic::HEADER_LEN..).unwrap_or_default()) {
                 match Attribute::parse(&attribute.map_err(io::Error::other)?)
                     .map_err(io::Error::other)?
                 {
@@ -104,7 +104,7 @@ impl WireGuardLink {
                     Attribute::ListenPort(port) => seen.port = port,
                     Attribute::Peers(peers) => {
                         for peer in &peers {
-                            add(&mut seen.device, peer);
+                            merge_peer(&mut seen.device, peer);
                         }
                     }
                     _ => {}
@@ -123,27 +123,27 @@ impl WireGuardLink {
             seen
         } else {
             let kind = LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Wireguard)]);
-            self.change(
-                RouteNetlinkMessage::NewLink(named(Some(kind))),
+            self.route_request(
+                RouteNetlinkMessage::NewLink(link_message(Some(kind))),
                 NLM_F_CREATE | NLM_F_EXCL,
             )?;
             SeenWireGuard::default()
         };
         if (seen.public, seen.port) != (Some(setup.public), setup.port) {
-            self.set(vec![
+            self.set_device(vec![
                 Attribute::PrivateKey(setup.private),
                 Attribute::ListenPort(setup.port),
             ])?;
         }
-        let asked = self.route.request(RouteNetlinkMessage::GetLink(named(None)), NLM_F_REQUEST)?;
+        let asked = self.route.request(RouteNetlinkMessage::GetLink(link_message(None)), NLM_F_REQUEST)?;
         let Some(RouteNetlinkMessage::NewLink(link)) = asked else {
             return Err(io::ErrorKind::InvalidData.into());
         };
         let mtu = LinkAttribute::Mtu(setup.mtu);
         if !link.header.flags.contains(LinkFlags::Up) || !link.attributes.contains(&mtu) {
-            let mut up = named(Some(mtu));
+            let mut up = link_message(Some(mtu));
             (up.header.flags, up.header.change_mask) = (LinkFlags::Up, LinkFlags::Up);
-            self.change(RouteNetlinkMessage::SetLink(up), 0)?;
+            self.route_request(RouteNetlinkMessage::SetLink(up), 0)?;
         }
         self.set_addresses(link.header.index, setup.addresses)?;
         let forwarding = format!("/proc/sys/net/ipv4/conf/{LINK}/forwarding");
@@ -164,10 +164,10 @@ impl WireGuardLink {
         // Remove before adding, because removing a subnet's primary address also removes its secondary
         // addresses.
         for stale in current.iter().filter(|net| !wanted.contains(net)) {
-            self.change(RouteNetlinkMessage::DelAddress(message(stale)), 0)?;
+            self.route_request(RouteNetlinkMessage::DelAddress(message(stale)), 0)?;
         }
         for missing in wanted.iter().filter(|net| !current.contains(net)) {
-            self.change(RouteNetlinkMessage::NewAddress(message(missing)), NLM_F_CREATE)?;
+            self.route_request(RouteNetlinkMessage::NewAddress(message(missing)), NLM_F_CREATE)?;
         }
         Ok(())
     }
@@ -191,7 +191,7 @@ impl WireGuardLink {
         let allowed = |some: &[Ipv4Addr]| {
             PeerAttribute::AllowedIps(some.iter().copied().map(single_address).collect())
         };
-        let mut chunks = change.allowed.chunks(MAX_ALLOWED);
+        let mut chunks = change.allowed.chunks(MAX_ALLOWED_IPS);
         attributes.extend(chunks.next().map(allowed));
         self.set_peer(change.key, attributes)?;
         chunks.try_for_each(|chunk| self.set_peer(change.key, vec![allowed(chunk)]))
@@ -203,22 +203,22 @@ impl WireGuardLink {
     /// The kernel rejected the request.
     pub fn remove(&mut self) -> io::Result<()> {
         match self.look() {
-            Ok(Some(_)) => self.change(RouteNetlinkMessage::DelLink(named(None)), 0),
+            Ok(Some(_)) => self.route_request(RouteNetlinkMessage::DelLink(link_message(None)), 0),
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
             Ok(None) | Err(_) => Ok(()),
         }
     }
 
-    fn change(&mut self, message: RouteNetlinkMessage, flags: u16) -> io::Result<()> {
+    fn route_request(&mut self, message: RouteNetlinkMessage, flags: u16) -> io::Result<()> {
         self.route.request(message, NLM_F_REQUEST | NLM_F_ACK | flags).map(drop)
     }
 
     fn set_peer(&mut self, Key(key): Key, mut attributes: Vec<PeerAttribute>) -> io::Result<()> {
         attributes.push(PeerAttribute::PublicKey(key));
-        self.set(vec![Attribute::Peers(vec![WireguardPeer(attributes)])])
+        self.set_device(vec![Attribute::Peers(vec![WireguardPeer(attributes)])])
     }
 
-    fn set(&mut self, attributes: Vec<Attribute>) -> io::Result<()> {
+    fn set_device(&mut self, attributes: Vec<Attribute>) -> io::Result<()> {
         let message = self.message(WireguardCmd::SetDevice, attributes);
         self.generic
             .request_raw(RawMessage { flags: message.flags | NLM_F_ACK, ..message })
@@ -233,11 +233,11 @@ impl WireGuardLink {
     }
 }
 
-fn unsupported(error: io::Error) -> io::Error {
+fn map_missing_module(error: io::Error) -> io::Error {
     if error.raw_os_error() == Some(ENOENT) { io::ErrorKind::Unsupported.into() } else { error }
 }
 
-fn named(more: Option<LinkAttribute>) -> LinkMessage {
+fn link_message(more: Option<LinkAttribute>) -> LinkMessage {
     let mut message = LinkMessage::default();
     message.attributes.push(LinkAttribute::IfName(LINK.to_owned()));
     message.attributes.extend(more);
@@ -250,7 +250,7 @@ fn single_address(address: Ipv4Addr) -> WireguardAllowedIp {
 }
 
 /// Merges a dumped peer into the device. A peer with many allowed IPs spans several messages.
-fn add(device: &mut Device, WireguardPeer(attributes): &WireguardPeer) {
+fn merge_peer(device: &mut Device, WireguardPeer(attributes): &WireguardPeer) {
     let key = attributes.iter().find_map(|attribute| match attribute {
         PeerAttribute::PublicKey(key) => Some(Key(*key)),
         _ => None,

@@ -33,10 +33,10 @@ use super::{GROUP, PROTOCOL, route_address, socket::Request};
 
 /// The state of a static, non-local forwarding entry (`NUD_NOARP | NUD_REACHABLE`), as set by `bridge fdb add
 /// … static`.
-const STATIC: u16 = 0x42;
+const STATIC_FDB_STATE: u16 = 0x42;
 
 /// The metric of the kernel's own routes for IPv6 (`IP6_RT_PRIO_ADDRCONF`).
-const ADDRCONF: u32 = 256;
+const ADDRCONF_METRIC: u32 = 256;
 
 /// The namespace and parent of a new link.
 pub(super) struct Placement<'a> {
@@ -50,11 +50,11 @@ pub(super) struct Placement<'a> {
 /// end.
 pub(super) fn add(name: &LinkName, link: &Link, placement: &Placement<'_>) -> Option<Request> {
     let mut message = LinkMessage::default();
-    message.attributes = named(name, link);
+    message.attributes = common_attributes(name, link);
     let (kind, data) = match &link.kind {
         Kind::Bridge => (InfoKind::Bridge, InfoData::Bridge(bridge())),
         Kind::Vxlan { vni, port, local, .. } => {
-            message.attributes.extend(into(placement));
+            message.attributes.extend(netns_attribute(placement));
             (InfoKind::Vxlan, InfoData::Vxlan(vxlan(*vni, *port, *local)))
         }
         Kind::Veth { peer, .. } => {
@@ -64,12 +64,12 @@ pub(super) fn add(name: &LinkName, link: &Link, placement: &Placement<'_>) -> Op
                 LinkAttribute::Mtu(link.mtu),
                 LinkAttribute::Group(GROUP),
             ];
-            end.attributes.extend(into(placement));
+            end.attributes.extend(netns_attribute(placement));
             (InfoKind::Veth, InfoData::Veth(InfoVeth::Peer(end)))
         }
         Kind::VethEnd => return None,
         Kind::Macvlan { mode, .. } => {
-            message.attributes.extend(into(placement));
+            message.attributes.extend(netns_attribute(placement));
             message.attributes.extend(placement.parent.map(LinkAttribute::Link));
             let mode = match mode {
                 MacvlanMode::Bridge => MacVlanMode::Bridge,
@@ -88,7 +88,7 @@ pub(super) fn add(name: &LinkName, link: &Link, placement: &Placement<'_>) -> Op
     Some((RouteNetlinkMessage::NewLink(message), NLM_F_CREATE | NLM_F_EXCL))
 }
 
-fn named(name: &LinkName, link: &Link) -> Vec<LinkAttribute> {
+fn common_attributes(name: &LinkName, link: &Link) -> Vec<LinkAttribute> {
     let mut attributes = vec![
         LinkAttribute::IfName(name.as_str().into()),
         LinkAttribute::Mtu(link.mtu),
@@ -98,7 +98,7 @@ fn named(name: &LinkName, link: &Link) -> Vec<LinkAttribute> {
     attributes
 }
 
-fn into(placement: &Placement<'_>) -> Option<LinkAttribute> {
+fn netns_attribute(placement: &Placement<'_>) -> Option<LinkAttribute> {
     let fd: Option<RawFd> = placement.into.map(AsRawFd::as_raw_fd);
     fd.map(LinkAttribute::NetNsFd)
 }
@@ -133,7 +133,7 @@ pub(super) fn remove(index: u32) -> Request {
 
 /// Moves a link to a group.
 pub(super) fn set_group(index: u32, group: u32) -> Request {
-    set(index, [LinkAttribute::Group(group)])
+    set_link(index, [LinkAttribute::Group(group)])
 }
 
 /// Removes all links of a group.
@@ -151,14 +151,14 @@ pub(super) fn change(index: u32, change: &LinkChange, bridge: Option<u32>) -> Op
         LinkChange::Setting(setting, value) => super::settings::request(index, *setting, *value)?,
         LinkChange::Announce(..) => return None,
         LinkChange::Mark(mark) => {
-            set(index, [LinkAttribute::IfAlias(mark.to_string()), LinkAttribute::Group(GROUP)])
+            set_link(index, [LinkAttribute::IfAlias(mark.to_string()), LinkAttribute::Group(GROUP)])
         }
-        LinkChange::Mtu(mtu) => set(index, [LinkAttribute::Mtu(*mtu)]),
-        LinkChange::Mac(mac) => set(index, [LinkAttribute::Address(mac.0.to_vec())]),
-        LinkChange::PortOf(_) => set(index, [LinkAttribute::Controller(bridge.unwrap_or(0))]),
-        LinkChange::Port(port) => as_port(index, *port),
+        LinkChange::Mtu(mtu) => set_link(index, [LinkAttribute::Mtu(*mtu)]),
+        LinkChange::Mac(mac) => set_link(index, [LinkAttribute::Address(mac.0.to_vec())]),
+        LinkChange::PortOf(_) => set_link(index, [LinkAttribute::Controller(bridge.unwrap_or(0))]),
+        LinkChange::Port(port) => set_port_flags(index, *port),
         LinkChange::Up => {
-            let (RouteNetlinkMessage::SetLink(mut message), flags) = set(index, []) else {
+            let (RouteNetlinkMessage::SetLink(mut message), flags) = set_link(index, []) else {
                 return None;
             };
             message.header.flags = LinkFlags::Up;
@@ -178,7 +178,7 @@ pub(super) fn change(index: u32, change: &LinkChange, bridge: Option<u32>) -> Op
             let flags = if spec.to.addr().is_ipv4() { NLM_F_CREATE } else { replace };
             (RouteNetlinkMessage::NewRoute(route(index, spec)), flags)
         }
-        LinkChange::Restore(lost) => restore(index, *lost),
+        LinkChange::Restore(lost) => restore_implied(index, *lost),
         LinkChange::RemoveRoute(spec) => (RouteNetlinkMessage::DelRoute(route(index, spec)), 0),
         LinkChange::PutFdbRemote(mac, to) => put_entry(remote_fdb_entry(index, *mac, Some(*to))),
         LinkChange::RemoveFdbRemote(mac) => delete_entry(remote_fdb_entry(index, *mac, None)),
@@ -192,17 +192,17 @@ pub(super) fn change(index: u32, change: &LinkChange, bridge: Option<u32>) -> Op
 
 /// Renames a link, which must be down.
 pub(super) fn rename(index: u32, name: &LinkName) -> Request {
-    set(index, [LinkAttribute::IfName(name.as_str().into())])
+    set_link(index, [LinkAttribute::IfName(name.as_str().into())])
 }
 
-fn set(index: u32, attributes: impl IntoIterator<Item = LinkAttribute>) -> Request {
+fn set_link(index: u32, attributes: impl IntoIterator<Item = LinkAttribute>) -> Request {
     let mut message = LinkMessage::default();
     message.header.index = index;
     message.attributes = attributes.into_iter().collect();
     (RouteNetlinkMessage::SetLink(message), 0)
 }
 
-fn as_port(index: u32, port: Port) -> Request {
+fn set_port_flags(index: u32, port: Port) -> Request {
     let data = vec![
         InfoBridgePort::Learning(port.learning),
         InfoBridgePort::UnicastFlood(port.flood),
@@ -213,9 +213,9 @@ fn as_port(index: u32, port: Port) -> Request {
         LinkInfo::PortKind(InfoPortKind::Bridge),
         LinkInfo::PortData(InfoPortData::BridgePort(data)),
     ];
-    let (RouteNetlinkMessage::SetLink(message), _) = set(index, [LinkAttribute::LinkInfo(info)])
+    let (RouteNetlinkMessage::SetLink(message), _) = set_link(index, [LinkAttribute::LinkInfo(info)])
     else {
-        return set(index, []);
+        return set_link(index, []);
     };
     // Only RTM_NEWLINK accepts link information, for existing links too.
     (RouteNetlinkMessage::NewLink(message), 0)
@@ -264,7 +264,7 @@ pub(super) fn route(index: u32, spec: &Route) -> RouteMessage {
 
 /// Restores a route or address that the kernel had added automatically. A foreign route with a higher metric
 /// remains, unused.
-fn restore(index: u32, lost: Implied) -> Request {
+fn restore_implied(index: u32, lost: Implied) -> Request {
     const LOCAL: u8 = nix::libc::RT_TABLE_LOCAL;
     let to = lost.net();
     let (table, kind, scope) = match lost {
@@ -277,7 +277,7 @@ fn restore(index: u32, lost: Implied) -> Request {
             return (RouteNetlinkMessage::NewAddress(message), NLM_F_CREATE | NLM_F_EXCL);
         }
     };
-    let metric = if to.addr().is_ipv4() { 0 } else { ADDRCONF };
+    let metric = if to.addr().is_ipv4() { 0 } else { ADDRCONF_METRIC };
     let mut message = route(index, &Route { to, via: None, metric });
     let header = &mut message.header;
     (header.table, header.kind, header.scope) = (table, kind, scope);
@@ -299,7 +299,7 @@ fn entry(index: u32, family: AddressFamily, state: NeighbourState) -> NeighbourM
 }
 
 fn remote_fdb_entry(index: u32, mac: Mac, to: Option<IpAddr>) -> NeighbourMessage {
-    let mut message = entry(index, AddressFamily::Bridge, NeighbourState::Other(STATIC));
+    let mut message = entry(index, AddressFamily::Bridge, NeighbourState::Other(STATIC_FDB_STATE));
     message.header.flags |= NeighbourFlags::Own;
     message.attributes.push(NeighbourAttribute::LinkLayerAddress(mac.0.to_vec()));
     message.attributes.extend(to.map(neighbour_address).map(NeighbourAttribute::Destination));
@@ -307,7 +307,7 @@ fn remote_fdb_entry(index: u32, mac: Mac, to: Option<IpAddr>) -> NeighbourMessag
 }
 
 fn local_fdb_entry(index: u32, mac: Mac) -> NeighbourMessage {
-    let mut message = entry(index, AddressFamily::Bridge, NeighbourState::Other(STATIC));
+    let mut message = entry(index, AddressFamily::Bridge, NeighbourState::Other(STATIC_FDB_STATE));
     message.header.flags |= NeighbourFlags::Controller;
     message.attributes.push(NeighbourAttribute::LinkLayerAddress(mac.0.to_vec()));
     message

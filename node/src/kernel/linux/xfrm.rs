@@ -32,7 +32,7 @@ use nix::{
 
 use super::{
     namespace::inside,
-    socket::{BATCH, RawMessage, Socket},
+    socket::{MAX_BATCH, RawMessage, Socket},
 };
 
 /// AES-GCM for ESP (RFC 4106): its name in the kernel, and the bits of its integrity check.
@@ -87,7 +87,7 @@ impl Xfrm {
     pub fn act(&self, changes: &[IpsecChange]) -> io::Result<()> {
         let mut socket = inside(&self.host, Socket::xfrm)??;
         let mut result = Ok(());
-        for part in changes.chunks(BATCH) {
+        for part in changes.chunks(MAX_BATCH) {
             let failed = socket.batch_raw(part.iter().map(request).collect())?;
             let gone = [Errno::ESRCH, Errno::ENOENT].map(|code| Some(code as i32));
             let real = failed.into_iter().find(|error| !gone.contains(&error.raw_os_error()));

@@ -9,7 +9,7 @@ use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL};
 use netnode_plan::host::firewall::{Expr, Header, Meta, Protocol, Register};
 
 use super::{
-    batch, encode, message,
+    batch_delimiter, encode, message,
     numbers::{
         BATCH_BEGIN, BATCH_END, LIST_ELEM, NEWCHAIN, NEWRULE, NEWTABLE, chain, expr, rule, table,
     },
@@ -100,7 +100,7 @@ pub(super) struct Transaction {
 
 impl Transaction {
     pub(super) fn new(family: u8, table: &'static str) -> Self {
-        Self { family, table, messages: vec![batch(BATCH_BEGIN, &[])] }
+        Self { family, table, messages: vec![batch_delimiter(BATCH_BEGIN, &[])] }
     }
 
     /// Starts by creating a table that the kernel deletes when the committing socket is closed (Linux 5.12).
@@ -129,7 +129,7 @@ impl Transaction {
     }
 
     pub(super) fn commit(mut self, socket: &mut Socket) -> io::Result<()> {
-        self.messages.push(batch(BATCH_END, &[]));
+        self.messages.push(batch_delimiter(BATCH_END, &[]));
         socket.transact(self.messages)
     }
 }

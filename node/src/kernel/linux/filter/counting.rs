@@ -53,7 +53,7 @@ pub(super) fn count(set: &str, key: u32) -> (&'static str, Attributes) {
 }
 
 /// Pads an interface name to the length that rules compare.
-pub(super) fn link(name: &str) -> Vec<u8> {
+pub(super) fn padded_link_name(name: &str) -> Vec<u8> {
     let mut bytes = name.as_bytes().to_vec();
     bytes.resize(LINK_NAME, 0);
     bytes

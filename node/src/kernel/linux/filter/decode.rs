@@ -10,7 +10,7 @@ use netnode_plan::{
 };
 
 use super::{
-    encode::{length_of, number_of, type_of},
+    encode::{concat_len, field_type_id, concat_type_id},
     numbers::{LIST_ELEM, NETDEV, chain, data, expr, object, rule, set, verdict},
 };
 use crate::kernel::linux::attributes::AttributeReader;
@@ -76,11 +76,11 @@ fn fields(mut number: u32, length: u32) -> Vec<Field> {
         [Field::V4, Field::V6, Field::Mac, Field::Protocol, Field::Port, Field::Link, Field::Mark];
     let mut fields = Vec::new();
     while number != 0 && fields.len() < MAX_KEY_FIELDS {
-        let field = known.into_iter().find(|field| number_of(*field) == number & 0x3f);
+        let field = known.into_iter().find(|field| field_type_id(*field) == number & 0x3f);
         fields.insert(0, field.unwrap_or(Field::Other));
         number >>= 6;
     }
-    let whole = type_of(&fields) == of && length_of(&fields) == length;
+    let whole = concat_type_id(&fields) == of && concat_len(&fields) == length;
     if whole { fields } else { vec![Field::Other] }
 }
 
@@ -117,7 +117,7 @@ fn expression(name: &str, read: AttributeReader<'_>) -> Option<Expr> {
     let at = |kind| read.number(kind).and_then(register);
     Some(match name {
         "meta" => meta(read)?,
-        "ct" => connection(read)?,
+        "ct" => conntrack(read)?,
         "fib" => match (read.number(expr::FIB_RESULT)?, read.number(expr::FIB_FLAGS)?) {
             (expr::ADDRTYPE, expr::DADDR) => Expr::DestinationType(at(expr::FIB_DREG)?),
             (expr::RESULT_OIF, expr::SADDR_AND_IIF) => Expr::ReversePath(at(expr::FIB_DREG)?),
@@ -125,8 +125,8 @@ fn expression(name: &str, read: AttributeReader<'_>) -> Option<Expr> {
         },
         "payload" => payload(read)?,
         "bitwise" => mask(read)?,
-        "limit" => over_rate(read)?,
-        "range" => between(read)?,
+        "limit" => rate_limit(read)?,
+        "range" => port_range(read)?,
         "hash" => hash(read)?,
         "cmp" => {
             let equal = match read.number(expr::CMP_OP)? {
@@ -147,19 +147,19 @@ fn expression(name: &str, read: AttributeReader<'_>) -> Option<Expr> {
                 into => Expr::Lookup { set, key, into: into.and_then(register) },
             }
         }
-        _ => return decision(name, read),
+        _ => return other_expression(name, read),
     })
 }
 
-fn over_rate(read: AttributeReader<'_>) -> Option<Expr> {
+fn rate_limit(read: AttributeReader<'_>) -> Option<Expr> {
     let wide = |kind| read.get(kind)?.try_into().ok().map(u64::from_be_bytes);
     let how =
         [expr::LIMIT_BURST, expr::LIMIT_TYPE, expr::LIMIT_FLAGS].map(|kind| read.number(kind));
-    let is_ours = how == [expr::BURST, expr::OF_BYTES, expr::OVER].map(Some);
+    let is_ours = how == [expr::BURST, expr::LIMIT_PKT_BYTES, expr::LIMIT_INVERT].map(Some);
     (is_ours && wide(expr::LIMIT_UNIT)? == 1).then_some(Expr::OverRate(wide(expr::LIMIT_RATE)?))
 }
 
-fn between(read: AttributeReader<'_>) -> Option<Expr> {
+fn port_range(read: AttributeReader<'_>) -> Option<Expr> {
     let port = |kind| read.nested(kind)?.get(data::VALUE)?.try_into().ok().map(u16::from_be_bytes);
     let (first, last) = (port(expr::RANGE_FROM)?, port(expr::RANGE_TO)?);
     let from = register(read.number(expr::RANGE_SREG)?)?;
@@ -200,7 +200,7 @@ fn meta(read: AttributeReader<'_>) -> Option<Expr> {
     Some(Expr::Meta(meta, at(expr::META_DREG)?))
 }
 
-fn connection(read: AttributeReader<'_>) -> Option<Expr> {
+fn conntrack(read: AttributeReader<'_>) -> Option<Expr> {
     let at = |kind| read.number(kind).and_then(register);
     let (key, direction) = (read.number(expr::CT_KEY)?, read.get(expr::CT_DIRECTION));
     if let Some(from) = at(expr::CT_SREG) {
@@ -245,7 +245,7 @@ fn payload(read: AttributeReader<'_>) -> Option<Expr> {
 }
 
 /// Decodes verdicts, NAT and the other remaining expressions.
-fn decision(name: &str, read: AttributeReader<'_>) -> Option<Expr> {
+fn other_expression(name: &str, read: AttributeReader<'_>) -> Option<Expr> {
     Some(match name {
         "nat" => nat(read)?,
         "masq" => {
@@ -270,8 +270,8 @@ fn decision(name: &str, read: AttributeReader<'_>) -> Option<Expr> {
                 _ => return None,
             }
         }
-        "byteorder" => Expr::ToNetwork(to_network(read)?),
-        "exthdr" => Expr::WriteSegment(write_segment(read)?),
+        "byteorder" => Expr::ToNetwork(to_network_order(read)?),
+        "exthdr" => Expr::WriteSegment(set_tcp_mss(read)?),
         "counter" | "log" => Expr::Aside(name.to_owned()),
         "numgen" => {
             let what = (read.number(expr::NUMGEN_TYPE)?, read.number(expr::NUMGEN_OFFSET));
@@ -279,7 +279,7 @@ fn decision(name: &str, read: AttributeReader<'_>) -> Option<Expr> {
             let into = read.number(expr::NUMGEN_DREG).and_then(register).filter(|_| plain)?;
             Expr::Random { modulus: read.number(expr::NUMGEN_MODULUS)?, into }
         }
-        "reject" => Expr::Reject(refusal(read)),
+        "reject" => Expr::Reject(reject_kind(read)),
         _ => return None,
     })
 }
@@ -311,7 +311,7 @@ fn mask(read: AttributeReader<'_>) -> Option<Expr> {
 
 /// Decodes a `byteorder` expression that converts 16 bits to network order in place, and returns its
 /// register.
-fn to_network(read: AttributeReader<'_>) -> Option<Register> {
+fn to_network_order(read: AttributeReader<'_>) -> Option<Register> {
     let numbers = [expr::ORDER_OP, expr::ORDER_LEN, expr::ORDER_SIZE];
     let how = numbers.map(|kind| read.number(kind));
     let (from, into) = (read.number(expr::ORDER_SREG)?, read.number(expr::ORDER_DREG)?);
@@ -320,7 +320,7 @@ fn to_network(read: AttributeReader<'_>) -> Option<Register> {
 }
 
 /// Decodes an `exthdr` expression that sets the TCP MSS option, and returns its source register.
-fn write_segment(read: AttributeReader<'_>) -> Option<Register> {
+fn set_tcp_mss(read: AttributeReader<'_>) -> Option<Register> {
     let numbers = [expr::EXTHDR_OP, expr::EXTHDR_OFFSET, expr::EXTHDR_LEN];
     let how = numbers.map(|kind| read.number(kind));
     let plain = read.get(expr::EXTHDR_TYPE) == Some(&[expr::MAXSEG])
@@ -347,7 +347,7 @@ fn nat(read: AttributeReader<'_>) -> Option<Expr> {
     }
 }
 
-fn refusal(read: AttributeReader<'_>) -> Refusal {
+fn reject_kind(read: AttributeReader<'_>) -> Refusal {
     match (read.number(expr::REJECT_TYPE), read.get(expr::REJECT_CODE)) {
         (Some(expr::TCP_RST), _) => Refusal::Reset,
         (Some(expr::ICMPX_UNREACH), Some([expr::ICMPX_PORT_UNREACH])) => Refusal::Unreachable,

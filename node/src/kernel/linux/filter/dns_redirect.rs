@@ -28,9 +28,9 @@ use crate::kernel::linux::{attributes::Attributes, socket::Socket};
 
 pub(super) const TABLE: &str = "netnode-names";
 /// The input chain, which runs after all other chains.
-pub(super) const IN: &str = "in";
+pub(super) const INPUT_CHAIN: &str = "in";
 /// The output chain that runs before all other chains.
-pub(super) const OUT: &str = "out";
+pub(super) const OUTPUT_CHAIN: &str = "out";
 /// The output chain that runs after NAT and before filtering.
 const AFTER_NAT: &str = "after-nat";
 /// The hooks `NF_INET_LOCAL_IN` and `NF_INET_LOCAL_OUT`.
@@ -40,7 +40,7 @@ const LOCAL_OUT: u32 = 3;
 pub(super) const SOURCE_PORT: u32 = 0;
 pub(super) const DESTINATION_PORT: u32 = 2;
 /// The first byte of IPv4 loopback addresses.
-pub(super) const LOOPBACK: u8 = 127;
+pub(super) const LOOPBACK_PREFIX: u8 = 127;
 
 /// The address of Docker's embedded resolver, before Docker's NAT rules translate it.
 pub(in super::super) const ENGINE: SocketAddr =
@@ -58,11 +58,11 @@ pub(in super::super) fn redirect(socket: &mut Socket, at: SocketAddr, port: u16)
     let family = family(at);
     let mut transaction = Transaction::with_owned_table(family, TABLE);
     let flags = NLM_F_CREATE | NLM_F_EXCL;
-    transaction.add_base_chain(IN, LOCAL_IN, 305, flags);
-    transaction.add_base_chain(OUT, LOCAL_OUT, -305, flags);
+    transaction.add_base_chain(INPUT_CHAIN, LOCAL_IN, 305, flags);
+    transaction.add_base_chain(OUTPUT_CHAIN, LOCAL_OUT, -305, flags);
     if at == ENGINE {
         transaction.add_base_chain(AFTER_NAT, LOCAL_OUT, -90, flags);
-        transaction.append_rule(IN, reject_untranslated());
+        transaction.append_rule(INPUT_CHAIN, reject_untranslated());
     }
     add_rewrites(&mut transaction, at, port);
     transaction.commit(socket).map_err(|error| {
@@ -75,7 +75,7 @@ pub(in super::super) fn redirect(socket: &mut Socket, at: SocketAddr, port: u16)
 
 /// Whether port 53 is redirected as [`redirect`] does it, and not as an earlier release did.
 pub(in super::super) fn is_redirected(socket: &mut Socket, at: SocketAddr) -> bool {
-    let name = if at == ENGINE { AFTER_NAT } else { IN };
+    let name = if at == ENGINE { AFTER_NAT } else { INPUT_CHAIN };
     let named = Attributes::default().text(chain::TABLE, TABLE).text(chain::NAME, name);
     socket.request_raw(message(GETCHAIN, 0, family(at), &named.end())).is_ok()
 }
@@ -105,17 +105,17 @@ fn add_rewrites(transaction: &mut Transaction, at: SocketAddr, port: u16) {
     let (query, response) = ((destination, DESTINATION_PORT), (source, SOURCE_PORT));
     let (outer, inner, always) = (at.port(), port, RuleBuilder::default());
     if at != ENGINE {
-        rewrite(IN, query, outer, inner, &always);
-        rewrite(OUT, response, inner, outer, &always);
+        rewrite(INPUT_CHAIN, query, outer, inner, &always);
+        rewrite(OUTPUT_CHAIN, response, inner, outer, &always);
         return;
     }
-    rewrite(OUT, query, outer, inner, &match_own_query(false));
+    rewrite(OUTPUT_CHAIN, query, outer, inner, &match_own_query(false));
     rewrite(AFTER_NAT, query, inner, outer, &always);
-    rewrite(IN, query, outer, inner, &always);
+    rewrite(INPUT_CHAIN, query, outer, inner, &always);
     // Conntrack sees the inner port in both directions, except for queries that were translated from a gateway
     // address. Their responses have a non-loopback destination, and need the outer port before NAT.
-    let to_loopback = |equal| RuleBuilder::default().match_address(destination, equal, &[LOOPBACK]);
-    rewrite(OUT, response, inner, outer, &to_loopback(false));
+    let to_loopback = |equal| RuleBuilder::default().match_address(destination, equal, &[LOOPBACK_PREFIX]);
+    rewrite(OUTPUT_CHAIN, response, inner, outer, &to_loopback(false));
     rewrite(AFTER_NAT, response, inner, outer, &to_loopback(true));
 }
 

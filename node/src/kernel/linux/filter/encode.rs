@@ -29,15 +29,15 @@ pub(super) fn edit(layer: Layer, edit: &Edit) -> Vec<RawMessage> {
     let one =
         |kind, flags, attributes: Attributes| vec![message(kind, flags, family, &attributes.end())];
     match edit {
-        Edit::RemoveTable => one(DELTABLE, 0, start(table::NAME)),
-        Edit::AddTable => one(NEWTABLE, NLM_F_CREATE | NLM_F_EXCL, start(table::NAME)),
+        Edit::RemoveTable => one(DELTABLE, 0, in_table(table::NAME)),
+        Edit::AddTable => one(NEWTABLE, NLM_F_CREATE | NLM_F_EXCL, in_table(table::NAME)),
         Edit::AddSet(name, set) => one(NEWSET, NLM_F_CREATE | NLM_F_EXCL, add_set(name, set)),
         Edit::AddChain(name, base) => {
             one(NEWCHAIN, NLM_F_CREATE | NLM_F_EXCL, add_chain(TABLE, name, base.as_ref()))
         }
         Edit::SetRules(name, rules) => {
             // Without a handle the message deletes all rules of the chain.
-            let mut messages = one(DELRULE, 0, start(rule::TABLE).text(rule::CHAIN, name));
+            let mut messages = one(DELRULE, 0, in_table(rule::TABLE).text(rule::CHAIN, name));
             if rules.iter().flatten().any(|expr| *expr == Expr::KeepHalfClosed) {
                 // An existing policy stays as it is.
                 messages.extend(one(NEWOBJ, NLM_F_CREATE, add_timeout_policy()));
@@ -48,11 +48,11 @@ pub(super) fn edit(layer: Layer, edit: &Edit) -> Vec<RawMessage> {
             }
             messages
         }
-        Edit::RemoveChain(name) => one(DELCHAIN, 0, start(chain::TABLE).text(chain::NAME, name)),
-        Edit::RemoveSet(name) => one(DELSET, 0, start(set::TABLE).text(set::NAME, name)),
+        Edit::RemoveChain(name) => one(DELCHAIN, 0, in_table(chain::TABLE).text(chain::NAME, name)),
+        Edit::RemoveSet(name) => one(DELSET, 0, in_table(set::TABLE).text(set::NAME, name)),
         Edit::AddElements(name, new) => elements(family, NEWSETELEM, name, new),
         Edit::RemoveElements(name, gone) => elements(family, DELSETELEM, name, gone),
-        Edit::AddPass(scope, before) => vec![add_pass(*scope, *before)],
+        Edit::AddPass(scope, before) => vec![add_docker_accept_rule(*scope, *before)],
         Edit::RemovePass(scope, handle) => {
             let which = Attributes::default()
                 .text(rule::TABLE, ENGINE_TABLE)
@@ -64,7 +64,7 @@ pub(super) fn edit(layer: Layer, edit: &Edit) -> Vec<RawMessage> {
 }
 
 /// Starts a message with our table's name. The attribute number depends on the message type.
-fn start(table: u16) -> Attributes {
+fn in_table(table: u16) -> Attributes {
     Attributes::default().text(table, TABLE)
 }
 
@@ -72,7 +72,7 @@ fn start(table: u16) -> Attributes {
 ///
 /// The rule uses only expressions that every `iptables` release can parse. Otherwise `iptables` would refuse
 /// to work on the table, which would break Docker.
-fn add_pass(scope: Scope, before: Option<u64>) -> RawMessage {
+fn add_docker_accept_rule(scope: Scope, before: Option<u64>) -> RawMessage {
     // `struct xt_mark_mtinfo1`: the mark, its mask, and not inverted; padded to whole words of 64 bits.
     let mark = ENGINE_PASS.to_ne_bytes();
     let info = [&mark[..], &mark, &[0; 8]].concat();
@@ -100,7 +100,7 @@ fn add_timeout_policy() -> Attributes {
     let policy = Attributes::default()
         .bytes(object::TIMEOUT_L4PROTO, &[Protocol::Tcp.number()])
         .nest(object::TIMEOUT_DATA, timeouts);
-    start(object::TABLE)
+    in_table(object::TABLE)
         .text(object::NAME, HALF_CLOSED)
         .number(object::TYPE, object::CT_TIMEOUT)
         .nest(object::DATA, policy)
@@ -109,24 +109,24 @@ fn add_timeout_policy() -> Attributes {
 fn add_set(name: &str, set: &Set) -> Attributes {
     let map = !set.value.is_empty();
     // The kernel wants an id, for rules of the same transaction that refer to an anonymous set.
-    let attributes = start(set::TABLE)
+    let attributes = in_table(set::TABLE)
         .text(set::NAME, name)
         .number(set::FLAGS, if map { set::MAP } else { 0 })
-        .number(set::KEY_TYPE, type_of(&set.key))
-        .number(set::KEY_LEN, length_of(&set.key))
+        .number(set::KEY_TYPE, concat_type_id(&set.key))
+        .number(set::KEY_LEN, concat_len(&set.key))
         .number(set::ID, 1)
-        .bytes(set::USERDATA, &[order(0, &set.key), order(1, &set.value)].concat());
+        .bytes(set::USERDATA, &[byte_order_hint(0, &set.key), byte_order_hint(1, &set.value)].concat());
     if !map {
         return attributes;
     }
     attributes
-        .number(set::DATA_TYPE, type_of(&set.value))
-        .number(set::DATA_LEN, length_of(&set.value))
+        .number(set::DATA_TYPE, concat_type_id(&set.value))
+        .number(set::DATA_LEN, concat_len(&set.value))
 }
 
 /// Encodes the byte order in which `nft` prints keys (`which` = 0) or values (1). In its `enum byteorder`, 1
 /// is host order and 2 is network order. The value is opaque to the kernel.
-fn order(which: u8, fields: &[Field]) -> Vec<u8> {
+fn byte_order_hint(which: u8, fields: &[Field]) -> Vec<u8> {
     let order: u32 = match fields {
         [Field::Mark | Field::Link] => 1,
         [Field::Other] | [] | [_, _, ..] => return Vec::new(),
@@ -138,11 +138,11 @@ fn order(which: u8, fields: &[Field]) -> Vec<u8> {
 
 /// The type that `nft` uses to print keys and values (`enum datatypes`), with 6 bits per field. The value is
 /// opaque to the kernel.
-pub(super) fn type_of(fields: &[Field]) -> u32 {
-    fields.iter().fold(0, |number, field| (number << 6) | number_of(*field))
+pub(super) fn concat_type_id(fields: &[Field]) -> u32 {
+    fields.iter().fold(0, |number, field| (number << 6) | field_type_id(*field))
 }
 
-pub(super) fn number_of(field: Field) -> u32 {
+pub(super) fn field_type_id(field: Field) -> u32 {
     match field {
         Field::V4 => 7,
         Field::V6 => 8,
@@ -155,7 +155,7 @@ pub(super) fn number_of(field: Field) -> u32 {
     }
 }
 
-pub(super) fn length_of(fields: &[Field]) -> u32 {
+pub(super) fn concat_len(fields: &[Field]) -> u32 {
     u32::try_from(Field::width(fields)).unwrap_or(u32::MAX)
 }
 
@@ -202,7 +202,7 @@ fn elements(family: u8, kind: u16, name: &str, elements: &Elements) -> Vec<RawMe
     let (mut messages, mut elements) = (Vec::new(), elements.iter().peekable());
     while elements.peek().is_some() {
         let part = elements.by_ref().take(MAX_ELEMENTS_PER_MESSAGE);
-        let about = start(set::LIST_TABLE).text(set::LIST_SET, name);
+        let about = in_table(set::LIST_TABLE).text(set::LIST_SET, name);
         let about = about.nest_with(set::LIST_ELEMENTS, |list| part.fold(list, element));
         messages.push(message(kind, flags, family, &about.end()));
     }
@@ -217,14 +217,14 @@ pub(super) fn expression(expression: &Expr) -> (&str, Attributes) {
             new().number(expr::META_KEY, meta_key(*meta)).number(expr::META_DREG, register(*into)),
         ),
         Expr::Ct(what, into) => ("ct", ct_key(*what).number(expr::CT_DREG, register(*into))),
-        Expr::DestinationType(into) => ("fib", route(expr::ADDRTYPE, expr::DADDR, *into)),
-        Expr::ReversePath(into) => ("fib", route(expr::RESULT_OIF, expr::SADDR_AND_IIF, *into)),
+        Expr::DestinationType(into) => ("fib", fib_lookup(expr::ADDRTYPE, expr::DADDR, *into)),
+        Expr::ReversePath(into) => ("fib", fib_lookup(expr::RESULT_OIF, expr::SADDR_AND_IIF, *into)),
         Expr::Payload { base, offset, length, into } => {
             let bytes = payload(*base, *offset, *length);
             ("payload", bytes.number(expr::PAYLOAD_DREG, register(*into)))
         }
         Expr::Write { base, offset, length, from, summed } => {
-            ("payload", write(payload(*base, *offset, *length), *from, *summed))
+            ("payload", write_payload(payload(*base, *offset, *length), *from, *summed))
         }
         Expr::Mask(at, mask) => ("bitwise", bitwise(*at, mask, &vec![0; mask.len()])),
         Expr::SetBits(at, bits) => {
@@ -232,7 +232,7 @@ pub(super) fn expression(expression: &Expr) -> (&str, Attributes) {
             ("bitwise", bitwise(*at, &others, bits))
         }
         Expr::Compare { from, equal, value } => ("cmp", compare(*from, *equal, value)),
-        Expr::Between { from, first, last } => ("range", between(*from, *first, *last)),
+        Expr::Between { from, first, last } => ("range", port_range(*from, *first, *last)),
         Expr::Hash { at, length, modulus, seed } => ("hash", hash(*at, *length, *modulus, *seed)),
         Expr::Lookup { set, key, into } => ("lookup", lookup(set, *key, into.map(register))),
         Expr::Dnat { family, address, port } => ("nat", dnat(*family, *address, *port)),
@@ -240,7 +240,7 @@ pub(super) fn expression(expression: &Expr) -> (&str, Attributes) {
         Expr::Reject(how) => ("reject", reject(*how)),
         Expr::SnatV4(from) => ("nat", snat_v4(*from)),
         Expr::WriteV4 { offset, from } => ("payload", write_v4(*offset, *from)),
-        Expr::OverRate(rate) => ("limit", over_rate(*rate)),
+        Expr::OverRate(rate) => ("limit", rate_limit(*rate)),
         Expr::Masquerade => ("masq", new()),
         Expr::Untracked => ("notrack", new()),
         Expr::KeepHalfClosed => ("objref", timeout_policy()),
@@ -253,7 +253,7 @@ pub(super) fn expression(expression: &Expr) -> (&str, Attributes) {
             let to = new().number(expr::IMMEDIATE_DREG, register(*into));
             ("immediate", to.nest(expr::IMMEDIATE_DATA, value))
         }
-        Expr::Put(what, from) => put(*what, *from),
+        Expr::Put(what, from) => set_metadata(*what, *from),
         Expr::RouteSegment(into) => {
             let to = new().number(expr::RT_DREG, register(*into));
             ("rt", to.number(expr::RT_KEY, expr::TCPMSS))
@@ -262,8 +262,8 @@ pub(super) fn expression(expression: &Expr) -> (&str, Attributes) {
             let to = new().number(expr::RT_DREG, register(*into));
             ("rt", to.number(expr::RT_KEY, expr::XFRM))
         }
-        Expr::ToNetwork(at) => ("byteorder", to_network(*at)),
-        Expr::WriteSegment(from) => ("exthdr", write_segment(*from)),
+        Expr::ToNetwork(at) => ("byteorder", to_network_order(*at)),
+        Expr::WriteSegment(from) => ("exthdr", set_tcp_mss(*from)),
         // Our tables never contain these; the kernel refuses a rule with one.
         Expr::Aside(name) | Expr::Other(name) => (name, new()),
     }
@@ -274,24 +274,24 @@ fn timeout_policy() -> Attributes {
     kind.text(object::REF_NAME, HALF_CLOSED)
 }
 
-fn write(bytes: Attributes, from: Register, summed: bool) -> Attributes {
+fn write_payload(bytes: Attributes, from: Register, summed: bool) -> Attributes {
     let written = bytes.number(expr::PAYLOAD_SREG, register(from));
     let flags = if summed { expr::PSEUDO_HEADER } else { 0 };
     written.number(expr::PAYLOAD_CSUM_TYPE, 0).number(expr::PAYLOAD_CSUM_FLAGS, flags)
 }
 
-fn route(result: u32, flags: u32, into: Register) -> Attributes {
+fn fib_lookup(result: u32, flags: u32, into: Register) -> Attributes {
     let result = Attributes::default().number(expr::FIB_RESULT, result);
     result.number(expr::FIB_FLAGS, flags).number(expr::FIB_DREG, register(into))
 }
 
-fn over_rate(bytes_per_s: u64) -> Attributes {
+fn rate_limit(bytes_per_s: u64) -> Attributes {
     Attributes::default()
         .bytes(expr::LIMIT_RATE, &bytes_per_s.to_be_bytes())
         .bytes(expr::LIMIT_UNIT, &1_u64.to_be_bytes())
         .number(expr::LIMIT_BURST, expr::BURST)
-        .number(expr::LIMIT_TYPE, expr::OF_BYTES)
-        .number(expr::LIMIT_FLAGS, expr::OVER)
+        .number(expr::LIMIT_TYPE, expr::LIMIT_PKT_BYTES)
+        .number(expr::LIMIT_FLAGS, expr::LIMIT_INVERT)
 }
 
 /// Encodes a set or map lookup. If `into` is register 0, the result is a verdict instead of a value.
@@ -341,7 +341,7 @@ pub(super) fn payload(base: Header, offset: u32, length: u32) -> Attributes {
     from.number(expr::PAYLOAD_OFFSET, offset).number(expr::PAYLOAD_LEN, length)
 }
 
-fn put(what: Target, from: Register) -> (&'static str, Attributes) {
+fn set_metadata(what: Target, from: Register) -> (&'static str, Attributes) {
     let new = Attributes::default;
     let packet = |key| new().number(expr::META_KEY, key).number(expr::META_SREG, register(from));
     let connection = |key| new().number(expr::CT_KEY, key).number(expr::CT_SREG, register(from));
@@ -355,7 +355,7 @@ fn put(what: Target, from: Register) -> (&'static str, Attributes) {
     }
 }
 
-fn to_network(at: Register) -> Attributes {
+fn to_network_order(at: Register) -> Attributes {
     Attributes::default()
         .number(expr::ORDER_SREG, register(at))
         .number(expr::ORDER_DREG, register(at))
@@ -364,7 +364,7 @@ fn to_network(at: Register) -> Attributes {
         .number(expr::ORDER_SIZE, 2)
 }
 
-fn write_segment(from: Register) -> Attributes {
+fn set_tcp_mss(from: Register) -> Attributes {
     Attributes::default()
         .number(expr::EXTHDR_SREG, register(from))
         .bytes(expr::EXTHDR_TYPE, &[expr::MAXSEG])
@@ -421,7 +421,7 @@ fn hash(at: Register, length: u32, modulus: u32, seed: u32) -> Attributes {
         .number(expr::HASH_TYPE, expr::JENKINS)
 }
 
-fn between(from: Register, first: u16, last: u16) -> Attributes {
+fn port_range(from: Register, first: u16, last: u16) -> Attributes {
     let value = |port: u16| Attributes::default().bytes(data::VALUE, &port.to_be_bytes());
     Attributes::default()
         .number(expr::RANGE_SREG, register(from))

@@ -35,17 +35,17 @@ use crate::kernel::linux::{
     socket::Socket,
 };
 
-const NAME: &str = "netnode-flows";
+const TABLE: &str = "netnode-flows";
 /// `NF_BR_PRE_ROUTING`.
 const PREROUTING: u32 = 0;
 const TCP: u8 = 6;
 /// Offset of the TCP flags. A packet with SYN but without ACK opens a connection.
-const TCP_FLAGS: u32 = 13;
+const TCP_FLAGS_OFFSET: u32 = 13;
 const SYN: u8 = 0x02;
 const SYN_ACK: u8 = 0x12;
 
 /// The set names and header layout for one IP version.
-struct Version {
+struct IpVersion {
     ethertype: [u8; 2],
     bytes: &'static str,
     opened: &'static str,
@@ -56,8 +56,8 @@ struct Version {
     registers: [u32; 2],
 }
 
-const VERSIONS: [Version; 2] = [
-    Version {
+const IP_VERSIONS: [IpVersion; 2] = [
+    IpVersion {
         ethertype: [0x08, 0x00],
         bytes: "bytes4",
         opened: "opened4",
@@ -65,7 +65,7 @@ const VERSIONS: [Version; 2] = [
         length: 4,
         registers: [8, 9],
     },
-    Version {
+    IpVersion {
         ethertype: [0x86, 0xdd],
         bytes: "bytes6",
         opened: "opened6",
@@ -113,11 +113,11 @@ impl FlowCounters {
     pub fn start(&self, network: NetworkId) -> io::Result<FlowCounter> {
         let netns = self.0.open(&Netns::Network(network))?;
         let mut socket = inside(&netns, Socket::netfilter)??;
-        let mut transaction = Transaction::with_owned_table(BRIDGE, NAME);
+        let mut transaction = Transaction::with_owned_table(BRIDGE, TABLE);
         transaction.add_base_chain(counting::CHAIN, PREROUTING, 0, NLM_F_CREATE);
-        for version in &VERSIONS {
+        for version in &IP_VERSIONS {
             for (id, name) in (1..).zip([version.bytes, version.opened]) {
-                let set = counting::set(NAME, name, id, version.length * 2);
+                let set = counting::set(TABLE, name, id, version.length * 2);
                 transaction.push(NEWSET, NLM_F_CREATE, set);
                 transaction.append_rule(counting::CHAIN, rule(version, name));
             }
@@ -140,10 +140,10 @@ impl FlowCounter {
     /// The kernel can't be read.
     pub fn read(&mut self) -> io::Result<BTreeMap<(IpAddr, IpAddr), FlowCount>> {
         let mut all: BTreeMap<(IpAddr, IpAddr), FlowCount> = BTreeMap::new();
-        for version in &VERSIONS {
+        for version in &IP_VERSIONS {
             for name in [version.bytes, version.opened] {
-                counting::read(&mut self.socket, BRIDGE, (NAME, name), |key, bytes, packets| {
-                    let Some(pair) = pair(key) else { return };
+                counting::read(&mut self.socket, BRIDGE, (TABLE, name), |key, bytes, packets| {
+                    let Some(pair) = decode_address_pair(key) else { return };
                     let count = all.entry(pair).or_default();
                     if name == version.bytes {
                         count.bytes = bytes;
@@ -158,29 +158,29 @@ impl FlowCounter {
 }
 
 /// Builds the rule for the set `name`, which counts either all packets from local endpoints or only their SYNs.
-fn rule(version: &Version, name: &str) -> RuleBuilder {
+fn rule(version: &IpVersion, name: &str) -> RuleBuilder {
     let scratch = register(SCRATCH);
     let ethertype = Attributes::default().number(expr::META_KEY, expr::PROTOCOL);
     // Frames from the tunnel are counted by the host that sent them.
     let mut rule = RuleBuilder::default()
-        .match_meta(Meta::InLink, false, &counting::link(VXLAN))
+        .match_meta(Meta::InLink, false, &counting::padded_link_name(VXLAN))
         .raw(("meta", ethertype.number(expr::META_DREG, scratch)))
         .compare(true, &version.ethertype);
     if name == version.opened {
         rule = rule
             .match_meta(Meta::Protocol, true, &[TCP])
-            .raw(load(expr::TRANSPORT_HEADER, TCP_FLAGS, 1, scratch))
+            .raw(load(expr::TRANSPORT_HEADER, TCP_FLAGS_OFFSET, 1, scratch))
             .expr(&Expr::Mask(SCRATCH, vec![SYN_ACK]))
             .compare(true, &[SYN]);
     }
-    let Version { source: offset, length, registers: [source, destination], .. } = *version;
+    let IpVersion { source: offset, length, registers: [source, destination], .. } = *version;
     rule.raw(load(expr::NETWORK_HEADER, offset, length, source))
         .raw(load(expr::NETWORK_HEADER, offset + length, length, destination))
         .raw(counting::count(name, source))
 }
 
 /// Decodes a set key into its source and destination addresses.
-fn pair(key: &[u8]) -> Option<(IpAddr, IpAddr)> {
+fn decode_address_pair(key: &[u8]) -> Option<(IpAddr, IpAddr)> {
     match key.len() {
         8 => {
             let (from, to) = (key.first_chunk::<4>()?, key.last_chunk::<4>()?);

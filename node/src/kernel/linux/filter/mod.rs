@@ -56,7 +56,7 @@ use super::{
 /// Maximum number of attempts to get a consistent read while the ruleset is changing.
 const MAX_READ_ATTEMPTS: usize = 5;
 /// Size of `struct nfgenmsg`.
-const HEADER: usize = 4;
+const HEADER_LEN: usize = 4;
 
 /// Reads the ruleset of a namespace, reusing `before` if the generation is unchanged. The `netdev` table is
 /// always reread: before Linux 6.16, its chains disappear with their link without a new generation.
@@ -77,7 +77,7 @@ pub(super) fn read_ruleset(
     }
     for _ in 0..MAX_READ_ATTEMPTS {
         let found =
-            tables(&mut socket).and_then(|ours| Ok((ours, foreign::read_tables(&mut socket)?)));
+            read_own_tables(&mut socket).and_then(|ours| Ok((ours, foreign::read_tables(&mut socket)?)));
         let after = generation(&mut socket)?;
         if after == now {
             let (ours, others) = found?;
@@ -94,18 +94,18 @@ pub(super) fn read_ruleset(
 /// Applies the edits in one transaction, which fails if the ruleset's generation is no longer `generation`.
 pub(super) fn edit(socket: &mut Socket, generation: u32, edits: &Edits) -> io::Result<()> {
     let unchanged = Attributes::default().number(BATCH_GENID, generation);
-    let mut messages = vec![batch(BATCH_BEGIN, &unchanged.end())];
+    let mut messages = vec![batch_delimiter(BATCH_BEGIN, &unchanged.end())];
     for (layer, edits) in edits {
         messages.extend(edits.iter().flat_map(|edit| encode::edit(*layer, edit)));
     }
-    messages.push(batch(BATCH_END, &[]));
+    messages.push(batch_delimiter(BATCH_END, &[]));
     socket.transact(messages)
 }
 
 /// Whether a notification concerns our table or the `DOCKER-USER` chain. Every message type has the table
 /// name as its first attribute.
-pub(super) fn is_about_ours(kind: u16, message: &[u8]) -> bool {
-    let read = message.get(super::socket::HEADER..).and_then(body);
+pub(super) fn is_relevant(kind: u16, message: &[u8]) -> bool {
+    let read = message.get(super::socket::HEADER_LEN..).and_then(body);
     let named = read.and_then(|read| read.text(table::NAME));
     // Docker creates this chain at startup, and other programs flush it.
     let chain = read.and_then(|read| match kind & 0xff {
@@ -124,7 +124,7 @@ pub(super) fn generation(socket: &mut Socket) -> io::Result<u32> {
 }
 
 /// Reads our table in each layer that has one.
-fn tables(socket: &mut Socket) -> io::Result<Tables> {
+fn read_own_tables(socket: &mut Socket) -> io::Result<Tables> {
     let mut tables = Tables::new();
     for layer in [Layer::Packets, Layer::Frames, Layer::Bridges] {
         tables.extend(read_own_table(socket, layer)?.map(|table| (layer, table)));
@@ -215,7 +215,7 @@ fn message(kind: u16, flags: u16, family: u8, attributes: &[u8]) -> RawMessage {
 
 /// Builds the message that begins or ends a transaction. Its subsystem ID is in `nfgenmsg` instead of the
 /// message type.
-fn batch(kind: u16, attributes: &[u8]) -> RawMessage {
+fn batch_delimiter(kind: u16, attributes: &[u8]) -> RawMessage {
     let [high, low] = NFTABLES.to_be_bytes();
     let body = [&[UNSPEC, 0, high, low], attributes].concat();
     RawMessage { kind, flags: NLM_F_REQUEST, body }
@@ -223,5 +223,5 @@ fn batch(kind: u16, attributes: &[u8]) -> RawMessage {
 
 /// Returns a reader for the attributes that follow `struct nfgenmsg`.
 fn body(bytes: &[u8]) -> Option<AttributeReader<'_>> {
-    bytes.get(HEADER..).map(AttributeReader)
+    bytes.get(HEADER_LEN..).map(AttributeReader)
 }

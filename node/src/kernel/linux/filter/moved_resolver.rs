@@ -17,7 +17,7 @@ use netnode_plan::host::firewall::{
 use super::{
     builder::{RuleBuilder, SCRATCH, Transaction},
     dns_redirect::{
-        DESTINATION_PORT, ENGINE, ENGINE_ADDRESS, IN, LOOPBACK, OUT, SOURCE_PORT, TABLE,
+        DESTINATION_PORT, ENGINE, ENGINE_ADDRESS, INPUT_CHAIN, LOOPBACK_PREFIX, OUTPUT_CHAIN, SOURCE_PORT, TABLE,
         match_own_query,
     },
     encode::register,
@@ -27,8 +27,8 @@ use super::{
 use crate::kernel::linux::{attributes::Attributes, socket::Socket};
 
 /// The chains for packets to the resolver's address, and from it.
-const QUERIES: &str = "queries";
-const ANSWERS: &str = "answers";
+const QUERY_CHAIN: &str = "queries";
+const RESPONSE_CHAIN: &str = "answers";
 /// Maps a protocol to the port of Docker's resolver.
 const ENGINE_PORTS: &str = "engine-ports";
 /// Maps a client's protocol, address and port to the original destination port. Beyond the kernel's limit of
@@ -45,8 +45,8 @@ const KEY: Register = Register(4);
 const VALUE: Register = Register(8);
 
 /// Offsets of the addresses in an IPv4 header.
-const SOURCE: u32 = 12;
-const DESTINATION: u32 = 16;
+const SOURCE_OFFSET: u32 = 12;
+const DESTINATION_OFFSET: u32 = 16;
 
 /// Adds the rules to the table that this socket owns, if they are missing. Our server listens on `port`.
 ///
@@ -54,7 +54,7 @@ const DESTINATION: u32 = 16;
 /// The kernel rejected the transaction, and nothing changed.
 pub(in super::super) fn follow_moved_resolver(socket: &mut Socket, port: u16) -> io::Result<()> {
     let named = |name| Attributes::default().text(chain::TABLE, TABLE).text(chain::NAME, name);
-    if socket.request_raw(message(GETCHAIN, 0, IP, &named(QUERIES).end())).is_ok() {
+    if socket.request_raw(message(GETCHAIN, 0, IP, &named(QUERY_CHAIN).end())).is_ok() {
         return Ok(());
     }
     let mut transaction = Transaction::new(IP, TABLE);
@@ -63,8 +63,8 @@ pub(in super::super) fn follow_moved_resolver(socket: &mut Socket, port: u16) ->
     transaction.push(NEWSET, NLM_F_CREATE, map(ORIGINAL_PORTS, 2, client_type, 12));
     let protocols = [Protocol::Udp, Protocol::Tcp];
     for (name, base, offset, rules) in [
-        (QUERIES, IN, DESTINATION, protocols.map(|protocol| query_rules(protocol, port))),
-        (ANSWERS, OUT, SOURCE, protocols.map(|protocol| response_rules(protocol, port))),
+        (QUERY_CHAIN, INPUT_CHAIN, DESTINATION_OFFSET, protocols.map(|protocol| query_rules(protocol, port))),
+        (RESPONSE_CHAIN, OUTPUT_CHAIN, SOURCE_OFFSET, protocols.map(|protocol| response_rules(protocol, port))),
     ] {
         transaction.push(NEWCHAIN, NLM_F_CREATE | NLM_F_EXCL, named(name));
         for rule in rules.into_iter().flatten() {
@@ -81,9 +81,9 @@ pub(in super::super) fn follow_moved_resolver(socket: &mut Socket, port: u16) ->
 
 /// Redirects translated queries to our port, and our own queries to the learnt port of Docker's resolver.
 fn query_rules(protocol: Protocol, own_port: u16) -> [RuleBuilder; 3] {
-    let client = load_client_key(protocol, SOURCE, SOURCE_PORT);
+    let client = load_client_key(protocol, SOURCE_OFFSET, SOURCE_PORT);
     let client = client.load(Header::Transport, DESTINATION_PORT, 2, VALUE);
-    let non_loopback = || RuleBuilder::default().match_address(SOURCE, false, &[LOOPBACK]);
+    let non_loopback = || RuleBuilder::default().match_address(SOURCE_OFFSET, false, &[LOOPBACK_PREFIX]);
     let moved = non_loopback()
         .match_port(DESTINATION_PORT, false, ENGINE.port())
         .match_port(DESTINATION_PORT, false, own_port)
@@ -107,18 +107,18 @@ fn query_rules(protocol: Protocol, own_port: u16) -> [RuleBuilder; 3] {
 
 /// Restores the source port in our responses to redirected queries, and in Docker's responses to us.
 fn response_rules(protocol: Protocol, own_port: u16) -> [RuleBuilder; 3] {
-    let client = load_client_key(protocol, DESTINATION, DESTINATION_PORT);
+    let client = load_client_key(protocol, DESTINATION_OFFSET, DESTINATION_PORT);
     let restore = |is_ours: bool| {
         RuleBuilder::default()
             .match_port(SOURCE_PORT, is_ours, own_port)
-            .match_address(DESTINATION, !is_ours, &[LOOPBACK])
+            .match_address(DESTINATION_OFFSET, !is_ours, &[LOOPBACK_PREFIX])
             .then(&client)
             .expr(&look_up(ORIGINAL_PORTS))
             .write_port(protocol, SOURCE_PORT)
     };
     // Conntrack records the queries of nested containers with port 53, although their source is a loopback address.
     let routed = RuleBuilder::default()
-        .match_address(DESTINATION, true, &ROUTED_QUERIES.octets())
+        .match_address(DESTINATION_OFFSET, true, &ROUTED_QUERIES.octets())
         .then(&client)
         .set_port(protocol, SOURCE_PORT, ENGINE.port());
     [restore(true), restore(false), routed]

@@ -257,8 +257,8 @@ pub(super) mod expr {
     pub(in super::super) const LIMIT_TYPE: u16 = 4;
     pub(in super::super) const LIMIT_FLAGS: u16 = 5;
     /// `NFT_LIMIT_PKT_BYTES`, and `NFT_LIMIT_F_INV`.
-    pub(in super::super) const OF_BYTES: u32 = 1;
-    pub(in super::super) const OVER: u32 = 1;
+    pub(in super::super) const LIMIT_PKT_BYTES: u32 = 1;
+    pub(in super::super) const LIMIT_INVERT: u32 = 1;
     /// Token bucket capacity beyond one second of traffic, in bytes. It fits two packets before segmentation.
     pub(in super::super) const BURST: u32 = 128 * 1024;
     pub(in super::super) const NUMGEN_DREG: u16 = 1;

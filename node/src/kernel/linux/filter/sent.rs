@@ -15,12 +15,12 @@ use super::{
 };
 use crate::kernel::linux::socket::Socket;
 
-const NAME: &str = "netnode-sent";
+const TABLE: &str = "netnode-sent";
 const SET: &str = "hosts";
 /// `NF_INET_LOCAL_OUT`, which excludes relayed packets.
-const OUTPUT: u32 = 3;
+const OUTPUT_HOOK: u32 = 3;
 /// Offset of the destination address in an IPv4 header.
-const DESTINATION: u32 = 16;
+const DESTINATION_OFFSET: u32 = 16;
 
 /// Counts outgoing WireGuard packets by destination, until it is dropped.
 #[derive(Debug)]
@@ -34,12 +34,12 @@ impl SentCounter {
     pub fn start() -> io::Result<Self> {
         let mut socket = Socket::netfilter()?;
         let rule = RuleBuilder::default()
-            .match_meta(Meta::OutLink, true, &counting::link(LINK))
-            .raw(counting::load(expr::NETWORK_HEADER, DESTINATION, 4, 1))
+            .match_meta(Meta::OutLink, true, &counting::padded_link_name(LINK))
+            .raw(counting::load(expr::NETWORK_HEADER, DESTINATION_OFFSET, 4, 1))
             .raw(counting::count(SET, 1));
-        let mut transaction = Transaction::with_owned_table(IP, NAME);
-        transaction.add_base_chain(counting::CHAIN, OUTPUT, 0, NLM_F_CREATE);
-        transaction.push(NEWSET, NLM_F_CREATE, counting::set(NAME, SET, 1, 4));
+        let mut transaction = Transaction::with_owned_table(IP, TABLE);
+        transaction.add_base_chain(counting::CHAIN, OUTPUT_HOOK, 0, NLM_F_CREATE);
+        transaction.push(NEWSET, NLM_F_CREATE, counting::set(TABLE, SET, 1, 4));
         transaction.append_rule(counting::CHAIN, rule);
         transaction.commit(&mut socket)?;
         Ok(Self(socket))
@@ -51,7 +51,7 @@ impl SentCounter {
     /// The kernel can't be read.
     pub fn read(&mut self) -> io::Result<BTreeMap<Ipv4Addr, u64>> {
         let mut all = BTreeMap::new();
-        counting::read(&mut self.0, IP, (NAME, SET), |key, _, packets| {
+        counting::read(&mut self.0, IP, (TABLE, SET), |key, _, packets| {
             all.extend(<[u8; 4]>::try_from(key).map(|key| (key.into(), packets)));
         })?;
         Ok(all)

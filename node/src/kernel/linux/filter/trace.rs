@@ -31,7 +31,7 @@ use crate::kernel::linux::{
 
 /// The number of times a packet is sent before it counts as dropped, because a rule may drop only some
 /// packets.
-const ATTEMPTS: usize = 3;
+const MAX_SEND_ATTEMPTS: usize = 3;
 /// Time to wait for packets that are processed on another CPU.
 const TRACE_DELAY: Duration = Duration::from_millis(20);
 
@@ -41,10 +41,10 @@ pub(in super::super) fn trace(packets: &[TestPacket]) -> io::Result<Vec<Outcome>
     let packets = packets.get(..MAX_PACKETS).unwrap_or(packets);
     let mut nonce = [0; 8];
     getrandom::fill(&mut nonce).map_err(|error| io::Error::other(error.to_string()))?;
-    let (mut injector, mut reader) = (Injector::open()?, Reader::open()?);
+    let (mut injector, mut reader) = (Injector::open()?, TraceReader::open()?);
     let mut table = TestTable::create(packets, nonce)?;
     let (legacy, mut outcomes) = (legacy_tables(), vec![Outcome::Unknown; packets.len()]);
-    for _ in 0..ATTEMPTS {
+    for _ in 0..MAX_SEND_ATTEMPTS {
         let mut sent = Vec::new();
         for (number, (packet, outcome)) in (0..).zip(packets.iter().zip(&mut outcomes)) {
             if outcome.has_passed() {
@@ -59,7 +59,7 @@ pub(in super::super) fn trace(packets: &[TestPacket]) -> io::Result<Vec<Outcome>
             // One packet can cause hundreds of events.
             reader.read()?;
         }
-        if sent.iter().any(|(number, ..)| !reader.has_ended(*number)) {
+        if sent.iter().any(|(number, ..)| !reader.was_dropped(*number)) {
             thread::sleep(TRACE_DELAY);
             reader.read()?;
         }
@@ -148,22 +148,22 @@ impl Drop for TestTable {
 }
 
 /// Collects the events of test packets.
-struct Reader {
+struct TraceReader {
     socket: Socket,
     /// The packet that each trace id belongs to. Only the first event at a base chain has the packet's header.
     numbers: BTreeMap<u32, u16>,
     events: BTreeMap<u16, Vec<TraceEvent>>,
 }
 
-impl Reader {
+impl TraceReader {
     fn open() -> io::Result<Self> {
         let socket = Socket::netfilter_group(trace::GROUP)?;
         Ok(Self { socket, numbers: BTreeMap::new(), events: BTreeMap::new() })
     }
 
     fn read(&mut self) -> io::Result<()> {
-        for bytes in self.socket.pending()? {
-            let Some((read, (id, event))) = body(&bytes).zip(event(&bytes)) else { continue };
+        for bytes in self.socket.drain_notifications()? {
+            let Some((read, (id, event))) = body(&bytes).zip(decode_event(&bytes)) else { continue };
             if let Some(number) = read.get(trace::NETWORK_HEADER).and_then(TestPacket::number_in) {
                 self.numbers.insert(id, number);
             }
@@ -175,13 +175,13 @@ impl Reader {
         Ok(())
     }
 
-    fn has_ended(&self, number: u16) -> bool {
+    fn was_dropped(&self, number: u16) -> bool {
         self.events.get(&number).and_then(|events| events.last()).is_some_and(|last| last.drops)
     }
 }
 
 /// Decodes a trace notification into its trace ID and event.
-fn event(bytes: &[u8]) -> Option<(u32, TraceEvent)> {
+fn decode_event(bytes: &[u8]) -> Option<(u32, TraceEvent)> {
     let read: AttributeReader<'_> = body(bytes)?;
     let decision = read.nested(trace::VERDICT);
     let code = decision.and_then(|it| it.signed(data::CODE)).or(read.signed(trace::POLICY));
