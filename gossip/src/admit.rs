@@ -63,7 +63,8 @@ async fn exchange(
     writer.ack(0, deadline).await?;
     let request = reader.message(MAX_JOIN_REQUEST, deadline).await?;
     let Joiner { identity, token_id } = joiner;
-    let question = query_owner(owner, |reply| Incoming::Join { identity, token_id, request, reply });
+    let question =
+        query_owner(owner, |reply| Incoming::Join { identity, token_id, request, reply });
     let answer = match timeout(shell.limits.join_answer, question).await {
         Ok(Some(Ok(bytes))) if bytes.len() <= MAX_JOIN_ANSWER => JoinResponse::Admitted(bytes),
         Ok(Some(Ok(_))) => {

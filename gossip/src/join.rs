@@ -201,7 +201,9 @@ async fn exchange(
     writer.finish(deadline).await;
     match JoinResponse::from_bytes(answer) {
         Some(JoinResponse::Admitted(bytes)) => Ok(bytes),
-        Some(JoinResponse::Refused(JoinRefusal::Known(refusal))) => Err(refusal_error(refusal, addr)),
+        Some(JoinResponse::Refused(JoinRefusal::Known(refusal))) => {
+            Err(refusal_error(refusal, addr))
+        }
         Some(JoinResponse::Refused(JoinRefusal::Text(text))) => Err(JoinError::Refused(text)),
         None => Err(JoinError::NotProven(addr)),
     }
@@ -302,7 +304,8 @@ mod tests {
     #[test]
     fn a_long_text_is_cut_at_a_character_and_shows_no_control_codes() {
         let long = JoinResponse::Refused(JoinRefusal::Text("ä".repeat(MAX_REFUSAL_TEXT)));
-        let Some(JoinResponse::Refused(JoinRefusal::Text(text))) = JoinResponse::from_bytes(long.into_bytes())
+        let Some(JoinResponse::Refused(JoinRefusal::Text(text))) =
+            JoinResponse::from_bytes(long.into_bytes())
         else {
             panic!("no text");
         };

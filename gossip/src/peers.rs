@@ -177,8 +177,8 @@ impl Peers {
             table.forget_if_idle(to);
             return Err(SendError::Full);
         }
-        let can_carry =
-            peer.send_stream != SendStream::None || peer.streams.values().any(|control| control.is_open());
+        let can_carry = peer.send_stream != SendStream::None
+            || peer.streams.values().any(|control| control.is_open());
         if !can_carry && !may_dial {
             table.forget_if_idle(to);
             return Err(SendError::TooManyStreams);
@@ -227,7 +227,11 @@ impl Peers {
     }
 
     /// Registers a new outbound stream and assigns the peer's send queue to it.
-    pub(crate) fn add_outbound(&self, to: NodeId, control: &Arc<StreamControl>) -> Option<StreamId> {
+    pub(crate) fn add_outbound(
+        &self,
+        to: NodeId,
+        control: &Arc<StreamControl>,
+    ) -> Option<StreamId> {
         let mut table = lock(&self.table);
         table.next_stream += 1;
         let id = StreamId(table.next_stream);
@@ -299,8 +303,9 @@ impl Peers {
             send_stream: SendStream::None,
             streams: BTreeMap::new(),
         });
-        let theirs =
-            || peer.streams.values().filter(|control| control.is_inbound() && !control.is_aborted());
+        let theirs = || {
+            peer.streams.values().filter(|control| control.is_inbound() && !control.is_aborted())
+        };
         if theirs().count() >= self.limits.inbound_streams_per_peer
             && let Some(oldest) = theirs().next()
         {

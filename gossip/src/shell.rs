@@ -48,7 +48,10 @@ pub(crate) struct Shell {
 }
 
 /// Splits a connection into an encrypted reader and writer.
-pub(crate) fn split_encrypted(stream: TcpStream, secured: &SecureSession) -> (StreamReader, StreamWriter) {
+pub(crate) fn split_encrypted(
+    stream: TcpStream,
+    secured: &SecureSession,
+) -> (StreamReader, StreamWriter) {
     let (read, write) = stream.into_split();
     let reader = Reader::new(BufReader::new(read), Arc::clone(&secured.session));
     (reader, Writer::new(write, Arc::clone(&secured.session)))

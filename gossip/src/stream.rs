@@ -311,8 +311,8 @@ impl StreamTask {
         }
         // The accepting side waits a little longer, so that usually the side that opened the stream
         // closes it.
-        let idle =
-            flow.last_activity + if self.control.inbound { idle_timeout * 9 / 8 } else { idle_timeout };
+        let idle = flow.last_activity
+            + if self.control.inbound { idle_timeout * 9 / 8 } else { idle_timeout };
         if flow.close_sent.is_none() && !flow.has_unacked() && idle <= now {
             return WriteAction::Close;
         }

@@ -51,7 +51,10 @@ pub(crate) fn initial_address(
 }
 
 /// The address to advertise if none is configured.
-pub(crate) fn detect_address(local: SocketAddr, peers: &[SocketAddr]) -> Result<SocketAddr, ConfigError> {
+pub(crate) fn detect_address(
+    local: SocketAddr,
+    peers: &[SocketAddr],
+) -> Result<SocketAddr, ConfigError> {
     if !local.ip().is_unspecified() {
         return Ok(local);
     }
@@ -168,12 +171,14 @@ impl AddressMonitor {
         let peers = peers();
         // Don't fall back to the host's only address during a brief uplink outage, because that address may
         // belong to another network.
-        let only =
-            peers.is_empty() || current.is_loopback() || self.isolated_checks >= MAX_ISOLATED_CHECKS;
+        let only = peers.is_empty()
+            || current.is_loopback()
+            || self.isolated_checks >= MAX_ISOLATED_CHECKS;
         let mut next = host.find(&peers, only).filter(|ip| *ip != current);
         if is_assigned {
             // The default route may not lead to the other nodes: try the previous address again.
-            next = next.or_else(|| self.previous_ip.filter(|ip| *ip != current && host.has_address(*ip)));
+            next = next
+                .or_else(|| self.previous_ip.filter(|ip| *ip != current && host.has_address(*ip)));
         }
         let Some(next) = next else {
             self.found = None;
@@ -312,11 +317,19 @@ mod tests {
         let mut look =
             |host: &[u8], current, count| after_checks(&mut monitor, host, current, false, count);
         assert_eq!(look(&[9, 1], ip(1), 100), ip(1), "it got another one beside it");
-        assert_eq!(look(&[9], ip(1), CHECKS_BEFORE_CHANGE - 1), ip(1), "it may be back in a moment");
+        assert_eq!(
+            look(&[9], ip(1), CHECKS_BEFORE_CHANGE - 1),
+            ip(1),
+            "it may be back in a moment"
+        );
         assert_eq!(look(&[1], ip(1), 100), ip(1), "and is");
         assert_eq!(look(&[], ip(1), 100), ip(1), "there is no other to tell");
         assert_eq!(look(&[2], ip(1), CHECKS_BEFORE_CHANGE), ip(2));
-        assert_eq!(look(&[1], ip(2), CHECKS_BEFORE_CHANGE), ip(1), "it changes as often as it likes");
+        assert_eq!(
+            look(&[1], ip(2), CHECKS_BEFORE_CHANGE),
+            ip(1),
+            "it changes as often as it likes"
+        );
     }
 
     #[test]
@@ -339,7 +352,11 @@ mod tests {
     fn an_isolated_node_tries_its_addresses_in_turn() {
         let mut monitor = AddressMonitor::with_previous_ip(([0, 0, 0, 0], 1).into(), None);
         let mut look = |current, count| after_checks(&mut monitor, &[9, 1], current, true, count);
-        assert_eq!(look(ip(1), MAX_ISOLATED_CHECKS), ip(1), "the others may only be starting again");
+        assert_eq!(
+            look(ip(1), MAX_ISOLATED_CHECKS),
+            ip(1),
+            "the others may only be starting again"
+        );
         assert_eq!(look(ip(1), 1), ip(9));
         assert_eq!(look(ip(9), MAX_ISOLATED_CHECKS + 1), ip(1));
         assert_eq!(look(ip(1), MAX_ISOLATED_CHECKS + 1), ip(9));

@@ -111,8 +111,17 @@ enum Input {
 
 impl Driver {
     pub(crate) fn new(parts: DriverParts) -> Self {
-        let DriverParts { node, transport, inbox, disk, clock, commands, events, lock, address_monitor } =
-            parts;
+        let DriverParts {
+            node,
+            transport,
+            inbox,
+            disk,
+            clock,
+            commands,
+            events,
+            lock,
+            address_monitor,
+        } = parts;
         Self {
             node,
             transport,
@@ -272,7 +281,9 @@ impl Driver {
 
     fn handle_event(&mut self, event: NodeEvent) {
         match &event {
-            NodeEvent::WatchReady(watch) => return self.watches.forward_events(&mut self.node, *watch),
+            NodeEvent::WatchReady(watch) => {
+                return self.watches.forward_events(&mut self.node, *watch);
+            }
             NodeEvent::Synced(network) => self.synced.notify_synced(network),
             _ => {}
         }

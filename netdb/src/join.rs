@@ -235,7 +235,8 @@ impl Joiner {
             clock_off: adopted.clock_off,
             name_taken: adopted.name_taken,
         };
-        run_blocking(move || write_state(&config, &name, &identity, adopted, || prepare(replaced))).await?;
+        run_blocking(move || write_state(&config, &name, &identity, adopted, || prepare(replaced)))
+            .await?;
         Ok((joined, replaced))
     }
 }

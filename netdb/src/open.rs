@@ -131,8 +131,17 @@ impl NetDb {
         };
         let events = broadcast::Sender::new(EVENT_QUEUE_CAPACITY);
         let commands = receiver;
-        let parts =
-            DriverParts { node, transport, inbox, disk, clock, commands, events, lock, address_monitor };
+        let parts = DriverParts {
+            node,
+            transport,
+            inbox,
+            disk,
+            clock,
+            commands,
+            events,
+            lock,
+            address_monitor,
+        };
         tokio::spawn(async move {
             Box::pin(Driver::new(parts).run()).await;
             drop(ended_sender);

@@ -137,7 +137,8 @@ impl Storage {
             .create_with_backend(backend)
             .map_err(|error| map_redb_error(error.into()))?;
         let batch = ops.into_iter().map(|op| (op.key, op.value)).collect();
-        let shell: [(&str, &[u8]); 2] = [(FORMAT_KEY, &[FORMAT_VERSION]), (CLUSTER_KEY, &cluster.0)];
+        let shell: [(&str, &[u8]); 2] =
+            [(FORMAT_KEY, &[FORMAT_VERSION]), (CLUSTER_KEY, &cluster.0)];
         write(&database, &batch, &shell).map_err(map_redb_error)?;
         database.close().map_err(|error| map_redb_error(error.into()))?;
         fs::rename(part, path).map_err(|error| fail(&error))

@@ -174,6 +174,8 @@ impl Table {
             value: Arc::from(value),
         };
         let writer = self.writer;
-        self.db.call_with_reply(move |driver, reply| driver.enqueue_write(writer, write, reply)).await?
+        self.db
+            .call_with_reply(move |driver, reply| driver.enqueue_write(writer, write, reply))
+            .await?
     }
 }

@@ -246,7 +246,9 @@ async fn unnotified_members_warning(db: &NetDb) -> Option<String> {
     let (up, down): (Vec<_>, Vec<_>) =
         others.iter().partition(|info| info.state == MemberState::Alive);
     let asked = up.iter().take(MAX_PINGED_MEMBERS).map(|info| info.member.id);
-    if !others.is_empty() && asked.len() == doctor::reach::unresponsive_members(db, asked).await.len() {
+    if !others.is_empty()
+        && asked.len() == doctor::reach::unresponsive_members(db, asked).await.len()
+    {
         return Some(format!(
             "no other host could be notified that this host is leaving, so a backup of this host could still connect \
              to the cluster. To prevent that, run `netdbctl host evict {}` on the host that created the cluster",

@@ -87,7 +87,10 @@ async fn test_members(
     endpoints: &Endpoints,
     members: &[MemberInfo],
 ) -> (reach::Reach, Option<Finding>) {
-    tokio::join!(reach::check_reachability(db, members, endpoints), back::check_inbound(db, members))
+    tokio::join!(
+        reach::check_reachability(db, members, endpoints),
+        back::check_inbound(db, members)
+    )
 }
 
 /// Combines the connectivity tests with the local checks. Also returns the members that are completely

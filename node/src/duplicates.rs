@@ -55,7 +55,8 @@ async fn wait_for_copy(events: &mut Events) {
 
 async fn publish(db: &NetDb, found: Option<String>) -> Result<(), Stopped> {
     let (table, own) = (table(db).await?, db.id());
-    let published = read_reports(&table).await?.into_iter().find(|(node, _)| *node == own).map(|(_, at)| at);
+    let published =
+        read_reports(&table).await?.into_iter().find(|(node, _)| *node == own).map(|(_, at)| at);
     if found == published {
         return Ok(());
     }

@@ -21,7 +21,8 @@ use crate::{
 };
 
 /// Only the highest-ranked live node is asked. Older releases rely on this rule.
-const COORDINATOR_SELECTION: Selection = Selection { eligible: &[MemberState::Alive], max_candidates: 1 };
+const COORDINATOR_SELECTION: Selection =
+    Selection { eligible: &[MemberState::Alive], max_candidates: 1 };
 /// Opcode that claims a name for an ID.
 const OP_CLAIM: u8 = 1;
 /// Opcode that drops a claim because the object was not created or was removed.
@@ -100,7 +101,10 @@ impl<N: Unique> NameClaims<N> {
                 }
             }
         });
-        Ok(Self { client: coordinator::Client::new(db, topic, COORDINATOR_SELECTION), marker: PhantomData })
+        Ok(Self {
+            client: coordinator::Client::new(db, topic, COORDINATOR_SELECTION),
+            marker: PhantomData,
+        })
     }
 
     /// Claims a name for `id`, and returns the ID that holds the name.

@@ -120,7 +120,10 @@ pub(crate) async fn init(
     let token = NetDb::init_at(protocol, &config, prepare).await.map_err(Failure::new)?;
     writeln!(out, "{}", token.text)?;
     out.flush()?;
-    print_note(&format!("Created a new cluster with state directory {}.", config.state_dir.display()));
+    print_note(&format!(
+        "Created a new cluster with state directory {}.",
+        config.state_dir.display()
+    ));
     let port = resolved.settings.wireguard_port.map_or(wireguard::DEFAULT_PORT, NonZeroU16::get);
     // Test the firewall before the daemon starts its own tests.
     let closed = founder::examine(&resolved.settings, wireguard.then_some(port));

@@ -299,7 +299,8 @@ mod tests {
     fn names_of_removed_networks_are_remembered_up_to_a_limit() {
         let removed = RemovedNames::default();
         let id = |number: usize| NetworkId((number as u128).to_be_bytes());
-        (0..=MAX_REMOVED_NAMES).for_each(|number| removed.insert_name(id(number), Name::new("web").unwrap()));
+        (0..=MAX_REMOVED_NAMES)
+            .for_each(|number| removed.insert_name(id(number), Name::new("web").unwrap()));
         assert_eq!(removed.name(id(0)), None);
         assert!((1..=MAX_REMOVED_NAMES).all(|number| removed.name(id(number)).is_some()));
     }

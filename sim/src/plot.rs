@@ -81,7 +81,12 @@ impl Plot {
             }
             plot.path(class, &points);
             for (point, (x, y)) in points.iter().zip(values) {
-                plot.dot(class, *point, 4.0, &format!("{name}: {} at {}", format_compact(*y), format_compact(*x)));
+                plot.dot(
+                    class,
+                    *point,
+                    4.0,
+                    &format!("{name}: {} at {}", format_compact(*y), format_compact(*x)),
+                );
             }
         }
         if series.clone().all(|((_, values), _)| values.is_empty()) {

@@ -461,7 +461,9 @@ impl World {
         application_events.push_back((host, event));
         // The handler is taken out while it runs, so events from its own writes are delivered afterwards.
         let Some(mut application) = self.application.take() else { return Ok(()) };
-        while let Some((host, event)) = self.application_events.as_mut().and_then(VecDeque::pop_front) {
+        while let Some((host, event)) =
+            self.application_events.as_mut().and_then(VecDeque::pop_front)
+        {
             application(self, host, &event)?;
         }
         self.application = Some(application);

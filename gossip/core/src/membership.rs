@@ -365,7 +365,8 @@ impl Membership {
             Some(Suspect) => self.start_suspicion(now, change.id),
             Some(Down) => {
                 self.probes.remove(change.id);
-                let (after, live) = (now + self.config.announce_down_min, self.view.active_count() + 1);
+                let (after, live) =
+                    (now + self.config.announce_down_min, self.view.active_count() + 1);
                 self.reconnects.start(change.id, after, live, &mut self.rng);
             }
             Some(Alive) => {

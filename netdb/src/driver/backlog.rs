@@ -239,7 +239,8 @@ impl Driver {
 
     /// Waits until more queued writes may be released. Never completes if no writes are queued.
     pub(super) fn next_release(&mut self) -> impl Future<Output = ()> + use<> {
-        let has_room = self.backlogs.networks_with_writes().iter().map(|name| self.can_release(name)).max();
+        let has_room =
+            self.backlogs.networks_with_writes().iter().map(|name| self.can_release(name)).max();
         async move {
             match has_room {
                 Some(true) => tokio::task::yield_now().await,
@@ -272,7 +273,9 @@ impl Driver {
         let gossip = self.node.gossip();
         // The load itself makes peers busy, which raises the smoothed round trips.
         let link = |peer| Some(LinkInfo { rtt: gossip.min_rtt(peer), ..gossip.link(peer)? });
-        bulk::is_suitable_for(&self.node.peers(network).into_iter().filter_map(link).collect::<Vec<_>>())
+        bulk::is_suitable_for(
+            &self.node.peers(network).into_iter().filter_map(link).collect::<Vec<_>>(),
+        )
     }
 
     /// Whether each peer of the network has fewer than `pending` stream messages left to acknowledge.
@@ -382,8 +385,14 @@ mod tests {
             };
             trips.is_congested(now, NodeId([peer; 16]), &link)
         };
-        assert!(!is_congested(1, 1, 60, 0) && is_congested(1, 9, 60, 0) && !is_congested(1, 9, 3, 0));
-        assert!(!is_congested(2, 200, 60, 0) && !is_congested(2, 280, 60, 0) && is_congested(2, 200, 64, 1));
+        assert!(
+            !is_congested(1, 1, 60, 0) && is_congested(1, 9, 60, 0) && !is_congested(1, 9, 3, 0)
+        );
+        assert!(
+            !is_congested(2, 200, 60, 0)
+                && !is_congested(2, 280, 60, 0)
+                && is_congested(2, 200, 64, 1)
+        );
     }
 
     #[test]

@@ -34,7 +34,8 @@ impl Driver {
         }
         match self.node.write(self.now(), &write) {
             Err(Refused::Starting)
-                if self.disk.failure().is_none() && self.deferred_writes.len() < MAX_DEFERRED_WRITES =>
+                if self.disk.failure().is_none()
+                    && self.deferred_writes.len() < MAX_DEFERRED_WRITES =>
             {
                 self.deferred_writes.push((write, reply));
             }

@@ -131,6 +131,11 @@ mod tests {
         assert_eq!(cut[0], format!("{}-137851a576af", &long[..50]));
         assert!(candidates("dot.", ID, "eth0")[0].starts_with("dot-137"));
         assert!(candidates(&long, &long, "e@0").iter().all(|name| is_valid_name(name)));
-        assert!(!is_valid_name("") && !is_valid_name("a b") && !is_valid_name("-a") && is_valid_name("redis-0.shop"));
+        assert!(
+            !is_valid_name("")
+                && !is_valid_name("a b")
+                && !is_valid_name("-a")
+                && is_valid_name("redis-0.shop")
+        );
     }
 }

@@ -152,7 +152,8 @@ impl PodmanNetwork {
 
     /// Rejects a cluster network that was recreated with settings that differ from Podman's definition.
     fn check(&self, all: &[Network]) -> Result<(), Failure> {
-        let (Some(found), Some(id)) = (find_network(all, &self.cluster_name()), self.option(ID_OPTION))
+        let (Some(found), Some(id)) =
+            (find_network(all, &self.cluster_name()), self.option(ID_OPTION))
         else {
             return Ok(());
         };
@@ -178,7 +179,9 @@ impl PodmanNetwork {
             return Err(Failure::new(Kind::Unsupported, message).with_hint(hint));
         }
         let options = self.options.iter().flatten();
-        let of_driver = options.filter(|(name, _)| ![NETWORK_OPTION, DRIVER_OPTION, ID_OPTION].contains(&name.as_str()));
+        let of_driver = options.filter(|(name, _)| {
+            ![NETWORK_OPTION, DRIVER_OPTION, ID_OPTION].contains(&name.as_str())
+        });
         Ok(CreateNetwork {
             name: self.cluster_name(),
             driver: self.option(DRIVER_OPTION).unwrap_or_default(),
@@ -196,7 +199,12 @@ impl PodmanNetwork {
 
 impl ContainerRequest {
     fn key(&self) -> String {
-        key(KEY_PREFIX, &self.network.name, &self.container_id, &self.network_options.interface_name)
+        key(
+            KEY_PREFIX,
+            &self.network.name,
+            &self.container_id,
+            &self.network_options.interface_name,
+        )
     }
 
     fn attachment(self, netns: &str) -> Attachment {

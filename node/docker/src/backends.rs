@@ -102,8 +102,8 @@ impl Plugin {
         // includes them.
         services.sort_by_key(|(service, _, it)| (it.is_internal, service.name != spec.service));
         // The service that publishes the ports may be on a network that the container has left.
-        let lacks_label =
-            has_ports && services.iter().all(|(service, ..)| ports::stored_label(service).is_empty());
+        let lacks_label = has_ports
+            && services.iter().all(|(service, ..)| ports::stored_label(service).is_empty());
         if let Some(((first, is_new, attached), others)) = services.split_first_mut() {
             let applies = *is_new || ((is_retry || lacks_label) && health != Health::Unhealthy);
             let others = others.iter().filter(|(_, other_is_new, _)| applies || *other_is_new);

@@ -59,8 +59,10 @@ impl Plugin {
         let name = container.name.trim_start_matches('/');
         let (labels, mut notes) = (&container.config.labels, Vec::new());
         if let Some(spec) = service_spec(name, labels) {
-            synced =
-                self.join_services(&spec, &mut endpoints, (health, pending.has_failed)).await.and(synced);
+            synced = self
+                .join_services(&spec, &mut endpoints, (health, pending.has_failed))
+                .await
+                .and(synced);
             notes.extend(duplicate_port_warning(&spec.publish, &docker_ports(&container)));
         }
         for attached in &mut endpoints {

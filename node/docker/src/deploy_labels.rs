@@ -35,7 +35,8 @@ pub(crate) struct DeployLabels(Mutex<BTreeMap<String, BTreeSet<&'static str>>>);
 impl DeployLabels {
     /// A note for each label that a container has under `deploy.labels` only.
     pub(crate) async fn notes(&self, container: &str, labels: &Labels) -> Vec<Note> {
-        let Some((service, files)) = compose_service(labels).zip(labels.get(CONFIG_FILES_LABEL)) else {
+        let Some((service, files)) = compose_service(labels).zip(labels.get(CONFIG_FILES_LABEL))
+        else {
             return Vec::new();
         };
         if !self.lock().contains_key(container) {
@@ -137,7 +138,9 @@ services:\r
   api: { deploy: { labels: [a=b, netnode.service=x, netnode.volumes] } }\r
 ";
         assert!(misplaced_labels(file, "web").into_iter().eq(["netnode.publish"]));
-        assert!(misplaced_labels(file, "api").into_iter().eq(["netnode.service", "netnode.volumes"]));
+        assert!(
+            misplaced_labels(file, "api").into_iter().eq(["netnode.service", "netnode.volumes"])
+        );
         for other in [file, "", "}{", &"[".repeat(100_000), &"- ".repeat(100_000)] {
             assert!(misplaced_labels(other, "db").is_empty());
         }

@@ -70,7 +70,11 @@ impl Plugin {
             None
         } else {
             let name = self.provisional_name(&all).await?;
-            Some(self.create_cluster_network(&CreateNetwork { name, ..definition.clone() }).await?.id)
+            Some(
+                self.create_cluster_network(&CreateNetwork { name, ..definition.clone() })
+                    .await?
+                    .id,
+            )
         };
         drop(register_lock);
         let known = StoredNetwork { definition, held, chosen, ..StoredNetwork::default() };
@@ -278,7 +282,8 @@ impl Plugin {
     pub(crate) async fn leave(&self, endpoint: &str) -> Result<(), CallError> {
         let key = endpoint_key(endpoint);
         self.cancel_join(&key);
-        let change = ChangeEndpoint { netns: Some(HOST_NETNS.to_owned()), ..ChangeEndpoint::default() };
+        let change =
+            ChangeEndpoint { netns: Some(HOST_NETNS.to_owned()), ..ChangeEndpoint::default() };
         ignore_not_found(self.node.change_endpoint(&key, &change).await.map(|_| ()))
     }
 

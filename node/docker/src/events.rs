@@ -219,7 +219,8 @@ impl Plugin {
     /// Searches Docker's event history for signals sent before the event stream was opened.
     async fn missed_signals(self: Arc<Self>) -> TaskResult {
         let now = SystemTime::now();
-        let kills = self.engine.kill_events(now.checked_sub(STOP_TIMEOUT).unwrap_or(now)..now).await;
+        let kills =
+            self.engine.kill_events(now.checked_sub(STOP_TIMEOUT).unwrap_or(now)..now).await;
         let kills = kills.unwrap_or_else(|error| {
             tracing::debug!(%error, "failed to read past events from Docker");
             Vec::new()
@@ -243,8 +244,9 @@ impl Plugin {
         };
         let (running, stopped): (Vec<_>, Vec<_>) =
             all.into_iter().partition(ContainerSummary::is_running);
-        let mut wanted =
-            self.inventory.begin_resync(&running.into_iter().map(|container| container.id).collect());
+        let mut wanted = self
+            .inventory
+            .begin_resync(&running.into_iter().map(|container| container.id).collect());
         wanted.extend(stopped.into_iter().filter(has_service).map(|container| container.id));
         TaskResult::NeedsSync(wanted.into_iter().map(|id| (id, PendingEvents::default())).collect())
     }

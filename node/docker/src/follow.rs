@@ -187,7 +187,8 @@ impl Plugin {
     /// Reads all claims, and deletes the claims of departed nodes. Skips unparsable rows, which come from
     /// newer releases.
     async fn claims(&self) -> Result<Vec<Claim>, CallError> {
-        let (rows, departure_check) = (self.rows(CLAIMS_TABLE, "").await?, self.departure_check().await?);
+        let (rows, departure_check) =
+            (self.rows(CLAIMS_TABLE, "").await?, self.departure_check().await?);
         let mut claims = Vec::new();
         for row in rows {
             let Some((network, node)) = row.key.as_text().and_then(|key| key.split_once('/'))

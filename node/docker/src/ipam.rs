@@ -75,7 +75,9 @@ impl Plugin {
             pools.insert(pool.clone(), PendingPool { name, range, provisional_network, offers });
             if pools.len() > MAX_POOLS { pools.pop_first() } else { None }
         };
-        if let Some(provisional_network) = surplus.and_then(|(_, pending)| pending.provisional_network) {
+        if let Some(provisional_network) =
+            surplus.and_then(|(_, pending)| pending.provisional_network)
+        {
             ignore_not_found(self.node.remove_network(&provisional_network).await)?;
         }
         Ok(json!({ "PoolID": pool, "Pool": pool, "Data": {} }))
@@ -141,7 +143,10 @@ impl Plugin {
     /// Whether netnode allocated any of these subnets without knowing the network's name.
     pub(crate) fn has_provisional_subnet(&self, subnets: &[String]) -> bool {
         let pools = self.pools.lock().unwrap_or_else(PoisonError::into_inner);
-        subnets.iter().filter_map(|subnet| pools.get(subnet)).any(|pending| pending.provisional_network.is_some())
+        subnets
+            .iter()
+            .filter_map(|subnet| pools.get(subnet))
+            .any(|pending| pending.provisional_network.is_some())
     }
 
     async fn reserve_subnet(&self, name: String, ipv6: bool) -> Result<Network, CallError> {
@@ -183,7 +188,10 @@ impl Plugin {
     /// Releases a subnet's reservation, because its network is about to be created or has been abandoned.
     pub(crate) async fn release_pool(&self, pool: &str) {
         let pending = self.pools.lock().unwrap_or_else(PoisonError::into_inner).remove(pool);
-        let Some(provisional_network) = pending.and_then(|pending| pending.provisional_network) else { return };
+        let Some(provisional_network) = pending.and_then(|pending| pending.provisional_network)
+        else {
+            return;
+        };
         if let Err(error) = self.node.remove_network(&provisional_network).await {
             tracing::debug!(pool, %error, "failed to release a reserved subnet; retrying");
         }

@@ -20,7 +20,8 @@ pub(crate) const PREFER_LOCAL_LABEL: &str = "netnode.prefer-local";
 /// The label that says that writable volumes on several hosts are intended, and its values.
 const VOLUMES_LABEL: &str = "netnode.volumes";
 const VOLUMES_LABEL_VALUES: [&str; 2] = ["per-host", "shared"];
-pub(crate) const KNOWN_LABELS: [&str; 4] = [PREFER_LOCAL_LABEL, PUBLISH_LABEL, SERVICE_LABEL, VOLUMES_LABEL];
+pub(crate) const KNOWN_LABELS: [&str; 4] =
+    [PREFER_LOCAL_LABEL, PUBLISH_LABEL, SERVICE_LABEL, VOLUMES_LABEL];
 
 /// The maximum lengths of a netnode name and of a DNS label.
 const MAX_NAME: usize = 64;
@@ -156,7 +157,9 @@ pub(crate) fn label_notes(name: &str, labels: &Labels) -> Vec<Note> {
     let invalid = netnode_labels(labels).filter_map(|(label, value)| {
         let expected = match label.as_str() {
             PREFER_LOCAL_LABEL if parse_bool(value).is_none() => "true or false".to_owned(),
-            VOLUMES_LABEL if !allows_multi_host_volumes(labels) => VOLUMES_LABEL_VALUES.join(" or "),
+            VOLUMES_LABEL if !allows_multi_host_volumes(labels) => {
+                VOLUMES_LABEL_VALUES.join(" or ")
+            }
             _ => return None,
         };
         Some(Note::warning(format!(
@@ -312,7 +315,11 @@ mod tests {
         assert!(
             message(&[("netnode.ports", "80")]).unwrap().contains("unknown label netnode.ports")
         );
-        assert!(message(&[(PUBLISH_LABEL, "80"), (SERVICE_LABEL, "")]).unwrap().contains("has no effect"));
+        assert!(
+            message(&[(PUBLISH_LABEL, "80"), (SERVICE_LABEL, "")])
+                .unwrap()
+                .contains("has no effect")
+        );
         assert_eq!(message(&[(PREFER_LOCAL_LABEL, "True"), (VOLUMES_LABEL, "per-host")]), None);
         assert!(message(&[(PREFER_LOCAL_LABEL, "local")]).unwrap().ends_with("true or false"));
         assert!(message(&[(VOLUMES_LABEL, "yes")]).unwrap().ends_with("per-host or shared"));

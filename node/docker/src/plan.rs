@@ -12,7 +12,7 @@ use crate::{
         MANAGED_LABEL, PROVISIONAL_PREFIX, cluster_name, differences, for_older_engine,
         is_cluster_wide, portable_spec, to_docker_spec, with_subnets,
     },
-    state::{StoredState, StoredNetwork},
+    state::{StoredNetwork, StoredState},
 };
 
 /// The grace period for a new network without a claim, while its creator waits for Docker to reveal the name.

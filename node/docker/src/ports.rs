@@ -24,7 +24,9 @@ pub(crate) fn parse(label: &str) -> (Vec<PublishedPort>, Vec<String>) {
         match port(text) {
             Ok(port) if ports.contains(&port) => {}
             Ok(port) => ports.push(port),
-            Err(why) => wrong.push(format!("{text:?} in the label {PUBLISH_LABEL} is ignored: {why}")),
+            Err(why) => {
+                wrong.push(format!("{text:?} in the label {PUBLISH_LABEL} is ignored: {why}"))
+            }
         }
     }
     (ports, wrong)
@@ -104,7 +106,8 @@ pub(crate) fn relabel_update(service: &Service, label: &str) -> Option<UpdateSer
         return None;
     }
     let ((before, _), (now, _)) = (parse(&before), parse(label));
-    let change = unpublish_update(&service.ports, |port| before.contains(port) && !now.contains(port));
+    let change =
+        unpublish_update(&service.ports, |port| before.contains(port) && !now.contains(port));
     Some(UpdateService { label: parts, unlabel, ..change })
 }
 
@@ -177,7 +180,8 @@ mod tests {
     #[test]
     fn a_changed_label_takes_back_its_own_ports_alone() {
         let change = |all: &str, before: &str, now: &str| {
-            let UpdateService { publish, unpublish, .. } = relabel_update(&service(all, before), now)?;
+            let UpdateService { publish, unpublish, .. } =
+                relabel_update(&service(all, before), now)?;
             Some((publish, unpublish.iter().map(|port| port.target).collect::<Vec<_>>()))
         };
         assert_eq!(change("80:80,9:9", "80:80", "81:80"), Some((vec![], vec![80])));

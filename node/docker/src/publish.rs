@@ -51,7 +51,9 @@ impl Plugin {
         let (wanted, _) = ports::parse(&ports::stored_label(service));
         missing.retain(|port| wanted.contains(port) && !service.ports.contains(port));
         for port in missing {
-            match self.free_port(&port, all.iter().filter(|other| other.id != service.id), evict).await?
+            match self
+                .free_port(&port, all.iter().filter(|other| other.id != service.id), evict)
+                .await?
             {
                 Some(holder) => {
                     notes.push(format!(

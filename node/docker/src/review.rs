@@ -68,7 +68,8 @@ impl Plugin {
             self.notes.forget(&key);
         }
         let ours = self.state.snapshot().networks;
-        self.notes.set_unattached(usage::unused_label_notes(&containers, |id| ours.contains_key(id)));
+        self.notes
+            .set_unattached(usage::unused_label_notes(&containers, |id| ours.contains_key(id)));
         Ok(containers)
     }
 

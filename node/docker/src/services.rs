@@ -117,8 +117,11 @@ impl Plugin {
         }
         // Compose may remove this host's old container after it has started the new one.
         let own = &self.local_node().await?.id;
-        let is_used =
-            self.nodes_using(service).await?.iter().any(|node| node != own || !spec.is_from_compose);
+        let is_used = self
+            .nodes_using(service)
+            .await?
+            .iter()
+            .any(|node| node != own || !spec.is_from_compose);
         if is_used && service.network_name.is_some() {
             return Ok(false);
         }

@@ -90,7 +90,9 @@ impl PluginSocket {
                 }
             };
             match accepted {
-                Ok((stream, _)) => drop(connections.spawn(serve_connection(stream, handler.clone()))),
+                Ok((stream, _)) => {
+                    drop(connections.spawn(serve_connection(stream, handler.clone())))
+                }
                 Err(error) => {
                     tracing::warn!(%error, "failed to accept a connection on the Docker plugin socket");
                     sleep(ACCEPT_RETRY_DELAY).await;
@@ -151,7 +153,9 @@ where
                 error_response(&method, &format!("internal error in netnode: {error}"))
             })
         }
-        Err(error) => error_response(&method, &format!("netnode failed to read the request: {error}")),
+        Err(error) => {
+            error_response(&method, &format!("netnode failed to read the request: {error}"))
+        }
     };
     Response::builder()
         .status(StatusCode::OK)

@@ -73,7 +73,8 @@ impl Plugin {
     ) -> Result<(), CallError> {
         let ContainerEndpoint { key, endpoint, .. } = attached;
         self.starting.forget(key);
-        let backend = endpoint.backend.as_ref().filter(|it| it.task.starts_with(STARTING_TASK_PREFIX));
+        let backend =
+            endpoint.backend.as_ref().filter(|it| it.task.starts_with(STARTING_TASK_PREFIX));
         let change = match (backend, health) {
             (Some(_), Health::Healthy) => ChangeEndpoint {
                 task: Some(endpoint.name.clone()),
@@ -83,7 +84,9 @@ impl Plugin {
             (Some(backend), Health::Starting) => {
                 let weight = self.starting_weight(&backend.service).await?;
                 let (container, service) = (container.to_owned(), backend.service.clone());
-                self.starting.lock().insert(key.clone(), StartingBackend { container, service, weight });
+                self.starting
+                    .lock()
+                    .insert(key.clone(), StartingBackend { container, service, weight });
                 self.starting.added.notify_one();
                 if weight == backend.weight {
                     return Ok(());

@@ -117,7 +117,10 @@ pub(crate) fn unused_label_notes(
 /// The name under which the table lists a service. A service on an additional network is listed under its
 /// unqualified name.
 pub fn listed_as<'a>(name: &'a str, labels: &'a Labels) -> &'a str {
-    labels.get(SERVICE_LABEL).filter(|_| labels.contains_key(MANAGED_LABEL)).map_or(name, String::as_str)
+    labels
+        .get(SERVICE_LABEL)
+        .filter(|_| labels.contains_key(MANAGED_LABEL))
+        .map_or(name, String::as_str)
 }
 
 /// The decoded [`USAGE`] table.
@@ -160,7 +163,11 @@ impl Usages {
         closed.chain(split_data_warning(&running)).chain(mismatch_warning(&running)).collect()
     }
 
-    fn rows_for(&self, service: &str, network: &str) -> impl Iterator<Item = (&String, &NetworkUsage)> {
+    fn rows_for(
+        &self,
+        service: &str,
+        network: &str,
+    ) -> impl Iterator<Item = (&String, &NetworkUsage)> {
         let rows = self.0.get(service).into_iter().flatten();
         rows.filter_map(move |(node, usage)| Some((node, usage.get(network)?)))
     }

@@ -44,7 +44,8 @@ pub(super) async fn repair(control: Arc<Control>) -> Option<()> {
         if !control.networks.ipam().is_trusted() {
             continue;
         }
-        for clash in find_clashes(&control).await.ok()?.into_iter().filter(|it| found.contains(it)) {
+        for clash in find_clashes(&control).await.ok()?.into_iter().filter(|it| found.contains(it))
+        {
             // The clash stays visible in `ls` and `doctor`, and the next round tries again.
             if let Err(error) = repair_one(&control, clash).await {
                 tracing::debug!(?clash, "failed to resolve a network or service conflict: {error}");

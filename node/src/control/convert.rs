@@ -184,7 +184,12 @@ pub(super) fn keys(info: &KeysInfo) -> keys::Keys {
         })
         .collect();
     keys.sort_by_key(|key| (!key.primary, std::cmp::Reverse(key.epoch)));
-    keys::Keys { keys, rotation: rotation_to_api(&info.rotation), live: info.live, stragglers: Vec::new() }
+    keys::Keys {
+        keys,
+        rotation: rotation_to_api(&info.rotation),
+        live: info.live,
+        stragglers: Vec::new(),
+    }
 }
 
 fn rotation_to_api(step: &RotationStep) -> keys::Rotation {

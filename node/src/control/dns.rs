@@ -62,7 +62,8 @@ pub(super) async fn query(
     query: Result<Query<DnsQuery>, QueryRejection>,
 ) -> Result<Json<DnsAnswer>, ApiError> {
     let Query(DnsQuery { endpoint, name, kind }) = query?;
-    let sandbox = control.with_host_hint(&endpoint, control.endpoints.sandbox_of(&endpoint)).await?;
+    let sandbox =
+        control.with_host_hint(&endpoint, control.endpoints.sandbox_of(&endpoint)).await?;
     let kind = kind.as_deref().unwrap_or(DEFAULT_RECORD_TYPE);
     let explained = control.dns.explain(sandbox, &name, kind).await.map_err(|error| {
         let what = match error {
@@ -149,7 +150,9 @@ fn part_to_api(
                 _ if told => None,
                 OwnerStatus::Failed => Some("the endpoint's host is down"),
                 _ if has_vip => Some("clients get the service's virtual IP"),
-                _ => Some(unready_reason(addresses.first().and_then(|at| backends.get(&(node, *at))))),
+                _ => Some(unready_reason(
+                    addresses.first().and_then(|at| backends.get(&(node, *at))),
+                )),
             };
             DnsPart {
                 network,

@@ -23,7 +23,7 @@ use netnode_plan::{
 
 use super::{
     Control,
-    dns::{parse_aliases, case_conflict, parse_dns_name},
+    dns::{case_conflict, parse_aliases, parse_dns_name},
     docker, ipam,
     journal::{ATTACHED, is_provisional},
     networks::parse,
@@ -99,7 +99,9 @@ pub(super) async fn detach(
     Path((network, endpoint)): Path<(String, String)>,
 ) -> Result<StatusCode, ApiError> {
     match control.endpoints.detach(&network, &Name::new(&endpoint)?).await {
-        unknown @ Err(DetachError::Unknown(_)) => control.with_host_hint(&endpoint, unknown).await?,
+        unknown @ Err(DetachError::Unknown(_)) => {
+            control.with_host_hint(&endpoint, unknown).await?
+        }
         detached => detached?,
     }
     control.record_event(Kind::Endpoint, &endpoint, Some(&network), "detached").await;
@@ -120,7 +122,8 @@ pub(super) async fn change(
     bytes: Result<Bytes, BytesRejection>,
 ) -> Result<Json<Endpoint>, ApiError> {
     let wanted = parse_changes(body(bytes)?)?;
-    let before = control.with_host_hint(&endpoint, control.endpoints.lookup(&endpoint)).await?.local;
+    let before =
+        control.with_host_hint(&endpoint, control.endpoints.lookup(&endpoint)).await?.local;
     if let Some(Some(service)) = &wanted.service {
         check_service(&control, service, before.network)?;
     }

@@ -70,8 +70,11 @@ pub(super) async fn find(
     let members = control.db.members().await?;
     let mut found: Vec<Found> = members.iter().filter_map(|info| match_host(&term, info)).collect();
     let catalog = control.networks.catalog();
-    found.extend(catalog.iter().filter_map(|(id, listed)| match_network(&term, &id.to_string(), listed)));
-    let (services, endpoints) = tokio::join!(find_services(&control, &term), control.all_endpoints());
+    found.extend(
+        catalog.iter().filter_map(|(id, listed)| match_network(&term, &id.to_string(), listed)),
+    );
+    let (services, endpoints) =
+        tokio::join!(find_services(&control, &term), control.all_endpoints());
     found.extend(services?);
     let AllEndpoints { endpoints, silent } = endpoints?;
     found.extend(endpoints.into_iter().filter_map(|it| match_endpoint(&term, it)));
@@ -139,7 +142,10 @@ fn match_network(term: &SearchTerm, id: &str, listed: &Listed) -> Option<Found> 
     })
 }
 
-fn match_endpoint(term: &SearchTerm, HostEndpoint { host, endpoint }: HostEndpoint) -> Option<Found> {
+fn match_endpoint(
+    term: &SearchTerm,
+    HostEndpoint { host, endpoint }: HostEndpoint,
+) -> Option<Found> {
     let Endpoint { id, name, aliases, addresses, mac, backend, key, .. } = &endpoint;
     let backend = backend.as_ref().map(|backend| [&backend.task, &backend.service]);
     let mut called = [name].into_iter().chain(aliases).chain(backend.into_iter().flatten());

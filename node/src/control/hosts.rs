@@ -122,9 +122,10 @@ async fn handle(control: &Control, request: Option<HostRequest>) -> Result<Reply
         HostRequest::Report { have, from } => {
             encode_page(control.report(have).into_iter().skip(from), true)
         }
-        HostRequest::Ways { after } => {
-            encode_page(control.own_paths().await?.into_iter().filter(|way| way.link.to > after), true)
-        }
+        HostRequest::Ways { after } => encode_page(
+            control.own_paths().await?.into_iter().filter(|way| way.link.to > after),
+            true,
+        ),
     }))
 }
 

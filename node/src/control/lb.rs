@@ -36,7 +36,9 @@ pub(super) async fn show(
     let mut shown = Vec::new();
     for (id, addresses) in explained {
         if let Some(listed) = all.get(id) {
-            shown.extend(addresses.iter().map(|of| address_to_api(&control, &listed.record, of, &names)));
+            shown.extend(
+                addresses.iter().map(|of| address_to_api(&control, &listed.record, of, &names)),
+            );
         }
     }
     shown.sort_by(|one, other| (&one.service, &one.vip).cmp(&(&other.service, &other.vip)));

@@ -171,7 +171,8 @@ impl From<netdb::Never> for ApiError {
 }
 
 fn not_durable_error(error: &StorageError) -> ApiError {
-    storage_problem(format!("the change was applied but could not be saved to disk yet: {error}")).into()
+    storage_problem(format!("the change was applied but could not be saved to disk yet: {error}"))
+        .into()
 }
 
 impl From<StopError> for ApiError {

@@ -34,7 +34,8 @@ pub(super) async fn rejoin(
     let Rejoin { token, peers, .. } = problem::body(bytes)?;
     let rejoiner = control.db.rejoiner(&token).map_err(|error| rejoin_error(error.into()))?;
     let resolved = contacts::resolve_all(&peers).await;
-    let (given, warnings) = resolved.map_err(|failure| failure_to_problem(Code::Invalid, failure))?;
+    let (given, warnings) =
+        resolved.map_err(|failure| failure_to_problem(Code::Invalid, failure))?;
     let addresses: Vec<SocketAddr> = given.iter().flat_map(|(_, of)| of).copied().collect();
     let member = rejoiner.join(&addresses).await.map_err(rejoin_error)?;
     let mut answer = Rejoined::default();

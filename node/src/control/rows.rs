@@ -21,7 +21,7 @@ use netnode_api::{
 
 use super::{
     Control,
-    convert::{self, RowConverter, cluster_time, operation_from_api, lifetime_from_api},
+    convert::{self, RowConverter, cluster_time, lifetime_from_api, operation_from_api},
     problem::{self, ApiError},
     select::Selection,
 };

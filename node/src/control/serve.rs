@@ -131,7 +131,8 @@ async fn serve<L: Listen>(listener: L, router: Router, mut stopping: signal::Rec
         match accepted {
             Ok(stream) if connections.len() < MAX_CONNECTIONS => {
                 let caller = L::caller(&stream);
-                let served = handle_connection(stream, router.clone(), HEAD_TIMEOUT, stopping.clone());
+                let served =
+                    handle_connection(stream, router.clone(), HEAD_TIMEOUT, stopping.clone());
                 connections.spawn(CALLER.scope(caller, served));
             }
             Ok(stream) if refused.len() < MAX_REFUSED => {

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use tokio::sync::watch;
 
-use super::{NO_CLUSTER_HINT, Signals, watchdog_tick, watchdog};
+use super::{NO_CLUSTER_HINT, Signals, watchdog, watchdog_tick};
 use crate::{
     Failure,
     control::{self, ControlSocket, Server},

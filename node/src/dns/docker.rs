@@ -35,7 +35,10 @@ impl Container {
     }
 
     /// Returns the container's entry in the Docker inventory, or `None` until Docker has described it.
-    pub(super) fn find_description<'a>(&'a self, index: &'a Index) -> Option<DescribedContainer<'a>> {
+    pub(super) fn find_description<'a>(
+        &'a self,
+        index: &'a Index,
+    ) -> Option<DescribedContainer<'a>> {
         let resolver = index.resolver(self.0.iter().map(|endpoint| endpoint.key.as_str()))?;
         Some(DescribedContainer { container: self, resolver })
     }
@@ -81,7 +84,12 @@ impl DescribedContainer<'_> {
 }
 
 /// Writes the addresses of one family to `out`, rotated by `order`.
-pub(super) fn write_rotated(all: &[IpAddr], family: Family, order: u64, out: &mut Vec<IpAddr>) -> Verdict {
+pub(super) fn write_rotated(
+    all: &[IpAddr],
+    family: Family,
+    order: u64,
+    out: &mut Vec<IpAddr>,
+) -> Verdict {
     out.extend(all.iter().filter(|address| Family::of(**address) == family));
     let Some(first) = order.checked_rem(out.len() as u64) else { return Verdict::NoData };
     out.rotate_left(usize::try_from(first).unwrap_or_default());

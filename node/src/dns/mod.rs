@@ -41,7 +41,7 @@ use crate::{
     networks::Networks,
     settings::{self, DEFAULT_DNS, Switch},
 };
-use follow::{UpdateTask, LastInputs};
+use follow::{LastInputs, UpdateTask};
 use hostnames::Hostnames;
 pub(crate) use query::{AttachedNetwork, ExplainedLookup};
 use servers::Servers;

@@ -228,7 +228,8 @@ impl SandboxNames {
         let synced = self.store.synced.borrow();
         let container = data.containers.get(&self.path);
         let index = container.map(|_| self.store.inventory.read());
-        let described = container.zip(index.as_deref()).and_then(|(it, index)| it.find_description(index));
+        let described =
+            container.zip(index.as_deref()).and_then(|(it, index)| it.find_description(index));
         let networks = self.networks();
         let mut own = Cow::Borrowed(networks.as_slice());
         // An added network comes last until it is in sync, so that names in use keep resolving.

@@ -121,7 +121,11 @@ pub(super) async fn examine(
     let error =
         tested.as_ref().err().filter(|error| error.kind() != io::ErrorKind::PermissionDenied);
     findings.extend(
-        error.map(ToString::to_string).or(forwarding.error.clone()).as_deref().map(untested_warning),
+        error
+            .map(ToString::to_string)
+            .or(forwarding.error.clone())
+            .as_deref()
+            .map(untested_warning),
     );
     let mut closed = tested.unwrap_or_default();
     // A test packet cannot arrive through IPsec, and a rule may accept only packets that do.
@@ -205,7 +209,10 @@ pub(crate) fn predict_blocked_forwarding(closed: &[BlockedPort]) -> Option<Findi
     let manager = Dropper { hook: Hook::Forward, ..manager.clone() };
     let what =
         format!("by default, {} also blocks outbound traffic from containers", manager.name());
-    Some(Finding { is_fault: false, ..fault_with_fix(what, manager.open_forwarding(&BTreeSet::new())) })
+    Some(Finding {
+        is_fault: false,
+        ..fault_with_fix(what, manager.open_forwarding(&BTreeSet::new()))
+    })
 }
 
 fn forwarding_findings(forwarding: &Forwarding) -> Vec<Finding> {
@@ -233,7 +240,10 @@ fn forwarding_findings(forwarding: &Forwarding) -> Vec<Finding> {
             return warning(Cause::Firewall, what);
         }
         if !forwarding.has_bridges {
-            return fault_with_fix(format!("{name} blocks connections to published ports"), command);
+            return fault_with_fix(
+                format!("{name} blocks connections to published ports"),
+                command,
+            );
         }
         // The administrator has allowed the other traffic, and may have restricted these ports to certain
         // clients.

@@ -48,7 +48,11 @@ pub(super) struct Reach {
 }
 
 /// Connects to the other members over TCP, and compares the results with their gossip state.
-pub(super) async fn check_reachability(db: &NetDb, members: &[MemberInfo], endpoints: &Endpoints) -> Reach {
+pub(super) async fn check_reachability(
+    db: &NetDb,
+    members: &[MemberInfo],
+    endpoints: &Endpoints,
+) -> Reach {
     let others = members.iter().filter(|info| info.member.id != db.id());
     let mut others: Vec<&MemberInfo> =
         others.filter(|info| info.state != MemberState::Left).collect();
@@ -85,8 +89,11 @@ pub(super) async fn check_reachability(db: &NetDb, members: &[MemberInfo], endpo
         .into_iter()
         .flat_map(|(group, missing)| group.iter().map(move |info| (*info, missing)));
     let asked: Vec<(&MemberInfo, BlockedTransport)> = asked.take(MAX_DIAGNOSED_HOSTS).collect();
-    let answers =
-        remote::request_diagnoses(db, asked.iter().map(|(info, missing)| (info.member.id, *missing))).await;
+    let answers = remote::request_diagnoses(
+        db,
+        asked.iter().map(|(info, missing)| (info.member.id, *missing)),
+    )
+    .await;
     let refused_by = refused::rejecting_hosts(db, no_udp.iter().copied())
         .await
         .ok()

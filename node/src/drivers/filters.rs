@@ -77,7 +77,8 @@ impl FilterCache {
                 !view.is_fresh(at) || kernel.is_unchanged(at, applied.generation)
             };
             let applied = self.applied.get(at).filter(&mut is_current);
-            let applied = applied.filter(|applied| applied.limited == rate_limited_indexes(firewall, seen, at));
+            let applied = applied
+                .filter(|applied| applied.limited == rate_limited_indexes(firewall, seen, at));
             if applied.is_some_and(|applied| applied.rules == *firewall) || !seen.contains_key(at) {
                 continue;
             }
@@ -118,8 +119,9 @@ impl FilterCache {
             }
         }
         let changed = changed.into_iter();
-        let steps: Option<Vec<FilterUpdate>> =
-            changed.map(|(at, firewall)| self.applied.get(at)?.build_update(at, firewall)).collect();
+        let steps: Option<Vec<FilterUpdate>> = changed
+            .map(|(at, firewall)| self.applied.get(at)?.build_update(at, firewall))
+            .collect();
         steps.map(|steps| steps.into_iter().filter(|step| !step.actions.is_empty()).collect())
     }
 

@@ -209,7 +209,9 @@ impl KeyExchange {
             self.history.note_copy(&self.seen);
         }
         match wanted.filter(|_| twin.is_some_and(|(_, is_fenced)| is_fenced)) {
-            Some(wanted) => self.apply_changes(self.seen.without_sending(&wanted.tunnels.advertised())).await,
+            Some(wanted) => {
+                self.apply_changes(self.seen.without_sending(&wanted.tunnels.advertised())).await
+            }
             None => Ok(()),
         }
     }
@@ -248,7 +250,8 @@ impl KeyExchange {
             return;
         }
         let retries = self.key_requests.get(&at).map_or(0, |state| state.retries.saturating_add(1));
-        self.key_requests.insert(at, KeyRequestState { at: Instant::now(), retries, is_pending: true });
+        self.key_requests
+            .insert(at, KeyRequestState { at: Instant::now(), retries, is_pending: true });
         let (db, question) = (self.db.clone(), self.seen.question(local, at).encode());
         self.in_flight.spawn(async move {
             // The request is private, because only these two nodes may see the keys.
@@ -256,7 +259,12 @@ impl KeyExchange {
         });
     }
 
-    async fn handle_response(&mut self, at: IpAddr, node: NodeId, answer: Result<Vec<u8>, AskError>) {
+    async fn handle_response(
+        &mut self,
+        at: IpAddr,
+        node: NodeId,
+        answer: Result<Vec<u8>, AskError>,
+    ) {
         if let Some(state) = self.key_requests.get_mut(&at) {
             state.is_pending = false;
         }
@@ -313,7 +321,9 @@ impl KeyExchange {
             }
         }
         // Request keys for the opposite direction immediately, skipping the backoff.
-        if !self.seen.has_keys(local, at) && self.key_requests.get(&at).is_none_or(|state| !state.is_pending) {
+        if !self.seen.has_keys(local, at)
+            && self.key_requests.get(&at).is_none_or(|state| !state.is_pending)
+        {
             self.key_requests.remove(&at);
             self.request_keys(local, at, asker);
         }

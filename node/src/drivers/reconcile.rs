@@ -290,7 +290,9 @@ impl Comparer {
             && plan.obstacles.is_empty()
             && plan.actions.iter().all(Action::is_entry);
         alike
-            .then(|| self.filter_cache.plan_from_cache(&wanted.firewalls, &settled.wanted.firewalls))
+            .then(|| {
+                self.filter_cache.plan_from_cache(&wanted.firewalls, &settled.wanted.firewalls)
+            })
             .flatten()
     }
 

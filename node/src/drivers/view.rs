@@ -28,7 +28,10 @@ impl KernelView {
     ///
     /// # Errors
     /// The kernel can't be read.
-    pub(super) fn read_all(kernel: &mut impl Kernel, wanted: &Desired) -> Result<Self, KernelError> {
+    pub(super) fn read_all(
+        kernel: &mut impl Kernel,
+        wanted: &Desired,
+    ) -> Result<Self, KernelError> {
         let sandboxes = wanted.links.keys().filter_map(|place| match place {
             Netns::Sandbox(path) => Some(path.clone()),
             _ => None,

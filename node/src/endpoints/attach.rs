@@ -29,7 +29,7 @@ use tokio::task;
 
 use super::{
     Endpoint, Endpoints,
-    backends::{BackendRequest, new_backend, drain_deadline},
+    backends::{BackendRequest, drain_deadline, new_backend},
     moves::GoneError,
     resolv_conf::{self, ResolvConfError, prepare_file},
     sandboxes::{SandboxError, check_hand_over, check_host, is_docker_container},

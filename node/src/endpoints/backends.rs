@@ -151,7 +151,8 @@ mod tests {
             let (mut drains, start) = (Drains::default(), Instant::now());
             let mut after = |passed_s, now_s| {
                 let now = start + Duration::from_secs(passed_s);
-                let (mut changes, _) = drains.update_countdowns([(EndpointId([1; 16]), 5_300)], now, now_s);
+                let (mut changes, _) =
+                    drains.update_countdowns([(EndpointId([1; 16]), 5_300)], now, now_s);
                 changes.pop().map(|(_, to)| (to.state.unwrap(), to.grace_s))
             };
             assert_eq!((after(0, 5_000), after(50, 5_050)), (None, None));

@@ -195,7 +195,8 @@ fn read_counters(
     networks: &[NetworkId],
     counters: &mut Counters,
 ) -> io::Result<BTreeMap<NetworkId, Counts>> {
-    let sockets = FlowCounters::new(&flows.state_dir.join(NAMESPACES_DIR), flows.sandboxes.clone())?;
+    let sockets =
+        FlowCounters::new(&flows.state_dir.join(NAMESPACES_DIR), flows.sandboxes.clone())?;
     counters.retain(|network, (counter, _)| {
         networks.contains(network) && sockets.is_of(counter, *network)
     });

@@ -138,7 +138,8 @@ impl Gateway {
             container.values().next().map(|local| local.netns.as_str()).unwrap_or_default();
         let foreign = self.sandboxes.foreign_interfaces(sandbox).await;
         let own = container.values().map(|local| &local.interface);
-        let interface = self.sandboxes.unused_interface_name(sandbox, INTERFACE_PREFIX, own.chain(&foreign))?;
+        let interface =
+            self.sandboxes.unused_interface_name(sandbox, INTERFACE_PREFIX, own.chain(&foreign))?;
         // A link is named after its endpoint's ID. That name may still be used by a link that the endpoint
         // left behind when it moved away.
         let names_link =

@@ -176,7 +176,10 @@ impl Task {
         Time(u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX))
     }
 
-    async fn handle_node_event(&mut self, event: Result<NodeEvent, EventsError>) -> Result<(), Stopped> {
+    async fn handle_node_event(
+        &mut self,
+        event: Result<NodeEvent, EventsError>,
+    ) -> Result<(), Stopped> {
         match event {
             Ok(NodeEvent::Synced(network)) if network.as_str() != CLUSTER_NETWORK => Ok(()),
             Ok(NodeEvent::Member { .. } | NodeEvent::Synced(_) | NodeEvent::Reborn(_))

@@ -96,7 +96,8 @@ fn failure_state(Failure { action, error }: &Failure, wanted: &Desired) -> State
     let is = |code: Errno| error.raw_os_error() == Some(code as i32);
     if let Action::Change { at, name, change: LinkChange::Up } = action
         && is(Errno::EADDRINUSE)
-        && let Some(Kind::Vxlan { port, .. }) = desired_link(wanted, at, name).map(|link| &link.kind)
+        && let Some(Kind::Vxlan { port, .. }) =
+            desired_link(wanted, at, name).map(|link| &link.kind)
     {
         return State::Pending(format!(
             "UDP port {port} is already in use on this host by another process or tunnel, such as Open vSwitch; free \

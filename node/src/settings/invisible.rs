@@ -68,7 +68,9 @@ mod tests {
             "the value contains a non-breaking space (U+00A0); remove that character"
         );
         assert!(describe_in_value("1000\r").unwrap().contains("a carriage return (U+000D)"));
-        assert!(describe_in_value("a\u{2003}b").unwrap().contains("an invisible character (U+2003)"));
+        assert!(
+            describe_in_value("a\u{2003}b").unwrap().contains("an invisible character (U+2003)")
+        );
         assert_eq!(describe_in_line("mtu\t= "), None);
         assert!(describe_in_line("name = “a”").unwrap().ends_with("(U+201C); replace it with \""));
         assert_eq!(escape("a\u{a0}b c"), "a\\u{a0}b c");

@@ -450,7 +450,8 @@ fn apply(
 }
 
 /// The valid range of `takeover_after`, which must exceed the time needed to detect a partition.
-const TAKEOVER_AFTER_RANGE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_mins(10);
+const TAKEOVER_AFTER_RANGE: RangeInclusive<Duration> =
+    Duration::from_secs(1)..=Duration::from_mins(10);
 
 /// Limits for `address_rest`.
 const QUARANTINE_RANGE: RangeInclusive<Duration> = Duration::ZERO..=Duration::from_hours(1);

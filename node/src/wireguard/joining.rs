@@ -179,7 +179,8 @@ impl WireGuard {
             let Some((host, _)) = Endpoint::split(text) else { continue };
             for address in addresses {
                 let exchanged =
-                    timeout(GREETING_TIMEOUT * 2, self.exchange_announcements(rejoiner, *address)).await;
+                    timeout(GREETING_TIMEOUT * 2, self.exchange_announcements(rejoiner, *address))
+                        .await;
                 let Ok(Some(node)) = exchanged else { continue };
                 self.names.send_modify(|names| {
                     names.retain(|old| old.host != host);
@@ -192,7 +193,11 @@ impl WireGuard {
     }
 
     /// Exchanges announcements with the member at an address. Returns its ID if it uses WireGuard.
-    async fn exchange_announcements(&self, rejoiner: &Rejoiner, member: SocketAddr) -> Option<NodeId> {
+    async fn exchange_announcements(
+        &self,
+        rejoiner: &Rejoiner,
+        member: SocketAddr,
+    ) -> Option<NodeId> {
         let ask = async |request: JoinRequest| {
             rejoiner.ask(member, &serde_json::to_vec(&request).ok()?).await.ok().flatten()
         };

@@ -53,7 +53,8 @@ impl Link {
     /// Creates the interface, or corrects its configuration.
     pub(super) async fn set_up(&mut self, setup: LinkSetup) -> Result<(), Obstacle> {
         let index = self.with_link(move |link| link.set_up(&setup)).await;
-        let bound = (index.map_err(|error| Obstacle::from_io_error(&error, setup.port))?, setup.addresses);
+        let bound =
+            (index.map_err(|error| Obstacle::from_io_error(&error, setup.port))?, setup.addresses);
         if self.socket.as_ref().is_none_or(|(_, to)| *to != bound) {
             self.socket = None;
             let socket = bind(setup.addresses.link()).map_err(|error| match error.kind() {

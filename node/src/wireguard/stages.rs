@@ -160,7 +160,8 @@ impl Stages {
             for at in turn.take(MAX_MEMBERS_PER_SEARCH.min(outside.len())) {
                 db.search(*at).await?;
             }
-            self.last_search = (Instant::now(), self.last_search.1.wrapping_add(MAX_MEMBERS_PER_SEARCH));
+            self.last_search =
+                (Instant::now(), self.last_search.1.wrapping_add(MAX_MEMBERS_PER_SEARCH));
         }
         Ok(true)
     }

@@ -31,7 +31,11 @@ impl Check for Acknowledged {
 
     fn tick(&mut self, world: &World) -> Verdict {
         self.host_cursor = (self.host_cursor + 1) % world.hosts().len().max(1);
-        if world.is_running(self.host_cursor) { check_own_rows(world, self.host_cursor) } else { Ok(()) }
+        if world.is_running(self.host_cursor) {
+            check_own_rows(world, self.host_cursor)
+        } else {
+            Ok(())
+        }
     }
 
     fn at_rest(&mut self, world: &World) -> Verdict {
@@ -40,8 +44,9 @@ impl Check for Acknowledged {
             let rows = world.rows_of(host, &network);
             for (name, row, history) in world.ledger.rows().filter(|(name, ..)| **name == network) {
                 if !history.excused && is_owner_alive(world, name, row) {
-                    check_row(&rows, row, history, world.forgets_tombstones)
-                        .map_err(|what| format!("{name}/{}: {what} on n{host}", describe_row(row)))?;
+                    check_row(&rows, row, history, world.forgets_tombstones).map_err(|what| {
+                        format!("{name}/{}: {what} on n{host}", describe_row(row))
+                    })?;
                 }
             }
         }
@@ -123,7 +128,11 @@ fn check_row(
         };
         history.writes.iter().any(|write| later(&write))
     };
-    if fits { Ok(()) } else { Err(format!("{} stands instead of {:?}", describe_dot(standing), last.dot)) }
+    if fits {
+        Ok(())
+    } else {
+        Err(format!("{} stands instead of {:?}", describe_dot(standing), last.dot))
+    }
 }
 
 fn describe_dot(standing: Option<&Arc<Entry>>) -> String {

@@ -44,7 +44,8 @@ impl Check for Balances {
     fn tick(&mut self, world: &World) -> Verdict {
         self.host_cursor = (self.host_cursor + 1) % world.hosts().len().max(1);
         let observer = self.host_cursor;
-        let kept = self.planners.get_mut(&observer).filter(|_| watches_failed_rows(world, observer));
+        let kept =
+            self.planners.get_mut(&observer).filter(|_| watches_failed_rows(world, observer));
         let (Some(planner), Some(host)) = (kept, world.host(observer)) else { return Ok(()) };
         let listed = Rows::listed(world, observer);
         let mut made = HostPlanner::from_rows(&listed);
@@ -65,7 +66,9 @@ impl Check for Balances {
     }
 
     fn pending(&self, world: &World) -> Option<String> {
-        networks(world).into_iter().find_map(|(network, name)| self.find_difference(world, network, &name))
+        networks(world)
+            .into_iter()
+            .find_map(|(network, name)| self.find_difference(world, network, &name))
     }
 }
 
@@ -73,7 +76,8 @@ impl Balances {
     /// Finds the first node whose load balancing differs from the plan computed from the rows of live owners.
     fn find_difference(&self, world: &World, network: NetworkId, name: &Name) -> Option<String> {
         let hosts: Vec<usize> = world.attached(name);
-        let hosts: Vec<usize> = hosts.into_iter().filter(|host| watches_failed_rows(world, *host)).collect();
+        let hosts: Vec<usize> =
+            hosts.into_iter().filter(|host| watches_failed_rows(world, *host)).collect();
         let mut there = Rows::listed(world, *hosts.first()?).remove(&network)?;
         let own = hosts.iter().filter_map(|host| Rows::own(world, *host).remove(&network));
         there.endpoints = own.flat_map(|rows| rows.endpoints).collect();

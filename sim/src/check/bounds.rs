@@ -33,7 +33,9 @@ impl Check for Bounds {
     fn tick(&mut self, world: &World) -> Verdict {
         let running = world.running();
         self.host_cursor = self.host_cursor.wrapping_add(1);
-        let Some(host) = running.get(self.host_cursor % running.len().max(1)) else { return Ok(()) };
+        let Some(host) = running.get(self.host_cursor % running.len().max(1)) else {
+            return Ok(());
+        };
         check_host(world, *host)
     }
 

@@ -33,7 +33,8 @@ impl Check for Membership {
 
     fn member(&mut self, world: &World, host: usize, node: NodeId, state: MemberState) -> Verdict {
         let Some(subject) = world.index_of(node) else { return Ok(()) };
-        let seen_alive = self.seen_alive.entry(host).or_insert_with(|| vec![false; world.hosts().len()]);
+        let seen_alive =
+            self.seen_alive.entry(host).or_insert_with(|| vec![false; world.hosts().len()]);
         let Some(seen_alive) = seen_alive.get_mut(subject) else { return Ok(()) };
         *seen_alive |= state == MemberState::Alive;
         // An admitted node counts as failed until first contact, which is not a false positive.

@@ -82,7 +82,9 @@ impl Check for Names {
         self.update_live_rows(world);
         self.next = (self.next + 1) % world.hosts().len().max(1);
         let observer = self.next;
-        let Some(node_zones) = self.node_zones.get(&observer).filter(|_| watches_failed_rows(world, observer)) else {
+        let Some(node_zones) =
+            self.node_zones.get(&observer).filter(|_| watches_failed_rows(world, observer))
+        else {
             return Ok(());
         };
         let listed = Rows::listed(world, observer);
@@ -97,7 +99,9 @@ impl Check for Names {
     }
 
     fn pending(&self, world: &World) -> Option<String> {
-        networks(world).into_iter().find_map(|(network, name)| self.find_difference(world, network, &name))
+        networks(world)
+            .into_iter()
+            .find_map(|(network, name)| self.find_difference(world, network, &name))
     }
 }
 

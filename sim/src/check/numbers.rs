@@ -42,8 +42,17 @@ pub struct Numbers {
 
 impl Numbers {
     pub(crate) fn new(space: Space) -> Self {
-        let (users, duplicates, unsynced_allocations, outdated_hosts, released_at) = Default::default();
-        Self { space, users, duplicates, unsynced_allocations, outdated_hosts, released_at, needless_refusal: None }
+        let (users, duplicates, unsynced_allocations, outdated_hosts, released_at) =
+            Default::default();
+        Self {
+            space,
+            users,
+            duplicates,
+            unsynced_allocations,
+            outdated_hosts,
+            released_at,
+            needless_refusal: None,
+        }
     }
 
     /// The space that numbers are taken from.
@@ -66,7 +75,11 @@ impl Numbers {
     pub(crate) fn stop_tolerating_duplicates(&mut self) -> Vec<(u128, usize)> {
         let unsynced_allocations = std::mem::take(&mut self.unsynced_allocations);
         let loser = |&(n, second): &(u128, usize)| {
-            let first = self.users.get(&n).copied().filter(|first| unsynced_allocations.contains(&(n, *first)));
+            let first = self
+                .users
+                .get(&n)
+                .copied()
+                .filter(|first| unsynced_allocations.contains(&(n, *first)));
             (n, first.filter(|_| !unsynced_allocations.contains(&(n, second))).unwrap_or(second))
         };
         self.duplicates.iter().map(loser).collect()
@@ -86,7 +99,8 @@ impl Numbers {
         };
         let further = self.duplicates.range((n, 0)..=(n, usize::MAX)).map(|(_, user)| *user);
         let is_excused = |other: usize| {
-            other != host && [host, other].iter().any(|user| self.unsynced_allocations.contains(&(n, *user)))
+            other != host
+                && [host, other].iter().any(|user| self.unsynced_allocations.contains(&(n, *user)))
         };
         if let Some(other) = [first].into_iter().chain(further).find(|other| !is_excused(*other)) {
             return Err(format!("{n} is in use at n{other}"));

@@ -89,7 +89,8 @@ impl HostPlanner {
         networks: &[(NetworkId, Name)],
     ) -> Plan {
         let rows = own.values().flat_map(|rows| &rows.endpoints);
-        let locals: Locals = rows.filter_map(|row| Some((row.id, local_endpoint(&row.record)?))).collect();
+        let locals: Locals =
+            rows.filter_map(|row| Some((row.id, local_endpoint(&row.record)?))).collect();
         self.planner.handle_host(Host { node, ..self.planner.host().clone() });
         self.planner.handle_locals(Arc::new(locals));
         self.planner.handle_catalog(Arc::new(catalog(networks)));

@@ -76,7 +76,8 @@ impl View {
                 }
             }
             EventKind::Updated { old, new } => {
-                let reported = self.replace_row(&event.network, ReportedRow(Arc::clone(new), state));
+                let reported =
+                    self.replace_row(&event.network, ReportedRow(Arc::clone(new), state));
                 match reported {
                     Some(ReportedRow(reported, before)) if reported.value == old.value => {
                         let news = old.value != new.value || before != state;

@@ -16,8 +16,8 @@ use super::{
     Network, out,
     pool::{self, Done, Job},
     progress::Progress,
-    sweep::Options,
     report_error,
+    sweep::Options,
 };
 
 /// One line of JSON output: a target and its result.

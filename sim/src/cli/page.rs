@@ -16,7 +16,7 @@ use super::{
     Network, numbers, out,
     pool::{self, Done, Job},
     progress::Progress,
-    unknown_scenario, report_error,
+    report_error, unknown_scenario,
 };
 
 /// The packet loss for the lossy-network plots, in percent.
@@ -81,8 +81,10 @@ pub(super) fn main(options: &Options) -> ExitCode {
     let settings = network.options(seed, scenario.nodes);
     let command = network.replay(&scenario, scenario.nodes, seed);
     let run = report::run(&scenario, settings, Some(Box::new(recorder.clone())), command);
-    let by_loss = options.losses().into_iter().map(|loss| convergence_section(options, &runs, loss));
-    let by_size: Vec<_> = by_loss.chain([spread_section(options), idle_section(options, &runs)]).collect();
+    let by_loss =
+        options.losses().into_iter().map(|loss| convergence_section(options, &runs, loss));
+    let by_size: Vec<_> =
+        by_loss.chain([spread_section(options), idle_section(options, &runs)]).collect();
     if let Err(what) = write(options, &by_size, &recorder.sections(&run)) {
         return report_error(&what);
     }
@@ -151,7 +153,9 @@ fn measure(options: &Options) -> Runs {
 fn merged_figures(runs: &Runs, scenario: &str, nodes: usize, network: &Network) -> Figures {
     let mut figures = Figures::default();
     for (job, report) in runs {
-        if (job.scenario.name, job.nodes, job.network.loss_ppm()) == (scenario, nodes, network.loss_ppm()) {
+        if (job.scenario.name, job.nodes, job.network.loss_ppm())
+            == (scenario, nodes, network.loss_ppm())
+        {
             figures.merge(&report.figures);
         }
     }

@@ -93,7 +93,10 @@ pub(super) fn show_during<T>(virtual_seconds: &AtomicU64, run: impl FnOnce() -> 
             let (started, mut line) = (Instant::now(), Line::new());
             while over.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 let seconds = virtual_seconds.load(Ordering::Relaxed);
-                line.print(&format!("{seconds} s virtual in {}", format_duration(started.elapsed())));
+                line.print(&format!(
+                    "{seconds} s virtual in {}",
+                    format_duration(started.elapsed())
+                ));
             }
             line.clear();
         });

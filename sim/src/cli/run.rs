@@ -20,7 +20,7 @@ use netdb_sim::{
 use super::{
     Network, numbers,
     out::{self, To},
-    pages, progress, unknown_scenario, report_error,
+    pages, progress, report_error, unknown_scenario,
 };
 
 #[derive(Args)]
@@ -162,7 +162,8 @@ fn execute(
     to: To,
     reader: impl FnOnce(usize) -> Result<Option<Box<dyn Reader>>, String>,
 ) -> Result<Report, ExitCode> {
-    let scenario = scenario::named(&which.scenario).ok_or_else(|| unknown_scenario(&which.scenario))?;
+    let scenario =
+        scenario::named(&which.scenario).ok_or_else(|| unknown_scenario(&which.scenario))?;
     let nodes = which.nodes.unwrap_or(scenario.nodes);
     let reader = reader(nodes).map_err(|what| report_error(&what))?;
     pages::enable_huge_pages(nodes);

@@ -15,7 +15,9 @@ const FIELDS: [Field; 18] = [
     ("restart_hold", |config, text| set_duration(&mut config.restart_hold, text)),
     ("replace_after", |config, text| set_duration(&mut config.replace_after, text)),
     ("purge_failed_after", |config, text| set_duration(&mut config.purge_failed_after, text)),
-    ("give_up_after", |config, text| set_duration(config.give_up_after.insert(Duration::ZERO), text)),
+    ("give_up_after", |config, text| {
+        set_duration(config.give_up_after.insert(Duration::ZERO), text)
+    }),
     ("max_members", |config, text| set_number(&mut config.max_members, text)),
     ("probe_period", |config, text| set_duration(&mut config.gossip.probe_period, text)),
     ("probe_timeout", |config, text| set_duration(&mut config.gossip.probe_timeout, text)),

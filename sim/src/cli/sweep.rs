@@ -15,7 +15,7 @@ use super::{
     out::{self, To},
     pool::{self, Done, Job},
     progress::Progress,
-    unknown_scenario, report_error,
+    report_error, unknown_scenario,
 };
 
 /// The default number of seeds.
@@ -98,9 +98,9 @@ enum Suite {
 
 pub(super) fn main(options: &Options) -> ExitCode {
     match options.suite {
-        Some(Suite::Anchors) if options.network != Network::default() => {
-            report_error("--suite anchors defines its own links; remove --loss, --delay and --links")
-        }
+        Some(Suite::Anchors) if options.network != Network::default() => report_error(
+            "--suite anchors defines its own links; remove --loss, --delay and --links",
+        ),
         Some(Suite::Standard) if options.network.loss > 0.0 => {
             report_error("--suite standard defines its own loss rates; remove --loss")
         }

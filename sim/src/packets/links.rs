@@ -126,7 +126,10 @@ fn find_behind_bridge(
         let Some((end, mac)) = port_peer(machine, link) else { continue };
         let passes = !in_link.is_some_and(|from| from == name || isolated(from) && isolated(name));
         let seen = machine.kernel.seen.get(&end.0).and_then(|links| links.get(&end.1));
-        if passes && seen.is_some_and(|seen| has_address(seen, next)) && link.fdb_local.contains(&mac) {
+        if passes
+            && seen.is_some_and(|seen| has_address(seen, next))
+            && link.fdb_local.contains(&mac)
+        {
             return Some(Port { spot: Spot { host, place: end.0 }, link: end.1 });
         }
     }

@@ -16,7 +16,7 @@ use netnode_plan::{
     records::{LinkName, Mac},
 };
 
-use self::filter::{HookContext, Choices, Packet, run_hook};
+use self::filter::{Choices, HookContext, Packet, run_hook};
 pub use self::links::{WIRE, default_routes};
 
 /// The maximum number of namespaces that a packet may cross; more than any valid path needs.
@@ -140,7 +140,8 @@ impl Site<'_> {
         // Each namespace tracks connections for itself.
         (packet.translated, packet.mark) = (false, 0);
         let is_local = links::is_local(links, packet.to);
-        let at = HookContext { hook: &Hook::Prerouting, in_link: Some(&link), out_link: None, is_local };
+        let at =
+            HookContext { hook: &Hook::Prerouting, in_link: Some(&link), out_link: None, is_local };
         self.filter(&spot, at, packet)?;
         if links::is_local(links, packet.to) {
             let at = HookContext { hook: &Hook::Input, is_local: true, ..at };
@@ -150,7 +151,11 @@ impl Site<'_> {
             return Some(fate(spot, packet.port));
         }
         // Sandboxes forward nothing.
-        if spot.place == Netns::Host { self.route_out(&spot, Some(&link), packet, hops) } else { None }
+        if spot.place == Netns::Host {
+            self.route_out(&spot, Some(&link), packet, hops)
+        } else {
+            None
+        }
     }
 
     /// Whether a reply reaches the namespace that the request came from, which tracks the connection.

@@ -67,7 +67,8 @@ mod tests {
 
     #[test]
     fn ticks_are_round() {
-        let ticks = |axis: Axis| axis.ticks.into_iter().map(format_compact).collect::<Vec<_>>().join(" ");
+        let ticks =
+            |axis: Axis| axis.ticks.into_iter().map(format_compact).collect::<Vec<_>>().join(" ");
         assert_eq!(ticks(Axis::from_zero("ms", [3.6])), "0 1 2 3 4");
         assert_eq!(ticks(Axis::from_zero("%", [100.0])), "0 20 40 60 80 100");
         assert_eq!(ticks(Axis::from_zero("s", [0.03])), "0 0.005 0.01 0.015 0.02 0.025 0.03");

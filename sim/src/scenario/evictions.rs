@@ -88,7 +88,12 @@ fn run(world: &mut World) -> Outcome {
 }
 
 /// Describes where a remaining node's view of the evicted and honest nodes is still wrong.
-fn find_eviction_error(world: &World, host: usize, liars: &[usize], others: &[usize]) -> Option<String> {
+fn find_eviction_error(
+    world: &World,
+    host: usize,
+    liars: &[usize],
+    others: &[usize],
+) -> Option<String> {
     let Some(node) = world.node(host) else { return Some(format!("n{host} does not run")) };
     let state = |of: usize| {
         let id = world.host(of)?.id;

@@ -65,7 +65,8 @@ impl Check for NoForgeryVisible {
                 Err(format!("n{host} shows the forged write {}", new.dot))
             }
             EventKind::Deleted { old, reason: DeleteReason::Deleted | DeleteReason::OwnerLeft }
-                if old.key() == STABLE_KEY.as_bytes() && event.owner_state != OwnerState::Failed =>
+                if old.key() == STABLE_KEY.as_bytes()
+                    && event.owner_state != OwnerState::Failed =>
             {
                 Err(format!("n{host} has lost the write {}, which nobody deleted", old.dot))
             }

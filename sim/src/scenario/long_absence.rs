@@ -62,7 +62,8 @@ fn run_minority(world: &mut World) -> Outcome {
         release_all(world)?;
         world.run_for(MEMBER_EXPIRY)?;
         world.mark_outdated(&few);
-        let (used, all) = (exhaust_addresses(world, &most)?, ADDRESSES_PER_HOST * world.hosts().len() as u128);
+        let (used, all) =
+            (exhaust_addresses(world, &most)?, ADDRESSES_PER_HOST * world.hosts().len() as u128);
         if used as u128 != all {
             return Err(world.broken("takeover", format!("the majority got {used} of {all}")));
         }

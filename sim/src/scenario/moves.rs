@@ -226,7 +226,9 @@ impl Hosts {
         for host in world.running() {
             let mut all = true;
             let mut news = false;
-            for (n, local) in self.endpoints_on(host).into_iter().filter(|(_, local)| !local.published) {
+            for (n, local) in
+                self.endpoints_on(host).into_iter().filter(|(_, local)| !local.published)
+            {
                 let value = written(&record(world, n, host, local.moves)?);
                 let operation = netdb_core::node::Operation::Upsert;
                 // A starting node refuses writes for a moment.
@@ -246,7 +248,8 @@ impl Hosts {
     /// The endpoints of this host that have moved to another host by now.
     fn moved_endpoints(&self, world: &World, host: usize) -> Outcome<BTreeSet<u8>> {
         let rows = view(world, host)?;
-        let own = self.endpoints_on(host).into_iter().map(|(n, local)| (id(n), local.moves)).collect();
+        let own =
+            self.endpoints_on(host).into_iter().map(|(n, local)| (id(n), local.moves)).collect();
         let records = rows.iter().map(|(holder, (_, record))| (holder, record));
         let moved = moved_away(records, node_of(world, host), &own);
         Ok(moved.keys().filter_map(|EndpointId(bytes)| bytes.first().copied()).collect())
@@ -276,7 +279,8 @@ impl Hosts {
     /// there.
     fn check(&self, world: &World) -> Outcome {
         for n in 0..ENDPOINTS {
-            let here = (0..world.hosts().len()).filter(|host| self.endpoints_on(*host).contains_key(&n));
+            let here =
+                (0..world.hosts().len()).filter(|host| self.endpoints_on(*host).contains_key(&n));
             // Two partitioned hosts may have taken it over at once: the higher node ID wins.
             let place = here.max_by_key(|host| {
                 let moves = self.endpoints_on(*host).get(&n).map(|local| local.moves);

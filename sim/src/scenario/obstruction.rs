@@ -75,7 +75,8 @@ fn run(world: &mut World) -> Outcome {
     }
     others.push(FOUNDER);
     let begun = world.now();
-    while let Some(what) = others.iter().find_map(|host| find_shared_secret(world, *host, &former)) {
+    while let Some(what) = others.iter().find_map(|host| find_shared_secret(world, *host, &former))
+    {
         if world.now() > begun + WAIT_TIMEOUT {
             return Err(world.broken(NAME, what));
         }

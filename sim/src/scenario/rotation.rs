@@ -84,7 +84,9 @@ fn rotate_during_pause(world: &mut World) -> Outcome {
     world.run_for(Duration::from_secs(10))?;
     for _ in 0..2 {
         rotate(world, 0)?;
-        world.await_until("keyring", ROTATION_TIMEOUT, |world| unfinished_rotation(world, &[sleeper]))?;
+        world.await_until("keyring", ROTATION_TIMEOUT, |world| {
+            unfinished_rotation(world, &[sleeper])
+        })?;
     }
     world.run_until(wakes)?;
     world.timed_put(0, &table, "endpoint-1", "read this")?;
@@ -99,7 +101,8 @@ fn rotate_during_partition(world: &mut World) -> Outcome {
     for (side, other) in [(&near, &far), (&far, &near)] {
         let Some(&host) = side.first() else { return Ok(()) };
         rotate(world, host)?;
-        world.await_until("keyring", ROTATION_TIMEOUT, |world| unfinished_rotation(world, other))?;
+        world
+            .await_until("keyring", ROTATION_TIMEOUT, |world| unfinished_rotation(world, other))?;
     }
     world.run_for(KEY_RETENTION * 3)?;
     world.heal();

@@ -204,7 +204,14 @@ pub const ROWS: &[Row] = &[
         NONE,
         NONE,
     ),
-    row((PARTITIONED, "p50"), PARTITION, ("healed, all agree", P50), most(2 * S), is(16_400 * MS), NONE),
+    row(
+        (PARTITIONED, "p50"),
+        PARTITION,
+        ("healed, all agree", P50),
+        most(2 * S),
+        is(16_400 * MS),
+        NONE,
+    ),
     row((PARTITIONED, "max"), PARTITION, ("healed, all agree", Max), most(5 * S), is(30 * S), NONE),
     row(
         (CORRECTNESS, "events on quick restart"),

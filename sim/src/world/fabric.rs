@@ -449,7 +449,9 @@ impl Fabric {
                 self.handle_opened(pair, id);
                 None
             }
-            Scheduled::Arrive { pair, id, side, attempt } => self.handle_arrival(pair, id, side, attempt),
+            Scheduled::Arrive { pair, id, side, attempt } => {
+                self.handle_arrival(pair, id, side, attempt)
+            }
             Scheduled::Reset { pair, id } => {
                 self.break_stream(pair, id, Duration::ZERO);
                 None
@@ -462,7 +464,12 @@ impl Fabric {
         }
     }
 
-    fn receive_at_port(&mut self, to: usize, from: usize, bytes: Vec<u8>) -> Option<(usize, Delivery)> {
+    fn receive_at_port(
+        &mut self,
+        to: usize,
+        from: usize,
+        bytes: Vec<u8>,
+    ) -> Option<(usize, Delivery)> {
         // Checked again: a cut also drops packets in flight.
         if !self.cuts.passes(from, to) || !self.impairments.admits(self.now, from, to) {
             self.record_loss(from, Some(to));
@@ -486,7 +493,12 @@ impl Fabric {
         }
     }
 
-    fn deliver_datagram(&mut self, to: usize, from: usize, bytes: Vec<u8>) -> Option<(usize, Delivery)> {
+    fn deliver_datagram(
+        &mut self,
+        to: usize,
+        from: usize,
+        bytes: Vec<u8>,
+    ) -> Option<(usize, Delivery)> {
         if !self.is_up(to) {
             self.record_loss(from, Some(to));
             return None;

@@ -328,8 +328,11 @@ impl World {
     /// Makes a malicious host replay a recorded packet, unchanged, to another host.
     pub fn repeat_old_packet(&mut self, host: usize, to: usize) {
         let recorded_packets = self.hosts.get(host).map(|host| &host.recorded_packets);
-        let index = self.draws.index(recorded_packets.map_or(1, |recorded_packets| recorded_packets.len().max(1)));
-        let packet = self.hosts.get(host).and_then(|host| host.recorded_packets.get(index)).cloned();
+        let index = self
+            .draws
+            .index(recorded_packets.map_or(1, |recorded_packets| recorded_packets.len().max(1)));
+        let packet =
+            self.hosts.get(host).and_then(|host| host.recorded_packets.get(index)).cloned();
         if let Some((bytes, addr)) = packet.zip(self.hosts.get(to).map(|to| to.addr)) {
             self.fabric.send(host, addr, bytes);
         }
@@ -350,7 +353,8 @@ impl World {
     /// Makes a host misbehave on purpose.
     pub fn sabotage(&mut self, host: usize, how: Sabotage) {
         // Attacks count as injected faults: honest nodes are not to blame for their effects.
-        self.has_had_fault |= matches!(how, Sabotage::Lies | Sabotage::DeniesKeys | Sabotage::Forges);
+        self.has_had_fault |=
+            matches!(how, Sabotage::Lies | Sabotage::DeniesKeys | Sabotage::Forges);
         if let Some(view) = self.views.get_mut(host).filter(|_| how == Sabotage::Forges) {
             *view = None;
         }

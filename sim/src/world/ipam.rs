@@ -237,7 +237,9 @@ impl World {
     /// Afterwards, the checks no longer tolerate duplicates of numbers allocated before this call.
     pub fn end_duplicates(&mut self) -> Outcome {
         let now = self.now();
-        for (n, host) in self.numbers.as_mut().map(Numbers::stop_tolerating_duplicates).unwrap_or_default() {
+        for (n, host) in
+            self.numbers.as_mut().map(Numbers::stop_tolerating_duplicates).unwrap_or_default()
+        {
             self.figures.count("duplicates");
             if let Some(numbers) = &mut self.numbers {
                 numbers.record_release(host, n, now);
@@ -335,7 +337,8 @@ impl World {
         let ring = ipam.and_then(|ipam| Some((ipam.me, ipam.ring()?)));
         let Some((numbers, (me, ring))) = self.numbers.as_mut().zip(ring) else { return Ok(()) };
         if let Some(rich) = rich {
-            numbers.needless_refusal = Some(format!("n{host} got {end:?}, and n{rich} has free ones"));
+            numbers.needless_refusal =
+                Some(format!("n{host} got {end:?}, and n{rich} has free ones"));
         }
         let verdict = match end {
             Ok(n) => numbers.record_allocation(host, *n, ring.is_synced()),
@@ -451,11 +454,20 @@ impl Ipam {
         let receipt = row.and_then(|row| node.write(now, &row).ok());
         match receipt.and_then(|receipt| receipt.commit) {
             Some(commit) => self.writes.entry(commit).or_default().push((id, key)),
-            None => self.allocator.handle_write(now.mono, id, false, range_row(node, key).as_deref()),
+            None => {
+                self.allocator.handle_write(now.mono, id, false, range_row(node, key).as_deref())
+            }
         }
     }
 
-    fn send_request(&mut self, node: &mut Node, now: Now, ask: Ticket, to: NodeId, question: Vec<u8>) {
+    fn send_request(
+        &mut self,
+        node: &mut Node,
+        now: Now,
+        ask: Ticket,
+        to: NodeId,
+        question: Vec<u8>,
+    ) {
         match name(RANGES).and_then(|topic| node.request(now, to, &topic, question).ok()) {
             Some(number) => drop(self.pending_requests.insert(number, ask)),
             None => self.allocator.handle_answer(now.mono, ask, None),

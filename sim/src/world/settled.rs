@@ -79,7 +79,9 @@ impl World {
         for host in (0..self.hosts.len()).filter(|host| *host != FIRST_HOST) {
             let took = self.on(host, |node, now| node.take_over(now, &told))?;
             if !took {
-                return Err(self.broken(SCRIPT, format!("n{FIRST_HOST} does not know n{host} as it is")));
+                return Err(
+                    self.broken(SCRIPT, format!("n{FIRST_HOST} does not know n{host} as it is"))
+                );
             }
             self.fabric.share_disk(host, &common);
             self.sightings.take_over(host, FIRST_HOST);

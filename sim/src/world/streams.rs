@@ -134,7 +134,8 @@ impl Fabric {
             self.open_stream(pair, side, processes);
         }
         let Some(connection) = self.streams.connections.get_mut(&pair) else { return };
-        let waiting = connection.side(side).messages.iter().filter(|queued| queued.departs_at > now);
+        let waiting =
+            connection.side(side).messages.iter().filter(|queued| queued.departs_at > now);
         let (count, bytes) = waiting.fold((0, 0), |(n, b), queued| (n + 1, b + queued.bytes.len()));
         if count >= QUEUE_MESSAGES || bytes + message.len() > QUEUE_BYTES {
             return self.report_failure(from, self.process(from), to, Duration::ZERO);
@@ -251,7 +252,8 @@ impl Fabric {
                 wait *= 2;
             }
             extra += loss_delay(length, loss, round_trip);
-            message.arrives_at = (message.departs_at.max(taken_in) + extra).max(held).max(*last_arrival);
+            message.arrives_at =
+                (message.departs_at.max(taken_in) + extra).max(held).max(*last_arrival);
             *last_arrival = message.arrives_at;
             let arrive = Scheduled::Arrive { pair, id, side, attempt: 0 };
             self.queue.push(message.arrives_at, arrive);

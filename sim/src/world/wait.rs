@@ -24,7 +24,8 @@ impl World {
         mut pending: impl FnMut(&Self) -> Option<String>,
     ) -> Outcome<Duration> {
         let since = self.now();
-        let every = if self.hosts.len() >= LARGE_WORLD_HOSTS { POLL_INTERVAL_LARGE } else { POLL_INTERVAL };
+        let every =
+            if self.hosts.len() >= LARGE_WORLD_HOSTS { POLL_INTERVAL_LARGE } else { POLL_INTERVAL };
         while let Some(what) = pending(self) {
             if self.now().since(since) >= within {
                 return Err(self.broken(invariant, format!("after {within:?}: {what}")));
@@ -68,7 +69,11 @@ impl World {
     /// it took.
     pub fn settle(&mut self, within: Duration) -> Outcome<Duration> {
         let since = self.now();
-        let every = if self.hosts.len() >= LARGE_WORLD_HOSTS { POLL_INTERVAL_LARGE } else { POLL_INTERVAL * 4 };
+        let every = if self.hosts.len() >= LARGE_WORLD_HOSTS {
+            POLL_INTERVAL_LARGE
+        } else {
+            POLL_INTERVAL * 4
+        };
         let mut last = 0;
         while let Some((at, name, what)) = self.pending(last) {
             if self.now().since(since) >= within {
@@ -139,7 +144,13 @@ impl World {
         Ok(())
     }
 
-    fn start_probe(&mut self, network: Name, row: RowKey, want: Want, counts: impl Fn(&Host) -> bool) {
+    fn start_probe(
+        &mut self,
+        network: Name,
+        row: RowKey,
+        want: Want,
+        counts: impl Fn(&Host) -> bool,
+    ) {
         let shared = std::sync::Arc::new(network.clone());
         let hosts = self.attached(&network).into_iter();
         let missing: BTreeSet<usize> = hosts

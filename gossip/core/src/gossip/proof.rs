@@ -102,8 +102,9 @@ impl Gossip {
         body: &[u8],
     ) {
         if self.silent
-            || to
-                .is_some_and(|id| !self.may_contact(addr) || !self.introduction_limiter.is_over(now.mono, id))
+            || to.is_some_and(|id| {
+                !self.may_contact(addr) || !self.introduction_limiter.is_over(now.mono, id)
+            })
         {
             return;
         }
@@ -170,7 +171,9 @@ impl Gossip {
         if let Some(key) = self.links.shared_key((me, sender), key) {
             return Some(packet::open_between(bytes, self.cluster, me, key));
         }
-        if self.version >= SIGNED_SINCE && !packet::has_cluster_key_proof(bytes, self.cluster, me, key) {
+        if self.version >= SIGNED_SINCE
+            && !packet::has_cluster_key_proof(bytes, self.cluster, me, key)
+        {
             // Older protocol versions don't send the pass (the proof of the cluster key). Request the
             // sender's public keys, so that its next packet can be decrypted.
             self.outputs.push_back(Output::KeysWanted { of: sender, addr: None });

@@ -77,7 +77,12 @@ impl Gossip {
     }
 
     /// Rejects replayed packets, and packets from an earlier generation of the sender.
-    fn check_replay(&mut self, now: Now, from: SocketAddr, opened: &Opened) -> Result<(), DropReason> {
+    fn check_replay(
+        &mut self,
+        now: Now,
+        from: SocketAddr,
+        opened: &Opened,
+    ) -> Result<(), DropReason> {
         let (id, generation) = (opened.sender, opened.generation);
         if !opened.addressed && !has_only_announcements(opened.frames.clone()) {
             return Err(DropReason::Unaddressed);

@@ -54,7 +54,8 @@ pub(crate) struct Clock {
 impl Clock {
     /// Whether to probe again; `pause` is the minimum time between two probes.
     pub(crate) fn is_probe_due(&self, now: Time, pause: Duration) -> bool {
-        let pause = if self.peer_offset.is_some() { pause * MEASURED_INTERVAL_FACTOR } else { pause };
+        let pause =
+            if self.peer_offset.is_some() { pause * MEASURED_INTERVAL_FACTOR } else { pause };
         self.last_probe.is_none_or(|last| now >= last + pause)
     }
 
@@ -96,7 +97,8 @@ impl Clock {
         let half = i64::try_from(micros(rtt / 2)).unwrap_or(i64::MAX);
         let offset = outbound.saturating_sub(half);
         let sent = Now { mono: at, wall: Wall(asked) };
-        self.peer_offset = Some(ClockOffset { micros: offset.saturating_add(skew(sent)), at: now.mono });
+        self.peer_offset =
+            Some(ClockOffset { micros: offset.saturating_add(skew(sent)), at: now.mono });
         Some(rtt)
     }
 

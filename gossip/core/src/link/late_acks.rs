@@ -61,7 +61,11 @@ mod tests {
         assert_eq!(late.take_send_time(100), Some(Time(1000)), "the last is always there");
         assert_eq!(late.take_send_time(100), None, "and counts once");
         late.add(101, Time(2000));
-        assert_eq!(late.take_send_time(102), None, "what came in time says nothing of those before");
+        assert_eq!(
+            late.take_send_time(102),
+            None,
+            "what came in time says nothing of those before"
+        );
         assert!(late.0.is_empty());
     }
 }

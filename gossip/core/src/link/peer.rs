@@ -287,8 +287,10 @@ impl Peer {
             let mut body = Vec::new();
             self.received.put_ack(self.generation.unwrap_or_default(), &mut body);
             if draft.push(Kind::Ack as u8, &body) {
-                self.ack =
-                    AckSchedule { next_ack_only_at: now.mono + MIN_ACK_INTERVAL, ..AckSchedule::default() };
+                self.ack = AckSchedule {
+                    next_ack_only_at: now.mono + MIN_ACK_INTERVAL,
+                    ..AckSchedule::default()
+                };
             }
         }
         if let Some(body) = self.clock.take_reply(now) {
@@ -312,7 +314,12 @@ impl Peer {
     }
 
     /// Builds a packet that contains only the pending time reply, if there is one.
-    pub(crate) fn time_reply_packet(&mut self, now: Now, me: &Member, config: &Config) -> Option<Draft> {
+    pub(crate) fn time_reply_packet(
+        &mut self,
+        now: Now,
+        me: &Member,
+        config: &Config,
+    ) -> Option<Draft> {
         let body = self.clock.take_reply(now)?;
         Some(self.single_frame_packet(me, config, Kind::TimeReply, &body))
     }
@@ -452,7 +459,8 @@ impl Peer {
                 if item.retries > config.max_retries {
                     overdue.lost.push(item);
                 } else {
-                    if !item.reported_late && item.retries.max(self.backoff) >= TIMEOUTS_UNTIL_LATE {
+                    if !item.reported_late && item.retries.max(self.backoff) >= TIMEOUTS_UNTIL_LATE
+                    {
                         item.reported_late = true;
                         overdue.late.push(item.clone());
                     }

@@ -77,7 +77,8 @@ impl Routes {
     /// Resets the selection after a peer's advertised address changed.
     pub(crate) fn reset_route(&mut self, id: NodeId) {
         if let Some(route) = self.0.get_mut(&id) {
-            *route = Route { extra_addrs: core::mem::take(&mut route.extra_addrs), ..Route::default() };
+            *route =
+                Route { extra_addrs: core::mem::take(&mut route.extra_addrs), ..Route::default() };
         }
     }
 
@@ -141,8 +142,10 @@ impl Routes {
     /// Returns the peers that are due for a probe round or an address switch.
     pub(crate) fn peers_to_probe(&self, now: Time) -> Vec<NodeId> {
         let is_round_due = |route: &Route| route.unprobed == 0 && route.is_round_due(now, false);
-        let due =
-            self.0.iter().filter(|(_, route)| is_round_due(route) || route.better_address(now).is_some());
+        let due = self
+            .0
+            .iter()
+            .filter(|(_, route)| is_round_due(route) || route.better_address(now).is_some());
         due.map(|(id, _)| *id).collect()
     }
 
@@ -165,7 +168,8 @@ impl Route {
         let used = self.selected.or(self.advertised)?;
         let used_place = self.candidates.iter().position(|(address, _)| *address == used);
         let is_lost = used_place.is_none_or(|used| used < place);
-        let may_answer = is_lost && self.round_start.is_some_and(|start| now < start + FAILOVER_DELAY);
+        let may_answer =
+            is_lost && self.round_start.is_some_and(|start| now < start + FAILOVER_DELAY);
         (first != used && !may_answer).then_some((first, is_lost))
     }
 

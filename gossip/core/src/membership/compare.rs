@@ -26,7 +26,8 @@ impl Membership {
             self.compare.backoff = 0;
             return;
         }
-        let quiet = now.since(self.view.last_change()) >= self.config.gossip_period * MIN_STABLE_ROUNDS;
+        let quiet =
+            now.since(self.view.last_change()) >= self.config.gossip_period * MIN_STABLE_ROUNDS;
         let pause = self.config.probe_period * (1 << self.compare.backoff);
         let due = self.compare.last_request.is_none_or(|last_request| now >= last_request + pause);
         if quiet && due {

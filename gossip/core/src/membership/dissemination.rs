@@ -150,9 +150,12 @@ impl Membership {
         let mut targets = BTreeSet::new();
         while targets.len() < self.config.gossip_fanout {
             let remaining = self.dissemination.pending_ids();
-            let Some(to) = self.random_active(&targets).filter(|_| !remaining.is_empty()) else { break };
+            let Some(to) = self.random_active(&targets).filter(|_| !remaining.is_empty()) else {
+                break;
+            };
             targets.insert(to.id);
-            let mut updates: Vec<Update> = remaining.iter().filter_map(|id| self.current_update(*id)).collect();
+            let mut updates: Vec<Update> =
+                remaining.iter().filter_map(|id| self.current_update(*id)).collect();
             updates.truncate(codec::count_fitting(&updates, self.room));
             self.send(to, Message::Gossip, &updates);
             for update in &updates {

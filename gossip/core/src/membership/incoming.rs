@@ -252,7 +252,8 @@ impl Membership {
 
     /// Records that a member has announced its own leave.
     pub(crate) fn expect_leave(&mut self, id: NodeId, generation: Generation) {
-        if let Some(leaves) = self.announced_leaves.as_mut().filter(|_| self.view.get(id).is_some()) {
+        if let Some(leaves) = self.announced_leaves.as_mut().filter(|_| self.view.get(id).is_some())
+        {
             leaves.insert(id, generation);
         }
     }

@@ -67,7 +67,12 @@ impl Membership {
     }
 
     /// Asks other members to ping an unresponsive target. `first` is set after the probe's first timeout.
-    pub(super) fn request_indirect_pings(&mut self, target: Member, probe_number: ProbeNumber, first: bool) {
+    pub(super) fn request_indirect_pings(
+        &mut self,
+        target: Member,
+        probe_number: ProbeNumber,
+        first: bool,
+    ) {
         let usual = self.config.indirect_probes;
         // A member that has refuted a suspicion before may be alive behind a few relays only.
         let has_refuted = self.view.get(target.id).is_some_and(|known| known.incarnation > 0);

@@ -47,7 +47,8 @@ impl Reconnects {
         let share = u32::try_from(live / INITIAL_RECONNECTING_NODES).unwrap_or(u32::MAX);
         let interval = self.min_interval.saturating_mul(share.max(1)).min(self.max_interval);
         let spread = rng.random_range(0..=micros(interval.saturating_sub(self.min_interval)));
-        self.schedules.insert(id, Schedule { next: after + Duration::from_micros(spread), interval });
+        self.schedules
+            .insert(id, Schedule { next: after + Duration::from_micros(spread), interval });
     }
 
     pub(crate) fn stop(&mut self, id: NodeId) {
@@ -63,13 +64,18 @@ impl Reconnects {
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Time> {
-        self.schedules.values().map(|attempt| attempt.next).min().map(|next| next.max(self.not_before))
+        self.schedules
+            .values()
+            .map(|attempt| attempt.next)
+            .min()
+            .map(|next| next.max(self.not_before))
     }
 
     /// The backoff limit. It is chosen so that all node pairs across the partition together still make one
     /// attempt per two minimum intervals.
     fn backoff_limit(&self, live: usize) -> Duration {
-        let pairs = u32::try_from(live.max(1).saturating_mul(self.schedules.len())).unwrap_or(u32::MAX);
+        let pairs =
+            u32::try_from(live.max(1).saturating_mul(self.schedules.len())).unwrap_or(u32::MAX);
         self.min_interval.saturating_mul(pairs.saturating_mul(2)).min(self.max_interval)
     }
 

@@ -50,7 +50,12 @@ impl Renewal {
     }
 
     /// Reports that a peer knows a later identity of this node at an address other than `here`.
-    pub(crate) fn report_other_address(&mut self, here: SocketAddr, member: &Member, view: &mut View) {
+    pub(crate) fn report_other_address(
+        &mut self,
+        here: SocketAddr,
+        member: &Member,
+        view: &mut View,
+    ) {
         let identity = (member.generation, member.revision);
         if member.addr != here && identity > self.reported_identity {
             self.reported_identity = identity;
@@ -99,7 +104,8 @@ impl Membership {
             // No revision is left. A new generation has to be on disk first, so the owner is asked for
             // it.
             let generation = me.generation;
-            self.renewal.reported_generation = self.renewal.reported_generation.min(Generation(generation.0.saturating_sub(1)));
+            self.renewal.reported_generation =
+                self.renewal.reported_generation.min(Generation(generation.0.saturating_sub(1)));
             self.renewal.report_generation(generation, &mut self.view);
             return;
         };

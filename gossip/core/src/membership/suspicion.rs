@@ -78,7 +78,13 @@ impl Membership {
         }
     }
 
-    fn arm_suspicion_timer(&mut self, now: Time, id: NodeId, incarnation: Incarnation, accuser: bool) {
+    fn arm_suspicion_timer(
+        &mut self,
+        now: Time,
+        id: NodeId,
+        incarnation: Incarnation,
+        accuser: bool,
+    ) {
         let before = self.suspicions.running.get(&id).filter(|s| s.incarnation == incarnation);
         let since = before.map_or(now, |before| before.since);
         self.suspicions.running.insert(id, Suspicion { incarnation, accuser, since });

@@ -48,7 +48,12 @@ pub fn proven_sender(
 }
 
 /// Whether a pairwise packet carries a valid pass, which shows that its sender knows the cluster key `key`.
-pub(crate) fn has_cluster_key_proof(packet: &[u8], cluster: ClusterTag, me: NodeId, key: &Key) -> bool {
+pub(crate) fn has_cluster_key_proof(
+    packet: &[u8],
+    cluster: ClusterTag,
+    me: NodeId,
+    key: &Key,
+) -> bool {
     let Ok(Header { sender: Some(sender), nonce, .. }) = parse_header(packet, cluster) else {
         return false;
     };

@@ -39,7 +39,12 @@ enum State {
 
 impl Lease {
     pub(crate) fn resume(stored_renewal: Option<Wall>, now: Wall) -> Self {
-        Self { renewed_at: stored_renewal.unwrap_or(now), stored_renewal, is_running: false, state: State::Held }
+        Self {
+            renewed_at: stored_renewal.unwrap_or(now),
+            stored_renewal,
+            is_running: false,
+            state: State::Held,
+        }
     }
 
     pub(crate) fn lease_ends(&self, env: &Env) -> Option<Wall> {
@@ -97,7 +102,10 @@ impl Lease {
         }
         let renewed_at = self.renewed_at;
         let step = cx.env.config.give_up_after.unwrap_or(GIVE_UP_AFTER) / SAVE_INTERVAL_DIVISOR;
-        if self.stored_renewal.is_none_or(|stored_renewal| stored_renewal.0.abs_diff(renewed_at.0) >= micros(step)) {
+        if self
+            .stored_renewal
+            .is_none_or(|stored_renewal| stored_renewal.0.abs_diff(renewed_at.0) >= micros(step))
+        {
             self.stored_renewal = Some(renewed_at);
             cx.env.disk.put_lease(renewed_at);
         }

@@ -423,7 +423,8 @@ fn next_generation(last: Generation, now: Now, seed: u64) -> Generation {
     let clock = Some(now.wall.unix_secs()).filter(|secs| *secs < Generation::MAX_AHEAD);
     let clock = clock.unwrap_or_default();
     // After a generation that was forged near the bound, a step could lead beyond it.
-    let is_behind = last.0.saturating_sub(clock) > MAX_CLOCK_LEAD_SECS && last.0 < Generation::MAX_AHEAD / 2;
+    let is_behind =
+        last.0.saturating_sub(clock) > MAX_CLOCK_LEAD_SECS && last.0 < Generation::MAX_AHEAD / 2;
     let step = if is_behind { decision_rng(seed).random_range(1..=MAX_STEP) } else { 1 };
     Generation(last.0.saturating_add(step).max(clock))
 }

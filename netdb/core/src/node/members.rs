@@ -339,7 +339,11 @@ impl Node {
         self.store.mark_changed(node);
         if let Some(AttachmentRecord { attachment, .. }) = record {
             let (lifetime, generation) = (Lifetime::Owner, entry.dot.writer.generation);
-            self.drop_old_attachment_rows(now, &name, Writer { node, lifetime, generation, attachment });
+            self.drop_old_attachment_rows(
+                now,
+                &name,
+                Writer { node, lifetime, generation, attachment },
+            );
         }
         let before = self.members.node_state(&name, node);
         self.members.set_attachment(&name, &entry.dot.writer, record);
@@ -436,7 +440,8 @@ impl Node {
     /// Restores admissions that another member has erased. Nodes take turns by rank.
     pub(super) fn restore_admissions(&mut self, now: Now) {
         for (node, since) in self.members.erased_admissions() {
-            if let Some(value) = self.members.take_erased_admission(&mut self.env, now, node, since) {
+            if let Some(value) = self.members.take_erased_admission(&mut self.env, now, node, since)
+            {
                 self.env.stats.admissions_restored += 1;
                 self.write_record(now, records::ADMITTED, &node.0, Some(value));
             }

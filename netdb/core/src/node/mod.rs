@@ -139,7 +139,9 @@ impl Node {
     pub fn handle_committed(&mut self, now: Now, id: u64) {
         match self.env.phase {
             Phase::Starting { commit } if id >= commit => self.continue_startup(now),
-            Phase::Reborn { commit, generation } if id >= commit => self.switch_generation(now, generation),
+            Phase::Reborn { commit, generation } if id >= commit => {
+                self.switch_generation(now, generation)
+            }
             _ => {}
         }
     }

@@ -120,7 +120,8 @@ impl Requests {
         }
         self.last_id += 1;
         let id = self.last_id;
-        self.outgoing.insert(id, OutgoingRequest { to, until: now.mono + REQUEST_TIMEOUT, channel });
+        self.outgoing
+            .insert(id, OutgoingRequest { to, until: now.mono + REQUEST_TIMEOUT, channel });
         if to == cx.env.id {
             self.handle_request(cx, now, (to, id), topic.clone(), body, channel);
         } else if !cx.send_on(now, to, &Message::Request(id, topic.clone(), body), channel) {
@@ -190,7 +191,8 @@ impl Requests {
     ) {
         let outgoing = self.outgoing.get(&id);
         let expected = outgoing.is_some_and(|outgoing| {
-            outgoing.to == from && (channel == Channel::Stream || outgoing.channel == Channel::Frame)
+            outgoing.to == from
+                && (channel == Channel::Stream || outgoing.channel == Channel::Frame)
         });
         if !expected || body.as_ref().is_some_and(|body| body.len() > MAX_REQUEST) {
             env.stats.requests_dropped += 1;
@@ -220,13 +222,16 @@ impl Requests {
     }
 
     pub(crate) fn expire_requests(&mut self, env: &mut Env, now: Now) {
-        for (id, outgoing) in self.outgoing.extract_if(.., |_, outgoing| outgoing.until <= now.mono) {
+        for (id, outgoing) in self.outgoing.extract_if(.., |_, outgoing| outgoing.until <= now.mono)
+        {
             let answer = Err(RequestFailure::TimedOut);
             env.outputs.push_back(Output::Response { from: outgoing.to, id, answer });
         }
         self.incoming.retain(|_, incoming| incoming.until > now.mono);
         let outgoing = self.outgoing.values().map(|outgoing| outgoing.until);
-        if let Some(next) = outgoing.chain(self.incoming.values().map(|incoming| incoming.until)).min() {
+        if let Some(next) =
+            outgoing.chain(self.incoming.values().map(|incoming| incoming.until)).min()
+        {
             env.timers.set(next, Timer::Requests);
         }
     }

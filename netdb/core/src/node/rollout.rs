@@ -198,7 +198,9 @@ impl Node {
     /// Replaces the join token after members have left, once their streams are closed and it is this node's
     /// turn.
     fn acknowledge_leaves(&mut self, now: Now) {
-        let Some(leaves) = self.keys.leaves_to_acknowledge(cx!(self), &self.versions, now) else { return };
+        let Some(leaves) = self.keys.leaves_to_acknowledge(cx!(self), &self.versions, now) else {
+            return;
+        };
         self.replace_token_secret(now);
         let epoch = keys::highest_epoch(&self.env, &self.store);
         for (node, left_at) in leaves {

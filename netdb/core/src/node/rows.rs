@@ -208,7 +208,8 @@ impl Node {
         at: Option<u64>,
     ) -> Option<(Arc<Entry>, Option<u64>)> {
         let lifetime = row.lifetime;
-        let (name, entry, change) = self.store.apply_local_write(&self.env, now, name, row, value, at)?;
+        let (name, entry, change) =
+            self.store.apply_local_write(&self.env, now, name, row, value, at)?;
         self.repair.compare_after_write(&mut self.env, now, &name);
         let commit = (lifetime == Lifetime::Cluster).then(|| self.env.disk.next_commit());
         if let Some(change) = change {
@@ -293,7 +294,13 @@ impl Node {
 
     /// Handles a write whose dot is known. If the stored write differs, its writer was cloned from a memory
     /// snapshot or is malicious, or an unsigned row was altered in transit. All nodes pick the same winner.
-    fn handle_known_write(&mut self, now: Now, name: &Arc<Name>, entry: &Arc<Entry>, age: Duration) {
+    fn handle_known_write(
+        &mut self,
+        now: Now,
+        name: &Arc<Name>,
+        entry: &Arc<Entry>,
+        age: Duration,
+    ) {
         let (me, cluster_time) = (*self.env.gossip.me(), self.env.cluster_time(now));
         let is_signing = self.store.is_signing();
         let network = self.store.get_mut(name).filter(|_| is_signing);

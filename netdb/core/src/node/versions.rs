@@ -138,7 +138,9 @@ impl Versions {
             *node != env.id && *state != MemberState::Left && members.admitted().contains(node)
         });
         let went_back = |node: &NodeId| {
-            self.outdated_since.get(node).is_some_and(|since| now.mono >= *since + VERSION_SWITCH_TIMEOUT)
+            self.outdated_since
+                .get(node)
+                .is_some_and(|since| now.mono >= *since + VERSION_SWITCH_TIMEOUT)
         };
         let speaks = |node: &NodeId| {
             advertised.get(node).copied().filter(|_| !went_back(node)).unwrap_or(FIRST_VERSION)
@@ -266,7 +268,8 @@ impl Versions {
             .filter(|(node, version)| *version < highest && (speaks > agreed || is_known(*node)))
             .collect();
         // The periodic check may take up to a minute to set `pending_upgrade`.
-        let since = pending_upgrade.map(|(_, since)| since).or((speaks > agreed).then_some(now.mono));
+        let since =
+            pending_upgrade.map(|(_, since)| since).or((speaks > agreed).then_some(now.mono));
         let since = since.filter(|_| behind.is_empty());
         let moves_in = since.map(|since| (since + UPGRADE_SETTLE).since(now.mono));
         VersionsInfo { agreed, speaks, behind, moves_in }

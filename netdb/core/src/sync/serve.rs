@@ -159,7 +159,8 @@ fn add_inventory(replica: &Replica, want: &Want, rows: &mut BatchBuilder) -> Opt
     let is_whole = want.after == 0 && writer.lifetime == Lifetime::Owner;
     let latest = replica.digest().manifest(writer).filter(|_| is_whole)?;
     let through = Some(latest.through()).filter(|n| *n == replica.digest().contiguous(writer))?;
-    let live: Vec<&Arc<Entry>> = replica.live_rows_of(writer, through).take(MAX_LEAVES + 1).collect();
+    let live: Vec<&Arc<Entry>> =
+        replica.live_rows_of(writer, through).take(MAX_LEAVES + 1).collect();
     let bytes = live.iter().map(|entry| entry.size()).sum::<usize>();
     let is_small = (1..=MAX_LEAVES).contains(&live.len()) && bytes <= 2 * CHUNK_BUDGET;
     if !is_small || latest.statement.inventory != Some(replica.inventory(writer, through)) {
@@ -170,7 +171,10 @@ fn add_inventory(replica: &Replica, want: &Want, rows: &mut BatchBuilder) -> Opt
     }
     let leaves = live.iter().map(|entry| entry.leaf()).collect();
     let manifest = Arc::new(latest.with_leaves(Lists::Inventory, leaves));
-    rows.add_ignoring_budget(live.into_iter().map(|entry| (&**entry, Duration::ZERO)), Some(&manifest));
+    rows.add_ignoring_budget(
+        live.into_iter().map(|entry| (&**entry, Duration::ZERO)),
+        Some(&manifest),
+    );
     Some(through)
 }
 

@@ -87,7 +87,10 @@ pub struct Unpacked {
 impl Batch {
     /// A batch without writes that takes about this many bytes, because it repeats a writer that no write refers to.
     pub(crate) fn padding(writer: Writer, bytes: usize) -> Self {
-        Self { writers: alloc::vec![writer; bytes / encoded_writer_len(&writer)], ..Self::default() }
+        Self {
+            writers: alloc::vec![writer; bytes / encoded_writer_len(&writer)],
+            ..Self::default()
+        }
     }
 
     /// Number of writes.

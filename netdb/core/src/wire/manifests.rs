@@ -82,7 +82,10 @@ impl UnverifiedManifest {
 }
 
 /// Reconstructs the manifests of a batch from their packed form and the batch's writes.
-pub(super) fn unpack(all: Vec<Packed>, rows: &[Unpacked]) -> Result<Vec<UnverifiedManifest>, Malformed> {
+pub(super) fn unpack(
+    all: Vec<Packed>,
+    rows: &[Unpacked],
+) -> Result<Vec<UnverifiedManifest>, Malformed> {
     let (mut end, mut keys) = (0, BTreeMap::new());
     let next = |packed: Packed| {
         let mut manifest = packed.unpack(end, rows).ok_or(Malformed)?;

@@ -83,7 +83,9 @@ async fn detach(args: Detach, client: &Client, io: &mut Io<'_>) -> Result<(), Fa
         // because its container exited.
         (Some(name), Some(network)) => {
             if let Err(error) = client.detach_endpoint(&network, &name).await {
-                return Err(lookup::refine_not_found(client, &name, Some(&network), error).await.into());
+                return Err(lookup::refine_not_found(client, &name, Some(&network), error)
+                    .await
+                    .into());
             }
             (name, network)
         }
@@ -144,7 +146,11 @@ async fn change_backend(
         return print_json(io, &changed);
     }
     if let Some(backend) = changed.backend.as_ref().filter(|_| io.terminal.width.is_some()) {
-        return Ok(writeln!(io.out, "{}", text::escaped(&describe_backend_change(&changed.name, backend)))?);
+        return Ok(writeln!(
+            io.out,
+            "{}",
+            text::escaped(&describe_backend_change(&changed.name, backend))
+        )?);
     }
     let (name, serves) =
         (text::escaped(&changed.name), changed.backend.as_ref().map(backend_summary));
@@ -301,7 +307,8 @@ mod tests {
         assert_eq!(describe_backend_change("web-1", &backend), "web-1 is healthy and ready");
         backend.state = "draining".into();
         assert!(
-            describe_backend_change("web-1", &backend).starts_with("web-1 is draining, so it receives no")
+            describe_backend_change("web-1", &backend)
+                .starts_with("web-1 is draining, so it receives no")
         );
         assert_eq!(backend_summary(&backend), "web draining");
         (backend.health, backend.weight) = ("unhealthy".into(), 0);

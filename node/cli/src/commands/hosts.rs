@@ -43,11 +43,17 @@ pub(super) async fn endpoints(
     format: Format,
 ) -> Result<(), Failure> {
     let all = client.all_endpoints().await?;
-    print_list(io, format, &ENDPOINT_COLUMNS, &all.endpoints, |HostEndpoint { host, endpoint }| {
-        let mut cells = vec![Cell::new(host_name(host))];
-        cells.extend(endpoint::cluster_cells(endpoint));
-        cells
-    })?;
+    print_list(
+        io,
+        format,
+        &ENDPOINT_COLUMNS,
+        &all.endpoints,
+        |HostEndpoint { host, endpoint }| {
+            let mut cells = vec![Cell::new(host_name(host))];
+            cells.extend(endpoint::cluster_cells(endpoint));
+            cells
+        },
+    )?;
     let endpoints = all.endpoints.iter().map(|one| &one.endpoint);
     print_notes(io, format, endpoints.map(|one| (&one.name, &one.notes)))?;
     warn_unresponsive(io, &all.silent)
@@ -187,6 +193,9 @@ mod tests {
         let rest = "a: endpoint api-1 on web: attached, 10.0.0.2/20, by root (netdbctl)";
         assert!(told.ends_with(rest), "{told}");
         let repeated = Some(Repeated { times: 3, first_us: 1_797_923_000_000_000 });
-        assert!(format_event(&HostEvent { repeated, ..event }, false).contains(") (3 times since 2026-"));
+        assert!(
+            format_event(&HostEvent { repeated, ..event }, false)
+                .contains(") (3 times since 2026-")
+        );
     }
 }

@@ -90,7 +90,8 @@ pub(crate) async fn run(command: Command, client: &Client, io: &mut Io<'_>) -> R
             debug::debug(client, io, network.as_deref(), wide, json.json).await
         }
         Command::Top { interval, once, json } => {
-            let view = top::Options { interval: Duration::from_secs(interval), once, json: json.json };
+            let view =
+                top::Options { interval: Duration::from_secs(interval), once, json: json.json };
             top::top(client, io, view).await
         }
         Command::Config { command: Config::Show { said, format } } => {
@@ -142,7 +143,8 @@ async fn run_lb(
     let show = |endpoint| lb::run(Lb::Show { service, endpoint, json }, client, io);
     match (endpoint, network) {
         (Some(name), _) => {
-            endpoint::lookup::run_for_container(client, &name, network, |name| show(Some(name))).await
+            endpoint::lookup::run_for_container(client, &name, network, |name| show(Some(name)))
+                .await
         }
         (None, None) => show(None).await,
         (None, Some(_)) => {

@@ -163,7 +163,12 @@ fn inspect(io: &mut Io<'_>, detail: &NetworkDetail) -> Result<(), Failure> {
     print_fields(io, 12, &facts)?;
     if !detail.endpoints.is_empty() {
         heading(io, "endpoints on this host")?;
-        print_fitted(io.out, &ENDPOINT_COLUMNS, io.terminal, detail.endpoints.iter().map(endpoint_cells))?;
+        print_fitted(
+            io.out,
+            &ENDPOINT_COLUMNS,
+            io.terminal,
+            detail.endpoints.iter().map(endpoint_cells),
+        )?;
     }
     // Every node owns some free addresses, so hide nodes that use none. `ipam usage --nodes` lists them all.
     let mut usage = detail.usage.clone();

@@ -176,7 +176,11 @@ fn table_width(slots: &[MeasuredColumn<'_>], text_limit: usize) -> usize {
 }
 
 /// Narrows the widest columns until the table fits or every column is at its `floor`.
-fn shrink(slots: &mut [MeasuredColumn<'_>], limit: usize, floor: impl Fn(&MeasuredColumn<'_>) -> usize) {
+fn shrink(
+    slots: &mut [MeasuredColumn<'_>],
+    limit: usize,
+    floor: impl Fn(&MeasuredColumn<'_>) -> usize,
+) {
     for _ in limit..table_width(slots, usize::MAX) {
         let shrinkable = slots.iter_mut().filter(|slot| slot.width > floor(slot));
         let Some(widest) = shrinkable.max_by_key(|slot| slot.width) else { return };

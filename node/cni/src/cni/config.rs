@@ -179,10 +179,11 @@ impl Config {
         }
         let (mut review, mut invalid) = (FieldReport::default(), None);
         if let Some(fields) = json.as_object_mut() {
-            review = fields::normalize(fields, |name, value| Self::field_error(name, value).is_none());
+            review =
+                fields::normalize(fields, |name, value| Self::field_error(name, value).is_none());
             fields.retain(|name, value| {
-                let fault =
-                    Self::field_error(name, value).filter(|_| !REQUIRED_FIELDS.contains(&name.as_str()));
+                let fault = Self::field_error(name, value)
+                    .filter(|_| !REQUIRED_FIELDS.contains(&name.as_str()));
                 let stays = fault.is_none();
                 invalid = invalid.take().or(fault);
                 stays
@@ -257,7 +258,8 @@ impl Config {
     /// The key of the host's own endpoint, if enabled. Only overlays need one, because the host can already
     /// reach other networks.
     pub(super) fn host_key(&self, network: &Network) -> Option<String> {
-        (self.host && network.driver == "overlay").then(|| names::key_prefix(HOST_KEY_PREFIX, &self.name))
+        (self.host && network.driver == "overlay")
+            .then(|| names::key_prefix(HOST_KEY_PREFIX, &self.name))
     }
 
     /// The key prefix of all endpoints that were attached with this configuration.

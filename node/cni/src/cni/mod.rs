@@ -71,7 +71,11 @@ async fn run(call: Call) -> Result<Option<Value>, Failure> {
 
 /// Refuses to create a network from a configuration with ignored fields. If the network exists, containers keep starting, and
 /// `netdbctl doctor` gets the warnings.
-async fn report_ignored_fields(config: &Config, wanted: &mut Attachment, client: &Client) -> Result<(), Failure> {
+async fn report_ignored_fields(
+    config: &Config,
+    wanted: &mut Attachment,
+    client: &Client,
+) -> Result<(), Failure> {
     let mut messages = config.review.ignored.clone();
     if wanted.create.is_some() && (config.review.is_respelled || !messages.is_empty()) {
         match find_network(&client.networks().await?, &wanted.network) {

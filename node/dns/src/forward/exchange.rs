@@ -110,7 +110,8 @@ pub(super) async fn exchange(
     counters: &Counters,
 ) -> Attempt {
     let id = unanswered.as_ref().map(|earlier| earlier.id).or_else(random_id);
-    let Some((id, message)) = id.and_then(|id| Some((id, encode_query(question, id, without_edns)?)))
+    let Some((id, message)) =
+        id.and_then(|id| Some((id, encode_query(question, id, without_edns)?)))
     else {
         return Attempt::Unreachable;
     };

@@ -201,7 +201,11 @@ impl Forwarder {
 
     /// Joins an identical query in flight, or starts a new upstream query. Returns `None` if no in-flight
     /// slot becomes free before the deadline.
-    async fn join_or_start_query(&self, asked: &ForwardedQuery, permit: &Permit) -> Option<ResultSource> {
+    async fn join_or_start_query(
+        &self,
+        asked: &ForwardedQuery,
+        permit: &Permit,
+    ) -> Option<ResultSource> {
         let key = asked.key();
         if let Some(source) = self.find_in_flight_or_cached(&lock(&self.0.in_flight), &key) {
             return Some(source);
@@ -231,7 +235,11 @@ impl Forwarder {
     }
 
     /// Looks for an identical query in flight, or a cached result.
-    fn find_in_flight_or_cached(&self, in_flight: &BTreeMap<Key, InFlight>, key: &Key) -> Option<ResultSource> {
+    fn find_in_flight_or_cached(
+        &self,
+        in_flight: &BTreeMap<Key, InFlight>,
+        key: &Key,
+    ) -> Option<ResultSource> {
         if let Some(flight) = in_flight.get(key) {
             self.0.counters.joined.add(1);
             return Some(ResultSource::InFlight(flight.clone()));

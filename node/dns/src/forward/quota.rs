@@ -64,7 +64,10 @@ impl Permit {
 
     /// Waits for an in-flight slot, from the host-wide pool or the sandbox's reserve. Returns `None` after
     /// the deadline.
-    pub(super) async fn acquire_slot(&self, host_slots: &Arc<Semaphore>) -> Option<OwnedSemaphorePermit> {
+    pub(super) async fn acquire_slot(
+        &self,
+        host_slots: &Arc<Semaphore>,
+    ) -> Option<OwnedSemaphorePermit> {
         let either = async {
             tokio::select! {
                 biased;

@@ -31,7 +31,9 @@ pub fn upstreams(
         if keyword != "nameserver" {
             continue;
         }
-        let Some(address) = words.next().and_then(|word| parse_nameserver(word, &scope)) else { continue };
+        let Some(address) = words.next().and_then(|word| parse_nameserver(word, &scope)) else {
+            continue;
+        };
         if !is_ours(address.ip()) && !found.contains(&address) && found.len() < MAX_UPSTREAMS {
             found.push(address);
         }

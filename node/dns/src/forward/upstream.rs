@@ -145,7 +145,8 @@ mod tests {
 
     #[test]
     fn those_beyond_the_bound_are_left_out() {
-        let upstreams = from_addresses((0..=u16::try_from(MAX_UPSTREAMS).unwrap()).map(at).collect());
+        let upstreams =
+            from_addresses((0..=u16::try_from(MAX_UPSTREAMS).unwrap()).map(at).collect());
         assert_eq!(upstreams.len(), MAX_UPSTREAMS);
         assert_eq!(upstreams[0].address, at(0));
     }

@@ -76,7 +76,8 @@ pub(super) fn serve_batch(
         }
         counters.udp_queries.add(from.len());
         for (query, (from, length)) in queries.iter().zip(from.iter()) {
-            let Some(query) = query.get(..*length).filter(|query| query.len() < QUERY_BUFFER_LEN) else {
+            let Some(query) = query.get(..*length).filter(|query| query.len() < QUERY_BUFFER_LEN)
+            else {
                 counters.dropped_queries.add(1);
                 continue;
             };

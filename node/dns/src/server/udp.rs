@@ -42,12 +42,9 @@ fn serve_batches(
     waiting: &mut JoinSet<()>,
 ) -> io::Result<()> {
     let counters = client.forwarder.counters();
-    let mut each = |query: &[u8], from, scratch: &mut Scratch, out: &mut Vec<u8>| match client.handle_query(
-        query,
-        Via::Udp,
-        scratch,
-        out,
-    ) {
+    let mut each = |query: &[u8], from, scratch: &mut Scratch, out: &mut Vec<u8>| match client
+        .handle_query(query, Via::Udp, scratch, out)
+    {
         QueryAction::Answered => true,
         QueryAction::Dropped => false,
         QueryAction::Wait(query) => {

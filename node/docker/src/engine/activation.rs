@@ -26,7 +26,8 @@ pub(super) struct LastDisconnect(Mutex<Option<(BTreeSet<u32>, Instant)>>);
 impl LastDisconnect {
     /// Records the end of the event stream, which stays open for as long as Docker runs.
     pub(super) fn record(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some((dockerd_pids(), Instant::now()));
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) =
+            Some((dockerd_pids(), Instant::now()));
     }
 
     /// Whether connecting to the socket would start an engine.

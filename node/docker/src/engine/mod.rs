@@ -104,7 +104,10 @@ impl Engine {
     }
 
     /// Returns the summary of a container in any state. Does not block while the container starts.
-    pub(crate) async fn container_summary(&self, id: &str) -> Result<Option<ContainerSummary>, EngineError> {
+    pub(crate) async fn container_summary(
+        &self,
+        id: &str,
+    ) -> Result<Option<ContainerSummary>, EngineError> {
         Ok(self.containers_with(&json!({ "id": [id] })).await?.into_iter().next())
     }
 
@@ -124,11 +127,15 @@ impl Engine {
     }
 
     async fn containers_with(&self, wanted: &Value) -> Result<Vec<ContainerSummary>, EngineError> {
-        self.call(Method::GET, &format!("/containers/json?all=1&{}", filters_query(wanted)), None).await
+        self.call(Method::GET, &format!("/containers/json?all=1&{}", filters_query(wanted)), None)
+            .await
     }
 
     /// Returns the `kill` events in a past time range. Docker retains only a few hundred events.
-    pub(crate) async fn kill_events(&self, within: Range<SystemTime>) -> Result<Vec<Event>, EngineError> {
+    pub(crate) async fn kill_events(
+        &self,
+        within: Range<SystemTime>,
+    ) -> Result<Vec<Event>, EngineError> {
         let [since, until] = [within.start, within.end].map(|time| {
             let time = time.duration_since(UNIX_EPOCH).unwrap_or_default();
             format!("{}.{:09}", time.as_secs(), time.subsec_nanos())
@@ -146,7 +153,8 @@ impl Engine {
 
     /// Subscribes to container and network events.
     pub(crate) async fn events(&self) -> Result<Events, EngineError> {
-        let path = format!("/events?{}", filters_query(&json!({ "type": ["container", "network"] })));
+        let path =
+            format!("/events?{}", filters_query(&json!({ "type": ["container", "network"] })));
         let opened = timeout(REQUEST_TIMEOUT, self.open(Method::GET, &path, None)).await;
         let body = opened.map_err(|_| EngineError::TimedOut)??;
         self.is_up.store(true, Ordering::Relaxed);

@@ -27,7 +27,8 @@ pub enum Resolution<'a> {
 impl Resolver<'_> {
     /// Whether the inventory includes every container that is visible to this container.
     pub fn is_complete(&self) -> bool {
-        self.index.uninspected.as_ref().is_some_and(BTreeSet::is_empty) || !self.sees_dockers_names()
+        self.index.uninspected.as_ref().is_some_and(BTreeSet::is_empty)
+            || !self.sees_dockers_names()
     }
 
     /// Whether the container is on a Docker-managed network that has DNS names.
@@ -59,8 +60,8 @@ impl Resolver<'_> {
         if let Some(network) = network {
             // Docker's resolver answers for its own networks.
             let target = link.filter(|_| network.endpoint_key.is_some());
-            let target =
-                target.map(|it| format!("{}.{}", self.link_target_name(short, it), network.network_name));
+            let target = target
+                .map(|it| format!("{}.{}", self.link_target_name(short, it), network.network_name));
             return Resolution::Cluster(target.map_or(name.into(), Cow::Owned));
         }
         let in_docker = link.map_or(name, String::as_str);

@@ -30,7 +30,8 @@ fn container(service: &str, number: u8, networks: &[&str], more: &Value) -> Valu
 
 fn put(inventory: &Inventory, container: Value) {
     let container: crate::engine::Container = serde_json::from_value(container).unwrap();
-    let described = ContainerInfo::from_container(&container, |id| OURS.contains(&id), |id| id == "b_internal");
+    let described =
+        ContainerInfo::from_container(&container, |id| OURS.contains(&id), |id| id == "b_internal");
     inventory.put(&container.name, Some(described));
 }
 

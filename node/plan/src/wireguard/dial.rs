@@ -98,7 +98,10 @@ impl Dial {
         is_wanted: bool,
     ) -> Option<Time> {
         self.restart_if_changed(now, pair);
-        let next_attempt_at = self.turn.map(|_| Time(0)).or((is_wanted && self.next_attempt_at <= now).then_some(self.next_attempt_at));
+        let next_attempt_at = self
+            .turn
+            .map(|_| Time(0))
+            .or((is_wanted && self.next_attempt_at <= now).then_some(self.next_attempt_at));
         next_attempt_at.filter(|_| self.attempt.is_none())
     }
 
@@ -134,10 +137,17 @@ impl Dial {
         let passes_turn = turn.map_or(pair.can_coordinate(), |is_last| !is_last);
         // Only one host sends a probe in each round, so the turn can't bounce back and forth.
         let probed_router = pair.router().filter(|_| passes_turn && pair.dials_first(self.round));
-        let next_step_at = if probed_router.is_some() { now + pair.options.handshake_timeout } else { now };
+        let next_step_at =
+            if probed_router.is_some() { now + pair.options.handshake_timeout } else { now };
         let (is_outdated, is_refused) = (false, false);
-        self.attempt =
-            Some(Attempt { remaining, next_step_at, passes_turn, is_outdated, probed_router, is_refused });
+        self.attempt = Some(Attempt {
+            remaining,
+            next_step_at,
+            passes_turn,
+            is_outdated,
+            probed_router,
+            is_refused,
+        });
         DialStep { probe: probed_router, ..self.step(now, pair) }
     }
 
@@ -150,7 +160,8 @@ impl Dial {
     /// Dials the next candidate endpoint once the previous handshake or probe has timed out.
     pub(super) fn step(&mut self, now: Time, pair: &Pair<'_>) -> DialStep {
         self.restart_if_changed(now, pair);
-        let Some(attempt) = self.attempt.as_mut().filter(|attempt| attempt.next_step_at <= now) else {
+        let Some(attempt) = self.attempt.as_mut().filter(|attempt| attempt.next_step_at <= now)
+        else {
             return DialStep::default();
         };
         if attempt.probed_router.take().is_some() && attempt.is_refused {

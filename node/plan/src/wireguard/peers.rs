@@ -24,7 +24,7 @@ use super::{
     link::{Link, Outgoing, State},
     message::Message,
     pair::{Options, Pair},
-    relays::{self, Relays, FULL_MESH_LIMIT},
+    relays::{self, FULL_MESH_LIMIT, Relays},
 };
 
 /// The interval for polling the kernel's counters.
@@ -398,7 +398,8 @@ impl Peers {
             || self.hosts.values().any(|host| host.member.announcement.spreads);
         self.own.relays.clone_from(&self.relays.preferred);
         self.own.more_relays.clone_from(&self.relays.more);
-        let observed = [true, false].into_iter().filter_map(|is_v4| self.observed_endpoint(is_v4)).collect();
+        let observed =
+            [true, false].into_iter().filter_map(|is_v4| self.observed_endpoint(is_v4)).collect();
         self.update_own(now, |own| own.observed = observed);
         self.next_reconcile = now + RECONCILE_INTERVAL;
         let wanted = self.desired_peers();

@@ -263,7 +263,8 @@ fn a_former_member_has_no_peer_and_no_address_at_the_relay() {
 /// A host behind its own router. `dials_first` is whether it dials before the local host in the first round.
 fn behind_router(dials_first: bool) -> Announcement {
     let own = host(0).node();
-    let mut other = (2..u16::MAX).map(host).find(|other| (other.node() < own) == dials_first).unwrap();
+    let mut other =
+        (2..u16::MAX).map(host).find(|other| (other.node() < own) == dials_first).unwrap();
     other.observed.push(([203, 0, 113, 7], DEFAULT_PORT).into());
     other
 }

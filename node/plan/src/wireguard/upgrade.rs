@@ -40,7 +40,8 @@ impl Upgrade {
         }
         let index = usize::from(self.attempts).checked_rem(pair.preferred_endpoints().count())?;
         let tried = pair.preferred_endpoints().nth(index)?;
-        self.next_attempt_at = now + (INITIAL_BACKOFF * (1 << (self.attempts / 2).min(16))).min(MAX_BACKOFF);
+        self.next_attempt_at =
+            now + (INITIAL_BACKOFF * (1 << (self.attempts / 2).min(16))).min(MAX_BACKOFF);
         (self.attempts, self.trial) = (self.attempts.wrapping_add(1), Some((tried, present)));
         Some(tried)
     }

@@ -16,7 +16,9 @@ use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
 use crate::{
-    control::{Control, endpoints, find, journal::JournalEntry, traffic::FlowReportItem, wireguard},
+    control::{
+        Control, endpoints, find, journal::JournalEntry, traffic::FlowReportItem, wireguard,
+    },
     doctor::{self, passive::ReportedFinding},
 };
 

@@ -102,7 +102,8 @@ pub(super) fn problems(
             Cause::Mtu => &impaired,
             _ => &BTreeSet::new(),
         };
-        let problem = build_problem(own, (cause, !is_warning), closest_to_cause(reports, common_hosts));
+        let problem =
+            build_problem(own, (cause, !is_warning), closest_to_cause(reports, common_hosts));
         Problem {
             blocks: cause != Cause::Mtu && !problem.hosts.is_disjoint(common_hosts),
             ..problem

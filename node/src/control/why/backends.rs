@@ -14,7 +14,7 @@ use tokio::task::spawn_blocking;
 use super::{
     cluster::{Cluster, Container},
     missing,
-    probe::{ProbeResult, from_host, format_millis},
+    probe::{ProbeResult, format_millis, from_host},
     remote::{self, RemoteCheck},
 };
 use crate::{
@@ -93,7 +93,8 @@ pub(super) async fn check_readiness<'a>(
                 format!("{count}: {}", short_list(ready.iter().map(|it| cluster.describe(it)))),
             ));
             steps.extend(
-                (ready.len() < all.len()).then(|| Step::warn("backends", unready_reasons(cluster, all))),
+                (ready.len() < all.len())
+                    .then(|| Step::warn("backends", unready_reasons(cluster, all))),
             );
         }
     }
@@ -231,7 +232,11 @@ pub(super) async fn probe_from_its_host(
     remote::ask(&control.db, container.node, RemoteCheck::Backend { endpoint, port }).await.ok()?
 }
 
-pub(super) async fn probe_local_endpoint(control: &Control, endpoint: &str, port: u16) -> Option<ProbeResult> {
+pub(super) async fn probe_local_endpoint(
+    control: &Control,
+    endpoint: &str,
+    port: u16,
+) -> Option<ProbeResult> {
     let local = control.endpoints.get(endpoint.parse().ok()?)?.local;
     let address = local.egress_link?.addresses.iter().map(ipnet::IpNet::addr).min()?;
     Some(from_host((address, port).into(), Protocol::Tcp).await)

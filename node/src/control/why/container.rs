@@ -136,7 +136,8 @@ impl Checks<'_> {
             format!("{host} is service {name} on network {network} at {vip}{origin}"),
         ));
         let all = self.cluster.backends(service);
-        let ready = backends::check_readiness(self.control, self.cluster, &all, &mut self.steps).await;
+        let ready =
+            backends::check_readiness(self.control, self.cluster, &all, &mut self.steps).await;
         if !ready.is_empty() {
             self.check_containers(&ready, vip, service.network).await?;
         }
@@ -162,7 +163,8 @@ impl Checks<'_> {
     ) -> Result<(), Stopped> {
         let Some(first) = all.first() else { return Ok(()) };
         if self.cluster.is_down(first.node) {
-            self.steps.push(missing::explain_host_down(self.control, self.cluster, "name", first).await);
+            self.steps
+                .push(missing::explain_host_down(self.control, self.cluster, "name", first).await);
             return Ok(());
         }
         let (names, network) =
@@ -176,7 +178,8 @@ impl Checks<'_> {
         ));
         let paused = all.iter().map(|it| missing::explain_paused(self.control, self.cluster, it));
         self.steps.extend(join_all(paused.collect::<Vec<_>>()).await.into_iter().flatten());
-        self.check_containers(all, address, first.endpoint.network.parse().unwrap_or_default()).await
+        self.check_containers(all, address, first.endpoint.network.parse().unwrap_or_default())
+            .await
     }
 
     /// Checks each container, and then the address that the name resolves to.
@@ -228,8 +231,9 @@ impl Checks<'_> {
                 failures.push(self.explain_failure(container, (*at, probed), listeners).await);
             }
         }
-        self.steps
-            .extend(self.to.port.and_then(|port| backends::listening_step(listening, port, protocol)));
+        self.steps.extend(
+            self.to.port.and_then(|port| backends::listening_step(listening, port, protocol)),
+        );
         // A virtual address has no host that could answer a ping.
         let known = visits.iter().find(|(at, ..)| *at == address || self.to.port.is_none());
         let (address, last) = match known {

@@ -70,7 +70,11 @@ impl FromStr for Destination {
         {
             return Err(invalid("each part of a name must be 1 to 63 characters long"));
         }
-        Ok(Self { host: strip_brackets(host).to_ascii_lowercase(), port: port.transpose()?, protocol })
+        Ok(Self {
+            host: strip_brackets(host).to_ascii_lowercase(),
+            port: port.transpose()?,
+            protocol,
+        })
     }
 }
 

@@ -273,8 +273,10 @@ async fn check_firewalls(
             &format!("connections to port {number}"),
             (number, protocol),
         )),
-        (Some((dropper, _)), true) => steps
-            .push(Step::warn("firewall", format!("{} on {host} {PARTIAL_BLOCK_TEXT}", dropper.name()))),
+        (Some((dropper, _)), true) => steps.push(Step::warn(
+            "firewall",
+            format!("{} on {host} {PARTIAL_BLOCK_TEXT}", dropper.name()),
+        )),
         (None, true) => {
             steps.push(Step::ok(
                 "firewall",

@@ -57,7 +57,9 @@ impl ProbeResult {
     /// Describes the result as the end of a sentence, such as "was refused" or "timed out".
     pub(super) fn describe(&self) -> String {
         match self {
-            Self::Answered(us) => format!("succeeded in {}", format_millis(Duration::from_micros(*us))),
+            Self::Answered(us) => {
+                format!("succeeded in {}", format_millis(Duration::from_micros(*us)))
+            }
             Self::Sent => "was sent without an error, but UDP does not confirm delivery".to_owned(),
             Self::Refused => "was refused".to_owned(),
             Self::TimedOut => "timed out".to_owned(),

@@ -39,7 +39,10 @@ impl Publication<'_> {
 }
 
 /// Returns the ports of all services and containers, optionally filtered by name.
-pub(super) fn from_netnode<'a>(cluster: &'a Cluster, name: Option<&String>) -> Vec<Publication<'a>> {
+pub(super) fn from_netnode<'a>(
+    cluster: &'a Cluster,
+    name: Option<&String>,
+) -> Vec<Publication<'a>> {
     let named = || cluster.containers.iter().filter(|it| name.is_none_or(|name| it.has_name(name)));
     let mut all = Vec::new();
     for service in &cluster.services {

@@ -75,7 +75,9 @@ pub(super) async fn find(
         let owner = container.shares_network_of.as_ref().filter(|_| container.is_running);
         found = owner.and_then(|owner| select(cluster, owner, Some(*node)));
         if found.is_none() {
-            return Ok(Found::Unusable(missing::explain_docker_container(cluster, "source", &in_docker)));
+            return Ok(Found::Unusable(missing::explain_docker_container(
+                cluster, "source", &in_docker,
+            )));
         }
     }
     let Some(found) = found else {

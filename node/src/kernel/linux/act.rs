@@ -187,7 +187,8 @@ impl<'a> Session<'a> {
         };
         let into = into.map(|into| self.namespaces.open(into)).transpose()?;
         let entered = self.enter(&from)?;
-        let parent = below.map(|name| entered.indexes.resolve(&mut entered.socket, name)).transpose()?;
+        let parent =
+            below.map(|name| entered.indexes.resolve(&mut entered.socket, name)).transpose()?;
         let placement = Placement { into: into.as_ref(), parent };
         if from == *at {
             if let Some(request) = write::add(name, link, &placement) {
@@ -312,7 +313,9 @@ impl OpenNamespace {
         }
         let index = self.indexes.resolve(&mut self.socket, name)?;
         let bridge = match change {
-            LinkChange::PortOf(Some(bridge)) => Some(self.indexes.resolve(&mut self.socket, bridge)?),
+            LinkChange::PortOf(Some(bridge)) => {
+                Some(self.indexes.resolve(&mut self.socket, bridge)?)
+            }
             _ => None,
         };
         Ok(write::change(index, change, bridge))

@@ -234,7 +234,11 @@ fn has_chains(netns: &File, layer: Layer, hook: Hook) -> io::Result<bool> {
 /// Tries to create a rule with a timeout policy.
 fn has_timeouts(netns: &File) -> io::Result<bool> {
     let rule = Edit::SetRules("trial".into(), vec![vec![Expr::KeepHalfClosed]]);
-    supports_edits(netns, Layer::Packets, vec![Edit::AddTable, Edit::AddChain("trial".into(), None), rule])
+    supports_edits(
+        netns,
+        Layer::Packets,
+        vec![Edit::AddTable, Edit::AddChain("trial".into(), None), rule],
+    )
 }
 
 /// Whether the kernel supports everything that these edits need.

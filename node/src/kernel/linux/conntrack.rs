@@ -59,7 +59,10 @@ const TEST_TIMEOUT_S: u32 = 5;
 const MAX_DELETES_PER_DUMP: usize = 100_000;
 
 /// Deletes the entries that match `should_delete`, up to [`MAX_DELETES_PER_DUMP`] per dump.
-pub(super) fn delete_matching(socket: &mut Socket, should_delete: impl Fn(&Flow) -> bool) -> io::Result<()> {
+pub(super) fn delete_matching(
+    socket: &mut Socket,
+    should_delete: impl Fn(&Flow) -> bool,
+) -> io::Result<()> {
     // A dump walks the hash table that all namespaces share, which takes milliseconds even if this one has nothing in it.
     if count_entries(socket) == Some(0) {
         return Ok(());
@@ -91,7 +94,8 @@ pub(super) fn delete_matching(socket: &mut Socket, should_delete: impl Fn(&Flow)
 /// Adds a UDP connection, so that a test packet counts as its reply.
 pub(super) fn add_udp(socket: &mut Socket, from: SocketAddr, to: SocketAddr) -> io::Result<()> {
     let tuples = Attributes::default().nest(TUPLE_ORIG, encode_tuple(from, to));
-    let connection = tuples.nest(TUPLE_REPLY, encode_tuple(to, from)).number(TIMEOUT, TEST_TIMEOUT_S);
+    let connection =
+        tuples.nest(TUPLE_REPLY, encode_tuple(to, from)).number(TIMEOUT, TEST_TIMEOUT_S);
     socket.request_raw(change_request(NEW, NLM_F_CREATE, from, connection)).map(drop)
 }
 

@@ -57,7 +57,8 @@ pub(super) struct Injector {
 
 impl Injector {
     pub(super) fn open() -> io::Result<Self> {
-        let packet_socket = socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, None)?;
+        let packet_socket =
+            socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, None)?;
         let mut named = getifaddrs()?.filter(|link| link.interface_name == LOOPBACK_NAME);
         let loopback = named.find_map(|link| Some(*link.address?.as_link_addr()?));
         let loopback = loopback.ok_or(io::ErrorKind::NotFound)?;
@@ -65,7 +66,8 @@ impl Injector {
         let has_created_qdisc = match netlink.request_raw(qdisc_request(libc::RTM_NEWQDISC)) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
                 // A process that was killed during a test may have left filters.
-                let _ = netlink.request_raw(filter_request(libc::RTM_DELTFILTER, Attributes::default()));
+                let _ = netlink
+                    .request_raw(filter_request(libc::RTM_DELTFILTER, Attributes::default()));
                 false
             }
             created => created.map(|_| true)?,
@@ -82,7 +84,8 @@ impl Injector {
             let Ok(index) = IndexCache::default().resolve(&mut self.netlink, link) else {
                 return Ok(false);
             };
-            self.netlink.request_raw(filter_request(libc::RTM_NEWTFILTER, redirect_filter(index)))?;
+            self.netlink
+                .request_raw(filter_request(libc::RTM_NEWTFILTER, redirect_filter(index)))?;
             self.links.push((link.clone(), index));
             index
         };
@@ -118,7 +121,8 @@ fn redirect_filter(index: u32) -> Attributes {
     let selector = [&[1, 0, 1][..], &[0; 13], &[0xff; 4], &source_mac_prefix(index)].concat();
     let selector = [selector, SOURCE_MAC_OFFSET.to_ne_bytes().into(), vec![0; 4]].concat();
     // `struct tc_mirred`.
-    let parameters = [0, 0, TC_ACT_STOLEN, 0, 0, TCA_INGRESS_REDIR, index].map(u32::to_ne_bytes).concat();
+    let parameters =
+        [0, 0, TC_ACT_STOLEN, 0, 0, TCA_INGRESS_REDIR, index].map(u32::to_ne_bytes).concat();
     let new = Attributes::default;
     let action = new().text(KIND, "mirred").nest(OPTIONS, new().bytes(MIRRED, &parameters));
     let options = new().bytes(SELECTOR, &selector).nest(ACTIONS, new().nest(1, action));

@@ -48,7 +48,8 @@ fn ports(protocol: Protocol, is_selected: impl Fn(IpAddr, bool) -> bool) -> BTre
         // The file is missing until a program uses SCTP.
         return sctp_ports(&fs::read_to_string("/proc/net/sctp/eps").unwrap_or_default());
     }
-    let all = sockets("/proc/net", protocol).filter(|(at, connected)| is_selected(at.ip(), *connected));
+    let all =
+        sockets("/proc/net", protocol).filter(|(at, connected)| is_selected(at.ip(), *connected));
     all.map(|(at, _)| at.port()).collect()
 }
 

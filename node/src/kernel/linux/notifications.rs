@@ -106,7 +106,9 @@ impl Watches {
         let rules = inside(host, Subscription::for_routing_rules).flatten().ok();
         let links = inside(host, Subscription::for_links).flatten().ok();
         let host = inside(host, Subscription::for_nftables).flatten().ok();
-        for (token, subscription) in [(NFTABLES_TOKEN, &host), (RULES_TOKEN, &rules), (LINKS_TOKEN, &links)] {
+        for (token, subscription) in
+            [(NFTABLES_TOKEN, &host), (RULES_TOKEN, &rules), (LINKS_TOKEN, &links)]
+        {
             if let Some(Subscription { fd, .. }) = subscription {
                 epoll.add(fd, EpollEvent::new(EpollFlags::EPOLLIN, token))?;
             }
@@ -184,7 +186,8 @@ impl Watches {
     /// The socket that edits a sandbox's packet filter, if its path still leads to the same namespace.
     pub(super) fn socket(&mut self, at: &Netns, netns: &File) -> Option<&mut Socket> {
         let Netns::Sandbox(path) = at else { return None };
-        let watched = self.sandboxes.get_mut(path).filter(|watched| watched.is_in_namespace(netns))?;
+        let watched =
+            self.sandboxes.get_mut(path).filter(|watched| watched.is_in_namespace(netns))?;
         Some(&mut watched.socket)
     }
 
@@ -265,8 +268,13 @@ impl HostChanges {
     pub fn new() -> io::Result<Self> {
         // `self`, not `thread-self`: the process's main thread never leaves its namespace.
         let host = File::open("/proc/self/ns/net")?;
-        let open =
-            || Subscription::open(SockProtocol::NetlinkRoute, LINK_AND_ADDRESS_GROUPS | RULE_GROUPS, is_not_our_link);
+        let open = || {
+            Subscription::open(
+                SockProtocol::NetlinkRoute,
+                LINK_AND_ADDRESS_GROUPS | RULE_GROUPS,
+                is_not_our_link,
+            )
+        };
         #[allow(
             deprecated,
             reason = "what is owned here stays open; its successor is unsafe to call"

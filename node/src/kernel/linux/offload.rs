@@ -34,7 +34,9 @@ pub(super) fn is_on(namespace: &File, link: &str) -> io::Result<bool> {
     let read = answer.get(HEADER_LEN..).map(AttributeReader);
     let bits = read.and_then(|read| read.nested(number::ACTIVE)?.nested(number::BITS));
     let bits = bits.ok_or(io::ErrorKind::InvalidData)?;
-    Ok(bits.all().any(|(_, bit)| AttributeReader(bit).text(number::BIT_NAME) == Some(CHECKSUM_FEATURE)))
+    Ok(bits
+        .all()
+        .any(|(_, bit)| AttributeReader(bit).text(number::BIT_NAME) == Some(CHECKSUM_FEATURE)))
 }
 
 /// Disables transmit checksum offload on a link.
@@ -43,7 +45,8 @@ pub(super) fn switch_off(namespace: &File, link: &str) -> io::Result<()> {
     let bit = Attributes::default().text(number::BIT_NAME, CHECKSUM_FEATURE);
     let bits = Attributes::default().nest(number::BIT, bit);
     let wanted = Attributes::default().nest(number::BITS, bits);
-    request(namespace, number::FEATURES_SET, link_header(link).nest(number::WANTED, wanted)).map(drop)
+    request(namespace, number::FEATURES_SET, link_header(link).nest(number::WANTED, wanted))
+        .map(drop)
 }
 
 fn link_header(link: &str) -> Attributes {

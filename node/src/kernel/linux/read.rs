@@ -374,7 +374,11 @@ pub(super) fn ip(address: &RouteAddress) -> Option<IpAddr> {
 }
 
 /// Reads permanent neighbour entries, and the forwarding entries of bridges and VXLAN devices.
-fn read_neighbour_entries(socket: &mut Socket, names: &Parents, links: &mut Links) -> io::Result<()> {
+fn read_neighbour_entries(
+    socket: &mut Socket,
+    names: &Parents,
+    links: &mut Links,
+) -> io::Result<()> {
     for family in [AddressFamily::Unspec, AddressFamily::Bridge] {
         let mut message = NeighbourMessage::default();
         message.header.family = family;

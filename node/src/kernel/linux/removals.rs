@@ -52,9 +52,13 @@ impl Removals {
             _ => number(body.get(INDEX_OFFSET..)?)?,
         };
         match kind {
-            RTM_NEWLINK if attribute(LINK_HEADER_LEN, IFLA_GROUP)? == GROUP => self.own_links.insert(index),
+            RTM_NEWLINK if attribute(LINK_HEADER_LEN, IFLA_GROUP)? == GROUP => {
+                self.own_links.insert(index)
+            }
             RTM_DELLINK => self.own_links.remove(&index),
-            RTM_DELADDR | RTM_DELROUTE if self.own_links.contains(&index) => self.damaged.insert(index),
+            RTM_DELADDR | RTM_DELROUTE if self.own_links.contains(&index) => {
+                self.damaged.insert(index)
+            }
             _ => false,
         };
         Some(())

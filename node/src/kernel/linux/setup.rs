@@ -32,7 +32,8 @@ pub fn host_setup() -> Result<HostSetup, KernelError> {
     let read = || -> io::Result<HostSetup> {
         let mut socket = Socket::route()?;
         let addresses = nets::addresses(&mut socket)?.into_iter().map(|(_, net)| net).collect();
-        let rules = Family::BOTH.into_iter().flat_map(|of| read_foreign_rules(&mut socket, of)).collect();
+        let rules =
+            Family::BOTH.into_iter().flat_map(|of| read_foreign_rules(&mut socket, of)).collect();
         let lacks_timeouts = !*HAS_TIMEOUTS.get_or_init(has_timeout_policies);
         Ok(HostSetup { addresses, rules, filters_bridges: filters_bridges(), lacks_timeouts })
     };

@@ -318,7 +318,8 @@ impl Socket {
             bytes.extend(self.encode_raw(message));
         }
         self.send(&bytes)?;
-        self.read_batch_errors(first, last).map(|failed| failed.into_iter().map(|(_, e)| e).collect())
+        self.read_batch_errors(first, last)
+            .map(|failed| failed.into_iter().map(|(_, e)| e).collect())
     }
 
     fn encode_raw(&mut self, message: RawMessage) -> Vec<u8> {

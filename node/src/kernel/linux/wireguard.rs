@@ -96,7 +96,8 @@ impl WireGuardLink {
         };
         let mut seen = SeenWireGuard::default();
         for part in &parts {
-            for attribute in NlasIterator::new(part.get(generic::HEADER_LEN..).unwrap_or_default()) {
+            for attribute in NlasIterator::new(part.get(generic::HEADER_LEN..).unwrap_or_default())
+            {
                 match Attribute::parse(&attribute.map_err(io::Error::other)?)
                     .map_err(io::Error::other)?
                 {
@@ -135,7 +136,8 @@ impl WireGuardLink {
                 Attribute::ListenPort(setup.port),
             ])?;
         }
-        let asked = self.route.request(RouteNetlinkMessage::GetLink(link_message(None)), NLM_F_REQUEST)?;
+        let asked =
+            self.route.request(RouteNetlinkMessage::GetLink(link_message(None)), NLM_F_REQUEST)?;
         let Some(RouteNetlinkMessage::NewLink(link)) = asked else {
             return Err(io::ErrorKind::InvalidData.into());
         };

@@ -213,7 +213,8 @@ fn set_port_flags(index: u32, port: Port) -> Request {
         LinkInfo::PortKind(InfoPortKind::Bridge),
         LinkInfo::PortData(InfoPortData::BridgePort(data)),
     ];
-    let (RouteNetlinkMessage::SetLink(message), _) = set_link(index, [LinkAttribute::LinkInfo(info)])
+    let (RouteNetlinkMessage::SetLink(message), _) =
+        set_link(index, [LinkAttribute::LinkInfo(info)])
     else {
         return set_link(index, []);
     };

@@ -87,7 +87,8 @@ impl Rows {
 
     /// All names in these rows.
     pub(super) fn names(&self) -> BTreeSet<String> {
-        let services = self.services.values().flat_map(|service| service_names(service.name.as_str()));
+        let services =
+            self.services.values().flat_map(|service| service_names(service.name.as_str()));
         self.endpoints.iter().flat_map(|row| names(&row.record)).chain(services).collect()
     }
 

@@ -162,7 +162,8 @@ impl Daemon {
         for Local { network, netns: sandbox, .. } in self.locals.values() {
             let there = self.kernel.firewalls.get(&Netns::of_sandbox(sandbox));
             let slots = there.map(firewall::slots).unwrap_or_default();
-            let own = self.used_addresses.iter().filter(|(on, _)| on == network).map(|(_, own)| *own);
+            let own =
+                self.used_addresses.iter().filter(|(on, _)| on == network).map(|(_, own)| *own);
             if !slots.is_empty() {
                 all.entry(*network).or_insert_with(|| Remembered::new(slots, own.collect()));
             }

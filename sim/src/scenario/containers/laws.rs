@@ -97,7 +97,11 @@ impl Hosts {
 
 /// Checks that a container has one working default route if any of its networks has external connectivity,
 /// and none otherwise.
-fn check_default_routes(hosts: &Hosts, site: Site<'_>, attached: &[Attachment<'_>]) -> Option<String> {
+fn check_default_routes(
+    hosts: &Hosts,
+    site: Site<'_>,
+    attached: &[Attachment<'_>],
+) -> Option<String> {
     let [outside, _] = daemon::underlay_addresses(hosts.daemons.len());
     hosts.workloads.iter().filter(|place| place.sandbox != HOST).find_map(|place| {
         let leads = attached.iter().any(|(of, network, _)| *of == place && has_egress(*network));
@@ -117,7 +121,11 @@ fn check_default_routes(hosts: &Hosts, site: Site<'_>, attached: &[Attachment<'_
 }
 
 /// Checks that the members of a network, and only they, reach all its other members.
-fn check_reachability(hosts: &Hosts, site: Site<'_>, attached: &[Attachment<'_>]) -> Option<String> {
+fn check_reachability(
+    hosts: &Hosts,
+    site: Site<'_>,
+    attached: &[Attachment<'_>],
+) -> Option<String> {
     for from in &hosts.workloads {
         let is_on = |network: u8| attached.iter().any(|(of, on, _)| *of == from && *on == network);
         for (to, network, local) in attached.iter().filter(|(to, ..)| *to != from) {
@@ -140,7 +148,12 @@ fn check_reachability(hosts: &Hosts, site: Site<'_>, attached: &[Attachment<'_>]
 }
 
 /// Checks that no packet reaches a container through a network that the sender is not on.
-fn check_isolation(hosts: &Hosts, site: Site<'_>, attached: &[Attachment<'_>], from: &Spot) -> Option<String> {
+fn check_isolation(
+    hosts: &Hosts,
+    site: Site<'_>,
+    attached: &[Attachment<'_>],
+    from: &Spot,
+) -> Option<String> {
     let is_on = |network: u8, host: usize| {
         let beside = |(of, on, _): &Attachment<'_>| of.spot() == *from && *on == network;
         let is_gateway = from.place == Namespace::Host && from.host == host;
@@ -212,7 +225,8 @@ fn requests(hosts: &Hosts, attached: &[Attachment<'_>]) -> Vec<Request> {
             bind.is_some_and(|b| b == *at || b.is_unspecified() && b.is_ipv4() == at.is_ipv4())
         };
         for by in (0..hosts.daemons.len()).filter(|by| hosts.isolated_host != Some(*by)) {
-            let open = daemon::underlay_addresses(by).map(|net| net.addr()).into_iter().filter(is_open);
+            let open =
+                daemon::underlay_addresses(by).map(|net| net.addr()).into_iter().filter(is_open);
             requests.extend(open.map(|at| (service, outside.clone(), by, at, port)));
         }
         let on_it = attached.iter().filter(|(of, on, _)| *on == network && of.sandbox != HOST);

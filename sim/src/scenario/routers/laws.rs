@@ -74,8 +74,9 @@ impl Sites<'_> {
     pub(super) fn ping(&mut self, pairs: &[Pair]) -> Outcome<Vec<Pair>> {
         let now = self.world.now();
         let internet = self.internet()?;
-        let mut ping =
-            |from, to| internet.carry(now, from, to, PING_BYTES) && internet.carry(now, to, from, PING_BYTES);
+        let mut ping = |from, to| {
+            internet.carry(now, from, to, PING_BYTES) && internet.carry(now, to, from, PING_BYTES)
+        };
         let unreachable = pairs
             .iter()
             .copied()

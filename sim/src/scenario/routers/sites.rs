@@ -193,7 +193,8 @@ impl<'a> Sites<'a> {
         else {
             return Err(self.world.broken(NAME, format!("n{host} has no daemon")));
         };
-        let outputs = internet.kernels.get_mut(host).map(|kernel| daemon.apply_outputs(now, kernel));
+        let outputs =
+            internet.kernels.get_mut(host).map(|kernel| daemon.apply_outputs(now, kernel));
         let (messages, probes) = outputs.unwrap_or_default();
         for at in probes {
             if let Some(peers) = daemon.peers.as_mut().filter(|_| internet.is_refused(host, at)) {

@@ -45,8 +45,9 @@ impl Timers {
 
     /// Whether a packet that is sent now begins a handshake.
     pub(super) fn needs_handshake(&self, now: Time) -> bool {
-        self.session(now)
-            .is_none_or(|session| session.is_initiator && now.since(session.created_at) >= REKEY_AFTER_TIME)
+        self.session(now).is_none_or(|session| {
+            session.is_initiator && now.since(session.created_at) >= REKEY_AFTER_TIME
+        })
     }
 
     pub(super) fn may_handshake(&self, now: Time) -> bool {
@@ -55,7 +56,11 @@ impl Timers {
 
     /// Whether a timer asks for a handshake.
     pub(super) fn is_handshake_due(&mut self, now: Time) -> bool {
-        if self.unanswered_since.take_if(|since| now.since(*since) >= KEEPALIVE_TIMEOUT + REKEY_TIMEOUT).is_some() {
+        if self
+            .unanswered_since
+            .take_if(|since| now.since(*since) >= KEEPALIVE_TIMEOUT + REKEY_TIMEOUT)
+            .is_some()
+        {
             self.wanted_since = Some(now);
         }
         self.wanted_since.take_if(|since| now.since(*since) > REKEY_ATTEMPT_TIME);

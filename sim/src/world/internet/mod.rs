@@ -156,7 +156,8 @@ impl Internet {
         let (to, from) = self.route_packet(now, host, key, INITIATION_BYTES)?;
         let other = self.kernels.get_mut(to).filter(|other| other.key == key)?;
         other.receive(now, own, from, INITIATION_BYTES)?.handshake = Some(now);
-        let (_, from) = self.route_packet(now, to, own, RESPONSE_BYTES).filter(|(back, _)| *back == host)?;
+        let (_, from) =
+            self.route_packet(now, to, own, RESPONSE_BYTES).filter(|(back, _)| *back == host)?;
         self.sessions += 1;
         let session =
             |is_initiator| Some(Session { number: self.sessions, created_at: now, is_initiator });

@@ -81,7 +81,12 @@ impl Router {
     }
 
     /// Returns the translated source of an outbound packet.
-    pub(super) fn translate_outbound(&mut self, now: Time, from: SocketAddr, to: SocketAddr) -> SocketAddr {
+    pub(super) fn translate_outbound(
+        &mut self,
+        now: Time,
+        from: SocketAddr,
+        to: SocketAddr,
+    ) -> SocketAddr {
         if self.edge.is_dialable() {
             return SocketAddr::new(self.address, from.port());
         }
@@ -113,7 +118,12 @@ impl Router {
     }
 
     /// Returns the internal destination of an inbound packet; `None` if it is not forwarded.
-    pub(super) fn translate_inbound(&mut self, now: Time, from: SocketAddr, port: u16) -> Option<SocketAddr> {
+    pub(super) fn translate_inbound(
+        &mut self,
+        now: Time,
+        from: SocketAddr,
+        port: u16,
+    ) -> Option<SocketAddr> {
         if let Some(flow) = self.flows.get_mut(&(from, port)).filter(|flow| flow.until > now) {
             flow.is_answered = flow.inside.is_some();
             flow.refresh(now);
@@ -122,7 +132,12 @@ impl Router {
         if self.edge == Edge::Open {
             self.flows.insert(
                 (from, port),
-                Flow { inside: None, is_answered: false, created: now, until: now + UNANSWERED_TIMEOUT },
+                Flow {
+                    inside: None,
+                    is_answered: false,
+                    created: now,
+                    until: now + UNANSWERED_TIMEOUT,
+                },
             );
         }
         None
@@ -152,7 +167,9 @@ mod tests {
         let remote = |port| SocketAddr::from(([198, 51, 100, 2], port));
         router.translate_inbound(Time(0), remote(1), 7941);
         let mut port = |seconds, to| {
-            router.translate_outbound(Time(0) + Duration::from_secs(seconds), inside, remote(to)).port()
+            router
+                .translate_outbound(Time(0) + Duration::from_secs(seconds), inside, remote(to))
+                .port()
         };
         let changed = port(1, 1);
         assert_ne!(changed, 7941);

@@ -115,7 +115,15 @@ impl Keys {
         let (keyring, since) = (cx.env.gossip.keyring(), now.mono);
         let held = cx.store.key_records().into_iter().filter_map(|(id, record)| {
             let (epoch, stage) = (keyring.get(id)?.epoch(), record.stage);
-            Some(Step { id, epoch, stage, made_at: record.made_at, depth: 0, since, started_at: since })
+            Some(Step {
+                id,
+                epoch,
+                stage,
+                made_at: record.made_at,
+                depth: 0,
+                since,
+                started_at: since,
+            })
         });
         let Some(mut next) = held.max_by_key(Step::rank) else { return };
         next.depth = eviction_depth(cx.env, cx.members, cx.store, next.id);
@@ -213,8 +221,9 @@ impl Keys {
         let is_informed = (cx.members.has_live_peers() || cx.members.admitted().len() <= 1)
             && cx.store.is_cluster_synced(cx.members);
         let primary = cx.env.gossip.keyring().primary().id();
-        (is_informed && is_own_turn(cx.env, cx.members, now, since + KEY_MISMATCH_TIMEOUT, &primary.0))
-            .then_some(RotationAction::NewKey)
+        (is_informed
+            && is_own_turn(cx.env, cx.members, now, since + KEY_MISMATCH_TIMEOUT, &primary.0))
+        .then_some(RotationAction::NewKey)
     }
 
     /// Whether the key has expired and it is this node's turn to replace it.
@@ -228,7 +237,8 @@ impl Keys {
         let Some(every) = env.config.key_rotation else { return false };
         let time = env.cluster_time(now).0;
         let left = |due: u64| due.saturating_sub(time);
-        let noticed = self.rotation.future_dated_key.take().filter(|(key, at)| *key == id && *at <= time);
+        let noticed =
+            self.rotation.future_dated_key.take().filter(|(key, at)| *key == id && *at <= time);
         let due = if members.is_in_future(env, now, made_at) {
             // A clock was set back, so the key's age is unknown.
             self.rotation.future_dated_key.insert(noticed.unwrap_or((id, time))).1

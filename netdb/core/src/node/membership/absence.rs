@@ -162,7 +162,9 @@ impl Membership {
             }));
         }
         due.extend(
-            self.excess_former_members(env, store).into_iter().map(|node| (node, RosterChange::Forget)),
+            self.excess_former_members(env, store)
+                .into_iter()
+                .map(|node| (node, RosterChange::Forget)),
         );
         due
     }
@@ -248,8 +250,9 @@ impl Membership {
     /// instead. This node could not distinguish the peer's deleted rows from new ones.
     pub(crate) fn joined_during_absence_of(&self, store: &Store, peer: NodeId) -> bool {
         let Some(absence) = self.absences.records.get(&peer) else { return false };
-        let is_older =
-            |node| store.row_timestamp(records::ADMITTED, node).is_some_and(|at| at <= absence.since);
+        let is_older = |node| {
+            store.row_timestamp(records::ADMITTED, node).is_some_and(|at| at <= absence.since)
+        };
         let mut voters = self.live().filter(|node| !self.absences.records.contains_key(node));
         !is_older(self.id) && voters.any(is_older)
     }

@@ -67,8 +67,9 @@ impl Membership {
     /// Whether a row is the valid admission of a node that is not known yet. Its writer may be a member that this
     /// node has missed, or this node itself before it was restored from a backup.
     pub(crate) fn is_newcomer(&self, env: &Env, node: NodeId, entry: &Entry) -> bool {
-        let is_valid =
-            |value: &[u8]| value.len() <= MAX_ADMISSION_BYTES && self.is_admission(env, node, value);
+        let is_valid = |value: &[u8]| {
+            value.len() <= MAX_ADMISSION_BYTES && self.is_admission(env, node, value)
+        };
         entry.row == RowKey::shared(records::ADMITTED, &node.0)
             && !self.admits(node)
             && entry.value.as_deref().is_some_and(is_valid)

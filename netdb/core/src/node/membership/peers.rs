@@ -90,7 +90,8 @@ impl Membership {
     /// Schedules saving the peers after the state of `node` has changed.
     pub(crate) fn save_peers_soon(&self, env: &mut Env, now: Now, node: NodeId) {
         // After a crash, a peer that is not on disk isn't counted. In a small cluster that changes the majority.
-        let is_urgent = self.saved_peers.len() < SMALL_CLUSTER_PEERS && self.saved_peer(node).is_none();
+        let is_urgent =
+            self.saved_peers.len() < SMALL_CLUSTER_PEERS && self.saved_peer(node).is_none();
         let settle = if is_urgent { Duration::ZERO } else { SAVE_PEERS_DELAY };
         env.timers.set(now.mono + settle, Timer::Peers);
     }
@@ -175,5 +176,9 @@ impl Membership {
 /// Addresses of the members stored on a disk, at most 16. Records that don't decode are skipped;
 /// starting the node reports them.
 pub fn stored_peers(disk: &[(Vec<u8>, Vec<u8>)]) -> Vec<SocketAddr> {
-    disk.iter().filter_map(disk::decode_peer).map(|member| member.addr).take(MAX_ADDRESSES).collect()
+    disk.iter()
+        .filter_map(disk::decode_peer)
+        .map(|member| member.addr)
+        .take(MAX_ADDRESSES)
+        .collect()
 }

@@ -175,7 +175,12 @@ impl Outbox {
         rows: Vec<Unpacked>,
     ) {
         for write in rows {
-            self.push(QueuedWrite { network: Arc::clone(name), span, bypassed: Some(failed), write });
+            self.push(QueuedWrite {
+                network: Arc::clone(name),
+                span,
+                bypassed: Some(failed),
+                write,
+            });
         }
     }
 }

@@ -77,7 +77,8 @@ mod tests {
         assert!(relayed_pushes.insert_if_new((other, &name, here), &rows(1)));
         let most = u64::try_from(MAX_REMEMBERED).unwrap();
         assert!(
-            (2..most + 2).all(|first| relayed_pushes.insert_if_new((from, &name, here), &rows(first)))
+            (2..most + 2)
+                .all(|first| relayed_pushes.insert_if_new((from, &name, here), &rows(first)))
         );
         assert!(relayed_pushes.insert_if_new((from, &name, here), &rows(1)));
         assert_eq!(

@@ -121,7 +121,9 @@ impl Repair {
 
     fn reschedule(&mut self, cx: &mut Context<'_>, now: Now, name: &Name) {
         let (spread, synced) = (cx.env.random_byte(), cx.store.is_synced(cx.members, name));
-        self.update_schedule(cx.env, name, |schedule, _| schedule.advance(now.mono, synced, spread));
+        self.update_schedule(cx.env, name, |schedule, _| {
+            schedule.advance(now.mono, synced, spread)
+        });
     }
 
     /// Schedules a comparison after a write, once that has had time to arrive everywhere.
@@ -241,7 +243,9 @@ impl Repair {
     /// Delays the next comparison after one that found no difference, whichever side began it.
     pub(crate) fn record_match(&mut self, cx: &mut Context<'_>, now: Now, name: &Name) {
         if cx.store.is_synced(cx.members, name) {
-            self.update_schedule(cx.env, name, |schedule, config| schedule.back_off(now.mono, config));
+            self.update_schedule(cx.env, name, |schedule, config| {
+                schedule.back_off(now.mono, config)
+            });
         }
     }
 

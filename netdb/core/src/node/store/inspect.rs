@@ -145,7 +145,10 @@ fn live<'a>(entries: impl Iterator<Item = EntryRef<'a>>) -> impl Iterator<Item =
 }
 
 /// The number of live entries, the sum of their hashes, and their highest sequence number.
-fn summarise_entries<'a>(replica: &Replica, entries: impl Iterator<Item = EntryRef<'a>>) -> (u64, u64, u64) {
+fn summarise_entries<'a>(
+    replica: &Replica,
+    entries: impl Iterator<Item = EntryRef<'a>>,
+) -> (u64, u64, u64) {
     live(entries).fold((0, 0u64, 0), |(count, sum, last), entry| {
         let mark = entry.mark().wrapping_add(replica.content_hash_of(entry));
         (count + 1, sum.wrapping_add(mark), last.max(entry.dot.sequence))

@@ -45,7 +45,7 @@ use crate::{
     entry::{Entry, Lifetime, Writer, manifest::Manifest},
     node::{
         AttachError, MAX_NETWORKS,
-        disk::{Attachment, LoadedState, LoadedRow, LoadedWriter},
+        disk::{Attachment, LoadedRow, LoadedState, LoadedWriter},
         env::Env,
         membership::Membership,
     },
@@ -251,13 +251,16 @@ impl Store {
 
     /// The highest number of all attachments that have ended.
     fn last_detached(&self) -> u32 {
-        let record = Name::new(DETACHED_RECORD_NAME).ok().and_then(|name| self.own_attachments.get(&name));
+        let record =
+            Name::new(DETACHED_RECORD_NAME).ok().and_then(|name| self.own_attachments.get(&name));
         record.map_or(0, |record| record.number)
     }
 
     /// Forgets an ended attachment. Later attachments to any network get higher numbers.
     fn forget_attachment(&mut self, env: &mut Env, name: &Name) {
-        let Some(detached) = Name::new(DETACHED_RECORD_NAME).ok().filter(|own| own != name) else { return };
+        let Some(detached) = Name::new(DETACHED_RECORD_NAME).ok().filter(|own| own != name) else {
+            return;
+        };
         let Some(Attachment { number, .. }) = self.own_attachments.remove(name) else { return };
         env.disk.remove_attachment(name);
         if number > self.last_detached() {

@@ -25,8 +25,10 @@ impl Store {
     ) -> Result<(), WriteError> {
         let (rows, bytes) = (env.config.max_entries, env.config.max_bytes);
         let share = || {
-            let (left, whole) =
-                (self.remaining_quota(env, members, replica, self.id, 1), member_quota(env, members, 1));
+            let (left, whole) = (
+                self.remaining_quota(env, members, replica, self.id, 1),
+                member_quota(env, members, 1),
+            );
             let network =
                 self.networks.get(&write.network).filter(|_| write.lifetime == Lifetime::Cluster);
             let quota_used = network.map(|network| network.quota_used).unwrap_or_default();
@@ -59,8 +61,8 @@ impl Store {
             return;
         }
         let old = replica.get(row).filter(|old| !old.is_tombstone()).map(|old| old.size());
-        quota_used.rows =
-            (quota_used.rows + usize::from(new.is_some())).saturating_sub(usize::from(old.is_some()));
+        quota_used.rows = (quota_used.rows + usize::from(new.is_some()))
+            .saturating_sub(usize::from(old.is_some()));
         quota_used.bytes = (quota_used.bytes + new.unwrap_or(0)).saturating_sub(old.unwrap_or(0));
     }
 

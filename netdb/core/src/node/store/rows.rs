@@ -10,7 +10,7 @@ use netdb_gossip_core::{
 
 use super::Store;
 use crate::{
-    clock::{Clock, STAMP_HORIZON, MAX_AHEAD},
+    clock::{Clock, MAX_AHEAD, STAMP_HORIZON},
     entry::{Entry, Lifetime, MAX_KEY, MAX_VALUE, RowKey, Writer},
     node::{Operation, Write, WriteError, env::Env, membership::Membership, timers::Timer},
     replica::{Change, Replica},
@@ -63,7 +63,13 @@ impl Store {
             _ => {}
         }
         let size = row.table.len() + row.key.len() + write.value.len();
-        self.check_capacity(env, members, write, replica, (size, standing.map(|entry| entry.size())))
+        self.check_capacity(
+            env,
+            members,
+            write,
+            replica,
+            (size, standing.map(|entry| entry.size())),
+        )
     }
 
     /// Applies a local write with timestamp `at` or a new one. `None` if the network is not attached.
@@ -282,7 +288,12 @@ impl Store {
 }
 
 /// The row as seen by a reader, if the filter selects it.
-fn select_row(members: &Membership, filter: &Filter, name: &Name, entry: &Arc<Entry>) -> Option<Row> {
+fn select_row(
+    members: &Membership,
+    filter: &Filter,
+    name: &Name,
+    entry: &Arc<Entry>,
+) -> Option<Row> {
     if entry.is_tombstone() || !filter.selects_row(&entry.row) {
         return None;
     }

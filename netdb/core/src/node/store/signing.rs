@@ -245,5 +245,9 @@ fn count_fitting(writes: &[Arc<Entry>], room: usize) -> usize {
     let fits = |entry: &&Arc<Entry>| {
         &*entry.row.table != records::ADMITTED && packet.add(entry, Duration::ZERO)
     };
-    if writes.len() == 1 { 1 } else { writes.iter().take(MAX_NEW_WRITES).take_while(fits).count().max(1) }
+    if writes.len() == 1 {
+        1
+    } else {
+        writes.iter().take(MAX_NEW_WRITES).take_while(fits).count().max(1)
+    }
 }

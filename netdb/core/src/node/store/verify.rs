@@ -16,7 +16,7 @@ use crate::{
     entry::{Lifetime, Writer, manifest::Manifest},
     node::{env::Env, membership::Membership},
     presence::Presence,
-    wire::{Batch, UnverifiedManifest, Unpacked},
+    wire::{Batch, Unpacked, UnverifiedManifest},
 };
 
 /// How long a member is reported after its last forgery.

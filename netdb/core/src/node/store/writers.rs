@@ -56,7 +56,8 @@ impl Store {
     /// Whether a writer's rows no longer count, because its node has a later one.
     pub(crate) fn is_outdated(&self, members: &Membership, name: &Name, writer: &Writer) -> bool {
         let replaced = || self.networks.get(name).is_some_and(|n| n.is_replaced(writer));
-        writer.lifetime == Lifetime::Owner && (replaced() || members.is_from_old_attachment(name, writer))
+        writer.lifetime == Lifetime::Owner
+            && (replaced() || members.is_from_old_attachment(name, writer))
     }
 
     /// Whether missing writes of a writer are worth fetching from a peer now.
@@ -113,8 +114,12 @@ impl Store {
         name: &Arc<Name>,
     ) -> Vec<NodeId> {
         let Some(network) = self.networks.get(name) else { return Vec::new() };
-        let due: Vec<NodeId> =
-            network.replace_deadlines.iter().filter(|(_, at)| **at <= now.mono).map(|(n, _)| *n).collect();
+        let due: Vec<NodeId> = network
+            .replace_deadlines
+            .iter()
+            .filter(|(_, at)| **at <= now.mono)
+            .map(|(n, _)| *n)
+            .collect();
         if let Some(at) = network.replace_deadlines.values().filter(|at| **at > now.mono).min() {
             env.timers.set(*at, Timer::Replace(Arc::clone(name)));
         }

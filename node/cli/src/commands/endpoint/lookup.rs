@@ -95,7 +95,10 @@ fn filter_by_name<'a>(endpoints: &'a [Endpoint], name: &str) -> Vec<&'a Endpoint
         .collect()
 }
 
-fn find_unique<'a>(endpoints: &'a [Endpoint], name: &str) -> Result<Option<&'a Endpoint>, ClientError> {
+fn find_unique<'a>(
+    endpoints: &'a [Endpoint],
+    name: &str,
+) -> Result<Option<&'a Endpoint>, ClientError> {
     let matches = filter_by_name(endpoints, name);
     let networks: Vec<_> = matches.iter().map(|it| network_of(it)).collect();
     let [first, _, ..] = networks.as_slice() else { return Ok(matches.first().copied()) };

@@ -110,7 +110,11 @@ fn confirm_reclaim(io: &mut Io<'_>, nodes: &[String], lost: &Takeovers) -> Resul
 
 /// Waits until the new owners have taken over the ranges. Interrupting the command does not stop the
 /// takeover.
-async fn wait_for_takeover(client: &Client, io: &mut Io<'_>, taken: &Takeovers) -> Result<(), Failure> {
+async fn wait_for_takeover(
+    client: &Client,
+    io: &mut Io<'_>,
+    taken: &Takeovers,
+) -> Result<(), Failure> {
     let from: Vec<&Who> = taken.ranges.iter().map(|takeover| &takeover.from).collect();
     let mut last_printed = String::new();
     loop {

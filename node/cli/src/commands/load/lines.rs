@@ -99,7 +99,8 @@ impl<'a> Lines<'a> {
             return Ok(Some(Line::Blank));
         }
         let number = self.number + 1;
-        let record = self.read_record().map_err(|what| Failure::Failed(self.error_at(number, &what)))?;
+        let record =
+            self.read_record().map_err(|what| Failure::Failed(self.error_at(number, &what)))?;
         let Some(record) = record else { return Ok(None) };
         self.continuations = self.number.saturating_sub(number);
         let is_heading = self.from == RowFormat::Csv && self.columns.is_none();
@@ -118,7 +119,8 @@ impl<'a> Lines<'a> {
         }
         if !value.0.is_empty() {
             self.keyless += 1;
-            self.first_keyless_line = if self.keyless == 1 { number } else { self.first_keyless_line };
+            self.first_keyless_line =
+                if self.keyless == 1 { number } else { self.first_keyless_line };
         }
         Ok(Some(Line::Blank))
     }

@@ -38,8 +38,10 @@ pub(in crate::commands) async fn members(
     }
     let own_id = members.iter().find(|member| member.is_self).map_or("", |member| &member.id);
     let live = members.iter().filter(|member| member.state == MemberState::Alive).count();
-    let (links, endpoints) =
-        tokio::join!(local_links(client, own_id, live), from_all_hosts(live, client.all_endpoints()));
+    let (links, endpoints) = tokio::join!(
+        local_links(client, own_id, live),
+        from_all_hosts(live, client.all_endpoints())
+    );
     let stats = HostStats { links: links.unwrap_or_default(), endpoints };
     print(io, format, &members, Some(&stats))?;
     let has_problem = |it: &Member| {

@@ -10,7 +10,7 @@ use netnode_api::{
     traffic::HostLink,
 };
 
-use super::overview::{MAX_QUERIED_HOSTS, count_containers, best_effort, local_links, percent};
+use super::overview::{MAX_QUERIED_HOSTS, best_effort, count_containers, local_links, percent};
 use crate::{
     Io,
     commands::{print_fields, print_json, upgrade},

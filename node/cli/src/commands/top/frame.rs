@@ -38,7 +38,10 @@ pub(super) fn lines(
     let waiting: Vec<String> =
         waiting.map(|queue| format!("{} {}", queue.depth, queue.name)).collect();
     let waiting = if waiting.is_empty() { "nothing".to_owned() } else { waiting.join(", ") };
-    lines.push(truncate(&format!("{:<8} {waiting}", terminal.wording("waiting", "queued")), terminal));
+    lines.push(truncate(
+        &format!("{:<8} {waiting}", terminal.wording("waiting", "queued")),
+        terminal,
+    ));
     Ok(lines)
 }
 
@@ -70,7 +73,11 @@ fn rate_lines(frame: &Frame, terminal: Terminal) -> [String; 3] {
             format_byte_rate(rates.bytes_in),
             format_rate(rates.packets_dropped)
         ),
-        format!("out      {} packets/s, {}/s", format_rate(rates.packets_out), format_byte_rate(rates.bytes_out)),
+        format!(
+            "out      {} packets/s, {}/s",
+            format_rate(rates.packets_out),
+            format_byte_rate(rates.bytes_out)
+        ),
         format!(
             "writes   {}/s {}, {}/s received, {} commits/s, {} events/s",
             format_rate(rates.writes_here),

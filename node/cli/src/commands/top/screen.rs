@@ -36,14 +36,18 @@ impl Screen {
     /// Switches to the alternate screen, and disables echo and line buffering.
     pub(super) fn open(out: &mut dyn Write) -> io::Result<Self> {
         let stdin = io::stdin();
-        let saved_termios = if stdin.is_terminal() { Some(tcgetattr(stdin.as_fd())?) } else { None };
+        let saved_termios =
+            if stdin.is_terminal() { Some(tcgetattr(stdin.as_fd())?) } else { None };
         if let Some(saved_termios) = &saved_termios {
             let mut now = saved_termios.clone();
             // Keep `ISIG`, so that Ctrl-C still exits.
             now.local_flags.remove(LocalFlags::ICANON | LocalFlags::ECHO);
             tcsetattr(stdin.as_fd(), SetArg::TCSANOW, &now)?;
         }
-        let screen = Self { saved_termios, keys: spawn_key_reader(File::from(stdin.as_fd().try_clone_to_owned()?)) };
+        let screen = Self {
+            saved_termios,
+            keys: spawn_key_reader(File::from(stdin.as_fd().try_clone_to_owned()?)),
+        };
         restore_on_panic(screen.saved_termios.clone());
         out.write_all(ENTER_ALT_SCREEN.as_bytes())?;
         out.flush()?;

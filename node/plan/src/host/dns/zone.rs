@@ -476,7 +476,10 @@ impl EndpointNames {
         let mut names: BTreeSet<_> = own.map(|name| (name, MatchKind::OwnName)).collect_small();
         if let Some((service, task, _)) = &self.serves {
             names.extend(service_names(service).map(|name| (name, MatchKind::ServiceName)));
-            names.insert((format!("{}.{}", to_lowercase(task), to_lowercase(service)), MatchKind::OwnName));
+            names.insert((
+                format!("{}.{}", to_lowercase(task), to_lowercase(service)),
+                MatchKind::OwnName,
+            ));
         }
         names
     }

@@ -21,8 +21,8 @@ use alloc::{borrow::Cow, collections::BTreeMap, format, string::String, vec, vec
 use super::{
     Expr, Family, Field, Firewall, Header, Hook, Kind, Meta, Register, Rule, Set, Table, Verdict,
     render::{
-        BRIDGES_SET, FIRST, RAW, address, address_field, chain, equals, family, match_udp_port,
-        meta_in_set, register_after, load_source,
+        BRIDGES_SET, FIRST, RAW, address, address_field, chain, equals, family, load_source,
+        match_udp_port, meta_in_set, register_after,
     },
 };
 use crate::host::links;
@@ -55,7 +55,8 @@ pub(super) fn render(firewall: &Firewall, table: &mut Table) {
         let mut set = Set::new(&[address_field(family), Field::Mark], &[]);
         for (vni, hosts) in &firewall.frames {
             let hosts = hosts.iter().filter(|host| Family::of(**host) == family);
-            set.elements.extend(hosts.map(|host| ([address(*host), encode_vni(*vni)].concat(), vec![])));
+            set.elements
+                .extend(hosts.map(|host| ([address(*host), encode_vni(*vni)].concat(), vec![])));
         }
         table.sets.insert(hosts_set_name(family), set);
     }
@@ -75,8 +76,13 @@ pub(super) fn guard_containers(firewall: &Firewall, table: &mut Table) {
     };
     let forged = ENGINE_PREFIXES.map(|prefix| {
         let is_engines = vec![Expr::Meta(Meta::InLink, FIRST), equals(prefix.into())];
-        [is_engines, match_udp_port(port), match_forged_source().into(), vec![Expr::Verdict(Verdict::Drop)]]
-            .concat()
+        [
+            is_engines,
+            match_udp_port(port),
+            match_forged_source().into(),
+            vec![Expr::Verdict(Verdict::Drop)],
+        ]
+        .concat()
     });
     chain.rules.splice(..0, forged);
 }

@@ -38,5 +38,8 @@ pub(super) fn table(ports: &BTreeSet<LinkName>) -> Option<Table> {
     };
     let rules = [Meta::InLink, Meta::OutLink].map(rule).into();
     let isolate = chain(Kind::Filter, Hook::Forward, FILTER_PRIORITY, rules);
-    Some(Table { sets: [(PORTS_SET.into(), set)].into(), chains: [("isolate".into(), isolate)].into() })
+    Some(Table {
+        sets: [(PORTS_SET.into(), set)].into(),
+        chains: [("isolate".into(), isolate)].into(),
+    })
 }

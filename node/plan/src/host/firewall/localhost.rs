@@ -17,7 +17,8 @@ use core::net::{IpAddr, Ipv6Addr};
 use super::{
     Chain, Ct, Expr, Family, Header, Hook, Kind, Meta, Rule,
     render::{
-        BRIDGES_SET, DSTNAT, FIRST, SRCNAT, address, chain, equals, family, meta_in_set, match_source_v6,
+        BRIDGES_SET, DSTNAT, FIRST, SRCNAT, address, chain, equals, family, match_source_v6,
+        meta_in_set,
     },
 };
 

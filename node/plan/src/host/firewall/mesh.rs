@@ -30,8 +30,8 @@ use super::{
     Ct, Expr, Family, Field, Header, Hook, Kind, Layer, Meta, Protocol, Refusal, Register, Rule,
     SeenFirewall, Set, Table, Target, Verdict,
     render::{
-        BRIDGES_SET, FILTER, FIRST, address, address_field, chain, ct_has, encode_link_name, equals,
-        family, jump_to_publish, link, load, protocol, register_after,
+        BRIDGES_SET, FILTER, FIRST, address, address_field, chain, ct_has, encode_link_name,
+        equals, family, jump_to_publish, link, load, protocol, register_after,
     },
     state, status,
 };
@@ -295,7 +295,9 @@ pub(super) fn render(mesh: &Mesh, table: &mut Table) {
     let marks = mesh.map(&[Field::Mac], &[Field::Mark], |mac, number| {
         (mac.0.into(), reply_mark(number).to_ne_bytes().into())
     });
-    table.sets.extend([(ZONES_MAP, zones), (MARKS_MAP, marks)].map(|(name, set)| (name.into(), set)));
+    table
+        .sets
+        .extend([(ZONES_MAP, zones), (MARKS_MAP, marks)].map(|(name, set)| (name.into(), set)));
 }
 
 fn hosts_set_name(of: Family) -> String {

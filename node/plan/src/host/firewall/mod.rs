@@ -291,7 +291,8 @@ impl Firewall {
     pub fn tables(&self, links: &BTreeMap<LinkName, SeenLink>) -> Tables {
         let packets = self.table().filter(|table| !table.chains.is_empty());
         let packets = packets.map(|table| (Layer::Packets, table));
-        let mut frames = self.mesh.as_ref().and_then(|mesh| mesh.netdev_table(links)).unwrap_or_default();
+        let mut frames =
+            self.mesh.as_ref().and_then(|mesh| mesh.netdev_table(links)).unwrap_or_default();
         bandwidth::render_egress(self, links, &mut frames);
         let frames = Some(frames).filter(|table| !table.chains.is_empty());
         let bridges = isolation::table(&self.isolated_ports).map(|table| (Layer::Bridges, table));

@@ -22,8 +22,8 @@ use ipnet::IpNet;
 use super::{
     Ct, Expr, Family, Field, Firewall, Hook, Kind, Rule, Set, Table, Target, Verdict,
     render::{
-        DSTNAT, FIRST, RAW, SRCNAT, address, address_field, chain, dnat_by_map, encode_socket_addr,
-        equals, family, load, load_key, port, encode_protocol, match_source,
+        DSTNAT, FIRST, RAW, SRCNAT, address, address_field, chain, dnat_by_map, encode_protocol,
+        encode_socket_addr, equals, family, load, load_key, match_source, port,
     },
 };
 use crate::{

@@ -122,7 +122,10 @@ mod tests {
     fn a_shifted_range_is_single_ports() {
         let mut published = range(3, &["10.1.0.2:9000"]);
         let ends = |published: &BTreeMap<Front, Backs>| -> Vec<(u16, u16)> {
-            expand_shifted(published).iter().map(|(front, to)| (front.port, to.v4[0].port())).collect()
+            expand_shifted(published)
+                .iter()
+                .map(|(front, to)| (front.port, to.v4[0].port()))
+                .collect()
         };
         assert_eq!(ends(&published), [(30_000, 9000), (30_001, 9001), (30_002, 9002)]);
         assert_eq!(size(&published), (1, 6));

@@ -24,8 +24,8 @@ use core::net::SocketAddr;
 use super::{
     Backs, Bind, Expr, Family, Field, Front, Register, Rule, Set, Verdict, port_ranges,
     render::{
-        FIRST, address, address_field, dnat_by_map, encode_socket_addr, link, load_key, number,
-        port, encode_protocol, load_source_into,
+        FIRST, address, address_field, dnat_by_map, encode_protocol, encode_socket_addr, link,
+        load_key, load_source_into, number, port,
     },
 };
 
@@ -127,7 +127,8 @@ pub(super) fn render(published: &BTreeMap<Front, Backs>) -> (Vec<Rule>, BTreeMap
         let mut map = Set::new(&with_slot, &[address_field(family), Field::Port]);
         let (mut tiers, mut ranges) = (BTreeSet::new(), Vec::new());
         for (front, backs) in published.iter().chain(&shifted) {
-            let (Some(at), Some(slots)) = (kind.encode_key(family, front), backs.slots(family)) else {
+            let (Some(at), Some(slots)) = (kind.encode_key(family, front), backs.slots(family))
+            else {
                 continue;
             };
             let choice = SlotSelector::new(slots.len(), backs);

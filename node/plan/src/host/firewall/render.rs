@@ -29,8 +29,8 @@ use ipnet::IpNet;
 
 use super::{
     Base, Chain, Ct, Egress, Expr, Family, Field, Firewall, Header, Hook, Kind, LINK_NAME, Meta,
-    Protocol, Register, Rule, Set, Table, USER, Verdict, balance, bandwidth, expr::RTN_LOCAL, frames,
-    half_closed, invalid, localhost, mesh, names, ports, state, status, uplinks, wireguard,
+    Protocol, Register, Rule, Set, Table, USER, Verdict, balance, bandwidth, expr::RTN_LOCAL,
+    frames, half_closed, invalid, localhost, mesh, names, ports, state, status, uplinks, wireguard,
 };
 use crate::{
     collect::CollectSmall,
@@ -254,7 +254,10 @@ fn forward_rules() -> Vec<Rule> {
     vec![
         vec![Expr::Verdict(Verdict::Jump(USER.into()))],
         then(within, Verdict::Accept),
-        then([invalid::match_invalid(), meta_in_set(Meta::InLink, BRIDGES_SET)].concat(), Verdict::Drop),
+        then(
+            [invalid::match_invalid(), meta_in_set(Meta::InLink, BRIDGES_SET)].concat(),
+            Verdict::Drop,
+        ),
         then(meta_in_set(Meta::InLink, INTERNAL_SET), Verdict::Drop),
         then(meta_in_set(Meta::OutLink, INTERNAL_SET), Verdict::Drop),
         then(ct_has(Ct::State, state::ESTABLISHED | state::RELATED), Verdict::Accept),
@@ -403,6 +406,8 @@ pub(super) fn chain(kind: Kind, hook: Hook, priority: i32, rules: Vec<Rule>) -> 
     Chain { base: Some(Base { kind, hook, priority, drops: false }), rules }
 }
 
-fn map_by_name<T, const N: usize>(things: [(&str, T); N]) -> alloc::collections::BTreeMap<String, T> {
+fn map_by_name<T, const N: usize>(
+    things: [(&str, T); N],
+) -> alloc::collections::BTreeMap<String, T> {
     things.into_iter().map(|(name, thing)| (name.into(), thing)).collect_small()
 }

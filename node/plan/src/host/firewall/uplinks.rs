@@ -26,8 +26,8 @@ use super::{
     Chain, Ct, Expr, Family, Field, Hook, Kind, Meta, Rule, Set, Table, Target, Verdict, mark,
     mesh::{clear_mark, match_direction},
     render::{
-        BRIDGES_SET, DSTNAT, FILTER, FIRST, address, address_field, match_subnet, chain, ct_has, equals,
-        family, load, meta_in_set, match_source,
+        BRIDGES_SET, DSTNAT, FILTER, FIRST, address, address_field, chain, ct_has, equals, family,
+        load, match_source, match_subnet, meta_in_set,
     },
     state, status,
 };
@@ -98,7 +98,8 @@ fn mark_published(ct_direction: u8, matches: Vec<Expr>) -> Rule {
 fn exemption_rules(clients: &IpNet) -> [Rule; 2] {
     let from = [family(Family::of(clients.addr())), match_source(clients)].concat();
     [(0, from), (1, match_destination(clients))].map(|(ct_direction, matches)| {
-        [match_direction(ct_direction).into(), matches, vec![Expr::Verdict(Verdict::Return)]].concat()
+        [match_direction(ct_direction).into(), matches, vec![Expr::Verdict(Verdict::Return)]]
+            .concat()
     })
 }
 

@@ -18,8 +18,8 @@ use ipnet::IpNet;
 use super::{
     Ct, Expr, Family, Field, Header, Hook, Kind, Mesh, Meta, Rule, Table, Verdict,
     render::{
-        FILTER, FIRST, RAW, match_subnet, chain, ct_has, encode_link_name, equals, family, load,
-        protocol, match_source,
+        FILTER, FIRST, RAW, chain, ct_has, encode_link_name, equals, family, load, match_source,
+        match_subnet, protocol,
     },
     status,
 };

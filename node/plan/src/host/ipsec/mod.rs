@@ -217,8 +217,9 @@ pub fn plan(
         if lacks_keys {
             plan.apart.insert(*at);
         }
-        let is_stale =
-            |(of, made): (&Association, Made)| of.needs_renewal(made, now_s) || history.is_shared_with_clone(of);
+        let is_stale = |(of, made): (&Association, Made)| {
+            of.needs_renewal(made, now_s) || history.is_shared_with_clone(of)
+        };
         if (lacks_keys || sent.is_some_and(is_stale))
             && wanted.is_owner(*node, *at, members, history)
         {

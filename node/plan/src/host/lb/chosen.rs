@@ -86,7 +86,12 @@ impl Choice {
     }
 
     /// The reason why a backend gets no new connections, or `None` if it is eligible.
-    pub(super) fn idle_reason(self, node: NodeId, state: OwnerState, backend: &Backend) -> Option<Idle> {
+    pub(super) fn idle_reason(
+        self,
+        node: NodeId,
+        state: OwnerState,
+        backend: &Backend,
+    ) -> Option<Idle> {
         intrinsic_idle_reason(state, backend).or_else(|| match state {
             OwnerState::Suspect if self.has_unsuspected_backend => Some(Idle::Suspected),
             _ if self.local.is_some_and(|local| local != node) => Some(Idle::Elsewhere),

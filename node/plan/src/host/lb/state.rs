@@ -261,7 +261,8 @@ impl Balances {
     }
 
     fn rebalance_all(&mut self, network: NetworkId) {
-        let names = self.networks.get(&network).map(|on| on.services_by_name.keys().cloned().collect());
+        let names =
+            self.networks.get(&network).map(|on| on.services_by_name.keys().cloned().collect());
         let names: Vec<Name> = names.unwrap_or_default();
         for name in &names {
             self.rebalance(network, name);
@@ -337,14 +338,20 @@ impl Network {
         }
         let others = before.iter().chain(after).filter_map(|address| self.claimants.get(address));
         let others = others.flatten().filter(|other| **other != id);
-        let service =
-            |other: &EndpointId| Some(self.current_row(*other)?.1.backend.as_ref()?.service.clone());
+        let service = |other: &EndpointId| {
+            Some(self.current_row(*other)?.1.backend.as_ref()?.service.clone())
+        };
         others.filter_map(service).collect()
     }
 
     /// The address at which a backend receives traffic. An address lost in a conflict is skipped, because
     /// packets would reach the winner instead.
-    fn backend_address(&self, place: Holder, member: &EndpointRow, family: Family) -> Option<IpAddr> {
+    fn backend_address(
+        &self,
+        place: Holder,
+        member: &EndpointRow,
+        family: Family,
+    ) -> Option<IpAddr> {
         let rank = |place: Holder, member: &EndpointRow| {
             precedence(place, member.state != OwnerState::Failed, member.moves)
         };
@@ -381,7 +388,9 @@ impl Network {
         let choice = self.backend_summary(vip_service, node);
         let (mut weights, mut keeps) = (BTreeMap::new(), BTreeMap::new());
         for (id, node, member, backend) in self.backends(&vip_service.name) {
-            let Some(address) = self.backend_address((node, id), member, Family::of(vip)) else { continue };
+            let Some(address) = self.backend_address((node, id), member, Family::of(vip)) else {
+                continue;
+            };
             if choice.idle_reason(node, member.state, backend).is_none() {
                 weights.insert(address, backend.weight);
             }
@@ -390,7 +399,12 @@ impl Network {
             }
         }
         let is_described = |to: &IpAddr| self.claimants.contains_key(to);
-        self.remembered.add_backends((vip, choice.is_local_only()), is_described, &mut weights, &mut keeps);
+        self.remembered.add_backends(
+            (vip, choice.is_local_only()),
+            is_described,
+            &mut weights,
+            &mut keeps,
+        );
         Spread::new(self.balance.get(vip), &weights, keeps)
     }
 }

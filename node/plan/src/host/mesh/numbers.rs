@@ -174,7 +174,8 @@ impl ByNumber {
         let mut numbers = Self::default();
         for (id, record, port) in open(services) {
             let (number, target) = ((port.protocol, port.published), Target::new(id, &port));
-            let oldest = numbers.current_targets.entry(number).or_insert((record.created_us, target));
+            let oldest =
+                numbers.current_targets.entry(number).or_insert((record.created_us, target));
             *oldest = (*oldest).min((record.created_us, target));
             numbers.legacy_targets.insert(number, target);
         }

@@ -87,7 +87,8 @@ pub fn namesakes(
     node: NodeId,
     rows: &BTreeMap<Holder, Row<'_, EndpointRecord>>,
 ) -> BTreeMap<EndpointId, Rival> {
-    let mut own: BTreeMap<CaselessName<'_>, Vec<(Holder, &Row<'_, EndpointRecord>)>> = BTreeMap::new();
+    let mut own: BTreeMap<CaselessName<'_>, Vec<(Holder, &Row<'_, EndpointRecord>)>> =
+        BTreeMap::new();
     for (place, row) in rows.iter().filter(|((owner, _), _)| *owner == node) {
         own.entry(CaselessName(row.record.name.as_str())).or_default().push((*place, row));
     }

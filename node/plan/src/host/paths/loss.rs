@@ -55,7 +55,8 @@ impl LossTests {
     /// Starts a loss measurement on a path, unless it is already being measured or too many measurements are
     /// running. `nonce` must be random.
     pub fn measure(&mut self, now: Time, path: Path, way: &Way, nonce: u64) {
-        let running = self.series.values().filter(|series| series.sent > 0 || series.next_step_at <= now);
+        let running =
+            self.series.values().filter(|series| series.sent > 0 || series.next_step_at <= now);
         if running.count() < MAX_SERIES && self.series.get(&path).is_none_or(|it| it.sent == 0) {
             self.series.insert(path, Series::new(way.network, nonce, now));
         }
@@ -90,7 +91,9 @@ impl LossTests {
     /// Advances the measurements that are due, and returns the test frames to send.
     pub fn handle_timeout(&mut self, now: Time) -> Vec<(NetworkId, Frame)> {
         let (mut frames, mut ended) = (Vec::new(), Vec::new());
-        for (path, series) in self.series.iter_mut().filter(|(_, series)| series.next_step_at <= now) {
+        for (path, series) in
+            self.series.iter_mut().filter(|(_, series)| series.next_step_at <= now)
+        {
             if series.sent == BATCHES_PER_SERIES {
                 ended.push(*path);
                 continue;
@@ -101,7 +104,8 @@ impl LossTests {
                 (series.network, packet.encode(path.node))
             }));
             series.sent += 1;
-            series.next_step_at = now + if series.sent < BATCHES_PER_SERIES { BATCH_INTERVAL } else { ECHO_TIMEOUT };
+            series.next_step_at =
+                now + if series.sent < BATCHES_PER_SERIES { BATCH_INTERVAL } else { ECHO_TIMEOUT };
         }
         for path in ended {
             self.finish_series(now, path);

@@ -334,8 +334,8 @@ impl Paths {
             return self.set_idle(now, path);
         }
         // Require a second test to confirm, because packets are also lost by chance or on an overloaded host.
-        let is_certain =
-            found.troubles.are_same_kind(had) || found.troubles.are_same_kind(tested.unconfirmed_faults);
+        let is_certain = found.troubles.are_same_kind(had)
+            || found.troubles.are_same_kind(tested.unconfirmed_faults);
         tested.unconfirmed_faults = found.troubles;
         if !is_certain {
             return self.test_soon(now, path);
@@ -392,7 +392,14 @@ impl Paths {
         }
     }
 
-    fn send_packets(&mut self, network: NetworkId, to: NodeId, nonce: u64, sizes: &[u16], is_back: bool) {
+    fn send_packets(
+        &mut self,
+        network: NetworkId,
+        to: NodeId,
+        nonce: u64,
+        sizes: &[u16],
+        is_back: bool,
+    ) {
         for size in sizes {
             let packet = Packet { is_back, from: self.me, nonce, size: *size };
             self.outputs.push_back(Output::Send(network, packet.encode(to)));
@@ -495,7 +502,8 @@ impl Paths {
         let arrived = self.peer_test_arrivals(from, question.nonce);
         let is_missing = question.sizes.iter().any(|size| !arrived.intact.contains(size));
         // The peer suspects a fault, so test the path from this side too.
-        let is_news = |tested: &PathState| tested.fault.is_none() && tested.unconfirmed_faults.is_none();
+        let is_news =
+            |tested: &PathState| tested.fault.is_none() && tested.unconfirmed_faults.is_none();
         if self.tested.get(&path).is_some_and(is_news) {
             self.test_soon(now, path);
         }
@@ -523,7 +531,10 @@ impl Paths {
             )
         });
         let Some(tested) = self.tested.get_mut(&path) else { return };
-        let Some(running) = tested.running.as_mut().filter(|running| running.report_requested) else { return };
+        let Some(running) = tested.running.as_mut().filter(|running| running.report_requested)
+        else {
+            return;
+        };
         running.answer =
             answer.filter(|(arrived, end)| arrived.intact.len() <= MAX_SIZES && end.is_sound());
         if running.answer.is_some() {

@@ -166,9 +166,14 @@ impl Troubles {
                     );
                     let ends = [(Side::Here, here), (Side::There, there)];
                     let alike = [(Side::Both, here)];
-                    let ends: &[_] = if here.shell_safe_link() == there.shell_safe_link() { &alike } else { &ends };
+                    let ends: &[_] = if here.shell_safe_link() == there.shell_safe_link() {
+                        &alike
+                    } else {
+                        &ends
+                    };
                     all.extend(ends.iter().map(|(at, end)| {
-                        let command = format!("ip link set dev {} mtu {most}", end.shell_safe_link());
+                        let command =
+                            format!("ip link set dev {} mtu {most}", end.shell_safe_link());
                         Advice {
                             cause: Cause::Mtu,
                             what: what.clone(),

@@ -52,7 +52,8 @@ impl Containers {
         let links = desired.links.iter();
         let links =
             links.flat_map(|(at, links)| links.keys().map(|name| (at.clone(), name.clone())));
-        self.parts.insert(sandbox.into(), ContainerPlan { links: links.collect(), bridge_endpoints });
+        self.parts
+            .insert(sandbox.into(), ContainerPlan { links: links.collect(), bridge_endpoints });
         self.desired.absorb(desired);
     }
 
@@ -137,7 +138,8 @@ impl Planner {
                 bridge_endpoints.push((network.id, endpoint));
             }
             if !local.is_waiting() {
-                desired.add_firewall(Netns::of_sandbox(&local.netns), self.endpoint_firewall(local));
+                desired
+                    .add_firewall(Netns::of_sandbox(&local.netns), self.endpoint_firewall(local));
             }
         }
         self.plan_other_family_routes(&exits, &mut desired);

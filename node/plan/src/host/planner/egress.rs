@@ -90,7 +90,8 @@ pub fn unreached(
     let exits = EgressInterfaces::new(locals, catalog);
     locals.iter().find_map(|(id, local)| {
         let first = local.published.first()?;
-        let reached = catalog.get(local.network).map(|on| exits.dnat_addresses(local, &on.record))?;
+        let reached =
+            catalog.get(local.network).map(|on| exits.dnat_addresses(local, &on.record))?;
         let (port, why) = match reached {
             Err(why) => (first, Some(why)),
             Ok(at) => (local.published.iter().find(|port| port.lead_to(at).is_none())?, None),
@@ -171,10 +172,18 @@ impl<'a> EgressInterfaces<'a> {
             exits.containers.entry(&local.netns).or_default().push((*id, local));
             let (secondary, endpoint) = (None, *id);
             let exit = match &local.egress_link {
-                Some(out) => EgressInterface { endpoint, network: out.network, addresses: out.addresses.clone(), secondary },
-                None if local.default_route && is_on_bridge(local, catalog) => {
-                    EgressInterface { endpoint, network: local.network, addresses: local.addresses.clone(), secondary }
-                }
+                Some(out) => EgressInterface {
+                    endpoint,
+                    network: out.network,
+                    addresses: out.addresses.clone(),
+                    secondary,
+                },
+                None if local.default_route && is_on_bridge(local, catalog) => EgressInterface {
+                    endpoint,
+                    network: local.network,
+                    addresses: local.addresses.clone(),
+                    secondary,
+                },
                 None => continue,
             };
             exits.by_sandbox.insert(&local.netns, exit);
@@ -260,7 +269,8 @@ impl<'a> EgressInterfaces<'a> {
 
     /// The ports that endpoints publish directly but that can't be forwarded to their containers.
     fn unreachable_ports(&self) -> impl Iterator<Item = (EndpointId, &'a Published)> {
-        let all = self.containers.iter().filter_map(|(path, of)| Some((of, self.by_sandbox.get(path)?)));
+        let all =
+            self.containers.iter().filter_map(|(path, of)| Some((of, self.by_sandbox.get(path)?)));
         all.flat_map(|(of, exit)| {
             let ports = of
                 .iter()
@@ -273,7 +283,11 @@ impl<'a> EgressInterfaces<'a> {
 impl Planner {
     /// If the network of a container's default route lacks an IP version, adds a default route for that
     /// version on the next best network.
-    pub(super) fn plan_other_family_routes(&self, exits: &EgressInterfaces<'_>, wanted: &mut Desired) {
+    pub(super) fn plan_other_family_routes(
+        &self,
+        exits: &EgressInterfaces<'_>,
+        wanted: &mut Desired,
+    ) {
         for there in exits.containers.values() {
             let Some((_, leading)) = there.iter().find(|(_, local)| local.default_route) else {
                 continue;

@@ -34,7 +34,10 @@ pub fn shares(
     catalog: &Catalog,
     locals: &Locals,
 ) -> BTreeMap<ServiceId, MeshRecord> {
-    mesh::shares(services, &local_backends(catalog, &EgressInterfaces::new(&locals_with_ports(locals), catalog)))
+    mesh::shares(
+        services,
+        &local_backends(catalog, &EgressInterfaces::new(&locals_with_ports(locals), catalog)),
+    )
 }
 
 /// The rows that advertise the local backends of each service with mesh ports.

@@ -91,12 +91,18 @@ impl Planner {
     }
 
     /// Assigns `host` mode service ports to local backends.
-    pub(super) fn plan_host_ports(&self, busy: &Busy, exits: &EgressInterfaces<'_>, plan: &mut Plan) {
+    pub(super) fn plan_host_ports(
+        &self,
+        busy: &Busy,
+        exits: &EgressInterfaces<'_>,
+        plan: &mut Plan,
+    ) {
         let mut all = BTreeMap::new();
         for (id, local) in exits.locals {
             let Some(listed) = self.catalog.get(local.network) else { continue };
             let (name, network, backend) = (&local.name, local.network, local.backend.as_ref());
-            let (published, reached) = (&*local.published, exits.dnat_addresses(local, &listed.record));
+            let (published, reached) =
+                (&*local.published, exits.dnat_addresses(local, &listed.record));
             all.insert(*id, Candidate { name, network, backend, published, reached });
         }
         let mut ports = HostPorts::settle(&self.services, &all, &self.plan.ports);
@@ -124,7 +130,12 @@ impl Planner {
     }
 
     /// Opens the routing mesh ports that are not otherwise in use on this host.
-    pub(super) fn plan_mesh_ports(&self, busy: &Busy, exits: &EgressInterfaces<'_>, plan: &mut Plan) {
+    pub(super) fn plan_mesh_ports(
+        &self,
+        busy: &Busy,
+        exits: &EgressInterfaces<'_>,
+        plan: &mut Plan,
+    ) {
         let mut ports = MeshPorts::default();
         for (_, service, port) in mesh::open(&self.services) {
             if !mesh::is_for(service, &self.host.labels) {
@@ -157,7 +168,12 @@ impl Planner {
 }
 
 /// Describes the local endpoint or process that already uses a mesh port, if any.
-fn describe_port_conflict(port: &PublishedPort, locals: &Locals, busy: &Busy, plan: &Plan) -> Option<String> {
+fn describe_port_conflict(
+    port: &PublishedPort,
+    locals: &Locals,
+    busy: &Busy,
+    plan: &Plan,
+) -> Option<String> {
     let wanted = Published::from(*port);
     let mut given = locals.iter().flat_map(|(id, local)| {
         let of_service = plan.ports.given.get(id).into_iter().flatten();

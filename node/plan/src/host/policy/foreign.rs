@@ -140,7 +140,9 @@ impl Fit {
         };
         let (refusing, theirs): (Vec<_>, Vec<_>) = all().filter(between).partition(|r| r.refuses);
         let Some(first) = theirs.first().map(|rule| rule.priority) else { return };
-        if let Some(ban) = refusing.iter().find(|r| r.priority >= first && r.bans_clients(setup, ours)) {
+        if let Some(ban) =
+            refusing.iter().find(|r| r.priority >= first && r.bans_clients(setup, ours))
+        {
             return self.bans.push((*ban).clone());
         }
         self.routing
@@ -216,7 +218,10 @@ mod tests {
 
     #[test]
     fn ours_come_between_the_local_table_and_the_first_rule_of_others() {
-        assert_eq!(fit(1, vec![all(0, LOCAL_TABLE), all(MAIN_PRIORITY, MAIN_TABLE)]), Fit::default());
+        assert_eq!(
+            fit(1, vec![all(0, LOCAL_TABLE), all(MAIN_PRIORITY, MAIN_TABLE)]),
+            Fit::default()
+        );
         // With VRFs the local table comes last.
         assert_eq!(fit(1, vec![all(1000, 0), all(32_765, LOCAL_TABLE)]), Fit::default());
         for (local, theirs, expected) in [
@@ -226,7 +231,8 @@ mod tests {
             (0, 0, (1, 1, 1)),
             (100, 102, (101, 101, 1)),
         ] {
-            let Fit { routing, too_early, .. } = fit(1, vec![all(local, LOCAL_TABLE), all(theirs, 52)]);
+            let Fit { routing, too_early, .. } =
+                fit(1, vec![all(local, LOCAL_TABLE), all(theirs, 52)]);
             assert_eq!(
                 (routing.mesh[&Family::V4], routing.rules[0].priority, too_early.len()),
                 expected

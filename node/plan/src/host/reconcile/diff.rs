@@ -178,7 +178,8 @@ impl<'a> Comparison<'a> {
                     || other.is_some_and(|other| is_veth(other) && other.mark == Some(link.mark))
             }
             (Kind::VethEnd, Some(Kind::Veth { .. } | Kind::VethEnd)) => {
-                let creator = self.veth_creators.get(&end).and_then(|creator| self.observed_link(*creator));
+                let creator =
+                    self.veth_creators.get(&end).and_then(|creator| self.observed_link(*creator));
                 creator.is_some_and(is_veth)
             }
             // Accept privileged source ports even if they aren't required, because recreating a tunnel loses
@@ -203,9 +204,9 @@ impl<'a> Comparison<'a> {
                 self.handed_over.contains(&mark)
                     && !wanted.is_some_and(|all| all.contains_key(name))
             };
-            let ours = links
-                .iter()
-                .filter(|(name, link)| link.mark.is_some_and(|mark| !is_moved_by_runtime(*name, mark)));
+            let ours = links.iter().filter(|(name, link)| {
+                link.mark.is_some_and(|mark| !is_moved_by_runtime(*name, mark))
+            });
             for (name, _) in ours.filter(|(name, _)| self.reusable_link((at, *name)).is_none()) {
                 actions.push(Action::RemoveLink { at: at.clone(), name: name.clone() });
             }

@@ -69,7 +69,10 @@ impl Part {
 
 /// Collects the changed links with their marks, the namespaces of their veth peers, and any added or removed
 /// namespaces.
-fn changed_links(before: &Wanted, now: &Wanted) -> (BTreeMap<Netns, BTreeSet<LinkName>>, BTreeSet<Mark>) {
+fn changed_links(
+    before: &Wanted,
+    now: &Wanted,
+) -> (BTreeMap<Netns, BTreeSet<LinkName>>, BTreeSet<Mark>) {
     let mut names: BTreeMap<Netns, BTreeSet<LinkName>> = BTreeMap::new();
     let mut marks = BTreeSet::new();
     let none = Links::new();

@@ -71,7 +71,8 @@ impl<Q, T> Allocator<Q, T> {
             Some(ring) => ring.is_gone(*user) && ring.holder_of(*number) == Some(self.me),
             None => self.is_removed(*id),
         };
-        let over: Vec<_> = self.loans.iter().filter(is_over).map(|l| loan_output(l, false)).collect();
+        let over: Vec<_> =
+            self.loans.iter().filter(is_over).map(|l| loan_output(l, false)).collect();
         self.outputs.extend(over);
         self.prune_inheritances();
     }

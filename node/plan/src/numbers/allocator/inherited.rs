@@ -61,7 +61,11 @@ impl<Q, T> Allocator<Q, T> {
         let key = (id, start, from);
         if self.inheritances.get(&key).is_none_or(|known| known.end < row.end) {
             let value = Some(row.end.to_be_bytes().to_vec());
-            self.outputs.push_back(Output::Annotate { table: INHERITED, key: encode_loan_key(&key), value });
+            self.outputs.push_back(Output::Annotate {
+                table: INHERITED,
+                key: encode_loan_key(&key),
+                value,
+            });
         }
     }
 
@@ -79,7 +83,11 @@ impl<Q, T> Allocator<Q, T> {
                 }
             };
             if is_expired {
-                expired.push(Output::Annotate { table: INHERITED, key: encode_loan_key(key), value: None });
+                expired.push(Output::Annotate {
+                    table: INHERITED,
+                    key: encode_loan_key(key),
+                    value: None,
+                });
             }
         }
         self.outputs.extend(expired);
@@ -87,6 +95,7 @@ impl<Q, T> Allocator<Q, T> {
 
     fn is_among_oldest(&self, key: &Loan) -> bool {
         let at = self.inheritances.get(key).map(|row| row.at);
-        self.inheritances_in(key.0).filter(|(_, row)| Some(row.at) > at).count() >= MAX_ROWS_PER_SPACE
+        self.inheritances_in(key.0).filter(|(_, row)| Some(row.at) > at).count()
+            >= MAX_ROWS_PER_SPACE
     }
 }

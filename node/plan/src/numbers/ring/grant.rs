@@ -109,8 +109,8 @@ pub(super) fn promise_share(
     }
     // A node that has just joined may not know of the absent members yet.
     let max_len = share_limit(to, ledger, members).map_or(max_len, |limit| limit.min(max_len));
-    let spare =
-        choose_range_to_grant(max_len, ledger).filter(|(_, piece)| piece.end - piece.start >= min_len);
+    let spare = choose_range_to_grant(max_len, ledger)
+        .filter(|(_, piece)| piece.end - piece.start >= min_len);
     let Some((start, piece)) = spare else {
         // A request for more than one number is a prefetch, which does not wait.
         let delay = time_until_free(now, ledger).filter(|_| min_len <= 1);
@@ -121,7 +121,12 @@ pub(super) fn promise_share(
 }
 
 /// Begins to transfer the single number `n` to node `to`.
-pub(super) fn promise_number(to: NodeId, n: u128, ledger: &mut Ledger, outbox: &mut Outbox) -> GrantResult {
+pub(super) fn promise_number(
+    to: NodeId,
+    n: u128,
+    ledger: &mut Ledger,
+    outbox: &mut Outbox,
+) -> GrantResult {
     if let Some(span) = promised_to(to, ledger).find(|span| span.contains(&n)) {
         return Ok(span.start);
     }
@@ -210,7 +215,11 @@ pub(super) fn send_offers(ledger: &mut Ledger, members: &Members, outbox: &mut O
         };
         let rests = ledger.quarantined_until(start).is_some()
             || ledger.numbers().any_used_or_quarantined(&span);
-        outbox.send_request(to, &Ask::Take { start, version, rests }, Purpose::Offer(start, version));
+        outbox.send_request(
+            to,
+            &Ask::Take { start, version, rests },
+            Purpose::Offer(start, version),
+        );
     }
 }
 
@@ -231,7 +240,11 @@ pub(super) fn hand_over(ledger: &mut Ledger, members: &Members, outbox: &mut Out
 
 /// The longest free run in a range that needs a quarantine. The run is handed over separately, so that its
 /// recipient can allocate from it immediately.
-fn free_run_to_hand_over(span: &Range<u128>, ledger: &Ledger, members: &Members) -> Option<Range<u128>> {
+fn free_run_to_hand_over(
+    span: &Range<u128>,
+    ledger: &Ledger,
+    members: &Members,
+) -> Option<Range<u128>> {
     // If a range is quarantined as a whole, this node does not know which of its numbers were in use.
     if ledger.quarantined_until(span.start).is_some()
         || ledger.ranges().len() >= MAX_ROWS

@@ -587,7 +587,9 @@ impl Ledger {
         match self.ranges.get(end) {
             Some(_) if self.writes.is_pending(end) => Some(end..cover),
             Some(_) => None,
-            None => Some(end..self.ranges.starts_within(end..cover).first().copied().unwrap_or(cover)),
+            None => {
+                Some(end..self.ranges.starts_within(end..cover).first().copied().unwrap_or(cover))
+            }
         }
     }
 }

@@ -299,7 +299,8 @@ impl Ring {
                 outbox.reply(handle, Reply::later(TICK_INTERVAL));
             }
             Ask::Share { least, most } => {
-                let promise = grant::promise_share(now, from, least..=most.max(1), ledger, members, outbox);
+                let promise =
+                    grant::promise_share(now, from, least..=most.max(1), ledger, members, outbox);
                 grants.respond(handle, promise, ledger, outbox);
             }
             Ask::Exact(n) => {

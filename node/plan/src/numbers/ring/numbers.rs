@@ -155,7 +155,9 @@ impl Numbers {
         if !self.is_allocated(n) {
             self.quarantine(n, now + INDEFINITELY);
         }
-        if let Some(oldest) = self.fixed.front().copied().filter(|_| self.fixed.len() > MAX_FIXED_ADDRESSES) {
+        if let Some(oldest) =
+            self.fixed.front().copied().filter(|_| self.fixed.len() > MAX_FIXED_ADDRESSES)
+        {
             self.forget_fixed(oldest);
         }
     }

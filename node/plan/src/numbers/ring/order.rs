@@ -57,7 +57,8 @@ impl AllocationOrder {
     /// the upper half to other nodes, which allocate from the low end of that half. The position is
     /// randomised with `now`, so that repeated isolated starts don't choose the same numbers.
     pub(super) fn skip_likely_used(&mut self, now: Time, ledger: &Ledger) {
-        let longest = self.preferred_ranges(ledger).into_iter().max_by_key(|span| span.end - span.start);
+        let longest =
+            self.preferred_ranges(ledger).into_iter().max_by_key(|span| span.end - span.start);
         let Some(span) = longest else { return };
         let part = (span.end - span.start) / SKIP_DIVISOR;
         let random =

@@ -59,7 +59,8 @@ impl Requests {
         if self.pending.len() >= MAX_WAITING {
             return Err(Refusal::Busy);
         }
-        self.pending.insert(id, Request { wish, deadline: now + self.timeout, next_request_at: Some(now) });
+        self.pending
+            .insert(id, Request { wish, deadline: now + self.timeout, next_request_at: Some(now) });
         Ok(())
     }
 

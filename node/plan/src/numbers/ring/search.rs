@@ -113,8 +113,11 @@ impl Search {
         if is_due {
             self.next_prefetch = now + PREFETCH_INTERVAL;
             // Accept a short run only if the reserve is empty, because each range costs a row.
-            let min_len =
-                if ledger.reserve_size() == 0 { 1 } else { members.small_range_len(ledger.space()) };
+            let min_len = if ledger.reserve_size() == 0 {
+                1
+            } else {
+                members.small_range_len(ledger.space())
+            };
             let round = Round::new(now, self.timeout, seed, ledger);
             self.round = Some(Round { min_len, prefetch_budget: Some(PREFETCH_ATTEMPTS), ..round });
         }
@@ -252,8 +255,9 @@ impl Search {
             }
         }
         self.round = Some(round);
-        let is_awaited =
-            |holder| members.may_respond_soon(holder) && ledger.find_unused_held_by(holder).is_some();
+        let is_awaited = |holder| {
+            members.may_respond_soon(holder) && ledger.find_unused_held_by(holder).is_some()
+        };
         if open == 0
             && !self.is_unsettled(ledger)
             && !self.unresponsive_holders(ledger, members).any(is_awaited)
@@ -277,7 +281,13 @@ impl Search {
     }
 
     /// Whether a recently started round should wait for a briefly busy holder or a transfer between live nodes.
-    fn should_wait_for_range(&self, now: Time, round: &Round, ledger: &Ledger, members: &Members) -> bool {
+    fn should_wait_for_range(
+        &self,
+        now: Time,
+        round: &Round,
+        ledger: &Ledger,
+        members: &Members,
+    ) -> bool {
         let is_recent = now + self.timeout < round.deadline + PROMISE_TIMEOUT;
         let is_up = |node| members.is_me_or_alive(node);
         let arrives =
@@ -347,7 +357,11 @@ impl Search {
     }
 
     /// The other holders that are not alive, or did not respond in this round.
-    fn unresponsive_holders(&self, ledger: &Ledger, members: &Members) -> impl Iterator<Item = NodeId> {
+    fn unresponsive_holders(
+        &self,
+        ledger: &Ledger,
+        members: &Members,
+    ) -> impl Iterator<Item = NodeId> {
         ledger.ranges().holders().filter(|node| {
             let unanswered = self.round.as_ref().is_some_and(|round| round.silent.contains(node));
             *node != ledger.me() && (!members.is_alive(*node) || unanswered)

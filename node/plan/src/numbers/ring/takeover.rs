@@ -69,7 +69,8 @@ impl Takeover {
         let ranges = ledger.ranges();
         let former = ranges.holders().filter(|node| members.is_former_member(*node));
         let mut stranded = BTreeMap::new();
-        for (start, row) in former.flat_map(|node| ranges.held_by(node)).chain(ranges.in_transfer()) {
+        for (start, row) in former.flat_map(|node| ranges.held_by(node)).chain(ranges.in_transfer())
+        {
             stranded.insert(start, row.version);
         }
         stranded.retain(|start, _| successor(*start, ledger, members) == Some(ledger.me()));
@@ -174,7 +175,9 @@ fn successor(start: u128, ledger: &Ledger, members: &Members) -> Option<NodeId> 
     match row.state {
         // The recipient knows whether it has already accepted the range.
         State::Promised(to) if members.is_former_member(row.holder) && stays(to) => Some(to),
-        State::Promised(to) if members.is_former_member(to) && stays(row.holder) => Some(row.holder),
+        State::Promised(to) if members.is_former_member(to) && stays(row.holder) => {
+            Some(row.holder)
+        }
         State::Promised(to) if !members.is_former_member(to) => None,
         _ if members.is_former_member(row.holder) => {
             members.successor(&ledger.space().block_key(start), row.holder)

@@ -10,7 +10,7 @@ use netnode_plan::{
 };
 
 use super::{
-    encode::{concat_len, field_type_id, concat_type_id},
+    encode::{concat_len, concat_type_id, field_type_id},
     numbers::{LIST_ELEM, NETDEV, chain, data, expr, object, rule, set, verdict},
 };
 use crate::kernel::linux::attributes::AttributeReader;

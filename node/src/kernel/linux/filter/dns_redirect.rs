@@ -114,7 +114,8 @@ fn add_rewrites(transaction: &mut Transaction, at: SocketAddr, port: u16) {
     rewrite(INPUT_CHAIN, query, outer, inner, &always);
     // Conntrack sees the inner port in both directions, except for queries that were translated from a gateway
     // address. Their responses have a non-loopback destination, and need the outer port before NAT.
-    let to_loopback = |equal| RuleBuilder::default().match_address(destination, equal, &[LOOPBACK_PREFIX]);
+    let to_loopback =
+        |equal| RuleBuilder::default().match_address(destination, equal, &[LOOPBACK_PREFIX]);
     rewrite(OUTPUT_CHAIN, response, inner, outer, &to_loopback(false));
     rewrite(AFTER_NAT, response, inner, outer, &to_loopback(true));
 }

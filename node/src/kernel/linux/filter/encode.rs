@@ -115,7 +115,10 @@ fn add_set(name: &str, set: &Set) -> Attributes {
         .number(set::KEY_TYPE, concat_type_id(&set.key))
         .number(set::KEY_LEN, concat_len(&set.key))
         .number(set::ID, 1)
-        .bytes(set::USERDATA, &[byte_order_hint(0, &set.key), byte_order_hint(1, &set.value)].concat());
+        .bytes(
+            set::USERDATA,
+            &[byte_order_hint(0, &set.key), byte_order_hint(1, &set.value)].concat(),
+        );
     if !map {
         return attributes;
     }
@@ -218,7 +221,9 @@ pub(super) fn expression(expression: &Expr) -> (&str, Attributes) {
         ),
         Expr::Ct(what, into) => ("ct", ct_key(*what).number(expr::CT_DREG, register(*into))),
         Expr::DestinationType(into) => ("fib", fib_lookup(expr::ADDRTYPE, expr::DADDR, *into)),
-        Expr::ReversePath(into) => ("fib", fib_lookup(expr::RESULT_OIF, expr::SADDR_AND_IIF, *into)),
+        Expr::ReversePath(into) => {
+            ("fib", fib_lookup(expr::RESULT_OIF, expr::SADDR_AND_IIF, *into))
+        }
         Expr::Payload { base, offset, length, into } => {
             let bytes = payload(*base, *offset, *length);
             ("payload", bytes.number(expr::PAYLOAD_DREG, register(*into)))

@@ -76,8 +76,8 @@ pub(super) fn read_ruleset(
         return Ok(seen);
     }
     for _ in 0..MAX_READ_ATTEMPTS {
-        let found =
-            read_own_tables(&mut socket).and_then(|ours| Ok((ours, foreign::read_tables(&mut socket)?)));
+        let found = read_own_tables(&mut socket)
+            .and_then(|ours| Ok((ours, foreign::read_tables(&mut socket)?)));
         let after = generation(&mut socket)?;
         if after == now {
             let (ours, others) = found?;

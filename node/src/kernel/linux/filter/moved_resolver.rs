@@ -17,8 +17,8 @@ use netnode_plan::host::firewall::{
 use super::{
     builder::{RuleBuilder, SCRATCH, Transaction},
     dns_redirect::{
-        DESTINATION_PORT, ENGINE, ENGINE_ADDRESS, INPUT_CHAIN, LOOPBACK_PREFIX, OUTPUT_CHAIN, SOURCE_PORT, TABLE,
-        match_own_query,
+        DESTINATION_PORT, ENGINE, ENGINE_ADDRESS, INPUT_CHAIN, LOOPBACK_PREFIX, OUTPUT_CHAIN,
+        SOURCE_PORT, TABLE, match_own_query,
     },
     encode::register,
     message,
@@ -63,8 +63,18 @@ pub(in super::super) fn follow_moved_resolver(socket: &mut Socket, port: u16) ->
     transaction.push(NEWSET, NLM_F_CREATE, map(ORIGINAL_PORTS, 2, client_type, 12));
     let protocols = [Protocol::Udp, Protocol::Tcp];
     for (name, base, offset, rules) in [
-        (QUERY_CHAIN, INPUT_CHAIN, DESTINATION_OFFSET, protocols.map(|protocol| query_rules(protocol, port))),
-        (RESPONSE_CHAIN, OUTPUT_CHAIN, SOURCE_OFFSET, protocols.map(|protocol| response_rules(protocol, port))),
+        (
+            QUERY_CHAIN,
+            INPUT_CHAIN,
+            DESTINATION_OFFSET,
+            protocols.map(|protocol| query_rules(protocol, port)),
+        ),
+        (
+            RESPONSE_CHAIN,
+            OUTPUT_CHAIN,
+            SOURCE_OFFSET,
+            protocols.map(|protocol| response_rules(protocol, port)),
+        ),
     ] {
         transaction.push(NEWCHAIN, NLM_F_CREATE | NLM_F_EXCL, named(name));
         for rule in rules.into_iter().flatten() {
@@ -83,7 +93,8 @@ pub(in super::super) fn follow_moved_resolver(socket: &mut Socket, port: u16) ->
 fn query_rules(protocol: Protocol, own_port: u16) -> [RuleBuilder; 3] {
     let client = load_client_key(protocol, SOURCE_OFFSET, SOURCE_PORT);
     let client = client.load(Header::Transport, DESTINATION_PORT, 2, VALUE);
-    let non_loopback = || RuleBuilder::default().match_address(SOURCE_OFFSET, false, &[LOOPBACK_PREFIX]);
+    let non_loopback =
+        || RuleBuilder::default().match_address(SOURCE_OFFSET, false, &[LOOPBACK_PREFIX]);
     let moved = non_loopback()
         .match_port(DESTINATION_PORT, false, ENGINE.port())
         .match_port(DESTINATION_PORT, false, own_port)

@@ -163,7 +163,9 @@ impl TraceReader {
 
     fn read(&mut self) -> io::Result<()> {
         for bytes in self.socket.drain_notifications()? {
-            let Some((read, (id, event))) = body(&bytes).zip(decode_event(&bytes)) else { continue };
+            let Some((read, (id, event))) = body(&bytes).zip(decode_event(&bytes)) else {
+                continue;
+            };
             if let Some(number) = read.get(trace::NETWORK_HEADER).and_then(TestPacket::number_in) {
                 self.numbers.insert(id, number);
             }

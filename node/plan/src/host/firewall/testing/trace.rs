@@ -103,7 +103,9 @@ fn identify_tool(drop: &TraceEvent, events: &[TraceEvent]) -> Tool {
     match (table.as_str(), chain.as_str()) {
         (TABLE, USER) | (_, ENGINE_USER) => Tool::User { chain: chain.clone() },
         (TABLE, _) => Tool::Netnode { chain: chain.clone() },
-        ("firewalld", _) => Tool::Firewalld { zone: chain_names(events).find_map(firewalld_zone).map(Into::into) },
+        ("firewalld", _) => {
+            Tool::Firewalld { zone: chain_names(events).find_map(firewalld_zone).map(Into::into) }
+        }
         _ if is_iptables && (chain.starts_with("ufw") || is_after_ufw(events)) => Tool::Ufw,
         _ if is_iptables && events.iter().any(has_iptables_chain) => {
             Tool::Iptables { v4: *scope == Scope::Ip, is_legacy: false, table: table.clone() }
@@ -118,7 +120,8 @@ fn chain_names(events: &[TraceEvent]) -> impl Iterator<Item = &str> {
 
 /// Whether a packet went through ufw's rules. A disabled ufw leaves its other chains behind.
 fn is_after_ufw(events: &[TraceEvent]) -> bool {
-    chain_names(events).any(|chain| chain.starts_with("ufw-user-") || chain.starts_with("ufw6-user-"))
+    chain_names(events)
+        .any(|chain| chain.starts_with("ufw-user-") || chain.starts_with("ufw6-user-"))
 }
 
 /// The zone of firewalld that a chain belongs to.
