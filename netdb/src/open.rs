@@ -78,15 +78,7 @@ impl NetDb {
         config.validate()?;
         let name = config.node_name()?;
         let state_dir = config.state_dir.clone();
-        let State { lock, identity, storage, contents, authority } = {
-            let path = state_dir.clone();
-            let read = tokio::task::spawn_blocking(move || read_state(&path));
-            let store = state_dir.join("netdb.redb");
-            // redb panicked: it found a state that it considers impossible.
-            read.await.unwrap_or_else(|error| {
-                Err(StorageError::Damaged { path: store, detail: error.to_string() }.into())
-            })?
-        };
+        let State { lock, identity, storage, contents, authority } = load_state(&state_dir).await?;
         let clock = Clock::start();
         let transport = netdb_gossip::Config {
             listen: config.listen,
@@ -148,6 +140,14 @@ impl NetDb {
         });
         Ok(Self::new(shared))
     }
+}
+
+/// Runs [`read_state`] on a blocking thread. redb panics on some kinds of corruption, which is reported as damage.
+async fn load_state(state_dir: &std::path::Path) -> Result<State, OpenError> {
+    let (path, store) = (state_dir.to_owned(), state_dir.join("netdb.redb"));
+    tokio::task::spawn_blocking(move || read_state(&path)).await.unwrap_or_else(|error| {
+        Err(StorageError::Damaged { path: store, detail: error.to_string() }.into())
+    })
 }
 
 fn read_state(path: &std::path::Path) -> Result<State, OpenError> {

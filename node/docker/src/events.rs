@@ -33,7 +33,7 @@ const RESYNC_INTERVAL: Duration = Duration::from_mins(5);
 /// a short delay.
 pub const FORGOTTEN_AFTER: Duration = Duration::from_secs(5);
 /// The minimum time between reviews, which coalesces bursts of events.
-const MIN_REVIEW_INTERVAL: Duration = Duration::from_secs(1);
+const MIN_RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 /// At this number of tasks, new containers are inspected when they start instead of when they are created.
 const MAX_TASKS: usize = 256;
 
@@ -88,7 +88,7 @@ impl Plugin {
                         self.containers_changed.notify_one();
                     }
                 }
-                sleep(MIN_REVIEW_INTERVAL).await;
+                sleep(MIN_RECONCILE_INTERVAL).await;
                 tokio::select! {
                     _ = timeout_at(full_at, self.containers_changed.notified()) => {}
                     () = changed.notified(), if review.has_blocked_ports => {}

@@ -25,7 +25,7 @@ pub(crate) fn parse(label: &str) -> (Vec<PublishedPort>, Vec<String>) {
             Ok(port) if ports.contains(&port) => {}
             Ok(port) => ports.push(port),
             Err(why) => {
-                wrong.push(format!("{text:?} in the label {PUBLISH_LABEL} is ignored: {why}"))
+                wrong.push(format!("{text:?} in the label {PUBLISH_LABEL} is ignored: {why}"));
             }
         }
     }

@@ -21,7 +21,7 @@ pub(crate) enum PortEviction<'a> {
 }
 
 impl Plugin {
-    /// Stores the latest container's publish label in a service. Manually published ports are kept.
+    /// Replaces the publish label that is stored in a service. Manually published ports are kept.
     pub(crate) async fn relabel(
         &self,
         service: Service,

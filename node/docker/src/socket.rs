@@ -91,7 +91,7 @@ impl PluginSocket {
             };
             match accepted {
                 Ok((stream, _)) => {
-                    drop(connections.spawn(serve_connection(stream, handler.clone())))
+                    drop(connections.spawn(serve_connection(stream, handler.clone())));
                 }
                 Err(error) => {
                     tracing::warn!(%error, "failed to accept a connection on the Docker plugin socket");

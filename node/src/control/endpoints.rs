@@ -100,7 +100,7 @@ pub(super) async fn detach(
 ) -> Result<StatusCode, ApiError> {
     match control.endpoints.detach(&network, &Name::new(&endpoint)?).await {
         unknown @ Err(DetachError::Unknown(_)) => {
-            control.with_host_hint(&endpoint, unknown).await?
+            control.with_host_hint(&endpoint, unknown).await?;
         }
         detached => detached?,
     }

@@ -89,16 +89,10 @@ pub(super) async fn check_reachability(
         .into_iter()
         .flat_map(|(group, missing)| group.iter().map(move |info| (*info, missing)));
     let asked: Vec<(&MemberInfo, BlockedTransport)> = asked.take(MAX_DIAGNOSED_HOSTS).collect();
-    let answers = remote::request_diagnoses(
-        db,
-        asked.iter().map(|(info, missing)| (info.member.id, *missing)),
-    )
-    .await;
-    let refused_by = refused::rejecting_hosts(db, no_udp.iter().copied())
-        .await
-        .ok()
-        .flatten()
-        .filter(|_| is_alone);
+    let requests = asked.iter().map(|(info, missing)| (info.member.id, *missing));
+    let answers = remote::request_diagnoses(db, requests).await;
+    let rejecting = refused::rejecting_hosts(db, no_udp.iter().copied()).await;
+    let refused_by = rejecting.ok().flatten().filter(|_| is_alone);
     // An open TCP port may belong to a different node or to a hung process.
     no_udp.truncate(MAX_DIAGNOSED_HOSTS);
     let hung: Vec<_> =

@@ -455,7 +455,7 @@ impl Ipam {
         match receipt.and_then(|receipt| receipt.commit) {
             Some(commit) => self.writes.entry(commit).or_default().push((id, key)),
             None => {
-                self.allocator.handle_write(now.mono, id, false, range_row(node, key).as_deref())
+                self.allocator.handle_write(now.mono, id, false, range_row(node, key).as_deref());
             }
         }
     }

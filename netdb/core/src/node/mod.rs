@@ -140,7 +140,7 @@ impl Node {
         match self.env.phase {
             Phase::Starting { commit } if id >= commit => self.continue_startup(now),
             Phase::Reborn { commit, generation } if id >= commit => {
-                self.switch_generation(now, generation)
+                self.switch_generation(now, generation);
             }
             _ => {}
         }

@@ -70,7 +70,7 @@ impl FromStr for Published {
             protocol.parse().map_err(|_| PublishError::Protocol(protocol.into()))?;
         let (front, to) = ports.rsplit_once(':').ok_or_else(form)?;
         let (bind, host_port) = match front.rsplit_once(':') {
-            Some((bind, host_port)) => (self::parse_bind(bind)?, host_port),
+            Some((bind, host_port)) => (parse_bind(bind)?, host_port),
             None => (Bind::Any, front),
         };
         let (numbers, to) = (parse_range(host_port)?, parse_range(to)?);

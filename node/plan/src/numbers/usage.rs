@@ -28,7 +28,7 @@ const SCARCE_PERCENT: u8 = 90;
 /// How far usage must fall below a threshold before its warning can repeat.
 const HYSTERESIS_PERCENT: u8 = 5;
 
-/// The cluster-wide usage of a space.
+/// The cluster-wide usage of an allocation pool, such as a subnet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Totals {
     /// The count of numbers available for dynamic allocation.

@@ -136,7 +136,7 @@ fn decode_link(raw: &RawLink, names: &Parents, parent_name: ParentLookup<'_>) ->
             LinkAttribute::Address(bytes) => link.mac = mac(bytes),
             LinkAttribute::Controller(index) => bridge = names.get(index).cloned(),
             LinkAttribute::Link(index) => parent = Some(*index),
-            LinkAttribute::LinkInfo(infos) => port = self::decode_bridge_port(infos),
+            LinkAttribute::LinkInfo(infos) => port = decode_bridge_port(infos),
             _ => {}
         }
     }

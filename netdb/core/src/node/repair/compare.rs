@@ -122,7 +122,7 @@ impl Repair {
     fn reschedule(&mut self, cx: &mut Context<'_>, now: Now, name: &Name) {
         let (spread, synced) = (cx.env.random_byte(), cx.store.is_synced(cx.members, name));
         self.update_schedule(cx.env, name, |schedule, _| {
-            schedule.advance(now.mono, synced, spread)
+            schedule.advance(now.mono, synced, spread);
         });
     }
 
@@ -244,7 +244,7 @@ impl Repair {
     pub(crate) fn record_match(&mut self, cx: &mut Context<'_>, now: Now, name: &Name) {
         if cx.store.is_synced(cx.members, name) {
             self.update_schedule(cx.env, name, |schedule, config| {
-                schedule.back_off(now.mono, config)
+                schedule.back_off(now.mono, config);
             });
         }
     }

@@ -276,10 +276,8 @@ pub fn settle(
             // connections to that port, so forward them to other nodes.
             let passes_on = entrance.is_some() && !to_own.iter().any(fits);
             let to = if passes_on { &others } else { &to_own };
-            let backs = weights_to_slots(
-                to.iter().copied().filter(fits),
-                by_client.then_some(BACKEND_SEED),
-            );
+            let seed = by_client.then_some(BACKEND_SEED);
+            let backs = weights_to_slots(to.iter().copied().filter(fits), seed);
             for number in by_number.into_iter().chain(entrance) {
                 let front = front(Bind::Address(net.addr()), &port, number);
                 mesh.published.insert(front, backs.clone());

@@ -159,7 +159,7 @@ pub struct Paths {
     echo_window: (Time, u32),
     outputs: VecDeque<Output>,
     /// Paths that work, but whose last test had to repeat packets.
-    retried_paths: BTreeSet<Path>,
+    needed_retries: BTreeSet<Path>,
     /// Whether [`Paths::faults`] has changed since the last call of [`Paths::take_changed`].
     changed: bool,
 }
@@ -179,7 +179,7 @@ impl Paths {
             peer_test_order: VecDeque::new(),
             echo_window: (Time::default(), 0),
             outputs: VecDeque::new(),
-            retried_paths: BTreeSet::new(),
+            needed_retries: BTreeSet::new(),
             changed: false,
         }
     }
@@ -209,7 +209,7 @@ impl Paths {
 
     /// The paths that have lost a test packet since the last call, although they work: see [`LossTests`].
     pub fn take_retried(&mut self) -> BTreeSet<Path> {
-        core::mem::take(&mut self.retried_paths)
+        core::mem::take(&mut self.needed_retries)
     }
 
     /// The paths that don't work.
@@ -224,7 +224,7 @@ impl Paths {
         for path in gone {
             if let Some(tested) = self.tested.remove(&path) {
                 self.unschedule(&(tested.due, path));
-                self.retried_paths.remove(&path);
+                self.needed_retries.remove(&path);
                 self.changed |= tested.fault.is_some();
             }
         }
@@ -452,7 +452,7 @@ impl Paths {
             // After a report request, the peer sends echoes even for packets that it never received.
             let is_whole = running.sizes.iter().all(|size| running.echoes.intact.contains(size));
             if is_whole && !running.report_requested {
-                self.retried_paths.extend((running.rounds > 1).then_some(path));
+                self.needed_retries.extend((running.rounds > 1).then_some(path));
                 let fault = Fault { troubles: Troubles::default(), there: End::default() };
                 self.finish_test(now, path, Some(fault));
             }
