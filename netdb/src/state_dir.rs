@@ -1,6 +1,6 @@
 //! The state directory: its owner, its permissions, and the lock that reserves it for one node.
 //!
-//! It contains `identity`, `netdb.redb` and `lock`, all readable by their owner only, and on some hosts the
+//! The directory contains `identity`, `netdb.redb` and `lock`, all readable by their owner only, and on some hosts the
 //! key that [evicts nodes](crate::authority). This module must never overwrite anything, nor delete a
 //! member's state. An unexpected file causes an error that names the file and explains how to recover.
 

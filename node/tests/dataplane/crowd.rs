@@ -61,7 +61,7 @@ fn traces(at: &Path) -> Vec<String> {
         "ip neigh show nud permanent",
         "bridge fdb show",
     ];
-    // The kernel adds link-local addresses by itself, a while after the link is there.
+    // The kernel adds link-local addresses shortly after the link appears.
     let by_itself = |line: &&str| line.contains(" fe80::");
     let lines = commands.map(|command| by_hand(at, command));
     let lines = lines.iter().flat_map(|text| text.lines().map(str::trim));

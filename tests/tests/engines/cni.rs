@@ -44,7 +44,7 @@ async fn have_one_network(mut engines: Engines) {
     containerd.start_containerd(third, &image).await.unwrap();
     let pod = containerd.run_pod("pod").await.unwrap();
     docker.start_docker(&[]).await.unwrap();
-    // The network has come to this engine by itself.
+    // The network was added to this engine automatically.
     until("Docker has the network", async || docker.docker(&["network", "inspect", "shop"]).await)
         .await
         .unwrap();

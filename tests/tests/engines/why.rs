@@ -1,4 +1,4 @@
-//! `netdbctl why` and `doctor` know what Docker does by itself: its published ports, its gateway, and its containers' states.
+//! `netdbctl why` and `doctor` account for Docker's own published ports, gateway and container states.
 
 use anyhow::ensure;
 use netdb_tests::{engines::Engines, node::Node, wait::until};

@@ -233,7 +233,7 @@ fn a_crash_right_after_a_join_forgets_no_member() {
 #[test]
 fn a_node_that_all_others_left_is_alone_and_not_cut_off() {
     let cluster = name(CLUSTER_NETWORK);
-    // It restarts after it stored its peers anew, or before.
+    // The node restarts either before or after it has saved its peers again.
     for after in [Duration::from_secs(3), Duration::from_millis(100)] {
         let mut net = Net::new(3);
         net.run(Duration::from_secs(3));

@@ -1,6 +1,6 @@
 //! Queries the container engine's embedded resolver, which knows the names on a container's other networks.
 //!
-//! Its responses are specific to one container, so they must never be cached or shared between sandboxes.
+//! The responses are specific to one container, so they must never be cached or shared between sandboxes.
 
 use std::{
     io,

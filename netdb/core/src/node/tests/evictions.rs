@@ -339,7 +339,7 @@ fn a_node_that_trusts_no_authority_hands_the_evicted_no_key() {
         assert!(!shares(&net, 3) && epochs(&net, 0) == [2]);
         net.run(SECOND * 5);
     }
-    // A slip is mended, and then it is back.
+    // The node returns once the mistake is corrected.
     let slip = Authority::from_bytes(&[2; 32]).id();
     for id in [slip, authority().id()] {
         assert_eq!(net.call(2, |node, now| node.obey_instead(now, id)), Ok(id));

@@ -103,7 +103,7 @@ fn a_copy_of_a_running_node_stands_aside_and_nobody_else_notices() {
     assert!(net.hosts[0].events.is_empty() && net.hosts[2].events.is_empty());
     let [NodeEvent::Conflict { claimed, nodes }] = &net.hosts[1].events[..] else { panic!() };
     assert_eq!((claimed.as_str(), *nodes), ("10.0.0.200:7946", [id, id]));
-    // It does not take over when the original restarts, nor when that is gone for good.
+    // The copy does not take over when the original restarts or stops permanently.
     net.hosts[1].node = None;
     net.run(30 * SECOND);
     assert_eq!(seen(&net, 0, id), None);

@@ -52,7 +52,7 @@ fn was_reborn(net: &Net, index: usize) -> bool {
     net.hosts[index].events.iter().any(|event| matches!(event, NodeEvent::Reborn(_)))
 }
 
-/// Has node 0 fetch the network anew, from the liar alone.
+/// Has node 0 fetch the network again, from the liar alone.
 fn fetch_from_liar(net: &mut Net) {
     net.call(0, |node, now| node.detach(now, &name("net"))).unwrap();
     net.run(SECOND);
