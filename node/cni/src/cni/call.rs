@@ -138,21 +138,15 @@ impl Call {
             );
             return Err(Failure::new(Kind::Unsupported, message));
         }
-        let arg = |name: &str| self.args.get(name).filter(|value| !value.is_empty());
         let runtime = &self.config.runtime;
-        // Both Podman 4 and Kubernetes pass the human-readable name in this argument.
-        let display_name = arg("K8S_POD_NAME").map_or("", String::as_str);
-        let names = candidates(display_name, &self.container, &self.interface);
-        // Pod names are unique only within a Kubernetes namespace.
-        let in_namespace =
-            arg("K8S_POD_NAMESPACE").map(|namespace| format!("{display_name}.{namespace}"));
-        let in_namespace = in_namespace.filter(|_| !display_name.is_empty());
+        let (display_name, other_names) = self.nomad_names().unwrap_or_else(|| self.pod_names());
+        let names = candidates(&display_name, &self.container, &self.interface);
         // A name that is too long for an endpoint can still be an alias.
         let wanted = runtime.aliases.for_network(&self.config.name).iter().cloned();
-        let wanted = [display_name.to_owned()].into_iter().chain(wanted).chain(in_namespace);
+        let wanted = [display_name].into_iter().chain(wanted).chain(other_names);
         let (aliases, mut warnings) = aliases(names.first(), wanted);
         let ips = runtime.ips.iter().chain(&self.config.args.cni.ips).map(String::as_str);
-        let ips = ips.chain(arg("IP").into_iter().flat_map(|ips| ips.split(',')));
+        let ips = ips.chain(self.arg("IP").into_iter().flat_map(|ips| ips.split(',')));
         let ports = runtime.port_mappings.iter().filter(|port| port.host_port != 0);
         let ports = ports.map(|it| Mapping {
             address: &it.host_ip,
@@ -165,7 +159,7 @@ impl Call {
             aliases,
             // Some runtimes append a prefix length.
             addresses: ips.map(|ip| ip.split('/').next().unwrap_or(ip).to_owned()).collect(),
-            mac: runtime.mac.clone().or_else(|| arg("MAC").cloned()),
+            mac: runtime.mac.clone().or_else(|| self.arg("MAC").map(str::to_owned)),
             netns: self.netns.clone(),
             interface: Some(self.interface.clone()),
             published: published(ports.collect()),
@@ -177,6 +171,31 @@ impl Call {
         };
         let (network, create) = (self.config.network().to_owned(), self.config.create_request());
         Ok(Attachment { request, names, warnings, network, create })
+    }
+
+    /// The name and aliases of a Nomad allocation. The group's name is an alias, because several allocations of
+    /// a group may run on one host.
+    fn nomad_names(&self) -> Option<(String, Vec<String>)> {
+        let (group, job) = (self.arg("NOMAD_GROUP_NAME")?, self.arg("NOMAD_JOB_ID")?);
+        // The container ID is the allocation's UUID, whose first part Nomad shows as the short ID.
+        let short_id = self.container.split('-').next()?;
+        let mut aliases = vec![group.to_owned(), format!("{group}.{job}")];
+        aliases.extend(
+            self.arg("NOMAD_NAMESPACE").map(|namespace| format!("{group}.{job}.{namespace}")),
+        );
+        Some((format!("{group}-{short_id}"), aliases))
+    }
+
+    /// The name and aliases of a Kubernetes pod or a Podman 4 container. The name is empty for other runtimes.
+    fn pod_names(&self) -> (String, Vec<String>) {
+        let Some(pod) = self.arg("K8S_POD_NAME") else { return Default::default() };
+        // Pod names are unique only within a Kubernetes namespace.
+        let qualified = self.arg("K8S_POD_NAMESPACE").map(|namespace| format!("{pod}.{namespace}"));
+        (pod.to_owned(), qualified.into_iter().collect())
+    }
+
+    fn arg(&self, name: &str) -> Option<&str> {
+        self.args.get(name).map(String::as_str).filter(|value| !value.is_empty())
     }
 }
 

@@ -117,6 +117,20 @@ fn a_pod_is_found_again_without_namespace_and_result() {
 }
 
 #[test]
+fn a_nomad_allocation_is_named_after_its_group_and_job() {
+    let in_job = |job: &str| {
+        let mut call = recorded("ctr");
+        let args = format!("NOMAD_GROUP_NAME=web;NOMAD_JOB_ID={job};NOMAD_NAMESPACE=default");
+        call.env.insert("CNI_ARGS".into(), args);
+        call.env.insert("CNI_CONTAINERID".into(), "5f0c2a1e-77d1-4b0a-9c3e-0123456789ab".into());
+        read(&call).unwrap().attachment().unwrap()
+    };
+    assert_eq!(in_job("shop").names[0], "web-5f0c2a1e");
+    assert_eq!(in_job("shop").request.aliases, ["web", "web.shop", "web.shop.default"]);
+    assert_eq!(in_job("shop/periodic-1").request.aliases, ["web"]);
+}
+
+#[test]
 fn a_long_name_is_shortened_and_stays_as_an_alias() {
     let named = |name: &str| {
         let mut call = recorded("containerd");
