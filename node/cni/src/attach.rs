@@ -6,6 +6,7 @@ use std::{
     fs,
     io::{self, Write},
     os::unix::fs::MetadataExt,
+    time::Duration,
 };
 
 use netnode_api::{
@@ -19,6 +20,9 @@ use crate::{
     failure::{Failure, Kind},
     ports,
 };
+
+/// How long a teardown waits for netnode. It is well below the time that runtimes allow for stopping a pod.
+const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A request to attach one container interface.
 #[derive(Clone, Debug)]
@@ -142,15 +146,43 @@ impl Attachment {
     }
 
     async fn detach(&self, client: &Client) -> Result<(), Failure> {
-        detach(client, self.request.key.as_deref().unwrap_or_default()).await
+        Ok(detach(client, self.request.key.as_deref().unwrap_or_default()).await?)
+    }
+}
+
+/// Detaches the endpoint of a container that is being removed, and succeeds even if netnode is unavailable.
+///
+/// The runtime deletes the network namespace next, and netnode removes endpoints whose namespace is gone as
+/// soon as it runs again. An error would only keep the container from terminating.
+pub(crate) async fn tear_down(client: Client, key: &str) -> Result<(), Failure> {
+    match detach(&client.with_timeout(TEARDOWN_TIMEOUT), key).await {
+        Err(error) if is_unavailable(&error) => {
+            let _ = writeln!(
+                io::stderr(),
+                "netnode-cni: {error}; endpoint {key} will be removed once netnode is running and the \
+                 container has stopped"
+            );
+            Ok(())
+        }
+        done => Ok(done?),
+    }
+}
+
+/// Whether netnode is down, hung or restarting, as opposed to rejecting the request.
+fn is_unavailable(error: &ClientError) -> bool {
+    match error {
+        ClientError::Unreachable { source, .. } => source.kind() != io::ErrorKind::PermissionDenied,
+        ClientError::Broken(_) | ClientError::TimedOut(_) => true,
+        ClientError::Refused(problem) => matches!(problem.code, Code::Starting | Code::Stopping),
+        ClientError::NotUnderstood(_) => false,
     }
 }
 
 /// Detaches an endpoint. A missing endpoint is not an error, because its sandbox may have terminated.
-pub(crate) async fn detach(client: &Client, key: &str) -> Result<(), Failure> {
+pub(crate) async fn detach(client: &Client, key: &str) -> Result<(), ClientError> {
     match client.remove_endpoint(key).await {
         Err(ClientError::Refused(problem)) if problem.code == Code::NotFound => Ok(()),
-        done => Ok(done?),
+        done => done,
     }
 }
 

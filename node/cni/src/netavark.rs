@@ -14,7 +14,7 @@ use serde_json::{Map, Value, json};
 
 use crate::{
     Response,
-    attach::{Attached, Attachment, detach, find_network},
+    attach::{Attached, Attachment, find_network, tear_down},
     block_on,
     failure::{Failure, Kind},
     names::{aliases, candidates, key},
@@ -142,7 +142,7 @@ fn status(Attached { endpoint, resolver, .. }: &Attached) -> Value {
 
 fn teardown(input: &[u8]) -> Result<(), Failure> {
     let key = read::<ContainerRequest>(input)?.key();
-    block_on(async { detach(&client(), &key).await })
+    block_on(tear_down(client(), &key))
 }
 
 impl PodmanNetwork {

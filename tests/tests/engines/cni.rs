@@ -185,10 +185,14 @@ async fn calls_may_come_twice_and_late() {
     assert_eq!(call(machine, "CHECK", "/run/netns/d", &before).await.1["code"], 3);
     call(machine, "DEL", "", &plain).await.0.succeeded().unwrap();
 
+    // A container can be removed while netnode is down, and its endpoint doesn't leak.
+    call(machine, "ADD", netns, &plain).await.0.succeeded().unwrap();
     node.kill().unwrap();
-    // This error code makes a runtime retry.
-    assert_eq!(call(machine, "DEL", "", &plain).await.1["code"], 11);
+    call(machine, "DEL", netns, &plain).await.0.succeeded().unwrap();
+    machine.run(&["ip", "netns", "delete", "c"]).await.unwrap();
     assert_eq!(call(machine, "STATUS", "", &plain).await.1["code"], 51);
+    node.start().await.unwrap();
+    wait_gone(node).await;
 }
 
 #[tokio::test]

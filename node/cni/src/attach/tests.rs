@@ -169,9 +169,21 @@ async fn detaching_is_no_error_unless_netnode_is_away() {
     let netnode = netnode([("DELETE /v1/endpoints/cni", 404, refused("not_found"))]);
     detach(&netnode.client, KEY).await.unwrap();
     let nobody = Client::new(netnode.client.socket().with_extension("none"));
-    let failure = detach(&nobody, KEY).await.unwrap_err();
+    let failure = Failure::from(detach(&nobody, KEY).await.unwrap_err());
     assert_eq!(failure.kind, Kind::TryAgain);
     assert_eq!(Failure::for_status(nobody.networks().await.unwrap_err()).kind, Kind::Unavailable);
+}
+
+#[tokio::test]
+async fn a_teardown_fails_only_if_a_running_netnode_rejects_it() {
+    let netnode = netnode(["stopping", "storage"].map(|code| ("DELETE", 503, refused(code))));
+    tear_down(netnode.client.clone(), KEY).await.unwrap();
+    tear_down(netnode.client.clone(), KEY).await.unwrap_err();
+    let socket = netnode.client.socket().with_extension("other");
+    tear_down(Client::new(&socket), KEY).await.expect("netnode is not installed");
+    let _hung = UnixListener::bind(&socket).unwrap();
+    let client = Client::new(&socket).with_timeout(Duration::ZERO);
+    assert!(is_unavailable(&detach(&client, KEY).await.unwrap_err()));
 }
 
 #[test]

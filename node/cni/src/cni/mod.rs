@@ -22,7 +22,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     Response,
-    attach::{Attachment, detach, fault, find_network, is_same_namespace, network_not_found},
+    attach::{
+        Attachment, detach, fault, find_network, is_same_namespace, network_not_found, tear_down,
+    },
     block_on,
     failure::{Failure, Kind},
     names::candidates,
@@ -61,7 +63,7 @@ async fn run(call: Call) -> Result<Option<Value>, Failure> {
             }
             return Ok(Some(result::add_result(call, &attached)));
         }
-        Command::Del => detach(&client, &call.key()).await?,
+        Command::Del => tear_down(client, &call.key()).await?,
         Command::Check => check(&call, &client).await?,
         Command::Gc => collect_garbage(&call, &client).await?,
         Command::Status => status(&call.config, &client).await?,
@@ -172,7 +174,7 @@ async fn collect_garbage(call: &Call, client: &Client) -> Result<(), Failure> {
             failed = detach(client, &key).await.err().or(failed);
         }
     }
-    failed.map_or(Ok(()), Err)
+    failed.map_or(Ok(()), |error| Err(error.into()))
 }
 
 /// Fails if a container could not be attached now.
