@@ -5,7 +5,7 @@
 //! private addresses. Routes therefore only affect which subnet is preferred. A subnet is refused only if it
 //! overlaps a directly connected network.
 
-use alloc::{collections::BTreeSet, vec::Vec};
+use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
 use core::net::IpAddr;
 
 use ipnet::IpNet;
@@ -28,7 +28,8 @@ pub struct HostNets {
 /// A new network's subnet overlaps a LAN that the host is directly connected to.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "subnet {subnet} overlaps {address} on this host's interface {link} and would make that network unreachable"
+    "subnet {subnet} overlaps {address} on this host's interface {link} and would make that network unreachable{}",
+    removal_advice(.link)
 )]
 pub struct OwnLan {
     /// The new network's subnet.
@@ -37,6 +38,16 @@ pub struct OwnLan {
     pub link: LinkName,
     /// The host's address on the LAN.
     pub address: IpNet,
+}
+
+/// Explains how to remove an interface that Flannel or the `bridge` CNI plugin leaves behind when uninstalled.
+fn removal_advice(link: &LinkName) -> String {
+    if link.as_str() != "cni0" && !link.as_str().starts_with("flannel") {
+        return String::new();
+    }
+    format!(
+        "; if {link} is left over from another pod network and no pod uses it, remove it with `ip link delete {link}`"
+    )
 }
 
 impl HostNets {
@@ -138,6 +149,15 @@ mod tests {
         assert_eq!(outcome(Driver::Overlay, "10.99.0.0/24", false), Err("eth1".into()));
         assert_eq!(outcome(Driver::Overlay, "172.17.0.0/24", false), Ok(()));
         assert_eq!(outcome(Driver::Overlay, "10.78.0.64/26", false), Ok(()));
+    }
+
+    #[test]
+    fn only_interfaces_of_other_pod_networks_are_suggested_for_removal() {
+        let subnet = "10.244.0.0/16".parse().unwrap();
+        for (name, is_suggested) in [("cni0", true), ("flannel.1", true), ("eth0", false)] {
+            let error = OwnLan { subnet, link: LinkName::new(name).unwrap(), address: subnet };
+            assert_eq!(error.to_string().contains(&format!("ip link delete {name}")), is_suggested);
+        }
     }
 
     #[test]
