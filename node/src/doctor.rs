@@ -152,6 +152,7 @@ async fn plan_findings(
             .into_iter()
             .map(|told| warning(Cause::Network, told)),
     );
+    findings.extend(networks::check_routed(db, &networks.catalog(), endpoints).await?);
     findings.extend(networks::conflicts(&networks.catalog()));
     findings.extend(networks::quarantined_writes(&db.networks().await?));
     findings.extend(ports::contested_ports(endpoints));

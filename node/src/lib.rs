@@ -49,6 +49,7 @@ mod doctor;
 pub mod drivers;
 mod duplicates;
 mod endpoints;
+mod features;
 mod generated;
 mod ipam;
 pub mod kernel;

@@ -167,6 +167,9 @@ pub struct Endpoint {
     pub netns: String,
     /// The name of the interface in the container.
     pub interface: String,
+    /// On a routed network, the name of the interface's peer in the host's network namespace.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host_interface: Option<String>,
     /// The IP addresses of the endpoint, in CIDR notation.
     pub addresses: Vec<String>,
     /// The MAC address of the endpoint.

@@ -114,6 +114,7 @@ fn create_or_drop(snapshot: &Snapshot<'_>, network: &Network) -> Option<Step> {
     }
     let can_be = is_cluster_wide(network)
         && network.name != INGRESS
+        && !network.options.contains_key("routed")
         && !network.name.starts_with(PROVISIONAL_PREFIX)
         && !network.conflicts.iter().any(|conflict| conflict.claim.starts_with("the name"));
     if !can_be || snapshot.stored.removed.contains(&id) {

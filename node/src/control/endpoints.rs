@@ -17,7 +17,7 @@ use netnode_api::{
     hosts::Kind,
 };
 use netnode_plan::{
-    host::{firewall, planner, publish::PublishError},
+    host::{firewall, planner, publish::PublishError, routed},
     records::{self, LinkName, NetworkId},
 };
 
@@ -318,6 +318,7 @@ pub(super) fn to_api(control: &Control, endpoint: &endpoints::Endpoint) -> Endpo
         Some(format!("the endpoint uses the service name {service}, but the service is spelt {there}; attach \
          the endpoint again with that spelling"))
     });
+    let is_routed = control.networks.is_routed(local.network) && !local.is_router();
     Endpoint {
         id: id.to_string(),
         name: local.name.to_string(),
@@ -326,6 +327,7 @@ pub(super) fn to_api(control: &Control, endpoint: &endpoints::Endpoint) -> Endpo
         network_name: network,
         netns: local.netns.clone(),
         interface: local.interface.to_string(),
+        host_interface: routed::link_name(*id).filter(|_| is_routed).map(|name| name.to_string()),
         addresses: local.addresses.iter().map(ToString::to_string).collect(),
         mac: local.mac.to_string(),
         published: local.published.iter().chain(hosted).map(ToString::to_string).collect(),
@@ -411,6 +413,7 @@ impl From<AttachError> for ApiError {
             AttachError::Host
             | AttachError::None
             | AttachError::Ingress
+            | AttachError::Routed(_)
             | AttachError::Sandbox(_)
             | AttachError::OutsideSubnets(_)
             | AttachError::TwoInSubnet { .. }

@@ -257,6 +257,7 @@ impl From<CreateError> for ApiError {
                 Problem::new(Code::Exists, error).into()
             }
             CreateError::Local(LocalError::NoSubnet(_)) => Problem::new(Code::Full, error).into(),
+            CreateError::Unsupported(_) => Problem::new(Code::Conflict, error).into(),
             CreateError::File(_) => Problem::new(Code::Storage, error).into(),
             CreateError::NoPools => {
                 Problem::new(Code::Starting, error).with_hint("try again in a moment").into()

@@ -133,10 +133,13 @@ fn shadowed_routes(nets: &HostNets, record: &NetworkRecord, has_host: bool) -> V
         });
         // A route to the subnet itself may be the kernel's, for the host's own link to the network.
         let is_own = |route| route == subnet && (has_host || !record.driver.is_tunnelled());
-        let routes = nets
-            .routes
-            .iter()
-            .filter(|route| !is_own(**route) && route.prefix_len() >= MIN_ROUTE_PREFIX_LEN);
+        let is_gateway = |route| {
+            record.is_routed()
+                && record.subnets.iter().any(|it| it.gateway.map(IpNet::from) == Some(route))
+        };
+        let routes = nets.routes.iter().filter(|route| {
+            !is_own(**route) && !is_gateway(**route) && route.prefix_len() >= MIN_ROUTE_PREFIX_LEN
+        });
         let routes = routes
             .filter(|route| subnet.contains(*route) || (route.contains(&subnet) && !is_on_wire));
         let route = routes.max_by_key(|route| route.prefix_len());

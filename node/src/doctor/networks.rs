@@ -1,15 +1,15 @@
 //! Reports networks that were removed while in use, conflict with another network, or have quarantined
 //! writes.
 
-use netdb::NetworkInfo;
+use netdb::{NetDb, NetworkInfo, Stopped};
 use netnode_api::doctor::{Cause, Finding};
 use netnode_plan::{
-    records::INGRESS,
+    records::{Feature, INGRESS},
     tables::catalog::{Catalog, Claim, Scope},
 };
 
 use super::{fault, warning};
-use crate::{endpoints::Endpoints, members::short_list};
+use crate::{endpoints::Endpoints, features, members::short_list};
 
 /// Returns a fault for each removed network that still has local endpoints.
 pub(super) fn check_removed_networks(endpoints: &Endpoints) -> Vec<Finding> {
@@ -52,6 +52,23 @@ pub(super) fn conflicts(catalog: &Catalog) -> Vec<Finding> {
         warning(Cause::Network, what)
     });
     lost.map(|lost| fault(Cause::Network, lost.to_string())).chain(namesakes).collect()
+}
+
+/// Reports routed networks that this host can't reach, and hosts that don't support them.
+pub(super) async fn check_routed(
+    db: &NetDb,
+    catalog: &Catalog,
+    endpoints: &Endpoints,
+) -> Result<Vec<Finding>, Stopped> {
+    let errors = endpoints.router_errors().into_iter();
+    let mut faults: Vec<String> = errors
+        .map(|(name, why)| format!("failed to attach this host to routed network {name}: {why}"))
+        .collect();
+    if catalog.iter().any(|(_, listed)| listed.record.is_routed()) {
+        let supported = features::check(db, Feature::RoutedNetworks).await?;
+        faults.extend(supported.err().map(|error| error.to_string()));
+    }
+    Ok(faults.into_iter().map(|what| fault(Cause::Network, what)).collect())
 }
 
 /// Returns a fault for each replica that has quarantined writes because their timestamps are in the future.

@@ -32,6 +32,7 @@ use super::{
     backends::{BackendRequest, drain_deadline, new_backend},
     moves::GoneError,
     resolv_conf::{self, ResolvConfError, prepare_file},
+    routers::RoutedError,
     sandboxes::{SandboxError, check_hand_over, check_host, is_docker_container},
     survey,
 };
@@ -158,6 +159,8 @@ pub(crate) enum AttachError {
     #[error("the network is encrypted, but this host's kernel does not support IPsec")]
     NoIpsec,
     #[error(transparent)]
+    Routed(#[from] RoutedError),
+    #[error(transparent)]
     OwnLan(#[from] OwnLan),
     #[error(transparent)]
     Displaced(#[from] Box<Displaced>),
@@ -230,6 +233,9 @@ impl Endpoints {
         if self.networks.is_ingress(found.0) {
             return Err(AttachError::Ingress);
         }
+        if found.1.record.is_routed() {
+            self.ensure_router(found.0, &found.1).await?;
+        }
         self.attach_to(found, request).await
     }
 
@@ -263,6 +269,9 @@ impl Endpoints {
         // This handle keeps the namespace open until the endpoint is stored.
         let sandbox = self.open_live_sandbox(&request.netns).await?;
         sandbox.name().clone_into(&mut request.netns);
+        if listed.record.is_routed() {
+            self.check_routed(network, &request)?;
+        }
         let for_host = request.netns == HOST && !request.hand_over;
         if for_host {
             check_host(listed.record.driver, &request)?;

@@ -255,7 +255,7 @@ impl Gateway {
 
     async fn ensure_network(&self) -> Result<(NetworkId, Listed), AttachError> {
         let is_gateway =
-            |listed: &Listed| listed.scope == Scope::Local && listed.record.driver.is_routed();
+            |listed: &Listed| listed.scope == Scope::Local && listed.record.driver.is_bridge();
         let find = || self.networks.find(GATEWAY).ok().filter(|(_, listed)| is_gateway(listed));
         if let Some(found) = find() {
             return Ok(found);

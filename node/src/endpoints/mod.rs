@@ -15,7 +15,7 @@
 //! | [`Flows`] | traffic rates |
 //!
 //! Further background tasks join the routing `mesh`, drain `backends`, `survey` the host's configuration and
-//! follow `docker_ports`.
+//! follow `docker_ports`. `routers` attaches the host to routed networks.
 
 mod addresses;
 mod attach;
@@ -31,6 +31,7 @@ mod gateway;
 mod mesh;
 mod moves;
 mod resolv_conf;
+mod routers;
 mod rows;
 mod sandboxes;
 mod start;
@@ -88,6 +89,7 @@ pub(crate) struct Endpoints {
     networks: Networks,
     gate: ChangeGate,
     gateway: Arc<Gateway>,
+    routers: Arc<routers::Routers>,
     pub(crate) planning: PlanningClient,
     pub(crate) addresses: Arc<Addresses>,
     pub(crate) rows: Arc<RowPublisher>,

@@ -16,6 +16,7 @@ use netdb::{
 };
 use netnode_plan::{
     host::{
+        links::HOST,
         mesh,
         planner::{self, Local, Locals, OwnRow, State},
     },
@@ -115,12 +116,16 @@ impl RowPublisher {
         self.scopes.get(network).await
     }
 
-    /// The nodes that are up and have endpoints on a network.
+    /// The nodes that are up and have endpoints on a network. Routers don't count, because they are
+    /// removed with their network.
     pub(crate) async fn nodes_on(
         &self,
         network: NetworkId,
     ) -> Result<BTreeSet<NodeId>, JoinScopeError> {
-        let here = self.planning.is_used(network).then(|| self.db.id());
+        let is_routed = self.networks.is_routed(network);
+        let is_used =
+            self.planning.locals().values().any(|it| it.is_on(network) && !it.is_router());
+        let here = is_used.then(|| self.db.id());
         let scope = scopes::name_of(network)?;
         let known = self.db.known_networks().await?;
         if !known.iter().any(|(name, nodes)| *name == scope && *nodes > 0) {
@@ -129,6 +134,7 @@ impl RowPublisher {
         let tables = self.scopes.visit(network, self.networks.tables().latest()).await??;
         let rows = tables.of(network).into_iter().flat_map(Rows::with_states);
         let alive = rows.filter(|(.., state)| *state != OwnerState::Failed);
+        let alive = alive.filter(|(_, row, _)| !(is_routed && row.netns == HOST));
         Ok(alive.map(|((node, _), ..)| node).chain(here).collect())
     }
 

@@ -266,7 +266,7 @@ pub(super) fn check_hand_over(request: &AttachRequest) -> Result<(), SandboxErro
 
 /// Refuses options that make no sense in the host's own namespace.
 pub(super) fn check_host(driver: Driver, request: &AttachRequest) -> Result<(), SandboxError> {
-    if driver.is_routed() {
+    if driver.is_bridge() {
         return Err(SandboxError::HostOnBridge);
     }
     if !request.published.is_empty() {

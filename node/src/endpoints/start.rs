@@ -89,6 +89,7 @@ impl Endpoints {
                 further.clone(),
             ),
             gateway: Gateway::new(db, networks, services, &planning, &gate, &addresses, &sandboxes),
+            routers: Arc::default(),
             forwarding: ForwardingTester::new(&planning),
             flows: Flows::new(networks, &planning, state_dir.clone(), held),
             planning,
@@ -136,6 +137,7 @@ impl Endpoints {
         tokio::spawn(warn_missing_features());
         tokio::spawn(self.clone().follow_moves());
         tokio::spawn(self.clone().detach_reassigned());
+        tokio::spawn(self.clone().maintain_routers());
         tokio::spawn(backends::end_drains(self.clone()));
         tokio::spawn(MeshMembership::new(self.clone(), services.clone()).run());
         tokio::spawn(Arc::clone(&self.gateway).maintain_links());

@@ -10,7 +10,7 @@ use netnode_plan::{
         ring::{SpaceError, Wish},
         spaces::{self, NoRoom, SpaceId},
     },
-    records::{self, Driver, INGRESS, NetworkId, NetworkRecord, Pool, Subnet},
+    records::{self, Driver, Feature, INGRESS, NetworkId, NetworkRecord, Pool, Subnet},
     tables::{
         catalog::{Claim, Listed, Overlap, Scope},
         host_nets::{HostNets, OwnLan},
@@ -22,13 +22,20 @@ use netnode_plan::{
 use tokio::time::{Instant, timeout};
 
 use super::{Networks, SpaceName, holder, local::LocalNetworks, pools::LocalPools, routes};
-use crate::{ipam::AllocateError, own_writes::wait_until_visible, state_file::StateFileError};
+use crate::{
+    features::{self, Unsupported},
+    ipam::AllocateError,
+    own_writes::wait_until_visible,
+    state_file::StateFileError,
+};
 
 /// Why a network was not created. Nothing changed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CreateError {
     #[error(transparent)]
     Request(#[from] RequestError),
+    #[error(transparent)]
+    Unsupported(#[from] Unsupported),
     /// A subnet has no usable addresses.
     #[error(transparent)]
     Space(#[from] SpaceError),
@@ -95,11 +102,15 @@ impl Networks {
         request: NetworkRequest,
         ipv6: bool,
     ) -> Result<(NetworkId, Listed), CreateError> {
+        let options = request.parsed_options();
+        if options.is_routed() {
+            features::require(&self.db, Feature::RoutedNetworks).await??;
+        }
         let mut id = [0; 16];
         getrandom::fill(&mut id)?;
         let id = match request.driver {
             Driver::Bridge => NetworkId::of_bridge(id),
-            _ => NetworkId::new(id, request.is_encrypted()),
+            _ => NetworkId::new(id, options.encrypted),
         };
         let scope = request.scope()?;
         let record = match scope {
@@ -170,23 +181,24 @@ impl Networks {
         reserved: &mut Reservations,
     ) -> Result<NetworkRecord, CreateError> {
         let host = routes::read_with_swarm(&self.db).await?;
-        let is_ingress = request.name.as_str() == INGRESS;
+        let attaches_host =
+            request.name.as_str() == INGRESS || request.parsed_options().is_routed();
         let addressed = request.is_addressed();
         let wants4 = addressed && request.subnets.is_empty();
         let wants6 = ipv6 && !request.names_subnet(true);
         if wants4 {
             request
                 .subnets
-                .push(self.allocate_subnet(SpaceId::Pool4, &host, is_ingress, reserved).await?);
+                .push(self.allocate_subnet(SpaceId::Pool4, &host, attaches_host, reserved).await?);
         }
         if addressed && wants6 {
             request
                 .subnets
-                .push(self.allocate_subnet(SpaceId::Pool6, &host, is_ingress, reserved).await?);
+                .push(self.allocate_subnet(SpaceId::Pool6, &host, attaches_host, reserved).await?);
         }
         let mut record = request.into_record(self.db.cluster_time().await?.0)?;
         record.subnets.iter().try_for_each(spaces::check_room)?;
-        host.check(&record, is_ingress)?;
+        host.check(&record, attaches_host)?;
         if record.driver.is_tunnelled() && record.options.vni.is_none() {
             let vni = self.allocate_number(&SpaceName::Vni, SpaceId::Vni, reserved).await?;
             record.options.vni = u32::try_from(vni).ok();

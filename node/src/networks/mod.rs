@@ -51,6 +51,7 @@ use pools::{LocalPools, PoolsWatch};
 pub(crate) use spaces::NamedSpace;
 
 use crate::{
+    features,
     ipam::{self, Census, Ipam, Role},
     name_claims::NameClaims,
     own_writes::wait_until_visible,
@@ -125,6 +126,7 @@ impl Networks {
     ) -> Result<Self, StartError> {
         let network = db.network(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
         let table = network.table(NETWORKS, Lifetime::Cluster)?;
+        tokio::spawn(features::advertise(db.clone()));
         let ipam = Ipam::start(db, settings.to_ring_config()).await?;
         let pools = pools::start(&network, &ipam, founding, settings.into()).await?;
         let role = if founding.is_some() { Role::Founder } else { Role::Member };
@@ -195,6 +197,11 @@ impl Networks {
     /// Whether a network is host-local, in which case its endpoints have no rows.
     pub(crate) fn is_host_local(&self, network: NetworkId) -> bool {
         self.catalog().get(network).is_some_and(|listed| listed.scope == Scope::Local)
+    }
+
+    /// Whether `network` is a routed overlay, to which every host attaches itself.
+    pub(crate) fn is_routed(&self, network: NetworkId) -> bool {
+        self.catalog().get(network).is_some_and(|listed| listed.record.is_routed())
     }
 
     /// Whether `network` is the ingress network, which carries the traffic of the routing mesh.

@@ -12,6 +12,7 @@ use netnode_plan::{
         links::{HOST, Kind, Link, Netns, port_name},
         planner::{Local, State},
         reconcile::{Action, LinkChange, Obstacle},
+        routed,
     },
     records::{EndpointId, LinkName, NetworkId},
 };
@@ -30,7 +31,7 @@ pub(super) fn state_of(wanted: &Desired, report: &Report, id: EndpointId, local:
     let bridges = local.networks().filter_map(bridge::bridge_name);
     let links = [Some(id), link_id(local)];
     let ports = links.into_iter().flatten().filter_map(port_name);
-    let ours: BTreeSet<LinkName> = bridges.chain(ports).collect();
+    let ours: BTreeSet<LinkName> = bridges.chain(ports).chain(routed::link_name(id)).collect();
     let blocks = |obstacle: &&Obstacle| match obstacle {
         Obstacle::Foreign { at: Netns::Sandbox(path), name } => {
             *path == local.netns && local.interfaces().any(|own| own == name)

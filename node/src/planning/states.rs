@@ -21,11 +21,11 @@ impl Planning {
         on.record.program()
     }
 
-    /// Whether an endpoint is on a non-internal bridge, and therefore needs IP forwarding.
+    /// Whether an endpoint is on a routed overlay or a non-internal bridge, and therefore needs IP forwarding.
     fn needs_forwarding(&self, local: &Local) -> bool {
         let catalog = self.planner.catalog();
         let mut records = local.networks().filter_map(|on| Some(&catalog.get(on)?.record));
-        records.any(|on| on.driver.is_routed() && !on.options.internal)
+        records.any(|on| on.is_routed() || (on.driver.is_bridge() && !on.options.internal))
     }
 
     /// Returns the reconciler's latest report, if it covers the current plan.

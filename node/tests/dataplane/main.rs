@@ -68,6 +68,7 @@ mod resolvers;
 mod restarts;
 mod reunions;
 mod reuse;
+mod routed;
 mod sandboxes;
 mod sctp;
 mod services;

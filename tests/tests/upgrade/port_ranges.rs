@@ -59,14 +59,14 @@ async fn go_back(Releases { released, current }: Releases) -> Result<()> {
     shows(new, "service inspect turn", "the service has no backends").await
 }
 
-async fn replace(node: &mut Node, binaries: Binaries) -> Result<()> {
+pub(crate) async fn replace(node: &mut Node, binaries: Binaries) -> Result<()> {
     node.terminate().await?;
     node.set_binaries(binaries);
     node.start().await.map(drop)
 }
 
 /// Runs netdbctl, and returns its output.
-async fn say(node: &Node, words: &str) -> Result<String> {
+pub(crate) async fn say(node: &Node, words: &str) -> Result<String> {
     let words: Vec<&str> = words.split(' ').collect();
     Ok(node.netdbctl(&words).await?.succeeded()?.stdout)
 }

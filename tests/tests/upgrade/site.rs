@@ -39,7 +39,7 @@ const NODE_PORT: u16 = 7117;
 /// A gossip scope with tables of a user's own.
 pub(crate) const SCOPE: &str = "app";
 /// Tables that released programs don't know: their rows come and go with the release of a host.
-const NEW_TABLES: [&str; 2] = ["ingress-ports", "ingress-hosts"];
+const NEW_TABLES: [&str; 3] = ["features", "ingress-ports", "ingress-hosts"];
 /// Rows that never change.
 const STATIC_TABLE: &str = "still";
 const STATIC_ROWS: usize = 10;

@@ -60,7 +60,7 @@ pub(crate) struct Create {
     /// Reserve an address so that it is not allocated to an endpoint
     #[arg(long, value_name = "NAME=ADDRESS", value_parser = pair)]
     pub(crate) aux_address: Vec<(String, String)>,
-    /// Set a driver option: `parent`, `macvlan_mode`, `mtu`, `vni`, `encrypted` or `masquerade`
+    /// Set a driver option: `parent`, `macvlan_mode`, `mtu`, `vni`, `encrypted`, `routed` or `masquerade`
     #[arg(long, short, value_name = "NAME[=VALUE]", value_parser = option)]
     pub(crate) opt: Vec<(String, String)>,
     /// Add an IPv6 subnet

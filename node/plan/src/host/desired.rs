@@ -60,7 +60,9 @@ impl Desired {
     pub fn forwarded(&self) -> BTreeSet<Family> {
         let Some(host) = self.firewalls.get(&Netns::Host) else { return BTreeSet::new() };
         let open = host.bridges.values().filter(|bridge| bridge.egress == Egress::Masqueraded);
-        let out = open.flat_map(|bridge| &bridge.subnets).map(|net| Family::of(net.addr()));
+        let routed = host.routed.values().flat_map(|routed| &routed.subnets);
+        let out =
+            open.flat_map(|bridge| &bridge.subnets).chain(routed).map(|net| Family::of(net.addr()));
         out.chain(host.backend_families()).collect_small()
     }
 }

@@ -16,6 +16,7 @@
 //! | `paths` | tests of the tunnels to other hosts |
 //! | `overlay` | the overlay driver |
 //! | `bridge` | the bridge driver |
+//! | `routed` | overlays whose traffic the hosts route |
 //! | `macvlan` | the macvlan driver |
 //! | `mesh` | the routing mesh |
 //! | `dns` | names of endpoints and services |
@@ -38,4 +39,5 @@ pub mod planner;
 pub mod policy;
 pub mod publish;
 pub mod reconcile;
+pub mod routed;
 pub mod tunnels;

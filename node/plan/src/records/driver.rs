@@ -40,8 +40,8 @@ impl Driver {
         self == Self::Overlay
     }
 
-    /// Whether the host has routes to the network's subnets, and is their gateway.
-    pub fn is_routed(self) -> bool {
+    /// Whether the network is a bridge in the host namespace.
+    pub fn is_bridge(self) -> bool {
         self == Self::Bridge
     }
 
@@ -57,7 +57,7 @@ impl Driver {
 
     /// Whether host ports can be forwarded to endpoints.
     pub fn publishes_ports(self) -> bool {
-        self.is_tunnelled() || self.is_routed()
+        self.is_tunnelled() || self.is_bridge()
     }
 
     /// The driver as encoded in a network's row, where an external driver is stored as macvlan.

@@ -8,6 +8,7 @@
 //! | [`SERVICES`] | cluster network | cluster | service ID | [`ServiceRecord`] |
 //! | [`POOLS`] | cluster network | cluster | [`POOL4_KEY`], [`POOL6_KEY`] | [`Pool`] |
 //! | [`ROUTES`] | cluster network | owner | [`ROUTES_KEY`] | [`RoutesRecord`] |
+//! | [`FEATURES`] | cluster network | both | node ID | the newest supported [`Feature`] |
 //! | [`LOST`] | cluster network | cluster | node ID | the node's name |
 //! | [`BORROWED`](crate::numbers::allocator::BORROWED) | cluster network | cluster | space, number, node ID | nothing |
 //! | [`DEPARTING`] | cluster network | owner | [`DEPARTING_KEY`] | nothing |
@@ -25,6 +26,7 @@ mod driver;
 mod endpoint;
 mod external;
 mod family;
+mod features;
 mod id;
 mod link_name;
 mod mac;
@@ -57,6 +59,7 @@ pub(crate) use endpoint::latest;
 pub use endpoint::{EndpointError, EndpointRecord, MAX_ADDRESSES, MAX_ALIASES, MAX_SANDBOX};
 pub use external::{ExternalTraffic, ParseExternalTrafficError};
 pub use family::Family;
+pub use features::{FEATURES, Feature};
 pub use id::{EndpointId, NetworkId, ParseIdError, ServiceId};
 pub use link_name::{LinkName, LinkNameError};
 pub use mac::{Mac, ParseMacError};
@@ -67,7 +70,7 @@ pub use mesh::{
 pub use netdb_core::records::{ABSENT, ATTACHMENTS};
 pub use network::{
     GATEWAY, INGRESS, MAX_LABEL, MAX_LABELS, MAX_MTU, MAX_SUBNETS, MAX_VNI, MIN_MTU, MIN_MTU_V6,
-    MacvlanMode, NetworkError, NetworkOptions, NetworkRecord, PROGRAM_LABEL, Parent,
+    MacvlanMode, NetworkError, NetworkOptions, NetworkRecord, PROGRAM_LABEL, Parent, ROUTED_LABEL,
 };
 pub use peer::{MAX_TUNNELS, PeerError, PeerRecord};
 pub use pool::{ParsePoolError, Pool, PoolError, Pools, address_in, number_in};

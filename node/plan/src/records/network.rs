@@ -21,6 +21,9 @@ pub const INGRESS: &str = "ingress";
 /// The label that names a network's external driver, and the prefix of the labels that store the driver's
 /// options.
 pub const PROGRAM_LABEL: &str = "netnode.program";
+/// The label that stores the `routed` option. Earlier releases preserve labels when they rewrite a network's
+/// row, but would drop a new field.
+pub const ROUTED_LABEL: &str = "netnode.routed";
 /// Maximum number of subnets of a network.
 pub const MAX_SUBNETS: usize = 16;
 /// Maximum number of labels of a network or a service.
@@ -107,6 +110,13 @@ pub struct NetworkOptions {
     pub mode: MacvlanMode,
     /// User-defined labels.
     pub labels: BTreeMap<String, String>,
+}
+
+impl NetworkOptions {
+    /// Whether the hosts route all traffic of this overlay's containers.
+    pub fn is_routed(&self) -> bool {
+        self.labels.get(ROUTED_LABEL).is_some_and(|value| value == "true")
+    }
 }
 
 /// The definition of a network. The row's key is the network's ID.
@@ -201,6 +211,21 @@ impl NetworkRecord {
     pub(crate) fn with_program(self) -> Self {
         let is_program = self.driver == Driver::Macvlan && self.program().is_some();
         if is_program { Self { driver: Driver::Program, ..self } } else { self }
+    }
+
+    /// Whether this is a [routed overlay](crate::host::routed).
+    pub fn is_routed(&self) -> bool {
+        self.driver.is_tunnelled() && self.options.is_routed()
+    }
+
+    /// Whether the host has routes to the network's subnets, and is their gateway.
+    pub fn has_host_gateway(&self) -> bool {
+        self.driver.is_bridge() || self.is_routed()
+    }
+
+    /// Whether containers need a second interface, on the gateway bridge, to reach other networks.
+    pub fn needs_gateway_link(&self) -> bool {
+        self.driver.is_tunnelled() && !self.is_routed()
     }
 
     /// Whether the network has an IPv6 subnet.

@@ -17,7 +17,7 @@ use crate::{
     collect::CollectSmall,
     cow_map::CowMap,
     numbers::spaces::{FIRST_VNI, SpaceId},
-    records::{Driver, GATEWAY, INGRESS, NetworkId, NetworkRecord, number_in},
+    records::{GATEWAY, INGRESS, NetworkId, NetworkRecord, number_in},
     tables::claims::{self, Claims, find_id, lower_case},
 };
 
@@ -274,17 +274,17 @@ impl Catalog {
     }
 
     /// Checks a new network's subnets against existing networks. Macvlans share the physical LAN, and bridges
-    /// share the host's routing table. Overlays are isolated and may overlap.
+    /// and routed overlays share the host's routing table. Other overlays are isolated and may overlap.
     ///
     /// # Errors
     /// Returns the first overlap.
     pub fn check_overlaps(&self, record: &NetworkRecord) -> Result<(), Overlap> {
-        let meets = |other: Driver| {
-            (record.driver.is_routed() && other.is_routed())
-                || (record.driver.is_on_wire() && other.is_on_wire())
+        let meets = |other: &NetworkRecord| {
+            (record.has_host_gateway() && other.has_host_gateway())
+                || (record.driver.is_on_wire() && other.driver.is_on_wire())
         };
         let others = self.iter().map(|(_, listed)| &listed.record);
-        for there in others.filter(|there| meets(there.driver)) {
+        for there in others.filter(|there| meets(there)) {
             for other in &there.subnets {
                 if let Some(subnet) = record.subnets.iter().find(|subnet| subnet.overlaps(other)) {
                     let (subnet, other) = (subnet.prefix, other.prefix);

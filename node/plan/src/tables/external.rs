@@ -12,7 +12,7 @@ use alloc::{
 };
 
 use crate::{
-    records::{Driver, LinkName, NetworkRecord, PROGRAM_LABEL as LABEL},
+    records::{Driver, LinkName, NetworkRecord, PROGRAM_LABEL as LABEL, ROUTED_LABEL},
     tables::request::{NetworkRequest, options_of},
 };
 
@@ -38,6 +38,9 @@ pub fn options_and_labels(
 ) -> (BTreeMap<String, String>, BTreeMap<String, String>) {
     let options = &record.options;
     let (mut shown, mut labels) = (options_of(options), options.labels.clone());
+    if record.is_routed() {
+        labels.remove(ROUTED_LABEL);
+    }
     if record.program().is_some() {
         shown.remove(PARENT_OPTION);
         let ours = labels.extract_if(.., |name, _| name.starts_with(LABEL));

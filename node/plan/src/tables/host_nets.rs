@@ -60,7 +60,7 @@ impl HostNets {
         let conflicts = |subnet: &IpNet, address: &IpNet| {
             // An overlay has its own namespace and does not affect the host's routes, but its containers need
             // the host's uplink.
-            if record.driver.is_tunnelled() && !plugs_host {
+            if record.needs_gateway_link() && !plugs_host {
                 return self.uplink_addresses(address).any(|needed| subnet.contains(&needed));
             }
             !record.driver.is_on_wire() && overlap(subnet, address)

@@ -16,8 +16,8 @@ use netdb_gossip_core::identity::Name;
 use crate::{
     collect::CollectSmall,
     records::{
-        Driver, MacvlanMode, NetworkError, NetworkOptions, NetworkRecord, Parent, Record, Subnet,
-        SubnetError,
+        Driver, INGRESS, MacvlanMode, NetworkError, NetworkOptions, NetworkRecord, Parent,
+        ROUTED_LABEL, Record, Subnet, SubnetError,
     },
     tables::catalog::Scope,
 };
@@ -76,7 +76,7 @@ pub enum RequestError {
     },
     /// No driver has this option.
     #[error(
-        "unknown driver option {0}; valid options are parent, macvlan_mode, mtu, vni, encrypted and masquerade"
+        "unknown driver option {0}; valid options are parent, macvlan_mode, mtu, vni, encrypted, routed and masquerade"
     )]
     UnknownOption(String),
     /// A driver option has an invalid value.
@@ -100,6 +100,11 @@ pub enum RequestError {
     /// A macvlan needs a parent interface.
     #[error("a macvlan network requires a parent interface; specify it with -o parent=INTERFACE")]
     NoParent,
+    /// The routing mesh needs an ordinary overlay.
+    #[error(
+        "network {INGRESS} is reserved for the routing mesh and cannot be routed; choose a different name"
+    )]
+    RoutedIngress,
     /// The resulting record fails validation.
     #[error(transparent)]
     Network(#[from] NetworkError),
@@ -144,9 +149,9 @@ impl NetworkRequest {
     /// The driver doesn't support the requested scope.
     pub fn scope(&self) -> Result<Scope, RequestError> {
         let driver = self.driver;
-        let default = if driver.is_routed() { Scope::Local } else { Scope::Cluster };
+        let default = if driver.is_bridge() { Scope::Local } else { Scope::Cluster };
         let scope = self.scope.unwrap_or(default);
-        let is_fixed = driver.is_routed() || driver.is_tunnelled();
+        let is_fixed = driver.is_bridge() || driver.is_tunnelled();
         if is_fixed && scope != default {
             Err(RequestError::Scope { driver, scope })
         } else {
@@ -164,12 +169,13 @@ impl NetworkRequest {
         self.driver.has_subnets()
     }
 
-    /// Whether packets between hosts are to be encrypted.
-    pub fn is_encrypted(&self) -> bool {
-        let mut options = NetworkOptions::default();
+    /// The requested driver options and labels.
+    pub fn parsed_options(&self) -> NetworkOptions {
+        let mut options =
+            NetworkOptions { labels: self.labels.clone(), ..NetworkOptions::default() };
         // Invalid options are reported later, by `into_record`.
         self.options.iter().for_each(|(name, value)| drop(set_option(&mut options, name, value)));
-        options.encrypted
+        options
     }
 
     /// Builds the record. `created_us` is in microseconds since the Unix epoch by cluster time.
@@ -190,6 +196,12 @@ impl NetworkRequest {
         let (name, driver) = (self.name, self.driver);
         if driver.needs_parent() && options.parent.is_none() {
             return Err(RequestError::NoParent);
+        }
+        if options.is_routed() && !driver.is_tunnelled() {
+            return Err(NetworkError::Meaningless { option: "routed", driver }.into());
+        }
+        if options.is_routed() && name.as_str() == INGRESS {
+            return Err(RequestError::RoutedIngress);
         }
         let record = NetworkRecord { name, driver, subnets, options, created_us };
         record.check()?;
@@ -261,6 +273,11 @@ fn first_free(subnet: &Subnet) -> Option<IpAddr> {
 /// Sets one option, accepting both netnode's and Docker's name for it.
 fn set_option(options: &mut NetworkOptions, name: &str, value: &str) -> Result<(), RequestError> {
     let bad = |option, wanted| RequestError::Value { option, value: value.into(), wanted };
+    let flag = |option| match value {
+        "" | "true" => Ok(true),
+        "false" => Ok(false),
+        _ => Err(bad(option, "true, false or no value")),
+    };
     match name {
         "parent" => options.parent = Some(Parent::new(value)?),
         "macvlan_mode" => {
@@ -274,16 +291,10 @@ fn set_option(options: &mut NetworkOptions, name: &str, value: &str) -> Result<(
         "vni" | "com.docker.network.driver.overlay.vxlanid_list" => {
             options.vni = Some(value.parse().map_err(|_| bad("vni", "a number"))?);
         }
-        "encrypted" | "masquerade" => {
-            let (option, flag) = match name {
-                "encrypted" => ("encrypted", &mut options.encrypted),
-                _ => ("masquerade", &mut options.masquerade),
-            };
-            *flag = match value {
-                "" | "true" => true,
-                "false" => false,
-                _ => return Err(bad(option, "true, false or no value")),
-            }
+        "encrypted" => options.encrypted = flag("encrypted")?,
+        "masquerade" => options.masquerade = flag("masquerade")?,
+        "routed" => {
+            options.labels.extend(flag("routed")?.then(|| (ROUTED_LABEL.into(), "true".into())));
         }
         _ => return Err(RequestError::UnknownOption(name.into())),
     }
@@ -299,6 +310,7 @@ pub fn options_of(options: &NetworkOptions) -> BTreeMap<String, String> {
         ("mtu", options.mtu.map(|mtu| mtu.to_string())),
         ("vni", options.vni.map(|vni| vni.to_string())),
         ("encrypted", options.encrypted.then(|| "true".into())),
+        ("routed", options.is_routed().then(|| "true".into())),
         ("masquerade", options.masquerade.then(|| "true".into())),
     ];
     set.into_iter().filter_map(|(name, value)| Some((name.into(), value?))).collect_small()

@@ -332,7 +332,7 @@ impl Checks<'_> {
         let is_gateway =
             near.is_some_and(|it| it.subnets.iter().any(|subnet| subnet.gateway == Some(address)));
         let near =
-            near.filter(|it| !(it.driver.is_on_wire() || (is_gateway && it.driver.is_routed())));
+            near.filter(|it| !(it.driver.is_on_wire() || (is_gateway && it.has_host_gateway())));
         let step = match (other, near) {
             _ if !probed.is_failure() => None,
             (_, Some(network)) => {
@@ -491,7 +491,7 @@ impl Checks<'_> {
     }
 
     fn is_bridge(&self, network: NetworkId) -> bool {
-        self.control.networks.catalog().get(network).is_some_and(|it| it.record.driver.is_routed())
+        self.control.networks.catalog().get(network).is_some_and(|it| it.record.driver.is_bridge())
     }
 
     fn has_no_failure(&self) -> bool {

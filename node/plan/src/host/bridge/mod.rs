@@ -27,7 +27,7 @@ use crate::{
     records::{GATEWAY, LinkName, Mac, NetworkId, NetworkRecord},
 };
 
-/// The inputs for planning one bridge network.
+/// The inputs for planning a bridge network, or the local part of a routed overlay.
 #[derive(Clone, Debug)]
 pub struct Network<'a> {
     /// The network's ID.
@@ -40,7 +40,7 @@ pub struct Network<'a> {
     pub filters_bridges: bool,
 }
 
-/// An endpoint on a bridge network.
+/// An endpoint whose gateway is the host.
 #[derive(Clone, Debug)]
 pub struct Endpoint {
     /// The interface in the sandbox.
@@ -56,11 +56,11 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    fn has_published_ports(&self) -> bool {
+    pub(super) fn has_published_ports(&self) -> bool {
         self.shares_ports || !self.published.is_empty()
     }
 
-    fn neighbours(&self) -> impl Iterator<Item = (IpAddr, Mac)> {
+    pub(super) fn neighbours(&self) -> impl Iterator<Item = (IpAddr, Mac)> {
         self.interface.addresses.iter().map(|net| (net.addr(), self.interface.mac))
     }
 }
@@ -90,7 +90,7 @@ pub fn desired(network: &Network<'_>, endpoints: &[&Endpoint]) -> Desired {
         link.neighbours = endpoints.iter().flat_map(|endpoint| endpoint.neighbours()).collect();
     }
     desired.add_link(Netns::Host, name.clone(), link);
-    desired.firewalls.insert(Netns::Host, desired_firewall(network, name, endpoints, publishes));
+    desired.firewalls.insert(Netns::Host, desired_firewall(network, name, endpoints));
     desired
 }
 
@@ -153,17 +153,17 @@ fn bridge_link(network: &Network<'_>, publishes: bool) -> Link {
     link
 }
 
-fn desired_firewall(
+/// The host's packet filter for a network whose gateway is the host. `name` is the link with the route to the subnets.
+pub(super) fn desired_firewall(
     network: &Network<'_>,
     name: LinkName,
     endpoints: &[&Endpoint],
-    publishes: bool,
 ) -> Firewall {
     let record = network.record;
     let egress = if record.options.internal { Egress::Closed } else { Egress::Masqueraded };
     let subnets = record.subnets.iter().map(|subnet| subnet.prefix).collect_small();
     let mut firewall = Firewall::default();
-    if publishes {
+    if endpoints.iter().any(|endpoint| endpoint.has_published_ports()) {
         firewall.localhost_via = record.subnets.iter().find_map(|subnet| match subnet.gateway? {
             IpAddr::V6(gateway) => Some(gateway),
             IpAddr::V4(_) => None,

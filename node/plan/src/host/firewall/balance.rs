@@ -122,6 +122,7 @@ pub(super) fn render(firewall: &Firewall, table: &mut Table) {
 pub fn rebalance(before: &Firewall, now: &Firewall) -> Option<Edits> {
     let balances = |firewall: &Firewall| !firewall.balances.values().all(Balance::is_empty);
     let needs_full_diff = before.bridges != now.bridges
+        || before.routed != now.routed
         || before.own_links != now.own_links
         || before.published != now.published
         || before.tunnels != now.tunnels

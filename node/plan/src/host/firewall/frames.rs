@@ -87,7 +87,7 @@ pub(super) fn guard_containers(firewall: &Firewall, table: &mut Table) {
     chain.rules.splice(..0, forged);
 }
 
-fn match_forged_source() -> [Expr; 2] {
+pub(super) fn match_forged_source() -> [Expr; 2] {
     [Expr::ReversePath(FIRST), equals(vec![0; 4])]
 }
 

@@ -31,6 +31,7 @@ mod others;
 mod port_ranges;
 mod ports;
 mod render;
+mod routed;
 mod table;
 pub mod testing;
 #[cfg(test)]
@@ -61,6 +62,7 @@ pub use half_closed::{HALF_CLOSED, HALF_CLOSED_TIMEOUT_S};
 pub use mesh::{Mesh, has_entrances, mark};
 pub use names::{ROUTED_QUERIES, routers};
 pub use others::{Other, Scope};
+pub use routed::Routed;
 pub use table::{Base, Chain, Elements, Field, Hook, Kind, Layer, Set, Table, Tables};
 pub use uplinks::Uplinks;
 
@@ -91,6 +93,8 @@ pub struct Firewall {
     /// Bridges with endpoints. Only replies and connections to published ports are forwarded to them, even
     /// from other bridges.
     pub bridges: BTreeMap<LinkName, Bridge>,
+    /// Routed overlays, by the name of the host's router interface, which is also listed in `bridges`.
+    pub routed: BTreeMap<LinkName, Routed>,
     /// The bridges whose endpoints can reach each other only through published ports.
     pub isolating: BTreeSet<LinkName>,
     /// The ports of `isolating` bridges that are isolated by the packet filter instead of the bridge.
@@ -309,6 +313,7 @@ impl Firewall {
         for (name, bridge) in other.bridges {
             self.bridges.entry(name).or_insert(bridge);
         }
+        self.routed.append(&mut other.routed);
         self.isolating.extend(other.isolating);
         self.isolated_ports.extend(other.isolated_ports);
         if self.uplinks.marks.is_empty() {

@@ -17,7 +17,7 @@
 //! Other files add rules for VXLAN packets (`frames.rs`), load balancing (`balance.rs`), the routing mesh
 //! (`mesh.rs`), DNS queries (`names.rs`), ports at `::1` (`localhost.rs`), invalid packets (`invalid.rs`),
 //! half-closed connections (`half_closed.rs`), rate limits (`bandwidth.rs`), published ports (`ports.rs`),
-//! reply marks (`uplinks.rs`) and WireGuard (`wireguard.rs`).
+//! routed overlays (`routed.rs`), reply marks (`uplinks.rs`) and WireGuard (`wireguard.rs`).
 //!
 //! Each chain runs just after the conventional priority, so that the administrator's NAT rules take
 //! precedence.
@@ -30,7 +30,8 @@ use ipnet::IpNet;
 use super::{
     Base, Chain, Ct, Egress, Expr, Family, Field, Firewall, Header, Hook, Kind, LINK_NAME, Meta,
     Protocol, Register, Rule, Set, Table, USER, Verdict, balance, bandwidth, expr::RTN_LOCAL,
-    frames, half_closed, invalid, localhost, mesh, names, ports, state, status, uplinks, wireguard,
+    frames, half_closed, invalid, localhost, mesh, names, ports, routed, state, status, uplinks,
+    wireguard,
 };
 use crate::{
     collect::CollectSmall,
@@ -104,7 +105,7 @@ impl Firewall {
             ("output", nat(Hook::Output, DSTNAT, vec![jump_to_publish()])),
             (PUBLISH_CHAIN, Chain { base: None, rules: publish }),
             (USER, Chain::default()),
-            ("forward", filter(Hook::Forward, FILTER, forward_rules())),
+            ("forward", filter(Hook::Forward, FILTER, forward_rules(self))),
             ("postrouting", nat(Hook::Postrouting, SRCNAT, self.postrouting_rules())),
         ];
         table.chains.extend(map_by_name(chains));
@@ -112,6 +113,7 @@ impl Firewall {
         table.chains.extend(self.localhost_via.into_iter().flat_map(localhost::chains));
         table.sets.extend(map_by_name(self.bridge_sets()));
         table.sets.extend(port_sets);
+        table.sets.extend(routed::hairpin_sets(self));
         uplinks::render(&self.uplinks, table);
     }
 
@@ -137,11 +139,13 @@ impl Firewall {
             if !self.isolating.contains(name) {
                 within.elements.insert(link(name).repeat(2), Vec::new());
             }
-            let name = link(name);
-            if bridge.egress == Egress::Closed {
-                closed.elements.insert(name.clone(), Vec::new());
+            let veths = self.routed.get(name).into_iter().flat_map(|routed| &routed.links);
+            for name in veths.chain([name]).map(link) {
+                if bridge.egress == Egress::Closed {
+                    closed.elements.insert(name.clone(), Vec::new());
+                }
+                bridges.elements.insert(name, Vec::new());
             }
-            bridges.elements.insert(name, Vec::new());
         }
         for (name, egress) in &self.own_links {
             if *egress == Egress::Closed {
@@ -155,6 +159,7 @@ impl Firewall {
     fn guard_rules(&self) -> Vec<Rule> {
         let arriving = |port| [match_local_destination(), notrack_rule(port)].concat();
         core::iter::once(guard_loopback())
+            .chain(routed::guard_rule(self))
             .chain(self.tunnels.iter().copied().map(arriving))
             .collect()
     }
@@ -172,7 +177,10 @@ impl Firewall {
         loopback.push(Expr::Masquerade);
         let mut rules = vec![loopback];
         rules.extend(self.localhost_via.map(|_| localhost::masquerade_rules()));
-        for (name, bridge) in &self.bridges {
+        rules.extend(routed::postrouting_rules(self));
+        for (name, bridge) in
+            self.bridges.iter().filter(|(name, _)| !self.routed.contains_key(*name))
+        {
             for subnet in &bridge.subnets {
                 let out = |equal| {
                     let mut rule = family(family_of(subnet));
@@ -240,7 +248,7 @@ pub(super) fn equals(value: Vec<u8>) -> Expr {
     Expr::Compare { from: FIRST, equal: true, value }
 }
 
-fn forward_rules() -> Vec<Rule> {
+fn forward_rules(firewall: &Firewall) -> Vec<Rule> {
     let then = |matches: Vec<Expr>, verdict| [matches, vec![Expr::Verdict(verdict)]].concat();
     // Frames between two ports of one bridge come here where `br_netfilter` is loaded.
     let (first, second) = (FIRST, register_after(FIRST, Field::Link));
@@ -251,8 +259,9 @@ fn forward_rules() -> Vec<Rule> {
     ];
     let published =
         [meta_in_set(Meta::OutLink, BRIDGES_SET), ct_has(Ct::Status, status::DNAT)].concat();
-    vec![
-        vec![Expr::Verdict(Verdict::Jump(USER.into()))],
+    let mut rules = vec![vec![Expr::Verdict(Verdict::Jump(USER.into()))]];
+    rules.extend(routed::forward_rules(firewall));
+    rules.extend([
         then(within, Verdict::Accept),
         then(
             [invalid::match_invalid(), meta_in_set(Meta::InLink, BRIDGES_SET)].concat(),
@@ -263,7 +272,8 @@ fn forward_rules() -> Vec<Rule> {
         then(ct_has(Ct::State, state::ESTABLISHED | state::RELATED), Verdict::Accept),
         then(published, Verdict::Accept),
         then(meta_in_set(Meta::OutLink, BRIDGES_SET), Verdict::Drop),
-    ]
+    ]);
+    rules
 }
 
 pub(super) fn load(field: Field, into: Register) -> Expr {
@@ -357,7 +367,7 @@ pub(super) fn match_subnet(subnet: &IpNet, loaded: Expr) -> Vec<Expr> {
     vec![loaded, Expr::Mask(FIRST, mask), equals(network)]
 }
 
-fn family_of(subnet: &IpNet) -> Family {
+pub(super) fn family_of(subnet: &IpNet) -> Family {
     Family::of(subnet.addr())
 }
 

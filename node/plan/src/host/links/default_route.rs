@@ -18,16 +18,19 @@ const METRIC_V4_IN_DOCKER: u32 = 512;
 const METRIC_V6: u32 = 512;
 
 impl Route {
+    /// A route with the kernel's default metric, which makes it equal to the route that is read back.
+    pub fn new(to: IpNet, via: Option<IpAddr>) -> Self {
+        Self { to, via, metric: if to.addr().is_ipv4() { 0 } else { 1024 } }
+    }
+
     /// The default route over a gateway.
     pub fn default_over(gateway: IpAddr) -> Option<Self> {
         let nowhere = match gateway {
             IpAddr::V4(_) => IpAddr::from([0; 4]),
             IpAddr::V6(_) => IpAddr::from([0; 16]),
         };
-        // 1024 is the kernel's default for IPv6: the route must equal what is read back.
-        let metric = if gateway.is_ipv4() { 0 } else { 1024 };
         // A prefix length of 0 is valid in both families.
-        Some(Self { to: IpNet::new(nowhere, 0).ok()?, via: Some(gateway), metric })
+        Some(Self::new(IpNet::new(nowhere, 0).ok()?, Some(gateway)))
     }
 }
 

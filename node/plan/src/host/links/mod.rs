@@ -34,6 +34,8 @@ pub const LOOPBACK: &str = "lo";
 /// The name prefix of our bridges, which lets one firewall rule match all of them and none of Docker's.
 pub const BRIDGE_PREFIX: &str = "nn-br";
 
+/// The name prefix of the interfaces of routed networks in the host namespace.
+pub const ROUTED_PREFIX: &str = "nn-r";
 /// The sandbox path that denotes the host namespace.
 pub const HOST: &str = "host";
 

@@ -52,24 +52,31 @@ pub fn waiting_name(endpoint: EndpointId) -> Option<LinkName> {
     LinkName::new(format!("n{endpoint}").get(..LinkName::MAX_LEN)?).ok()
 }
 
-impl Plug<'_> {
-    /// Returns both ends of the veth pair: the bridge port, and the interface in the sandbox.
-    pub fn ends(&self) -> (Link, Link) {
-        let Interface { id, attached, mac, addresses } = self.interface;
-        let mark = Mark::endpoint(self.network, *id);
+impl Interface {
+    /// Returns both ends of the endpoint's veth pair: the end outside the sandbox, and this interface.
+    pub fn veth_pair(&self, network: NetworkId, mtu: u32, v6: bool) -> (Link, Link) {
+        let Self { id, attached, mac, addresses } = self;
+        let mark = Mark::endpoint(network, *id);
         let peer_at = Netns::of_sandbox(&attached.netns);
-        let kind = Kind::Veth { peer_at, peer: attached.interface.clone() };
-        let mut port = Link::new(mark, kind, self.mtu).with(Setting::DisableV6, 1);
-        port.port_of = Some((self.bridge.clone(), self.port));
-        port.fdb_local.insert(*mac);
-        let mut end = Link::new(mark, Kind::VethEnd, self.mtu)
-            .with(Setting::DisableV6, u32::from(!self.v6))
+        let outer = Link::new(mark, Kind::Veth { peer_at, peer: attached.interface.clone() }, mtu);
+        let mut end = Link::new(mark, Kind::VethEnd, mtu)
+            .with(Setting::DisableV6, u32::from(!v6))
             .with(Setting::AcceptRa, 0);
         end.mac = Some(*mac);
         end.handed_over = attached.handed_over;
         if !attached.is_waiting() {
             end.addresses = addresses.iter().copied().collect_small();
         }
-        (port, end)
+        (outer, end)
+    }
+}
+
+impl Plug<'_> {
+    /// Returns both ends of the veth pair: the bridge port, and the interface in the sandbox.
+    pub fn ends(&self) -> (Link, Link) {
+        let (mut port, end) = self.interface.veth_pair(self.network, self.mtu, self.v6);
+        port.port_of = Some((self.bridge.clone(), self.port));
+        port.fdb_local.insert(self.interface.mac);
+        (port.with(Setting::DisableV6, 1), end)
     }
 }

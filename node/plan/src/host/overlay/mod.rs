@@ -37,7 +37,7 @@ use crate::{
         tunnels::Tunnels,
     },
     records::{
-        EndpointId, EndpointRecord, LinkName, MIN_MTU, MIN_MTU_V6, NetworkId, NetworkRecord,
+        EndpointId, EndpointRecord, LinkName, MIN_MTU, MIN_MTU_V6, Mac, NetworkId, NetworkRecord,
         PeerRecord,
     },
     tables::Row,
@@ -102,6 +102,8 @@ pub struct Outcome {
     pub clashes: Vec<Clash>,
     /// Addresses that local endpoints have lost in conflicts.
     pub lost: Lost,
+    /// On a routed network, the MAC address of the host that routes each remote address.
+    pub next_hops: BTreeMap<IpAddr, Mac>,
     /// Faults of the whole network or of single endpoints.
     pub faults: Vec<Fault>,
 }
@@ -303,6 +305,9 @@ fn add_remote_entries(
     outcome: &mut Outcome,
 ) {
     link.fdb_remote.extend(network.other_hosts().map(|(row, at)| (mac_of(row.owner), at)));
+    let is_routed = network.record.is_routed();
+    let routers = network.endpoints.values().filter(|row| is_routed && row.record.netns == HOST);
+    let routers: BTreeMap<NodeId, Mac> = routers.map(|row| (row.owner, row.record.mac)).collect();
     for (address, (owner, id)) in settled.addresses.iter().map(|(to, holder)| (*to, *holder)) {
         let Some(row) = network.endpoints.get(&(owner, id)) else { continue };
         if owner == network.node {
@@ -316,6 +321,12 @@ fn add_remote_entries(
             }
             continue;
         };
+        if is_routed {
+            outcome.next_hops.extend(routers.get(&owner).map(|router| (address, *router)));
+            if row.record.netns != HOST {
+                continue;
+            }
+        }
         link.neighbours.insert(address, row.record.mac);
         // Another endpoint may have won the same MAC address.
         if settled.macs.get(&row.record.mac) == Some(&(owner, id)) {

@@ -14,6 +14,7 @@ use crate::{
         links::{HOST, Interface, Links, Netns},
         macvlan,
         overlay::{self, without_lost},
+        routed,
     },
     records::{Driver, EndpointId, LinkName, NetworkId},
 };
@@ -37,7 +38,7 @@ struct ContainerPlan {
 }
 
 impl Containers {
-    /// The endpoints on a network of the bridge driver.
+    /// The endpoints on a network whose gateway is the host.
     pub(super) fn on_bridge(&self, network: NetworkId) -> Vec<&bridge::Endpoint> {
         let all = self.parts.values().flat_map(|part| &part.bridge_endpoints);
         all.filter(|(on, _)| *on == network).map(|(_, endpoint)| endpoint).collect()
@@ -133,8 +134,17 @@ impl Planner {
             for network in local.networks().filter_map(|network| self.bridge_inputs(network)) {
                 let endpoint =
                     exits.on_bridge(network.id, (*id, local), &plan.ports, is_mesh_backend);
-                let Some(endpoint) = endpoint else { continue };
-                desired.absorb(&bridge::plug(&network, &endpoint));
+                let Some(mut endpoint) = endpoint else { continue };
+                if network.record.is_routed() {
+                    let Some(overlay) = self.networks.get(&network.id) else { continue };
+                    let Some(mtu) = overlay.link_mtu().filter(|_| local.netns != HOST) else {
+                        continue;
+                    };
+                    endpoint.interface = without_lost(endpoint.interface, &overlay.lost);
+                    desired.absorb(&routed::plug(&network, mtu, &endpoint));
+                } else {
+                    desired.absorb(&bridge::plug(&network, &endpoint));
+                }
                 bridge_endpoints.push((network.id, endpoint));
             }
             if !local.is_waiting() {
@@ -146,7 +156,7 @@ impl Planner {
         (desired, bridge_endpoints)
     }
 
-    /// The links of an endpoint on its own network, unless that is a bridge.
+    /// The links of an endpoint on its own network, unless the host is its gateway there.
     fn plug(&self, id: EndpointId, local: &Local) -> Option<Desired> {
         let plan = self.networks.get(&local.network)?;
         let (record, mtu) = (&self.catalog.get(local.network)?.record, plan.link_mtu()?);
@@ -154,6 +164,7 @@ impl Planner {
         let interface = Interface { id, attached: local.attached(), mac: local.mac, addresses };
         let network = (local.network, record);
         match record.driver {
+            Driver::Overlay if record.is_routed() && local.netns != HOST => None,
             Driver::Overlay => Some(overlay::plug(network, mtu, interface, &plan.lost)),
             Driver::Macvlan => {
                 Some(macvlan::plug(network, mtu, &without_lost(interface, &plan.lost)))

@@ -49,12 +49,13 @@ pub fn settle(
     }
     let there: Vec<EndpointId> = sandbox_endpoints(locals, sandbox).map(|(id, _)| id).collect();
     let ranked = sandbox_endpoints(locals, sandbox).filter_map(|(id, local)| {
-        Some((default_route_rank(local, catalog)?, id, is_on_overlay(local, catalog)))
+        Some((default_route_rank(local, catalog)?, id, needs_gateway_link(local, catalog)))
     });
     let leading = ranked.min().map(|(_, id, on_overlay)| (id, on_overlay));
     let runtimes = || {
         let mut all = sandbox_endpoints(locals, sandbox);
-        all.find(|(_, local)| local.handed_over && is_on_overlay(local, catalog)).map(|(id, _)| id)
+        all.find(|(_, local)| local.handed_over && needs_gateway_link(local, catalog))
+            .map(|(id, _)| id)
     };
     let link_owner =
         leading.filter(|(_, on_overlay)| *on_overlay).map(|(id, _)| id).or_else(runtimes);
@@ -78,7 +79,7 @@ pub fn settle(
 
 /// Whether this overlay endpoint provides the default route but has no gateway link yet.
 pub fn lacks_link(local: &Local, catalog: &Catalog) -> bool {
-    local.default_route && local.egress_link.is_none() && is_on_overlay(local, catalog)
+    local.default_route && local.egress_link.is_none() && needs_gateway_link(local, catalog)
 }
 
 /// Finds a port that an endpoint publishes directly but that can't be forwarded to its container. The reason
@@ -137,9 +138,9 @@ fn default_route_rank(
 
 /// Whether the endpoint needs a gateway link for external connectivity. If its network is unknown, the
 /// endpoint keeps its current state.
-fn is_on_overlay(local: &Local, catalog: &Catalog) -> bool {
+fn needs_gateway_link(local: &Local, catalog: &Catalog) -> bool {
     match catalog.get(local.network).map(|listed| &listed.record) {
-        Some(record) => record.driver.is_tunnelled() && !record.options.internal,
+        Some(record) => record.needs_gateway_link() && !record.options.internal,
         None => local.egress_link.is_some(),
     }
 }
@@ -178,12 +179,14 @@ impl<'a> EgressInterfaces<'a> {
                     addresses: out.addresses.clone(),
                     secondary,
                 },
-                None if local.default_route && is_on_bridge(local, catalog) => EgressInterface {
-                    endpoint,
-                    network: local.network,
-                    addresses: local.addresses.clone(),
-                    secondary,
-                },
+                None if local.default_route && has_host_gateway(local, catalog) => {
+                    EgressInterface {
+                        endpoint,
+                        network: local.network,
+                        addresses: local.addresses.clone(),
+                        secondary,
+                    }
+                }
                 None => continue,
             };
             exits.by_sandbox.insert(&local.netns, exit);
@@ -191,7 +194,7 @@ impl<'a> EgressInterfaces<'a> {
         for (path, exit) in &mut exits.by_sandbox {
             let there = exits.containers.get(path).map_or(&[][..], Vec::as_slice);
             if let Some((id, local, is_v4)) = other_family_egress(there, &exit.addresses, catalog)
-                && is_on_bridge(local, catalog)
+                && has_host_gateway(local, catalog)
             {
                 let more = local.addresses.iter().filter(|net| net.addr().is_ipv4() == is_v4);
                 exit.addresses.extend(more);
@@ -213,7 +216,7 @@ impl<'a> EgressInterfaces<'a> {
         let exit = self.by_sandbox.get(&*local.netns).map(|exit| exit.addresses.as_slice());
         match network.driver {
             _ if network.options.internal => Err(NoWay::Internal),
-            driver if driver.is_routed() => Ok(exit.unwrap_or(&local.addresses)),
+            _ if network.has_host_gateway() => Ok(exit.unwrap_or(&local.addresses)),
             driver if driver.is_tunnelled() => exit.ok_or(NoWay::Elsewhere),
             driver => Err(NoWay::Driver(driver)),
         }
@@ -332,8 +335,8 @@ impl Planner {
     }
 }
 
-fn is_on_bridge(local: &Local, catalog: &Catalog) -> bool {
-    catalog.get(local.network).is_some_and(|listed| listed.record.driver.is_routed())
+fn has_host_gateway(local: &Local, catalog: &Catalog) -> bool {
+    catalog.get(local.network).is_some_and(|listed| listed.record.has_host_gateway())
 }
 
 /// If the default route's `addresses` cover only one IP version, returns the endpoint to use for the other
@@ -351,7 +354,7 @@ fn other_family_egress<'a>(
         let Some(listed) = catalog.get(local.network) else { return false };
         let subnets = &listed.record.subnets;
         let mut gateways = subnets.iter().filter_map(|subnet| subnet.gateway);
-        !listed.record.driver.is_tunnelled() && gateways.any(|at| at.is_ipv4() == is_v4)
+        !listed.record.needs_gateway_link() && gateways.any(|at| at.is_ipv4() == is_v4)
     };
     let able = there.iter().filter(|(_, local)| !local.default_route && leads_out(local));
     let ranked =

@@ -11,8 +11,9 @@ use crate::{
     cow_map::CowMap,
     host::{
         firewall::Bandwidth,
-        links::{Attached, Identity, is_waiting},
+        links::{Attached, HOST, Identity, is_waiting},
         publish::Published,
+        routed::router_name,
     },
     records::{Aliases, Backend, EndpointId, EndpointRecord, LinkName, Mac, NetworkId},
 };
@@ -27,7 +28,7 @@ pub struct Local {
     /// Additional DNS names.
     #[serde(flatten)]
     pub aliases: Aliases,
-    /// The path of the sandbox's namespace, or [`HOST`](crate::host::links::HOST).
+    /// The path of the sandbox's namespace, or [`HOST`].
     #[serde(rename = "sandbox")]
     pub netns: String,
     /// The namespace's identity, because the path may refer to another namespace after a restart. `None` if
@@ -66,7 +67,7 @@ pub struct Local {
     #[serde(default)]
     pub key: Option<String>,
     /// Whether a container runtime moves the interface into the sandbox, names it, and sets its addresses and
-    /// routes. Until the move, the sandbox is [`HOST`](crate::host::links::HOST).
+    /// routes. Until the move, the sandbox is [`HOST`].
     #[serde(default)]
     pub handed_over: bool,
     /// Whether the sandbox is a Docker container, which may also be on Docker's own networks.
@@ -200,6 +201,11 @@ impl Local {
     /// Whether the interface is still in the host namespace, waiting for a container runtime.
     pub fn is_waiting(&self) -> bool {
         is_waiting(self.handed_over, &self.netns)
+    }
+
+    /// Whether this is the host's own endpoint on a routed network.
+    pub fn is_router(&self) -> bool {
+        self.netns == HOST && router_name(self.network).as_ref() == Some(&self.interface)
     }
 
     /// The endpoint's own network, and the gateway network if it has a link there.

@@ -10,6 +10,7 @@ use alloc::{
     sync::Arc,
     vec::Vec,
 };
+use core::net::IpAddr;
 
 use netdb_gossip_core::identity::{Name, NodeId};
 
@@ -23,6 +24,7 @@ use crate::{
         macvlan,
         overlay::{self, Clash, Lost, Rival},
         paths::{Path, Way},
+        routed,
     },
     records::{Driver, EndpointId, EndpointRecord, Mac, NetworkId, NetworkRecord, Parent},
     tables::{Holder, Row, Rows},
@@ -40,6 +42,7 @@ pub(super) struct NetworkPlan {
     /// Whether netnode creates links for the network's endpoints.
     has_links: bool,
     pub(super) lost: Lost,
+    next_hops: BTreeMap<IpAddr, Mac>,
     /// Faults of individual endpoints.
     faults: BTreeMap<EndpointId, State>,
     /// A fault that affects all endpoints of the network.
@@ -86,7 +89,12 @@ impl Planner {
             let wanted = Arc::make_mut(&mut plan.desired);
             wanted.absorb(&network.desired);
             if let Some(bridge) = self.bridge_inputs(*id) {
-                wanted.absorb(&bridge::desired(&bridge, &self.containers.on_bridge(*id)));
+                let endpoints = self.containers.on_bridge(*id);
+                if bridge.record.is_routed() {
+                    routed::add_router(wanted, &bridge, &endpoints, &network.next_hops, self.heard);
+                } else {
+                    wanted.absorb(&bridge::desired(&bridge, &endpoints));
+                }
             }
             plan.mtus.extend(network.mtu.map(|mtu| (*id, mtu)));
             plan.faults.extend(network.faults.clone());
@@ -200,6 +208,7 @@ impl Planner {
         let outcome = overlay::desired(&network);
         self.record_conflicts(&outcome.clashes, &network.endpoints, plan);
         (plan.desired, plan.mtu, plan.lost) = (outcome.wanted, Some(outcome.mtu), outcome.lost);
+        plan.next_hops = outcome.next_hops;
         plan.has_links = !outcome.faults.contains(&overlay::Fault::NoVni);
         if !plan.has_links {
             plan.fault = Some(State::Pending(overlay::Fault::NoVni.to_string()));
@@ -214,12 +223,12 @@ impl Planner {
         }
     }
 
-    /// The inputs for the bridge driver, or `None` if the network uses another driver.
+    /// The inputs for a network whose gateway is the host, or `None` for other networks.
     pub(super) fn bridge_inputs(&self, id: NetworkId) -> Option<bridge::Network<'_>> {
         let record = &self.catalog.get(id)?.record;
         let (uplink_mtu, filters_bridges) = (self.host.uplink_mtu, self.setup.filters_bridges);
         let network = bridge::Network { id, record, uplink_mtu, filters_bridges };
-        (record.driver == Driver::Bridge).then_some(network)
+        record.has_host_gateway().then_some(network)
     }
 
     fn plan_macvlan(

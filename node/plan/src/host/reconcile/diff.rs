@@ -286,7 +286,12 @@ fn entry_changes(link: &Link, there: &SeenLink) -> Vec<LinkChange> {
     // Restore the kernel's routes first, because our routes need them to reach their gateways.
     let lost = there.lost.iter().filter(|lost| lost.is_needed_by(link));
     changes.extend(lost.copied().map(LinkChange::Restore));
-    changes.extend(link.routes.difference(&there.routes).cloned().map(LinkChange::PutRoute));
+    // A route through a gateway may in turn need an on-link route of ours.
+    for has_gateway in [false, true] {
+        let new =
+            link.routes.difference(&there.routes).filter(|it| it.via.is_some() == has_gateway);
+        changes.extend(new.cloned().map(LinkChange::PutRoute));
+    }
     changes.extend(there.routes.difference(&link.routes).cloned().map(LinkChange::RemoveRoute));
     // There may be ten thousand of each: both maps are walked once, in order.
     let mut stale = Vec::new();

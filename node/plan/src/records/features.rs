@@ -1,0 +1,35 @@
+//! Data plane features that work only if every host supports them.
+//!
+//! They change no message format, so they need no protocol version, which would exclude older hosts from
+//! the cluster even if nobody used the feature.
+
+use core::fmt;
+
+/// The table in which each node advertises its newest feature. Earlier releases replicate it without
+/// decoding it.
+pub const FEATURES: &str = "features";
+
+/// A feature, numbered in order of release. A node that supports a feature supports all earlier features.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Feature {
+    /// Overlays with the `routed` option.
+    RoutedNetworks = 1,
+}
+
+impl Feature {
+    /// The value of the row that this release advertises.
+    pub const ADVERTISED: [u8; 1] = [Self::RoutedNetworks as u8];
+
+    /// Whether a node that advertises `row` supports this feature.
+    pub fn is_in(self, row: &[u8]) -> bool {
+        row.first().is_some_and(|newest| *newest >= self as u8)
+    }
+}
+
+impl fmt::Display for Feature {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::RoutedNetworks => "routed networks",
+        })
+    }
+}

@@ -1,0 +1,97 @@
+//! Advertises this host's data plane features, and finds the hosts that lack a feature.
+//!
+//! Each host writes its row with both lifetimes. The `Owner` row describes a running host, and disappears if
+//! the host is downgraded. The `Cluster` row describes a host that is switched off.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use netdb::{CLUSTER_NETWORK, Filter, Lifetime, MemberState, Name, NetDb, Stopped};
+use netnode_plan::records::{FEATURES, Feature};
+use tokio::time::{Instant, sleep};
+
+use crate::members::short_list;
+
+/// How long to wait for the row of a host that has just started.
+const ADVERTISEMENT_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// A feature can't be used, because some hosts run an earlier release.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{feature} require a newer netnode on {hosts}; upgrade netnode there and start it once. If a host is \
+     permanently down, remove it with `netdbctl ipam reclaim HOST`"
+)]
+pub(crate) struct Unsupported {
+    feature: Feature,
+    hosts: String,
+}
+
+/// Writes this host's rows. Retries until that succeeds or the node stops.
+pub(crate) async fn advertise(db: NetDb) {
+    let key = db.id().0;
+    for lifetime in [Lifetime::Cluster, Lifetime::Owner] {
+        loop {
+            let Ok(Some(network)) = db.network(CLUSTER_NETWORK).await else { return };
+            let Ok(table) = network.table(FEATURES, lifetime) else { return };
+            let Ok(rows) = db.rows(table.filter(&key)).await else { return };
+            let mut values = rows.iter().filter_map(|(_, row)| row.entry.value.as_deref());
+            let is_stored =
+                lifetime == Lifetime::Cluster && values.any(|value| value == Feature::ADVERTISED);
+            if is_stored || table.upsert(key, Feature::ADVERTISED.to_vec()).await.is_ok() {
+                break;
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+}
+
+/// Checks that every host supports `feature`, including hosts that are switched off.
+pub(crate) async fn require(
+    db: &NetDb,
+    feature: Feature,
+) -> Result<Result<(), Unsupported>, Stopped> {
+    let deadline = Instant::now() + ADVERTISEMENT_TIMEOUT;
+    loop {
+        let result = check(db, feature).await?;
+        if result.is_ok() || Instant::now() >= deadline {
+            return Ok(result);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Like [`require`], but doesn't wait for hosts that have just started.
+pub(crate) async fn check(
+    db: &NetDb,
+    feature: Feature,
+) -> Result<Result<(), Unsupported>, Stopped> {
+    let running = supporters(db, feature, Lifetime::Owner).await?;
+    let recorded = supporters(db, feature, Lifetime::Cluster).await?;
+    let (members, roster) = (db.members().await?, db.roster().await?);
+    let mut lacking = db.admitted().await?;
+    lacking.retain(|(node, _)| {
+        let is_gone = roster.nodes.get(node).is_some_and(|it| it.is_given_up || it.has_left);
+        let is_alive =
+            members.iter().any(|it| it.member.id == *node && it.state == MemberState::Alive);
+        let rows = if is_alive { &running } else { &recorded };
+        *node != db.id() && !is_gone && !rows.contains(&node.0[..])
+    });
+    let hosts = short_list(lacking.iter().map(|(_, name)| format!("host {name}")));
+    Ok(if lacking.is_empty() { Ok(()) } else { Err(Unsupported { feature, hosts }) })
+}
+
+/// The keys of the rows that advertise `feature`.
+async fn supporters(
+    db: &NetDb,
+    feature: Feature,
+    lifetime: Lifetime,
+) -> Result<BTreeSet<Vec<u8>>, Stopped> {
+    let (network, table) = (Name::new(CLUSTER_NETWORK).ok(), Name::new(FEATURES).ok());
+    let rows =
+        db.rows(Filter { network, table, lifetime: Some(lifetime), ..Filter::default() }).await?;
+    let entries = rows.iter().map(|(_, row)| &row.entry);
+    let entries =
+        entries.filter(|entry| entry.value.as_deref().is_some_and(|row| feature.is_in(row)));
+    Ok(entries.map(|entry| entry.row.key.to_vec()).collect())
+}

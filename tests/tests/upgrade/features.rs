@@ -1,0 +1,45 @@
+//! Features that every host must support are refused while a host runs a released version.
+
+use anyhow::{Result, ensure};
+use netdb_tests::{cluster::Cluster, hosts::Hosts, node::Node, wait::until};
+use tokio::runtime::Runtime;
+
+use crate::{
+    port_ranges::{replace, say},
+    releases,
+    site::{FLAGS, Releases},
+};
+
+const CREATE: &str = "network create -o routed=true";
+
+#[test]
+fn new_features_wait_for_the_last_host() {
+    let Some(both) = releases("new_features_wait_for_the_last_host") else { return };
+    Runtime::new().unwrap().block_on(upgrade(both)).unwrap();
+}
+
+async fn upgrade(Releases { released, current }: Releases) -> Result<()> {
+    let hosts = Hosts::new(2)?;
+    let mut cluster = Cluster::on_hosts(released, &hosts.hosts, FLAGS).await?;
+    let [new, old] = &mut cluster.nodes[..] else { panic!("two hosts were requested") };
+    replace(new, current.clone()).await?;
+    is_refused(new, old).await?;
+    old.terminate().await?;
+    is_refused(new, old).await?;
+
+    old.set_binaries(current.clone());
+    old.start().await?;
+    until("the network is created", async || say(new, &format!("{CREATE} one")).await).await?;
+
+    // An upgraded host that is switched off is no obstacle, even after a restart of the other host.
+    old.terminate().await?;
+    replace(new, current).await?;
+    until("the network is created", async || say(new, &format!("{CREATE} two")).await).await?;
+    Ok(())
+}
+
+async fn is_refused(new: &Node, old: &Node) -> Result<()> {
+    let error = say(new, &format!("{CREATE} one")).await.unwrap_err().to_string();
+    ensure!(error.contains(&format!("require a newer netnode on host {}", old.name())), "{error}");
+    Ok(())
+}
