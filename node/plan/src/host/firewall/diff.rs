@@ -46,6 +46,10 @@ pub enum Edit {
     AddPass(Scope, Option<u64>),
     /// Removes the rule with this handle from `DOCKER-USER`.
     RemovePass(Scope, u64),
+    /// Appends a rule to iptables' `FORWARD` chain that accepts the packets that these expressions match.
+    AppendForward(Scope, Rule),
+    /// Removes the rule with this handle from iptables' `FORWARD` chain.
+    RemoveForward(Scope, u64),
 }
 
 impl Edit {
@@ -64,13 +68,14 @@ pub fn edits(
     there: &SeenFirewall,
     links: &BTreeMap<LinkName, SeenLink>,
 ) -> Edits {
-    let pass = engine::edits(wanted, &there.others);
+    let mut pass = engine::edits(wanted, &there.others);
+    pass.extend(there.forward.iter().flat_map(|chain| chain.edits(!wanted.routed.is_empty())));
     let mut wanted = tables(wanted, there, links);
     let layers: BTreeSet<Layer> = wanted.keys().chain(there.ours.keys()).copied().collect_small();
     let edits = |layer| (layer, table_edits(wanted.remove(&layer), there.ours.get(&layer)));
     let edits: Edits =
         layers.into_iter().map(edits).filter(|(_, edits)| !edits.is_empty()).collect_small();
-    // Edit `DOCKER-USER` in a separate transaction, so that our table is installed even if the kernel rejects
+    // Edit iptables' chains in a separate transaction, so that our table is installed even if the kernel rejects
     // that edit.
     if edits.is_empty() && !pass.is_empty() {
         return [(Layer::Packets, pass)].into();

@@ -3,7 +3,7 @@
 //! Drivers describe their needs as a [`Firewall`], [`Firewall::tables`] renders it as nftables tables, and
 //! [`edits`] compares those with the kernel's. netnode owns `inet netnode`, `netdev netnode` (routing mesh
 //! and bandwidth limits) and `bridge netnode` (`isolation.rs`). The only change to any other table is one
-//! rule in `DOCKER-USER`. `render.rs` lists the chains with their hooks and purposes.
+//! rule in `DOCKER-USER` and two in `FORWARD`. `render.rs` lists the chains with their hooks and purposes.
 //!
 //! Bridges and ports are elements of sets and maps, so the number of rules doesn't grow with them, and
 //! updates are incremental.
@@ -19,6 +19,7 @@ mod engine;
 mod expr;
 mod flow;
 mod flush;
+mod forward_policy;
 mod frames;
 mod half_closed;
 mod invalid;
@@ -57,6 +58,7 @@ pub use expr::{
 };
 pub use flow::Flow;
 pub use flush::{ConntrackFlush, PortBackend, RemoteBackends};
+pub use forward_policy::{ForwardChain, IPTABLES_FORWARD};
 pub use frames::{SOURCE_MASK, SOURCE_PORTS};
 pub use half_closed::{HALF_CLOSED, HALF_CLOSED_TIMEOUT_S};
 pub use mesh::{Mesh, has_entrances, mark};
@@ -365,6 +367,8 @@ pub struct SeenFirewall {
     pub ours: Tables,
     /// The tables of Docker's engine.
     pub others: Vec<Other>,
+    /// The `FORWARD` chains of iptables.
+    pub forward: Vec<ForwardChain>,
 }
 
 /// The next generation of a ruleset: the kernel skips 0.

@@ -68,6 +68,16 @@ impl SeenFirewall {
                 let set = table?.sets.get_mut(name)?;
                 gone.keys().try_for_each(|key| set.elements.remove(key).map(drop))
             }
+            Edit::AppendForward(scope, rule) => {
+                let rules = &mut self.forward.iter_mut().find(|it| it.scope == *scope)?.rules;
+                let handle = rules.iter().map(|(handle, ..)| handle + 1).max().unwrap_or(1);
+                rules.push((handle, true, rule.clone()));
+                Some(())
+            }
+            Edit::RemoveForward(scope, handle) => {
+                let rules = &mut self.forward.iter_mut().find(|it| it.scope == *scope)?.rules;
+                rules.extract_if(.., |(it, ..)| it == handle).next().map(drop)
+            }
             Edit::AddPass(..) | Edit::RemovePass(..) => None,
         }
     }

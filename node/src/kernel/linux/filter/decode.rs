@@ -127,6 +127,7 @@ fn expression(name: &str, read: AttributeReader<'_>) -> Option<Expr> {
         "bitwise" => mask(read)?,
         "limit" => rate_limit(read)?,
         "range" => port_range(read)?,
+        "target" => Expr::Other(read.text(expr::TARGET_NAME)?.to_owned()),
         "hash" => hash(read)?,
         "cmp" => {
             let equal = match read.number(expr::CMP_OP)? {

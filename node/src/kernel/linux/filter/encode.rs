@@ -4,8 +4,8 @@ use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL};
 use netnode_plan::{
     host::firewall::{
         Base, Ct, ENGINE_PASS, ENGINE_TABLE, ENGINE_USER, Edit, Elements, Expr, Field, HALF_CLOSED,
-        HALF_CLOSED_TIMEOUT_S, Header, Hook, Kind, Layer, Meta, Protocol, Refusal, Register, Scope,
-        Set, TABLE, Target, Verdict,
+        HALF_CLOSED_TIMEOUT_S, Header, Hook, IPTABLES_FORWARD, Kind, Layer, Meta, Protocol,
+        Refusal, Register, Scope, Set, TABLE, Target, Verdict,
     },
     records::Family,
 };
@@ -53,12 +53,17 @@ pub(super) fn edit(layer: Layer, edit: &Edit) -> Vec<RawMessage> {
         Edit::AddElements(name, new) => elements(family, NEWSETELEM, name, new),
         Edit::RemoveElements(name, gone) => elements(family, DELSETELEM, name, gone),
         Edit::AddPass(scope, before) => vec![add_docker_accept_rule(*scope, *before)],
-        Edit::RemovePass(scope, handle) => {
-            let which = Attributes::default()
-                .text(rule::TABLE, ENGINE_TABLE)
-                .text(rule::CHAIN, ENGINE_USER)
-                .bytes(rule::HANDLE, &handle.to_be_bytes());
-            vec![message(DELRULE, 0, foreign::family(*scope), &which.end())]
+        Edit::RemovePass(scope, handle) => vec![remove_iptables_rule(*scope, ENGINE_USER, *handle)],
+        Edit::AppendForward(scope, matches) => {
+            vec![add_iptables_rule(
+                *scope,
+                IPTABLES_FORWARD,
+                RuleBuilder::from_exprs(matches),
+                None,
+            )]
+        }
+        Edit::RemoveForward(scope, handle) => {
+            vec![remove_iptables_rule(*scope, IPTABLES_FORWARD, *handle)]
         }
     }
 }
@@ -69,9 +74,6 @@ fn in_table(table: u16) -> Attributes {
 }
 
 /// Adds our accept rule to the `DOCKER-USER` chain.
-///
-/// The rule uses only expressions that every `iptables` release can parse. Otherwise `iptables` would refuse
-/// to work on the table, which would break Docker.
 fn add_docker_accept_rule(scope: Scope, before: Option<u64>) -> RawMessage {
     // `struct xt_mark_mtinfo1`: the mark, its mask, and not inverted; padded to whole words of 64 bits.
     let mark = ENGINE_PASS.to_ne_bytes();
@@ -80,17 +82,37 @@ fn add_docker_accept_rule(scope: Scope, before: Option<u64>) -> RawMessage {
         .text(expr::MATCH_NAME, "mark")
         .number(expr::MATCH_REV, 1)
         .bytes(expr::MATCH_INFO, &info);
-    let rule = RuleBuilder::default()
-        .raw(("match", marked))
+    add_iptables_rule(scope, ENGINE_USER, RuleBuilder::default().raw(("match", marked)), before)
+}
+
+/// Adds an accept rule with our comment to iptables' filter table, before a handle or else at the end.
+///
+/// The rule must use only expressions that every `iptables` release can parse. Otherwise `iptables` would refuse
+/// to work on the table, which would break Docker.
+fn add_iptables_rule(
+    scope: Scope,
+    chain: &str,
+    matches: RuleBuilder,
+    before: Option<u64>,
+) -> RawMessage {
+    let rule = matches
         .raw(("counter", Attributes::default()))
         .expr(&Expr::Verdict(Verdict::Accept))
-        .build(ENGINE_TABLE, ENGINE_USER)
+        .build(ENGINE_TABLE, chain)
         .bytes(rule::USERDATA, &foreign::comment());
     let (flags, rule) = match before {
         Some(handle) => (NLM_F_CREATE, rule.bytes(rule::POSITION, &handle.to_be_bytes())),
         None => (NLM_F_CREATE | NLM_F_APPEND, rule),
     };
     message(NEWRULE, flags, foreign::family(scope), &rule.end())
+}
+
+fn remove_iptables_rule(scope: Scope, chain: &str, handle: u64) -> RawMessage {
+    let which = Attributes::default()
+        .text(rule::TABLE, ENGINE_TABLE)
+        .text(rule::CHAIN, chain)
+        .bytes(rule::HANDLE, &handle.to_be_bytes());
+    message(DELRULE, 0, foreign::family(scope), &which.end())
 }
 
 /// Encodes the conntrack timeout policy for half-closed TCP connections. Other TCP states get the namespace's

@@ -1,19 +1,23 @@
-//! Reads Docker's nftables tables. The only change that netnode makes to them is one rule in `DOCKER-USER`.
+//! Reads iptables' filter tables. netnode changes only its own rules in `DOCKER-USER` and `FORWARD`.
 
 use std::{collections::BTreeMap, io};
 
 use netnode_plan::host::firewall::{
-    Chain, ENGINE_COMMENT, ENGINE_TABLE, ENGINE_USER, Other, Scope, Table, UserChain,
+    Chain, ENGINE_COMMENT, ENGINE_TABLE, ENGINE_USER, ForwardChain, IPTABLES_FORWARD, Other, Rule,
+    Scope, Table, UserChain,
 };
 
 use super::{
     body, decode, dump,
-    numbers::{GETCHAIN, GETRULE, INET, IP, IP6, UNSPEC, chain, rule},
+    numbers::{GETCHAIN, GETRULE, INET, IP, IP6, UNSPEC, chain, expr, rule},
 };
-use crate::kernel::linux::{attributes::Attributes, socket::Socket};
+use crate::kernel::linux::{
+    attributes::{AttributeReader, Attributes},
+    socket::Socket,
+};
 
-/// Reads Docker's filter tables with all their chains and rules.
-pub(super) fn read_tables(socket: &mut Socket) -> io::Result<Vec<Other>> {
+/// Reads Docker's filter tables with all their chains and rules, and the `FORWARD` chains.
+pub(super) fn read_tables(socket: &mut Socket) -> io::Result<(Vec<Other>, Vec<ForwardChain>)> {
     let mut tables: BTreeMap<u8, Table> = BTreeMap::new();
     for bytes in dump(socket, UNSPEC, GETCHAIN, Attributes::default())? {
         let (Some(family), Some(read)) = (bytes.first(), body(&bytes)) else { continue };
@@ -27,29 +31,52 @@ pub(super) fn read_tables(socket: &mut Socket) -> io::Result<Vec<Other>> {
                 .insert(name, Chain { base, rules: Vec::new() });
         }
     }
-    tables.retain(|_, table| table.chains.contains_key(ENGINE_USER));
-    let mut others = Vec::new();
+    let (mut others, mut forward) = (Vec::new(), Vec::new());
     for (family, mut table) in tables {
         let Some(scope) = scope(family) else { continue };
-        let mut user = Vec::new();
+        let base = table.chains.get(IPTABLES_FORWARD).and_then(|chain| chain.base.as_ref());
+        if let Some(base) = base.filter(|_| scope != Scope::Inet) {
+            let rules = read_chain(socket, family, IPTABLES_FORWARD)?;
+            forward.push(ForwardChain { scope, drops: base.drops, rules });
+        }
+        if !table.chains.contains_key(ENGINE_USER) {
+            continue;
+        }
         for bytes in
             dump(socket, family, GETRULE, Attributes::default().text(rule::TABLE, ENGINE_TABLE))?
         {
-            let Some(read) = body(&bytes) else { continue };
-            let Some((chain, rule)) = decode::rule(read) else { continue };
-            if chain == ENGINE_USER {
-                let handle = read.get(rule::HANDLE).and_then(|bytes| bytes.try_into().ok());
-                let is_ours = read.get(rule::USERDATA) == Some(&comment());
-                let handle = handle.map(u64::from_be_bytes).unwrap_or_default();
-                user.push((handle, is_ours, rule.clone()));
-            }
-            if let Some(chain) = table.chains.get_mut(&chain) {
+            if let Some((chain, rule)) = body(&bytes).and_then(decode::rule)
+                && let Some(chain) = table.chains.get_mut(&chain)
+            {
                 chain.rules.push(rule);
             }
         }
-        others.push(Other { scope, table, user: UserChain::of(&user) });
+        let user = UserChain::of(&read_chain(socket, family, ENGINE_USER)?);
+        others.push(Other { scope, table, user });
     }
-    Ok(others)
+    Ok((others, forward))
+}
+
+/// Reads the rules of one chain, each with its handle and whether it has our comment.
+fn read_chain(socket: &mut Socket, family: u8, name: &str) -> io::Result<Vec<(u64, bool, Rule)>> {
+    let which = Attributes::default().text(rule::TABLE, ENGINE_TABLE).text(rule::CHAIN, name);
+    let decode = |bytes: &Vec<u8>| {
+        let read = body(bytes)?;
+        let handle = u64::from_be_bytes(read.get(rule::HANDLE)?.try_into().ok()?);
+        Some((handle, has_our_comment(read), decode::rule(read)?.1))
+    };
+    Ok(dump(socket, family, GETRULE, which)?.iter().filter_map(decode).collect())
+}
+
+/// We store the comment as user data, but `iptables-restore` turns it into a `comment` match.
+fn has_our_comment(read: AttributeReader<'_>) -> bool {
+    let expressions = read.nested(rule::EXPRESSIONS).into_iter().flat_map(AttributeReader::all);
+    let mut comments = expressions
+        .filter_map(|(_, bytes)| AttributeReader(bytes).nested(expr::DATA))
+        .filter(|data| data.text(expr::MATCH_NAME) == Some("comment"))
+        .filter_map(|data| data.get(expr::MATCH_INFO)?.split(|byte| *byte == 0).next());
+    read.get(rule::USERDATA) == Some(&comment())
+        || comments.any(|text| text == ENGINE_COMMENT.as_bytes())
 }
 
 /// Returns the `NFPROTO_*` constant of a table family.

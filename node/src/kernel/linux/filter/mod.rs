@@ -7,7 +7,7 @@
 //! | `counting` | building blocks for tables that count packets |
 //! | `flows` | on-demand traffic counters by source and destination |
 //! | `sent` | counters of packets sent to each host over WireGuard |
-//! | `foreign` | reads Docker's tables |
+//! | `foreign` | reads iptables' filter tables |
 //! | `trace` | traces test packets through the host's firewalls |
 //! | `moved_resolver` | DNS in containers that have moved Docker's resolver to another address |
 //! | `dns_redirect` | redirects port 53 to a sandbox's DNS server |
@@ -31,7 +31,7 @@ use std::{fs::File, io};
 
 use netlink_packet_core::NLM_F_REQUEST;
 use netnode_plan::host::firewall::{
-    Chain, ENGINE_USER, Edits, Layer, SeenFirewall, Set, TABLE, Table, Tables,
+    Chain, ENGINE_USER, Edits, IPTABLES_FORWARD, Layer, SeenFirewall, Set, TABLE, Table, Tables,
 };
 
 pub(super) use self::dns_redirect::{ENGINE, ENGINE_MARK, is_redirected, redirect};
@@ -80,8 +80,8 @@ pub(super) fn read_ruleset(
             .and_then(|ours| Ok((ours, foreign::read_tables(&mut socket)?)));
         let after = generation(&mut socket)?;
         if after == now {
-            let (ours, others) = found?;
-            return Ok(SeenFirewall { generation: now, ours, others });
+            let (ours, (others, forward)) = found?;
+            return Ok(SeenFirewall { generation: now, ours, others, forward });
         }
         now = after;
     }
@@ -102,18 +102,19 @@ pub(super) fn edit(socket: &mut Socket, generation: u32, edits: &Edits) -> io::R
     socket.transact(messages)
 }
 
-/// Whether a notification concerns our table or the `DOCKER-USER` chain. Every message type has the table
+/// Whether a notification concerns our table, `DOCKER-USER` or `FORWARD`. Every message type has the table
 /// name as its first attribute.
 pub(super) fn is_relevant(kind: u16, message: &[u8]) -> bool {
     let read = message.get(super::socket::HEADER_LEN..).and_then(body);
     let named = read.and_then(|read| read.text(table::NAME));
-    // Docker creates this chain at startup, and other programs flush it.
+    // Other programs create and flush these chains. A change of policy is reported as a new chain.
     let chain = read.and_then(|read| match kind & 0xff {
         NEWCHAIN => read.text(chain::NAME),
         NEWRULE | DELRULE => read.text(rule::CHAIN),
         _ => None,
     });
-    kind != (NFTABLES << 8 | NEWGEN) && (named == Some(TABLE) || chain == Some(ENGINE_USER))
+    kind != (NFTABLES << 8 | NEWGEN)
+        && (named == Some(TABLE) || matches!(chain, Some(ENGINE_USER | IPTABLES_FORWARD)))
 }
 
 /// Reads the ruleset's generation number, which each transaction increments.

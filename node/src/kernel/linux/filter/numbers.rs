@@ -301,6 +301,7 @@ pub(super) mod expr {
     pub(in super::super) const MATCH_NAME: u16 = 1;
     pub(in super::super) const MATCH_REV: u16 = 2;
     pub(in super::super) const MATCH_INFO: u16 = 3;
+    pub(in super::super) const TARGET_NAME: u16 = 1;
     pub(in super::super) const MASQ_FLAGS: u16 = 1;
     pub(in super::super) const MASQ_REG_PROTO_MIN: u16 = 2;
 }
