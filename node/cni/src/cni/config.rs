@@ -256,9 +256,10 @@ impl Config {
     }
 
     /// The key of the host's own endpoint, if enabled. Only overlays need one, because the host can already
-    /// reach other networks.
+    /// reach other networks. netnode itself attaches the host to a routed overlay.
     pub(super) fn host_key(&self, network: &Network) -> Option<String> {
-        (self.host && network.driver == "overlay")
+        let is_routed = network.options.get("routed").is_some_and(|value| value != "false");
+        (self.host && network.driver == "overlay" && !is_routed)
             .then(|| names::key_prefix(HOST_KEY_PREFIX, &self.name))
     }
 

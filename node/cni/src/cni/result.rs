@@ -32,11 +32,18 @@ pub(super) fn add_result(call: Call, attached: &Attached) -> Value {
     let interface = json!({ "name": endpoint.interface, "mac": endpoint.mac, "sandbox": netns });
     let mtu = endpoint.mtu.filter(|_| version >= "1.1.0");
     let index = push(&mut result, "interfaces", with_field(interface, "mtu", mtu));
+    if let Some(name) = &endpoint.host_interface {
+        // The `bandwidth` plugin shapes traffic on the interface that has no sandbox.
+        push(&mut result, "interfaces", json!({ "name": name }));
+    }
+    // Unless an overlay is routed, egress uses a separate interface.
+    let has_gateway = endpoint.host_interface.is_some()
+        || (endpoint.default_route && network.driver != "overlay");
     for address in &endpoint.addresses {
         let ip = json!({ "address": address, "interface": index });
         let family = if address.contains(':') { "6" } else { "4" };
         let ip = with_field(ip, "version", (version < "1.0.0").then_some(family));
-        let gateway = gateway(network, address).filter(|_| endpoint.default_route);
+        let gateway = gateway(network, address).filter(|_| has_gateway);
         push(&mut result, "ips", with_field(ip, "gateway", gateway));
     }
     let chosen = [config.runtime.dns, config.dns];
@@ -64,9 +71,9 @@ fn push(result: &mut Map<String, Value>, list: &str, value: Value) -> usize {
     values.len() - 1
 }
 
-/// The gateway for an address. Overlays have none, because egress uses a separate interface.
+/// The gateway of an address's subnet.
 fn gateway(network: &Network, address: &str) -> Option<String> {
-    let address: IpNet = address.parse().ok().filter(|_| network.driver != "overlay")?;
+    let address: IpNet = address.parse().ok()?;
     let mut subnets = network.subnets.iter();
     let subnet = subnets.find(|subnet| subnet.subnet.parse() == Ok(address.trunc()))?;
     let gateway: IpAddr = subnet.gateway.as_ref()?.parse().ok()?;

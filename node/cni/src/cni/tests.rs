@@ -257,6 +257,16 @@ fn results_are_in_the_version_that_was_asked_for() {
 }
 
 #[test]
+fn the_result_on_a_routed_network_has_the_host_interface_and_the_gateway() {
+    let routed = result("1.0.0", |_, it| it.endpoint.host_interface = Some("nn-r1".into()));
+    assert_eq!(routed["interfaces"][1], json!({ "name": "nn-r1" }));
+    assert_eq!(
+        routed["ips"],
+        json!([{ "address": "10.0.0.2/20", "interface": 0, "gateway": "10.0.0.1" }])
+    );
+}
+
+#[test]
 fn the_result_goes_on_from_that_of_earlier_plugins() {
     let chained = result("1.0.0", |config, _| {
         config["prevResult"] = json!({
@@ -293,6 +303,8 @@ fn the_host_is_on_overlays_if_asked_for() {
     assert!(!key.starts_with(&config(true).key_prefix()), "GC has to leave it");
     assert_eq!(config(false).host_key(&network("a")), None);
     assert_eq!(config(true).host_key(&bridge), None);
+    let routed = Network { options: [("routed".into(), "true".into())].into(), ..network("a") };
+    assert_eq!(config(true).host_key(&routed), None);
 }
 
 #[test]
