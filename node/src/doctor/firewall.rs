@@ -223,6 +223,12 @@ fn forwarding_findings(forwarding: &Forwarding) -> Vec<Finding> {
     }
     let finding = |(name, (dropper, traffic)): (String, (&Dropper, BTreeSet<Traffic>))| {
         let command = dropper.open_forwarding(&forwarding.links);
+        if traffic.contains(&Traffic::Routed) {
+            return fault_with_fix(
+                format!("{name} blocks traffic from containers on routed networks"),
+                command,
+            );
+        }
         if traffic.contains(&Traffic::Egress) {
             let ports = if traffic.contains(&Traffic::Published) {
                 " and connections to published ports"

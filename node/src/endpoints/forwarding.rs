@@ -12,6 +12,7 @@ use netnode_plan::{
         },
         links::Netns,
         planner::Local,
+        routed::router_name,
     },
     records::LinkName,
 };
@@ -89,7 +90,7 @@ impl ForwardingTester {
             let planned = |name: &LinkName| {
                 host_firewall(snapshot).is_some_and(|it| it.bridges.contains_key(name))
             };
-            let mut bridges = local.networks().filter_map(bridge_name).filter(planned);
+            let mut bridges = host_links(local).filter(planned);
             bridges.all(|name| snapshot.forwarding.links.contains(&name))
         };
         let _ = timeout(FIRST_TEST_TIMEOUT, self.planning.watch().wait_for(is_tested)).await;
@@ -103,12 +104,16 @@ pub(super) fn describe_block(snapshot: &EndpointsSnapshot, local: &Local) -> Opt
         .blocked
         .iter()
         .filter(|it| it.traffic == Traffic::Egress && !it.is_ipv6_only);
-    let blocked =
-        all.find(|it| local.networks().any(|on| bridge_name(on).as_ref() == Some(&it.link)))?;
+    let blocked = all.find(|it| host_links(local).any(|link| link == it.link))?;
     Some(format!(
         "{} blocks the container's outbound traffic; run `netdbctl doctor`",
         blocked.dropper.name()
     ))
+}
+
+/// The names that the bridges or router interfaces of an endpoint's networks may have.
+fn host_links(local: &Local) -> impl Iterator<Item = LinkName> {
+    local.networks().flat_map(|network| [bridge_name(network), router_name(network)]).flatten()
 }
 
 fn host_firewall(snapshot: &EndpointsSnapshot) -> Option<&Firewall> {

@@ -1,15 +1,16 @@
 //! Test packets find the firewalls that block a host, and the commands of `doctor` open them.
 
-use std::process::Command;
+use std::{net::SocketAddr, path::PathBuf, process::Command};
 
 use netdb_tests::skips;
 use netnode_api::{
     doctor::{Cause, Finding},
     endpoints::EndpointState,
+    networks::CreateNetwork,
 };
 
 use crate::{
-    daemon::{Daemon, until},
+    daemon::{Daemon, addresses, until},
     doctor::{doctor, netdbctl, typed},
     lab::{by_hand, in_shell, inside},
     silence::is_blocked,
@@ -137,4 +138,65 @@ fn a_host_that_is_alone_names_the_ports_that_others_will_need() {
     }
     by_hand(site.host(0), "nft add rule inet f f ip saddr 192.0.2.0/24 accept");
     assert_eq!(firewall_findings(&site.daemons[0]), [], "the LAN is enough");
+}
+
+/// Attaches a client and a server to a new routed network. Returns the client and the server's socket addresses.
+fn routed_pair(site: &Site) -> (PathBuf, Vec<String>) {
+    let (daemon, client) = (&site.daemons[0], site.sandbox("client"));
+    let options = [("routed".into(), "true".into())].into();
+    let pods =
+        CreateNetwork { name: "pods".into(), options, ipv6: true, ..CreateNetwork::default() };
+    daemon.ask(daemon.client.create_network(&pods)).unwrap();
+    daemon.attach_slowly("pods", "client", &client);
+    let server = addresses(&daemon.attach_slowly("pods", "server", &site.sandbox("server")));
+    (client, server.into_iter().map(|ip| SocketAddr::new(ip, 80).to_string()).collect())
+}
+
+#[test]
+fn a_routed_network_overrides_the_forward_policy_but_no_rule() {
+    let test = "a_routed_network_overrides_the_forward_policy_but_no_rule";
+    let Some(site) = Site::new(test, 1) else { return };
+    let (host, (client, servers)) = (site.host(0), routed_pair(&site));
+    for (tool, server) in ["iptables-nft", "ip6tables-nft"].into_iter().zip(&servers) {
+        let policy = || Command::new(tool).args(["-P", "FORWARD", "DROP"]).output();
+        if !inside(host, policy).is_ok_and(|it| it.status.success()) {
+            return skips::left_to_vm(test, "iptables or its part of the kernel is missing");
+        }
+        let rules = || by_hand(host, &format!("{tool} -S FORWARD"));
+        let are_last = || {
+            let rules = rules();
+            rules.matches("nn-r+").count() == 2
+                && rules.trim_end().ends_with("-o nn-r+ -m comment --comment netnode -j ACCEPT")
+        };
+        until("the rules are added", are_last);
+        assert!(ask(&client, server).is_some());
+        in_shell(host, &format!("{tool}-save | {tool}-restore"));
+        by_hand(host, &format!("{tool} -A FORWARD -p tcp --dport 80 -j DROP"));
+        until("the restored rules are moved", are_last);
+        assert!(is_blocked(&client, server));
+        assert_eq!(firewall_findings(&site.daemons[0]), []);
+        by_hand(host, &format!("{tool} -P FORWARD ACCEPT"));
+        until("the rules are removed", || !rules().contains("nn-r+"));
+    }
+}
+
+#[test]
+fn a_firewall_that_blocks_a_routed_network_is_found_and_opened() {
+    let test = "a_firewall_that_blocks_a_routed_network_is_found_and_opened";
+    let Some(site) = Site::new(test, 1) else { return };
+    let (daemon, host, (client, servers)) = (&site.daemons[0], site.host(0), routed_pair(&site));
+    in_shell(host, FORWARD);
+    assert!(only_finding(daemon).what.ends_with("on routed networks"));
+    assert!(is_blocked(&client, &servers[0]));
+    in_shell(host, r#"nft add rule inet f f iifname '"nn-r*"' oifname '"nn-r*"' accept"#);
+    assert_eq!(only_finding(daemon).what, "inet f/f blocks outbound traffic from containers");
+    assert_eq!(typed(&site.lab, 0, daemon, &["--fix"]).0, 0);
+    assert!(ask(&client, &servers[0]).is_some() && ask(&client, "192.0.2.2:80").is_some());
+
+    // A network policy that isolates every container is not a fault.
+    let endpoints = daemon.ask(daemon.client.endpoints()).unwrap();
+    for address in endpoints.iter().map(|it| addresses(it)[0]) {
+        by_hand(host, &format!("nft insert rule inet f f ip saddr {address} drop"));
+    }
+    assert_eq!(firewall_findings(daemon), []);
 }

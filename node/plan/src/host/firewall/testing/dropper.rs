@@ -6,7 +6,7 @@ use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
 use crate::{
     host::{
         firewall::{Barrier, Hook, Opening, barrier::is_shell_safe},
-        links::BRIDGE_PREFIX,
+        links::{BRIDGE_PREFIX, ROUTED_PREFIX},
     },
     records::LinkName,
     wireguard::{CLUSTER_RANGE, LINK},
@@ -167,7 +167,9 @@ impl Dropper {
             all.collect::<Vec<_>>().join(" && ")
         };
         Some(match &self.tool {
-            Tool::Firewalld { .. } => firewalld_zone(names(format!("{BRIDGE_PREFIX}+"))),
+            Tool::Firewalld { .. } => firewalld_zone(
+                names(format!("{BRIDGE_PREFIX}+")).chain([format!("{ROUTED_PREFIX}+")]),
+            ),
             Tool::Ufw => rules('+', &|name, is_from| {
                 let way = if is_from { "in" } else { "out" };
                 format!("ufw route allow {way} on {name} comment netnode")

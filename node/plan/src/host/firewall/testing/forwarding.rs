@@ -9,6 +9,8 @@ use alloc::{
 };
 use core::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use ipnet::IpNet;
+
 use super::{Dropper, MAX_PACKETS, Outcome, PacketKind, TestPacket, Tool, Transport};
 use crate::{
     host::firewall::{Bind, Egress, Firewall, Front, Hook},
@@ -45,6 +47,8 @@ pub enum Traffic {
     Published,
     /// Packets between other hosts inside of WireGuard.
     Relay,
+    /// Connections between containers on a routed network.
+    Routed,
 }
 
 /// A kind of traffic that a firewall blocks on one of our links.
@@ -81,6 +85,7 @@ impl ForwardingTests {
         for peer in peers {
             tests.add_egress(firewall, peer);
         }
+        tests.add_routed(firewall);
         for (front, backs) in firewall.published.iter().take(MAX_SCANNED_PORTS) {
             for backend in backs.iter().collect::<BTreeSet<_>>() {
                 tests.add_published(firewall, front, backend, peers);
@@ -160,11 +165,16 @@ impl ForwardingTests {
     fn add_egress(&mut self, firewall: &Firewall, peer: &Peer) {
         let open = firewall.bridges.iter().filter(|(_, it)| it.egress == Egress::Masqueraded);
         for (name, bridge) in open {
-            let subnets =
+            let mut subnets =
                 bridge.subnets.iter().filter(|it| Family::of(it.addr()).has(&peer.address));
-            let mut clients =
-                subnets.flat_map(|it| firewall.attached.range(it.network()..=it.broadcast()));
-            let Some(&client) = clients.next() else { continue };
+            let client = subnets.find_map(|it| {
+                if firewall.routed.contains_key(name) {
+                    remote_addresses(firewall, it).next()
+                } else {
+                    firewall.attached.range(it.network()..=it.broadcast()).next().copied()
+                }
+            });
+            let Some(client) = client else { continue };
             for (transport, port) in EGRESS_PORTS {
                 let (link, server) = (name.clone(), SocketAddr::new(peer.address, port));
                 let first = TestPacket { link, client, server, transport, kind: PacketKind::First };
@@ -174,6 +184,21 @@ impl ForwardingTests {
                     self.group(name, Traffic::Egress, client, false).push(reply);
                 }
                 self.group(name, Traffic::Egress, client, true).push(first);
+            }
+        }
+    }
+
+    /// Tests only IPv4: the packets leave on the link where they arrived, and the test table can't suppress
+    /// the redirect that IPv6 then sends.
+    fn add_routed(&mut self, firewall: &Firewall) {
+        for (link, routed) in &firewall.routed {
+            let subnets = routed.subnets.iter().filter(|it| it.addr().is_ipv4());
+            let mut addresses = subnets.flat_map(|it| remote_addresses(firewall, it));
+            let Some((client, server)) = addresses.next().zip(addresses.next()) else { continue };
+            for (transport, port) in EGRESS_PORTS {
+                let (server, kind) = (SocketAddr::new(server, port), PacketKind::First);
+                let packet = TestPacket { link: link.clone(), client, server, transport, kind };
+                self.group(link, Traffic::Routed, client, true).push(packet);
             }
         }
     }
@@ -226,4 +251,10 @@ impl ForwardingTests {
         let group = Group { link: link.clone(), traffic, family: Family::of(address), is_from };
         self.0.entry(group).or_default()
     }
+}
+
+/// Addresses of a routed network that belong to no local container. A network policy may isolate any container,
+/// which must not count as a firewall fault. The last address is skipped, because it is often the gateway.
+fn remote_addresses(firewall: &Firewall, subnet: &IpNet) -> impl Iterator<Item = IpAddr> {
+    subnet.hosts().rev().skip(1).filter(|address| !firewall.attached.contains(address))
 }
