@@ -7,7 +7,7 @@ use netdb::Name;
 use netnode_plan::{
     host::{links::HOST, planner::State, routed::router_name},
     records::{EndpointId, NetworkId},
-    tables::catalog::Listed,
+    tables::catalog::{Listed, Overlap},
 };
 use tokio::{
     sync::{Mutex, watch},
@@ -40,6 +40,10 @@ pub(crate) enum RoutedError {
     Host,
     #[error("the container is already attached to this routed network, as endpoint {0}")]
     Twice(Name),
+    #[error(
+        "{0}, which this host also routes; recreate one of the networks with a different subnet"
+    )]
+    Overlap(Overlap),
 }
 
 impl Endpoints {
@@ -91,6 +95,16 @@ impl Endpoints {
         }
         let _attaching = self.routers.attaching.lock().await;
         if !is_attached() {
+            // The host that created the network doesn't know this host's bridges.
+            let catalog = self.networks.catalog();
+            let others = catalog.iter().filter(|(other, it)| {
+                it.record.driver.is_bridge() || (it.record.is_routed() && self.is_used(*other))
+            });
+            let subnets = others
+                .flat_map(|(other, it)| it.record.subnets.iter().map(move |it| (other, it.prefix)));
+            self.networks
+                .check_no_overlap((id, &listed.record), subnets)
+                .map_err(RoutedError::Overlap)?;
             let name = Name::new(&format!("host-{}", self.db.id().short()))?;
             let request = AttachRequest::new(id.to_string(), name, HOST.into());
             let request = AttachRequest { interface: router_name(id), ..request };

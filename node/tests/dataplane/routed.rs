@@ -168,3 +168,27 @@ fn routed_networks_stay_apart_and_are_removed_completely() {
         (0..2).all(|host| links(site.host(host)) == ["lo", "eth0"])
     });
 }
+
+#[test]
+fn a_host_with_an_overlapping_bridge_attaches_once_the_bridge_is_removed() {
+    let Some(site) =
+        Site::new("a_host_with_an_overlapping_bridge_attaches_once_the_bridge_is_removed", 2)
+    else {
+        return;
+    };
+    let [first, second] = &site.daemons[..] else { panic!("the site has two hosts") };
+    let network = |name: &str| CreateNetwork {
+        name: name.into(),
+        subnets: vec!["198.51.100.0/24".into()],
+        ..CreateNetwork::default()
+    };
+    let bridge = CreateNetwork { driver: "bridge".into(), ..network("local") };
+    second.ask(second.client.create_network(&bridge)).unwrap();
+    let options = [("routed".to_owned(), "true".to_owned())].into();
+    first.ask(first.client.create_network(&CreateNetwork { options, ..network("pods") })).unwrap();
+    until_known(&site.daemons, "pods");
+    let error = second.publish("pods", "pod", &site.sandbox("pod"), &[]).unwrap_err().to_string();
+    assert!(error.contains("of network local, which this host also routes"), "{error}");
+    second.ask(second.client.remove_network("local")).unwrap();
+    until("the host is attached", || second.ask(second.client.endpoints()).unwrap().len() == 1);
+}
