@@ -76,6 +76,13 @@ impl NetDb {
         let made = tokio::task::spawn_blocking(move || init(version, &config, prepare));
         made.await.unwrap_or_else(|error| Err(InitError::Internal(error.to_string())))
     }
+
+    /// Whether the state directory belongs to a cluster, so that the node can be [opened](NetDb::open). This
+    /// call blocks while it reads the state, and fails if the node is running.
+    pub fn is_member(config: &Config) -> Result<bool, InitError> {
+        let Some(dir) = StateDir::find(&config.state_dir)? else { return Ok(false) };
+        Ok(is_member(&dir, &config.node_name()?)?)
+    }
 }
 
 fn init(

@@ -2,13 +2,16 @@
 
 use std::{ffi::OsString, path::PathBuf};
 
-use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, value_parser};
 use clap_complete::Shell;
 use netdb::LAST_VERSION;
 
-use crate::settings::{
-    DEFAULT_CONFIG, Sources,
-    table::{SETTINGS, Setting, flag_of, variable_of},
+use crate::{
+    kubernetes,
+    settings::{
+        DEFAULT_CONFIG, Sources,
+        table::{SETTINGS, Setting, flag_of, variable_of},
+    },
 };
 
 /// A parsed command line: the subcommand, and the sources to read settings from.
@@ -41,6 +44,8 @@ pub(crate) enum Action {
     /// Print the configuration file that the package installs.
     ConfigTemplate,
     Cleanup,
+    /// Run as the main process of a Kubernetes pod.
+    Kubernetes(kubernetes::Options),
     /// Print the contents of `docs/reference/configuration.md`.
     ConfigManual,
     /// Print the contents of `docs/reference/metrics.md`.
@@ -154,6 +159,14 @@ permanently, use `netdbctl leave` instead.
 Examples:
   systemctl stop netnode && netnode cleanup";
 
+const KUBERNETES_HELP: &str = "\
+The manifest netnode.yaml runs this command on every node. It creates or joins
+the cluster, runs the daemon, and installs the CNI plugin and its configuration.
+
+Examples:
+  netnode kubernetes --node-name a --pod-subnets 10.244.0.0/16,fd44::/56
+  netnode kubernetes --node-name a --check";
+
 const OPENAPI_HELP: &str = "\
 The running daemon serves the same document at /v1/openapi.json on its control
 socket.
@@ -199,6 +212,9 @@ pub(crate) fn parse(args: impl IntoIterator<Item = OsString>) -> Result<CommandL
             None => (sub, Action::ConfigCheck),
         },
         Some(("cleanup", sub)) => (sub, Action::Cleanup),
+        Some(("kubernetes", sub)) => {
+            (sub, Action::Kubernetes(kubernetes::Options::from_arg_matches(sub)?))
+        }
         Some(("metrics", sub)) => (sub, Action::Metrics),
         Some(("openapi", sub)) => (sub, Action::Openapi),
         Some(("completions", sub)) => {
@@ -248,6 +264,11 @@ pub(crate) fn command() -> Command {
             Command::new("cleanup")
                 .about("Remove the network configuration that netnode created on this host")
                 .after_help(CLEANUP_HELP),
+        )
+        .subcommand(
+            kubernetes::Options::augment_args(Command::new("kubernetes"))
+                .about("Run netnode in a pod of the Kubernetes DaemonSet")
+                .after_help(KUBERNETES_HELP),
         )
         .subcommands(generator_commands().map(without_settings))
 }

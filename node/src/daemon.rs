@@ -54,7 +54,7 @@ const NO_CLUSTER_HINT: &str = "run `netnode init` to create a cluster, or `netno
      existing cluster";
 
 /// The signals that netnode handles.
-struct Signals {
+pub(crate) struct Signals {
     terminate: Signal,
     interrupt: Signal,
     hangup: Signal,
@@ -346,7 +346,7 @@ async fn stop_reason() -> Farewell {
 }
 
 impl Signals {
-    fn listen() -> Result<Self, Failure> {
+    pub(crate) fn listen() -> Result<Self, Failure> {
         let listen = |kind| {
             let failed =
                 |error| Failure::new(format!("failed to install signal handlers: {error}"));
@@ -360,7 +360,7 @@ impl Signals {
     }
 
     /// Waits for SIGTERM or SIGINT.
-    async fn stop(&mut self) {
+    pub(crate) async fn stop(&mut self) {
         tokio::select! {
             _ = self.terminate.recv() => {}
             _ = self.interrupt.recv() => {}

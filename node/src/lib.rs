@@ -25,6 +25,7 @@
 //! | `wireguard` | the WireGuard interface and the path to each host |
 //! | `daemon` | startup, signals, reload and shutdown |
 //! | `service` | systemd integration |
+//! | `kubernetes` | the main process of the Kubernetes pods |
 //! | `doctor` | diagnosing connectivity problems |
 //! | `metrics` | metrics in the Prometheus text format |
 //! | `control` | the control API |
@@ -53,6 +54,7 @@ mod features;
 mod generated;
 mod ipam;
 pub mod kernel;
+mod kubernetes;
 mod logging;
 mod members;
 mod metrics;
@@ -205,6 +207,11 @@ fn run(command_line: CommandLine) -> Result<(), Failure> {
         }
         Action::Join { token, peers, replaces } => {
             block_on(setup::join(&resolved, &token, &peers, replaces.as_deref(), out))
+        }
+        Action::Kubernetes(options) if options.check => kubernetes::check(&options.root),
+        Action::Kubernetes(options) => {
+            logging::start(&resolved.settings);
+            block_on(kubernetes::run(&options, &sources, &resolved))
         }
         Action::Run => {
             let logging = logging::start(&resolved.settings);

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use netdb::{JoinError, Joiner, LAST_VERSION, NetDb, NodeId};
+use netdb::{JoinError, Joined, Joiner, LAST_VERSION, NetDb, NodeId};
 use netnode_api::{
     client::{Client, ClientError},
     doctor::{Cause, FIX, Finding},
@@ -102,23 +102,9 @@ pub(crate) async fn init(
     wireguard: bool,
     out: &mut dyn Write,
 ) -> Result<(), Failure> {
-    resolved.check_founding()?;
-    print_setting_warnings(resolved);
-    let config = resolved.settings.to_node_config();
-    let (dir, founding) = (config.state_dir.clone(), PoolSettings::from(&resolved.settings));
-    if wireguard {
-        Host::from(&resolved.settings).check().map_err(|obstacle| {
-            Failure::new(format!("cannot enable WireGuard on this host: {obstacle}"))
-        })?;
-    }
-    let prepare = move || {
-        replace::clear(&dir)?;
-        remove_file(&dir.join(contacts::FILE))?;
-        StoredState::prepare(wireguard.then(StoredState::for_first_host).as_ref(), &dir)?;
-        mark_founder(&dir, founding)
-    };
-    let token = NetDb::init_at(protocol, &config, prepare).await.map_err(Failure::new)?;
-    writeln!(out, "{}", token.text)?;
+    let token = create_cluster(resolved, protocol, wireguard).await?;
+    let config = &resolved.settings;
+    writeln!(out, "{token}")?;
     out.flush()?;
     print_note(&format!(
         "Created a new cluster with state directory {}.",
@@ -151,6 +137,31 @@ pub(crate) async fn init(
         print_note(&format!("Run `{FIX}` on this host to add the required firewall rules."));
     }
     Ok(())
+}
+
+/// Writes the state of a new cluster, and returns its join token.
+pub(crate) async fn create_cluster(
+    resolved: &Resolved,
+    protocol: u8,
+    wireguard: bool,
+) -> Result<String, Failure> {
+    resolved.check_founding()?;
+    print_setting_warnings(resolved);
+    let config = resolved.settings.to_node_config();
+    let (dir, founding) = (config.state_dir.clone(), PoolSettings::from(&resolved.settings));
+    if wireguard {
+        Host::from(&resolved.settings).check().map_err(|obstacle| {
+            Failure::new(format!("cannot enable WireGuard on this host: {obstacle}"))
+        })?;
+    }
+    let prepare = move || {
+        replace::clear(&dir)?;
+        remove_file(&dir.join(contacts::FILE))?;
+        StoredState::prepare(wireguard.then(StoredState::for_first_host).as_ref(), &dir)?;
+        mark_founder(&dir, founding)
+    };
+    let token = NetDb::init_at(protocol, &config, prepare).await.map_err(Failure::new)?;
+    Ok(token.text)
 }
 
 /// Starts the systemd service if it is installed, or else tells the user how to start netnode. Returns
@@ -259,34 +270,13 @@ pub(crate) async fn join(
 ) -> Result<(), Failure> {
     print_setting_warnings(resolved);
     contacts::reject_tokens(peers)?;
-    let config = resolved.settings.to_node_config();
     let token = if token == "-" { read_token(&mut io::stdin().lock())? } else { token.to_owned() };
-    let (given, warnings) = contacts::resolve_all(peers).await?;
-    let mut dual_stack = config.clone();
-    if given.iter().flat_map(|(_, addresses)| addresses).any(SocketAddr::is_ipv6) {
-        dual_stack.listen = crate::wireguard::listen_address(resolved);
-    }
-    let mut newcomer = match Joiner::new(&dual_stack, &token).await {
-        Err(error @ JoinError::AlreadyMember(_)) if replaces.is_none() => {
-            return rejoin(resolved, Rejoin::new(token, peers.to_vec()), error, out).await;
+    let joined = match join_cluster(resolved, &token, peers, replaces).await? {
+        Ok(joined) => joined,
+        Err(refusal) => {
+            return rejoin(resolved, Rejoin::new(token, peers.to_vec()), refusal, out).await;
         }
-        newcomer => newcomer?,
     };
-    print_warnings(&warnings);
-    let (addresses, stored) =
-        joining::prepare(&newcomer, Host::from(&resolved.settings), &given).await?;
-    if stored.is_none() && dual_stack.listen != config.listen {
-        // Without WireGuard, the host will listen on the configured address.
-        drop(newcomer);
-        newcomer = Joiner::new(&config, &token).await?;
-    }
-    let (dir, peers) = (config.state_dir.clone(), peers.to_vec());
-    let prepare = move |old| {
-        StoredState::prepare(stored.as_ref(), &dir)?;
-        contacts::store(&dir, peers)?;
-        prepare_member(&dir, old)
-    };
-    let (joined, _) = newcomer.join(&addresses, replaces, prepare).await?;
     writeln!(out, "joined cluster {} as host {}", joined.cluster, joined.node)?;
     out.flush()?;
     if let Some(off_us) = joined.clock_off {
@@ -314,6 +304,43 @@ pub(crate) async fn join(
         print_note("Then run `netdbctl doctor` to check connectivity to the other hosts.");
     }
     Ok(())
+}
+
+/// Joins a cluster and writes the state. The inner error means that this host already belongs to a cluster.
+pub(crate) async fn join_cluster(
+    resolved: &Resolved,
+    token: &str,
+    peers: &[String],
+    replaces: Option<&str>,
+) -> Result<Result<Joined, JoinError>, Failure> {
+    let config = resolved.settings.to_node_config();
+    let (given, warnings) = contacts::resolve_all(peers).await?;
+    let mut dual_stack = config.clone();
+    if given.iter().flat_map(|(_, addresses)| addresses).any(SocketAddr::is_ipv6) {
+        dual_stack.listen = crate::wireguard::listen_address(resolved);
+    }
+    let mut newcomer = match Joiner::new(&dual_stack, token).await {
+        Err(error @ JoinError::AlreadyMember(_)) if replaces.is_none() => {
+            return Ok(Err(error));
+        }
+        newcomer => newcomer?,
+    };
+    print_warnings(&warnings);
+    let (addresses, stored) =
+        joining::prepare(&newcomer, Host::from(&resolved.settings), &given).await?;
+    if stored.is_none() && dual_stack.listen != config.listen {
+        // Without WireGuard, the host will listen on the configured address.
+        drop(newcomer);
+        newcomer = Joiner::new(&config, token).await?;
+    }
+    let (dir, peers) = (config.state_dir.clone(), peers.to_vec());
+    let prepare = move |old| {
+        StoredState::prepare(stored.as_ref(), &dir)?;
+        contacts::store(&dir, peers)?;
+        prepare_member(&dir, old)
+    };
+    let (joined, _) = newcomer.join(&addresses, replaces, prepare).await?;
+    Ok(Ok(joined))
 }
 
 /// Asks the running daemon of an existing member to contact its cluster at new addresses. `refusal` is the

@@ -1,0 +1,114 @@
+//! Creates the pod network, and installs the CNI plugin and its configuration on the node.
+//!
+//! The runtime must never see a partial file, and a configuration that the administrator wrote for netnode
+//! must stay in effect.
+
+use std::{
+    fs::{self, File, Permissions},
+    io::{self, Read},
+    os::unix::fs::PermissionsExt,
+    path::Path,
+};
+
+use netnode_api::{client::Client, networks::CreateNetwork};
+use serde_json::{Value, json};
+
+use super::{daemon_failure, file_failure, options::Options};
+use crate::{Failure, state_file::remove_file};
+
+const PLUGIN_TYPE: &str = "netnode-cni";
+const PLUGIN_IN_IMAGE: &str = "usr/lib/cni/netnode-cni";
+const PLUGIN_ON_NODE: &str = "opt/cni/bin/netnode-cni";
+const CONFIG_DIR: &str = "etc/cni/net.d";
+/// Runtimes use the first file in alphabetical order, and Flannel's file is `10-flannel.conflist`.
+const CONFIG_FILE: &str = "05-netnode.conflist";
+/// The extensions of the files that runtimes load.
+const CONFIG_EXTENSIONS: [&str; 3] = ["conf", "conflist", "json"];
+
+pub(super) struct Installer<'a> {
+    options: &'a Options,
+    has_plugin: bool,
+    has_config: bool,
+}
+
+impl<'a> Installer<'a> {
+    pub(super) fn new(options: &'a Options) -> Self {
+        Self { options, has_plugin: false, has_config: false }
+    }
+
+    /// Runs the steps that have not succeeded yet. The configuration comes last, because it makes the kubelet
+    /// report the node as ready.
+    pub(super) async fn install(&mut self, client: &Client) -> Result<(), Failure> {
+        let root = &self.options.root;
+        if !self.has_plugin {
+            let (from, to) = (root.join(PLUGIN_IN_IMAGE), root.join(PLUGIN_ON_NODE));
+            let plugin = File::open(&from).map_err(file_failure("read", &from))?;
+            replace(&to, plugin, 0o755).map_err(file_failure("install", &to))?;
+            self.has_plugin = true;
+        }
+        let dir = root.join(CONFIG_DIR);
+        if self.has_config || has_manual_config(&dir).map_err(file_failure("read", &dir))? {
+            return Ok(());
+        }
+        let network = pod_network(self.options);
+        client.create_network(&network).await.map_err(daemon_failure)?;
+        let (path, config) = (dir.join(CONFIG_FILE), config(&network, client.socket()));
+        replace(&path, format!("{config:#}\n").as_bytes(), 0o644)
+            .map_err(file_failure("install", &path))?;
+        self.has_config = true;
+        Ok(())
+    }
+}
+
+pub(super) fn uninstall(root: &Path) -> Result<(), Failure> {
+    let installed = [root.join(CONFIG_DIR).join(CONFIG_FILE), root.join(PLUGIN_ON_NODE)];
+    installed.iter().try_for_each(|path| remove_file(path).map_err(file_failure("remove", path)))
+}
+
+fn pod_network(options: &Options) -> CreateNetwork {
+    CreateNetwork {
+        name: options.pod_network.clone(),
+        subnets: options.pod_subnets.iter().map(ToString::to_string).collect(),
+        ipv6: options.pod_subnets.iter().any(|subnet| subnet.addr().is_ipv6()),
+        options: options.pod_network_options.iter().cloned().collect(),
+        or_existing: true,
+        compare: true,
+        ..CreateNetwork::default()
+    }
+}
+
+fn config(network: &CreateNetwork, socket: &Path) -> Value {
+    json!({
+        "cniVersion": "1.0.0",
+        "name": network.name,
+        "plugins": [{
+            "type": PLUGIN_TYPE,
+            "socket": socket.to_string_lossy(),
+            "capabilities": {
+                "portMappings": true, "aliases": true, "ips": true, "mac": true, "bandwidth": true,
+            },
+        }],
+    })
+}
+
+/// Whether the configuration that the runtime uses is for netnode, and was written by the administrator.
+fn has_manual_config(dir: &Path) -> io::Result<bool> {
+    let paths = fs::read_dir(dir)?.filter_map(|entry| Some(entry.ok()?.path()));
+    let configs = paths.filter(|path| {
+        path.extension().is_some_and(|found| CONFIG_EXTENSIONS.iter().any(|it| found == *it))
+    });
+    let first = configs.min().filter(|path| !path.ends_with(CONFIG_FILE));
+    Ok(first.is_some_and(|path| fs::read_to_string(path).is_ok_and(|it| it.contains(PLUGIN_TYPE))))
+}
+
+/// Replaces a file atomically, together with its mode. This also works while the file is being executed.
+fn replace(path: &Path, mut content: impl Read, mode: u32) -> io::Result<()> {
+    let temporary = path.with_added_extension("new");
+    let mut file = File::create(&temporary)?;
+    io::copy(&mut content, &mut file)?;
+    file.set_permissions(Permissions::from_mode(mode))?;
+    file.sync_all()?;
+    // A file that is open for writing can't be executed.
+    drop(file);
+    fs::rename(temporary, path)
+}

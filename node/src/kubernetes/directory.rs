@@ -1,0 +1,152 @@
+//! The directory in which nodes find their cluster: a Secret with one entry per node. This module makes the
+//! decisions, and performs no I/O.
+//!
+//! A node may create a cluster only if no other node can have one. Timeouts must never decide this, because a
+//! node can be switched off for any length of time. An entry counts until its own node replaces it, or the
+//! node is deleted from Kubernetes.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Default)]
+pub(super) struct Directory {
+    /// The Secret's resource version, for conditional writes.
+    pub(super) version: String,
+    pub(super) entries: BTreeMap<String, Entry>,
+}
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "state", rename_all = "snake_case")]
+pub(super) enum Entry {
+    /// The node has claimed the right to create the cluster, and may have done so.
+    Creating,
+    /// Other nodes can join through this node.
+    Member(Member),
+    /// The node has lost its state. It takes over the ranges of `host` when it joins `cluster` again.
+    Reinstalled { cluster: String, host: String },
+    /// The entry is damaged or from a newer release, so the node may have a cluster.
+    #[serde(other)]
+    Unknown,
+}
+
+/// Each member publishes the token that it accepts, so a member with an outdated token affects no other entry.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Member {
+    pub(super) cluster: String,
+    pub(super) host: String,
+    pub(super) address: String,
+    pub(super) token: String,
+}
+
+/// The next step of a node that belongs to no cluster.
+#[derive(PartialEq, Eq)]
+pub(super) enum Step<'a> {
+    /// Replace the node's own entry, so that other nodes stop waiting for it.
+    Retract(Option<Entry>),
+    /// Write [`Entry::Creating`] if the directory is unchanged, and then create the cluster.
+    Create,
+    /// Join through this node, or wait for it if it is not a member yet.
+    Contact(&'a str, Option<&'a Member>),
+}
+
+impl Directory {
+    /// Decides what `node` does next. Successive attempts contact different nodes.
+    pub(super) fn next_step(&self, node: &str, attempt: usize) -> Step<'_> {
+        let others: Vec<_> = self.others(node).collect();
+        let contact = attempt.checked_rem(others.len()).and_then(|index| others.get(index));
+        match (self.entries.get(node).cloned(), contact) {
+            (_, None) => Step::Create,
+            (Some(Entry::Member(Member { cluster, host, .. })), _) => {
+                Step::Retract(Some(Entry::Reinstalled { cluster, host }))
+            }
+            (Some(Entry::Creating | Entry::Unknown), _) => Step::Retract(None),
+            (_, Some((other, entry))) => Step::Contact(other, entry.member()),
+        }
+    }
+
+    /// Returns the host that `node` was in `cluster` before it lost its state.
+    pub(super) fn predecessor(&self, node: &str, cluster: &str) -> Option<&str> {
+        match self.entries.get(node)? {
+            Entry::Reinstalled { cluster: former, host } if former == cluster => Some(host),
+            _ => None,
+        }
+    }
+
+    /// Returns the members other than `node`.
+    pub(super) fn other_members(&self, node: &str) -> impl Iterator<Item = (&str, &Member)> {
+        self.others(node).filter_map(|(other, entry)| Some((other, entry.member()?)))
+    }
+
+    /// Returns the nodes other than `node` that may have a cluster.
+    fn others<'a>(&'a self, node: &str) -> impl Iterator<Item = (&'a str, &'a Entry)> {
+        let all = self.entries.iter().map(|(other, entry)| (other.as_str(), entry));
+        all.filter(move |(other, entry)| {
+            *other != node && !matches!(entry, Entry::Reinstalled { .. })
+        })
+    }
+}
+
+impl Entry {
+    pub(super) fn member(&self) -> Option<&Member> {
+        if let Self::Member(member) = self { Some(member) } else { None }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn member(host: &str) -> Entry {
+        let (cluster, host) = ("blue".to_owned(), host.to_owned());
+        Entry::Member(Member { cluster, host, address: String::new(), token: String::new() })
+    }
+
+    fn directory<const N: usize>(entries: [(&str, Entry); N]) -> Directory {
+        let entries = entries.map(|(node, entry)| (node.to_owned(), entry)).into();
+        Directory { entries, ..Directory::default() }
+    }
+
+    #[test]
+    fn only_the_claimant_resumes_an_interrupted_creation() {
+        assert!(directory([]).next_step("a", 0) == Step::Create);
+        let claimed = directory([("a", Entry::Creating)]);
+        assert!(claimed.next_step("a", 0) == Step::Create);
+        assert!(claimed.next_step("b", 0) == Step::Contact("a", None));
+    }
+
+    #[test]
+    fn a_claim_is_retracted_if_an_existing_cluster_appears() {
+        let both = directory([("a", Entry::Creating), ("b", member("2"))]);
+        assert!(both.next_step("a", 0) == Step::Retract(None));
+    }
+
+    #[test]
+    fn attempts_rotate_through_the_members() {
+        let both = directory([("a", member("1")), ("b", member("2"))]);
+        for (attempt, node) in ["a", "b", "a"].into_iter().enumerate() {
+            assert!(
+                both.next_step("c", attempt) == Step::Contact(node, both.entries[node].member())
+            );
+        }
+    }
+
+    #[test]
+    fn the_last_reinstalled_node_creates_a_new_cluster() {
+        let mut both = directory([("a", member("1")), ("b", member("2"))]);
+        let Step::Retract(Some(entry)) = both.next_step("a", 0) else {
+            panic!("a is still listed")
+        };
+        both.entries.insert("a".to_owned(), entry);
+        assert!(matches!(both.next_step("a", 0), Step::Contact("b", Some(_))));
+        assert!(both.next_step("b", 0) == Step::Create);
+        assert_eq!(both.predecessor("a", "blue"), Some("1"));
+        assert_eq!(both.predecessor("a", "green"), None);
+    }
+
+    #[test]
+    fn an_entry_of_a_newer_release_prevents_a_second_cluster() {
+        let entry = serde_json::from_str(r#"{"state":"moving","to":"b"}"#).unwrap();
+        assert!(directory([("a", entry)]).next_step("b", 0) == Step::Contact("a", None));
+    }
+}

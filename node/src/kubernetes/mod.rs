@@ -1,0 +1,218 @@
+//! `netnode kubernetes`: the main process of the pods that `node/package/netnode.yaml` defines.
+//!
+//! It creates or joins the cluster, runs the daemon as a child process, and installs the CNI plugin. A host
+//! that belongs to a cluster must never need the API server to start its daemon.
+
+mod api;
+mod cni;
+mod directory;
+mod membership;
+mod options;
+mod readiness;
+mod turn;
+
+use std::{convert::Infallible, env, fs, io, path::Path, time::Duration};
+
+use netdb::NetDb;
+use netnode_api::client::{Client, ClientError};
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::{
+    net::UnixStream,
+    process::{Child, Command},
+    time::sleep,
+};
+
+use crate::{
+    Failure,
+    daemon::{self, Signals},
+    settings::{Resolved, Sources, table::flag_of},
+    state_file::remove_file,
+};
+use membership::Membership;
+pub(crate) use options::Options;
+use readiness::Readiness;
+pub(crate) use readiness::check;
+use turn::Turn;
+
+/// The interval between checks of the daemon, and between attempts to join.
+const CHECK_PERIOD: Duration = Duration::from_secs(2);
+/// The interval between attempts to get the turn, or to connect to a daemon that is starting.
+const POLL_PERIOD: Duration = Duration::from_millis(100);
+/// How long a pod whose daemon was stopped leaves the turn to its successor.
+const HANDOVER_TIME: Duration = Duration::from_secs(3);
+
+struct Pod<'a> {
+    options: &'a Options,
+    sources: &'a Sources,
+    resolved: &'a Resolved,
+    client: Client,
+    membership: Membership<'a>,
+    readiness: Readiness,
+}
+
+/// Runs until the pod is terminated or its daemon fails.
+pub(crate) async fn run(
+    options: &Options,
+    sources: &Sources,
+    resolved: &Resolved,
+) -> Result<(), Failure> {
+    let mut signals = Signals::listen()?;
+    let turn = Turn::open(&resolved.settings.state_dir)?;
+    let mut pod = Pod {
+        options,
+        sources,
+        resolved,
+        client: Client::new(&resolved.settings.socket),
+        membership: Membership::new(options, resolved),
+        readiness: Readiness::new(&options.root),
+    };
+    let mut daemon = None;
+    let result = tokio::select! {
+        Err(failure) = pod.serve(&turn, &mut daemon) => Err(failure),
+        () = signals.stop() => Ok(()),
+    };
+    if let Some(mut daemon) = daemon {
+        terminate(daemon.id().map(u32::cast_signed));
+        // The daemon logs its own errors.
+        let _ = daemon.wait().await;
+    }
+    result
+}
+
+impl Pod<'_> {
+    /// Runs the daemon whenever this pod has the turn. The caller stops the process left in `daemon`.
+    async fn serve(
+        &mut self,
+        turn: &Turn,
+        daemon: &mut Option<Child>,
+    ) -> Result<Infallible, Failure> {
+        loop {
+            self.wait_for_turn(turn).await?;
+            if self.options.uninstall {
+                self.uninstall().await?;
+                self.readiness.set(Ok(()));
+                return std::future::pending().await;
+            }
+            self.become_member().await?;
+            let failed = |error| Failure::new(format!("failed to run the daemon: {error}"));
+            let daemon = daemon.insert(self.spawn_daemon().map_err(failed)?);
+            let status = tokio::select! {
+                status = daemon.wait() => status.map_err(failed)?,
+                never = self.monitor() => match never {},
+            };
+            if !status.success() {
+                return Err(Failure::new(format!("the daemon failed ({status})")));
+            }
+            // Either a new pod has stopped the daemon, or the host has left the cluster.
+            turn.release()?;
+            self.readiness.stand_by();
+            sleep(HANDOVER_TIME).await;
+        }
+    }
+
+    async fn wait_for_turn(&mut self, turn: &Turn) -> Result<(), Failure> {
+        let mut stopped = None;
+        while !turn.try_take()? {
+            // A pod that has been ready is the old pod of an update, and only waits.
+            if !self.readiness.was_ready() {
+                self.readiness
+                    .set(Err(Failure::new("waiting for the previous pod's daemon to stop")));
+                // A second signal would abort the daemon's graceful shutdown.
+                if let Some(pid) = self.daemon_pid().await.filter(|pid| stopped != Some(*pid)) {
+                    stopped = Some(pid);
+                    terminate(stopped);
+                }
+            }
+            sleep(POLL_PERIOD).await;
+        }
+        while self.daemon_pid().await.is_some() {
+            let failure =
+                Failure::new("netnode is already running on this node, outside the DaemonSet");
+            self.readiness
+                .set(Err(failure.with_hint("run `systemctl disable --now netnode` on the node")));
+            sleep(POLL_PERIOD).await;
+        }
+        Ok(())
+    }
+
+    /// Returns the process that serves the control socket.
+    async fn daemon_pid(&self) -> Option<i32> {
+        UnixStream::connect(self.client.socket()).await.ok()?.peer_cred().ok()?.pid()
+    }
+
+    async fn become_member(&mut self) -> Result<(), Failure> {
+        let config = self.resolved.settings.to_node_config();
+        while !NetDb::is_member(&config).map_err(Failure::new)? {
+            if let Err(failure) = self.membership.create_or_join().await {
+                self.readiness.set(Err(failure));
+                sleep(CHECK_PERIOD).await;
+            }
+        }
+        Ok(())
+    }
+
+    fn spawn_daemon(&self) -> io::Result<Child> {
+        let mut command = Command::new(env::current_exe()?);
+        if let Some(config) = &self.sources.config {
+            command.arg("--config").arg(config);
+        }
+        let flags = self.sources.flags.iter();
+        command.args(flags.map(|(name, value)| format!("{}={value}", flag_of(name)))).spawn()
+    }
+
+    /// Keeps the pod's readiness and the host's directory entry up to date.
+    async fn monitor(&mut self) -> Infallible {
+        while self.daemon_pid().await.is_none() {
+            sleep(POLL_PERIOD).await;
+        }
+        let mut installer = cni::Installer::new(self.options);
+        loop {
+            let checked = async {
+                let status = self.client.status().await.map_err(daemon_failure)?;
+                self.membership.publish(&self.client, &status).await?;
+                installer.install(&self.client).await
+            };
+            self.readiness.set(checked.await);
+            sleep(CHECK_PERIOD).await;
+        }
+    }
+
+    async fn uninstall(&self) -> Result<(), Failure> {
+        let settings = &self.resolved.settings;
+        self.membership.withdraw().await?;
+        cni::uninstall(&self.options.root)?;
+        daemon::clean_up(settings).await?;
+        delete_state(&settings.state_dir).map_err(file_failure("empty", &settings.state_dir))?;
+        tracing::info!("removed netnode from this node");
+        Ok(())
+    }
+}
+
+/// Deletes everything except the lock file that keeps the previous pod from starting its daemon again.
+fn delete_state(state_dir: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(state_dir)? {
+        let entry = entry?;
+        if entry.file_type()?.is_dir() {
+            fs::remove_dir_all(entry.path())?;
+        } else if entry.file_name() != turn::FILE {
+            remove_file(&entry.path())?;
+        }
+    }
+    Ok(())
+}
+
+fn terminate(pid: Option<i32>) {
+    if let Some(pid) = pid.and_then(Pid::from_raw) {
+        // The process may have exited already.
+        let _ = kill_process(pid, Signal::TERM);
+    }
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "an argument for `map_err`")]
+fn daemon_failure(error: ClientError) -> Failure {
+    Failure { hint: error.hint(), ..Failure::new(&error) }
+}
+
+fn file_failure(action: &str, path: &Path) -> impl Fn(io::Error) -> Failure {
+    move |error| Failure::new(format!("failed to {action} {}: {error}", path.display()))
+}
