@@ -12,6 +12,7 @@
 //! | [`namespaces`] | network namespaces, and work inside of them |
 //! | [`hosts`] | hosts simulated by network namespaces, connected by a switch |
 //! | [`engines`] | hosts with netnode and a container engine |
+//! | [`image`] | the container image for Kubernetes |
 //! | [`endpoints`] | overlay networks, and endpoints on them |
 //! | [`ping`] | echo requests from a network namespace |
 //! | [`dns`] | DNS queries from a sandbox |
@@ -39,6 +40,7 @@ pub mod effort;
 pub mod endpoints;
 pub mod engines;
 pub mod hosts;
+pub mod image;
 pub mod namespaces;
 pub mod node;
 pub mod ping;

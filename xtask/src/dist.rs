@@ -1,4 +1,4 @@
-//! `cargo xtask dist`: builds the Debian package and the tarball, from the same files.
+//! `cargo xtask dist`: builds the Debian package, the tarball and the container image, from the same programs.
 //!
 //! The packed programs generate their manual pages, completions and configuration file themselves, so
 //! these always match.
@@ -14,7 +14,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
-use netdb_tests::binaries::Binaries;
+use netdb_tests::{binaries::Binaries, image};
 
 use crate::{
     interrupt::unless_interrupted,
@@ -54,6 +54,9 @@ pub(crate) struct Options {
     /// system (needs root)
     #[arg(long = "try", value_name = "PACKAGE", conflicts_with = "dev")]
     package: Option<PathBuf>,
+    /// Build only the image and manifest for Kubernetes, from the programs in this directory
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["dev", "package"])]
+    image_from: Option<PathBuf>,
 }
 
 /// Builds the packages, and prints their paths.
@@ -61,6 +64,12 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
     if let Some(package) = &options.package {
         let tried = async { lanes::package::try_out(package).await.map(|()| ExitCode::SUCCESS) };
         return unless_interrupted(tried, || println!("Interrupted: nothing is left of it."));
+    }
+    if let Some(programs) = &options.image_from {
+        for file in kubernetes(programs)? {
+            println!("{}", file.display());
+        }
+        return Ok(ExitCode::SUCCESS);
     }
     let shell = Shell::new("dist", Instant::now() + BUILD_LIMIT, false);
     if !options.dev {
@@ -74,7 +83,8 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
     if !options.dev {
         check_no_build_paths()?;
     }
-    let packages = [debian(&shell, options.dev)?, tarball(&shell)?];
+    let [image, manifest] = kubernetes(&programs.netnode.with_file_name(""))?;
+    let packages = [debian(&shell, options.dev)?, tarball(&shell)?, image, manifest];
     println!();
     for package in packages {
         println!("{}", package.display());
@@ -199,6 +209,16 @@ fn tarball(shell: &Shell) -> Result<PathBuf> {
     tar.arg("-C").arg(files()).args(["--owner=0", "--group=0", "--mode=a+rX,u+w,go-w", "-czf"]);
     shell.run(tar.arg(&tarball).arg("-T").arg(&list))?;
     Ok(tarball)
+}
+
+/// Builds the container image from a directory of programs, and copies the manifest that runs it.
+fn kubernetes(programs: &Path) -> Result<[PathBuf; 2]> {
+    let archive = dist().join(format!("netnode-{VERSION}-image.tar"));
+    let manifest = dist().join("netnode.yaml");
+    fs::create_dir_all(dist())?;
+    image::build(programs, &archive)?;
+    fs::copy(root().join("node/package/netnode.yaml"), &manifest)?;
+    Ok([archive, manifest])
 }
 
 /// The folder for packages and their files. `node/Cargo.toml` refers to it.
