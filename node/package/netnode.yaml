@@ -60,7 +60,6 @@ spec:
           env:
             # The value of kubeadm's --pod-network-cidr. For dual stack, separate two subnets with a comma.
             - { name: POD_SUBNETS, value: "10.244.0.0/16" }
-            - { name: POD_NETWORK_OPTIONS, value: "routed=true" }
             - { name: NODE_NAME, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
             - { name: NETNODE_ADVERTISE, valueFrom: { fieldRef: { fieldPath: status.hostIP } } }
             # A cluster that was created by hand has this Secret. A new node must not create a second cluster.

@@ -10,7 +10,13 @@ use std::{
     path::Path,
 };
 
-use netnode_api::{client::Client, networks::CreateNetwork};
+use netnode_api::{
+    client::Client,
+    doctor::Finding,
+    endpoints::EndpointState,
+    networks::{CreateNetwork, Network},
+};
+use netnode_plan::host::links::HOST;
 use serde_json::{Value, json};
 
 use super::{daemon_failure, file_failure, options::Options};
@@ -50,8 +56,9 @@ impl<'a> Installer<'a> {
         if self.has_config || has_manual_config(&dir).map_err(file_failure("read", &dir))? {
             return Ok(());
         }
-        let network = pod_network(self.options);
-        client.create_network(&network).await.map_err(daemon_failure)?;
+        let network =
+            client.create_network(&pod_network(self.options)).await.map_err(daemon_failure)?;
+        check_attached(client, &network).await?;
         let (path, config) = (dir.join(CONFIG_FILE), config(&network, client.socket()));
         replace(&path, format!("{config:#}\n").as_bytes(), 0o644)
             .map_err(file_failure("install", &path))?;
@@ -66,18 +73,33 @@ pub(super) fn uninstall(root: &Path) -> Result<(), Failure> {
 }
 
 fn pod_network(options: &Options) -> CreateNetwork {
+    let routed = ("routed".to_owned(), "true".to_owned());
     CreateNetwork {
         name: options.pod_network.clone(),
         subnets: options.pod_subnets.iter().map(ToString::to_string).collect(),
         ipv6: options.pod_subnets.iter().any(|subnet| subnet.addr().is_ipv6()),
-        options: options.pod_network_options.iter().cloned().collect(),
+        options: options.pod_network_options.iter().cloned().chain([routed]).collect(),
         or_existing: true,
         compare: true,
         ..CreateNetwork::default()
     }
 }
 
-fn config(network: &CreateNetwork, socket: &Path) -> Value {
+/// Fails until the host has attached itself to the network, which shows that the daemon can configure the kernel.
+async fn check_attached(client: &Client, network: &Network) -> Result<(), Failure> {
+    let endpoints = client.endpoints().await.map_err(daemon_failure)?;
+    let mut own = endpoints.iter().filter(|it| it.netns == HOST && it.network == network.id);
+    if own.any(|endpoint| endpoint.state == EndpointState::Ready) {
+        return Ok(());
+    }
+    let findings = client.findings().await.unwrap_or_default();
+    let cause = findings.iter().find(|it| it.is_fault && it.what.contains(&network.name));
+    let hint = cause.map_or("run `netdbctl doctor` in this pod".to_owned(), Finding::told);
+    Err(Failure::new(format!("this node is not attached to network {} yet", network.name))
+        .with_hint(hint))
+}
+
+fn config(network: &Network, socket: &Path) -> Value {
     json!({
         "cniVersion": "1.0.0",
         "name": network.name,

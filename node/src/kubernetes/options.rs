@@ -17,9 +17,9 @@ pub(crate) struct Options {
     #[arg(long, env = "POD_SUBNETS", value_name = "SUBNETS")]
     #[arg(value_delimiter = ',', default_value = "10.244.0.0/16")]
     pub(super) pod_subnets: Vec<IpNet>,
-    /// Driver options of the pod network, separated by commas
+    /// Additional driver options of the pod network, separated by commas
     #[arg(long, env = "POD_NETWORK_OPTIONS", value_name = "KEY=VALUE")]
-    #[arg(value_delimiter = ',', value_parser = key_value, default_value = "routed=true")]
+    #[arg(value_delimiter = ',', value_parser = key_value)]
     pub(super) pod_network_options: Vec<(String, String)>,
     /// Never create a cluster, because these hosts already have one
     #[arg(long, env = "EXISTING_HOSTS", value_name = "HOSTS")]

@@ -1,55 +1,76 @@
-//! The command of the `DaemonSet` in docs/guides/kubernetes.md, through an update as Kubernetes makes it.
+//! The pods of `node/package/netnode.yaml` on a host that belongs to a cluster, without an API server.
 
 use std::{
     fs,
     net::UdpSocket,
     os::unix::fs::PermissionsExt,
-    path::Path,
     process::{Child, Command},
     time::Duration,
 };
 
-use netdb_tests::dns::question;
+use netdb_tests::{dns::question, image};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
+use tempfile::TempDir;
 
 use crate::{
     daemon::{Daemon, cluster, until},
     lab::{Lab, inside},
 };
 
-const PAGE: &str = include_str!("../../../docs/guides/kubernetes.md");
+const MANIFEST: &str = include_str!("../../package/netnode.yaml");
+const CONFIG: &str = "etc/cni/net.d/05-netnode.conflist";
+const PLUGIN: &str = "opt/cni/bin/netnode-cni";
 
-/// The init process of a container. All other processes of the container exit with it.
-struct Container(Child);
+/// A container's files and init process. All other processes of the container exit with that process.
+struct Container {
+    init: Child,
+    root: TempDir,
+}
 
 impl Container {
-    /// Runs the page's command, with this daemon's flags and state directory.
-    fn start(daemon: &Daemon, host: &Path) -> Self {
-        let (_, script) = PAGE.split_once(" - |\n").unwrap();
-        let (script, _) = script.split_once("envFrom:").unwrap();
-        let script = script.replace("/var/lib/netnode/", &daemon.state("").display().to_string());
-        let netnode = daemon.command(&[]);
-        let mut shell = Command::new("unshare");
+    /// Runs the manifest's command, with this daemon's flags and state directory.
+    fn start(daemon: &Daemon, lab: &Lab, flags: &[&str], configs: &[(&str, &str)]) -> Self {
+        let root = tempfile::tempdir().unwrap();
+        for directory in ["tmp", "etc/cni/net.d", "opt/cni/bin", "usr/lib/cni"] {
+            fs::create_dir_all(root.path().join(directory)).unwrap();
+        }
+        fs::write(root.path().join("usr/lib/cni/netnode-cni"), "plugin").unwrap();
+        for (name, content) in configs {
+            fs::write(root.path().join(CONFIG).with_file_name(name), content).unwrap();
+        }
+        let netnode = daemon.command(&["kubernetes", "--node-name", "a"]);
+        let mut init = Command::new("unshare");
         // The namespace marks its processes, as the control group of a container does.
-        shell.args(["--ipc", "sh", "-c", &script.replace("netnode 9>", r#""$@" 9>"#), "sh"]);
-        shell.arg(netnode.get_program()).args(netnode.get_args()).env("TOKEN", "");
-        Self(inside(host, || shell.spawn().unwrap()))
+        init.arg("--ipc").arg(netnode.get_program()).args(netnode.get_args());
+        init.args(flags).arg("--root").arg(root.path());
+        Self { init: inside(&lab.hosts[0].namespace, || init.spawn().unwrap()), root }
+    }
+
+    /// Runs the readiness probe.
+    fn probe(&self, daemon: &Daemon) -> Result<(), String> {
+        let mut probe = daemon.command(&["kubernetes", "--node-name", "a", "--check", "--root"]);
+        let output = probe.arg(self.root.path()).output().unwrap();
+        if output.status.success() {
+            Ok(())
+        } else {
+            Err(String::from_utf8(output.stderr).unwrap())
+        }
     }
 
     /// Stops it as containerd does.
     fn stop(&mut self, signal: Signal) {
-        let Ok(None) = self.0.try_wait() else { return };
+        let Ok(None) = self.init.try_wait() else { return };
         let namespace = |process: &str| fs::read_link(format!("/proc/{process}/ns/ipc")).ok();
         let pid = |process: &str| Pid::from_raw(process.parse().unwrap());
-        let first = self.0.id().to_string();
+        let first = self.init.id().to_string();
         let own = namespace(&first).filter(|own| Some(own) != namespace("self").as_ref());
         // Held open, so that no other namespace gets its number.
         let _held = fs::File::open(format!("/proc/{first}/ns/ipc"));
         kill(pid(&first), signal).unwrap();
-        self.0.wait().unwrap();
+        self.init.wait().unwrap();
         let all =
             fs::read_dir("/proc").unwrap().filter_map(|it| it.ok()?.file_name().into_string().ok());
         for process in all.filter(|process| own.is_some() && namespace(process) == own) {
@@ -68,13 +89,13 @@ impl Drop for Container {
 #[test]
 fn questions_wait_during_an_update() {
     let Some(lab) = Lab::new("questions_wait_during_an_update", 1) else { return };
-    assert!(PAGE.contains("maxSurge: 1, maxUnavailable: 0"), "the new pod has to start first");
+    assert!(MANIFEST.contains("maxSurge: 1, maxUnavailable: 0"), "the new pod has to start first");
     let (mut daemon, pod) = (cluster(&lab, 1).remove(0), lab.namespace("pod"));
     daemon.attach("web", "pod", &pod);
     daemon.kill();
     // The kubelet creates the directory with this mode.
     fs::set_permissions(daemon.state(""), fs::Permissions::from_mode(0o755)).unwrap();
-    let mut old = Container::start(&daemon, &lab.hosts[0].namespace);
+    let mut old = Container::start(&daemon, &lab, &[], &[("10-flannel.conflist", "flannel")]);
     let is_answered = || {
         let socket = inside(&pod, || UdpSocket::bind("127.0.0.1:0").unwrap());
         socket.connect("127.0.0.11:53").unwrap();
@@ -84,14 +105,58 @@ fn questions_wait_during_an_update() {
         // The number of answer records (RFC 1035, 4.1.1).
         socket.recv(&mut answer).is_ok() && answer[6..8] != [0, 0]
     };
-    until("the old one answers", is_answered);
-    let _new = Container::start(&daemon, &lab.hosts[0].namespace);
-    std::thread::scope(|scope| {
-        let stopping = scope.spawn(|| old.stop(Signal::SIGTERM));
-        until("the old container has ended", || {
-            assert!(is_answered());
-            stopping.is_finished()
-        });
+    until("the old pod is ready", || old.probe(&daemon).is_ok());
+    assert!(old.root.path().join(CONFIG).exists());
+    assert_eq!(
+        old.root.path().join(PLUGIN).metadata().unwrap().permissions().mode() & 0o777,
+        0o755
+    );
+    until("the old pod answers", is_answered);
+    let new = Container::start(&daemon, &lab, &[], &[]);
+    until("the new pod is ready", || {
+        assert!(is_answered());
+        new.probe(&daemon).is_ok()
     });
+    old.stop(Signal::SIGTERM);
     assert!(is_answered());
+}
+
+#[test]
+fn the_old_pod_resumes_after_a_failed_update() {
+    let Some(lab) = Lab::new("the_old_pod_resumes_after_a_failed_update", 1) else { return };
+    let mut daemon = cluster(&lab, 1).remove(0);
+    daemon.kill();
+    let old = Container::start(&daemon, &lab, &[], &[]);
+    until("the old pod is ready", || old.probe(&daemon).is_ok());
+    let mut new = Container::start(&daemon, &lab, &["--pod-subnets", "10.245.0.0/16"], &[]);
+    until("the new pod reports the subnet", || {
+        new.probe(&daemon).unwrap_err().contains("not 10.245.0.0/16")
+    });
+    until("the old pod stands by", || old.probe(&daemon).is_ok());
+    let generation = || daemon.ask(daemon.client.status()).ok().map(|status| status.generation);
+    let failed = generation();
+    new.stop(Signal::SIGTERM);
+    until("the old pod runs the daemon", || generation() > failed);
+}
+
+#[test]
+fn a_manual_configuration_stays_in_effect_until_it_is_removed() {
+    let Some(lab) = Lab::new("a_manual_configuration_stays_in_effect_until_it_is_removed", 1)
+    else {
+        return;
+    };
+    let mut daemon = cluster(&lab, 1).remove(0);
+    daemon.kill();
+    let manual = ("10-netnode.conflist", r#"{ "plugins": [{ "type": "netnode-cni" }] }"#);
+    let pod = Container::start(&daemon, &lab, &[], &[manual]);
+    until("the pod is ready", || pod.probe(&daemon).is_ok());
+    let config = pod.root.path().join(CONFIG);
+    assert!(pod.root.path().join(PLUGIN).exists() && !config.exists());
+    fs::remove_file(config.with_file_name(manual.0)).unwrap();
+    until("the configuration is installed", || config.exists());
+}
+
+#[test]
+fn the_manifest_names_the_image_of_this_version() {
+    assert!(MANIFEST.contains(&format!("image: {}\n", image::NAME)));
 }
