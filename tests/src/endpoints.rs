@@ -12,11 +12,16 @@ use crate::{node::Node, wait::until};
 
 /// Creates an overlay network with IPv4 and IPv6 on the first node, and waits until all nodes know it.
 pub async fn create_overlay(nodes: &[Node], name: &str) -> Result<()> {
+    create_overlay_with(nodes, name, CreateNetwork::default()).await
+}
+
+/// Like [`create_overlay`], with the remaining settings taken from `options`.
+pub async fn create_overlay_with(nodes: &[Node], name: &str, options: CreateNetwork) -> Result<()> {
     let wanted = CreateNetwork {
         name: name.to_owned(),
         driver: "overlay".to_owned(),
         ipv6: true,
-        ..CreateNetwork::default()
+        ..options
     };
     let first = nodes.first().context("there is a node")?;
     first.client().create_network(&wanted).await?;

@@ -10,7 +10,7 @@ use netdb_tests::{
     agreement::wait_agreed,
     binaries::Binaries,
     cluster::Cluster,
-    endpoints::{addresses, create_overlay, plug},
+    endpoints::{addresses, create_overlay_with, plug},
     hosts::Hosts,
     node::Node,
     rows::{EventLog, Table},
@@ -20,6 +20,7 @@ use netdb_tests::{
 
 use netnode_api::{
     endpoints::{AttachEndpoint, EndpointState},
+    networks::CreateNetwork,
     rows::{RowQuery, WatchEvent},
     services::{CreateService, PublishedPort},
 };
@@ -30,6 +31,11 @@ pub(crate) const HOSTS: usize = 5;
 /// The overlay network of the containers, and the service on it.
 pub(crate) const NETWORK: &str = "shop";
 pub(crate) const SERVICE: &str = "api";
+/// The network's IPv4 subnet, and the part of it from which hosts allocate.
+const SUBNET: &str = "172.28.0.0/20";
+const IP_RANGE: &str = "172.28.0.0/21";
+/// The prefix of fixed addresses. It is outside [`IP_RANGE`], where any address may already be allocated.
+pub(crate) const FIXED_PREFIX: &str = "172.28.15";
 /// Published and target ports: one pair for short requests, one for long-lived connections.
 const PORTS: [(u16, u16); 2] = [(8080, 80), (8081, 81)];
 /// A port on each host that forwards to its local server container.
@@ -80,7 +86,7 @@ impl Site {
         let members = &hosts.hosts[..HOSTS];
         let cluster = Cluster::on_hosts(releases.released.clone(), members, FLAGS).await.unwrap();
         cluster.attach(SCOPE, &(0..HOSTS).collect::<Vec<_>>()).await.unwrap();
-        create_overlay(&cluster.nodes, NETWORK).await.unwrap();
+        create_network(&cluster).await;
         let port = |(published, target)| PublishedPort {
             protocol: "tcp".into(),
             published,
@@ -277,6 +283,12 @@ impl Site {
             |network: &String| RowQuery { network: Some(network.clone()), ..RowQuery::default() };
         still().map(Table::query).into_iter().chain(self.networks.iter().map(of)).collect()
     }
+}
+
+async fn create_network(cluster: &Cluster) {
+    let (subnets, ip_ranges) = (vec![SUBNET.into()], vec![IP_RANGE.into()]);
+    let options = CreateNetwork { subnets, ip_ranges, ..CreateNetwork::default() };
+    create_overlay_with(&cluster.nodes, NETWORK, options).await.unwrap();
 }
 
 /// Whether a row is one that released programs don't write.

@@ -1,6 +1,6 @@
 //! Everyday operations on a cluster with mixed releases.
 
-use std::{path::PathBuf, time::Duration};
+use std::{net::Ipv4Addr, path::PathBuf, time::Duration};
 
 use anyhow::ensure;
 use netdb_tests::{
@@ -12,7 +12,7 @@ use netdb_tests::{
 };
 use netnode_api::{endpoints::AttachEndpoint, keys::Rotation, services::CreateService};
 
-use crate::site::{HOSTS, NETWORK, SERVICE, Site, v4};
+use crate::site::{FIXED_PREFIX, HOSTS, NETWORK, SERVICE, Site, v4};
 
 /// Bytes of payload of a ping.
 const PAYLOAD: usize = 56;
@@ -98,7 +98,7 @@ async fn moves(site: &Site, [from, to]: [usize; 2], round: usize) {
     let [before, after] = ["before", "after"].map(|when| format!("{name}-{when}"));
     let [before, after] = [before, after].map(|name| site.hosts.namespaces.make(&name).unwrap());
     // Use a fresh address: with version 2d38d57, peers cache the MAC of the previous owner.
-    let address = format!("10.0.15.{}", round * 40 + from * HOSTS + to);
+    let address = format!("{FIXED_PREFIX}.{}", round * 40 + from * HOSTS + to);
     let wanted = AttachEndpoint {
         network: NETWORK.into(),
         name: name.clone(),
@@ -107,10 +107,13 @@ async fn moves(site: &Site, [from, to]: [usize; 2], round: usize) {
         ..AttachEndpoint::default()
     };
     let had = old.client().attach_endpoint(&wanted).await.unwrap().addresses;
+    // A host can take over an endpoint only after it has received the endpoint's row.
+    let fixed: Ipv4Addr = address.parse().unwrap();
+    Asker::within(&site.clients[to]).unwrap().wait(&name, |found| found == [fixed]).unwrap();
     let moved = move_here(new, NETWORK, &name, &after).await.unwrap();
     assert_eq!(moved.addresses, had);
     for client in &site.clients {
-        let answers = answers(client, address.parse().unwrap(), PAYLOAD).unwrap();
+        let answers = answers(client, fixed.into(), PAYLOAD).unwrap();
         assert!(answers, "{name} at {address} on {}", new.name());
     }
     new.client().detach_endpoint(NETWORK, &name).await.unwrap();
