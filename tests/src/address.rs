@@ -45,6 +45,13 @@ impl Addresses {
     }
 }
 
+/// A loopback address that only this process uses, so that other tests cannot take a port that it has released.
+pub fn own_loopback() -> Ipv4Addr {
+    // A process ID has at most 22 bits. The second octet is even, unlike that of `Addresses::apart`.
+    let [_, high, middle, low] = std::process::id().to_be_bytes();
+    Ipv4Addr::new(127, 2 * (high + 1), middle, low)
+}
+
 fn free_port(ip: Ipv4Addr) -> Option<SocketAddr> {
     let stream = TcpListener::bind(SocketAddrV4::new(ip, 0)).ok()?;
     let address = stream.local_addr().ok()?;

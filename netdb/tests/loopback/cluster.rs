@@ -86,7 +86,10 @@ impl Cluster {
 }
 
 pub(crate) fn config(root: &Path, index: usize) -> Config {
-    Config::local(root.join(index.to_string()), name(&format!("node-{index}")))
+    // Each process has its own address, so that other tests cannot take the port of a node that restarts.
+    let [_, high, middle, low] = std::process::id().to_be_bytes();
+    let listen = ([127, 2 * (high + 1), middle, low], 0).into();
+    Config { listen, ..Config::local(root.join(index.to_string()), name(&format!("node-{index}"))) }
 }
 
 pub(crate) fn address(text: &str) -> SocketAddr {

@@ -10,6 +10,7 @@ use std::{
 };
 
 use netdb_tests::{
+    address::own_loopback,
     binaries::Binaries,
     blocking::{BlockingNode, within},
 };
@@ -45,7 +46,7 @@ impl Host {
     /// A host without a cluster. It listens on another port after each start.
     pub(crate) fn bare(name: &str) -> Self {
         let binaries = Binaries::beside(env!("CARGO_BIN_EXE_netnode"));
-        Self(BlockingNode::new(binaries, name, ([127, 0, 0, 1], 0).into(), None))
+        Self(BlockingNode::new(binaries, name, (own_loopback(), 0).into(), None))
     }
 
     /// A host that runs the only node of a new cluster.

@@ -27,7 +27,7 @@ fn init_makes_one_cluster_and_shows_its_token() {
     host.start(&[]);
     assert_eq!(host.ok("token show").trim(), token);
     let join = host.ok("join");
-    assert!(join.starts_with(&format!("netnode join {token} 127.0.0.1:")), "{join}");
+    assert!(join.starts_with(&format!("netnode join {token} {}:", host.address().ip())), "{join}");
     let new = host.ok("token rotate --expires 1h");
     assert!(new.starts_with("ndb1-") && new.trim() != token);
     assert_eq!(host.ok("token show"), new);

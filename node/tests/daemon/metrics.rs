@@ -6,12 +6,9 @@ use std::{
     time::Duration,
 };
 
-use crate::harness::{Host, until};
+use netdb_tests::address::Addresses;
 
-/// A port that was free a moment ago.
-fn free() -> String {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string()
-}
+use crate::harness::{Host, until};
 
 fn ask(address: &str, method: &str, path: &str) -> String {
     let mut stream = TcpStream::connect(address).unwrap();
@@ -27,7 +24,7 @@ fn ask(address: &str, method: &str, path: &str) -> String {
 fn metrics_and_nothing_else_are_served_over_tcp() {
     let mut host = Host::bare("a");
     host.init();
-    let address = free();
+    let address = Addresses::apart().free().unwrap().to_string();
     host.start(&["--metrics-listen", &address]);
     let answer = ask(&address, "GET", "/metrics");
     let (head, body) = answer.split_once("\r\n\r\n").unwrap();
