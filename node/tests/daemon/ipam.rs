@@ -1,5 +1,7 @@
 //! IPAM: usage reports, and the ranges of nodes that leave, are lost or are reinstalled.
 
+use std::collections::BTreeMap;
+
 use netdb_tests::blocking::use_fast_detection;
 use netnode_cli::{Io, terminal::Terminal};
 use nix::sys::signal::Signal;
@@ -38,6 +40,21 @@ pub(crate) fn cluster(names: &[&str]) -> Vec<Host> {
         hosts.iter().all(|host| host.ok("members").matches("\talive\t").count() == names.len())
     });
     hosts
+}
+
+/// The number of VNIs that each node holds, by node ID.
+fn shares(host: &Host) -> BTreeMap<String, u64> {
+    let share = |node: &Value| {
+        let id = node["node"]["id"].as_str().unwrap().to_owned();
+        (id, node["holds"].as_str().unwrap().parse().unwrap())
+    };
+    let usage = space(host, "VNI");
+    usage["nodes"].as_array().unwrap().iter().map(share).filter(|(_, count)| *count > 0).collect()
+}
+
+fn node_id(host: &Host) -> String {
+    let status: Value = serde_json::from_str(&host.ok("status --json")).unwrap();
+    status["node"].as_str().unwrap().to_owned()
 }
 
 #[test]
@@ -150,6 +167,7 @@ fn ranges_of_a_lost_host_are_taken_over_by_live_nodes() {
     use_fast_detection();
     let mut hosts = cluster(&["one", "two", "three"]);
     hosts[0].ok("network create web");
+    until("two has the network", || hosts[1].ctl("network inspect web").code == 0);
     let refused = hosts[1].ctl("ipam reclaim --yes one");
     assert_eq!(refused.code, 5, "{refused:?}");
     assert!(refused.err.contains("host one: the host is alive"), "{}", refused.err);
@@ -202,7 +220,10 @@ fn ranges_of_a_lost_host_are_taken_over_by_live_nodes() {
         hosts.iter().all(|host| host.ok("members").matches("\talive\t").count() == 3)
     });
     until("it has seen what is not its own any more", || {
-        !holders(&hosts[0]).contains(&"one".to_owned())
+        // The node may have its new share already, which is at most half of another node's range.
+        let all = shares(&hosts[0]);
+        let own = all.get(&node_id(&hosts[0])).copied().unwrap_or(0);
+        all == shares(&hosts[1]) && own <= all.values().sum::<u64>().div_ceil(2)
     });
     // If it fails again, it is a failed node again.
     until("it is not called lost any more", || {
@@ -281,6 +302,10 @@ fn a_dead_host_whose_address_another_has_is_down_and_not_blocked() {
 fn a_host_installed_anew_takes_over_its_own() {
     use_fast_detection();
     let mut hosts = cluster(&["one", "two"]);
+    // Otherwise two requests its share at a random moment, before or after the takeover.
+    until("both hold some", || hosts.iter().all(|host| holders(host).len() == 2));
+    let old = node_id(&hosts[0]);
+    let held = shares(&hosts[1])[&old];
     hosts[0].signal(Signal::SIGKILL);
     hosts[0].ended();
     until("it is down", || state(&hosts[1], "one") == "failed");
@@ -291,11 +316,10 @@ fn a_host_installed_anew_takes_over_its_own() {
     let joined = anew.netnode(&words);
     assert_eq!(joined.code, Some(0), "{joined:?}");
     anew.start(&[]);
-    let status: Value = serde_json::from_str(&anew.ok("status --json")).unwrap();
+    let new = node_id(&anew);
     until("it holds what its old node held", || {
-        let vni = space(&anew, "VNI");
-        let nodes = vni["nodes"].as_array().unwrap();
-        nodes.len() == 1 && nodes[0]["node"]["id"] == status["node"]
+        let all = shares(&anew);
+        !all.contains_key(&old) && all.get(&new).is_some_and(|count| *count >= held)
     });
     until("it is over", || !anew.path("state").join("replaces").exists());
     assert!(anew.log().contains("finished taking over the address ranges"), "{}", anew.log());
