@@ -286,8 +286,8 @@ fn the_younger_of_two_shows_the_conflict_everywhere() {
         assert_eq!(listed.matches("already uses the name web").count(), 1, "{listed}");
         assert_eq!(service(host, "web")["conflicts"], serde_json::json!([]));
     }
-    assert!(two.ok("service inspect 1111").contains("already uses the name web"));
-    two.ok("service rm 1111");
+    assert!(two.ok("service inspect 11111111").contains("already uses the name web"));
+    two.ok("service rm 11111111");
     until("one is gone", || one.ok("service ls --jsonl").lines().count() == 2);
 }
 
@@ -300,6 +300,9 @@ fn backends_are_counted_by_every_node() {
     let network = service(&one, "web")["network"].as_str().unwrap().to_owned();
     until("the other has it", || two.ctl("service inspect web").code == 0);
     one.ok(&format!("scope attach {network} --wait"));
+    until("the other knows which node to ask", || {
+        json(&two, "scope ls")["elsewhere"].to_string().contains(&network)
+    });
     for host in [&one, &two] {
         assert_eq!(
             service(host, "web")["state"],

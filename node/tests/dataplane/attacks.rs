@@ -22,8 +22,8 @@ use crate::{
 };
 
 pub(crate) const VXLAN_PORT: u16 = 4789;
-/// A source port that users can have, and one that only tunnels and root have.
-pub(crate) const HIGH: u16 = 40_000;
+/// A source port that users can have, and one that only tunnels and root have. Neither is an ephemeral port.
+pub(crate) const HIGH: u16 = 30_000;
 pub(crate) const LOW: u16 = 800;
 /// A container's interface on the gateway bridge.
 const GATEWAY_LINK: &str = "gw0";

@@ -68,7 +68,8 @@ fn every_host_tells_what_is_on_all_and_who_changed_it() {
         events.iter().any(|event| event.kind == Kind::Host && event.name == "n2")
     });
 
-    daemons[1].attach("web", "late", &boxes[1]);
+    let late = daemons[1].attach("web", "late", &boxes[1]);
+    until("its row has arrived", || daemons[0].tunnels().iter().any(|it| it.contains(&late.mac)));
     daemons[1].kill();
     let found = || daemons[0].ask(daemons[0].client.find("late")).unwrap().found;
     until(

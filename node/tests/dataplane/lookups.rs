@@ -22,7 +22,8 @@ fn lookups_report_the_state_and_location_of_a_backend() {
     let service = CreateService {
         name: "api".into(),
         network: "web".into(),
-        ports: vec!["8080:80".parse().unwrap()],
+        // `find` also matches the start of random IDs, for which four digits are too few.
+        ports: vec!["18080:80".parse().unwrap()],
         ..CreateService::default()
     };
     here.ask(here.client.create_service(&service)).unwrap();
@@ -31,7 +32,7 @@ fn lookups_report_the_state_and_location_of_a_backend() {
 
     let find = |text| here.ask(here.client.find(text)).unwrap().found.remove(0);
     until("the backend is counted", || find("api").state == "1/1 ready");
-    assert_eq!(find("8080").state, "1/1 ready, publishes 8080:80/tcp");
+    assert_eq!(find("18080").state, "1/1 ready, publishes 18080:80/tcp");
     assert_eq!(find("9090/tcp").name, "client");
 
     let error = here.ask(here.client.remove_endpoint("api-b")).unwrap_err();

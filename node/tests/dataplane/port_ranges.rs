@@ -88,7 +88,8 @@ fn a_range_leads_to_an_endpoint_by_one_rule() {
     }
     // One for each protocol and IP version.
     let table = by_hand(site.host(0), "nft list table inet netnode");
-    assert_eq!(table.matches("30000").count(), 4, "{table}");
+    let words = table.split(|c: char| !c.is_alphanumeric());
+    assert_eq!(words.filter(|word| *word == "30000").count(), 4, "{table}");
     let other = site.lab.namespace("other");
     let refused = |port| daemon.publish("web", "other", &other, &[port]).unwrap_err().to_string();
     assert!(

@@ -1,6 +1,6 @@
 //! Two networks with different members: an unattached node holds no rows and can't write.
 
-use netdb_tests::{agreement::wait_agreed_on, cluster::Cluster, rows::Table};
+use netdb_tests::{agreement::wait_agreed_on, cluster::Cluster, rows::Table, wait::until};
 use netnode_api::{client::ClientError, error::Code, rows::Operation};
 
 use crate::SHORT_KEY_LIFE;
@@ -22,7 +22,12 @@ async fn a_network_is_only_where_it_is_attached() {
     assert_eq!(blue.read(both.client()).await.unwrap()["k"], "blue");
     assert_eq!(green.read(both.client()).await.unwrap()["k"], "green");
 
-    let networks = left.client().scopes().await.unwrap();
+    let networks = until("the first node has heard of both attachments", async || {
+        let networks = left.client().scopes().await?;
+        anyhow::ensure!(networks.elsewhere.iter().any(|it| it.nodes == 2), "{networks:?}");
+        Ok(networks)
+    });
+    let networks = networks.await.unwrap();
     assert!(networks.attached.iter().all(|network| network.name != "green"));
     let known: Vec<_> = networks.elsewhere.iter().map(|n| (n.name.as_str(), n.nodes)).collect();
     assert_eq!(known, [("green", 2)]);

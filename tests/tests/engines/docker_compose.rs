@@ -69,7 +69,13 @@ async fn compose_one_service(mut engines: Engines) {
             compose(machine, "1", &["down"]).await.unwrap();
         }
         let client = engines.cluster.nodes[0].client();
-        assert_eq!(client.services().await.unwrap(), []);
+        until("the first host has heard that the last host removed the services", async || {
+            let services = client.services().await?;
+            ensure!(services.is_empty(), "{services:?}");
+            Ok(())
+        })
+        .await
+        .unwrap();
         for machine in &engines.machines {
             wait_network(machine, "shop_default", false).await;
         }
