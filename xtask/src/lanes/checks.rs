@@ -35,10 +35,11 @@ pub(super) const CLIPPY: Lane = Lane {
     about: "clippy has no warning, also for tests, benchmarks and fuzz targets",
     limit: Duration::from_mins(20),
     run: |shell| {
-        tools::cpp()?;
         tools::component(shell, "clippy", "clippy")?;
         let mut clippy =
             cargo(["clippy", "--workspace", "--all-targets", "--features", fuzz::FEATURE]);
+        // Clippy links nothing, so the library need not exist. Naming one skips the build of libFuzzer's C++ sources.
+        clippy.env("CUSTOM_LIBFUZZER_PATH", "/nonexistent/libfuzzer.a");
         shell.run(clippy.args(["--", "-D", "warnings"]))?;
         Ok(Verdict::Passed)
     },
