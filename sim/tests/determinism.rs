@@ -20,8 +20,6 @@ use netdb_sim::{
 /// Scenarios that are slow at any size; only long runs include them.
 const SLOW: [&str; 5] = ["spot", "steady", "pauses", "forged-flood", "large"];
 
-const SEEDS: usize = 25;
-
 fn run(arguments: &[&str]) -> (bool, serde_json::Value) {
     let output = Command::new(env!("CARGO_BIN_EXE_netdb-sim"))
         .args(["run", "--json"])
@@ -46,14 +44,15 @@ fn two_processes_with_one_seed_have_one_trace() {
 #[test]
 fn many_seeds_have_one_trace_each() {
     let mut traces = BTreeSet::new();
-    for seed in 1..=SEEDS {
+    let seeds = if env::var_os("NETDB_LONG").is_some() { 25 } else { 4 };
+    for seed in 1..=seeds {
         let seed = seed.to_string();
         let arguments = ["--scenario", "restart", "--nodes", "5", "--seed", &seed, "--loss", "5"];
         let (one, other) = (run(&arguments).1, run(&arguments).1);
         assert_eq!(one, other, "seed {seed}");
         traces.insert(one["trace"].to_string());
     }
-    assert_eq!(traces.len(), SEEDS, "each seed has its own");
+    assert_eq!(traces.len(), seeds, "each seed has its own");
 }
 
 #[test]
