@@ -113,8 +113,6 @@ fn every_command_prints_json_if_told_to() {
     host.start(&["--key-retire-after", "1s"]);
     let _other = Host::joined("b", &host);
     let mut gone = Host::joined("gone", &host);
-    gone.ok("leave --yes");
-    assert!(gone.ended().success());
     for line in COMMAND_LINES {
         let named = |command: &&String| {
             line.split(' ').take(command.split(' ').count()).eq(command.split(' '))
@@ -128,6 +126,11 @@ fn every_command_prints_json_if_told_to() {
         assert!(done.code == 0 || (command == "diff" && done.code == 1), "{line}: {done:?}");
         let parsed: Result<Value, _> = serde_json::from_str(&done.out);
         assert!(parsed.is_ok(), "{line}: {done:?}");
+        // A leave starts a key rotation some seconds later, which would conflict with the requested rotation.
+        if command == "keys rotate" {
+            gone.ok("leave --yes");
+            assert!(gone.ended().success());
+        }
     }
     let elsewhere =
         [&TEXT_COMMANDS[..], &NAMESPACE_COMMANDS, &EVICTIONS, &LONG_RUNNING_COMMANDS, &WIREGUARD]

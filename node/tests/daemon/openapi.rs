@@ -120,7 +120,7 @@ fn example(operation: &str) -> (&'static str, String) {
 /// The order of requests: reads come after writes, and deletions last.
 fn turn(operation: &str) -> u8 {
     match operation {
-        "attach" | "createNetwork" => 0,
+        "attach" | "createNetwork" | "rotateKeys" => 0,
         "write" | "load" | "createService" => 1,
         "detach" | "removeService" | "forgetAuthority" => 3,
         "removeNetwork" => 4,
@@ -176,8 +176,6 @@ fn every_path_answers_as_described() {
     let mut host = Host::running("a");
     let _other = Host::joined("b", &host);
     let mut gone = Host::joined("c", &host);
-    gone.ok("leave --yes");
-    assert!(gone.ended().success());
     let served = ask(&host, "GET", "/v1/openapi.json", "", None);
     let document: Value = serde_json::from_str(&served.body).unwrap();
     assert_eq!(served.body, include_str!("../../../docs/openapi.json"));
@@ -202,6 +200,11 @@ fn every_path_answers_as_described() {
         // No other host is there to answer.
         let needs_peer = operation.id == "rejoin";
         check(&document, operation, &answer, !of_endpoints && !of_authority && !needs_peer);
+        // A leave starts a key rotation some seconds later, which would conflict with the requested rotation.
+        if operation.id == "rotateKeys" {
+            gone.ok("leave --yes");
+            assert!(gone.ended().success());
+        }
     }
     assert!(all.iter().any(|operation| operation.id == "leave"));
     assert!(host.ended().success(), "leaving was last");
