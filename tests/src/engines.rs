@@ -26,6 +26,8 @@ use crate::{binaries::Binaries, cluster::Cluster, hosts::Hosts, namespaces::set_
 pub const IMAGE: &str = "bb";
 /// The environment variable that names a folder with the programs `caddy` and `traefik`.
 pub const PROXIES: &str = "NETDB_PROXIES";
+/// The environment variable that names a folder with the programs of Kubernetes, etcd and Nomad.
+pub const ORCHESTRATORS: &str = "NETDB_ORCHESTRATORS";
 /// The programs that engines and their hosts need.
 const PROGRAMS: [&str; 7] =
     ["dockerd", "docker", "containerd", "runc", "iptables", "busybox", "tini"];
@@ -135,7 +137,7 @@ impl Engines {
 }
 
 /// Checks that the required programs are installed, and moves this thread into new namespaces.
-fn check_and_isolate() -> Result<(), String> {
+pub fn check_and_isolate() -> Result<(), String> {
     let missing: Vec<&str> =
         PROGRAMS.into_iter().filter(|name| program_path(name).is_none()).collect();
     if !missing.is_empty() {
@@ -151,7 +153,7 @@ fn program_path(name: &str) -> Option<PathBuf> {
 }
 
 /// Makes a folder with the root file system of [`IMAGE`], and packs it into a file beside it.
-fn make_image(root: &Path) -> Result<()> {
+pub fn make_image(root: &Path) -> Result<()> {
     for folder in ["bin", "etc", "root", "tmp", "www"] {
         fs::create_dir_all(root.join(folder))?;
     }

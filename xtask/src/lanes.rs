@@ -46,6 +46,7 @@ const ALL: &[Lane] = &[
     simulator::MUTANTS,
     package::LANE,
     firewalls::LANE,
+    suites::KUBERNETES,
     soak::LANE,
     fuzz::LANE,
     newest::LANE,

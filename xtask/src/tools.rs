@@ -4,8 +4,8 @@
 //! A missing client of the data plane must never fail a lane: the tests that need it report that they
 //! were skipped.
 
+pub(crate) mod conda;
 pub(crate) mod debian_root;
-pub(crate) mod proxies;
 
 use std::{
     env,
@@ -83,6 +83,8 @@ const ENGINES: [Tool; 15] = [
     ("conmon", "conmon"),
     ("/usr/lib/cni/bridge", "containernetworking-plugins"),
 ];
+/// The tools that the tests with Kubernetes and Nomad need in addition to the engines.
+const ORCHESTRATION: [Tool; 2] = [("socat", "socat"), ("strip", "binutils")];
 /// This path exists if the machine runs systemd, which starts services as soon as they are installed.
 const SYSTEMD: &str = "/run/systemd/system";
 /// The tools that boot a Debian.
@@ -245,6 +247,15 @@ pub(crate) fn engines(shell: &Shell) -> Result<()> {
     let missing = lacking(&ENGINES, &env::var_os("PATH").unwrap_or_default());
     ensure!(missing.is_empty(), "{}", install_hint(&missing, true));
     Ok(())
+}
+
+/// Installs Kubernetes, Nomad and the tools of their tests. Returns the folder with Kubernetes and Nomad.
+pub(crate) fn orchestrators(shell: &Shell) -> Result<PathBuf> {
+    engines(shell)?;
+    try_install(shell, &ORCHESTRATION);
+    let missing = lacking(&ORCHESTRATION, &env::var_os("PATH").unwrap_or_default());
+    ensure!(missing.is_empty(), "{}", install_hint(&missing, true));
+    conda::ORCHESTRATORS.folder(shell)
 }
 
 /// Installs the tools of the demo. If that is not possible, the error has the command to type.

@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeMap,
+    ffi::OsStr,
     fs::{self, File, OpenOptions},
     io::{BufRead, BufReader},
     path::{Path, PathBuf},
@@ -60,13 +61,25 @@ impl Machine {
     /// Creates mount and PID namespaces for a host, with files in `folder`. If `root` is set, the host runs
     /// the programs of that root file system.
     pub(super) fn boot(host: &mut Host, folder: &Path, root: Option<&Path>) -> Result<Self> {
+        Self::boot_with(host, folder, BOOT_SCRIPT, root.unwrap_or(Path::new("")).as_os_str())
+    }
+
+    /// Boots a host with a script that prints `ready` and becomes its init. The script's arguments are the host's
+    /// name, its `resolv.conf` in [`Machine::folder`], and `argument`. Cgroups that the script lists in the file
+    /// `cgroups` of that folder are removed with the host.
+    pub fn boot_with(
+        host: &mut Host,
+        folder: &Path,
+        script: &str,
+        argument: &OsStr,
+    ) -> Result<Self> {
         let name = host.namespace.file_name().context("a host has a name")?.to_string_lossy();
         let own = folder.join(format!("{name}.files"));
         fs::create_dir_all(own.join("client"))?;
         let resolv = own.join("resolv.conf");
         fs::write(&resolv, "nameserver 192.0.2.254\noptions timeout:1 attempts:1\n")?;
         let mut boot = Command::new("sh");
-        boot.args(["-c", BOOT_SCRIPT, "sh", &name]).arg(&resolv).arg(root.unwrap_or(Path::new("")));
+        boot.args(["-c", script, "sh", &name]).arg(&resolv).arg(argument);
         boot.stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(File::create(own.join("boot.log"))?);
@@ -241,11 +254,13 @@ impl Drop for Machine {
         let _ = self.init.kill();
         self.daemons.values_mut().for_each(|daemon| drop(daemon.wait()));
         let _ = self.init.wait();
+        let listed = fs::read_to_string(self.folder.join("cgroups")).unwrap_or_default();
+        listed.lines().for_each(remove_cgroups);
         remove_cgroups(&self.cgroup());
     }
 }
 
-/// Removes a cgroup and its descendants under every controller.
+/// Removes a cgroup and its descendants under every controller, or under one if `name` is an absolute path.
 fn remove_cgroups(name: &str) {
     let deadline = Instant::now() + CGROUP_REMOVAL_TIMEOUT;
     let controllers =

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use netdb_tests::engines::{Debian, PROXIES};
+use netdb_tests::engines::{Debian, ORCHESTRATORS, PROXIES};
 
 use super::{Lane, Size, Verdict, nextest};
 use crate::{
@@ -12,7 +12,8 @@ use crate::{
 };
 
 /// The test binaries with lanes of their own. The lane `unit` runs all others, so no test can be forgotten.
-const OTHER_BINARIES: &str = "binary(/^(tidy|daemon|loopback|dataplane|e2e|engines|upgrade)$/)";
+const OTHER_BINARIES: &str =
+    "binary(/^(tidy|daemon|loopback|dataplane|e2e|engines|kubernetes|upgrade)$/)";
 /// The test that builds the simulator again.
 pub(super) const MUTATION_TEST: &str = "test(=broken_cores_are_noticed)";
 /// The tests of the data plane that every run includes. They need only the tools of the demo.
@@ -115,6 +116,22 @@ pub(super) const ENGINES: Lane = Lane {
     run: engines,
 };
 
+pub(super) const KUBERNETES: Lane = Lane {
+    name: "kubernetes",
+    size: Size::Long,
+    about: "the shipped manifest on real Kubernetes clusters, and the Nomad guide; needs root",
+    limit: Duration::from_hours(1),
+    run: |shell| {
+        let folder = match tools::orchestrators(shell) {
+            Ok(folder) => folder,
+            Err(why) => return Ok(Verdict::Skipped(format!("{why:#}"))),
+        };
+        let mut test = nextest::command(shell, "binary(kubernetes)")?;
+        shell.run(test.env(ORCHESTRATORS, folder).env("NETDB_SKIPS_NOTHING", "1"))?;
+        Ok(Verdict::Passed)
+    },
+};
+
 /// The time limit of a lane, which may have to build first.
 const LIMIT: Duration = Duration::from_mins(30);
 
@@ -145,7 +162,7 @@ fn engines(shell: &Shell) -> Result<Verdict> {
         };
     }
     if shell.long() {
-        match tools::proxies::folder(shell) {
+        match tools::conda::PROXIES.folder(shell) {
             Ok(folder) => test.env(PROXIES, folder),
             Err(why) => {
                 println!("NO CADDY AND TRAEFIK, so the Compose guide is not tested: {why:#}");

@@ -1,0 +1,162 @@
+//! The life of an installation with the unchanged manifest, from replacing Flannel to uninstalling netnode.
+
+use crate::{
+    cluster::{Cluster, MANIFEST, Origin::Pod},
+    lab::{CLIENT, HostNumber},
+};
+
+const FLANNEL_GUIDE: &str = include_str!("../../../docs/guides/kubernetes-from-flannel.md");
+const UNINSTALL_GUIDE: &str = include_str!("../../../docs/guides/kubernetes-uninstall.md");
+const LOGS: &str = "kubectl -n kube-system logs -l app=netnode --tail -1 --ignore-errors";
+
+#[test]
+fn netnode_replaces_flannel_survives_faults_and_uninstalls() {
+    let test = "netnode_replaces_flannel_survives_faults_and_uninstalls";
+    let Some(mut cluster) = Cluster::start(test, false) else { return };
+    cluster.lab.write(CLIENT, "netnode.yaml", MANIFEST);
+    imitate_flannel(&cluster);
+    replace_flannel(&cluster);
+    bad_update_stops_at_the_first_node(&cluster);
+    pod_is_deleted_while_netnode_is_down(&cluster);
+    late_node_retries_with_the_current_token(&mut cluster);
+    node_recovers_from_a_power_cut(&mut cluster);
+    uninstall(&cluster);
+}
+
+/// Creates Flannel's file, interfaces and routes, with the reference plugins to which Flannel delegates.
+fn imitate_flannel(cluster: &Cluster) {
+    for (host, other) in [(1, 2), (2, 1)] {
+        let script = format!(
+            "cp /usr/lib/cni/bridge /usr/lib/cni/host-local /opt/cni/bin
+             ip link add flannel.1 up type vxlan id 1 dstport 8472; ip address add 10.244.{host}.0/32 dev flannel.1
+             ip route add 10.244.{other}.0/24 via 192.0.2.{other}"
+        );
+        cluster.lab.run(host, &script);
+        let config = format!(
+            r#"{{ "cniVersion": "1.0.0", "name": "cbr0", "plugins": [{{ "type": "bridge", "isDefaultGateway": true,
+                  "ipam": {{ "type": "host-local", "subnet": "10.244.{host}.0/24" }} }}] }}"#
+        );
+        cluster.lab.write(host, "/etc/cni/net.d/10-flannel.conflist", &config);
+    }
+    start_pod(cluster, "one", 1);
+    start_pod(cluster, "two", 2);
+    assert_connected(cluster, "one", "two");
+}
+
+fn replace_flannel(cluster: &Cluster) {
+    cluster.kubectl("delete pod --all");
+    cluster.lab.run(CLIENT, step(FLANNEL_GUIDE, "kubectl drain"));
+    // An administrator who skips the clean-up is told what to remove.
+    cluster.apply(MANIFEST);
+    cluster.lab.wait(CLIENT, &format!("{LOGS} | grep 'ip link delete'"));
+    for host in [1, 2] {
+        cluster.lab.run(host, step(FLANNEL_GUIDE, "ip link delete"));
+    }
+    cluster.lab.run(CLIENT, step(FLANNEL_GUIDE, "kubectl apply"));
+    let config = cluster.lab.run(1, "ls /etc/cni/net.d");
+    assert!(config.as_str() < "10-flannel.conflist", "Flannel's file would override {config}");
+    for (pod, host) in [("one", 1), ("two", 2)] {
+        start_pod(cluster, pod, host);
+        cluster.lab.run(host, &format!("netdbctl ps | grep -w {pod}"));
+    }
+    assert_connected(cluster, "one", "two");
+}
+
+fn bad_update_stops_at_the_first_node(cluster: &Cluster) {
+    let restarts = "kubectl -n kube-system get pod -o 'jsonpath={..restartCount}'";
+    // The first setting is invalid. The second fails only after the new pod has stopped the old pod's daemon.
+    for (name, value) in [("NETNODE_PROBE_PERIOD", "1"), ("NETNODE_LISTEN", "203.0.113.1:7940")] {
+        cluster.kubectl(&format!("-n kube-system set env daemonset netnode {name}={value}"));
+        cluster.lab.wait(CLIENT, &format!("{restarts} | grep '[2-9]'"));
+        assert_eq!(
+            cluster.lab.run(CLIENT, restarts).split(' ').count(),
+            3,
+            "two old pods and one new pod"
+        );
+        for host in [1, 2] {
+            cluster.lab.wait(host, "netdbctl status");
+        }
+        assert_connected(cluster, "one", "two");
+        cluster.kubectl("-n kube-system rollout undo daemonset netnode");
+        cluster.lab.wait(CLIENT, &format!("{restarts} | grep -x '0 0'"));
+    }
+    cluster.kubectl("-n kube-system rollout restart daemonset netnode");
+    cluster.wait_for_rollout();
+    assert_connected(cluster, "one", "two");
+}
+
+fn pod_is_deleted_while_netnode_is_down(cluster: &Cluster) {
+    cluster.kubectl("-n kube-system delete daemonset netnode --cascade=foreground");
+    cluster.lab.wait(2, "! netdbctl status");
+    assert_connected(cluster, "one", "two");
+    cluster.kubectl("delete pod two");
+    cluster.apply(MANIFEST);
+    cluster.wait_for_rollout();
+    cluster.lab.wait(2, "netdbctl ps >endpoints; ! grep -w two endpoints");
+    start_pod(cluster, "two", 2);
+    assert_connected(cluster, "one", "two");
+}
+
+fn late_node_retries_with_the_current_token(cluster: &mut Cluster) {
+    cluster.lab.run(1, "netdbctl token rotate");
+    cluster.lab.boot(3);
+    let rule = "OUTPUT -p tcp --dport 7940 -j REJECT";
+    cluster.lab.run(3, &format!("iptables -I {rule}"));
+    cluster.add_node(3);
+    let pod = cluster.lab.wait(
+        CLIENT,
+        "kubectl get pod -A --field-selector spec.nodeName=host3 -o name | grep netnode",
+    );
+    cluster.lab.wait(CLIENT, &format!("kubectl -n kube-system logs {pod} | grep 'failed to join'"));
+    assert_eq!(
+        cluster.field(&format!("-n kube-system {pod}"), ".status.containerStatuses[0].ready"),
+        "false"
+    );
+    cluster.lab.run(3, &format!("iptables -D {rule}"));
+    cluster.wait_for_rollout();
+    start_pod(cluster, "three", 3);
+    assert_connected(cluster, "three", "one");
+}
+
+fn node_recovers_from_a_power_cut(cluster: &mut Cluster) {
+    cluster.lab.power_cycle(2);
+    cluster.add_node(2);
+    cluster.kubectl(
+        "wait pod two --for 'jsonpath={.status.containerStatuses[0].restartCount}=1' --timeout -1s",
+    );
+    cluster.wait_for_pods();
+    assert_connected(cluster, "one", "two");
+    assert_connected(cluster, "two", "three");
+}
+
+fn uninstall(cluster: &Cluster) {
+    cluster.kubectl("delete pod --all");
+    cluster.lab.run(CLIENT, step(UNINSTALL_GUIDE, "set env"));
+    cluster.lab.run(CLIENT, step(UNINSTALL_GUIDE, "kubectl delete"));
+    cluster.kubectl("-n kube-system wait pod --all --for delete --timeout -1s");
+    for host in [1, 2, 3] {
+        let state = "ip link; ip route; nft list tables; iptables-save; ls /opt/cni/bin /etc/cni/net.d; cat /proc/mounts";
+        let state = cluster.lab.run(host, state);
+        assert!(!state.contains("nn-") && !state.contains("netnode"), "{state}");
+        assert_eq!(cluster.lab.run(host, "ls /var/lib/netnode"), "turn");
+    }
+}
+
+/// The first indented block of a guide that contains `command`.
+fn step<'a>(guide: &'a str, command: &str) -> &'a str {
+    guide
+        .split("\n\n")
+        .find(|block| block.starts_with("    ") && block.contains(command))
+        .expect(command)
+}
+
+fn start_pod(cluster: &Cluster, name: &str, host: HostNumber) {
+    cluster.pod(name, host, "", "");
+    cluster.wait_for_pods();
+}
+
+#[track_caller]
+fn assert_connected(cluster: &Cluster, from: &'static str, to: &str) {
+    let service = format!("{}:80", cluster.cluster_ip(to, 0));
+    cluster.assert_reaches(Pod(from), &service, to, Some(cluster.pod_ip(from, 0)));
+}

@@ -1,0 +1,80 @@
+//! Programs that tests need and Debian doesn't package. They come from conda-forge.
+
+use std::{env, path::PathBuf, process::Command};
+
+use anyhow::{Context, Result};
+use netdb_tests::engines;
+
+use crate::shell::Shell;
+
+/// The reverse proxies of the Compose guide.
+pub(crate) const PROXIES: Environment = Environment {
+    variable: engines::PROXIES,
+    prefix: "/var/tmp/netdb-proxies",
+    packages: &["caddy", "traefik"],
+    programs: &["caddy", "traefik"],
+};
+
+/// Kubernetes and Nomad, in the versions that the manual names.
+pub(crate) const ORCHESTRATORS: Environment = Environment {
+    variable: engines::ORCHESTRATORS,
+    prefix: "/var/tmp/netdb-orchestrators",
+    packages: &[
+        "kubernetes-server=1.34",
+        "kubernetes-node=1.34",
+        "kubernetes-client=1.34",
+        "etcd",
+        "nomad=1.11",
+    ],
+    programs: &[
+        "etcd",
+        "kube-apiserver",
+        "kube-controller-manager",
+        "kube-proxy",
+        "kube-scheduler",
+        "kubeadm",
+        "kubectl",
+        "kubelet",
+        "nomad",
+    ],
+};
+
+pub(crate) struct Environment {
+    /// The environment variable that names an existing folder with the programs.
+    variable: &'static str,
+    /// The installation that all clones on this machine share.
+    prefix: &'static str,
+    packages: &'static [&'static str],
+    programs: &'static [&'static str],
+}
+
+impl Environment {
+    /// The folder with the programs. They are installed at the first call, unless the variable names a folder.
+    pub(crate) fn folder(&self, shell: &Shell) -> Result<PathBuf> {
+        let Self { variable, prefix, packages, programs } = *self;
+        if let Some(named) = env::var_os(variable) {
+            return Ok(named.into());
+        }
+        let folder = PathBuf::from(prefix).join("bin");
+        if !programs.iter().all(|program| folder.join(program).exists()) {
+            let mut create = Command::new("micromamba");
+            create.args([
+                "create",
+                "--yes",
+                "--quiet",
+                "--channel",
+                "conda-forge",
+                "--prefix",
+                prefix,
+            ]);
+            let advice = || {
+                format!(
+                    "install micromamba, or set ${variable} to a folder with {}",
+                    programs.join(", ")
+                )
+            };
+            shell.run(create.args(packages)).with_context(advice)?;
+        }
+        Ok(folder)
+    }
+}
