@@ -143,6 +143,19 @@ fn shadowed_routes(nets: &HostNets, record: &NetworkRecord, has_host: bool) -> V
         let routes = routes
             .filter(|route| subnet.contains(*route) || (route.contains(&subnet) && !is_on_wire));
         let route = routes.max_by_key(|route| route.prefix_len());
+        if let Some(route) = route.filter(|route| record.is_routed() && subnet.contains(*route)) {
+            let what = format!(
+                "this host's route to {route} diverts traffic for containers on routed network {}. If the route is \
+                 left over from another pod network, delete it",
+                record.name
+            );
+            let command = Some(format!("ip route delete {route}"));
+            return Some(Finding {
+                command,
+                place: Some(Place::Here),
+                ..fault(Cause::Routes, what)
+            });
+        }
         let with = lan.or_else(|| route.map(|route| format!("a route on this host ({route})")))?;
         let what = format!(
             "network {} ({subnet}) overlaps {with}, so its containers cannot reach external addresses in the \
@@ -156,7 +169,26 @@ fn shadowed_routes(nets: &HostNets, record: &NetworkRecord, has_host: bool) -> V
 
 #[cfg(test)]
 mod tests {
+    use netnode_plan::{records::Driver, tables::request::NetworkRequest};
+
     use super::*;
+
+    #[test]
+    fn a_foreign_route_into_a_routed_network_is_a_fault() {
+        let net = |text: &str| text.parse::<IpNet>().unwrap();
+        let mut request = NetworkRequest::new("pods".parse().unwrap(), Driver::Overlay);
+        request.subnets.push(net("10.244.0.0/16"));
+        request.options.push(("routed".into(), "true".into()));
+        let record = request.into_record(0).unwrap();
+        let mut nets = HostNets {
+            routes: vec![net("10.244.0.0/16"), net("10.244.0.1/32")],
+            ..HostNets::default()
+        };
+        assert_eq!(shadowed_routes(&nets, &record, true), []);
+        nets.routes.push(net("10.244.2.0/24"));
+        let finding = shadowed_routes(&nets, &record, true).pop().unwrap();
+        assert!(finding.is_fault && finding.told().contains("ip route delete 10.244.2.0/24"));
+    }
 
     #[test]
     fn a_conntrack_table_is_a_note_before_it_is_a_fault() {
