@@ -108,10 +108,10 @@ impl ApiServer {
         Ok(fs::read_to_string(&path).map_err(file_failure("read", &path))?.trim().to_owned())
     }
 
-    async fn request(&self, path: &str, patch: Option<Value>) -> Result<Response, Failure> {
+    async fn request(&self, resource: &str, patch: Option<Value>) -> Result<Response, Failure> {
         let server = server_address()?;
         let mut options = vec![
-            ("url", format!("https://{server}/api/v1/{path}")),
+            ("url", format!("https://{server}/api/v1/{resource}")),
             ("cacert", self.account.join("ca.crt").display().to_string()),
             ("header", format!("Authorization: Bearer {}", self.account_file("token")?)),
         ];

@@ -78,7 +78,7 @@ fn pod_network(options: &Options) -> CreateNetwork {
         name: options.pod_network.clone(),
         subnets: options.pod_subnets.iter().map(ToString::to_string).collect(),
         ipv6: options.pod_subnets.iter().any(|subnet| subnet.addr().is_ipv6()),
-        options: options.pod_network_options.iter().cloned().chain([routed]).collect(),
+        options: options.driver_settings.iter().cloned().chain([routed]).collect(),
         or_existing: true,
         compare: true,
         ..CreateNetwork::default()

@@ -18,9 +18,9 @@ pub(crate) struct Options {
     #[arg(value_delimiter = ',', default_value = "10.244.0.0/16")]
     pub(super) pod_subnets: Vec<IpNet>,
     /// Additional driver options of the pod network, separated by commas
-    #[arg(long, env = "POD_NETWORK_OPTIONS", value_name = "KEY=VALUE")]
+    #[arg(long = "pod-network-options", env = "POD_NETWORK_OPTIONS", value_name = "KEY=VALUE")]
     #[arg(value_delimiter = ',', value_parser = key_value)]
-    pub(super) pod_network_options: Vec<(String, String)>,
+    pub(super) driver_settings: Vec<(String, String)>,
     /// Never create a cluster, because these hosts already have one
     #[arg(long, env = "EXISTING_HOSTS", value_name = "HOSTS")]
     pub(super) existing_hosts: Option<String>,
