@@ -15,8 +15,8 @@ use netdb::{
 use netnode_plan::{
     numbers::spaces::{self, SpaceId},
     records::{
-        ENDPOINT_ALIASES, ENDPOINTS, INGRESS_HOSTS, INGRESS_PORTS, MESH, NETWORKS, NetworkId,
-        NetworkRecord, PEERS, Pools, SERVICES,
+        ENDPOINT_ALIASES, ENDPOINT_POLICIES, ENDPOINTS, INGRESS_HOSTS, INGRESS_PORTS, MESH,
+        NETWORKS, NetworkId, NetworkRecord, PEERS, POLICY_RULES, Pools, SERVICES,
     },
     tables::{
         self, RowChange,
@@ -30,9 +30,9 @@ use tokio::sync::{mpsc, oneshot, watch};
 use crate::ipam::{Ipam, Role, SpaceName};
 
 /// The tables to watch: cluster tables in the cluster scope, and owner tables in each network's scope.
-const CLUSTER_TABLES: [&str; 2] = [NETWORKS, SERVICES];
-const NETWORK_TABLES: [&str; 6] =
-    [PEERS, ENDPOINT_ALIASES, ENDPOINTS, INGRESS_HOSTS, INGRESS_PORTS, MESH];
+const CLUSTER_TABLES: [&str; 3] = [POLICY_RULES, NETWORKS, SERVICES];
+const NETWORK_TABLES: [&str; 7] =
+    [PEERS, ENDPOINT_POLICIES, ENDPOINT_ALIASES, ENDPOINTS, INGRESS_HOSTS, INGRESS_PORTS, MESH];
 /// Capacity of the task's request queue. Senders wait while it is full.
 const MAX_REQUESTS: usize = 128;
 /// Maximum number of names kept for removed networks. At the limit, an arbitrary name is evicted.
@@ -225,7 +225,7 @@ impl Reader {
         }
         let cache = &self.cache;
         publish_if_changed(&self.catalog, cache.catalog(), |is, was| {
-            is.changes_since(was).next().is_some()
+            is.changes_since(was).next().is_some() || !is.rules_changed_since(was).is_empty()
         });
         publish_if_changed(&self.services, cache.services(), |is, was| {
             is.changes_since(was).next().is_some()

@@ -5,6 +5,8 @@ use std::ops::RangeInclusive;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::policies::EndpointPolicy;
+
 /// The maximum number of aliases per endpoint.
 pub const MAX_ALIASES: usize = 1024;
 /// The maximum length of an alias (RFC 1035, section 2.3.4).
@@ -102,6 +104,9 @@ pub struct AttachEndpoint {
     /// Bandwidth limits for the endpoint. Limits are not carried over when an endpoint moves to another host.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub bandwidth: Bandwidth,
+    /// The endpoint's identity in network policies, and its own rules.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub policy: EndpointPolicy,
 }
 
 /// The bandwidth limits of an endpoint, from 1,000 to 100,000,000,000 bits per second. Packets that exceed a limit are
@@ -148,6 +153,9 @@ pub struct ChangeEndpoint {
     /// back; the endpoint keeps its addresses until it is detached.
     #[serde(default)]
     pub netns: Option<String>,
+    /// Replaces the endpoint's identity and rules. The request returns when this host enforces them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub policy: Option<EndpointPolicy>,
 }
 
 /// An endpoint, which is a container's attachment to a network.
@@ -204,6 +212,9 @@ pub struct Endpoint {
     /// The bandwidth limits of the endpoint.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub bandwidth: Bandwidth,
+    /// The endpoint's identity in network policies, and its own rules.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub policy: EndpointPolicy,
     /// Warnings about names and labels of the Docker container that were ignored or shortened.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,

@@ -41,6 +41,7 @@ pub mod networks;
 pub mod node;
 pub mod paths;
 pub mod payload;
+pub mod policies;
 mod ports;
 pub mod rows;
 pub mod services;

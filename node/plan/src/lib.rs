@@ -6,13 +6,15 @@
 //! | [`records`] | row formats | |
 //! | [`numbers`] | allocation of addresses, subnets and VNIs | `records` |
 //! | [`tables`] | decoded networks, services and endpoints | `numbers` |
+//! | [`access`] | network policies | `tables` |
 //! | [`wireguard`] | paths between hosts behind NAT | |
-//! | [`host`] | the desired state of a host: links, packet filters, routes and DNS | `tables`, `wireguard` |
+//! | [`host`] | the desired state of a host: links, packet filters, routes and DNS | `access`, `wireguard` |
 #![no_std]
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::indexing_slicing))]
 
 extern crate alloc;
 
+pub mod access;
 mod collect;
 pub mod cow_map;
 pub mod host;

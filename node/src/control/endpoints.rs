@@ -27,6 +27,7 @@ use super::{
     docker, ipam,
     journal::{ATTACHED, is_provisional},
     networks::parse,
+    policy_labels::{parse_policy, policy_to_api},
     problem::{ApiError, body, write_problem},
 };
 use crate::{
@@ -240,6 +241,7 @@ fn parse_changes(wanted: ChangeEndpoint) -> Result<EndpointChanges, ApiError> {
         weight: wanted.weight,
         key: wanted.key.map(validate_key).transpose()?,
         netns: wanted.netns,
+        policy: wanted.policy.map(parse_policy).transpose()?,
     })
 }
 
@@ -303,6 +305,7 @@ fn attach_request(wanted: AttachEndpoint) -> Result<AttachRequest, ApiError> {
         hand_over: wanted.hand_over,
         ports_held: wanted.ports_held,
         bandwidth: parse_bandwidth(wanted.bandwidth)?,
+        policy: parse_policy(wanted.policy)?,
     })
 }
 
@@ -345,6 +348,7 @@ pub(super) fn to_api(control: &Control, endpoint: &endpoints::Endpoint) -> Endpo
         handed_over: local.handed_over,
         degraded: endpoint.degraded.clone(),
         bandwidth: Bandwidth { ingress_bps, egress_bps },
+        policy: policy_to_api(&local.policy),
         notes: docker::note_texts(docker::endpoint_notes(control, local.key.as_deref())),
     }
 }

@@ -17,7 +17,7 @@ use netnode_plan::{
     },
     records::{
         Aliases, Backend, Driver, EndpointId, Family, GATEWAY, INGRESS, LinkName, LinkNameError,
-        Mac, NetworkId, RecordError,
+        Mac, NetworkId, PolicyLabels, RecordError,
     },
     tables::{
         Rows,
@@ -82,6 +82,7 @@ pub(crate) struct AttachRequest {
     /// The container runtime reserves the published ports by listening on them.
     pub(crate) ports_held: bool,
     pub(crate) bandwidth: Bandwidth,
+    pub(crate) policy: PolicyLabels,
 }
 
 impl AttachRequest {
@@ -104,6 +105,7 @@ impl AttachRequest {
             hand_over: false,
             ports_held: false,
             bandwidth: Bandwidth::default(),
+            policy: PolicyLabels::default(),
         }
     }
 
@@ -373,6 +375,7 @@ impl Endpoints {
             beside_docker,
             fixed: request.addresses,
             bandwidth: request.bandwidth,
+            policy: request.policy,
         };
         if listed.record.driver.needs_parent() {
             // The parent interface may have been created since the last survey.

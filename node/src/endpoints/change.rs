@@ -9,7 +9,7 @@ use netnode_plan::{
         links::{HOST, Identity, Mark, waiting_name},
         planner::{Local, State},
     },
-    records::{Aliases, Backend, EndpointId, LinkName},
+    records::{Aliases, Backend, EndpointId, LinkName, PolicyLabels},
     tables::claims::FindError,
 };
 use tokio::{
@@ -40,6 +40,7 @@ pub(crate) struct Changes {
     pub(crate) task: Option<Name>,
     pub(crate) weight: Option<u16>,
     pub(crate) key: Option<String>,
+    pub(crate) policy: Option<PolicyLabels>,
     /// The path of the sandbox that the interface was put into, or [`HOST`].
     pub(crate) netns: Option<String>,
 }
@@ -81,7 +82,7 @@ impl Endpoints {
         apply(&mut local, wanted)?;
         self.addresses.store_endpoint(id, &local).await?;
         let backend_changed = local.backend.is_some() && local.backend != before.backend;
-        if moved.is_some() || backend_changed {
+        if moved.is_some() || backend_changed || local.policy != before.policy {
             // Clients may connect as soon as the row is visible.
             self.planning.wait_reconciled().await;
         }
@@ -198,7 +199,10 @@ async fn interface_at(
 }
 
 fn apply(local: &mut Local, wanted: Changes) -> Result<(), UpdateError> {
-    let Changes { name, aliases, service, task, weight, key, netns: _ } = wanted;
+    let Changes { name, aliases, service, task, weight, key, policy, netns: _ } = wanted;
+    if let Some(policy) = policy {
+        local.policy = policy;
+    }
     local.key = key.or_else(|| local.key.take());
     if let Some(aliases) = aliases {
         local.aliases = aliases;

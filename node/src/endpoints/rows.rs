@@ -21,9 +21,9 @@ use netnode_plan::{
         planner::{self, Local, Locals, OwnRow, State},
     },
     records::{
-        self, Aliases, ENDPOINT_ALIASES, ENDPOINTS, EndpointId, INGRESS_HOSTS, INGRESS_PORTS, MESH,
-        MeshRecord, NetworkId, PEER_KEY, PEERS, PeerRecord, Record, RecordError, ServiceId,
-        aliases_key,
+        self, Aliases, ENDPOINT_ALIASES, ENDPOINT_POLICIES, ENDPOINTS, EndpointId, INGRESS_HOSTS,
+        INGRESS_PORTS, MESH, MeshRecord, NetworkId, PEER_KEY, PEERS, PeerRecord, PolicyLabels,
+        Record, RecordError, ServiceId, aliases_key,
     },
     tables::{Rows, catalog::Scope},
 };
@@ -154,6 +154,7 @@ impl RowPublisher {
         Record::check(&record).map_err(RecordError::from)?;
         let peers = scope.table(PEERS, Lifetime::Owner)?;
         peers.upsert(PEER_KEY, records::encode(&peer)).await?;
+        publish_labels(&scope, id, &local.policy).await?;
         self.publish_aliases(&scope, id, &local.aliases).await?;
         let endpoints = scope.table(ENDPOINTS, Lifetime::Owner)?;
         endpoints.upsert(id.0, records::encode(&record)).await?;
@@ -170,6 +171,7 @@ impl RowPublisher {
             Ok(_) | Err(WriteError::Refused(WriteRefused::NotFound)) => {}
             Err(error) => return Err(error.into()),
         }
+        publish_labels(scope, id, &PolicyLabels::default()).await?;
         self.publish_aliases(scope, id, &Aliases::default()).await
     }
 
@@ -397,6 +399,24 @@ impl RowPublisher {
             Ok(_) | Err(WriteError::Refused(WriteRefused::NotFound)) => Ok(()),
             Err(error) => Err(error.into()),
         }
+    }
+}
+
+/// Writes or deletes the row with an endpoint's policy labels.
+async fn publish_labels(
+    scope: &Network,
+    id: EndpointId,
+    labels: &PolicyLabels,
+) -> Result<(), AttachError> {
+    let table = scope.table(ENDPOINT_POLICIES, Lifetime::Owner)?;
+    let written = if labels.is_empty() {
+        table.delete(id.0).await
+    } else {
+        table.upsert(id.0, records::encode(labels)).await
+    };
+    match written {
+        Ok(_) | Err(WriteError::Refused(WriteRefused::NotFound)) => Ok(()),
+        Err(error) => Err(error.into()),
     }
 }
 

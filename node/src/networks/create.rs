@@ -106,6 +106,9 @@ impl Networks {
         if options.is_routed() {
             features::require(&self.db, Feature::RoutedNetworks).await??;
         }
+        if options.is_isolated() {
+            features::require(&self.db, Feature::Policies).await??;
+        }
         let mut id = [0; 16];
         getrandom::fill(&mut id)?;
         let id = match request.driver {

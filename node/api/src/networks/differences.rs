@@ -11,7 +11,7 @@ const DOCKER_OPTION_NAMES: [(&str, &str); 2] = [
     ("com.docker.network.driver.overlay.vxlanid_list", "vni"),
 ];
 /// Options that are on or off.
-const FLAGS: [&str; 3] = ["encrypted", "masquerade", "routed"];
+const FLAGS: [&str; 4] = ["encrypted", "isolate", "masquerade", "routed"];
 /// Shown in place of an option that is not set.
 const UNSET: &str = "not set";
 

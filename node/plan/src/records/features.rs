@@ -14,11 +14,13 @@ pub const FEATURES: &str = "features";
 pub enum Feature {
     /// Overlays with the `routed` option.
     RoutedNetworks = 1,
+    /// The `isolate` option, and ingress and egress rules.
+    Policies = 2,
 }
 
 impl Feature {
     /// The value of the row that this release advertises.
-    pub const ADVERTISED: [u8; 1] = [Self::RoutedNetworks as u8];
+    pub const ADVERTISED: [u8; 1] = [Self::Policies as u8];
 
     /// Whether a node that advertises `row` supports this feature.
     pub fn is_in(self, row: &[u8]) -> bool {
@@ -30,6 +32,7 @@ impl fmt::Display for Feature {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::RoutedNetworks => "routed networks",
+            Self::Policies => "network policies",
         })
     }
 }

@@ -5,6 +5,8 @@
 //! | [`NETWORKS`] | cluster network | cluster | network ID | [`NetworkRecord`] |
 //! | [`ENDPOINTS`] | the network | owner | endpoint ID | [`EndpointRecord`] |
 //! | [`ENDPOINT_ALIASES`] | the network | owner | endpoint ID, part | [`AliasesRecord`] |
+//! | [`ENDPOINT_POLICIES`] | the network | owner | endpoint ID | [`PolicyLabels`] |
+//! | [`POLICY_RULES`] | cluster network | cluster | [`StoredRule`] | nothing |
 //! | [`SERVICES`] | cluster network | cluster | service ID | [`ServiceRecord`] |
 //! | [`POOLS`] | cluster network | cluster | [`POOL4_KEY`], [`POOL6_KEY`] | [`Pool`] |
 //! | [`ROUTES`] | cluster network | owner | [`ROUTES_KEY`] | [`RoutesRecord`] |
@@ -33,6 +35,7 @@ mod mac;
 mod mesh;
 mod network;
 mod peer;
+mod policy;
 mod pool;
 mod port_range;
 mod routes;
@@ -69,10 +72,15 @@ pub use mesh::{
 };
 pub use netdb_core::records::{ABSENT, ATTACHMENTS};
 pub use network::{
-    GATEWAY, INGRESS, MAX_LABEL, MAX_LABELS, MAX_MTU, MAX_SUBNETS, MAX_VNI, MIN_MTU, MIN_MTU_V6,
-    MacvlanMode, NetworkError, NetworkOptions, NetworkRecord, PROGRAM_LABEL, Parent, ROUTED_LABEL,
+    GATEWAY, INGRESS, ISOLATE_LABEL, MAX_LABEL, MAX_LABELS, MAX_MTU, MAX_SUBNETS, MAX_VNI, MIN_MTU,
+    MIN_MTU_V6, MacvlanMode, NetworkError, NetworkOptions, NetworkRecord, PROGRAM_LABEL, Parent,
+    ROUTED_LABEL,
 };
 pub use peer::{MAX_TUNNELS, PeerError, PeerRecord};
+pub use policy::{
+    Direction, ENDPOINT_POLICIES, MAX_RULES_LEN, POLICY_RULES, PolicyError, PolicyLabels,
+    StoredRule,
+};
 pub use pool::{ParsePoolError, Pool, PoolError, Pools, address_in, number_in};
 pub use port_range::{MAX_RANGE, MAX_SHIFTED, PortRange, RANGE_LABEL, RangeError};
 pub use routes::{MAX_ROUTES, RoutesError, RoutesRecord};
@@ -163,6 +171,9 @@ pub enum RecordError {
     /// An invalid service.
     #[error(transparent)]
     Service(#[from] ServiceError),
+    /// An invalid policy.
+    #[error(transparent)]
+    Policy(#[from] PolicyError),
     /// An invalid pool.
     #[error(transparent)]
     Pool(#[from] PoolError),

@@ -24,6 +24,8 @@ pub const PROGRAM_LABEL: &str = "netnode.program";
 /// The label that stores the `routed` option. Earlier releases preserve labels when they rewrite a network's
 /// row, but would drop a new field.
 pub const ROUTED_LABEL: &str = "netnode.routed";
+/// The label that stores the `isolate` option.
+pub const ISOLATE_LABEL: &str = "netnode.isolate";
 /// Maximum number of subnets of a network.
 pub const MAX_SUBNETS: usize = 16;
 /// Maximum number of labels of a network or a service.
@@ -113,6 +115,11 @@ pub struct NetworkOptions {
 }
 
 impl NetworkOptions {
+    /// Whether all containers accept only the connections that a rule allows.
+    pub fn is_isolated(&self) -> bool {
+        self.labels.get(ISOLATE_LABEL).is_some_and(|value| value == "true")
+    }
+
     /// Whether the hosts route all traffic of this overlay's containers.
     pub fn is_routed(&self) -> bool {
         self.labels.get(ROUTED_LABEL).is_some_and(|value| value == "true")
@@ -226,6 +233,11 @@ impl NetworkRecord {
     /// Whether containers need a second interface, on the gateway bridge, to reach other networks.
     pub fn needs_gateway_link(&self) -> bool {
         self.driver.is_tunnelled() && !self.is_routed()
+    }
+
+    /// Whether netnode can enforce network policies on this network.
+    pub fn supports_policies(&self) -> bool {
+        self.needs_gateway_link() && self.name.as_str() != INGRESS
     }
 
     /// Whether the network has an IPv6 subnet.

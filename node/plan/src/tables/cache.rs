@@ -77,6 +77,7 @@ impl TableCache {
                     self.index_endpoint(network, holder);
                 }
             }
+            RowChange::Rule(rule, exists) => self.catalog.handle_rule(rule, exists),
             _ => drop(self.tables.handle(change)),
         }
     }

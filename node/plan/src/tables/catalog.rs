@@ -17,7 +17,7 @@ use crate::{
     collect::CollectSmall,
     cow_map::CowMap,
     numbers::spaces::{FIRST_VNI, SpaceId},
-    records::{GATEWAY, INGRESS, NetworkId, NetworkRecord, number_in},
+    records::{Direction, GATEWAY, INGRESS, NetworkId, NetworkRecord, StoredRule, number_in},
     tables::claims::{self, Claims, find_id, lower_case},
 };
 
@@ -181,6 +181,7 @@ impl Displaced {
 #[derive(Clone, Debug, Default)]
 pub struct Catalog {
     networks: CowMap<NetworkId, Listed>,
+    rules: CowMap<StoredRule, ()>,
     /// Claims are ranked by scope, then by creation time.
     claims: Claims<Claim, (Scope, u64), NetworkId>,
 }
@@ -271,6 +272,51 @@ impl Catalog {
         let lost = conflicts.iter().find(|lost| !matches!(lost.claim, Claim::Name(_)))?;
         let holder = self.get(lost.with)?.record.name.clone();
         Some(Displaced { id, name: record.name.clone(), claim: lost.claim.clone(), holder })
+    }
+
+    /// Adds or removes a policy rule.
+    pub fn handle_rule(&mut self, rule: StoredRule, exists: bool) {
+        if exists {
+            self.rules.insert(rule, ());
+        } else {
+            self.rules.remove(&rule);
+        }
+    }
+
+    /// The policy rules of a network, ordered by subject.
+    pub fn rules(&self, network: NetworkId) -> impl Iterator<Item = &StoredRule> {
+        self.rules_from(network, "")
+    }
+
+    /// The policy rules for one service or endpoint.
+    pub fn rules_for(
+        &self,
+        network: NetworkId,
+        subject: &str,
+    ) -> impl Iterator<Item = &StoredRule> {
+        self.rules_from(network, subject).take_while(move |rule| rule.subject == subject)
+    }
+
+    fn rules_from(&self, network: NetworkId, subject: &str) -> impl Iterator<Item = &StoredRule> {
+        let first = StoredRule {
+            network,
+            subject: subject.into(),
+            direction: Direction::Ingress,
+            rule: String::new(),
+        };
+        self.rules
+            .from_key(&first)
+            .map(|(rule, ())| rule)
+            .take_while(move |rule| rule.network == network)
+    }
+
+    /// The networks whose policy rules differ from those in `before`.
+    pub fn rules_changed_since(&self, before: &Self) -> BTreeSet<NetworkId> {
+        self.rules
+            .changes_since(&before.rules)
+            .into_iter()
+            .map(|(rule, ..)| rule.network)
+            .collect_small()
     }
 
     /// Checks a new network's subnets against existing networks. Macvlans share the physical LAN, and bridges

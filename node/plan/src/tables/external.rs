@@ -12,7 +12,9 @@ use alloc::{
 };
 
 use crate::{
-    records::{Driver, LinkName, NetworkRecord, PROGRAM_LABEL as LABEL, ROUTED_LABEL},
+    records::{
+        Driver, ISOLATE_LABEL, LinkName, NetworkRecord, PROGRAM_LABEL as LABEL, ROUTED_LABEL,
+    },
     tables::request::{NetworkRequest, options_of},
 };
 
@@ -40,6 +42,9 @@ pub fn options_and_labels(
     let (mut shown, mut labels) = (options_of(options), options.labels.clone());
     if record.is_routed() {
         labels.remove(ROUTED_LABEL);
+    }
+    if options.is_isolated() {
+        labels.remove(ISOLATE_LABEL);
     }
     if record.program().is_some() {
         shown.remove(PARENT_OPTION);

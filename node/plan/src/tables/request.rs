@@ -16,8 +16,8 @@ use netdb_gossip_core::identity::Name;
 use crate::{
     collect::CollectSmall,
     records::{
-        Driver, INGRESS, MacvlanMode, NetworkError, NetworkOptions, NetworkRecord, Parent,
-        ROUTED_LABEL, Record, Subnet, SubnetError,
+        Driver, INGRESS, ISOLATE_LABEL, MacvlanMode, NetworkError, NetworkOptions, NetworkRecord,
+        Parent, ROUTED_LABEL, Record, Subnet, SubnetError,
     },
     tables::catalog::Scope,
 };
@@ -76,7 +76,7 @@ pub enum RequestError {
     },
     /// No driver has this option.
     #[error(
-        "unknown driver option {0}; valid options are parent, macvlan_mode, mtu, vni, encrypted, routed and masquerade"
+        "unknown driver option {0}; valid options are parent, macvlan_mode, mtu, vni, encrypted, isolate, routed and masquerade"
     )]
     UnknownOption(String),
     /// A driver option has an invalid value.
@@ -105,6 +105,11 @@ pub enum RequestError {
         "network {INGRESS} is reserved for the routing mesh and cannot be routed; choose a different name"
     )]
     RoutedIngress,
+    /// The network can't be isolated.
+    #[error(
+        "the isolate option requires an overlay network that is neither routed nor the ingress network"
+    )]
+    NoPolicies,
     /// The resulting record fails validation.
     #[error(transparent)]
     Network(#[from] NetworkError),
@@ -205,6 +210,9 @@ impl NetworkRequest {
         }
         let record = NetworkRecord { name, driver, subnets, options, created_us };
         record.check()?;
+        if record.options.is_isolated() && !record.supports_policies() {
+            return Err(RequestError::NoPolicies);
+        }
         Ok(record.with_program())
     }
 
@@ -293,6 +301,9 @@ fn set_option(options: &mut NetworkOptions, name: &str, value: &str) -> Result<(
         }
         "encrypted" => options.encrypted = flag("encrypted")?,
         "masquerade" => options.masquerade = flag("masquerade")?,
+        "isolate" => {
+            options.labels.extend(flag("isolate")?.then(|| (ISOLATE_LABEL.into(), "true".into())));
+        }
         "routed" => {
             options.labels.extend(flag("routed")?.then(|| (ROUTED_LABEL.into(), "true".into())));
         }
@@ -310,6 +321,7 @@ pub fn options_of(options: &NetworkOptions) -> BTreeMap<String, String> {
         ("mtu", options.mtu.map(|mtu| mtu.to_string())),
         ("vni", options.vni.map(|vni| vni.to_string())),
         ("encrypted", options.encrypted.then(|| "true".into())),
+        ("isolate", options.is_isolated().then(|| "true".into())),
         ("routed", options.is_routed().then(|| "true".into())),
         ("masquerade", options.masquerade.then(|| "true".into())),
     ];

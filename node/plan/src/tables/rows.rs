@@ -14,10 +14,11 @@ use super::{Holder, Row};
 use crate::{
     cow_map::CowMap,
     records::{
-        self, AddressesRecord, Aliases, AliasesRecord, ENDPOINT_ALIASES, ENDPOINTS, EndpointId,
-        EndpointRecord, INGRESS_HOSTS, INGRESS_PORTS, IngressRecord, MESH, MeshRecord, NETWORKS,
-        NetworkId, NetworkRecord, PEERS, PeerRecord, Record, RecordError, SERVICES, ServiceId,
-        ServiceRecord, parse_aliases_key,
+        self, AddressesRecord, Aliases, AliasesRecord, ENDPOINT_ALIASES, ENDPOINT_POLICIES,
+        ENDPOINTS, EndpointId, EndpointRecord, INGRESS_HOSTS, INGRESS_PORTS, IngressRecord, MESH,
+        MeshRecord, NETWORKS, NetworkId, NetworkRecord, PEERS, POLICY_RULES, PeerRecord,
+        PolicyLabels, Record, RecordError, SERVICES, ServiceId, ServiceRecord, StoredRule,
+        parse_aliases_key,
     },
 };
 
@@ -32,6 +33,10 @@ pub enum RowChange {
     Endpoint(NetworkId, Holder, Option<OwnedRow<EndpointRecord>>),
     /// One part of an endpoint's alias list, keyed by endpoint and part number.
     Aliases(NetworkId, (Holder, u8), Option<OwnedRow<AliasesRecord>>),
+    /// An endpoint's identity and its own policy rules.
+    Labels(NetworkId, Holder, Option<OwnedRow<PolicyLabels>>),
+    /// A policy rule, and whether it exists.
+    Rule(StoredRule, bool),
     /// A node's tunnel addresses and MTU on a network.
     Peer(NetworkId, NodeId, Option<OwnedRow<PeerRecord>>),
     /// The total weight of a node's backends for one service, which the routing mesh uses for load balancing.
@@ -87,6 +92,9 @@ impl RowChange {
                         Self::Network(id, record.map(sealed))
                     }))
                 }
+                (POLICY_RULES, Lifetime::Cluster) => {
+                    Some((Self::Rule(StoredRule::from_key(&row.key)?, value.is_some()), None))
+                }
                 (SERVICES, Lifetime::Cluster) => {
                     let id = ServiceId(id()?);
                     Some(decode_row(value, |record| Self::Service(id, record)))
@@ -107,6 +115,10 @@ impl RowChange {
                 let (id, part) = parse_aliases_key(&row.key)?;
                 let of = ((owner, id), part);
                 Some(decode_row(value, |row| Self::Aliases(network, of, owned(row, state))))
+            }
+            ENDPOINT_POLICIES => {
+                let holder = (owner, EndpointId(id()?));
+                Some(decode_row(value, |row| Self::Labels(network, holder, owned(row, state))))
             }
             PEERS => Some(decode_row(value, |row| Self::Peer(network, owner, owned(row, state)))),
             INGRESS_HOSTS => {
@@ -144,6 +156,7 @@ fn owned<T>(record: Option<T>, state: OwnerState) -> Option<OwnedRow<T>> {
 pub struct Rows {
     endpoints: CowMap<Holder, OwnedRow<EndpointRecord>>,
     aliases: CowMap<(Holder, u8), OwnedRow<AliasesRecord>>,
+    labels: CowMap<Holder, OwnedRow<PolicyLabels>>,
     peers: CowMap<NodeId, OwnedRow<PeerRecord>>,
     shares: CowMap<(NodeId, ServiceId), OwnedRow<MeshRecord>>,
     ingress_ports: CowMap<(NodeId, ServiceId), OwnedRow<IngressRecord>>,
@@ -158,7 +171,8 @@ impl Tables {
     /// Applies a change, and returns whether the tables were modified.
     pub fn handle(&mut self, change: RowChange) -> bool {
         match change {
-            RowChange::Network(..) | RowChange::Service(..) => false,
+            RowChange::Network(..) | RowChange::Service(..) | RowChange::Rule(..) => false,
+            RowChange::Labels(on, key, row) => self.put(on, |rows| &mut rows.labels, key, row),
             RowChange::Endpoint(on, key, row) => self.put(on, |rows| &mut rows.endpoints, key, row),
             RowChange::Aliases(on, key, row) => self.put(on, |rows| &mut rows.aliases, key, row),
             RowChange::Peer(on, key, row) => self.put(on, |rows| &mut rows.peers, key, row),
@@ -208,6 +222,7 @@ impl Tables {
         for (&on, was, is) in self.0.changes_since(&before.0) {
             let (was, is) = (was.unwrap_or(&none), is.unwrap_or(&none));
             all.extend(of((&was.peers, &is.peers), |key, row| RowChange::Peer(on, key, row)));
+            all.extend(of((&was.labels, &is.labels), |key, row| RowChange::Labels(on, key, row)));
             all.extend(of((&was.aliases, &is.aliases), |key, row| {
                 RowChange::Aliases(on, key, row)
             }));
@@ -277,13 +292,19 @@ impl Rows {
         parts.map(|((_, part), owned)| (*part, &*owned.record))
     }
 
-    /// The endpoints for which a node has endpoint or alias rows. IDs may repeat.
+    /// An endpoint's identity and its own policy rules, if it has any.
+    pub fn labels(&self, holder: Holder) -> Option<&PolicyLabels> {
+        self.labels.get(&holder).map(|owned| &*owned.record)
+    }
+
+    /// The endpoints for which a node has any rows. IDs may repeat.
     pub fn endpoints_of(&self, node: NodeId) -> impl Iterator<Item = EndpointId> {
         let aliases = self.aliases.from_key(&((node, EndpointId([0; 16])), 0));
         let aliases = aliases.take_while(move |(((of, _), _), _)| *of == node);
         let holders =
             with_prefix(&self.endpoints, node, EndpointId([0; 16])).map(|(holder, _)| holder);
-        holders.chain(aliases.map(|((holder, _), _)| holder)).map(|(_, id)| *id)
+        let labels = with_prefix(&self.labels, node, EndpointId([0; 16])).map(|(holder, _)| holder);
+        holders.chain(labels).chain(aliases.map(|((holder, _), _)| holder)).map(|(_, id)| *id)
     }
 
     /// A node's tunnel parameters, if it is attached to the network.

@@ -8,6 +8,7 @@ use netdb_gossip_core::identity::Name;
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    access::{self, Workload},
     cow_map::CowMap,
     host::{
         firewall::Bandwidth,
@@ -15,7 +16,10 @@ use crate::{
         publish::Published,
         routed::router_name,
     },
-    records::{Aliases, Backend, EndpointId, EndpointRecord, LinkName, Mac, NetworkId},
+    records::{
+        Aliases, Backend, EndpointId, EndpointRecord, LinkName, Mac, NetworkId, PolicyLabels,
+    },
+    tables::catalog::Catalog,
 };
 
 /// One endpoint of this host.
@@ -79,6 +83,9 @@ pub struct Local {
     /// Rate limits for the endpoint's traffic.
     #[serde(default, skip_serializing_if = "Bandwidth::is_unlimited")]
     pub bandwidth: Bandwidth,
+    /// The endpoint's identity in network policies, and its own rules.
+    #[serde(default, skip_serializing_if = "PolicyLabels::is_empty")]
+    pub policy: PolicyLabels,
 }
 
 /// A sandbox's interface on the host's gateway network, which carries traffic out of the cluster.
@@ -195,6 +202,7 @@ impl Local {
             beside_docker: false,
             fixed: Vec::new(),
             bandwidth: Bandwidth::default(),
+            policy: PolicyLabels::default(),
         }
     }
 
@@ -206,6 +214,12 @@ impl Local {
     /// Whether this is the host's own endpoint on a routed network.
     pub fn is_router(&self) -> bool {
         self.netns == HOST && router_name(self.network).as_ref() == Some(&self.interface)
+    }
+
+    /// The endpoint's identity and the policy rules that apply to it.
+    pub fn workload(&self, catalog: &Catalog) -> Workload {
+        let identity = access::Identity::new(&self.name, self.backend.as_ref(), Some(&self.policy));
+        Workload::new(identity, Some(&self.policy), self.network, catalog)
     }
 
     /// The endpoint's own network, and the gateway network if it has a link there.

@@ -15,7 +15,7 @@ use crate::{
 /// Identifies rows that this host publishes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum OwnRow {
-    /// An endpoint's row and its alias rows.
+    /// An endpoint's row, and the rows with its aliases and policy labels.
     Endpoint(NetworkId, EndpointId),
     /// The row that announces this host's membership of a network.
     Peer(NetworkId),
@@ -39,6 +39,7 @@ impl Planner {
                 let parts = rows.alias_parts((me, *id)).map(|(part, row)| (part, row.clone()));
                 let row = rows.endpoint((me, *id));
                 row.is_some_and(|(row, _)| *row == local.record(tunnels, mtu))
+                    && rows.labels((me, *id)) == Some(&local.policy).filter(|it| !it.is_empty())
                     && parts.eq(local.aliases.records())
             };
             if !self.tables.of(local.network).is_some_and(is_published) {

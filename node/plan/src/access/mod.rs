@@ -1,0 +1,238 @@
+//! Network policies: which connections a container may accept and open.
+//!
+//! Each direction is open until a rule applies to it. After that, only the connections that a rule allows
+//! pass, together with their replies. Rules add up, have no order, and never deny.
+//!
+//! [`Workload::allows`] defines the result. The planner translates the same [`Workload`] into nftables rules,
+//! and tests compare the kernel with that function.
+
+mod syntax;
+#[cfg(test)]
+mod tests;
+mod zone;
+
+use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
+use core::{net::IpAddr, str::FromStr};
+
+use netdb_gossip_core::identity::Name;
+pub use syntax::{Domain, NONE, Ports, Rule, RuleError, Source, Target, entries};
+pub use zone::{PRIVATE, RESERVED, Zone};
+
+use crate::{
+    records::{Backend, Direction, NetworkId, PolicyLabels, Protocol},
+    tables::catalog::Catalog,
+};
+
+/// The subject of a stored rule that applies to all containers on a network.
+pub const ANY_SUBJECT: &str = "any";
+
+/// A set of endpoints that a rule can refer to. Names are in lower case.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Group {
+    /// The members of a service, and the endpoints with this name.
+    Name(String),
+    /// The containers of a Compose project.
+    Project(String),
+}
+
+/// The groups that an endpoint belongs to. Aliases don't count, because any container can have any alias.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Identity(pub BTreeSet<Group>);
+
+/// The rules of a restricted direction.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Rules<P> {
+    /// The permissions.
+    pub valid: BTreeSet<Rule<P>>,
+    /// The entries that can't be parsed, and therefore allow nothing.
+    pub invalid: Vec<RuleError>,
+}
+
+/// An endpoint with all rules that apply to it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Workload {
+    /// The groups that the endpoint belongs to.
+    pub identity: Identity,
+    /// The ingress rules, or `None` if ingress is unrestricted.
+    pub ingress: Option<Rules<Source>>,
+    /// The egress rules, or `None` if egress is unrestricted.
+    pub egress: Option<Rules<Target>>,
+    /// Whether all traffic is dropped, because the container's labels are still unknown.
+    pub is_pending: bool,
+}
+
+/// A connection to or from a workload.
+#[derive(Clone, Copy, Debug)]
+pub enum Connection<'a> {
+    /// An inbound connection from the workload itself or from its host.
+    Local,
+    /// An inbound connection over the workload's network, with the client's identity and address.
+    Peer(&'a Identity, IpAddr),
+    /// An inbound connection through a published port, with the client's address.
+    Published(IpAddr),
+    /// An outbound connection that leaves the container's networks.
+    Outbound {
+        /// The address that the container connects to, before any translation.
+        to: IpAddr,
+        /// The class of that address on the container's host.
+        zone: Zone,
+        /// The name for which netnode's resolver returned the address, if any.
+        name: Option<&'a str>,
+    },
+}
+
+impl Workload {
+    /// Combines an endpoint's labels with the options and stored rules of its network.
+    pub fn new(
+        identity: Identity,
+        labels: Option<&PolicyLabels>,
+        network: NetworkId,
+        catalog: &Catalog,
+    ) -> Self {
+        let lists = |direction| {
+            let subjects = identity.names().chain([ANY_SUBJECT]);
+            let stored = subjects.flat_map(move |subject| catalog.rules_for(network, subject));
+            let stored = stored.filter(move |it| it.direction == direction).map(|it| &*it.rule);
+            stored.chain(labels.and_then(|labels| labels.rules(direction)))
+        };
+        let is_isolated = catalog.get(network).is_some_and(|it| it.record.options.is_isolated());
+        Self {
+            ingress: Rules::parse(lists(Direction::Ingress).chain(is_isolated.then_some(NONE))),
+            egress: Rules::parse(lists(Direction::Egress)),
+            is_pending: labels.is_some_and(|labels| labels.is_pending),
+            identity,
+        }
+    }
+
+    /// Decides a connection. `port` is the server's port, or `None` for protocols such as ICMP. For an inbound
+    /// connection, that is the container's port rather than a published port.
+    pub fn allows(&self, connection: Connection<'_>, port: Option<(Protocol, u16)>) -> bool {
+        match connection {
+            _ if self.is_pending => false,
+            Connection::Local => true,
+            Connection::Peer(client, address) => self.ingress.as_ref().is_none_or(|rules| {
+                rules.peers(port).any(|source| {
+                    source.contains(address)
+                        || self.groups(source).iter().any(|it| client.0.contains(it))
+                })
+            }),
+            Connection::Published(address) => self.ingress.as_ref().is_none_or(|rules| {
+                // A published port is public unless a rule names addresses for it, as an invalid rule might.
+                let is_public = rules.invalid.is_empty()
+                    && !rules.peers(port).any(|it| matches!(it, Source::Block(_)));
+                is_public || rules.peers(port).any(|source| source.contains(address))
+            }),
+            Connection::Outbound { to, zone, name } => self.egress.as_ref().is_none_or(|rules| {
+                rules.peers(port).any(|target| match target {
+                    Target::Any => true,
+                    Target::Internet => zone == Zone::Internet,
+                    Target::Lan => zone == Zone::Lan,
+                    Target::Host => zone == Zone::Host,
+                    Target::Block(block) => block.contains(&to),
+                    Target::Domain(domain) => {
+                        zone != Zone::Reserved && name.is_some_and(|name| domain.matches(name))
+                    }
+                })
+            }),
+        }
+    }
+
+    /// Whether the container's DNS query for an external name may be forwarded. Queries can carry data to
+    /// any name server, so that requires a rule for the name, for the internet, or for DNS on the host or LAN.
+    pub fn may_resolve(&self, name: &str) -> bool {
+        let permits = |rule: &Rule<Target>| match &rule.peer {
+            Target::Any | Target::Internet => true,
+            Target::Domain(domain) => domain.matches(name),
+            Target::Lan | Target::Host => rule.covers(Some((Protocol::Udp, 53))),
+            Target::Block(_) => false,
+        };
+        !self.is_pending && self.egress.as_ref().is_none_or(|rules| rules.valid.iter().any(permits))
+    }
+
+    /// The groups that an ingress rule of this workload refers to. In the project `shop`, the name `web` also
+    /// means the service `shop_web`.
+    pub fn groups(&self, source: &Source) -> Vec<Group> {
+        let project = self.identity.project();
+        match source {
+            Source::Name(name) => {
+                let qualified = project.map(|project| format!("{project}_{name}"));
+                qualified.into_iter().chain([name.clone()]).map(Group::Name).collect()
+            }
+            Source::Project => project.map(|it| Group::Project(it.into())).into_iter().collect(),
+            Source::Any | Source::Block(_) => Vec::new(),
+        }
+    }
+
+    /// Adds the egress rules of another endpoint of the same container. A container has one path to external
+    /// destinations, which is restricted if any of its endpoints is.
+    pub fn add_egress_of(&mut self, other: &Self) {
+        self.is_pending |= other.is_pending;
+        match (&mut self.egress, &other.egress) {
+            (Some(own), Some(more)) => own.valid.extend(more.valid.iter().cloned()),
+            (own @ None, more) => own.clone_from(more),
+            (Some(_), None) => {}
+        }
+    }
+}
+
+impl Identity {
+    /// The identity of an endpoint. A backend belongs to its service regardless of its health.
+    pub fn new(name: &Name, backend: Option<&Backend>, labels: Option<&PolicyLabels>) -> Self {
+        let declared = labels.into_iter().flat_map(|it| &it.services).map(String::as_str);
+        let names = declared.chain(backend.map(|it| it.service.as_str())).chain([name.as_str()]);
+        let project = labels.and_then(|it| it.project.as_deref()).map(str::to_ascii_lowercase);
+        Self(
+            names
+                .map(|name| Group::Name(name.to_ascii_lowercase()))
+                .chain(project.map(Group::Project))
+                .collect(),
+        )
+    }
+
+    /// The names of the endpoint and its services.
+    pub fn names(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().filter_map(|group| match group {
+            Group::Name(name) => Some(&**name),
+            Group::Project(_) => None,
+        })
+    }
+
+    /// The endpoint's Compose project.
+    pub fn project(&self) -> Option<&str> {
+        self.0.iter().find_map(|group| match group {
+            Group::Project(project) => Some(&**project),
+            Group::Name(_) => None,
+        })
+    }
+}
+
+impl<P: Ord + FromStr<Err = &'static str>> Rules<P> {
+    /// Parses lists of rules. Returns `None` if there is no list. An empty list is equivalent to `none`.
+    pub fn parse<'a>(lists: impl IntoIterator<Item = &'a str>) -> Option<Self> {
+        let mut lists = lists.into_iter().peekable();
+        lists.peek()?;
+        let mut rules = Self { valid: BTreeSet::new(), invalid: Vec::new() };
+        for entry in lists.flat_map(entries).filter(|entry| !entry.eq_ignore_ascii_case(NONE)) {
+            match entry.parse() {
+                Ok(rule) => drop(rules.valid.insert(rule)),
+                Err(error) => rules.invalid.push(error),
+            }
+        }
+        Some(rules)
+    }
+
+    /// The peers of the rules that apply to a port.
+    fn peers(&self, port: Option<(Protocol, u16)>) -> impl Iterator<Item = &P> {
+        self.valid.iter().filter(move |rule| rule.covers(port)).map(|rule| &rule.peer)
+    }
+}
+
+impl Source {
+    fn contains(&self, address: IpAddr) -> bool {
+        match self {
+            Self::Any => true,
+            Self::Block(block) => block.contains(&address),
+            Self::Project | Self::Name(_) => false,
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! The rows from which [network policies](crate::access) are derived.
+//!
+//! Rules are stored as the user wrote them. A rule that a host can't parse allows nothing, so neither a typo
+//! nor the syntax of a later release opens an endpoint.
+
+use alloc::{collections::BTreeSet, string::String, vec::Vec};
+use core::fmt;
+
+use netdb_gossip_core::codec;
+use serde::{Deserialize, Serialize};
+
+use super::{NetworkId, Record};
+
+/// Table of [`PolicyLabels`]. Earlier releases replicate it without decoding it.
+pub const ENDPOINT_POLICIES: &str = "endpoint-policies";
+/// Table whose keys are [`StoredRule`]s. Earlier releases replicate it without decoding it.
+pub const POLICY_RULES: &str = "policy-rules";
+/// Maximum length of a list of rules, in bytes.
+pub const MAX_RULES_LEN: usize = 4096;
+/// Maximum number of service names of an endpoint.
+const MAX_SERVICES: usize = 4;
+/// Maximum length of a project or service name, in bytes.
+const MAX_NAME_LEN: usize = 255;
+
+/// The connections that a rule applies to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Direction {
+    /// Connections to a container.
+    Ingress,
+    /// Connections from a container to destinations outside its networks.
+    Egress,
+}
+
+/// An endpoint's identity and its own rules. An endpoint with the default value has no row.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PolicyLabels {
+    /// The Compose project.
+    pub project: Option<String>,
+    /// The services that the container belongs to, even while it is not a backend.
+    pub services: BTreeSet<String>,
+    /// The ingress rules, as in the label `netnode.allow`.
+    pub allow: Option<String>,
+    /// The egress rules, as in the label `netnode.egress`.
+    pub egress: Option<String>,
+    /// Whether the container's labels are still unknown. All of its traffic is dropped until they are.
+    pub is_pending: bool,
+}
+
+/// A [`PolicyLabels`] record exceeds a limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the policy is too large: a list of rules is limited to {MAX_RULES_LEN} bytes, and an endpoint to \
+     {MAX_SERVICES} service names of {MAX_NAME_LEN} bytes"
+)]
+pub struct PolicyError;
+
+/// A rule that was added with `netdbctl policy`. The whole rule is the row's key, so concurrent changes on
+/// different hosts never overwrite each other.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct StoredRule {
+    /// The network whose endpoints the rule applies to.
+    pub network: NetworkId,
+    /// The lower-case name of the service or endpoint that the rule applies to, or `any`.
+    pub subject: String,
+    /// The direction that the rule restricts.
+    pub direction: Direction,
+    /// One rule in the syntax of the labels, or `none`.
+    pub rule: String,
+}
+
+impl PolicyLabels {
+    /// Whether the endpoint has neither an identity nor rules.
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// The list of rules for one direction.
+    pub fn rules(&self, direction: Direction) -> Option<&str> {
+        match direction {
+            Direction::Ingress => self.allow.as_deref(),
+            Direction::Egress => self.egress.as_deref(),
+        }
+    }
+}
+
+impl Record for PolicyLabels {
+    type Error = PolicyError;
+
+    fn check(&self) -> Result<(), PolicyError> {
+        let fits = self.services.len() <= MAX_SERVICES
+            && self.services.iter().chain(&self.project).all(|name| name.len() <= MAX_NAME_LEN)
+            && self.allow.iter().chain(&self.egress).all(|rules| rules.len() <= MAX_RULES_LEN);
+        if fits { Ok(()) } else { Err(PolicyError) }
+    }
+}
+
+impl StoredRule {
+    /// The key of the rule's row.
+    pub fn key(&self) -> Vec<u8> {
+        codec::encode(self)
+    }
+
+    /// Decodes the key of a row.
+    pub fn from_key(key: &[u8]) -> Option<Self> {
+        codec::decode(key).ok()
+    }
+}
+
+impl fmt::Display for Direction {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Ingress => "allow",
+            Self::Egress => "egress",
+        })
+    }
+}
