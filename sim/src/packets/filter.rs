@@ -222,7 +222,7 @@ impl Evaluation<'_> {
                     Ct::Status if packet.translated => status::DNAT,
                     Ct::Status | Ct::Mark | Ct::Direction => 0,
                     // No simulated host uses source-based routing.
-                    Ct::Destination(_) => return false,
+                    _ => return false,
                 };
                 registers.put(*into, &value.to_ne_bytes());
             }

@@ -13,8 +13,8 @@ use alloc::{
 };
 
 use super::{
-    Base, Chain, Elements, Firewall, Layer, Rule, Scope, SeenFirewall, Set, Table, Tables, USER,
-    engine, frames,
+    Base, Chain, Elements, Field, Firewall, Layer, Rule, Scope, SeenFirewall, Set, Table, Tables,
+    USER, engine, frames,
 };
 use crate::{collect::CollectSmall, host::links::SeenLink, records::LinkName};
 
@@ -40,6 +40,8 @@ pub enum Edit {
     SetRules(String, Vec<Rule>),
     /// Adds elements to a set.
     AddElements(String, Elements),
+    /// Adds elements to a verdict map. Their values are names of chains.
+    AddJumps(String, Elements),
     /// Removes elements from a set.
     RemoveElements(String, Elements),
     /// Inserts our accept rule into `DOCKER-USER`, before the rule with this handle or else at the end.
@@ -56,7 +58,9 @@ impl Edit {
     /// The number of set elements that this edit adds or removes.
     pub fn elements(&self) -> usize {
         match self {
-            Self::AddElements(_, elements) | Self::RemoveElements(_, elements) => elements.len(),
+            Self::AddElements(_, elements)
+            | Self::AddJumps(_, elements)
+            | Self::RemoveElements(_, elements) => elements.len(),
             _ => 0,
         }
     }
@@ -143,8 +147,8 @@ fn in_place_edits(wanted: Table, there: &Table) -> Vec<Edit> {
     let stays = |name: &String| there.chains.contains_key(name) && !moved.contains(name);
     let new = chains.iter().filter(|(name, _)| !stays(name));
     edits.extend(new.map(|(name, chain)| Edit::AddChain(name.clone(), chain.base.clone())));
-    let stale_sets = there.sets.keys().filter(|name| !sets.contains_key(*name));
-    let stale_sets: Vec<&String> = stale_sets.collect();
+    let stale_sets = there.sets.iter().filter(|(name, _)| !sets.contains_key(*name));
+    let stale_sets: Vec<_> = stale_sets.collect();
     add_set_edits(&mut edits, sets, there);
     for (name, chain) in chains.iter().filter(|(name, _)| *name != USER) {
         let rules = there.chains.get(name).filter(|_| stays(name)).map(|chain| &chain.rules);
@@ -156,8 +160,14 @@ fn in_place_edits(wanted: Table, there: &Table) -> Vec<Edit> {
     let stale = there.chains.keys().filter(|name| !chains.contains_key(*name));
     let stale: Vec<&String> = stale.filter(|name| *name != USER).collect();
     edits.extend(stale.iter().map(|name| Edit::SetRules((*name).clone(), Vec::new())));
+    for (name, set) in stale_sets {
+        // Older kernels release the chains of a removed verdict map only after the transaction.
+        if set.value == [Field::Chain] && !set.elements.is_empty() {
+            edits.push(Edit::RemoveElements(name.clone(), set.elements.clone()));
+        }
+        edits.push(Edit::RemoveSet(name.clone()));
+    }
     edits.extend(stale.iter().map(|name| Edit::RemoveChain((*name).clone())));
-    edits.extend(stale_sets.into_iter().map(|name| Edit::RemoveSet(name.clone())));
     edits
 }
 
@@ -177,7 +187,8 @@ fn add_set_edits(edits: &mut Vec<Edit>, wanted: BTreeMap<String, Set>, there: &T
             edits.push(Edit::RemoveElements(name.clone(), gone));
         }
         if !new.is_empty() {
-            edits.push(Edit::AddElements(name, new));
+            let add = if value == [Field::Chain] { Edit::AddJumps } else { Edit::AddElements };
+            edits.push(add(name, new));
         }
     }
 }

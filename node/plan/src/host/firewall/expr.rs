@@ -66,6 +66,20 @@ pub enum Expr {
         /// The register for the value.
         into: Option<Register>,
     },
+    /// Matches if the key is not in a set.
+    NotIn {
+        /// The set's name.
+        set: String,
+        /// The register with the key.
+        key: Register,
+    },
+    /// Jumps to the chain that a verdict map has for the key. Doesn't match if the key is missing.
+    Dispatch {
+        /// The name of a map whose value is a [`Field::Chain`](super::Field::Chain).
+        map: String,
+        /// The register with the key.
+        key: Register,
+    },
     /// Translates the connection's destination.
     Dnat {
         /// IP version of the packets.
@@ -145,6 +159,13 @@ pub enum Expr {
     Other(String),
 }
 
+impl Expr {
+    /// Counts packets. The count restarts when the rules of its chain are replaced.
+    pub fn counter() -> Self {
+        Self::Aside("counter".into())
+    }
+}
+
 /// The property that [`Expr::Put`] sets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
@@ -165,6 +186,8 @@ pub enum Refusal {
     Reset,
     /// Sends an ICMP port unreachable error.
     Unreachable,
+    /// Sends an ICMP "administratively prohibited" error.
+    Prohibited,
     /// A reject type that netnode never uses.
     Other,
 }
@@ -205,6 +228,14 @@ pub enum Ct {
     Direction,
     /// The address that the connection was made to, before any translation.
     Destination(Family),
+    /// The port that the connection was made to, before any translation.
+    DestinationPort,
+    /// The client's address, before any translation.
+    Source(Family),
+    /// The server's address, after any translation.
+    ReplySource(Family),
+    /// The server's port, after any translation.
+    ReplySourcePort,
 }
 
 /// A header of a packet.

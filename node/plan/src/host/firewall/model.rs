@@ -1,6 +1,8 @@
 //! Transactions on tables, for the simulated kernel.
 
-use super::{Chain, Edit, Edits, Expr, Layer, SeenFirewall, Table, Verdict, next_generation};
+use super::{
+    Chain, Edit, Edits, Expr, Field, Layer, SeenFirewall, Table, Verdict, next_generation,
+};
 
 impl SeenFirewall {
     /// Returns the state after all edits, or `None` if the kernel would reject the transaction.
@@ -43,7 +45,9 @@ impl SeenFirewall {
                     Expr::Verdict(Verdict::Jump(to) | Verdict::Goto(to)) => to == name,
                     _ => false,
                 };
-                let is_used = rules.any(leads);
+                let maps = table.sets.values().filter(|set| set.value == [Field::Chain]);
+                let mut targets = maps.flat_map(|map| map.elements.values());
+                let is_used = rules.any(leads) || targets.any(|to| to == name.as_bytes());
                 let chain = table.chains.remove(name).filter(|chain| chain.rules.is_empty());
                 chain.filter(|_| !is_used).map(drop)
             }
@@ -54,11 +58,16 @@ impl SeenFirewall {
             Edit::RemoveSet(name) => {
                 let table = table.as_mut()?;
                 let mut rules = table.chains.values().flat_map(|chain| &chain.rules).flatten();
-                let looks = |expr: &Expr| matches!(expr, Expr::Lookup { set, .. } if set == name);
+                let looks = |expr: &Expr| match expr {
+                    Expr::Lookup { set, .. }
+                    | Expr::NotIn { set, .. }
+                    | Expr::Dispatch { map: set, .. } => set == name,
+                    _ => false,
+                };
                 let is_used = rules.any(looks);
                 table.sets.remove(name).filter(|_| !is_used).map(drop)
             }
-            Edit::AddElements(name, new) => {
+            Edit::AddElements(name, new) | Edit::AddJumps(name, new) => {
                 let set = table?.sets.get_mut(name)?;
                 let taken = new.keys().any(|key| set.elements.contains_key(key));
                 set.elements.extend(new.clone());

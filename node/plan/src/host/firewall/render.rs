@@ -284,7 +284,7 @@ pub(super) fn load(field: Field, into: Register) -> Expr {
         Field::Link => Expr::Meta(Meta::InLink, into),
         Field::Protocol => protocol(into),
         Field::Mac => Expr::Payload { base: Header::Link, offset: 6, length: 6, into },
-        Field::Port | Field::Mark | Field::Other => {
+        Field::Port | Field::Mark | Field::Chain | Field::Other => {
             Expr::Payload { base: Header::Transport, offset: 2, length: 2, into }
         }
     }
@@ -319,7 +319,7 @@ pub(super) fn register_after(Register(word): Register, field: Field) -> Register
     match field {
         Field::V6 | Field::Link => Register(word.saturating_add(4)),
         Field::Mac => Register(word.saturating_add(2)),
-        Field::V4 | Field::Protocol | Field::Port | Field::Mark | Field::Other => {
+        Field::V4 | Field::Protocol | Field::Port | Field::Mark | Field::Chain | Field::Other => {
             Register(word.saturating_add(1))
         }
     }

@@ -113,6 +113,8 @@ pub enum Field {
     Mac,
     /// A 32-bit number, such as a packet's mark.
     Mark,
+    /// A jump, as the only value of a verdict map. The bytes are the name of the chain.
+    Chain,
     /// A field that we never use.
     Other,
 }
@@ -124,7 +126,7 @@ impl Field {
             Self::V4 | Self::Protocol | Self::Port | Self::Mark => 4,
             Self::Mac => 8,
             Self::V6 | Self::Link => 16,
-            Self::Other => 0,
+            Self::Chain | Self::Other => 0,
         }
     }
 

@@ -61,6 +61,7 @@ pub(super) fn set(read: AttributeReader<'_>) -> Option<(String, Set)> {
     let key = fields(read.number(set::KEY_TYPE)?, read.number(set::KEY_LEN)?);
     let value = match flags & !set::FIXED {
         0 => Vec::new(),
+        set::MAP if read.number(set::DATA_TYPE) == Some(data::VERDICT_TYPE) => vec![Field::Chain],
         set::MAP => fields(
             read.number(set::DATA_TYPE).unwrap_or(0),
             read.number(set::DATA_LEN).unwrap_or(0),
@@ -90,13 +91,21 @@ pub(super) fn elements(read: AttributeReader<'_>) -> Elements {
     let element = |(_, bytes)| {
         let element = AttributeReader(bytes);
         let key = element.nested(set::ELEM_KEY)?.get(data::VALUE)?.to_vec();
-        let value = element.nested(set::ELEM_DATA).and_then(|value| value.get(data::VALUE));
+        let value = element.nested(set::ELEM_DATA).and_then(element_value);
         // We never create catch-all elements or interval ends. A placeholder value makes them compare as
         // different.
         let plain = element.number(set::ELEM_FLAGS).unwrap_or(0) == 0;
-        Some((key, if plain { value.unwrap_or_default().to_vec() } else { b"other".to_vec() }))
+        Some((key, if plain { value.unwrap_or_default() } else { b"other".to_vec() }))
     };
     list.filter_map(element).collect()
+}
+
+/// Decodes the value of a map element. A jump is represented by the name of its chain.
+fn element_value(read: AttributeReader<'_>) -> Option<Vec<u8>> {
+    match read.nested(data::VERDICT).and_then(verdict) {
+        Some(Verdict::Jump(chain)) => Some(chain.into()),
+        _ => read.get(data::VALUE).map(Vec::from),
+    }
 }
 
 /// Decodes a rule and the name of its chain.
@@ -139,13 +148,12 @@ fn expression(name: &str, read: AttributeReader<'_>) -> Option<Expr> {
             Expr::Compare { from: at(expr::CMP_SREG)?, equal, value }
         }
         "lookup" => {
-            let plain = read.number(expr::LOOKUP_FLAGS).unwrap_or(0) == 0;
-            let set = read.text(expr::LOOKUP_SET).filter(|_| plain)?.to_owned();
-            let key = at(expr::LOOKUP_SREG)?;
-            match read.number(expr::LOOKUP_DREG) {
-                // A verdict map.
-                Some(0) => return None,
-                into => Expr::Lookup { set, key, into: into.and_then(register) },
+            let (set, key) = (read.text(expr::LOOKUP_SET)?.to_owned(), at(expr::LOOKUP_SREG)?);
+            match (read.number(expr::LOOKUP_FLAGS).unwrap_or(0), read.number(expr::LOOKUP_DREG)) {
+                (0, Some(0)) => Expr::Dispatch { map: set, key },
+                (0, into) => Expr::Lookup { set, key, into: into.and_then(register) },
+                (expr::LOOKUP_INVERT, None) => Expr::NotIn { set, key },
+                _ => return None,
             }
         }
         _ => return other_expression(name, read),
@@ -212,13 +220,19 @@ fn conntrack(read: AttributeReader<'_>) -> Option<Expr> {
         };
         return Some(Expr::Put(target, from));
     }
-    let what = match key {
-        expr::CT_STATE => Ct::State,
-        expr::CT_STATUS => Ct::Status,
-        expr::CT_MARK => Ct::Mark,
-        expr::CT_KEY_DIRECTION => Ct::Direction,
-        expr::CT_DST_IP if direction == Some(&[expr::ORIGINAL]) => Ct::Destination(Family::V4),
-        expr::CT_DST_IP6 if direction == Some(&[expr::ORIGINAL]) => Ct::Destination(Family::V6),
+    let what = match (key, direction) {
+        (expr::CT_STATE, _) => Ct::State,
+        (expr::CT_STATUS, _) => Ct::Status,
+        (expr::CT_MARK, _) => Ct::Mark,
+        (expr::CT_KEY_DIRECTION, _) => Ct::Direction,
+        (expr::CT_DST_IP, Some([expr::ORIGINAL])) => Ct::Destination(Family::V4),
+        (expr::CT_DST_IP6, Some([expr::ORIGINAL])) => Ct::Destination(Family::V6),
+        (expr::CT_PROTO_DST, Some([expr::ORIGINAL])) => Ct::DestinationPort,
+        (expr::CT_SRC_IP, Some([expr::ORIGINAL])) => Ct::Source(Family::V4),
+        (expr::CT_SRC_IP6, Some([expr::ORIGINAL])) => Ct::Source(Family::V6),
+        (expr::CT_SRC_IP, Some([expr::REPLY])) => Ct::ReplySource(Family::V4),
+        (expr::CT_SRC_IP6, Some([expr::REPLY])) => Ct::ReplySource(Family::V6),
+        (expr::CT_PROTO_SRC, Some([expr::REPLY])) => Ct::ReplySourcePort,
         _ => return None,
     };
     Some(Expr::Ct(what, at(expr::CT_DREG)?))
@@ -352,6 +366,7 @@ fn reject_kind(read: AttributeReader<'_>) -> Refusal {
     match (read.number(expr::REJECT_TYPE), read.get(expr::REJECT_CODE)) {
         (Some(expr::TCP_RST), _) => Refusal::Reset,
         (Some(expr::ICMPX_UNREACH), Some([expr::ICMPX_PORT_UNREACH])) => Refusal::Unreachable,
+        (Some(expr::ICMPX_UNREACH), Some([expr::ICMPX_ADMIN_PROHIBITED])) => Refusal::Prohibited,
         _ => Refusal::Other,
     }
 }

@@ -50,8 +50,9 @@ pub(super) fn edit(layer: Layer, edit: &Edit) -> Vec<RawMessage> {
         }
         Edit::RemoveChain(name) => one(DELCHAIN, 0, in_table(chain::TABLE).text(chain::NAME, name)),
         Edit::RemoveSet(name) => one(DELSET, 0, in_table(set::TABLE).text(set::NAME, name)),
-        Edit::AddElements(name, new) => elements(family, NEWSETELEM, name, new),
-        Edit::RemoveElements(name, gone) => elements(family, DELSETELEM, name, gone),
+        Edit::AddElements(name, new) => elements(family, NEWSETELEM, name, new, with_value),
+        Edit::AddJumps(name, new) => elements(family, NEWSETELEM, name, new, with_jump),
+        Edit::RemoveElements(name, gone) => elements(family, DELSETELEM, name, gone, |key, _| key),
         Edit::AddPass(scope, before) => vec![add_docker_accept_rule(*scope, *before)],
         Edit::RemovePass(scope, handle) => vec![remove_iptables_rule(*scope, ENGINE_USER, *handle)],
         Edit::AppendForward(scope, matches) => {
@@ -144,6 +145,9 @@ fn add_set(name: &str, set: &Set) -> Attributes {
     if !map {
         return attributes;
     }
+    if set.value == [Field::Chain] {
+        return attributes.number(set::DATA_TYPE, data::VERDICT_TYPE);
+    }
     attributes
         .number(set::DATA_TYPE, concat_type_id(&set.value))
         .number(set::DATA_LEN, concat_len(&set.value))
@@ -154,7 +158,7 @@ fn add_set(name: &str, set: &Set) -> Attributes {
 fn byte_order_hint(which: u8, fields: &[Field]) -> Vec<u8> {
     let order: u32 = match fields {
         [Field::Mark | Field::Link] => 1,
-        [Field::Other] | [] | [_, _, ..] => return Vec::new(),
+        [Field::Chain | Field::Other] | [] | [_, _, ..] => return Vec::new(),
         [_] => 2,
     };
     let [a, b, c, d] = order.to_ne_bytes();
@@ -176,7 +180,7 @@ pub(super) fn field_type_id(field: Field) -> u32 {
         Field::Mark => 19,
         Field::Mac => 9,
         Field::Link => 41,
-        Field::Other => 0,
+        Field::Chain | Field::Other => 0,
     }
 }
 
@@ -210,19 +214,31 @@ pub(super) fn add_chain(table: &str, name: &str, base: Option<&Base>) -> Attribu
     attributes.nest(chain::HOOK, hook).signed(chain::POLICY, policy).text(chain::TYPE, kind)
 }
 
-/// Adds an element of a set or a map to a list.
-fn element(list: Attributes, (key, value): (&Vec<u8>, &Vec<u8>)) -> Attributes {
-    list.nest_with(LIST_ELEM, |element| {
-        let element = element.nest_with(set::ELEM_KEY, |data| data.bytes(data::VALUE, key));
-        match value.as_slice() {
-            [] => element,
-            value => element.nest_with(set::ELEM_DATA, |data| data.bytes(data::VALUE, value)),
-        }
-    })
+fn with_value(element: Attributes, value: &[u8]) -> Attributes {
+    match value {
+        [] => element,
+        value => element.nest_with(set::ELEM_DATA, |data| data.bytes(data::VALUE, value)),
+    }
+}
+
+fn with_jump(element: Attributes, chain: &[u8]) -> Attributes {
+    let jump = verdict(&Verdict::Jump(String::from_utf8_lossy(chain).into()));
+    element.nest_with(set::ELEM_DATA, |data| data.nest(data::VERDICT, jump))
 }
 
 /// Encodes messages that add or remove set elements. Adding an existing element fails.
-fn elements(family: u8, kind: u16, name: &str, elements: &Elements) -> Vec<RawMessage> {
+fn elements(
+    family: u8,
+    kind: u16,
+    name: &str,
+    elements: &Elements,
+    add_value: fn(Attributes, &[u8]) -> Attributes,
+) -> Vec<RawMessage> {
+    let element = |list: Attributes, (key, value): (&Vec<u8>, &Vec<u8>)| {
+        list.nest_with(LIST_ELEM, |element| {
+            add_value(element.nest_with(set::ELEM_KEY, |data| data.bytes(data::VALUE, key)), value)
+        })
+    };
     let flags = if kind == NEWSETELEM { NLM_F_CREATE | NLM_F_EXCL } else { 0 };
     let (mut messages, mut elements) = (Vec::new(), elements.iter().peekable());
     while elements.peek().is_some() {
@@ -262,6 +278,10 @@ pub(super) fn expression(expression: &Expr) -> (&str, Attributes) {
         Expr::Between { from, first, last } => ("range", port_range(*from, *first, *last)),
         Expr::Hash { at, length, modulus, seed } => ("hash", hash(*at, *length, *modulus, *seed)),
         Expr::Lookup { set, key, into } => ("lookup", lookup(set, *key, into.map(register))),
+        Expr::NotIn { set, key } => {
+            ("lookup", lookup(set, *key, None).number(expr::LOOKUP_FLAGS, expr::LOOKUP_INVERT))
+        }
+        Expr::Dispatch { map, key } => ("lookup", lookup(map, *key, Some(0))),
         Expr::Dnat { family, address, port } => ("nat", dnat(*family, *address, *port)),
         Expr::Random { modulus, into } => ("numgen", random(*modulus, *into)),
         Expr::Reject(how) => ("reject", reject(*how)),
@@ -291,7 +311,7 @@ pub(super) fn expression(expression: &Expr) -> (&str, Attributes) {
         }
         Expr::ToNetwork(at) => ("byteorder", to_network_order(*at)),
         Expr::WriteSegment(from) => ("exthdr", set_tcp_mss(*from)),
-        // Our tables never contain these; the kernel refuses a rule with one.
+        // Of these, our tables contain only counters, which need no attributes.
         Expr::Aside(name) | Expr::Other(name) => (name, new()),
     }
 }
@@ -334,6 +354,7 @@ fn lookup(set: &str, key: Register, into: Option<u32>) -> Attributes {
 fn ct_key(what: Ct) -> Attributes {
     let key = |key| Attributes::default().number(expr::CT_KEY, key);
     let original = |of| key(of).bytes(expr::CT_DIRECTION, &[expr::ORIGINAL]);
+    let reply = |of| key(of).bytes(expr::CT_DIRECTION, &[expr::REPLY]);
     match what {
         Ct::State => key(expr::CT_STATE),
         Ct::Status => key(expr::CT_STATUS),
@@ -341,6 +362,12 @@ fn ct_key(what: Ct) -> Attributes {
         Ct::Direction => key(expr::CT_KEY_DIRECTION),
         Ct::Destination(Family::V4) => original(expr::CT_DST_IP),
         Ct::Destination(Family::V6) => original(expr::CT_DST_IP6),
+        Ct::DestinationPort => original(expr::CT_PROTO_DST),
+        Ct::Source(Family::V4) => original(expr::CT_SRC_IP),
+        Ct::Source(Family::V6) => original(expr::CT_SRC_IP6),
+        Ct::ReplySource(Family::V4) => reply(expr::CT_SRC_IP),
+        Ct::ReplySource(Family::V6) => reply(expr::CT_SRC_IP6),
+        Ct::ReplySourcePort => reply(expr::CT_PROTO_SRC),
     }
 }
 
@@ -464,6 +491,9 @@ fn reject(how: Refusal) -> Attributes {
         Refusal::Unreachable => new()
             .number(expr::REJECT_TYPE, expr::ICMPX_UNREACH)
             .bytes(expr::REJECT_CODE, &[expr::ICMPX_PORT_UNREACH]),
+        Refusal::Prohibited => new()
+            .number(expr::REJECT_TYPE, expr::ICMPX_UNREACH)
+            .bytes(expr::REJECT_CODE, &[expr::ICMPX_ADMIN_PROHIBITED]),
         // Our tables never contain it; the kernel refuses it.
         Refusal::Other => new(),
     }

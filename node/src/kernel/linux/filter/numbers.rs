@@ -142,6 +142,8 @@ pub(super) mod trace {
 pub(super) mod data {
     pub(in super::super) const VALUE: u16 = 1;
     pub(in super::super) const VERDICT: u16 = 2;
+    /// `NFT_DATA_VERDICT`, the data type of a verdict map.
+    pub(in super::super) const VERDICT_TYPE: u32 = 0xffff_ff00;
     pub(in super::super) const CODE: u16 = 1;
     pub(in super::super) const CHAIN: u16 = 2;
 }
@@ -182,11 +184,16 @@ pub(super) mod expr {
     pub(in super::super) const CT_KEY_DIRECTION: u32 = 1;
     pub(in super::super) const CT_STATUS: u32 = 2;
     pub(in super::super) const CT_MARK: u32 = 3;
+    pub(in super::super) const CT_PROTO_SRC: u32 = 11;
+    pub(in super::super) const CT_PROTO_DST: u32 = 12;
+    pub(in super::super) const CT_SRC_IP: u32 = 19;
+    pub(in super::super) const CT_SRC_IP6: u32 = 21;
     pub(in super::super) const CT_ZONE: u32 = 17;
     pub(in super::super) const CT_DST_IP: u32 = 20;
     pub(in super::super) const CT_DST_IP6: u32 = 22;
     /// `IP_CT_DIR_ORIGINAL`.
     pub(in super::super) const ORIGINAL: u8 = 0;
+    pub(in super::super) const REPLY: u8 = 1;
     pub(in super::super) const FIB_DREG: u16 = 1;
     pub(in super::super) const FIB_RESULT: u16 = 2;
     pub(in super::super) const FIB_FLAGS: u16 = 3;
@@ -238,6 +245,7 @@ pub(super) mod expr {
     pub(in super::super) const LOOKUP_SREG: u16 = 2;
     pub(in super::super) const LOOKUP_DREG: u16 = 3;
     pub(in super::super) const LOOKUP_FLAGS: u16 = 5;
+    pub(in super::super) const LOOKUP_INVERT: u32 = 1;
     pub(in super::super) const NAT_TYPE: u16 = 1;
     pub(in super::super) const NAT_FAMILY: u16 = 2;
     pub(in super::super) const NAT_REG_ADDR_MIN: u16 = 3;
@@ -274,6 +282,7 @@ pub(super) mod expr {
     /// An ICMP error in the IP version of the packet.
     pub(in super::super) const ICMPX_UNREACH: u32 = 2;
     pub(in super::super) const ICMPX_PORT_UNREACH: u8 = 1;
+    pub(in super::super) const ICMPX_ADMIN_PROHIBITED: u8 = 3;
     pub(in super::super) const IMMEDIATE_DREG: u16 = 1;
     pub(in super::super) const IMMEDIATE_DATA: u16 = 2;
     pub(in super::super) const RT_DREG: u16 = 1;
