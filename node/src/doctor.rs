@@ -1,6 +1,7 @@
 //! Diagnoses connectivity problems for `netdbctl doctor`, and suggests commands that fix them. Each submodule
 //! checks one area, and this module combines and ranks the findings.
 
+mod access;
 pub(crate) mod back;
 mod cut_off;
 pub(crate) mod endpoints;
@@ -153,6 +154,7 @@ async fn plan_findings(
             .map(|told| warning(Cause::Network, told)),
     );
     findings.extend(networks::check_routed(db, &networks.catalog(), endpoints).await?);
+    findings.extend(access::examine(db, networks, endpoints).await?);
     findings.extend(networks::conflicts(&networks.catalog()));
     findings.extend(networks::quarantined_writes(&db.networks().await?));
     findings.extend(ports::contested_ports(endpoints));

@@ -27,6 +27,14 @@ pub(crate) struct Unsupported {
     hosts: String,
 }
 
+/// The hosts that a check covers.
+#[derive(Clone, Copy)]
+enum Hosts {
+    All,
+    /// The running hosts, for which a row from before their last start is enough.
+    Running,
+}
+
 /// Writes this host's rows. Retries until that succeeds or the node stops.
 pub(crate) async fn advertise(db: NetDb) {
     let key = db.id().0;
@@ -51,9 +59,25 @@ pub(crate) async fn require(
     db: &NetDb,
     feature: Feature,
 ) -> Result<Result<(), Unsupported>, Stopped> {
+    wait_for(db, feature, Hosts::All).await
+}
+
+/// Like [`require`], for starting a container, which must not depend on a host that is off or has just booted.
+pub(crate) async fn require_of_running(
+    db: &NetDb,
+    feature: Feature,
+) -> Result<Result<(), Unsupported>, Stopped> {
+    wait_for(db, feature, Hosts::Running).await
+}
+
+async fn wait_for(
+    db: &NetDb,
+    feature: Feature,
+    hosts: Hosts,
+) -> Result<Result<(), Unsupported>, Stopped> {
     let deadline = Instant::now() + ADVERTISEMENT_TIMEOUT;
     loop {
-        let result = check(db, feature).await?;
+        let result = check_hosts(db, feature, hosts).await?;
         if result.is_ok() || Instant::now() >= deadline {
             return Ok(result);
         }
@@ -66,6 +90,14 @@ pub(crate) async fn check(
     db: &NetDb,
     feature: Feature,
 ) -> Result<Result<(), Unsupported>, Stopped> {
+    check_hosts(db, feature, Hosts::All).await
+}
+
+async fn check_hosts(
+    db: &NetDb,
+    feature: Feature,
+    hosts: Hosts,
+) -> Result<Result<(), Unsupported>, Stopped> {
     let running = supporters(db, feature, Lifetime::Owner).await?;
     let recorded = supporters(db, feature, Lifetime::Cluster).await?;
     let (members, roster) = (db.members().await?, db.roster().await?);
@@ -74,8 +106,14 @@ pub(crate) async fn check(
         let is_gone = roster.nodes.get(node).is_some_and(|it| it.is_given_up || it.has_left);
         let is_alive =
             members.iter().any(|it| it.member.id == *node && it.state == MemberState::Alive);
-        let rows = if is_alive { &running } else { &recorded };
-        *node != db.id() && !is_gone && !rows.contains(&node.0[..])
+        let [is_running, is_recorded] =
+            [&running, &recorded].map(|rows| rows.contains(&node.0[..]));
+        let passes = match hosts {
+            Hosts::All if is_alive => is_running,
+            Hosts::All => is_recorded,
+            Hosts::Running => !is_alive || is_running || is_recorded,
+        };
+        *node != db.id() && !is_gone && !passes
     });
     let hosts = short_list(lacking.iter().map(|(_, name)| format!("host {name}")));
     Ok(if lacking.is_empty() { Ok(()) } else { Err(Unsupported { feature, hosts }) })

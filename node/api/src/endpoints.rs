@@ -44,6 +44,7 @@ pub fn check_alias(text: &str) -> Result<(), String> {
 /// A request to attach a container to a network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[allow(clippy::struct_excessive_bools, reason = "each is an independent option")]
 pub struct AttachEndpoint {
     /// The name, ID or ID prefix of the network.
     pub network: String,
@@ -107,6 +108,9 @@ pub struct AttachEndpoint {
     /// The endpoint's identity in network policies, and its own rules.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub policy: EndpointPolicy,
+    /// Reject the request if `policy` has an invalid rule. By default, such a rule is stored and allows nothing.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub validate_policy: bool,
 }
 
 /// The bandwidth limits of an endpoint, from 1,000 to 100,000,000,000 bits per second. Packets that exceed a limit are

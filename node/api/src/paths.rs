@@ -13,6 +13,12 @@ pub const NETWORKS: &str = "/v1/networks";
 /// `GET`: [`NetworkDetail`](crate::networks::NetworkDetail). `DELETE` with a
 /// [`RemoveNetwork`](crate::networks::RemoveNetwork) removes it.
 pub const NETWORK: &str = "/v1/networks/{network}";
+/// `GET` with a [`PolicyQuery`](crate::policies::PolicyQuery): [`Policies`](crate::policies::Policies).
+pub const POLICIES: &str = "/v1/policies";
+/// `POST` of [`ChangeRules`](crate::policies::ChangeRules) adds rules: [`ChangedRules`](crate::policies::ChangedRules).
+pub const RULES: &str = "/v1/networks/{network}/rules";
+/// Like [`RULES`], but removes the rules.
+pub const REMOVE_RULES: &str = "/v1/networks/{network}/rules/remove";
 /// `GET`: a list of [`Endpoint`](crate::endpoints::Endpoint), those of this host. `POST` of an
 /// [`AttachEndpoint`](crate::endpoints::AttachEndpoint): the [`Endpoint`](crate::endpoints::Endpoint).
 pub const ENDPOINTS: &str = "/v1/endpoints";

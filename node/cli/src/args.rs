@@ -7,6 +7,7 @@ pub(crate) mod ipam;
 pub(crate) mod keys;
 pub(crate) mod lb;
 pub(crate) mod network;
+pub(crate) mod policy;
 pub(crate) mod service;
 pub(crate) mod table;
 pub(crate) mod wireguard;
@@ -82,6 +83,12 @@ pub(crate) enum Command {
     Service {
         #[command(subcommand)]
         command: service::Service,
+    },
+    /// Restrict the connections of containers
+    #[command(alias = "policies", after_help = help::policy::POLICY)]
+    Policy {
+        #[command(subcommand)]
+        command: policy::Policy,
     },
     /// Manage endpoints (containers' attachments to networks)
     #[command(alias = "endpoints", after_help = help::ENDPOINT)]

@@ -1,6 +1,7 @@
 //! The longer texts of `--help`: exit codes and examples.
 
 pub(crate) mod groups;
+pub(crate) mod policy;
 
 pub(crate) const ROOT: &str = "\
 Run `netdbctl COMMAND --help` for more information about a command.

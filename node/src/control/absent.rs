@@ -7,7 +7,7 @@ use netdb::{NodeId, OwnerState, Stopped};
 use netnode_api::endpoints::{Endpoint, EndpointState};
 use netnode_plan::tables::{Holder, Rows};
 
-use super::{Control, endpoints};
+use super::{Control, endpoints, policy_labels::policy_to_api};
 
 impl Control {
     /// Returns the endpoints of `hosts`, except for the IDs in `elsewhere`, which have moved to another host.
@@ -50,6 +50,7 @@ impl Control {
             backend: record.backend.as_ref().map(endpoints::backend_to_api),
             state,
             works: is_up,
+            policy: rows.labels(key).map(policy_to_api).unwrap_or_default(),
             ..Endpoint::default()
         })
     }

@@ -27,7 +27,7 @@ use super::{
     docker, ipam,
     journal::{ATTACHED, is_provisional},
     networks::parse,
-    policy_labels::{parse_policy, policy_to_api},
+    policy_labels::{fit_policy, parse_policy, policy_to_api},
     problem::{ApiError, body, write_problem},
 };
 use crate::{
@@ -241,7 +241,7 @@ fn parse_changes(wanted: ChangeEndpoint) -> Result<EndpointChanges, ApiError> {
         weight: wanted.weight,
         key: wanted.key.map(validate_key).transpose()?,
         netns: wanted.netns,
-        policy: wanted.policy.map(parse_policy).transpose()?,
+        policy: wanted.policy.map(fit_policy),
     })
 }
 
@@ -272,9 +272,10 @@ fn attach_request(wanted: AttachEndpoint) -> Result<AttachRequest, ApiError> {
     let service = parse_backend(&wanted)?;
     let has_overrides = !(wanted.addresses.is_empty() && wanted.aliases.is_empty())
         || wanted.mac.is_some()
+        || wanted.policy.has_rules()
         || service.is_some();
     if wanted.move_here && has_overrides {
-        let why = "cannot set IP addresses, a MAC address, aliases or a service when moving an endpoint; \
+        let why = "cannot set IP addresses, a MAC address, aliases, rules or a service when moving an endpoint; \
          the endpoint keeps its existing values";
         return Err(Problem::new(Code::Invalid, why).into());
     }
@@ -305,7 +306,7 @@ fn attach_request(wanted: AttachEndpoint) -> Result<AttachRequest, ApiError> {
         hand_over: wanted.hand_over,
         ports_held: wanted.ports_held,
         bandwidth: parse_bandwidth(wanted.bandwidth)?,
-        policy: parse_policy(wanted.policy)?,
+        policy: parse_policy(wanted.policy, wanted.validate_policy)?,
     })
 }
 
@@ -437,6 +438,7 @@ impl From<AttachError> for ApiError {
             AttachError::Find(error) => error.clone().into(),
             AttachError::Gone(GoneError::Detached(_))
             | AttachError::OwnLan(_)
+            | AttachError::Policy(_)
             | AttachError::Displaced(_)
             | AttachError::SameSubnet(_)
             | AttachError::Scope(_)

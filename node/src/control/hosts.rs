@@ -13,6 +13,7 @@ use netnode_api::{
     endpoints::{Endpoint, MAX_ALIASES},
     hosts::{AllEndpoints, HostEndpoint, Kind},
 };
+use netnode_plan::records::EndpointId;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::time::timeout;
 
@@ -53,6 +54,8 @@ pub(super) enum HostRequest {
     Report { have: ReportCursor, from: usize },
     /// The host's paths to hosts with an ID greater than `after`.
     Ways { after: String },
+    /// The policy labels and denied connections of the endpoints with an ID greater than `after`.
+    Policies { after: Option<EndpointId> },
 }
 
 /// An endpoint in a response, with a possibly truncated alias list.
@@ -116,6 +119,10 @@ async fn handle(control: &Control, request: Option<HostRequest>) -> Result<Reply
         }
         HostRequest::Links { after } => {
             encode_page(control.own_links().await?.into_iter().filter(|link| link.to > after), true)
+        }
+        HostRequest::Policies { after } => {
+            let own = control.own_policy_members().await;
+            encode_page(own.iter().filter(|it| Some(it.id) > after), true)
         }
         HostRequest::Flows => encode_page(control.own_flows(), false),
         HostRequest::Spread => encode_page(control.propagation_histogram().await?, false),
@@ -186,14 +193,27 @@ impl Control {
         own: Vec<T>,
         next: impl Fn(NodeId, Option<&T>) -> HostRequest,
     ) -> Result<HostResponses<T>, Stopped> {
+        self.query_hosts_if(|state| state != MemberState::Failed, own, next).await
+    }
+
+    /// Like [`Self::query_hosts`], but treats a member as silent unless `may_respond` accepts its state.
+    pub(super) async fn query_hosts_if<T: DeserializeOwned>(
+        &self,
+        may_respond: fn(MemberState) -> bool,
+        own: Vec<T>,
+        next: impl Fn(NodeId, Option<&T>) -> HostRequest,
+    ) -> Result<HostResponses<T>, Stopped> {
         let members = self.db.members().await?;
         let others = members
             .iter()
             .filter(|info| info.member.id != self.db.id() && info.state != MemberState::Left);
         let others = others.map(|info| (info.member.id, info.state));
-        let ask = async |(node, state)| match state {
-            MemberState::Failed => None,
-            _ => query_host(&self.db, node, |last| next(node, last)).await,
+        let ask = async |(node, state)| {
+            if may_respond(state) {
+                query_host(&self.db, node, |last| next(node, last)).await
+            } else {
+                None
+            }
         };
         let responses = rpc::ask_all(others, MAX_CONCURRENT_HOSTS, ask).await;
         let mut responses: Vec<_> =

@@ -30,6 +30,7 @@ mod names;
 mod networks;
 mod openapi;
 mod plugin_warnings;
+mod policies;
 mod policy_labels;
 mod problem;
 mod rejoin;

@@ -70,6 +70,9 @@ pub(super) async fn create(
     if let Some(found) = existing() {
         return answer(found);
     }
+    if request.parsed_options().is_isolated() {
+        control.endpoints.check_ingress_support().await?;
+    }
     let (id, listed) = match control.networks.create(request, ipv6).await {
         Ok(created) => created,
         // Another request created it meanwhile.

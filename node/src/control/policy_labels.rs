@@ -4,14 +4,37 @@ use netnode_api::{
     error::{Code, Problem},
     policies::EndpointPolicy,
 };
-use netnode_plan::records::{PolicyLabels, Record};
+use netnode_plan::{
+    access::{entries, normalise},
+    records::{PolicyLabels, Record},
+};
 
-pub(super) fn parse_policy(policy: EndpointPolicy) -> Result<PolicyLabels, Problem> {
+/// Parses the policy of a new endpoint. With `validate`, invalid rules are rejected.
+pub(super) fn parse_policy(
+    policy: EndpointPolicy,
+    validate: bool,
+) -> Result<PolicyLabels, Problem> {
+    let labels = to_labels(policy);
+    labels.check().map_err(|error| Problem::new(Code::Invalid, error))?;
+    for (direction, list) in labels.lists().filter(|_| validate) {
+        for entry in entries(list) {
+            normalise(direction, entry).map_err(|error| Problem::new(Code::Invalid, error))?;
+        }
+    }
+    Ok(labels)
+}
+
+/// Converts the policy of a running container. This never fails, because an error would leave the container open.
+pub(super) fn fit_policy(policy: EndpointPolicy) -> PolicyLabels {
+    let mut labels = to_labels(policy);
+    labels.truncate();
+    labels
+}
+
+fn to_labels(policy: EndpointPolicy) -> PolicyLabels {
     let EndpointPolicy { project, services, allow, egress, pending } = policy;
     let services = services.into_iter().collect();
-    let labels = PolicyLabels { project, services, allow, egress, is_pending: pending };
-    labels.check().map_err(|error| Problem::new(Code::Invalid, error))?;
-    Ok(labels)
+    PolicyLabels { project, services, allow, egress, is_pending: pending }
 }
 
 pub(super) fn policy_to_api(labels: &PolicyLabels) -> EndpointPolicy {

@@ -120,6 +120,7 @@ pub(super) fn routes() -> Vec<Route> {
     all.extend(eviction_routes());
     all.extend(network_routes());
     all.extend(service_routes());
+    all.extend(cluster::policy_routes());
     all.extend(dns_routes());
     all.extend(lb_routes());
     all.extend(endpoint_routes());

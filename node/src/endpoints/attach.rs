@@ -28,7 +28,7 @@ use netnode_plan::{
 use tokio::task;
 
 use super::{
-    Endpoint, Endpoints,
+    Endpoint, Endpoints, Unenforceable,
     backends::{BackendRequest, drain_deadline, new_backend},
     moves::GoneError,
     resolv_conf::{self, ResolvConfError, prepare_file},
@@ -132,6 +132,7 @@ pub(super) struct Identity {
     /// The number of times that the endpoint has moved between nodes.
     pub(super) moves: u32,
     pub(super) backend: Option<Backend>,
+    pub(super) policy: PolicyLabels,
 }
 
 /// Why a sandbox was not attached. Nothing changed.
@@ -162,6 +163,8 @@ pub(crate) enum AttachError {
     NoIpsec,
     #[error(transparent)]
     Routed(#[from] RoutedError),
+    #[error(transparent)]
+    Policy(#[from] Unenforceable),
     #[error(transparent)]
     OwnLan(#[from] OwnLan),
     #[error(transparent)]
@@ -341,7 +344,7 @@ impl Endpoints {
         } else {
             self.new_identity(network, listed, &request, allocated).await?
         };
-        let Identity { id, addresses, mac, aliases, moves, backend } = identity;
+        let Identity { id, addresses, mac, aliases, moves, backend, policy } = identity;
         let waiting = waiting_name(id).filter(|_| request.hand_over);
         let is_auto_named = request.interface.is_none() && waiting.is_none();
         let interface = match waiting {
@@ -375,8 +378,9 @@ impl Endpoints {
             beside_docker,
             fixed: request.addresses,
             bandwidth: request.bandwidth,
-            policy: request.policy,
+            policy,
         };
+        self.admit_policy(&local).await?;
         if listed.record.driver.needs_parent() {
             // The parent interface may have been created since the last survey.
             survey::survey(&self.db, &self.planning, &self.rows).await;
@@ -424,7 +428,15 @@ impl Endpoints {
         };
         let (id, aliases) = (new_id(&self.db).await?, request.aliases.clone());
         let backend = new_backend(&request.name, request.service.clone());
-        Ok(Identity { id, addresses, mac, aliases, moves: 0, backend })
+        Ok(Identity {
+            id,
+            addresses,
+            mac,
+            aliases,
+            moves: 0,
+            backend,
+            policy: request.policy.clone(),
+        })
     }
 
     /// Rejects a MAC address that is already used on the network, because only one of the two endpoints would

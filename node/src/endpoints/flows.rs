@@ -1,5 +1,5 @@
 //! Measures traffic rates between endpoints and services on this host's networks. Kernel counters are
-//! installed only while a client keeps requesting the rates.
+//! installed only while a client keeps requesting the rates. Also reads the permanent counters of network policies.
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -11,7 +11,12 @@ use std::{
 };
 
 use netnode_api::traffic::Flow;
-use netnode_plan::{host::planner::Local, records::NetworkId, tables::Rows};
+use netnode_plan::{
+    host::{links::Netns, planner::Local},
+    records::{Direction, EndpointId, NetworkId},
+    tables::Rows,
+};
+use serde::{Deserialize, Serialize};
 use tokio::{task::spawn_blocking, time::sleep};
 
 use crate::{
@@ -30,6 +35,22 @@ const EXTERNAL_LABEL: &str = "elsewhere";
 
 type Counts = BTreeMap<(IpAddr, IpAddr), FlowCount>;
 type Rates = Result<Vec<Flow>, String>;
+
+/// The connection attempts to and from an endpoint that network policies have denied.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Denied {
+    ingress: u64,
+    egress: u64,
+}
+
+impl Denied {
+    pub(crate) fn of(self, direction: Direction) -> u64 {
+        match direction {
+            Direction::Ingress => self.ingress,
+            Direction::Egress => self.egress,
+        }
+    }
+}
 
 /// The state of a running sampler.
 #[derive(Debug)]
@@ -81,6 +102,38 @@ impl Flows {
             tokio::spawn(Arc::clone(self).sample());
         }
         rates
+    }
+
+    /// Reads the counts of the local endpoints that have rules.
+    pub(crate) async fn denied(self: &Arc<Self>) -> BTreeMap<EndpointId, Denied> {
+        let flows = Arc::clone(self);
+        spawn_blocking(move || flows.read_denied()).await.ok().flatten().unwrap_or_default()
+    }
+
+    fn read_denied(&self) -> Option<BTreeMap<EndpointId, Denied>> {
+        let (locals, catalog) = (self.planning.locals(), self.networks.catalog());
+        let kernel =
+            FlowCounters::new(&self.state_dir.join(NAMESPACES_DIR), self.sandboxes.clone()).ok()?;
+        let mut namespaces = BTreeMap::new();
+        let mut count = |netns, chain: String| {
+            // A network's namespace is missing until its first endpoint has been set up.
+            let chains = namespaces
+                .entry(netns)
+                .or_insert_with_key(|it| kernel.denied(it).unwrap_or_default());
+            chains.get(&chain).copied().unwrap_or(0)
+        };
+        let mut all = BTreeMap::new();
+        for (id, local) in locals.iter() {
+            let (workload, mut denied) = (local.workload(&catalog), Denied::default());
+            if workload.ingress.is_some() {
+                denied.ingress = count(Netns::Network(local.network), format!("denied-{id}"));
+            }
+            if workload.egress.is_some() {
+                denied.egress = count(Netns::Host, format!("denied-{id}"));
+            }
+            all.insert(*id, denied);
+        }
+        Some(all)
     }
 
     async fn sample(self: Arc<Self>) {

@@ -12,11 +12,12 @@
 //! | [`SandboxHandles`] | open namespaces and interface names |
 //! | [`Gateway`] | egress links for containers on overlays |
 //! | [`ForwardingTester`] | tests of the host's other firewalls |
-//! | [`Flows`] | traffic rates |
+//! | [`Flows`] | traffic rates and denied connections |
 //!
 //! Further background tasks join the routing `mesh`, drain `backends`, `survey` the host's configuration and
 //! follow `docker_ports`. `routers` attaches the host to routed networks.
 
+mod access;
 mod addresses;
 mod attach;
 mod backends;
@@ -57,11 +58,13 @@ use netnode_plan::{
 };
 use tokio::{sync::watch, time::sleep};
 
+pub(crate) use access::Unenforceable;
 use addresses::Addresses;
 pub(crate) use attach::{AttachError, AttachRequest};
 pub(crate) use backends::{BackendRequest, BackendUpdate, UpdateError};
 pub(crate) use change::Changes as EndpointChanges;
 pub(crate) use detach::DetachError;
+pub(crate) use flows::Denied;
 use flows::Flows;
 use forwarding::ForwardingTester;
 use gate::ChangeGate;

@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use netdb::Name;
 use netnode_plan::{
     host::planner::Local,
-    records::{Aliases, EndpointId, EndpointRecord, NetworkId},
+    records::{EndpointId, EndpointRecord, NetworkId},
     tables::Rows,
 };
 use tokio::time::{interval, timeout};
@@ -45,17 +45,10 @@ impl Endpoints {
         let mut polls = interval(ROW_ARRIVAL_TIMEOUT / ROW_POLLS);
         for _ in 0..ROW_POLLS {
             polls.tick().await;
-            if let Some((id, record, aliases)) = self.find_remote(network, name).await? {
-                allocated.extend(record.addresses.iter().map(|address| (network, *address)));
+            if let Some(identity) = self.find_remote(network, name).await? {
+                allocated.extend(identity.addresses.iter().map(|address| (network, *address)));
                 self.addresses.mark_in_use(allocated.clone()).await?;
-                return Ok(Identity {
-                    id,
-                    addresses: record.addresses,
-                    mac: record.mac,
-                    aliases,
-                    moves: record.moves.saturating_add(1),
-                    backend: record.backend,
-                });
+                return Ok(Identity { moves: identity.moves.saturating_add(1), ..identity });
             }
         }
         Err(AttachError::NotFound(name.clone()))
@@ -67,14 +60,18 @@ impl Endpoints {
         &self,
         network: NetworkId,
         name: &Name,
-    ) -> Result<Option<(EndpointId, EndpointRecord, Aliases)>, AttachError> {
+    ) -> Result<Option<Identity>, AttachError> {
         let rows = self.networks.tables().latest().await?;
         let found = rows.of(network).into_iter().flat_map(Rows::records);
         let elsewhere =
             found.filter(|((owner, _), record)| record.name == *name && *owner != self.db.id());
         let latest = elsewhere.max_by_key(|((owner, _), record)| (record.moves, *owner));
         Ok(latest.and_then(|(place, record)| {
-            Some((place.1, record.clone(), rows.of(network)?.aliases(*place)?))
+            let EndpointRecord { addresses, mac, moves, backend, .. } = record.clone();
+            let rows = rows.of(network)?;
+            let (aliases, policy) =
+                (rows.aliases(*place)?, rows.labels(*place).cloned().unwrap_or_default());
+            Some(Identity { id: place.1, addresses, mac, aliases, moves, backend, policy })
         }))
     }
 

@@ -9,6 +9,7 @@
 //! | `routes` | host routes that new subnets should avoid |
 //! | `local` | persisting host-local networks |
 //! | `renumber` | resolving clashes after a partition |
+//! | `rules` | storing policy rules |
 //! | `spaces` | listing subnets and pools for usage reports |
 //! | `unreachable` | unreachable hosts that may still use a network |
 
@@ -18,6 +19,7 @@ mod local;
 mod pools;
 mod renumber;
 mod routes;
+mod rules;
 mod spaces;
 mod unreachable;
 
@@ -35,7 +37,7 @@ use netnode_plan::{
         spaces::{SpaceId, vnis},
         usage::percent,
     },
-    records::{NETWORKS, NetworkId, NetworkRecord, PoolError, ROUTES},
+    records::{NETWORKS, NetworkId, NetworkRecord, POLICY_RULES, PoolError, ROUTES},
     tables::{
         catalog::{Catalog, Claim, FindError, Listed, Overlap, Scope, claimed_numbers},
         host_nets::{OwnLan, overlap},
@@ -48,6 +50,7 @@ pub(crate) use create::CreateError;
 use local::LocalNetworks;
 pub(crate) use pools::PoolSettings;
 use pools::{LocalPools, PoolsWatch};
+pub(crate) use rules::AddRulesError;
 pub(crate) use spaces::NamedSpace;
 
 use crate::{
@@ -104,6 +107,7 @@ pub(crate) enum RemoveError {
 pub(crate) struct Networks {
     db: NetDb,
     table: Table,
+    rules: Table,
     ipam: Ipam,
     pools: PoolsWatch,
     /// The routes that each host has published.
@@ -126,6 +130,7 @@ impl Networks {
     ) -> Result<Self, StartError> {
         let network = db.network(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
         let table = network.table(NETWORKS, Lifetime::Cluster)?;
+        let rules = network.table(POLICY_RULES, Lifetime::Cluster)?;
         tokio::spawn(features::advertise(db.clone()));
         let ipam = Ipam::start(db, settings.to_ring_config()).await?;
         let pools = pools::start(&network, &ipam, founding, settings.into()).await?;
@@ -142,7 +147,19 @@ impl Networks {
         let names = NameClaims::serve(db, NAME_CLAIMS_TOPIC, catalog.clone(), holder).await?;
         let numbers = NameClaims::serve(db, claims::TOPIC, catalog.clone(), claims::holder).await?;
         let db = db.clone();
-        Ok(Self { db, table, ipam, pools, host_routes, local, local_pools, names, numbers, tables })
+        Ok(Self {
+            db,
+            table,
+            rules,
+            ipam,
+            pools,
+            host_routes,
+            local,
+            local_pools,
+            names,
+            numbers,
+            tables,
+        })
     }
 
     /// The decoded snapshots of the replicated tables.
@@ -276,6 +293,7 @@ impl Networks {
         for (index, _) in (0..).zip(&listed.record.subnets) {
             self.ipam.close(SpaceId::Subnet(id, index), true).await?;
         }
+        self.remove_orphaned_rules().await?;
         Ok(id)
     }
 

@@ -94,7 +94,7 @@ impl PlanningClient {
         response.await.map_err(|_| Stopped)
     }
 
-    /// Replans after a removal. Returns once the snapshot reflects the new plan.
+    /// Replans with the latest tables. Returns once the snapshot reflects the new plan.
     pub(crate) async fn replan(&self) -> Result<(), Stopped> {
         self.request(Command::Plan).await
     }

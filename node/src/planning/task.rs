@@ -165,7 +165,7 @@ impl Planning {
                 self.replan();
             }
             Command::Plan(planned) => {
-                self.replan();
+                self.follow_tables();
                 let _ = planned.send(());
             }
             Command::DockerPorts { ports, released } => {

@@ -32,7 +32,7 @@ const EVICTIONS: [&str; 3] = ["authority create", "authority import", "authority
 const WIREGUARD: [&str; 1] = ["wireguard on"];
 
 /// A command line for each command, in an order that works.
-const COMMAND_LINES: [&str; 58] = [
+const COMMAND_LINES: [&str; 62] = [
     "status",
     "version",
     "members",
@@ -40,6 +40,10 @@ const COMMAND_LINES: [&str; 58] = [
     "network create -o mtu=1400 web",
     "network ls",
     "network inspect web",
+    "policy allow web proxy api:80",
+    "policy egress web api none",
+    "policy ls",
+    "policy rm web api --all",
     "ipam usage",
     "service create --network web -p 8080:80 api",
     "service ls",

@@ -98,6 +98,9 @@ fn example(operation: &str) -> (&'static str, String) {
         "diff" => ("?left=a&right=b", String::new()),
         "createNetwork" => ("", json!({ "name": "blue", "driver": "overlay" }).to_string()),
         "createService" => ("", json!({ "name": "web", "network": "blue" }).to_string()),
+        "addRules" | "removeRules" => {
+            ("", json!({ "subject": "web", "egress": ["lan"] }).to_string())
+        }
         "updateService" => ("", json!({ "label": { "tier": "front" } }).to_string()),
         "ipamReclaim" => ("", json!({ "nodes": ["c"], "check": true }).to_string()),
         "evict" => ("", json!({ "nodes": ["b"], "check": true }).to_string()),
@@ -121,8 +124,8 @@ fn example(operation: &str) -> (&'static str, String) {
 fn turn(operation: &str) -> u8 {
     match operation {
         "attach" | "createNetwork" | "rotateKeys" => 0,
-        "write" | "load" | "createService" => 1,
-        "detach" | "removeService" | "forgetAuthority" => 3,
+        "write" | "load" | "createService" | "addRules" => 1,
+        "detach" | "removeRules" | "removeService" | "forgetAuthority" => 3,
         "removeNetwork" => 4,
         "leave" => 5,
         _ => 2,

@@ -5,6 +5,7 @@ mod doctor;
 mod lines;
 mod load;
 mod networks;
+mod policies;
 mod streams;
 
 use std::{

@@ -121,11 +121,17 @@ pub(crate) struct Attach {
     /// Load balancing weight, from 0 to 256 (default: 1)
     #[arg(long, value_name = "N", requires = "service")]
     pub(crate) weight: Option<u16>,
+    /// Accept connections only from these clients, such as `web:5432` or `none` (can be repeated)
+    #[arg(long, value_name = "CLIENT[:PORTS]")]
+    pub(crate) allow: Vec<String>,
+    /// Allow only these external destinations, such as `internet:443` or `none` (can be repeated)
+    #[arg(long, value_name = "DEST[:PORTS]")]
+    pub(crate) egress: Vec<String>,
     /// Gateway priority; the endpoint with the highest priority provides the container's default route
     #[arg(long, value_name = "N", default_value_t = 0, allow_negative_numbers = true)]
     pub(crate) gw_priority: i32,
-    /// Move an existing endpoint from another host, keeping its addresses
-    #[arg(long = "move", conflicts_with_all = ["ip", "mac", "alias", "service"])]
+    /// Move an existing endpoint from another host, keeping its addresses and policy rules
+    #[arg(long = "move", conflicts_with_all = ["ip", "mac", "alias", "service", "allow", "egress"])]
     pub(crate) move_here: bool,
     /// Point this resolv.conf file at netnode's DNS server until the endpoint is detached
     #[arg(long, value_name = "PATH")]

@@ -39,6 +39,7 @@ pub(crate) enum Network {
 }
 
 #[derive(Debug, Args)]
+#[allow(clippy::struct_excessive_bools, reason = "each is an independent flag")]
 pub(crate) struct Create {
     /// Name of the new network
     pub(crate) name: String,
@@ -60,7 +61,7 @@ pub(crate) struct Create {
     /// Reserve an address so that it is not allocated to an endpoint
     #[arg(long, value_name = "NAME=ADDRESS", value_parser = pair)]
     pub(crate) aux_address: Vec<(String, String)>,
-    /// Set a driver option: `parent`, `macvlan_mode`, `mtu`, `vni`, `encrypted`, `routed` or `masquerade`
+    /// Set a driver option: `parent`, `macvlan_mode`, `mtu`, `vni`, `encrypted`, `isolate`, `routed` or `masquerade`
     #[arg(long, short, value_name = "NAME[=VALUE]", value_parser = option)]
     pub(crate) opt: Vec<(String, String)>,
     /// Add an IPv6 subnet
@@ -69,6 +70,9 @@ pub(crate) struct Create {
     /// Block access to external networks
     #[arg(long)]
     pub(crate) internal: bool,
+    /// Deny connections between containers unless a policy rule allows them
+    #[arg(long)]
+    pub(crate) isolate: bool,
     /// Accepted for compatibility with Docker; all networks are attachable
     #[arg(long)]
     pub(crate) attachable: bool,

@@ -7,6 +7,7 @@ use std::path::Path;
 use netnode_api::{
     client::Client,
     endpoints::{AttachEndpoint, Backend, ChangeBackend, Endpoint as ApiEndpoint, EndpointState},
+    policies::EndpointPolicy,
 };
 use serde_json::json;
 
@@ -121,6 +122,10 @@ fn inspect_fields(endpoint: &ApiEndpoint) -> Vec<(&'static str, String)> {
     let limits = [("in", endpoint.bandwidth.ingress_bps), ("out", endpoint.bandwidth.egress_bps)];
     let limits = limits.into_iter().filter_map(|(way, bps)| Some(format!("{} bit/s {way}", bps?)));
     facts.extend(limits.map(|limit| ("limit", limit)));
+    let EndpointPolicy { project, allow, egress, pending, .. } = endpoint.policy.clone();
+    let pending = pending.then(|| "all traffic is dropped until the labels are known".to_owned());
+    let policy = [("project", project), ("allow", allow), ("egress", egress), ("policy", pending)];
+    facts.extend(policy.into_iter().filter_map(|(what, text)| Some((what, text?))));
     for (what, all) in [
         ("address", &endpoint.addresses),
         ("port", &endpoint.published),
@@ -193,6 +198,8 @@ async fn attach(wanted: Attach, client: &Client, io: &mut Io<'_>) -> Result<(), 
         (None, Some(pid)) => format!("/proc/{pid}/ns/net"),
         (None, None) => String::new(),
     };
+    let [allow, egress] =
+        [wanted.allow, wanted.egress].map(|rules| (!rules.is_empty()).then(|| rules.join(",")));
     let request = AttachEndpoint {
         network: wanted.network,
         name: wanted.name.or(wanted.endpoint).unwrap_or_default(),
@@ -208,6 +215,8 @@ async fn attach(wanted: Attach, client: &Client, io: &mut Io<'_>) -> Result<(), 
         gw_priority: wanted.gw_priority,
         move_here: wanted.move_here,
         resolv_conf: wanted.resolv_conf,
+        validate_policy: allow.is_some() || egress.is_some(),
+        policy: EndpointPolicy { allow, egress, ..EndpointPolicy::default() },
         ..AttachEndpoint::default()
     };
     let endpoint = client.attach_endpoint(&request).await?;

@@ -82,7 +82,7 @@ pub(super) async fn dashboard(
 }
 
 /// Warns that the results may be incomplete because some hosts did not respond.
-fn warn_unresponsive(io: &mut Io<'_>, silent: &[Who]) -> Result<(), Failure> {
+pub(super) fn warn_unresponsive(io: &mut Io<'_>, silent: &[Who]) -> Result<(), Failure> {
     if silent.is_empty() {
         return Ok(());
     }

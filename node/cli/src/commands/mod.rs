@@ -16,6 +16,7 @@ mod lb;
 mod load;
 mod network;
 mod node;
+mod policy;
 mod rows;
 mod scope;
 mod service;
@@ -100,6 +101,7 @@ pub(crate) async fn run(command: Command, client: &Client, io: &mut Io<'_>) -> R
         Command::Reload { json } => node::reload(client, io, json.json).await,
         Command::Network { command } => network::run(command, client, io).await,
         Command::Service { command } => service::run(command, client, io).await,
+        Command::Policy { command } => policy::run(command, client, io).await,
         Command::Endpoint { command } => endpoint::run(command, client, io).await,
         Command::Dns { network, command } => run_dns(command, network.as_deref(), client, io).await,
         Command::Lb { network, command } => run_lb(command, network.as_deref(), client, io).await,

@@ -74,6 +74,7 @@ async fn create(options: Create, client: &Client, io: &mut Io<'_>) -> Result<(),
             return Err(Failure::Usage(message));
         }
     }
+    let isolate = options.isolate.then(|| ("isolate".to_owned(), "true".to_owned()));
     let request = CreateNetwork {
         name: options.name,
         driver: options.driver,
@@ -82,7 +83,7 @@ async fn create(options: Create, client: &Client, io: &mut Io<'_>) -> Result<(),
         ip_ranges: options.ip_range,
         gateways: options.gateway,
         aux_addresses,
-        options: options.opt.into_iter().collect(),
+        options: options.opt.into_iter().chain(isolate).collect(),
         ipv6: options.ipv6,
         internal: options.internal,
         attachable: options.attachable,

@@ -15,7 +15,7 @@ use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
 use core::{net::IpAddr, str::FromStr};
 
 use netdb_gossip_core::identity::Name;
-pub use syntax::{Domain, NONE, Ports, Rule, RuleError, Source, Target, entries};
+pub use syntax::{Domain, NONE, Ports, Rule, RuleError, Source, Target, entries, normalise};
 pub use zone::{PRIVATE, RESERVED, Zone};
 
 use crate::{

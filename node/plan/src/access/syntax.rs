@@ -5,7 +5,7 @@ use core::{fmt, net::IpAddr, str::FromStr};
 
 use ipnet::IpNet;
 
-use crate::records::Protocol;
+use crate::records::{Direction, Protocol};
 
 /// The entry that restricts a direction without allowing anything.
 pub const NONE: &str = "none";
@@ -77,6 +77,18 @@ pub struct RuleError {
 /// Splits a list of rules at commas and white space.
 pub fn entries(list: &str) -> impl Iterator<Item = &str> {
     list.split(|it: char| it == ',' || it.is_whitespace()).filter(|entry| !entry.is_empty())
+}
+
+/// Returns the canonical spelling of one entry of a list.
+///
+/// # Errors
+/// The entry is neither a valid rule nor [`NONE`].
+pub fn normalise(direction: Direction, entry: &str) -> Result<String, RuleError> {
+    Ok(match direction {
+        _ if entry.eq_ignore_ascii_case(NONE) => NONE.into(),
+        Direction::Ingress => entry.parse::<Rule<Source>>()?.to_string(),
+        Direction::Egress => entry.parse::<Rule<Target>>()?.to_string(),
+    })
 }
 
 impl<P> Rule<P> {

@@ -75,6 +75,30 @@ impl PolicyLabels {
         *self == Self::default()
     }
 
+    /// Whether the endpoint has rules of its own.
+    pub fn has_rules(&self) -> bool {
+        self.lists().next().is_some()
+    }
+
+    /// The endpoint's lists of rules, each with its direction.
+    pub fn lists(&self) -> impl Iterator<Item = (Direction, &str)> {
+        [Direction::Ingress, Direction::Egress]
+            .into_iter()
+            .filter_map(|it| Some((it, self.rules(it)?)))
+    }
+
+    /// Makes the record fit its limits. An overlong list becomes one invalid rule, which allows nothing.
+    pub fn truncate(&mut self) {
+        let services = core::mem::take(&mut self.services).into_iter();
+        self.services.extend(services.filter(|it| it.len() <= MAX_NAME_LEN).take(MAX_SERVICES));
+        self.project.take_if(|it| it.len() > MAX_NAME_LEN);
+        for list in self.allow.iter_mut().chain(&mut self.egress) {
+            if list.len() > MAX_RULES_LEN {
+                *list = alloc::format!("(longer-than-{MAX_RULES_LEN}-bytes)");
+            }
+        }
+    }
+
     /// The list of rules for one direction.
     pub fn rules(&self, direction: Direction) -> Option<&str> {
         match direction {

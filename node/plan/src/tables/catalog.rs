@@ -288,6 +288,12 @@ impl Catalog {
         self.rules_from(network, "")
     }
 
+    /// Whether any network is isolated or has stored policy rules.
+    pub fn has_policies(&self) -> bool {
+        self.iter()
+            .any(|(id, it)| it.record.options.is_isolated() || self.rules(id).next().is_some())
+    }
+
     /// The policy rules for one service or endpoint.
     pub fn rules_for(
         &self,

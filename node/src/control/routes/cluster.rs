@@ -1,6 +1,8 @@
-//! The routes for cluster-wide queries, diagnostics, WireGuard and external network drivers.
+//! The routes for cluster-wide queries, diagnostics, policies, WireGuard and external network drivers.
 
-use netnode_api::{dashboard, doctor, drivers, endpoints, hosts, paths, traffic, why, wireguard};
+use netnode_api::{
+    dashboard, doctor, drivers, endpoints, hosts, paths, policies, traffic, why, wireguard,
+};
 
 use super::{GET, POST, Route};
 use crate::control;
@@ -82,6 +84,35 @@ pub(super) fn host_routes() -> Vec<Route> {
         )
         .body::<dashboard::OpenDashboard>()
         .events::<dashboard::Dashboard>(),
+    ]
+}
+
+pub(super) fn policy_routes() -> Vec<Route> {
+    vec![
+        Route::new(
+            GET,
+            paths::POLICIES,
+            ("policies", "List network policies and the connections that they denied"),
+            control::policies::list,
+        )
+        .query::<policies::PolicyQuery>()
+        .json::<policies::Policies>(),
+        Route::new(
+            POST,
+            paths::RULES,
+            ("addRules", "Add policy rules to a network"),
+            control::policies::add,
+        )
+        .body::<policies::ChangeRules>()
+        .json::<policies::ChangedRules>(),
+        Route::new(
+            POST,
+            paths::REMOVE_RULES,
+            ("removeRules", "Remove policy rules from a network"),
+            control::policies::remove,
+        )
+        .body::<policies::ChangeRules>()
+        .json::<policies::ChangedRules>(),
     ]
 }
 

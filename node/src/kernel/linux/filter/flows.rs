@@ -106,6 +106,15 @@ impl FlowCounters {
         Ok(Self(Namespaces::persistent(host, folder, sandboxes)?))
     }
 
+    /// Reads the packet counts of the chains with which policies deny connections, by chain name.
+    ///
+    /// # Errors
+    /// The namespace doesn't exist, or the kernel can't be read.
+    pub fn denied(&self, netns: &Netns) -> io::Result<BTreeMap<String, u64>> {
+        let namespace = self.0.open(netns)?;
+        super::denied::read(&namespace)
+    }
+
     /// Installs the counting table on a network's bridge.
     ///
     /// # Errors

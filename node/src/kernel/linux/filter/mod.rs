@@ -6,6 +6,7 @@
 //! | `builder` | builds rules and transactions |
 //! | `counting` | building blocks for tables that count packets |
 //! | `flows` | on-demand traffic counters by source and destination |
+//! | `denied` | counters of connections that policies denied |
 //! | `sent` | counters of packets sent to each host over WireGuard |
 //! | `foreign` | reads iptables' filter tables |
 //! | `trace` | traces test packets through the host's firewalls |
@@ -16,6 +17,7 @@
 mod builder;
 mod counting;
 mod decode;
+mod denied;
 mod dns_redirect;
 mod encode;
 mod flows;

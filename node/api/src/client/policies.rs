@@ -1,0 +1,36 @@
+//! Client methods for network policies.
+
+use hyper::Method;
+
+use super::{Client, ClientError, json};
+use crate::{
+    paths,
+    policies::{ChangeRules, ChangedRules, Policies},
+};
+
+impl Client {
+    /// Lists the policies of one network or of all networks, with the denied connections on all hosts.
+    pub async fn policies(&self, network: Option<&str>) -> Result<Policies, ClientError> {
+        let query = network.map(|network| ("network", network));
+        self.get(&paths::with_query(paths::POLICIES, query.as_slice())).await
+    }
+
+    /// Adds rules to a network. Adding an existing rule has no effect.
+    pub async fn add_rules(
+        &self,
+        network: &str,
+        rules: &ChangeRules,
+    ) -> Result<ChangedRules, ClientError> {
+        self.call(Method::POST, &paths::of_network(paths::RULES, network), json(rules)?).await
+    }
+
+    /// Removes rules that were added with [`Self::add_rules`].
+    pub async fn remove_rules(
+        &self,
+        network: &str,
+        rules: &ChangeRules,
+    ) -> Result<ChangedRules, ClientError> {
+        self.call(Method::POST, &paths::of_network(paths::REMOVE_RULES, network), json(rules)?)
+            .await
+    }
+}

@@ -1,0 +1,102 @@
+//! The `policy` commands, which add, remove and list the rules of network policies.
+
+use netnode_api::{
+    client::Client,
+    policies::{ChangeRules, Policy as ApiPolicy},
+};
+
+use super::{hosts::warn_unresponsive, print_fields, print_json, print_list, print_notes};
+use crate::{
+    Io,
+    args::{
+        Format,
+        policy::{Policy, Selection},
+    },
+    failure::Failure,
+    layout::{Cell, Column},
+    terminal::Tone,
+    text,
+};
+
+const COLUMNS: [Column; 7] = [
+    Column::new("NETWORK", 7),
+    Column::new("SUBJECT", 8),
+    Column::new("TYPE", 6),
+    Column::new("RULES", 12).essential(),
+    Column::new("ORIGIN", 7),
+    Column::new("ENDPOINTS", 4).right().low_priority(),
+    Column::new("DENIED", 6).essential().right(),
+];
+
+pub(super) async fn run(command: Policy, client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
+    let (changed, json) = match command {
+        Policy::Ls { network, format } => {
+            return list(client, io, network.as_deref(), format).await;
+        }
+        Policy::Allow { network, client: from, server, json } => {
+            (client.add_rules(&network, &ingress_rule(&from, &server)?).await?, json)
+        }
+        Policy::Egress { of, destinations: egress, json } => {
+            let rules = ChangeRules { subject: of.subject, egress, ..ChangeRules::default() };
+            (client.add_rules(&of.network, &rules).await?, json)
+        }
+        Policy::Rm { of, rules: Selection { allow, egress, all }, json } => {
+            let rules = ChangeRules { subject: of.subject, allow, egress, all };
+            (client.remove_rules(&of.network, &rules).await?, json)
+        }
+    };
+    if json.json {
+        return print_json(io, &changed);
+    }
+    let mut fields = vec![("allow", changed.allow.join(" ")), ("egress", changed.egress.join(" "))];
+    fields.retain(|(_, rules)| !rules.is_empty());
+    print_fields(io, 7, &fields)?;
+    io.out.flush()?;
+    for warning in &changed.warnings {
+        writeln!(io.err, "warning: {}", text::escape_controls(warning))?;
+    }
+    Ok(())
+}
+
+/// Translates `CLIENT SERVER:PORTS` into the server's rule `CLIENT:PORTS`.
+fn ingress_rule(client: &str, server: &str) -> Result<ChangeRules, Failure> {
+    // In a list, the port would apply only to the last client.
+    let is_list = [client, server].concat().contains(|it: char| it == ',' || it.is_whitespace());
+    if is_list || client.matches(':').count() == 1 {
+        let usage = "specify one client, and at most one port or range after the server, as in `web db:5432`";
+        return Err(Failure::Usage(usage.to_owned()));
+    }
+    let (subject, rule) = match server.split_once(':') {
+        Some((name, ports)) if client.contains(':') && !client.starts_with('[') => {
+            (name, format!("[{client}]:{ports}"))
+        }
+        Some((name, ports)) => (name, format!("{client}:{ports}")),
+        None => (server, client.to_owned()),
+    };
+    Ok(ChangeRules { subject: subject.to_owned(), allow: vec![rule], ..ChangeRules::default() })
+}
+
+async fn list(
+    client: &Client,
+    io: &mut Io<'_>,
+    network: Option<&str>,
+    format: Format,
+) -> Result<(), Failure> {
+    let all = client.policies(network).await?;
+    print_list(io, format, &COLUMNS, &all.policies, cells)?;
+    print_notes(io, format, all.policies.iter().map(|it| (&it.subject, &it.notes)))?;
+    warn_unresponsive(io, &all.silent)
+}
+
+fn cells(policy: &ApiPolicy) -> Vec<Cell> {
+    let tone = if policy.denied == 0 { Tone::Dimmed } else { Tone::Warning };
+    vec![
+        Cell::new(&*policy.network),
+        Cell::new(&*policy.subject),
+        Cell::new(&*policy.direction),
+        Cell::new(policy.rules.join(" ")),
+        Cell::new(&*policy.origin),
+        Cell::new(policy.endpoints.to_string()),
+        Cell::new(policy.denied.to_string()).tone(tone),
+    ]
+}

@@ -1,0 +1,44 @@
+//! The longer help texts of `netdbctl policy`.
+
+pub(crate) const POLICY: &str = "\
+Each direction of a container is open until a rule applies to it. After that,
+only the connections that a rule allows pass. Rules from these commands add to
+the rules in the labels netnode.allow and netnode.egress.
+
+Examples:
+  netdbctl policy allow shop web db:5432
+  netdbctl policy egress shop db none
+  netdbctl policy ls";
+
+pub(crate) const ALLOW: &str = "\
+A published port stays public unless a rule names an address block for it. Use
+the container's port in such a rule.
+
+Examples:
+  netdbctl policy allow shop web db:5432
+  netdbctl policy allow shop monitor any:9100
+  netdbctl policy allow shop 192.168.1.0/24 admin:80";
+
+pub(crate) const EGRESS: &str = "\
+Egress rules do not affect connections within the container's overlay networks.
+
+Examples:
+  netdbctl policy egress shop db none
+  netdbctl policy egress shop job internet:443 192.168.1.5:445
+  netdbctl policy egress shop web '*.example.org:443'";
+
+pub(crate) const LS: &str = "\
+DENIED counts the attempts that no rule allowed, including retransmissions, for
+the subject's running containers on all hosts.
+
+Examples:
+  netdbctl policy ls
+  netdbctl policy ls --network shop --json";
+
+pub(crate) const RM: &str = "\
+Removing the last rule of a direction opens that direction. To keep it closed,
+add the rule `none` first.
+
+Examples:
+  netdbctl policy rm shop db --allow web:5432
+  netdbctl policy rm shop job --all";

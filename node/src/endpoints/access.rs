@@ -1,0 +1,74 @@
+//! Checks whether network policies can be enforced for an endpoint.
+//!
+//! Only an attach is refused, which keeps the container from starting. Refusing the rules of a running container
+//! would leave it open, so those rules are always stored, and `doctor` reports any obstacle.
+
+use netdb::Name;
+use netnode_plan::{
+    host::{links::HOST, planner::Local},
+    records::{Feature, NetworkRecord},
+};
+
+use super::{AttachError, Endpoints};
+use crate::features::{self, Unsupported};
+
+/// Why rules can't be enforced.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Unenforceable {
+    #[error(
+        "network {0} does not support policies; use an overlay that is neither routed nor the ingress network"
+    )]
+    Network(Name),
+    #[error(
+        "policies apply only to containers; use the host's firewall to restrict the host's own endpoint"
+    )]
+    Host,
+    #[error(
+        "this host's kernel cannot enforce ingress rules, because it cannot track connections on a bridge; run \
+         `modprobe nf_conntrack_bridge` (Linux 5.3 or later), and restart netnode"
+    )]
+    Kernel,
+    #[error(transparent)]
+    OldHosts(#[from] Unsupported),
+}
+
+impl Unenforceable {
+    /// Checks that a network is of a kind that supports rules.
+    pub(crate) fn check_network(record: &NetworkRecord) -> Result<(), Self> {
+        if record.supports_policies() { Ok(()) } else { Err(Self::Network(record.name.clone())) }
+    }
+}
+
+impl Endpoints {
+    /// Refuses a new endpoint whose rules would not be enforced.
+    pub(super) async fn admit_policy(&self, local: &Local) -> Result<(), AttachError> {
+        self.check_policy(local).await?;
+        if local.policy.has_rules() {
+            let supported = features::require_of_running(&self.db, Feature::Policies).await?;
+            supported.map_err(Unenforceable::from)?;
+        }
+        Ok(())
+    }
+
+    /// Checks that this host can enforce the rules that apply to an endpoint.
+    pub(crate) async fn check_policy(&self, local: &Local) -> Result<(), Unenforceable> {
+        let (catalog, has_rules) = (self.networks.catalog(), local.policy.has_rules());
+        if local.netns == HOST && !local.handed_over {
+            return if has_rules { Err(Unenforceable::Host) } else { Ok(()) };
+        }
+        if let Some(listed) = catalog.get(local.network).filter(|_| has_rules) {
+            Unenforceable::check_network(&listed.record)?;
+        }
+        if local.workload(&catalog).ingress.is_some() {
+            self.check_ingress_support().await?;
+        }
+        Ok(())
+    }
+
+    /// Checks that the kernel can enforce ingress rules. A daemon without privileges has no containers to protect.
+    pub(crate) async fn check_ingress_support(&self) -> Result<(), Unenforceable> {
+        let is_supported = self.planning.check_kernel().is_err()
+            || tokio::task::spawn_blocking(|| Some(())).await.is_ok_and(|it| it.is_some());
+        if is_supported { Ok(()) } else { Err(Unenforceable::Kernel) }
+    }
+}
