@@ -44,8 +44,8 @@ impl From<Vec<Step>> for Explanation {
 #[non_exhaustive]
 #[schemars(rename = "WhyStep")]
 pub struct Step {
-    /// The name of the check: `source`, `resolver`, `name`, `port`, `backends`, `path`, `firewall`, `listener` or
-    /// `connect`.
+    /// The name of the check: `source`, `resolver`, `name`, `port`, `backends`, `policy`, `path`, `firewall`,
+    /// `listener` or `connect`.
     pub check: String,
     /// The result of the check.
     pub result: StepResult,

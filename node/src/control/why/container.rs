@@ -18,7 +18,7 @@ use super::{
     backends,
     cluster::{Cluster, Container},
     destination::Destination,
-    firewall, missing, name,
+    firewall, missing, name, policy,
     probe::{self, ProbeResult},
     source::Source,
 };
@@ -48,7 +48,7 @@ pub(super) async fn check(
     let mut checks = Checks { control, cluster, source, to, steps: source.steps.clone() };
     let (addresses, origin) = match to.address() {
         Some(address) => (vec![address], ""),
-        None => match name::resolve(control, cluster, source, &to.host).await {
+        None => match name::resolve(control, cluster, source, to).await {
             Ok(it) => (
                 it.addresses,
                 if it.is_from_file { " (from the container's /etc/hosts)" } else { "" },
@@ -191,6 +191,10 @@ impl Checks<'_> {
     ) -> Result<(), Stopped> {
         let (control, cluster, protocol) = (self.control, self.cluster, self.to.protocol);
         self.steps.extend(backends::fault_steps(cluster, all));
+        let check = |server: &&Container| {
+            policy::ingress(control, cluster, (self.source, server), (address, self.to))
+        };
+        self.steps.extend(all.iter().filter_map(check));
         let record = control.networks.catalog().get(network).map(|it| it.record.clone());
         let encrypted = record.as_ref().is_some_and(|it| it.options.encrypted);
         let tunnelled = if record.is_some_and(|it| it.driver.is_tunnelled()) { all } else { &[] };
@@ -362,6 +366,21 @@ impl Checks<'_> {
             "name",
             format!("{host}{is} is outside the networks of {}", source.name),
         ));
+        let name = (self.to.address().is_none() && origin.is_empty()).then_some(&**host);
+        self.check_egress(address, name, probed).await;
+    }
+
+    /// Checks the policy, route and firewall for an external address. `name` is the name that DNS resolved to it.
+    async fn check_egress(&mut self, address: IpAddr, name: Option<&str>, probed: ProbeResult) {
+        match policy::egress(self.control, self.source, (address, name), self.to) {
+            Some(step) if step.is_failure() && matches!(probed, ProbeResult::Answered(_)) => {
+                self.steps.push(Step::warn(&step.check, step.detail).with_advice(
+"The connection works anyway. Either the address belongs to an allowed domain, or the \
+                     container has a way around its rules, which `netdbctl doctor` reports."));
+            }
+            Some(step) if step.is_failure() => return self.steps.push(step),
+            step => self.steps.extend(step),
+        }
         if probed == ProbeResult::NoRoute {
             return self.steps.push(self.no_route_step(address));
         }

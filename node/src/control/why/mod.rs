@@ -14,6 +14,7 @@
 //! | `missing` | explaining why a name or address was not found |
 //! | `name` | resolving a name as the container would |
 //! | `backends` | checking the containers behind a destination |
+//! | `policy` | checking network policies |
 //! | `firewall` | tracing test packets through this host's firewalls |
 //! | `container` | the checks for a connection from a container |
 //! | `publications` | finding the published port that a destination refers to |
@@ -27,6 +28,7 @@ mod firewall;
 mod missing;
 mod name;
 mod outside;
+mod policy;
 mod probe;
 mod publications;
 mod remote;

@@ -15,7 +15,8 @@ use tokio::task::spawn_blocking;
 
 use super::{
     cluster::{Cluster, Container, service_has_name, service_names},
-    missing, probe,
+    destination::Destination,
+    missing, policy, probe,
     source::Source,
 };
 use crate::{
@@ -58,8 +59,9 @@ pub(super) async fn resolve(
     control: &Control,
     cluster: &Cluster,
     source: &Source,
-    name: &str,
+    to: &Destination,
 ) -> Result<Resolved, Step> {
+    let name = &*to.host;
     let written =
         source.locals.iter().find_map(|local| Some(local.resolv_conf.as_ref()?.path.clone()));
     let (namespace, netns) =
@@ -75,7 +77,7 @@ pub(super) async fn resolve(
         addresses = match look_up(source, &servers, &domains, name).await {
             Lookup::Found(addresses) => addresses,
             failure => {
-                return Err(explain(control, cluster, source, (name, &servers), &failure).await);
+                return Err(explain(control, cluster, source, (to, &servers), &failure).await);
             }
         };
     }
@@ -155,9 +157,10 @@ async fn explain(
     control: &Control,
     cluster: &Cluster,
     source: &Source,
-    (name, servers): (&str, &[SocketAddr]),
+    (to, servers): (&Destination, &[SocketAddr]),
     failure: &Lookup,
 ) -> Step {
+    let name = &*to.host;
     let uses_ours =
         servers.first().is_some_and(|server| is_netnode_resolver(control, source, *server));
     let servers = short_list(servers.iter().map(|at| at.ip().to_string()));
@@ -196,6 +199,9 @@ async fn explain(
     }
     if !short.contains('.') {
         return explain_unknown_name(control, cluster, source, short).await;
+    }
+    if let Some(step) = policy::dns(control, source, to).filter(|_| uses_ours) {
+        return step;
     }
     explain_outside(control, source, name, (!uses_ours).then_some(&servers), failure).await
 }

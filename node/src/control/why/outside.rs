@@ -24,7 +24,7 @@ use super::{
     Progress, backends,
     cluster::{Cluster, Container, service_has_name},
     destination::Destination,
-    firewall, missing,
+    firewall, missing, policy,
     probe::{ProbeResult, from_host},
     publications::{self, Publication},
     remote::{self, RemoteCheck},
@@ -141,19 +141,19 @@ async fn examine(
     let listeners = join_all(
         ready.iter().map(|it| backends::listeners(control, it, protocol)).collect::<Vec<_>>(),
     );
-    let mut peers = spawn_blocking(outside_peers).await.map_err(|_| Stopped)?;
-    if let Bind::Address(at) = port.front.bind {
-        peers.retain(|peer| peer.own.is_ipv4() == at.is_ipv4());
-        peers.iter_mut().filter(|_| !at.is_unspecified()).for_each(|peer| peer.own = at);
-    }
+    let peers = test_clients(port).await?;
     let (paths, listeners, firewalls, (client, probed)) = tokio::join!(
         backends::check_paths(control, cluster, &ready, false),
         listeners,
         check_firewalls(control, cluster, &ready, (port, &peers)),
         connect(control, cluster, port, peers.first()),
     );
-    let blocks_some = firewalls.iter().any(|it| it.detail.ends_with(PARTIAL_BLOCK_TEXT));
-    steps.extend(firewalls.into_iter().chain(paths?));
+    let limits =
+        ready.iter().filter_map(|it| policy::published(control, cluster, it, (protocol, port.to)));
+    let limits: Vec<Step> = limits.collect();
+    let blocks_some =
+        !limits.is_empty() || firewalls.iter().any(|it| it.detail.ends_with(PARTIAL_BLOCK_TEXT));
+    steps.extend(firewalls.into_iter().chain(limits).chain(paths?));
     let mut listening = Vec::new();
     for (container, found) in ready.iter().zip(listeners) {
         // The port forwards to the container's address on its host's bridge, which only that host knows.
@@ -186,6 +186,16 @@ async fn examine(
         (true, false) => failure.with_advice(FIREWALL_ADVICE),
     });
     Ok(steps)
+}
+
+/// The external clients whose packets to `port` the firewall test imitates.
+async fn test_clients(port: &Published) -> Result<Vec<Peer>, Stopped> {
+    let mut peers = spawn_blocking(outside_peers).await.map_err(|_| Stopped)?;
+    if let Bind::Address(at) = port.front.bind {
+        peers.retain(|peer| peer.own.is_ipv4() == at.is_ipv4());
+        peers.iter_mut().filter(|_| !at.is_unspecified()).for_each(|peer| peer.own = at);
+    }
+    Ok(peers)
 }
 
 /// Returns a step for each backend that listens but is unreachable from its own host. The external connection

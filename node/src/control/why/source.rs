@@ -12,10 +12,10 @@ use netnode_plan::{host::planner::Local, records::NetworkId};
 
 use super::{
     cluster::{Cluster, Container},
-    missing,
+    missing, policy,
 };
 use crate::{
-    control::{Control, problem::ApiError},
+    control::{Control, policies::Member, problem::ApiError},
     kernel::Namespace,
     members::short_list,
 };
@@ -29,6 +29,8 @@ pub(super) struct Source {
     pub(super) namespace: Arc<Namespace>,
     /// The container's endpoints.
     pub(super) locals: Vec<Local>,
+    /// The same endpoints, as subjects of network policies.
+    pub(super) members: Vec<Member>,
     /// The names of the container's networks, formatted for display.
     pub(super) networks: String,
     /// The diagnostic steps about the source container, which begin the explanation.
@@ -140,7 +142,9 @@ fn local_source(control: &Control, cluster: &Cluster, found: &Container) -> Foun
             ));
         }
     }
+    steps.extend(all.iter().any(|it| it.endpoint.policy.pending).then(|| policy::pending(&name)));
+    let members = all.iter().filter_map(|it| Member::new(&it.endpoint)).collect();
     let locals = control.endpoints.select(|_, local| local.netns == *netns);
     let locals = locals.into_iter().map(|it| it.local).collect();
-    Found::Here(Source { name, namespace, locals, networks, steps })
+    Found::Here(Source { name, namespace, locals, members, networks, steps })
 }

@@ -1,0 +1,255 @@
+//! Checks a connection against network policies, names the rules that deny it, and suggests a label.
+
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, Ipv4Addr},
+    sync::Arc,
+};
+
+use ipnet::IpNet;
+use netnode_api::why::Step;
+use netnode_plan::{
+    access::{
+        self, ANY_SUBJECT, Connection, NONE, Ports, Rule, Target, Workload, Zone, entries,
+        normalise,
+    },
+    host::links::HOST,
+    records::{Direction, NetworkId, Protocol},
+    tables::catalog::Catalog,
+};
+
+use super::{
+    cluster::{Cluster, Container},
+    destination::Destination,
+    source::Source,
+};
+use crate::control::{Control, policies::Member};
+
+const CHECK: &str = "policy";
+
+/// A container, with the endpoints whose rules decide one direction.
+struct Subject {
+    catalog: Arc<Catalog>,
+    direction: Direction,
+    name: String,
+    members: Vec<Member>,
+    workload: Workload,
+}
+
+/// Checks a connection to a container on a shared network. Returns `None` if no rule applies.
+pub(super) fn ingress(
+    control: &Control,
+    cluster: &Cluster,
+    (source, server): (&Source, &Container),
+    (address, to): (IpAddr, &Destination),
+) -> Option<Step> {
+    let subject = Subject::server(control, cluster, server)?;
+    let member = subject.members.first()?;
+    let client = source.members.iter().find(|it| it.network == member.network)?;
+    let local = source.locals.iter().find(|it| it.network == member.network)?;
+    let from =
+        local.addresses.iter().map(IpNet::addr).find(|it| it.is_ipv4() == address.is_ipv4())?;
+    let identity = client.workload(&subject.catalog).identity;
+    let is_local = client.id == member.id || (local.netns == HOST && server.node == cluster.own);
+    let connection = if is_local { Connection::Local } else { Connection::Peer(&identity, from) };
+    let is_allowed = subject.workload.allows(connection, server_port(to));
+    let what = format!("connections from {}{}", source.name, describe_port(to));
+    // A name such as `any` has a different meaning in a rule.
+    let peer = match client.subject().parse() {
+        Ok(access::Source::Name(name)) if name != NONE => name,
+        _ => from.to_string(),
+    };
+    Some(subject.step(is_allowed, &what, &rule_for(peer, server_port(to))))
+}
+
+/// Checks a connection that leaves the container's networks. `name` is the name that DNS resolved to `address`.
+pub(super) fn egress(
+    control: &Control,
+    source: &Source,
+    (address, name): (IpAddr, Option<&str>),
+    to: &Destination,
+) -> Option<Step> {
+    let subject = Subject::client(control, source)?;
+    let bridges = subject.catalog.iter().filter(|(_, it)| it.record.has_host_gateway());
+    let gateways = bridges.flat_map(|(_, it)| &it.record.subnets).filter_map(|it| it.gateway);
+    let mut host: Vec<IpNet> = gateways.map(IpNet::from).collect();
+    host.extend(&control.endpoints.planning.snapshot().setup.addresses);
+    let zone = Zone::of(address, &host);
+    let is_allowed =
+        subject.workload.allows(Connection::Outbound { to: address, zone, name }, server_port(to));
+    let peer = name
+        .filter(|_| zone != Zone::Reserved)
+        .and_then(domain)
+        .unwrap_or_else(|| address.to_string());
+    let what = format!("connections to {address}{}", describe_port(to));
+    Some(subject.step(is_allowed, &what, &rule_for(peer, server_port(to))))
+}
+
+/// Returns a failed step if the container may not resolve an external name.
+pub(super) fn dns(control: &Control, source: &Source, to: &Destination) -> Option<Step> {
+    let subject =
+        Subject::client(control, source).filter(|it| !it.workload.may_resolve(&to.host))?;
+    let rule = rule_for(domain(&to.host)?, server_port(to));
+    Some(subject.step(false, &format!("DNS queries for {}", to.host), &rule))
+}
+
+/// Returns a warning if a published port is limited to some clients, or a failed step if it has none.
+pub(super) fn published(
+    control: &Control,
+    cluster: &Cluster,
+    server: &Container,
+    port: (Protocol, u16),
+) -> Option<Step> {
+    let subject = Subject::server(control, cluster, server)?;
+    let allows = |client| subject.workload.allows(Connection::Published(client), Some(port));
+    // The unspecified address stands for a client that no rule names.
+    if allows(Ipv4Addr::UNSPECIFIED.into()) {
+        return None;
+    }
+    let mut rules = subject.workload.ingress.iter().flat_map(|it| &it.valid);
+    let has_clients =
+        rules.any(|it| matches!(it.peer, access::Source::Block(block) if allows(block.addr())));
+    let what = format!("external clients on port {}/{}", port.1, port.0);
+    let rule = rule_for("CLIENT-ADDRESS".to_owned(), Some(port));
+    if !has_clients {
+        return Some(subject.step(false, &what, &rule));
+    }
+    let detail = format!("{} accepts only some {what}: {}", subject.name, subject.origins());
+    Some(Step::warn(CHECK, detail).with_advice(subject.advice("another client", &rule)))
+}
+
+/// The failed step for a container whose labels are still unknown.
+pub(super) fn pending(name: &str) -> Step {
+    Step::fail(
+        CHECK,
+        "policy-pending",
+        format!("all traffic of {name} is dropped until netnode has read its labels"),
+    )
+    .with_advice("If this persists, run `netdbctl doctor` on the container's host.")
+}
+
+impl Subject {
+    /// Returns `None` if the container's ingress is unrestricted.
+    fn server(control: &Control, cluster: &Cluster, server: &Container) -> Option<Self> {
+        let is_host = server.endpoint.netns == HOST && !server.endpoint.handed_over;
+        let member = Member::new(&server.endpoint).filter(|_| !is_host)?;
+        Self::new(control, Direction::Ingress, cluster.label(server), vec![member])
+    }
+
+    /// Returns `None` if the container's egress is unrestricted.
+    fn client(control: &Control, source: &Source) -> Option<Self> {
+        Self::new(control, Direction::Egress, source.name.clone(), source.members.clone())
+            .filter(|_| !source.namespace.is_hosts())
+    }
+
+    fn new(
+        control: &Control,
+        direction: Direction,
+        name: String,
+        mut members: Vec<Member>,
+    ) -> Option<Self> {
+        let catalog = control.networks.catalog();
+        members
+            .retain(|it| catalog.get(it.network).is_some_and(|on| on.record.supports_policies()));
+        let mut workloads = members.iter().map(|it| it.workload(&catalog));
+        let mut workload = workloads.next()?;
+        workloads.for_each(|other| workload.add_egress_of(&other));
+        let is_restricted = match direction {
+            Direction::Ingress => workload.ingress.is_some(),
+            Direction::Egress => workload.egress.is_some(),
+        };
+        (is_restricted || workload.is_pending).then_some(Self {
+            catalog,
+            direction,
+            name,
+            members,
+            workload,
+        })
+    }
+
+    /// Reports a decision. `rule` would allow the traffic that `what` describes.
+    fn step(&self, is_allowed: bool, what: &str, rule: &str) -> Step {
+        let name = &self.name;
+        if self.workload.is_pending {
+            pending(name)
+        } else if is_allowed {
+            Step::ok(CHECK, format!("the rules of {name} allow {what}"))
+        } else {
+            Step::fail(
+                CHECK,
+                "policy",
+                format!("no rule of {name} allows {what}: {}", self.origins()),
+            )
+            .with_advice(self.advice("this", rule))
+        }
+    }
+
+    /// Lists the labels, stored rules and network options that restrict the container.
+    fn origins(&self) -> String {
+        let (direction, mut origins) = (self.direction, BTreeSet::new());
+        for member in &self.members {
+            if let Some(list) = member.labels.rules(direction) {
+                let error = entries(list).find_map(|it| normalise(direction, it).err());
+                let error = error.map(|error| format!(" ({error})")).unwrap_or_default();
+                origins.insert(format!("its label netnode.{direction} is {list:?}{error}"));
+            }
+            let network = self.network_name(member.network);
+            for subject in member.workload(&self.catalog).identity.names().chain([ANY_SUBJECT]) {
+                let stored = self
+                    .catalog
+                    .rules_for(member.network, subject)
+                    .filter(|it| it.direction == direction);
+                let list = stored.map(|it| &*it.rule).collect::<Vec<_>>().join(" ");
+                if !list.is_empty() {
+                    origins.insert(format!(
+                        "network {network} has the {direction} rules {list:?} for {subject}"
+                    ));
+                }
+            }
+            let is_isolated =
+                self.catalog.get(member.network).is_some_and(|it| it.record.options.is_isolated());
+            if is_isolated && direction == Direction::Ingress {
+                origins.insert(format!("network {network} is isolated"));
+            }
+        }
+        Vec::from_iter(origins).join(", and ")
+    }
+
+    /// Suggests a label that keeps the container's valid rules and adds `rule`.
+    fn advice(&self, what: &str, rule: &str) -> String {
+        let Self { direction, name, members, .. } = self;
+        let label = members.iter().find_map(|it| it.labels.rules(*direction)).unwrap_or_default();
+        let kept =
+            entries(label).filter_map(|it| normalise(*direction, it).ok()).filter(|it| it != NONE);
+        let label = kept.chain([rule.to_owned()]).collect::<Vec<_>>().join(",");
+        format!(
+            "To allow {what}, give {name} the label `netnode.{direction}: \"{label}\"`, or add the rule with \
+             `netdbctl policy {direction}`."
+        )
+    }
+
+    fn network_name(&self, id: NetworkId) -> String {
+        self.catalog.get(id).map_or_else(|| id.short(), |it| it.record.name.to_string())
+    }
+}
+
+fn server_port(to: &Destination) -> Option<(Protocol, u16)> {
+    Some((to.protocol, to.port?))
+}
+
+fn describe_port(to: &Destination) -> String {
+    to.port.map_or_else(
+        || " without a port, such as pings".to_owned(),
+        |port| format!(" on port {port}/{}", to.protocol),
+    )
+}
+
+fn rule_for(peer: String, port: Option<(Protocol, u16)>) -> String {
+    let ports = port.map(|(protocol, port)| Ports { protocol, first: port, last: port });
+    Rule { peer, ports }.to_string()
+}
+
+/// Spells a name as in an egress rule, if a rule can refer to it.
+fn domain(name: &str) -> Option<String> {
+    name.parse().ok().filter(|it| matches!(it, Target::Domain(_))).map(|it| it.to_string())
+}
