@@ -1,6 +1,6 @@
 // The dashboard. It only reads. All text is set as text, never as markup, and the commands that it offers come from its own host.
 
-const MOST = { cards: 24, pills: 14, tiles: 600, talkers: 12, chips: 12, services: 20, backends: 4, events: 10, kept: 500, ways: 12 };
+const MOST = { cards: 24, pills: 14, tiles: 600, talkers: 12, chips: 12, services: 20, policies: 8, backends: 4, events: 10, kept: 500, ways: 12 };
 const byId = (id) => document.getElementById(id);
 
 // The view is in the fragment: `#host=a&q=web`. A link may begin with the secret, which is taken out of the address bar.
@@ -99,7 +99,7 @@ function copy(text, button) {
 
 // The cluster. `/overview` sends endpoints and events only where they have changed.
 
-const cluster = { version: 0, skew: 0, hosts: [], endpoints: new Map(), events: [], networks: [], services: [], flows: [], problems: [], closed: [] };
+const cluster = { version: 0, skew: 0, hosts: [], endpoints: new Map(), events: [], networks: [], services: [], flows: [], policies: [], problems: [], closed: [] };
 const hostOf = (id) => cluster.byId.get(id) ?? { id, name: id.slice(0, 8) };
 const colour = (network) => `c${Math.min(7, cluster.colours.get(network) ?? 7)}`;
 const dot = (network) => make('i', { class: `dot ${colour(network)}`, title: network });
@@ -407,6 +407,26 @@ function drawArrows() {
   graph.append(draw('svg', { role: 'img', 'aria-label': spoken }, lines, labels.map(({ x, y, text }) => draw('text', { x, y }, text))));
 }
 
+// Policies, sorted by the number of denied connections
+
+function policyRow({ network, subject, direction, origin, rules, denied, notes }) {
+  const isInbound = direction === 'allow';
+  const allowed = origin === 'isolate' ? 'only what other rules allow' : rules.join(', ');
+  return make('tr', {},
+    make('td', {}, dot(network), ' ', subject === 'any' ? `all on ${network}` : subject),
+    make('td', {}, said(`${denied.toLocaleString('en')} ${isInbound ? 'inbound' : 'outbound'}`, denied ? 'doubtful' : '')),
+    make('td', {}, allowed, ' ', make('small', {}, `(${origin})`), each(notes.map((note) => said(note, 'doubtful')))));
+}
+
+function showPolicies({ has, hosts }) {
+  const isShown = (network) => hosts.some((host) => host.containers.some((it) => it.endpoints.some((on) => on.network === network)));
+  const all = cluster.policies.filter(({ network, subject }) => has(network, subject) || (subject === 'any' && isShown(network)));
+  byId('policies').parentElement.hidden = !all.length;
+  show('policies',
+    all.length > 0 && make('table', {}, make('tr', {}, ['Containers', 'Denied', 'Allowed'].map((title) => make('th', {}, title))), all.slice(0, MOST.policies).map(policyRow)),
+    all.length > MOST.policies && faint(prose(`And ${all.length - MOST.policies} more: run \`netdbctl policy ls\`.`)));
+}
+
 // Services: those in trouble first
 
 function backendPill({ name, host, network, trouble }) {
@@ -642,6 +662,7 @@ function showAll() {
   showLegend();
   showDetails();
   showTalk(narrowed);
+  showPolicies(narrowed);
   showServices(narrowed);
   showHosts(narrowed);
   showEvents(narrowed);

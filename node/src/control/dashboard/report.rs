@@ -81,6 +81,9 @@ pub(in crate::control) struct EndpointSummary {
     /// Describes an abnormal state that is not a fault.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     note: Option<String>,
+    /// Whether the endpoint has policy rules of its own.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) has_rules: bool,
 }
 
 impl From<Endpoint> for EndpointSummary {
@@ -93,11 +96,24 @@ impl From<Endpoint> for EndpointSummary {
         let serves = it.backend.as_ref().is_some_and(|backend| {
             (is_ready || it.works) && backend.health == "healthy" && backend.state == "ready"
         });
+        let has_rules = it.policy.has_rules();
         let Endpoint {
             id, name, netns, network, network_name, addresses, published, backend, ..
         } = it;
         let (network, service) = (network_name.unwrap_or(network), backend.map(|it| it.service));
-        Self { id, name, netns, network, addresses, published, service, serves, fault, note }
+        Self {
+            id,
+            name,
+            netns,
+            network,
+            addresses,
+            published,
+            service,
+            serves,
+            fault,
+            note,
+            has_rules,
+        }
     }
 }
 

@@ -13,6 +13,7 @@ use netdb::{MemberState, NodeId, Stopped};
 use netnode_api::{
     hosts::{HostEvent, Kind},
     node,
+    policies::Policy,
     traffic::Flow,
 };
 use serde::Serialize;
@@ -44,6 +45,8 @@ const MAX_EVENTS: usize = 500;
 const MIN_EVENTS_PER_HOST: usize = 20;
 /// Maximum number of flows sent to a page. The busiest flows are kept.
 const MAX_FLOWS: usize = 1_000;
+/// Maximum number of policies sent to a page. Those with the most denied connections are kept.
+const MAX_POLICIES: usize = 200;
 
 #[derive(Debug, Default)]
 pub(super) struct Survey {
@@ -81,6 +84,7 @@ struct RoundSummary {
     /// Whether any host is still running its diagnosis.
     is_examining: bool,
     flows: Vec<Flow>,
+    policies: Vec<Policy>,
     uncounted: Vec<Line>,
     /// The names of containers that don't listen on a published port.
     closed: Vec<Line>,
@@ -118,6 +122,7 @@ impl Survey {
         let now_us = control.now_us().await;
         if self.next.is_none_or(|next| next <= Instant::now()) {
             self.poll_hosts(control, now_us).await?;
+            self.poll_policies(control).await?;
         }
         let after = if after > self.version { 0 } else { after };
         let hosts = self.hosts.values().filter_map(|it| {
@@ -205,6 +210,17 @@ impl Survey {
         self.latest.flows.truncate(MAX_FLOWS);
         self.latest.problems = verdict::problems(&own.to_string(), &found, &down);
         self.next = Some(Instant::now() + self.poll_interval(members.len()));
+        Ok(())
+    }
+
+    /// Collects the counts of denied connections. A cluster without rules gets no additional requests.
+    async fn poll_policies(&mut self, control: &Control) -> Result<(), Stopped> {
+        let has_labels = self.hosts.values().flat_map(|it| &it.endpoints).any(|it| it.has_rules);
+        if has_labels || control.networks.catalog().has_policies() {
+            self.latest.policies = control.policies(None).await?.policies;
+            self.latest.policies.sort_by_key(|it| std::cmp::Reverse(it.denied));
+            self.latest.policies.truncate(MAX_POLICIES);
+        }
         Ok(())
     }
 
