@@ -1,4 +1,4 @@
-//! Caches the nftables state that the reconciler last applied to each sandbox.
+//! Caches the nftables state that the reconciler last applied to each sandbox and overlay.
 //!
 //! A ruleset may have 100,000 elements, which other programs rarely touch. It is not read back while the
 //! kernel's generation number is unchanged, so an update costs only as much as its difference. The generation
@@ -45,7 +45,7 @@ pub(super) struct FilterUpdate {
     result: AppliedFilter,
 }
 
-/// Whether the namespace is a sandbox. Only the rulesets of sandboxes are cached.
+/// Whether the namespace is a sandbox.
 pub(super) fn is_sandbox(at: &Netns) -> bool {
     matches!(at, Netns::Sandbox(_))
 }
@@ -68,13 +68,14 @@ impl FilterCache {
         let places =
             places.unwrap_or_else(|| wanted.keys().chain(self.applied.keys()).cloned().collect());
         let mut steps = Vec::new();
-        for at in places.iter().filter(|at| is_sandbox(at)) {
+        for at in places.iter().filter(|at| **at != Netns::Host) {
             let Some(firewall) = wanted.get(at).filter(|_| !is_gone(at)) else {
                 self.applied.remove(at);
                 continue;
             };
             let mut is_current = |applied: &&AppliedFilter| {
-                !view.is_fresh(at) || kernel.is_unchanged(at, applied.generation)
+                (is_sandbox(at) && !view.is_fresh(at))
+                    || kernel.is_unchanged(at, applied.generation)
             };
             let applied = self.applied.get(at).filter(&mut is_current);
             let applied = applied
@@ -108,7 +109,7 @@ impl FilterCache {
     ) -> Option<Vec<FilterUpdate>> {
         let mut changed = Vec::new();
         for (at, was, rules) in wanted.differences(before) {
-            let (_, firewall) = was.zip(rules).filter(|_| is_sandbox(at))?;
+            let (_, firewall) = was.zip(rules).filter(|_| *at != Netns::Host)?;
             // If no rules are desired and none are cached, nothing has to be read.
             if self
                 .applied
@@ -169,8 +170,11 @@ impl AppliedFilter {
     /// Plans an incremental update, or returns `None` if the change requires a full comparison.
     fn build_update(&self, at: &Netns, firewall: &Firewall) -> Option<FilterUpdate> {
         let Self { generation, rules, limited } = self;
-        let edits =
-            if rules == firewall { Edits::new() } else { firewall::rebalance(rules, firewall)? };
+        let edits = match (&rules.access, &firewall.access) {
+            _ if rules == firewall => Edits::new(),
+            (Some(before), Some(now)) => now.edits_since(before, *generation)?,
+            _ => firewall::rebalance(rules, firewall)?,
+        };
         let pairs = firewall
             .balances
             .iter()

@@ -2,6 +2,7 @@
 //!
 //! | module | purpose |
 //! | --- | --- |
+//! | `access_overlay` | keeps ports off an overlay's bridge while its policy rules are missing |
 //! | `filters` | a cache of each sandbox's nftables ruleset |
 //! | `firewall` | tests whether third-party firewalls accept cluster traffic |
 //! | `ipsec` | key exchange for encrypted overlays |
@@ -14,6 +15,7 @@
 //! [`Desired`](netnode_plan::host::desired::Desired) state. The states of all networks are merged, so that
 //! one reconciliation covers them all.
 
+mod access_overlay;
 mod filters;
 pub(crate) mod firewall;
 pub(crate) mod ipsec;

@@ -12,6 +12,7 @@ use netnode_plan::host::{
 };
 
 use super::{
+    access_overlay,
     filters::{FilterCache, FilterUpdate, is_sandbox},
     view::KernelView,
 };
@@ -68,6 +69,12 @@ fn compare(
     mut view: KernelView,
 ) -> Result<(Report, KernelView), KernelError> {
     let mut report = Report::default();
+    let namespaces = access_overlay::plan_namespaces(wanted, view.seen());
+    let is_known = namespaces.is_empty()
+        || (kernel.act(&namespaces).is_empty() && view.record(&namespaces, wanted));
+    if !is_known {
+        view = KernelView::read_all(kernel, wanted)?;
+    }
     for round in 0..=MAX_ROUNDS {
         let seen = view.seen();
         // Install firewall rules before creating the links that they protect.
@@ -88,6 +95,9 @@ fn compare(
             report.steps += report.pending.len();
             report.failures = act(kernel, &report.pending, wanted);
             filter_cache.record_applied(steps, &report.failures);
+            if round + 1 == MAX_ROUNDS {
+                access_overlay::detach_unprotected(kernel, &report.failures, wanted);
+            }
             let failures: Vec<&Action> = report.failures.iter().map(|f| &f.action).collect();
             if flush.as_ref().is_some_and(|end| !failures.contains(&end)) {
                 filter_cache.record_flush(&wanted.firewalls);
@@ -111,7 +121,7 @@ fn compare(
 fn act(kernel: &mut impl Kernel, pending: &[Action], wanted: &Desired) -> Vec<Failure> {
     let Some(host) = wanted.firewalls.get(&Netns::Host).filter(|host| !host.sealed.is_empty())
     else {
-        return kernel.act(pending);
+        return access_overlay::act(kernel, pending, wanted);
     };
     let is_rule = |action: &&Action| matches!(action, Action::Filter { at: Netns::Host, .. });
     let (rules, others) = pending.split_at(pending.iter().take_while(is_rule).count());
@@ -124,7 +134,7 @@ fn act(kernel: &mut impl Kernel, pending: &[Action], wanted: &Desired) -> Vec<Fa
     };
     let others = others.iter().filter(|action| failures.is_empty() || !is_sealed(action));
     let others: Vec<Action> = others.cloned().collect();
-    failures.extend(kernel.act(&others));
+    failures.extend(access_overlay::act(kernel, &others, wanted));
     failures
 }
 
@@ -147,10 +157,14 @@ fn order_actions(
     links: Vec<Action>,
     steps: &mut [FilterUpdate],
 ) -> impl Iterator<Item = Action> + use<> {
-    let (removals, additions): (Vec<Action>, Vec<Action>) =
+    let (removals, mut additions): (Vec<Action>, Vec<Action>) =
         links.into_iter().partition(Action::is_removal);
-    let rule_updates: Vec<Action> =
-        steps.iter_mut().flat_map(|step| std::mem::take(&mut step.actions)).collect();
+    let (policies, rule_updates): (Vec<Action>, Vec<Action>) = steps
+        .iter_mut()
+        .flat_map(|step| std::mem::take(&mut step.actions))
+        .partition(|action| matches!(action, Action::Filter { at: Netns::Network(_), .. }));
+    let first = additions.iter().position(access_overlay::opens_path).unwrap_or(additions.len());
+    additions.splice(first..first, policies);
     additions.into_iter().chain(rule_updates).chain(removals)
 }
 
@@ -316,15 +330,14 @@ impl Comparer {
     }
 }
 
-/// Reads the rulesets of the host and network namespaces that have a desired firewall. Namespaces that don't
-/// exist yet are left to a later round.
+/// Reads the host's ruleset, if the host has a desired firewall.
 fn read_firewalls(
     kernel: &mut impl Kernel,
     wanted: &firewall::Wanted,
     seen: &Seen,
 ) -> Result<firewall::Seen, KernelError> {
     let mut filters = firewall::Seen::new();
-    let known = |at: &Netns| !is_sandbox(at) && seen.contains_key(at);
+    let known = |at: &Netns| *at == Netns::Host && seen.contains_key(at);
     for (at, firewall) in wanted.iter().filter(|(at, _)| known(at)) {
         match kernel.firewall(at) {
             Ok(found) => drop(filters.insert(at.clone(), found)),

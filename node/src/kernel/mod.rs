@@ -28,11 +28,11 @@ pub use linux::{
     DnsSockets, EGRESS, Ends, FlowCount, FlowCounter, FlowCounters, Freshness, Hold, HostChanges,
     LinkSetup, Linux, MarkedLink, MissingFeature, Namespace, NamespaceId, PathSocket, PathSockets,
     ProcessRoot, Sandboxes, SeenWireGuard, SentCounter, Taken, Uplinks, WireGuardLink, Xfrm,
-    ask_engine, conntrack_fill, foreign_links, has_ipsec, has_v6, holders, host_nets, host_setup,
-    is_dockers_mount, is_roots_port, listeners_in, listening_ports, missing_feature,
-    missing_features, missing_sctp, open_dns_sockets, outside_peers, peer_at, rejects_marked,
-    remove_test_table, reuse_dns_sockets, server_ports, socket_in, swarm_nets, test_firewalls,
-    trace_packet, unprivileged_ports, uplinks,
+    ask_engine, bridge_tracking, conntrack_fill, foreign_links, has_ipsec, has_v6, holders,
+    host_nets, host_setup, is_dockers_mount, is_roots_port, listeners_in, listening_ports,
+    missing_feature, missing_features, missing_sctp, open_dns_sockets, outside_peers, peer_at,
+    rejects_marked, remove_test_table, reuse_dns_sockets, server_ports, socket_in, swarm_nets,
+    test_firewalls, trace_packet, unprivileged_ports, uplinks,
 };
 
 /// Access to a host's kernel. The methods block, so never call them on an async worker thread.
@@ -126,7 +126,7 @@ pub struct Failure {
 impl Failure {
     /// Whether `step` must be skipped because it changes a link that this action failed to create. Any link
     /// with that name belongs to another program.
-    fn blocks(&self, step: &Action) -> bool {
+    pub(crate) fn blocks(&self, step: &Action) -> bool {
         let Action::Change { at, name, .. } = step else { return false };
         let Action::AddLink { at: made_at, name: made, link } = &self.action else { return false };
         let other = match &link.kind {

@@ -105,6 +105,14 @@ fn failure_state(Failure { action, error }: &Failure, wanted: &Desired) -> State
              the port, or set a different vxlan_port on all hosts"
         ));
     }
+    if let Action::Filter { at: Netns::Network(_), .. } = action
+        && !is(Errno::ERESTART)
+    {
+        return State::Error(format!(
+            "cannot install the network's policy rules: {error}. New and restricted endpoints stay disconnected \
+             until that succeeds; run `netdbctl doctor` to check this host's kernel"
+        ));
+    }
     if is(Errno::EXFULL) {
         return State::Error(
             "the bridge is full: Linux allows 1,023 ports per bridge, which limits each host to 1,023 endpoints per \

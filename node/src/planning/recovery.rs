@@ -10,13 +10,14 @@ use netnode_plan::{
         lb::Remembered,
         links::Netns,
         planner::{Host, Local, Locals, Planner},
+        policy::HostSetup,
     },
     records::NetworkId,
 };
 use tokio::task;
 
 use super::store::QuarantinedAddress;
-use crate::kernel::{Kernel, Linux};
+use crate::kernel::{Kernel, Linux, bridge_tracking};
 
 /// Maximum number of sandboxes per network to search for backends. All sandboxes have the same backends,
 /// unless an attach was interrupted.
@@ -36,9 +37,11 @@ pub(super) async fn start(
     let reading = task::spawn_blocking(move || {
         let found = read_backends(&mut kernel, &locals, &quarantined);
         let host = kernel.firewall(&Netns::Host);
-        (kernel, found, host.is_ok_and(|host| firewall::has_entrances(&host)))
+        (kernel, found, bridge_tracking(), host.is_ok_and(|host| firewall::has_entrances(&host)))
     });
-    let (kernel, found, has_entrances) = reading.await.map_err(|_| Stopped)?;
+    let (kernel, found, bridge_tracking, has_entrances) = reading.await.map_err(|_| Stopped)?;
+    // The first survey of the host may fail, which must not block restricted endpoints.
+    planner.handle_setup(HostSetup { bridge_tracking, ..HostSetup::default() });
     planner.handle_remembered(found);
     Ok((planner, Some(kernel), has_entrances))
 }

@@ -297,6 +297,11 @@ impl Rows {
         self.labels.get(&holder).map(|owned| &*owned.record)
     }
 
+    /// The identities and policy rules of all endpoints that have any.
+    pub fn all_labels(&self) -> impl Iterator<Item = (Holder, &PolicyLabels)> {
+        self.labels.iter().map(|(holder, owned)| (*holder, &*owned.record))
+    }
+
     /// The endpoints for which a node has any rows. IDs may repeat.
     pub fn endpoints_of(&self, node: NodeId) -> impl Iterator<Item = EndpointId> {
         let aliases = self.aliases.from_key(&((node, EndpointId([0; 16])), 0));

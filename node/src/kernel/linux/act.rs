@@ -118,6 +118,7 @@ impl<'a> Session<'a> {
                     let _ = self.remove_link(&place, &name);
                 }
                 self.entered.remove(&place);
+                self.watches.close(&place);
                 self.namespaces.remove(*network)
             }
             Action::AddLink { at, name, link } => self.add(at, name, link),

@@ -5,12 +5,15 @@ use std::{
     io,
     net::{Ipv4Addr, Ipv6Addr, UdpSocket},
     path::{Path, PathBuf},
+    sync::OnceLock,
     thread,
 };
 
 use netnode_plan::{
     host::{
-        firewall::{Base, Edit, Expr, Hook, Kind as ChainKind, Layer},
+        firewall::{
+            Base, BridgeTracking, Ct, Edit, Expr, Hook, Kind as ChainKind, Layer, Register,
+        },
         links::{Kind, Link, Mark, Netns},
         reconcile::Action,
     },
@@ -156,8 +159,29 @@ pub fn missing_features() -> io::Result<Vec<MissingFeature>> {
 
 /// Whether this kernel has tables of the family `bridge`.
 pub(super) fn has_bridge_tables() -> bool {
-    in_temporary_namespace(|netns| has_chains(&netns, Layer::Bridges, Hook::Forward))
-        .unwrap_or(false)
+    static HAS_TABLES: OnceLock<bool> = OnceLock::new();
+    *HAS_TABLES.get_or_init(|| {
+        in_temporary_namespace(|netns| has_chains(&netns, Layer::Bridges, Hook::Forward))
+            .unwrap_or(false)
+    })
+}
+
+/// How this kernel tracks bridged connections, or `None` if it can't enforce ingress rules. `br_netfilter` is
+/// used only if it is already loaded, because loading it affects all bridges of the host.
+pub fn bridge_tracking() -> Option<BridgeTracking> {
+    static IS_NATIVE: OnceLock<bool> = OnceLock::new();
+    let probe = |netns: File| {
+        let rule = Edit::SetRules("trial".into(), vec![vec![Expr::Ct(Ct::State, Register(0))]]);
+        let edits = vec![Edit::AddTable, Edit::AddChain("trial".into(), None), rule];
+        let mut socket = inside(&netns, Socket::netfilter)??;
+        let generation = filter::generation(&mut socket)?;
+        filter::edit(&mut socket, generation, &[(Layer::Bridges, edits)].into())
+    };
+    if *IS_NATIVE.get_or_init(|| in_temporary_namespace(probe).is_ok()) {
+        return Some(BridgeTracking::Native);
+    }
+    (Path::new("/proc/sys/net/bridge").exists() && has_bridge_tables())
+        .then_some(BridgeTracking::Netfilter)
 }
 
 /// Whether the kernel supports per-connection conntrack timeouts.

@@ -68,8 +68,8 @@ use netnode_plan::{
 };
 
 pub use capabilities::{
-    EGRESS, MissingFeature, conntrack_fill, has_v6, missing_feature, missing_features,
-    missing_sctp, unprivileged_ports,
+    EGRESS, MissingFeature, bridge_tracking, conntrack_fill, has_v6, missing_feature,
+    missing_features, missing_sctp, unprivileged_ports,
 };
 pub use container::{ProcessRoot, socket_in};
 pub use dns_sockets::DnsSockets;
@@ -286,8 +286,7 @@ impl Kernel for Linux {
         match at {
             Netns::Host => self.filter = Some(found.clone()),
             // Other programs' changes are reported from now on.
-            Netns::Sandbox(path) => self.watches.add(path, &self.namespaces),
-            Netns::Network(_) => {}
+            Netns::Sandbox(_) | Netns::Network(_) => self.watches.add(at, &self.namespaces),
         }
         Ok(found)
     }
@@ -329,10 +328,10 @@ impl Kernel for Linux {
     }
 
     fn act(&mut self, actions: &[Action]) -> Vec<Failure> {
-        let sandbox_edits = || actions.iter().filter_map(sandbox_edits);
+        let watched_edits = || actions.iter().filter_map(watched_edits);
         // Large edits would only flood us with notifications about themselves.
-        for (path, _) in sandbox_edits().filter(|(_, elements)| *elements > MAX_NOTIFIED_EDIT) {
-            self.watches.mute(path);
+        for (at, _) in watched_edits().filter(|(_, elements)| *elements > MAX_NOTIFIED_EDIT) {
+            self.watches.mute(at);
         }
         let failures = act::Session::new(&self.namespaces, &mut self.watches).act(actions);
         let of_host =
@@ -343,16 +342,16 @@ impl Kernel for Linux {
             self.filter = None;
         }
         // Notifications about our own edits are discarded.
-        sandbox_edits().for_each(|(path, _)| self.watches.add(path, &self.namespaces));
+        watched_edits().for_each(|(at, _)| self.watches.add(at, &self.namespaces));
         failures
     }
 }
 
-/// The sandbox whose packet filter an action edits, and the number of elements in the edit.
-fn sandbox_edits(action: &Action) -> Option<(&str, usize)> {
+/// The watched namespace whose packet filter an action edits, and the number of elements in the edit.
+fn watched_edits(action: &Action) -> Option<(&Netns, usize)> {
     match action {
-        Action::Filter { at: Netns::Sandbox(path), edits, .. } => {
-            Some((path, edits.values().flatten().map(Edit::elements).sum()))
+        Action::Filter { at, edits, .. } if *at != Netns::Host => {
+            Some((at, edits.values().flatten().map(Edit::elements).sum()))
         }
         _ => None,
     }

@@ -71,9 +71,9 @@ struct Subscription {
     is_ours: fn(u16, &[u8]) -> bool,
 }
 
-/// The netfilter sockets that are kept open in one sandbox.
+/// The netfilter sockets that are kept open in a sandbox or in a network's namespace.
 #[derive(Debug)]
-struct WatchedSandbox {
+struct WatchedNamespace {
     token: u64,
     /// The namespace's inode, which is not reused while these sockets are open.
     namespace: u64,
@@ -93,7 +93,7 @@ pub(super) struct Watches {
     rules: Option<Subscription>,
     links: Option<Subscription>,
     removals: Removals,
-    sandboxes: BTreeMap<String, WatchedSandbox>,
+    watched: BTreeMap<Netns, WatchedNamespace>,
     next: u64,
     /// The time of the last check for terminated sandboxes.
     last_cleanup: Instant,
@@ -113,14 +113,14 @@ impl Watches {
                 epoll.add(fd, EpollEvent::new(EpollFlags::EPOLLIN, token))?;
             }
         }
-        let (sandboxes, next, last_cleanup) = (BTreeMap::new(), LINKS_TOKEN + 1, Instant::now());
+        let (watched, next, last_cleanup) = (BTreeMap::new(), LINKS_TOKEN + 1, Instant::now());
         Ok(Self {
             epoll,
             host,
             rules,
             links,
             removals: Removals::default(),
-            sandboxes,
+            watched,
             next,
             last_cleanup,
         })
@@ -146,28 +146,28 @@ impl Watches {
         self.removals = Removals::new(ours.collect());
     }
 
-    /// Subscribes to notifications about a sandbox's packet filter, and discards earlier ones. If that fails, only the
+    /// Subscribes to notifications about a namespace's packet filter, and discards earlier ones. If that fails, only the
     /// periodic comparison finds changes.
-    pub(super) fn add(&mut self, path: &str, namespaces: &Namespaces) {
-        let Ok(netns) = namespaces.open(&Netns::Sandbox(path.to_owned())) else {
-            self.sandboxes.remove(path);
+    pub(super) fn add(&mut self, at: &Netns, namespaces: &Namespaces) {
+        let Ok(netns) = namespaces.open(at) else {
+            self.watched.remove(at);
             return;
         };
-        let before = self.sandboxes.remove(path).filter(|watched| watched.is_in_namespace(&netns));
+        let before = self.watched.remove(at).filter(|watched| watched.is_in_namespace(&netns));
         let Some(mut watched) = before.or_else(|| self.open(&netns)) else { return };
         match &watched.subscription {
             Some(subscription) => subscription.discard(),
             None => watched.subscription = self.subscribe(&netns, watched.token),
         }
-        self.sandboxes.insert(path.to_owned(), watched);
+        self.watched.insert(at.clone(), watched);
     }
 
-    fn open(&mut self, netns: &File) -> Option<WatchedSandbox> {
+    fn open(&mut self, netns: &File) -> Option<WatchedNamespace> {
         let namespace = netns.metadata().ok()?.ino();
         let socket = inside(netns, Socket::netfilter).flatten().ok()?;
         let token = self.next;
         self.next += 1;
-        Some(WatchedSandbox { token, namespace, subscription: None, socket })
+        Some(WatchedNamespace { token, namespace, subscription: None, socket })
     }
 
     fn subscribe(&self, netns: &File, token: u64) -> Option<Subscription> {
@@ -177,25 +177,28 @@ impl Watches {
     }
 
     /// Unsubscribes from a sandbox until it is added again.
-    pub(super) fn mute(&mut self, path: &str) {
-        if let Some(watched) = self.sandboxes.get_mut(path) {
+    pub(super) fn mute(&mut self, at: &Netns) {
+        if let Some(watched) = self.watched.get_mut(at) {
             watched.subscription = None;
         }
     }
 
-    /// The socket that edits a sandbox's packet filter, if its path still leads to the same namespace.
+    /// The socket that edits a namespace's packet filter, if its path still leads to the same namespace.
     pub(super) fn socket(&mut self, at: &Netns, netns: &File) -> Option<&mut Socket> {
-        let Netns::Sandbox(path) = at else { return None };
-        let watched =
-            self.sandboxes.get_mut(path).filter(|watched| watched.is_in_namespace(netns))?;
+        let watched = self.watched.get_mut(at).filter(|watched| watched.is_in_namespace(netns))?;
         Some(&mut watched.socket)
+    }
+
+    /// Closes the sockets in a namespace, which would keep it alive.
+    pub(super) fn close(&mut self, at: &Netns) {
+        self.watched.remove(at);
     }
 
     /// Closes the sockets in sandboxes that have ended.
     pub(super) fn close_terminated(&mut self, namespaces: &Namespaces) {
         self.last_cleanup = Instant::now();
-        self.sandboxes.retain(|path, watched| {
-            let netns = namespaces.open(&Netns::Sandbox(path.clone()));
+        self.watched.retain(|at, watched| {
+            let netns = namespaces.open(at);
             netns.is_ok_and(|netns| watched.is_in_namespace(&netns))
         });
     }
@@ -252,7 +255,7 @@ impl Watches {
             RULES_TOKEN => return self.rules.as_ref(),
             _ => {}
         }
-        self.sandboxes.values().find(|watched| watched.token == token)?.subscription.as_ref()
+        self.watched.values().find(|watched| watched.token == token)?.subscription.as_ref()
     }
 }
 
@@ -313,7 +316,7 @@ impl AsRawFd for Subscription {
     }
 }
 
-impl WatchedSandbox {
+impl WatchedNamespace {
     fn is_in_namespace(&self, netns: &File) -> bool {
         netns.metadata().is_ok_and(|file| file.ino() == self.namespace)
     }

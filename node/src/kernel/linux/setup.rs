@@ -16,7 +16,7 @@ use netnode_plan::{
 
 use super::{
     KernelError, PROTOCOL,
-    capabilities::{has_bridge_tables, has_timeout_policies},
+    capabilities::{bridge_tracking, has_bridge_tables, has_timeout_policies},
     forwarding::read_number,
     nets,
     policy::family_of,
@@ -35,7 +35,13 @@ pub fn host_setup() -> Result<HostSetup, KernelError> {
         let rules =
             Family::BOTH.into_iter().flat_map(|of| read_foreign_rules(&mut socket, of)).collect();
         let lacks_timeouts = !*HAS_TIMEOUTS.get_or_init(has_timeout_policies);
-        Ok(HostSetup { addresses, rules, filters_bridges: filters_bridges(), lacks_timeouts })
+        Ok(HostSetup {
+            addresses,
+            rules,
+            filters_bridges: filters_bridges(),
+            bridge_tracking: bridge_tracking(),
+            lacks_timeouts,
+        })
     };
     read().map_err(|error| KernelError::new("read the host's addresses and routing rules", error))
 }
@@ -50,10 +56,9 @@ pub fn rejects_marked(link: &LinkName) -> bool {
 }
 
 fn filters_bridges() -> bool {
-    static HAS_TABLES: OnceLock<bool> = OnceLock::new();
     let is_on =
         |name| read_number(&format!("/proc/sys/net/bridge/bridge-nf-call-{name}")) == Some(1);
-    (is_on("iptables") || is_on("ip6tables")) && *HAS_TABLES.get_or_init(has_bridge_tables)
+    (is_on("iptables") || is_on("ip6tables")) && has_bridge_tables()
 }
 
 fn read_foreign_rules(socket: &mut Socket, family: Family) -> Vec<ForeignRule> {

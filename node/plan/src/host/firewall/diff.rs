@@ -44,6 +44,8 @@ pub enum Edit {
     AddJumps(String, Elements),
     /// Removes elements from a set.
     RemoveElements(String, Elements),
+    /// Removes all elements of a set.
+    ClearElements(String),
     /// Inserts our accept rule into `DOCKER-USER`, before the rule with this handle or else at the end.
     AddPass(Scope, Option<u64>),
     /// Removes the rule with this handle from `DOCKER-USER`.
@@ -72,19 +74,25 @@ pub fn edits(
     there: &SeenFirewall,
     links: &BTreeMap<LinkName, SeenLink>,
 ) -> Edits {
+    if let Some(access) = &wanted.access {
+        return access.edits(there);
+    }
     let mut pass = engine::edits(wanted, &there.others);
     pass.extend(there.forward.iter().flat_map(|chain| chain.edits(!wanted.routed.is_empty())));
-    let mut wanted = tables(wanted, there, links);
-    let layers: BTreeSet<Layer> = wanted.keys().chain(there.ours.keys()).copied().collect_small();
-    let edits = |layer| (layer, table_edits(wanted.remove(&layer), there.ours.get(&layer)));
-    let edits: Edits =
-        layers.into_iter().map(edits).filter(|(_, edits)| !edits.is_empty()).collect_small();
+    let edits = layer_edits(tables(wanted, there, links), &there.ours);
     // Edit iptables' chains in a separate transaction, so that our table is installed even if the kernel rejects
     // that edit.
     if edits.is_empty() && !pass.is_empty() {
         return [(Layer::Packets, pass)].into();
     }
     edits
+}
+
+/// Computes the edits for the tables of all layers.
+pub(super) fn layer_edits(mut wanted: Tables, there: &Tables) -> Edits {
+    let layers: BTreeSet<Layer> = wanted.keys().chain(there.keys()).copied().collect_small();
+    let edits = |layer| (layer, table_edits(wanted.remove(&layer), there.get(&layer)));
+    layers.into_iter().map(edits).filter(|(_, edits)| !edits.is_empty()).collect_small()
 }
 
 fn tables(wanted: &Firewall, there: &SeenFirewall, links: &BTreeMap<LinkName, SeenLink>) -> Tables {
@@ -131,7 +139,7 @@ fn is_compatible(wanted: &Table, there: &Table) -> bool {
 }
 
 /// The edits that turn one table into another.
-fn in_place_edits(wanted: Table, there: &Table) -> Vec<Edit> {
+pub(super) fn in_place_edits(wanted: Table, there: &Table) -> Vec<Edit> {
     let Table { sets, chains } = wanted;
     let mut edits = Vec::new();
     // A chain can't move to another hook: it is created again.

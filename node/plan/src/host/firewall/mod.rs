@@ -11,6 +11,7 @@
 //! An accept in our table does not override a drop in another. [`testing`] detects such drops and suggests a
 //! rule that allows the traffic. That rule is added automatically only for Docker (`engine.rs`).
 
+mod access_overlay;
 mod balance;
 mod bandwidth;
 mod barrier;
@@ -48,6 +49,7 @@ use core::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6};
 
 use ipnet::IpNet;
 
+pub use access_overlay::{BridgeTracking, Clients, OverlayAccess, OverlayPort, PortMode};
 pub use balance::{balanced, rebalance, slots};
 pub use bandwidth::{Bandwidth, Limited};
 pub use barrier::{Barrier, MAX_BARRIERS, Opening};
@@ -92,6 +94,8 @@ const MAX_LOOPBACK_RANGE: u16 = 256;
 /// The desired packet filter of one namespace. An empty filter needs no table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Firewall {
+    /// The network policies in an overlay's namespace, which has no other rules.
+    pub access: Option<OverlayAccess>,
     /// Bridges with endpoints. Only replies and connections to published ports are forwarded to them, even
     /// from other bridges.
     pub bridges: BTreeMap<LinkName, Bridge>,
@@ -268,6 +272,7 @@ impl Firewall {
             && !self.wireguard
             && self.sealed.is_empty()
             && self.limits.is_empty()
+            && !self.access.as_ref().is_some_and(OverlayAccess::is_enforced)
             && self.balances.values().all(Balance::is_empty)
     }
 
@@ -295,6 +300,9 @@ impl Firewall {
 
     /// Renders netnode's nftables tables. `links` are the links that exist in the namespace.
     pub fn tables(&self, links: &BTreeMap<LinkName, SeenLink>) -> Tables {
+        if let Some(access) = &self.access {
+            return access.tables();
+        }
         let packets = self.table().filter(|table| !table.chains.is_empty());
         let packets = packets.map(|table| (Layer::Packets, table));
         let mut frames =
@@ -335,6 +343,7 @@ impl Firewall {
         for (network, balance) in other.balances {
             self.balances.entry(network).or_insert(balance);
         }
+        self.access = self.access.take().or(other.access);
         self.mesh = self.mesh.take().or(other.mesh);
         self.localhost_via = self.localhost_via.or(other.localhost_via);
         self.limits.extend(other.limits);

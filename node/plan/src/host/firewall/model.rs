@@ -77,6 +77,7 @@ impl SeenFirewall {
                 let set = table?.sets.get_mut(name)?;
                 gone.keys().try_for_each(|key| set.elements.remove(key).map(drop))
             }
+            Edit::ClearElements(name) => table?.sets.get_mut(name).map(|set| set.elements.clear()),
             Edit::AppendForward(scope, rule) => {
                 let rules = &mut self.forward.iter_mut().find(|it| it.scope == *scope)?.rules;
                 let handle = rules.iter().map(|(handle, ..)| handle + 1).max().unwrap_or(1);

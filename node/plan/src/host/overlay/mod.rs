@@ -272,7 +272,7 @@ fn without_ipv6(link: Link) -> Link {
     link.with(Setting::DisableV6, 1).with(Setting::AcceptRa, 0)
 }
 
-/// Builds the bridge with netfilter calls disabled. Its namespace has no packet filter, and the calls would
+/// Builds the bridge with netfilter calls disabled. Only network policies need the calls, which
 /// slow down every frame.
 fn inner_bridge(mark: Mark, mtu: u32, node: NodeId) -> Link {
     // Test packets of other hosts are for the bridge itself.

@@ -7,6 +7,7 @@
 //! | `egress` | each container's default route, and the addresses that host ports forward to |
 //! | `networks` | the state shared by a network's endpoints, and conflicts with remote endpoints |
 //! | `containers` | the links and the packet filter of each container |
+//! | `access_overlay` | the network policies in each overlay's namespace |
 //! | `outdated` | the networks and containers that need replanning |
 //! | `own_rows` | published rows that differ from the local state |
 //! | `ports` | host ports that services publish |
@@ -19,6 +20,7 @@
 //! Only networks and containers whose inputs have changed are replanned. The rest is shared with the previous
 //! plan, so the reconciler can skip it without comparing.
 
+mod access_overlay;
 mod containers;
 mod egress;
 mod ingress;
@@ -57,7 +59,7 @@ use crate::{
     collect::CollectSmall,
     host::{
         desired::Desired,
-        firewall::Firewall,
+        firewall::{Firewall, OverlayAccess},
         host_ports::HostPorts,
         ipsec,
         lb::{Balance, Balances, Explained, Remembered},
@@ -164,6 +166,7 @@ pub struct Planner {
     cut_off: BTreeSet<NodeId>,
     /// The sandboxes that could not be attached to the gateway network, each with the error message.
     egress_errors: BTreeMap<String, String>,
+    overlay_access: BTreeMap<NetworkId, OverlayAccess>,
     networks: BTreeMap<NetworkId, NetworkPlan>,
     containers: Containers,
     outdated: Outdated,
@@ -193,6 +196,7 @@ impl Planner {
             left,
             cut_off,
             egress_errors,
+            overlay_access: BTreeMap::new(),
             networks: BTreeMap::new(),
             containers: Containers::default(),
             outdated: Outdated { all: true, ..Outdated::default() },
@@ -246,6 +250,7 @@ impl Planner {
             RowChange::Peer(network, ..) => Some(*network),
             _ => None,
         };
+        self.mark_members(&change);
         let changed = self.tables.handle(change);
         self.outdated.networks.extend(network.filter(|_| changed));
         self.stale |= changed && matters;
@@ -291,6 +296,9 @@ impl Planner {
                 self.outdated.networks.insert(network);
             }
         }
+        for network in catalog.rules_changed_since(&self.catalog) {
+            self.outdated.mark_containers_on(network, &self.locals);
+        }
         self.catalog = catalog;
         self.stale = true;
     }
@@ -316,6 +324,7 @@ impl Planner {
             for (local, among) in [(was, &before), (is, &locals)] {
                 let Some(local) = local else { continue };
                 self.outdated.containers.insert(local.netns.clone());
+                self.outdated.mark_addresses(local.network, &local.addresses);
                 if local.netns == HOST
                     || changes.len() > MAX_CONFLICT_CHECKS
                     || self.has_conflict(among, **id, local)
@@ -407,6 +416,7 @@ impl Planner {
         wanted.add_firewall(Netns::Host, Firewall { yielded, ..Firewall::default() });
         plan.desired = Arc::new(wanted);
         self.add_networks(&mut plan);
+        self.plan_overlay_access(&mut plan);
         self.plan_ingress(&exits, &mut plan);
         self.plan_setup(&mut plan);
         (self.plan, self.outdated, self.stale) = (plan, Outdated::default(), false);

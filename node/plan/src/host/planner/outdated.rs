@@ -1,6 +1,12 @@
 //! The parts of the last plan whose inputs have changed. Only these are planned again.
 
-use alloc::{collections::BTreeSet, string::String};
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    string::String,
+};
+use core::net::IpAddr;
+
+use ipnet::IpNet;
 
 use super::Locals;
 use crate::records::{EndpointId, NetworkId};
@@ -12,9 +18,15 @@ pub(super) struct Outdated {
     pub(super) networks: BTreeSet<NetworkId>,
     /// Sandbox paths. A container without endpoints is removed from the plan.
     pub(super) containers: BTreeSet<String>,
+    /// The addresses whose identity in network policies may have changed.
+    pub(super) addresses: BTreeMap<NetworkId, BTreeSet<IpAddr>>,
 }
 
 impl Outdated {
+    pub(super) fn mark_addresses(&mut self, network: NetworkId, addresses: &[IpNet]) {
+        self.addresses.entry(network).or_default().extend(addresses.iter().map(IpNet::addr));
+    }
+
     pub(super) fn mark_containers_on(&mut self, network: NetworkId, locals: &Locals) {
         let on = locals.values().filter(|local| local.is_on(network));
         self.containers.extend(on.map(|local| local.netns.clone()));

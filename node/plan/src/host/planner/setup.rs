@@ -18,6 +18,7 @@ impl Planner {
     /// Replaces the host's observed network setup.
     pub fn handle_setup(&mut self, setup: HostSetup) {
         self.outdated.all |= self.setup.filters_bridges != setup.filters_bridges
+            || self.setup.bridge_tracking != setup.bridge_tracking
             || self.setup.lacks_timeouts != setup.lacks_timeouts;
         self.stale |= *self.setup != setup;
         self.setup = Arc::new(setup);

@@ -5,7 +5,7 @@ use alloc::{collections::BTreeSet, vec::Vec};
 use ipnet::IpNet;
 
 use crate::{
-    host::policy::ForeignRule,
+    host::{firewall::BridgeTracking, policy::ForeignRule},
     records::{AddressesRecord, MAX_HOST_ADDRESSES},
     wireguard::CLUSTER_RANGE,
 };
@@ -19,6 +19,8 @@ pub struct HostSetup {
     pub rules: Vec<ForeignRule>,
     /// Whether `br_netfilter` is on, in a kernel that has tables of the family `bridge`.
     pub filters_bridges: bool,
+    /// How the kernel tracks bridged connections, or `None` if it can't.
+    pub bridge_tracking: Option<BridgeTracking>,
     /// Whether the kernel lacks timeout policies for conntrack.
     pub lacks_timeouts: bool,
 }

@@ -54,6 +54,7 @@ impl Model {
             }
             Action::RemoveNamespace(network) => {
                 let place = Netns::Network(*network);
+                self.firewalls.remove(&place);
                 let links: Vec<LinkName> = self.seen.get(&place)?.keys().cloned().collect();
                 for name in &links {
                     self.remove(&place, name);

@@ -53,6 +53,9 @@ pub(super) fn edit(layer: Layer, edit: &Edit) -> Vec<RawMessage> {
         Edit::AddElements(name, new) => elements(family, NEWSETELEM, name, new, with_value),
         Edit::AddJumps(name, new) => elements(family, NEWSETELEM, name, new, with_jump),
         Edit::RemoveElements(name, gone) => elements(family, DELSETELEM, name, gone, |key, _| key),
+        Edit::ClearElements(name) => {
+            one(DELSETELEM, 0, in_table(set::LIST_TABLE).text(set::LIST_SET, name))
+        }
         Edit::AddPass(scope, before) => vec![add_docker_accept_rule(*scope, *before)],
         Edit::RemovePass(scope, handle) => vec![remove_iptables_rule(*scope, ENGINE_USER, *handle)],
         Edit::AppendForward(scope, matches) => {

@@ -1,7 +1,10 @@
 //! Planning only what changed gives the plan that planning everything would.
 
 use super::*;
-use crate::records::Parent;
+use crate::{
+    host::firewall::{self, BridgeTracking, Edit, SeenFirewall},
+    records::{Direction, Parent, PolicyLabels, StoredRule},
+};
 
 const LAN: NetworkId = NetworkId([5; 16]);
 
@@ -12,6 +15,8 @@ enum Input {
     Row { network: NetworkId, n: u8, claims: [u8; 3], moves: u32, is_there: bool },
     Local { network: NetworkId, n: u8, claims: [u8; 3], netns: u8, publishes: bool },
     Catalog { web_vni: Option<u32>, has_gateway: bool },
+    Labels { n: u8, is_local: bool, labels: PolicyLabels },
+    Rule { subject: u8, exists: bool },
     Services(bool),
     Mtu(u32),
     FiltersBridges(bool),
@@ -22,7 +27,18 @@ enum Input {
 fn inputs() -> impl Strategy<Value = Vec<(Input, bool)>> {
     let network = || proptest::sample::select(&[WEB, WEB, SEALED, HOSTED, LAN][..]);
     let (claims, bool) = (|| [1..7_u8, 1..7, 1..7], any::<bool>);
+    let allow = proptest::option::of("name-[1-6](:80)?|project");
+    let labels = (proptest::option::of("[ab]"), allow, proptest::bool::weighted(0.1)).prop_map(
+        |(project, allow, is_pending)| PolicyLabels {
+            project,
+            allow,
+            is_pending,
+            ..PolicyLabels::default()
+        },
+    );
     let input = prop_oneof![
+        5 => (1..7_u8, bool(), labels).prop_map(|(n, is_local, labels)| Input::Labels { n, is_local, labels }),
+        2 => (1..7_u8, bool()).prop_map(|(subject, exists)| Input::Rule { subject, exists }),
         3 => step().prop_map(Input::Other),
         3 => (network(), 1..9_u8, claims(), 0..2_u32, bool()).prop_map(
             |(network, n, claims, moves, is_there)| Input::Row { network, n, claims, moves, is_there }
@@ -96,12 +112,41 @@ impl Input {
             Self::Catalog { web_vni, has_gateway } => {
                 planner.handle_catalog(catalog_with(web_vni, has_gateway));
             }
+            Self::Labels { n, is_local: true, labels } => {
+                let mut locals = Locals::clone(planner.locals());
+                if let Some(local) = locals.get_mut(&id(n)) {
+                    local.policy = labels;
+                }
+                planner.handle_locals(Arc::new(locals));
+            }
+            Self::Labels { n, labels, .. } => {
+                let row = Some(OwnedRow { state: OwnerState::Alive, record: Arc::new(labels) });
+                planner.handle_change(RowChange::Labels(WEB, (NodeId([2; 16]), id(n)), row));
+            }
+            Self::Rule { subject, exists } => {
+                let mut catalog = Catalog::clone(planner.catalog());
+                let (subject, direction) = (format!("name-{subject}"), Direction::Ingress);
+                catalog.handle_rule(
+                    StoredRule { network: WEB, subject, direction, rule: "name-1".into() },
+                    exists,
+                );
+                planner.handle_catalog(Arc::new(catalog));
+            }
             Self::Services(any) => {
                 planner.handle_services(if any { services() } else { Arc::default() });
             }
             Self::Mtu(uplink_mtu) => planner.handle_host(Host { uplink_mtu, ..host() }),
             Self::FiltersBridges(filters_bridges) => {
-                planner.handle_setup(HostSetup { filters_bridges, ..HostSetup::default() });
+                let bridge_tracking = Some(if filters_bridges {
+                    BridgeTracking::Netfilter
+                } else {
+                    BridgeTracking::Native
+                });
+                planner.handle_setup(HostSetup {
+                    filters_bridges,
+                    bridge_tracking,
+                    ..HostSetup::default()
+                });
             }
             Self::Heard => planner.handle_heard(),
             Self::Settled => planner.handle_settled(),
@@ -111,9 +156,33 @@ impl Input {
 
 proptest! {
     #[test]
+    fn incremental_policy_edits_leave_nothing_for_a_full_comparison(inputs in inputs()) {
+        let mut planner = planner();
+        planner.handle_heard();
+        Input::FiltersBridges(false).happen(&mut planner);
+        let (mut kernel, mut before) = (SeenFirewall::default(), Firewall::default());
+        for (input, _) in inputs {
+            let is_remote = matches!(input, Input::Labels { is_local: false, .. });
+            input.happen(&mut planner);
+            let firewalls = &planner.plan(&Busy::new()).desired.firewalls;
+            let now = firewalls.get(&Netns::Network(WEB)).cloned().unwrap_or_default();
+            let compare = |kernel: &SeenFirewall| firewall::edits(&now, kernel, &BTreeMap::new());
+            let both = now.access.as_ref().zip(before.access.as_ref());
+            let edits = both.and_then(|(now, before)| now.edits_since(before, kernel.generation));
+            for edit in edits.iter().flat_map(BTreeMap::values).flatten().filter(|_| is_remote) {
+                prop_assert!(edit.elements() > 0 || matches!(edit, Edit::ClearElements(_)));
+            }
+            kernel = kernel.edited(kernel.generation, &edits.unwrap_or_else(|| compare(&kernel))).unwrap();
+            prop_assert_eq!(compare(&kernel), BTreeMap::new());
+            before = now;
+        }
+    }
+
+    #[test]
     fn each_plan_is_the_plan_from_nothing(inputs in inputs()) {
         let mut planner = planner();
         planner.heard = false;
+        Input::FiltersBridges(false).happen(&mut planner);
         planner.handle_catalog(catalog_with(Some(5000), true));
         for (input, plans) in inputs {
             input.happen(&mut planner);

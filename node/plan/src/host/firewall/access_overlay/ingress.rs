@@ -1,0 +1,184 @@
+//! Decides the connections to restricted endpoints. Rules read a packet's connection instead of its headers,
+//! so both directions get the same verdict. A chain returns to allow a packet.
+//!
+//! | set or chain | purpose |
+//! | --- | --- |
+//! | `members-v4` | pairs of an address and one of its groups |
+//! | `host-v4` | the host's own addresses on the network |
+//! | `restricted-v4`, `servers-v4` | the addresses of restricted endpoints, and their `allow-ID` chains |
+//! | `decide` | selects the chain of the connection's server |
+//! | `untracked` | drops packets of restricted endpoints that belong to no known connection |
+//! | `allow-ID` | the rules of one endpoint |
+//! | `denied-ID` | counts and drops; separate, so that the count survives changes of the rules |
+
+use alloc::{collections::BTreeSet, format, vec, vec::Vec};
+
+use sha2::{Digest, Sha256};
+
+use super::{
+    Clients, OverlayAccess, PortMode, add_element,
+    ports::{match_ip, pass_discovery, rule},
+    set_name,
+};
+use crate::{
+    access::{self, Group, Ports},
+    host::firewall::{
+        Chain, Ct, Expr, Field, Header, LINK_NAME, Layer, Rule, Set, Table, Verdict,
+        render::{
+            FIRST, address, address_field, ct_has, encode_link_name, equals, family, family_of,
+            load, load_source, match_subnet, protocol, register_after,
+        },
+        state,
+    },
+    records::{Family, Protocol},
+};
+
+pub(super) const DECIDE_CHAIN: &str = "decide";
+const UNTRACKED_CHAIN: &str = "untracked";
+const MEMBERS_SET: &str = "members";
+const HOST_SET: &str = "host";
+const RESTRICTED_SET: &str = "restricted";
+const SERVERS_MAP: &str = "servers";
+/// The start of Linux's default range of client ports.
+const FIRST_EPHEMERAL_PORT: u16 = 32_768;
+const TCP_SYN: u8 = 2;
+
+pub(super) fn render_endpoints(access: &OverlayAccess, table: &mut Table) {
+    for of in Family::BOTH {
+        let at = address_field(of);
+        table.sets.extend([
+            (set_name(MEMBERS_SET, of), Set::new(&[at, Field::Link], &[])),
+            (set_name(HOST_SET, of), Set::new(&[at], &[])),
+            (set_name(RESTRICTED_SET, of), Set::new(&[at], &[])),
+            (set_name(SERVERS_MAP, of), Set::new(&[at], &[Field::Chain])),
+        ]);
+    }
+    for (at, identity) in &access.members {
+        let set = set_name(MEMBERS_SET, Family::of(*at));
+        for group in &identity.0 {
+            add_element(table, &set, [address(*at), encode_group(group)].concat());
+        }
+    }
+    for (id, port) in &access.ports {
+        for at in port.addresses.iter().filter(|_| port.mode == PortMode::Host) {
+            add_element(table, &set_name(HOST_SET, Family::of(*at)), address(*at));
+        }
+        let PortMode::Restricted(allowed) = &port.mode else { continue };
+        let (allow, denied) = (format!("allow-{id}"), format!("denied-{id}"));
+        let mut families = BTreeSet::new();
+        for at in &port.addresses {
+            let of = Family::of(*at);
+            families.insert(of);
+            add_element(table, &set_name(RESTRICTED_SET, of), address(*at));
+            let servers = table.sets.entry(set_name(SERVERS_MAP, of)).or_default();
+            servers.elements.insert(address(*at), allow.clone().into());
+        }
+        let mut rules: Vec<Rule> =
+            allowed.iter().flat_map(|it| allow_rules(it, &families)).collect();
+        rules.push(rule(&[], Verdict::Goto(denied.clone())));
+        table.chains.insert(allow, Chain { base: None, rules });
+        let count = [ct_has(Ct::State, state::NEW), vec![Expr::counter()]].concat();
+        table
+            .chains
+            .insert(denied, Chain { base: None, rules: vec![count, rule(&[], Verdict::Drop)] });
+    }
+}
+
+pub(super) fn render_chains(layer: Layer, table: &mut Table) {
+    let match_family = if layer == Layer::Bridges { match_ip } else { family };
+    let goto_untracked = |matches| rule(&[matches], Verdict::Goto(UNTRACKED_CHAIN.into()));
+    let mut decide = vec![
+        goto_untracked(ct_has(Ct::State, state::INVALID | state::UNTRACKED)),
+        goto_untracked(match_untracked_reply()),
+        rule(&[ct_has(Ct::State, state::RELATED)], Verdict::Return),
+    ];
+    let mut untracked = Vec::from(pass_discovery(&match_family(Family::V6)));
+    for of in Family::BOTH {
+        let from_host = vec![Expr::Ct(Ct::Source(of), FIRST), lookup(HOST_SET, of)];
+        decide.push(rule(&[from_host], Verdict::Return));
+        let dispatch = Expr::Dispatch { map: set_name(SERVERS_MAP, of), key: FIRST };
+        decide.push(vec![Expr::Ct(Ct::ReplySource(of), FIRST), dispatch]);
+        for end in [load_source(of), load(address_field(of), FIRST)] {
+            untracked.push(rule(
+                &[match_family(of), vec![end, lookup(RESTRICTED_SET, of)]],
+                Verdict::Drop,
+            ));
+        }
+    }
+    table.chains.insert(DECIDE_CHAIN.into(), Chain { base: None, rules: decide });
+    table.chains.insert(UNTRACKED_CHAIN.into(), Chain { base: None, rules: untracked });
+}
+
+/// Copies the kernel's members into `wanted`, except for addresses whose identity is known.
+pub(super) fn keep_unlisted_members(access: &OverlayAccess, there: &Table, wanted: &mut Table) {
+    let known: BTreeSet<Vec<u8>> = access.members.keys().copied().map(address).collect();
+    for of in Family::BOTH {
+        let (name, length) = (set_name(MEMBERS_SET, of), address_field(of).bytes());
+        if let (Some(there), Some(wanted)) = (there.sets.get(&name), wanted.sets.get_mut(&name))
+            && wanted.is_compatible(there)
+        {
+            let unlisted = there
+                .elements
+                .keys()
+                .filter(|key| key.get(..length).is_some_and(|at| !known.contains(at)));
+            wanted.elements.extend(unlisted.map(|key| (key.clone(), Vec::new())));
+        }
+    }
+}
+
+fn allow_rules(allowed: &access::Rule<Clients>, families: &BTreeSet<Family>) -> Vec<Rule> {
+    let ports = allowed.ports.map(match_server_port).unwrap_or_default();
+    let allow = |client| rule(&[ports.clone(), client], Verdict::Return);
+    let client = |of| Expr::Ct(Ct::Source(of), FIRST);
+    match &allowed.peer {
+        Clients::Any => vec![allow(Vec::new())],
+        Clients::Block(block) => vec![allow(match_subnet(block, client(family_of(block))))],
+        Clients::Group(group) => {
+            let is_member = |&of| {
+                let group =
+                    Expr::Immediate(encode_group(group), register_after(FIRST, address_field(of)));
+                vec![client(of), group, lookup(MEMBERS_SET, of)]
+            };
+            families.iter().map(is_member).map(allow).collect()
+        }
+    }
+}
+
+fn match_server_port(Ports { protocol: of, first, last }: Ports) -> Vec<Expr> {
+    let in_range = Expr::Between { from: FIRST, first, last };
+    vec![protocol(FIRST), equals(vec![of.number()]), Expr::Ct(Ct::ReplySourcePort, FIRST), in_range]
+}
+
+/// Matches a server's segment on a TCP connection that is older than the first rule. Conntrack would take
+/// its sender for the client, and the connection would escape the server's rules.
+fn match_untracked_reply() -> Vec<Expr> {
+    let field =
+        |offset, length| Expr::Payload { base: Header::Transport, offset, length, into: FIRST };
+    let between = |first, last| Expr::Between { from: FIRST, first, last };
+    [
+        ct_has(Ct::State, state::NEW),
+        vec![protocol(FIRST), equals(vec![Protocol::Tcp.number()])],
+        vec![field(13, 1), Expr::Mask(FIRST, vec![TCP_SYN]), equals(vec![0])],
+        vec![field(0, 2), between(0, FIRST_EPHEMERAL_PORT - 1)],
+        vec![field(2, 2), between(FIRST_EPHEMERAL_PORT, u16::MAX)],
+    ]
+    .concat()
+}
+
+fn lookup(prefix: &str, of: Family) -> Expr {
+    Expr::Lookup { set: set_name(prefix, of), key: FIRST, into: None }
+}
+
+/// Encodes a group like an interface name, the only kind of text that a set can hold. A name that doesn't fit
+/// is replaced by 84 bits of its hash.
+fn encode_group(group: &Group) -> Vec<u8> {
+    let text = match group {
+        Group::Name(name) => format!("={name}"),
+        Group::Project(project) => format!("@{project}"),
+    };
+    if text.len() < LINK_NAME && text.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return encode_link_name(&text);
+    }
+    let hash = Sha256::digest(text).into_iter().take(LINK_NAME - 2).map(|byte| b'0' + byte % 64);
+    core::iter::once(b'#').chain(hash).chain([0]).collect()
+}

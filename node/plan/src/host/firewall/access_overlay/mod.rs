@@ -1,0 +1,197 @@
+//! Network policies in the namespace of an overlay, where containers can't change them.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | `ports` | stateless rules that bind each bridge port to its addresses |
+//! | `ingress` | stateful rules that decide the connections to restricted endpoints |
+//! | `verdicts` | caches the decision in each connection's mark |
+
+mod ingress;
+mod ports;
+mod verdicts;
+
+use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
+use core::net::IpAddr;
+
+use ipnet::IpNet;
+
+use super::{
+    Edit, Edits, Layer, SeenFirewall, Table, Tables,
+    diff::{in_place_edits, layer_edits},
+};
+use crate::{
+    access::{Group, Identity, Rule},
+    collect::CollectSmall,
+    cow_map::CowMap,
+    records::{EndpointId, Family, LinkName, Mac},
+};
+
+/// How a kernel tracks the connections between the ports of a bridge.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BridgeTracking {
+    /// With `nf_conntrack_bridge` (Linux 5.3).
+    Native,
+    /// With `br_netfilter`, which passes frames to the `inet` table.
+    Netfilter,
+}
+
+/// The policies that one host enforces on one overlay.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OverlayAccess {
+    /// Whether containers can send only from their own addresses.
+    pub binds_addresses: bool,
+    /// How connections are tracked, or `None` if no port is restricted.
+    pub tracking: Option<BridgeTracking>,
+    /// The bridge ports of the local endpoints.
+    pub ports: CowMap<EndpointId, OverlayPort>,
+    /// The identity of each address on the network. Empty without `tracking`.
+    pub members: CowMap<IpAddr, Identity>,
+    /// Whether rows of other hosts may be missing, as after a start. The kernel then keeps its address
+    /// bindings, and the identities of unlisted addresses.
+    pub is_partial: bool,
+}
+
+/// The bridge port of a local endpoint.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OverlayPort {
+    /// The name of the port.
+    pub name: LinkName,
+    /// The endpoint's MAC address.
+    pub mac: Mac,
+    /// The endpoint's IP addresses.
+    pub addresses: Vec<IpAddr>,
+    /// The traffic that the port carries.
+    pub mode: PortMode,
+}
+
+/// The traffic that a bridge port carries.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PortMode {
+    /// The host's own port, which is not filtered and reaches all local endpoints.
+    Host,
+    /// Accepts all connections.
+    Open,
+    /// Accepts the connections that these rules allow.
+    Restricted(BTreeSet<Rule<Clients>>),
+    /// Carries only ARP and neighbour discovery.
+    Blocked,
+}
+
+/// The source of an ingress rule, with its name resolved.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Clients {
+    /// Every client.
+    Any,
+    /// The members of a group.
+    Group(Group),
+    /// The clients in an address block.
+    Block(IpNet),
+}
+
+impl OverlayPort {
+    /// Whether the port must not carry traffic without its rules.
+    pub fn is_guarded(&self) -> bool {
+        matches!(self.mode, PortMode::Restricted(_) | PortMode::Blocked)
+    }
+}
+
+impl OverlayAccess {
+    /// Whether the network needs any rules.
+    pub fn is_enforced(&self) -> bool {
+        self.binds_addresses || self.ports.values().any(OverlayPort::is_guarded)
+    }
+
+    /// Computes the edits from `before` without the kernel's tables, visiting only the ports and members that
+    /// changed. `generation` is that of the ruleset. Returns `None` if a full comparison is required.
+    pub fn edits_since(&self, before: &Self, generation: u32) -> Option<Edits> {
+        let shape = |it: &Self| (it.binds_addresses, it.tracking, it.is_partial, it.is_enforced());
+        if shape(self) != shape(before) || self.is_partial || !self.is_enforced() {
+            return None;
+        }
+        let empty = Self { tracking: self.tracking, ..Self::default() };
+        let (mut old, mut new) = (empty.clone(), empty);
+        for (id, was, is) in self.ports.differences(&before.ports) {
+            old.ports.extend(was.map(|port| (*id, port.clone())));
+            new.ports.extend(is.map(|port| (*id, port.clone())));
+        }
+        for (address, was, is) in self.members.differences(&before.members) {
+            old.members.extend(was.map(|identity| (*address, identity.clone())));
+            new.members.extend(is.map(|identity| (*address, identity.clone())));
+        }
+        let tables = new.endpoint_tables().into_iter().zip(old.endpoint_tables().into_values());
+        let edits = tables.map(|((layer, new), old)| (layer, in_place_edits(new, &old)));
+        let mut edits: Edits = edits.filter(|(_, edits)| !edits.is_empty()).collect_small();
+        // Additional elements of plain sets revoke no connection.
+        if edits.values().flatten().any(|edit| !matches!(edit, Edit::AddElements(..))) {
+            self.invalidate_verdicts(generation, &mut edits);
+        }
+        Some(edits)
+    }
+
+    /// Computes the edits from the kernel's tables.
+    pub(super) fn edits(&self, there: &SeenFirewall) -> Edits {
+        let was_bound = there.ours.get(&Layer::Bridges).is_some_and(ports::binds_addresses);
+        let binds_addresses = self.binds_addresses || (self.is_partial && was_bound);
+        let mut tables = Self { binds_addresses, ..self.clone() }.tables();
+        let mut has_epoch = false;
+        if let Some(layer) = self.stateful_layer()
+            && let (Some(table), Some(there)) = (tables.get_mut(&layer), there.ours.get(&layer))
+        {
+            has_epoch = verdicts::keep_epoch(there, table);
+            if self.is_partial {
+                ingress::keep_unlisted_members(self, there, table);
+            }
+        }
+        let mut edits = layer_edits(tables, &there.ours);
+        if !edits.is_empty() || !has_epoch {
+            self.invalidate_verdicts(there.generation, &mut edits);
+        }
+        edits
+    }
+
+    /// Renders the tables, with an empty verdict cache.
+    pub(super) fn tables(&self) -> Tables {
+        if !self.is_enforced() {
+            return Tables::new();
+        }
+        let mut tables = self.endpoint_tables();
+        ports::render_chains(self.binds_addresses, tables.entry(Layer::Bridges).or_default());
+        if let Some(layer) = self.stateful_layer() {
+            let table = tables.entry(layer).or_default();
+            ingress::render_chains(layer, table);
+            verdicts::render(table);
+        }
+        tables
+    }
+
+    /// Renders the set elements and chains that belong to individual endpoints.
+    fn endpoint_tables(&self) -> Tables {
+        let mut tables = Tables::new();
+        ports::render_endpoints(self, tables.entry(Layer::Bridges).or_default());
+        if let Some(layer) = self.stateful_layer() {
+            ingress::render_endpoints(self, tables.entry(layer).or_default());
+        }
+        tables
+    }
+
+    fn invalidate_verdicts(&self, generation: u32, edits: &mut Edits) {
+        if let Some(layer) = self.stateful_layer() {
+            edits.entry(layer).or_default().extend(verdicts::start_epoch(generation));
+        }
+    }
+
+    fn stateful_layer(&self) -> Option<Layer> {
+        self.tracking.map(|tracking| match tracking {
+            BridgeTracking::Native => Layer::Bridges,
+            BridgeTracking::Netfilter => Layer::Packets,
+        })
+    }
+}
+
+fn set_name(prefix: &str, family: Family) -> String {
+    format!("{prefix}-v{}", if family == Family::V4 { 4 } else { 6 })
+}
+
+fn add_element(table: &mut Table, set: &str, key: Vec<u8>) {
+    table.sets.entry(set.into()).or_default().elements.insert(key, Vec::new());
+}

@@ -1,0 +1,180 @@
+//! The stateless rules of an overlay's `bridge` table, which make a source address proof of identity.
+//!
+//! | chain | hook | purpose |
+//! | --- | --- | --- |
+//! | `from-port` | prerouting | stops blocked ports, and sends the frames of containers to `check-source` |
+//! | `check-source` | – | drops frames with a foreign address, and all frames of unknown ports |
+//! | `to-port` | forward | delivers to a guarded port only the packets for its own addresses |
+//! | `discovery-only` | – | drops everything except ARP and neighbour discovery |
+
+use alloc::{vec, vec::Vec};
+
+use super::{OverlayAccess, PortMode, add_element, set_name};
+use crate::{
+    host::{
+        firewall::{
+            Chain, Expr, Field, Header, Hook, Kind, Meta, Register, Rule, Set, Table, Verdict,
+            render::{
+                FIRST, RAW, address, address_field, chain, encode_link_name, equals, link, load,
+                load_source_into, meta_in_set, protocol,
+            },
+        },
+        overlay::VXLAN,
+    },
+    records::Family,
+};
+
+const HOST_SET: &str = "host-ports";
+const GUARDED_SET: &str = "guarded-ports";
+const BLOCKED_SET: &str = "blocked-ports";
+const MACS_SET: &str = "port-macs";
+const ADDRESSES_SET: &str = "port-addresses";
+const SOURCE_CHAIN: &str = "check-source";
+const DISCOVERY_CHAIN: &str = "discovery-only";
+
+/// The register after an interface name.
+const SECOND: Register = Register(4);
+const ETHER_TYPE_ARP: u16 = 0x0806;
+const ICMP_V6: u8 = 58;
+/// Message types of neighbour discovery (RFC 4861, section 4).
+const ROUTER_ADVERTISEMENT: u8 = 134;
+const SOLICITATION: u8 = 135;
+const ADVERTISEMENT: u8 = 136;
+const REDIRECT: u8 = 137;
+
+/// Whether a table binds ports to their addresses.
+pub(super) fn binds_addresses(table: &Table) -> bool {
+    table.chains.contains_key(SOURCE_CHAIN)
+}
+
+pub(super) fn render_endpoints(access: &OverlayAccess, table: &mut Table) {
+    for name in [HOST_SET, GUARDED_SET, BLOCKED_SET] {
+        table.sets.insert(name.into(), Set::new(&[Field::Link], &[]));
+    }
+    table.sets.insert(MACS_SET.into(), Set::new(&[Field::Link, Field::Mac], &[]));
+    for of in Family::BOTH {
+        table
+            .sets
+            .insert(set_name(ADDRESSES_SET, of), Set::new(&[Field::Link, address_field(of)], &[]));
+    }
+    for port in access.ports.values() {
+        let name = link(&port.name);
+        let sets: &[&str] = match port.mode {
+            PortMode::Host => &[HOST_SET],
+            PortMode::Open => &[],
+            PortMode::Restricted(_) => &[GUARDED_SET],
+            PortMode::Blocked => &[GUARDED_SET, BLOCKED_SET],
+        };
+        for set in sets {
+            add_element(table, set, name.clone());
+        }
+        add_element(table, MACS_SET, [&name[..], &port.mac.0, &[0; 2]].concat());
+        for at in &port.addresses {
+            add_element(
+                table,
+                &set_name(ADDRESSES_SET, Family::of(*at)),
+                [name.clone(), address(*at)].concat(),
+            );
+        }
+    }
+}
+
+pub(super) fn render_chains(binds_addresses: bool, table: &mut Table) {
+    let discovery_only = || Verdict::Jump(DISCOVERY_CHAIN.into());
+    let from_tunnel = vec![Expr::Meta(Meta::InLink, FIRST), equals(encode_link_name(VXLAN))];
+    let mut from = vec![
+        rule(&[from_tunnel], Verdict::Accept),
+        rule(&[meta_in_set(Meta::InLink, BLOCKED_SET)], discovery_only()),
+    ];
+    if binds_addresses {
+        from.push(rule(&[], Verdict::Goto(SOURCE_CHAIN.into())));
+        table.chains.insert(SOURCE_CHAIN.into(), Chain { base: None, rules: source_rules() });
+    }
+    let unguarded =
+        vec![Expr::Meta(Meta::OutLink, FIRST), Expr::NotIn { set: GUARDED_SET.into(), key: FIRST }];
+    let to_own_address = |of| {
+        let is_own =
+            port_has(Meta::OutLink, load(address_field(of), SECOND), &set_name(ADDRESSES_SET, of));
+        rule(&[match_ip(of), is_own], Verdict::Accept)
+    };
+    let to = vec![
+        rule(&[unguarded], Verdict::Accept),
+        rule(&[meta_in_set(Meta::OutLink, BLOCKED_SET)], discovery_only()),
+        to_own_address(Family::V4),
+        to_own_address(Family::V6),
+        rule(&[], discovery_only()),
+    ];
+    let mut rules = vec![rule(&[match_ether_type(ETHER_TYPE_ARP)], Verdict::Return)];
+    rules.extend(pass_discovery(&match_ip(Family::V6)));
+    rules.push(rule(&[], Verdict::Drop));
+    table.chains.extend([
+        ("from-port".into(), chain(Kind::Filter, Hook::Prerouting, RAW, from)),
+        ("to-port".into(), chain(Kind::Filter, Hook::Forward, RAW, to)),
+        (DISCOVERY_CHAIN.into(), Chain { base: None, rules }),
+    ]);
+}
+
+fn source_rules() -> Vec<Rule> {
+    let field = |base, offset, length| Expr::Payload { base, offset, length, into: SECOND };
+    let owns = |of, loaded| port_has(Meta::InLink, loaded, &set_name(ADDRESSES_SET, of));
+    let own_source = |of| owns(of, load_source_into(of, SECOND));
+    let own_mac = || port_has(Meta::InLink, load(Field::Mac, SECOND), MACS_SET);
+    let accept = |matches: &[Vec<Expr>]| rule(&[matches.concat(), own_mac()], Verdict::Accept);
+    let icmp = |kind| [match_ip(Family::V6), match_icmp_v6(kind)].concat();
+    // Both the source of an IPv6 packet and the target of an advertisement are at offset 8.
+    let starts_with = |base, prefix: u16| {
+        vec![
+            Expr::Payload { base, offset: 8, length: 2, into: FIRST },
+            equals(prefix.to_be_bytes().into()),
+        ]
+    };
+    let arp_mac = port_has(Meta::InLink, field(Header::Network, 8, 6), MACS_SET);
+    let arp_address = owns(Family::V4, field(Header::Network, 14, 4));
+    vec![
+        accept(&[match_ip(Family::V4), own_source(Family::V4)]),
+        rule(&[meta_in_set(Meta::InLink, HOST_SET)], Verdict::Accept),
+        accept(&[match_ether_type(ETHER_TYPE_ARP), arp_mac, arp_address]),
+        accept(&[icmp(ADVERTISEMENT), owns(Family::V6, field(Header::Transport, 8, 16))]),
+        // Link-local addresses serve only neighbour discovery, so they need no owner.
+        accept(&[icmp(ADVERTISEMENT), starts_with(Header::Transport, 0xfe80)]),
+        rule(&[icmp(ADVERTISEMENT)], Verdict::Drop),
+        rule(&[icmp(ROUTER_ADVERTISEMENT)], Verdict::Drop),
+        rule(&[icmp(REDIRECT)], Verdict::Drop),
+        accept(&[match_ip(Family::V6), own_source(Family::V6)]),
+        accept(&[icmp(SOLICITATION), starts_with(Header::Network, 0xfe80)]),
+        rule(&[], Verdict::Drop),
+    ]
+}
+
+/// Returns from the chain for neighbour solicitations and advertisements.
+pub(super) fn pass_discovery(match_v6: &[Expr]) -> [Rule; 2] {
+    [SOLICITATION, ADVERTISEMENT]
+        .map(|kind| rule(&[match_v6.into(), match_icmp_v6(kind)], Verdict::Return))
+}
+
+pub(super) fn rule(matches: &[Vec<Expr>], verdict: Verdict) -> Rule {
+    let mut rule = matches.concat();
+    rule.push(Expr::Verdict(verdict));
+    rule
+}
+
+/// Matches if a set has the pair of a port and the value that is loaded into [`SECOND`].
+fn port_has(port: Meta, loaded: Expr, set: &str) -> Vec<Expr> {
+    vec![Expr::Meta(port, FIRST), loaded, Expr::Lookup { set: set.into(), key: FIRST, into: None }]
+}
+
+pub(super) fn match_ip(of: Family) -> Vec<Expr> {
+    match_ether_type(if of == Family::V4 { 0x0800 } else { 0x86dd })
+}
+
+/// Unlike `meta protocol`, this doesn't match behind a VLAN tag. Tagged frames bypass connection tracking,
+/// and receivers accept those of VLAN 0.
+fn match_ether_type(kind: u16) -> Vec<Expr> {
+    let loaded = Expr::Payload { base: Header::Link, offset: 12, length: 2, into: FIRST };
+    vec![loaded, equals(kind.to_be_bytes().into())]
+}
+
+fn match_icmp_v6(kind: u8) -> Vec<Expr> {
+    let loaded = Expr::Payload { base: Header::Transport, offset: 0, length: 1, into: FIRST };
+    vec![protocol(FIRST), equals(vec![ICMP_V6]), loaded, equals(vec![kind])]
+}

@@ -1,0 +1,190 @@
+//! Plans the network policies in the namespaces of overlays. Rules are parsed only for outdated containers,
+//! and identities are derived only for outdated addresses.
+
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    vec,
+    vec::Vec,
+};
+use core::{mem, net::IpAddr};
+
+use ipnet::IpNet;
+
+use super::{Local, Plan, Planner, State};
+use crate::{
+    access::{Identity, Rule, Rules, Source, Workload},
+    cow_map::CowMap,
+    host::{
+        firewall::{BridgeTracking, Clients, Firewall, OverlayAccess, OverlayPort, PortMode},
+        links::{HOST, Netns, Setting, port_name},
+        overlay::{self, BRIDGE, Claim, Lost},
+    },
+    records::{Direction, EndpointId, LinkName, NetworkId},
+    tables::{Row, RowChange, Rows},
+};
+
+const UNSUPPORTED: &str = "the endpoint's traffic is blocked, because this host's kernel cannot enforce its ingress \
+    rules; install the kernel module nf_conntrack_bridge and restart netnode, or remove the rules";
+
+impl Planner {
+    /// Marks the addresses whose identity a row affects. Must run before the change is applied.
+    pub(super) fn mark_members(&mut self, change: &RowChange) {
+        let (network, holder, new) = match change {
+            RowChange::Endpoint(network, holder, row) => {
+                (network, holder, row.as_ref().map(|row| &*row.record))
+            }
+            RowChange::Labels(network, holder, _) => (network, holder, None),
+            _ => return,
+        };
+        let old = self.tables.of(*network).and_then(|rows| rows.endpoint(*holder));
+        for record in old.map(|(record, _)| record).into_iter().chain(new) {
+            self.outdated.mark_addresses(*network, &record.addresses);
+        }
+    }
+
+    /// Adds the policies of all overlays to a plan that has their links.
+    pub(super) fn plan_overlay_access(&mut self, plan: &mut Plan) {
+        let mut before = mem::take(&mut self.overlay_access);
+        let wanted = Arc::make_mut(&mut plan.desired);
+        for (&id, network) in &self.networks {
+            let place = Netns::Network(id);
+            let listed = self.catalog.get(id).filter(|it| it.record.supports_policies());
+            let Some(listed) = listed.filter(|_| wanted.links.contains_key(&place)) else {
+                continue;
+            };
+            let before = before.remove(&id).filter(|_| !self.outdated.all);
+            let mut access = self.update_access(id, before, &network.lost);
+            access.binds_addresses |= listed.record.options.is_isolated();
+            if access.tracking == Some(BridgeTracking::Netfilter)
+                && let Some(bridge) =
+                    LinkName::new(BRIDGE).ok().and_then(|name| wanted.link_mut(&place, &name))
+            {
+                bridge.settings.extend([(Setting::BridgeFilter, 1), (Setting::BridgeFilterV6, 1)]);
+            }
+            for (endpoint, _) in access.ports.iter().filter(|(_, it)| it.mode == PortMode::Blocked)
+            {
+                if self.locals.get(endpoint).is_some_and(|local| !local.policy.is_pending) {
+                    plan.faults.insert(*endpoint, State::Error(UNSUPPORTED.into()));
+                }
+            }
+            // The namespace is listed even without policies, so that stale rules are removed.
+            let needed = (access.is_partial || access.is_enforced()).then(|| access.clone());
+            wanted.firewalls.insert(place, Firewall { access: needed, ..Firewall::default() });
+            self.overlay_access.insert(id, access);
+        }
+    }
+
+    fn update_access(
+        &self,
+        network: NetworkId,
+        before: Option<OverlayAccess>,
+        lost: &Lost,
+    ) -> OverlayAccess {
+        let is_new = before.is_none();
+        let OverlayAccess { mut ports, mut members, tracking: was_tracking, .. } =
+            before.unwrap_or_default();
+        if is_new || !self.outdated.containers.is_empty() {
+            let is_gone =
+                |id: &EndpointId| self.locals.get(id).is_none_or(|it| it.network != network);
+            for id in ports.keys().copied().filter(is_gone).collect::<Vec<_>>() {
+                ports.remove(&id);
+            }
+            for (id, local) in self.locals.iter().filter(|(_, it)| it.network == network) {
+                if is_new || self.outdated.containers.contains(&local.netns) {
+                    ports.extend(self.overlay_port(*id, local, lost).map(|port| (*id, port)));
+                }
+            }
+        }
+        let is_restricted = ports.values().any(|it| matches!(it.mode, PortMode::Restricted(_)));
+        if !is_restricted {
+            members = CowMap::new();
+        } else if was_tracking.is_none() {
+            members.extend(self.identities(network, |_| true));
+        } else if let Some(outdated) = self.outdated.addresses.get(&network) {
+            for address in outdated {
+                members.remove(address);
+            }
+            members.extend(self.identities(network, |address| outdated.contains(&address)));
+        }
+        OverlayAccess {
+            binds_addresses: is_restricted || self.has_remote_ingress_rules(network),
+            tracking: self.setup.bridge_tracking.filter(|_| is_restricted),
+            ports,
+            members,
+            is_partial: !self.heard,
+        }
+    }
+
+    /// Whether other hosts may rely on the source addresses of this host's containers.
+    fn has_remote_ingress_rules(&self, network: NetworkId) -> bool {
+        let mut labels = self.tables.of(network).into_iter().flat_map(Rows::all_labels);
+        self.catalog.rules(network).any(|rule| rule.direction == Direction::Ingress)
+            || labels.any(|((node, _), labels)| node != self.host.node && labels.allow.is_some())
+    }
+
+    fn overlay_port(&self, id: EndpointId, local: &Local, lost: &Lost) -> Option<OverlayPort> {
+        let workload = local.workload(&self.catalog);
+        let mode = match &workload.ingress {
+            _ if local.netns == HOST && !local.is_waiting() => PortMode::Host,
+            _ if workload.is_pending => PortMode::Blocked,
+            None => PortMode::Open,
+            Some(_) if self.setup.bridge_tracking.is_none() => PortMode::Blocked,
+            Some(rules) => PortMode::Restricted(resolve(&workload, rules)),
+        };
+        let addresses = local.addresses.iter().map(IpNet::addr);
+        let addresses = addresses.filter(|at| !lost.contains(&(id, Claim::Address(*at)))).collect();
+        Some(OverlayPort { name: port_name(id)?, mac: local.mac, addresses, mode })
+    }
+
+    /// The identities of the selected addresses. An address in conflict has the identity of the winner.
+    fn identities(
+        &self,
+        network: NetworkId,
+        is_selected: impl Fn(IpAddr) -> bool,
+    ) -> Vec<(IpAddr, Identity)> {
+        let (node, rows) = (self.host.node, self.tables.of(network));
+        let has_selected =
+            |addresses: &[IpNet]| addresses.iter().any(|net| is_selected(net.addr()));
+        let own = self
+            .locals
+            .iter()
+            .filter(|(_, it)| it.network == network && has_selected(&it.addresses));
+        let own: Vec<_> = own.map(|(id, local)| (*id, local.record(&[], 0))).collect();
+        let own =
+            own.iter().map(|(id, record)| ((node, *id), Row { owner: node, live: true, record }));
+        let remote = rows.into_iter().flat_map(Rows::endpoints);
+        let remote =
+            remote.filter(|(_, row)| row.owner != node && has_selected(&row.record.addresses));
+        let mut claims: BTreeMap<IpAddr, BTreeMap<_, _>> = BTreeMap::new();
+        for (holder, Row { owner, live, record }) in remote.chain(own) {
+            for address in record.addresses.iter().map(IpNet::addr).filter(|at| is_selected(*at)) {
+                claims.entry(address).or_default().insert(holder, Row { owner, live, record });
+            }
+        }
+        let identity = |(address, claimants)| {
+            let holder @ (owner, id) = *overlay::settle(&claimants).addresses.get(&address)?;
+            let record = claimants.get(&holder)?.record;
+            let labels = if owner == node {
+                Some(&self.locals.get(&id)?.policy)
+            } else {
+                rows?.labels(holder)
+            };
+            Some((address, Identity::new(&record.name, record.backend.as_ref(), labels)))
+        };
+        claims.into_iter().filter_map(identity).collect()
+    }
+}
+
+/// Replaces the names in a workload's ingress rules with the groups that they refer to.
+fn resolve(workload: &Workload, rules: &Rules<Source>) -> BTreeSet<Rule<Clients>> {
+    let resolved = rules.valid.iter().flat_map(|rule| {
+        let clients = match &rule.peer {
+            Source::Any => vec![Clients::Any],
+            Source::Block(block) => vec![Clients::Block(*block)],
+            named => workload.groups(named).into_iter().map(Clients::Group).collect(),
+        };
+        clients.into_iter().map(|peer| Rule { peer, ports: rule.ports })
+    });
+    resolved.collect()
+}

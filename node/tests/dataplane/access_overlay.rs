@@ -1,0 +1,174 @@
+//! Ingress rules on overlays: revocation, restarts, address binding and failures.
+
+use std::{net::SocketAddr, path::PathBuf};
+
+use netnode_api::{
+    endpoints::{AttachEndpoint, ChangeEndpoint, Endpoint, EndpointState},
+    policies::EndpointPolicy,
+};
+
+use crate::{
+    daemon::{Daemon, addresses, cluster, until},
+    lab::{Lab, by_hand, inside},
+    ping::answers,
+    talk::{Call, Flow, serve_as},
+};
+
+/// An endpoint on the network `web` that answers on port 80.
+struct Container {
+    netns: PathBuf,
+    endpoint: Endpoint,
+}
+
+impl Container {
+    fn start(lab: &Lab, daemon: &Daemon, name: &str, policy: EndpointPolicy) -> Self {
+        let netns = lab.namespace(name);
+        let request = AttachEndpoint {
+            network: "web".into(),
+            name: name.into(),
+            netns: netns.to_str().unwrap().into(),
+            policy,
+            ..AttachEndpoint::default()
+        };
+        let endpoint = daemon.ask(daemon.client.attach_endpoint(&request)).unwrap();
+        daemon.until_ready(&endpoint);
+        serve_as(&netns, "[::]:80", name);
+        Self { netns, endpoint }
+    }
+
+    /// Opens one UDP flow per IP version.
+    fn flows_to(&self, server: &Self) -> Vec<Flow> {
+        let all = addresses(&server.endpoint).into_iter();
+        all.map(|at| Flow::to(&self.netns, SocketAddr::new(at, 80))).collect()
+    }
+
+    fn relabel(&self, daemon: &Daemon, policy: EndpointPolicy) {
+        let change = ChangeEndpoint { policy: Some(policy), ..ChangeEndpoint::default() };
+        daemon.ask(daemon.client.change_endpoint(&self.endpoint.id, &change)).unwrap();
+    }
+}
+
+fn allowing(rules: &str) -> EndpointPolicy {
+    EndpointPolicy { allow: Some(rules.into()), ..EndpointPolicy::default() }
+}
+
+fn member_of(service: &str) -> EndpointPolicy {
+    EndpointPolicy { services: vec![service.into()], ..EndpointPolicy::default() }
+}
+
+#[track_caller]
+fn until_open(flows: &[Flow]) {
+    until("the flows are answered", || flows.iter().all(|flow| flow.poll().is_ok()));
+}
+
+fn are_closed(flows: &[Flow]) -> bool {
+    flows.iter().all(|flow| flow.poll().is_err())
+}
+
+fn nft(daemon: &Daemon, command: &str) -> String {
+    by_hand(&daemon.namespaces()[0], &format!("nft {command}"))
+}
+
+#[test]
+fn running_flows_follow_identities_and_rules() {
+    let Some(lab) = Lab::new("running_flows_follow_identities_and_rules", 2) else { return };
+    let daemons = cluster(&lab, 2);
+    let service = "a-service-with-a-long-name";
+    let db = Container::start(&lab, &daemons[0], "db", allowing(&format!("{service}:80/udp, app")));
+    let job = Container::start(&lab, &daemons[1], "job", member_of(service));
+    let app = Container::start(&lab, &daemons[0], "app", EndpointPolicy::default());
+    let flows = job.flows_to(&db);
+    until_open(&flows);
+    until_open(&db.flows_to(&job));
+    daemons[0].attach("web", "own", "host".as_ref());
+    for at in addresses(&db.endpoint) {
+        until("fragments pass", || answers(&app.netns, at, 4000));
+        Call::to(&lab.hosts[0].namespace, SocketAddr::new(at, 80)).unwrap();
+    }
+    until_open(&flows);
+    job.relabel(&daemons[1], member_of("other"));
+    until("the former member is cut off", || are_closed(&flows));
+    assert!(are_closed(&job.flows_to(&db)));
+    let rules = nft(&daemons[0], "list ruleset");
+    assert!(rules.contains("counter packets") && !rules.contains("counter packets 0"), "{rules}");
+    db.relabel(&daemons[0], allowing("other"));
+    until_open(&flows);
+    db.relabel(&daemons[0], EndpointPolicy { pending: true, ..EndpointPolicy::default() });
+    until("a pending endpoint is cut off", || are_closed(&flows));
+    db.relabel(&daemons[0], EndpointPolicy::default());
+    until("no rules remain", || daemons.iter().all(|it| nft(it, "list tables").trim().is_empty()));
+    until_open(&flows);
+}
+
+#[test]
+fn a_restart_keeps_unheard_members_and_applies_revocations() {
+    let test = "a_restart_keeps_unheard_members_and_applies_revocations";
+    let Some(lab) = Lab::new(test, 2) else { return };
+    let mut daemons = cluster(&lab, 2);
+    let db = Container::start(&lab, &daemons[0], "db", allowing("app, job"));
+    let [app, job] = ["app", "job"]
+        .map(|name| Container::start(&lab, &daemons[1], name, EndpointPolicy::default()));
+    let revoked = job.flows_to(&db);
+    until_open(&revoked);
+    until_open(&app.flows_to(&db));
+    daemons[1].kill();
+    daemons[0].kill();
+    daemons[0].start();
+    daemons[0].until_ready(&db.endpoint);
+    until_open(&revoked);
+    db.relabel(&daemons[0], allowing("app"));
+    until("the revoked client is cut off", || are_closed(&revoked));
+    until_open(&app.flows_to(&db));
+    nft(&daemons[0], "flush ruleset");
+    until("the rules are restored", || !nft(&daemons[0], "list tables").trim().is_empty());
+    assert!(are_closed(&revoked));
+}
+
+#[test]
+fn a_host_without_restricted_endpoints_binds_addresses() {
+    let test = "a_host_without_restricted_endpoints_binds_addresses";
+    let Some(lab) = Lab::new(test, 2) else { return };
+    let daemons = cluster(&lab, 2);
+    let [app, job] = ["app", "job"]
+        .map(|name| Container::start(&lab, &daemons[1], name, EndpointPolicy::default()));
+    for (container, last) in [(&app, 1), (&job, 2)] {
+        let link = &container.endpoint.interface;
+        by_hand(&container.netns, &format!("ip address add 203.0.113.{last}/24 dev {link}"));
+    }
+    let unassigned = [Flow::to(&job.netns, "203.0.113.1:80".parse().unwrap())];
+    until_open(&unassigned);
+    Container::start(&lab, &daemons[0], "db", allowing("app"));
+    until("unassigned addresses are dropped", || are_closed(&unassigned));
+    until_open(&job.flows_to(&app));
+}
+
+#[test]
+fn an_endpoint_is_disconnected_while_its_rules_fail() {
+    use std::{
+        io::Write,
+        process::{Command, Stdio},
+    };
+
+    let Some(lab) = Lab::new("an_endpoint_is_disconnected_while_its_rules_fail", 1) else { return };
+    let daemons = cluster(&lab, 1);
+    let daemon = &daemons[0];
+    let [app, db] =
+        ["app", "db"].map(|name| Container::start(&lab, daemon, name, EndpointPolicy::default()));
+    let flows = app.flows_to(&db);
+    until_open(&flows);
+    // Only its owner can change this table, which disappears when that process exits.
+    let spawn =
+        || Command::new("nft").arg("-i").stdin(Stdio::piped()).stdout(Stdio::null()).spawn();
+    let mut owner = inside(&daemon.namespaces()[0], spawn).unwrap();
+    writeln!(owner.stdin.as_ref().unwrap(), "add table bridge netnode {{ flags owner; }}").unwrap();
+    until("the table is taken", || nft(daemon, "list tables").contains("netnode"));
+    let change = ChangeEndpoint { policy: Some(allowing("app")), ..ChangeEndpoint::default() };
+    drop(daemon.ask(daemon.client.change_endpoint(&db.endpoint.id, &change)));
+    until("the endpoint is disconnected", || are_closed(&flows));
+    until("the endpoint shows an error", || {
+        let all = daemon.ask(daemon.client.endpoints()).unwrap();
+        all.iter().any(|it| it.name == "db" && matches!(it.state, EndpointState::Error(_)))
+    });
+    owner.wait().unwrap();
+    until_open(&flows);
+}
