@@ -160,6 +160,9 @@ pub struct ChangeEndpoint {
     /// Replaces the endpoint's identity and rules. The request returns when this host enforces them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policy: Option<EndpointPolicy>,
+    /// Reject the request if `policy` can't be enforced. Set this only while an error keeps the container from starting.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub require_enforcement: bool,
 }
 
 /// An endpoint, which is a container's attachment to a network.

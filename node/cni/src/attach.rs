@@ -142,6 +142,8 @@ impl Attachment {
                 Some(free) => self.request.name.clone_from(free),
                 None => return Err(error.into()),
             }
+            // Policy rules for the container's name must still apply.
+            self.request.policy.services = self.names.iter().take(1).cloned().collect();
         }
     }
 

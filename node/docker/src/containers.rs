@@ -13,6 +13,8 @@ use crate::{
     health::{Health, StopPeriod, health},
     inventory::{ContainerInfo, docker_ports},
     names::{DnsNames, dns_names, label_notes, service_spec},
+    notes::Note,
+    policy_labels::{LabelPolicy, bypasses},
     ports::duplicate_port_warning,
     queue::PendingEvents,
 };
@@ -46,24 +48,31 @@ impl Plugin {
         let stops = [StopPeriod::from_signals(&pending.signals, &container), self.state.stop(id)];
         let stop = stops.into_iter().flatten().find(|stop| stop.is_in_progress(&container, now));
         let health = if stop.is_some() { Health::Unhealthy } else { health(&container) };
+        let labels = &container.config.labels;
+        let LabelPolicy { policy, mistakes } = self.label_policy(id, labels).await;
         let mut synced = Ok(());
         for attached in &mut endpoints {
             let described = self.update_endpoint(&container, attached, health).await;
             synced = attached
                 .record_err("failed to update the container's name or health", described)
                 .and(synced);
+            let applied = self.update_policy(&container, attached, policy.clone()).await;
+            synced = attached.record_err("failed to apply the policy labels", applied).and(synced);
         }
         if let Some(stop) = stop {
             self.remember_stop(id, stop, now);
         }
         let name = container.name.trim_start_matches('/');
-        let (labels, mut notes) = (&container.config.labels, Vec::new());
+        let mut notes = label_notes(name, labels);
         if let Some(spec) = service_spec(name, labels) {
             synced = self
                 .join_services(&spec, &mut endpoints, (health, pending.has_failed))
                 .await
                 .and(synced);
             notes.extend(duplicate_port_warning(&spec.publish, &docker_ports(&container)));
+        } else {
+            // A review reports the mistakes of a service.
+            notes.extend(mistakes.into_iter().map(Note::fault));
         }
         for attached in &mut endpoints {
             let weighed = self.update_weight(id, attached, health).await;
@@ -71,7 +80,6 @@ impl Plugin {
                 .record_err("failed to update the container's load-balancing weight", weighed)
                 .and(synced);
         }
-        notes.extend(label_notes(name, labels));
         notes.extend(self.deploy_labels.notes(id, labels).await);
         if let Some(first) = endpoints.first_mut() {
             first.notes.extend(notes);
@@ -98,7 +106,9 @@ impl Plugin {
         let needs_order = joined.len() > 1 && joined.values().any(|on| is_ours(&on.network_id));
         let networks = if needs_order { self.engine.networks().await? } else { Vec::new() };
         let is_internal = |id: &str| networks.iter().any(|it| it.id == id && it.spec.internal);
-        Ok(ContainerInfo::from_container(container, is_ours, is_internal))
+        let mut info = ContainerInfo::from_container(container, is_ours, is_internal);
+        info.bypasses = bypasses(container, |id| self.is_overlay(id));
+        Ok(info)
     }
 
     /// Registers a starting container's name before its process runs. Docker reports the aliases only after
@@ -159,8 +169,10 @@ impl Plugin {
         if wanted.name == endpoint.name && wanted.aliases == aliases {
             return Ok(());
         }
-        endpoint.name.clone_from(&wanted.name);
-        self.set_names(key, wanted).await
+        let name = wanted.name.clone();
+        self.set_names(key, wanted).await?;
+        endpoint.name = name;
+        Ok(())
     }
 
     async fn set_health(

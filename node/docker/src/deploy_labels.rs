@@ -18,6 +18,7 @@ use tokio::{task::spawn_blocking, time::timeout};
 use crate::{
     names::{KNOWN_LABELS, Labels, compose_service},
     notes::Note,
+    policy_labels::intended_label,
 };
 
 /// The label with the paths of a container's Compose files, separated by commas.
@@ -33,11 +34,22 @@ const READ_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) struct DeployLabels(Mutex<BTreeMap<String, BTreeSet<&'static str>>>);
 
 impl DeployLabels {
-    /// A note for each label that a container has under `deploy.labels` only.
+    /// A note for each label that a container has under `deploy.labels` only. Policy labels have their own notes.
     pub(crate) async fn notes(&self, container: &str, labels: &Labels) -> Vec<Note> {
+        let note = |label| {
+            Note::fault(format!(
+                "the label {label} has no effect under `deploy.labels`, which only swarm reads. Move it to the `labels:` of the service"
+            ))
+        };
+        let misplaced = self.misplaced(container, labels).await.into_iter();
+        misplaced.filter(|label| intended_label(label).is_none()).map(note).collect()
+    }
+
+    /// The labels that a container has under `deploy.labels` only.
+    pub(crate) async fn misplaced(&self, container: &str, labels: &Labels) -> BTreeSet<String> {
         let Some((service, files)) = compose_service(labels).zip(labels.get(CONFIG_FILES_LABEL))
         else {
-            return Vec::new();
+            return BTreeSet::new();
         };
         if !self.lock().contains_key(container) {
             let (service, files) = (service.clone(), files.clone());
@@ -49,12 +61,7 @@ impl DeployLabels {
             self.lock().insert(container.to_owned(), found.unwrap_or_default());
         }
         let found = self.lock().get(container).cloned().unwrap_or_default();
-        let note = |label| {
-            Note::fault(format!(
-                "the label {label} has no effect under `deploy.labels`, which only swarm reads. Move it to the `labels:` of the service"
-            ))
-        };
-        found.into_iter().filter(|label| !labels.contains_key(*label)).map(note).collect()
+        found.into_iter().filter(|label| !labels.contains_key(*label)).map(str::to_owned).collect()
     }
 
     pub(crate) fn forget(&self, container: &str) {
@@ -113,6 +120,7 @@ fn misplaced_labels(text: &str, service: &str) -> BTreeSet<&'static str> {
         if outer.iter().map(|collection| collection.key.as_deref()).eq(path) {
             let name = scalar.split('=').next();
             found.extend(KNOWN_LABELS.into_iter().filter(|label| name == Some(label)));
+            found.extend(name.and_then(intended_label));
         }
         innermost.key = Some(scalar).filter(|_| innermost.is_mapping);
     }

@@ -225,9 +225,10 @@ impl Plugin {
     }
 
     pub(crate) async fn join(self: Arc<Self>, request: protocol::Join) -> Result<Value, CallError> {
-        let protocol::Join { network_id, endpoint_id, sandbox_key } = request;
-        let key = endpoint_key(&endpoint_id);
+        let key = endpoint_key(&request.endpoint_id);
         let endpoint = self.node.endpoint(&key).await?;
+        self.admit(&request, &endpoint).await?;
+        let protocol::Join { network_id, sandbox_key, .. } = request;
         let is_new = self.state.change(|all| {
             let known = all.networks.get_mut(&network_id);
             known.is_some_and(|known| std::mem::take(&mut known.followed))

@@ -11,6 +11,7 @@
 //! | `events`, `queue`, `containers` | syncing a container after each Docker event |
 //! | `names`, `ports`, `health`, `volumes` | interpreting a container's labels and state |
 //! | `services`, `backends`, `publish`, `starting`, `vips` | creating services, backends and published ports |
+//! | `policy_labels`, `access` | deriving a container's network policy, and applying it before the container starts |
 //! | `review`, `usage` | tracking which hosts use a service, and removing unused services |
 //! | `inventory` | container data for netnode's DNS server and port publishing |
 //! | `notes`, `deploy_labels`, `differences`, `lookup` | diagnostics |
@@ -23,6 +24,7 @@
     allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)
 )]
 
+mod access;
 mod backends;
 mod containers;
 mod deploy_labels;
@@ -39,6 +41,7 @@ mod names;
 mod networks;
 mod notes;
 mod plan;
+mod policy_labels;
 mod ports;
 mod protocol;
 mod publish;
@@ -78,6 +81,7 @@ pub use events::FORGOTTEN_AFTER;
 pub use inventory::{DockerPort, Index, Inventory, Resolution, Resolver};
 pub use lookup::{FoundContainer, find_container, publishing_containers};
 pub use notes::{Note, Notes};
+pub use policy_labels::CheckRules;
 use protocol::{error_response, read};
 use socket::PluginSocket;
 use state::State;
@@ -107,6 +111,8 @@ pub struct Config {
     pub notes: Notes,
     /// Receives the names, networks and ports of local containers.
     pub inventory: Inventory,
+    /// Validates policy rules, whose syntax the daemon defines.
+    pub check_rules: CheckRules,
 }
 
 impl Config {
@@ -241,6 +247,7 @@ struct Plugin {
     cleanup_period: Duration,
     notes: Notes,
     inventory: Inventory,
+    check_rules: CheckRules,
     starting: starting::Starting,
     deploy_labels: deploy_labels::DeployLabels,
 }
@@ -264,6 +271,7 @@ impl Plugin {
             cleanup_period: config.cleanup_period,
             notes: config.notes.clone(),
             inventory: config.inventory.clone(),
+            check_rules: config.check_rules,
             starting: starting::Starting::default(),
             deploy_labels: deploy_labels::DeployLabels::default(),
         }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use netnode_api::endpoints::{MAX_ALIASES, check_alias};
 
-use crate::notes::Note;
+use crate::{notes::Note, policy_labels::intended_label};
 
 const COMPOSE_PROJECT: &str = "com.docker.compose.project";
 const COMPOSE_SERVICE: &str = "com.docker.compose.service";
@@ -20,8 +20,11 @@ pub(crate) const PREFER_LOCAL_LABEL: &str = "netnode.prefer-local";
 /// The label that says that writable volumes on several hosts are intended, and its values.
 const VOLUMES_LABEL: &str = "netnode.volumes";
 const VOLUMES_LABEL_VALUES: [&str; 2] = ["per-host", "shared"];
-pub(crate) const KNOWN_LABELS: [&str; 4] =
-    [PREFER_LOCAL_LABEL, PUBLISH_LABEL, SERVICE_LABEL, VOLUMES_LABEL];
+/// The labels with a container's ingress and egress rules.
+pub(crate) const ALLOW_LABEL: &str = "netnode.allow";
+pub(crate) const EGRESS_LABEL: &str = "netnode.egress";
+pub(crate) const KNOWN_LABELS: [&str; 6] =
+    [ALLOW_LABEL, EGRESS_LABEL, PREFER_LOCAL_LABEL, PUBLISH_LABEL, SERVICE_LABEL, VOLUMES_LABEL];
 
 /// The maximum lengths of a netnode name and of a DNS label.
 const MAX_NAME: usize = 64;
@@ -125,10 +128,9 @@ pub(crate) fn service_spec(name: &str, labels: &Labels) -> Option<ServiceSpec> {
         return None;
     }
     let of_compose = compose_label(labels, COMPOSE_SERVICE);
-    let with_project = || Some(format!("{}_{}", labels.get(COMPOSE_PROJECT)?, of_compose?));
     let publish = labels.get(PUBLISH_LABEL).cloned().unwrap_or_default();
     let own = || Some(name.trim_start_matches('/').to_owned());
-    let wanted = labels.get(SERVICE_LABEL).cloned().or_else(with_project);
+    let wanted = labels.get(SERVICE_LABEL).cloned().or_else(|| qualified_service(labels));
     let wanted = wanted.or_else(|| own().filter(|_| !publish.is_empty()));
     let wanted = wanted.filter(|name| !name.is_empty())?;
     let service = to_valid_name(&wanted);
@@ -144,9 +146,26 @@ pub(crate) fn service_spec(name: &str, labels: &Labels) -> Option<ServiceSpec> {
     })
 }
 
+/// The service names by which policy rules refer to a container, even if it is not a backend.
+pub(crate) fn service_identities(labels: &Labels) -> BTreeSet<String> {
+    let of_compose = qualified_service(labels);
+    let names = of_compose.iter().chain(labels.get(SERVICE_LABEL)).filter(|name| !name.is_empty());
+    names.map(|name| to_valid_name(name)).chain(of_compose.clone()).collect()
+}
+
+/// `PROJECT_SERVICE` for a Compose container.
+fn qualified_service(labels: &Labels) -> Option<String> {
+    Some(format!("{}_{}", compose_project(labels)?, compose_service(labels)?))
+}
+
+pub(crate) fn compose_project(labels: &Labels) -> Option<&String> {
+    compose_label(labels, COMPOSE_PROJECT)
+}
+
 /// Reports netnode labels that are unknown, invalid or ineffective.
 pub(crate) fn label_notes(name: &str, labels: &Labels) -> Vec<Note> {
-    let is_known = |label: &&String| KNOWN_LABELS.contains(&label.as_str());
+    let is_known =
+        |label: &&String| KNOWN_LABELS.contains(&label.as_str()) || intended_label(label).is_some();
     let unknown = netnode_labels(labels).map(|(label, _)| label).filter(|label| !is_known(label));
     let unknown = unknown.map(|label| {
         Note::warning(format!(
@@ -198,9 +217,11 @@ pub(crate) fn compose_service(labels: &Labels) -> Option<&String> {
     compose_label(labels, COMPOSE_SERVICE)
 }
 
-/// The `netnode.*` labels that have a non-empty value.
+/// The `netnode.*` labels that have a non-empty value, and all policy labels.
 pub(crate) fn netnode_labels(labels: &Labels) -> impl Iterator<Item = (&String, &String)> {
-    labels.iter().filter(|(label, value)| label.starts_with("netnode.") && !value.is_empty())
+    labels.iter().filter(|(label, value)| {
+        (label.starts_with("netnode.") && !value.is_empty()) || intended_label(label).is_some()
+    })
 }
 
 /// Reads a Compose label, but only if Compose created the container.

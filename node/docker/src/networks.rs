@@ -16,7 +16,7 @@ pub(crate) const NETWORK_OPTION: &str = "netnode.network";
 /// The option that overrides netnode's default driver for the cluster network.
 const DRIVER_OPTION: &str = "netnode.driver";
 /// The drivers whose networks are mirrored to every Docker host.
-const OVERLAY: &str = "overlay";
+pub(crate) const OVERLAY: &str = "overlay";
 pub(crate) const MACVLAN: &str = "macvlan";
 /// Marks networks and services that the plugin created, and removes when no Docker host uses them.
 pub(crate) const MANAGED_LABEL: &str = "netnode.docker";

@@ -9,7 +9,7 @@ use crate::{
     CallError, Plugin,
     driver::{endpoint_key, ignore_not_found},
     engine::{ContainerSummary, EngineError},
-    names::PUBLISH_LABEL,
+    names::{PUBLISH_LABEL, service_spec},
     ports,
     publish::PortEviction,
     services::{is_docker_managed, is_idle},
@@ -34,6 +34,15 @@ impl Plugin {
     pub(crate) async fn review(&self, review: &mut Review, full: bool) -> Result<(), CallError> {
         let containers = self.list_containers().await?;
         let mut rows = usage::rows(&containers, &self.cluster_ids().await?);
+        for container in containers.iter().filter(|it| it.is_running()) {
+            let spec = service_spec(container.name(), &container.labels);
+            if let Some(row) = spec.and_then(|spec| rows.get_mut(&spec.service)) {
+                let mistakes = self.label_policy(&container.id, &container.labels).await.mistakes;
+                for on in row.values_mut() {
+                    on.add_mistakes(&mistakes);
+                }
+            }
+        }
         let publishes =
             |one: &ContainerSummary| one.is_running() && one.labels.contains_key(PUBLISH_LABEL);
         let needs_services = full || containers.iter().any(publishes);
@@ -56,11 +65,16 @@ impl Plugin {
         if full { self.remove_unused_services(review, &services).await } else { Ok(()) }
     }
 
-    /// Lists all Docker containers, and updates the notes to match.
+    /// Lists all Docker containers, and updates the notes and the stored state to match.
     async fn list_containers(&self) -> Result<Vec<ContainerSummary>, CallError> {
         // Read the keys before querying Docker, to keep the notes of a container that starts in between.
         let mut stale = self.notes.keys();
+        let mut removed = self.state.snapshot().restricted;
         let containers = self.engine.containers().await?;
+        for container in &containers {
+            removed.remove(&container.id);
+        }
+        self.state.change(|all| all.restricted.retain(|id, _| !removed.contains_key(id)))?;
         for on in containers.iter().flat_map(|one| one.network_settings.networks.values()) {
             stale.remove(&endpoint_key(&on.endpoint_id));
         }

@@ -14,7 +14,7 @@ use netnode_api::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::health::StopPeriod;
+use crate::{health::StopPeriod, networks::OVERLAY};
 
 /// The content of the state file.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -27,6 +27,8 @@ pub(crate) struct StoredState {
     pub(crate) removed: BTreeSet<String>,
     /// Containers that were asked to stop, by their ids.
     pub(crate) stops: BTreeMap<String, StopPeriod>,
+    /// The IDs of containers with policy labels, each with the keys that it has under `deploy.labels` only.
+    pub(crate) restricted: BTreeMap<String, BTreeSet<String>>,
 }
 
 /// The link between a Docker network and its cluster network.
@@ -55,6 +57,10 @@ impl StoredNetwork {
     /// Whether the network exists only on this host.
     pub(crate) fn is_local(&self) -> bool {
         self.definition.driver == "bridge"
+    }
+
+    pub(crate) fn is_overlay(&self) -> bool {
+        self.definition.driver == OVERLAY
     }
 }
 
@@ -93,13 +99,24 @@ impl State {
         self.stored.lock().unwrap_or_else(PoisonError::into_inner).stops.get(container).copied()
     }
 
+    pub(crate) fn misplaced_labels(&self, container: &str) -> Option<BTreeSet<String>> {
+        self.stored
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .restricted
+            .get(container)
+            .cloned()
+    }
+
     /// Modifies the state. Any change is durable when this returns successfully.
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut StoredState) -> T) -> io::Result<T> {
         let mut stored = self.stored.lock().unwrap_or_else(PoisonError::into_inner);
         let before = stored.clone();
         let changed = change(&mut stored);
         if *stored != before {
-            files::replace(&self.path, &serde_json::to_vec(&*stored)?, Fsync::FileAndDirectory)?;
+            // A retry must fail too, or a container would start without the record that protects it after a reboot.
+            files::replace(&self.path, &serde_json::to_vec(&*stored)?, Fsync::FileAndDirectory)
+                .inspect_err(|_| stored.restricted = before.restricted)?;
         }
         Ok(changed)
     }

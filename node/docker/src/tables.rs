@@ -35,6 +35,10 @@ impl Plugin {
         Ok(self.node.rows(&query(table, prefix)).await?.collect().await?)
     }
 
+    pub(crate) async fn has_rows(&self, table: &str) -> Result<bool, CallError> {
+        Ok(self.node.rows(&query(table, "")).await?.next().await?.is_some())
+    }
+
     pub(crate) async fn write(
         &self,
         table: &str,

@@ -13,6 +13,7 @@ use crate::{
     names::{self, Labels, SERVICE_LABEL, hash},
     networks::MANAGED_LABEL,
     notes::Note,
+    policy_labels::intended_label,
     volumes::holds_data,
 };
 
@@ -37,12 +38,20 @@ pub(crate) struct NetworkUsage {
     commands: BTreeSet<u16>,
     /// A message for each port that could not be published.
     closed: Vec<String>,
+    /// The mistakes in the policy labels of the running containers.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    mistakes: BTreeSet<String>,
     /// The path of a writable volume in a running container, unless a label says that it is intended.
     #[serde(skip_serializing_if = "Option::is_none")]
     volume: Option<String>,
 }
 
 impl NetworkUsage {
+    pub(crate) fn add_mistakes(&mut self, notes: &[String]) {
+        let room = MAX_LISTED.saturating_sub(self.mistakes.len());
+        self.mistakes.extend(notes.iter().take(room).map(|note| truncate(note)));
+    }
+
     pub(crate) fn set_port_errors(&mut self, notes: &[String]) {
         self.closed = notes.iter().take(MAX_LISTED - 1).map(|note| truncate(note)).collect();
         if let Some(more @ 1..) = notes.len().checked_sub(self.closed.len()) {
@@ -94,7 +103,8 @@ pub(crate) fn unused_label_notes(
     let note = |container: &ContainerSummary| {
         let (label, value) = names::netnode_labels(&container.labels).next()?;
         let mut networks = container.network_settings.networks.values();
-        if !container.is_running() || names::is_one_off(&container.labels) {
+        let is_ignored = names::is_one_off(&container.labels) && intended_label(label).is_none();
+        if !container.is_running() || is_ignored {
             return None;
         }
         if networks.any(|on| ours(&on.network_id)) {
@@ -158,7 +168,8 @@ impl Usages {
         let running = self.rows_for(service, network).filter(|(_, on)| !on.images.is_empty());
         let running: BTreeMap<_, _> =
             running.filter_map(|(node, on)| Some((host(node)?, on))).collect();
-        let closed: BTreeSet<_> = running.values().flat_map(|on| &on.closed).collect();
+        let closed: BTreeSet<_> =
+            running.values().flat_map(|on| on.closed.iter().chain(&on.mistakes)).collect();
         let closed = closed.into_iter().take(MAX_LISTED).map(|what| Note::fault(truncate(what)));
         closed.chain(split_data_warning(&running)).chain(mismatch_warning(&running)).collect()
     }

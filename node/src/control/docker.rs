@@ -1,5 +1,7 @@
 //! Warnings and faults of Docker's networks and containers, for `service ls`, `endpoint ls` and `doctor`.
 
+use std::collections::BTreeSet;
+
 use netdb::{CLUSTER_NETWORK, Filter, Lifetime, Name, NetDb, Stopped};
 use netnode_api::{
     doctor::{Cause, Finding},
@@ -54,6 +56,7 @@ pub(super) async fn findings(control: &Control) -> Vec<Finding> {
     let mut notes = local_service_notes(control).await.unwrap_or_default();
     notes.extend(docker.notes.all());
     notes.extend(blocked_containers(control, &docker.inventory));
+    notes.extend(policy_bypasses(control, &docker.inventory));
     notes.sort_by_key(|note| !note.is_fault);
     if let Some(more @ 1..) = notes.len().checked_sub(MAX_FINDINGS) {
         notes.truncate(MAX_FINDINGS);
@@ -64,6 +67,26 @@ pub(super) async fn findings(control: &Control) -> Vec<Finding> {
     }
     let of_note = |Note { what, is_fault }| Finding { is_fault, ..fault(Cause::Container, what) };
     differences.into_iter().map(mismatch_finding).chain(notes.into_iter().map(of_note)).collect()
+}
+
+/// Warnings about containers that have policy rules, but can get around them.
+fn policy_bypasses(control: &Control, inventory: &Inventory) -> Vec<Note> {
+    let (catalog, endpoints) = (control.networks.catalog(), control.endpoints.list());
+    let restricted = endpoints.iter().filter_map(|endpoint| {
+        let workload = endpoint.local.workload(&catalog);
+        endpoint
+            .local
+            .key
+            .as_ref()
+            .filter(|_| workload.ingress.is_some() || workload.egress.is_some())
+    });
+    let index = inventory.read();
+    let bypasses: BTreeSet<_> = restricted.flat_map(|key| index.bypasses(key)).collect();
+    let note = |(container, how)| Note {
+        what: format!("container {container} can bypass its policy rules: {how}"),
+        is_fault: false,
+    };
+    bypasses.into_iter().map(note).collect()
 }
 
 /// Warnings about new containers that can't start, because another service has their port on this host.

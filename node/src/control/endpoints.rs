@@ -242,6 +242,7 @@ fn parse_changes(wanted: ChangeEndpoint) -> Result<EndpointChanges, ApiError> {
         key: wanted.key.map(validate_key).transpose()?,
         netns: wanted.netns,
         policy: wanted.policy.map(fit_policy),
+        require_enforcement: wanted.require_enforcement,
     })
 }
 

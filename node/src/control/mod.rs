@@ -31,7 +31,7 @@ mod networks;
 mod openapi;
 mod plugin_warnings;
 mod policies;
-mod policy_labels;
+pub(crate) mod policy_labels;
 mod problem;
 mod rejoin;
 mod removal;

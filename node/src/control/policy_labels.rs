@@ -31,6 +31,14 @@ pub(super) fn fit_policy(policy: EndpointPolicy) -> PolicyLabels {
     labels
 }
 
+/// Describes the first invalid rule of a policy.
+pub(crate) fn check_rules(policy: &EndpointPolicy) -> Option<String> {
+    to_labels(policy.clone()).lists().find_map(|(direction, list)| {
+        let error = entries(list).find_map(|entry| normalise(direction, entry).err())?;
+        Some(format!("the label netnode.{direction} has an {error}. That rule allows nothing"))
+    })
+}
+
 fn to_labels(policy: EndpointPolicy) -> PolicyLabels {
     let EndpointPolicy { project, services, allow, egress, pending } = policy;
     let services = services.into_iter().collect();

@@ -23,7 +23,9 @@ pub(super) async fn examine(
         if let Err(why) = endpoints.check_policy(local).await {
             faults.push(format!("the policy rules of {name} cannot be applied: {why}"));
         }
-        for (direction, list) in local.policy.lists() {
+        // The Docker plugin reports the labels of its containers.
+        let is_docker = local.key.as_ref().is_some_and(|key| key.starts_with(netnode_docker::KEY));
+        for (direction, list) in local.policy.lists().filter(|_| !is_docker) {
             if let Some(error) = entries(list).find_map(|it| normalise(direction, it).err()) {
                 faults.push(format!(
                     "the label netnode.{direction} of {name} has an {error}. That rule allows nothing; correct the \

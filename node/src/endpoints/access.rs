@@ -1,6 +1,6 @@
 //! Checks whether network policies can be enforced for an endpoint.
 //!
-//! Only an attach is refused, which keeps the container from starting. Refusing the rules of a running container
+//! Only a new endpoint is refused, so its container doesn't start. Refusing the rules of a running container
 //! would leave it open, so those rules are always stored, and `doctor` reports any obstacle.
 
 use netdb::Name;

@@ -41,6 +41,8 @@ pub(crate) struct Changes {
     pub(crate) weight: Option<u16>,
     pub(crate) key: Option<String>,
     pub(crate) policy: Option<PolicyLabels>,
+    /// Whether to refuse a policy that can't be enforced.
+    pub(crate) require_enforcement: bool,
     /// The path of the sandbox that the interface was put into, or [`HOST`].
     pub(crate) netns: Option<String>,
 }
@@ -64,6 +66,11 @@ impl Endpoints {
         self.gate.wait_open().await.map_err(AttachError::from)?;
         let id = self.resolve(text)?;
         let unknown = || FindError::Unknown { kind: "endpoint", text: text.to_owned() };
+        if let Some(policy) = wanted.policy.clone().filter(|_| wanted.require_enforcement) {
+            let mut local = self.get(id).ok_or_else(unknown)?.local;
+            local.policy = policy;
+            self.admit_policy(&local).await?;
+        }
         let moved = match &wanted.netns {
             Some(path) => {
                 let local = self.get(id).ok_or_else(unknown)?.local;
@@ -199,7 +206,17 @@ async fn interface_at(
 }
 
 fn apply(local: &mut Local, wanted: Changes) -> Result<(), UpdateError> {
-    let Changes { name, aliases, service, task, weight, key, policy, netns: _ } = wanted;
+    let Changes {
+        name,
+        aliases,
+        service,
+        task,
+        weight,
+        key,
+        policy,
+        netns: _,
+        require_enforcement: _,
+    } = wanted;
     if let Some(policy) = policy {
         local.policy = policy;
     }

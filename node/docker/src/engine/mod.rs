@@ -66,6 +66,15 @@ impl Engine {
         }
     }
 
+    /// Whether Docker serves its API. A starting engine accepts connections, but doesn't respond yet.
+    pub(crate) async fn is_serving(&self, within: Duration) -> bool {
+        self.is_up.load(Ordering::Relaxed)
+            || matches!(
+                timeout(within, self.exchange(Method::GET, "/_ping", None)).await,
+                Ok(Ok(_))
+            )
+    }
+
     pub(crate) async fn networks(&self) -> Result<Vec<EngineNetwork>, EngineError> {
         self.call(Method::GET, "/networks", None).await
     }
@@ -109,6 +118,15 @@ impl Engine {
         id: &str,
     ) -> Result<Option<ContainerSummary>, EngineError> {
         Ok(self.containers_with(&json!({ "id": [id] })).await?.into_iter().next())
+    }
+
+    /// Like [`Self::container_summary`], by name.
+    pub(crate) async fn container_named(
+        &self,
+        name: &str,
+    ) -> Result<Option<ContainerSummary>, EngineError> {
+        let similar = self.containers_with(&json!({ "name": [name] })).await?;
+        Ok(similar.into_iter().find(|container| container.name() == name))
     }
 
     /// All containers, whatever their state.

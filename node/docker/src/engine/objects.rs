@@ -69,6 +69,9 @@ pub(crate) struct EngineNetwork {
 pub(crate) struct NetworkEndpoint {
     #[serde(rename = "EndpointID")]
     pub(crate) endpoint_id: String,
+    /// The name of the container.
+    #[serde(rename = "Name")]
+    pub(crate) name: String,
 }
 
 /// An entry in Docker's container list. Has fewer details than [`Container`], but is available while the
@@ -139,6 +142,7 @@ impl ContainerSummary {
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct HostConfig {
     pub(crate) network_mode: String,
+    pub(crate) privileged: bool,
     /// The ports that Docker publishes, by `PORT/PROTOCOL` of the container.
     #[serde(deserialize_with = "or_default")]
     pub(crate) port_bindings: BTreeMap<String, Option<Vec<PortBinding>>>,
@@ -162,6 +166,8 @@ pub(crate) struct Container {
     #[serde(deserialize_with = "or_default")]
     pub(crate) host_config: HostConfig,
     pub(crate) network_settings: NetworkSettings,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) mounts: Vec<Mount>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]

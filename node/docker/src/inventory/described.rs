@@ -33,6 +33,9 @@ pub(crate) struct ContainerInfo {
     pub(super) networks: Vec<Attachment>,
     pub(super) ports: Vec<PublishedPort>,
     pub(super) is_unstarted: bool,
+    /// The ways in which the container can get around policy rules.
+    #[serde(default)]
+    pub(crate) bypasses: Vec<String>,
 }
 
 /// A container on one network.
@@ -89,6 +92,7 @@ impl ContainerInfo {
             networks: joined.iter().map(attachment).collect(),
             ports: docker_ports(container),
             is_unstarted: container.state.status == "created",
+            bypasses: Vec::new(),
             service,
         }
     }

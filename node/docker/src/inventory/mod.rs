@@ -154,6 +154,15 @@ impl Index {
         Some(Resolver { index: self, container })
     }
 
+    /// The ways in which an endpoint's container can get around policy rules, each with the container's name.
+    pub fn bypasses(&self, key: &str) -> Vec<(&str, &str)> {
+        let container = self.by_endpoint.get(key).and_then(|id| self.containers.get(id));
+        container
+            .into_iter()
+            .flat_map(|it| it.bypasses.iter().map(|how| (&*it.name, &**how)))
+            .collect()
+    }
+
     /// The ports that Docker publishes for service containers, including stopped containers.
     pub fn ports(&self) -> Vec<DockerPort> {
         let any = self

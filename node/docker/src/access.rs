@@ -1,0 +1,153 @@
+//! Applies a container's network policy before the container can send or receive a packet.
+//!
+//! Docker passes no labels to plugins, and holds the container's lock during `Join`. Inspecting a network and
+//! listing containers don't take that lock, so `Join` finds the labels that way.
+//!
+//! A starting engine restarts containers before it serves its API. If rules may apply to such a container, its
+//! endpoint is pending until the container's first sync.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use netnode_api::{
+    endpoints::{ChangeEndpoint, Endpoint},
+    policies::EndpointPolicy,
+};
+use tokio::time::timeout;
+
+use crate::{
+    CallError, Plugin,
+    backends::ContainerEndpoint,
+    driver::{endpoint_key, ignore_not_found},
+    engine::{Container, ContainerSummary},
+    names::{Labels, dns_names},
+    notes::Note,
+    policy_labels::LabelPolicy,
+    protocol::Join,
+};
+
+/// The table of rules from `netdbctl policy`.
+const RULES_TABLE: &str = "policy-rules";
+/// How long `Join` waits for an engine that may still be starting.
+const PING_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long `Join` waits for the labels. Docker abandons the request after 30 s.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Plugin {
+    /// Sets the policy of a joining endpoint. Fails if its rules can't be enforced.
+    pub(crate) async fn admit(&self, join: &Join, endpoint: &Endpoint) -> Result<(), CallError> {
+        let key = endpoint_key(&join.endpoint_id);
+        let is_serving = self.engine.is_serving(PING_TIMEOUT).await;
+        let container = if is_serving {
+            timeout(LOOKUP_TIMEOUT, self.joining_container(join)).await.ok().flatten()
+        } else {
+            None
+        };
+        let policy = if let Some(container) = container {
+            let ContainerSummary { id, labels, .. } = &container;
+            let mut policy = self.label_policy(id, labels).await.policy;
+            self.remember_rules(id, labels, &policy).await?;
+            if self.has_rows(RULES_TABLE).await? {
+                self.add_name(&mut policy, (container.name(), labels), endpoint).await?;
+            }
+            policy
+        } else if self.is_overlay(&join.network_id)
+            && (is_serving || self.may_have_rules(endpoint).await?)
+        {
+            let note = "all traffic is dropped until netnode can read the container's labels from Docker. If \
+                        this persists, check the `docker_engine` setting";
+            self.notes.set(&key, &endpoint.name, vec![Note::warning(note)]);
+            EndpointPolicy { pending: true, ..EndpointPolicy::default() }
+        } else {
+            EndpointPolicy::default()
+        };
+        if policy != endpoint.policy {
+            let change = ChangeEndpoint {
+                policy: Some(policy),
+                require_enforcement: true,
+                ..ChangeEndpoint::default()
+            };
+            self.node.change_endpoint(&key, &change).await?;
+        }
+        Ok(())
+    }
+
+    /// Sets the policy of a running container's endpoint, which ends its pending state.
+    pub(crate) async fn update_policy(
+        &self,
+        Container { id, name, config, .. }: &Container,
+        ContainerEndpoint { key, endpoint, .. }: &ContainerEndpoint,
+        mut policy: EndpointPolicy,
+    ) -> Result<(), CallError> {
+        let remembered = self.remember_rules(id, &config.labels, &policy).await;
+        self.add_name(&mut policy, (name, &config.labels), endpoint).await?;
+        if policy != endpoint.policy {
+            let change = ChangeEndpoint { policy: Some(policy), ..ChangeEndpoint::default() };
+            ignore_not_found(self.node.change_endpoint(key, &change).await.map(drop))?;
+        }
+        remembered
+    }
+
+    pub(crate) async fn label_policy(&self, id: &str, labels: &Labels) -> LabelPolicy {
+        LabelPolicy::new(labels, &self.misplaced_labels(id, labels).await, self.check_rules)
+    }
+
+    /// Whether the Docker network with this ID is a netnode overlay.
+    pub(crate) fn is_overlay(&self, id: &str) -> bool {
+        self.state.network(id).is_some_and(|known| known.is_overlay())
+    }
+
+    /// Until `Join` returns, Docker lists the endpoint with the container's name but without its ID.
+    async fn joining_container(&self, join: &Join) -> Option<ContainerSummary> {
+        let endpoints = self.engine.network(&join.network_id).await.ok()?.containers;
+        let endpoint = endpoints.values().find(|it| it.endpoint_id == join.endpoint_id)?;
+        self.engine.container_named(&endpoint.name).await.ok()?
+    }
+
+    /// Whether rules may apply to an endpoint whose container is unknown.
+    async fn may_have_rules(&self, endpoint: &Endpoint) -> Result<bool, CallError> {
+        if !self.state.snapshot().restricted.is_empty() || self.has_rows(RULES_TABLE).await? {
+            return Ok(true);
+        }
+        let network = self.node.networks().await?.into_iter().find(|it| it.id == endpoint.network);
+        Ok(network
+            .is_some_and(|it| it.options.get("isolate").is_some_and(|value| value != "false")))
+    }
+
+    /// Makes the rules for a container's name apply while its endpoint has a different name.
+    async fn add_name(
+        &self,
+        policy: &mut EndpointPolicy,
+        (container, labels): (&str, &Labels),
+        endpoint: &Endpoint,
+    ) -> Result<(), CallError> {
+        let name = dns_names((container, ""), labels, &[], &self.local_node().await?.name).name;
+        if let Err(at) = policy.services.binary_search(&name)
+            && name != endpoint.name
+        {
+            policy.services.insert(at, name);
+        }
+        Ok(())
+    }
+
+    /// Durably records that a container has rules, for the next start of the engine.
+    async fn remember_rules(
+        &self,
+        id: &str,
+        labels: &Labels,
+        policy: &EndpointPolicy,
+    ) -> Result<(), CallError> {
+        if policy.has_rules() {
+            let misplaced = self.misplaced_labels(id, labels).await;
+            self.state.change(|all| all.restricted.insert(id.to_owned(), misplaced))?;
+        }
+        Ok(())
+    }
+
+    /// Prefers the stored keys, so that moving a Compose file never opens a container.
+    async fn misplaced_labels(&self, id: &str, labels: &Labels) -> BTreeSet<String> {
+        match self.state.misplaced_labels(id) {
+            Some(stored) => stored,
+            None => self.deploy_labels.misplaced(id, labels).await,
+        }
+    }
+}
