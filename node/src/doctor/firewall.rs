@@ -10,7 +10,7 @@ use netdb::{MemberState, NetDb, NodeId, Stopped};
 use netnode_api::doctor::{Cause, Finding, Place};
 use netnode_plan::{
     host::firewall::{
-        Hook, Opening,
+        DOCKER_GATEWAY_BRIDGE, Hook, Opening,
         testing::{Blocked, Dropper, ForwardingTests, Tool, Traffic},
     },
     tables::catalog::Catalog,
@@ -28,8 +28,6 @@ use crate::{
 
 /// Maximum number of members used as sources of test packets. Unresponsive members come first.
 const MAX_SENDERS: usize = 4;
-/// The bridge to which Docker attaches containers whose networks have no gateway.
-const DOCKER_GATEWAY_BRIDGE: &str = "docker_gwbridge";
 
 /// A port that other hosts need, and the firewall that blocks it.
 #[derive(Clone, Debug)]
@@ -280,7 +278,8 @@ fn check_docker_gateway(freshness: Freshness) -> Option<Finding> {
     let (link, net) = all
         .iter()
         .find(|(link, net)| link.as_str() == DOCKER_GATEWAY_BRIDGE && net.addr().is_ipv4())?;
-    let client = net.hosts().find(|it| *it != net.addr())?;
+    // Docker assigns the lowest addresses first, and their containers may have egress rules.
+    let client = net.hosts().rfind(|it| *it != net.addr())?;
     let tests = ForwardingTests::of_foreign_bridge(link, client, &outside_peers());
     let blocked = tests.blocked(&test_firewalls(&tests.packets(), freshness).ok()?).pop_first()?;
     let what = format!(

@@ -8,7 +8,7 @@ use netnode_plan::host::{
     firewall,
     links::{Kind, Netns, Seen},
     policy,
-    reconcile::{Action, Obstacle, Plan, plan_filters},
+    reconcile::{Action, LinkChange, Obstacle, Plan, plan_filters},
 };
 
 use super::{
@@ -88,6 +88,10 @@ fn compare(
         report.pending.extend(plan_policy_routing(kernel, wanted, seen)?);
         let flush = filter_cache.plan_flush(&wanted.firewalls, rules_were_missing);
         report.pending.extend(flush.clone());
+        if let Some(host) = filters.get(&Netns::Host) {
+            // A port is removed before its policy rules, because its container may still be running.
+            report.pending.sort_by_key(|action| !matches!(action, Action::RemoveLink { at: Netns::Host, name } if host.guards_port(name)));
+        }
         let settled = report.is_settled();
         if settled {
             report.failures.clear();
@@ -117,22 +121,28 @@ fn compare(
 }
 
 /// Applies the actions, host firewall rules first. If a rule fails, encrypted tunnels are not created,
-/// because they could carry cleartext.
+/// because they could carry cleartext, and ports with network policies are not attached.
 fn act(kernel: &mut impl Kernel, pending: &[Action], wanted: &Desired) -> Vec<Failure> {
-    let Some(host) = wanted.firewalls.get(&Netns::Host).filter(|host| !host.sealed.is_empty())
+    let Some(host) = wanted
+        .firewalls
+        .get(&Netns::Host)
+        .filter(|host| !host.sealed.is_empty() || host.host_access.is_some())
     else {
         return access_overlay::act(kernel, pending, wanted);
     };
-    let is_rule = |action: &&Action| matches!(action, Action::Filter { at: Netns::Host, .. });
-    let (rules, others) = pending.split_at(pending.iter().take_while(is_rule).count());
+    let is_rule = |action: &Action| matches!(action, Action::Filter { at: Netns::Host, .. });
+    let (rules, others) = pending.split_at(pending.iter().position(is_rule).map_or(0, |at| at + 1));
     let mut failures = kernel.act(rules);
-    let is_sealed = |action: &&Action| match action {
+    let needs_rules = |action: &&Action| match action {
         Action::AddLink { link, .. } => {
             matches!(link.kind, Kind::Vxlan { port, .. } if host.sealed.contains(&port))
         }
+        Action::Change { at: Netns::Host, name, change: LinkChange::PortOf(Some(_)) } => {
+            host.host_access.iter().flat_map(|access| access.ports()).any(|port| port.name == *name)
+        }
         _ => false,
     };
-    let others = others.iter().filter(|action| failures.is_empty() || !is_sealed(action));
+    let others = others.iter().filter(|action| failures.is_empty() || !needs_rules(action));
     let others: Vec<Action> = others.cloned().collect();
     failures.extend(access_overlay::act(kernel, &others, wanted));
     failures

@@ -126,7 +126,8 @@ impl Flows {
         for (id, local) in locals.iter() {
             let (workload, mut denied) = (local.workload(&catalog), Denied::default());
             if workload.ingress.is_some() {
-                denied.ingress = count(Netns::Network(local.network), format!("denied-{id}"));
+                denied.ingress = count(Netns::Network(local.network), format!("denied-{id}"))
+                    + count(Netns::Host, format!("denied-published-{id}"));
             }
             if workload.egress.is_some() {
                 denied.egress = count(Netns::Host, format!("denied-{id}"));

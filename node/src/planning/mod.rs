@@ -13,9 +13,11 @@
 //! | `recovery` | reading backends from the kernel after a restart |
 //! | `encryption`, `path_tests` | clients of the IPsec and path test drivers |
 //! | `external_drivers` | states reported by external network drivers |
+//! | `docker_gateway` | the ports of containers on Docker's gateway bridge |
 //! | `survey` | the host's own network configuration |
 
 mod client;
+mod docker_gateway;
 mod edits;
 mod encryption;
 mod external_drivers;
@@ -151,6 +153,7 @@ pub(crate) async fn start(
             docker_candidates: BTreeSet::new(),
             entrances,
         },
+        docker_gateway: docker_gateway::GatewayWatch::new(sandboxes.clone()),
         logged: LoggedFaults::default(),
     };
     tokio::spawn(planning.run());

@@ -19,6 +19,7 @@ use tokio::{
 
 use super::{
     Command, Edit, EndpointsSnapshot, ExternalDrivers, MAX_COMMANDS, StoredEndpoints, Survey,
+    docker_gateway::GatewayWatch,
     encryption::IpsecClient,
     path_tests::PathTests,
     ports::{PORT_RETRY_INTERVAL, Ports},
@@ -42,6 +43,7 @@ pub(super) struct Planning {
     pub(super) drivers: watch::Receiver<ExternalDrivers>,
     pub(super) paths: PathTests,
     pub(super) ports: Ports,
+    pub(super) docker_gateway: GatewayWatch,
     pub(super) logged: LoggedFaults,
 }
 
@@ -127,6 +129,12 @@ impl Planning {
                 }
                 Ok(()) = self.drivers.changed() => {
                     self.publish_states();
+                    Some(())
+                }
+                () = self.docker_gateway.changed() => {
+                    if self.docker_gateway.update(&mut self.planner) {
+                        self.replan();
+                    }
                     Some(())
                 }
                 _ = port_retry.tick(), if waits_for_ports => {
@@ -243,7 +251,12 @@ impl Planning {
         }
         self.ports.busy = self.probe_ports();
         self.ports.host_processes.update(&self.ports.busy, &self.tables.services.borrow());
-        let plan = self.planner.plan(&self.ports.busy);
+        self.planner.plan(&self.ports.busy);
+        // Only a plan reveals whether Docker's ports matter, and it must not be applied without them.
+        if self.docker_gateway.update(&mut self.planner) {
+            self.planner.plan(&self.ports.busy);
+        }
+        let plan = self.planner.latest();
         self.ports.entrances.save_if_new(&plan.mesh.entrances);
         let before = Arc::clone(&self.reconciler.desired.borrow());
         let is_new = before != plan.desired;

@@ -25,7 +25,7 @@ fn waiting(daemon: &Daemon) -> Endpoint {
 }
 
 /// Moves the driver's interface into the sandbox and configures it, as Docker does.
-fn take(host: &Path, endpoint: &Endpoint, sandbox: &Path) {
+pub(crate) fn take(host: &Path, endpoint: &Endpoint, sandbox: &Path) {
     by_hand(host, &format!("ip link set dev {} netns {}", endpoint.interface, sandbox.display()));
     by_hand(sandbox, &format!("ip link set dev {} name eth7", endpoint.interface));
     for address in &endpoint.addresses {

@@ -92,7 +92,12 @@ impl RawLink {
         LinkMessage::parse([self.0.get(..HEADER_LEN)?, &wanted.end()].concat().as_slice()).ok()
     }
 
-    fn attributes(&self) -> AttributeReader<'_> {
+    /// The value of a 32-bit attribute.
+    pub(super) fn number(&self, kind: u16) -> Option<u32> {
+        self.attributes().get(kind).map(|bytes| read_u32(Some(bytes)))
+    }
+
+    pub(super) fn attributes(&self) -> AttributeReader<'_> {
         AttributeReader(self.0.get(HEADER_LEN..).unwrap_or_default())
     }
 }

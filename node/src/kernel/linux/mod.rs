@@ -11,6 +11,7 @@ mod capabilities;
 mod conntrack;
 mod container;
 mod dns_sockets;
+mod docker_gateway;
 mod filter;
 mod firewall_tests;
 mod forwarding;
@@ -73,6 +74,7 @@ pub use capabilities::{
 };
 pub use container::{ProcessRoot, socket_in};
 pub use dns_sockets::DnsSockets;
+pub use docker_gateway::docker_gateway;
 pub use filter::{FlowCount, FlowCounter, FlowCounters, SentCounter, remove_test_table};
 pub use firewall_tests::{Freshness, outside_peers, peer_at, test_firewalls, trace_packet};
 pub use identity::{Namespace, NamespaceId};

@@ -97,6 +97,9 @@ pub(super) fn layer_edits(mut wanted: Tables, there: &Tables) -> Edits {
 
 fn tables(wanted: &Firewall, there: &SeenFirewall, links: &BTreeMap<LinkName, SeenLink>) -> Tables {
     let mut tables = wanted.tables(links);
+    if let Some(hold) = wanted.host_access.as_ref().and_then(|access| access.hold.as_ref()) {
+        hold.keep_open_ports(there, &mut tables);
+    }
     if let Some(table) = tables.get_mut(&Layer::Packets) {
         engine::render(wanted, &there.others, table);
         if let Some(there) = there.ours.get(&Layer::Packets).filter(|_| wanted.lacks_hosts) {
@@ -181,14 +184,14 @@ pub(super) fn in_place_edits(wanted: Table, there: &Table) -> Vec<Edit> {
 
 /// Adds missing sets, and updates the elements of all sets.
 fn add_set_edits(edits: &mut Vec<Edit>, wanted: BTreeMap<String, Set>, there: &Table) {
-    for (name, Set { key, value, elements: mut new, .. }) in wanted {
+    for (name, Set { key, value, elements: mut new, is_timed }) in wanted {
         let mut gone = Elements::new();
         if let Some(Set { elements: there, .. }) = there.sets.get(&name) {
             let stale = there.iter().filter(|(key, value)| new.get(*key) != Some(*value));
             gone.extend(stale.map(|(key, value)| (key.clone(), value.clone())));
             new.retain(|key, value| there.get(key) != Some(value));
         } else {
-            edits.push(Edit::AddSet(name.clone(), Set::new(&key, &value)));
+            edits.push(Edit::AddSet(name.clone(), Set { is_timed, ..Set::new(&key, &value) }));
         }
         // Removals first: a key must be free before it can get another value.
         if !gone.is_empty() {

@@ -173,6 +173,8 @@ pub enum Target {
     Mark,
     /// The connection's mark, 32 bits.
     ConnectionMark,
+    /// The connection's labels, 128 bits. Labels that are already set stay.
+    ConnectionLabels,
     /// The conntrack zone of the original direction, 16 bits. Replies have none.
     OriginalZone,
     /// Whether the kernel reports the rules that the packet matches, one byte.
@@ -224,6 +226,8 @@ pub enum Ct {
     Status,
     /// Mark of the connection, 32 bits.
     Mark,
+    /// Labels of the connection, 128 bits.
+    Labels,
     /// Direction of the packet, one byte: 0 is original, 1 is reply.
     Direction,
     /// The address that the connection was made to, before any translation.

@@ -12,7 +12,7 @@
 use alloc::{collections::BTreeSet, vec, vec::Vec};
 
 use super::{
-    Expr, Field, Hook, Kind, Meta, Set, Table, Verdict,
+    Expr, Field, Hook, Kind, Meta, Rule, Set, Table, Verdict,
     render::{FIRST, chain, link, meta_in_set},
 };
 use crate::records::LinkName;
@@ -31,15 +31,19 @@ pub(super) fn table(ports: &BTreeSet<LinkName>) -> Option<Table> {
     }
     let mut set = Set::new(&[Field::Link], &[]);
     set.elements.extend(ports.iter().map(|port| (link(port), Vec::new())));
-    let rule = |end| {
-        let direct = Expr::Compare { from: FIRST, equal: false, value: vec![PACKET_HOST] };
-        let drop = vec![Expr::Meta(Meta::PacketType, FIRST), direct, Expr::Verdict(Verdict::Drop)];
-        [meta_in_set(end, PORTS_SET), drop].concat()
-    };
-    let rules = [Meta::InLink, Meta::OutLink].map(rule).into();
-    let isolate = chain(Kind::Filter, Hook::Forward, FILTER_PRIORITY, rules);
+    let isolate = chain(Kind::Filter, Hook::Forward, FILTER_PRIORITY, drop_bridged(PORTS_SET));
     Some(Table {
         sets: [(PORTS_SET.into(), set)].into(),
         chains: [("isolate".into(), isolate)].into(),
     })
+}
+
+/// Drops the frames between the ports in a set and other ports, except after DNAT.
+pub(super) fn drop_bridged(set: &str) -> Vec<Rule> {
+    let rule = |end| {
+        let direct = Expr::Compare { from: FIRST, equal: false, value: vec![PACKET_HOST] };
+        let drop = vec![Expr::Meta(Meta::PacketType, FIRST), direct, Expr::Verdict(Verdict::Drop)];
+        [meta_in_set(end, set), drop].concat()
+    };
+    [Meta::InLink, Meta::OutLink].map(rule).into()
 }

@@ -11,6 +11,7 @@
 //! An accept in our table does not override a drop in another. [`testing`] detects such drops and suggests a
 //! rule that allows the traffic. That rule is added automatically only for Docker (`engine.rs`).
 
+mod access_host;
 mod access_overlay;
 mod balance;
 mod bandwidth;
@@ -43,12 +44,16 @@ mod wireguard;
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     vec::Vec,
 };
 use core::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6};
 
 use ipnet::IpNet;
 
+pub use access_host::{
+    DOCKER_GATEWAY_BRIDGE, GuardedContainer, HostAccess, HostBridge, HostPort, PortHold, domain_set,
+};
 pub use access_overlay::{BridgeTracking, Clients, OverlayAccess, OverlayPort, PortMode};
 pub use balance::{balanced, rebalance, slots};
 pub use bandwidth::{Bandwidth, Limited};
@@ -96,6 +101,8 @@ const MAX_LOOPBACK_RANGE: u16 = 256;
 pub struct Firewall {
     /// The network policies in an overlay's namespace, which has no other rules.
     pub access: Option<OverlayAccess>,
+    /// The network policies in the host's namespace.
+    pub host_access: Option<Arc<HostAccess>>,
     /// Bridges with endpoints. Only replies and connections to published ports are forwarded to them, even
     /// from other bridges.
     pub bridges: BTreeMap<LinkName, Bridge>,
@@ -269,6 +276,7 @@ impl Firewall {
     /// redirection, and overlays work without the anti-spoofing rules.
     pub fn is_optional(&self) -> bool {
         !self.needs_guards()
+            && self.host_access.is_none()
             && !self.wireguard
             && self.sealed.is_empty()
             && self.limits.is_empty()
@@ -310,11 +318,15 @@ impl Firewall {
         bandwidth::render_egress(self, links, &mut frames);
         let frames = Some(frames).filter(|table| !table.chains.is_empty());
         let bridges = isolation::table(&self.isolated_ports).map(|table| (Layer::Bridges, table));
-        packets
+        let mut tables: Tables = packets
             .into_iter()
             .chain(frames.map(|table| (Layer::Frames, table)))
             .chain(bridges)
-            .collect_small()
+            .collect_small();
+        if let Some(access) = &self.host_access {
+            access.render(self, &mut tables);
+        }
+        tables
     }
 
     /// Merges in the filter of another driver or network for the same namespace. If both define a bridge or
@@ -344,6 +356,7 @@ impl Firewall {
             self.balances.entry(network).or_insert(balance);
         }
         self.access = self.access.take().or(other.access);
+        self.host_access = self.host_access.take().or(other.host_access);
         self.mesh = self.mesh.take().or(other.mesh);
         self.localhost_via = self.localhost_via.or(other.localhost_via);
         self.limits.extend(other.limits);

@@ -250,19 +250,12 @@ pub(super) fn equals(value: Vec<u8>) -> Expr {
 
 fn forward_rules(firewall: &Firewall) -> Vec<Rule> {
     let then = |matches: Vec<Expr>, verdict| [matches, vec![Expr::Verdict(verdict)]].concat();
-    // Frames between two ports of one bridge come here where `br_netfilter` is loaded.
-    let (first, second) = (FIRST, register_after(FIRST, Field::Link));
-    let within = vec![
-        Expr::Meta(Meta::InLink, first),
-        Expr::Meta(Meta::OutLink, second),
-        Expr::Lookup { set: SAME_BRIDGE_SET.into(), key: first, into: None },
-    ];
     let published =
         [meta_in_set(Meta::OutLink, BRIDGES_SET), ct_has(Ct::Status, status::DNAT)].concat();
     let mut rules = vec![vec![Expr::Verdict(Verdict::Jump(USER.into()))]];
     rules.extend(routed::forward_rules(firewall));
     rules.extend([
-        then(within, Verdict::Accept),
+        then(match_same_bridge(), Verdict::Accept),
         then(
             [invalid::match_invalid(), meta_in_set(Meta::InLink, BRIDGES_SET)].concat(),
             Verdict::Drop,
@@ -274,6 +267,16 @@ fn forward_rules(firewall: &Firewall) -> Vec<Rule> {
         then(meta_in_set(Meta::OutLink, BRIDGES_SET), Verdict::Drop),
     ]);
     rules
+}
+
+/// Matches frames within a bridge network, which pass the forward hook where `br_netfilter` is loaded.
+pub(super) fn match_same_bridge() -> Vec<Expr> {
+    let (first, second) = (FIRST, register_after(FIRST, Field::Link));
+    vec![
+        Expr::Meta(Meta::InLink, first),
+        Expr::Meta(Meta::OutLink, second),
+        Expr::Lookup { set: SAME_BRIDGE_SET.into(), key: first, into: None },
+    ]
 }
 
 pub(super) fn load(field: Field, into: Register) -> Expr {

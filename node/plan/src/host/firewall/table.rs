@@ -91,6 +91,8 @@ pub struct Set {
     pub value: Vec<Field>,
     /// Keys and values. With several fields, each is padded with zeros to a multiple of 4 bytes.
     pub elements: Elements,
+    /// Whether elements expire. The reconciler neither reads nor changes the elements of such a set.
+    pub is_timed: bool,
 }
 
 /// The elements of a set.
@@ -157,6 +159,6 @@ impl Set {
 
     /// Whether both sets have the same key and value types.
     pub(super) fn is_compatible(&self, other: &Self) -> bool {
-        self.key == other.key && self.value == other.value
+        self.key == other.key && self.value == other.value && self.is_timed == other.is_timed
     }
 }

@@ -7,6 +7,7 @@
 //! | `egress` | each container's default route, and the addresses that host ports forward to |
 //! | `networks` | the state shared by a network's endpoints, and conflicts with remote endpoints |
 //! | `containers` | the links and the packet filter of each container |
+//! | `access_host` | the network policies in the host's namespace |
 //! | `access_overlay` | the network policies in each overlay's namespace |
 //! | `outdated` | the networks and containers that need replanning |
 //! | `own_rows` | published rows that differ from the local state |
@@ -20,6 +21,7 @@
 //! Only networks and containers whose inputs have changed are replanned. The rest is shared with the previous
 //! plan, so the reconciler can skip it without comparing.
 
+mod access_host;
 mod access_overlay;
 mod containers;
 mod egress;
@@ -44,6 +46,8 @@ use core::net::SocketAddr;
 use netdb_core::view::OwnerState;
 use netdb_gossip_core::identity::NodeId;
 
+pub use access_host::DockerGateway;
+use access_host::HostAccessPlan;
 use containers::Containers;
 use egress::{EgressInterfaces, locals_with_ports};
 pub use egress::{lacks_link, settle, unreached};
@@ -166,6 +170,7 @@ pub struct Planner {
     cut_off: BTreeSet<NodeId>,
     /// The sandboxes that could not be attached to the gateway network, each with the error message.
     egress_errors: BTreeMap<String, String>,
+    host_access: HostAccessPlan,
     overlay_access: BTreeMap<NetworkId, OverlayAccess>,
     networks: BTreeMap<NetworkId, NetworkPlan>,
     containers: Containers,
@@ -196,6 +201,7 @@ impl Planner {
             left,
             cut_off,
             egress_errors,
+            host_access: HostAccessPlan::default(),
             overlay_access: BTreeMap::new(),
             networks: BTreeMap::new(),
             containers: Containers::default(),
@@ -418,6 +424,7 @@ impl Planner {
         self.add_networks(&mut plan);
         self.plan_overlay_access(&mut plan);
         self.plan_ingress(&exits, &mut plan);
+        self.plan_host_access(&mut plan);
         self.plan_setup(&mut plan);
         (self.plan, self.outdated, self.stale) = (plan, Outdated::default(), false);
         &self.plan

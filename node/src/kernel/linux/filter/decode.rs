@@ -59,7 +59,7 @@ pub(super) fn set(read: AttributeReader<'_>) -> Option<(String, Set)> {
     let name = read.text(set::NAME)?.to_owned();
     let flags = read.number(set::FLAGS).unwrap_or(0);
     let key = fields(read.number(set::KEY_TYPE)?, read.number(set::KEY_LEN)?);
-    let value = match flags & !set::FIXED {
+    let value = match flags & !(set::FIXED | set::TIMED) {
         0 => Vec::new(),
         set::MAP if read.number(set::DATA_TYPE) == Some(data::VERDICT_TYPE) => vec![Field::Chain],
         set::MAP => fields(
@@ -68,7 +68,7 @@ pub(super) fn set(read: AttributeReader<'_>) -> Option<(String, Set)> {
         ),
         _ => vec![Field::Other],
     };
-    Some((name, Set { key, value, ..Set::default() }))
+    Some((name, Set { key, value, is_timed: flags & set::TIMED != 0, ..Set::default() }))
 }
 
 fn fields(mut number: u32, length: u32) -> Vec<Field> {
@@ -215,6 +215,7 @@ fn conntrack(read: AttributeReader<'_>) -> Option<Expr> {
     if let Some(from) = at(expr::CT_SREG) {
         let target = match (key, direction) {
             (expr::CT_MARK, None) => Target::ConnectionMark,
+            (expr::CT_LABELS, None) => Target::ConnectionLabels,
             (expr::CT_ZONE, Some([expr::ORIGINAL])) => Target::OriginalZone,
             _ => return None,
         };
@@ -223,6 +224,7 @@ fn conntrack(read: AttributeReader<'_>) -> Option<Expr> {
     let what = match (key, direction) {
         (expr::CT_STATE, _) => Ct::State,
         (expr::CT_STATUS, _) => Ct::Status,
+        (expr::CT_LABELS, _) => Ct::Labels,
         (expr::CT_MARK, _) => Ct::Mark,
         (expr::CT_KEY_DIRECTION, _) => Ct::Direction,
         (expr::CT_DST_IP, Some([expr::ORIGINAL])) => Ct::Destination(Family::V4),

@@ -134,10 +134,11 @@ fn add_timeout_policy() -> Attributes {
 
 fn add_set(name: &str, set: &Set) -> Attributes {
     let map = !set.value.is_empty();
+    let timed = if set.is_timed { set::TIMED } else { 0 };
     // The kernel wants an id, for rules of the same transaction that refer to an anonymous set.
     let attributes = in_table(set::TABLE)
         .text(set::NAME, name)
-        .number(set::FLAGS, if map { set::MAP } else { 0 })
+        .number(set::FLAGS, timed | if map { set::MAP } else { 0 })
         .number(set::KEY_TYPE, concat_type_id(&set.key))
         .number(set::KEY_LEN, concat_len(&set.key))
         .number(set::ID, 1)
@@ -361,6 +362,7 @@ fn ct_key(what: Ct) -> Attributes {
     match what {
         Ct::State => key(expr::CT_STATE),
         Ct::Status => key(expr::CT_STATUS),
+        Ct::Labels => key(expr::CT_LABELS),
         Ct::Mark => key(expr::CT_MARK),
         Ct::Direction => key(expr::CT_KEY_DIRECTION),
         Ct::Destination(Family::V4) => original(expr::CT_DST_IP),
@@ -406,6 +408,7 @@ fn set_metadata(what: Target, from: Register) -> (&'static str, Attributes) {
         Target::Mark => ("meta", packet(expr::MARK)),
         Target::Trace => ("meta", packet(expr::NFTRACE)),
         Target::ConnectionMark => ("ct", connection(expr::CT_MARK)),
+        Target::ConnectionLabels => ("ct", connection(expr::CT_LABELS)),
         Target::OriginalZone => {
             ("ct", connection(expr::CT_ZONE).bytes(expr::CT_DIRECTION, &[expr::ORIGINAL]))
         }

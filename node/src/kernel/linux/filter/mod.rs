@@ -170,7 +170,7 @@ fn read_own_table(socket: &mut Socket, layer: Layer) -> io::Result<Option<Table>
     for bytes in dump(socket, family, GETSET, Attributes::default().text(set::TABLE, TABLE))? {
         ours.sets.extend(body(&bytes).and_then(decode::set));
     }
-    for (name, set) in &mut ours.sets {
+    for (name, set) in ours.sets.iter_mut().filter(|(_, set)| !set.is_timed) {
         read_elements(set, || elements(socket, family, TABLE, name))?;
     }
     Ok(Some(ours))

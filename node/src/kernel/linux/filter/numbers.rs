@@ -186,6 +186,7 @@ pub(super) mod expr {
     pub(in super::super) const CT_MARK: u32 = 3;
     pub(in super::super) const CT_PROTO_SRC: u32 = 11;
     pub(in super::super) const CT_PROTO_DST: u32 = 12;
+    pub(in super::super) const CT_LABELS: u32 = 13;
     pub(in super::super) const CT_SRC_IP: u32 = 19;
     pub(in super::super) const CT_SRC_IP6: u32 = 21;
     pub(in super::super) const CT_ZONE: u32 = 17;

@@ -7,7 +7,7 @@
 //! | `verdicts` | caches the decision in each connection's mark |
 
 mod ingress;
-mod ports;
+pub(super) mod ports;
 mod verdicts;
 
 use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
@@ -167,7 +167,7 @@ impl OverlayAccess {
     /// Renders the set elements and chains that belong to individual endpoints.
     fn endpoint_tables(&self) -> Tables {
         let mut tables = Tables::new();
-        ports::render_endpoints(self, tables.entry(Layer::Bridges).or_default());
+        ports::render_endpoints(self.ports.values(), tables.entry(Layer::Bridges).or_default());
         if let Some(layer) = self.stateful_layer() {
             ingress::render_endpoints(self, tables.entry(layer).or_default());
         }
@@ -188,10 +188,10 @@ impl OverlayAccess {
     }
 }
 
-fn set_name(prefix: &str, family: Family) -> String {
+pub(super) fn set_name(prefix: &str, family: Family) -> String {
     format!("{prefix}-v{}", if family == Family::V4 { 4 } else { 6 })
 }
 
-fn add_element(table: &mut Table, set: &str, key: Vec<u8>) {
+pub(super) fn add_element(table: &mut Table, set: &str, key: Vec<u8>) {
     table.sets.entry(set.into()).or_default().elements.insert(key, Vec::new());
 }

@@ -9,7 +9,7 @@
 
 use alloc::{vec, vec::Vec};
 
-use super::{OverlayAccess, PortMode, add_element, set_name};
+use super::{OverlayPort, PortMode, add_element, set_name};
 use crate::{
     host::{
         firewall::{
@@ -25,21 +25,21 @@ use crate::{
 };
 
 const HOST_SET: &str = "host-ports";
-const GUARDED_SET: &str = "guarded-ports";
-const BLOCKED_SET: &str = "blocked-ports";
+pub(in super::super) const GUARDED_SET: &str = "guarded-ports";
+pub(in super::super) const BLOCKED_SET: &str = "blocked-ports";
 const MACS_SET: &str = "port-macs";
 const ADDRESSES_SET: &str = "port-addresses";
-const SOURCE_CHAIN: &str = "check-source";
-const DISCOVERY_CHAIN: &str = "discovery-only";
+pub(in super::super) const SOURCE_CHAIN: &str = "check-source";
+pub(in super::super) const DISCOVERY_CHAIN: &str = "discovery-only";
 
 /// The register after an interface name.
 const SECOND: Register = Register(4);
-const ETHER_TYPE_ARP: u16 = 0x0806;
+pub(in super::super) const ETHER_TYPE_ARP: u16 = 0x0806;
 const ICMP_V6: u8 = 58;
 /// Message types of neighbour discovery (RFC 4861, section 4).
 const ROUTER_ADVERTISEMENT: u8 = 134;
 const SOLICITATION: u8 = 135;
-const ADVERTISEMENT: u8 = 136;
+pub(in super::super) const ADVERTISEMENT: u8 = 136;
 const REDIRECT: u8 = 137;
 
 /// Whether a table binds ports to their addresses.
@@ -47,7 +47,10 @@ pub(super) fn binds_addresses(table: &Table) -> bool {
     table.chains.contains_key(SOURCE_CHAIN)
 }
 
-pub(super) fn render_endpoints(access: &OverlayAccess, table: &mut Table) {
+pub(in super::super) fn render_endpoints<'a>(
+    ports: impl IntoIterator<Item = &'a OverlayPort>,
+    table: &mut Table,
+) {
     for name in [HOST_SET, GUARDED_SET, BLOCKED_SET] {
         table.sets.insert(name.into(), Set::new(&[Field::Link], &[]));
     }
@@ -57,7 +60,7 @@ pub(super) fn render_endpoints(access: &OverlayAccess, table: &mut Table) {
             .sets
             .insert(set_name(ADDRESSES_SET, of), Set::new(&[Field::Link, address_field(of)], &[]));
     }
-    for port in access.ports.values() {
+    for port in ports {
         let name = link(&port.name);
         let sets: &[&str] = match port.mode {
             PortMode::Host => &[HOST_SET],
@@ -79,7 +82,7 @@ pub(super) fn render_endpoints(access: &OverlayAccess, table: &mut Table) {
     }
 }
 
-pub(super) fn render_chains(binds_addresses: bool, table: &mut Table) {
+pub(in super::super) fn render_chains(binds_addresses: bool, table: &mut Table) {
     let discovery_only = || Verdict::Jump(DISCOVERY_CHAIN.into());
     let from_tunnel = vec![Expr::Meta(Meta::InLink, FIRST), equals(encode_link_name(VXLAN))];
     let mut from = vec![
@@ -147,12 +150,12 @@ fn source_rules() -> Vec<Rule> {
 }
 
 /// Returns from the chain for neighbour solicitations and advertisements.
-pub(super) fn pass_discovery(match_v6: &[Expr]) -> [Rule; 2] {
+pub(in super::super) fn pass_discovery(match_v6: &[Expr]) -> [Rule; 2] {
     [SOLICITATION, ADVERTISEMENT]
         .map(|kind| rule(&[match_v6.into(), match_icmp_v6(kind)], Verdict::Return))
 }
 
-pub(super) fn rule(matches: &[Vec<Expr>], verdict: Verdict) -> Rule {
+pub(in super::super) fn rule(matches: &[Vec<Expr>], verdict: Verdict) -> Rule {
     let mut rule = matches.concat();
     rule.push(Expr::Verdict(verdict));
     rule
@@ -163,18 +166,18 @@ fn port_has(port: Meta, loaded: Expr, set: &str) -> Vec<Expr> {
     vec![Expr::Meta(port, FIRST), loaded, Expr::Lookup { set: set.into(), key: FIRST, into: None }]
 }
 
-pub(super) fn match_ip(of: Family) -> Vec<Expr> {
+pub(in super::super) fn match_ip(of: Family) -> Vec<Expr> {
     match_ether_type(if of == Family::V4 { 0x0800 } else { 0x86dd })
 }
 
 /// Unlike `meta protocol`, this doesn't match behind a VLAN tag. Tagged frames bypass connection tracking,
 /// and receivers accept those of VLAN 0.
-fn match_ether_type(kind: u16) -> Vec<Expr> {
+pub(in super::super) fn match_ether_type(kind: u16) -> Vec<Expr> {
     let loaded = Expr::Payload { base: Header::Link, offset: 12, length: 2, into: FIRST };
     vec![loaded, equals(kind.to_be_bytes().into())]
 }
 
-fn match_icmp_v6(kind: u8) -> Vec<Expr> {
+pub(in super::super) fn match_icmp_v6(kind: u8) -> Vec<Expr> {
     let loaded = Expr::Payload { base: Header::Transport, offset: 0, length: 1, into: FIRST };
     vec![protocol(FIRST), equals(vec![ICMP_V6]), loaded, equals(vec![kind])]
 }

@@ -171,7 +171,10 @@ impl ForwardingTests {
                 if firewall.routed.contains_key(name) {
                     remote_addresses(firewall, it).next()
                 } else {
-                    firewall.attached.range(it.network()..=it.broadcast()).next().copied()
+                    // A network policy would reject the packets, and count them as denied.
+                    let attached = firewall.attached.range(it.network()..=it.broadcast()).copied();
+                    let mut candidates = attached.chain(remote_addresses(firewall, it));
+                    candidates.find(|address| !firewall.is_guarded(*address))
                 }
             });
             let Some(client) = client else { continue };
@@ -215,6 +218,9 @@ impl ForwardingTests {
             Protocol::Udp => Transport::Udp,
             Protocol::Sctp => return,
         };
+        if firewall.limits_clients(to.ip()) {
+            return;
+        }
         let mesh = firewall.mesh.as_ref().map(|mesh| &mesh.link);
         let mut bridges = firewall.bridges.iter();
         let bridge = bridges.find(|(_, it)| it.subnets.iter().any(|net| net.contains(&to.ip())));

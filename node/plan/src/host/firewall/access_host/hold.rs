@@ -1,0 +1,80 @@
+//! Blocks new ports of Docker's gateway bridge while one of them may belong to a guarded container. Docker
+//! creates the port after `Join`, and starts the process without another call to the plugin.
+//!
+//! A `bridge` table can't match the name of a bridge without an optional kernel module, and an `inet` table
+//! can't match a port. A bit of the packet's mark carries the missing half between them.
+
+use alloc::{collections::BTreeSet, vec};
+
+use super::ports::{is_listed, set_of};
+use crate::{
+    host::firewall::{
+        ENGINE_PASS, Expr, Field, Hook, Kind, Layer, Meta, SeenFirewall, Tables, Target, Verdict,
+        access_overlay::{
+            add_element,
+            ports::{DISCOVERY_CHAIN, pass_discovery, rule},
+        },
+        render::{FIRST, RAW, SRCNAT, chain, encode_link_name, equals, family, link, meta_in_set},
+    },
+    records::{Family, LinkName},
+};
+
+/// The bridge through which Docker connects the containers of network plugins to external networks.
+pub const DOCKER_GATEWAY_BRIDGE: &str = "docker_gwbridge";
+const RELEASED_SET: &str = "released-ports";
+/// This bit has its other meaning only within the forward hook.
+const MARK_BIT: u32 = ENGINE_PASS;
+
+/// The ports of Docker's gateway bridge that carry traffic while all others are blocked.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PortHold {
+    /// The ports whose containers are known, or are known not to be guarded.
+    pub released: BTreeSet<LinkName>,
+    /// The remaining ports. They pass only if the kernel already lets them pass without rules, so the
+    /// distinction between old and new ports survives a restart.
+    pub undecided: BTreeSet<LinkName>,
+}
+
+impl PortHold {
+    pub(super) fn render(&self, tables: &mut Tables) {
+        let (mark, store) = (|| Expr::Meta(Meta::Mark, FIRST), || Expr::Put(Target::Mark, FIRST));
+        let bit = || MARK_BIT.to_ne_bytes().to_vec();
+        let set_bit = || vec![mark(), Expr::SetBits(FIRST, bit()), store()];
+        let has_bit = || vec![mark(), Expr::Mask(FIRST, bit()), equals(bit())];
+        let clear_bit = vec![mark(), Expr::Mask(FIRST, (!MARK_BIT).to_ne_bytes().into()), store()];
+        let on_bridge =
+            |end| vec![Expr::Meta(end, FIRST), equals(encode_link_name(DOCKER_GATEWAY_BRIDGE))];
+        let filter = |hook, priority, rules| chain(Kind::Filter, hook, priority, rules);
+
+        let frames = tables.entry(Layer::Bridges).or_default();
+        frames
+            .sets
+            .insert(RELEASED_SET.into(), set_of(Field::Link, self.released.iter().map(link)));
+        let from = vec![[meta_in_set(Meta::InLink, RELEASED_SET), set_bit()].concat()];
+        let to = vec![
+            rule(&[meta_in_set(Meta::OutLink, RELEASED_SET)], Verdict::Accept),
+            rule(&[has_bit()], Verdict::Jump(DISCOVERY_CHAIN.into())),
+        ];
+        frames.chains.insert("hold-from".into(), filter(Hook::Prerouting, RAW, from));
+        frames.chains.insert("hold-to".into(), filter(Hook::Output, RAW, to));
+
+        let mut from =
+            vec![rule(&[on_bridge(Meta::InLink), has_bit(), clear_bit], Verdict::Accept)];
+        from.extend(pass_discovery(&family(Family::V6)));
+        from.push(rule(&[on_bridge(Meta::InLink)], Verdict::Drop));
+        let to = vec![[on_bridge(Meta::OutLink), set_bit()].concat()];
+        let packets = tables.entry(Layer::Packets).or_default();
+        packets.chains.insert("hold-from".into(), filter(Hook::Prerouting, RAW, from));
+        packets.chains.insert("hold-to".into(), filter(Hook::Postrouting, SRCNAT, to));
+    }
+
+    /// Releases the undecided ports that the kernel neither holds nor guards.
+    pub(in super::super) fn keep_open_ports(&self, there: &SeenFirewall, wanted: &mut Tables) {
+        for port in &self.undecided {
+            if is_listed(&there.ours, RELEASED_SET, port) != Some(false) && !there.guards_port(port)
+            {
+                add_element(wanted.entry(Layer::Bridges).or_default(), RELEASED_SET, link(port));
+            }
+        }
+    }
+}

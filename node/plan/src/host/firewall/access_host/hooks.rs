@@ -1,0 +1,146 @@
+//! The base chains for network policies in the host's `inet` table. They read a packet's connection instead
+//! of its headers, so both directions get the same verdict.
+//!
+//! | map | key | chain |
+//! | --- | --- | --- |
+//! | `egress-v4` | the client's address | `egress-ID` |
+//! | `inbound-v4` | the server's address after DNAT, for forwarded packets | `inbound-ID` |
+//! | `proxied-v4` | the server's address on Docker's bridge, for the host's own connections | `clients-ID` |
+
+use alloc::{format, vec, vec::Vec};
+use core::net::IpAddr;
+
+use ipnet::IpNet;
+
+use super::{
+    DOCKER_GATEWAY_BRIDGE, HostAccess, HostBridge,
+    ports::{ADDRESSES_SET, in_set, render_addresses, set_of},
+    rules::{self, HOST_SET, match_untranslated},
+};
+use crate::{
+    host::firewall::{
+        Chain, Ct, Expr, Field, Firewall, Hook, Kind, Meta, Rule, Set, Table, Verdict,
+        access_overlay::{
+            ports::{pass_discovery, rule},
+            set_name,
+        },
+        render::{
+            FIRST, address, address_field, chain, ct_has, encode_link_name, equals, family, link,
+            load, load_source, match_same_bridge,
+        },
+        state,
+    },
+    records::Family,
+};
+
+const EGRESS_MAP: &str = "egress";
+const INBOUND_MAP: &str = "inbound";
+const PROXIED_MAP: &str = "proxied";
+const UNTRACKED_CHAIN: &str = "access-untracked";
+/// Before other firewalls, so that a denied connection is rejected even if they would drop it.
+const PRIORITY: i32 = -10;
+
+pub(super) fn render(access: &HostAccess, firewall: &Firewall, table: &mut Table) {
+    render_addresses(access, table);
+    for of in Family::BOTH {
+        let own = access.host_addresses.iter().map(IpNet::addr).filter(|at| of.has(at));
+        table.sets.insert(set_name(HOST_SET, of), set_of(address_field(of), own.map(address)));
+        for map in [EGRESS_MAP, INBOUND_MAP, PROXIED_MAP] {
+            table.sets.insert(set_name(map, of), Set::new(&[address_field(of)], &[Field::Chain]));
+        }
+    }
+    for (sandbox, container) in &access.containers {
+        if let Some((id, allowed)) = &container.egress {
+            rules::render_egress(*id, sandbox, allowed, &access.host_addresses, table);
+            add_jumps(table, EGRESS_MAP, container.addresses(), &format!("egress-{id}"));
+        }
+        if let Some((id, allowed)) = &container.ingress {
+            rules::render_inbound(*id, container.addresses(), allowed, table);
+            add_jumps(table, INBOUND_MAP, container.addresses(), &format!("inbound-{id}"));
+            for port in container.ports.iter().filter(|port| port.bridge == HostBridge::Docker) {
+                add_jumps(
+                    table,
+                    PROXIED_MAP,
+                    port.addresses.iter().copied(),
+                    &format!("clients-{id}"),
+                );
+            }
+        }
+    }
+    render_chains(firewall, table);
+}
+
+fn render_chains(firewall: &Firewall, table: &mut Table) {
+    let dispatch = |map, end: fn(Family) -> Ct| {
+        Family::BOTH.map(|of| {
+            vec![Expr::Ct(end(of), FIRST), Expr::Dispatch { map: set_name(map, of), key: FIRST }]
+        })
+    };
+    let untracked = || ct_has(Ct::State, state::INVALID | state::UNTRACKED);
+    let check_untracked = || rule(&[untracked()], Verdict::Goto(UNTRACKED_CHAIN.into()));
+    let mut egress = vec![rule(&[ct_has(Ct::State, state::RELATED)], Verdict::Accept)];
+    egress.extend(dispatch(EGRESS_MAP, Ct::Source));
+
+    let mut forward = bypass_rules(firewall);
+    forward.push(check_untracked());
+    forward.extend(egress.clone());
+    forward.extend(dispatch(INBOUND_MAP, Ct::ReplySource));
+
+    let mut input = Vec::from(pass_discovery(&family(Family::V6)));
+    input.push(check_untracked());
+    input.extend(egress.clone());
+
+    // Docker's userland proxy hides the address of its client, so its connections don't count as local.
+    let mut output = egress;
+    output.extend(
+        dispatch(PROXIED_MAP, Ct::ReplySource).map(|jump| [match_untranslated(), jump].concat()),
+    );
+
+    let drop_guarded = |of| {
+        [load_source(of), load(address_field(of), FIRST)].map(|end| {
+            rule(&[family(of), in_set(end, &set_name(ADDRESSES_SET, of))], Verdict::Drop)
+        })
+    };
+    table.chains.extend([
+        ("access-forward".into(), chain(Kind::Filter, Hook::Forward, PRIORITY, forward)),
+        ("access-input".into(), chain(Kind::Filter, Hook::Input, PRIORITY, input)),
+        ("access-output".into(), chain(Kind::Filter, Hook::Output, PRIORITY, output)),
+        (
+            UNTRACKED_CHAIN.into(),
+            Chain { base: None, rules: Family::BOTH.map(drop_guarded).concat() },
+        ),
+    ]);
+}
+
+/// Decides the forwarded packets for which a container's address is not the criterion.
+fn bypass_rules(firewall: &Firewall) -> Vec<Rule> {
+    let from = |name| vec![Expr::Meta(Meta::InLink, FIRST), equals(name)];
+    let mut rules = Vec::new();
+    if firewall.bridges.keys().any(|name| !firewall.isolating.contains(name)) {
+        // With `br_netfilter`, the traffic within a bridge network passes this hook.
+        for direct in [match_untranslated(), ct_has(Ct::State, state::UNTRACKED)] {
+            rules.push(rule(&[match_same_bridge(), direct], Verdict::Accept));
+        }
+    }
+    // A forged source address could pass for an allowed client of a published port.
+    for gateway in
+        firewall.isolating.iter().map(link).chain([encode_link_name(DOCKER_GATEWAY_BRIDGE)])
+    {
+        let is_first = ct_has(Ct::State, state::NEW | state::INVALID | state::UNTRACKED);
+        let is_forged = vec![Expr::ReversePath(FIRST), equals(vec![0; 4])];
+        rules.push(rule(&[is_first, from(gateway), is_forged], Verdict::Drop));
+    }
+    // A container could use the host's own endpoint on an overlay as its router.
+    for name in firewall.own_links.keys() {
+        let is_first = ct_has(Ct::State, state::NEW);
+        rules.push(rule(&[is_first, from(link(name)), match_untranslated()], Verdict::Drop));
+    }
+    rules
+}
+
+fn add_jumps(table: &mut Table, map: &str, addresses: impl Iterator<Item = IpAddr>, chain: &str) {
+    for at in addresses {
+        let map = table.sets.entry(set_name(map, Family::of(at))).or_default();
+        map.elements.insert(address(at), chain.into());
+    }
+}

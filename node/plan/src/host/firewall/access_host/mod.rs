@@ -1,0 +1,126 @@
+//! Network policies in the host's namespace: egress, and the clients of published ports.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | `ports` | binds the bridge ports of guarded containers to their addresses |
+//! | `hold` | blocks new ports of Docker's gateway bridge until their containers are known |
+//! | `hooks` | selects the chains for a packet's connection |
+//! | `rules` | translates one container's rules into those chains |
+//!
+//! Every packet of a guarded container is decided, so removing a permission ends its connections.
+
+mod hold;
+mod hooks;
+mod ports;
+mod rules;
+
+use alloc::{collections::BTreeSet, string::String, vec::Vec};
+use core::net::IpAddr;
+
+use ipnet::IpNet;
+
+pub use hold::{DOCKER_GATEWAY_BRIDGE, PortHold};
+pub use rules::domain_set;
+
+use super::{Firewall, Layer, SeenFirewall, Tables};
+use crate::{
+    access::{Rules, Source, Target},
+    cow_map::CowMap,
+    records::{EndpointId, LinkName, Mac},
+};
+
+/// The policies that a host enforces on the traffic that it routes for containers.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct HostAccess {
+    /// The restricted and pending containers, by sandbox path.
+    pub containers: CowMap<String, GuardedContainer>,
+    /// The bridge ports of all other containers, which must not use the addresses of `containers`.
+    pub other_ports: BTreeSet<LinkName>,
+    /// The host's addresses with their prefix lengths, which define the zones `host` and `lan`.
+    pub host_addresses: BTreeSet<IpNet>,
+    /// Set while a guarded container may get a port on Docker's gateway bridge.
+    pub hold: Option<PortHold>,
+}
+
+/// A container that is restricted in either direction, or whose rules are still unknown.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct GuardedContainer {
+    /// The container's ports on the host's bridges.
+    pub ports: Vec<HostPort>,
+    /// The ingress rules of all its endpoints, and the endpoint for which denied connections are counted.
+    pub ingress: Option<(EndpointId, Rules<Source>)>,
+    /// The egress rules of all its endpoints, and the endpoint for which denied connections are counted.
+    pub egress: Option<(EndpointId, Rules<Target>)>,
+    /// Whether all traffic is dropped.
+    pub is_pending: bool,
+}
+
+/// A container's port on a bridge in the host's namespace.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HostPort {
+    /// The name of the port.
+    pub name: LinkName,
+    /// The kind of bridge.
+    pub bridge: HostBridge,
+    /// The container's MAC address on the bridge.
+    pub mac: Mac,
+    /// The container's IP addresses on the bridge.
+    pub addresses: Vec<IpAddr>,
+}
+
+/// The kinds of bridges through which containers reach the host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HostBridge {
+    /// netnode's gateway bridge.
+    Gateway,
+    /// Docker's gateway bridge.
+    Docker,
+    /// A bridge network, whose members reach each other without restriction.
+    Network,
+}
+
+impl GuardedContainer {
+    fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.ports.iter().flat_map(|port| &port.addresses).copied()
+    }
+}
+
+impl HostAccess {
+    /// The ports of all guarded containers.
+    pub fn ports(&self) -> impl Iterator<Item = &HostPort> {
+        self.containers.values().flat_map(|container| &container.ports)
+    }
+
+    pub(super) fn render(&self, firewall: &Firewall, tables: &mut Tables) {
+        ports::render(self, tables.entry(Layer::Bridges).or_default());
+        hooks::render(self, firewall, tables.entry(Layer::Packets).or_default());
+        if let Some(hold) = &self.hold {
+            hold.render(tables);
+        }
+    }
+}
+
+impl Firewall {
+    /// Whether network policies may deny a client of the ports that are published to an address.
+    pub(super) fn limits_clients(&self, address: IpAddr) -> bool {
+        let all = self.host_access.iter().flat_map(|access| access.containers.values());
+        let owners = all.filter(|container| container.addresses().any(|at| at == address));
+        owners.filter_map(|container| container.ingress.as_ref()).any(|(_, rules)| {
+            !rules.invalid.is_empty()
+                || rules.valid.iter().any(|it| matches!(it.peer, Source::Block(_)))
+        })
+    }
+
+    /// Whether network policies apply to an address behind one of the host's bridges.
+    pub(super) fn is_guarded(&self, address: IpAddr) -> bool {
+        let mut ports = self.host_access.iter().flat_map(|access| access.ports());
+        ports.any(|port| port.addresses.contains(&address))
+    }
+}
+
+impl SeenFirewall {
+    /// Whether the kernel applies network policies to a bridge port.
+    pub fn guards_port(&self, port: &LinkName) -> bool {
+        ports::is_listed(&self.ours, ports::GUARDED_SET, port) == Some(true)
+    }
+}

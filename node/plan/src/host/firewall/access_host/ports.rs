@@ -1,0 +1,108 @@
+//! The stateless rules of the host's `bridge` table, which make a source address proof of identity. They
+//! extend the chains that overlays use, and ignore the ports of other software.
+
+use alloc::{vec, vec::Vec};
+
+use super::{HostAccess, HostBridge};
+pub(super) use crate::host::firewall::access_overlay::ports::GUARDED_SET;
+use crate::{
+    host::firewall::{
+        Chain, Expr, Field, Header, Hook, Kind, Layer, Meta, OverlayPort, PortMode, Rule, Set,
+        Table, Tables, Verdict,
+        access_overlay::{
+            ports::{
+                self, ADVERTISEMENT, BLOCKED_SET, DISCOVERY_CHAIN, ETHER_TYPE_ARP, SOURCE_CHAIN,
+                match_ether_type, match_icmp_v6, match_ip, rule,
+            },
+            set_name,
+        },
+        isolation::drop_bridged,
+        render::{FIRST, RAW, address, address_field, chain, link, load, load_source, meta_in_set},
+    },
+    records::{Family, LinkName},
+};
+
+/// The prefix of the sets with the addresses of guarded containers.
+pub(super) const ADDRESSES_SET: &str = "guarded";
+const MACS_SET: &str = "guarded-macs";
+const GATEWAY_SET: &str = "guarded-gateway-ports";
+const OTHERS_SET: &str = "other-ports";
+const OTHERS_CHAIN: &str = "check-other";
+
+pub(super) fn render(access: &HostAccess, table: &mut Table) {
+    let bound = access.containers.values().flat_map(|container| {
+        container.ports.iter().map(|port| OverlayPort {
+            name: port.name.clone(),
+            mac: port.mac,
+            // Replies follow the default route, whichever port the request came through.
+            addresses: container.addresses().collect(),
+            mode: if container.is_pending {
+                PortMode::Blocked
+            } else {
+                PortMode::Restricted([].into())
+            },
+        })
+    });
+    ports::render_endpoints(&bound.collect::<Vec<_>>(), table);
+    ports::render_chains(true, table);
+    render_addresses(access, table);
+    let on_gateway = access.ports().filter(|port| port.bridge != HostBridge::Network);
+    table.sets.extend([
+        (GATEWAY_SET.into(), set_of(Field::Link, on_gateway.map(|port| link(&port.name)))),
+        (OTHERS_SET.into(), set_of(Field::Link, access.other_ports.iter().map(link))),
+        (MACS_SET.into(), set_of(Field::Mac, access.ports().map(|port| port.mac.0.into()))),
+    ]);
+    let jump = |end, set, to: &str| rule(&[meta_in_set(end, set)], Verdict::Jump(to.into()));
+    let from = vec![
+        jump(Meta::InLink, BLOCKED_SET, DISCOVERY_CHAIN),
+        jump(Meta::InLink, GUARDED_SET, SOURCE_CHAIN),
+        jump(Meta::InLink, OTHERS_SET, OTHERS_CHAIN),
+    ];
+    let to_blocked = vec![jump(Meta::OutLink, BLOCKED_SET, DISCOVERY_CHAIN)];
+    let between = [drop_bridged(GATEWAY_SET), to_blocked.clone()].concat();
+    table.chains.extend([
+        ("from-port".into(), chain(Kind::Filter, Hook::Prerouting, RAW, from)),
+        ("to-port".into(), chain(Kind::Filter, Hook::Forward, RAW, between)),
+        ("from-host".into(), chain(Kind::Filter, Hook::Output, RAW, to_blocked)),
+        (OTHERS_CHAIN.into(), Chain { base: None, rules: drop_impersonation() }),
+    ]);
+}
+
+pub(super) fn render_addresses(access: &HostAccess, table: &mut Table) {
+    for of in Family::BOTH {
+        let all = access.ports().flat_map(|port| &port.addresses).filter(|at| of.has(at));
+        table.sets.insert(
+            set_name(ADDRESSES_SET, of),
+            set_of(address_field(of), all.copied().map(address)),
+        );
+    }
+}
+
+/// Drops frames that claim an address of a guarded container.
+fn drop_impersonation() -> Vec<Rule> {
+    let field = |base, offset, length| Expr::Payload { base, offset, length, into: FIRST };
+    let claims = |of, loaded| in_set(loaded, &set_name(ADDRESSES_SET, of));
+    let drop = |matches: &[Vec<Expr>]| rule(matches, Verdict::Drop);
+    let (v4, v6) = (Family::V4, Family::V6);
+    let (arp_sender, advertised) = (field(Header::Network, 14, 4), field(Header::Transport, 8, 16));
+    vec![
+        drop(&[in_set(load(Field::Mac, FIRST), MACS_SET)]),
+        drop(&[match_ip(v4), claims(v4, load_source(v4))]),
+        drop(&[match_ip(v6), claims(v6, load_source(v6))]),
+        drop(&[match_ether_type(ETHER_TYPE_ARP), claims(v4, arp_sender)]),
+        drop(&[match_ip(v6), match_icmp_v6(ADVERTISEMENT), claims(v6, advertised)]),
+    ]
+}
+
+/// Whether a set of the `bridge` table has a port, or `None` if the set doesn't exist.
+pub(super) fn is_listed(tables: &Tables, set: &str, port: &LinkName) -> Option<bool> {
+    Some(tables.get(&Layer::Bridges)?.sets.get(set)?.elements.contains_key(&link(port)))
+}
+
+pub(super) fn set_of(field: Field, keys: impl Iterator<Item = Vec<u8>>) -> Set {
+    Set { elements: keys.map(|key| (key, Vec::new())).collect(), ..Set::new(&[field], &[]) }
+}
+
+pub(super) fn in_set(loaded: Expr, set: &str) -> Vec<Expr> {
+    vec![loaded, Expr::Lookup { set: set.into(), key: FIRST, into: None }]
+}

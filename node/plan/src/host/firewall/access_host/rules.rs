@@ -1,0 +1,195 @@
+//! Translates one container's rules into chains, which return to allow a packet. They must agree with
+//! [`Workload::allows`](crate::access::Workload::allows).
+//!
+//! | chain | purpose |
+//! | --- | --- |
+//! | `egress-ID`, `egress-lan-ID` | decide outbound connections by their original destination |
+//! | `inbound-ID` | denies forwarded connections that didn't come through a published port |
+//! | `clients-ID` | limits published ports to address blocks |
+//! | `denied-ID`, `denied-published-ID` | count; separate, so that the counts survive changes of the rules |
+
+use alloc::{
+    collections::BTreeSet,
+    format,
+    string::{String, ToString},
+    vec,
+    vec::Vec,
+};
+use core::net::IpAddr;
+
+use ipnet::IpNet;
+use sha2::{Digest, Sha256};
+
+use super::ports::in_set;
+use crate::{
+    access::{Domain, PRIVATE, Ports, RESERVED, Rules, Source, Target},
+    host::firewall::{
+        self, Chain, Ct, Expr, Refusal, Rule, Set, Table, Verdict,
+        access_overlay::{ports::rule, set_name},
+        mesh::match_direction,
+        render::{FIRST, address_field, ct_has, equals, family_of, match_subnet, protocol},
+        state, status,
+    },
+    records::{EndpointId, Family, Protocol},
+};
+
+/// The prefix of the sets with the host's addresses.
+pub(super) const HOST_SET: &str = "host";
+
+/// The name of the set to which the resolver adds the addresses that it returns to a sandbox for a domain.
+pub fn domain_set(sandbox: &str, domain: &Domain, family: Family) -> String {
+    let hash = domain_hash(sandbox, domain).take(8).fold(0, |all, byte| all << 8 | u64::from(byte));
+    set_name(&format!("domain-{hash:016x}"), family)
+}
+
+pub(super) fn render_egress(
+    id: EndpointId,
+    sandbox: &str,
+    allowed: &Rules<Target>,
+    host: &BTreeSet<IpNet>,
+    table: &mut Table,
+) {
+    let (denied, lan_chain) = (format!("denied-{id}"), format!("egress-lan-{id}"));
+    let deny = |matches| rule(&[matches], Verdict::Goto(denied.clone()));
+    let to_block = |block: &IpNet| match_block(block, Ct::Destination);
+    let to_host = || Family::BOTH.map(|of| match_destination(of, &set_name(HOST_SET, of)));
+    let [mut rules, mut resolved, mut lan, mut internet] = [const { Vec::new() }; 4];
+    for it in &allowed.valid {
+        let allow =
+            |matches| rule(&[match_ports(it.ports, Ct::DestinationPort), matches], Verdict::Return);
+        match &it.peer {
+            Target::Any => rules.push(allow(Vec::new())),
+            Target::Block(block) => rules.push(allow(to_block(block))),
+            Target::Host => rules.extend(to_host().map(allow)),
+            Target::Lan => lan.push(allow(Vec::new())),
+            Target::Internet => internet.push(allow(Vec::new())),
+            Target::Domain(domain) => {
+                let label = domain_label(sandbox, domain);
+                let labels = Expr::Ct(Ct::Labels, FIRST);
+                rules.push(allow(vec![
+                    labels,
+                    Expr::Mask(FIRST, label.clone()),
+                    equals(label.clone()),
+                ]));
+                for of in Family::BOTH {
+                    let name = domain_set(sandbox, domain, of);
+                    let mut matches = match_destination(of, &name);
+                    matches.push(Expr::Immediate(label.clone(), FIRST));
+                    matches.push(Expr::Put(firewall::Target::ConnectionLabels, FIRST));
+                    resolved.push(allow(matches));
+                    table.sets.insert(
+                        name,
+                        Set { is_timed: true, ..Set::new(&[address_field(of)], &[]) },
+                    );
+                }
+            }
+        }
+    }
+    let has_zones = !lan.is_empty() || !internet.is_empty();
+    if has_zones || !resolved.is_empty() {
+        rules.extend(RESERVED.iter().map(to_block).map(deny));
+        rules.append(&mut resolved);
+    }
+    if has_zones {
+        rules.extend(to_host().map(deny));
+        let public = host.iter().filter(|net| !PRIVATE.iter().any(|it| it.contains(*net)));
+        let blocks: BTreeSet<IpNet> = public.map(IpNet::trunc).chain(PRIVATE).collect();
+        rules.extend(
+            blocks.iter().map(|it| rule(&[to_block(it)], Verdict::Goto(lan_chain.clone()))),
+        );
+        rules.append(&mut internet);
+        lan.push(deny(Vec::new()));
+        add_chain(table, lan_chain, lan);
+    }
+    rules.push(deny(Vec::new()));
+    add_chain(table, format!("egress-{id}"), rules);
+    let reject = vec![
+        count_attempts(),
+        // A reset to the server would close the conntrack entry before the container gets its own reset.
+        rule(&[match_direction(1).into()], Verdict::Drop),
+        vec![protocol(FIRST), equals(vec![Protocol::Tcp.number()]), Expr::Reject(Refusal::Reset)],
+        vec![Expr::Reject(Refusal::Prohibited)],
+    ];
+    add_chain(table, denied, reject);
+}
+
+pub(super) fn render_inbound(
+    id: EndpointId,
+    own: impl Iterator<Item = IpAddr>,
+    allowed: &Rules<Source>,
+    table: &mut Table,
+) {
+    let (denied, clients) = (format!("denied-published-{id}"), format!("clients-{id}"));
+    let deny = |matches| rule(&[matches], Verdict::Goto(denied.clone()));
+    let to_ports = |ports| match_ports(ports, Ct::ReplySourcePort);
+    let mut inbound = vec![deny(match_untranslated())];
+    inbound.extend(own.map(|at| rule(&[match_block(&at.into(), Ct::Source)], Verdict::Return)));
+    inbound.push(rule(&[], Verdict::Goto(clients.clone())));
+    let (mut rules, mut limited) = (Vec::new(), BTreeSet::new());
+    for it in &allowed.valid {
+        match &it.peer {
+            Source::Any => rules.push(rule(&[to_ports(it.ports)], Verdict::Return)),
+            Source::Block(block) => {
+                rules.push(rule(
+                    &[to_ports(it.ports), match_block(block, Ct::Source)],
+                    Verdict::Return,
+                ));
+                limited.insert(it.ports);
+            }
+            Source::Project | Source::Name(_) => {}
+        }
+    }
+    if !allowed.invalid.is_empty() {
+        limited = [None].into();
+    }
+    rules.extend(limited.into_iter().map(to_ports).map(deny));
+    add_chain(table, format!("inbound-{id}"), inbound);
+    add_chain(table, clients, rules);
+    add_chain(table, denied, vec![count_attempts(), rule(&[], Verdict::Drop)]);
+}
+
+/// Matches connections without DNAT.
+pub(super) fn match_untranslated() -> Vec<Expr> {
+    vec![
+        Expr::Ct(Ct::Status, FIRST),
+        Expr::Mask(FIRST, status::DNAT.to_ne_bytes().into()),
+        equals(vec![0; 4]),
+    ]
+}
+
+/// The conntrack labels of the connections that a domain's rule has allowed. They keep a connection open after
+/// its address has expired from the set, for as long as the rule exists.
+///
+/// nftables can only add labels. All domains have the same number of bits, so that no pattern contains
+/// another. The first 32 labels are left to the administrator.
+fn domain_label(sandbox: &str, domain: &Domain) -> Vec<u8> {
+    let bits = domain_hash(sandbox, domain).take(12).map(|byte| 1 << (byte % 8));
+    [0; 4].into_iter().chain(bits).collect()
+}
+
+fn domain_hash(sandbox: &str, domain: &Domain) -> impl Iterator<Item = u8> {
+    let name = Target::Domain(domain.clone()).to_string();
+    Sha256::digest([&name, " ", sandbox].concat()).into_iter()
+}
+
+fn match_ports(ports: Option<Ports>, port: Ct) -> Vec<Expr> {
+    let Some(Ports { protocol: of, first, last }) = ports else { return Vec::new() };
+    let in_range = Expr::Between { from: FIRST, first, last };
+    vec![Expr::Ct(port, FIRST), in_range, protocol(FIRST), equals(vec![of.number()])]
+}
+
+fn match_block(block: &IpNet, end: fn(Family) -> Ct) -> Vec<Expr> {
+    match_subnet(block, Expr::Ct(end(family_of(block)), FIRST))
+}
+
+fn match_destination(of: Family, set: &str) -> Vec<Expr> {
+    in_set(Expr::Ct(Ct::Destination(of), FIRST), set)
+}
+
+fn count_attempts() -> Rule {
+    [ct_has(Ct::State, state::NEW), vec![Expr::counter()]].concat()
+}
+
+fn add_chain(table: &mut Table, name: String, rules: Vec<Rule>) {
+    table.chains.insert(name, Chain { base: None, rules });
+}

@@ -1,0 +1,183 @@
+//! Plans the network policies in the host's namespace. Rules are parsed only for outdated containers.
+
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    string::String,
+    sync::Arc,
+    vec::Vec,
+};
+
+use ipnet::IpNet;
+
+use super::{Local, Plan, Planner};
+use crate::{
+    access::Rules,
+    cow_map::CowMap,
+    host::{
+        firewall::{GuardedContainer, HostAccess, HostBridge, HostPort, PortHold},
+        links::{HOST, Links, Netns, port_name},
+    },
+    records::{EndpointId, LinkName},
+};
+
+/// The ports of Docker's gateway bridge whose other end is in a container.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DockerGateway {
+    /// The port, if any, of each sandbox that could be inspected.
+    pub sandboxes: BTreeMap<String, Option<HostPort>>,
+    /// The ports that lead to none of those sandboxes.
+    pub other_ports: BTreeSet<LinkName>,
+}
+
+/// The inputs and the cached result of planning the host's policies.
+#[derive(Clone, Debug, Default)]
+pub(super) struct HostAccessPlan {
+    docker: DockerGateway,
+    /// The guarded containers. The entry [`HOST`] stands for endpoints that are waiting for their sandboxes.
+    containers: CowMap<String, GuardedContainer>,
+    /// `None` if nothing is guarded, or if an input has changed.
+    cached: Option<Arc<HostAccess>>,
+    has_docker: bool,
+}
+
+impl Planner {
+    /// Whether the last plan depends on [`Self::handle_docker_gateway`].
+    pub fn needs_docker_gateway(&self) -> bool {
+        self.host_access.has_docker
+    }
+
+    /// Replaces the observed ports of Docker's gateway bridge.
+    pub fn handle_docker_gateway(&mut self, now: DockerGateway) {
+        let before = &self.host_access.docker;
+        if *before == now {
+            return;
+        }
+        let paths = before.sandboxes.keys().chain(now.sandboxes.keys());
+        let changed = paths.filter(|path| before.sandboxes.get(*path) != now.sandboxes.get(*path));
+        self.outdated.containers.extend(changed.cloned());
+        (self.host_access.docker, self.host_access.cached, self.stale) = (now, None, true);
+    }
+
+    /// Adds the host's policies to a plan that has all links.
+    pub(super) fn plan_host_access(&mut self, plan: &mut Plan) {
+        if self.outdated.all || !self.outdated.containers.is_empty() {
+            self.host_access.containers = self.guarded_containers();
+            self.host_access.cached = None;
+            let has_docker = self.guarded_docker_endpoints().next().is_some();
+            self.host_access.has_docker = has_docker;
+        }
+        if self.host_access.containers.is_empty() {
+            return;
+        }
+        let wanted = Arc::make_mut(&mut plan.desired);
+        let links = wanted.links.get(&Netns::Host).into_iter().flat_map(Links::values);
+        let addresses = links.flat_map(|link| &link.addresses).chain(&self.setup.addresses);
+        let addresses: BTreeSet<IpNet> = addresses.copied().collect();
+        let cached = self.host_access.cached.take().filter(|it| it.host_addresses == addresses);
+        let access = cached.unwrap_or_else(|| Arc::new(self.build_host_access(addresses)));
+        self.host_access.cached = Some(Arc::clone(&access));
+        wanted.firewalls.update(Netns::Host, |host| host.host_access = Some(access));
+    }
+
+    fn guarded_containers(&self) -> CowMap<String, GuardedContainer> {
+        let is_outdated =
+            |path: &String| self.outdated.all || self.outdated.containers.contains(path);
+        let mut all = self.host_access.containers.clone();
+        for path in self.host_access.containers.keys().filter(|path| is_outdated(path)) {
+            all.remove(path);
+        }
+        let mut outdated: BTreeMap<&String, GuardedContainer> = BTreeMap::new();
+        for (id, local) in self.locals.iter().filter(|(_, it)| is_outdated(&it.netns)) {
+            let container = outdated.entry(&local.netns).or_default();
+            container.ports.extend(self.host_port(*id, local));
+            // The labels stay in force if the network has been removed.
+            let applies =
+                self.catalog.get(local.network).is_none_or(|it| it.record.supports_policies());
+            if applies && (local.netns != HOST || local.is_waiting()) {
+                let workload = local.workload(&self.catalog);
+                container.is_pending |= workload.is_pending;
+                add_rules(&mut container.ingress, *id, workload.ingress);
+                add_rules(&mut container.egress, *id, workload.egress);
+            }
+        }
+        outdated.retain(|_, it| it.is_pending || it.ingress.is_some() || it.egress.is_some());
+        for (path, mut container) in outdated {
+            container.ports.extend(self.host_access.docker.sandboxes.get(path).cloned().flatten());
+            all.insert(path.clone(), container);
+        }
+        all
+    }
+
+    /// An endpoint's port on one of netnode's bridges in the host's namespace.
+    fn host_port(&self, id: EndpointId, local: &Local) -> Option<HostPort> {
+        let (id, bridge, mac, addresses) = match &local.egress_link {
+            Some(out) => (out.id.unwrap_or(id), HostBridge::Gateway, out.mac, &out.addresses),
+            None if self.catalog.get(local.network)?.record.driver.is_bridge() => {
+                (id, HostBridge::Network, local.mac, &local.addresses)
+            }
+            None => return None,
+        };
+        let addresses = addresses.iter().map(IpNet::addr).collect();
+        Some(HostPort { name: port_name(id)?, bridge, mac, addresses })
+    }
+
+    fn build_host_access(&self, host_addresses: BTreeSet<IpNet>) -> HostAccess {
+        let (mut containers, docker) =
+            (self.host_access.containers.clone(), &self.host_access.docker);
+        containers.remove(&String::from(HOST));
+        let own = self.locals.iter().filter_map(|(id, local)| self.host_port(*id, local));
+        let mut other_ports = docker.other_ports.clone();
+        other_ports.extend(own.map(|port| port.name).chain(docker.known_ports()));
+        for port in containers.values().flat_map(|container| &container.ports) {
+            other_ports.remove(&port.name);
+        }
+        HostAccess { containers, other_ports, host_addresses, hold: self.port_hold() }
+    }
+
+    fn port_hold(&self) -> Option<PortHold> {
+        let docker = &self.host_access.docker;
+        // Docker adds no gateway port for an internal network.
+        let leads_out = |local: &&Local| {
+            self.catalog.get(local.network).is_none_or(|it| !it.record.options.internal)
+        };
+        let endpoints = self.guarded_docker_endpoints().filter(leads_out);
+        let found: Vec<_> = endpoints.map(|local| docker.sandboxes.get(&local.netns)).collect();
+        if found.iter().all(|port| matches!(port, Some(Some(_)))) {
+            return None;
+        }
+        let mut hold = PortHold {
+            released: docker.known_ports().collect(),
+            undecided: docker.other_ports.clone(),
+        };
+        if found.iter().all(Option::is_some) {
+            hold.released.append(&mut hold.undecided);
+        }
+        Some(hold)
+    }
+
+    fn guarded_docker_endpoints(&self) -> impl Iterator<Item = &Local> {
+        let guarded = &self.host_access.containers;
+        self.locals.values().filter(|local| local.handed_over && guarded.contains_key(&local.netns))
+    }
+}
+
+impl DockerGateway {
+    fn known_ports(&self) -> impl Iterator<Item = LinkName> {
+        self.sandboxes.values().flatten().map(|port| port.name.clone())
+    }
+}
+
+fn add_rules<P: Ord>(
+    all: &mut Option<(EndpointId, Rules<P>)>,
+    id: EndpointId,
+    more: Option<Rules<P>>,
+) {
+    match (all, more) {
+        (Some((_, all)), Some(more)) => {
+            all.valid.extend(more.valid);
+            all.invalid.extend(more.invalid);
+        }
+        (all @ None, more) => *all = more.map(|rules| (id, rules)),
+        (Some(_), None) => {}
+    }
+}

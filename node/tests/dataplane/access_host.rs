@@ -1,0 +1,225 @@
+//! Policies in the host's namespace: egress, the clients of published ports, and Docker's gateway bridge.
+
+use std::{
+    io::ErrorKind,
+    path::{Path, PathBuf},
+};
+
+use netnode_api::{
+    endpoints::{AttachEndpoint, ChangeEndpoint, Endpoint},
+    policies::EndpointPolicy,
+};
+use netnode_plan::{access::Target, host::firewall::domain_set, records::Family};
+
+use crate::{
+    daemon::until,
+    handed_over::take,
+    lab::{by_hand, in_shell},
+    talk::{Call, Flow, serve_as},
+    ways::Site,
+};
+
+const HOST: &str = "192.0.2.1:81";
+const LAN: &str = "192.0.2.2:81";
+const INTERNET: &str = "203.0.113.9:81";
+const INTERNET_V6: &str = "[2001:db8:ffff::9]:81";
+
+/// One host, and a neighbour that also stands in for the internet.
+fn site(test: &str) -> Option<Site> {
+    let site = Site::new(test, 1)?;
+    let router = &site.lab.hosts[1];
+    in_shell(
+        site.outside(),
+        "ip addr add 203.0.113.9 dev lo && ip addr add 2001:db8:ffff::9 dev lo nodad",
+    );
+    by_hand(site.host(0), &format!("ip route add 203.0.113.9 via {}", router.v4));
+    by_hand(site.host(0), &format!("ip route add 2001:db8:ffff::9 via {}", router.v6));
+    serve_as(site.outside(), "[::]:81", "outside");
+    serve_as(site.host(0), HOST, "host");
+    Some(site)
+}
+
+fn egress(rules: &str) -> EndpointPolicy {
+    EndpointPolicy { egress: Some(rules.into()), ..EndpointPolicy::default() }
+}
+
+fn attach(site: &Site, request: AttachEndpoint) -> Endpoint {
+    let request = AttachEndpoint { network: "web".into(), name: "job".into(), ..request };
+    let daemon = &site.daemons[0];
+    let endpoint = daemon.ask(daemon.client.attach_endpoint(&request)).unwrap();
+    daemon.until_ready(&endpoint);
+    endpoint
+}
+
+/// Starts a container whose port 80 is published as 8080.
+fn start(site: &Site, policy: EndpointPolicy) -> (PathBuf, Endpoint) {
+    let sandbox = site.lab.namespace("job");
+    serve_as(&sandbox, "[::]:80", "job");
+    let (netns, published) =
+        (sandbox.to_str().unwrap().into(), vec!["8080:80".into(), "8080:80/udp".into()]);
+    (
+        sandbox,
+        attach(site, AttachEndpoint { netns, published, policy, ..AttachEndpoint::default() }),
+    )
+}
+
+fn change(site: &Site, endpoint: &Endpoint, change: &ChangeEndpoint) {
+    let daemon = &site.daemons[0];
+    daemon.until_ready(&daemon.ask(daemon.client.change_endpoint(&endpoint.id, change)).unwrap());
+}
+
+fn relabel(site: &Site, endpoint: &Endpoint, policy: EndpointPolicy) {
+    change(site, endpoint, &ChangeEndpoint { policy: Some(policy), ..ChangeEndpoint::default() });
+}
+
+fn call(from: &Path, to: &str) -> Result<Call, ErrorKind> {
+    Call::to(from, to.parse().unwrap()).map_err(|error| error.kind())
+}
+
+fn is_rejected(from: &Path, to: &str) -> bool {
+    call(from, to).err() == Some(ErrorKind::ConnectionRefused)
+}
+
+fn flow(from: &Path, to: &str) -> Flow {
+    Flow::to(from, to.parse().unwrap())
+}
+
+/// Connects a sandbox to Docker's gateway bridge, in the same order as Docker.
+fn plug_into_docker(host: &Path, sandbox: &Path, number: u8) {
+    by_hand(
+        host,
+        &format!("ip link add veth{number} up master docker_gwbridge type veth peer name inner"),
+    );
+    by_hand(host, &format!("ip link set inner netns {}", sandbox.display()));
+    by_hand(sandbox, &format!("ip addr add 198.51.100.{number}/24 dev inner"));
+    in_shell(sandbox, "ip link set inner up && ip route add default via 198.51.100.1");
+}
+
+#[test]
+fn egress_is_decided_by_zone_and_counted() {
+    let Some(site) = site("egress_is_decided_by_zone_and_counted") else { return };
+    let (job, endpoint) = start(&site, egress("any"));
+    until("IPv6 is ready", || call(&job, INTERNET_V6).is_ok());
+    let mut running = call(&job, LAN).unwrap();
+    let mut denied = 0;
+    for (rules, allowed) in [
+        ("internet:81", &[INTERNET, INTERNET_V6][..]),
+        ("lan, internet:81/udp", &[LAN]),
+        ("host:80-90", &[HOST]),
+        ("192.0.2.0/24", &[HOST, LAN]),
+        ("none", &[]),
+    ] {
+        relabel(&site, &endpoint, egress(rules));
+        for to in [HOST, LAN, INTERNET, INTERNET_V6] {
+            let expected = (!allowed.contains(&to)).then_some(ErrorKind::ConnectionRefused);
+            assert_eq!(call(&job, to).err(), expected, "{rules} to {to}");
+            denied += u64::from(expected.is_some());
+        }
+    }
+    let daemon = &site.daemons[0];
+    assert!(daemon.ask(daemon.client.policies(None)).unwrap().policies[0].denied >= denied);
+    assert_eq!(running.goes_on().unwrap_err().kind(), ErrorKind::ConnectionReset);
+    assert_eq!(flow(&job, LAN).ask().unwrap_err().kind(), ErrorKind::HostUnreachable);
+    call(site.outside(), "192.0.2.1:8080").unwrap();
+    call(site.host(0), "127.0.0.1:8080").unwrap();
+
+    relabel(&site, &endpoint, EndpointPolicy::default());
+    call(&job, LAN).unwrap();
+    assert!(!by_hand(site.host(0), "nft list ruleset").contains("guarded"));
+}
+
+#[test]
+fn a_connection_outlives_its_resolved_address_but_not_its_rule() {
+    let Some(site) = site("a_connection_outlives_its_resolved_address_but_not_its_rule") else {
+        return;
+    };
+    let (job, endpoint) = start(&site, egress("example.org:81"));
+    assert!(is_rejected(&job, INTERNET));
+    let Ok(Target::Domain(domain)) = "example.org".parse() else { panic!("not a domain") };
+    let set = format!("inet netnode {}", domain_set(&endpoint.netns, &domain, Family::V4));
+    by_hand(site.host(0), &format!("nft add element {set} {{ 203.0.113.9 timeout 1h }}"));
+    relabel(&site, &endpoint, egress("example.org:81, example.net:81"));
+    let mut running = call(&job, INTERNET).unwrap();
+    by_hand(site.host(0), &format!("nft flush set {set}"));
+    assert!(is_rejected(&job, INTERNET));
+    running.goes_on().unwrap();
+    relabel(&site, &endpoint, egress("example.net:81"));
+    assert_eq!(running.goes_on().unwrap_err().kind(), ErrorKind::ConnectionReset);
+}
+
+#[test]
+fn published_ports_are_limited_to_address_blocks() {
+    let Some(site) = site("published_ports_are_limited_to_address_blocks") else { return };
+    let allow =
+        |rules: &str| EndpointPolicy { allow: Some(rules.into()), ..EndpointPolicy::default() };
+    let (job, endpoint) = start(&site, allow("proxy"));
+    let client = flow(site.outside(), "192.0.2.1:8080");
+    client.ask().unwrap();
+    relabel(&site, &endpoint, allow("203.0.113.0/24:80/udp"));
+    assert!(client.poll().is_err());
+    call(site.outside(), "192.0.2.1:8080").unwrap();
+    for local in [site.host(0), &job] {
+        flow(local, "192.0.2.1:8080").ask().unwrap();
+    }
+    relabel(&site, &endpoint, allow("192.0.2.2:80/udp"));
+    client.ask().unwrap();
+    for closed in [allow("192.0.2.2:eighty"), EndpointPolicy { pending: true, ..allow("any") }] {
+        relabel(&site, &endpoint, closed);
+        assert!(client.poll().is_err());
+    }
+}
+
+#[test]
+fn a_docker_container_is_held_until_its_gateway_port_is_known() {
+    let Some(mut site) = site("a_docker_container_is_held_until_its_gateway_port_is_known") else {
+        return;
+    };
+    let host = site.host(0).to_owned();
+    by_hand(&host, "ip link add docker_gwbridge up address 02:00:00:00:00:01 type bridge");
+    by_hand(&host, "ip addr add 198.51.100.1/24 dev docker_gwbridge");
+    let [older, job, newer] = ["older", "job", "newer"].map(|name| site.lab.namespace(name));
+    serve_as(&job, "[::]:80", "job");
+    plug_into_docker(&host, &older, 2);
+    let (netns, policy) = ("host".into(), egress("host:81/udp"));
+    let endpoint = attach(
+        &site,
+        AttachEndpoint { netns, policy, hand_over: true, ..AttachEndpoint::default() },
+    );
+
+    site.daemons[0].kill();
+    plug_into_docker(&host, &job, 3);
+    take(&host, &endpoint, &job);
+    assert!(flow(&job, HOST).poll().is_err());
+    site.daemons[0].start();
+    site.daemons[0].until_ready(&endpoint);
+    assert!(flow(&job, HOST).poll().is_err());
+    call(&older, HOST).unwrap();
+
+    let netns = Some(job.to_str().unwrap().into());
+    change(&site, &endpoint, &ChangeEndpoint { netns, ..ChangeEndpoint::default() });
+    flow(&job, HOST).ask().unwrap();
+    assert!(is_rejected(&job, HOST));
+    assert!(flow(&older, "198.51.100.3:80").poll().is_err());
+
+    // Docker replaces the port when the container joins and leaves one of Docker's own networks.
+    by_hand(&host, "ip link del veth3");
+    until("new ports are held", || by_hand(&host, "nft list chains").contains("hold-from"));
+    plug_into_docker(&host, &newer, 4);
+    until("another container is released", || flow(&newer, HOST).poll().is_ok());
+    plug_into_docker(&host, &job, 5);
+    until("the new port is found", || flow(&job, HOST).poll().is_ok());
+    site.daemons[0].kill();
+    site.daemons[0].start();
+    site.daemons[0].until_ready(&endpoint);
+    assert!(is_rejected(&job, HOST));
+
+    // Docker's proxy connects from the host, on behalf of any client.
+    let allow = Some("203.0.113.0/24:80/udp".into());
+    relabel(&site, &endpoint, EndpointPolicy { allow, ..egress("host") });
+    assert!(flow(&host, "198.51.100.5:80").poll().is_err());
+    call(&host, "198.51.100.5:80").unwrap();
+
+    by_hand(&job, "ip addr add 198.51.100.77/24 dev inner");
+    by_hand(&job, "ip route replace default via 198.51.100.1 src 198.51.100.77");
+    assert!(flow(&job, HOST).poll().is_err());
+}
