@@ -57,6 +57,10 @@ counters! {
     refused_by_share,
     /// Queries refused because too many questions were in flight.
     refused_by_load,
+    /// Queries for names that the sandbox's egress rules don't allow.
+    denied_by_policy,
+    /// Queries that failed because the sandbox's egress rules were not in place in time.
+    policy_not_ready,
     /// Answers dropped because the socket was full, or the system refused them.
     dropped_answers,
     /// TCP connections accepted.

@@ -7,6 +7,7 @@
 //! Each host has one [`Forwarder`], and each sandbox has one [`Client`]. Every message from a container or an
 //! upstream is handled within [`limits`], and counted in [`Stats`].
 
+mod access;
 mod counters;
 pub mod forward;
 pub mod limits;
@@ -16,6 +17,7 @@ mod names;
 mod server;
 pub mod wire;
 
+pub use access::{Access, Policy};
 pub use counters::Stats;
 pub use forward::{Forwarder, OpenSocket, Settings, resolv_conf};
 pub use lookup::{Answered, LookupError};

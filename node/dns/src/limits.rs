@@ -54,6 +54,8 @@ pub const MAX_TRIES: usize = 6;
 pub const MAX_STRAYS: usize = 16;
 /// Maximum number of records in an upstream response. Larger responses are rejected.
 pub const MAX_RECORDS: usize = 1_024;
+/// Maximum length of a CNAME chain whose addresses a domain rule allows.
+pub const MAX_CNAMES: usize = 16;
 /// Maximum number of bytes read from an upstream datagram.
 pub const MAX_DATAGRAM: usize = 4_096;
 

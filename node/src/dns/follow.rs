@@ -154,7 +154,7 @@ impl UpdateTask {
     }
 
     /// Updates the servers of sandboxes whose endpoints changed. With `all`, also recomputes the lookup order
-    /// of every other sandbox.
+    /// and the egress rules of every other sandbox.
     async fn update_sandboxes(&mut self, synced: &mpsc::Sender<NetworkId>, all: bool) {
         let locals = self.local_state.borrow().locals.clone();
         let before = mem::replace(&mut self.last.locals, Arc::clone(&locals));
@@ -173,6 +173,7 @@ impl UpdateTask {
             attached.entry(&local.netns).or_default().push((local.network, local.gw_priority));
         }
         let catalog = self.tables.catalog.borrow().clone();
+        let new_limits = self.store.policies.update(&paths, &endpoints, &catalog);
         paths.retain(|path| match attached.remove(path.as_str()) {
             Some(networks) => {
                 let networks = lookup_order(networks, &catalog);
@@ -186,6 +187,7 @@ impl UpdateTask {
         self.update_sync_tasks(&networks, is_own, synced);
         let named = self.hostnames.read(&self.sandboxes, &endpoints).await;
         self.store.set_hostnames(&paths, named);
+        paths.extend(new_limits);
         self.servers.reconcile(&self.sandboxes, Some(&paths)).await;
     }
 

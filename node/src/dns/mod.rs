@@ -2,6 +2,7 @@
 //!
 //! | module | purpose |
 //! | --- | --- |
+//! | `access` | applies egress rules to queries |
 //! | `docker` | lookups for Docker containers, which may also be on Docker's own networks |
 //! | `follow` | the task that applies changes to rows, networks and sandboxes |
 //! | `handover` | keeps sockets open across a restart |
@@ -14,6 +15,7 @@
 //!
 //! [`netnode_plan::host::dns`] resolves names; `netnode_dns` parses and builds packets.
 
+mod access;
 mod docker;
 mod follow;
 mod handover;

@@ -35,8 +35,10 @@ impl Dns {
         name: &str,
         kind: &str,
     ) -> Result<ExplainedLookup, LookupError> {
+        let access = self.store.policies.subscribe(&sandbox.0);
         let names = Arc::new(SandboxNames::new(&self.store, &self.settings, sandbox, 0));
-        let client = Client::new(Arc::clone(&names) as _, self.forwarder.clone());
+        let client =
+            Client::new(Arc::clone(&names) as _, self.forwarder.clone()).with_access(access);
         let answered = client.look_up(name, kind).await?;
         let asked = name.trim_end_matches('.').to_ascii_lowercase();
         let parts = names.with_scope(|scope| {

@@ -6,7 +6,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io, mem,
-    net::SocketAddr,
+    net::{SocketAddr, UdpSocket},
     os::fd::OwnedFd,
     sync::Arc,
     thread,
@@ -31,7 +31,7 @@ use super::{
 };
 use crate::{
     kernel::{
-        DnsSockets, Namespace, NamespaceId, Sandboxes as OpenSandboxes, ask_engine,
+        DnsSockets, Namespace, NamespaceId, Sandboxes as OpenSandboxes, ask_engine, guard_engine,
         open_dns_sockets, reuse_dns_sockets,
     },
     service,
@@ -56,11 +56,29 @@ pub(super) type Sandboxes = BTreeMap<String, Vec<NetworkId>>;
 /// The running server of one sandbox, which stops when dropped.
 #[derive(Debug)]
 struct Server {
-    namespace: NamespaceId,
+    namespace: Arc<Namespace>,
     names: Arc<SandboxNames>,
     task: AbortHandle,
     /// Duplicates of the listening sockets, and of the netlink socket that owns the port 53 redirect.
     files: Vec<OwnedFd>,
+    /// Whether Docker's resolver is blocked. Initially unknown, because the block outlives netnode.
+    is_guarded: Option<bool>,
+}
+
+impl Server {
+    /// Blocks or unblocks Docker's resolver in the sandbox.
+    async fn set_guarded(&mut self, is_guarded: bool) -> io::Result<()> {
+        if self.is_guarded != Some(is_guarded)
+            && let [udp, _tcp, redirect @ ..] = &*self.files
+        {
+            let port = UdpSocket::from(udp.try_clone()?).local_addr()?.port();
+            let redirect = redirect.first().map(OwnedFd::try_clone).transpose()?;
+            let (netns, port) = (Arc::clone(&self.namespace), is_guarded.then_some(port));
+            task::spawn_blocking(move || guard_engine(&netns, redirect, port)).await??;
+            self.is_guarded = Some(is_guarded);
+        }
+        Ok(())
+    }
 }
 
 impl Drop for Server {
@@ -145,25 +163,43 @@ impl Servers {
         let mut openings = Vec::new();
         for path in only.cloned().unwrap_or_else(all) {
             let Some(networks) = sandboxes.get(&path) else {
-                self.stop(&path);
+                self.release(&path).await;
                 self.status_tx.send_if_modified(|statuses| statuses.remove(&path).is_some());
                 continue;
             };
             match self.update(&path, networks) {
-                Ok(None) => {}
+                Ok(None) => self.update_guard(&path).await,
                 Ok(Some(pending)) => {
                     let saved = self.saved.remove(&fd_store_name(pending.namespace.id()));
                     openings.push(pending.open(at, saved));
                 }
-                Err(error) => self.publish_status(path, Err(describe_error(at, &error))),
+                Err(error) => {
+                    self.release(&path).await;
+                    self.publish_status(path, Err(describe_error(at, &error)));
+                }
             }
         }
         let mut openings = stream::iter(openings).buffer_unordered(MAX_CONCURRENT_OPENS);
         while let Some((pending, opened)) = openings.next().await {
             let path = pending.path.clone();
-            let started = opened.map(|opened| self.start(pending, opened, at));
-            self.publish_status(path, started.map_err(|error| describe_error(at, &error)));
+            match opened.map(|opened| self.start(pending, opened, at)) {
+                Ok(()) => self.update_guard(&path).await,
+                Err(error) => self.publish_status(path, Err(describe_error(at, &error))),
+            }
         }
+    }
+
+    /// Blocks Docker's resolver while the sandbox's rules limit DNS, and publishes the running server's status.
+    async fn update_guard(&mut self, path: &str) {
+        let Some(server) = self.running.get_mut(path) else { return };
+        let is_limited = self.store.policies.limits_names(path);
+        let status = match server.set_guarded(is_limited).await {
+            Err(error) if is_limited => Err(format!(
+                "DNS queries can bypass the egress rules: failed to block Docker's resolver: {error}"
+            )),
+            _ => Ok(()),
+        };
+        self.publish_status(path.to_owned(), status);
     }
 
     /// Publishes the status of a sandbox's server, and logs the error if it is new.
@@ -180,9 +216,9 @@ impl Servers {
 
     /// Updates the networks of a running server. Returns the sandbox if it needs a new server.
     fn update(&mut self, path: &str, networks: &[NetworkId]) -> io::Result<Option<PendingServer>> {
-        let namespace = self.open_sandboxes.find(path).inspect_err(|_| self.stop(path))?;
+        let namespace = self.open_sandboxes.find(path)?;
         if let Some(server) = self.running.get(path) {
-            if server.namespace == namespace.id() && !server.task.is_finished() {
+            if server.namespace.id() == namespace.id() && !server.task.is_finished() {
                 server.names.set_networks(networks.to_vec());
                 return Ok(None);
             }
@@ -194,13 +230,14 @@ impl Servers {
     /// Starts the server of a sandbox.
     fn start(&mut self, pending: PendingServer, (sockets, files): OpenedSockets, at: SocketAddr) {
         let PendingServer { path, networks, namespace: netns } = pending;
-        let namespace = netns.id();
+        let namespace = Arc::clone(&netns);
         // Each sandbox has its own seed, so that they don't all pick the same backend first.
-        let order = namespace.seed();
+        let order = namespace.id().seed();
         let names =
             SandboxNames::new(&self.store, &self.settings, (path.clone(), networks.clone()), order);
         let names = Arc::new(names);
-        let mut client = Client::new(Arc::clone(&names) as _, self.forwarder.clone());
+        let mut client = Client::new(Arc::clone(&names) as _, self.forwarder.clone())
+            .with_access(self.store.policies.subscribe(&path));
         if sockets.precede_engine(at) {
             client = client.with_engine(Arc::new(move |via| ask_engine(&netns, via == Via::Tcp)));
         }
@@ -214,7 +251,8 @@ impl Servers {
                 tracing::warn!("the DNS server for a container stopped: {error}");
             }
         });
-        let server = Server { namespace, names, task: task.abort_handle(), files };
+        let server =
+            Server { namespace, names, task: task.abort_handle(), files, is_guarded: None };
         self.running.insert(path, server);
     }
 
@@ -222,7 +260,7 @@ impl Servers {
     pub(super) async fn hand_over(&mut self) {
         let servers = mem::take(&mut self.running).into_values();
         let sockets: SavedSockets = servers
-            .map(|mut server| (fd_store_name(server.namespace), mem::take(&mut server.files)))
+            .map(|mut server| (fd_store_name(server.namespace.id()), mem::take(&mut server.files)))
             .collect();
         if service::is_managed() {
             return;
@@ -235,10 +273,20 @@ impl Servers {
         }
     }
 
+    /// Stops the server of a detached sandbox, which may keep running on Docker's networks.
+    async fn release(&mut self, path: &str) {
+        if let Some(server) = self.running.get_mut(path)
+            && let Err(error) = server.set_guarded(false).await
+        {
+            tracing::warn!(sandbox = path, %error, "failed to unblock Docker's resolver");
+        }
+        self.stop(path);
+    }
+
     /// Stops a sandbox's server, and removes its sockets from the service manager's descriptor store.
     fn stop(&mut self, path: &str) {
         if let Some(server) = self.running.remove(path) {
-            service::remove_stored_fds(&fd_store_name(server.namespace));
+            service::remove_stored_fds(&fd_store_name(server.namespace.id()));
         }
     }
 }

@@ -26,6 +26,7 @@ use tokio::{sync::watch, time::Instant};
 
 use super::{
     Settings,
+    access::Policies,
     docker::{self, Container, DescribedContainer},
     query::AttachedNetwork,
 };
@@ -67,6 +68,7 @@ pub(super) struct NameStore {
     /// The networks whose tables are in sync.
     synced: watch::Sender<BTreeSet<NetworkId>>,
     inventory: Inventory,
+    pub(super) policies: Policies,
 }
 
 impl NameStore {

@@ -57,14 +57,20 @@ impl Drop for Dnsmasq {
 }
 
 /// A container: a sandbox, and the file that is its `/etc/resolv.conf`.
-struct Container {
-    sandbox: PathBuf,
+pub(crate) struct Container {
+    pub(crate) sandbox: PathBuf,
     file: PathBuf,
     endpoint: Endpoint,
 }
 
 impl Container {
-    fn new(lab: &Lab, folder: &Path, daemon: &Daemon, network: &str, name: &str) -> Self {
+    pub(crate) fn new(
+        lab: &Lab,
+        folder: &Path,
+        daemon: &Daemon,
+        network: &str,
+        name: &str,
+    ) -> Self {
         let (sandbox, file) = (lab.namespace(name), folder.join(name));
         let endpoint = attach_with(daemon, network, name, &sandbox, &file).unwrap();
         assert_eq!(endpoint.state, EndpointState::Ready, "{endpoint:?}");
@@ -80,14 +86,14 @@ impl Container {
     }
 
     /// The first word of each line that a program prints in the container.
-    fn first_words(&self, program: &str, words: &[&str]) -> BTreeSet<String> {
+    pub(crate) fn first_words(&self, program: &str, words: &[&str]) -> BTreeSet<String> {
         let text = String::from_utf8(self.run(program, words).stdout).unwrap();
         let first = text.lines().filter_map(|line| line.split_whitespace().next());
         first.map(str::to_owned).collect()
     }
 
     /// All addresses of a name, as glibc resolves it.
-    fn glibc(&self, name: &str) -> BTreeSet<String> {
+    pub(crate) fn glibc(&self, name: &str) -> BTreeSet<String> {
         let [mut all, v6] =
             ["ahostsv4", "ahostsv6"].map(|which| self.first_words("getent", &[which, name]));
         // glibc shows a name without IPv6 addresses as an IPv4-mapped one.
@@ -95,7 +101,7 @@ impl Container {
         all
     }
 
-    fn own(&self) -> BTreeSet<String> {
+    pub(crate) fn own(&self) -> BTreeSet<String> {
         addresses(&self.endpoint).iter().map(IpAddr::to_string).collect()
     }
 }
@@ -107,6 +113,16 @@ pub(crate) fn has(program: &str, package: &str, test: &str) -> bool {
         skips::left_out(test, &why);
     }
     has
+}
+
+/// Compiles a program that resolves a name with musl.
+pub(crate) fn build_musl_lookup(folder: &Path) -> PathBuf {
+    let lookup = folder.join("lookup");
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/dataplane/musl_lookup.c");
+    let mut compiler = Command::new("musl-gcc");
+    let built = compiler.args(["-static", "-o"]).arg(&lookup).arg(source).output().unwrap();
+    assert!(built.status.success(), "{built:?}");
+    lookup
 }
 
 fn set(words: &[&str]) -> BTreeSet<String> {
@@ -158,11 +174,7 @@ fn musl_finds_names_of_one_family_and_of_both() {
     }
     let Some((lab, daemons)) = site(test, 1) else { return };
     let folder = tempfile::tempdir().unwrap();
-    let lookup = folder.path().join("lookup");
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/dataplane/musl_lookup.c");
-    let mut compiler = Command::new("musl-gcc");
-    let built = compiler.args(["-static", "-o"]).arg(&lookup).arg(source).output().unwrap();
-    assert!(built.status.success(), "{built:?}");
+    let lookup = build_musl_lookup(folder.path());
     if !has("dnsmasq", "dnsmasq-base", test) {
         return;
     }

@@ -59,7 +59,7 @@ impl ForwardedQuery {
     }
 
     /// The question in hickory's form, with the client's letter case.
-    pub(super) fn query(&self) -> Option<Query> {
+    pub(crate) fn query(&self) -> Option<Query> {
         Query::read(&mut BinDecoder::new(&self.question)).ok()
     }
 }

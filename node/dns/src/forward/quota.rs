@@ -52,6 +52,10 @@ impl Quota {
 }
 
 impl Permit {
+    pub(crate) fn deadline(&self) -> Instant {
+        self.deadline
+    }
+
     /// The client to which the cached response is charged.
     pub(super) fn client(&self) -> ClientId {
         self.quota.client

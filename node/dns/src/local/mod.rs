@@ -95,16 +95,22 @@ fn answer_without_records(
         Verdict::NotOurs if names.may_forward() => {
             return Outcome::Forward(ForwardedQuery::new(head, via));
         }
-        // For a sandbox on internal networks, no other names exist. Docker answers SERVFAIL here, which
-        // makes musl wait for its full timeout and skip the rest of its search list, even if one of our
-        // names follows there. With NXDOMAIN every resolver continues at once.
+        // For a sandbox on internal networks, no other names exist.
         Verdict::NotOurs => {
-            // Denying the root would deny every name below it (RFC 8020).
-            let is_root = head.question.first() == Some(&0);
-            let code = if is_root { rcode::NO_ERROR } else { rcode::NX_DOMAIN };
-            reply::negative(head, code, names.ttl(), Some(ede::PROHIBITED), out);
+            deny(head, names.ttl(), out);
             return Outcome::Denied(ForwardedQuery::new(head, via));
         }
     }
     Outcome::Answered
+}
+
+/// Writes the response to a query that must not be forwarded.
+///
+/// After SERVFAIL or REFUSED, musl waits for its full timeout and skips the rest of its search list, even if a
+/// valid name follows there. With NXDOMAIN every resolver continues at once.
+pub(crate) fn deny(head: &Head<'_>, ttl: u32, out: &mut Vec<u8>) {
+    // Denying the root would deny every name below it (RFC 8020).
+    let is_root = head.question.first() == Some(&0);
+    let code = if is_root { rcode::NO_ERROR } else { rcode::NX_DOMAIN };
+    reply::negative(head, code, ttl, Some(ede::PROHIBITED), out);
 }

@@ -5,6 +5,7 @@
 
 mod batch;
 mod provisional;
+mod restricted;
 mod tcp;
 #[cfg(test)]
 mod tests;
@@ -15,11 +16,12 @@ use std::{io, net, sync::Arc, time::Duration};
 use nix::sys::socket::{setsockopt, sockopt};
 use tokio::{
     net::{TcpListener, UdpSocket},
-    sync::Semaphore,
+    sync::{Semaphore, watch},
     try_join,
 };
 
 use crate::{
+    Access,
     forward::{Engine, ForwardedQuery, Forwarder, OpenSocket, Permit, Quota},
     limits::{BACKLOG, RECEIVE_BUFFER},
     local::{self, Outcome, Scratch},
@@ -38,6 +40,7 @@ pub struct Client {
     quota: Arc<Quota>,
     connections: Arc<Semaphore>,
     engine: Option<Arc<Engine>>,
+    access: watch::Receiver<Access>,
 }
 
 /// The next step for a query.
@@ -72,7 +75,15 @@ impl Client {
     pub fn new(names: Arc<dyn Names>, forwarder: Forwarder) -> Self {
         let connections = Arc::new(Semaphore::new(forwarder.limits().connections));
         let quota = Arc::new(forwarder.new_quota());
-        Self { names, forwarder, quota, connections, engine: None }
+        let (_, access) = watch::channel(Access::Open);
+        Self { names, forwarder, quota, connections, engine: None, access }
+    }
+
+    /// Applies the sandbox's egress rules, which can change at any time.
+    #[must_use]
+    pub fn with_access(mut self, access: watch::Receiver<Access>) -> Self {
+        self.access = access;
+        self
     }
 
     /// Adds the container engine's embedded resolver, which is tried first for names that are not in the
@@ -129,25 +140,32 @@ impl Client {
         let has_engine = self.engine.as_ref().is_some_and(|engine| engine.may_answer());
         // Check before the lookup, because the engine may describe the container just after it.
         let is_final = !has_engine || self.names.certainty() == Certainty::Final;
-        let (asked, fallback) = match local::answer(self.names.as_ref(), query, via, scratch, out) {
-            Outcome::Denied(asked) if has_engine => (asked, Fallback::Denial(std::mem::take(out))),
-            Outcome::Answered
-                if !is_final && let Some(asked) = provisional::to_forwarded_query(query, via) =>
-            {
-                out.clear();
-                (asked, Fallback::Tables(query.to_vec(), via))
-            }
-            Outcome::Answered | Outcome::Denied(_) => {
-                counters.answered_here.add(1);
-                return QueryAction::Answered;
-            }
-            Outcome::Dropped => {
-                counters.dropped_queries.add(1);
-                return QueryAction::Dropped;
-            }
-            Outcome::Forward(asked) => (asked, Fallback::Upstream),
-        };
-        if !has_engine && self.forwarder.answer_from_cache(&asked, out) {
+        let (asked, mut fallback) =
+            match local::answer(self.names.as_ref(), query, via, scratch, out) {
+                Outcome::Denied(asked) if has_engine => {
+                    (asked, Fallback::Denial(std::mem::take(out)))
+                }
+                Outcome::Answered
+                    if !is_final
+                        && let Some(asked) = provisional::to_forwarded_query(query, via) =>
+                {
+                    out.clear();
+                    (asked, Fallback::Tables(query.to_vec(), via))
+                }
+                Outcome::Answered | Outcome::Denied(_) => {
+                    counters.answered_here.add(1);
+                    return QueryAction::Answered;
+                }
+                Outcome::Dropped => {
+                    counters.dropped_queries.add(1);
+                    return QueryAction::Dropped;
+                }
+                Outcome::Forward(asked) => (asked, Fallback::Upstream),
+            };
+        if !self.is_open() {
+            // The name may turn out to be local, once the engine has described the container.
+            fallback = Fallback::Tables(query.to_vec(), via);
+        } else if !has_engine && self.forwarder.answer_from_cache(&asked, out) {
             counters.answered_from_cache.add(1);
             return QueryAction::Answered;
         }
@@ -173,6 +191,7 @@ impl Client {
             Fallback::Upstream => None,
             Fallback::Denial(denial) => Some(denial),
             Fallback::Tables(query, via) => {
+                Box::pin(self.wait_for_rules(&permit)).await;
                 if let Some(answer) = Box::pin(self.engine_override(&asked)).await {
                     return answer;
                 }
@@ -188,14 +207,20 @@ impl Client {
             }
         };
         if let Some(engine) = &self.engine
+            && self.is_open()
             && engine.may_answer()
             && let Some(answer) = Box::pin(engine.ask(&asked)).await
         {
             return answer;
         }
-        match denial {
-            Some(denial) => denial,
-            None => Box::pin(self.forwarder.ask(&asked, &permit)).await,
+        let access = self.access.borrow().clone();
+        match (denial, access) {
+            (_, Access::Pending) => self.not_ready(&asked),
+            (Some(denial), _) => denial,
+            (None, Access::Open) => Box::pin(self.forwarder.ask(&asked, &permit)).await,
+            (None, Access::Restricted(policy)) => {
+                Box::pin(self.resolve_restricted(&*policy, &asked, &permit)).await
+            }
         }
     }
 

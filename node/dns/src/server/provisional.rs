@@ -61,7 +61,7 @@ impl Client {
         while self.names.certainty() == Certainty::Pending && Instant::now() < deadline {
             sleep(CHECK_INTERVAL).await;
         }
-        if self.names.certainty() == Certainty::Final {
+        if self.names.certainty() == Certainty::Final || !self.is_open() {
             return None;
         }
         let answer = self.engine.as_ref()?.ask(asked).await?;

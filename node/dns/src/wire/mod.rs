@@ -76,9 +76,9 @@ pub mod rcode {
 pub mod ede {
     /// The option's code.
     pub const OPTION: u16 = 15;
-    /// The tables are not in sync yet.
+    /// The tables are not in sync yet, or the egress rules are not in place.
     pub const NOT_READY: u16 = 14;
-    /// This sandbox is on internal networks only.
+    /// This sandbox is on internal networks only, or its egress rules deny the name.
     pub const PROHIBITED: u16 = 18;
     /// No upstream answered.
     pub const NO_REACHABLE_AUTHORITY: u16 = 22;

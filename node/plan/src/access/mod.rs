@@ -6,6 +6,7 @@
 //! [`Workload::allows`] defines the result. The planner translates the same [`Workload`] into nftables rules,
 //! and tests compare the kernel with that function.
 
+mod resolved;
 mod syntax;
 #[cfg(test)]
 mod tests;
@@ -15,6 +16,7 @@ use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
 use core::{net::IpAddr, str::FromStr};
 
 use netdb_gossip_core::identity::Name;
+pub use resolved::{Admission, MAX_RESOLVED};
 pub use syntax::{Domain, NONE, Ports, Rule, RuleError, Source, Target, entries, normalise};
 pub use zone::{PRIVATE, RESERVED, Zone};
 

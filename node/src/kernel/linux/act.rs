@@ -124,9 +124,11 @@ impl<'a> Session<'a> {
             Action::AddLink { at, name, link } => self.add(at, name, link),
             Action::RemoveLink { at, name } => self.remove_link(at, name),
             Action::Change { .. } => Ok(()),
-            Action::Filter { at, generation, edits } => {
-                self.with_netfilter(at, |socket| filter::edit(socket, *generation, edits))
-            }
+            Action::Filter { at, generation, edits } => self.with_netfilter(at, |socket| {
+                filter::between_admissions(at, |count| {
+                    filter::edit(socket, generation.wrapping_add(count), edits)
+                })
+            }),
             Action::Policy(change) => {
                 let entered = self.enter(&Netns::Host)?;
                 let index = match change {

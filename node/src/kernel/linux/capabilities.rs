@@ -202,7 +202,7 @@ fn in_temporary_namespace<T: Send>(attempt: fn(File) -> io::Result<T>) -> io::Re
 }
 
 fn probe_features(netns: File) -> io::Result<Vec<MissingFeature>> {
-    let filter = filter::read_ruleset(&netns, None).err().map(|_| FILTER);
+    let filter = filter::read_ruleset(&netns, None, 0).err().map(|_| FILTER);
     let namespaces = Namespaces::new(netns, PathBuf::new());
     let name = |text: &str| {
         LinkName::new(text).map_err(|error: LinkNameError| io::Error::other(error.to_string()))

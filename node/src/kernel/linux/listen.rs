@@ -41,6 +41,23 @@ pub fn ask_engine(netns: &Namespace, stream: bool) -> io::Result<OwnedFd> {
     })?
 }
 
+/// Blocks all ports at the address of Docker's resolver except `only_port`, or unblocks them if it is `None`.
+/// `redirect` is a duplicate of [`DnsSockets::redirect`], which avoids the delay of closing a new socket.
+///
+/// # Errors
+/// The namespace can't be entered, or the kernel rejected the rules.
+pub fn guard_engine(
+    netns: &Namespace,
+    redirect: Option<OwnedFd>,
+    only_port: Option<u16>,
+) -> io::Result<()> {
+    let mut socket = match redirect {
+        Some(redirect) => redirect.into(),
+        None => inside(&netns.file, Socket::netfilter)??,
+    };
+    filter::guard_engine(&mut socket, only_port)
+}
+
 /// Reuses sockets that an earlier process left open, if they are in this namespace and answer at this address.
 ///
 /// # Errors

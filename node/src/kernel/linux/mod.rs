@@ -75,10 +75,12 @@ pub use capabilities::{
 pub use container::{ProcessRoot, socket_in};
 pub use dns_sockets::DnsSockets;
 pub use docker_gateway::docker_gateway;
-pub use filter::{FlowCount, FlowCounter, FlowCounters, SentCounter, remove_test_table};
+pub use filter::{
+    DomainSets, FlowCount, FlowCounter, FlowCounters, SentCounter, remove_test_table,
+};
 pub use firewall_tests::{Freshness, outside_peers, peer_at, test_firewalls, trace_packet};
 pub use identity::{Namespace, NamespaceId};
-pub use listen::{ask_engine, open_dns_sockets, reuse_dns_sockets};
+pub use listen::{ask_engine, guard_engine, open_dns_sockets, reuse_dns_sockets};
 pub use listeners::{listeners_in, listening_ports, server_ports};
 pub use nets::{host_nets, swarm_nets};
 pub use notifications::HostChanges;
@@ -279,10 +281,11 @@ impl Kernel for Linux {
             self.watches.discard_filter_events();
         }
         let before = self.filter.take().filter(|_| *at == Netns::Host);
-        let found = self
-            .namespaces
-            .open(at)
-            .and_then(|there| filter::read_ruleset(&there, before.as_ref()));
+        let found = self.namespaces.open(at).and_then(|there| {
+            filter::between_admissions(at, |count| {
+                filter::read_ruleset(&there, before.as_ref(), count)
+            })
+        });
         let found = found
             .map_err(|error| KernelError::new(format!("read the nftables rules in {at}"), error))?;
         match at {

@@ -29,12 +29,13 @@ use crate::kernel::linux::{attributes::Attributes, socket::Socket};
 pub(super) const TABLE: &str = "netnode-names";
 /// The input chain, which runs after all other chains.
 pub(super) const INPUT_CHAIN: &str = "in";
+pub(super) const INPUT_PRIORITY: i32 = 305;
 /// The output chain that runs before all other chains.
 pub(super) const OUTPUT_CHAIN: &str = "out";
 /// The output chain that runs after NAT and before filtering.
 const AFTER_NAT: &str = "after-nat";
 /// The hooks `NF_INET_LOCAL_IN` and `NF_INET_LOCAL_OUT`.
-const LOCAL_IN: u32 = 1;
+pub(super) const LOCAL_IN: u32 = 1;
 const LOCAL_OUT: u32 = 3;
 /// Offsets of the ports in a UDP or TCP header.
 pub(super) const SOURCE_PORT: u32 = 0;
@@ -58,7 +59,7 @@ pub(in super::super) fn redirect(socket: &mut Socket, at: SocketAddr, port: u16)
     let family = family(at);
     let mut transaction = Transaction::with_owned_table(family, TABLE);
     let flags = NLM_F_CREATE | NLM_F_EXCL;
-    transaction.add_base_chain(INPUT_CHAIN, LOCAL_IN, 305, flags);
+    transaction.add_base_chain(INPUT_CHAIN, LOCAL_IN, INPUT_PRIORITY, flags);
     transaction.add_base_chain(OUTPUT_CHAIN, LOCAL_OUT, -305, flags);
     if at == ENGINE {
         transaction.add_base_chain(AFTER_NAT, LOCAL_OUT, -90, flags);

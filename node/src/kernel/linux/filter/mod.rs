@@ -12,6 +12,8 @@
 //! | `trace` | traces test packets through the host's firewalls |
 //! | `moved_resolver` | DNS in containers that have moved Docker's resolver to another address |
 //! | `dns_redirect` | redirects port 53 to a sandbox's DNS server |
+//! | `engine_guard` | blocks Docker's resolver in sandboxes with egress rules |
+//! | `resolved` | adds resolved addresses to the sets for domain rules |
 //! | `numbers` | the kernel's constants |
 
 mod builder;
@@ -20,10 +22,12 @@ mod decode;
 mod denied;
 mod dns_redirect;
 mod encode;
+mod engine_guard;
 mod flows;
 mod foreign;
 mod moved_resolver;
 mod numbers;
+mod resolved;
 mod sent;
 #[cfg(test)]
 mod tests;
@@ -33,19 +37,23 @@ use std::{fs::File, io};
 
 use netlink_packet_core::NLM_F_REQUEST;
 use netnode_plan::host::firewall::{
-    Chain, ENGINE_USER, Edits, IPTABLES_FORWARD, Layer, SeenFirewall, Set, TABLE, Table, Tables,
+    Chain, DOMAIN_SET_PREFIX, ENGINE_USER, Edits, IPTABLES_FORWARD, Layer, SeenFirewall, Set,
+    TABLE, Table, Tables,
 };
 
 pub(super) use self::dns_redirect::{ENGINE, ENGINE_MARK, is_redirected, redirect};
+pub(super) use self::engine_guard::guard_engine;
 pub(super) use self::moved_resolver::follow_moved_resolver;
 use self::numbers::{
-    BATCH_BEGIN, BATCH_END, BATCH_GENID, BRIDGE, DELRULE, GEN_ID, GETCHAIN, GETGEN, GETRULE,
-    GETSET, GETSETELEM, GETTABLE, INET, NETDEV, NEWCHAIN, NEWGEN, NEWRULE, NFTABLES, UNSPEC, chain,
-    rule, set, table,
+    BATCH_BEGIN, BATCH_END, BATCH_GENID, BRIDGE, DELRULE, DELSETELEM, GEN_ID, GETCHAIN, GETGEN,
+    GETRULE, GETSET, GETSETELEM, GETTABLE, INET, NETDEV, NEWCHAIN, NEWGEN, NEWRULE, NEWSETELEM,
+    NFTABLES, UNSPEC, chain, rule, set, table,
 };
+pub(super) use self::resolved::between_admissions;
 pub(super) use self::trace::{has_foreign_chains, legacy_tables, trace};
 pub use self::{
     flows::{FlowCount, FlowCounter, FlowCounters},
+    resolved::DomainSets,
     sent::SentCounter,
     trace::remove_test_table,
 };
@@ -62,12 +70,14 @@ const HEADER_LEN: usize = 4;
 
 /// Reads the ruleset of a namespace, reusing `before` if the generation is unchanged. The `netdev` table is
 /// always reread: before Linux 6.16, its chains disappear with their link without a new generation.
+/// Generations exclude the number of `admissions`; see `resolved`.
 pub(super) fn read_ruleset(
     namespace: &File,
     before: Option<&SeenFirewall>,
+    admissions: u32,
 ) -> io::Result<SeenFirewall> {
     let mut socket = inside(namespace, Socket::netfilter)??;
-    let mut now = generation(&mut socket)?;
+    let mut now = generation(&mut socket)?.wrapping_sub(admissions);
     if let Some(before) = before.filter(|before| before.generation == now) {
         let mut seen = before.clone();
         if seen.ours.remove(&Layer::Frames).is_some() {
@@ -80,7 +90,7 @@ pub(super) fn read_ruleset(
     for _ in 0..MAX_READ_ATTEMPTS {
         let found = read_own_tables(&mut socket)
             .and_then(|ours| Ok((ours, foreign::read_tables(&mut socket)?)));
-        let after = generation(&mut socket)?;
+        let after = generation(&mut socket)?.wrapping_sub(admissions);
         if after == now {
             let (ours, (others, forward)) = found?;
             return Ok(SeenFirewall { generation: now, ours, others, forward });
@@ -115,7 +125,12 @@ pub(super) fn is_relevant(kind: u16, message: &[u8]) -> bool {
         NEWRULE | DELRULE => read.text(rule::CHAIN),
         _ => None,
     });
+    let is_admission = matches!(kind & 0xff, NEWSETELEM | DELSETELEM)
+        && read
+            .and_then(|read| read.text(set::LIST_SET))
+            .is_some_and(|name| name.starts_with(DOMAIN_SET_PREFIX));
     kind != (NFTABLES << 8 | NEWGEN)
+        && !is_admission
         && (named == Some(TABLE) || matches!(chain, Some(ENGINE_USER | IPTABLES_FORWARD)))
 }
 

@@ -46,7 +46,7 @@ const VALUE: Register = Register(8);
 
 /// Offsets of the addresses in an IPv4 header.
 const SOURCE_OFFSET: u32 = 12;
-const DESTINATION_OFFSET: u32 = 16;
+pub(super) const DESTINATION_OFFSET: u32 = 16;
 
 /// Adds the rules to the table that this socket owns, if they are missing. Our server listens on `port`.
 ///

@@ -35,11 +35,13 @@ use crate::{
 
 /// The prefix of the sets with the host's addresses.
 pub(super) const HOST_SET: &str = "host";
+/// The start of every name that [`domain_set`] returns.
+pub const DOMAIN_SET_PREFIX: &str = "domain-";
 
 /// The name of the set to which the resolver adds the addresses that it returns to a sandbox for a domain.
 pub fn domain_set(sandbox: &str, domain: &Domain, family: Family) -> String {
     let hash = domain_hash(sandbox, domain).take(8).fold(0, |all, byte| all << 8 | u64::from(byte));
-    set_name(&format!("domain-{hash:016x}"), family)
+    set_name(&format!("{DOMAIN_SET_PREFIX}{hash:016x}"), family)
 }
 
 pub(super) fn render_egress(

@@ -1,0 +1,162 @@
+//! Applies each sandbox's egress rules to its DNS server, and adds resolved addresses to the kernel's sets.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::IpAddr,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use futures_util::future::BoxFuture;
+use netnode_dns::{Access, Policy};
+use netnode_plan::{
+    access::{Target, Workload},
+    host::{firewall::domain_set, planner::Locals},
+    records::Family,
+    tables::catalog::Catalog,
+};
+use tokio::{
+    sync::{Mutex as AsyncMutex, watch},
+    task,
+    time::sleep,
+};
+
+use crate::kernel::DomainSets;
+
+/// Delay before a set is tried again. The reconciler creates it shortly after a new rule or a flush.
+const SET_RETRY_DELAY: Duration = Duration::from_millis(20);
+
+/// The access of all local sandboxes to external names.
+#[derive(Debug, Default)]
+pub(super) struct Policies {
+    sandboxes: Mutex<BTreeMap<String, watch::Sender<Access>>>,
+    sets: Arc<AsyncMutex<DomainSets>>,
+}
+
+/// The egress rules of one restricted sandbox.
+#[derive(Debug)]
+struct SandboxPolicy {
+    path: String,
+    workload: Workload,
+    sets: Arc<AsyncMutex<DomainSets>>,
+    /// Limits the sandbox to one place in the queue for `sets`, so that it can't delay other sandboxes.
+    turn: AsyncMutex<()>,
+}
+
+impl Policies {
+    /// Recomputes the access of the sandboxes in `paths`, whose endpoints are `locals`. Returns the sandboxes
+    /// for which [`Self::limits_names`] has changed.
+    pub(super) fn update(
+        &self,
+        paths: &BTreeSet<String>,
+        locals: &Locals,
+        catalog: &Catalog,
+    ) -> BTreeSet<String> {
+        let mut workloads: BTreeMap<&String, Workload> = BTreeMap::new();
+        for local in locals.values() {
+            workloads.entry(&local.netns).or_default().add_egress_of(&local.workload(catalog));
+        }
+        let (mut sandboxes, mut changed) = (self.sandboxes(), BTreeSet::new());
+        for path in paths {
+            let access = match workloads.remove(path) {
+                None => {
+                    sandboxes.remove(path);
+                    continue;
+                }
+                Some(Workload { is_pending: true, .. }) => Access::Pending,
+                Some(Workload { egress: None, .. }) => Access::Open,
+                Some(workload) => Access::Restricted(Arc::new(SandboxPolicy {
+                    path: path.clone(),
+                    workload,
+                    sets: Arc::clone(&self.sets),
+                    turn: AsyncMutex::default(),
+                })),
+            };
+            let is_limited = limits_names(&access);
+            let before = sandboxes.entry(path.clone()).or_default().send_replace(access);
+            changed.extend((limits_names(&before) != is_limited).then(|| path.clone()));
+        }
+        changed
+    }
+
+    /// Subscribes to a sandbox's access. An unknown sandbox counts as pending.
+    pub(super) fn subscribe(&self, path: &str) -> watch::Receiver<Access> {
+        self.sandboxes()
+            .get(path)
+            .map_or_else(|| watch::channel(Access::Pending).1, watch::Sender::subscribe)
+    }
+
+    /// Whether a sandbox is denied any external names.
+    pub(super) fn limits_names(&self, path: &str) -> bool {
+        self.sandboxes().get(path).is_some_and(|access| limits_names(&access.borrow()))
+    }
+
+    fn sandboxes(&self) -> MutexGuard<'_, BTreeMap<String, watch::Sender<Access>>> {
+        self.sandboxes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn limits_names(access: &Access) -> bool {
+    match access {
+        Access::Open => false,
+        Access::Pending => true,
+        // Only a rule that allows every name allows the root.
+        Access::Restricted(policy) => !policy.may_resolve(""),
+    }
+}
+
+impl Policy for SandboxPolicy {
+    fn may_resolve(&self, name: &str) -> bool {
+        self.workload.may_resolve(name)
+    }
+
+    fn admit<'a>(
+        &'a self,
+        name: &'a str,
+        addresses: &'a [IpAddr],
+        ttl_s: u32,
+    ) -> BoxFuture<'a, io::Result<()>> {
+        Box::pin(async move {
+            for (set, addresses) in self.by_set(name, addresses) {
+                self.add(set, addresses, Duration::from_secs(ttl_s.into())).await?;
+            }
+            Ok(())
+        })
+    }
+}
+
+impl SandboxPolicy {
+    /// Assigns a name's addresses to the sets of all rules that match the name.
+    fn by_set(&self, name: &str, addresses: &[IpAddr]) -> BTreeMap<String, Vec<IpAddr>> {
+        let mut sets: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for rule in self.workload.egress.iter().flat_map(|rules| &rules.valid) {
+            if let Target::Domain(domain) = &rule.peer
+                && domain.matches(name)
+            {
+                for address in addresses {
+                    let set = domain_set(&self.path, domain, Family::of(*address));
+                    sets.entry(set).or_default().push(*address);
+                }
+            }
+        }
+        sets
+    }
+
+    /// Adds addresses to a set, and retries until the caller's deadline while the set is missing or changing.
+    async fn add(&self, set: String, addresses: Vec<IpAddr>, ttl: Duration) -> io::Result<()> {
+        use io::ErrorKind::{AlreadyExists, Interrupted, NotFound};
+        let _turn = self.turn.lock().await;
+        loop {
+            let mut sets = Arc::clone(&self.sets).lock_owned().await;
+            let (name, addresses) = (set.clone(), addresses.clone());
+            let added = task::spawn_blocking(move || sets.admit(&name, &addresses, ttl)).await?;
+            let Err(error) = added else { return Ok(()) };
+            tracing::debug!(set, %error, "failed to allow the addresses of a domain");
+            if !matches!(error.kind(), NotFound | AlreadyExists | Interrupted) {
+                return Err(error);
+            }
+            sleep(SET_RETRY_DELAY).await;
+        }
+    }
+}
