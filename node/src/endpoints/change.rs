@@ -21,7 +21,10 @@ use super::{
     AttachError, BackendUpdate, Endpoint, Endpoints, UpdateError, backends::drain_deadline,
     sandboxes::SandboxError,
 };
-use crate::kernel::{Hold, Namespace};
+use crate::{
+    kernel::{Hold, Namespace},
+    planning::Command,
+};
 
 /// How long a container runtime has to move an interface into the sandbox and bring it up. Docker 20.10 takes
 /// half a second.
@@ -88,6 +91,10 @@ impl Endpoints {
         }
         apply(&mut local, wanted)?;
         self.addresses.store_endpoint(id, &local).await?;
+        if local.policy != before.policy {
+            // After a restart, a revocation must not wait for the rows of hosts that are off.
+            self.planning.send(Command::StartReconciling).await.map_err(AttachError::from)?;
+        }
         let backend_changed = local.backend.is_some() && local.backend != before.backend;
         if moved.is_some() || backend_changed || local.policy != before.policy {
             // Clients may connect as soon as the row is visible.

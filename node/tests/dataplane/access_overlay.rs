@@ -1,14 +1,21 @@
 //! Ingress rules on overlays: revocation, restarts, address binding and failures.
 
-use std::{net::SocketAddr, path::PathBuf};
+use std::{
+    io::Write,
+    net::SocketAddr,
+    path::PathBuf,
+    process::{Command, Stdio},
+};
 
 use netnode_api::{
     endpoints::{AttachEndpoint, ChangeEndpoint, Endpoint, EndpointState},
     policies::EndpointPolicy,
+    services::CreateService,
 };
 
 use crate::{
-    daemon::{Daemon, addresses, cluster, until},
+    daemon::{Daemon, addresses, cluster, serving, until},
+    doctor::typed,
     lab::{Lab, by_hand, inside},
     ping::answers,
     talk::{Call, Flow, serve_as},
@@ -101,6 +108,27 @@ fn running_flows_follow_identities_and_rules() {
 }
 
 #[test]
+fn virtual_addresses_and_path_tests_pass_the_rules() {
+    let Some(lab) = Lab::new("virtual_addresses_and_path_tests_pass_the_rules", 2) else { return };
+    let daemons = cluster(&lab, 2);
+    let (daemon, netns) = (&daemons[0], lab.namespace("backend"));
+    let service =
+        CreateService { name: "api".into(), network: "web".into(), ..CreateService::default() };
+    let vips = daemon.ask(daemon.client.create_service(&service)).unwrap().vips;
+    let request =
+        AttachEndpoint { policy: allowing("app:80/udp"), ..serving("web", "backend", &netns) };
+    daemon.ask(daemon.client.attach_endpoint(&request)).unwrap();
+    serve_as(&netns, "[::]:80", "backend");
+    let app = Container::start(&lab, &daemons[1], "app", allowing("none"));
+    for vip in vips {
+        let to = SocketAddr::new(vip.parse().unwrap(), 80);
+        until("the service answers", || Flow::to(&app.netns, to).poll().is_ok());
+    }
+    let (code, out) = typed(&lab, 0, daemon, &[]);
+    assert!(code == 0 && out.contains("1 tunnel tested"), "{out}");
+}
+
+#[test]
 fn a_restart_keeps_unheard_members_and_applies_revocations() {
     let test = "a_restart_keeps_unheard_members_and_applies_revocations";
     let Some(lab) = Lab::new(test, 2) else { return };
@@ -114,7 +142,6 @@ fn a_restart_keeps_unheard_members_and_applies_revocations() {
     daemons[1].kill();
     daemons[0].kill();
     daemons[0].start();
-    daemons[0].until_ready(&db.endpoint);
     until_open(&revoked);
     db.relabel(&daemons[0], allowing("app"));
     until("the revoked client is cut off", || are_closed(&revoked));
@@ -144,11 +171,6 @@ fn a_host_without_restricted_endpoints_binds_addresses() {
 
 #[test]
 fn an_endpoint_is_disconnected_while_its_rules_fail() {
-    use std::{
-        io::Write,
-        process::{Command, Stdio},
-    };
-
     let Some(lab) = Lab::new("an_endpoint_is_disconnected_while_its_rules_fail", 1) else { return };
     let daemons = cluster(&lab, 1);
     let daemon = &daemons[0];
