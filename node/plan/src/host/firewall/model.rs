@@ -27,7 +27,7 @@ impl SeenFirewall {
             }
             return Some(());
         }
-        let mut table = self.ours.get_mut(&layer);
+        let table = self.ours.get_mut(&layer);
         match edit {
             Edit::RemoveTable => self.ours.remove(&layer).map(drop),
             Edit::AddTable => self.ours.insert(layer, Table::default()).is_none().then_some(()),
@@ -38,35 +38,12 @@ impl SeenFirewall {
                 let chain = Chain { base: base.clone(), rules: [].into() };
                 table?.chains.insert(name.clone(), chain).is_none().then_some(())
             }
-            Edit::RemoveChain(name) => {
-                let table = table.as_mut()?;
-                let mut rules = table.chains.values().flat_map(|chain| &chain.rules).flatten();
-                let leads = |expr: &Expr| match expr {
-                    Expr::Verdict(Verdict::Jump(to) | Verdict::Goto(to)) => to == name,
-                    _ => false,
-                };
-                let maps = table.sets.values().filter(|set| set.value == [Field::Chain]);
-                let mut targets = maps.flat_map(|map| map.elements.values());
-                let is_used = rules.any(leads) || targets.any(|to| to == name.as_bytes());
-                let chain = table.chains.remove(name).filter(|chain| chain.rules.is_empty());
-                chain.filter(|_| !is_used).map(drop)
-            }
+            Edit::RemoveChain(name) => remove_chain(table?, name),
             Edit::SetRules(name, rules) => {
                 table?.chains.get_mut(name)?.rules.clone_from(rules);
                 Some(())
             }
-            Edit::RemoveSet(name) => {
-                let table = table.as_mut()?;
-                let mut rules = table.chains.values().flat_map(|chain| &chain.rules).flatten();
-                let looks = |expr: &Expr| match expr {
-                    Expr::Lookup { set, .. }
-                    | Expr::NotIn { set, .. }
-                    | Expr::Dispatch { map: set, .. } => set == name,
-                    _ => false,
-                };
-                let is_used = rules.any(looks);
-                table.sets.remove(name).filter(|_| !is_used).map(drop)
-            }
+            Edit::RemoveSet(name) => remove_set(table?, name),
             Edit::AddElements(name, new) | Edit::AddJumps(name, new) => {
                 let set = table?.sets.get_mut(name)?;
                 let taken = new.keys().any(|key| set.elements.contains_key(key));
@@ -91,4 +68,29 @@ impl SeenFirewall {
             Edit::AddPass(..) | Edit::RemovePass(..) => None,
         }
     }
+}
+
+fn remove_chain(table: &mut Table, name: &str) -> Option<()> {
+    let mut rules = table.chains.values().flat_map(|chain| &chain.rules).flatten();
+    let leads = |expr: &Expr| match expr {
+        Expr::Verdict(Verdict::Jump(to) | Verdict::Goto(to)) => to == name,
+        _ => false,
+    };
+    let maps = table.sets.values().filter(|set| set.value == [Field::Chain]);
+    let mut targets = maps.flat_map(|map| map.elements.values());
+    let is_used = rules.any(leads) || targets.any(|to| to == name.as_bytes());
+    let chain = table.chains.remove(name).filter(|chain| chain.rules.is_empty());
+    chain.filter(|_| !is_used).map(drop)
+}
+
+fn remove_set(table: &mut Table, name: &str) -> Option<()> {
+    let mut rules = table.chains.values().flat_map(|chain| &chain.rules).flatten();
+    let looks = |expr: &Expr| match expr {
+        Expr::Lookup { set, .. } | Expr::NotIn { set, .. } | Expr::Dispatch { map: set, .. } => {
+            set == name
+        }
+        _ => false,
+    };
+    let is_used = rules.any(looks);
+    table.sets.remove(name).filter(|_| !is_used).map(drop)
 }

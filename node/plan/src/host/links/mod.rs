@@ -30,6 +30,8 @@ use crate::{
 
 /// The name of the loopback interface of every namespace.
 pub const LOOPBACK: &str = "lo";
+/// The VXLAN device of an overlay.
+pub const VXLAN: &str = "vxlan0";
 
 /// The name prefix of our bridges, which lets one firewall rule match all of them and none of Docker's.
 pub const BRIDGE_PREFIX: &str = "nn-br";

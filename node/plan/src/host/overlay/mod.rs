@@ -23,6 +23,7 @@ use netdb_gossip_core::identity::NodeId;
 pub use clash::{Claim, Clash, Lost, Settled, moved_away, settle, without_lost};
 pub use rivals::{Rival, namesakes, unnamed_host, winners};
 
+pub use crate::host::links::VXLAN;
 use crate::{
     collect::CollectSmall,
     host::{
@@ -60,8 +61,6 @@ const RETRANS_TIME_MS: u32 = 60;
 
 /// The name of an overlay's bridge. A fixed name suffices, because each overlay has its own namespace.
 pub const BRIDGE: &str = "br0";
-/// The VXLAN device of an overlay.
-pub const VXLAN: &str = "vxlan0";
 
 /// The inputs for planning one overlay network.
 #[derive(Clone, Debug)]

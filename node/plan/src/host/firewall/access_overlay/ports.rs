@@ -19,7 +19,7 @@ use crate::{
                 load_source_into, meta_in_set, protocol,
             },
         },
-        overlay::VXLAN,
+        links::VXLAN,
     },
     records::Family,
 };
