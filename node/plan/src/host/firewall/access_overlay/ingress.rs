@@ -5,10 +5,10 @@
 //! | --- | --- |
 //! | `members-v4` | pairs of an address and one of its groups |
 //! | `host-v4` | the host's own addresses on the network |
-//! | `restricted-v4`, `servers-v4` | the addresses of restricted endpoints, and their `allow-ID` chains |
+//! | `restricted-v4`, `servers-v4` | the addresses of restricted endpoints, and their chains |
 //! | `decide` | selects the chain of the connection's server |
 //! | `untracked` | drops packets of restricted endpoints that belong to no known connection |
-//! | `allow-ID` | the rules of one endpoint |
+//! | `allow-ID-v4` | the rules of one endpoint |
 //! | `denied-ID` | counts and drops; separate, so that the count survives changes of the rules |
 
 use alloc::{collections::BTreeSet, format, vec, vec::Vec};
@@ -64,19 +64,17 @@ pub(super) fn render_endpoints(access: &OverlayAccess, table: &mut Table) {
             add_element(table, &set_name(HOST_SET, Family::of(*at)), address(*at));
         }
         let PortMode::Restricted(allowed) = &port.mode else { continue };
-        let (allow, denied) = (format!("allow-{id}"), format!("denied-{id}"));
-        let mut families = BTreeSet::new();
+        let denied = format!("denied-{id}");
         for at in &port.addresses {
             let of = Family::of(*at);
-            families.insert(of);
+            let allow = set_name(&format!("allow-{id}"), of);
             add_element(table, &set_name(RESTRICTED_SET, of), address(*at));
             let servers = table.sets.entry(set_name(SERVERS_MAP, of)).or_default();
             servers.elements.insert(address(*at), allow.clone().into());
+            let mut rules: Vec<Rule> = allowed.iter().filter_map(|it| allow_rule(it, of)).collect();
+            rules.push(rule(&[], Verdict::Goto(denied.clone())));
+            table.chains.insert(allow, Chain { base: None, rules });
         }
-        let mut rules: Vec<Rule> =
-            allowed.iter().flat_map(|it| allow_rules(it, &families)).collect();
-        rules.push(rule(&[], Verdict::Goto(denied.clone())));
-        table.chains.insert(allow, Chain { base: None, rules });
         let count = [ct_has(Ct::State, state::NEW), vec![Expr::counter()]].concat();
         table
             .chains
@@ -126,26 +124,27 @@ pub(super) fn keep_unlisted_members(access: &OverlayAccess, there: &Table, wante
     }
 }
 
-fn allow_rules(allowed: &access::Rule<Clients>, families: &BTreeSet<Family>) -> Vec<Rule> {
-    let ports = allowed.ports.map(match_server_port).unwrap_or_default();
-    let allow = |client| rule(&[ports.clone(), client], Verdict::Return);
-    let client = |of| Expr::Ct(Ct::Source(of), FIRST);
-    match &allowed.peer {
-        Clients::Any => vec![allow(Vec::new())],
-        Clients::Block(block) => vec![allow(match_subnet(block, client(family_of(block))))],
+fn allow_rule(allowed: &access::Rule<Clients>, of: Family) -> Option<Rule> {
+    let source = Expr::Ct(Ct::Source(of), FIRST);
+    let client = match &allowed.peer {
+        Clients::Any => Vec::new(),
+        Clients::Block(block) if family_of(block) != of => return None,
+        Clients::Block(block) => match_subnet(block, source),
         Clients::Group(group) => {
-            let is_member = |&of| {
-                let group =
-                    Expr::Immediate(encode_group(group), register_after(FIRST, address_field(of)));
-                vec![client(of), group, lookup(MEMBERS_SET, of)]
-            };
-            families.iter().map(is_member).map(allow).collect()
+            let second = register_after(FIRST, address_field(of));
+            vec![source, Expr::Immediate(encode_group(group), second), lookup(MEMBERS_SET, of)]
         }
-    }
+    };
+    Some(rule(&[allowed.ports.map(match_server_port).unwrap_or_default(), client], Verdict::Return))
 }
 
 fn match_server_port(Ports { protocol: of, first, last }: Ports) -> Vec<Expr> {
-    let in_range = Expr::Between { from: FIRST, first, last };
+    // The kernel evaluates a comparison inline, but a range by a function call.
+    let in_range = if first == last {
+        equals(first.to_be_bytes().into())
+    } else {
+        Expr::Between { from: FIRST, first, last }
+    };
     vec![protocol(FIRST), equals(vec![of.number()]), Expr::Ct(Ct::ReplySourcePort, FIRST), in_range]
 }
 
