@@ -8,9 +8,13 @@ use netnode_plan::{
     host::{links::HOST, planner::Local},
     records::{Feature, NetworkRecord},
 };
+use tokio::task::spawn_blocking;
 
 use super::{AttachError, Endpoints};
-use crate::features::{self, Unsupported};
+use crate::{
+    features::{self, Unsupported},
+    kernel::bridge_tracking,
+};
 
 /// Why rules can't be enforced.
 #[derive(Debug, thiserror::Error)]
@@ -68,7 +72,7 @@ impl Endpoints {
     /// Checks that the kernel can enforce ingress rules. A daemon without privileges has no containers to protect.
     pub(crate) async fn check_ingress_support(&self) -> Result<(), Unenforceable> {
         let is_supported = self.planning.check_kernel().is_err()
-            || tokio::task::spawn_blocking(|| Some(())).await.is_ok_and(|it| it.is_some());
+            || spawn_blocking(bridge_tracking).await.is_ok_and(|it| it.is_some());
         if is_supported { Ok(()) } else { Err(Unenforceable::Kernel) }
     }
 }
