@@ -7,13 +7,13 @@ use std::{
 };
 
 use ipnet::IpNet;
-use netnode_api::why::Step;
+use netnode_api::{endpoints::Endpoint, why::Step};
 use netnode_plan::{
     access::{
         self, ANY_SUBJECT, Connection, NONE, Ports, Rule, Target, Workload, Zone, entries,
         normalise,
     },
-    host::links::HOST,
+    host::links::{HOST, Links, Netns},
     records::{Direction, NetworkId, Protocol},
     tables::catalog::Catalog,
 };
@@ -43,7 +43,7 @@ pub(super) fn ingress(
     (source, server): (&Source, &Container),
     (address, to): (IpAddr, &Destination),
 ) -> Option<Step> {
-    let subject = Subject::server(control, cluster, server)?;
+    let subject = Subject::server(control, cluster, server, |it| it.id == server.endpoint.id)?;
     let member = subject.members.first()?;
     let client = source.members.iter().find(|it| it.network == member.network)?;
     let local = source.locals.iter().find(|it| it.network == member.network)?;
@@ -70,10 +70,10 @@ pub(super) fn egress(
     to: &Destination,
 ) -> Option<Step> {
     let subject = Subject::client(control, source)?;
-    let bridges = subject.catalog.iter().filter(|(_, it)| it.record.has_host_gateway());
-    let gateways = bridges.flat_map(|(_, it)| &it.record.subnets).filter_map(|it| it.gateway);
-    let mut host: Vec<IpNet> = gateways.map(IpNet::from).collect();
-    host.extend(&control.endpoints.planning.snapshot().setup.addresses);
+    let snapshot = control.endpoints.planning.snapshot();
+    let links = snapshot.desired.links.get(&Netns::Host).into_iter().flat_map(Links::values);
+    let host: Vec<IpNet> =
+        links.flat_map(|it| &it.addresses).chain(&snapshot.setup.addresses).copied().collect();
     let zone = Zone::of(address, &host);
     let is_allowed =
         subject.workload.allows(Connection::Outbound { to: address, zone, name }, server_port(to));
@@ -100,7 +100,9 @@ pub(super) fn published(
     server: &Container,
     port: (Protocol, u16),
 ) -> Option<Step> {
-    let subject = Subject::server(control, cluster, server)?;
+    // The rules of all of a container's endpoints apply to its published ports.
+    let subject =
+        Subject::server(control, cluster, server, |it| it.netns == server.endpoint.netns)?;
     let allows = |client| subject.workload.allows(Connection::Published(client), Some(port));
     // The unspecified address stands for a client that no rule names.
     if allows(Ipv4Addr::UNSPECIFIED.into()) {
@@ -129,11 +131,18 @@ pub(super) fn pending(name: &str) -> Step {
 }
 
 impl Subject {
-    /// Returns `None` if the container's ingress is unrestricted.
-    fn server(control: &Control, cluster: &Cluster, server: &Container) -> Option<Self> {
+    /// Returns `None` if ingress is unrestricted for the endpoints on the server's host that `applies` selects.
+    fn server(
+        control: &Control,
+        cluster: &Cluster,
+        server: &Container,
+        applies: impl Fn(&Endpoint) -> bool,
+    ) -> Option<Self> {
         let is_host = server.endpoint.netns == HOST && !server.endpoint.handed_over;
-        let member = Member::new(&server.endpoint).filter(|_| !is_host)?;
-        Self::new(control, Direction::Ingress, cluster.label(server), vec![member])
+        let all =
+            cluster.containers.iter().filter(|it| it.node == server.node && applies(&it.endpoint));
+        let members = all.filter_map(|it| Member::new(&it.endpoint)).collect();
+        Self::new(control, Direction::Ingress, cluster.label(server), members).filter(|_| !is_host)
     }
 
     /// Returns `None` if the container's egress is unrestricted.
@@ -153,7 +162,15 @@ impl Subject {
             .retain(|it| catalog.get(it.network).is_some_and(|on| on.record.supports_policies()));
         let mut workloads = members.iter().map(|it| it.workload(&catalog));
         let mut workload = workloads.next()?;
-        workloads.for_each(|other| workload.add_egress_of(&other));
+        for other in workloads {
+            workload.add_egress_of(&other);
+            workload.ingress =
+                workload.ingress.into_iter().chain(other.ingress).reduce(|mut all, more| {
+                    all.valid.extend(more.valid);
+                    all.invalid.extend(more.invalid);
+                    all
+                });
+        }
         let is_restricted = match direction {
             Direction::Ingress => workload.ingress.is_some(),
             Direction::Egress => workload.egress.is_some(),
