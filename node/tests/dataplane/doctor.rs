@@ -73,6 +73,17 @@ pub(crate) fn netdbctl(
     daemon: &Daemon,
     arguments: &[&str],
 ) -> (u8, String) {
+    let (code, out, _) = netdbctl_with_errors(lab, host, daemon, arguments);
+    (code, out)
+}
+
+/// Like [`netdbctl`], but also returns stderr.
+pub(crate) fn netdbctl_with_errors(
+    lab: &Lab,
+    host: usize,
+    daemon: &Daemon,
+    arguments: &[&str],
+) -> (u8, String, String) {
     let mut words = vec![OsString::from("netdbctl"), "--socket".into(), daemon.socket().into()];
     words.extend(arguments.iter().map(OsString::from));
     inside(&lab.hosts[host].namespace, || {
@@ -82,7 +93,7 @@ pub(crate) fn netdbctl(
         // The commands that it runs have to stay in the namespace of this thread.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let code = runtime.unwrap().block_on(netnode_cli::run(words, &mut io));
-        (code, String::from_utf8(out).unwrap())
+        (code, String::from_utf8(out).unwrap(), String::from_utf8(err).unwrap())
     })
 }
 

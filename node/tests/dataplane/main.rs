@@ -7,6 +7,7 @@
     reason = "a test that can't do what it needs has failed"
 )]
 
+mod access_commands;
 mod access_dns;
 mod access_host;
 mod access_overlay;

@@ -20,9 +20,10 @@ fn new_features_wait_for_the_last_host() {
 
 async fn upgrade(Releases { released, current }: Releases) -> Result<()> {
     let hosts = Hosts::new(2)?;
-    let mut cluster = Cluster::on_hosts(released, &hosts.hosts, FLAGS).await?;
+    let mut cluster = Cluster::on_hosts(released.clone(), &hosts.hosts, FLAGS).await?;
     let [new, old] = &mut cluster.nodes[..] else { panic!("two hosts were requested") };
     replace(new, current.clone()).await?;
+    until("the network is created", async || say(new, "network create shop").await).await?;
     is_refused(new, old).await?;
     old.terminate().await?;
     is_refused(new, old).await?;
@@ -30,16 +31,36 @@ async fn upgrade(Releases { released, current }: Releases) -> Result<()> {
     old.set_binaries(current.clone());
     old.start().await?;
     until("the network is created", async || say(new, &format!("{CREATE} one")).await).await?;
+    say(new, "policy egress shop db none").await?;
 
     // An upgraded host that is switched off is no obstacle, even after a restart of the other host.
     old.terminate().await?;
     replace(new, current).await?;
     until("the network is created", async || say(new, &format!("{CREATE} two")).await).await?;
+    say(new, "policy egress shop db lan").await?;
+
+    // A downgraded host would ignore the existing rules.
+    old.set_binaries(released);
+    old.start().await?;
+    until("doctor reports the old host", async || {
+        let report = new.netdbctl(&["doctor", "--json"]).await?.stdout;
+        ensure!(report.contains("not every host enforces them"), "{report}");
+        Ok(())
+    })
+    .await?;
+    say(new, "policy rm shop db --all").await?;
     Ok(())
 }
 
 async fn is_refused(new: &Node, old: &Node) -> Result<()> {
-    let error = say(new, &format!("{CREATE} one")).await.unwrap_err().to_string();
-    ensure!(error.contains(&format!("require a newer netnode on host {}", old.name())), "{error}");
+    for command in
+        [&format!("{CREATE} one"), "network create --isolate one", "policy egress shop db none"]
+    {
+        let error = say(new, command).await.unwrap_err().to_string();
+        ensure!(
+            error.contains(&format!("require a newer netnode on host {}", old.name())),
+            "{error}"
+        );
+    }
     Ok(())
 }

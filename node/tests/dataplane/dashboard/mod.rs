@@ -18,8 +18,9 @@ use serde_json::json;
 use crate::{
     browser::Browser,
     daemon::{Daemon, addresses, cluster, members, serving, until, until_known},
-    doctor::typed,
+    doctor::{netdbctl, typed},
     lab::{Lab, by_hand, inside},
+    talk::ask,
 };
 
 const ENTER: &str = "\u{e007}";
@@ -128,6 +129,7 @@ fn a_browser_shows_what_runs_where_who_talks_and_what_is_wrong() {
     }
     shows(&browser, &["All is well", "Resolved: The firewall of host n1"]);
 
+    denied_traffic(&lab, &daemons[1], &browser);
     two_stacks(&lab, &daemons[1], &browser);
     daemons[2].kill();
     until("all is not well", || !browser.text().contains("All is well"));
@@ -349,4 +351,23 @@ fn create_as_a_program_called(daemon: &Daemon, name: &str) {
     asked.args(["--silent", "--fail", "--unix-socket"]).arg(daemon.socket());
     asked.args(["--data", r#"{"name":"second","driver":"overlay"}"#, "http://netnode/v1/networks"]);
     assert!(asked.output().unwrap().status.success());
+}
+
+/// The section appears only while rules exist, and shows the counts of another host.
+fn denied_traffic(lab: &Lab, daemon: &Daemon, browser: &Browser) {
+    let run = |line: &str| {
+        assert_eq!(netdbctl(lab, 1, daemon, &line.split(' ').collect::<Vec<_>>()).0, 0);
+    };
+    assert!(!browser.text().contains("Denied traffic"));
+    daemon.create("overlay", "jobs", false);
+    let job = lab.namespace("job");
+    run(&format!(
+        "endpoint attach job -n jobs --allow wbe:80 --egress internet:443 --netns {}",
+        job.display()
+    ));
+    assert_eq!(ask(&job, "192.0.2.1:80"), None);
+    shows(browser, &["Denied traffic", "internet:443", "wbe matches no"]);
+    until("the attempt is counted", || !browser.text().contains("\t0 outbound"));
+    browser.picture("denied");
+    run("endpoint detach job");
 }

@@ -1,0 +1,207 @@
+//! The commands that set, list and explain network policies.
+
+use std::{
+    net::TcpStream,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use netnode_api::{
+    endpoints::ChangeEndpoint,
+    policies::{EndpointPolicy, Policy},
+};
+
+use crate::{
+    daemon::{Daemon, addresses, until, until_known},
+    doctor::netdbctl_with_errors,
+    lab::{inside, links},
+    talk::ask,
+    ways::Site,
+};
+
+/// Runs a command, asserts its exit code and parts of its output, and returns stdout followed by stderr.
+#[track_caller]
+fn run(site: &Site, host: usize, line: &str, code: u8, parts: &[&str]) -> String {
+    let words: Vec<&str> = line.split_whitespace().collect();
+    let (exit, out, err) = netdbctl_with_errors(&site.lab, host, &site.daemons[host], &words);
+    let text = out + &err;
+    assert!(exit == code && parts.iter().all(|it| text.contains(it)), "{line}: {exit}: {text}");
+    text
+}
+
+/// Attaches a new container that answers on port 80.
+#[track_caller]
+fn attach(site: &Site, host: usize, name: &str, flags: &str) -> PathBuf {
+    let sandbox = site.sandbox(&format!("{name}{host}"));
+    run(
+        site,
+        host,
+        &format!("endpoint attach {name} --netns {} {flags}", sandbox.display()),
+        0,
+        &[],
+    );
+    sandbox
+}
+
+fn policies(daemon: &Daemon) -> Vec<Policy> {
+    daemon.ask(daemon.client.policies(None)).unwrap().policies
+}
+
+/// Sends a connection request without waiting for its timeout.
+fn knock(from: &Path, to: &str) {
+    inside(from, || {
+        drop(TcpStream::connect_timeout(&to.parse().unwrap(), Duration::from_millis(20)));
+    });
+}
+
+#[test]
+fn stored_rules_are_validated_bounded_and_removed() {
+    let Some(site) = Site::new("stored_rules_are_validated_bounded_and_removed", 1) else { return };
+    site.daemons[0].create("bridge", "local", false);
+    let many = (1..=1025).map(|port| format!("lan:{port}")).collect::<Vec<_>>().join(" ");
+    let long = |len| format!("policy egress web db {}.org", "a".repeat(len));
+    for (line, code, text) in [
+        ("policy allow web API db:5432/tcp", 0, "api matches no running container"),
+        ("policy allow web fd00::/8 DB:53/udp", 0, "[fd00::/8]:53/udp api:5432"),
+        ("policy allow web none db", 0, "does not override"),
+        ("policy allow web api db:0", 2, "invalid rule"),
+        ("policy allow web a,b db:80", 2, "one client"),
+        ("policy allow web api 10.0.0.1:80", 2, "invalid subject"),
+        ("policy egress web db lan internt", 2, "invalid rule \"internt\""),
+        ("policy egress local db none", 5, "does not support policies"),
+        ("network create -d bridge --isolate other", 2, "requires an overlay"),
+        (&format!("policy egress web db {many}"), 1, "at most 1024"),
+        (&long(225), 2, "at most 230"),
+        ("policy rm web db --egress lan", 3, "no stored egress rule lan"),
+        (&long(224), 0, "a.org"),
+        ("policy rm web db", 2, "--all"),
+        ("policy ls --network missing", 3, "missing"),
+    ] {
+        run(&site, 0, line, code, &[text]);
+    }
+    assert!(!run(&site, 0, "policy rm web db --allow API:5432/tcp", 0, &[]).contains("warning"));
+    run(&site, 0, "policy rm web db --all", 0, &["every client", "policy egress web db none"]);
+    assert_eq!(policies(&site.daemons[0]), []);
+
+    run(&site, 0, "network create --isolate shop", 0, &[]);
+    run(&site, 0, "policy allow shop api db", 0, &[]);
+    assert_eq!(run(&site, 0, "policy rm shop db --all", 0, &[]), "", "db is still isolated");
+    run(&site, 0, "policy egress shop any none", 0, &[]);
+    run(
+        &site,
+        0,
+        "policy ls -n shop",
+        0,
+        &["any\tallow\tnone\tisolate", "any\tegress\tnone\tcommand"],
+    );
+    let has_rows = || run(&site, 0, "table dump --json", 0, &[]).contains("policy-rules");
+    assert!(has_rows());
+    run(&site, 0, "network rm shop", 0, &[]);
+    assert!(!has_rows());
+}
+
+#[test]
+fn new_endpoints_are_refused_but_running_containers_are_closed() {
+    let test = "new_endpoints_are_refused_but_running_containers_are_closed";
+    let Some(site) = Site::new(test, 1) else { return };
+    let (daemon, unused) = (&site.daemons[0], site.lab.namespace("unused"));
+    daemon.create("bridge", "local", false);
+    let line = format!("endpoint attach job --netns {}", unused.display());
+    run(&site, 0, &format!("{line} -n web --allow api:http"), 2, &["invalid rule"]);
+    run(&site, 0, &format!("{line} -n local --egress none"), 5, &["does not support"]);
+    run(
+        &site,
+        0,
+        "endpoint attach me --netns host -n web --allow none",
+        5,
+        &["only to containers"],
+    );
+    assert_eq!(links(&unused), ["lo"]);
+
+    let job = attach(&site, 0, "job", "-n web");
+    for (label, is_open) in
+        [("lan", true), (&"lan,".repeat(2000), false), ("lan", true), ("lna", false)]
+    {
+        let policy =
+            Some(EndpointPolicy { egress: Some(label.into()), ..EndpointPolicy::default() });
+        let change = ChangeEndpoint { policy, ..ChangeEndpoint::default() };
+        daemon.ask(daemon.client.change_endpoint("job", &change)).unwrap();
+        assert_eq!(ask(&job, "192.0.2.2:80").is_some(), is_open, "{label:.9}");
+    }
+    run(&site, 0, "policy ls", 0, &["note: job: invalid rule \"lna\""]);
+    run(&site, 0, "doctor", 1, &["netnode.egress of job"]);
+}
+
+#[test]
+fn counts_come_from_all_hosts_and_rules_move_off_a_stopped_host() {
+    let test = "counts_come_from_all_hosts_and_rules_move_off_a_stopped_host";
+    let Some(mut site) = Site::new(test, 2) else { return };
+    run(&site, 0, "network create --isolate shop", 0, &[]);
+    until_known(&site.daemons, "shop");
+    let client = attach(&site, 0, "client", "-n shop");
+    let db = attach(&site, 1, "db", "-n shop --allow api:80 --allow client:81 --egress none");
+    let endpoint = site.daemons[1].ask(site.daemons[1].client.endpoint("db")).unwrap();
+    let address = format!("{}:80", addresses(&endpoint)[0]);
+    let denied = || policies(&site.daemons[0]).iter().map(|it| it.denied > 0).collect::<Vec<_>>();
+    assert_eq!(denied(), [false; 3]);
+    until("ingress is counted", || {
+        knock(&client, &address);
+        denied() == [true, true, false]
+    });
+    assert_eq!(ask(&db, "192.0.2.3:80"), None);
+    assert_eq!(denied(), [true; 3]);
+    assert!(!run(&site, 0, "policy allow shop client db:80", 0, &[]).contains("warning"));
+    until("the rule is enforced", || ask(&client, &address).is_some());
+
+    site.daemons[1].stop();
+    run(&site, 0, "policy ls", 0, &["api:80 client:81\tlabel\t1", "no response from n1"]);
+    let moved = attach(&site, 0, "db", "-n shop --move");
+    run(&site, 0, "endpoint inspect db", 0, &["api:80,client:81", "egress       none"]);
+    assert_eq!(ask(&moved, "192.0.2.3:80"), None);
+    run(&site, 0, "policy egress shop db lan:80", 0, &[]);
+    assert!(ask(&moved, "192.0.2.3:80").is_some());
+}
+
+#[test]
+fn why_names_the_rules_and_suggests_a_label() {
+    let Some(mut site) = Site::new("why_names_the_rules_and_suggests_a_label", 1) else { return };
+    site.daemons[0].stop();
+    site.daemons[0].set("NETNODE_DNS_RESOLVERS", "192.0.2.2");
+    site.daemons[0].start();
+    let file = site.daemons[0].state("resolv.conf");
+    attach(
+        &site,
+        0,
+        "app-1",
+        &format!("-n web --service app --egress none --resolv-conf {}", file.display()),
+    );
+    attach(&site, 0, "db", "-n web -p 8080:80 --allow 198.51.100.0/24:80");
+    for (line, code, parts) in [
+        (
+            "app-1 db:80",
+            1,
+            ["no rule of db allows", "netnode.allow: \"198.51.100.0/24:80,app:80\""],
+        ),
+        (
+            "app-1 192.0.2.2:80",
+            1,
+            ["netnode.egress is \"none\"", "netnode.egress: \"192.0.2.2:80\""],
+        ),
+        ("app-1 www.example:443", 1, ["DNS queries", "netnode.egress: \"www.example:443\""]),
+        ("outside db", 0, ["only some external clients", ",CLIENT-ADDRESS:80"]),
+    ] {
+        run(&site, 0, &format!("why {line}"), code, &parts);
+    }
+    run(&site, 0, "policy allow web app db:80", 0, &[]);
+    run(&site, 0, "why app-1 db:80", 0, &["the rules of db allow"]);
+    run(&site, 0, "policy egress web app lan:80", 0, &[]);
+    run(&site, 0, "why app-1 192.0.2.2:80", 0, &["the rules of app-1 allow"]);
+    run(
+        &site,
+        0,
+        "why app-1 192.0.2.1:80",
+        1,
+        &["network web has the egress rules \"lan:80\" for app"],
+    );
+    assert!(policies(&site.daemons[0]).iter().all(|it| it.endpoints == 1 && it.notes.is_empty()));
+}
