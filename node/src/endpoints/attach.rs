@@ -355,12 +355,12 @@ impl Endpoints {
             Some((path, text)) => Some(prepare_file(&self.planning, path, text).await?),
             None => None,
         };
-        let beside_docker = is_docker_container(&request.netns);
         let mut local = Local {
             network,
             name: request.name,
             aliases,
             namespace: self.sandboxes.identity_of(&request.netns).await,
+            beside_docker: is_docker_container(&request.netns),
             netns: request.netns,
             interface,
             addresses,
@@ -375,7 +375,6 @@ impl Endpoints {
             resolv_conf,
             key: request.key,
             handed_over: request.hand_over,
-            beside_docker,
             fixed: request.addresses,
             bandwidth: request.bandwidth,
             policy,
