@@ -36,6 +36,8 @@ pub(super) struct Packet {
     pub(super) to: IpAddr,
     /// The destination port.
     pub(super) port: u16,
+    /// The destination address and port with which the packet entered the namespace.
+    pub(super) original: (IpAddr, u16),
     /// The source MAC address on the last hop.
     pub(super) sender: Mac,
     /// The firewall mark.
@@ -52,7 +54,17 @@ impl Packet {
     pub(super) fn new(to: IpAddr, port: u16, choices: Choices) -> Self {
         let (from, sender) = (to, Mac([0; 6]));
         let (mark, translated, masqueraded) = (0, false, false);
-        Self { from, to, port, sender, mark, translated, masqueraded, choices }
+        Self {
+            from,
+            to,
+            port,
+            original: (to, port),
+            sender,
+            mark,
+            translated,
+            masqueraded,
+            choices,
+        }
     }
 }
 
@@ -166,6 +178,11 @@ impl Evaluation<'_> {
             match expression {
                 Expr::Verdict(verdict) => return verdict.clone(),
                 Expr::Reject(_) => return Verdict::Drop,
+                Expr::Dispatch { map, key } => {
+                    let chain =
+                        self.element(map, registers.from(*key)).map(String::from_utf8_lossy);
+                    return chain.map_or(Verdict::Continue, |chain| Verdict::Jump(chain.into()));
+                }
                 Expr::Masquerade => {
                     packet.masqueraded = true;
                     return Verdict::Accept;
@@ -217,14 +234,8 @@ impl Evaluation<'_> {
                 registers.put(*into, &bytes);
             }
             Expr::Ct(what, into) => {
-                let value = match what {
-                    Ct::State => state::NEW,
-                    Ct::Status if packet.translated => status::DNAT,
-                    Ct::Status | Ct::Mark | Ct::Direction => 0,
-                    // No simulated host uses source-based routing.
-                    _ => return false,
-                };
-                registers.put(*into, &value.to_ne_bytes());
+                let Some(value) = conntrack(*what, packet) else { return false };
+                registers.put(*into, &value);
             }
             Expr::DestinationType(into) => {
                 let kind = if self.at.is_local { LOCAL } else { REMOTE };
@@ -248,26 +259,50 @@ impl Evaluation<'_> {
                 return (*first..=*last).contains(&u16::from_be_bytes(registers.bytes(*from)));
             }
             Expr::Lookup { set, key, into } => {
-                let Some(set) = self.table.sets.get(set) else { return false };
-                let key = registers.from(*key).get(..Field::width(&set.key));
-                let Some(value) = key.and_then(|key| set.elements.get(key)) else { return false };
+                let Some(value) = self.element(set, registers.from(*key)) else { return false };
                 if let Some(into) = into {
                     registers.put(*into, value);
                 }
             }
+            Expr::NotIn { set, key } => return self.element(set, registers.from(*key)).is_none(),
             _ => {}
         }
         true
+    }
+
+    /// Looks up the key at the start of `registers`.
+    fn element(&self, set: &str, registers: &[u8]) -> Option<&[u8]> {
+        let set = self.table.sets.get(set)?;
+        set.elements.get(registers.get(..Field::width(&set.key))?).map(Vec::as_slice)
+    }
+}
+
+/// A field of the packet's connection, or `None` for an address of the other IP version.
+fn conntrack(field: Ct, packet: &Packet) -> Option<Vec<u8>> {
+    let address = |family, address| (Family::of(address) == family).then(|| octets(address));
+    Some(match field {
+        Ct::State => state::NEW.to_ne_bytes().into(),
+        Ct::Status if packet.translated => status::DNAT.to_ne_bytes().into(),
+        Ct::Status | Ct::Mark | Ct::Direction => vec![0],
+        Ct::Labels => vec![0; 16],
+        Ct::Source(family) => address(family, packet.from)?,
+        Ct::Destination(family) => address(family, packet.original.0)?,
+        Ct::ReplySource(family) => address(family, packet.to)?,
+        Ct::DestinationPort => packet.original.1.to_be_bytes().into(),
+        Ct::ReplySourcePort => packet.port.to_be_bytes().into(),
+    })
+}
+
+fn octets(address: IpAddr) -> Vec<u8> {
+    match address {
+        IpAddr::V4(address) => address.octets().into(),
+        IpAddr::V6(address) => address.octets().into(),
     }
 }
 
 /// The bytes of a header, as far as rules look at them.
 fn header(base: Header, packet: &Packet) -> Vec<u8> {
-    let of = |address: IpAddr| match address {
-        IpAddr::V4(address) => address.octets().to_vec(),
-        IpAddr::V6(address) => address.octets().to_vec(),
-    };
-    let addresses = [of(packet.from), of(packet.to)].concat();
+    let addresses = [octets(packet.from), octets(packet.to)].concat();
     match base {
         Header::Link => [&[0; 6][..], &packet.sender.0].concat(),
         Header::Network if packet.to.is_ipv4() => [vec![0; 12], addresses].concat(),

@@ -88,7 +88,7 @@ pub(super) fn receiving_port(machines: &[Machine<'_>], from: &Port, next: IpAddr
 }
 
 /// Finds the veth peer of an interface, as (namespace, bridge port, bridge).
-fn veth_peer<'a>(
+pub(super) fn veth_peer<'a>(
     machine: &Machine<'a>,
     at: &Netns,
     interface: &LinkName,

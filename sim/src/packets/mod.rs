@@ -139,6 +139,15 @@ impl Site<'_> {
         let links = self.0.get(spot.host)?.kernel.seen.get(&spot.place)?;
         // Each namespace tracks connections for itself.
         (packet.translated, packet.mark) = (false, 0);
+        packet.original = (packet.to, packet.port);
+        // With `br_netfilter`, the bridge of an overlay passes its frames to the forward hook.
+        if let Some((place @ Netns::Network(_), _, bridge)) =
+            links::veth_peer(self.0.get(spot.host)?, &spot.place, &link)
+        {
+            let (in_link, out_link) = (Some(bridge), Some(bridge));
+            let at = HookContext { hook: &Hook::Forward, in_link, out_link, is_local: false };
+            self.filter(&Spot { host: spot.host, place: place.clone() }, at, packet)?;
+        }
         let is_local = links::is_local(links, packet.to);
         let at =
             HookContext { hook: &Hook::Prerouting, in_link: Some(&link), out_link: None, is_local };

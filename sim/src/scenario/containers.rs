@@ -1,9 +1,10 @@
 //! Containers and hosts join and leave networks, services come and go, and hosts are killed and partitioned.
-//! `laws` checks in the simulated kernels that packets reach exactly the members of a network, and that ports
-//! forward to their service.
+//! `laws` checks in the simulated kernels that packets reach exactly the members of a network that their
+//! policies allow, and that ports forward to their service.
 
 mod daemon;
 mod laws;
+mod policies;
 #[cfg(test)]
 mod tests;
 
@@ -103,6 +104,7 @@ fn run(world: &mut World) -> Outcome {
     }
     for step in 1..=STEPS {
         hosts.step(world)?;
+        policies::relabel(&mut hosts, world);
         hosts.advance(world)?;
         if step.is_multiple_of(STEPS_PER_CHECK) {
             hosts.await_invariants(world)?;

@@ -16,20 +16,20 @@ use netdb_core::{
 use netdb_gossip_core::identity::{Name, NodeId};
 use netnode_plan::{
     host::{
-        firewall::{self, SeenFirewall},
+        firewall::{self, BridgeTracking, SeenFirewall},
         lb::Remembered,
         links::{HOST, Netns, SeenLink},
         mesh,
         overlay::DEFAULT_PORT,
         planner::{self, Busy, ETHERNET_MTU, EgressLink, Host, Local, Locals, Planner},
-        policy,
+        policy::{self, HostSetup},
         reconcile::{self, Action, Model, plan_filters},
         tunnels::Tunnels,
     },
     records::{
-        self, ANNOUNCES, Backend, Driver, ENDPOINTS, EndpointId, GATEWAY, INGRESS, INGRESS_PORTS,
-        IngressRecord, LinkName, MESH, Mac, NetworkId, NetworkOptions, NetworkRecord, PEER_KEY,
-        PEERS, PeerRecord, Subnet,
+        self, ANNOUNCES, Backend, Driver, ENDPOINT_POLICIES, ENDPOINTS, EndpointId, GATEWAY,
+        INGRESS, INGRESS_PORTS, IngressRecord, LinkName, MESH, Mac, NetworkId, NetworkOptions,
+        NetworkRecord, PEER_KEY, PEERS, PeerRecord, Subnet,
     },
     tables::{RowChange, catalog::Catalog, services::Services},
 };
@@ -103,7 +103,7 @@ pub(super) struct How {
 pub(super) struct Daemon {
     node: NodeId,
     number: usize,
-    catalog: Arc<Catalog>,
+    pub(super) catalog: Arc<Catalog>,
     /// The local endpoints, which survive a restart.
     pub(super) locals: Locals,
     planner: Planner,
@@ -267,6 +267,9 @@ impl Daemon {
         let mut last = None;
         for _ in 0..ROUNDS {
             let seen = &self.kernel.seen;
+            for place in seen.keys() {
+                self.kernel.firewalls.entry(place.clone()).or_default();
+            }
             let mut steps = plan_filters(&wanted.firewalls, &self.kernel.firewalls, seen);
             steps.extend(reconcile::plan(&wanted.links, seen).actions);
             let links = seen.get(&Netns::Host).cloned().unwrap_or_default();
@@ -295,6 +298,10 @@ impl Daemon {
             let row = records::encode(&local.record(&tunnels, mtu));
             rows.insert((local.network, ENDPOINTS, endpoint.0.to_vec()), row);
             rows.insert((local.network, PEERS, PEER_KEY.to_vec()), peer.clone());
+            if !local.policy.is_empty() {
+                let labels = records::encode(&local.policy);
+                rows.insert((local.network, ENDPOINT_POLICIES, endpoint.0.to_vec()), labels);
+            }
         }
         if !self.locals.keys().any(|endpoint| endpoint.0[0] == INGRESS_NETWORK + 1) {
             return rows;
@@ -367,6 +374,11 @@ fn planner(number: usize, node: NodeId, locals: &Locals, catalog: &Arc<Catalog>)
     };
     let mut planner = Planner::new(host, Arc::new(locals.clone()));
     planner.handle_catalog(Arc::clone(catalog));
+    planner.handle_setup(HostSetup {
+        addresses: underlay_addresses(number).into(),
+        bridge_tracking: Some(BridgeTracking::Netfilter),
+        ..HostSetup::default()
+    });
     planner
 }
 

@@ -15,7 +15,7 @@ use netnode_plan::{
 use super::{
     Hosts, PUBLISHED, Workload, daemon,
     daemon::{Daemon, SIDE},
-    has_egress, vips,
+    has_egress, policies, vips,
 };
 use crate::packets::{Fate, Machine, Site, Spot, WIRE, default_routes};
 
@@ -23,7 +23,7 @@ use crate::packets::{Fate, Machine, Site, Spot, WIRE, default_routes};
 pub(super) const NAME: &str = "packets get where they are to";
 
 /// The port of all servers.
-const PORT: u16 = 80;
+pub(super) const PORT: u16 = 80;
 
 /// An endpoint with its workload and network.
 type Attachment<'a> = (&'a Workload, u8, &'a Local);
@@ -84,7 +84,7 @@ fn external_host(number: usize, by: usize) -> Model {
 }
 
 impl Workload {
-    fn spot(&self) -> Spot {
+    pub(super) fn spot(&self) -> Spot {
         Spot { host: self.host, place: Namespace::of_sandbox(&self.sandbox) }
     }
 }
@@ -114,13 +114,17 @@ fn check_default_routes(
             }
         }
         let fates = site.connect(&spot, outside.addr(), PORT);
+        if !policies::may_leave(hosts.daemons.get(place.host)?, place, outside.addr()) {
+            let escapes = fates != [Fate::Lost].into();
+            return escapes.then(|| format!("{place:?} bypasses its egress rules: {fates:?}"));
+        }
         let gets_out = fates.iter().all(|fate| matches!(fate, Fate::Answered(..)));
         let is_cut = leads && hosts.isolated_host != Some(place.host) && !gets_out;
         is_cut.then(|| format!("{place:?} does not get out: {fates:?}"))
     })
 }
 
-/// Checks that the members of a network, and only they, reach all its other members.
+/// Checks that the members of a network, and only they, reach the other members that accept them.
 fn check_reachability(
     hosts: &Hosts,
     site: Site<'_>,
@@ -134,8 +138,11 @@ fn check_reachability(
                 local.addresses.iter().filter(|_| on_one && hosts.are_connected(from.host, to.host))
             {
                 let fates = site.connect(&from.spot(), at.addr(), PORT);
-                if fates != [Fate::Answered(to.spot(), PORT)].into() {
-                    return Some(format!("{from:?} does not get to {to:?} at {at}: {fates:?}"));
+                let expected = expected_fate(hosts, (to, local), &from.spot(), at.addr());
+                if !fates.iter().eq([&expected]) {
+                    return Some(format!(
+                        "{from:?} to {to:?} at {at}: {fates:?}, not {expected:?}"
+                    ));
                 }
             }
         }
@@ -145,6 +152,15 @@ fn check_reachability(
         }
     }
     None
+}
+
+/// The outcome that a server's policy prescribes for a connection.
+fn expected_fate(hosts: &Hosts, server: (&Workload, &Local), from: &Spot, to: IpAddr) -> Fate {
+    if policies::accepts(hosts, server, from, to) {
+        Fate::Answered(server.0.spot(), PORT)
+    } else {
+        Fate::Lost
+    }
 }
 
 /// Checks that no packet reaches a container through a network that the sender is not on.
@@ -196,7 +212,7 @@ fn check_services(hosts: &Hosts, site: Site<'_>, attached: &[Attachment<'_>]) ->
             serves && hosts.are_connected(by, of.host)
         });
         let backends: BTreeSet<Fate> =
-            backends.map(|(of, ..)| Fate::Answered(of.spot(), PORT)).collect();
+            backends.map(|(of, _, local)| expected_fate(hosts, (of, local), &from, to)).collect();
         let fates = site.connect(&from, to, port);
         let leads_in =
             |fate: &Fate| matches!(fate, Fate::Answered(at, _) if at.place != Namespace::Host);

@@ -5,7 +5,7 @@ use netnode_plan::host::{firewall::SeenFirewall, links::Netns as Namespace};
 
 use super::{
     Hosts,
-    daemon::How,
+    daemon::{Daemon, How},
     laws::{self, broken},
 };
 
@@ -61,4 +61,21 @@ fn a_container_gets_out_although_netnode_was_killed_in_the_middle() {
 #[test]
 fn a_host_that_is_on_a_network_opens_it_to_nobody() {
     assert_eq!(broken(&hosts()), None);
+}
+
+#[test]
+fn policies_that_are_not_enforced_are_found() {
+    let none = || Some("none".to_owned());
+    for (allow, egress, symptom) in [(none(), None, "not Lost"), (None, none(), "bypasses")] {
+        let mut hosts = hosts();
+        let daemon = &mut hosts.daemons[0];
+        daemon.join(RED, 2, "c2", PLAIN);
+        daemon.reconcile(false).unwrap();
+        let policy = &mut daemon.locals.get_mut(&Daemon::endpoint(RED, 1)).unwrap().policy;
+        (policy.allow, policy.egress) = (allow, egress);
+        let what = broken(&hosts).unwrap();
+        assert!(what.contains(symptom), "{what}");
+        hosts.daemons[0].reconcile(false).unwrap();
+        assert_eq!(broken(&hosts), None);
+    }
 }
