@@ -14,6 +14,7 @@ mod engines;
 mod figure;
 mod lines;
 pub(crate) mod netns;
+mod policies;
 mod programs;
 mod release;
 mod services;
@@ -43,6 +44,7 @@ Examples:
   cargo xtask bench dns --rounds 0 --changes 200
   cargo xtask bench docs --only cluster,dns
   cargo xtask bench engines
+  cargo xtask bench policies
   cargo xtask bench release
   cargo xtask bench services";
 
@@ -80,6 +82,9 @@ enum Benchmark {
     /// Measure how soon new Docker containers are resolvable and reachable, compared with Swarm
     #[command(after_help = EXAMPLES)]
     Engines(engines::Options),
+    /// Measure network policies: the cost of a connection and of rule updates, compared with no rules
+    #[command(after_help = EXAMPLES)]
+    Policies(policies::Options),
     /// Compare the working tree with the latest release
     #[command(after_help = EXAMPLES)]
     Release(release::Options),
@@ -96,6 +101,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
         Some(Benchmark::Dns(options)) => dns::run(options),
         Some(Benchmark::Docs(options)) => docs::run(options),
         Some(Benchmark::Engines(options)) => engines::run(options),
+        Some(Benchmark::Policies(options)) => policies::run(options),
         Some(Benchmark::Release(options)) => release::run(options),
         Some(Benchmark::Services(options)) => services::run(options),
         None => {
@@ -105,6 +111,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
             println!("{:<10} {}", "dns", dns::ABOUT);
             println!("{:<10} {}", "docs", docs::ABOUT);
             println!("{:<10} {}", "engines", engines::ABOUT);
+            println!("{:<10} {}", "policies", policies::ABOUT);
             println!("{:<10} {}", "release", release::ABOUT);
             println!("{:<10} {}", "services", services::ABOUT);
             Ok(ExitCode::SUCCESS)
