@@ -38,6 +38,7 @@ const BOOTS: &[Boot] = &[
         size: Size::Ci,
         options: "-t 540",
         tests: &[
+            "access_tables::a_small_table",
             "macvlan::a_vlan",
             "macvlan::dockers_example_works_on_a_vlan",
             "firewall_tests::the_advice",

@@ -45,7 +45,7 @@ fn run(test: &str, told: &str, steps: &[Step], at_once: usize) {
     }
 }
 
-fn number(variable: &str) -> Option<u64> {
+pub(crate) fn number(variable: &str) -> Option<u64> {
     env::var(variable).ok()?.parse().ok()
 }
 
