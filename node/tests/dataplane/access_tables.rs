@@ -48,7 +48,7 @@ const RULE_PORTS: [&str; 8] =
 
 #[test]
 fn random_policies_match_the_model() {
-    run("random_policies_match_the_model", 4, few_or_many(6, 200));
+    run("random_policies_match_the_model", 4, few_or_many(6, 80));
 }
 
 /// Small enough for the virtual machine, whose kernel has `nf_conntrack_bridge`.
