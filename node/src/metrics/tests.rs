@@ -155,6 +155,8 @@ fn dns(n: &mut Numbers) -> netnode_dns::Stats {
         dropped_queries: n.next(),
         refused_by_share: n.next(),
         refused_by_load: n.next(),
+        denied_by_policy: n.next(),
+        policy_not_ready: n.next(),
         dropped_answers: n.next(),
         connections: n.next(),
         refused_connections: n.next(),
