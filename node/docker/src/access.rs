@@ -48,6 +48,10 @@ impl Plugin {
             self.remember_rules(id, labels, &policy).await?;
             if self.has_rows(RULES_TABLE).await? {
                 self.add_name(&mut policy, (container.name(), labels), endpoint).await?;
+                // Docker connects the gateway bridge after the first `Join`, but the rules may be on a later network.
+                policy.pending = !container.is_running()
+                    && container.network_settings.networks.len() > 1
+                    && self.is_overlay(&join.network_id);
             }
             policy
         } else if self.is_overlay(&join.network_id)
@@ -109,8 +113,7 @@ impl Plugin {
             return Ok(true);
         }
         let network = self.node.networks().await?.into_iter().find(|it| it.id == endpoint.network);
-        Ok(network
-            .is_some_and(|it| it.options.get("isolate").is_some_and(|value| value != "false")))
+        Ok(network.is_some_and(|it| it.options.contains_key("isolate")))
     }
 
     /// Makes the rules for a container's name apply while its endpoint has a different name.

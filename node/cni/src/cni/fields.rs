@@ -21,8 +21,8 @@ const SETTINGS: [&str; 14] = [
     "dns",
 ];
 /// The options of drivers.
-const OPTIONS: [&str; 7] =
-    ["encrypted", "masquerade", "routed", "mtu", "vni", "parent", "macvlan_mode"];
+const OPTIONS: [&str; 8] =
+    ["encrypted", "isolate", "masquerade", "routed", "mtu", "vni", "parent", "macvlan_mode"];
 /// The names that other tools use for `options`.
 const OPTIONS_SYNONYMS: [&str; 4] = ["opt", "opts", "option", "driver_opts"];
 /// Where other plugins expect subnets, below `ipam`.
