@@ -55,4 +55,5 @@ mod getting_started;
 mod home_lab;
 mod kubernetes;
 mod names;
+mod policies;
 mod why;

@@ -1,0 +1,219 @@
+//! Network policies for Docker and Podman containers, from their first packet on.
+
+use std::{env, fs, iter, net::UdpSocket, process::Command};
+
+use anyhow::ensure;
+use netdb_tests::{
+    engines::{Debian, Engines, IMAGE, Machine},
+    namespaces::inside,
+    node::{LAN_PROFILE, Node},
+    wait::until,
+};
+use netnode_api::doctor::Cause;
+use nix::sys::signal::Signal;
+use serde_json::json;
+
+use crate::{
+    docker::{CREATE, findings, wait_ping},
+    docker_labels::wait_note,
+};
+
+const COMPOSE: &str = r#"
+x-base: &base { image: bb, command: "sh -c 'httpd -p 80; exec httpd -f -p 5432'" }
+services:
+  web: { <<: *base, labels: { netnode.allow: "proxy:80", netnode.egress: "api.example.org:443" } }
+  db: { <<: *base, labels: { netnode.allow: "web:5432, proxy:8o", netnode.egress: none } }
+  typo: { <<: *base, labels: { netnode.alow: any }, deploy: { labels: { netnode.egress: any } } }
+networks:
+  default: { driver: netnode, driver_opts: { isolate: "true" }, ipam: { driver: "null" } }
+"#;
+/// A server on the second host.
+const LAN: &str = "192.0.2.2:8000";
+const SERVERS: &str = "web:80 web:5432 db:80 db:5432 typo:80 proxy:80";
+/// Connects to [`LAN`] as a container's first action, and logs the result.
+const FIRST_PACKET: &str =
+    "nc -w 2 192.0.2.2 8000 -e echo && echo open || echo closed; exec sleep 600";
+
+#[tokio::test]
+async fn rules_apply_from_the_first_packet() {
+    let test = "rules_apply_from_the_first_packet";
+    // Long runs have Docker 28, which connects a container at a different stage of its start.
+    let newer = Some(Debian::Forky).filter(|it| env::var_os(it.variable()).is_some());
+    let Some(mut engines) = Engines::start_on(test, &[newer, None]).await.unwrap() else { return };
+    let ([a, b], [n1, n2]) = (&mut engines.machines[..], &mut engines.cluster.nodes[..]) else {
+        panic!()
+    };
+    b.start("httpd", Command::new("busybox").args(["httpd", "-f", "-p", LAN])).unwrap();
+    check_starts(a, n1).await;
+    if env::var_os("NETDB_LONG").is_some() {
+        n2.kill().unwrap();
+        check_power_cut(a, n1).await;
+        n2.start().await.unwrap();
+    }
+    check_truth_table([a, b], n2).await;
+}
+
+/// Covers a network without `isolate` or stored rules, where only the labels can close a container.
+async fn check_starts(machine: &Machine, node: &Node) {
+    // Docker's resolver contacts a loopback upstream from the host's namespace, where no egress rule applies.
+    let upstream =
+        inside(&machine.host.namespace, || UdpSocket::bind("127.0.0.1:53")).unwrap().unwrap();
+    upstream.set_nonblocking(true).unwrap();
+    fs::write(machine.folder().join("resolv.conf"), "nameserver 127.0.0.1\n").unwrap();
+    machine.docker(&[&CREATE[..], &["netnode", "plain"]].concat()).await.unwrap();
+    for (name, label) in [("job", "netnode.egress=none"), ("free", "other")] {
+        let flags = ["--network=plain", "--restart=always", "--label", label];
+        machine.container(name, &flags, &["sh", "-c", FIRST_PACKET]).await.unwrap();
+    }
+    wait_log(machine, "free", &["open"]).await;
+    wait_log(machine, "job", &["closed"]).await;
+    machine.docker(&["restart", "-t0", "job"]).await.unwrap();
+    wait_log(machine, "job", &["closed"; 2]).await;
+    for (name, query) in [("job", "secret"), ("free", "public")] {
+        // Queries are filtered once netnode serves DNS in the container.
+        wait_ping(machine, name, "free.netnode.internal").await;
+        let script = format!("timeout 1 nslookup {query}.example.org; true");
+        machine.docker(&["exec", name, "sh", "-c", &script]).await.unwrap();
+    }
+    let (mut queries, mut buffer) = (String::new(), [0; 512]);
+    until("the unrestricted container's query arrives", async || {
+        queries.extend(iter::from_fn(|| {
+            let len = upstream.recv(&mut buffer).ok()?;
+            Some(String::from_utf8_lossy(&buffer[..len]).into_owned())
+        }));
+        ensure!(queries.contains("public"));
+        Ok(())
+    })
+    .await
+    .unwrap();
+    assert!(!queries.contains("secret"), "{queries:?}");
+
+    machine
+        .container("late", &["--label=netnode.allow=job", "--volume=/run/docker.sock:/sock"], &[])
+        .await
+        .unwrap();
+    wait_finding(node, "netnode.allow=job has no effect").await;
+    machine.docker(&["network", "connect", "plain", "late"]).await.unwrap();
+    let endpoints = node.client().endpoints().await.unwrap();
+    assert!(endpoints.iter().any(|it| it.policy.allow.as_deref() == Some("job")));
+    wait_finding(node, "late can bypass its policy rules: it is also on network bridge").await;
+    wait_finding(node, "the mount of /run/docker.sock").await;
+
+    machine
+        .docker(&[&CREATE[..], &["null", "--opt=netnode.driver=bridge", "local"]].concat())
+        .await
+        .unwrap();
+    let flags = ["--network=local", "--label=netnode.egress=none"];
+    let error = format!("{:#}", machine.container("refused", &flags, &[]).await.unwrap_err());
+    assert!(error.contains("does not support policies"), "{error}");
+}
+
+async fn check_power_cut(machine: &mut Machine, node: &mut Node) {
+    let pids =
+        machine.shell("echo $(docker inspect -f '{{.State.Pid}}' job free late)").await.unwrap();
+    node.kill().unwrap();
+    machine.end("dockerd", Signal::SIGKILL).await.unwrap();
+    machine.shell(&format!("kill -9 {pids}; nft flush ruleset")).await.unwrap();
+    fs::write(node.state_dir().join("docker-containers.json"), "").unwrap();
+    // With the tests' default timers, the host that is off would stay a suspect for longer than Docker waits.
+    node.add_flags(LAN_PROFILE);
+    node.start().await.unwrap();
+    machine.start_docker(&[]).await.unwrap();
+    wait_log(machine, "job", &["closed"; 3]).await;
+    for script in ["ping -c1 -W1 job".to_owned(), format!("[ $({}) ]", probe(LAN))] {
+        let passes = async || machine.docker(&["exec", "free", "sh", "-c", &script]).await;
+        until("the containers are no longer pending", passes).await.unwrap();
+    }
+}
+
+async fn check_truth_table([docker, podman]: [&Machine; 2], node: &Node) {
+    let (up, set_up) = tokio::join!(
+        docker.compose(&[COMPOSE], &[], &["up", "--detach"]),
+        podman.set_up_podman(node)
+    );
+    up.and(set_up).unwrap();
+    for note in ["\"proxy:8o\"", "netnode.alow is misspelt", "netnode.egress is misplaced"] {
+        wait_note(node, "service", note, true).await;
+    }
+    for rule in [
+        ["policy", "allow", "shop_default", "shop_db", "proxy:80"],
+        ["policy", "egress", "shop_default", "proxy", LAN],
+    ] {
+        node.netdbctl(&rule).await.unwrap().succeeded().unwrap();
+    }
+    let plugin = json!({ "type": "netnode-cni", "network": "shop_default", "socket": node.client().socket() });
+    let list = json!({ "cniVersion": "1.0.0", "name": "shop", "plugins": [plugin] });
+    fs::write(podman.folder().join("net.d/shop.conflist"), list.to_string()).unwrap();
+    let parent = format!("--cgroup-parent=/{}", podman.cgroup());
+    podman
+        .podman(&[
+            "run",
+            "--detach",
+            &parent,
+            "--name=proxy",
+            "--network=shop",
+            IMAGE,
+            "httpd",
+            "-f",
+        ])
+        .await
+        .unwrap();
+
+    let row = async |client: &str, expected: &[&str]| {
+        let others: Vec<_> =
+            SERVERS.split(' ').filter(|it| !it.starts_with(client)).chain([LAN]).collect();
+        let script = probe(&others.join(" "));
+        until(&format!("{client} reaches exactly {expected:?}"), async || {
+            let reached = if client == "proxy" {
+                podman.podman(&["exec", client, "sh", "-c", &script]).await?
+            } else {
+                docker
+                    .shell(&format!(
+                        "docker exec $(docker ps -qf name=shop.{client}.1) sh -c '{script}'"
+                    ))
+                    .await?
+            };
+            ensure!(reached.lines().eq(expected.iter().copied()), "{reached}");
+            Ok(())
+        })
+        .await
+        .unwrap();
+    };
+    let script = format!("nc -w 20 db 5432 -e echo && [ ! $({}) ]", probe(LAN));
+    let one_off = ["run", "-T", "web", "sh", "-c", &script];
+    let (one_off, ..) = tokio::join!(
+        docker.compose(&[COMPOSE], &[], &one_off),
+        row("proxy", &[LAN, "web:80"]),
+        row("web", &["db:5432"]),
+        row("db", &["proxy:80"]),
+        row("typo", &[]),
+    );
+    one_off.unwrap();
+}
+
+/// A script that prints the servers that accept a connection, in sorted order.
+fn probe(servers: &str) -> String {
+    format!(
+        "for to in {servers}; do nc -w 1 ${{to%:*}} ${{to#*:}} -e echo && echo $to & done | sort"
+    )
+}
+
+async fn wait_log(machine: &Machine, container: &str, expected: &[&str]) {
+    until(&format!("{container} logs {expected:?}"), async || {
+        let log = machine.docker(&["logs", container]).await?;
+        ensure!(log.lines().eq(expected.iter().copied()), "{log}");
+        Ok(())
+    })
+    .await
+    .unwrap();
+}
+
+async fn wait_finding(node: &Node, text: &str) {
+    until(&format!("doctor reports {text:?}"), async || {
+        let all = findings(node, Cause::Container).await.join("\n");
+        ensure!(all.contains(text), "{all}");
+        Ok(())
+    })
+    .await
+    .unwrap();
+}
