@@ -46,6 +46,13 @@ impl Report {
         self.pending.is_empty()
     }
 
+    /// The error from installing the rules of the host or of an overlay, if that failed.
+    pub fn filter_error(&self) -> Option<String> {
+        let is_filter =
+            |it: &&Failure| matches!(&it.action, Action::Filter { at, .. } if !is_sandbox(at));
+        self.failures.iter().find(is_filter).map(|failure| failure.error.to_string())
+    }
+
     /// Whether only failed actions remain, so that callers waiting for other actions can stop waiting.
     pub fn is_at_its_end(&self) -> bool {
         self.pending.len() <= self.failures.len()

@@ -3,18 +3,23 @@
 //! Only a new endpoint is refused, so its container doesn't start. Refusing the rules of a running container
 //! would leave it open, so those rules are always stored, and `doctor` reports any obstacle.
 
+use std::time::Duration;
+
 use netdb::Name;
 use netnode_plan::{
     host::{links::HOST, planner::Local},
     records::{Feature, NetworkRecord},
 };
-use tokio::task::spawn_blocking;
+use tokio::{task::spawn_blocking, time::timeout};
 
 use super::{AttachError, Endpoints};
 use crate::{
     features::{self, Unsupported},
     kernel::bridge_tracking,
 };
+
+/// How long a starting container waits for its rules. Docker abandons a request after 30 s.
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why rules can't be enforced.
 #[derive(Debug, thiserror::Error)]
@@ -32,6 +37,10 @@ pub(crate) enum Unenforceable {
          `modprobe nf_conntrack_bridge` (Linux 5.3 or later), and restart netnode"
     )]
     Kernel,
+    #[error(
+        "failed to install the container's policy rules: {0}; run `netdbctl doctor`, and start the container again"
+    )]
+    NotInstalled(String),
     #[error(transparent)]
     OldHosts(#[from] Unsupported),
 }
@@ -52,6 +61,22 @@ impl Endpoints {
             supported.map_err(Unenforceable::from)?;
         }
         Ok(())
+    }
+
+    /// Waits until the kernel has the rules of a restricted endpoint. Docker creates a container's gateway
+    /// interface itself, so only an error keeps the container from starting without its rules.
+    pub(super) async fn confirm_enforcement(&self, local: &Local) -> Result<(), Unenforceable> {
+        let workload = local.workload(&self.networks.catalog());
+        if !workload.is_pending && workload.ingress.is_none() && workload.egress.is_none() {
+            return Ok(());
+        }
+        let mut snapshots = self.planning.watch();
+        let installed = snapshots.wait_for(|it| it.settled && it.filter_error.is_none());
+        if timeout(INSTALL_TIMEOUT, installed).await.is_ok_and(|it| it.is_ok()) {
+            return Ok(());
+        }
+        let why = self.planning.snapshot().filter_error.clone();
+        Err(Unenforceable::NotInstalled(why.unwrap_or_else(|| "the update timed out".into())))
     }
 
     /// Checks that this host can enforce the rules that apply to an endpoint.

@@ -69,7 +69,8 @@ impl Endpoints {
         self.gate.wait_open().await.map_err(AttachError::from)?;
         let id = self.resolve(text)?;
         let unknown = || FindError::Unknown { kind: "endpoint", text: text.to_owned() };
-        if let Some(policy) = wanted.policy.clone().filter(|_| wanted.require_enforcement) {
+        let require_enforcement = wanted.require_enforcement;
+        if let Some(policy) = wanted.policy.clone().filter(|_| require_enforcement) {
             let mut local = self.get(id).ok_or_else(unknown)?.local;
             local.policy = policy;
             self.admit_policy(&local).await?;
@@ -81,7 +82,7 @@ impl Endpoints {
             }
             None => None,
         };
-        let _changing = self.gate.exclusive().await;
+        let changing = self.gate.exclusive().await;
         let before = self.get(id).ok_or_else(unknown)?.local;
         let mut local = before.clone();
         if let Some(moved) = &moved {
@@ -102,6 +103,10 @@ impl Endpoints {
         }
         if !self.networks.is_host_local(local.network) {
             self.rows.publish(id, &local).await?;
+        }
+        drop(changing);
+        if require_enforcement {
+            self.confirm_enforcement(&local).await.map_err(AttachError::from)?;
         }
         Ok(self.get(id).ok_or_else(unknown)?)
     }

@@ -32,6 +32,8 @@ pub(crate) struct EndpointsSnapshot {
     pub(crate) tunnel_mtu: u32,
     /// Whether the plan is fully applied, apart from actions that the kernel rejected.
     pub(crate) settled: bool,
+    /// The reason why the rules of the host or of an overlay could not be installed.
+    pub(crate) filter_error: Option<String>,
     /// Sandboxes that may still contain netnode's links or rules.
     pub(crate) left: BTreeSet<String>,
     /// Local endpoints that have moved, with their new nodes.

@@ -133,6 +133,7 @@ impl Planning {
         }
         let states = Arc::new(BTreeMap::from_iter(states));
         let settled = comparison.report.as_ref().is_ok_and(Report::is_at_its_end);
+        let filter_error = comparison.report.as_ref().ok().and_then(Report::filter_error);
         if self.is_settled() {
             self.planner.handle_settled();
         }
@@ -141,6 +142,7 @@ impl Planning {
             *snapshot = Arc::new(EndpointsSnapshot {
                 states,
                 settled,
+                filter_error,
                 left,
                 ..EndpointsSnapshot::clone(snapshot)
             });

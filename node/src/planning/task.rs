@@ -285,6 +285,7 @@ impl Planning {
             settled: !is_new,
             paths: self.paths.summary(&self.planner),
             desired: Arc::clone(&plan.desired),
+            filter_error: self.snapshot.borrow().filter_error.clone(),
             forwarding: Arc::clone(&self.snapshot.borrow().forwarding),
         };
         self.snapshot.send_modify(|snapshot| {

@@ -184,8 +184,13 @@ fn an_endpoint_is_disconnected_while_its_rules_fail() {
     let mut owner = inside(&daemon.namespaces()[0], spawn).unwrap();
     writeln!(owner.stdin.as_ref().unwrap(), "add table bridge netnode {{ flags owner; }}").unwrap();
     until("the table is taken", || nft(daemon, "list tables").contains("netnode"));
-    let change = ChangeEndpoint { policy: Some(allowing("app")), ..ChangeEndpoint::default() };
-    drop(daemon.ask(daemon.client.change_endpoint(&db.endpoint.id, &change)));
+    let change = ChangeEndpoint {
+        policy: Some(allowing("app")),
+        require_enforcement: true,
+        ..ChangeEndpoint::default()
+    };
+    let error = daemon.ask(daemon.client.change_endpoint(&db.endpoint.id, &change)).unwrap_err();
+    assert!(error.to_string().contains("failed to install"), "{error}");
     until("the endpoint is disconnected", || are_closed(&flows));
     until("the endpoint shows an error", || {
         let all = daemon.ask(daemon.client.endpoints()).unwrap();

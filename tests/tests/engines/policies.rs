@@ -50,7 +50,7 @@ async fn rules_apply_from_the_first_packet() {
         check_power_cut(a, n1).await;
         n2.start().await.unwrap();
     }
-    check_truth_table([a, b], n2).await;
+    Box::pin(check_truth_table([a, b], n2)).await;
 }
 
 /// Covers a network without `isolate` or stored rules, where only the labels can close a container.
