@@ -209,5 +209,6 @@ fn one_more_endpoint_leaves_the_plans_of_all_others_shared() {
     let none = Links::new();
     let links = links.flat_map(|(_, was, is)| is.unwrap().changes_since(was.unwrap_or(&none)));
     assert_eq!(links.count(), 5, "two veth pairs, and the gateway's bridge");
-    assert_eq!(now.firewalls.changes_since(&before.firewalls).len(), 2, "its own, and the host's");
+    let filters = now.firewalls.changes_since(&before.firewalls);
+    assert_eq!(filters.len(), 3, "those of the container, its network and the host");
 }
