@@ -138,7 +138,7 @@ impl Dns {
             servers: Servers::new(
                 &settings,
                 &store,
-                endpoints.sandboxes(),
+                endpoints,
                 forwarder.clone(),
                 Worker::start()?,
                 status_tx,

@@ -20,7 +20,7 @@ use tokio::{
     runtime::Handle,
     sync::watch,
     task::{self, AbortHandle},
-    time::{Instant, timeout},
+    time::{Instant, timeout_at},
 };
 
 use super::{
@@ -30,10 +30,12 @@ use super::{
     worker::Worker,
 };
 use crate::{
+    endpoints::Endpoints,
     kernel::{
         DnsSockets, Namespace, NamespaceId, Sandboxes as OpenSandboxes, ask_engine, guard_engine,
         open_dns_sockets, reuse_dns_sockets,
     },
+    planning::EndpointsSnapshot,
     service,
 };
 
@@ -108,6 +110,7 @@ pub(super) struct Servers {
     settings: Arc<Settings>,
     store: Arc<NameStore>,
     open_sandboxes: OpenSandboxes,
+    local_state: watch::Receiver<Arc<EndpointsSnapshot>>,
     forwarder: Forwarder,
     worker: Worker,
     running: BTreeMap<String, Server>,
@@ -121,7 +124,7 @@ impl Servers {
     pub(super) fn new(
         settings: &Arc<Settings>,
         store: &Arc<NameStore>,
-        open_sandboxes: OpenSandboxes,
+        endpoints: &Endpoints,
         forwarder: Forwarder,
         worker: Worker,
         status_tx: watch::Sender<ServerStatuses>,
@@ -136,7 +139,8 @@ impl Servers {
         Self {
             settings: Arc::clone(settings),
             store: Arc::clone(store),
-            open_sandboxes,
+            open_sandboxes: endpoints.sandboxes(),
+            local_state: endpoints.watch(),
             forwarder,
             worker,
             running: BTreeMap::new(),
@@ -242,11 +246,18 @@ impl Servers {
             client = client.with_engine(Arc::new(move |via| ask_engine(&netns, via == Via::Tcp)));
         }
         let DnsSockets { udp, tcp, .. } = sockets;
-        let mut synced = self.store.synced();
+        let (mut synced, mut local_state) = (self.store.synced(), self.local_state.clone());
+        let is_docker =
+            local_state.borrow().locals.values().any(|it| it.handed_over && it.netns == path);
+        let deadline = Instant::now() + SYNC_TIMEOUT;
         let task = self.worker.runtime().spawn(async move {
             // Before the sync, queries would get SERVFAIL, which some clients treat as final.
             let all = synced.wait_for(|synced| networks.iter().all(|on| synced.contains(on)));
-            let _ = timeout(SYNC_TIMEOUT, all).await;
+            let _ = timeout_at(deadline, all).await;
+            if is_docker {
+                // Docker doesn't wait for the container's load balancer, without which a virtual IP is unreachable.
+                let _ = timeout_at(deadline, local_state.wait_for(|state| state.settled)).await;
+            }
             if let Err(error) = client.serve(udp, tcp).await {
                 tracing::warn!("the DNS server for a container stopped: {error}");
             }

@@ -107,7 +107,7 @@ fn answer_without_records(
 /// Writes the response to a query that must not be forwarded.
 ///
 /// After SERVFAIL or REFUSED, musl waits for its full timeout and skips the rest of its search list, even if a
-/// valid name follows there. With NXDOMAIN every resolver continues at once.
+/// valid name follows there. With NXDOMAIN every resolver continues immediately.
 pub(crate) fn deny(head: &Head<'_>, ttl: u32, out: &mut Vec<u8>) {
     // Denying the root would deny every name below it (RFC 8020).
     let is_root = head.question.first() == Some(&0);
