@@ -87,7 +87,8 @@ impl StateFile {
     }
 
     fn write(&self, text: &[u8]) -> Result<(), StateFileError> {
-        files::replace(&self.path, text, Fsync::FileAndDirectory)
+        // A state file can contain private keys.
+        files::replace_with_mode(&self.path, text, Fsync::FileAndDirectory, 0o600)
             .map_err(|error| self.wrap_error(error))
     }
 

@@ -3,7 +3,7 @@
 use std::{
     fs::{self, File, Metadata},
     io::{self, Write},
-    os::unix::fs::MetadataExt,
+    os::unix::fs::{MetadataExt, OpenOptionsExt},
     path::{Path, PathBuf},
 };
 
@@ -20,8 +20,14 @@ pub enum Fsync {
 
 /// Replaces a file atomically by writing and renaming `PATH.new`. A failed write leaves the old file intact.
 pub fn replace(path: &Path, content: &[u8], fsync: Fsync) -> io::Result<()> {
+    replace_with_mode(path, content, fsync, 0o666)
+}
+
+/// Like [`replace`], but with these permissions, less the umask.
+pub fn replace_with_mode(path: &Path, content: &[u8], fsync: Fsync, mode: u32) -> io::Result<()> {
     let temporary = path.with_added_extension("new");
-    let mut file = File::create(&temporary)?;
+    let mut file =
+        File::options().write(true).create(true).truncate(true).mode(mode).open(&temporary)?;
     file.write_all(content)?;
     if fsync != Fsync::Never {
         file.sync_all()?;
