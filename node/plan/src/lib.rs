@@ -17,6 +17,7 @@ extern crate alloc;
 pub mod access;
 mod collect;
 pub mod cow_map;
+pub mod devices;
 pub mod host;
 pub mod numbers;
 pub mod records;

@@ -59,6 +59,8 @@ struct NameData {
     hostnames: BTreeMap<String, Hostname>,
     /// The containers that the Docker plugin has attached, by namespace path.
     containers: BTreeMap<String, Container>,
+    /// The namespace paths of device gateways, which resolve external names even on internal networks.
+    device_gateways: BTreeSet<String>,
 }
 
 /// The DNS records of all networks. The lock is held for one row update or one query at a time.
@@ -76,15 +78,18 @@ impl NameStore {
         Self { inventory, ..Self::default() }
     }
 
-    /// Records which of these sandboxes belong to Docker's plugin. `locals` are all their endpoints.
+    /// Records which of these sandboxes belong to Docker's plugin or serve devices. `locals` are all their endpoints.
     pub(super) fn set_containers(&self, sandboxes: &BTreeSet<String>, locals: &Locals) {
-        let containers = &mut self.write().containers;
+        let NameData { containers, device_gateways, .. } = &mut *self.write();
         for path in sandboxes {
             containers.remove(path);
+            device_gateways.remove(path);
         }
         for local in locals.values() {
             if let Some(key) = Container::plugin_key(local) {
                 containers.entry(local.netns.clone()).or_default().add(key, local);
+            } else if local.is_device_gateway() {
+                device_gateways.insert(local.netns.clone());
             }
         }
     }
@@ -309,6 +314,7 @@ impl Names for SandboxNames {
     fn may_forward(&self) -> bool {
         let data = self.store.read();
         self.networks().iter().any(|(id, _)| data.networks.get(id).is_none_or(|on| !on.internal))
+            || data.device_gateways.contains(&self.path)
     }
 
     fn certainty(&self) -> Certainty {

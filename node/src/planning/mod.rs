@@ -163,12 +163,13 @@ pub(crate) async fn start(
 
 /// The description of the host that the planner uses until the first survey.
 async fn host(db: &NetDb, settings: &Settings) -> Result<Host, Stopped> {
-    let names_at = settings.dns_listen.filter(|_| settings.dns_gateways == Switch::On);
+    let resolver = settings.dns_listen.map(|address| address.0);
     Ok(Host {
         node: db.id(),
         vxlan_port: settings.vxlan_port.get(),
         sealed_port: settings.to_ipsec_port(),
-        names_at: names_at.map(|address| address.0),
+        names_at: resolver.filter(|_| settings.dns_gateways == Switch::On),
+        resolver,
         labels: settings.labels.0.clone(),
         tunnels: Tunnels::at(db.info().await?.node.member.addr.ip()),
         uplink_mtu: ETHERNET_MTU,

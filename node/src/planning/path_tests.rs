@@ -229,6 +229,7 @@ mod tests {
             node: NodeId::default(),
             vxlan_port: 4789,
             sealed_port: 4790,
+            resolver: None,
             names_at: None,
             labels: BTreeMap::new(),
             tunnels: Tunnels::at([192, 0, 2, 1].into()),

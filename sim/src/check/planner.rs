@@ -42,6 +42,7 @@ impl HostPlanner {
             node: NodeId::default(),
             vxlan_port: DEFAULT_PORT,
             sealed_port: DEFAULT_PORT + 1,
+            resolver: None,
             names_at: None,
             labels: BTreeMap::new(),
             tunnels: Tunnels::at(Ipv4Addr::LOCALHOST.into()),

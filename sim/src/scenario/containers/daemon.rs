@@ -365,6 +365,7 @@ fn planner(number: usize, node: NodeId, locals: &Locals, catalog: &Arc<Catalog>)
         node,
         vxlan_port: DEFAULT_PORT,
         sealed_port: DEFAULT_PORT + 1,
+        resolver: None,
         names_at: None,
         labels: BTreeMap::new(),
         tunnels: Tunnels::at(own.addr()),

@@ -131,6 +131,7 @@ pub fn rebalance(before: &Firewall, now: &Firewall) -> Option<Edits> {
         || before.lacks_hosts != now.lacks_hosts
         || before.wireguard != now.wireguard
         || before.lacks_timeouts != now.lacks_timeouts
+        || before.is_device_gateway != now.is_device_gateway
         || before.sealed != now.sealed
         || before.limits != now.limits
         || before.mesh != now.mesh

@@ -16,6 +16,7 @@ mod access_overlay;
 mod balance;
 mod bandwidth;
 mod barrier;
+mod devices;
 mod diff;
 mod engine;
 mod expr;
@@ -99,6 +100,7 @@ const MAX_LOOPBACK_RANGE: u16 = 256;
 
 /// The desired packet filter of one namespace. An empty filter needs no table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[allow(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct Firewall {
     /// The network policies in an overlay's namespace, which has no other rules.
     pub access: Option<OverlayAccess>,
@@ -156,6 +158,8 @@ pub struct Firewall {
     pub limits: BTreeMap<LinkName, Limited>,
     /// Whether the host has our WireGuard link.
     pub wireguard: bool,
+    /// Whether the namespace is a [device gateway](crate::devices).
+    pub is_device_gateway: bool,
     /// Whether the kernel lacks timeout policies for conntrack.
     pub lacks_timeouts: bool,
 }
@@ -279,6 +283,7 @@ impl Firewall {
         !self.needs_guards()
             && self.host_access.is_none()
             && !self.wireguard
+            && !self.is_device_gateway
             && self.sealed.is_empty()
             && self.limits.is_empty()
             && !self.access.as_ref().is_some_and(OverlayAccess::is_enforced)
@@ -362,6 +367,7 @@ impl Firewall {
         self.localhost_via = self.localhost_via.or(other.localhost_via);
         self.limits.extend(other.limits);
         self.wireguard |= other.wireguard;
+        self.is_device_gateway |= other.is_device_gateway;
         self.lacks_timeouts |= other.lacks_timeouts;
         self.yielded.extend(other.yielded);
         self.own_addresses.extend(other.own_addresses);

@@ -17,7 +17,7 @@
 //! Other files add rules for VXLAN packets (`frames.rs`), load balancing (`balance.rs`), the routing mesh
 //! (`mesh.rs`), DNS queries (`names.rs`), ports at `::1` (`localhost.rs`), invalid packets (`invalid.rs`),
 //! half-closed connections (`half_closed.rs`), rate limits (`bandwidth.rs`), published ports (`ports.rs`),
-//! routed overlays (`routed.rs`), reply marks (`uplinks.rs`) and WireGuard (`wireguard.rs`).
+//! routed overlays (`routed.rs`), reply marks (`uplinks.rs`), devices (`devices.rs`) and WireGuard (`wireguard.rs`).
 //!
 //! Each chain runs just after the conventional priority, so that the administrator's NAT rules take
 //! precedence.
@@ -29,9 +29,9 @@ use ipnet::IpNet;
 
 use super::{
     Base, Chain, Ct, Egress, Expr, Family, Field, Firewall, Header, Hook, Kind, LINK_NAME, Meta,
-    Protocol, Register, Rule, Set, Table, USER, Verdict, balance, bandwidth, expr::RTN_LOCAL,
-    frames, half_closed, invalid, localhost, mesh, names, ports, routed, state, status, uplinks,
-    wireguard,
+    Protocol, Register, Rule, Set, Table, USER, Verdict, balance, bandwidth, devices,
+    expr::RTN_LOCAL, frames, half_closed, invalid, localhost, mesh, names, ports, routed, state,
+    status, uplinks, wireguard,
 };
 use crate::{
     collect::CollectSmall,
@@ -85,6 +85,9 @@ impl Firewall {
         }
         if self.wireguard {
             wireguard::render(self.mesh.as_ref(), &mut table);
+        }
+        if self.is_device_gateway {
+            devices::render(&mut table);
         }
         if !self.lacks_timeouts {
             half_closed::render(self, &mut table);

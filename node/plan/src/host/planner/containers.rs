@@ -2,10 +2,11 @@
 //! inputs change. The host namespace counts as a container.
 
 use alloc::{collections::BTreeMap, string::String, vec::Vec};
-use core::mem;
+use core::{mem, net::IpAddr};
 
 use super::{Local, Locals, Plan, Planner, egress::EgressInterfaces};
 use crate::{
+    devices,
     host::{
         bridge,
         desired::Desired,
@@ -182,6 +183,13 @@ impl Planner {
         if !local.bandwidth.is_unlimited() {
             let (bandwidth, links) = (local.bandwidth, local.interfaces().cloned().collect());
             firewall.limits.insert(local.interface.clone(), Limited { bandwidth, links });
+        }
+        if local.is_device_gateway() {
+            let address = IpAddr::from(devices::gateway_address(local.network));
+            firewall.is_device_gateway = true;
+            firewall.names.extend(self.host.resolver.map(|at| (address, at)));
+            firewall.own_addresses.insert(address.into());
+            return firewall;
         }
         // Don't redirect the host's queries, because it may run its own resolver on its bridges.
         if let Some(at) = self.host.names_at.filter(|_| local.netns != HOST) {

@@ -126,7 +126,7 @@ fn default_route_rank(
     // A container runtime configures the routes of the interfaces that it takes over, except for macvlan.
     let is_ours = !local.handed_over || record.is_some_and(|on| on.driver.is_on_wire());
     let leads_out = match record {
-        Some(record) => is_ours && !record.options.internal,
+        Some(record) => is_ours && !record.options.internal && !local.is_device_gateway(),
         // The network was removed, or is not known yet.
         None => local.default_route,
     };

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     access::{self, Workload},
     cow_map::CowMap,
+    devices,
     host::{
         firewall::Bandwidth,
         links::{Attached, HOST, Identity, is_waiting},
@@ -216,10 +217,21 @@ impl Local {
         self.netns == HOST && router_name(self.network).as_ref() == Some(&self.interface)
     }
 
+    /// Whether this is the endpoint through which [devices] reach the network.
+    pub fn is_device_gateway(&self) -> bool {
+        self.interface.as_str() == devices::OVERLAY_LINK
+            && self.policy.services.contains(devices::POLICY_NAME)
+            && !self.handed_over
+            && self.netns != HOST
+    }
+
     /// The endpoint's identity and the policy rules that apply to it.
     pub fn workload(&self, catalog: &Catalog) -> Workload {
         let identity = access::Identity::new(&self.name, self.backend.as_ref(), Some(&self.policy));
-        Workload::new(identity, Some(&self.policy), self.network, catalog)
+        let mut workload = Workload::new(identity, Some(&self.policy), self.network, catalog);
+        // Devices reach the internet outside the tunnel, so egress rules would only break their DNS.
+        workload.egress.take_if(|_| self.is_device_gateway());
+        workload
     }
 
     /// The endpoint's own network, and the gateway network if it has a link there.

@@ -94,6 +94,8 @@ pub struct Host {
     /// The resolver address in each sandbox to which DNS queries for gateways are redirected, if redirection
     /// is enabled.
     pub names_at: Option<SocketAddr>,
+    /// The resolver address in each sandbox, unless DNS is off.
+    pub resolver: Option<SocketAddr>,
     /// The node's labels.
     pub labels: BTreeMap<String, String>,
     /// The host's tunnel addresses.

@@ -76,6 +76,7 @@ fn host() -> Host {
         node: ME,
         vxlan_port: 4789,
         sealed_port: 4790,
+        resolver: None,
         names_at: Some("127.0.0.11:53".parse().unwrap()),
         labels: BTreeMap::new(),
         tunnels: Tunnels::at("192.0.2.1".parse().unwrap()),

@@ -124,6 +124,7 @@ fn planner(catalog: &Catalog) -> Planner {
         node: NodeId([1; 16]),
         vxlan_port: 4789,
         sealed_port: 4790,
+        resolver: None,
         names_at: None,
         labels: BTreeMap::new(),
         tunnels: Tunnels::at("192.0.2.1".parse().unwrap()),

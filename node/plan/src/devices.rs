@@ -1,0 +1,74 @@
+//! The addresses of devices: laptops and phones that reach an overlay with an ordinary WireGuard client.
+//!
+//! ```text
+//! device ── WireGuard ── gateway namespace ── overlay ── containers
+//! ```
+//!
+//! A host has one *gateway* for each network with devices. The gateway is an ordinary endpoint, so it gets DNS,
+//! load balancing and policies like a container. It masquerades, so other hosts need not know about devices.
+//!
+//! Devices keep these addresses in their configuration files, so the derivations must never change.
+
+use core::net::{Ipv4Addr, Ipv6Addr};
+
+use ipnet::Ipv4Net;
+
+use crate::records::NetworkId;
+
+/// The name by which policies refer to all devices of a network.
+pub const POLICY_NAME: &str = "devices";
+/// The gateway's interface on the overlay.
+pub const OVERLAY_LINK: &str = "nn-devices";
+/// The gateway's WireGuard interface.
+pub const TUNNEL_LINK: &str = "nn-wg-devices";
+/// The MTU of the tunnel. This is the minimum for IPv6, which leaves room for the overhead of mobile networks.
+pub const MTU: u32 = 1280;
+/// The addresses inside tunnels: gateways in the lower half, and devices in the upper half. The range is reserved
+/// for benchmarks (RFC 2544), so a device's LAN is unlikely to use it.
+pub const RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(198, 19, 0, 0), 17);
+const ADDRESSES_PER_HALF: u32 = 1 << 14;
+/// The /96 prefix that maps [`RANGE`] to unique local IPv6 addresses.
+const V6_PREFIX: Ipv6Addr = Ipv6Addr::new(0xfd6e, 0x6e64, 0x6576, 0, 0, 0, 0, 0);
+
+/// The address at which a network's gateway serves DNS. It depends on the network, so that a device can have
+/// tunnels to several networks.
+pub fn gateway_address(network: NetworkId) -> Ipv4Addr {
+    let NetworkId([a, b, ..]) = network;
+    let offset = u32::from(u16::from_be_bytes([a, b])) % ADDRESSES_PER_HALF;
+    RANGE.network() | Ipv4Addr::from_bits(offset)
+}
+
+/// The candidates for a device's address. Their order depends on the public key, so that a device's tunnels are
+/// unlikely to share an address, and a new device is unlikely to inherit the connections of a removed device.
+pub fn device_addresses(&[a, b, ..]: &[u8; 32]) -> impl Iterator<Item = Ipv4Addr> + use<> {
+    let first = u32::from(u16::from_be_bytes([a, b]));
+    (first..first + ADDRESSES_PER_HALF).map(|index| {
+        RANGE.network() | Ipv4Addr::from_bits(ADDRESSES_PER_HALF + index % ADDRESSES_PER_HALF)
+    })
+}
+
+/// The IPv6 address that accompanies an address in [`RANGE`].
+pub fn to_v6(address: Ipv4Addr) -> Ipv6Addr {
+    V6_PREFIX | address.to_ipv6_compatible()
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::{collections::BTreeSet, string::ToString};
+
+    use super::*;
+
+    #[test]
+    fn addresses_in_configuration_files_stay_valid() {
+        assert_eq!(gateway_address(NetworkId([0x41; 16])).to_string(), "198.19.1.65");
+        assert_eq!(to_v6(Ipv4Addr::new(198, 19, 64, 1)).to_string(), "fd6e:6e64:6576::c613:4001");
+    }
+
+    #[test]
+    fn a_device_can_get_any_address_that_no_gateway_has() {
+        let all: BTreeSet<_> = device_addresses(&[0xff; 32]).collect();
+        let last_gateway = gateway_address(NetworkId([0xff; 16]));
+        assert_eq!(all.len(), 16_384);
+        assert!(all.iter().all(|it| RANGE.contains(it) && *it > last_gateway));
+    }
+}
