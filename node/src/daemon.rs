@@ -25,6 +25,7 @@ use crate::{
     control::{
         self, COMMAND_QUEUE_SIZE, Components, Control, ControlSocket, DaemonCommand, Server,
     },
+    devices::Devices,
     disk_reserve,
     dns::Dns,
     doctor,
@@ -97,6 +98,7 @@ pub(crate) async fn run(
     let parts = start_components(&db, settings, docker).await?;
     let (ipam, endpoints, dns) =
         (parts.networks.ipam().clone(), parts.endpoints.clone(), parts.dns.clone());
+    let devices = Arc::clone(&parts.devices);
     start_monitors(&db, &parts, settings.timings().monitor_period);
     let control = Control::new(db.clone(), parts, &settings.state_dir, commands, stopping.clone());
     let servers = serve(socket, metrics, &control, &stopping);
@@ -116,6 +118,7 @@ pub(crate) async fn run(
                 DaemonCommand::Leave(reply) => {
                     tracing::info!("leaving the cluster permanently");
                     service::notify_stopping();
+                    devices.forget_all().await;
                     let state_dir = &live.resolved.settings.state_dir;
                     // The client may have gone away.
                     let _ = reply.send(leave(&db, &ipam, &endpoints, state_dir).await);
@@ -168,7 +171,7 @@ fn start_monitors(db: &NetDb, parts: &Components, period: Duration) {
     tokio::spawn(control::upgrade::watch(db.clone()));
 }
 
-/// Starts the parts of the node: WireGuard, networks, services, this host's endpoints, and DNS.
+/// Starts the parts of the node: WireGuard, networks, services, this host's endpoints, DNS and devices.
 async fn start_components(
     db: &NetDb,
     settings: &Settings,
@@ -197,8 +200,9 @@ async fn start_components(
     let dns = Dns::start(db, &networks, &endpoints, settings, inventory.unwrap_or_default());
     let dns =
         dns.map_err(|error| Failure::new(format!("failed to start the DNS server: {error}")))?;
+    let devices = Devices::start(&networks, &endpoints, settings).map_err(Failure::new)?;
     let contacts = Contacts::start(db, state_dir, settings.timings().monitor_period * 2);
-    Ok(Components { networks, services, endpoints, dns, wireguard, contacts, docker })
+    Ok(Components { networks, services, endpoints, dns, devices, wireguard, contacts, docker })
 }
 
 /// Hands over this node's ranges, leaves the cluster and cleans up the host. The remaining nodes later

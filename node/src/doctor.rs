@@ -4,6 +4,7 @@
 mod access;
 pub(crate) mod back;
 mod cut_off;
+pub(crate) mod devices;
 pub(crate) mod endpoints;
 pub(crate) mod firewall;
 pub(crate) mod founder;

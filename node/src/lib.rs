@@ -44,6 +44,7 @@ mod contacts;
 mod control;
 mod coordinator;
 mod daemon;
+mod devices;
 mod disk_reserve;
 mod dns;
 mod doctor;

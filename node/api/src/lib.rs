@@ -21,6 +21,7 @@
 pub mod client;
 pub mod dashboard;
 pub mod debug;
+pub mod devices;
 pub mod diff;
 pub mod dns;
 pub mod doctor;

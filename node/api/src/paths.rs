@@ -13,6 +13,10 @@ pub const NETWORKS: &str = "/v1/networks";
 /// `GET`: [`NetworkDetail`](crate::networks::NetworkDetail). `DELETE` with a
 /// [`RemoveNetwork`](crate::networks::RemoveNetwork) removes it.
 pub const NETWORK: &str = "/v1/networks/{network}";
+/// `GET` lists each [`Device`](crate::devices::Device), and `POST` of [`AddDevice`](crate::devices::AddDevice) adds one.
+pub const DEVICES: &str = "/v1/devices";
+/// `DELETE` with a [`RemoveDevice`](crate::devices::RemoveDevice) query removes a device.
+pub const DEVICE: &str = "/v1/devices/{device}";
 /// `GET` with a [`PolicyQuery`](crate::policies::PolicyQuery): [`Policies`](crate::policies::Policies).
 pub const POLICIES: &str = "/v1/policies";
 /// `POST` of [`ChangeRules`](crate::policies::ChangeRules) adds rules: [`ChangedRules`](crate::policies::ChangedRules).
@@ -163,6 +167,11 @@ pub fn of_one_endpoint(endpoint: &str) -> String {
 /// The path of a local endpoint's backend state.
 pub fn of_backend(endpoint: &str) -> String {
     BACKEND.replace("{endpoint}", &percent_encode(endpoint))
+}
+
+/// The path of one device.
+pub fn of_device(device: &str) -> String {
+    DEVICE.replace("{device}", &percent_encode(device))
 }
 
 /// The path of one service.

@@ -19,8 +19,10 @@ pub(super) async fn doctor(
 ) -> Result<Json<Diagnosis>, ApiError> {
     let Control { db, networks, endpoints, wireguard, services, .. } = &*control;
     let further = async {
-        let (container_findings, of_services) =
-            tokio::join!(control.container_findings(), doctor::services::examine(services));
+        let (container_findings, of_services) = tokio::join!(
+            control.container_findings(Freshness::Now),
+            doctor::services::examine(services)
+        );
         [container_findings, of_services].concat()
     };
     Ok(Json(doctor::examine(db, (networks, endpoints, wireguard), further).await?))
@@ -43,7 +45,8 @@ impl Control {
         let parts = (&self.networks, &self.endpoints, &self.wireguard);
         let of_host =
             doctor::passive::examine(&self.db, parts, refused_by.as_deref(), Freshness::Recent);
-        let (of_host, container_findings) = tokio::join!(of_host, self.container_findings());
+        let (of_host, container_findings) =
+            tokio::join!(of_host, self.container_findings(Freshness::Recent));
         Ok(of_host?.into_iter().chain(container_findings.into_iter().map(Into::into)).collect())
     }
 
@@ -53,9 +56,10 @@ impl Control {
         netnode_docker::publishing_containers(docker).await
     }
 
-    /// Returns the findings about containers, DNS and settings, which [`doctor::passive`] has no access to.
-    async fn container_findings(&self) -> Vec<Finding> {
-        let (of_endpoints, of_docker, of_ports, of_resolvers, of_settings) = tokio::join!(
+    /// Returns the findings about containers, devices, DNS and settings, which [`doctor::passive`] has no access to.
+    async fn container_findings(&self, freshness: Freshness) -> Vec<Finding> {
+        let (of_devices, of_endpoints, of_docker, of_ports, of_resolvers, of_settings) = tokio::join!(
+            doctor::devices::examine(&self.devices, freshness),
             doctor::endpoints::examine(|| endpoints::all(self)),
             docker::findings(self),
             async {
@@ -70,7 +74,9 @@ impl Control {
             admin::setting_warnings(self),
         );
         let of_settings = of_settings.unwrap_or_default().into_iter();
-        let mut all = [of_endpoints, of_docker, of_ports, self.plugin_warnings.findings()].concat();
+        let mut all =
+            [of_devices, of_endpoints, of_docker, of_ports, self.plugin_warnings.findings()]
+                .concat();
         all.extend(
             of_resolvers.into_iter().chain(of_settings.map(|what| warning(Cause::Setting, what))),
         );

@@ -9,6 +9,7 @@ mod clashes;
 mod convert;
 mod dashboard;
 mod debug;
+mod devices;
 mod diff;
 mod dns;
 mod docker;
@@ -68,8 +69,8 @@ use netnode_api::{
 use tokio::sync::{Mutex, Semaphore, mpsc, oneshot, watch as signal};
 
 use crate::{
-    contacts::Contacts, dns::Dns, endpoints::Endpoints, networks::Networks, services::Services,
-    wireguard::WireGuard,
+    contacts::Contacts, devices::Devices, dns::Dns, endpoints::Endpoints, networks::Networks,
+    services::Services, wireguard::WireGuard,
 };
 pub(crate) use journal::FILE as EVENTS_FILE;
 use journal::{CALLER, Journal};
@@ -103,6 +104,7 @@ pub(crate) struct Components {
     pub(crate) services: Services,
     pub(crate) endpoints: Endpoints,
     pub(crate) dns: Dns,
+    pub(crate) devices: Arc<Devices>,
     pub(crate) wireguard: WireGuard,
     pub(crate) contacts: Contacts,
     /// The Docker plugin's configuration, if the plugin is enabled.
@@ -117,6 +119,7 @@ pub(crate) struct Control {
     services: Services,
     endpoints: Endpoints,
     dns: Dns,
+    devices: Arc<Devices>,
     wireguard: WireGuard,
     contacts: Contacts,
     docker: Option<netnode_docker::Config>,
@@ -141,7 +144,8 @@ impl Control {
         commands: mpsc::Sender<DaemonCommand>,
         stopping: signal::Receiver<bool>,
     ) -> Arc<Self> {
-        let Components { networks, services, endpoints, dns, wireguard, contacts, docker } = parts;
+        let Components { networks, services, endpoints, dns, devices, wireguard, contacts, docker } =
+            parts;
         let (started, journal) = (Instant::now(), Journal::open(state_dir, &db.id().to_string()));
         Arc::new(Self {
             db,
@@ -149,6 +153,7 @@ impl Control {
             services,
             endpoints,
             dns,
+            devices,
             wireguard,
             contacts,
             docker,

@@ -25,6 +25,12 @@ pub(super) async fn remove(
     let (id, listed) = control.networks.find(&name)?;
     // Check for absent hosts both before and after the query, because a host may start or stop during it.
     let mut away = control.networks.unreachable_users(id, &listed).await?;
+    if control.endpoints.device_gateway(id).is_some() {
+        let message = format!("cannot remove network {name}: it still has devices");
+        let hint =
+            "list the devices with `netdbctl device ls`, and remove them with `netdbctl device rm`";
+        return Err(Problem::new(Code::Conflict, message).with_hint(hint).into());
+    }
     let nodes = control.endpoints.rows.nodes_on(id).await?;
     if !nodes.is_empty() {
         return Err(in_use_error(&control, &name, listed.scope, &nodes).await?.into());

@@ -121,6 +121,7 @@ pub(super) fn routes() -> Vec<Route> {
     all.extend(network_routes());
     all.extend(service_routes());
     all.extend(cluster::policy_routes());
+    all.extend(cluster::device_routes());
     all.extend(dns_routes());
     all.extend(lb_routes());
     all.extend(endpoint_routes());

@@ -17,10 +17,10 @@ use tokio::{task, time::timeout};
 use crate::{
     Failure, contacts,
     control::{ControlSocket, EVENTS_FILE},
-    disk_reserve,
+    devices, disk_reserve,
     drivers::{reconcile::reconcile, reconciler::RETRY},
     endpoints::Endpoints,
-    kernel::{Linux, Sandboxes, Xfrm, remove_test_table},
+    kernel::{DeviceGateways, Linux, Sandboxes, Xfrm, remove_test_table},
     planning::NAMESPACES_DIR,
     settings::Settings,
     state_file::remove_file,
@@ -34,13 +34,14 @@ const MAX_CLEANUP_PASSES: u32 = 40;
 /// Maximum number of endpoints detached concurrently.
 const MAX_CONCURRENT_DETACHES: usize = 32;
 /// The cluster-specific files in the state directory, which are deleted when the host leaves.
-const CLUSTER_FILES: [&str; 7] = [
+const CLUSTER_FILES: [&str; 8] = [
     ENDPOINTS_FILE,
     EVENTS_FILE,
     "founder",
     "replaces",
     wireguard::FILE,
     contacts::FILE,
+    devices::FILE,
     disk_reserve::FILE,
 ];
 /// The file that lists the attached endpoints.
@@ -97,8 +98,9 @@ async fn clean_stopped_host(
 ) -> Result<(), String> {
     let folder = state_dir.join(NAMESPACES_DIR);
     let sweep = move || {
-        // Remove the WireGuard interface first, because it must not outlive the rules that protect it.
-        let removed = wireguard::remove_link();
+        // Remove the WireGuard interfaces first, because they must not outlive the rules that protect them.
+        let gateways = DeviceGateways::new(&folder, held.clone());
+        let removed = wireguard::remove_link().and(gateways.and_then(|all| all.retain(|_| false)));
         remove_kernel_state(&folder, held, &sandboxes).and(
             removed.map_err(|error| format!("failed to remove the WireGuard interface: {error}")),
         )

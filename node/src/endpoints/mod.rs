@@ -15,7 +15,7 @@
 //! | [`Flows`] | traffic rates and denied connections |
 //!
 //! Further background tasks join the routing `mesh`, drain `backends`, `survey` the host's configuration and
-//! follow `docker_ports`. `routers` attaches the host to routed networks.
+//! follow `docker_ports`. `routers` attaches the host to routed networks, and `device_gateways` attaches devices.
 
 mod access;
 mod addresses;
@@ -23,6 +23,7 @@ mod attach;
 mod backends;
 mod change;
 mod detach;
+mod device_gateways;
 mod docker_ports;
 mod ended;
 mod flows;

@@ -24,6 +24,7 @@ use netnode_plan::{
 };
 
 pub use fake::Fake;
+pub(crate) use linux::{DeviceGateways, GatewaySetup};
 pub use linux::{
     DnsSockets, DomainSets, EGRESS, Ends, FlowCount, FlowCounter, FlowCounters, Freshness, Hold,
     HostChanges, LinkSetup, Linux, MarkedLink, MissingFeature, Namespace, NamespaceId, PathSocket,

@@ -126,12 +126,7 @@ impl Host {
         if seen.map_err(|error| Obstacle::from_io_error(&error, port))?.is_some() {
             return Ok(());
         }
-        let anywhere = [IpAddr::from(Ipv4Addr::UNSPECIFIED), Ipv6Addr::UNSPECIFIED.into()];
-        let is_taken = |at: &IpAddr| {
-            UdpSocket::bind((*at, port))
-                .is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
-        };
-        if anywhere.iter().any(is_taken) { Err(Obstacle::Port(port)) } else { Ok(()) }
+        is_udp_port_free(port).then_some(()).ok_or(Obstacle::Port(port))
     }
 
     /// Checks that the gossip socket will receive packets sent to the address inside the tunnel.
@@ -188,6 +183,14 @@ impl Uplink {
         let outcomes = test_firewalls(&tests.packets(), Freshness::Background).unwrap_or_default();
         Self { is_filtered: !tests.blocked(&outcomes).is_empty(), ..self }
     }
+}
+
+/// Whether a WireGuard interface could listen on this port.
+pub(crate) fn is_udp_port_free(port: u16) -> bool {
+    let is_taken = |at: IpAddr| {
+        UdpSocket::bind((at, port)).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
+    };
+    !is_taken(Ipv4Addr::UNSPECIFIED.into()) && !is_taken(Ipv6Addr::UNSPECIFIED.into())
 }
 
 impl Default for Uplink {

@@ -40,7 +40,7 @@ use netdb::{CLUSTER_NETWORK, Lifetime, NetDb, NodeId, Stopped, Table};
 use netnode_plan::wireguard::{Addresses, Announcement, Keys, Stage, TABLE};
 use tokio::sync::watch;
 
-pub(crate) use host::Host;
+pub(crate) use host::{Host, is_udp_port_free};
 pub(crate) use link::remove as remove_link;
 use rows::ClusterView;
 pub(crate) use store::{FILE, StoredState};
@@ -185,6 +185,15 @@ impl WireGuard {
         let port = member.gossip_port;
         let (host, _) = Endpoint::split(&outside)?;
         Some(if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") })
+    }
+
+    /// Guesses the name or address at which this host is reachable from outside the cluster, even if WireGuard is off.
+    pub(crate) async fn external_host(&self) -> Option<String> {
+        let (host, outside) = (Arc::clone(&self.host), *self.outside.borrow());
+        let uplink = tokio::task::spawn_blocking(move || host.uplink(outside)).await.ok()?;
+        let mut own = self.status().own.clone();
+        self.host.fill_announcement(&uplink, &mut own);
+        Some(Endpoint::split(&own.outside()?)?.0.to_owned())
     }
 
     /// Returns the announcement of a node, which may be this node.

@@ -185,7 +185,8 @@ fn every_path_answers_as_described() {
     let all = operations(&document);
     for operation in &all {
         let path = operation.path.replace("{network}", "blue").replace("{endpoint}", "e");
-        let path = path.replace("{service}", "web").replace("{driver}", "wire");
+        let path =
+            path.replace("{service}", "web").replace("{driver}", "wire").replace("{device}", "d");
         let (query, body) = example(&operation.id);
         let enough = match &*operation.id {
             "watch" => Some("\"snapshot\""),
@@ -196,7 +197,9 @@ fn every_path_answers_as_described() {
         let answer = ask(&host, &method, &format!("{path}{query}"), &body, enough);
         // No namespace is changed here, so there is no endpoint: the data plane's tests have some.
         let is_of_one = operation.path.contains("{endpoint}");
-        let of_endpoints = is_of_one || ["attachEndpoint", "dnsQuery"].contains(&&*operation.id);
+        let of_endpoints = is_of_one
+            || ["attachEndpoint", "dnsQuery", "addDevice", "removeDevice"]
+                .contains(&&*operation.id);
         // The cluster has its authority already, and nothing was exported elsewhere.
         let of_authority =
             ["createAuthority", "importAuthority", "trustAuthority"].contains(&&*operation.id);

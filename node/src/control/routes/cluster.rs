@@ -1,10 +1,10 @@
-//! The routes for cluster-wide queries, diagnostics, policies, WireGuard and external network drivers.
+//! The routes for cluster-wide queries, diagnostics, policies, devices, WireGuard and external network drivers.
 
 use netnode_api::{
-    dashboard, doctor, drivers, endpoints, hosts, paths, policies, traffic, why, wireguard,
+    dashboard, devices, doctor, drivers, endpoints, hosts, paths, policies, traffic, why, wireguard,
 };
 
-use super::{GET, POST, Route};
+use super::{DELETE, GET, POST, Route};
 use crate::control;
 
 pub(super) fn driver_routes() -> Vec<Route> {
@@ -84,6 +84,34 @@ pub(super) fn host_routes() -> Vec<Route> {
         )
         .body::<dashboard::OpenDashboard>()
         .events::<dashboard::Dashboard>(),
+    ]
+}
+
+pub(super) fn device_routes() -> Vec<Route> {
+    vec![
+        Route::new(
+            GET,
+            paths::DEVICES,
+            ("devices", "List this host's devices"),
+            control::devices::list,
+        )
+        .json::<Vec<devices::Device>>(),
+        Route::new(
+            POST,
+            paths::DEVICES,
+            ("addDevice", "Give a WireGuard client access to a network"),
+            control::devices::add,
+        )
+        .body::<devices::AddDevice>()
+        .json::<devices::DeviceConfig>(),
+        Route::new(
+            DELETE,
+            paths::DEVICE,
+            ("removeDevice", "Disconnect and remove a device"),
+            control::devices::remove,
+        )
+        .query::<devices::RemoveDevice>()
+        .json::<devices::RemovedDevice>(),
     ]
 }
 

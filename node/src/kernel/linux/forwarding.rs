@@ -66,7 +66,7 @@ fn keep_accepting_ra() -> io::Result<()> {
 }
 
 /// Enables a sysctl if it exists, and returns whether it was disabled before.
-fn enable_sysctl(path: &str) -> io::Result<bool> {
+pub(super) fn enable_sysctl(path: &str) -> io::Result<bool> {
     match read_number(path) {
         Some(0) => fs::write(path, "1").map(|()| true),
         _ => Ok(false),

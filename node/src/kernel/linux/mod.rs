@@ -90,6 +90,7 @@ pub use read::MarkedLink;
 pub use sandboxes::{Ends, Hold, Sandboxes, Taken, is_dockers_mount};
 pub use setup::{host_setup, rejects_marked};
 pub use udp_ports::is_roots_port;
+pub(crate) use wireguard::{DeviceGateways, GatewaySetup};
 pub use wireguard::{LinkSetup, SeenWireGuard, WireGuardLink};
 pub use xfrm::{Xfrm, has_ipsec};
 

@@ -26,6 +26,8 @@ const THREAD_NETNS: &str = "/proc/thread-self/ns/net";
 pub(super) struct Namespaces {
     host: File,
     folder: PathBuf,
+    /// The text after the network ID in file names.
+    suffix: &'static str,
     /// The mount namespace that holds the bind mounts.
     mounts: Mounts,
     /// The open sandbox handles. If `None`, sandboxes are opened by path on each use.
@@ -36,7 +38,7 @@ impl Namespaces {
     /// Mounts namespaces in this process's mount namespace, so they disappear on exit if that is private. The
     /// folder is created on first use.
     pub(super) fn new(host: File, folder: PathBuf) -> Self {
-        Self { host, folder, mounts: Mounts::default(), sandboxes: None }
+        Self { host, folder, suffix: "", mounts: Mounts::default(), sandboxes: None }
     }
 
     /// Mounts namespaces so that they outlive this process, and looks sandboxes up in `sandboxes`.
@@ -50,7 +52,12 @@ impl Namespaces {
         // Absolute, because a thread that enters another mount namespace has another working directory.
         let parent = parent.canonicalize()?;
         let (folder, mounts) = (parent.join(name), Mounts::persistent(&parent));
-        Ok(Self { host, folder, mounts, sandboxes: Some(sandboxes) })
+        Ok(Self { host, folder, suffix: "", mounts, sandboxes: Some(sandboxes) })
+    }
+
+    /// Selects a separate set of namespaces in the same folder.
+    pub(super) fn with_suffix(self, suffix: &'static str) -> Self {
+        Self { suffix, ..self }
     }
 
     /// The networks that have a namespace.
@@ -63,8 +70,10 @@ impl Namespaces {
         let mut found = Vec::new();
         for entry in entries {
             let entry = entry?;
-            let network: Option<NetworkId> =
-                entry.file_name().to_str().and_then(|name| name.parse().ok());
+            let network: Option<NetworkId> = entry
+                .file_name()
+                .to_str()
+                .and_then(|name| name.strip_suffix(self.suffix)?.parse().ok());
             // An unmounted namespace leaves an empty regular file behind.
             let bound = fs::metadata(entry.path()).is_ok_and(|file| file.dev() == device);
             found.extend(network.filter(|_| bound));
@@ -99,13 +108,20 @@ impl Namespaces {
             let made = scope.spawn(|| {
                 unshare(CloneFlags::CLONE_NEWNET)?;
                 self.mounts.enter()?;
-                let nothing = None::<&Path>;
-                let own = Path::new(THREAD_NETNS);
-                Ok(mount(Some(own), &path, nothing, MsFlags::MS_BIND, nothing)?)
+                mount_own_namespace(&path)
             });
             made.join().unwrap_or_else(|panicked| panic::resume_unwind(panicked))
         });
         made.inspect_err(|_| drop(fs::remove_file(&path)))
+    }
+
+    /// Returns the path of a namespace, after also mounting it in this process's mount namespace if necessary.
+    pub(super) fn expose(&self, network: NetworkId) -> io::Result<PathBuf> {
+        let path = self.path(network);
+        if self.open_bound(&path).is_err() {
+            inside(&self.open(&Netns::Network(network))?, || mount_own_namespace(&path))??;
+        }
+        Ok(path)
     }
 
     /// Unmounts a network's namespace. Open files and sockets still keep it alive.
@@ -122,8 +138,13 @@ impl Namespaces {
     }
 
     fn path(&self, network: NetworkId) -> PathBuf {
-        self.folder.join(network.to_string())
+        self.folder.join(format!("{network}{}", self.suffix))
     }
+}
+
+fn mount_own_namespace(path: &Path) -> io::Result<()> {
+    let nothing = None::<&Path>;
+    Ok(mount(Some(THREAD_NETNS), path, nothing, MsFlags::MS_BIND, nothing)?)
 }
 
 /// Runs `work` in a network namespace, on a temporary thread unless the caller is already in that namespace.

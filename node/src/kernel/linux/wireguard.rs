@@ -1,12 +1,15 @@
-//! Configures the host's WireGuard link and its peers.
+//! Configures the host's WireGuard link and its peers. `devices` uses the same requests for other links.
 //!
 //! The link has no ownership mark, so the rest of netnode treats it as an uplink, like any other VPN
 //! interface.
 
+mod devices;
+
 use std::{
-    collections::BTreeSet,
-    fs, io,
+    collections::{BTreeMap, BTreeSet},
+    io,
     net::{IpAddr, Ipv4Addr},
+    time::{Duration, SystemTime},
 };
 
 use ipnet::IpNet;
@@ -25,8 +28,9 @@ use netlink_packet_wireguard::{
 use netnode_plan::wireguard::{Addresses, CLUSTER_RANGE, Device, DeviceChange, Key, LINK, Peer};
 use nix::libc::{ENODEV, ENOENT, EOPNOTSUPP};
 
+pub(crate) use self::devices::{DeviceGateways, GatewaySetup};
 use super::{
-    forwarding::read_number,
+    forwarding::enable_sysctl,
     generic, nets,
     socket::{RawMessage, Socket},
     write,
@@ -53,6 +57,7 @@ pub struct LinkSetup {
 /// A blocking handle to the host's WireGuard link, which may not exist yet.
 #[derive(Debug)]
 pub struct WireGuardLink {
+    name: &'static str,
     route: Socket,
     generic: Socket,
     family: u16,
@@ -67,6 +72,8 @@ pub struct SeenWireGuard {
     pub port: u16,
     /// The configured peers and their counters.
     pub device: Device,
+    /// The time of the latest handshake, for each peer that has completed one.
+    pub handshakes: BTreeMap<Key, SystemTime>,
 }
 
 impl WireGuardLink {
@@ -77,7 +84,7 @@ impl WireGuardLink {
     pub fn open() -> io::Result<Self> {
         let mut generic = Socket::generic()?;
         let family = generic::family(&mut generic, "wireguard").map_err(map_missing_module)?;
-        Ok(Self { route: Socket::route()?, generic, family })
+        Ok(Self { name: LINK, route: Socket::route()?, generic, family })
     }
 
     /// Reads the link, or returns `None` if it doesn't exist.
@@ -105,7 +112,7 @@ impl WireGuardLink {
                     Attribute::ListenPort(port) => seen.port = port,
                     Attribute::Peers(peers) => {
                         for peer in &peers {
-                            merge_peer(&mut seen.device, peer);
+                            merge_peer(&mut seen, peer);
                         }
                     }
                     _ => {}
@@ -123,11 +130,7 @@ impl WireGuardLink {
         let seen = if let Some(seen) = self.look()? {
             seen
         } else {
-            let kind = LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Wireguard)]);
-            self.route_request(
-                RouteNetlinkMessage::NewLink(link_message(Some(kind))),
-                NLM_F_CREATE | NLM_F_EXCL,
-            )?;
+            self.create(None)?;
             SeenWireGuard::default()
         };
         if (seen.public, seen.port) != (Some(setup.public), setup.port) {
@@ -136,21 +139,31 @@ impl WireGuardLink {
                 Attribute::ListenPort(setup.port),
             ])?;
         }
-        let asked =
-            self.route.request(RouteNetlinkMessage::GetLink(link_message(None)), NLM_F_REQUEST)?;
-        let Some(RouteNetlinkMessage::NewLink(link)) = asked else {
+        let index = self.bring_up(setup.mtu)?;
+        self.set_addresses(index, setup.addresses)?;
+        enable_sysctl(&format!("/proc/sys/net/ipv4/conf/{LINK}/forwarding"))?;
+        Ok(index)
+    }
+
+    fn create(&mut self, option: Option<LinkAttribute>) -> io::Result<()> {
+        let mut link = self.link_message(option);
+        link.attributes.push(LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Wireguard)]));
+        self.route_request(RouteNetlinkMessage::NewLink(link), NLM_F_CREATE | NLM_F_EXCL)
+    }
+
+    /// Sets the MTU and opens the UDP port, and returns the link's index.
+    fn bring_up(&mut self, mtu: u32) -> io::Result<u32> {
+        let request = RouteNetlinkMessage::GetLink(self.link_message(None));
+        let Some(RouteNetlinkMessage::NewLink(link)) =
+            self.route.request(request, NLM_F_REQUEST)?
+        else {
             return Err(io::ErrorKind::InvalidData.into());
         };
-        let mtu = LinkAttribute::Mtu(setup.mtu);
+        let mtu = LinkAttribute::Mtu(mtu);
         if !link.header.flags.contains(LinkFlags::Up) || !link.attributes.contains(&mtu) {
-            let mut up = link_message(Some(mtu));
+            let mut up = self.link_message(Some(mtu));
             (up.header.flags, up.header.change_mask) = (LinkFlags::Up, LinkFlags::Up);
             self.route_request(RouteNetlinkMessage::SetLink(up), 0)?;
-        }
-        self.set_addresses(link.header.index, setup.addresses)?;
-        let forwarding = format!("/proc/sys/net/ipv4/conf/{LINK}/forwarding");
-        if read_number(&forwarding) == Some(0) {
-            fs::write(forwarding, "1")?;
         }
         Ok(link.header.index)
     }
@@ -191,7 +204,7 @@ impl WireGuardLink {
         let replace = PeerAttribute::Flags(WireguardPeerFlags::ReplaceAllowedIps);
         attributes.extend(change.replaces_allowed.then_some(replace));
         let allowed = |some: &[Ipv4Addr]| {
-            PeerAttribute::AllowedIps(some.iter().copied().map(single_address).collect())
+            PeerAttribute::AllowedIps(some.iter().map(|at| single_address((*at).into())).collect())
         };
         let mut chunks = change.allowed.chunks(MAX_ALLOWED_IPS);
         attributes.extend(chunks.next().map(allowed));
@@ -205,7 +218,9 @@ impl WireGuardLink {
     /// The kernel rejected the request.
     pub fn remove(&mut self) -> io::Result<()> {
         match self.look() {
-            Ok(Some(_)) => self.route_request(RouteNetlinkMessage::DelLink(link_message(None)), 0),
+            Ok(Some(_)) => {
+                self.route_request(RouteNetlinkMessage::DelLink(self.link_message(None)), 0)
+            }
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
             Ok(None) | Err(_) => Ok(()),
         }
@@ -227,8 +242,15 @@ impl WireGuardLink {
             .map(drop)
     }
 
+    fn link_message(&self, more: Option<LinkAttribute>) -> LinkMessage {
+        let mut message = LinkMessage::default();
+        message.attributes.push(LinkAttribute::IfName(self.name.to_owned()));
+        message.attributes.extend(more);
+        message
+    }
+
     fn message(&self, command: WireguardCmd, mut attributes: Vec<Attribute>) -> RawMessage {
-        attributes.push(Attribute::IfName(LINK.to_owned()));
+        attributes.push(Attribute::IfName(self.name.to_owned()));
         let mut bytes = vec![0; attributes.as_slice().buffer_len()];
         attributes.as_slice().emit(&mut bytes);
         generic::message(self.family, command.into(), &bytes)
@@ -239,30 +261,35 @@ fn map_missing_module(error: io::Error) -> io::Error {
     if error.raw_os_error() == Some(ENOENT) { io::ErrorKind::Unsupported.into() } else { error }
 }
 
-fn link_message(more: Option<LinkAttribute>) -> LinkMessage {
-    let mut message = LinkMessage::default();
-    message.attributes.push(LinkAttribute::IfName(LINK.to_owned()));
-    message.attributes.extend(more);
-    message
-}
-
-fn single_address(address: Ipv4Addr) -> WireguardAllowedIp {
-    let family = IpAttribute::Family(WireguardAddressFamily::Ipv4);
-    WireguardAllowedIp(vec![family, IpAttribute::IpAddr(address.into()), IpAttribute::Cidr(32)])
+fn single_address(address: IpAddr) -> WireguardAllowedIp {
+    let (family, length) = match address {
+        IpAddr::V4(_) => (WireguardAddressFamily::Ipv4, 32),
+        IpAddr::V6(_) => (WireguardAddressFamily::Ipv6, 128),
+    };
+    WireguardAllowedIp(vec![
+        IpAttribute::Family(family),
+        IpAttribute::IpAddr(address),
+        IpAttribute::Cidr(length),
+    ])
 }
 
 /// Merges a dumped peer into the device. A peer with many allowed IPs spans several messages.
-fn merge_peer(device: &mut Device, WireguardPeer(attributes): &WireguardPeer) {
+fn merge_peer(seen: &mut SeenWireGuard, WireguardPeer(attributes): &WireguardPeer) {
     let key = attributes.iter().find_map(|attribute| match attribute {
         PeerAttribute::PublicKey(key) => Some(Key(*key)),
         _ => None,
     });
     let Some(key) = key else { return };
-    let peer: &mut Peer = device.0.entry(key).or_default();
+    let peer: &mut Peer = seen.device.0.entry(key).or_default();
     for attribute in attributes {
         match attribute {
             PeerAttribute::Endpoint(at) => peer.endpoint = Some(*at),
             PeerAttribute::PersistentKeepalive(seconds) => peer.keepalive = *seconds,
+            PeerAttribute::LastHandshake(time) if time.seconds > 0 => {
+                let time = SystemTime::UNIX_EPOCH
+                    .checked_add(Duration::from_secs(time.seconds.unsigned_abs()));
+                seen.handshakes.extend(time.map(|time| (key, time)));
+            }
             PeerAttribute::RxBytes(bytes) => peer.received = *bytes,
             PeerAttribute::TxBytes(bytes) => peer.sent = *bytes,
             PeerAttribute::AllowedIps(all) => {
