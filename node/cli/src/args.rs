@@ -1,5 +1,6 @@
 //! The clap definitions of all commands and options. The implementations are in `commands`.
 
+pub(crate) mod device;
 pub(crate) mod dns;
 pub(crate) mod endpoint;
 pub(crate) mod evict;
@@ -83,6 +84,12 @@ pub(crate) enum Command {
     Service {
         #[command(subcommand)]
         command: service::Service,
+    },
+    /// Connect laptops and phones to a network with WireGuard
+    #[command(alias = "devices", after_help = help::device::DEVICE)]
+    Device {
+        #[command(subcommand)]
+        command: device::Device,
     },
     /// Restrict the connections of containers
     #[command(alias = "policies", after_help = help::policy::POLICY)]

@@ -28,11 +28,11 @@ const LONG_RUNNING_COMMANDS: [&str; 1] = ["dashboard"];
 /// Commands about evictions that need another cluster or another input; `evict` has tests of its own.
 const EVICTIONS: [&str; 3] = ["authority create", "authority import", "authority trust"];
 
-/// Commands that need WireGuard: the data plane's tests switch it on in a virtual machine.
-const WIREGUARD: [&str; 1] = ["wireguard on"];
+/// Commands that need WireGuard: the data plane's tests run them in a virtual machine.
+const WIREGUARD: [&str; 3] = ["wireguard on", "device add", "device rm"];
 
 /// A command line for each command, in an order that works.
-const COMMAND_LINES: [&str; 62] = [
+const COMMAND_LINES: [&str; 63] = [
     "status",
     "version",
     "members",
@@ -44,6 +44,7 @@ const COMMAND_LINES: [&str; 62] = [
     "policy egress web api none",
     "policy ls",
     "policy rm web api --all",
+    "device ls",
     "ipam usage",
     "service create --network web -p 8080:80 api",
     "service ls",

@@ -3,6 +3,7 @@
 
 mod config;
 mod debug;
+mod device;
 mod diff;
 mod dns;
 mod doctor;
@@ -101,6 +102,7 @@ pub(crate) async fn run(command: Command, client: &Client, io: &mut Io<'_>) -> R
         Command::Reload { json } => node::reload(client, io, json.json).await,
         Command::Network { command } => network::run(command, client, io).await,
         Command::Service { command } => service::run(command, client, io).await,
+        Command::Device { command } => device::run(command, client, io).await,
         Command::Policy { command } => policy::run(command, client, io).await,
         Command::Endpoint { command } => endpoint::run(command, client, io).await,
         Command::Dns { network, command } => run_dns(command, network.as_deref(), client, io).await,

@@ -9,7 +9,7 @@ use crate::args::Args;
 /// The commands under each heading, by their preferred name.
 const GROUPS: [(&str, &[&str]); 6] = [
     ("Common commands", &["status", "doctor", "hosts", "ps", "why", "dashboard"]),
-    ("Networks and services", &["network", "service", "endpoint", "policy", "ipam"]),
+    ("Networks and services", &["network", "service", "endpoint", "policy", "device", "ipam"]),
     (
         "Cluster management",
         &["join", "leave", "host", "token", "wireguard", "upgrade", "keys", "authority"],
