@@ -1,6 +1,7 @@
 //! Runs the manual's commands on hosts made of namespaces, and compares their output with the pages.
 
 mod compare;
+mod devices;
 mod host;
 mod page;
 mod picture;

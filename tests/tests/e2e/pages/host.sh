@@ -3,10 +3,14 @@
 exec 2>&1
 hostname "$HOST"
 mount -t tmpfs host /run
-mkdir -p /run/built /run/bin /run/netns /run/systemd/system /run/etc
+mkdir -p /run/built /run/bin /run/netns /run/systemd/system /run/etc /run/work
 mount --bind "$BUILT" /run/built
-cp -a /etc/. /run/etc
-mount --bind /run/etc /etc
+# A full copy takes seconds in the virtual machine. An overlay omits mounted files, such as a container's /etc/hosts.
+cp /etc/hosts /run/etc
+mount -t overlay -o lowerdir=/etc,upperdir=/run/etc,workdir=/run/work host /etc || {
+    cp -a /etc/. /run/etc
+    mount --bind /run/etc /etc
+}
 rm -f /etc/resolv.conf
 echo 'nameserver 192.0.2.53' >/etc/resolv.conf
 mount -t tmpfs host /var

@@ -62,10 +62,10 @@ pub(super) fn steps(page: &str, until: Option<&str>) -> Vec<Step> {
     steps
 }
 
-/// `a# command`: a letter for each host.
+/// Splits `host# command`.
 fn prompt(line: &str) -> Option<(&str, &str)> {
     let (host, command) = line.split_once("# ")?;
-    (host.len() == 1 && host.chars().all(|c| c.is_ascii_lowercase())).then_some((host, command))
+    (!host.is_empty() && host.chars().all(|c| c.is_ascii_lowercase())).then_some((host, command))
 }
 
 #[test]
