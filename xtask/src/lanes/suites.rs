@@ -92,7 +92,7 @@ pub(super) const DATAPLANE: Lane = Lane {
         tools::clients(shell);
         nextest::run(
             shell,
-            "binary(dataplane) - test(/^wireguard::(direct|exposure|recovery|relayed)::/)",
+            "binary(dataplane) - test(/^wireguard::(devices|direct|exposure|recovery|relayed)::/)",
         )
     },
 };

@@ -23,11 +23,16 @@ pub(super) const LANE: Lane = Lane {
     run,
 };
 
+const DATAPLANE: &str = "node/tests/dataplane";
+const END_TO_END: &str = "tests/tests/e2e";
+
 /// One boot of the machine.
 struct Boot {
     size: Size,
     /// Options of `tests/vm/run`; `-t` is the time limit in seconds.
     options: &'static str,
+    /// The directory of the test binary, whose last component is the binary's name.
+    binary: &'static str,
     tests: &'static [&'static str],
 }
 
@@ -37,6 +42,7 @@ const BOOTS: &[Boot] = &[
     Boot {
         size: Size::Ci,
         options: "-t 540",
+        binary: DATAPLANE,
         tests: &[
             "access_tables::a_small_table",
             "macvlan::a_vlan",
@@ -49,25 +55,40 @@ const BOOTS: &[Boot] = &[
     Boot {
         size: Size::Ci,
         options: "-t 540 -k ipv6.disable=1",
+        binary: DATAPLANE,
         tests: &["without_v6::", "macvlan::missing_kernel_features"],
     },
+    Boot { size: Size::Ci, options: "-t 540", binary: END_TO_END, tests: &["pages::devices"] },
     Boot {
         size: Size::Long,
         options: "-t 1200",
+        binary: DATAPLANE,
         tests: &["macvlan::", "ipsec::", "sites::encrypted", "vpn::"],
     },
-    Boot { size: Size::Long, options: "-t 540 -k ipv6.disable=1", tests: &["wireguard::switch"] },
+    Boot {
+        size: Size::Long,
+        options: "-t 540 -k ipv6.disable=1",
+        binary: DATAPLANE,
+        tests: &["wireguard::switch"],
+    },
     Boot {
         size: Size::Long,
         options: "-t 1200",
+        binary: DATAPLANE,
         tests: &[
             "wireguard::rejoin",
             "wireguard::relayed",
             "wireguard::recovery",
             "wireguard::exposure",
+            "wireguard::devices",
         ],
     },
-    Boot { size: Size::Long, options: "-t 3000", tests: &["bridge::", "overlay::", "firewall::"] },
+    Boot {
+        size: Size::Long,
+        options: "-t 3000",
+        binary: DATAPLANE,
+        tests: &["bridge::", "overlay::", "firewall::"],
+    },
 ];
 
 fn run(shell: &Shell) -> Result<Verdict> {
@@ -77,12 +98,14 @@ fn run(shell: &Shell) -> Result<Verdict> {
     if let Err(why) = check_command(Command::new(&run).arg("-p")) {
         return Ok(Verdict::Skipped(why));
     }
+    shell.build_all()?;
     let mut result = Ok(());
-    for Boot { options, tests, .. } in
+    for Boot { options, binary, tests, .. } in
         BOOTS.iter().filter(|boot| boot.size == Size::Ci || shell.long())
     {
         let runner = format!("target.'cfg(unix)'.runner = '{} {options} --'", run.display());
-        let mut test = cargo(["test", "--workspace", "--test", "dataplane", "--config"]);
+        let name = binary.rsplit('/').next().unwrap_or(binary);
+        let mut test = cargo(["test", "--workspace", "--test", name, "--config"]);
         // The processors are emulated: one test at a time, or time limits would be missed.
         test.arg(runner).arg("--").args(*tests).arg("--test-threads=1");
         // Other lanes skip these tests because they run here, so here none may be skipped.
@@ -105,8 +128,10 @@ mod tests {
 
     #[test]
     fn tests_for_the_virtual_machine_exist() {
-        for test in BOOTS.iter().flat_map(|boot| boot.tests) {
-            assert_test_exists("node/tests/dataplane", test);
+        for boot in BOOTS {
+            for test in boot.tests {
+                assert_test_exists(boot.binary, test);
+            }
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Clusters over WireGuard, with hosts behind NAT. These tests print how long a path change takes; the
 //! simulator's scenario `routers` bounds that time.
 
+mod devices;
 mod direct;
 mod exposure;
 mod recovery;
