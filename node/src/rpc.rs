@@ -9,6 +9,8 @@ use netdb::{NetDb, NodeId, Request, Requests, Stopped};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::sync::OwnedSemaphorePermit;
 
+/// The topic on which hosts serve their endpoints, events and statistics.
+pub(crate) const HOSTS_TOPIC: &str = "hosts";
 /// The limit for [`ask_all`] that queries all targets concurrently.
 pub(crate) const UNLIMITED: usize = usize::MAX;
 

@@ -21,9 +21,8 @@ use super::{
     Control, dashboard::report::ReportCursor, endpoints, journal::JournalEntry, names::Names,
     problem::ApiError,
 };
-use crate::rpc::{self, Reply};
+use crate::rpc::{self, HOSTS_TOPIC as TOPIC, Reply};
 
-const TOPIC: &str = "hosts";
 /// Maximum number of hosts queried concurrently.
 const MAX_CONCURRENT_HOSTS: usize = 32;
 /// Maximum number of pages fetched from one host. Only a faulty host would send more.
@@ -317,6 +316,11 @@ pub(super) async fn list(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_probe_for_earlier_releases_is_understood() {
+        assert!(rpc::from_json::<HostRequest>(crate::features::PROBE).is_some());
+    }
 
     #[test]
     fn pages_fit_an_answer_and_nothing_is_lost_between_them() {

@@ -1,22 +1,18 @@
 //! Rejects published ports that hosts on older releases would mishandle. Those releases distinguish services
 //! in the routing mesh only by port number, and open only the first port of a range.
 
-use std::time::Duration;
-
 use netdb::{MemberState, NodeId, Stopped};
 use netnode_plan::{
     host::mesh,
     records::{PublishedPort, ServiceId, ServiceRecord},
 };
 
-use tokio::time::{Instant, sleep};
-
 use super::{ChangeError, Services};
-use crate::members::{host_id_label, host_label, short_list};
+use crate::{
+    features::wait_for,
+    members::{host_id_label, host_label, short_list},
+};
 
-/// How long to wait for a host that has just joined the mesh to advertise its capabilities.
-const ADVERTISEMENT_TIMEOUT: Duration = Duration::from_secs(2);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The first protocol version whose releases support port ranges.
 const MIN_PORT_RANGE_PROTOCOL: u8 = 4;
 
@@ -29,14 +25,8 @@ impl Services {
     ) -> Result<(), ChangeError> {
         let mut ranges = record.ports.iter().filter(|port| port.is_range());
         let Some(port) = ranges.find(|port| !before.contains(port)) else { return Ok(()) };
-        let began = Instant::now();
-        while let Some(hosts) = self.hosts_without_ranges().await? {
-            if began.elapsed() > ADVERTISEMENT_TIMEOUT {
-                return Err(ChangeError::NoRanges { port: *port, hosts });
-            }
-            sleep(POLL_INTERVAL).await;
-        }
-        Ok(())
+        let check = || async { Ok(self.hosts_without_ranges().await?.map_or(Ok(()), Err)) };
+        wait_for(check).await?.map_err(|hosts| ChangeError::NoRanges { port: *port, hosts })
     }
 
     /// Names the running hosts that do not support port ranges, if there are any.
@@ -66,17 +56,11 @@ impl Services {
         let Some((port, with)) = mesh::shares_number(&all, id, before, record) else {
             return Ok(());
         };
-        let began = Instant::now();
-        let earlier = loop {
+        let check = || async {
             let earlier = self.hosts_on_older_release().await?;
-            if earlier.is_empty() {
-                return Ok(());
-            }
-            if began.elapsed() > ADVERTISEMENT_TIMEOUT {
-                break earlier;
-            }
-            sleep(POLL_INTERVAL).await;
+            Ok(if earlier.is_empty() { Ok(()) } else { Err(earlier) })
         };
+        let Err(earlier) = wait_for(check).await? else { return Ok(()) };
         let members = self.db.members().await?;
         let name = |node: NodeId| {
             let info = members.iter().find(|info| info.member.id == node);
@@ -87,7 +71,7 @@ impl Services {
         Err(ChangeError::Misrouted { port, by, hosts })
     }
 
-    async fn hosts_on_older_release(&self) -> Result<Vec<NodeId>, ChangeError> {
+    async fn hosts_on_older_release(&self) -> Result<Vec<NodeId>, Stopped> {
         let Some((ingress, _)) = mesh::network(&self.networks.catalog()) else {
             return Ok(Vec::new());
         };

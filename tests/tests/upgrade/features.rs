@@ -48,6 +48,21 @@ async fn upgrade(Releases { released, current }: Releases) -> Result<()> {
         Ok(())
     })
     .await?;
+    let netns = hosts.namespaces.make("job")?;
+    let attach = format!(
+        "endpoint attach --network shop --name job --egress none --netns {}",
+        netns.display()
+    );
+    until("the old host serves requests", async || {
+        ensure!(new.client().all_endpoints().await?.silent.is_empty());
+        Ok(())
+    })
+    .await?;
+    let error = say(new, &attach).await.unwrap_err().to_string();
+    ensure!(error.contains("require a newer netnode"), "{error}");
+    // After a power cut, the host still counts as alive for a while.
+    old.kill()?;
+    say(new, &attach).await?;
     say(new, "policy rm shop db --all").await?;
     Ok(())
 }
