@@ -85,7 +85,7 @@ fn compare(
     for round in 0..=MAX_ROUNDS {
         let seen = view.seen();
         // Install firewall rules before creating the links that they protect.
-        let filters = read_firewalls(kernel, &wanted.firewalls, seen)?;
+        let filters = read_host_firewall(kernel, &wanted.firewalls, seen)?;
         report.pending = plan_filters(&wanted.firewalls, &filters, seen);
         let rules_were_missing = !report.pending.is_empty();
         let plan = view.plan(&wanted.links);
@@ -348,22 +348,21 @@ impl Comparer {
 }
 
 /// Reads the host's ruleset, if the host has a desired firewall.
-fn read_firewalls(
+fn read_host_firewall(
     kernel: &mut impl Kernel,
     wanted: &firewall::Wanted,
     seen: &Seen,
 ) -> Result<firewall::Seen, KernelError> {
-    let mut filters = firewall::Seen::new();
-    let known = |at: &Netns| *at == Netns::Host && seen.contains_key(at);
-    for (at, firewall) in wanted.iter().filter(|(at, _)| known(at)) {
-        match kernel.firewall(at) {
-            Ok(found) => drop(filters.insert(at.clone(), found)),
-            // A kernel without nftables has no rules to remove.
-            Err(_) if firewall.is_empty() => {}
-            Err(error) => return Err(error),
-        }
+    let Some(firewall) = wanted.get(&Netns::Host).filter(|_| seen.contains_key(&Netns::Host))
+    else {
+        return Ok(firewall::Seen::new());
+    };
+    match kernel.firewall(&Netns::Host) {
+        Ok(found) => Ok([(Netns::Host, found)].into()),
+        // A kernel without nftables has no rules to remove.
+        Err(_) if firewall.is_empty() => Ok(firewall::Seen::new()),
+        Err(error) => Err(error),
     }
-    Ok(filters)
 }
 
 #[cfg(test)]

@@ -110,6 +110,7 @@ fn egress_is_decided_by_zone_and_counted() {
         ("none", &[]),
     ] {
         relabel(&site, &endpoint, egress(rules));
+        assert!(by_hand(site.host(0), "nft list ruleset").contains("guarded"));
         for to in [HOST, LAN, INTERNET, INTERNET_V6] {
             let expected = (!allowed.contains(&to)).then_some(ErrorKind::ConnectionRefused);
             assert_eq!(call(&job, to).err(), expected, "{rules} to {to}");

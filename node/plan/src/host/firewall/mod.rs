@@ -13,6 +13,7 @@
 
 mod access_host;
 mod access_overlay;
+mod access_rules;
 mod balance;
 mod bandwidth;
 mod barrier;

@@ -12,8 +12,9 @@ use crate::{
         ENGINE_PASS, Expr, Field, Hook, Kind, Layer, Meta, SeenFirewall, Tables, Target, Verdict,
         access_overlay::{
             add_element,
-            ports::{DISCOVERY_CHAIN, pass_discovery, rule},
+            ports::{DISCOVERY_CHAIN, pass_discovery},
         },
+        access_rules::rule,
         render::{FIRST, RAW, SRCNAT, chain, encode_link_name, equals, family, link, meta_in_set},
     },
     records::{Family, LinkName},

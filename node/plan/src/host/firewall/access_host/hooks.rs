@@ -20,10 +20,8 @@ use super::{
 use crate::{
     host::firewall::{
         Chain, Ct, Expr, Field, Firewall, Hook, Kind, Meta, Rule, Set, Table, Verdict,
-        access_overlay::{
-            ports::{pass_discovery, rule},
-            set_name,
-        },
+        access_overlay::ports::pass_discovery,
+        access_rules::{rule, set_name},
         render::{
             FIRST, address, address_field, chain, ct_has, encode_link_name, equals, family, link,
             load, load_source, match_same_bridge,

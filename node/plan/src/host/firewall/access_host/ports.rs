@@ -9,13 +9,11 @@ use crate::{
     host::firewall::{
         Chain, Expr, Field, Header, Hook, Kind, Layer, Meta, OverlayPort, PortMode, Rule, Set,
         Table, Tables, Verdict,
-        access_overlay::{
-            ports::{
-                self, ADVERTISEMENT, BLOCKED_SET, DISCOVERY_CHAIN, ETHER_TYPE_ARP, SOURCE_CHAIN,
-                match_ether_type, match_icmp_v6, match_ip, rule,
-            },
-            set_name,
+        access_overlay::ports::{
+            self, ADVERTISEMENT, BLOCKED_SET, DISCOVERY_CHAIN, ETHER_TYPE_ARP, SOURCE_CHAIN,
+            match_ether_type, match_icmp_v6, match_ip,
         },
+        access_rules::{rule, set_name},
         isolation::drop_bridged,
         render::{FIRST, RAW, address, address_field, chain, link, load, load_source, meta_in_set},
     },

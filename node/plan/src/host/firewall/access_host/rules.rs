@@ -22,13 +22,13 @@ use sha2::{Digest, Sha256};
 
 use super::ports::in_set;
 use crate::{
-    access::{Domain, PRIVATE, Ports, RESERVED, Rules, Source, Target},
+    access::{Domain, PRIVATE, RESERVED, Rules, Source, Target},
     host::firewall::{
         self, Chain, Ct, Expr, Refusal, Rule, Set, Table, Verdict,
-        access_overlay::{ports::rule, set_name},
+        access_rules::{count_attempts, match_ports, rule, set_name},
         mesh::match_direction,
-        render::{FIRST, address_field, ct_has, equals, family_of, match_subnet, protocol},
-        state, status,
+        render::{FIRST, address_field, equals, family_of, match_subnet, protocol},
+        status,
     },
     records::{EndpointId, Family, Protocol},
 };
@@ -174,22 +174,12 @@ fn domain_hash(sandbox: &str, domain: &Domain) -> impl Iterator<Item = u8> {
     Sha256::digest([&name, " ", sandbox].concat()).into_iter()
 }
 
-fn match_ports(ports: Option<Ports>, port: Ct) -> Vec<Expr> {
-    let Some(Ports { protocol: of, first, last }) = ports else { return Vec::new() };
-    let in_range = Expr::Between { from: FIRST, first, last };
-    vec![Expr::Ct(port, FIRST), in_range, protocol(FIRST), equals(vec![of.number()])]
-}
-
 fn match_block(block: &IpNet, end: fn(Family) -> Ct) -> Vec<Expr> {
     match_subnet(block, Expr::Ct(end(family_of(block)), FIRST))
 }
 
 fn match_destination(of: Family, set: &str) -> Vec<Expr> {
     in_set(Expr::Ct(Ct::Destination(of), FIRST), set)
-}
-
-fn count_attempts() -> Rule {
-    [ct_has(Ct::State, state::NEW), vec![Expr::counter()]].concat()
 }
 
 fn add_chain(table: &mut Table, name: String, rules: Vec<Rule>) {

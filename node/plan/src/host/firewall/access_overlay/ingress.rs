@@ -17,13 +17,13 @@ use sha2::{Digest, Sha256};
 
 use super::{
     Clients, OverlayAccess, PortMode, add_element,
-    ports::{match_ip, pass_discovery, rule},
-    set_name,
+    ports::{match_ip, pass_discovery},
 };
 use crate::{
-    access::{self, Group, Ports},
+    access::{self, Group},
     host::firewall::{
         Chain, Ct, Expr, Field, Header, LINK_NAME, Layer, Rule, Set, Table, Verdict,
+        access_rules::{count_attempts, match_ports, rule, set_name},
         render::{
             FIRST, address, address_field, ct_has, encode_link_name, equals, family, family_of,
             load, load_source, match_subnet, protocol, register_after,
@@ -75,10 +75,8 @@ pub(super) fn render_endpoints(access: &OverlayAccess, table: &mut Table) {
             rules.push(rule(&[], Verdict::Goto(denied.clone())));
             table.chains.insert(allow, Chain { base: None, rules });
         }
-        let count = [ct_has(Ct::State, state::NEW), vec![Expr::counter()]].concat();
-        table
-            .chains
-            .insert(denied, Chain { base: None, rules: vec![count, rule(&[], Verdict::Drop)] });
+        let rules = vec![count_attempts(), rule(&[], Verdict::Drop)];
+        table.chains.insert(denied, Chain { base: None, rules });
     }
 }
 
@@ -135,17 +133,7 @@ fn allow_rule(allowed: &access::Rule<Clients>, of: Family) -> Option<Rule> {
             vec![source, Expr::Immediate(encode_group(group), second), lookup(MEMBERS_SET, of)]
         }
     };
-    Some(rule(&[allowed.ports.map(match_server_port).unwrap_or_default(), client], Verdict::Return))
-}
-
-fn match_server_port(Ports { protocol: of, first, last }: Ports) -> Vec<Expr> {
-    // The kernel evaluates a comparison inline, but a range by a function call.
-    let in_range = if first == last {
-        equals(first.to_be_bytes().into())
-    } else {
-        Expr::Between { from: FIRST, first, last }
-    };
-    vec![protocol(FIRST), equals(vec![of.number()]), Expr::Ct(Ct::ReplySourcePort, FIRST), in_range]
+    Some(rule(&[match_ports(allowed.ports, Ct::ReplySourcePort), client], Verdict::Return))
 }
 
 /// Matches a server's segment on a TCP connection that is older than the first rule. Conntrack would take

@@ -10,7 +10,7 @@ mod ingress;
 pub(super) mod ports;
 mod verdicts;
 
-use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
+use alloc::{collections::BTreeSet, vec::Vec};
 use core::net::IpAddr;
 
 use ipnet::IpNet;
@@ -23,7 +23,7 @@ use crate::{
     access::{Group, Identity, Rule},
     collect::CollectSmall,
     cow_map::CowMap,
-    records::{EndpointId, Family, LinkName, Mac},
+    records::{EndpointId, LinkName, Mac},
 };
 
 /// How a kernel tracks the connections between the ports of a bridge.
@@ -186,10 +186,6 @@ impl OverlayAccess {
             BridgeTracking::Netfilter => Layer::Packets,
         })
     }
-}
-
-pub(super) fn set_name(prefix: &str, family: Family) -> String {
-    format!("{prefix}-v{}", if family == Family::V4 { 4 } else { 6 })
 }
 
 pub(super) fn add_element(table: &mut Table, set: &str, key: Vec<u8>) {

@@ -9,11 +9,12 @@
 
 use alloc::{vec, vec::Vec};
 
-use super::{OverlayPort, PortMode, add_element, set_name};
+use super::{OverlayPort, PortMode, add_element};
 use crate::{
     host::{
         firewall::{
             Chain, Expr, Field, Header, Hook, Kind, Meta, Register, Rule, Set, Table, Verdict,
+            access_rules::{rule, set_name},
             render::{
                 FIRST, RAW, address, address_field, chain, encode_link_name, equals, link, load,
                 load_source_into, meta_in_set, protocol,
@@ -153,12 +154,6 @@ fn source_rules() -> Vec<Rule> {
 pub(in super::super) fn pass_discovery(match_v6: &[Expr]) -> [Rule; 2] {
     [SOLICITATION, ADVERTISEMENT]
         .map(|kind| rule(&[match_v6.into(), match_icmp_v6(kind)], Verdict::Return))
-}
-
-pub(in super::super) fn rule(matches: &[Vec<Expr>], verdict: Verdict) -> Rule {
-    let mut rule = matches.concat();
-    rule.push(Expr::Verdict(verdict));
-    rule
 }
 
 /// Matches if a set has the pair of a port and the value that is loaded into [`SECOND`].
