@@ -22,7 +22,7 @@ use tokio::{
     time::sleep,
 };
 
-use crate::kernel::DomainSets;
+use crate::kernel::{DomainSets, has_conntrack_labels};
 
 /// Delay before a set is tried again. The reconciler creates it shortly after a new rule or a flush.
 const SET_RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -152,6 +152,10 @@ impl SandboxPolicy {
             let (name, addresses) = (set.clone(), addresses.clone());
             let added = task::spawn_blocking(move || sets.admit(&name, &addresses, ttl)).await?;
             let Err(error) = added else { return Ok(()) };
+            if !task::spawn_blocking(has_conntrack_labels).await? {
+                // The set will never exist, but another rule may allow the addresses.
+                return Ok(());
+            }
             tracing::debug!(set, %error, "failed to allow the addresses of a domain");
             if !matches!(error.kind(), NotFound | AlreadyExists | Interrupted) {
                 return Err(error);

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use netdb::Name;
 use netnode_plan::{
+    access::{Rule, Rules, Target},
     host::{links::HOST, planner::Local},
     records::{Feature, NetworkRecord},
 };
@@ -15,7 +16,7 @@ use tokio::{task::spawn_blocking, time::timeout};
 use super::{AttachError, Endpoints};
 use crate::{
     features::{self, Unsupported},
-    kernel::bridge_tracking,
+    kernel::{bridge_tracking, has_conntrack_labels},
 };
 
 /// How long a starting container waits for its rules. Docker abandons a request after 30 s.
@@ -38,6 +39,11 @@ pub(crate) enum Unenforceable {
     )]
     Kernel,
     #[error(
+        "domain rules allow nothing on this host, because its kernel lacks CONFIG_NF_CONNTRACK_LABELS; use a \
+         kernel with that option, or replace the domains with address blocks"
+    )]
+    Domains,
+    #[error(
         "failed to install the container's policy rules: {0}; run `netdbctl doctor`, and start the container again"
     )]
     NotInstalled(String),
@@ -49,6 +55,14 @@ impl Unenforceable {
     /// Checks that a network is of a kind that supports rules.
     pub(crate) fn check_network(record: &NetworkRecord) -> Result<(), Self> {
         if record.supports_policies() { Ok(()) } else { Err(Self::Network(record.name.clone())) }
+    }
+
+    /// Checks that the kernel can enforce these egress rules.
+    pub(crate) async fn check_egress(rules: Option<Rules<Target>>) -> Result<(), Self> {
+        let has_domains = rules.is_some_and(|rules| rules.valid.iter().any(Rule::is_domain));
+        let is_supported =
+            !has_domains || spawn_blocking(has_conntrack_labels).await.is_ok_and(|it| it);
+        if is_supported { Ok(()) } else { Err(Self::Domains) }
     }
 }
 
@@ -88,10 +102,11 @@ impl Endpoints {
         if let Some(listed) = catalog.get(local.network).filter(|_| has_rules) {
             Unenforceable::check_network(&listed.record)?;
         }
-        if local.workload(&catalog).ingress.is_some() {
+        let workload = local.workload(&catalog);
+        if workload.ingress.is_some() {
             self.check_ingress_support().await?;
         }
-        Ok(())
+        Unenforceable::check_egress(workload.egress).await
     }
 
     /// Checks that the kernel can enforce ingress rules. A daemon without privileges has no containers to protect.

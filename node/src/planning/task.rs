@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     drivers::reconciler::{self, Comparison, DesiredSender},
-    kernel::Linux,
+    kernel::{Linux, has_conntrack_labels},
     members::{host_id_label, host_label},
     tables::Tables,
 };
@@ -252,6 +252,10 @@ impl Planning {
         self.ports.busy = self.probe_ports();
         self.ports.host_processes.update(&self.ports.busy, &self.tables.services.borrow());
         self.planner.plan(&self.ports.busy);
+        if self.planner.needs_conntrack_labels() && !has_conntrack_labels() {
+            self.planner.handle_missing_conntrack_labels();
+            self.planner.plan(&self.ports.busy);
+        }
         // Only a plan reveals whether Docker's ports matter, and it must not be applied without them.
         if self.docker_gateway.update(&mut self.planner) {
             self.planner.plan(&self.ports.busy);

@@ -100,6 +100,13 @@ impl<P> Rule<P> {
     }
 }
 
+impl Rule<Target> {
+    /// Whether the rule names a domain.
+    pub fn is_domain(&self) -> bool {
+        matches!(self.peer, Target::Domain(_))
+    }
+}
+
 impl Domain {
     /// Whether a name matches, ignoring case and a trailing dot.
     pub fn matches(&self, name: &str) -> bool {

@@ -21,7 +21,7 @@ use netnode_api::{
     policies::{ChangeRules, ChangedRules, Policies, PolicyQuery},
 };
 use netnode_plan::{
-    access::{NONE, Source, entries, normalise},
+    access::{NONE, Rules, Source, entries, normalise},
     records::{Direction, Feature, NetworkId, StoredRule},
 };
 
@@ -61,6 +61,8 @@ pub(super) async fn add(
     if !wanted.allow.is_empty() {
         control.endpoints.check_ingress_support().await?;
     }
+    let egress = Rules::parse(wanted.egress.iter().map(String::as_str));
+    Unenforceable::check_egress(egress).await?;
     features::require(&control.db, Feature::Policies).await?.map_err(Unenforceable::from)?;
     control.networks.add_rules(id, &rules).await?;
     let view = control.finish_change(id, &wanted.subject, "added").await?;

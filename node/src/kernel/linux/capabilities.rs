@@ -184,6 +184,13 @@ pub fn bridge_tracking() -> Option<BridgeTracking> {
         .then_some(BridgeTracking::Netfilter)
 }
 
+/// Whether the kernel has conntrack labels, which domain rules need. Only the kernel's refusal counts as a lack.
+pub fn has_conntrack_labels() -> bool {
+    static HAS_LABELS: OnceLock<bool> = OnceLock::new();
+    let probe = |netns| supports_expression(&netns, Expr::Ct(Ct::Labels, Register(0)));
+    *HAS_LABELS.get_or_init(|| in_temporary_namespace(probe).unwrap_or(true))
+}
+
 /// Whether the kernel supports per-connection conntrack timeouts.
 pub(super) fn has_timeout_policies() -> bool {
     in_temporary_namespace(|netns| has_timeouts(&netns)).unwrap_or(false)
@@ -257,7 +264,11 @@ fn has_chains(netns: &File, layer: Layer, hook: Hook) -> io::Result<bool> {
 
 /// Tries to create a rule with a timeout policy.
 fn has_timeouts(netns: &File) -> io::Result<bool> {
-    let rule = Edit::SetRules("trial".into(), vec![vec![Expr::KeepHalfClosed]]);
+    supports_expression(netns, Expr::KeepHalfClosed)
+}
+
+fn supports_expression(netns: &File, expression: Expr) -> io::Result<bool> {
+    let rule = Edit::SetRules("trial".into(), vec![vec![expression]]);
     supports_edits(
         netns,
         Layer::Packets,

@@ -69,8 +69,8 @@ use netnode_plan::{
 };
 
 pub use capabilities::{
-    EGRESS, MissingFeature, bridge_tracking, conntrack_fill, has_v6, missing_feature,
-    missing_features, missing_sctp, unprivileged_ports,
+    EGRESS, MissingFeature, bridge_tracking, conntrack_fill, has_conntrack_labels, has_v6,
+    missing_feature, missing_features, missing_sctp, unprivileged_ports,
 };
 pub use container::{ProcessRoot, socket_in};
 pub use dns_sockets::DnsSockets;

@@ -11,7 +11,7 @@ use ipnet::IpNet;
 
 use super::{Local, Plan, Planner};
 use crate::{
-    access::Rules,
+    access::{Rule, Rules},
     cow_map::CowMap,
     host::{
         firewall::{GuardedContainer, HostAccess, HostBridge, HostPort, PortHold},
@@ -38,9 +38,21 @@ pub(super) struct HostAccessPlan {
     /// `None` if nothing is guarded, or if an input has changed.
     cached: Option<Arc<HostAccess>>,
     has_docker: bool,
+    has_domains: bool,
+    lacks_labels: bool,
 }
 
 impl Planner {
+    /// Whether the last plan has domain rules, which need conntrack labels.
+    pub fn needs_conntrack_labels(&self) -> bool {
+        self.host_access.has_domains
+    }
+
+    /// Omits domain rules from all later plans, because the kernel would reject the whole ruleset.
+    pub fn handle_missing_conntrack_labels(&mut self) {
+        (self.host_access.lacks_labels, self.outdated.all, self.stale) = (true, true, true);
+    }
+
     /// Whether the last plan depends on [`Self::handle_docker_gateway`].
     pub fn needs_docker_gateway(&self) -> bool {
         self.host_access.has_docker
@@ -65,6 +77,9 @@ impl Planner {
             self.host_access.cached = None;
             let has_docker = self.guarded_docker_endpoints().next().is_some();
             self.host_access.has_docker = has_docker;
+            let egress = self.host_access.containers.values().flat_map(|it| &it.egress);
+            let has_domains = egress.flat_map(|(_, rules)| &rules.valid).any(Rule::is_domain);
+            self.host_access.has_domains = has_domains;
         }
         if self.host_access.containers.is_empty() {
             return;
@@ -102,6 +117,11 @@ impl Planner {
         }
         outdated.retain(|_, it| it.is_pending || it.ingress.is_some() || it.egress.is_some());
         for (path, mut container) in outdated {
+            if self.host_access.lacks_labels
+                && let Some((_, rules)) = &mut container.egress
+            {
+                rules.valid.retain(|rule| !rule.is_domain());
+            }
             container.ports.extend(self.host_access.docker.sandboxes.get(path).cloned().flatten());
             all.insert(path.clone(), container);
         }

@@ -449,3 +449,22 @@ fn weights_in_the_mesh_are_compared_where_this_host_takes_part() {
     // The host has moved to another address.
     assert_eq!(planner.differing_rows(&[[192, 0, 2, 9].into()]).len(), 4);
 }
+
+#[test]
+fn without_conntrack_labels_only_domain_rules_are_omitted() {
+    let with_egress = |egress: &str| {
+        let mut job = local(WEB, 3);
+        job.policy.egress = Some(egress.into());
+        let mut planner = Planner::new(host(), Arc::new([(id(3), job)].into_iter().collect()));
+        planner.handle_catalog(catalog());
+        planner.plan(&Busy::new());
+        planner
+    };
+    for (rules, remaining) in [("example.org, lan", "lan"), ("example.org", "none")] {
+        let (mut planner, expected) = (with_egress(rules), with_egress(remaining));
+        assert!(planner.needs_conntrack_labels() && !expected.needs_conntrack_labels());
+        planner.handle_missing_conntrack_labels();
+        planner.plan(&Busy::new());
+        assert_eq!(planner.latest().desired, expected.latest().desired);
+    }
+}
