@@ -11,7 +11,7 @@ use std::{
 };
 
 use netnode_api::{
-    client::Client,
+    client::{Client, ClientError},
     doctor::Finding,
     endpoints::EndpointState,
     networks::{CreateNetwork, Network},
@@ -57,7 +57,7 @@ impl<'a> Installer<'a> {
             return Ok(());
         }
         let network =
-            client.create_network(&pod_network(self.options)).await.map_err(daemon_failure)?;
+            client.create_network(&pod_network(self.options)).await.map_err(creation_failure)?;
         check_attached(client, &network).await?;
         let (path, config) = (dir.join(CONFIG_FILE), config(&network, client.socket()));
         replace(&path, format!("{config:#}\n").as_bytes(), 0o644)
@@ -83,6 +83,15 @@ fn pod_network(options: &Options) -> CreateNetwork {
         compare: true,
         ..CreateNetwork::default()
     }
+}
+
+/// Replaces the daemon's advice about `--subnet`, a flag that the pod doesn't have.
+fn creation_failure(error: ClientError) -> Failure {
+    let failure = daemon_failure(error);
+    if failure.hint.as_ref().is_some_and(|hint| hint.contains("--subnet")) {
+        return failure.with_hint("to use a different subnet, change POD_SUBNETS in netnode.yaml");
+    }
+    failure
 }
 
 /// Fails until the host has attached itself to the network, which shows that the daemon can configure the kernel.

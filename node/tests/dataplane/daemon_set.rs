@@ -17,7 +17,7 @@ use tempfile::TempDir;
 
 use crate::{
     daemon::{Daemon, cluster, until},
-    lab::{Lab, inside},
+    lab::{Lab, in_shell, inside},
 };
 
 const MANIFEST: &str = include_str!("../../package/netnode.yaml");
@@ -157,6 +157,43 @@ fn a_manual_configuration_stays_in_effect_until_it_is_removed() {
 }
 
 #[test]
+fn a_subnet_conflict_names_the_setting_of_the_manifest() {
+    let Some(lab) = Lab::new("a_subnet_conflict_names_the_setting_of_the_manifest", 1) else {
+        return;
+    };
+    let mut daemon = cluster(&lab, 1).remove(0);
+    daemon.kill();
+    in_shell(
+        &lab.hosts[0].namespace,
+        "ip link add cni0 up type bridge && ip addr add 10.244.0.1/24 dev cni0",
+    );
+    let pod = Container::start(&daemon, &lab, &[], &[]);
+    until("the pod reports the conflict", || {
+        let error = pod.probe(&daemon).unwrap_err();
+        assert!(!error.contains("--subnet"), "{error}");
+        error.contains("ip link delete cni0") && error.contains("POD_SUBNETS")
+    });
+}
+
+#[test]
 fn the_manifest_names_the_image_of_this_version() {
     assert!(MANIFEST.contains(&format!("image: {}\n", image::NAME)));
+}
+
+#[test]
+fn the_image_has_the_licences_of_bundled_programs() {
+    let Some(lab) = Lab::new("the_image_has_the_licences_of_bundled_programs", 1) else { return };
+    let directory = tempfile::tempdir().unwrap();
+    let root = directory.path();
+    for name in ["netnode", "netdbctl", "netnode-cni"] {
+        fs::copy("/bin/true", root.join(name)).unwrap();
+    }
+    image::build(root, &root.join("image.tar")).unwrap();
+    let unpack = "tar xf image.tar && tar xf $(ls -S blobs/sha256/* | head -1)";
+    in_shell(&lab.hosts[0].namespace, &format!("cd {} && {unpack}", root.display()));
+    for notice in ["doc/curl/copyright", "doc/libc6/copyright", "common-licenses/LGPL-2.1"] {
+        assert!(root.join("usr/share").join(notice).is_file(), "{notice}");
+    }
+    let sources = fs::read_to_string(root.join("usr/share/doc/netnode/source-packages")).unwrap();
+    assert!(sources.contains("\nglibc=2."), "{sources}");
 }

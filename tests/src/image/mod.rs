@@ -3,9 +3,12 @@
 //! The build must never need a container engine, a registry or root. The tools and shared libraries in the
 //! image come from this machine.
 
+mod notices;
+
 use std::{
     collections::BTreeSet,
     env::consts::ARCH,
+    ffi::OsStr,
     fs,
     os::unix::fs::symlink,
     path::{Path, PathBuf},
@@ -83,6 +86,12 @@ fn lay_out(binaries: &Path, root: &Path) -> Result<()> {
     let lines = listed.lines().filter(|line| line.starts_with('\t'));
     let libraries = lines.flat_map(str::split_whitespace).filter(|word| word.starts_with('/'));
     let files: BTreeSet<_> = libraries.chain(TOOLS).collect();
+    notices::add(&files, root)?;
+    copy(files, root)
+}
+
+/// Copies files of this machine to the same paths under `root`.
+fn copy(files: impl IntoIterator<Item = impl AsRef<OsStr>>, root: &Path) -> Result<()> {
     run(Command::new("cp").args(["--dereference", "--parents"]).args(files).arg(root)).map(drop)
 }
 

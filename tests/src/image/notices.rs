@@ -1,0 +1,53 @@
+//! Adds the licence notices to the image. Those of this machine's files come from its Debian packages.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+use anyhow::{Context, Result};
+
+use super::{copy, run};
+
+const COMMON_LICENCES: &str = "/usr/share/common-licenses";
+const OWN_DOCS: &str = "usr/share/doc/netnode";
+
+/// Adds netnode's licences, the notices of the packages that own `files`, and a list of their sources.
+pub(super) fn add(files: &BTreeSet<&str>, root: &Path) -> Result<()> {
+    let (mut notices, mut sources) = (BTreeSet::new(), BTreeSet::new());
+    for file in files {
+        let package = owner(Path::new(file))?;
+        let format = "--showformat=${source:Package}=${source:Version}\n";
+        sources.insert(run(Command::new("dpkg-query").args(["--show", format, &package]))?);
+        let name = package.split_once(':').map_or(&*package, |(name, _architecture)| name);
+        notices.insert(PathBuf::from(format!("/usr/share/doc/{name}/copyright")));
+    }
+    // Copyright files refer to these licences in free text, so a selection could miss some.
+    for licence in fs::read_dir(COMMON_LICENCES).context(COMMON_LICENCES)? {
+        notices.insert(licence?.path());
+    }
+    // Identifies the distribution that has the sources.
+    notices.insert("/etc/os-release".into());
+    copy(notices, root)?;
+    let docs = root.join(OWN_DOCS);
+    fs::create_dir_all(&docs)?;
+    fs::write(docs.join("LICENSE-MIT"), include_str!("../../../LICENSE-MIT"))?;
+    fs::write(docs.join("LICENSE-APACHE"), include_str!("../../../LICENSE-APACHE"))?;
+    Ok(fs::write(docs.join("source-packages"), String::from_iter(sources))?)
+}
+
+/// The package that installed a file.
+fn owner(file: &Path) -> Result<String> {
+    let real = file.canonicalize()?;
+    // With a merged /usr, dpkg knows a file by only one of its two paths.
+    let alias = real.strip_prefix("/usr").map(|rest| Path::new("/").join(rest));
+    let output = Command::new("dpkg-query").arg("--search").arg(&real).args(alias).output();
+    let output = output.context("running dpkg-query; build the image on Debian or Ubuntu")?;
+    let found = String::from_utf8(output.stdout)?;
+    let mut owners = found.lines().filter_map(|line| Some(line.split_once(": ")?.0));
+    // Lines about diversions start with several words.
+    let owner = owners.find(|owner| !owner.contains(' ')).map(str::to_owned);
+    owner.with_context(|| format!("no package owns {}, so its licence is unknown", real.display()))
+}
