@@ -14,12 +14,12 @@ use std::{
 };
 
 use netnode_api::client::ClientError;
-use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
 
 use crate::{
     binaries::Binaries,
     command::Ended,
+    directory::NodeDirectory,
     hosts::Host,
     node::{FAST_DETECTION, Node},
     wait::{WAIT_TIMEOUT, poll},
@@ -45,13 +45,13 @@ pub struct BlockingNode {
     node: Node,
     runtime: Runtime,
     // Last, because the files are removed after the process has ended.
-    directory: TempDir,
+    directory: NodeDirectory,
 }
 
 impl BlockingNode {
     /// Creates a node on `host`, or on the loopback interface, without starting it.
     pub fn new(binaries: Binaries, name: &str, address: SocketAddr, host: Option<Host>) -> Self {
-        let directory = tempfile::tempdir().unwrap();
+        let directory = NodeDirectory::new().unwrap();
         let mut node = Node::new(binaries, directory.path(), name, address, FLAGS.get());
         node.set_state_dir(directory.path().join("state"));
         if let Some(host) = host {

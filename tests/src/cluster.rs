@@ -5,9 +5,10 @@
 use std::collections::VecDeque;
 
 use anyhow::{Context, Result};
-use tempfile::TempDir;
 
-use crate::{address::Addresses, binaries::Binaries, hosts::Host, node::Node};
+use crate::{
+    address::Addresses, binaries::Binaries, directory::NodeDirectory, hosts::Host, node::Node,
+};
 
 /// The listen port of nodes that have their own host.
 const PORT: u16 = 7117;
@@ -31,7 +32,7 @@ pub struct Cluster {
     flags: Vec<String>,
     token: String,
     // Last, because the files are removed after the processes that use them have ended.
-    directory: TempDir,
+    directory: NodeDirectory,
 }
 
 impl Cluster {
@@ -89,7 +90,7 @@ impl Cluster {
             places,
             flags: flags.iter().map(|flag| (*flag).to_owned()).collect(),
             token: String::new(),
-            directory: tempfile::tempdir().context("making a directory for the nodes")?,
+            directory: NodeDirectory::new().context("making a directory for the nodes")?,
         };
         let mut first = cluster.prepare()?;
         cluster.token = first.init_with(init).await?;

@@ -35,6 +35,7 @@ pub mod binaries;
 pub mod blocking;
 pub mod cluster;
 pub mod command;
+pub mod directory;
 pub mod dns;
 pub mod effort;
 pub mod endpoints;

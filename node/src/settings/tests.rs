@@ -1,12 +1,19 @@
 //! Tests for the precedence of sources and for error messages.
 
-use std::{fs, time::Duration};
+use std::{cell::RefCell, fs, time::Duration};
+
+use tempfile::TempDir;
 
 use super::*;
 
 fn sources(file: &str, variables: &[(&str, &str)], flags: &[(&'static str, &str)]) -> Sources {
-    let dir = tempfile::tempdir().unwrap().keep();
-    let path = dir.join("netnode.toml");
+    thread_local! {
+        /// Keeps the files until the test's thread ends.
+        static DIRECTORIES: RefCell<Vec<TempDir>> = RefCell::default();
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("netnode.toml");
+    DIRECTORIES.with_borrow_mut(|all| all.push(dir));
     fs::write(&path, file).unwrap();
     Sources {
         config: Some(path),

@@ -259,3 +259,13 @@ fn on_a_full_disk_ended_backends_are_withdrawn_and_netnode_starts() {
     daemon.kill();
     umount2(&disk, MntFlags::MNT_DETACH).unwrap();
 }
+
+#[test]
+fn a_dropped_daemon_leaves_no_files() {
+    let Some(lab) = Lab::new("a_dropped_daemon_leaves_no_files", 1) else { return };
+    let daemon = cluster(&lab, 1).remove(0);
+    daemon.attach("web", "one", &lab.namespace("one"));
+    let state = daemon.state_dir().to_owned();
+    drop(daemon);
+    assert!(!state.exists());
+}

@@ -9,6 +9,7 @@ use std::{fs, net::SocketAddr, path::Path, process::Command};
 use anyhow::ensure;
 use netdb_tests::{
     binaries::Binaries,
+    directory::NodeDirectory,
     hosts::Hosts,
     namespaces::{by_hand, set_apart},
     node::Node,
@@ -52,7 +53,7 @@ fn opens_whole(test: &str, state: &[u8]) {
     if let Err(why) = set_apart() {
         return left_out(test, &why);
     }
-    let folder = tempfile::tempdir().unwrap();
+    let folder = NodeDirectory::new().unwrap();
     unpack(folder.path(), state);
     let hosts = Hosts::new(2).unwrap();
     Runtime::new().unwrap().block_on(async {
