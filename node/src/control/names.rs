@@ -131,11 +131,11 @@ mod tests {
             (id(0x12), called(Some("twin"), true, 1)),
             (id(0x22), called(Some("twin"), true, 2)),
             (id(0x33), called(None, true, 1)),
-            (id(0x51), called(Some("anew"), false, 1)),
-            (id(0x52), called(Some("anew"), false, 2)),
-            (id(0x53), called(Some("anew"), true, 3)),
+            (id(0x51), called(Some("reused"), false, 1)),
+            (id(0x52), called(Some("reused"), false, 2)),
+            (id(0x53), called(Some("reused"), true, 3)),
         ]));
-        assert_eq!((names.find("anew"), names.find_down("anew")), (Ok(id(0x53)), Ok(id(0x52))));
+        assert_eq!((names.find("reused"), names.find_down("reused")), (Ok(id(0x53)), Ok(id(0x52))));
         assert_eq!(names.find_down("a"), Ok(id(0x11)));
         assert_eq!(names.find("a"), Ok(id(0x11)));
         assert_eq!(names.find("33"), Ok(id(0x33)));

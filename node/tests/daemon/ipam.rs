@@ -309,22 +309,26 @@ fn a_host_installed_anew_takes_over_its_own() {
     hosts[0].signal(Signal::SIGKILL);
     hosts[0].ended();
     until("it is down", || state(&hosts[1], "one") == "failed");
-    let mut anew = Host::bare("one");
+    let mut reinstalled = Host::bare("one");
     let line = hosts[1].ok("join");
     let mut words: Vec<&str> = line.split_whitespace().skip(1).collect();
     words.extend(["--replace", "one"]);
-    let joined = anew.netnode(&words);
+    let joined = reinstalled.netnode(&words);
     assert_eq!(joined.code, Some(0), "{joined:?}");
-    anew.start(&[]);
-    let new = node_id(&anew);
+    reinstalled.start(&[]);
+    let new = node_id(&reinstalled);
     until("it holds what its old node held", || {
-        let all = shares(&anew);
+        let all = shares(&reinstalled);
         !all.contains_key(&old) && all.get(&new).is_some_and(|count| *count >= held)
     });
-    until("it is over", || !anew.path("state").join("replaces").exists());
-    assert!(anew.log().contains("finished taking over the address ranges"), "{}", anew.log());
+    until("it is over", || !reinstalled.path("state").join("replaces").exists());
+    assert!(
+        reinstalled.log().contains("finished taking over the address ranges"),
+        "{}",
+        reinstalled.log()
+    );
     until("its old node is gone", || {
-        [&anew, &hosts[1]].iter().all(|host| {
+        [&reinstalled, &hosts[1]].iter().all(|host| {
             let members: Value = serde_json::from_str(&host.ok("members --json")).unwrap();
             let all = members.as_array().unwrap().iter();
             all.filter(|member| member["state"] == "left").count() == 1

@@ -28,7 +28,7 @@ fn all_answer(from: &Path, to: &[&str]) {
 #[test]
 fn on_a_bridge_by_its_mates_and_by_the_host() {
     let Some(mut lab) = Lab::new("on_a_bridge_by_its_mates_and_by_the_host", 1) else { return };
-    let boxes = ["one", "two", "two-anew"].map(|name| lab.namespace(name));
+    let boxes = ["one", "two", "two-recreated"].map(|name| lab.namespace(name));
     let mut net = Bridge::new(7);
     net.plug(&boxes[0], 2);
     net.plug(&boxes[1], 3);
@@ -49,7 +49,7 @@ fn on_a_bridge_by_its_mates_and_by_the_host() {
 #[test]
 fn on_an_overlay_by_all_hosts() {
     let Some(mut lab) = Lab::new("on_an_overlay_by_all_hosts", 2) else { return };
-    let boxes = ["here", "mate", "there", "anew"].map(|name| lab.namespace(name));
+    let boxes = ["here", "mate", "there", "recreated"].map(|name| lab.namespace(name));
     let mut net = Net::new(1, &["10.1.0.0/24", "fd01::/64"]);
     net.attach(&lab, 0, &boxes[0], 1);
     net.attach(&lab, 1, &boxes[1], 2);
@@ -72,7 +72,7 @@ fn on_an_overlay_by_all_hosts() {
 #[test]
 fn on_a_wire_by_other_hosts() {
     let Some(mut lab) = Lab::new("on_a_wire_by_other_hosts", 2) else { return };
-    let boxes = ["here", "there", "anew"].map(|name| lab.namespace(name));
+    let boxes = ["here", "there", "recreated"].map(|name| lab.namespace(name));
     let record = record("eth0");
     settle_one(&mut lab.hosts[0].kernel, &wanted(&record, true, &[(1, &boxes[0])]));
     settle_one(&mut lab.hosts[1].kernel, &wanted(&record, true, &[(2, &boxes[1])]));
@@ -81,8 +81,9 @@ fn on_a_wire_by_other_hosts() {
     let place = |path: &Path| Netns::Sandbox(path.to_str().unwrap().into());
     let left: Wanted = [(place(&boxes[1]), CowMap::new())].into();
     settle_one(&mut lab.hosts[1].kernel, &left);
-    let mut anew = wanted(&record, true, &[(2, &boxes[2])]);
-    anew.get_mut(&place(&boxes[2])).unwrap().get_mut(&link("eth0")).unwrap().mac = Some(NEW_MAC);
-    settle_one(&mut lab.hosts[1].kernel, &anew);
+    let mut recreated = wanted(&record, true, &[(2, &boxes[2])]);
+    recreated.get_mut(&place(&boxes[2])).unwrap().get_mut(&link("eth0")).unwrap().mac =
+        Some(NEW_MAC);
+    settle_one(&mut lab.hosts[1].kernel, &recreated);
     all_answer(&boxes[0], &all);
 }

@@ -172,7 +172,7 @@ mod tests {
                 vec![format!("{}: {}", row.section, row.label), networkdb, chitchat, aim]
             })
             .collect();
-        assert_eq!(shown, expected, "write it anew: sweep --suite anchors --markdown");
+        assert_eq!(shown, expected, "write it again: sweep --suite anchors --markdown");
     }
 
     #[test]

@@ -212,8 +212,8 @@ async fn a_network_of_podman_5_is_as_its_user_wrote_it() {
     assert!(machine.podman(&run).await.unwrap().contains("mtu 1300"));
     // Recreate the network without the options set in Podman.
     node.client().remove_network("small").await.unwrap();
-    let anew = CreateNetwork { name: "small".into(), ..CreateNetwork::default() };
-    node.client().create_network(&anew).await.unwrap();
+    let recreated = CreateNetwork { name: "small".into(), ..CreateNetwork::default() };
+    node.client().create_network(&recreated).await.unwrap();
     let told = machine.podman(&run).await.unwrap_err();
     assert!(format!("{told:#}").contains("option mtu is not set, not 1300"), "{told:#}");
 }

@@ -64,7 +64,7 @@ async fn a_year_in_a_home_lab() {
     lab.until_connected().await;
 
     println!(
-        "The laptop is off again. One server is installed anew, and the other one is retired."
+        "The laptop is off again. One server is installed again, and the other one is retired."
     );
     lab.switch_off(LAPTOP).await;
     lab.retire(NEW_SERVER).await;

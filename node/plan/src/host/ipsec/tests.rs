@@ -119,7 +119,7 @@ fn no_keys_are_for_an_address_that_two_live_nodes_claim() {
     let members = [members(), [(other, B)].into()].into_iter().flatten().collect();
     let owns = |live, node| wanted(live).is_owner(node, B, &members, &History::default());
     assert!(!owns(true, ON_B) && !owns(true, other), "one of them is not the host");
-    assert!(owns(false, other), "the host was set up anew");
+    assert!(owns(false, other), "the host was set up again");
     assert!(!wanted(true).is_owner(ON_A, A, &members, &History::default()), "our own address");
     let plan = |seen: Seen, now_s| plan(Some(&wanted(true)), &members, &seen, now_s);
     let first = plan(Seen::default(), 1_000);

@@ -384,15 +384,15 @@ proptest! {
             prop_assert_eq!(crate::host::firewall::edits(&after, &seen, &none), Edits::new());
         }
         // Rebuild from scratch, in reverse order.
-        let mut anew = Balances::new(HERE);
+        let mut rebuilt = Balances::new(HERE);
         for ((number, node), (record, state)) in rows.iter().rev() {
             let id = EndpointId([*number; 16]);
-            anew.put_endpoint(NETWORK, NodeId([*node; 16]), id, Some((record, *state)));
+            rebuilt.put_endpoint(NETWORK, NodeId([*node; 16]), id, Some((record, *state)));
         }
-        anew.put_services(&Services::new(services.iter().map(|n| service(*n, *n == 2))));
+        rebuilt.put_services(&Services::new(services.iter().map(|n| service(*n, *n == 2))));
         for number in services {
-            prop_assert_eq!(anew.explain(service(number, false).0), all.explain(service(number, false).0));
+            prop_assert_eq!(rebuilt.explain(service(number, false).0), all.explain(service(number, false).0));
         }
-        prop_assert_eq!(anew.of(NETWORK).len(), all.of(NETWORK).len());
+        prop_assert_eq!(rebuilt.of(NETWORK).len(), all.of(NETWORK).len());
     }
 }
