@@ -16,8 +16,10 @@ use rustix::process::{PidfdFlags, PidfdGetfdFlags, getpid, pidfd_getfd, pidfd_op
 use sd_notify::NotifyState;
 use tokio::{process::Command, time::timeout};
 
-/// Timeout for a `systemctl` query.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for asking whether the host is shutting down. The query delays every stop of the daemon.
+const SHUTDOWN_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for asking whether our unit is installed. A slow host must not look like a host without the unit.
+const UNIT_QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 const SYSTEMCTL: &str = "systemctl";
 /// The name of the systemd unit that the package installs.
 pub(crate) const UNIT: &str = "netnode.service";
@@ -117,7 +119,8 @@ pub(crate) async fn host_is_stopping() -> bool {
 }
 
 async fn query_is_stopping(program: &Path) -> bool {
-    query(program, &["is-system-running"]).await.as_deref() == Some("stopping")
+    query(program, &["is-system-running"], SHUTDOWN_QUERY_TIMEOUT).await.as_deref()
+        == Some("stopping")
 }
 
 /// Whether this process may start our unit, and the unit is neither missing nor masked.
@@ -129,7 +132,7 @@ pub(crate) async fn has_unit() -> bool {
 
 async fn query_has_unit(program: &Path) -> bool {
     let args = ["show", "--property=LoadState", "--value", UNIT];
-    query(program, &args).await.as_deref() == Some("loaded")
+    query(program, &args, UNIT_QUERY_TIMEOUT).await.as_deref() == Some("loaded")
 }
 
 /// Starts or restarts our unit, and waits until it is ready.
@@ -143,14 +146,14 @@ pub(crate) async fn start_unit() -> Result<(), String> {
 }
 
 /// The output of `systemctl`, whatever its exit status; `None` if it doesn't answer in time.
-async fn query(program: &Path, args: &[&str]) -> Option<String> {
+async fn query(program: &Path, args: &[&str], limit: Duration) -> Option<String> {
     let asked = Command::new(program)
         .args(args)
         .stdin(Stdio::null())
         .stderr(Stdio::null())
         .kill_on_drop(true)
         .output();
-    match timeout(QUERY_TIMEOUT, asked).await {
+    match timeout(limit, asked).await {
         Ok(Ok(output)) => Some(String::from_utf8_lossy(&output.stdout).trim().to_owned()),
         Ok(Err(error)) => {
             tracing::debug!(%error, "failed to run systemctl");
@@ -189,6 +192,12 @@ mod tests {
             assert_eq!(query_has_unit(&program).await, expected, "{state}");
         }
         assert!(!query_has_unit(Path::new("/nonexistent/systemctl")).await);
+    }
+
+    #[tokio::test]
+    async fn a_slow_host_still_has_its_unit() {
+        let (_dir, program) = systemctl("sleep 1.5; echo loaded");
+        assert!(query_has_unit(&program).await);
     }
 
     #[tokio::test]
