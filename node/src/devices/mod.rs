@@ -121,8 +121,12 @@ impl Devices {
         let device = self.with_gateways(|all, _| all.add(new)).await??;
         let running = self.connect(network).await;
         if running.is_err() {
+            // Another request may have replaced the device in the meantime.
+            let is_own = move |it: &Gateway| {
+                it.network == network && it.devices.values().any(|it| *it == device)
+            };
             // The background task retries a failed removal.
-            let _ = self.remove(name, move |gateway| gateway.network == network).await;
+            let _ = self.remove(name, is_own).await;
         }
         self.changed.notify_one();
         Ok((device, running?))

@@ -33,7 +33,7 @@ pub(crate) struct Gateway {
     pub(crate) devices: BTreeMap<Name, Device>,
 }
 
-#[derive(Clone, Copy, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Device {
     pub(crate) public_key: Key,
     pub(crate) address: Ipv4Addr,
