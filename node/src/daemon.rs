@@ -32,7 +32,7 @@ use crate::{
     doctor::{back, check_after_startup, refused, remote},
     duplicates,
     endpoints::Endpoints,
-    ipam::{Handover, Ipam, replace},
+    ipam::{Handover, replace},
     logging::Logging,
     members::{host_label, short_list},
     networks::Networks,
@@ -96,11 +96,9 @@ pub(crate) async fn run(
     let (commands, mut command_queue) = mpsc::channel(COMMAND_QUEUE_SIZE);
     let (stop, stopping) = watch::channel(false);
     let parts = start_components(&db, settings, docker).await?;
-    let (ipam, endpoints, dns) =
-        (parts.networks.ipam().clone(), parts.endpoints.clone(), parts.dns.clone());
-    let devices = Arc::clone(&parts.devices);
     start_monitors(&db, &parts, settings.timings().monitor_period);
-    let control = Control::new(db.clone(), parts, &settings.state_dir, commands, stopping.clone());
+    let control =
+        Control::new(db.clone(), parts.clone(), &settings.state_dir, commands, stopping.clone());
     let servers = serve(socket, metrics, &control, &stopping);
     let log = tokio::spawn(events::log(db.clone()));
     let status = announce_ready(&db, settings);
@@ -118,10 +116,9 @@ pub(crate) async fn run(
                 DaemonCommand::Leave(reply) => {
                     tracing::info!("leaving the cluster permanently");
                     service::notify_stopping();
-                    devices.forget_all().await;
                     let state_dir = &live.resolved.settings.state_dir;
                     // The client may have gone away.
-                    let _ = reply.send(leave(&db, &ipam, &endpoints, state_dir).await);
+                    let _ = reply.send(leave(&db, &parts, state_dir).await);
                     break ExitReason::Left;
                 }
                 DaemonCommand::Settings(reply) => {
@@ -138,7 +135,7 @@ pub(crate) async fn run(
         }
     };
     service::notify_stopping();
-    let result = stop_node(&db, &dns, end, &mut signals, &stop, servers).await;
+    let result = stop_node(&db, &parts.dns, end, &mut signals, &stop, servers).await;
     if end != ExitReason::Left {
         control.save_events().await;
     }
@@ -207,14 +204,11 @@ async fn start_components(
 
 /// Hands over this node's ranges, leaves the cluster and cleans up the host. The remaining nodes later
 /// reclaim any ranges that were not transferred in time.
-async fn leave(
-    db: &NetDb,
-    ipam: &Ipam,
-    endpoints: &Endpoints,
-    state_dir: &Path,
-) -> Result<Left, StopError> {
+async fn leave(db: &NetDb, parts: &Components, state_dir: &Path) -> Result<Left, StopError> {
+    let Components { networks, endpoints, devices, .. } = parts;
+    devices.forget_all().await;
     // If the node has already stopped, there is nothing to hand over.
-    let handover = ipam.hand_over().await.unwrap_or_default();
+    let handover = networks.ipam().hand_over().await.unwrap_or_default();
     let Handover { taken, left, others } = handover;
     let mut warnings = Vec::new();
     if left > 0 && others {

@@ -99,6 +99,7 @@ pub(crate) enum DaemonCommand {
 }
 
 /// Handles to the daemon's components.
+#[derive(Clone)]
 pub(crate) struct Components {
     pub(crate) networks: Networks,
     pub(crate) services: Services,
