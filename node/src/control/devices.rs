@@ -19,6 +19,7 @@ use netnode_api::{
 };
 use netnode_plan::{
     devices::{MTU, POLICY_NAME, RANGE, gateway_address, to_v6},
+    host::planner::State::{Conflict, Error, Pending},
     records::NetworkRecord,
     wireguard::{self, is_public},
 };
@@ -150,6 +151,10 @@ async fn warnings(
             "{host} is a private address. To connect from the internet, forward UDP port {port} to this host, and \
              set the device's Endpoint to your public name or address (see --endpoint)"
         ));
+    }
+    let state = control.endpoints.device_gateway(gateway.network).map(|it| it.state);
+    if let Some(Pending(why) | Conflict(why) | Error(why)) = state {
+        warnings.push(format!("the device cannot reach the network yet: {why}"));
     }
     if let Some(blocked) = check_port(gateway, Freshness::Now).await {
         warnings.push(format!("{}. Run `netdbctl doctor --fix`", blocked.what));
