@@ -67,7 +67,13 @@ pub(super) async fn resolve(
     let (namespace, netns) =
         (Arc::clone(&source.namespace), source.locals.first().map(|it| it.netns.clone()));
     let read = move || ResolverFiles::read(&namespace, &netns.unwrap_or_default(), written);
-    let files = spawn_blocking(read).await.unwrap_or_default();
+    let files = if source.locals.iter().any(Local::is_device_gateway) {
+        // A gateway has no files, and passes the queries of its devices to netnode's resolver.
+        let server = control.dns.listen().map(|at| format!("nameserver {}", at.ip()));
+        ResolverFiles { resolv_conf: server.unwrap_or_default(), ..ResolverFiles::default() }
+    } else {
+        spawn_blocking(read).await.unwrap_or_default()
+    };
     let mut addresses = look_up_in_hosts_file(&files.hosts, name);
     let is_from_file = !addresses.is_empty();
     if !is_from_file {

@@ -69,6 +69,9 @@ pub(super) async fn find(
     };
     let host = host.map(|host| cluster.find_host(host).ok_or_else(|| no_host(host))).transpose()?;
     let mut found = select(cluster, name, host);
+    if found.is_none() && host.is_none_or(|host| host == cluster.own) {
+        found = find_device_gateway(control, cluster, name).await?;
+    }
     if found.is_none()
         && let Some(in_docker) = missing::find_in_docker(control, cluster, name).await
     {
@@ -100,6 +103,30 @@ pub(super) async fn find(
     } else {
         Found::There(found.node, found.endpoint.id.clone())
     })
+}
+
+/// Finds the gateway of a local device by `DEVICE` or `DEVICE.NETWORK`.
+async fn find_device_gateway<'a>(
+    control: &Control,
+    cluster: &'a Cluster,
+    name: &str,
+) -> Result<Option<&'a Container>, ApiError> {
+    let all = control.devices.status().await?.into_iter().map(|it| it.gateway);
+    let mut matching = all.filter(|gateway| {
+        let mut devices = gateway.devices.keys();
+        devices.any(|device| {
+            name == device.as_str() || name == format!("{device}.{}", gateway.network_name)
+        })
+    });
+    let Some(gateway) = matching.next() else { return Ok(None) };
+    if matching.next().is_some() {
+        let problem = Problem::new(Code::Invalid, format!("device {name} is on several networks"));
+        return Err(problem
+            .with_hint(format!("add the network, as in {name}.{}", gateway.network_name))
+            .into());
+    }
+    let endpoint = control.endpoints.device_gateway(gateway.network);
+    Ok(endpoint.and_then(|it| select(cluster, &it.id.to_string(), Some(cluster.own))))
 }
 
 fn select<'a>(cluster: &'a Cluster, name: &str, host: Option<NodeId>) -> Option<&'a Container> {

@@ -26,7 +26,7 @@ const REMOVE: &str = "## Remove the device";
 const DISCONNECT: &str = "laptop# wg-quick down shop";
 /// A port of the containers that the guide's rule doesn't allow.
 const DATABASE_PORT: u16 = 5432;
-/// Hides systemd, because `init` and `join` detect it with a timeout that an emulated host can miss.
+/// Hides systemd, so that `init` and `join` skip their checks, which are slow on an emulated host.
 const INSTALL: &str = "apt install ./netnode_${VERSION}_amd64.deb && rmdir /run/systemd/system";
 const START: &str = "systemctl start netnode";
 const FIREWALL: &str = "table inet firewall {

@@ -24,7 +24,10 @@ pub(super) fn render(table: &mut Table) {
     };
     let input = [Protocol::Udp, Protocol::Tcp].map(|it| {
         let has_protocol = vec![protocol(FIRST), equals(vec![it.number()])];
-        then(&[on(Meta::InLink, OVERLAY_LINK), has_protocol], Verdict::Drop)
+        then(
+            &[on(Meta::InLink, OVERLAY_LINK), has_protocol, ct_has(Ct::State, state::NEW)],
+            Verdict::Drop,
+        )
     });
     let (from_device, to_overlay) =
         (on(Meta::InLink, TUNNEL_LINK), on(Meta::OutLink, OVERLAY_LINK));
