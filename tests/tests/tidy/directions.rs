@@ -11,7 +11,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("netdb-gossip-core", &[]),
     ("netdb-gossip", &["netdb-gossip-core"]),
     ("netdb-core", &["netdb-gossip-core"]),
-    ("netdb", &["netdb-core", "netdb-gossip", "netdb-gossip-core"]),
+    ("netdb-embedded", &["netdb-core", "netdb-gossip", "netdb-gossip-core"]),
     ("netnode-plan", &["netdb-core", "netdb-gossip-core"]),
     ("netdb-sim", &["netdb-core", "netdb-gossip-core", "netnode-plan"]),
     // The DNS server gets all names from its caller.
@@ -20,7 +20,10 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("netnode-cli", &["netnode-api"]),
     ("netnode-cni", &["netnode-api"]),
     ("netnode-docker", &["netnode-api"]),
-    ("netnode", &["netdb", "netnode-api", "netnode-dns", "netnode-docker", "netnode-plan"]),
+    (
+        "netnode",
+        &["netdb-embedded", "netnode-api", "netnode-dns", "netnode-docker", "netnode-plan"],
+    ),
     // The harness treats the binaries as black boxes.
     ("netdb-tests", &["netnode-api"]),
     // The fuzz targets cover every entry point.

@@ -155,7 +155,8 @@ struct Memory {
 
 pub(super) fn run(options: &Options) -> Result<ExitCode> {
     let shell = Shell::new("bench", Instant::now() + LIMIT, false).aside();
-    let mut bench = cargo(["bench", "--package", "netdb", "--bench", "core", "--", "--noplot"]);
+    let mut bench =
+        cargo(["bench", "--package", "netdb-embedded", "--bench", "core", "--", "--noplot"]);
     if options.quick {
         bench.args(["--warm-up-time", "0.3", "--measurement-time", "0.5"]);
     }
@@ -197,7 +198,8 @@ fn median(id: &str) -> Result<f64> {
 fn memory(shell: &Shell, rows: &str) -> Result<Figure> {
     let told = target_dir().join("bench-memory.json");
     let output = File::create(&told).with_context(|| format!("creating {}", told.display()))?;
-    let mut bench = cargo(["bench", "--quiet", "--package", "netdb", "--bench", "memory", "--"]);
+    let mut bench =
+        cargo(["bench", "--quiet", "--package", "netdb-embedded", "--bench", "memory", "--"]);
     shell.run(bench.arg(rows).stdout(output))?;
     let memory: Memory = serde_json::from_str(&fs::read_to_string(&told)?)
         .context("reading what the memory benchmark printed")?;

@@ -49,7 +49,7 @@ const BENCHMARKS: [Benchmark; 11] = [
     ("dashboard", "tests/dashboard-bench DIR", results::text),
     ("wireguard", "tests/vm/run -t 600 -- tests/vm/wireguard-bench DIR", results::text),
     ("core", "xtask bench core --json", results::core),
-    ("mixed", "cargo bench --package netdb --bench mixed", results::text),
+    ("mixed", "cargo bench --package netdb-embedded --bench mixed", results::text),
     (
         "relays",
         "cargo run --release --package netdb-sim -- run --json --scenario routers-idle",

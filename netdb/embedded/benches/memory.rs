@@ -1,6 +1,6 @@
 //! Memory per stored row beyond its key and value, as the kernel counts it.
 //!
-//! Prints one line of JSON: `cargo bench --package netdb --bench memory -- 100000`. Run a new process
+//! Prints one line of JSON: `cargo bench --package netdb-embedded --bench memory -- 100000`. Run a new process
 //! for each figure: memory that the allocator keeps for reuse would flatter the next one.
 
 #![allow(clippy::unwrap_used, reason = "a figure of what failed is none")]

@@ -4,7 +4,7 @@
 //! instances of a failed host leave every list within seconds, without leases or heartbeats of your
 //! own.
 //!
-//! Run it with `cargo run -p netdb --example service_registry`.
+//! Run it with `cargo run -p netdb-embedded --example service_registry`.
 
 use std::collections::BTreeMap;
 

@@ -4,7 +4,7 @@
 //! A hint is not a lock. While nodes see different members, two of them may do the same job, so jobs
 //! must tolerate being done twice.
 //!
-//! Run it with `cargo run -p netdb --example leader_hint`.
+//! Run it with `cargo run -p netdb-embedded --example leader_hint`.
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -5,7 +5,7 @@
 //! The contract: after every call that changes a node, drain `poll_output`; call `handle_timeout` when
 //! `poll_timeout` says so.
 //!
-//! Run it with `cargo run -p netdb --example custom_transport`.
+//! Run it with `cargo run -p netdb-embedded --example custom_transport`.
 
 use std::{
     collections::{BTreeMap, VecDeque},

@@ -1,7 +1,7 @@
 //! Single writes during a bulk load: three nodes write 20,000 rows each as fast as they can, and one of them
 //! a single row every 5 ms as well. All nodes run in this process, on the loopback.
 //!
-//! Prints one line for each round: `cargo bench --package netdb --bench mixed -- NODES`.
+//! Prints one line for each round: `cargo bench --package netdb-embedded --bench mixed -- NODES`.
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a figure of what failed is none")]
 

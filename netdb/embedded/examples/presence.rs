@@ -4,7 +4,7 @@
 //! Each node keeps one row about itself in an `Owner` table. The row of a restarting node stays in
 //! view; if it is the same afterwards, watchers see no change.
 //!
-//! Run it with `cargo run -p netdb --example presence`.
+//! Run it with `cargo run -p netdb-embedded --example presence`.
 
 use anyhow::{Context, Result};
 use netdb::{Config, EventKind, Farewell, Lifetime, Name, NetDb, Network, Watch};

@@ -4,7 +4,7 @@
 //! once it is on disk; if two nodes change one at the same moment, all nodes end up with the same
 //! value.
 //!
-//! Run it with `cargo run -p netdb --example config_distribution`.
+//! Run it with `cargo run -p netdb-embedded --example config_distribution`.
 
 use anyhow::{Context, Result, bail};
 use netdb::{Config, EventKind, Farewell, Lifetime, Name, NetDb, Table, WriteError, WriteRefused};

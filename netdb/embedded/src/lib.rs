@@ -1,0 +1,198 @@
+//! Tables shared by a cluster, without a server: embed a node, attach to a network, write and watch.
+//!
+//! Every process that opens a [`NetDb`] is a *node*. Nodes find each other, detect failures, and keep tables
+//! in sync by gossip, in packets encrypted with keys that rotate automatically. There is no leader and no
+//! quorum: every node reads and writes its own copy immediately, even during a network partition, and the
+//! copies converge when the nodes reconnect.
+//!
+//! # Installation
+//!
+//! ```toml
+//! [dependencies]
+//! anyhow = "1" # or any crate that prints errors with `Display`
+//! netdb = { git = "URL" } # the repository's URL, or `path`; it is not on crates.io
+//! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
+//! ```
+//!
+//! Small packets are encrypted four times faster with this setting in your `.cargo/config.toml`, as in this
+//! repository:
+//!
+//! ```toml
+//! [build]
+//! rustflags = ["--cfg", "poly1305_backend=\"soft\""]
+//! ```
+//!
+//! # Example
+//!
+//! ```
+//! use anyhow::Context;
+//! use netdb::{Config, EventKind, Farewell, Lifetime, Name, NetDb};
+//!
+//! #[tokio::main]
+//! async fn main() -> anyhow::Result<()> {
+//!     let dir = std::env::temp_dir().join(format!("netdb-{}", std::process::id()));
+//!     // The first node creates the cluster on its first start. Other nodes need the token to join.
+//!     let first = Config::local(dir.join("first"), Name::new("first")?);
+//!     let first = NetDb::open_or_init(first).await?;
+//!     let token = first.token().await?.context("the first node has the token")?.text;
+//!
+//!     // Every other node joins on its first start, with the token and the address of any member.
+//!     let second = Config::local(dir.join("second"), Name::new("second")?);
+//!     let second = NetDb::open_or_join(second, &token, &[first.local_addr()]).await?;
+//!
+//!     // A network is a scope: only nodes that are attached to it store its tables.
+//!     let here = first.ensure_attached("shop").await?.table("prices", Lifetime::Cluster)?;
+//!     let there = second.ensure_attached("shop").await?.table("prices", Lifetime::Cluster)?;
+//!
+//!     let mut watch = there.watch().await?;
+//!     here.upsert("apple", "0.40").await?;
+//!     while let Some(event) = watch.next().await {
+//!         if let EventKind::Created { new } = event.kind {
+//!             assert_eq!((new.key(), new.value()), (&b"apple"[..], &b"0.40"[..]));
+//!             break;
+//!         }
+//!     }
+//!     let apple = there.get_one("apple").await?.context("the watch reported the row")?;
+//!     println!("{} sees {}", second.name(), String::from_utf8_lossy(apple.value()));
+//!
+//!     // Stop gracefully, so that peers don't report a failure.
+//!     second.stop(Farewell::ShuttingDown).await?;
+//!     first.stop(Farewell::ShuttingDown).await?;
+//!     Ok(std::fs::remove_dir_all(dir)?)
+//! }
+//! ```
+//!
+//! Each error message explains what went wrong and what to do. A `main` that returns `Box<dyn Error>` prints
+//! the name of the variant instead.
+//!
+//! # Choosing a table lifetime
+//!
+//! | | [`Lifetime::Owner`] | [`Lifetime::Cluster`] |
+//! | --- | --- | --- |
+//! | use for | state of a running node: endpoints, presence, load | persistent data: definitions, configuration |
+//! | a key holds | one row per owner | one row |
+//! | written by | its owner only | any attached node; the write with the later timestamp wins |
+//! | a row disappears | when its owner fails, leaves or detaches | when any node deletes it |
+//! | acknowledged | immediately; it is in memory only | once it is on this node's disk |
+//! | after a restart | its owner writes it again, then calls [`Network::mark_complete`] | the row is still there |
+//!
+//! Tables with the same name and different lifetimes are distinct. Every [`EventKind::Deleted`] says why the
+//! row left the view. Rows of failed nodes are hidden until the node returns; a [`Filter`] can include them.
+//!
+//! # Guarantees
+//!
+//! - When a write returns, it is in the writer's own view and on its way to the others. An acknowledged
+//!   [`Lifetime::Cluster`] write survives `kill -9` and power loss.
+//! - [`Table::create`] checks the local view only. If two nodes create the same key concurrently, both
+//!   succeed, and all nodes end up with the same value.
+//! - A [`Watch`] reports each row's changes in order and never twice. A slow watcher never blocks the node:
+//!   it gets the latest state instead of every step.
+//! - [`Network::wait_synced`] returns when this node holds all rows that its peers hold, or has no
+//!   peers.
+//! - Nothing blocks: handles are cheap to clone, talk to one task over bounded channels, and hold no
+//!   lock. If the disk is full or fails, writes that need it return an error, everything else goes on,
+//!   and [`NetDb::info`] shows the problem until the node has recovered.
+//!
+//! # The state directory
+//!
+//! Each node has its own directory, readable by its owner only (mode 0700; files 0600): `identity` (its
+//! secret keys), `netdb.redb` (keyring, members, attachments, `Cluster` rows) and `lock`. An unreadable file
+//! is never deleted: the error names the file and explains how to recover. Restoring an older copy of the
+//! whole directory is safe; using one copy on two machines at the same time is unsafe.
+//!
+//! # Further reading
+//!
+//! `examples/` has a service registry, presence, configuration distribution and a leader hint, each
+//! with several nodes in one process, and `custom_transport`, which drives the core with a transport of
+//! its own. The design is described in `docs/architecture.md`, and `docs/api.txt` lists the public API.
+//! This crate needs Unix, and a tokio runtime with time and I/O enabled.
+#![cfg_attr(test, allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic))]
+
+mod address;
+mod authority;
+mod clock;
+mod command;
+mod config;
+mod db;
+mod diff;
+mod disk;
+mod driver;
+mod entropy;
+mod events;
+mod identity_file;
+mod info;
+mod init;
+mod insides;
+mod join;
+mod joiners;
+mod network;
+mod open;
+mod open_or_join;
+mod rejoin;
+mod requests;
+mod state_dir;
+mod storage;
+mod table;
+mod watch;
+
+pub use netdb_core::{
+    config::{Config as Settings, InvalidConfig},
+    entry::{Dot, Entry, KeyBytes, Lifetime, MAX_KEY, MAX_VALUE, RowKey, Writer},
+    node::{
+        AttachError as AttachRefused, CLUSTER_NETWORK, Child, Due, EvictError, EvictionsInfo,
+        Farewell, Insides as NodeInsides, JoinRejected, KeyInfo, KeysInfo, MAX_REQUEST, MemberInfo,
+        MemberState, NetworkInfo, NetworkInsides, NoPredecessor, NodeEvent, NodeInfo, NodeStats,
+        Operation, PullInsides, Receipt, RequestError, RequestFailure, Roster, RosterEntry,
+        RotateError, RotationStep, StartError, TOKEN_LASTS, TokenInfo, UPGRADE_SETTLE,
+        UpgradeError, VersionsInfo, WatchId, WriteError as WriteRefused, WriterInsides,
+    },
+    records::describe,
+    sync::diff::{Diff, NetworkDiff, RowDiff, Side, Standing, Verdict, WriterDiff},
+    times::Times,
+    view::{DeleteReason, Event, EventKind, Filter, OwnerState, Row},
+    wire::{
+        MessageKind, Tallies, Tally,
+        inspect::{HeldRow, NetworkSum, WriterSum},
+    },
+};
+pub use netdb_gossip::{BindError, JoinError as JoinAttemptError, Stats as TransportStats};
+pub use netdb_gossip_core::{
+    address::may_name,
+    authority::AuthorityId,
+    config::Config as GossipSettings,
+    gossip::{LinkInfo, Member},
+    identity::{ClusterId, Generation, Identity, Name, NameError, NodeId},
+    keyring::KeyId,
+    link::MAX_FURTHER,
+    packet::{DropReason, Drops, LAST_VERSION},
+    stats::{LinkStats, MembershipStats, Stats as GossipStats},
+    time::{Time, Wall},
+    token::{PREFIX as TOKEN_PREFIX, ParseTokenError, TokenId},
+};
+
+pub use crate::{
+    authority::{AuthorityError, AuthorityInfo},
+    config::{Config, ConfigError, DEFAULT_PORT},
+    db::{
+        AdvertiseError, ChangeError, KnownNetworks, MAX_PAGE, NetDb, NetworkRow, Never, StopError,
+        Stopped,
+    },
+    diff::DiffError,
+    disk::{StorageState, StorageStats},
+    driver::MAX_WATCHES,
+    events::{Events, EventsError},
+    info::{Info, Queues, Stats},
+    init::InitError,
+    insides::{Insides, Queue},
+    join::{Attempts, JoinError, Joined, Joiner},
+    joiners::{JoinerQuestion, JoinerQuestions},
+    network::{AttachError, Network, SyncError},
+    open::OpenError,
+    open_or_join::{OpenOrInitError, OpenOrJoinError},
+    rejoin::{RejoinError, Rejoiner},
+    requests::{AskError, MAX_TOPICS, MAX_UNTAKEN, Request, Requests, ServeError},
+    state_dir::StateDirError,
+    storage::StorageError,
+    table::{Table, WriteError},
+    watch::{Watch, WatchError},
+};
