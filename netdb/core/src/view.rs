@@ -4,7 +4,7 @@ use alloc::sync::Arc;
 
 use netdb_gossip_core::identity::{Name, NodeId};
 
-use crate::entry::{Entry, KeyBytes, Lifetime, RowKey};
+use crate::entry::{Dot, Entry, KeyBytes, Lifetime, RowKey};
 
 /// The state of a row's owner, from the local point of view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,6 +57,11 @@ impl Row {
     /// The row's current value.
     pub fn value(&self) -> &[u8] {
         self.entry.value()
+    }
+
+    /// The row's version. Every write changes it, even if the value stays the same.
+    pub fn version(&self) -> Dot {
+        self.entry.dot
     }
 
     /// The owner; `None` in a `Cluster` table.

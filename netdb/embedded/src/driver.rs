@@ -9,6 +9,7 @@ mod acks;
 mod address;
 mod backlog;
 mod bulk;
+mod expiry;
 mod finish;
 mod incoming;
 mod questions;
@@ -19,7 +20,7 @@ mod watches;
 
 use std::collections::BTreeSet;
 
-use netdb_core::node::{Node, NodeEvent, Output, WatchId, Write};
+use netdb_core::node::{Node, NodeEvent, Output, WatchId};
 use netdb_gossip::{Inbox, Incoming, Transport};
 use netdb_gossip_core::{identity::NodeId, time::Now};
 use tokio::{
@@ -30,12 +31,13 @@ use tokio::{
 pub(crate) use self::acks::MAX_COMMIT_WAITERS;
 pub(crate) use self::backlog::WriterId;
 pub(crate) use self::questions::{MAX_QUERIES, QueryError};
+pub(crate) use self::requests::{Precondition, WriteRequest};
 pub use self::watches::MAX_WATCHES;
 use self::{
     acks::CommitWaiters,
     backlog::{Backlogs, MinRtts},
+    expiry::Expiries,
     questions::PendingQueries,
-    requests::WriteReply,
     synced::SyncWaiters,
     topics::Topics,
     watches::Watches,
@@ -88,7 +90,8 @@ pub(crate) struct Driver {
     topics: Topics,
     backlogs: Backlogs,
     min_rtts: MinRtts,
-    deferred_writes: Vec<(Write, WriteReply)>,
+    deferred_writes: Vec<WriteRequest>,
+    expiries: Expiries,
     synced: SyncWaiters,
     /// Peers whose stream refused a message. The node is notified with the next inputs, not while its outputs
     /// are being drained.
@@ -138,6 +141,7 @@ impl Driver {
             backlogs: Backlogs::default(),
             min_rtts: MinRtts::default(),
             deferred_writes: Vec::new(),
+            expiries: Expiries::default(),
             synced: SyncWaiters::default(),
             failed_streams: BTreeSet::new(),
             lock,
@@ -149,6 +153,7 @@ impl Driver {
     /// Runs the node until it is stopped, or its last handle is dropped.
     pub(crate) async fn run(mut self) {
         loop {
+            self.enqueue_expired_rows();
             self.flush();
             if self.release_writes() {
                 self.flush();
@@ -175,7 +180,8 @@ impl Driver {
             tokio::task::yield_now().await;
             return Input::Due;
         }
-        let due = self.node.poll_timeout().map(|due| self.clock.instant(due));
+        let due = self.node.poll_timeout().into_iter().chain(self.next_expiry()).min();
+        let due = due.map(|due| self.clock.instant(due));
         let release = self.next_release();
         tokio::select! {
             command = self.commands.recv() => Input::Command(command),

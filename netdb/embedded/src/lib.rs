@@ -133,6 +133,8 @@ mod requests;
 mod state_dir;
 mod storage;
 mod table;
+#[cfg(feature = "json")]
+mod typed;
 mod watch;
 
 pub use netdb_core::{
@@ -170,6 +172,8 @@ pub use netdb_gossip_core::{
     token::{PREFIX as TOKEN_PREFIX, ParseTokenError, TokenId},
 };
 
+#[cfg(feature = "json")]
+pub use crate::typed::{DecodeError, TypedEvent, TypedRow, TypedTable, TypedWatch};
 pub use crate::{
     authority::{AuthorityError, AuthorityInfo},
     config::{Config, ConfigError, DEFAULT_PORT},
@@ -193,6 +197,6 @@ pub use crate::{
     requests::{AskError, MAX_TOPICS, MAX_UNTAKEN, Request, Requests, ServeError},
     state_dir::StateDirError,
     storage::StorageError,
-    table::{Table, WriteError},
+    table::{RowError, Table, TtlError, WriteError},
     watch::{Watch, WatchError},
 };

@@ -1,9 +1,12 @@
 //! [`Table`], the handle for reading, writing and watching the rows of one table.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use netdb_core::{
-    entry::Lifetime,
+    entry::{Dot, Lifetime},
     node::{Operation, Receipt, Write, WriteError as Refused},
     view::{Filter, Row},
 };
@@ -11,7 +14,7 @@ use netdb_gossip_core::identity::Name;
 
 use crate::{
     db::{NetDb, Stopped},
-    driver::WriterId,
+    driver::{Precondition, WriteRequest, WriterId},
     storage::StorageError,
     watch::{Watch, WatchError},
 };
@@ -43,6 +46,33 @@ pub enum WriteError {
     Stopped(#[from] Stopped),
 }
 
+/// Why a conditional or typed write was not acknowledged.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum RowError {
+    /// The row doesn't have the version that a conditional write expected. Nothing changed.
+    #[error("the row was written or deleted after it was read; read it again and retry")]
+    Conflict,
+    /// The value of a typed write can't be encoded, or readers couldn't decode it. Nothing changed.
+    #[error("the value can't be stored as JSON: {0}; change the value or how it is serialised")]
+    Encode(String),
+    /// The write failed for a reason that applies to any write.
+    #[error(transparent)]
+    Write(#[from] WriteError),
+}
+
+/// An error from [`Table::with_ttl`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum TtlError {
+    /// The table has the `Cluster` lifetime.
+    #[error("rows of a cluster table can't expire because they have no owner; use an owner table")]
+    ClusterTable,
+    /// The time to live is zero.
+    #[error("the time to live is zero; use a positive duration, or omit it to keep the rows")]
+    Zero,
+}
+
 /// A named map from keys to values in one network.
 ///
 /// Writes wait while the links to peers are congested. Waiting writes are scheduled round-robin across
@@ -54,12 +84,13 @@ pub struct Table {
     name: Name,
     lifetime: Lifetime,
     writer: WriterId,
+    ttl: Option<Duration>,
 }
 
 impl Table {
     pub(crate) fn new(db: NetDb, network: Name, name: Name, lifetime: Lifetime) -> Self {
         let writer = db.shared.writers.fetch_add(1, Ordering::Relaxed);
-        Self { db, network, name, lifetime, writer }
+        Self { db, network, name, lifetime, writer, ttl: None }
     }
 
     /// The table's name.
@@ -70,6 +101,40 @@ impl Table {
     /// The kind of table: who may write its rows, and how long they live.
     pub fn lifetime(&self) -> Lifetime {
         self.lifetime
+    }
+
+    /// Returns a clone of this handle whose writes expire after the time to live (TTL) `ttl`.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> anyhow::Result<()> {
+    /// # let dir = tempfile::tempdir()?;
+    /// # let config = netdb::Config::local(dir.path().join("a"), netdb::Name::new("a")?);
+    /// # let network = netdb::NetDb::open_or_init(config).await?.ensure_attached("shop").await?;
+    /// # use std::time::Duration;
+    /// let sessions = network.table("sessions", netdb::Lifetime::Owner)?;
+    /// let expiring = sessions.with_ttl(Duration::from_secs(30))?;
+    /// expiring.upsert("ada", "online").await?; // The row expires in 30 seconds.
+    /// expiring.upsert("ada", "online").await?; // The 30 seconds start again.
+    /// sessions.upsert("ada", "online").await?; // The row doesn't expire.
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// The latest successful write of a row decides whether and when the row expires. This node measures the
+    /// TTL on its monotonic clock from when it applies the write, and then deletes the row, even if you have
+    /// dropped the handle. Watchers see an ordinary deletion, and don't see renewals with the same value.
+    ///
+    /// A row never expires early, but it can expire late:
+    ///
+    /// - While the links are congested, the deletion waits behind the queued writes of this handle and its
+    ///   clones. A renewal among those writes keeps the row.
+    /// - Peers don't know the TTL. If this node fails, stops or restarts, they treat the row like any other
+    ///   `Owner` row.
+    pub fn with_ttl(&self, ttl: Duration) -> Result<Self, TtlError> {
+        match self.lifetime {
+            Lifetime::Cluster => Err(TtlError::ClusterTable),
+            Lifetime::Owner if ttl.is_zero() => Err(TtlError::Zero),
+            Lifetime::Owner => Ok(Self { ttl: Some(ttl), ..self.clone() }),
+        }
     }
 
     /// Creates a row. For a `Cluster` table this only guarantees that the row did not exist in the
@@ -103,6 +168,49 @@ impl Table {
     /// Deletes an existing row.
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<Receipt, WriteError> {
         self.write(Operation::Delete, key, []).await
+    }
+
+    /// Writes a row if it still has the `expected` version, and otherwise returns [`RowError::Conflict`].
+    /// `None` expects that the row doesn't exist.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> anyhow::Result<()> {
+    /// # let dir = tempfile::tempdir()?;
+    /// # let config = netdb::Config::local(dir.path().join("a"), netdb::Name::new("a")?);
+    /// # let network = netdb::NetDb::open_or_init(config).await?.ensure_attached("shop").await?;
+    /// # use netdb::{Lifetime, RowError};
+    /// let jobs = network.table("jobs", Lifetime::Cluster)?;
+    /// jobs.create("backup", "waiting").await?;
+    /// let version = jobs.get_one("backup").await?.map(|row| row.version());
+    /// jobs.compare_and_set("backup", version, "running").await?;
+    /// assert_eq!(jobs.compare_and_set("backup", version, "cancelled").await, Err(RowError::Conflict));
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// The comparison and the write are atomic **on this node only**, so this is not a distributed lock. As
+    /// with [`create`](Self::create), two nodes can both succeed in a `Cluster` table, and the later stamp
+    /// wins. In an `Owner` table, the version is compared with this node's own row.
+    ///
+    /// Take the version from [`Row::version`] or [`Receipt::dot`]. After a conflict, read the row with
+    /// [`get_one`](Self::get_one) instead of waiting for a watch: a write of the same value changes the
+    /// version without an event.
+    pub async fn compare_and_set(
+        &self,
+        key: impl AsRef<[u8]>,
+        expected: Option<Dot>,
+        value: impl AsRef<[u8]>,
+    ) -> Result<Receipt, RowError> {
+        self.compare_and_write(Operation::Upsert, key.as_ref(), expected, value.as_ref()).await
+    }
+
+    /// Deletes a row if it still exists with the `expected` version, and otherwise returns
+    /// [`RowError::Conflict`]. The comparison is local, as in [`compare_and_set`](Self::compare_and_set).
+    pub async fn compare_and_delete(
+        &self,
+        key: impl AsRef<[u8]>,
+        expected: Dot,
+    ) -> Result<Receipt, RowError> {
+        self.compare_and_write(Operation::Delete, key.as_ref(), Some(expected), &[]).await
     }
 
     /// The rows of a key: at most one in a `Cluster` table, one per owner in an `Owner` table.
@@ -164,18 +272,46 @@ impl Table {
         key: impl AsRef<[u8]>,
         value: impl AsRef<[u8]>,
     ) -> Result<Receipt, WriteError> {
-        let value = if operation == Operation::Delete { &[] } else { value.as_ref() };
+        self.submit(operation, key.as_ref(), value.as_ref(), None).await
+    }
+
+    async fn compare_and_write(
+        &self,
+        operation: Operation,
+        key: &[u8],
+        expected: Option<Dot>,
+        value: &[u8],
+    ) -> Result<Receipt, RowError> {
+        match self.submit(operation, key, value, Some(Box::new(Precondition(expected)))).await {
+            Err(WriteError::Refused(Refused::Exists | Refused::NotFound)) => {
+                Err(RowError::Conflict)
+            }
+            result => Ok(result?),
+        }
+    }
+
+    async fn submit(
+        &self,
+        operation: Operation,
+        key: &[u8],
+        value: &[u8],
+        precondition: Option<Box<Precondition>>,
+    ) -> Result<Receipt, WriteError> {
+        let (value, ttl) =
+            if operation == Operation::Delete { (&[][..], None) } else { (value, self.ttl) };
         let write = Write {
             network: self.network.clone(),
             table: self.name.clone(),
             lifetime: self.lifetime,
-            key: key.as_ref().to_vec(),
+            key: key.to_vec(),
             operation,
             value: Arc::from(value),
         };
         let writer = self.writer;
         self.db
-            .call_with_reply(move |driver, reply| driver.enqueue_write(writer, write, reply))
+            .call_with_reply(move |driver, reply| {
+                driver.enqueue_write(WriteRequest { writer, write, precondition, ttl, reply });
+            })
             .await?
     }
 }

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     clock::{Clock, STAMP_HORIZON},
-    entry::{Entry, Lifetime, RowKey, Writer},
+    entry::{Dot, Entry, Lifetime, RowKey, Writer},
     records::{self, AttachmentRecord},
     replica::Change,
     view::{DeleteReason, Filter, Row},
@@ -122,6 +122,17 @@ impl Node {
         let (entry, commit) =
             self.write_row(now, &write.network, row, value, None).ok_or_else(not_attached)?;
         Ok(Receipt { dot: entry.dot, at: entry.at, commit })
+    }
+
+    /// The version of the row that `write` would replace, or `None` if there is no such row.
+    ///
+    /// # Errors
+    /// The node is not attached to the network.
+    pub fn version_before(&self, write: &Write) -> Result<Option<Dot>, WriteError> {
+        let not_attached = || WriteError::NotAttached(write.network.clone());
+        let replica = &self.store.get(&write.network).ok_or_else(not_attached)?.replica;
+        let row = replica.row(&write.table, write.lifetime, &write.key, self.env.id);
+        Ok(replica.get(&row).filter(|entry| !entry.is_tombstone()).map(|entry| entry.dot))
     }
 
     /// All selected rows, sorted by network, table, lifetime, key and owner.

@@ -20,13 +20,14 @@ use netdb_core::node::Write;
 use netdb_gossip_core::{
     gossip::LinkInfo,
     identity::{Name, NodeId},
+    time::Time,
 };
 use tokio::time::Instant;
 
 use super::{
     Driver,
     bulk::{self, Action, Mode},
-    requests::WriteReply,
+    requests::WriteRequest,
 };
 
 /// Bytes that may be written before the links are checked for congestion again.
@@ -49,14 +50,26 @@ const MAX_QUEUED_WRITES: usize = 65_536;
 /// Identifies a writer: a [`Table`](crate::Table) with its clones.
 pub(crate) type WriterId = u64;
 
+/// An entry of a backlog.
+pub(super) enum Queued {
+    Request(WriteRequest),
+    /// The deletion of an expired row, with the deadline that has passed.
+    Expiry(WriterId, Write, Time),
+}
+
 /// The backlogs of the attached networks.
 #[derive(Default)]
-pub(super) struct Backlogs(BTreeMap<Name, Backlog<(Write, WriteReply)>>);
+pub(super) struct Backlogs(BTreeMap<Name, Backlog<Queued>>);
 
 impl Backlogs {
     /// The total number of queued writes.
     pub(super) fn len(&self) -> usize {
         self.0.values().map(Backlog::len).sum()
+    }
+
+    /// The number of writes that a network's backlog can take before it overflows.
+    pub(super) fn room(&self, network: &Name) -> usize {
+        MAX_QUEUED_WRITES.saturating_sub(self.0.get(network).map_or(0, Backlog::len))
     }
 
     fn networks_with_writes(&self) -> Vec<Name> {
@@ -171,7 +184,13 @@ impl<T> Backlog<T> {
 
 impl Driver {
     /// Applies a write immediately if possible, and otherwise adds it to the network's backlog.
-    pub(crate) fn enqueue_write(&mut self, writer: WriterId, write: Write, reply: WriteReply) {
+    pub(crate) fn enqueue_write(&mut self, request: WriteRequest) {
+        self.enqueue(Queued::Request(request));
+    }
+
+    pub(super) fn enqueue(&mut self, queued: Queued) {
+        let (Queued::Request(WriteRequest { writer, write, .. })
+        | Queued::Expiry(writer, write, _)) = &queued;
         let bytes = ROW_OVERHEAD + write.key.len() + write.value.len();
         let backlogs = &mut self.backlogs.0;
         if !backlogs.contains_key(&write.network) {
@@ -182,7 +201,7 @@ impl Driver {
         }
         let backlog =
             backlogs.entry(write.network.clone()).or_insert_with(|| Backlog::new(Instant::now()));
-        if let Some(due) = backlog.push(writer, bytes, (write, reply)) {
+        if let Some(due) = backlog.push(*writer, bytes, queued) {
             self.apply_queued_write(due);
         }
     }
@@ -199,7 +218,7 @@ impl Driver {
         has_written
     }
 
-    fn release_from(&mut self, name: &Name, backlog: &mut Backlog<(Write, WriteReply)>) -> bool {
+    fn release_from(&mut self, name: &Name, backlog: &mut Backlog<Queued>) -> bool {
         let (now, waiting) = (Instant::now(), backlog.len());
         let links_allow_bulk = || self.links_allow_bulk(name);
         let is_probing = matches!(backlog.mode, Mode::Probing { .. });
@@ -295,9 +314,13 @@ impl Driver {
 
     /// Applies a queued write unless its caller has cancelled, because that caller may have written the row
     /// again since.
-    fn apply_queued_write(&mut self, (write, reply): (Write, WriteReply)) {
-        if !reply.is_closed() {
-            self.write(write, reply);
+    fn apply_queued_write(&mut self, queued: Queued) {
+        match queued {
+            Queued::Request(request) if request.reply.is_closed() => {}
+            Queued::Request(request) => self.write(request),
+            Queued::Expiry(writer, delete, deadline) => {
+                self.delete_expired_row(writer, &delete, deadline);
+            }
         }
     }
 

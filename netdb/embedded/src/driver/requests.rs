@@ -3,15 +3,17 @@
 //!
 //! A durable change is acknowledged only once it would survive a crash.
 
+use std::time::Duration;
+
 use netdb_core::{
-    entry::Lifetime,
+    entry::{Dot, Lifetime},
     node::{Node, Receipt, WatchId, Write, WriteError as Refused},
     view::{Event, Filter},
 };
 use netdb_gossip_core::{identity::Name, time::Now};
 use tokio::sync::mpsc;
 
-use super::Driver;
+use super::{Driver, WriterId};
 use crate::{
     command::Reply, info::Queues, network::SyncError, storage::StorageError, table::WriteError,
 };
@@ -19,47 +21,82 @@ use crate::{
 /// Maximum number of writes deferred while the node commits a new generation. Additional writes are rejected.
 const MAX_DEFERRED_WRITES: usize = 1024;
 
-/// Receives the result of a write.
-pub(crate) type WriteReply = Reply<Result<Receipt, WriteError>>;
+/// A caller's write that has not been applied yet.
+pub(crate) struct WriteRequest {
+    pub(crate) writer: WriterId,
+    pub(crate) write: Write,
+    /// Boxed, so that unconditional writes stay small in the queues.
+    pub(crate) precondition: Option<Box<Precondition>>,
+    pub(crate) ttl: Option<Duration>,
+    pub(crate) reply: Reply<Result<Receipt, WriteError>>,
+}
+
+/// The version that a row must have when a write is applied. `None` requires that the row doesn't exist.
+pub(crate) struct Precondition(pub(crate) Option<Dot>);
+
+impl Precondition {
+    fn check(&self, current: Option<Dot>) -> Result<(), Refused> {
+        match current {
+            _ if current == self.0 => Ok(()),
+            Some(_) => Err(Refused::Exists),
+            None => Err(Refused::NotFound),
+        }
+    }
+}
 
 impl Driver {
     /// Applies a write and acknowledges it: immediately for an `Owner` row, and after the commit for a
     /// `Cluster` row.
-    pub(super) fn write(&mut self, write: Write, reply: WriteReply) {
-        if write.lifetime == Lifetime::Cluster
+    pub(super) fn write(&mut self, request: WriteRequest) {
+        if request.write.lifetime == Lifetime::Cluster
             && let Some(error) = self.storage_error()
         {
-            let _ = reply.send(Err(WriteError::Storage(error)));
+            let _ = request.reply.send(Err(WriteError::Storage(error)));
             return;
         }
-        match self.node.write(self.now(), &write) {
+        match self.apply_write(&request) {
             Err(Refused::Starting)
                 if self.disk.failure().is_none()
                     && self.deferred_writes.len() < MAX_DEFERRED_WRITES =>
             {
-                self.deferred_writes.push((write, reply));
+                self.deferred_writes.push(request);
             }
             Err(refused) => {
-                let _ = reply.send(Err(WriteError::Refused(refused)));
+                let _ = request.reply.send(Err(WriteError::Refused(refused)));
             }
             Ok(receipt) => match receipt.commit {
                 None => {
-                    let _ = reply.send(Ok(receipt));
+                    let _ = request.reply.send(Ok(receipt));
                 }
                 Some(id) => self.acks.add(id, move |durable| {
                     let answer = durable
                         .map(|()| receipt)
                         .map_err(|error| WriteError::NotDurable { receipt, error });
-                    let _ = reply.send(answer);
+                    let _ = request.reply.send(answer);
                 }),
             },
         }
     }
 
+    /// Checks the precondition and writes the row in one step, so that no other write can come between.
+    fn apply_write(&mut self, request: &WriteRequest) -> Result<Receipt, Refused> {
+        let WriteRequest { writer, write, precondition, ttl, .. } = request;
+        if let Some(precondition) = precondition {
+            precondition.check(self.node.version_before(write)?)?;
+        }
+        let now = self.now();
+        let receipt = self.node.write(now, write)?;
+        match ttl {
+            Some(ttl) => self.expiries.set(write, *writer, now.mono + *ttl),
+            None => self.expiries.cancel(write),
+        }
+        Ok(receipt)
+    }
+
     /// Retries the writes that were deferred until the node's new generation is on disk.
     pub(super) fn retry_deferred_writes(&mut self) {
-        for (write, reply) in std::mem::take(&mut self.deferred_writes) {
-            self.write(write, reply);
+        for request in std::mem::take(&mut self.deferred_writes) {
+            self.write(request);
         }
     }
 
@@ -145,6 +182,7 @@ impl Driver {
     }
 
     pub(crate) fn handle_detach(&mut self, network: &Name) {
+        self.expiries.remove_network(network);
         self.synced.notify_detached(network);
     }
 }

@@ -4,7 +4,9 @@
 
 mod bulk;
 mod cluster;
+mod compare;
 mod examples;
+mod expiry;
 #[cfg(target_os = "linux")]
 mod full_disk;
 mod impostor;
@@ -12,3 +14,5 @@ mod kill;
 mod lives;
 mod requests;
 mod tables;
+#[cfg(feature = "json")]
+mod typed;

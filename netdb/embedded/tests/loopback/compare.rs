@@ -1,0 +1,82 @@
+//! Compare-and-set and compare-and-delete.
+
+use futures_util::future::join_all;
+use netdb::{Farewell, Lifetime, Receipt, RowError, WriteError, WriteRefused};
+
+use crate::cluster::{BOTH, Cluster, attach_all, name, soon, until_value, value};
+
+const CONFLICT: Result<Receipt, RowError> = Err(RowError::Conflict);
+
+#[tokio::test]
+async fn only_the_current_version_matches() {
+    let cluster = Cluster::start(1).await;
+    for lifetime in BOTH {
+        let network = cluster.nodes[0].attach("web").await.unwrap();
+        let table = network.table("t", lifetime).unwrap();
+        let first = table.compare_and_set("k", None, "1").await.unwrap().dot;
+        assert_eq!(table.compare_and_set("k", None, "2").await, CONFLICT);
+        let tombstone = table.compare_and_delete("k", first).await.unwrap().dot;
+        assert_eq!(table.compare_and_delete("k", first).await, CONFLICT);
+        assert_eq!(table.compare_and_set("k", Some(tombstone), "2").await, CONFLICT);
+
+        let recreated = table.compare_and_set("k", None, "1").await.unwrap().dot;
+        assert_eq!(table.compare_and_set("k", Some(first), "2").await, CONFLICT);
+        assert_eq!(table.compare_and_delete("k", first).await, CONFLICT);
+        assert_eq!(table.get_one("k").await.unwrap().unwrap().version(), recreated);
+
+        network.detach().await.unwrap();
+        let detached = WriteError::Refused(WriteRefused::NotAttached(name("web")));
+        assert_eq!(table.compare_and_delete("k", recreated).await, Err(detached.into()));
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn exactly_one_of_many_queued_writes_succeeds() {
+    let cluster = Cluster::start(2).await;
+    let networks = attach_all(&cluster.nodes, "web").await;
+    for lifetime in BOTH {
+        let table = |index: usize| networks[index].table("t", lifetime).unwrap();
+        // The large value uses up the backlog's credit, so the following writes are queued.
+        let version = Some(table(0).create("k", vec![0; 10_000]).await.unwrap().dot);
+        let write =
+            async |index: usize| table(0).compare_and_set("k", version, index.to_string()).await;
+        let results = soon("the writes", join_all((0..500).map(write))).await;
+        assert_eq!(results.iter().filter(|result| **result == CONFLICT).count(), 499);
+        let winner = results.iter().position(Result::is_ok).unwrap();
+        until_value(&table(1), "k", Some(&winner.to_string())).await;
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_write_of_a_peer_conflicts_only_in_a_cluster_table() {
+    let cluster = Cluster::start(2).await;
+    let networks = attach_all(&cluster.nodes, "web").await;
+    for lifetime in BOTH {
+        let [here, there] = [0, 1].map(|index| networks[index].table("t", lifetime).unwrap());
+        let theirs = there.create("k", "1").await.unwrap().dot;
+        until_value(&here, "k", Some("1")).await;
+        let (wrong, right) = match lifetime {
+            Lifetime::Owner => (Some(theirs), None),
+            Lifetime::Cluster => (None, Some(theirs)),
+        };
+        assert_eq!(here.compare_and_set("k", wrong, "2").await, CONFLICT);
+        here.compare_and_set("k", right, "2").await.unwrap();
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn the_version_of_a_cluster_row_survives_a_restart() {
+    let mut cluster = Cluster::start(1).await;
+    let mut version = None;
+    for run in ["1", "2"] {
+        let network = cluster.nodes[0].ensure_attached("web").await.unwrap();
+        let table = network.table("t", Lifetime::Cluster).unwrap();
+        version = Some(table.compare_and_set("k", version, run).await.unwrap().dot);
+        assert_eq!(value(&table, "k").await.unwrap(), run);
+        cluster.restart(0, Farewell::Restarting).await;
+    }
+    cluster.stop().await;
+}
