@@ -169,15 +169,27 @@ fn build(
     psk: Option<&Psk>,
     role: u8,
 ) -> Result<HandshakeState, snow::Error> {
+    configure(builder_for(hello)?, keys, hello, psk, role)
+}
+
+fn builder_for(hello: Hello) -> Result<snow::Builder<'static>, snow::Error> {
     let pattern = match hello.mode {
         Mode::Member => MEMBER_PATTERN,
         Mode::Join(_) => JOIN_PATTERN,
     };
+    Ok(snow::Builder::new(pattern.parse()?))
+}
+
+fn configure(
+    builder: snow::Builder<'_>,
+    keys: &Keys,
+    hello: Hello,
+    psk: Option<&Psk>,
+    role: u8,
+) -> Result<HandshakeState, snow::Error> {
     let secret = Zeroizing::new(keys.identity.exchange_secret().to_bytes());
     let prologue = [hello.to_bytes().as_slice(), &keys.cluster.0].concat();
-    let mut builder = snow::Builder::new(pattern.parse()?)
-        .local_private_key(secret.as_slice())?
-        .prologue(&prologue)?;
+    let mut builder = builder.local_private_key(secret.as_slice())?.prologue(&prologue)?;
     if let Some(psk) = psk {
         builder = builder.psk(PSK_POSITION, psk)?;
     }

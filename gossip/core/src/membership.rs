@@ -43,9 +43,9 @@ use alloc::{
 };
 use core::{num::NonZeroUsize, time::Duration};
 
+use chacha20::ChaCha8Rng;
 use foca::{Foca, Incarnation, NoCustomBroadcast};
 use rand::{RngExt, SeedableRng};
-use rand_chacha::ChaCha8Rng;
 
 pub(crate) use self::codec::is_announce;
 use self::{
@@ -74,7 +74,7 @@ use crate::{
 /// Address conflicts are checked this long after a change, so that many changes cost one check.
 const CONFLICT_CHECK_DELAY: Duration = Duration::from_millis(100);
 /// Interval between scans for members that have been down for `forget_down_after`.
-const FORGET_INTERVAL: Duration = Duration::from_mins(1);
+const FORGET_INTERVAL: Duration = Duration::from_secs(60);
 /// Number of random members to which a joining node announces itself.
 const JOIN_ANNOUNCE_FANOUT: usize = 5;
 

@@ -177,3 +177,50 @@ async fn every_changed_byte_is_noticed() {
         assert!(!first && !second, "byte {changed}");
     }
 }
+
+/// The values were recorded with snow 0.10.0, which release 0.1 uses.
+#[tokio::test]
+async fn the_bytes_are_those_of_released_versions() {
+    let join = Hello { mode: Mode::Join(netdb_gossip_core::token::TokenId([1; 8])), ..hello() };
+    let found = [fingerprint(hello(), None).await, fingerprint(join, Some(&[9; 32].into())).await];
+    let expected = [
+        [
+            "6b585409b5710d74d8be30d3221dcd7d509e3b421d2be950c7af35060b67e04e",
+            "228d8029124ac2583cfa152a9cfb958c",
+            "154f81386c9f67a288372cceb6e40c83",
+        ],
+        [
+            "89178e9754338ff0d610163d9a19ccea8492f513107c5f2dc502538c26bc4617",
+            "dcddc7fadd33409cee8abfe321d9a23f",
+            "68015ed855dea9c171c4728012312c71",
+        ],
+    ];
+    assert_eq!(found, expected);
+}
+
+/// Runs a handshake with fixed ephemeral keys. Returns the handshake hash, which covers every byte of the three
+/// messages, and the authentication tag of a record in each direction.
+async fn fingerprint(hello: Hello, psk: Option<&Psk>) -> [String; 3] {
+    let side = |keys, role| {
+        let ephemeral = [role; 32];
+        let builder = builder_for(hello).unwrap().fixed_ephemeral_key_for_testing_only(&ephemeral);
+        configure(builder, keys, hello, psk, role).unwrap()
+    };
+    let (one, two) = (keys(1), keys(2));
+    let (mut sender, mut receiver) = (side(&one, INITIATOR), side(&two, RESPONDER));
+    for prover in [None, Some((&two, RESPONDER)), Some((&one, INITIATOR))] {
+        let proof = prover.map(|(keys, role)| identity_proof(keys, &sender, role));
+        let mut message = Vec::new();
+        push_message(&mut sender, &proof.unwrap_or_default(), &mut message).unwrap();
+        read_message(&mut message.as_slice(), &mut receiver).await.unwrap();
+        (sender, receiver) = (receiver, sender);
+    }
+    let hex = |bytes: &[u8]| data_encoding::HEXLOWER.encode(bytes);
+    let tag = |noise: HandshakeState| {
+        let mut record = [0; 1016];
+        let session = noise.into_stateless_transport_mode().unwrap();
+        session.write_message(258, &[5; 1000], &mut record).unwrap();
+        hex(&record[1000..])
+    };
+    [hex(sender.get_handshake_hash()), tag(sender), tag(receiver)]
+}

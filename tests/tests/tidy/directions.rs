@@ -1,6 +1,10 @@
 //! Checks the direction of crate dependencies, and that the cores depend on no I/O crate.
 
-use std::{collections::BTreeMap, env, fs, process::Command};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    env, fs,
+    process::Command,
+};
 
 use serde_json::Value;
 
@@ -49,6 +53,8 @@ const NOT_IN_A_CORE: &[&str] = &["tokio", "mio", "socket2", "getrandom", "nix", 
 /// Daemon dependencies, which an API client must not have to build.
 const NOT_IN_THE_API: &[&str] =
     &["axum", "chacha20poly1305", "foca", "redb", "snow", "tracing-subscriber", "x25519-dalek"];
+/// The most packages that an embedder of the library has to build, including our own.
+const MAX_LIBRARY_PACKAGES: usize = 75;
 
 struct Package {
     name: String,
@@ -160,6 +166,13 @@ fn a_client_need_not_build_the_daemon() {
         .map(|name| format!("netnode-api is linked with {name}"))
         .collect();
     tree::none(&offences);
+}
+
+#[test]
+fn the_library_has_few_dependencies() {
+    let tree = cargo(&["tree", "--edges=normal", "--prefix=none", "--package=netdb-embedded"]);
+    let packages: BTreeSet<_> = tree.lines().map(|line| line.trim_end_matches(" (*)")).collect();
+    assert!(packages.len() <= MAX_LIBRARY_PACKAGES, "{} packages: {packages:#?}", packages.len());
 }
 
 /// A nested file replaces the root's as a whole: its bans would be gone without a word.

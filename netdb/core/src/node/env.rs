@@ -4,6 +4,7 @@
 use alloc::{collections::VecDeque, sync::Arc, vec::Vec};
 use core::net::SocketAddr;
 
+use chacha20::ChaCha8Rng;
 use netdb_gossip_core::{
     gossip::Gossip,
     identity::{ClusterId, Generation, Identity, Name, NodeId, PublicIdentity},
@@ -11,7 +12,6 @@ use netdb_gossip_core::{
     time::{Now, Time, Wall},
 };
 use rand::Rng;
-use rand_chacha::ChaCha8Rng;
 use serde::Serialize;
 
 use super::{NodeEvent, NodeStats, Output, disk::Disk, timers::Timers};

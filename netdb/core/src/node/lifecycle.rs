@@ -4,6 +4,7 @@
 use alloc::{collections::VecDeque, string::ToString, sync::Arc, vec::Vec};
 use core::{net::SocketAddr, time::Duration};
 
+use chacha20::ChaCha8Rng;
 use netdb_gossip_core::{
     gossip::{Duplicate, Gossip, Member, Setup as GossipSetup},
     identity::{Generation, Name},
@@ -12,7 +13,6 @@ use netdb_gossip_core::{
     time::Now,
 };
 use rand::{RngExt, SeedableRng};
-use rand_chacha::ChaCha8Rng;
 
 use super::{
     CLUSTER_NETWORK, Farewell, Node, NodeEvent, NodeStats, Output, Setup, StartError,

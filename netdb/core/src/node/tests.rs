@@ -29,6 +29,7 @@ use alloc::{
 };
 use core::time::Duration;
 
+use chacha20::ChaCha8Rng;
 use netdb_gossip_core::{
     gossip::Member,
     identity::{ClusterId, Generation, Identity, PublicIdentity},
@@ -36,7 +37,6 @@ use netdb_gossip_core::{
     packet::DropReason,
 };
 use rand::SeedableRng;
-use rand_chacha::ChaCha8Rng;
 
 use self::net::{DELAY, Net, name};
 use super::{disk::Disk, *};

@@ -16,9 +16,9 @@ use netdb_gossip_core::{
     time::{Now, Time, Wall},
 };
 
+use chacha20::ChaCha8Rng;
 use proptest::test_runner::Config as ProptestConfig;
 use rand::SeedableRng;
-use rand_chacha::ChaCha8Rng;
 
 use crate::{
     config::Config,
