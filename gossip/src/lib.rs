@@ -4,6 +4,7 @@
 //! A thin tokio shell without knowledge of members and tables. [`Transport`] moves bytes; decisions (is this
 //! peer a member? is this token valid?) are made by its *owner*, the task that receives these requests
 //! through its [`Inbox`]. The wire format of streams is in `docs/internals/protocol.md`.
+#![warn(unnameable_types)]
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic))]
 
 mod accept;

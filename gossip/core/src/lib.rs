@@ -4,6 +4,7 @@
 //! outputs are packets, deadlines and events. No socket, thread, clock or random source is owned here:
 //! [`time::Now`] and the generators are handed in (see `docs/architecture.md`).
 #![no_std]
+#![warn(unnameable_types)]
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::indexing_slicing))]
 
 extern crate alloc;

@@ -2,7 +2,7 @@
 
 use crate::packet::Drops;
 
-/// Counters of one [`crate::gossip::Gossip`].
+/// Counters of a node's gossip layer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
     /// Datagrams sent.

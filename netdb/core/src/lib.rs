@@ -1,5 +1,6 @@
 //! Network-scoped, eventually consistent tables: the sans-IO core of `netdb`.
 #![no_std]
+#![warn(unnameable_types)]
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::indexing_slicing))]
 
 extern crate alloc;

@@ -209,7 +209,7 @@ pub struct AddressesRecord {
 /// The extension that is appended to an [`AdmittedRecord`] from protocol version 3.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdmissionProof {
-    /// Shows that a member admitted the node (see [`evictions`](netdb_gossip_core::evictions)).
+    /// Shows that a member admitted the node (see [`netdb_gossip_core::evictions`]).
     pub voucher: Option<[u8; 32]>,
     /// The node's signature confirming that it left. Empty while the node is a member.
     #[serde(with = "serde_bytes")]

@@ -106,6 +106,7 @@
 //! with several nodes in one process, and `custom_transport`, which drives the core with a transport of
 //! its own. The design is described in `docs/architecture.md`, and `docs/api.txt` lists the public API.
 //! This crate needs Unix, and a tokio runtime with time and I/O enabled.
+#![warn(unnameable_types)]
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic))]
 
 mod address;
@@ -114,6 +115,7 @@ mod clock;
 mod command;
 mod config;
 mod db;
+pub mod diagnostics;
 mod diff;
 mod disk;
 mod driver;
@@ -141,37 +143,32 @@ pub use netdb_core::{
     config::{Config as Settings, InvalidConfig},
     entry::{Dot, Entry, KeyBytes, Lifetime, MAX_KEY, MAX_VALUE, RowKey, Writer},
     node::{
-        AttachError as AttachRefused, CLUSTER_NETWORK, Child, Due, EvictError, EvictionsInfo,
-        Farewell, Insides as NodeInsides, JoinRejected, KeyInfo, KeysInfo, MAX_REQUEST, MemberInfo,
-        MemberState, NetworkInfo, NetworkInsides, NoPredecessor, NodeEvent, NodeInfo, NodeStats,
-        Operation, PullInsides, Receipt, RequestError, RequestFailure, Roster, RosterEntry,
-        RotateError, RotationStep, StartError, TOKEN_LASTS, TokenInfo, UPGRADE_SETTLE,
-        UpgradeError, VersionsInfo, WatchId, WriteError as WriteRefused, WriterInsides,
+        AttachError as AttachRefused, CLUSTER_NETWORK, EvictError, EvictionsInfo, Farewell,
+        JoinRejected, KeyInfo, KeysInfo, MAX_NETWORKS, MAX_REQUEST, MAX_REQUESTS, MAX_REQUESTS_TO,
+        MemberInfo, MemberState, NetworkInfo, NoPredecessor, NodeEvent, NodeInfo, Operation,
+        REQUEST_TIMEOUT, Receipt, RequestError, RequestFailure, Roster, RosterEntry, RotateError,
+        RotationStep, StartError, TOKEN_LASTS, TokenInfo, UPGRADE_SETTLE, UpgradeError,
+        VersionsInfo, WatchId, WriteError as WriteRefused,
     },
-    records::describe,
-    sync::diff::{Diff, NetworkDiff, RowDiff, Side, Standing, Verdict, WriterDiff},
-    times::Times,
     view::{DeleteReason, Event, EventKind, Filter, OwnerState, Row},
-    wire::{
-        MessageKind, Tallies, Tally,
-        inspect::{HeldRow, NetworkSum, WriterSum},
-    },
 };
-pub use netdb_gossip::{BindError, JoinError as JoinAttemptError, Stats as TransportStats};
+pub use netdb_gossip::{BindError, JoinError as JoinAttemptError};
 pub use netdb_gossip_core::{
     address::may_name,
-    authority::AuthorityId,
-    config::Config as GossipSettings,
-    gossip::{LinkInfo, Member},
-    identity::{ClusterId, Generation, Identity, Name, NameError, NodeId},
-    keyring::KeyId,
+    authority::{AuthorityId, ParseAuthorityIdError},
+    config::{Config as GossipSettings, ConfigError as InvalidGossipSettings},
+    identity::{
+        ClusterId, Generation, Identity, Name, NameError, NodeId, ParseIdError, PublicIdentity,
+    },
+    keyring::{KeyId, ParseKeyIdError},
     link::MAX_FURTHER,
-    packet::{DropReason, Drops, LAST_VERSION},
-    stats::{LinkStats, MembershipStats, Stats as GossipStats},
+    packet::LAST_VERSION,
     time::{Time, Wall},
     token::{PREFIX as TOKEN_PREFIX, ParseTokenError, TokenId},
 };
 
+#[doc(no_inline)]
+pub use crate::diagnostics::*;
 #[cfg(feature = "json")]
 pub use crate::typed::{DecodeError, TypedEvent, TypedRow, TypedTable, TypedWatch};
 pub use crate::{

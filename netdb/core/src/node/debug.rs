@@ -42,7 +42,7 @@ pub struct Insides {
     pub timers: Vec<Due>,
     /// The number of timers, without those of membership and links.
     pub timer_count: usize,
-    /// Time until [`Node::handle_timeout`] must be called.
+    /// Time until the node's next timer is due.
     pub next_deadline: Option<Duration>,
     /// The attached networks.
     pub networks: Vec<NetworkInsides>,

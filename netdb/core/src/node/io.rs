@@ -159,7 +159,7 @@ pub enum NodeEvent {
     /// A key was installed, made primary or removed, or a rotation reached its next step.
     Keys,
     /// Two live nodes claim one name or address; both keep working. If both IDs are this node's, another node
-    /// runs with its keys and one of the two is on standby (see [`Node::duplicate`](super::Node::duplicate)).
+    /// runs with its keys and one of the two is on standby.
     Conflict {
         /// The claimed name or address; or the address of the other node with this node's keys.
         claimed: String,

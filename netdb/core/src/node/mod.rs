@@ -17,7 +17,7 @@
 mod admission;
 mod conflicts;
 mod context;
-mod debug;
+pub mod debug;
 mod disk;
 mod env;
 mod evictions;

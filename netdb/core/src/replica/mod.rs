@@ -4,7 +4,7 @@
 //! [`crate::view`], comparing in [`crate::sync`].
 
 mod index;
-mod recent;
+pub mod recent;
 mod signed;
 mod streams;
 mod table_names;

@@ -1,0 +1,26 @@
+//! Types that describe the internals of a node, for monitoring and debugging tools.
+//!
+//! They appear in [`Stats`](crate::Stats), in [`Insides`](crate::Insides) and in the result of
+//! [`NetDb::diff`](crate::NetDb::diff). You don't need them to read, write or watch tables.
+
+pub use netdb_core::{
+    node::{
+        Child, Due, Insides as NodeInsides, NetworkInsides, NodeStats, PullInsides, WriterInsides,
+        debug::Outgoing,
+    },
+    records::describe,
+    sync::diff::{
+        Diff, MAX_ROWS as MAX_DIFF_ROWS, NetworkDiff, RowDiff, Side, Standing, Verdict, WriterDiff,
+    },
+    times::Times,
+    wire::{
+        MessageKind, Tallies, Tally,
+        inspect::{HeldRow, NetworkSum, WriterSum},
+    },
+};
+pub use netdb_gossip::Stats as TransportStats;
+pub use netdb_gossip_core::{
+    gossip::{LinkInfo, Member},
+    packet::{DropReason, Drops, MAX_MTU},
+    stats::{LinkStats, MembershipStats, Stats as GossipStats},
+};
