@@ -60,8 +60,7 @@ pub fn check<N: Net>(mut make: impl FnMut(usize) -> N) -> Verdict {
 }
 
 fn violation<T>(promise: &'static str, found: impl std::fmt::Debug) -> Result<T, Violation> {
-    let mut found = format!("{found:?}");
-    found.truncate(found.floor_char_boundary(200));
+    let found = format!("{found:?}").chars().take(200).collect();
     Err(Violation { promise, found })
 }
 

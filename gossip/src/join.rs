@@ -253,8 +253,11 @@ impl JoinResponse {
             }
             Self::Refused(JoinRefusal::Known(refusal)) => vec![STATUS_REFUSAL_CODE, refusal.code()],
             Self::Refused(JoinRefusal::Text(text)) => {
-                let end = text.floor_char_boundary(MAX_REFUSAL_TEXT);
-                let text = text.get(..end).unwrap_or_default();
+                // The longest prefix that ends at a character boundary.
+                let text = (0..=MAX_REFUSAL_TEXT)
+                    .rev()
+                    .find_map(|end| text.get(..end))
+                    .unwrap_or_default();
                 [&[STATUS_REFUSAL_TEXT], text.as_bytes()].concat()
             }
         }

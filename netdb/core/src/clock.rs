@@ -12,11 +12,11 @@ use netdb_gossip_core::time::{Wall, micros};
 use crate::entry::{Entry, Lifetime};
 
 /// A stamp further ahead of cluster time than this comes from a wrong clock, and is not adopted.
-pub const MAX_AHEAD: Duration = Duration::from_mins(1);
+pub const MAX_AHEAD: Duration = Duration::from_secs(60);
 
 /// Stamps more than 10,000 years ahead are treated as forged, and their writes are quarantined. The limit
 /// advances with time, so an accepted stamp can always be exceeded.
-pub(crate) const STAMP_HORIZON: Duration = Duration::from_hours(10_000 * 365 * 24);
+pub(crate) const STAMP_HORIZON: Duration = Duration::from_secs(10_000 * 365 * 24 * 3600);
 
 /// A hybrid logical clock. Its state is the last timestamp that it issued or observed.
 #[derive(Clone, Copy, Debug, Default)]

@@ -341,7 +341,7 @@ mod tests {
 
     use super::*;
 
-    const HOLD: Duration = Duration::from_mins(1);
+    const HOLD: Duration = Duration::from_secs(60);
 
     fn member(generation: u64) -> Member {
         Member {

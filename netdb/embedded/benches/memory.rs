@@ -26,7 +26,7 @@ const BETWEEN_US: u64 = 10_000;
 fn main() {
     // Cargo adds `--bench`.
     let rows = std::env::args().find_map(|word| word.parse().ok()).unwrap_or(100_000);
-    let mut replica = Replica::new(Duration::from_mins(10), 1_000_000);
+    let mut replica = Replica::new(Duration::from_secs(10 * 60), 1_000_000);
     let table = Name::new("endpoints").unwrap();
     // As when unpacking a message.
     replica.intern(table.as_str());

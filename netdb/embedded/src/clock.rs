@@ -25,7 +25,7 @@ impl Clock {
     /// Converts a time of the core to a tokio instant.
     pub(crate) fn instant(&self, time: Time) -> Instant {
         // A deadline that does not fit is too far away to matter.
-        let far = Duration::from_hours(24);
+        let far = Duration::from_secs(24 * 3600);
         self.start
             .checked_add(Duration::from_micros(time.0))
             .unwrap_or_else(|| Instant::now() + far)

@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// How long an offset measurement remains valid.
-pub(crate) const MAX_AGE: Duration = Duration::from_mins(15);
+pub(crate) const MAX_AGE: Duration = Duration::from_secs(15 * 60);
 /// Multiplier for the probe interval once a peer's offset has been measured.
 const MEASURED_INTERVAL_FACTOR: u32 = 8;
 

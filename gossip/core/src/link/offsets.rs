@@ -65,8 +65,10 @@ impl Offsets {
     /// The median of all offsets and this node's own zero; `skew` is the local wall clock minus the monotonic
     /// clock now.
     pub(crate) fn median(&mut self, now: Time, skew: i64) -> i64 {
-        while let Some((at, micros)) = self.by_age.pop_front_if(|(at, _)| now.since(*at) > MAX_AGE)
+        while let Some(&(at, micros)) = self.by_age.front()
+            && now.since(at) > MAX_AGE
         {
+            self.by_age.pop_front();
             self.replace(Some(ClockOffset { micros, at }), None);
         }
         let offset = |(ahead, _): &(i64, Time)| ahead.saturating_sub(skew);

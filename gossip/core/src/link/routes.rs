@@ -19,7 +19,7 @@ pub const MAX_FURTHER: usize = 3;
 /// Minimum interval between probe rounds.
 const MIN_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Limit of the exponential backoff between rounds while the preferred address doesn't respond.
-const MAX_PROBE_INTERVAL: Duration = Duration::from_mins(1);
+const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(60);
 /// How long to wait for the current address to respond before switching to a less preferred address.
 const FAILOVER_DELAY: Duration = Duration::from_millis(250);
 

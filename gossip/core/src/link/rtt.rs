@@ -10,7 +10,7 @@ use crate::config::Config;
 /// The timeout is doubled at most this many times.
 pub(crate) const MAX_BACKOFF: u32 = 6;
 /// Maximum retransmission timeout.
-const MAX_RTO: Duration = Duration::from_mins(1);
+const MAX_RTO: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Rtt {

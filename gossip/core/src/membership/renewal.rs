@@ -18,7 +18,7 @@ use crate::{
 pub const MAX_RENEW_GAP: Duration = Duration::from_secs(30);
 const MIN_RENEW_GAP: Duration = Duration::from_millis(250);
 /// The backoff between revision increments resets after this long without an increment.
-const RENEWAL_BACKOFF_RESET: Duration = Duration::from_mins(1);
+const RENEWAL_BACKOFF_RESET: Duration = Duration::from_secs(60);
 /// The incarnation number that marks a `Down` update as a voluntary leave, which skips the suspicion phase.
 pub(crate) const LEAVE_INCARNATION: Incarnation = Incarnation::MAX;
 /// Maximum number of peers tracked when rate-limiting the replies to peers with stale membership state.

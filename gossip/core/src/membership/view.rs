@@ -27,7 +27,7 @@ use crate::{
 /// Maximum number of address conflicts remembered, so that each is reported once a minute.
 pub(crate) const MAX_CONFLICTS: usize = 64;
 /// Interval between repeated reports of the same address conflict.
-pub(crate) const CONFLICT_REPORT_INTERVAL: Duration = Duration::from_mins(1);
+pub(crate) const CONFLICT_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The state of one member.
 #[derive(Clone, Copy, Debug)]

@@ -43,7 +43,7 @@ use crate::{
 /// The maximum number of peers that a member contacts when it joins again.
 const MAX_REJOIN_PEERS: usize = 16;
 /// The default validity period of a join token.
-pub const TOKEN_LASTS: Duration = Duration::from_hours(24);
+pub const TOKEN_LASTS: Duration = Duration::from_secs(24 * 3600);
 
 #[derive(Debug, Serialize, Deserialize)]
 struct JoinRequest {

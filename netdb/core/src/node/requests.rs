@@ -205,10 +205,14 @@ impl Requests {
 
     /// Ends all requests to a node that failed or can't be reached.
     pub(crate) fn fail_requests(&mut self, env: &mut Env, to: NodeId) {
-        for (id, _) in self.outgoing.extract_if(.., |_, outgoing| outgoing.to == to) {
-            let answer = Err(RequestFailure::Unreachable);
-            env.outputs.push_back(Output::Response { from: to, id, answer });
-        }
+        self.outgoing.retain(|&id, outgoing| {
+            let has_failed = outgoing.to == to;
+            if has_failed {
+                let answer = Err(RequestFailure::Unreachable);
+                env.outputs.push_back(Output::Response { from: to, id, answer });
+            }
+            !has_failed
+        });
     }
 
     /// Fails the request in a frame that could not be delivered.
@@ -222,11 +226,14 @@ impl Requests {
     }
 
     pub(crate) fn expire_requests(&mut self, env: &mut Env, now: Now) {
-        for (id, outgoing) in self.outgoing.extract_if(.., |_, outgoing| outgoing.until <= now.mono)
-        {
-            let answer = Err(RequestFailure::TimedOut);
-            env.outputs.push_back(Output::Response { from: outgoing.to, id, answer });
-        }
+        self.outgoing.retain(|&id, outgoing| {
+            let has_expired = outgoing.until <= now.mono;
+            if has_expired {
+                let answer = Err(RequestFailure::TimedOut);
+                env.outputs.push_back(Output::Response { from: outgoing.to, id, answer });
+            }
+            !has_expired
+        });
         self.incoming.retain(|_, incoming| incoming.until > now.mono);
         let outgoing = self.outgoing.values().map(|outgoing| outgoing.until);
         if let Some(next) =

@@ -310,7 +310,7 @@ fn a_key_told_of_with_a_later_epoch_than_it_has_is_followed_by_one_rotation() {
     net.call(1, |node, now| {
         node.write_record(now, records::KEYS, &id.0, Some(records::encode(&record)));
     });
-    net.run(Duration::from_mins(2));
+    net.run(Duration::from_secs(2 * 60));
     for i in 0..3 {
         let keyring = net.node(i).gossip().keyring();
         assert_eq!(keyring.iter().map(Key::epoch).collect::<Vec<_>>(), [243], "n{i}");
@@ -331,7 +331,7 @@ fn a_node_that_is_not_admitted_begins_no_rotation() {
         }
         node.write_record(now, records::KEYS, &id.0, Some(records::encode(&record)));
     });
-    net.run(Duration::from_mins(2));
+    net.run(Duration::from_secs(2 * 60));
     for i in 0..2 {
         assert_eq!(net.call(i, Node::rotate), Err(RotateError::NotAdmitted), "n{i}");
         assert_eq!(net.node(i).gossip().keyring().primary().id(), id, "n{i}");
@@ -512,7 +512,7 @@ fn refused_writes_are_not_fetched_with_every_comparison() {
     let mut net = Net::new(2);
     net.attach_all();
     net.run(Duration::from_secs(3));
-    let at = (net.now().wall + crate::clock::STAMP_HORIZON + Duration::from_mins(2)).0;
+    let at = (net.now().wall + crate::clock::STAMP_HORIZON + Duration::from_secs(2 * 60)).0;
     let dot = Dot { writer: Writer::first_of(net.id(0), Lifetime::Cluster), sequence: 1 };
     let forged = (0..200_u8).map(|n| {
         let row = crate::entry::RowKey::shared("t", &[n]);
@@ -525,7 +525,7 @@ fn refused_writes_are_not_fetched_with_every_comparison() {
     let before = served(&net);
     net.run(Duration::from_secs(20));
     assert!(served(&net) - before <= 2, "{} chunks", served(&net) - before);
-    net.run(Duration::from_mins(3));
+    net.run(Duration::from_secs(3 * 60));
     assert_eq!(net.values(1).len(), 200);
     assert!(net.agree());
 }
@@ -595,7 +595,7 @@ fn rows_of_a_node_that_fails_amid_its_restart_are_remembered() {
     assert!(failed(&net) && net.values(0).is_empty());
     assert_eq!(net.owned(0, 1).len(), 1, "it may say the same again when it is back");
     net.cut.clear();
-    net.until(Duration::from_mins(1), |net| net.owned(0, 1).is_empty() && net.agree());
+    net.until(Duration::from_secs(60), |net| net.owned(0, 1).is_empty() && net.agree());
 }
 
 #[test]

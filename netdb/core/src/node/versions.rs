@@ -24,12 +24,12 @@ use super::{
 use crate::records::{self, VersionsRecord};
 
 /// How often to check whether all nodes support a higher version.
-const UPGRADE_CHECK_INTERVAL: Duration = Duration::from_mins(1);
+const UPGRADE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// How long all nodes must have supported a version before the cluster adopts it. Until then a host can be
 /// downgraded.
-pub const UPGRADE_SETTLE: Duration = Duration::from_mins(10);
+pub const UPGRADE_SETTLE: Duration = Duration::from_secs(10 * 60);
 /// The minimum interval between notices to nodes whose release is too old, which only an upgrade can fix.
-const OUTDATED_NOTICE_INTERVAL: Duration = Duration::from_mins(5);
+const OUTDATED_NOTICE_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// The minimum interval between checks whether an outdated sender supports the cluster's version.
 const OUTDATED_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a node may send outdated packets before it is considered downgraded.

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-const LIFE: Duration = Duration::from_mins(1);
+const LIFE: Duration = Duration::from_secs(60);
 const NOON: Wall = Wall(1_000_000_000_000);
 
 fn replica() -> Replica {

@@ -157,7 +157,7 @@ fn received(criterion: &mut Criterion) {
         replica.apply(Time(1), Wall(entry.at), entry, Duration::ZERO)
     };
     let filled = |sequence: &mut u64| {
-        let mut replica = Replica::new(Duration::from_mins(10), 1_000_000);
+        let mut replica = Replica::new(Duration::from_secs(10 * 60), 1_000_000);
         (0..ROWS).for_each(|_| drop(apply(&mut replica, entry(sequence))));
         replica
     };

@@ -37,7 +37,7 @@ async fn commits_that_wait_together_are_one_transaction() {
     assert_eq!((counted.commits, counted.transactions, counted.failures), (3, 1, 0));
     assert_eq!(counted.times.count(), 1);
     assert!(!counted.times.sum().is_zero());
-    disk.close(Duration::from_mins(1)).await.1.unwrap();
+    disk.close(Duration::from_secs(60)).await.1.unwrap();
     assert_eq!(pairs(&dir), vec![(vec![1], vec![3]), (vec![2], vec![2])]);
 }
 
@@ -91,7 +91,7 @@ async fn a_failure_is_tried_again_until_it_is_over_and_nothing_is_lost() {
         TransactionOutcome::Durable(CommitIds { first: 1, last: 3 })
     );
     assert_eq!((disk.state(), disk.retry_delay), (StorageState::Healthy, MIN_RETRY_DELAY));
-    disk.close(Duration::from_mins(1)).await.1.unwrap();
+    disk.close(Duration::from_secs(60)).await.1.unwrap();
     assert_eq!(pairs(&dir), vec![(vec![1], vec![2]), (vec![2], vec![3])]);
 }
 

@@ -28,7 +28,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_millis(250);
 /// Bulk mode fails when a peer takes longer than this to acknowledge a probe or a window of batches.
 const STALL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Delay before bulk mode is retried after a failure.
-const RETRY_AFTER_FAILURE: Duration = Duration::from_mins(1);
+const RETRY_AFTER_FAILURE: Duration = Duration::from_secs(60);
 /// Delay before bulk mode is retried after the links were found too slow or lossy.
 const RETRY_AFTER_CHECK: Duration = Duration::from_secs(1);
 /// Maximum RTT of a link that qualifies for bulk mode.
@@ -221,7 +221,7 @@ mod tests {
     #[test]
     fn links_are_checked_again_after_a_pause() {
         let now = Instant::now();
-        let (mut mode, later) = (bulk(now), now + Duration::from_mins(5));
+        let (mut mode, later) = (bulk(now), now + Duration::from_secs(5 * 60));
         let actions = [(); 2].map(|()| mode.decide(later, BATCH_WRITES, || false, || true));
         assert_eq!(actions, [Action::Wait, Action::SendPackets]);
     }

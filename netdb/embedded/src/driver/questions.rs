@@ -54,7 +54,10 @@ impl PendingQueries {
     }
 
     fn fail_peer(&mut self, peer: NodeId) {
-        for (_, (_, reply)) in self.open.extract_if(.., |_, (asked, _)| *asked == peer) {
+        let (failed, open) =
+            std::mem::take(&mut self.open).into_iter().partition(|(_, (asked, _))| *asked == peer);
+        self.open = open;
+        for (_, reply) in failed.into_values() {
             let _ = reply.send(Err(QueryError::Unreachable));
         }
     }

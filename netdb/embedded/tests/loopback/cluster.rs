@@ -12,7 +12,7 @@ use std::{
 use netdb::{Config, Event, EventKind, Farewell, Lifetime, MemberState, Name, NetDb, Watch};
 
 /// Longer than any working operation takes.
-pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) fn name(text: &str) -> Name {
     Name::new(text).unwrap()

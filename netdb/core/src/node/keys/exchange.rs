@@ -23,7 +23,7 @@ const MAX_REQUEST_INTERVAL: Duration = Duration::from_secs(30);
 /// How often all live nodes together contact a failed node that lacks the current key.
 const CONTACT_INTERVAL: Duration = Duration::from_secs(2);
 /// The maximum interval between one node's attempts to contact failed nodes.
-const MAX_CONTACT_INTERVAL: Duration = Duration::from_mins(5);
+const MAX_CONTACT_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// The maximum number of useless exchanges that packets under unknown keys can trigger per
 /// [`EXCHANGE_WINDOW`].
 ///
@@ -31,7 +31,7 @@ const MAX_CONTACT_INTERVAL: Duration = Duration::from_mins(5);
 /// has missed a rotation, so their exchanges don't count.
 pub(crate) const MAX_USELESS_EXCHANGES: u32 = 8;
 /// The window over which useless exchanges are counted.
-const EXCHANGE_WINDOW: Duration = Duration::from_mins(5);
+const EXCHANGE_WINDOW: Duration = Duration::from_secs(5 * 60);
 /// How long failed members are contacted at an unknown address that sent a packet under an unknown key.
 const ADDRESS_TRIAL_TIMEOUT: Duration = Duration::from_secs(15);
 

@@ -34,11 +34,11 @@ use crate::{
 };
 
 /// How long a key rotation waits for all live nodes to confirm a stage before it continues without them.
-pub const STRAGGLER_WAIT: Duration = Duration::from_mins(1);
+pub const STRAGGLER_WAIT: Duration = Duration::from_secs(60);
 /// How often the keyring is checked when no event triggers a check.
 pub(crate) const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// How long keyring and announced keys may disagree before this node makes a new key.
-const KEY_MISMATCH_TIMEOUT: Duration = Duration::from_mins(2);
+const KEY_MISMATCH_TIMEOUT: Duration = Duration::from_secs(2 * 60);
 /// The delay from a member's departure to the key rotation, so that one rotation covers several departures.
 const LEAVE_ROTATION_DELAY: Duration = Duration::from_secs(10);
 

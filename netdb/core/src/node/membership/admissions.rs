@@ -224,10 +224,12 @@ impl Membership {
     pub(crate) fn disconnect_dismissed(&mut self, env: &mut Env, now: Now) {
         let due: Vec<NodeId> = self
             .dismissed
-            .extract_if(.., |_, end| *end <= now.mono)
-            .map(|(peer, _)| peer)
+            .iter()
+            .filter(|(_, end)| **end <= now.mono)
+            .map(|(peer, _)| *peer)
             .collect();
         for peer in due {
+            self.dismissed.remove(&peer);
             env.gossip.part(peer);
             env.outputs.push_back(Output::Disconnect { peer });
         }

@@ -22,10 +22,10 @@ use crate::{
 };
 
 /// After this time one peer's report is enough, because peers that were also away may never confirm it.
-const CONFIRMATION_TIMEOUT: Duration = Duration::from_mins(1);
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long reports about the signed rows of a failed owner are ignored, capped at half of
 /// `purge_failed_after`. Later, peers may have purged the rows, or a tombstone that this node never received.
-const FAILED_OWNER_GRACE: Duration = Duration::from_mins(10);
+const FAILED_OWNER_GRACE: Duration = Duration::from_secs(10 * 60);
 /// The maximum number of unconfirmed reports per network; further rows wait for the next comparison.
 const MAX_GONE_REPORTS: usize = 4096;
 

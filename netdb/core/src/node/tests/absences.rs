@@ -8,8 +8,8 @@ use crate::{
     records,
 };
 
-const MINUTE: Duration = Duration::from_mins(1);
-const GIVEN_UP: Duration = Duration::from_mins(5);
+const MINUTE: Duration = Duration::from_secs(60);
+const GIVEN_UP: Duration = Duration::from_secs(5 * 60);
 
 fn cluster(count: usize) -> Net {
     let mut net = Net::with(count, |config| {

@@ -3,8 +3,8 @@
 use super::*;
 
 const MONTHS_US: i64 = 300 * 24 * 3_600_000_000;
-const MINUTE: Duration = Duration::from_mins(1);
-const HOUR: Duration = Duration::from_hours(1);
+const MINUTE: Duration = Duration::from_secs(60);
+const HOUR: Duration = Duration::from_secs(3600);
 
 fn set_clocks(net: &mut Net, skew: i64) {
     net.hosts.iter_mut().for_each(|host| host.skew = skew);

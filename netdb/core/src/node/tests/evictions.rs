@@ -12,7 +12,7 @@ use crate::{
 };
 
 const SECOND: Duration = Duration::from_secs(1);
-const MINUTE: Duration = Duration::from_mins(1);
+const MINUTE: Duration = Duration::from_secs(60);
 
 pub(super) fn authority() -> Authority {
     Authority::from_bytes(&[1; 32])

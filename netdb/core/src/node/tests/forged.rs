@@ -141,7 +141,7 @@ fn packets_under_unknown_keys_lead_to_few_exchanges() {
     }
     assert_eq!(asked(&net), u64::from(keys::MAX_USELESS_EXCHANGES));
     assert_eq!(net.node(0).stats().unproven_ignored, 60 - u64::from(keys::MAX_USELESS_EXCHANGES));
-    net.run(Duration::from_mins(5));
+    net.run(Duration::from_secs(5 * 60));
     announce(&mut net, 0, 1, Generation(1), Keyring::generate(&mut entropy(6)));
     net.run(Duration::from_secs(1));
     assert_eq!(asked(&net), u64::from(keys::MAX_USELESS_EXCHANGES) + 1);
@@ -159,6 +159,6 @@ fn rotation_is_for_admitted_nodes_alone() {
         |net: &Net, i| net.node(i).gossip().keyring().iter().map(Key::epoch).collect::<Vec<_>>();
     net.until(Duration::from_secs(20), |net| (0..3).all(|i| epochs(net, i) == [2]));
     // It is alive and asks all others, and then they count it as failed.
-    net.run(Duration::from_mins(1));
+    net.run(Duration::from_secs(60));
     assert_eq!(epochs(&net, 3), [1]);
 }

@@ -11,7 +11,7 @@ use crate::{
 };
 
 const SECOND: Duration = Duration::from_secs(1);
-const MINUTE: Duration = Duration::from_mins(1);
+const MINUTE: Duration = Duration::from_secs(60);
 const OWNER: usize = 1;
 const LIAR: usize = 2;
 

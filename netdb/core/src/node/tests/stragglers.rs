@@ -9,7 +9,7 @@ use super::{
 use crate::wire::Batch;
 
 const SECOND: Duration = Duration::from_secs(1);
-const MINUTE: Duration = Duration::from_mins(1);
+const MINUTE: Duration = Duration::from_secs(60);
 
 /// Node 0 begins a rotation whose key node 3 can't get.
 fn rotate_without_one(net: &mut Net) -> Key {

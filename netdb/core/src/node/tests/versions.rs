@@ -7,7 +7,7 @@ use netdb_gossip_core::packet::{FIRST_VERSION, LAST_VERSION};
 use super::*;
 use crate::node::{UPGRADE_SETTLE, VersionsInfo};
 
-const MINUTE: Duration = Duration::from_mins(1);
+const MINUTE: Duration = Duration::from_secs(60);
 
 fn versions(net: &Net, index: usize) -> VersionsInfo {
     net.node(index).versions(net.now())
