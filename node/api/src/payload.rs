@@ -1,15 +1,17 @@
-//! The JSON representation of byte strings: UTF-8 text or base64, always tagged with the encoding.
+//! The JSON representation of byte strings: UTF-8 text or base64, tagged with the encoding. Input may also be a
+//! plain string.
 
 use std::{borrow::Cow, fmt};
 
 use data_encoding::{BASE64, HEXLOWER_PERMISSIVE};
-use schemars::{JsonSchema, Schema, SchemaGenerator};
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 /// A key or a value: any bytes.
 ///
 /// In JSON `{"encoding":"text","data":"web"}` when the bytes are valid UTF-8, else
-/// `{"encoding":"base64","data":"/wA="}`. Hexadecimal (`"hex"`) is understood as well.
+/// `{"encoding":"base64","data":"/wA="}`. Hexadecimal (`"hex"`) and a plain string (`"web"`) are accepted as
+/// input.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Payload(pub Vec<u8>);
 
@@ -45,12 +47,11 @@ impl Encoding {
 }
 
 /// The bytes of a key or value, encoded as text.
-#[derive(Serialize, Deserialize, JsonSchema)]
+#[derive(Serialize, JsonSchema)]
 struct Wire<'a> {
     /// The encoding of `data`.
     encoding: Encoding,
     /// The bytes, in the format specified by `encoding`.
-    #[serde(borrow)]
     data: Cow<'a, str>,
 }
 
@@ -84,6 +85,50 @@ impl JsonSchema for Payload {
     }
 }
 
+/// The forms of a [`Payload`] that requests accept. The separate schema keeps strings out of the response types of
+/// generated clients.
+pub(crate) struct PayloadInput;
+
+impl JsonSchema for PayloadInput {
+    fn schema_name() -> Cow<'static, str> {
+        "PayloadInput".into()
+    }
+
+    fn json_schema(generator: &mut SchemaGenerator) -> Schema {
+        json_schema!({
+            "description": "A key or value in a request: a plain string, or bytes with their encoding.",
+            "anyOf": [{ "type": "string" }, generator.subschema_for::<Payload>()],
+        })
+    }
+}
+
+impl<'de> de::Visitor<'de> for PayloadInput {
+    type Value = Payload;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(
+            "a string, or an object with `encoding` and `data` (to store other JSON, serialise it to a string)",
+        )
+    }
+
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<Payload, E> {
+        Ok(text.into())
+    }
+
+    fn visit_map<A: de::MapAccess<'de>>(self, map: A) -> Result<Payload, A::Error> {
+        #[derive(Deserialize)]
+        struct Fields {
+            encoding: Option<Encoding>,
+            data: Option<String>,
+        }
+        let fields = Fields::deserialize(de::value::MapAccessDeserializer::new(map))?;
+        let Fields { encoding: Some(encoding), data: Some(data) } = fields else {
+            return Err(de::Error::invalid_value(de::Unexpected::Other("object"), &self));
+        };
+        encoding.decode(&data).map(Payload).map_err(de::Error::custom)
+    }
+}
+
 impl From<&[u8]> for Payload {
     fn from(bytes: &[u8]) -> Self {
         Self(bytes.to_vec())
@@ -114,8 +159,7 @@ impl Serialize for Payload {
 
 impl<'de> Deserialize<'de> for Payload {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let Wire { encoding, data } = Wire::deserialize(deserializer)?;
-        encoding.decode(&data).map(Self).map_err(de::Error::custom)
+        deserializer.deserialize_any(PayloadInput)
     }
 }
 
@@ -142,6 +186,17 @@ mod tests {
         assert!(read(r#"{"encoding":"hex","data":"f"}"#).is_err());
         assert!(read(r#"{"encoding":"base64","data":"*"}"#).is_err());
         assert!(read(r#"{"encoding":"rot13","data":"a"}"#).is_err());
-        assert!(read(r#""web""#).is_err());
+    }
+
+    #[test]
+    fn strings_are_text_and_other_json_is_rejected_with_a_remedy() {
+        let read = |json| serde_json::from_str::<Payload>(json);
+        assert_eq!(read(r#""w\u00e9b""#).unwrap(), "wéb".into());
+        for json in ["1", "1.5", "true", "null", "[1]", r#"{"port":80}"#, r#"{"data":"a"}"#] {
+            assert!(
+                read(json).unwrap_err().to_string().contains("serialise it to a string"),
+                "{json}"
+            );
+        }
     }
 }

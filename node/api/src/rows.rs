@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::payload::{DecodeError, Encoding, Payload};
+use crate::payload::{DecodeError, Encoding, Payload, PayloadInput};
 
 /// The lifetime of a table, which determines which hosts can write a row and how long the row exists.
 #[derive(
@@ -243,9 +243,11 @@ pub struct Write {
     /// The operation to perform.
     pub operation: Operation,
     /// The key of the row, from 1 to 256 bytes long.
+    #[schemars(with = "PayloadInput")]
     pub key: Payload,
     /// The value of the row, up to 65,536 bytes long. Omit the value when deleting a row.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<PayloadInput>")]
     pub value: Option<Payload>,
 }
 
@@ -296,8 +298,10 @@ impl Load {
 #[serde(deny_unknown_fields)]
 pub struct LoadRow {
     /// The key of the row.
+    #[schemars(with = "PayloadInput")]
     pub key: Payload,
     /// The value of the row.
+    #[schemars(with = "PayloadInput")]
     pub value: Payload,
 }
 
