@@ -18,6 +18,7 @@ use netnode_api::{
     node::Rejoin,
     settings::Setting,
     start_failure::StartFailure,
+    text_input,
 };
 use netnode_plan::{
     records::{ParsePoolError, Pool},
@@ -270,6 +271,8 @@ pub(crate) async fn join(
 ) -> Result<(), Failure> {
     print_setting_warnings(resolved);
     contacts::reject_tokens(peers)?;
+    // `"$(cat FILE)"` keeps the byte order mark of the file.
+    let token = token.trim_start_matches(text_input::BOM);
     let token = if token == "-" { read_token(&mut io::stdin().lock())? } else { token.to_owned() };
     let joined = match join_cluster(resolved, &token, peers, replaces).await? {
         Ok(joined) => joined,
@@ -424,11 +427,11 @@ fn print_note(text: &str) {
 }
 
 fn read_token(input: &mut dyn Read) -> Result<String, Failure> {
-    let mut text = String::new();
+    let mut bytes = Vec::new();
     let failed =
         |error| Failure::new(format!("failed to read the join token from standard input: {error}"));
-    input.take(MAX_TOKEN_BYTES).read_to_string(&mut text).map_err(failed)?;
-    Ok(text.trim().to_owned())
+    input.take(MAX_TOKEN_BYTES).read_to_end(&mut bytes).map_err(failed)?;
+    Ok(text_input::decode(&bytes).map_err(failed)?.trim().to_owned())
 }
 
 #[cfg(test)]
@@ -458,5 +461,6 @@ mod tests {
     #[test]
     fn a_token_is_read_without_the_space_around_it() {
         assert_eq!(read_token(&mut "  ndb1-abc\n".as_bytes()).unwrap(), "ndb1-abc");
+        assert_eq!(read_token(&mut &b"\xff\xfen\0\r\0\n\0"[..]).unwrap(), "n");
     }
 }

@@ -48,6 +48,8 @@ pub mod rows;
 pub mod services;
 pub mod settings;
 pub mod start_failure;
+#[doc(hidden)]
+pub mod text_input;
 pub mod traffic;
 pub mod upgrade;
 pub mod why;

@@ -499,7 +499,7 @@ on one host and then `trust` on every other host.
 Examples:
   netdbctl authority show
   netdbctl authority export > authority.txt
-  (cat authority.txt; echo PASSPHRASE) | netdbctl authority import
+  (cat authority.txt; echo; echo PASSPHRASE) | netdbctl authority import
   netdbctl authority create
   netdbctl authority trust ID";
 

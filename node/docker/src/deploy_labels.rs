@@ -80,7 +80,8 @@ fn read(path: &str) -> Option<String> {
     let file = File::options().read(true).custom_flags(flags.bits()).open(path).ok()?;
     let mut bytes = Vec::new();
     file.take(MAX_BYTES).read_to_end(&mut bytes).ok()?;
-    Some(String::from_utf8_lossy(&bytes).into_owned())
+    let text = netnode_api::text_input::decode(&bytes);
+    Some(text.unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned()))
 }
 
 /// An open mapping or sequence.

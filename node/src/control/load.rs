@@ -8,13 +8,14 @@ use axum::{
     body::{Body, BodyDataStream},
     extract::{Query, State, rejection::QueryRejection},
 };
-use bytes::BytesMut;
+use bytes::{Buf, BytesMut};
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use netdb::{Receipt, Table, WriteError};
 use netnode_api::{
     error::{Code, Problem},
     hosts::Kind,
     rows::{Load, LoadRow, Loaded, MAX_REFUSALS, Operation, Refusal, Unsaved},
+    text_input::BOM,
 };
 use tokio::{sync::SemaphorePermit, time::timeout};
 
@@ -201,8 +202,11 @@ impl Lines {
     /// The next line that is not blank; `None` at the end of the body.
     async fn next(&mut self) -> Result<Option<BytesMut>, ApiError> {
         loop {
-            let Some(line) = self.next_line().await? else { return Ok(None) };
+            let Some(mut line) = self.next_line().await? else { return Ok(None) };
             self.number += 1;
+            if line.starts_with(BOM.as_bytes()) {
+                line.advance(BOM.len());
+            }
             if !line.trim_ascii().is_empty() {
                 return Ok(Some(line));
             }
@@ -278,7 +282,7 @@ mod tests {
 
     #[tokio::test]
     async fn lines_are_cut_from_any_pieces_and_counted_with_the_blank_ones() {
-        let mut lines = lines(vec![b"a".to_vec(), b"b\n\n".to_vec(), b"c".to_vec()]);
+        let mut lines = lines(vec![BOM.into(), b"a".to_vec(), b"b\n\n".to_vec(), b"c".to_vec()]);
         assert_eq!(lines.next().await.unwrap().unwrap(), "ab");
         assert_eq!(lines.number, 1);
         assert_eq!(lines.next().await.unwrap().unwrap(), "c");

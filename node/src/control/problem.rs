@@ -11,7 +11,10 @@ use netdb::{
     AttachError, AttachRefused, ChangeError, NameError, RotateError, StopError, Stopped,
     StorageError, UpgradeError, WatchError, WriteError, WriteRefused,
 };
-use netnode_api::error::{Code, ErrorBody, Problem};
+use netnode_api::{
+    error::{Code, ErrorBody, Problem},
+    text_input::BOM,
+};
 use serde::de::DeserializeOwned;
 
 /// The error type of API handlers, which renders a [`Problem`] as an HTTP response.
@@ -47,6 +50,7 @@ pub(crate) fn body<T: DeserializeOwned>(
         Problem::new(code, format!("failed to read the request body: {}", rejection.body_text()))
     })?;
     let text = if bytes.is_empty() { b"{}" } else { bytes.as_ref() };
+    let text = text.strip_prefix(BOM.as_bytes()).unwrap_or(text);
     let problem = |error| Problem::new(Code::Invalid, format!("invalid request body: {error}"));
     Ok(serde_json::from_slice(text).map_err(problem)?)
 }

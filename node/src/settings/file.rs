@@ -8,6 +8,7 @@ use std::{
     path::Path,
 };
 
+use netnode_api::text_input;
 use strsim::levenshtein;
 use toml::{Spanned, Value};
 
@@ -32,9 +33,7 @@ pub(super) fn read(
     if content.len() as u64 > MAX_FILE_BYTES {
         return Err(unusable(format!("the file is larger than {MAX_FILE_BYTES} bytes")));
     }
-    let content = String::from_utf8(content).map_err(|_| {
-        unusable("the file is not valid UTF-8; save it with UTF-8 encoding".to_owned())
-    })?;
+    let content = text_input::decode(&content).map_err(unreadable)?;
     let content = normalise_line_endings(&content);
     let values: BTreeMap<Spanned<String>, Value> = toml::from_str(&content).map_err(|error| {
         let line = error.span().and_then(|at| content.lines().nth(line_number(&content, at) - 1));

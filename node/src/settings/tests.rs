@@ -210,6 +210,8 @@ fn a_file_of_any_editor_is_read_or_told_what_is_wrong_with_it() {
     let sources = sources("", &[], &[]);
     let utf16: Vec<u8> = "\u{feff}mtu = 1000\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
     fs::write(sources.config.as_ref().unwrap(), utf16).unwrap();
+    assert!(sources.resolve().is_ok());
+    fs::write(sources.config.as_ref().unwrap(), b"name = \"\xfc\"").unwrap();
     assert!(sources.resolve().unwrap_err().to_string().contains("not valid UTF-8"));
 }
 

@@ -80,6 +80,22 @@ fn an_evicted_host_is_out_and_the_key_for_it_can_be_moved() {
 }
 
 #[test]
+fn key_and_passphrase_files_from_windows_are_accepted() {
+    let host = Host::running("one");
+    // Only one byte order mark is stripped, so the second file yields a key as release 0.1 exported it.
+    for file in ["\u{feff}secret\r\n", "\u{feff}\u{feff}secret\r\n"] {
+        let exported = host.ctl_with("authority export --remove", &mut file.as_bytes(), None);
+        let key = format!("\u{feff}\r\n{}\r\n  \r\n", exported.out.trim());
+        let incomplete = host.ctl_with("authority import", &mut key.as_bytes(), None);
+        assert!(incomplete.err.contains("on separate lines"), "{incomplete:?}");
+        let input: Vec<u8> =
+            key.encode_utf16().flat_map(u16::to_le_bytes).chain(*b"secret\n").collect();
+        let imported = host.ctl_with("authority import", &mut input.as_slice(), None);
+        assert_eq!(imported.code, 0, "{imported:?}");
+    }
+}
+
+#[test]
 fn a_cluster_for_older_hosts_evicts_once_it_has_moved_on() {
     let mut one = Host::bare("one");
     assert_eq!(one.netnode(&["init", "--protocol", "99"]).code, Some(2));

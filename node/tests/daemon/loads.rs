@@ -37,6 +37,25 @@ fn a_path_is_typed_as_elsewhere_and_what_others_write_is_read() {
 }
 
 #[test]
+fn every_format_is_read_with_a_bom_in_utf_16_and_with_blank_lines() {
+    let host = Host::attached("a");
+    for (format, text) in [
+        ("tsv", "  \ncity\tZürich\n \t \n"),
+        ("csv", "sep=;\n;;\ntable;key;value\n  \nt;city;Zürich\n ; ; \n\"\";\"\";\"\"\n"),
+        ("jsonl", "  \n{\"key\":\"city\",\"value\":\"Zürich\"} \n\t\n"),
+    ] {
+        let text = format!("\u{feff}{}", text.replace('\n', "\r\n"));
+        for bytes in [text.encode_utf16().flat_map(u16::to_le_bytes).collect(), text.into_bytes()] {
+            let command = format!("table load blue t --from {format} -");
+            let done = host.ctl_with(&command, &mut bytes.as_slice(), None);
+            assert!(done.code == 0 && done.out.starts_with("1 row"), "{format}: {done:?}");
+            assert_eq!(host.ok("table get blue t city --value"), "Zürich");
+            host.ok("table delete blue t city");
+        }
+    }
+}
+
+#[test]
 fn the_last_of_several_lines_with_one_key_stands() {
     let host = Host::attached("a");
     let rows = lines(1000, |n| format!("key-{}\t{n}\n", n % 3));

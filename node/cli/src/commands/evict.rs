@@ -1,11 +1,13 @@
 //! The commands that evict hosts and manage the authority key, which signs evictions.
 
-use std::io::stdin;
+use std::io::{BufRead, stdin};
 
 use netnode_api::{
-    client::Client,
+    client::{Client, ClientError},
+    error::Code,
     evict::{Authority, Evict, Evicted, ExportAuthority, ImportAuthority, TrustAuthority},
     node::Who,
+    text_input::{BOM, LineReader},
 };
 use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
 
@@ -16,6 +18,9 @@ use crate::{
     failure::Failure,
     text,
 };
+
+/// The maximum size of a key or passphrase on standard input.
+const MAX_LINE_BYTES: u64 = 64 * 1024;
 
 pub(super) async fn node(command: Node, client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
     match command {
@@ -124,7 +129,7 @@ pub(super) async fn authority(
                     this command on the host that holds the key";
                 return Err(Failure::NotFound(message.to_owned()));
             }
-            let passphrase = read_passphrase(io, true)?;
+            let passphrase = read_new_passphrase(io)?;
             let exported = client.export_authority(&ExportAuthority { passphrase }).await?;
             if json.json {
                 print_json(io, &exported)?;
@@ -143,17 +148,7 @@ pub(super) async fn authority(
             }
             return Ok(());
         }
-        Command::Import { json } => {
-            let mut text = String::new();
-            if io.terminal.interactive {
-                write!(io.err, "Exported key: ")?;
-                io.err.flush()?;
-            }
-            io.input.read_line(&mut text)?;
-            let passphrase = read_passphrase(io, false)?;
-            let text = text.trim().to_owned();
-            (client.import_authority(&ImportAuthority { text, passphrase }).await?, json)
-        }
+        Command::Import { json } => (import(client, io).await?, json),
     };
     if json.json {
         return print_json(io, &authority);
@@ -183,15 +178,54 @@ fn summary(authority: &Authority) -> String {
     }
 }
 
-/// Reads a passphrase. On a terminal, echo is disabled and a new passphrase must be entered twice.
-fn read_passphrase(io: &mut Io<'_>, is_new: bool) -> Result<String, Failure> {
+async fn import(client: &Client, io: &mut Io<'_>) -> Result<Authority, Failure> {
+    if io.terminal.interactive {
+        write!(io.err, "Exported key: ")?;
+        io.err.flush()?;
+    }
+    let mut lines = LineReader::new(&mut *io.input);
+    let text = read_secret(&mut lines)?.trim().to_owned();
+    let passphrase = if io.terminal.interactive {
+        read_without_echo(io, "Passphrase: ")?
+    } else {
+        read_secret(&mut lines)?
+    };
+    let mut request = ImportAuthority { text, passphrase };
+    let problem = match client.import_authority(&request).await {
+        Err(ClientError::Refused(problem)) if problem.code == Code::Invalid => problem,
+        result => return Ok(result?),
+    };
+    if request.passphrase.trim().is_empty() {
+        let hint = "no passphrase was read; put the key and the passphrase on separate lines";
+        return Err(ClientError::Refused(problem.with_hint(hint)).into());
+    }
+    // Release 0.1 exported keys with the byte order mark of a passphrase file as part of the passphrase.
+    request.passphrase.insert_str(0, BOM);
+    Ok(client.import_authority(&request).await.map_err(|_| ClientError::Refused(problem))?)
+}
+
+/// Reads the next line that is not blank. A line of spaces counts only if no text follows it.
+fn read_secret(lines: &mut LineReader<impl BufRead>) -> Result<String, Failure> {
+    let failed = |error| Failure::Failed(format!("failed to read standard input: {error}"));
+    let mut secret = String::new();
+    while secret.trim().is_empty() {
+        let line = lines.read_concatenated_line(MAX_LINE_BYTES).map_err(failed)?;
+        match line.trim_end_matches(['\r', '\n']) {
+            _ if line.is_empty() => break,
+            "" => {}
+            text => text.clone_into(&mut secret),
+        }
+    }
+    Ok(secret)
+}
+
+/// On a terminal, echo is disabled and the passphrase must be entered twice.
+fn read_new_passphrase(io: &mut Io<'_>) -> Result<String, Failure> {
     if !io.terminal.interactive {
-        let mut line = String::new();
-        io.input.read_line(&mut line)?;
-        return Ok(line.trim_end_matches(['\r', '\n']).to_owned());
+        return read_secret(&mut LineReader::new(&mut *io.input));
     }
     let first = read_without_echo(io, "Passphrase: ")?;
-    if is_new && read_without_echo(io, "Confirm passphrase: ")? != first {
+    if read_without_echo(io, "Confirm passphrase: ")? != first {
         return Err(Failure::Usage("the passphrases do not match".to_owned()));
     }
     Ok(first)

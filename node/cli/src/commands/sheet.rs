@@ -131,6 +131,19 @@ impl Columns {
     }
 }
 
+/// Whether a record has only blank cells, or is the `sep=;` line that Excel accepts above the header.
+pub(super) fn is_filler(record: &[u8], columns: Option<&Columns>) -> bool {
+    let is_blank =
+        |separator| record.iter().all(|byte| *byte == separator || byte.is_ascii_whitespace());
+    match columns {
+        Some(columns) => is_blank(columns.separator),
+        None => {
+            SEPARATORS.into_iter().any(is_blank)
+                || matches!(record.strip_prefix(b"sep="), Some([_]))
+        }
+    }
+}
+
 /// The cells of one record.
 fn cells(record: &[u8], separator: u8) -> Result<Vec<String>, String> {
     let mut reader = csv::ReaderBuilder::new();

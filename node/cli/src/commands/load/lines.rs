@@ -1,12 +1,14 @@
 //! Parses the input of `table load`: `key<TAB>value` lines, or the JSON and CSV output of `table dump`.
 //!
-//! Keys and values are arbitrary bytes. Line terminators and a leading byte order mark are stripped.
+//! Keys and values are arbitrary bytes. Line terminators and a leading byte order mark are stripped, and UTF-16
+//! is converted to UTF-8.
 
-use std::io::{BufRead, Read};
+use std::io::BufRead;
 
 use netnode_api::{
     Payload,
     rows::{Lifetime, LoadRow},
+    text_input::LineReader,
 };
 use serde::Deserialize;
 
@@ -16,11 +18,6 @@ use crate::{args::table::RowFormat, commands::sheet, failure::Failure};
 const MAX_LINE: u64 = 256 + 1 + 65_536 + 2;
 /// The maximum size of a JSON or CSV record, which allows for escaping.
 const MAX_RECORD: u64 = 512 * 1024;
-
-/// Byte order mark, with which Windows and spreadsheets begin a file in UTF-8.
-const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
-/// The little-endian and big-endian UTF-16 byte order marks.
-const UTF_16_BOMS: [&[u8]; 2] = [b"\xff\xfe", b"\xfe\xff"];
 
 /// The result of parsing one input line.
 #[derive(Debug)]
@@ -45,7 +42,7 @@ pub(in crate::commands) struct DumpedRow {
 type Origin = (Option<String>, Option<String>, Option<Lifetime>);
 
 pub(super) struct Lines<'a> {
-    input: &'a mut dyn BufRead,
+    input: LineReader<&'a mut dyn BufRead>,
     from: RowFormat,
     /// The file name prefix for error messages.
     source: String,
@@ -74,7 +71,7 @@ impl<'a> Lines<'a> {
         let (columns, origin) = (None, None);
         let (number, continuations, keyless, first_keyless_line) = (0, 0, 0, 0);
         Self {
-            input,
+            input: LineReader::new(input),
             from,
             source,
             number,
@@ -112,9 +109,9 @@ impl<'a> Lines<'a> {
         let Some(DumpedRow { network, table, lifetime, key, value }) = row else {
             return Ok(Some(Line::Blank));
         };
-        self.check_origin((network, table, lifetime))
-            .map_err(|what| Failure::Failed(self.error_at(number, &what)))?;
         if !key.0.is_empty() {
+            self.check_origin((network, table, lifetime))
+                .map_err(|what| Failure::Failed(self.error_at(number, &what)))?;
             return Ok(Some(Line::Row(LoadRow { key, value })));
         }
         if !value.0.is_empty() {
@@ -138,19 +135,18 @@ impl<'a> Lines<'a> {
         loop {
             let before = record.len();
             let room = (limit + 1).saturating_sub(record.len() as u64);
-            let mut limited = (&mut *self.input).take(room);
-            let read = limited.read_until(b'\n', &mut record).map_err(|error| error.to_string())?;
+            record.extend(self.input.read_line(room).map_err(|error| error.to_string())?);
+            let read = record.len() - before;
             if record.is_empty() {
                 return Ok(None);
             }
             self.number += u64::from(read > 0);
-            if self.number == 1 {
-                if let Some(what) = unsupported_encoding(&record) {
-                    return Err(what.to_owned());
-                }
-                if record.starts_with(BYTE_ORDER_MARK) {
-                    record.drain(..BYTE_ORDER_MARK.len());
-                }
+            if self.number == 1 && has_cr_line_endings(&record) {
+                return Err(
+                    "lines end in a carriage return (CR) without a line feed; pipe the input \
+                    through `tr '\\r' '\\n'`"
+                        .to_owned(),
+                );
             }
             if record.len() as u64 > limit {
                 return Err(format!("the line is longer than {limit} bytes"));
@@ -171,7 +167,7 @@ impl<'a> Lines<'a> {
     fn row(&mut self, record: &[u8]) -> Result<Option<DumpedRow>, String> {
         let record = record.strip_suffix(b"\n").unwrap_or(record);
         let record = record.strip_suffix(b"\r").unwrap_or(record);
-        if record.is_empty() {
+        if record.trim_ascii().is_empty() {
             return Ok(None);
         }
         match self.from {
@@ -184,13 +180,19 @@ impl<'a> Lines<'a> {
                 let (key, value) = (key.into(), value.into());
                 Ok(Some(DumpedRow { key, value, ..DumpedRow::default() }))
             }
-            RowFormat::Jsonl => match record {
+            RowFormat::Jsonl => match record.trim_ascii() {
                 // `--json` output also has one row per line, inside array brackets.
-                b"[" | b"]" => Ok(None),
-                _ => serde_json::from_slice(record.strip_suffix(b",").unwrap_or(record))
+                b"[" | b"]" | b"[]" => Ok(None),
+                b"{" | [b'[', ..] => {
+                    Err("expected one JSON object per line; convert the file with \
+                    `jq -c .`, or with `jq -c '.[]'` if it contains an array"
+                        .to_owned())
+                }
+                record => serde_json::from_slice(record.strip_suffix(b",").unwrap_or(record))
                     .map(Some)
                     .map_err(|error| error.to_string()),
             },
+            RowFormat::Csv if sheet::is_filler(record, self.columns.as_ref()) => Ok(None),
             RowFormat::Csv => {
                 let Some(columns) = &self.columns else {
                     self.columns = Some(sheet::Columns::from_header(record)?);
@@ -227,17 +229,9 @@ impl<'a> Lines<'a> {
     }
 }
 
-/// Detects UTF-16 and CR-only line endings from the first line. Either would silently produce wrong rows.
-fn unsupported_encoding(first: &[u8]) -> Option<&'static str> {
-    if UTF_16_BOMS.iter().any(|mark| first.starts_with(mark)) && first.contains(&0) {
-        return Some(
-            "the input is UTF-16; save it as UTF-8, or pipe it through `iconv -f UTF-16 -t UTF-8`",
-        );
-    }
-    let ends = first.ends_with(b"\n");
-    let within = first.strip_suffix(b"\r").unwrap_or(first);
-    (!ends && within.contains(&b'\r'))
-        .then_some("lines end in a carriage return (CR) without a line feed; pipe the input through `tr '\\r' '\\n'`")
+/// Detects CR-only line endings from the first line. They would silently produce wrong rows.
+fn has_cr_line_endings(first: &[u8]) -> bool {
+    !first.ends_with(b"\n") && first.strip_suffix(b"\r").unwrap_or(first).contains(&b'\r')
 }
 
 #[cfg(test)]
@@ -283,7 +277,7 @@ mod tests {
         // After the start of the file, a byte order mark is ordinary data.
         assert_eq!(read(b"a\t\n\xef\xbb\xbf\t").unwrap()[1].1, b"\xef\xbb\xbf");
         let utf16: Vec<u8> = "\u{feff}k\tv\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
-        assert!(read(&utf16).unwrap_err().contains("line 1: the input is UTF-16"));
+        assert_eq!(read(&utf16), read(b"k\tv\n"));
         assert!(read(b"k1\tv1\rk2\tv2\r").unwrap_err().contains("carriage return"));
         assert_eq!(read(b"k\tv\r"), Ok(vec![(1, b"k".to_vec(), b"v".to_vec())]));
     }
