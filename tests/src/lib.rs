@@ -23,6 +23,7 @@
 //! | [`rows`] | writing, reading and watching rows |
 //! | [`agreement`] | whether nodes hold the same rows |
 //! | [`effort`] | the amount of work in short and long runs |
+//! | [`markdown`] | code blocks in the manual |
 //! | [`skips`] | reports of skipped tests |
 //!
 //! Each process ends with the value that holds it: it is killed by its own ID, and its files are
@@ -42,6 +43,7 @@ pub mod endpoints;
 pub mod engines;
 pub mod hosts;
 pub mod image;
+pub mod markdown;
 pub mod namespaces;
 pub mod node;
 pub mod ping;

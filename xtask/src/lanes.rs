@@ -34,6 +34,7 @@ const ALL: &[Lane] = &[
     suites::DAEMON,
     suites::SAMPLE,
     checks::FORMAT,
+    checks::SNIPPETS,
     checks::DENY,
     checks::CLIPPY,
     api::LANE,

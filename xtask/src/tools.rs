@@ -30,6 +30,8 @@ const CARGO_FUZZ: &str = "0.13.2";
 const CARGO_DEB: &str = "3.6.2";
 /// Packages of `PyPI`: zig links for older versions of glibc, and cargo-zigbuild makes cargo use it.
 const ZIGBUILD: [&str; 2] = ["ziglang==0.15.2", "cargo-zigbuild==0.24.0"];
+/// The `PyPI` packages that check the Python code in the manual.
+const PYTHON_LINTERS: [&str; 2] = ["ruff==0.17.8", "mypy==2.5.0"];
 /// A program or the path of another file, and its Debian package.
 type Tool = (&'static str, &'static str);
 /// The tools of the data plane's tests.
@@ -148,12 +150,33 @@ pub(crate) fn cargo_deb(shell: &Shell) -> Result<()> {
 
 /// Installs `cargo zigbuild`; returns the folder to add to the path.
 pub(crate) fn zigbuild(shell: &Shell) -> Result<PathBuf> {
-    let folder = target_dir().join("tools/zigbuild");
-    let (bin, made) = (folder.join("bin"), folder.join(ZIGBUILD.join("+")));
+    python_packages(shell, "zigbuild", &ZIGBUILD)
+}
+
+/// Installs shellcheck, ruff and mypy. Returns the folder with ruff and mypy.
+pub(crate) fn linters(shell: &Shell) -> Result<PathBuf> {
+    let tools = [("shellcheck", "shellcheck")];
+    try_install(shell, &tools);
+    let missing = lacking(&tools, &env::var_os("PATH").unwrap_or_default());
+    ensure!(missing.is_empty(), "{}", install_hint(&missing, geteuid().is_root()));
+    python_packages(shell, "linters", &PYTHON_LINTERS)
+}
+
+/// Installs packages in a virtual environment, and returns the folder with their programs.
+fn python_packages(shell: &Shell, name: &str, packages: &[&str]) -> Result<PathBuf> {
+    let folder = target_dir().join("tools").join(name);
+    let (bin, made) = (folder.join("bin"), folder.join(packages.join("+")));
     if !made.exists() {
+        if !works(Command::new("python3").args(["-c", "import ensurepip"])) {
+            try_install(shell, &[("ensurepip", "python3-venv")]);
+        }
         let venv = shell.run(Command::new("python3").args(["-m", "venv"]).arg(&folder));
         venv.context("Python is needed, with its module venv: `apt-get install python3-venv`")?;
-        shell.run(Command::new(bin.join("pip")).args(["install", "--quiet"]).args(ZIGBUILD))?;
+        shell.run(
+            Command::new(bin.join("pip"))
+                .args(["install", "--quiet", "--no-compile"])
+                .args(packages),
+        )?;
         fs::write(made, "")?;
     }
     Ok(bin)

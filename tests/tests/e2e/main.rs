@@ -34,6 +34,7 @@ mod restarting;
 mod rotating;
 mod scopes;
 mod silent;
+mod tables_guide;
 mod tokens;
 mod updating;
 mod watching;

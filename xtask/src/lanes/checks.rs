@@ -1,9 +1,15 @@
 //! The lanes that check the tree without running it: format, lints and dependencies.
 
-use std::time::Duration;
+use std::{fs, process::Command, time::Duration};
+
+use netdb_tests::markdown::code_blocks;
 
 use super::{Lane, Size, Verdict};
-use crate::{advisories, fuzz, shell::cargo, tools};
+use crate::{
+    advisories, fuzz,
+    shell::{cargo, root, target_dir},
+    tools,
+};
 
 pub(super) const FORMAT: Lane = Lane {
     name: "format",
@@ -13,6 +19,25 @@ pub(super) const FORMAT: Lane = Lane {
     run: |shell| {
         tools::component(shell, "rustfmt", "fmt")?;
         shell.run(&mut cargo(["fmt", "--all", "--check"]))?;
+        Ok(Verdict::Passed)
+    },
+};
+
+pub(super) const SNIPPETS: Lane = Lane {
+    name: "snippets",
+    size: Size::Ci,
+    about: "shellcheck, ruff and mypy accept the code in the tables guide",
+    limit: Duration::from_mins(5),
+    run: |shell| {
+        let bin = tools::linters(shell)?;
+        let page = fs::read_to_string(root().join("docs/guides/tables.md"))?;
+        let [bash, python] = ["tables.sh", "tables.py"].map(|name| target_dir().join(name));
+        fs::write(&bash, code_blocks(&page, "bash").join("\n"))?;
+        fs::write(&python, code_blocks(&page, "python").join("\n"))?;
+        shell.run(Command::new("shellcheck").arg("--shell=bash").arg(&bash))?;
+        shell.run(Command::new(bin.join("ruff")).args(["check", "--no-cache"]).arg(&python))?;
+        let options = ["--strict", "--python-version=3.10", "--cache-dir=/dev/null"];
+        shell.run(Command::new(bin.join("mypy")).args(options).arg(&python))?;
         Ok(Verdict::Passed)
     },
 };
