@@ -4,6 +4,7 @@
 //! the last task ends.
 
 use std::{
+    collections::BTreeSet,
     net::SocketAddr,
     sync::{Arc, Weak, atomic::AtomicU8},
 };
@@ -12,7 +13,7 @@ use netdb_gossip_core::{identity::NodeId, packet::ClusterTag};
 use tokio::{
     io::BufReader,
     net::{TcpStream, UdpSocket},
-    sync::mpsc,
+    sync::{mpsc, watch},
     time::Instant,
 };
 
@@ -44,6 +45,8 @@ pub(crate) struct Shell {
     /// The minimum protocol version required of joining nodes.
     pub(crate) min_join_version: AtomicU8,
     pub(crate) tasks: Tasks,
+    /// Peers for which the shutdown does not wait.
+    pub(crate) abandoned: watch::Sender<BTreeSet<NodeId>>,
     pub(crate) owner: mpsc::WeakSender<Incoming>,
 }
 
@@ -85,7 +88,13 @@ impl Shell {
         addr: SocketAddr,
         owner: mpsc::Sender<Incoming>,
     ) {
-        let opened = tokio::time::timeout(self.limits.handshake, self.open(to, addr)).await;
+        let mut abandoned = self.abandoned.subscribe();
+        let opened = tokio::select! {
+            opened = tokio::time::timeout(self.limits.handshake, self.open(to, addr)) => opened,
+            _ = abandoned.wait_for(|peers| peers.contains(&to)) => {
+                Ok(Err(std::io::Error::other("the transport is shutting down").into()))
+            }
+        };
         let is_refused = matches!(opened, Ok(Err(HandshakeError::NotAdmitted)));
         self.peers.record_refusal(to, is_refused);
         let error = match opened {

@@ -84,6 +84,7 @@ impl Transport {
             limiter: HandshakeLimiter::new(limits.clone()),
             min_join_version: AtomicU8::new(FIRST_VERSION),
             tasks: Tasks::new(),
+            abandoned: tokio::sync::watch::Sender::default(),
             owner: channels.streams.downgrade(),
             limits,
         });
@@ -172,5 +173,12 @@ impl Transport {
         let shell = &self.running.0;
         shell.peers.stop();
         shell.tasks.finish(shell.limits.shutdown).await;
+    }
+
+    /// Like [`Transport::shutdown`], but doesn't wait for streams to `stopped` peers to open. A connection to a
+    /// host that is switched off fails only at its timeout.
+    pub async fn shutdown_without(&self, stopped: BTreeSet<NodeId>) {
+        self.running.0.abandoned.send_replace(stopped);
+        self.shutdown().await;
     }
 }

@@ -151,3 +151,13 @@ fn dropping_the_last_handle_ends_everything() {
         until(|| (metrics.num_alive_tasks() == 0).then_some(())).await;
     });
 }
+
+#[tokio::test]
+async fn shutdown_does_not_wait_for_a_stream_to_a_stopped_peer() {
+    let slow = Limits { handshake: DEADLINE * 2, shutdown: DEADLINE * 2, ..limits() };
+    let (one, peer) = (Node::with(1, loopback(), slow), identity(2).node_id());
+    let silent = std::net::TcpListener::bind(loopback()).unwrap();
+    one.transport.send_stream(peer, silent.local_addr().unwrap(), vec![1]).unwrap();
+    tokio::time::timeout(DEADLINE, one.transport.shutdown_without([peer].into())).await.unwrap();
+    assert_eq!(one.transport.stats().streams_not_opened, 1);
+}

@@ -7,7 +7,7 @@ use core::{net::SocketAddr, time::Duration};
 use chacha20::ChaCha8Rng;
 use netdb_gossip_core::{
     gossip::{Duplicate, Gossip, Member, Setup as GossipSetup},
-    identity::{Generation, Name},
+    identity::{Generation, Name, NodeId},
     keyring::Key,
     packet::{FIRST_VERSION, SIGNED_SINCE},
     time::Now,
@@ -15,7 +15,7 @@ use netdb_gossip_core::{
 use rand::{RngExt, SeedableRng};
 
 use super::{
-    CLUSTER_NETWORK, Farewell, Node, NodeEvent, NodeStats, Output, Setup, StartError,
+    CLUSTER_NETWORK, Farewell, MemberState, Node, NodeEvent, NodeStats, Output, Setup, StartError,
     conflicts::Conflicts,
     context::cx,
     disk::{self, Disk, LoadedState},
@@ -182,9 +182,15 @@ impl Node {
         self.env.timers.set(now.mono + FAREWELL_TIMEOUT, Timer::Depart);
     }
 
-    /// Whether the shutdown announcement is complete: every frame was acknowledged or has timed out.
+    /// Whether the shutdown announcement is complete: every frame to a running peer was acknowledged or has
+    /// timed out.
     pub fn is_drained(&self) -> bool {
-        self.env.phase == Phase::Leaving { departs: None } && self.are_queues_empty()
+        // Unless this node is restarting, it has already waited for silent peers before it departed.
+        let is_restarting = self.members.presences().state(self.env.id) == MemberState::Restarting;
+        self.env.phase == Phase::Leaving { departs: None }
+            && !self
+                .awaited_peers()
+                .any(|node| is_restarting || self.env.gossip.is_responsive(node))
     }
 
     /// Applies new timings and limits.
@@ -309,14 +315,19 @@ impl Node {
         }
     }
 
-    fn are_queues_empty(&self) -> bool {
-        self.members.presences().iter().all(|(node, _)| self.env.gossip.queued(*node) == 0)
+    /// The running peers with unacknowledged frames. A peer that has announced its own stop may have closed
+    /// its socket already.
+    fn awaited_peers(&self) -> impl Iterator<Item = NodeId> {
+        let running = self.members.presences().iter().filter(|(_, presence)| {
+            matches!(presence.state(), MemberState::Alive | MemberState::Suspect)
+        });
+        running.map(|(node, _)| *node).filter(|node| self.env.gossip.queued(*node) > 0)
     }
 
     /// Leaves the gossip membership once the farewell was acknowledged or has timed out.
     pub(super) fn depart(&mut self, now: Now) {
         let Phase::Leaving { departs: Some(at) } = self.env.phase else { return };
-        if now.mono >= at || self.are_queues_empty() {
+        if now.mono >= at || self.awaited_peers().next().is_none() {
             self.env.phase = Phase::Leaving { departs: None };
             self.env.gossip.leave(now);
         }

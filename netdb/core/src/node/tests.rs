@@ -360,6 +360,26 @@ fn leaving_takes_the_rows_along_at_once() {
 }
 
 #[test]
+fn a_stop_does_not_wait_for_a_peer_that_has_stopped() {
+    let cases = [(Some(Farewell::Restarting), 50), (Some(Farewell::ShuttingDown), 50), (None, 550)];
+    for (how, limit_ms) in cases {
+        let mut net = Net::new(3);
+        net.attach_all();
+        if let Some(how) = how {
+            net.call(2, |node, now| node.farewell(now, how));
+            let id = net.id(2);
+            net.until(Duration::from_secs(1), |net| {
+                net.node(0).members.presences().state(id) != MemberState::Alive
+            });
+        }
+        net.hosts[2].node = None;
+        net.call(0, |node, now| node.farewell(now, Farewell::ShuttingDown));
+        let took = net.until(Duration::from_secs(5), |net| net.node(0).is_drained());
+        assert!(took < Duration::from_millis(limit_ms), "{how:?}: {took:?}");
+    }
+}
+
+#[test]
 fn detaching_drops_and_reattaching_fetches() {
     let mut net = Net::new(3);
     net.attach_all();
