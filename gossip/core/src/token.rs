@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
 
-use crate::identity::ClusterId;
+use crate::{authority::AuthorityId, identity::ClusterId};
 
 /// The start of every token.
 pub const PREFIX: &str = "ndb1-";
@@ -84,6 +84,18 @@ impl Token {
     /// Creates a token from a cluster ID and a secret.
     pub fn new(cluster: ClusterId, secret: [u8; 16]) -> Self {
         Self { cluster, secret: Zeroizing::new(secret) }
+    }
+
+    /// Derives a cluster ID and a token from a high-entropy secret, with HKDF-SHA256. The ID names an authority
+    /// whose secret key is unknown, so the cluster never has evictions.
+    pub fn derive(shared_secret: &[u8]) -> Self {
+        let hkdf = Hkdf::<Sha256>::new(Some(b"netdb shared secret v1"), shared_secret);
+        let (mut authority, mut secret) = ([0; 32], Zeroizing::new([0; 16]));
+        let expanded =
+            hkdf.expand(b"authority", &mut authority).and(hkdf.expand(b"token", &mut *secret));
+        // HKDF refuses only outputs over 8,160 bytes.
+        debug_assert!(expanded.is_ok());
+        Self { cluster: AuthorityId(authority).cluster(), secret }
     }
 
     /// The cluster that this token allows a node to join.

@@ -34,6 +34,7 @@ use netdb_gossip_core::{
 use zeroize::Zeroizing;
 
 use crate::{
+    config::is_in_memory,
     db::{ChangeError, NetDb, Stopped},
     entropy,
     state_dir::{StateDir, StateDirError, check_file, create_private},
@@ -217,7 +218,10 @@ impl NetDb {
 
     /// Deletes this node's copy of the authority key, typically after exporting it to another node.
     pub async fn forget_authority(&self) -> Result<(), AuthorityError> {
-        self.hold_authority(None).await?;
+        let held = self.hold_authority(None).await?;
+        if is_in_memory(&self.shared.state_dir) {
+            return held.map(drop).ok_or(AuthorityError::NotHere);
+        }
         let (dir, cluster) = (self.shared.state_dir.clone(), self.cluster());
         run_blocking(move || {
             let Some(dir) = StateDir::find(&dir)? else { return Err(AuthorityError::NotHere) };
@@ -231,15 +235,20 @@ impl NetDb {
         .await
     }
 
-    async fn hold_authority(&self, key: Option<Authority>) -> Result<(), Stopped> {
+    /// Replaces the key in memory, and returns the previous key.
+    async fn hold_authority(&self, key: Option<Authority>) -> Result<Option<Authority>, Stopped> {
         self.call(move |driver| {
             let now = driver.now();
-            driver.node.hold_authority(now, key);
+            driver.node.hold_authority(now, key.clone());
+            std::mem::replace(&mut driver.authority, key)
         })
         .await
     }
 
     async fn authority_key(&self) -> Result<Option<Authority>, AuthorityError> {
+        if is_in_memory(&self.shared.state_dir) {
+            return Ok(self.call(|driver| driver.authority.clone()).await?);
+        }
         let (dir, cluster) = (self.shared.state_dir.clone(), self.cluster());
         run_blocking(move || match StateDir::find(&dir)? {
             Some(dir) => Ok(load(&dir, cluster)?),
@@ -252,6 +261,9 @@ impl NetDb {
         let (dir, cluster) = (self.shared.state_dir.clone(), self.cluster());
         let id = authority.id();
         let stored = run_blocking(move || {
+            if is_in_memory(&dir) {
+                return Ok(authority);
+            }
             let dir = StateDir::create(&dir)?;
             match load(&dir, cluster)? {
                 Some(kept) if kept.id() == authority.id() => {}

@@ -5,7 +5,7 @@
 
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
-    path::PathBuf,
+    path::{Path, PathBuf},
 };
 
 use netdb_core::config::InvalidConfig;
@@ -20,7 +20,7 @@ pub const DEFAULT_PORT: u16 = 7940;
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The directory of the node's keys and durable tables. It is created with mode 0700 if it is
-    /// missing, and belongs to one node.
+    /// missing, and belongs to one node. [`Config::IN_MEMORY`] runs the node without a directory.
     pub state_dir: PathBuf,
     /// The listening address for UDP and TCP. Port 0 picks a free port, a different one at every start.
     pub listen: SocketAddr,
@@ -61,6 +61,33 @@ pub enum ConfigError {
 }
 
 impl Config {
+    /// The [`state_dir`](Self::state_dir) of a node that keeps all state in memory and writes no files.
+    ///
+    /// ```
+    /// use netdb::{Config, Farewell, Lifetime, Name, NetDb};
+    ///
+    /// # #[tokio::main]
+    /// # async fn main() -> anyhow::Result<()> {
+    /// let db = NetDb::open_or_init(Config::local(Config::IN_MEMORY, Name::new("test")?)).await?;
+    /// let prices = db.attach("shop").await?.table("prices", Lifetime::Cluster)?;
+    /// prices.upsert("apple", "0.40").await?;
+    /// # Ok(db.stop(Farewell::ShuttingDown).await?)
+    /// # }
+    /// ```
+    ///
+    /// Start such a node with [`open_replica`](crate::NetDb::open_replica),
+    /// [`open_or_init`](crate::NetDb::open_or_init) or [`open_or_join`](crate::NetDb::open_or_join). `init`,
+    /// `join` and `open` pass the state on through the directory, so they return an error.
+    ///
+    /// - A `Cluster` write is acknowledged once it is in memory. The row lasts as long as any attached node
+    ///   holds it. The authority key from `open_or_init` is lost on exit unless you export it.
+    /// - Every start creates a new member with a new ID. Reusing a name or address is not a conflict, because
+    ///   only running nodes conflict.
+    /// - With `open_or_join`, every start needs a valid token, and every earlier run stays listed as a failed
+    ///   member until [`Settings::give_up_after`] has passed. `open_replica` avoids both, so prefer it for
+    ///   nodes that restart.
+    pub const IN_MEMORY: &str = "/dev/null";
+
     /// A node on a LAN with its state in `state_dir`, listening on all interfaces.
     pub fn new(state_dir: impl Into<PathBuf>) -> Self {
         Self {
@@ -103,6 +130,11 @@ impl Config {
         let host = host.to_string_lossy().into_owned();
         Name::new(&host).map_err(|error| ConfigError::HostName { host, error })
     }
+}
+
+/// Whether the path is [`Config::IN_MEMORY`].
+pub(crate) fn is_in_memory(path: &Path) -> bool {
+    path == Path::new(Config::IN_MEMORY)
 }
 
 /// Whether the address has a specific IP address and a non-zero port.

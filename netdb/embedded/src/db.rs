@@ -346,7 +346,7 @@ impl NetDb {
     /// Declares these nodes lost: while they are down, they count as nodes that left. Call this on every
     /// node.
     pub async fn set_lost(&self, nodes: BTreeSet<NodeId>) -> Result<(), Stopped> {
-        self.call(move |driver| driver.node.set_lost(nodes)).await
+        self.call(move |driver| driver.set_lost(nodes)).await
     }
 
     /// Moves the cluster to the highest protocol version that all live nodes support. This also happens
@@ -469,6 +469,9 @@ impl NetDb {
     /// Stops the node: announces the reason to its peers, waits at most a second for their confirmation,
     /// writes all pending changes, and closes everything. Afterwards port and state directory are free again.
     /// Stopping twice is not an error.
+    ///
+    /// This normally takes a few round trips. Peers that have failed or announced their own stop are not waited
+    /// for, but a peer whose failure is not detected yet is.
     pub async fn stop(&self, how: Farewell) -> Result<(), StopError> {
         let (reply, answer) = oneshot::channel();
         let stop = Stop { how: Some(how), reply: Some(reply) };

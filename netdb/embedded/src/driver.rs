@@ -13,6 +13,7 @@ mod expiry;
 mod finish;
 mod incoming;
 mod questions;
+mod replica;
 mod requests;
 mod synced;
 mod topics;
@@ -22,7 +23,7 @@ use std::collections::BTreeSet;
 
 use netdb_core::node::{Node, NodeEvent, Output, WatchId};
 use netdb_gossip::{Inbox, Incoming, Transport};
-use netdb_gossip_core::{identity::NodeId, time::Now};
+use netdb_gossip_core::{authority::Authority, identity::NodeId, time::Now};
 use tokio::{
     sync::{broadcast, mpsc},
     time::{Instant, sleep_until},
@@ -31,6 +32,7 @@ use tokio::{
 pub(crate) use self::acks::MAX_COMMIT_WAITERS;
 pub(crate) use self::backlog::WriterId;
 pub(crate) use self::questions::{MAX_QUERIES, QueryError};
+pub(crate) use self::replica::ReplicaState;
 pub(crate) use self::requests::{Precondition, WriteRequest};
 pub use self::watches::MAX_WATCHES;
 use self::{
@@ -68,9 +70,11 @@ pub(crate) struct DriverParts {
     pub(crate) clock: Clock,
     pub(crate) commands: mpsc::Receiver<Command>,
     pub(crate) events: broadcast::Sender<NodeEvent>,
-    pub(crate) lock: StateLock,
+    pub(crate) lock: Option<StateLock>,
     /// Updates the advertised address, unless it was configured.
     pub(crate) address_monitor: Option<AddressMonitor>,
+    pub(crate) authority: Option<Authority>,
+    pub(crate) replica: Option<ReplicaState>,
 }
 
 /// The event loop that connects the sans-IO node to its sockets and disk.
@@ -81,6 +85,9 @@ pub(crate) struct Driver {
     pub(crate) events: broadcast::Sender<NodeEvent>,
     /// Queue to the application's handler for requests from joining nodes.
     pub(crate) joiners: Option<mpsc::Sender<JoinerQuestion>>,
+    /// The authority key, which a node without a state directory can't read from a file.
+    pub(crate) authority: Option<Authority>,
+    pub(crate) replica: Option<ReplicaState>,
     inbox: Inbox,
     clock: Clock,
     commands: mpsc::Receiver<Command>,
@@ -96,7 +103,8 @@ pub(crate) struct Driver {
     /// Peers whose stream refused a message. The node is notified with the next inputs, not while its outputs
     /// are being drained.
     failed_streams: BTreeSet<NodeId>,
-    lock: StateLock,
+    /// `None` if the node has no state directory.
+    lock: Option<StateLock>,
     address_monitor: Option<AddressMonitor>,
     /// When this host's addresses were last checked.
     last_address_check: Instant,
@@ -124,6 +132,8 @@ impl Driver {
             events,
             lock,
             address_monitor,
+            authority,
+            replica,
         } = parts;
         Self {
             node,
@@ -131,6 +141,8 @@ impl Driver {
             disk,
             events,
             joiners: None,
+            authority,
+            replica,
             inbox,
             clock,
             commands,

@@ -5,7 +5,7 @@
 
 use std::{fmt, io, net::SocketAddr, time::Duration};
 
-use netdb_core::node::{Adopted, JoinRejected, NoPredecessor, Node};
+use netdb_core::node::{Adopted, DiskOp, JoinRejected, NoPredecessor, Node};
 use netdb_gossip_core::{
     identity::{ClusterId, Identity, Name, NodeId},
     token::{ParseTokenError, Token},
@@ -220,12 +220,7 @@ impl Joiner {
             None => None,
         };
         let request = || Node::join_request(&name, addr, wall());
-        let adopted = Node::adopt(&ask(&token, &identity, peers, request).await?, wall())?;
-        if adopted.cluster != token.cluster() {
-            // The cluster ID determines the authority key. Without this check, any token holder could
-            // substitute their own authority.
-            return Err(JoinRejected.into());
-        }
+        let adopted = adopt(&token, &ask(&token, &identity, peers, request).await?)?;
         if let Some(old) = old.filter(|_| replaced.is_none()) {
             replaced = Some(adopted.predecessor(old)?);
         }
@@ -235,10 +230,22 @@ impl Joiner {
             clock_off: adopted.clock_off,
             name_taken: adopted.name_taken,
         };
-        run_blocking(move || write_state(&config, &name, &identity, adopted, || prepare(replaced)))
-            .await?;
+        run_blocking(move || {
+            write_state(&config, &name, &identity, adopted.cluster, adopted.ops, || {
+                prepare(replaced)
+            })
+        })
+        .await?;
         Ok((joined, replaced))
     }
+}
+
+/// Decodes a welcome, and checks that it comes from the cluster of `token`.
+pub(crate) fn adopt(token: &Token, welcome: &[u8]) -> Result<Adopted, JoinRejected> {
+    let adopted = Node::adopt(welcome, wall())?;
+    // The cluster ID determines the authority key. Without this check, any token holder could substitute
+    // their own authority.
+    if adopted.cluster == token.cluster() { Ok(adopted) } else { Err(JoinRejected) }
 }
 
 /// Sends a request to a member's application. Returns `None` if the member has no handler for joiners.
@@ -290,7 +297,7 @@ fn is_refused((_, error): &(SocketAddr, netdb_gossip::JoinError)) -> bool {
     matches!(error, netdb_gossip::JoinError::Refused(_))
 }
 
-async fn run_blocking<T: Send + 'static>(
+pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, JoinError> + Send + 'static,
 ) -> Result<T, JoinError> {
     let done = tokio::task::spawn_blocking(work);
@@ -298,7 +305,7 @@ async fn run_blocking<T: Send + 'static>(
 }
 
 /// Checks whether the node may join, and returns its identity; changes nothing.
-fn find_identity(config: &Config, name: &Name) -> Result<Identity, JoinError> {
+pub(crate) fn find_identity(config: &Config, name: &Name) -> Result<Identity, JoinError> {
     let generate = || Identity::generate(&mut entropy::system());
     StateDir::check_writable(&config.state_dir)?;
     let Some(dir) = StateDir::find(&config.state_dir)? else { return Ok(generate()) };
@@ -309,11 +316,12 @@ fn find_identity(config: &Config, name: &Name) -> Result<Identity, JoinError> {
     Ok(identity_file::load(&dir)?.unwrap_or_else(generate))
 }
 
-fn write_state(
+pub(crate) fn write_state(
     config: &Config,
     name: &Name,
     identity: &Identity,
-    adopted: Adopted,
+    cluster: ClusterId,
+    ops: Vec<DiskOp>,
     prepare: impl FnOnce() -> io::Result<()>,
 ) -> Result<(), JoinError> {
     let not_written = |error: &dyn fmt::Display| JoinError::NotWritten(error.to_string());
@@ -333,5 +341,5 @@ fn write_state(
         }
     }
     prepare().map_err(|error| not_written(&error))?;
-    store(&dir, adopted.cluster, adopted.ops).map_err(|error| not_written(&error))
+    store(&dir, cluster, ops).map_err(|error| not_written(&error))
 }

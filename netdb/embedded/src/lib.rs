@@ -131,6 +131,7 @@ mod network;
 mod open;
 mod open_or_join;
 mod rejoin;
+mod replica;
 mod requests;
 mod state_dir;
 mod storage;
@@ -191,6 +192,7 @@ pub use crate::{
     open::OpenError,
     open_or_join::{OpenOrInitError, OpenOrJoinError},
     rejoin::{RejoinError, Rejoiner},
+    replica::ReplicaError,
     requests::{AskError, MAX_TOPICS, MAX_UNTAKEN, Request, Requests, ServeError},
     state_dir::StateDirError,
     storage::StorageError,

@@ -2,10 +2,12 @@
 //!
 //! A failed start leaves nothing running or locked.
 
-use netdb_core::node::{Node, Output, Setup, StartError, stored_peers};
+use std::net::SocketAddr;
+
+use netdb_core::node::{DiskOp, Node, Output, Setup, StartError, stored_peers};
 use netdb_gossip::{BindError, Inbox, Incoming, Limits, Transport};
 use netdb_gossip_core::authority::Authority;
-use netdb_gossip_core::identity::{Identity, NodeId};
+use netdb_gossip_core::identity::{ClusterId, Identity, NodeId};
 use tokio::{
     sync::{broadcast, mpsc, watch},
     time::timeout_at,
@@ -18,12 +20,12 @@ use crate::{
     config::{Config, ConfigError},
     db::{NetDb, Shared},
     disk::{Disk, TransactionOutcome},
-    driver::{Driver, DriverParts},
+    driver::{Driver, DriverParts, ReplicaState},
     entropy,
     events::EVENT_QUEUE_CAPACITY,
     identity_file,
     state_dir::{StateDir, StateDirError, StateLock, check_file},
-    storage::{Contents, Storage, StorageError},
+    storage::{Batch, Contents, Storage, StorageError},
 };
 
 /// Why the node was not started. Nothing runs, and nothing on disk was changed except for a lock file.
@@ -57,12 +59,30 @@ pub enum OpenError {
 }
 
 /// The contents of a state directory, and the lock on that directory.
-struct State {
-    lock: StateLock,
+pub(crate) struct State {
+    lock: Option<StateLock>,
     identity: Identity,
     storage: Storage,
     contents: Contents,
     authority: Option<Authority>,
+}
+
+impl State {
+    /// The initial state of a node without a state directory.
+    pub(crate) fn in_memory(identity: Identity, cluster: ClusterId, ops: Vec<DiskOp>) -> Self {
+        let batch: Batch = ops.into_iter().map(|op| (op.key, op.value)).collect();
+        let pairs = batch.into_iter().filter_map(|(key, value)| Some((key, value?))).collect();
+        let contents = Contents { cluster, pairs };
+        Self { lock: None, identity, storage: Storage::discarding(), contents, authority: None }
+    }
+
+    pub(crate) fn with_authority(self, authority: Authority) -> Self {
+        Self { authority: Some(authority), ..self }
+    }
+
+    pub(crate) fn cluster(&self) -> ClusterId {
+        self.contents.cluster
+    }
 }
 
 impl NetDb {
@@ -76,9 +96,20 @@ impl NetDb {
     /// node then runs.
     pub async fn open(config: Config) -> Result<Self, OpenError> {
         config.validate()?;
+        let state = load_state(&config.state_dir).await?;
+        Self::start(config, state, None, Vec::new()).await
+    }
+
+    /// Starts the node from `state`. The routes to `peers` and to the stored peers determine its address.
+    pub(crate) async fn start(
+        config: Config,
+        state: State,
+        replica: Option<ReplicaState>,
+        mut peers: Vec<SocketAddr>,
+    ) -> Result<Self, OpenError> {
         let name = config.node_name()?;
         let state_dir = config.state_dir.clone();
-        let State { lock, identity, storage, contents, authority } = load_state(&state_dir).await?;
+        let State { lock, identity, storage, contents, authority } = state;
         let clock = Clock::start();
         let transport = netdb_gossip::Config {
             listen: config.listen,
@@ -87,9 +118,9 @@ impl NetDb {
             limits: Limits::default(),
         };
         let (transport, mut inbox) = Transport::bind(transport)?;
-        let addr = initial_address(&config, transport.local_addr(), &stored_peers(&contents.pairs));
+        peers.extend(stored_peers(&contents.pairs));
+        let addr = initial_address(&config, transport.local_addr(), &peers);
         let address_monitor = AddressMonitor::new(&config, transport.local_addr());
-        let id = identity.node_id();
         let setup = Setup {
             config: config.settings,
             identity: identity.clone(),
@@ -104,7 +135,7 @@ impl NetDb {
             StartError::NotAMember => OpenError::NotAMember(state_dir.display().to_string()),
             error @ StartError::Damaged { .. } => OpenError::Start { path, error },
         })?;
-        node.hold_authority(clock.now(), authority);
+        node.hold_authority(clock.now(), authority.clone());
         let mut disk = Disk::new(storage);
         commit_generation(&mut node, &mut disk, clock).await?;
         look_for_duplicate(&mut node, &mut disk, (&transport, &mut inbox), clock).await;
@@ -113,7 +144,7 @@ impl NetDb {
         let shared = Shared {
             commands,
             ended,
-            id,
+            id: identity.node_id(),
             identity,
             name,
             cluster: contents.cluster,
@@ -121,18 +152,18 @@ impl NetDb {
             state_dir,
             writers: 0.into(),
         };
-        let events = broadcast::Sender::new(EVENT_QUEUE_CAPACITY);
-        let commands = receiver;
         let parts = DriverParts {
             node,
             transport,
             inbox,
             disk,
             clock,
-            commands,
-            events,
+            commands: receiver,
+            events: broadcast::Sender::new(EVENT_QUEUE_CAPACITY),
             lock,
             address_monitor,
+            authority,
+            replica,
         };
         tokio::spawn(async move {
             Box::pin(Driver::new(parts).run()).await;
@@ -143,7 +174,7 @@ impl NetDb {
 }
 
 /// Runs [`read_state`] on a blocking thread. redb panics on some kinds of corruption, which is reported as damage.
-async fn load_state(state_dir: &std::path::Path) -> Result<State, OpenError> {
+pub(crate) async fn load_state(state_dir: &std::path::Path) -> Result<State, OpenError> {
     let (path, store) = (state_dir.to_owned(), state_dir.join("netdb.redb"));
     tokio::task::spawn_blocking(move || read_state(&path)).await.unwrap_or_else(|error| {
         Err(StorageError::Damaged { path: store, detail: error.to_string() }.into())
@@ -166,7 +197,7 @@ fn read_state(path: &std::path::Path) -> Result<State, OpenError> {
     let (storage, contents) = Storage::open(&store)?;
     // A damaged authority key doesn't prevent startup. The error is reported when the key is used.
     let authority = crate::authority::load(&dir, contents.cluster).ok().flatten();
-    Ok(State { lock, identity, storage, contents, authority })
+    Ok(State { lock: Some(lock), identity, storage, contents, authority })
 }
 
 /// Makes the new generation durable. The node sends nothing before that, and can't run without it.

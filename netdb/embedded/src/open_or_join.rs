@@ -3,12 +3,20 @@
 
 use std::net::SocketAddr;
 
+use netdb_core::node::Node;
+use netdb_gossip_core::{
+    authority::Authority, identity::Identity, packet::LAST_VERSION, token::Token,
+};
+
 use crate::{
-    config::Config,
+    address::address_to_advertise,
+    clock::wall,
+    config::{Config, is_in_memory},
     db::NetDb,
+    entropy,
     init::InitError,
-    join::{JoinError, Joined},
-    open::OpenError,
+    join::{JoinError, adopt, ask},
+    open::{OpenError, State},
 };
 
 /// Why [`NetDb::open_or_join`] did not start the node.
@@ -42,12 +50,16 @@ impl NetDb {
         token: &str,
         peers: &[SocketAddr],
     ) -> Result<Self, OpenOrJoinError> {
+        if is_in_memory(&config.state_dir) {
+            let state = join_in_memory(&config, token, peers).await?;
+            return Ok(Self::start(config, state, None, Vec::new()).await?);
+        }
         match Self::open(config.clone()).await {
             Err(OpenError::NotAMember(_)) => {}
             opened => return Ok(opened?),
         }
         match Self::join(&config, token, peers).await {
-            Ok(joined) => log_join_warnings(&joined),
+            Ok(joined) => log_join_warnings(joined.clock_off, joined.name_taken),
             // Another process was faster; `open` reports whether it still uses the directory.
             Err(JoinError::AlreadyMember(_)) => {}
             Err(error) => return Err(error.into()),
@@ -58,8 +70,13 @@ impl NetDb {
     /// Starts the node, first creating a new cluster if the state directory belongs to none. Other nodes can
     /// then join with [`NetDb::token`].
     ///
-    /// Call this on one node only, because each caller creates a separate cluster.
+    /// Call this on one node only, because each caller creates a separate cluster. Nodes that all start the
+    /// same way use [`NetDb::open_replica`].
     pub async fn open_or_init(config: Config) -> Result<Self, OpenOrInitError> {
+        if is_in_memory(&config.state_dir) {
+            let state = init_in_memory(&config)?;
+            return Ok(Self::start(config, state, None, Vec::new()).await?);
+        }
         match Self::open(config.clone()).await {
             Err(OpenError::NotAMember(_)) => {}
             opened => return Ok(opened?),
@@ -71,15 +88,41 @@ impl NetDb {
     }
 }
 
+fn init_in_memory(config: &Config) -> Result<State, InitError> {
+    config.validate()?;
+    let (name, mut entropy) = (config.node_name()?, entropy::system());
+    let identity = Identity::generate(&mut entropy);
+    let authority = Authority::generate(&mut entropy);
+    let cluster = authority.id().cluster();
+    let ops =
+        Node::found_at(LAST_VERSION, cluster, &mut entropy, &identity.public(), &name, wall());
+    Ok(State::in_memory(identity, cluster, ops).with_authority(authority))
+}
+
+async fn join_in_memory(
+    config: &Config,
+    token: &str,
+    peers: &[SocketAddr],
+) -> Result<State, JoinError> {
+    config.validate()?;
+    let (name, token): (_, Token) = (config.node_name()?, token.parse()?);
+    let identity = Identity::generate(&mut entropy::system());
+    let addr = address_to_advertise(config, config.listen, peers)?;
+    let request = || Node::join_request(&name, addr, wall());
+    let adopted = adopt(&token, &ask(&token, &identity, peers, request).await?)?;
+    log_join_warnings(adopted.clock_off, adopted.name_taken);
+    Ok(State::in_memory(identity, adopted.cluster, adopted.ops))
+}
+
 /// Logs the warnings that [`NetDb::join`] returns to its caller.
-fn log_join_warnings(joined: &Joined) {
-    if let Some(off_us) = joined.clock_off {
+fn log_join_warnings(clock_off: Option<i64>, name_taken: bool) {
+    if let Some(off_us) = clock_off {
         tracing::warn!(
             off_us,
             "this host's clock differs from the other hosts' clocks; synchronise it with NTP"
         );
     }
-    if joined.name_taken {
+    if name_taken {
         tracing::warn!(
             "another running host has the same name as this host; change the `name` setting on one of them"
         );

@@ -26,7 +26,10 @@ use redb::{
     Builder, Database, ReadableDatabase, ReadableTable, TableDefinition, backends::FileBackend,
 };
 
-use crate::state_dir::create_private;
+use crate::{
+    config::{Config, is_in_memory},
+    state_dir::create_private,
+};
 
 const CORE_TABLE: TableDefinition<&[u8], &[u8]> = TableDefinition::new("core");
 const SHELL_TABLE: TableDefinition<&str, &[u8]> = TableDefinition::new("shell");
@@ -151,6 +154,11 @@ impl Storage {
         Ok((Self { path: path.to_owned(), database: Some(database) }, contents))
     }
 
+    /// Creates a store that discards all changes. The core holds the whole state in memory anyway.
+    pub(crate) fn discarding() -> Self {
+        Self { path: Config::IN_MEMORY.into(), database: None }
+    }
+
     /// Creates a store whose file is opened by the first transaction.
     #[cfg(test)]
     pub(crate) fn closed(path: &Path) -> Self {
@@ -161,6 +169,7 @@ impl Storage {
     pub(crate) fn apply(&mut self, batch: &Batch) -> Result<(), StorageError> {
         let database = match self.database.take() {
             Some(database) => database,
+            None if is_in_memory(&self.path) => return Ok(()),
             None => open(&self.path)?,
         };
         write(&database, batch, &[]).map_err(|error| map_redb_error(&self.path, error))?;

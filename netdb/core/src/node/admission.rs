@@ -23,8 +23,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     CLUSTER_NETWORK, DiskOp, Node, Refusal, TokenAnswer, TokenInfo,
+    context::cx,
     disk::{self, ClusterRecord, Disk},
     env::Phase,
+    keys::send_keys,
     predecessor::{self, NoPredecessor},
     store::SignedSince,
 };
@@ -245,6 +247,32 @@ impl Node {
             self.env.gossip.announce_at(peer.id, peer.addr);
         }
         self.drain_gossip(now);
+        Ok(Some(from))
+    }
+
+    /// Like [`Node::rejoin`], for groups that may have been founded separately under one cluster ID. Either
+    /// group may have the higher key, and neither knows the other's members, so this node also sends its keys
+    /// and admissions. A welcome from this node itself changes nothing.
+    ///
+    /// # Errors
+    /// See [`Node::rejoin`].
+    pub fn merge(&mut self, now: Now, welcome: &[u8]) -> Result<Option<NodeId>, JoinRejected> {
+        let (Welcome { peers, .. }, _) = codec::decode_prefix(welcome).map_err(|_| JoinRejected)?;
+        let sender = *peers.first().ok_or(JoinRejected)?;
+        if sender.id == self.env.id {
+            return Ok(Some(sender.id));
+        }
+        let Some(from) = self.rejoin(now, welcome)? else { return Ok(None) };
+        if self.members.admits(from) && self.env.gossip.may_contact(sender.addr) {
+            // The sender may be known under an earlier address.
+            self.env.gossip.contact(now, &[(sender, Seen::Alive)]);
+            self.drain_gossip(now);
+        }
+        let others = self.members.live().filter(|node| ![self.env.id, from].contains(node));
+        for node in others.take(MAX_REJOIN_PEERS).chain([from]).collect::<Vec<_>>() {
+            send_keys(cx!(self), node);
+        }
+        self.repair.compare_after_partition(cx!(self), now, from);
         Ok(Some(from))
     }
 

@@ -2,9 +2,9 @@
 //!
 //! Every step has a timeout, so an unresponsive peer or disk can't block the shutdown.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
-use netdb_core::node::Farewell;
+use netdb_core::node::{Farewell, MemberState};
 use tokio::time::{Instant, timeout_at};
 
 use super::{Driver, Input};
@@ -20,7 +20,11 @@ impl Driver {
     pub(super) async fn finish(mut self, stop: Stop) {
         self.commands.close();
         self.release_all_writes();
+        // Without a state directory, this ID never returns. Only replicas leave for that reason, because a
+        // leave replaces the join token, which other nodes need for their next start.
+        let leaves = self.replica.take().is_some() && self.lock.is_none();
         if let Some(how) = stop.how {
+            let how = if leaves { Farewell::Leaving } else { how };
             self.node.farewell(self.now(), how);
             self.drain().await;
             self.shut_down_transport().await;
@@ -40,6 +44,7 @@ impl Driver {
         }
         if stop.how == Some(Farewell::Leaving)
             && result.is_ok()
+            && let Some(lock) = &lock
             && let Err(error) = lock.wipe()
         {
             tracing::error!(%error, "failed to delete this host's keys from disk");
@@ -80,7 +85,11 @@ impl Driver {
     /// Shuts down the transport, and keeps handling its input while the peers acknowledge the last messages.
     async fn shut_down_transport(&mut self) {
         let transport = self.transport.clone();
-        let mut shutdown = std::pin::pin!(transport.shutdown());
+        let mut stopped: BTreeSet<_> = transport.peers_behind_by(1).into_iter().collect();
+        for (node, _) in self.node.states().filter(|(_, state)| *state == MemberState::Alive) {
+            stopped.remove(&node);
+        }
+        let mut shutdown = std::pin::pin!(transport.shutdown_without(stopped));
         loop {
             tokio::select! {
                 () = &mut shutdown => return,

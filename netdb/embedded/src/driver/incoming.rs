@@ -1,6 +1,6 @@
 //! Passes packets, stream messages, admission checks and join requests from the transport to the core.
 //!
-//! All admission decisions are made by the core.
+//! Apart from accepting a replica's shared secret, all admission decisions are made by the core.
 
 use netdb_core::node::{self, TokenAnswer as Answer};
 use netdb_gossip::{Incoming, JoinRefusal, Refusal, TokenAnswer};
@@ -24,7 +24,7 @@ impl Driver {
             }
             Incoming::Token { token_id, reply } => {
                 self.transport.require_version(self.node.protocol_version());
-                let answer = match self.node.token_answer(token_id, now.wall) {
+                let answer = match self.token_answer(token_id) {
                     Answer::Psk(psk) => TokenAnswer::Good(Zeroizing::new(psk)),
                     refused => TokenAnswer::Refused(refusal(&refused)),
                 };
@@ -36,6 +36,13 @@ impl Driver {
         }
     }
 
+    fn token_answer(&self, id: TokenId) -> Answer {
+        match &self.replica {
+            Some(replica) if replica.token.id() == id => Answer::Psk(*replica.token.psk()),
+            _ => self.node.token_answer(id, self.now().wall),
+        }
+    }
+
     fn handle_join(
         &mut self,
         identity: PublicIdentity,
@@ -44,7 +51,7 @@ impl Driver {
         reply: Reply<Result<Vec<u8>, JoinRefusal>>,
     ) {
         // The token may have been rotated since the handshake began.
-        match self.node.token_answer(token_id, self.now().wall) {
+        match self.token_answer(token_id) {
             Answer::Psk(_) => {}
             refused => {
                 let _ = reply.send(Err(refusal(&refused).into()));

@@ -12,6 +12,8 @@ mod full_disk;
 mod impostor;
 mod kill;
 mod lives;
+mod memory;
+mod replicas;
 mod requests;
 mod tables;
 #[cfg(feature = "json")]

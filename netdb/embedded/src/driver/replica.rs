@@ -1,0 +1,60 @@
+//! The additional state of a node that was opened as a [replica](crate::NetDb::open_replica).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use netdb_core::node::MemberState;
+use netdb_gossip_core::{identity::NodeId, token::Token};
+use tokio::sync::oneshot;
+
+use super::Driver;
+
+pub(crate) struct ReplicaState {
+    /// The token derived from the shared secret. It is accepted in addition to the cluster's join token.
+    pub(super) token: Token,
+    /// See [`NetDb::unreached_peers`](crate::NetDb::unreached_peers).
+    pub(crate) unreached: BTreeMap<String, String>,
+    /// The nodes that the application declared lost.
+    lost: BTreeSet<NodeId>,
+    /// Failed members whose name a live member has taken over.
+    replaced: BTreeSet<NodeId>,
+    /// Dropping this ends the discovery task.
+    _discovery: oneshot::Sender<()>,
+}
+
+impl ReplicaState {
+    pub(crate) fn new(token: Token, discovery: oneshot::Sender<()>) -> Self {
+        let (unreached, lost, replaced) = Default::default();
+        Self { token, unreached, lost, replaced, _discovery: discovery }
+    }
+}
+
+impl Driver {
+    pub(crate) fn set_lost(&mut self, mut nodes: BTreeSet<NodeId>) {
+        if let Some(replica) = &mut self.replica {
+            replica.lost.clone_from(&nodes);
+            nodes.extend(&replica.replaced);
+        }
+        self.node.set_lost(nodes);
+    }
+
+    /// Declares the earlier IDs of replicas lost. After a crash loop, they would otherwise outnumber the live
+    /// members, and no majority could ever remove them.
+    pub(crate) fn retire_replaced_members(&mut self) {
+        let Some(replica) = &mut self.replica else { return };
+        let members = self.node.members();
+        let in_state = |state| members.iter().filter(move |info| info.state == state);
+        let mut live_names = BTreeSet::new();
+        for info in in_state(MemberState::Alive) {
+            live_names.extend(&info.name);
+            replica.replaced.remove(&info.member.id);
+        }
+        let replaced = in_state(MemberState::Failed)
+            .filter(|info| info.name.as_ref().is_some_and(|name| live_names.contains(name)));
+        replica.replaced.extend(replaced.map(|info| info.member.id));
+        if !replica.replaced.is_empty() {
+            let admitted = self.node.admitted().into_iter().map(|(node, _)| node);
+            replica.replaced = admitted.filter(|node| replica.replaced.contains(node)).collect();
+        }
+        self.node.set_lost(&replica.lost | &replica.replaced);
+    }
+}

@@ -1,0 +1,229 @@
+//! Starts one of several identical replicas, which share a secret and a peer list.
+//!
+//! The secret determines the cluster ID, so there is no founder to elect. A replica that reaches no peer
+//! founds the cluster itself, and [`discovery`] merges such groups like the sides of a partition.
+
+mod discovery;
+mod peer;
+
+use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, time::Duration};
+
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use netdb_core::node::{Adopted, DiskOp, Node};
+use netdb_gossip_core::{identity::Identity, packet::SIGNED_SINCE, token::Token};
+use tokio::{
+    sync::oneshot,
+    time::{Instant, sleep_until},
+};
+
+use self::{discovery::Discovery, peer::Peer};
+use crate::{
+    JoinAttemptError,
+    clock::wall,
+    config::{Config, DEFAULT_PORT, is_in_memory},
+    db::{NetDb, Stopped},
+    driver::ReplicaState,
+    entropy,
+    join::{Attempts, JoinError, adopt, find_identity, run_blocking, write_state},
+    open::{OpenError, State, load_state},
+};
+
+/// Minimum length of the secret, in bytes. A captured packet is enough to test guesses offline.
+const MIN_SECRET_LEN: usize = 32;
+/// Maximum number of entries in the peer list.
+const MAX_PEERS: usize = 64;
+/// Maximum number of concurrent join attempts of a new replica.
+const MAX_FIRST_JOINS: usize = 8;
+/// How long a new replica looks for a running peer before it starts alone.
+const FIRST_JOIN_TIMEOUT: Duration = Duration::from_secs(3);
+/// The protocol version of a replica that starts alone. It must not rise with new releases, because a merge
+/// imposes the higher version on replicas that are not upgraded yet.
+const FOUNDING_VERSION: u8 = SIGNED_SINCE;
+
+/// Why [`NetDb::open_replica`] did not start the node.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ReplicaError {
+    /// The secret is too short. Nothing changed.
+    #[error(
+        "the shared secret must have at least {MIN_SECRET_LEN} characters; generate it with `openssl rand -hex 32`"
+    )]
+    ShortSecret,
+    /// An entry of the peer list is malformed. Nothing changed.
+    #[error(
+        "invalid peer {0:?}; specify one host name or IP address with an optional port, such as db-1:7940"
+    )]
+    InvalidPeer(String),
+    /// The peer list is too long. Nothing changed.
+    #[error(
+        "the peer list has more than {MAX_PEERS} entries; list only some replicas, or one DNS name for all"
+    )]
+    TooManyPeers,
+    /// The state directory belongs to a different cluster than the secret. Nothing changed.
+    #[error("{} belongs to a cluster that was not created with this secret; use the original secret, or choose another state directory", .0.display())]
+    OtherCluster(PathBuf),
+    /// The cluster is full, or the state directory can't be read or written.
+    #[error(transparent)]
+    Join(#[from] JoinError),
+    /// A setting is invalid, or the node could not be started.
+    #[error(transparent)]
+    Open(#[from] OpenError),
+}
+
+impl NetDb {
+    /// Starts one of several replicas. Every replica makes this call at every start, with the same `secret`
+    /// and `peers`, and all end up in one cluster.
+    ///
+    /// ```no_run
+    /// use netdb::{Config, NetDb};
+    ///
+    /// # #[tokio::main]
+    /// # async fn main() -> anyhow::Result<()> {
+    /// let secret = std::env::var("CLUSTER_SECRET")?; // from `openssl rand -hex 32`
+    /// let config = Config::new("/var/lib/shop"); // or `Config::IN_MEMORY`
+    /// let db = NetDb::open_replica(config, &secret, &["shop-0", "shop-1", "shop-2"]).await?;
+    /// let shop = db.ensure_attached("shop").await?;
+    /// shop.wait_synced().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// `peers` has up to 64 host names or IP addresses, each with an optional port. The default port is that of
+    /// [`Config::listen`], or [`DEFAULT_PORT`] if that is 0. The list may include this replica, names with
+    /// many addresses, and names that don't resolve yet. Blank entries are ignored.
+    ///
+    /// # What it waits for
+    ///
+    /// A replica with stored state waits for no peer. A replica without state joins through the first peer
+    /// that admits it. It starts alone once all attempts have failed, or after three seconds. There is no
+    /// quorum, so one of two replicas starts and accepts writes while the other is switched off.
+    ///
+    /// # Guarantees
+    ///
+    /// - The secret determines the cluster ID. Groups that started separately are partitions of one cluster.
+    /// - A running replica resolves `peers` again about every five seconds, more often at first, and contacts
+    ///   addresses at which it knows no live member. Two groups merge when a replica in one reaches a replica
+    ///   in the other. Rows from both are kept; for the same `Cluster` key, the later write wins.
+    /// - Until then, [`wait_synced`](crate::Network::wait_synced) and
+    ///   [`leader_hint`](crate::Network::leader_hint) cover only this replica's group, and the other group's
+    ///   rows arrive shortly after its members. An empty table doesn't prove that the cluster is new.
+    /// - A peer that is down or has a different secret is not an error. [`NetDb::unreached_peers`] reports it.
+    ///
+    /// # Replicas without state
+    ///
+    /// A replica that lost its directory or runs [in memory](Config::IN_MEMORY) starts as a new member, and
+    /// fetches the rows from its peers. An in-memory replica [leaves](NetDb::leave) whenever it is stopped.
+    /// After a crash, the old member is listed as failed until a live member has its name, and then as left.
+    /// If names are not reused, that takes a majority and [`give_up_after`](crate::Settings::give_up_after).
+    /// Members that left stay listed for [`purge_failed_after`](crate::Settings::purge_failed_after).
+    ///
+    /// # The secret
+    ///
+    /// Use at least 32 random characters, and a different secret for each cluster. Surrounding white space is
+    /// ignored. The secret never expires, and stays valid when the join token or the cluster key is rotated.
+    /// Anyone who has it can join under a new ID, so the cluster has no authority key and [`NetDb::evict`]
+    /// fails. To revoke access, start a new cluster with a new secret and empty state directories. If you need
+    /// evictions, use [`NetDb::open_or_init`] and [`NetDb::open_or_join`] instead.
+    pub async fn open_replica(
+        config: Config,
+        secret: &str,
+        peers: &[impl AsRef<str>],
+    ) -> Result<Self, ReplicaError> {
+        config.validate().map_err(OpenError::from)?;
+        let secret = secret.trim_start_matches('\u{feff}').trim();
+        if secret.len() < MIN_SECRET_LEN {
+            return Err(ReplicaError::ShortSecret);
+        }
+        let token = Token::derive(secret.as_bytes());
+        let port = Some(config.listen.port()).filter(|port| *port != 0).unwrap_or(DEFAULT_PORT);
+        let peers = Peer::parse_list(peers, port)?;
+        let mut resolved = Vec::new();
+        let state = Box::pin(load_or_create(&config, &token, &peers, &mut resolved)).await?;
+        if state.cluster() != token.cluster() {
+            return Err(ReplicaError::OtherCluster(config.state_dir));
+        }
+        // A host's own name often resolves to a loopback address, which must not be advertised.
+        resolved.retain(|addr| !addr.ip().is_loopback());
+        let (running, stopped) = oneshot::channel();
+        let replica = ReplicaState::new(token.clone(), running);
+        let db = Box::pin(Self::start(config, state, Some(replica), resolved)).await?;
+        tokio::spawn(Discovery::new(&db, token).run(peers, stopped));
+        Ok(db)
+    }
+
+    /// The entries of a [replica's](NetDb::open_replica) peer list for which the latest lookup or contact
+    /// failed, each with the reason. Show them in your health check.
+    pub async fn unreached_peers(&self) -> Result<BTreeMap<String, String>, Stopped> {
+        let unreached = self.call(|driver| Some(driver.replica.as_ref()?.unreached.clone()));
+        Ok(unreached.await?.unwrap_or_default())
+    }
+}
+
+async fn load_or_create(
+    config: &Config,
+    token: &Token,
+    peers: &[Peer],
+    resolved: &mut Vec<SocketAddr>,
+) -> Result<State, ReplicaError> {
+    let cluster = token.cluster();
+    if is_in_memory(&config.state_dir) {
+        let identity = Identity::generate(&mut entropy::system());
+        let ops = join_or_found(config, token, &identity, peers, resolved).await?;
+        return Ok(State::in_memory(identity, cluster, ops));
+    }
+    let owned = config.clone();
+    let identity = match run_blocking(move || find_identity(&owned, &owned.node_name()?)).await {
+        Err(JoinError::AlreadyMember(_)) => return Ok(load_state(&config.state_dir).await?),
+        identity => identity?,
+    };
+    let ops = join_or_found(config, token, &identity, peers, resolved).await?;
+    let owned = config.clone();
+    run_blocking(move || {
+        write_state(&owned, &owned.node_name()?, &identity, cluster, ops, || Ok(()))
+    })
+    .await?;
+    Ok(load_state(&config.state_dir).await?)
+}
+
+/// Returns the initial state of a new member, and adds the addresses that were tried to `resolved`.
+async fn join_or_found(
+    config: &Config,
+    token: &Token,
+    identity: &Identity,
+    peers: &[Peer],
+    resolved: &mut Vec<SocketAddr>,
+) -> Result<Vec<DiskOp>, JoinError> {
+    let name = config.node_name()?;
+    let request = &Node::join_request(&name, config.advertise.unwrap_or(config.listen), wall());
+    let join = |addr| async move {
+        let welcome =
+            netdb_gossip::join(addr, token, identity, request.clone(), FIRST_JOIN_TIMEOUT);
+        (addr, welcome.await.map(|welcome| adopt(token, &welcome)))
+    };
+    let deadline = Instant::now() + FIRST_JOIN_TIMEOUT;
+    let mut lookups: FuturesUnordered<_> = peers.iter().map(Peer::resolve).collect();
+    let mut joins = FuturesUnordered::new();
+    let mut untried = Vec::new();
+    while !lookups.is_empty() || !joins.is_empty() {
+        tokio::select! {
+            Some(found) = lookups.next() => untried.extend(found.unwrap_or_default()),
+            Some((addr, response)) = joins.next() => match response {
+                Ok(Ok(Adopted { ops, .. })) => return Ok(ops),
+                Err(full @ JoinAttemptError::ClusterFull) => {
+                    return Err(JoinError::NotAdmitted(Attempts(vec![(addr, full)])));
+                }
+                // Discovery tries again, and reports the error.
+                _ => {}
+            },
+            () = sleep_until(deadline) => break,
+        }
+        while joins.len() < MAX_FIRST_JOINS
+            && let Some(addr) = untried.pop()
+        {
+            resolved.push(addr);
+            joins.push(join(addr));
+        }
+    }
+    let (cluster, keys) = (token.cluster(), identity.public());
+    Ok(Node::found_at(FOUNDING_VERSION, cluster, &mut entropy::system(), &keys, &name, wall()))
+}

@@ -1,0 +1,223 @@
+//! Replicas that all start with the same secret and peer list.
+
+use std::{
+    collections::BTreeSet,
+    net::{SocketAddr, TcpListener},
+    sync::atomic::{AtomicU16, Ordering},
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use netdb::{AuthorityError, Config, Farewell, Lifetime, MemberState, NetDb, ReplicaError, Table};
+
+use crate::{
+    cluster::{config, name, soon, until, until_value},
+    memory::in_memory,
+};
+
+const SECRET: &str = "0123456789abcdef0123456789abcdef";
+
+/// Addresses that no other test uses. The ports are below those that the system allocates.
+fn addresses<const N: usize>() -> [SocketAddr; N] {
+    static NEXT_PORT: AtomicU16 = AtomicU16::new(12_000);
+    let ip = in_memory(0).listen.ip();
+    std::array::from_fn(|_| SocketAddr::new(ip, NEXT_PORT.fetch_add(1, Ordering::Relaxed)))
+}
+
+async fn open(config: Config, listen: SocketAddr, peers: &[SocketAddr]) -> NetDb {
+    let peers: Vec<String> = peers.iter().map(ToString::to_string).collect();
+    // Spawning also checks that the future is `Send`.
+    let opened = tokio::spawn(async move {
+        NetDb::open_replica(Config { listen, ..config }, SECRET, &peers).await
+    });
+    soon("the start", opened).await.unwrap().unwrap()
+}
+
+async fn table(db: &NetDb) -> Table {
+    db.ensure_attached("shop").await.unwrap().table("t", Lifetime::Cluster).unwrap()
+}
+
+/// Waits until exactly these nodes are alive in every view, and each has a new row from each.
+async fn assert_one_cluster(nodes: &[&NetDb]) {
+    let ids: BTreeSet<_> = nodes.iter().map(|db| db.id()).collect();
+    let value = nodes[0].cluster_time().await.unwrap().0.to_string();
+    for db in nodes {
+        table(db).await.upsert(db.id().to_string(), value.as_str()).await.unwrap();
+    }
+    for db in nodes {
+        until("one member list", async || {
+            let members = db.members().await.unwrap();
+            let alive = members.iter().filter(|m| m.state == MemberState::Alive && !m.conflict);
+            alive.map(|m| m.member.id).collect::<BTreeSet<_>>() == ids
+        })
+        .await;
+        for id in &ids {
+            until_value(&table(db).await, &id.to_string(), Some(&value)).await;
+        }
+    }
+}
+
+async fn until_left(db: &NetDb, count: usize) {
+    until("former members", async || {
+        db.members().await.unwrap().iter().filter(|m| m.state == MemberState::Left).count() == count
+    })
+    .await;
+}
+
+async fn rotate_key(db: &NetDb) {
+    db.rotate_keys().await.unwrap();
+    until("a new key", async || {
+        db.keys().await.unwrap().keys.iter().any(|k| k.primary && k.epoch > 1)
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn replicas_that_start_together_form_one_cluster() {
+    let (dir, peers) = (tempfile::tempdir().unwrap(), addresses::<5>());
+    let config = |i| if i < 2 { config(dir.path(), i) } else { in_memory(i) };
+    let nodes = join_all((0..5).map(|i| open(config(i), peers[i], &peers))).await;
+    assert_one_cluster(&nodes.iter().collect::<Vec<_>>()).await;
+    // Computed independently. If the derivation changed, an upgrade would split clusters.
+    assert_eq!(nodes[0].cluster().to_string(), "6e6461315236a91f46c9f487596ec604");
+}
+
+#[tokio::test]
+async fn separate_groups_with_different_keys_merge_through_one_replica() {
+    let [a, b, c, d, bridge] = addresses();
+    let mut nodes = Vec::new();
+    for (i, (listen, peer)) in [(a, a), (b, a), (c, c), (d, c)].into_iter().enumerate() {
+        nodes.push(open(in_memory(i), listen, &[peer]).await);
+    }
+    table(&nodes[1]).await.upsert("left", "1").await.unwrap();
+    table(&nodes[3]).await.upsert("right", "2").await.unwrap();
+    rotate_key(&nodes[0]).await;
+    nodes.push(open(in_memory(4), bridge, &[a, c]).await);
+    assert_one_cluster(&nodes.iter().collect::<Vec<_>>()).await;
+    until_value(&table(&nodes[3]).await, "left", Some("1")).await;
+    until_value(&table(&nodes[1]).await, "right", Some("2")).await;
+}
+
+#[tokio::test]
+async fn two_replicas_that_never_ran_together_keep_the_rows_of_both() {
+    let (dir, peers) = (tempfile::tempdir().unwrap(), addresses::<2>());
+    let start = |i| open(config(dir.path(), i), peers[i], &peers);
+    let first = start(0).await;
+    table(&first).await.upsert("first", "1").await.unwrap();
+    table(&first).await.upsert("both", "earlier").await.unwrap();
+    first.stop(Farewell::ShuttingDown).await.unwrap();
+    let second = start(1).await;
+    table(&second).await.upsert("both", "later").await.unwrap();
+    until("a report", async || second.unreached_peers().await.unwrap().len() == 1).await;
+
+    let again = start(0).await;
+    assert_eq!(again.id(), first.id());
+    until_value(&table(&second).await, "first", Some("1")).await;
+    until_value(&table(&again).await, "both", Some("later")).await;
+    until("no report", async || second.unreached_peers().await.unwrap().is_empty()).await;
+}
+
+#[tokio::test]
+async fn replicas_reconnect_after_all_addresses_and_the_key_have_changed() {
+    let (dir, old, new) = (tempfile::tempdir().unwrap(), addresses::<2>(), addresses::<2>());
+    let config = |i| config(dir.path(), i);
+    let (a, b) = (open(config(0), old[0], &old).await, open(config(1), old[1], &old).await);
+    assert_one_cluster(&[&a, &b]).await;
+    b.stop(Farewell::ShuttingDown).await.unwrap();
+    rotate_key(&a).await;
+    a.stop(Farewell::ShuttingDown).await.unwrap();
+    let (a, b) =
+        (open(config(0), new[0], &new[1..]).await, open(config(1), new[1], &new[1..]).await);
+    assert_one_cluster(&[&a, &b]).await;
+}
+
+#[tokio::test]
+async fn a_seed_that_lost_its_state_is_found_again() {
+    let (dir, [seed, other]) = (tempfile::tempdir().unwrap(), addresses());
+    let a = open(config(dir.path(), 0), seed, &[seed]).await;
+    let b = open(config(dir.path(), 1), other, &[seed]).await;
+    assert_one_cluster(&[&a, &b]).await;
+    table(&b).await.upsert("k", "1").await.unwrap();
+    a.stop(Farewell::Restarting).await.unwrap();
+    std::fs::remove_dir_all(config(dir.path(), 0).state_dir).unwrap();
+    let a = open(config(dir.path(), 0), seed, &[seed]).await;
+    assert_one_cluster(&[&a, &b]).await;
+    until_value(&table(&a).await, "k", Some("1")).await;
+}
+
+#[tokio::test]
+async fn the_secret_outlives_the_token_through_a_rolling_restart_in_memory() {
+    let peers = addresses::<2>();
+    let start = |i| open(in_memory(i), peers[i], &peers);
+    let mut nodes = [start(0).await, start(1).await];
+    table(&nodes[0]).await.upsert("k", "1").await.unwrap();
+    nodes[0].rotate_token(Some(Duration::ZERO)).await.unwrap();
+    for i in [0, 1] {
+        assert_one_cluster(&nodes.each_ref()).await;
+        until_value(&table(&nodes[1 - i]).await, "k", Some("1")).await;
+        nodes[i].stop(Farewell::ShuttingDown).await.unwrap();
+        nodes[i] = start(i).await;
+    }
+    until_value(&table(&nodes[1]).await, "k", Some("1")).await;
+    until("both old IDs have left", async || nodes[1].former_members().await.unwrap().len() == 2)
+        .await;
+    let evicted = nodes[0].evict([nodes[1].id()].into(), true).await;
+    assert!(matches!(evicted, Err(AuthorityError::NotHere)));
+}
+
+#[tokio::test]
+async fn a_crash_loop_leaves_no_failed_members_or_conflicts() {
+    let peers = addresses::<2>();
+    let stable = open(in_memory(0), peers[0], &peers).await;
+    for _ in 0..3 {
+        let crashing = open(in_memory(1), peers[1], &peers).await;
+        until("the new member", async || stable.name_of(crashing.id()).await.unwrap().is_some())
+            .await;
+        drop(crashing);
+        until("a free port", async || {
+            TcpListener::bind(peers[1]).is_ok() && std::net::UdpSocket::bind(peers[1]).is_ok()
+        })
+        .await;
+    }
+    let last = open(in_memory(1), peers[1], &peers).await;
+    assert_one_cluster(&[&stable, &last]).await;
+    until_left(&stable, 3).await;
+}
+
+#[tokio::test]
+async fn a_host_name_is_resolved_and_bad_peers_do_not_prevent_the_start() {
+    let local = |text| Config::local(Config::IN_MEMORY, name(text));
+    let silent = TcpListener::bind(in_memory(0).listen).unwrap();
+    // The resolver rejects the empty label without sending a query.
+    let mut peers = vec![silent.local_addr().unwrap().to_string(), "no..invalid".to_owned()];
+    let a = soon("a start alone", NetDb::open_replica(local("a"), SECRET, &peers)).await.unwrap();
+    peers.push(format!(" localhost:{}", a.local_addr().port()));
+    let b = NetDb::open_replica(local("b"), &format!("{SECRET}\n"), &peers).await.unwrap();
+    assert_one_cluster(&[&a, &b]).await;
+    until("a report", async || b.unreached_peers().await.unwrap().contains_key("no..invalid"))
+        .await;
+}
+
+#[tokio::test]
+async fn wrong_arguments_are_reported() {
+    let dir = tempfile::tempdir().unwrap();
+    let open = async |secret, peers: &[&str]| {
+        NetDb::open_replica(config(dir.path(), 0), secret, peers).await
+    };
+    assert!(matches!(open(&SECRET[1..], &[]).await, Err(ReplicaError::ShortSecret)));
+    assert!(matches!(open(SECRET, &["127.0.0.1"; 65]).await, Err(ReplicaError::TooManyPeers)));
+    for peer in ["a,b", "a b", "http://a", "a:", ":1", "a:0", "a:65536", "[::1", "[::1]:0"] {
+        assert!(matches!(open(SECRET, &[peer]).await, Err(ReplicaError::InvalidPeer(_))), "{peer}");
+    }
+    let (db, other) = (open(SECRET, &[""]).await.unwrap(), "fedcba9876543210fedcba9876543210");
+    assert!(open(SECRET, &[]).await.unwrap_err().to_string().contains("is in use"));
+    let peers = [db.local_addr().to_string()];
+    let stranger = NetDb::open_replica(in_memory(1), other, &peers).await.unwrap();
+    until("a report", async || {
+        stranger.unreached_peers().await.unwrap().values().any(|why| why.contains("same secret"))
+    })
+    .await;
+    assert_eq!(db.admitted().await.unwrap().len(), 1);
+    db.stop(Farewell::ShuttingDown).await.unwrap();
+    assert!(matches!(open(other, &[]).await, Err(ReplicaError::OtherCluster(_))));
+}
