@@ -117,17 +117,15 @@ impl Planning {
         let mut states = Vec::new();
         for (id, local) in self.planner.locals().iter() {
             let fault = ipsec_faults.get(id).or_else(|| faults.get(id));
-            let state = match (&comparison.report, fault) {
-                (_, Some(fault)) => fault.clone(),
-                (_, None) if let Some(driver) = self.driver_of(local) => {
-                    drivers.state_of(*id, driver)
-                }
-                (Err(error), None) => State::Error(error.to_string()),
-                (Ok(Report { closed: Some(error), .. }), None) if self.needs_forwarding(local) => {
+            let state = match (&comparison.report, fault, self.driver_of(local)) {
+                (_, Some(fault), _) => fault.clone(),
+                (_, None, Some(driver)) => drivers.state_of(*id, driver),
+                (Err(error), ..) => State::Error(error.to_string()),
+                (Ok(Report { closed: Some(error), .. }), ..) if self.needs_forwarding(local) => {
                     let help = "to enable forwarding on all interfaces, run `sysctl -w net.ipv4.ip_forward=1`";
                     State::Error(format!("{error}; {help}"))
                 }
-                (Ok(report), None) => state_of(&comparison.wanted, report, *id, local),
+                (Ok(report), ..) => state_of(&comparison.wanted, report, *id, local),
             };
             states.push((*id, state));
         }

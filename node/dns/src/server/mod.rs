@@ -145,16 +145,15 @@ impl Client {
                 Outcome::Denied(asked) if has_engine => {
                     (asked, Fallback::Denial(std::mem::take(out)))
                 }
-                Outcome::Answered
-                    if !is_final
-                        && let Some(asked) = provisional::to_forwarded_query(query, via) =>
-                {
+                Outcome::Answered | Outcome::Denied(_) => {
+                    let asked =
+                        if is_final { None } else { provisional::to_forwarded_query(query, via) };
+                    let Some(asked) = asked else {
+                        counters.answered_here.add(1);
+                        return QueryAction::Answered;
+                    };
                     out.clear();
                     (asked, Fallback::Tables(query.to_vec(), via))
-                }
-                Outcome::Answered | Outcome::Denied(_) => {
-                    counters.answered_here.add(1);
-                    return QueryAction::Answered;
                 }
                 Outcome::Dropped => {
                     counters.dropped_queries.add(1);

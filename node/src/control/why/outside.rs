@@ -237,8 +237,9 @@ fn port_step(
             format!("{subject} is not forwarded to {}: {why}", found.owner),
         )
     };
-    match (&port.front.bind, &found.mesh) {
-        (Bind::Address(at), _) if at.is_loopback() => {
+    let why_closed = found.mesh.as_ref().and_then(|mesh| shown.mesh.closed.get(mesh));
+    match (&port.front.bind, &found.mesh, why_closed) {
+        (Bind::Address(at), ..) if at.is_loopback() => {
             closed(&format!("the port is published only on {at}"))
                 .with_advice("Publish the port without the loopback address.")
         }
@@ -246,8 +247,8 @@ fn port_step(
             closed("another process on the host was already using the port")
                 .with_advice("Publish a different port, or move that process to another port.")
         }
-        (_, Some(mesh)) if let Some(why) = shown.mesh.closed.get(mesh) => closed(why),
-        (_, Some(mesh))
+        (.., Some(why)) => closed(why),
+        (_, Some(mesh), _)
             if shown.mesh.elsewhere.contains(mesh) || shown.mesh.absent.contains(mesh) =>
         {
             closed("the port is published only on hosts with a specific label or address")
