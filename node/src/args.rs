@@ -191,8 +191,11 @@ To see the current values, run `netdbctl metrics`.
 Examples:
   netnode metrics";
 
-pub(crate) fn parse(args: impl IntoIterator<Item = OsString>) -> Result<CommandLine, clap::Error> {
-    let matches = command().try_get_matches_from(args)?;
+pub(crate) fn parse(
+    args: impl IntoIterator<Item = OsString>,
+    version: &'static str,
+) -> Result<CommandLine, clap::Error> {
+    let matches = command().version(version).try_get_matches_from(args)?;
     let (deepest, action) = match matches.subcommand() {
         Some(("init", sub)) => {
             let protocol = sub.get_one("protocol").copied().unwrap_or(LAST_VERSION);
@@ -415,7 +418,7 @@ mod tests {
     use super::*;
 
     fn parsed(line: &str) -> Result<CommandLine, String> {
-        parse(line.split(' ').map(OsString::from)).map_err(|error| error.to_string())
+        parse(line.split(' ').map(OsString::from), "1.2.3").map_err(|error| error.to_string())
     }
 
     #[test]

@@ -146,9 +146,17 @@ impl From<netdb::JoinError> for Failure {
 
 /// Parses the arguments, runs the command, and prints any error to standard error.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
+    main_with_version(args, env!("CARGO_PKG_VERSION"))
+}
+
+/// Like [`main`], with the text that `--version` prints after the program's name.
+pub fn main_with_version(
+    args: impl IntoIterator<Item = OsString>,
+    version: &'static str,
+) -> ExitCode {
     // Files that this process creates are private, unless their mode is set on purpose.
     nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o077));
-    let command_line = match args::parse(args) {
+    let command_line = match args::parse(args, version) {
         Ok(command_line) => command_line,
         Err(error) => {
             let code = if error.use_stderr() { EXIT_USAGE } else { 0 };

@@ -3,5 +3,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    netnode::main(std::env::args_os())
+    netnode::main_with_version(std::env::args_os(), netnode_version::version!())
 }

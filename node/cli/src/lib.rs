@@ -43,7 +43,17 @@ pub struct Io<'a> {
 
 /// Runs one command line and returns its exit code.
 pub async fn run(args: impl IntoIterator<Item = OsString>, io: &mut Io<'_>) -> u8 {
-    let matches = help::groups::command().try_get_matches_from(args::join_prefer_local_value(args));
+    run_with_version(args, env!("CARGO_PKG_VERSION"), io).await
+}
+
+/// Like [`run`], with the text that `--version` prints after the program's name.
+pub async fn run_with_version(
+    args: impl IntoIterator<Item = OsString>,
+    version: &'static str,
+    io: &mut Io<'_>,
+) -> u8 {
+    let command = help::groups::command().version(version);
+    let matches = command.try_get_matches_from(args::join_prefer_local_value(args));
     let args = match matches.and_then(|matches| Args::from_arg_matches(&matches)) {
         Ok(args) => args,
         Err(error) => return report_clap_error(&error, io),

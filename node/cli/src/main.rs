@@ -2,7 +2,7 @@
 
 use std::{io, process::ExitCode};
 
-use netnode_cli::{Io, run};
+use netnode_cli::{Io, run_with_version};
 
 fn main() -> ExitCode {
     let (mut out, mut err) = (io::stdout().lock(), io::stderr().lock());
@@ -13,7 +13,10 @@ fn main() -> ExitCode {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     match runtime {
-        Ok(runtime) => ExitCode::from(runtime.block_on(run(std::env::args_os(), &mut io))),
+        Ok(runtime) => {
+            let run = run_with_version(std::env::args_os(), netnode_version::version!(), &mut io);
+            ExitCode::from(runtime.block_on(run))
+        }
         Err(error) => {
             // A failure to write to standard error cannot be reported.
             let _ = writeln!(io.err, "netdbctl: error: failed to start the async runtime: {error}");

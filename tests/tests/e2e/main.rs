@@ -37,6 +37,7 @@ mod silent;
 mod tables_guide;
 mod tokens;
 mod updating;
+mod version;
 mod watching;
 
 /// By default a retired key is kept for a minute, which tests would have to wait for.

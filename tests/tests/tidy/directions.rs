@@ -21,12 +21,20 @@ const ALLOWED: &[(&str, &[&str])] = &[
     // The DNS server gets all names from its caller.
     ("netnode-dns", &[]),
     ("netnode-api", &[]),
-    ("netnode-cli", &["netnode-api"]),
+    ("netnode-version", &[]),
+    ("netnode-cli", &["netnode-api", "netnode-version"]),
     ("netnode-cni", &["netnode-api"]),
     ("netnode-docker", &["netnode-api"]),
     (
         "netnode",
-        &["netdb-embedded", "netnode-api", "netnode-dns", "netnode-docker", "netnode-plan"],
+        &[
+            "netdb-embedded",
+            "netnode-api",
+            "netnode-dns",
+            "netnode-docker",
+            "netnode-plan",
+            "netnode-version",
+        ],
     ),
     // The harness treats the binaries as black boxes.
     ("netdb-tests", &["netnode-api"]),
