@@ -1,7 +1,9 @@
-//! `cargo xtask dist`: builds the Debian package, the tarball and the container image, from the same programs.
+//! `cargo xtask dist`: builds the Debian package, the RPM, the tarball and the container image, from the same programs.
 //!
-//! The packed programs generate their manual pages, completions and configuration file themselves, so
-//! these always match.
+//! The programs generate their manual pages, completions and configuration file themselves, so these always
+//! match. For another architecture, a native build of the same source generates them.
+
+mod arch;
 
 use std::{
     env,
@@ -16,6 +18,7 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use netdb_tests::{binaries::Binaries, image};
 
+pub(crate) use self::arch::Arch;
 use crate::{
     interrupt::unless_interrupted,
     lanes,
@@ -25,9 +28,8 @@ use crate::{
 
 /// The time limit of the build: longer than any first build.
 pub(crate) const BUILD_LIMIT: Duration = Duration::from_hours(1);
-/// The target, and the oldest glibc that it supports: that of Debian 11 and Ubuntu 20.04. The
-/// dependency in `node/Cargo.toml` has the same version.
-const TARGET: &str = "x86_64-unknown-linux-gnu";
+/// The oldest supported glibc: that of Debian 11 and Ubuntu 20.04. The dependency in `node/Cargo.toml` has the
+/// same version.
 const GLIBC: &str = "2.31";
 /// The Cargo profile of the programs in packages.
 const PROFILE: &str = "shipped";
@@ -47,6 +49,9 @@ const COMPLETIONS: [(&str, &str); 3] = [
 
 #[derive(Args)]
 pub(crate) struct Options {
+    /// The architecture of the packages
+    #[arg(long, value_enum, default_value_t = Arch::NATIVE, conflicts_with_all = ["package", "image_from"])]
+    target: Arch,
     /// Package the development build: quick to build, but large, slow, and not portable to older systems
     #[arg(long)]
     dev: bool,
@@ -54,6 +59,9 @@ pub(crate) struct Options {
     /// system (needs root)
     #[arg(long = "try", value_name = "PACKAGE", conflicts_with = "dev")]
     package: Option<PathBuf>,
+    /// With --try: install this older package first, and upgrade from it
+    #[arg(long, value_name = "PACKAGE", requires = "package")]
+    from: Option<PathBuf>,
     /// Build only the image and manifest for Kubernetes, from the programs in this directory
     #[arg(long, value_name = "DIR", conflicts_with_all = ["dev", "package"])]
     image_from: Option<PathBuf>,
@@ -62,7 +70,11 @@ pub(crate) struct Options {
 /// Builds the packages, and prints their paths.
 pub(crate) fn run(options: &Options) -> Result<ExitCode> {
     if let Some(package) = &options.package {
-        let tried = async { lanes::package::try_out(package).await.map(|()| ExitCode::SUCCESS) };
+        let tried = async {
+            lanes::package::try_out(package, options.from.as_deref())
+                .await
+                .map(|()| ExitCode::SUCCESS)
+        };
         return unless_interrupted(tried, || println!("Interrupted: nothing is left of it."));
     }
     if let Some(programs) = &options.image_from {
@@ -78,13 +90,23 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
              `--dev` packs the development build instead."
         );
     }
-    let programs = if options.dev { shell.build_nodes()? } else { build(&shell)? };
-    lay_out(&shell, &programs)?;
-    if !options.dev {
-        check_no_build_paths()?;
+    let Options { target, dev, .. } = *options;
+    let programs = stage(&shell, target, dev)?;
+    let mut packages = vec![debian(&shell, target, dev)?, tarball(&shell, target)?];
+    match tools::rpm(&shell) {
+        Ok(()) => packages.push(rpm(&shell, target, 1, &dist())?),
+        Err(why) => println!("Skipped the RPM: {why:#}"),
     }
-    let [image, manifest] = kubernetes(&programs.netnode.with_file_name(""))?;
-    let packages = [debian(&shell, options.dev)?, tarball(&shell)?, image, manifest];
+    if target == Arch::NATIVE {
+        packages.extend(kubernetes(&programs.netnode.with_file_name(""))?);
+    } else {
+        println!(
+            "Skipped the container image, which takes libraries from the machine that builds it. \
+             Build it on an {} machine.",
+            target.name()
+        );
+    }
+    packages.push(checksums()?);
     println!();
     for package in packages {
         println!("{}", package.display());
@@ -92,29 +114,58 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Builds the release programs against an old glibc, with this machine's paths remapped.
+/// Builds the programs, and creates the file tree from which all packages are made.
+pub(crate) fn stage(shell: &Shell, arch: Arch, dev: bool) -> Result<Binaries> {
+    tools::require(shell, &[arch.strip()])?;
+    let is_native = arch == Arch::NATIVE;
+    let programs =
+        if is_native && dev { shell.build_nodes()? } else { build_for(shell, arch, dev)? };
+    let generators = if is_native { programs.clone() } else { shell.build_nodes()? };
+    lay_out(shell, arch, &programs, &generators)?;
+    if !dev {
+        check_no_build_paths()?;
+    }
+    Ok(programs)
+}
+
+/// Builds the release programs for this machine's architecture.
 pub(crate) fn build(shell: &Shell) -> Result<Binaries> {
-    let zig = tools::zigbuild(shell)?;
-    let remap = |from: &Path, to| format!("'--remap-path-prefix={}={to}'", from.display());
-    let remaps = [remap(&cargo_home()?, "/cargo"), remap(root(), "/netdb")].join(", ");
-    let path = env::var_os("PATH").unwrap_or_default();
-    let path = env::join_paths([zig].into_iter().chain(env::split_paths(&path)))?;
-    let mut build = cargo(["zigbuild", "--profile", PROFILE, "--locked"]);
-    build.args(["--package", "netnode", "--package", "netnode-cli", "--package", PLUGIN]);
-    build.args(["--target", &format!("{TARGET}.{GLIBC}")]);
-    // In addition to the flags in the tree's configuration, which $RUSTFLAGS would replace.
-    build.args(["--config", &format!("build.rustflags = [{remaps}]")]).env("PATH", path);
-    shell.run(&mut build)?;
-    Binaries::within(&build_directory())
+    build_for(shell, Arch::NATIVE, false)
 }
 
 /// The directory in which [`build`] leaves the programs.
 pub(crate) fn build_directory() -> PathBuf {
-    target_dir().join(TARGET).join(PROFILE)
+    target_dir().join(Arch::NATIVE.rust_target()).join(PROFILE)
 }
 
-/// Creates the installed file tree in a folder.
-pub(crate) fn lay_out(shell: &Shell, programs: &Binaries) -> Result<()> {
+/// Builds the programs against an old glibc. In release programs, this machine's paths are remapped.
+fn build_for(shell: &Shell, arch: Arch, dev: bool) -> Result<Binaries> {
+    let zig = tools::zigbuild(shell)?;
+    let path = env::var_os("PATH").unwrap_or_default();
+    let path = env::join_paths([zig].into_iter().chain(env::split_paths(&path)))?;
+    let (profile, folder) = if dev { ("dev", "debug") } else { (PROFILE, PROFILE) };
+    let mut build = cargo(["zigbuild", "--profile", profile, "--locked"]);
+    build.args(["--package", "netnode", "--package", "netnode-cli", "--package", PLUGIN]);
+    build.args(["--target", &format!("{}.{GLIBC}", arch.rust_target())]).env("PATH", path);
+    if !dev {
+        let remap = |from: &Path, to| format!("'--remap-path-prefix={}={to}'", from.display());
+        let remaps = [remap(&cargo_home()?, "/cargo"), remap(root(), "/netdb")].join(", ");
+        // In addition to the flags in the tree's configuration, which $RUSTFLAGS would replace.
+        build.args(["--config", &format!("build.rustflags = [{remaps}]")]);
+    }
+    let mut output = target_dir();
+    if arch != Arch::NATIVE {
+        // Another compiler's macros and build scripts stay apart from the native build.
+        output.push("cross");
+        build.arg("--target-dir").arg(&output);
+        build.envs(tools::cross_compiler(shell, arch)?.map(|rustc| ("RUSTC", rustc)));
+    }
+    shell.run(&mut build)?;
+    Binaries::within(&output.join(arch.rust_target()).join(folder))
+}
+
+/// Creates the installed file tree in a folder. `generators` must run on this machine.
+fn lay_out(shell: &Shell, arch: Arch, programs: &Binaries, generators: &Binaries) -> Result<()> {
     let (to, share) = (files(), files().join("usr/share"));
     let pages = share.join("man/man1");
     if to.exists() {
@@ -126,18 +177,18 @@ pub(crate) fn lay_out(shell: &Shell, programs: &Binaries) -> Result<()> {
         "usr/lib/netavark",
         "usr/lib/systemd/system",
         "usr/share/doc/netnode/monitoring",
-        "etc/netnode",
+        "usr/share/netnode",
     ] {
         fs::create_dir_all(to.join(folder))?;
     }
     let strip = |program: &Path, folder: &str| {
         let stripped = to.join(folder).join(program.file_name().unwrap_or_default());
-        shell.run(Command::new("strip").arg("-o").arg(stripped).arg(program))
+        shell.run(Command::new(arch.strip().0).arg("-o").arg(stripped).arg(program))
     };
     strip(&programs.netnode.with_file_name(PLUGIN), PLUGIN_FOLDER)?;
     symlink(Path::new("../cni").join(PLUGIN), to.join(PODMAN_DRIVER))?;
-    for (name, program) in [("netnode", &programs.netnode), ("netdbctl", &programs.netdbctl)] {
-        strip(program, "usr/bin")?;
+    for (name, program) in [("netnode", &generators.netnode), ("netdbctl", &generators.netdbctl)] {
+        strip(&programs.netnode.with_file_name(name), "usr/bin")?;
         let own = || {
             let mut own = Command::new(program);
             // The settings of this machine's own netnode must not get into the files.
@@ -151,7 +202,7 @@ pub(crate) fn lay_out(shell: &Shell, programs: &Binaries) -> Result<()> {
             save(own().args(["completions", kind]), &place)?;
         }
         if name == "netnode" {
-            save(own().args(["config", "template"]), &to.join("etc/netnode/netnode.toml"))?;
+            save(own().args(["config", "template"]), &config_template())?;
         }
     }
     shell.run(Command::new("gzip").args(["-9", "--no-name", "--recursive"]).arg(&pages))?;
@@ -189,18 +240,40 @@ fn cargo_home() -> Result<PathBuf> {
 }
 
 /// Builds the package for Debian and its derivatives. `node/Cargo.toml` lists its content.
-pub(crate) fn debian(shell: &Shell, fast: bool) -> Result<PathBuf> {
+pub(crate) fn debian(shell: &Shell, arch: Arch, fast: bool) -> Result<PathBuf> {
     tools::cargo_deb(shell)?;
-    let package = dist().join(format!("netnode_{VERSION}_amd64.deb"));
+    let package = dist().join(format!("netnode_{VERSION}_{}.deb", arch.debian_name()));
     let mut deb = cargo(["deb", "--quiet", "--no-build", "--no-strip", "--package", "netnode"]);
-    deb.arg("--output").arg(&package);
+    deb.args(["--target", &arch.rust_target(), "--output"]).arg(&package);
     shell.run(if fast { deb.arg("--fast") } else { &mut deb })?;
     Ok(package)
 }
 
+/// Builds the package for Fedora, RHEL and their derivatives in the directory `to`.
+pub(crate) fn rpm(shell: &Shell, arch: Arch, release: u32, to: &Path) -> Result<PathBuf> {
+    let name = format!("netnode-{VERSION}-{release}.{}.rpm", arch.name());
+    let work = tempfile::tempdir()?;
+    let mut build = Command::new("rpmbuild");
+    build.args(["-bb", "--quiet", "--nodeps", "--target", &format!("{}-linux", arch.name())]);
+    for definition in [
+        format!("_topdir {}", work.path().display()),
+        format!("_dbpath {}", work.path().display()),
+        format!("_rpmdir {}", to.display()),
+        format!("_rpmfilename {name}"),
+        format!("netnode_files {}", files().display()),
+        format!("netnode_version {VERSION}"),
+        format!("netnode_release {release}"),
+        format!("netnode_glibc {GLIBC}"),
+    ] {
+        build.arg("--define").arg(definition);
+    }
+    shell.run(build.arg("node/package/netnode.spec"))?;
+    Ok(to.join(name))
+}
+
 /// Builds a tarball of the same files for any other Linux: `tar -C / -xf FILE` as root installs it.
-fn tarball(shell: &Shell) -> Result<PathBuf> {
-    let tarball = dist().join(format!("netnode-{VERSION}-x86_64.tar.gz"));
+fn tarball(shell: &Shell, arch: Arch) -> Result<PathBuf> {
+    let tarball = dist().join(format!("netnode-{VERSION}-{}.tar.gz", arch.name()));
     let list = dist().join("files");
     // Omit directories, so that unpacking doesn't change the modes of existing directories.
     let find = ["-L", ".", "-type", "f", "-printf", "%P\\n"];
@@ -221,6 +294,21 @@ fn kubernetes(programs: &Path) -> Result<[PathBuf; 2]> {
     Ok([archive, manifest])
 }
 
+/// Writes the checksums of this version's files, including those that were built for another architecture.
+fn checksums() -> Result<PathBuf> {
+    let mut names = Vec::new();
+    for entry in fs::read_dir(dist())? {
+        let name = entry?.file_name().to_string_lossy().into_owned();
+        if name == "netnode.yaml" || name.split(['-', '_']).nth(1) == Some(VERSION) {
+            names.push(name);
+        }
+    }
+    names.sort();
+    let sums = dist().join("SHA256SUMS");
+    save(Command::new("sha256sum").args(names).current_dir(dist()), &sums)?;
+    Ok(sums)
+}
+
 /// The folder for packages and their files. `node/Cargo.toml` refers to it.
 fn dist() -> PathBuf {
     root().join("target/dist")
@@ -228,6 +316,11 @@ fn dist() -> PathBuf {
 
 fn files() -> PathBuf {
     dist().join("root")
+}
+
+/// The staged template, from which packages create `/etc/netnode/netnode.toml`.
+pub(crate) fn config_template() -> PathBuf {
+    files().join("usr/share/netnode/netnode.toml")
 }
 
 /// Writes a command's output to a file.

@@ -2,6 +2,7 @@
 //!
 //! A failed test must never stop the lanes after it, and a skipped lane must never look like a passed one.
 
+mod arm64;
 mod checks;
 mod debian;
 mod firewalls;
@@ -46,6 +47,7 @@ const ALL: &[Lane] = &[
     simulator::SWEEP,
     simulator::MUTANTS,
     package::LANE,
+    arm64::LANE,
     firewalls::LANE,
     suites::KUBERNETES,
     soak::LANE,

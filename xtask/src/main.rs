@@ -36,7 +36,7 @@ struct Cli {
 enum Command {
     /// Run real nodes: five that join, converge, rotate keys, fail and return; three with containers
     Demo(demo::Options),
-    /// Build the Debian package, the tarball, and the image and manifest for Kubernetes
+    /// Build the Debian package, the RPM, the tarball, the image and manifest for Kubernetes, and their checksums
     Dist(dist::Options),
     /// Run a benchmark
     Bench(bench::Options),

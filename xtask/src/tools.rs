@@ -18,7 +18,10 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use nix::unistd::geteuid;
 
-use crate::shell::{Shell, cargo, root, target_dir, works};
+use crate::{
+    dist::Arch,
+    shell::{Shell, cargo, root, target_dir, works},
+};
 
 /// The version that `deny.toml` is written for.
 const CARGO_DENY: &str = "0.20.2";
@@ -100,6 +103,9 @@ const MACHINE: [Tool; 6] = [
     ("modprobe", "kmod"),
     ("xz", "xz-utils"),
 ];
+/// The tools for an emulated arm64 machine.
+const ARM64_MACHINE: [Tool; 3] =
+    [("qemu-system-aarch64", "qemu-system-arm"), ("cpio", "cpio"), ("depmod", "kmod")];
 /// The folders of system tools, which most users' paths lack.
 pub(crate) const SYSTEM_TOOLS: [&str; 3] = ["/usr/local/sbin", "/usr/sbin", "/sbin"];
 /// The time limit of a command of apt, in seconds: a silent mirror must not use up a lane's time.
@@ -180,6 +186,24 @@ fn python_packages(shell: &Shell, name: &str, packages: &[&str]) -> Result<PathB
         fs::write(made, "")?;
     }
     Ok(bin)
+}
+
+/// Installs the standard library for another architecture. If rustup can't, returns another compiler that has it.
+pub(crate) fn cross_compiler(shell: &Shell, arch: Arch) -> Result<Option<PathBuf>> {
+    let target = arch.rust_target();
+    let libraries =
+        said(Command::new("rustc").args(["--print=target-libdir", "--target", &target]));
+    if libraries.is_some_and(|folder| Path::new(folder.trim()).exists()) {
+        return Ok(None);
+    }
+    let has_fallback = arch == Arch::Aarch64;
+    if !(has_fallback && conda::RUST_AARCH64.is_installed()) {
+        match shell.run(Command::new("rustup").args(["target", "add", &target])) {
+            Err(_) if has_fallback => println!("using Rust from conda-forge instead"),
+            added => return added.map(|()| None),
+        }
+    }
+    Ok(Some(conda::RUST_AARCH64.folder(shell)?.join("rustc")))
 }
 
 fn subcommand(shell: &Shell, name: &str, version: &str, options: &[&str]) -> Result<()> {
@@ -275,19 +299,32 @@ pub(crate) fn engines(shell: &Shell) -> Result<()> {
 /// Installs Kubernetes, Nomad and the tools of their tests. Returns the folder with Kubernetes and Nomad.
 pub(crate) fn orchestrators(shell: &Shell) -> Result<PathBuf> {
     engines(shell)?;
-    try_install(shell, &ORCHESTRATION);
-    let missing = lacking(&ORCHESTRATION, &env::var_os("PATH").unwrap_or_default());
-    ensure!(missing.is_empty(), "{}", install_hint(&missing, true));
+    require(shell, &ORCHESTRATION)?;
     conda::ORCHESTRATORS.folder(shell)
 }
 
-/// Installs the tools of the demo. If that is not possible, the error has the command to type.
+/// Installs the tools of the demo.
 pub(crate) fn demo(shell: &Shell) -> Result<()> {
+    require(shell, &DEMO)
+}
+
+/// Installs `rpm` and `rpmbuild`.
+pub(crate) fn rpm(shell: &Shell) -> Result<()> {
+    require(shell, &[("rpmbuild", "rpm")])
+}
+
+/// Installs the tools of the lane `arm64`.
+pub(crate) fn arm64_machine(shell: &Shell) -> Result<()> {
+    require(shell, &ARM64_MACHINE)
+}
+
+/// Installs missing tools. If that is not possible, the error has the command to type.
+pub(crate) fn require(shell: &Shell, tools: &[Tool]) -> Result<()> {
     let root = geteuid().is_root();
     if root {
-        try_install(shell, &DEMO);
+        try_install(shell, tools);
     }
-    let missing = lacking(&DEMO, &env::var_os("PATH").unwrap_or_default());
+    let missing = lacking(tools, &env::var_os("PATH").unwrap_or_default());
     ensure!(missing.is_empty(), "{}", install_hint(&missing, root));
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Tests the package: installs, uses, upgrades it during requests, removes and purges it.
+//! Tests the packages: installs, uses, upgrades them during requests, removes and purges them.
 //!
 //! Must never change this machine: it boots a separate Debian for all of that.
 
@@ -14,9 +14,9 @@ use anyhow::{Context, Result, ensure};
 use netdb_tests::{wait::until, web};
 use nix::unistd::geteuid;
 
-use super::{Lane, Size, Verdict, debian::Debian};
+use super::{Lane, Size, Verdict, debian::Debian, upgrade};
 use crate::{
-    dist,
+    dist::{self, Arch},
     shell::{Shell, xtask_path},
     tools,
 };
@@ -24,8 +24,8 @@ use crate::{
 pub(crate) const LANE: Lane = Lane {
     name: "package",
     size: Size::Long,
-    about: "the package on a Debian of its own: installed, used, upgraded under requests, removed, purged",
-    limit: Duration::from_mins(10),
+    about: "the Debian package and the RPM on a Debian of its own: installed, used, upgraded under requests, removed, purged",
+    limit: Duration::from_mins(30),
     run,
 };
 
@@ -53,15 +53,70 @@ export CNI_CONTAINERID=c CNI_NETNS=/run/netns/c CNI_IFNAME=eth0
 for command in ADD DEL; do
   echo '{"cniVersion":"1.0.0","name":"web"}' | CNI_COMMAND=$command /usr/lib/cni/netnode-cni
 done
-ip netns del c
-/usr/lib/netavark/netnode info"#;
+ip netns del c"#;
 /// Sends requests from one container to the other by name, and reports errors, until `/run/enough` exists.
 const REQUEST_SCRIPT: &str = "while [ ! -e /run/enough ]; do
   ip netns exec b curl --silent --show-error --fail --max-time 10 http://a > /run/answer
 done";
 /// The folders in which package managers record their actions.
-const PACKAGE_MANAGER_DIRS: [&str; 5] =
-    ["var/lib/dpkg/", "var/lib/apt/", "var/lib/systemd/", "var/cache/", "var/log/"];
+const PACKAGE_MANAGER_DIRS: [&str; 8] = [
+    "var/lib/dpkg/",
+    "var/lib/apt/",
+    "var/lib/systemd/",
+    "var/cache/",
+    "var/log/",
+    "var/lib/rpm/",
+    "var/lib/PackageKit/",
+    "root/.rpmdb/",
+];
+const CONFIG: &str = "/etc/netnode/netnode.toml";
+/// The commit of the last release with version 0.1.0.
+const RELEASE_0_1: &str = "220cd37";
+/// Recreates that release's package as `$OUT/old.deb`, from the current package and the programs in `$OLD`. Its
+/// configuration file was a conffile.
+const OLD_PACKAGE_SCRIPT: &str = r#"cd "$OUT"
+umask 022
+dpkg-deb --raw-extract "$PACKAGE" old
+cp "$OLD/netnode" "$OLD/netdbctl" old/usr/bin
+mkdir -p old/etc/netnode
+NETNODE_CONFIG=/dev/null "$OLD/netnode" config template > old/etc/netnode/netnode.toml
+echo /etc/netnode/netnode.toml > old/DEBIAN/conffiles
+sed -i 's/^Version: .*/Version: 0.1.0/' old/DEBIAN/control
+dpkg-deb -Znone --build old"#;
+
+/// The commands for one package format. The first three take the path of a package.
+struct Format {
+    list: &'static str,
+    install: &'static str,
+    reinstall: &'static str,
+    remove: &'static str,
+    purge: &'static str,
+    /// The parent of the directories for plugins.
+    plugins: &'static str,
+    extension: &'static str,
+}
+
+/// Standard input is empty, so a question from apt or dpkg fails the test.
+const DEB: Format = Format {
+    list: "dpkg-deb --contents",
+    install: "apt install",
+    reinstall: "dpkg --install",
+    remove: "dpkg --remove netnode",
+    purge: "dpkg --purge netnode",
+    plugins: "/usr/lib",
+    extension: "deb",
+};
+
+/// On Debian, the RPM database is empty, so dependencies can't be checked.
+const RPM: Format = Format {
+    list: "rpm --query --list --package",
+    install: "rpm --upgrade --nodeps",
+    reinstall: "rpm --reinstall --nodeps",
+    remove: "rpm --erase netnode",
+    purge: "rm -r /var/lib/netnode /etc/netnode",
+    plugins: "/usr/libexec",
+    extension: "rpm",
+};
 
 fn run(shell: &Shell) -> Result<Verdict> {
     if !geteuid().is_root() {
@@ -69,29 +124,50 @@ fn run(shell: &Shell) -> Result<Verdict> {
     }
     tools::clients(shell);
     tools::debian(shell);
-    let programs = if shell.long() { dist::build(shell)? } else { shell.build_all()? };
-    dist::lay_out(shell, &programs)?;
-    let package = dist::debian(shell, !shell.long())?;
-    let mut own = Command::new(xtask_path()?);
-    shell.run(own.args(["dist", "--try"]).arg(package))?;
+    tools::rpm(shell)?;
+    let try_package = |package: &Path, old: Option<&Path>| {
+        let mut own = Command::new(xtask_path()?);
+        own.args(["dist", "--try"]).arg(package);
+        shell.run(own.args(old.into_iter().flat_map(|old| [Path::new("--from"), old])))
+    };
+    let out = tempfile::tempdir()?;
+    let out = out.path();
+    dist::stage(shell, Arch::NATIVE, !shell.long())?;
+    let package = dist::debian(shell, Arch::NATIVE, !shell.long())?;
+    try_package(&package, None)?;
+
+    let mut repack = Command::new("sh");
+    repack.args(["-euc", OLD_PACKAGE_SCRIPT]).env("PACKAGE", &package).env("OUT", out);
+    shell.run(repack.env("OLD", upgrade::released(shell, RELEASE_0_1)?))?;
+    try_package(&package, Some(&out.join("old.deb")))?;
+
+    let package = dist::rpm(shell, Arch::NATIVE, 1, out)?;
+    // rpm considers replacing an edited configuration file only if the packaged file has changed too.
+    fs::write(dist::config_template(), "# An older template.\n")?;
+    try_package(&package, Some(&dist::rpm(shell, Arch::NATIVE, 0, out)?))?;
     Ok(Verdict::Passed)
 }
 
-/// Runs the whole test with a package, on a Debian booted for it.
-pub(crate) async fn try_out(package: &Path) -> Result<()> {
+/// Runs the whole test on a Debian booted for it. Without an `old` package, `package` replaces itself.
+pub(crate) async fn try_out(package: &Path, old: Option<&Path>) -> Result<()> {
+    let Format { list, install, reinstall, remove, purge, plugins, extension } =
+        if package.extension() == Some(RPM.extension.as_ref()) { RPM } else { DEB };
     let debian = Debian::boot().await?;
     debian.run(CONTAINERS)?;
     let (others, files) = (debian.run(DUMP_STATE_SCRIPT)?, debian.changed_files()?);
     // The guest can't see all directories of this machine.
-    let copied = fs::copy(package, debian.path("/run/netnode.deb"));
-    copied.with_context(|| format!("reading {}", package.display()))?;
-    let install = "dpkg --install /run/netnode.deb";
+    for (name, file) in [("old", old.unwrap_or(package)), ("new", package)] {
+        let copied = fs::copy(file, debian.path(&format!("/run/{name}.{extension}")));
+        copied.with_context(|| format!("reading {}", file.display()))?;
+    }
     // Messages refer to this page. Minimal systems don't unpack documentation, so check the archive.
-    let contents = debian.run("dpkg-deb --contents /run/netnode.deb")?;
+    let contents = debian.run(&format!("{list} /run/new.{extension}"))?;
     let guide = "/usr/share/doc/netnode/docs/guides/firewalls.md";
     ensure!(contents.lines().any(|line| line.ends_with(guide)), "the package lacks {guide}");
 
-    debian.run(install)?;
+    debian.run(&format!("{install} /run/old.{extension}"))?;
+    let config =
+        debian.run(&format!("sed -i '1i log_level = \"info\"' {CONFIG} && cat {CONFIG}"))?;
     let told = debian.run("systemctl is-enabled netnode && systemctl status netnode")?;
     ensure!(told.contains("active (running)") && told.contains("`netnode init`"), "{told}");
     let told = debian.run("netnode init")?;
@@ -99,8 +175,6 @@ pub(crate) async fn try_out(package: &Path) -> Result<()> {
     println!("installed, and started by `netnode init`");
 
     debian.run(ATTACH_SCRIPT)?;
-    let told = debian.run(CNI_SCRIPT)?;
-    ensure!(told.contains(r#""name":"eth0""#), "the plugin of container runtimes: {told}");
     web::serve(&debian.path("/run/netns/a"), 80, "a")?;
     let asking =
         debian.command(REQUEST_SCRIPT).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
@@ -108,19 +182,27 @@ pub(crate) async fn try_out(package: &Path) -> Result<()> {
     until("a container finds the other one", answered).await?;
     let process = "systemctl show --property MainPID netnode";
     let before = debian.run(process)?;
-    debian.run(install)?;
+    let old_version = debian.run("netnode --version")?;
+    let upgrade = if old.is_some() { install } else { reinstall };
+    debian.run(&format!("{upgrade} /run/new.{extension}"))?;
+    debian.run("systemctl is-enabled netnode && systemctl is-active netnode")?;
+    ensure!(debian.run(&format!("cat {CONFIG}"))? == config, "the upgrade changed {CONFIG}");
     ensure!(debian.run(process)? != before, "the upgrade did not restart netnode");
     debian.run("rm /run/answer")?;
     until("it does after the upgrade", answered).await?;
     debian.run("touch /run/enough")?;
     let lost = asking.wait_with_output()?.stderr;
     ensure!(lost.is_empty(), "lost in the upgrade: {}", String::from_utf8_lossy(&lost));
-    println!("upgraded, and no request was lost");
+    let version = debian.run("netnode --version")?;
+    println!("upgraded {} to {}, and no request was lost", old_version.trim(), version.trim());
+    let told = debian.run(CNI_SCRIPT)?;
+    ensure!(told.contains(r#""name":"eth0""#), "the plugin of container runtimes: {told}");
+    debian.run(&format!("test -x {plugins}/cni/netnode-cni && {plugins}/netavark/netnode info"))?;
 
-    debian.run("dpkg --remove netnode && test -e /var/lib/netnode/identity")?;
+    debian.run(&format!("{remove} && test -e /var/lib/netnode/identity"))?;
     let left = debian.run(DUMP_STATE_SCRIPT)?;
     ensure!(left == others, "not as it was before:\n{others}\nbut:\n{left}");
-    debian.run("dpkg --purge netnode")?;
+    debian.run(purge)?;
     let is_ours =
         |file: &&String| !PACKAGE_MANAGER_DIRS.iter().any(|notes| file.starts_with(notes));
     let after = debian.changed_files()?;

@@ -91,7 +91,7 @@ pub(crate) fn unpack(shell: &Shell, commit: &str) -> Result<Option<PathBuf>> {
 }
 
 /// A directory with the released programs: left from an earlier run, unpacked, or built from the history.
-fn released(shell: &Shell, commit: &str) -> Result<PathBuf> {
+pub(super) fn released(shell: &Shell, commit: &str) -> Result<PathBuf> {
     let folder = target_dir().join("released").join(commit);
     if Binaries::within(&folder).is_err() && unpack(shell, commit)?.is_none() {
         println!(

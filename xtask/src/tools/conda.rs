@@ -1,4 +1,4 @@
-//! Programs that tests need and Debian doesn't package. They come from conda-forge.
+//! Programs that tests and builds need and Debian doesn't package. They come from conda-forge.
 
 use std::{env, path::PathBuf, process::Command};
 
@@ -39,6 +39,14 @@ pub(crate) const ORCHESTRATORS: Environment = Environment {
     ],
 };
 
+/// A compiler with the standard library for arm64. Its version must be at least the workspace's `rust-version`.
+pub(crate) const RUST_AARCH64: Environment = Environment {
+    variable: "NETDB_RUST_AARCH64",
+    prefix: "/var/tmp/netdb-rust-aarch64",
+    packages: &["rust=1.94", "rust-std-aarch64-unknown-linux-gnu=1.94"],
+    programs: &["rustc"],
+};
+
 pub(crate) struct Environment {
     /// The environment variable that names an existing folder with the programs.
     variable: &'static str,
@@ -56,7 +64,7 @@ impl Environment {
             return Ok(named.into());
         }
         let folder = PathBuf::from(prefix).join("bin");
-        if !programs.iter().all(|program| folder.join(program).exists()) {
+        if !self.is_installed() {
             let mut create = Command::new("micromamba");
             create.args([
                 "create",
@@ -76,5 +84,11 @@ impl Environment {
             shell.run(create.args(packages)).with_context(advice)?;
         }
         Ok(folder)
+    }
+
+    pub(crate) fn is_installed(&self) -> bool {
+        let folder = PathBuf::from(self.prefix).join("bin");
+        env::var_os(self.variable).is_some()
+            || self.programs.iter().all(|program| folder.join(program).exists())
     }
 }

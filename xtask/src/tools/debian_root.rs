@@ -1,4 +1,4 @@
-//! Bootstraps root file systems of newer Debian releases, so that tests can run their container engines.
+//! Bootstraps root file systems of newer Debian releases, so that tests can run their container engines and kernels.
 
 use std::{
     env,
@@ -19,6 +19,8 @@ const TRIXIE_PACKAGES: &str = "aardvark-dns,busybox-static,conmon,containerd,cru
                      iproute2,iptables,netavark,nftables,podman,runc,tini,util-linux";
 const FORKY_PACKAGES: &str = "busybox-static,containerd,curl,docker-cli,docker-compose,docker.io,iproute2,iptables,nftables,runc,\
                      tini,util-linux";
+const ARM64_PACKAGES: &str =
+    "busybox,iproute2,kmod,libc-bin,linux-image-arm64,linux-image-arm64-16k";
 const TOOLS: [Tool; 4] = [
     ("mmdebstrap", "mmdebstrap"),
     ("debootstrap", "debootstrap"),
@@ -34,9 +36,6 @@ pub(crate) fn files(shell: &Shell, debian: Debian) -> Result<PathBuf> {
     if let Some(named) = env::var_os(debian.variable()) {
         return Ok(named.into());
     }
-    let folder = PathBuf::from(format!("/var/tmp/netdb-debian-{}", debian.number()));
-    let lock = File::create(folder.with_extension("lock")).context("locking it")?;
-    lock.lock()?;
     let (packages, tool, suite, script): (_, &[&str], _, _) = match debian {
         Debian::Trixie => {
             (TRIXIE_PACKAGES, &["mmdebstrap", "--mode=root", "--variant=essential"], "trixie", None)
@@ -48,6 +47,27 @@ pub(crate) fn files(shell: &Shell, debian: Debian) -> Result<PathBuf> {
             (FORKY_PACKAGES, &["debootstrap", "--variant=minbase"], "forky", Some("sid"))
         }
     };
+    bootstrap(shell, &debian.number().to_string(), packages, tool, suite, script)
+}
+
+/// Returns a directory with unpacked arm64 packages of Debian 13. mmdebstrap has its own apt directories, so this
+/// machine's dpkg needs no foreign architecture.
+pub(crate) fn arm64(shell: &Shell) -> Result<PathBuf> {
+    let tool = ["mmdebstrap", "--mode=root", "--variant=extract", "--architectures=arm64"];
+    bootstrap(shell, "arm64", ARM64_PACKAGES, &tool, "trixie", None)
+}
+
+fn bootstrap(
+    shell: &Shell,
+    name: &str,
+    packages: &str,
+    tool: &[&str],
+    suite: &str,
+    script: Option<&str>,
+) -> Result<PathBuf> {
+    let folder = PathBuf::from(format!("/var/tmp/netdb-debian-{name}"));
+    let lock = File::create(folder.with_extension("lock")).context("locking it")?;
+    lock.lock()?;
     let record = folder.join(RECORD);
     if fs::read_to_string(&record).is_ok_and(|installed| installed == packages) {
         return Ok(folder);

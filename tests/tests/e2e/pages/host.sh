@@ -22,9 +22,7 @@ cat >/run/bin/apt <<'SCRIPT'
 #!/bin/bash
 case "$*" in
     "install ./netnode_${VERSION}_amd64.deb")
-        [ ! -e /run/bin/netnode ] || { echo "apt: netnode is already the newest version"; exit 1; }
-        ln -s /run/built/netnode /run/built/netdbctl /run/bin/ ;;
-    "install --reinstall ./netnode_${VERSION}_amd64.deb")
+        ln -sf /run/built/netnode /run/built/netdbctl /run/bin/
         [ ! -e /run/netnode.pid ] || systemctl restart netnode ;;
     "purge --yes netnode")
         systemctl stop netnode
