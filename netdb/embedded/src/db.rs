@@ -34,6 +34,7 @@ use crate::{
     Settings,
     address::detect_address,
     command::{Command, Reply, Stop},
+    config::is_in_memory,
     config::{ConfigError, is_reachable},
     driver::{Driver, MAX_WATCHES},
     events::Events,
@@ -472,7 +473,13 @@ impl NetDb {
     ///
     /// This normally takes a few round trips. Peers that have failed or announced their own stop are not waited
     /// for, but a peer whose failure is not detected yet is.
+    ///
+    /// An [in-memory](crate::Config::IN_MEMORY) node first waits up to five seconds until a peer has its
+    /// `Cluster` writes in each network that it attached. If no peer confirms them, it logs a warning and stops.
     pub async fn stop(&self, how: Farewell) -> Result<(), StopError> {
+        if is_in_memory(&self.shared.state_dir) {
+            Box::pin(self.hand_over_writes()).await;
+        }
         let (reply, answer) = oneshot::channel();
         let stop = Stop { how: Some(how), reply: Some(reply) };
         let sent = self.shared.commands.send(Command::Stop(stop)).await.is_ok();

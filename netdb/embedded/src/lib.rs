@@ -121,6 +121,7 @@ mod disk;
 mod driver;
 mod entropy;
 mod events;
+mod handover;
 mod identity_file;
 mod info;
 mod init;

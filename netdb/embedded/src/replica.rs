@@ -10,7 +10,12 @@ use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, time::Duration}
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use netdb_core::node::{Adopted, DiskOp, Node};
-use netdb_gossip_core::{identity::Identity, packet::SIGNED_SINCE, token::Token};
+use netdb_gossip::{Limits, Transport};
+use netdb_gossip_core::{
+    identity::{ClusterId, Identity},
+    packet::SIGNED_SINCE,
+    token::Token,
+};
 use tokio::{
     sync::oneshot,
     time::{Instant, sleep_until},
@@ -117,6 +122,9 @@ impl NetDb {
     /// If names are not reused, that takes a majority and [`give_up_after`](crate::Settings::give_up_after).
     /// Members that left stay listed for [`purge_failed_after`](crate::Settings::purge_failed_after).
     ///
+    /// If all replicas run in memory, a rolling restart must wait until each new replica has the rows. Check for
+    /// a row that you expect, because `wait_synced` also returns on a replica that started alone.
+    ///
     /// # The secret
     ///
     /// Use at least 32 random characters, and a different secret for each cluster. Surrounding white space is
@@ -168,6 +176,7 @@ async fn load_or_create(
     let cluster = token.cluster();
     if is_in_memory(&config.state_dir) {
         let identity = Identity::generate(&mut entropy::system());
+        check_listen_address(config.listen, identity.clone(), cluster).await?;
         let ops = join_or_found(config, token, &identity, peers, resolved).await?;
         return Ok(State::in_memory(identity, cluster, ops));
     }
@@ -183,6 +192,20 @@ async fn load_or_create(
     })
     .await?;
     Ok(load_state(&config.state_dir).await?)
+}
+
+/// Fails if the sockets can't be opened. Otherwise each failed start would leave a member that never runs.
+///
+/// The sockets are closed again, because replicas that start together would wait for each other's responses.
+async fn check_listen_address(
+    listen: SocketAddr,
+    identity: Identity,
+    cluster: ClusterId,
+) -> Result<(), OpenError> {
+    let config = netdb_gossip::Config { listen, identity, cluster, limits: Limits::default() };
+    let (transport, _) = Transport::bind(config)?;
+    transport.shutdown().await;
+    Ok(())
 }
 
 /// Returns the initial state of a new member, and adds the addresses that were tried to `resolved`.

@@ -166,6 +166,27 @@ async fn the_secret_outlives_the_token_through_a_rolling_restart_in_memory() {
 }
 
 #[tokio::test]
+async fn a_write_just_before_the_stop_outlives_a_replica_in_memory() {
+    let peers = addresses::<2>();
+    let stable = open(in_memory(0), peers[0], &peers).await;
+    let rows = table(&stable).await;
+    let brief = open(in_memory(1), peers[1], &peers).await;
+    table(&brief).await.upsert("k", "1").await.unwrap();
+    brief.stop(Farewell::ShuttingDown).await.unwrap();
+    until_value(&rows, "k", Some("1")).await;
+}
+
+#[tokio::test]
+async fn a_start_in_memory_on_a_used_port_adds_no_member() {
+    let [listen] = addresses();
+    let running = open(in_memory(0), listen, &[]).await;
+    let config = Config { listen, ..in_memory(1) };
+    let error = NetDb::open_replica(config, SECRET, &[listen.to_string()]).await.unwrap_err();
+    assert!(error.to_string().contains("already in use"), "{error}");
+    assert_eq!(running.admitted().await.unwrap().len(), 1);
+}
+
+#[tokio::test]
 async fn a_crash_loop_leaves_no_failed_members_or_conflicts() {
     let peers = addresses::<2>();
     let stable = open(in_memory(0), peers[0], &peers).await;
