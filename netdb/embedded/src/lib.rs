@@ -1,66 +1,15 @@
-//! Tables shared by a cluster, without a server: embed a node, attach to a network, write and watch.
+//! Replicated tables inside your program, without a server.
 //!
-//! Every process that opens a [`NetDb`] is a *node*. Nodes find each other, detect failures, and keep tables
-//! in sync by gossip, in packets encrypted with keys that rotate automatically. There is no leader and no
-//! quorum: every node reads and writes its own copy immediately, even during a network partition, and the
-//! copies converge when the nodes reconnect.
+// The README's example needs typed rows.
+#![cfg_attr(any(feature = "json", not(doctest)), doc = include_str!("../README.md"))]
 //!
-//! # Installation
+//! # Starting a node
 //!
-//! ```toml
-//! [dependencies]
-//! anyhow = "1" # or any crate that prints errors with `Display`
-//! netdb = { git = "URL" } # the repository's URL, or `path`; it is not on crates.io
-//! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
-//! ```
-//!
-//! Small packets are encrypted four times faster with this setting in your `.cargo/config.toml`, as in this
-//! repository:
-//!
-//! ```toml
-//! [build]
-//! rustflags = ["--cfg", "poly1305_backend=\"soft\""]
-//! ```
-//!
-//! # Example
-//!
-//! ```
-//! use anyhow::Context;
-//! use netdb::{Config, EventKind, Farewell, Lifetime, Name, NetDb};
-//!
-//! #[tokio::main]
-//! async fn main() -> anyhow::Result<()> {
-//!     let dir = std::env::temp_dir().join(format!("netdb-{}", std::process::id()));
-//!     // The first node creates the cluster on its first start. Other nodes need the token to join.
-//!     let first = Config::local(dir.join("first"), Name::new("first")?);
-//!     let first = NetDb::open_or_init(first).await?;
-//!     let token = first.token().await?.context("the first node has the token")?.text;
-//!
-//!     // Every other node joins on its first start, with the token and the address of any member.
-//!     let second = Config::local(dir.join("second"), Name::new("second")?);
-//!     let second = NetDb::open_or_join(second, &token, &[first.local_addr()]).await?;
-//!
-//!     // A network is a scope: only nodes that are attached to it store its tables.
-//!     let here = first.ensure_attached("shop").await?.table("prices", Lifetime::Cluster)?;
-//!     let there = second.ensure_attached("shop").await?.table("prices", Lifetime::Cluster)?;
-//!
-//!     let mut watch = there.watch().await?;
-//!     here.upsert("apple", "0.40").await?;
-//!     while let Some(event) = watch.next().await {
-//!         if let EventKind::Created { new } = event.kind {
-//!             assert_eq!((new.key(), new.value()), (&b"apple"[..], &b"0.40"[..]));
-//!             break;
-//!         }
-//!     }
-//!     let apple = there.get_one("apple").await?.context("the watch reported the row")?;
-//!     println!("{} sees {}", second.name(), String::from_utf8_lossy(apple.value()));
-//!
-//!     // Stop gracefully, so that peers don't report a failure.
-//!     second.stop(Farewell::ShuttingDown).await?;
-//!     first.stop(Farewell::ShuttingDown).await?;
-//!     Ok(std::fs::remove_dir_all(dir)?)
-//! }
-//! ```
+//! | Call | Use it for |
+//! | --- | --- |
+//! | [`NetDb::open_replica`] | identical replicas that share a secret and start in any order |
+//! | [`NetDb::open_or_init`] | the first node of a cluster that has join tokens and can evict members |
+//! | [`NetDb::open_or_join`] | its other nodes, with the [token](NetDb::token) and the address of any member |
 //!
 //! Each error message explains what went wrong and what to do. A `main` that returns `Box<dyn Error>` prints
 //! the name of the variant instead.
@@ -72,7 +21,7 @@
 //! | use for | state of a running node: endpoints, presence, load | persistent data: definitions, configuration |
 //! | a key holds | one row per owner | one row |
 //! | written by | its owner only | any attached node; the write with the later timestamp wins |
-//! | a row disappears | when its owner fails, leaves or detaches | when any node deletes it |
+//! | a row disappears | when its owner fails, leaves or detaches, or when it [expires](Table::with_ttl) | when any node deletes it |
 //! | acknowledged | immediately; it is in memory only | once it is on this node's disk |
 //! | after a restart | its owner writes it again, then calls [`Network::mark_complete`] | the row is still there |
 //!
@@ -82,9 +31,9 @@
 //! # Guarantees
 //!
 //! - When a write returns, it is in the writer's own view and on its way to the others. An acknowledged
-//!   [`Lifetime::Cluster`] write survives `kill -9` and power loss.
-//! - [`Table::create`] checks the local view only. If two nodes create the same key concurrently, both
-//!   succeed, and all nodes end up with the same value.
+//!   [`Lifetime::Cluster`] write survives `kill -9` and power loss, unless the node runs [in memory](Config::IN_MEMORY).
+//! - [`Table::create`] and [`Table::compare_and_set`] check the local view only. If two nodes write the same
+//!   key concurrently, both succeed, and all nodes end up with the same value.
 //! - A [`Watch`] reports each row's changes in order and never twice. A slow watcher never blocks the node:
 //!   it gets the latest state instead of every step.
 //! - [`Network::wait_synced`] returns when this node holds all rows that its peers hold, or has no
@@ -100,12 +49,20 @@
 //! is never deleted: the error names the file and explains how to recover. Restoring an older copy of the
 //! whole directory is safe; using one copy on two machines at the same time is unsafe.
 //!
+//! # Faster encryption
+//!
+//! On x86-64, small packets are encrypted four times faster with this setting in your `.cargo/config.toml`:
+//!
+//! ```toml
+//! [build]
+//! rustflags = ["--cfg", "poly1305_backend=\"soft\""]
+//! ```
+//!
 //! # Further reading
 //!
 //! `examples/` has a service registry, presence, configuration distribution and a leader hint, each
 //! with several nodes in one process, and `custom_transport`, which drives the core with a transport of
-//! its own. The design is described in `docs/architecture.md`, and `docs/api.txt` lists the public API.
-//! This crate needs Unix, and a tokio runtime with time and I/O enabled.
+//! its own. In the source repository, `docs/internals/replication.md` describes the design.
 #![warn(unnameable_types)]
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic))]
 
