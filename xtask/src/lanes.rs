@@ -6,6 +6,7 @@ mod arm64;
 mod checks;
 mod debian;
 mod firewalls;
+mod library;
 mod newest;
 mod nextest;
 pub(crate) mod package;
@@ -39,6 +40,7 @@ const ALL: &[Lane] = &[
     checks::DENY,
     checks::CLIPPY,
     api::LANE,
+    library::CRATES,
     suites::DATAPLANE,
     suites::END_TO_END,
     suites::ENGINES,
@@ -53,6 +55,7 @@ const ALL: &[Lane] = &[
     soak::LANE,
     fuzz::LANE,
     newest::LANE,
+    library::LANE,
 ];
 
 /// The maximum number of skipped tests that are listed by name for one reason.

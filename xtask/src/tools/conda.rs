@@ -15,6 +15,14 @@ pub(crate) const PROXIES: Environment = Environment {
     programs: &["caddy", "traefik"],
 };
 
+/// The compiler that matches the `rust-version` of the published libraries.
+pub(crate) const OLDEST_RUST: Environment = Environment {
+    variable: "NETDB_OLDEST_RUST",
+    prefix: "/var/tmp/netdb-rust-1.90",
+    packages: &["rust=1.90"],
+    programs: &["cargo", "rustc"],
+};
+
 /// Kubernetes and Nomad, in the versions that the manual names.
 pub(crate) const ORCHESTRATORS: Environment = Environment {
     variable: engines::ORCHESTRATORS,

@@ -1,0 +1,140 @@
+//! The lanes that package the libraries and use them from outside the workspace. They must never publish anything.
+//!
+//! The outside program is the example in the library's README, with the dependencies that the README lists.
+
+use std::{fmt::Write as _, fs, path::Path, process::Command, time::Duration};
+
+use anyhow::{Context, Result, ensure};
+use netdb_tests::{address::Addresses, binaries::Binaries, cluster::Cluster};
+use tempfile::TempDir;
+
+use super::{Lane, Size, Verdict};
+use crate::{
+    shell::{Shell, cargo, root, target_dir},
+    tools::conda,
+};
+
+pub(super) const CRATES: Lane = Lane {
+    name: "crates",
+    size: Size::Ci,
+    about: "`cargo package` accepts the libraries, and each archive has its README and licences",
+    limit: Duration::from_mins(5),
+    run: |shell| package_into(shell, TempDir::new()?.path()).map(|()| Verdict::Passed),
+};
+
+pub(super) const LANE: Lane = Lane {
+    name: "library",
+    size: Size::Long,
+    about: "an outside program uses the library from packages, git and a path; `cargo install --git` works",
+    limit: Duration::from_mins(40),
+    run: |shell| {
+        use_packages(shell)?;
+        // Cargo clones the last commit, without uncommitted changes.
+        let url = format!("file://{}", root().display());
+        let from_git = program(Some(&format!("git = '{url}'")), "")?;
+        shell.run(within(&from_git, &mut cargo(["run"])))?;
+        let from_path = program(Some(&format!("path = '{}/netdb'", root().display())), "")?;
+        shell.run(within(&from_path, &mut cargo(["run"])))?;
+        install(shell, &url)?;
+        Ok(Verdict::Passed)
+    },
+};
+
+const PUBLISHED: [&str; 4] = ["netdb-gossip-core", "netdb-gossip", "netdb-core", "netdb-embedded"];
+const README: &str = "netdb/embedded/README.md";
+
+/// Runs the program with the packaged libraries. Then checks them and their tests with the oldest supported compiler.
+fn use_packages(shell: &Shell) -> Result<()> {
+    let mut patches = format!("[workspace]\nmembers = {PUBLISHED:?}\n[patch.crates-io]\n");
+    for name in PUBLISHED {
+        writeln!(patches, "{name}.path = '{name}'")?;
+    }
+    let program = program(None, &patches)?;
+    package_into(shell, program.path())?;
+    shell.run(within(&program, &mut cargo(["run"])))?;
+
+    let oldest = conda::OLDEST_RUST.folder(shell)?;
+    let mut check = Command::new(oldest.join("cargo"));
+    check.args(["check", "--workspace", "--all-targets"]).env("RUSTC", oldest.join("rustc"));
+    shell.run(within(&program, &mut check))
+}
+
+/// Packages the libraries without building them, and unpacks each archive into `folder/NAME`.
+fn package_into(shell: &Shell, folder: &Path) -> Result<()> {
+    let mut package = cargo(["package", "--no-verify", "--allow-dirty", "--locked"]);
+    shell.run(package.args(PUBLISHED.map(|name| format!("--package={name}"))))?;
+    for name in PUBLISHED {
+        let archive = format!("package/{name}-{}.crate", env!("CARGO_PKG_VERSION"));
+        let unpacked = folder.join(name);
+        fs::create_dir(&unpacked)?;
+        // The files in an archive have a fixed date, with which cargo would reuse the build of an older archive.
+        let mut tar = Command::new("tar");
+        tar.args(["--touch", "--strip-components=1", "-xf"]).arg(target_dir().join(archive));
+        shell.run(tar.arg("-C").arg(&unpacked))?;
+        ensure!(unpacked.join("README.md").is_file(), "{name} has no README.md");
+        for licence in ["LICENSE-APACHE", "LICENSE-MIT"] {
+            ensure!(
+                fs::read(unpacked.join(licence)).ok() == Some(fs::read(root().join(licence))?),
+                "{name} lacks the text of {licence}: add a symbolic link to the file in the repository's root"
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Writes the README's example as a new package, whose manifest ends with `tables`. With `reexport`, the package
+/// depends on `netdb` from that source instead of `netdb-embedded`.
+fn program(reexport: Option<&str>, tables: &str) -> Result<TempDir> {
+    let readme = fs::read_to_string(root().join(README))?;
+    let mut manifest = "[package]\nname = 'embedder'\nedition = '2024'\n".to_owned();
+    for line in first_block(&readme, "toml")?.lines() {
+        match reexport.filter(|_| line.starts_with("netdb-embedded")) {
+            Some(source) => {
+                writeln!(manifest, "netdb = {{ version = '0.1', features = ['json'], {source} }}")?;
+            }
+            None => writeln!(manifest, "{line}")?,
+        }
+    }
+    let folder = TempDir::new()?;
+    fs::write(folder.path().join("Cargo.toml"), manifest + tables)?;
+    fs::create_dir(folder.path().join("src"))?;
+    fs::write(folder.path().join("src/main.rs"), first_block(&readme, "rust")?)?;
+    Ok(folder)
+}
+
+fn first_block<'a>(readme: &'a str, language: &str) -> Result<&'a str> {
+    let rest = readme.split_once(&format!("```{language}\n"));
+    let block = rest.and_then(|(_, rest)| rest.split_once("```"));
+    Ok(block.with_context(|| format!("{README} has no {language} block"))?.0)
+}
+
+/// Installs the daemon and its client from git, and writes and reads a row.
+fn install(shell: &Shell, url: &str) -> Result<()> {
+    let prefix = TempDir::new()?;
+    let mut install = cargo(["install", "--locked", "--git", url, "netnode", "netnode-cli"]);
+    install.arg("--root").arg(prefix.path()).args((!shell.long()).then_some("--debug"));
+    shell.run(outside(&mut install))?;
+    let binaries = Binaries::within(&prefix.path().join("bin"))?;
+    tokio::runtime::Runtime::new().context("starting a runtime")?.block_on(async {
+        let mut cluster = Cluster::found(binaries, Addresses::apart(), &[]).await?;
+        cluster.attach("shop", &[0]).await?;
+        let node = cluster.nodes.first_mut().context("the cluster has no node")?;
+        node.netdbctl(&["table", "upsert", "shop", "prices", "apple", "40"]).await?.succeeded()?;
+        let row = node.netdbctl(&["table", "get", "shop", "prices", "apple", "--value"]).await?;
+        ensure!(row.stdout.trim() == "40", "the row was not read back: {}", row.describe());
+        node.terminate().await
+    })
+}
+
+fn within<'a>(program: &TempDir, cargo: &'a mut Command) -> &'a mut Command {
+    outside(cargo).arg("--manifest-path").arg(program.path().join("Cargo.toml"))
+}
+
+/// Makes cargo ignore this repository's compiler flags, and use the lane's target directory.
+fn outside(cargo: &mut Command) -> &mut Command {
+    cargo
+        .env("RUSTFLAGS", "")
+        .env("CARGO_PROFILE_DEV_DEBUG", "false")
+        .env("CARGO_INCREMENTAL", "0");
+    cargo.arg("--target-dir").arg(target_dir().join("library"))
+}
