@@ -5,8 +5,8 @@
 
 pub use netdb_core::{
     node::{
-        Child, Due, Insides as NodeInsides, NetworkInsides, NodeStats, PullInsides, WriterInsides,
-        debug::Outgoing,
+        Child, Due, Insides as NodeInsides, NetworkInsides, NodeStats, Outgoing, PullInsides,
+        WriterInsides,
     },
     records::describe,
     sync::diff::{

@@ -52,6 +52,7 @@ pub struct Insides {
 
 /// Writes that have not been sent yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(unnameable_types, reason = "the parent module has a public alias")]
 pub struct Outgoing {
     /// Writes that will be sent with the next packets.
     pub waiting: usize,

@@ -17,7 +17,7 @@
 mod admission;
 mod conflicts;
 mod context;
-pub mod debug;
+mod debug;
 mod disk;
 mod env;
 mod evictions;
@@ -87,6 +87,9 @@ use crate::{
     view::Event,
     wire::{self, Message},
 };
+
+/// Writes that have not been sent yet: the type of [`Insides::outgoing`].
+pub type Outgoing = debug::Outgoing;
 
 /// The sans-IO state machine of a cluster member. The module documentation describes how to drive it.
 pub struct Node {

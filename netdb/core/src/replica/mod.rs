@@ -4,7 +4,7 @@
 //! [`crate::view`], comparing in [`crate::sync`].
 
 mod index;
-pub mod recent;
+mod recent;
 mod signed;
 mod streams;
 mod table_names;
@@ -34,6 +34,9 @@ use crate::{
     digest::Digest,
     entry::{Dot, Entry, Lifetime, RowKey, Writer},
 };
+
+/// The result of [`Recent::as_of`].
+pub type AsOf = recent::AsOf;
 
 /// Maximum number of quarantined entries per writer; additional ones count as not received.
 pub const MAX_ASIDE_PER_WRITER: usize = 64;

@@ -29,6 +29,7 @@ pub struct Recent {
 
 /// The hashes of a replica, excluding writes made after a cutoff time.
 #[derive(Debug)]
+#[expect(unnameable_types, reason = "the parent module has a public alias")]
 pub struct AsOf {
     /// Hash over the stored rows.
     pub held: u64,
