@@ -68,7 +68,12 @@ pub(crate) async fn examine(
         info.state == MemberState::Alive && node != db.id() && !down.contains(&node)
     };
     let members = members.iter().filter(is_up).count();
-    Ok(Diagnosis { findings: sort_findings(findings), members, down: down.len(), paths: paths? })
+    Ok(Diagnosis {
+        findings: sort_findings(findings),
+        members,
+        down: down.len(),
+        paths: paths?.len(),
+    })
 }
 
 /// Sorts findings with the most likely cause first, and removes duplicates.

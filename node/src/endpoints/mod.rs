@@ -50,14 +50,17 @@ use netnode_plan::{
     host::{
         dns::lookup_order,
         lb::Explained,
-        paths::{Advice, Cause},
+        paths::{Advice, Cause, Path},
         planner::{Local, State},
         publish::Published,
     },
     records::{EndpointId, NetworkId, ServiceId},
     tables::claims::{FindError, find_id},
 };
-use tokio::{sync::watch, time::sleep};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
 
 pub(crate) use access::Unenforceable;
 use addresses::Addresses;
@@ -85,6 +88,9 @@ use crate::{
 const PATH_TEST_BASE_TIME: Duration = Duration::from_secs(4);
 const PATH_TEST_TIME_PER_PATH: Duration = Duration::from_millis(50);
 const MAX_PATH_TEST_TIME: Duration = Duration::from_secs(10);
+/// How long to wait for a path to a host that has just joined a network. It can be tested once the kernel has it.
+const NEW_PATH_TIMEOUT: Duration = Duration::from_secs(3);
+const NEW_PATH_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A cloneable handle for attaching, changing, detaching and querying this host's endpoints.
 #[derive(Clone, Debug)]
@@ -282,16 +288,24 @@ impl Endpoints {
         &paths.faulty - &paths.cut_off
     }
 
-    /// Retests the paths to other hosts, waits for the results, and returns the number of paths. Packet loss
+    /// Retests the paths to other hosts, waits for the results, and returns the tested paths. Packet loss
     /// is measured on only a few paths, starting with the hosts in `focus`.
-    pub(crate) async fn test_paths(&self, focus: BTreeSet<NodeId>) -> Result<usize, Stopped> {
-        let count = self.planning.request(|reply| Command::TestPaths { focus, reply }).await?;
-        if count > 0 {
-            let more =
-                PATH_TEST_TIME_PER_PATH.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX));
+    pub(crate) async fn test_paths(&self, focus: BTreeSet<NodeId>) -> Result<Vec<Path>, Stopped> {
+        let start =
+            || self.planning.request(|reply| Command::TestPaths { focus: focus.clone(), reply });
+        let (mut paths, deadline) = (start().await?, Instant::now() + NEW_PATH_TIMEOUT);
+        while focus.iter().any(|node| paths.iter().all(|it| it.node != *node))
+            && Instant::now() < deadline
+        {
+            sleep(NEW_PATH_POLL_INTERVAL).await;
+            paths = start().await?;
+        }
+        if !paths.is_empty() {
+            let more = PATH_TEST_TIME_PER_PATH
+                .saturating_mul(u32::try_from(paths.len()).unwrap_or(u32::MAX));
             sleep((PATH_TEST_BASE_TIME + more).min(MAX_PATH_TEST_TIME)).await;
         }
-        Ok(count)
+        Ok(paths)
     }
 
     /// The inbound traffic that this host must allow for unencrypted and for encrypted overlays, in that

@@ -44,6 +44,7 @@ use netdb::{NetDb, NodeId, ServeError, Stopped};
 use netnode_plan::{
     host::{
         lb::Explained,
+        paths,
         planner::{Busy, ETHERNET_MTU, Host, Locals, OwnRow},
         tunnels::Tunnels,
     },
@@ -96,8 +97,8 @@ pub(crate) enum Command {
     Isolated,
     /// Another node is up and its rows have arrived, or the cluster has no other nodes.
     PeersReached,
-    /// Retests all paths to other hosts, and returns the number of paths.
-    TestPaths { focus: BTreeSet<NodeId>, reply: oneshot::Sender<usize> },
+    /// Retests all paths to other hosts, and returns those paths.
+    TestPaths { focus: BTreeSet<NodeId>, reply: oneshot::Sender<Vec<paths::Path>> },
     /// Stores the latest result of testing third-party firewalls with forwarded packets.
     Forwarding { result: Arc<Forwarding>, reply: oneshot::Sender<()> },
     /// Other nodes have had time to publish their rows, so kernel state without a row is now stale.

@@ -97,12 +97,12 @@ impl PathTests {
         });
     }
 
-    /// Retests all paths and returns their number. Packet loss is measured on only a few paths, starting with
+    /// Retests all paths and returns them. Packet loss is measured on only a few paths, starting with
     /// the hosts in `focus`.
-    pub(super) fn test_all(&self, focus: BTreeSet<NodeId>) -> usize {
+    pub(super) fn test_all(&self, focus: BTreeSet<NodeId>) -> Vec<Path> {
         self.desired
             .send_modify(|desired| (desired.tests, desired.focus) = (desired.tests + 1, focus));
-        self.desired.borrow().ways.len()
+        self.desired.borrow().ways.keys().copied().collect()
     }
 
     /// Summarises the current faults for the snapshot.

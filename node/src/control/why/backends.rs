@@ -134,7 +134,10 @@ pub(super) async fn check_paths(
     if hosts.is_empty() {
         return Ok(Vec::new());
     }
-    control.endpoints.test_paths(hosts.clone()).await?;
+    let is_alive =
+        |node: &NodeId| cluster.member(*node).is_some_and(|it| it.state == MemberState::Alive);
+    let tested =
+        control.endpoints.test_paths(hosts.iter().copied().filter(is_alive).collect()).await?;
     let (shown, mut steps) = (control.endpoints.watch().borrow().clone(), Vec::new());
     for node in hosts {
         let route = format!("{} to {}", cluster.host(cluster.own), cluster.host(node));
@@ -146,11 +149,15 @@ pub(super) async fn check_paths(
             wireguard::path_to(&control.wireguard.status(), node, &cluster.members),
             cluster.member(node),
         );
-        if member.is_none_or(|it| it.state != MemberState::Alive) {
+        if !is_alive(&node) || !tested.contains(&Path { node, encrypted }) {
+            let why = if is_alive(&node) {
+                "the tunnel is not ready for tests"
+            } else {
+                "netnode on the destination host is not responding"
+            };
             steps.push(Step::warn(
                 "path",
-                format!("the path from {route} was not tested, because netnode on the destination host is \
-                 not responding"),
+                format!("the path from {route} was not tested, because {why}"),
             ));
             continue;
         }
