@@ -1,4 +1,4 @@
-//! What devices can and can't reach, in a cluster that uses WireGuard itself. The `e2e` tests follow the guide.
+//! Tests the access of devices in a cluster that uses WireGuard itself. The `e2e` tests follow the guide.
 
 use std::{
     fs,
