@@ -26,7 +26,7 @@ pub(super) const FORMAT: Lane = Lane {
 pub(super) const SNIPPETS: Lane = Lane {
     name: "snippets",
     size: Size::Ci,
-    about: "shellcheck, ruff and mypy accept the code in the tables guide, and the package's postinst",
+    about: "shellcheck, ruff and mypy accept the code in the tables guide, and two shell scripts",
     limit: Duration::from_mins(5),
     run: |shell| {
         let bin = tools::linters(shell)?;
@@ -35,7 +35,8 @@ pub(super) const SNIPPETS: Lane = Lane {
         fs::write(&bash, code_blocks(&page, "bash").join("\n"))?;
         fs::write(&python, code_blocks(&page, "python").join("\n"))?;
         shell.run(Command::new("shellcheck").arg("--shell=bash").arg(&bash))?;
-        shell.run(Command::new("shellcheck").arg(root().join("node/package/postinst")))?;
+        let scripts = ["node/package/postinst", "tests/vm/patch-kernel"];
+        shell.run(Command::new("shellcheck").args(scripts.map(|script| root().join(script))))?;
         shell.run(Command::new(bin.join("ruff")).args(["check", "--no-cache"]).arg(&python))?;
         let options = ["--strict", "--python-version=3.10", "--cache-dir=/dev/null"];
         shell.run(Command::new(bin.join("mypy")).args(options).arg(&python))?;

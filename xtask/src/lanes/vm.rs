@@ -100,13 +100,16 @@ fn run(shell: &Shell) -> Result<Verdict> {
     }
     shell.build_all()?;
     let mut result = Ok(());
+    if shell.long() {
+        result = shell.run(Command::new(&run).arg("--").arg(root().join("tests/vm/patch-kernel")));
+    }
     for Boot { options, binary, tests, .. } in
         BOOTS.iter().filter(|boot| boot.size == Size::Ci || shell.long())
     {
         let runner = format!("target.'cfg(unix)'.runner = '{} {options} --'", run.display());
         let name = binary.rsplit('/').next().unwrap_or(binary);
         let mut test = cargo(["test", "--workspace", "--test", name, "--config"]);
-        // The processors are emulated: one test at a time, or time limits would be missed.
+        // The processor is emulated: one test at a time, or time limits would be missed.
         test.arg(runner).arg("--").args(*tests).arg("--test-threads=1");
         // Other lanes skip these tests because they run here, so here none may be skipped.
         result = result.and(shell.run(test.env("NETDB_SKIPS_NOTHING", "1")));
