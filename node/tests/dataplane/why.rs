@@ -190,3 +190,16 @@ fn loss_and_a_small_mtu_are_explained() {
     by_hand(host, "nft add rule inet f i udp dport 4789 meta length gt 1400 drop");
     expect(daemon, ("client", "api:80"), "mtu", "larger than 1400 bytes");
 }
+
+#[test]
+fn the_path_to_a_host_that_just_went_down_does_not_pass() {
+    use_fast_detection();
+    let test = "the_path_to_a_host_that_just_went_down_does_not_pass";
+    let Some(Shop { site, .. }) = Shop::new(test, 2) else { return };
+    let why = || netdbctl(&site.lab, 0, &site.daemons[0], &["why", "client", "api-1:80"]);
+    until("the path works", || why().1.contains("no loss"));
+    let output = "nft add chain inet f o '{ type filter hook output priority 0; policy drop; }'";
+    in_shell(site.host(1), &format!("{INPUT} && {output}"));
+    let (code, out) = why();
+    assert!(code == 1 && !out.contains("no loss"), "{out}");
+}

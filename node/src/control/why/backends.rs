@@ -134,10 +134,9 @@ pub(super) async fn check_paths(
     if hosts.is_empty() {
         return Ok(Vec::new());
     }
-    let is_alive =
-        |node: &NodeId| cluster.member(*node).is_some_and(|it| it.state == MemberState::Alive);
-    let tested =
-        control.endpoints.test_paths(hosts.iter().copied().filter(is_alive).collect()).await?;
+    let tested = control.endpoints.test_paths(&hosts & &alive_hosts(control).await?).await?;
+    // A host that has just gone down has no path faults, and gossip notices the failure only during the test.
+    let alive = alive_hosts(control).await?;
     let (shown, mut steps) = (control.endpoints.watch().borrow().clone(), Vec::new());
     for node in hosts {
         let route = format!("{} to {}", cluster.host(cluster.own), cluster.host(node));
@@ -149,8 +148,8 @@ pub(super) async fn check_paths(
             wireguard::path_to(&control.wireguard.status(), node, &cluster.members),
             cluster.member(node),
         );
-        if !is_alive(&node) || !tested.contains(&Path { node, encrypted }) {
-            let why = if is_alive(&node) {
+        if !alive.contains(&node) || !tested.contains(&Path { node, encrypted }) {
+            let why = if alive.contains(&node) {
                 "the tunnel is not ready for tests"
             } else {
                 "netnode on the destination host is not responding"
@@ -175,6 +174,11 @@ pub(super) async fn check_paths(
     }
     steps.dedup();
     Ok(steps)
+}
+
+async fn alive_hosts(control: &Control) -> Result<BTreeSet<NodeId>, Stopped> {
+    let members = control.db.members().await?;
+    Ok(members.iter().filter(|it| it.state == MemberState::Alive).map(|it| it.member.id).collect())
 }
 
 fn path_fault_step(
