@@ -56,6 +56,14 @@ fn every_format_is_read_with_a_bom_in_utf_16_and_with_blank_lines() {
 }
 
 #[test]
+fn cells_beyond_the_last_column_cause_a_warning() {
+    let host = Host::attached("a");
+    let rows = "key,value\na,1,,\nb,\"1,5\"\nc,1,5\nd,2,5\n";
+    let done = host.ctl_with("table load blue t --from csv -", &mut rows.as_bytes(), None);
+    assert!(done.code == 0 && done.err.contains("in 2 rows (first at line 4)"), "{done:?}");
+}
+
+#[test]
 fn the_last_of_several_lines_with_one_key_stands() {
     let host = Host::attached("a");
     let rows = lines(1000, |n| format!("key-{}\t{n}\n", n % 3));

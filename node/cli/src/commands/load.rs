@@ -67,18 +67,23 @@ pub(super) async fn load(
             break None;
         }
     };
-    let (keyless, first_keyless) = lines.keyless();
+    let (keyless, extra_cells) = (lines.keyless, lines.extra_cells);
     let loaded = sink.finish().await?;
     if json {
         print_json(io, &loaded)?;
     } else {
         print_summary(io, &load, &loaded)?;
     }
-    if keyless > 0 {
-        let skipped = text::counted(keyless, "line");
+    if let Some(first) = keyless.first_line {
+        let skipped = text::counted(keyless.count, "line");
+        writeln!(io.err, "netdbctl: skipped {skipped} without a key (first at line {first})")?;
+    }
+    if let Some(first) = extra_cells.first_line {
         writeln!(
             io.err,
-            "netdbctl: skipped {skipped} without a key (first at line {first_keyless})"
+            "netdbctl: ignored cells beyond the last column in {} (first at line {first}); if a value \
+             contains the separator, enclose the value in quotes and load the file again",
+            text::counted(extra_cells.count, "row")
         )?;
     }
     let refused = loaded.refused + bad as u64;

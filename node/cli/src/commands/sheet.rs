@@ -68,6 +68,7 @@ fn unescape_cell(cell: &str) -> &str {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Columns {
     separator: u8,
+    count: usize,
     key: usize,
     value: usize,
     network: Option<usize>,
@@ -87,6 +88,7 @@ impl Columns {
             let (network, table, encoding) = (index("network"), index("table"), index("encoding"));
             Some(Self {
                 separator,
+                count: names.len(),
                 key: index("key")?,
                 value: index("value")?,
                 network,
@@ -127,6 +129,7 @@ impl Columns {
             lifetime,
             key: decoded(self.key).map_err(|error| format!("invalid key: {error}"))?,
             value: decoded(self.value).map_err(|error| format!("invalid value: {error}"))?,
+            has_extra_cells: cells.iter().skip(self.count).any(|cell| !cell.trim().is_empty()),
         })
     }
 }

@@ -37,6 +37,23 @@ pub(in crate::commands) struct DumpedRow {
     pub(in crate::commands) lifetime: Option<Lifetime>,
     pub(in crate::commands) key: Payload,
     pub(in crate::commands) value: Payload,
+    /// Whether a CSV record has text beyond the header's last column.
+    #[serde(skip)]
+    pub(in crate::commands) has_extra_cells: bool,
+}
+
+/// Counts the lines that need the same warning.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Occurrences {
+    pub(super) count: u64,
+    pub(super) first_line: Option<u64>,
+}
+
+impl Occurrences {
+    fn add(&mut self, line: u64) {
+        self.count += 1;
+        self.first_line.get_or_insert(line);
+    }
 }
 
 type Origin = (Option<String>, Option<String>, Option<Lifetime>);
@@ -57,8 +74,9 @@ pub(super) struct Lines<'a> {
     /// The destination table's lifetime, unless the user chose it explicitly.
     default_lifetime: Option<Lifetime>,
     /// Lines that have a value and no key.
-    keyless: u64,
-    first_keyless_line: u64,
+    pub(super) keyless: Occurrences,
+    /// Rows that have more cells than the header.
+    pub(super) extra_cells: Occurrences,
 }
 
 impl<'a> Lines<'a> {
@@ -69,7 +87,7 @@ impl<'a> Lines<'a> {
         default_lifetime: Option<Lifetime>,
     ) -> Self {
         let (columns, origin) = (None, None);
-        let (number, continuations, keyless, first_keyless_line) = (0, 0, 0, 0);
+        let (number, continuations) = (0, 0);
         Self {
             input: LineReader::new(input),
             from,
@@ -79,14 +97,9 @@ impl<'a> Lines<'a> {
             columns,
             origin,
             default_lifetime,
-            keyless,
-            first_keyless_line,
+            keyless: Occurrences::default(),
+            extra_cells: Occurrences::default(),
         }
-    }
-
-    /// The number of lines that have a value and no key, and the first of them.
-    pub(super) fn keyless(&self) -> (u64, u64) {
-        (self.keyless, self.first_keyless_line)
     }
 
     /// The next line; `None` at the end.
@@ -106,18 +119,19 @@ impl<'a> Lines<'a> {
             Err(what) if is_heading => return Err(Failure::Failed(self.error_at(number, &what))),
             Err(what) => return Ok(Some(Line::Bad(self.error_at(number, &what)))),
         };
-        let Some(DumpedRow { network, table, lifetime, key, value }) = row else {
+        let Some(DumpedRow { network, table, lifetime, key, value, has_extra_cells }) = row else {
             return Ok(Some(Line::Blank));
         };
         if !key.0.is_empty() {
             self.check_origin((network, table, lifetime))
                 .map_err(|what| Failure::Failed(self.error_at(number, &what)))?;
+            if has_extra_cells {
+                self.extra_cells.add(number);
+            }
             return Ok(Some(Line::Row(LoadRow { key, value })));
         }
         if !value.0.is_empty() {
-            self.keyless += 1;
-            self.first_keyless_line =
-                if self.keyless == 1 { number } else { self.first_keyless_line };
+            self.keyless.add(number);
         }
         Ok(Some(Line::Blank))
     }
@@ -290,7 +304,7 @@ mod tests {
         while let Some(line) = lines.next().unwrap() {
             rows += usize::from(matches!(line, Line::Row(_)));
         }
-        assert_eq!((rows, lines.keyless, lines.first_keyless_line), (1, 2, 2));
+        assert_eq!((rows, lines.keyless.count, lines.keyless.first_line), (1, 2, Some(2)));
     }
 
     #[test]
