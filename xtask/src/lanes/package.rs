@@ -17,7 +17,7 @@ use nix::unistd::geteuid;
 use super::{Lane, Size, Verdict, debian::Debian, upgrade};
 use crate::{
     dist::{self, Arch},
-    shell::{Shell, xtask_path},
+    shell::{Shell, root, xtask_path},
     tools,
 };
 
@@ -140,12 +140,36 @@ fn run(shell: &Shell) -> Result<Verdict> {
     repack.args(["-euc", OLD_PACKAGE_SCRIPT]).env("PACKAGE", &package).env("OUT", out);
     shell.run(repack.env("OLD", upgrade::released(shell, RELEASE_0_1)?))?;
     try_package(&package, Some(&out.join("old.deb")))?;
+    let runtime = tokio::runtime::Runtime::new().context("starting a runtime")?;
+    runtime.block_on(roll_back(&package, &out.join("old.deb")))?;
 
     let package = dist::rpm(shell, Arch::NATIVE, 1, out)?;
     // rpm considers replacing an edited configuration file only if the packaged file has changed too.
     fs::write(dist::config_template(), "# An older template.\n")?;
     try_package(&package, Some(&dist::rpm(shell, Arch::NATIVE, 0, out)?))?;
     Ok(Verdict::Passed)
+}
+
+/// Runs the upgrade guide's rollback command on a host that never had the `old` package.
+async fn roll_back(package: &Path, old: &Path) -> Result<()> {
+    let guide = fs::read_to_string(root().join("docs/guides/upgrade.md"))?;
+    let command = guide.lines().find(|line| line.ends_with("./OLD_PACKAGE.deb"));
+    let command = command.context("the upgrade guide has no rollback command")?;
+    let debian = Debian::boot().await?;
+    fs::copy(package, debian.path("/run/new.deb"))?;
+    fs::copy(old, debian.path("/run/OLD_PACKAGE.deb"))?;
+    debian.run("apt install /run/new.deb && netnode init --protocol 1")?;
+    let config = edit_config(&debian)?;
+    debian.run(&format!("cd /run && {command} --yes"))?;
+    ensure!(debian.run(&format!("cat {CONFIG}"))? == config, "the rollback changed {CONFIG}");
+    until("the old release runs", async || debian.run("netdbctl status")).await?;
+    println!("rolled back to {}", debian.run("netnode --version")?.trim());
+    Ok(())
+}
+
+/// Adds a setting to the configuration file, and returns the file's new contents.
+fn edit_config(debian: &Debian) -> Result<String> {
+    debian.run(&format!("sed -i '1i log_level = \"info\"' {CONFIG} && cat {CONFIG}"))
 }
 
 /// Runs the whole test on a Debian booted for it. Without an `old` package, `package` replaces itself.
@@ -166,8 +190,7 @@ pub(crate) async fn try_out(package: &Path, old: Option<&Path>) -> Result<()> {
     ensure!(contents.lines().any(|line| line.ends_with(guide)), "the package lacks {guide}");
 
     debian.run(&format!("{install} /run/old.{extension}"))?;
-    let config =
-        debian.run(&format!("sed -i '1i log_level = \"info\"' {CONFIG} && cat {CONFIG}"))?;
+    let config = edit_config(&debian)?;
     let told = debian.run("systemctl is-enabled netnode && systemctl status netnode")?;
     ensure!(told.contains("active (running)") && told.contains("`netnode init`"), "{told}");
     let told = debian.run("netnode init")?;
