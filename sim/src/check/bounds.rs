@@ -1,5 +1,7 @@
 //! Checks the limits on queues, tombstones, set-aside writes, datagram sizes and idle traffic.
 
+use std::collections::BTreeMap;
+
 use netdb_core::replica::MAX_ASIDE;
 
 use super::{Check, Verdict};
@@ -23,6 +25,30 @@ pub fn quiet_limit(options: &Options) -> u64 {
 #[derive(Default)]
 pub struct Bounds {
     host_cursor: usize,
+    /// Each host's count of ignored packets at the end of the last disruption.
+    excused: BTreeMap<usize, u64>,
+    was_torn: bool,
+}
+
+impl Bounds {
+    /// Checks that honest hosts stay below the rate limit for keyring exchanges. An exchange counts until its
+    /// reply is processed, so a host may reach the limit while it is overloaded or partly cut off.
+    fn check_ignored_packets(&mut self, world: &World) -> Verdict {
+        let is_excused = self.was_torn || world.is_torn() || world.has_liars();
+        for host in 0..world.hosts().len() {
+            let ignored = world.node(host).map_or(0, |node| node.stats().unproven_ignored);
+            let excused = self.excused.entry(host).or_default();
+            if is_excused {
+                *excused = ignored;
+            } else if ignored > *excused {
+                return Err(format!(
+                    "n{host} ignored {ignored} genuine packets under unknown keys"
+                ));
+            }
+        }
+        self.was_torn = world.is_torn();
+        Ok(())
+    }
 }
 
 impl Check for Bounds {
@@ -30,7 +56,12 @@ impl Check for Bounds {
         "bounds"
     }
 
+    fn started(&mut self, host: usize) {
+        self.excused.remove(&host);
+    }
+
     fn tick(&mut self, world: &World) -> Verdict {
+        self.check_ignored_packets(world)?;
         let running = world.running();
         self.host_cursor = self.host_cursor.wrapping_add(1);
         let Some(host) = running.get(self.host_cursor % running.len().max(1)) else {
@@ -40,6 +71,7 @@ impl Check for Bounds {
     }
 
     fn at_rest(&mut self, world: &World) -> Verdict {
+        self.check_ignored_packets(world)?;
         world.running().into_iter().try_for_each(|host| check_host(world, host))
     }
 }
@@ -50,11 +82,6 @@ fn check_host(world: &World, index: usize) -> Verdict {
     let limit = config.gossip.queue_bytes;
     if let Some((peer, queued)) = node.gossip().queues().find(|(_, queued)| *queued > limit) {
         return Err(format!("n{index} queues {queued} bytes for {peer:?}, limit {limit}"));
-    }
-    // Only malicious hosts forge packets.
-    let ignored = node.stats().unproven_ignored;
-    if ignored > 0 && !world.has_liars() {
-        return Err(format!("n{index} took {ignored} packets under unknown keys for forged"));
     }
     for network in node.networks() {
         if network.aside > MAX_ASIDE {
