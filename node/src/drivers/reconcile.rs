@@ -96,8 +96,7 @@ fn compare(
         let flush = filter_cache.plan_flush(&wanted.firewalls, rules_were_missing);
         report.pending.extend(flush.clone());
         if let Some(host) = filters.get(&Netns::Host) {
-            // A port is removed before its policy rules, because its container may still be running.
-            report.pending.sort_by_key(|action| !matches!(action, Action::RemoveLink { at: Netns::Host, name } if host.guards_port(name)));
+            report.pending.sort_by_key(|action| !precedes_rules(action, wanted, seen, host));
         }
         let settled = report.is_settled();
         if settled {
@@ -125,6 +124,20 @@ fn compare(
         }
     }
     Ok((report, view))
+}
+
+/// Whether an action removes a port that is about to lose its own rules or the rules of its bridge. The port must be
+/// removed first, because its container may still be running.
+fn precedes_rules(
+    action: &Action,
+    wanted: &Desired,
+    seen: &Seen,
+    rules: &firewall::SeenFirewall,
+) -> bool {
+    let Action::RemoveLink { at: at @ Netns::Host, name } = action else { return false };
+    let stays = |bridge| wanted.firewalls.get(at).is_some_and(|it| it.bridges.contains_key(bridge));
+    let port = seen.get(at).and_then(|links| links.get(name)?.port_of.as_ref());
+    rules.guards_port(name) || port.is_some_and(|(bridge, _)| !stays(bridge))
 }
 
 /// Applies the actions, host firewall rules first. If a rule fails, encrypted tunnels are not created,

@@ -24,6 +24,7 @@ mod crowd;
 mod daemon;
 mod daemon_set;
 mod dashboard;
+mod detach;
 mod doctor;
 mod doctor_causes;
 mod doctor_containers;
