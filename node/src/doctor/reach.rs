@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use netdb::{AskError, MemberInfo, MemberState, NetDb, NodeId, RequestFailure, may_name};
+use netdb::{AskError, MemberInfo, MemberState, NetDb, NodeId, RequestFailure, Stopped, may_name};
 use netnode_api::doctor::{Cause, Finding};
 use tokio::time::sleep;
 
@@ -76,8 +76,10 @@ pub(super) async fn check_reachability(
     };
     let (mut no_tcp, mut no_udp, down) =
         (select(true, false), select(false, true), select(false, false));
-    // A restarting node listens before it gossips, and may come back with an incompatible release.
-    no_udp.retain(|info| info.state != MemberState::Restarting);
+    // A member may have begun or finished a restart during the probes.
+    let excused = not_gossiping(db).await.unwrap_or_default();
+    no_udp
+        .retain(|info| info.state != MemberState::Restarting && !excused.contains(&info.member.id));
     let healthy = select(true, true);
     let is_alone = no_tcp.is_empty() && healthy.is_empty();
     let kinds = [
@@ -131,6 +133,14 @@ async fn probe(db: &NetDb, others: &[&MemberInfo]) -> (BTreeSet<NodeId>, BTreeSe
     again.retain(|info| !connected.contains(&info.member.id) && !silent.contains(&info.member.id));
     connected.extend(connected_members(db, &again).await);
     (connected, silent)
+}
+
+/// Returns the members that may listen without gossiping, because they are restarting or their release is too old.
+async fn not_gossiping(db: &NetDb) -> Result<BTreeSet<NodeId>, Stopped> {
+    let (members, versions) = (db.members().await?, db.versions().await?);
+    let restarting = members.iter().filter(|info| info.state == MemberState::Restarting);
+    let too_old = versions.behind.iter().filter(|(_, speaks)| *speaks < versions.agreed);
+    Ok(restarting.map(|info| info.member.id).chain(too_old.map(|(node, _)| *node)).collect())
 }
 
 fn blocked_port_finding(hosts: &[&MemberInfo], what: impl Fn(u16) -> String) -> Option<Finding> {

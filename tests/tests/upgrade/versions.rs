@@ -104,6 +104,8 @@ pub(crate) async fn finish(site: &mut Site) {
     })
     .await
     .unwrap();
+    let report = node.netdbctl(&["doctor", "--json"]).await.unwrap().stdout;
+    assert!(report.contains("Upgrade netnode on") && !report.contains("not on UDP"), "{report}");
     let late = &mut site.cluster.nodes[LATE_HOST];
     late.terminate().await.unwrap();
     // A released netnode that is left out for long reports that others don't answer.
