@@ -95,7 +95,7 @@ type Way = (Option<Member>, IpAddr);
 /// Checks that a datagram arrives exactly if its sender and receiver share a network.
 fn datagrams(site: &Site, attached: &[Attached]) -> Vec<String> {
     lead_outsiders_in(site, attached);
-    let numbered = send_all(site, attached);
+    let mut numbered = send_all(site, attached);
     // Many of the addresses are unreachable by design, so this doesn't wait for neighbour resolution to fail.
     drain_backlogs();
     // All members of its sender's networks at that address are to get it, and nobody else.
@@ -110,6 +110,14 @@ fn datagrams(site: &Site, attached: &[Attached]) -> Vec<String> {
         site.are_joined(from.host(), there.place.host())
             && (is_gateway || attached.iter().any(beside))
     };
+    // A host that is cut off keeps a removed service, whose address the other hosts may have reused.
+    let services = site
+        .cut_off
+        .map(|host| &site.daemons[host])
+        .map(|it| it.ask(it.client.services()).unwrap());
+    let vips = services.iter().flatten().flat_map(|service| &service.vips);
+    let vips: Vec<IpAddr> = vips.map(|vip| vip.parse().unwrap()).collect();
+    numbered.retain(|_, (from, to)| from.map(Member::host) != site.cut_off || !vips.contains(to));
     let mut broken = Vec::new();
     for (number, way) in numbered {
         let (from, to) = (way.0.map_or("the LAN".into(), |from| format!("{from:?}")), way.1);
@@ -202,7 +210,9 @@ fn services(site: &Site, attached: &[Attached]) -> Vec<String> {
         // A host that is cut off may not have heard of it.
         let has_heard = |there: &&Attached| {
             let daemon = &site.daemons[there.place.host()];
-            daemon.ask(daemon.client.service(service)).is_ok()
+            daemon
+                .ask(daemon.client.service(service))
+                .is_ok_and(|it| it.service.id == known.service.id)
         };
         for there in attached.iter().filter(on_it).filter(has_heard) {
             for vip in &known.service.vips {
