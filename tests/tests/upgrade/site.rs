@@ -69,6 +69,8 @@ pub(crate) struct Site {
     pub(crate) is_new: [bool; HOSTS],
     /// Bytes at the start of each host's log that were checked, or in which faults are expected.
     pub(crate) excused: [usize; HOSTS],
+    /// A part of a fault that any host may log.
+    pub(crate) expected_fault: Option<String>,
     /// The version of the protocol that the cluster follows, and the last that the released programs speak.
     pub(crate) protocol: (u8, u8),
     /// One client container per host.
@@ -139,6 +141,7 @@ impl Site {
             releases,
             is_new,
             excused,
+            expected_fault: None,
             protocol,
             clients,
             backends,
@@ -267,7 +270,9 @@ impl Site {
         let wordings = ["can't be reached by TCP port", "cannot be reached on TCP port"];
         let is_known_bug =
             |line: &str| !self.is_new[place] && wordings.iter().any(|it| line.contains(it));
-        let lines = log[self.excused[place]..].lines();
+        let is_expected =
+            |line: &str| self.expected_fault.as_ref().is_some_and(|it| line.contains(it));
+        let lines = log[self.excused[place]..].lines().filter(|line| !is_expected(line));
         let faults: Vec<_> =
             lines.filter(|line| line.contains("cause=") && !is_known_bug(line)).collect();
         assert!(faults.is_empty(), "{} logged faults:\n{}", node.name(), faults.join("\n"));

@@ -92,6 +92,8 @@ pub(crate) async fn finish(site: &mut Site) {
     late.set_binaries(old);
     late.start().await.unwrap();
     let (name, node) = (late.name().to_owned(), &site.cluster.nodes[0]);
+    // Until the other hosts detect the downgrade, their startup checks only see a host that doesn't answer over UDP.
+    site.expected_fault = Some(format!("host {name} can be reached on TCP port"));
     until_in(ROW_EXPIRY_TIMEOUT, &format!("{name} is said to be left out"), async || {
         let warnings = node.client().status().await?.warnings;
         ensure!(
