@@ -21,6 +21,7 @@ use super::{
 };
 use crate::{
     daemon::{Daemon, members, until_known},
+    hosts_off::until_alive,
     lab::{Lab, by_hand, inside},
     talk::{serve, serve_as},
 };
@@ -204,6 +205,10 @@ impl Site {
                 let joined = format!("ip link set dev host{} master switch", host + 1);
                 by_hand(Path::new(SWITCH), &joined);
                 self.cut_off = None;
+                // Requests that need the other side of the partition fail until gossip has reconnected.
+                for daemon in &self.daemons {
+                    until_alive(daemon, HOSTS);
+                }
             }
             Step::Service(name) => self.toggle_service(name),
         }
