@@ -116,7 +116,7 @@ async fn moves(site: &Site, [from, to]: [usize; 2], round: usize) {
         let answers = answers(client, fixed.into(), PAYLOAD).unwrap();
         assert!(answers, "{name} at {address} on {}", new.name());
     }
-    new.client().detach_endpoint(NETWORK, &name).await.unwrap();
+    // The first host learns of the move only from the new row, so the row must stay until then.
     until("its first host has given it up", async || {
         let left = old.client().endpoints().await?;
         ensure!(left.iter().all(|endpoint| endpoint.name != name), "{left:?}");
@@ -124,6 +124,7 @@ async fn moves(site: &Site, [from, to]: [usize; 2], round: usize) {
     })
     .await
     .unwrap();
+    new.client().detach_endpoint(NETWORK, &name).await.unwrap();
     for sandbox in [before, after] {
         site.hosts.namespaces.remove(&sandbox).unwrap();
     }
