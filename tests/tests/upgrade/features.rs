@@ -53,13 +53,16 @@ async fn upgrade(Releases { released, current }: Releases) -> Result<()> {
         "endpoint attach --network shop --name job --egress none --netns {}",
         netns.display()
     );
-    until("the old host serves requests", async || {
-        ensure!(new.client().all_endpoints().await?.silent.is_empty());
-        Ok(())
-    })
-    .await?;
-    let error = say(new, &attach).await.unwrap_err().to_string();
-    ensure!(error.contains("require a newer netnode"), "{error}");
+    // Version 2d38d57 refuses the probe like a host that is still starting, so only `doctor` reports it.
+    if old.client().upgrade().await.is_ok_and(|versions| versions.speaks > 1) {
+        until("the old host serves requests", async || {
+            ensure!(new.client().all_endpoints().await?.silent.is_empty());
+            Ok(())
+        })
+        .await?;
+        let error = say(new, &attach).await.unwrap_err().to_string();
+        ensure!(error.contains("require a newer netnode"), "{error}");
+    }
     // After a power cut, the host still counts as alive for a while.
     old.kill()?;
     say(new, &attach).await?;
