@@ -126,18 +126,23 @@ fn compare(
     Ok((report, view))
 }
 
-/// Whether an action removes a port that is about to lose its own rules or the rules of its bridge. The port must be
-/// removed first, because its container may still be running.
+/// Whether an action removes a link that is about to lose the host's rules. The link must be removed first, because
+/// its containers may still be running.
 fn precedes_rules(
     action: &Action,
     wanted: &Desired,
     seen: &Seen,
     rules: &firewall::SeenFirewall,
 ) -> bool {
-    let Action::RemoveLink { at: at @ Netns::Host, name } = action else { return false };
+    let Action::RemoveLink { at, name } = action else { return false };
+    let Some(link) = seen.get(at).and_then(|links| links.get(name)) else { return false };
     let stays = |bridge| wanted.firewalls.get(at).is_some_and(|it| it.bridges.contains_key(bridge));
-    let port = seen.get(at).and_then(|links| links.get(name)?.port_of.as_ref());
-    rules.guards_port(name) || port.is_some_and(|(bridge, _)| !stays(bridge))
+    match (at, &link.port_of) {
+        (Netns::Host, Some((bridge, _))) => rules.guards_port(name) || !stays(bridge),
+        // Routed containers, and the host's own endpoints.
+        (Netns::Host, None) => link.mark.is_some_and(|mark| mark.endpoint.is_some()),
+        _ => matches!(link.kind, Some(Kind::Vxlan { .. })),
+    }
 }
 
 /// Applies the actions, host firewall rules first. If a rule fails, encrypted tunnels are not created,

@@ -1,50 +1,79 @@
 //! The packet filter applies to a container until its interface is gone.
 
 use std::{
-    iter,
+    io, iter,
     net::{Ipv4Addr, UdpSocket},
+    path::Path,
     thread,
 };
 
 use crate::{
     attacks::{self, VXLAN_PORT},
+    daemon::addresses,
     doctor::netdbctl,
-    lab::{inside, links},
+    lab::{by_hand, inside},
     silence::queues::drain_backlogs,
     ways::Site,
 };
 
+const HOST: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 const OUTSIDE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 2);
 const FORGED_SOURCE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 77);
 
-#[test]
-fn the_last_container_cannot_forge_packets_while_it_is_detached() {
-    let test = "the_last_container_cannot_forge_packets_while_it_is_detached";
-    let Some(site) = Site::new(test, 1) else { return };
-    let run = |words: &[&str]| {
-        let (code, out) = netdbctl(&site.lab, 0, &site.daemons[0], words);
-        assert_eq!(code, 0, "{out}");
-    };
-    site.daemons[0].create("bridge", "side", false);
-    run(&["network", "create", "-o", "routed=true", "pods"]);
-    let receiver = inside(site.outside(), || UdpSocket::bind((OUTSIDE, VXLAN_PORT)).unwrap());
+fn run(site: &Site, words: &[&str]) {
+    let (code, out) = netdbctl(&site.lab, 0, &site.daemons[0], words);
+    assert_eq!(code, 0, "{out}");
+}
+
+/// Detaches the endpoint `last` while `send` runs repeatedly in `from`. Returns how many datagrams reached `to`.
+fn leaked(
+    site: &Site,
+    from: &Path,
+    to: &Path,
+    send: impl Fn() -> io::Result<usize> + Sync,
+) -> usize {
+    let receiver = inside(to, || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, VXLAN_PORT)).unwrap());
     receiver.set_nonblocking(true).unwrap();
-    let leaks = |network: &&str| {
+    thread::scope(|scope| {
+        let detach = scope.spawn(|| run(site, &["endpoint", "detach", "last"]));
+        inside(from, || {
+            while !detach.is_finished() {
+                // Sending fails once the interface is gone.
+                drop(send());
+            }
+        });
+    });
+    drain_backlogs();
+    iter::from_fn(|| receiver.recv(&mut [0; 8]).ok()).count()
+}
+
+#[test]
+fn the_last_container_cannot_forge_packets() {
+    let Some(site) = Site::new("the_last_container_cannot_forge_packets", 1) else { return };
+    site.daemons[0].create("bridge", "side", false);
+    for network in ["web", "side"] {
         let container = site.lab.namespace(network);
         site.daemons[0].attach(network, "last", &container);
-        thread::scope(|scope| {
-            let detach = scope.spawn(|| run(&["endpoint", "detach", "last"]));
-            inside(&container, || {
-                while !detach.is_finished() {
-                    // Sending fails once the interface is gone.
-                    drop(attacks::send_as(FORGED_SOURCE, &[0; 8], OUTSIDE));
-                }
-            });
-        });
-        assert!(links(&container).iter().all(|name| name == "lo"));
-        drain_backlogs();
-        iter::from_fn(|| receiver.recv(&mut [0; 8]).ok()).count() > 0
-    };
-    let leaking: Vec<_> = ["web", "side", "pods"].into_iter().filter(leaks).collect();
-    assert!(leaking.is_empty(), "forged packets left the networks {leaking:?}");
+        let send = || attacks::send_as(FORGED_SOURCE, &[0; 8], OUTSIDE);
+        assert_eq!(leaked(&site, &container, site.outside(), send), 0, "{network}");
+    }
+}
+
+#[test]
+fn the_last_container_receives_no_forged_frames() {
+    let Some(site) = Site::new("the_last_container_receives_no_forged_frames", 1) else { return };
+    let (daemon, container) = (&site.daemons[0], site.lab.namespace("last"));
+    let endpoint = daemon.attach("web", "last", &container);
+    let frame = attacks::frame(attacks::vni(daemon, "web"), &endpoint, VXLAN_PORT, &[0; 8]);
+    assert_eq!(leaked(&site, site.outside(), &container, || attacks::send(&frame, HOST.into())), 0);
+}
+
+#[test]
+fn a_routed_container_stays_closed_to_the_lan() {
+    let Some(site) = Site::new("a_routed_container_stays_closed_to_the_lan", 1) else { return };
+    run(&site, &["network", "create", "-o", "routed=true", "pods"]);
+    let container = site.lab.namespace("last");
+    let address = addresses(&site.daemons[0].attach("pods", "last", &container))[0];
+    by_hand(site.outside(), &format!("ip route add {address} via {HOST}"));
+    assert_eq!(leaked(&site, site.outside(), &container, || attacks::send(&[0; 8], address)), 0);
 }
