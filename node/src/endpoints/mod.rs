@@ -291,15 +291,12 @@ impl Endpoints {
     /// Retests the paths to other hosts, waits for the results, and returns the tested paths. Packet loss
     /// is measured on only a few paths, starting with the hosts in `focus`.
     pub(crate) async fn test_paths(&self, focus: BTreeSet<NodeId>) -> Result<Vec<Path>, Stopped> {
-        let start =
-            || self.planning.request(|reply| Command::TestPaths { focus: focus.clone(), reply });
-        let (mut paths, deadline) = (start().await?, Instant::now() + NEW_PATH_TIMEOUT);
-        while focus.iter().any(|node| paths.iter().all(|it| it.node != *node))
-            && Instant::now() < deadline
-        {
+        let deadline = Instant::now() + NEW_PATH_TIMEOUT;
+        let testable = || self.planning.request(|reply| Command::TestableHosts { reply });
+        while !focus.is_subset(&testable().await?) && Instant::now() < deadline {
             sleep(NEW_PATH_POLL_INTERVAL).await;
-            paths = start().await?;
         }
+        let paths = self.planning.request(|reply| Command::TestPaths { focus, reply }).await?;
         if !paths.is_empty() {
             let more = PATH_TEST_TIME_PER_PATH
                 .saturating_mul(u32::try_from(paths.len()).unwrap_or(u32::MAX));

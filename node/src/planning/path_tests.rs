@@ -97,6 +97,10 @@ impl PathTests {
         });
     }
 
+    pub(super) fn testable_hosts(&self) -> BTreeSet<NodeId> {
+        self.desired.borrow().ways.keys().map(|path| path.node).collect()
+    }
+
     /// Retests all paths and returns them. Packet loss is measured on only a few paths, starting with
     /// the hosts in `focus`.
     pub(super) fn test_all(&self, focus: BTreeSet<NodeId>) -> Vec<Path> {

@@ -214,6 +214,7 @@ impl Planning {
                 self.replan();
                 let _ = reply.send(());
             }
+            Command::TestableHosts { reply } => drop(reply.send(self.paths.testable_hosts())),
             Command::TestPaths { focus, reply } => drop(reply.send(self.paths.test_all(focus))),
             Command::Forwarding { result, reply } => {
                 self.publish_forwarding(result);
