@@ -193,7 +193,6 @@ fn loss_and_a_small_mtu_are_explained() {
 
 #[test]
 fn the_path_to_a_host_that_just_went_down_does_not_pass() {
-    use_fast_detection();
     let test = "the_path_to_a_host_that_just_went_down_does_not_pass";
     let Some(Shop { site, .. }) = Shop::new(test, 2) else { return };
     let why = || netdbctl(&site.lab, 0, &site.daemons[0], &["why", "client", "api-1:80"]);
