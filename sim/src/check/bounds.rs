@@ -1,6 +1,6 @@
 //! Checks the limits on queues, tombstones, set-aside writes, datagram sizes and idle traffic.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use netdb_core::replica::MAX_ASIDE;
 
@@ -27,18 +27,20 @@ pub struct Bounds {
     host_cursor: usize,
     /// Each host's count of ignored packets at the end of the last disruption.
     excused: BTreeMap<usize, u64>,
-    was_torn: bool,
+    /// The hosts that were slow or cut off at the last check.
+    disrupted: BTreeSet<usize>,
 }
 
 impl Bounds {
     /// Checks that honest hosts stay below the rate limit for keyring exchanges. An exchange counts until its
     /// reply is processed, so a host may reach the limit while it is overloaded or partly cut off.
     fn check_ignored_packets(&mut self, world: &World) -> Verdict {
-        let is_excused = self.was_torn || world.is_torn() || world.has_liars();
+        let disrupted: BTreeSet<usize> =
+            (0..world.hosts().len()).filter(|host| world.is_slow_or_cut_off(*host)).collect();
         for host in 0..world.hosts().len() {
             let ignored = world.node(host).map_or(0, |node| node.stats().unproven_ignored);
             let excused = self.excused.entry(host).or_default();
-            if is_excused {
+            if world.has_liars() || disrupted.contains(&host) || self.disrupted.contains(&host) {
                 *excused = ignored;
             } else if ignored > *excused {
                 return Err(format!(
@@ -46,7 +48,7 @@ impl Bounds {
                 ));
             }
         }
-        self.was_torn = world.is_torn();
+        self.disrupted = disrupted;
         Ok(())
     }
 }

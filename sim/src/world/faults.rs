@@ -213,6 +213,13 @@ impl World {
             || self.fabric.any_slow()
     }
 
+    /// Whether a host is slow, or a partition or cut separates it from another host.
+    pub(crate) fn is_slow_or_cut_off(&self, host: usize) -> bool {
+        let cuts = &self.fabric.cuts;
+        let is_cut = |other| !cuts.passes(host, other) || !cuts.passes(other, host);
+        self.fabric.slowness(host).is_some() || (cuts.any() && (0..self.hosts().len()).any(is_cut))
+    }
+
     /// Takes the link between two hosts down and up again, `times` times, each state for `span`.
     pub fn flap(&mut self, one: usize, other: usize, span: Duration, times: u32) {
         self.has_had_fault = true;
