@@ -69,14 +69,16 @@ impl Membership {
             .gossip
             .members()
             .filter(|(m, state)| m.id != joiner && m.id != me.id && *state == Seen::Alive);
-        // No row mentions these failed voters any more. Without them, a joiner could mistake a minority for
-        // the whole cluster.
+        // No row mentions these suspected or failed voters any more. Without them, a joiner could mistake a
+        // minority for the whole cluster.
         let is_unlisted = |node: &NodeId| {
             *node != joiner && !self.has_record(*node) && !self.absences.records.contains_key(node)
         };
-        let failed = self.states().filter(|(n, s)| *s == MemberState::Failed && is_unlisted(n));
-        let failed = failed.filter_map(|(node, _)| self.last_known(node));
-        let all = core::iter::once(me).chain(others.map(|(m, _)| *m)).chain(failed);
+        let unreachable = self.states().filter(|(node, state)| {
+            matches!(state, MemberState::Suspect | MemberState::Failed) && is_unlisted(node)
+        });
+        let unreachable = unreachable.filter_map(|(node, _)| self.last_known(node));
+        let all = core::iter::once(me).chain(others.map(|(m, _)| *m)).chain(unreachable);
         all.take(MAX_WELCOME_PEERS).collect()
     }
 

@@ -92,6 +92,27 @@ fn a_minority_stays_one_over_restarts_and_joins_and_is_fenced_first() {
 }
 
 #[test]
+fn a_joiner_counts_dead_members_at_every_stage_of_failure_detection() {
+    for delay in (0..6_000).step_by(500).map(Duration::from_millis) {
+        let mut net = cluster(3);
+        net.hosts.iter_mut().for_each(|host| host.node = None);
+        net.start(0);
+        net.run(delay);
+        net.add(3);
+        // The joiner starts too late to hear the gossip about the failures.
+        net.hosts[3].node = None;
+        net.run(MINUTE / 4);
+        net.start(3);
+        net.run(MINUTE / 2);
+        for host in [0, 3] {
+            assert_eq!(net.node(host).members().len(), 4, "n{host}, joined after {delay:?}");
+            let is_synced = net.node(host).is_fully_synced(&name(CLUSTER_NETWORK));
+            assert!(!is_synced, "n{host}, joined after {delay:?}");
+        }
+    }
+}
+
+#[test]
 fn equal_halves_give_nobody_up_and_go_on() {
     let mut net = cluster(4);
     cut(&mut net, &[2, 3], &[0, 1]);
