@@ -14,9 +14,10 @@ use netdb_tests::{hosts::Host, namespaces::inside, ping::round_trips};
 
 use super::super::lines::{Line, Unit};
 
-const PINGS: u16 = 2_000;
-/// The number of stream pairs, one in the underlay and one in the overlay: the machine's load changes
-/// from second to second, and then affects both streams of a pair.
+/// The number of pings in each layer for one pair.
+const PINGS: u16 = 100;
+/// The number of pairs of measurements, one in the underlay and one in the overlay. The machine's speed
+/// changes from second to second, and then affects both halves of a pair.
 const PAIRS: u32 = 45;
 /// The size of a read or write, in bytes.
 const CHUNK: usize = 128 << 10;
@@ -65,10 +66,6 @@ pub(super) fn measure(ours: &Layers, swarm: Option<&Layers>, time: Duration) -> 
     let mut beside = Measured::default();
     let mut both = vec![(ours, &mut measured)];
     both.extend(swarm.map(|theirs| (theirs, &mut beside)));
-    for (layers, measured) in &mut both {
-        measured.plain_trips = layers.plain.round_trips()?;
-        measured.trips = layers.through.round_trips()?;
-    }
     for _ in 0..PAIRS {
         for (layers, measured) in &mut both {
             measured.pair(layers, time / PAIRS)?;
@@ -97,6 +94,8 @@ impl NetPath {
 
 impl Measured {
     fn pair(&mut self, layers: &Layers, time: Duration) -> Result<()> {
+        self.plain_trips.extend(layers.plain.round_trips()?);
+        self.trips.extend(layers.through.round_trips()?);
         let plain = layers.plain.stream(time)?;
         let through = layers.through.stream(time)?;
         self.plain_rates.push(plain);
