@@ -3,7 +3,7 @@
 //! A member is never dropped for being down, or a restarted node would mistake the reachable nodes for the
 //! whole cluster.
 
-use alloc::vec::Vec;
+use alloc::{collections::BTreeSet, vec::Vec};
 use core::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
     time::Duration,
@@ -63,23 +63,21 @@ impl Membership {
             && !others.any(|(_, presence)| presence.is_up())
     }
 
+    /// The peers that a joiner stores: this node, the live members, and then all other voters. The rows of a
+    /// voter that is down can be lost before the joiner starts, and the joiner would then mistake a minority
+    /// for the majority.
     pub(crate) fn welcome_peers(&self, env: &Env, joiner: NodeId) -> Vec<Member> {
-        let me = *env.gossip.me();
-        let others = env
-            .gossip
-            .members()
-            .filter(|(m, state)| m.id != joiner && m.id != me.id && *state == Seen::Alive);
-        // No row mentions these suspected or failed voters any more. Without them, a joiner could mistake a
-        // minority for the whole cluster.
-        let is_unlisted = |node: &NodeId| {
-            *node != joiner && !self.has_record(*node) && !self.absences.records.contains_key(node)
-        };
-        let unreachable = self.states().filter(|(node, state)| {
-            matches!(state, MemberState::Suspect | MemberState::Failed) && is_unlisted(node)
+        let alive = env.gossip.members().filter(|(_, state)| *state == Seen::Alive);
+        let voters = self.states().filter(|(node, state)| {
+            *state != MemberState::Left && !self.absences.records.contains_key(node)
         });
-        let unreachable = unreachable.filter_map(|(node, _)| self.last_known(node));
-        let all = core::iter::once(me).chain(others.map(|(m, _)| *m)).chain(unreachable);
-        all.take(MAX_WELCOME_PEERS).collect()
+        let mut seen = BTreeSet::from([joiner]);
+        core::iter::once(*env.gossip.me())
+            .chain(alive.map(|(member, _)| *member))
+            .chain(voters.filter_map(|(node, _)| self.last_known(node)))
+            .filter(|member| seen.insert(member.id))
+            .take(MAX_WELCOME_PEERS)
+            .collect()
     }
 
     /// The members that are down and have run before, including those that were given up.

@@ -1,5 +1,6 @@
 //! Members that are down for long: they count until a majority gives them up, and only the oldest are forgotten.
 
+use alloc::format;
 use core::time::Duration;
 
 use super::net::{Net, name};
@@ -93,21 +94,28 @@ fn a_minority_stays_one_over_restarts_and_joins_and_is_fenced_first() {
 
 #[test]
 fn a_joiner_counts_dead_members_at_every_stage_of_failure_detection() {
-    for delay in (0..6_000).step_by(500).map(Duration::from_millis) {
+    let delays = (0..6_000).step_by(500).chain([20_000]).map(Duration::from_millis);
+    for (delay, restarts_first) in delays.flat_map(|delay| [(delay, true), (delay, false)]) {
         let mut net = cluster(3);
-        net.hosts.iter_mut().for_each(|host| host.node = None);
-        net.start(0);
+        net.hosts[1..].iter_mut().for_each(|host| host.node = None);
+        // A restart loses the rows of the dead members.
+        if restarts_first {
+            net.start(0);
+        }
         net.run(delay);
         net.add(3);
         // The joiner starts too late to hear the gossip about the failures.
         net.hosts[3].node = None;
+        if !restarts_first {
+            net.start(0);
+        }
         net.run(MINUTE / 4);
         net.start(3);
         net.run(MINUTE / 2);
         for host in [0, 3] {
-            assert_eq!(net.node(host).members().len(), 4, "n{host}, joined after {delay:?}");
-            let is_synced = net.node(host).is_fully_synced(&name(CLUSTER_NETWORK));
-            assert!(!is_synced, "n{host}, joined after {delay:?}");
+            let case = format!("n{host}, joined after {delay:?}, restart first: {restarts_first}");
+            assert_eq!(net.node(host).members().len(), 4, "{case}");
+            assert!(!net.node(host).is_fully_synced(&name(CLUSTER_NETWORK)), "{case}");
         }
     }
 }
