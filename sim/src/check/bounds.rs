@@ -37,10 +37,11 @@ impl Bounds {
     fn check_ignored_packets(&mut self, world: &World) -> Verdict {
         let disrupted: BTreeSet<usize> =
             (0..world.hosts().len()).filter(|host| world.is_slow_or_cut_off(*host)).collect();
+        let has_liars = world.has_liars();
         for host in 0..world.hosts().len() {
             let ignored = world.node(host).map_or(0, |node| node.stats().unproven_ignored);
             let excused = self.excused.entry(host).or_default();
-            if world.has_liars() || disrupted.contains(&host) || self.disrupted.contains(&host) {
+            if has_liars || disrupted.contains(&host) || self.disrupted.contains(&host) {
                 *excused = ignored;
             } else if ignored > *excused {
                 return Err(format!(
