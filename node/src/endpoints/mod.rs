@@ -289,13 +289,14 @@ impl Endpoints {
     }
 
     /// Retests the paths to other hosts, waits for the results, and returns the tested paths. Packet loss
-    /// is measured on only a few paths, starting with the hosts in `focus`.
-    pub(crate) async fn test_paths(&self, focus: BTreeSet<NodeId>) -> Result<Vec<Path>, Stopped> {
+    /// is measured on only a few paths, starting with those in `focus`.
+    pub(crate) async fn test_paths(&self, focus: BTreeSet<Path>) -> Result<Vec<Path>, Stopped> {
         let deadline = Instant::now() + NEW_PATH_TIMEOUT;
-        let testable = || self.planning.request(|reply| Command::TestableHosts { reply });
+        let testable = || self.planning.request(|reply| Command::TestablePaths { reply });
         while !focus.is_subset(&testable().await?) && Instant::now() < deadline {
             sleep(NEW_PATH_POLL_INTERVAL).await;
         }
+        let focus = focus.iter().map(|path| path.node).collect();
         let paths = self.planning.request(|reply| Command::TestPaths { focus, reply }).await?;
         if !paths.is_empty() {
             let more = PATH_TEST_TIME_PER_PATH

@@ -97,8 +97,8 @@ pub(crate) enum Command {
     Isolated,
     /// Another node is up and its rows have arrived, or the cluster has no other nodes.
     PeersReached,
-    /// Returns the hosts to which a path can be tested.
-    TestableHosts { reply: oneshot::Sender<BTreeSet<NodeId>> },
+    /// Returns the paths that are ready for tests.
+    TestablePaths { reply: oneshot::Sender<BTreeSet<paths::Path>> },
     /// Retests all paths to other hosts, and returns those paths.
     TestPaths { focus: BTreeSet<NodeId>, reply: oneshot::Sender<Vec<paths::Path>> },
     /// Stores the latest result of testing third-party firewalls with forwarded packets.

@@ -97,8 +97,8 @@ impl PathTests {
         });
     }
 
-    pub(super) fn testable_hosts(&self) -> BTreeSet<NodeId> {
-        self.desired.borrow().ways.keys().map(|path| path.node).collect()
+    pub(super) fn testable(&self) -> BTreeSet<Path> {
+        self.desired.borrow().ways.keys().copied().collect()
     }
 
     /// Retests all paths and returns them. Packet loss is measured on only a few paths, starting with

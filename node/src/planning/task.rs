@@ -214,7 +214,7 @@ impl Planning {
                 self.replan();
                 let _ = reply.send(());
             }
-            Command::TestableHosts { reply } => drop(reply.send(self.paths.testable_hosts())),
+            Command::TestablePaths { reply } => drop(reply.send(self.paths.testable())),
             Command::TestPaths { focus, reply } => drop(reply.send(self.paths.test_all(focus))),
             Command::Forwarding { result, reply } => {
                 self.publish_forwarding(result);

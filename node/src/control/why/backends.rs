@@ -134,7 +134,9 @@ pub(super) async fn check_paths(
     if hosts.is_empty() {
         return Ok(Vec::new());
     }
-    let tested = control.endpoints.test_paths(&hosts & &alive_hosts(control).await?).await?;
+    let responding = &hosts & &alive_hosts(control).await?;
+    let focus = responding.into_iter().map(|node| Path { node, encrypted }).collect();
+    let tested = control.endpoints.test_paths(focus).await?;
     // A host that has just gone down has no path faults, and gossip notices the failure only during the test.
     let alive = alive_hosts(control).await?;
     let (shown, mut steps) = (control.endpoints.watch().borrow().clone(), Vec::new());
