@@ -2,14 +2,24 @@
 
 use std::collections::BTreeMap;
 
-use netdb::{EventsError, MemberState, Name, NetDb, NodeEvent, NodeId};
+use netdb::{EventsError, KeyInfo, MemberState, Name, NetDb, NodeEvent, NodeId};
 
 /// Logs events until the node stops.
 pub(super) async fn log(db: NetDb) {
     let Ok(mut events) = db.events().await else { return };
     let mut names = BTreeMap::new();
+    let mut key = primary_key(&db).await;
     loop {
         match events.next().await {
+            // Every step of a rotation causes this event. Only the switch to the new key is logged.
+            Ok(NodeEvent::Keys) => {
+                if let Some(new) = primary_key(&db).await
+                    && key.as_ref().is_none_or(|old| old.id != new.id)
+                {
+                    tracing::info!(epoch = new.epoch, "cluster keys changed");
+                    key = Some(new);
+                }
+            }
             Ok(event) => {
                 if let NodeEvent::Member { node, .. } = &event
                     && !names.contains_key(node)
@@ -31,6 +41,10 @@ pub(super) async fn log(db: NetDb) {
     }
 }
 
+async fn primary_key(db: &NetDb) -> Option<KeyInfo> {
+    db.keys().await.ok()?.keys.into_iter().find(|key| key.primary)
+}
+
 fn log_event(event: &NodeEvent, names: &BTreeMap<NodeId, Name>) {
     let called = |node| names.get(node).map(ToString::to_string);
     match event {
@@ -41,7 +55,6 @@ fn log_event(event: &NodeEvent, names: &BTreeMap<NodeId, Name>) {
             tracing::info!(name = called(node), %node, ?state, "host state changed");
         }
         NodeEvent::Synced(network) => tracing::info!(%network, "network synchronised"),
-        NodeEvent::Keys => tracing::info!("cluster keys changed"),
         // This is a duplicate of this node, which the `duplicates` module logs with advice.
         NodeEvent::Conflict { nodes: [one, other], .. } if one == other => {}
         NodeEvent::Conflict { claimed, nodes: [one, other] } => {
@@ -51,6 +64,6 @@ fn log_event(event: &NodeEvent, names: &BTreeMap<NodeId, Name>) {
             generation = generation.0,
             "the state directory was restored from an older copy; continuing with a new generation number"
         ),
-        NodeEvent::WatchReady(_) => {}
+        NodeEvent::Keys | NodeEvent::WatchReady(_) => {}
     }
 }

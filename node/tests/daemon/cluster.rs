@@ -57,3 +57,13 @@ fn a_wrong_token_is_refused_plainly_and_nothing_is_written() {
     }
     assert!(!two.path("state").join("netdb.redb").exists());
 }
+
+#[test]
+fn a_key_rotation_is_logged_once() {
+    let mut host = Host::bare("one");
+    host.init();
+    host.start(&["--key-retire-after", "1s"]);
+    host.ok("keys rotate --wait");
+    until("the rotation is logged", || host.log().contains("cluster keys changed"));
+    assert_eq!(host.log().matches("cluster keys changed").count(), 1, "{}", host.log());
+}
