@@ -5,6 +5,7 @@
 //! permission ends a flow. Set `NETDB_SEED` to replay a run, and `NETDB_STEPS` for the number of rounds.
 
 use std::{
+    io::ErrorKind,
     net::{IpAddr, SocketAddr, TcpListener, UdpSocket},
     path::{Path, PathBuf},
     time::{Duration, Instant, SystemTime},
@@ -287,7 +288,10 @@ impl Site {
             while tcp.accept().is_ok() {}
             while let Ok((_, from)) = udp.recv_from(&mut id) {
                 outcomes[usize::from_ne_bytes(id)] = Outcome::Delivered;
-                udp.send_to(&id, from).unwrap();
+                // A policy that took effect after the datagram arrived can block the reply.
+                if let Err(error) = udp.send_to(&id, from) {
+                    assert_eq!(error.kind(), ErrorKind::PermissionDenied, "{error}");
+                }
             }
         }
         drain_all();
