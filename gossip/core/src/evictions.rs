@@ -22,6 +22,8 @@ pub const MAX_NAMED: usize = 60_000;
 /// Maximum number of concurrent evictions, which arise when copies of the authority key are used
 /// independently.
 const MAX_CONCURRENT_EVICTIONS: usize = 16;
+/// How many eviction numbers are reserved for each count of evicted nodes.
+const NUMBERS_PER_EVICTED_NODE: u64 = 1 << 16;
 
 /// The secret from which members derive the admission proofs of new nodes.
 pub type AdmissionSecret = [u8; 32];
@@ -84,7 +86,7 @@ impl Evictions {
         hash(&self.known)
     }
 
-    /// A counter that increases with each known eviction. An evicted node may hold any cluster key that was
+    /// A value that increases as nodes are evicted. An evicted node may hold any cluster key that was
     /// generated at a lower depth.
     pub fn depth(&self) -> u64 {
         let concurrent = self.known.len().saturating_sub(1) as u64;
@@ -158,7 +160,7 @@ impl Evictions {
         let out: BTreeSet<NodeId> = self.out().union(nodes).copied().collect();
         let mut eviction = Eviction {
             authority: authority.id(),
-            number: self.depth().saturating_add(1),
+            number: self.next_number(out.len()),
             stay: stay.difference(&out).copied().collect(),
             out: out.into_iter().collect(),
             secret: Sha256::digest(secret).into(),
@@ -166,6 +168,16 @@ impl Evictions {
         };
         eviction.signature = authority.sign(&eviction.signed_bytes(cluster)).to_vec();
         eviction
+    }
+
+    /// The number for a new eviction that lists `evicted` nodes in total.
+    ///
+    /// Other nodes may know concurrent evictions that the signer missed, and therefore have a greater depth.
+    /// The number must exceed that depth too, or those nodes would keep a key that an evicted node holds.
+    fn next_number(&self, evicted: usize) -> u64 {
+        let step = MAX_CONCURRENT_EVICTIONS as u64;
+        let above_concurrent = (self.depth() / step + 1).saturating_mul(step);
+        above_concurrent.max(NUMBERS_PER_EVICTED_NODE.saturating_mul(evicted as u64))
     }
 
     /// Returns the evictions and the admission secret for sending to another member. They must never be sent
@@ -344,11 +356,23 @@ mod tests {
         assert!(!new.hear_of(authority(1).id().cluster(), authority(2).id()));
     }
 
+    #[test]
+    fn an_eviction_outdates_the_keys_of_evictions_that_its_signer_missed() {
+        let cluster = authority(1).id().cluster();
+        let (mut here, mut there) = (Evictions::default(), Evictions::default());
+        evict(&mut here, cluster, &[5], 1);
+        evict(&mut there, cluster, &[5], 2);
+        // Node 1 receives a key of this depth.
+        let there = merged(&there, &here, cluster);
+        evict(&mut here, cluster, &[1], 3);
+        assert!(merged(&there, &here, cluster).depth() > there.depth());
+    }
+
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(40))]
 
-        /// Evictions that were signed on different sides of partitions converge in any merge order, and the
-        /// depth never decreases.
+        /// Evictions that were signed on different sides of partitions converge in any merge order. The depth
+        /// increases with the set of evicted nodes, at the latest when split evictions are combined.
         #[test]
         fn merging_is_commutative_associative_and_idempotent(
             steps in prop::collection::vec((0..3usize, 1..6u8, prop::option::of(0..3usize)), 1..8),
@@ -361,7 +385,14 @@ mod tests {
                 prop_assert!(sides[side].depth() > before);
                 if let Some(other) = meets {
                     let both = merged(&sides[side], &sides[other], cluster);
-                    prop_assert!(both.depth() >= sides[side].depth().max(sides[other].depth()));
+                    let mut combined = both.clone();
+                    if both.are_split() {
+                        evict(&mut combined, cluster, &[], 0);
+                    }
+                    for earlier in [&sides[side], &sides[other]] {
+                        let has_grown = combined.out() != earlier.out();
+                        prop_assert!(combined.depth() >= earlier.depth() + u64::from(has_grown));
+                    }
                     sides[side] = both;
                 }
             }
