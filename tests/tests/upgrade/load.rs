@@ -5,6 +5,7 @@ use std::{
     collections::BTreeMap,
     fmt,
     net::{Ipv4Addr, SocketAddr},
+    ops::Range,
     path::{Path, PathBuf},
     sync::{
         Arc,
@@ -29,6 +30,8 @@ pub(crate) const REQUEST_INTERVAL: Duration = Duration::from_millis(50);
 /// A host's routing mesh tunnel is recreated when it is upgraded. Packets lost in these milliseconds are
 /// retransmitted after a second, which this timeout must allow for.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a busy host may take to update its packet filter after receiving a row.
+const APPLY_TIME: Duration = Duration::from_secs(1);
 /// Keys that each writer changes in turn; of so many writes one is a delete.
 const KEYS: u64 = 20;
 const WRITES_PER_DELETE: u64 = 7;
@@ -45,6 +48,8 @@ pub(crate) struct Load {
     inside: Vec<web::Load>,
     outside: Vec<web::Load>,
     lasting: Vec<JoinHandle<Count>>,
+    /// The periods in which the routing mesh may refuse new connections.
+    mesh_gaps: Vec<Range<Instant>>,
 }
 
 /// The expected final rows of one writer.
@@ -99,8 +104,15 @@ impl Load {
             inside: site.clients.iter().map(|client| ask(client, by_vip)).collect(),
             outside: (0..HOSTS).map(|place| ask(outside, site.by_host(place)[0])).collect(),
             lasting: site.lasting().into_iter().map(talk).collect(),
+            mesh_gaps: Vec::new(),
             stop,
         }
+    }
+
+    /// Allows the routing mesh to refuse new connections from `since` until the hosts have applied the rows
+    /// that they hold now.
+    pub(crate) fn allow_mesh_refusals(&mut self, since: Instant) {
+        self.mesh_gaps.push(since..Instant::now() + APPLY_TIME);
     }
 
     /// Stops the load, and checks that no acknowledged row is lost and no deleted row has reappeared.
@@ -110,14 +122,8 @@ impl Load {
             let all = all.into_iter().map(|counting| counting.join().unwrap());
             all.fold(Count::default(), Count::and)
         });
-        let asked = |load: web::Load| {
-            load.end().unwrap().into_iter().fold(Count::default(), |mut count, asked| {
-                count.took(asked.answer.map(drop), Duration::ZERO);
-                count
-            })
-        };
-        let [inside, outside] = [self.inside, self.outside]
-            .map(|all| all.into_iter().map(asked).fold(Count::default(), Count::and));
+        let inside = count_requests(self.inside, &[]);
+        let outside = count_requests(self.outside, &self.mesh_gaps);
         let (mut owned, mut shared) = (BTreeMap::new(), BTreeMap::new());
         for writer in self.writers {
             let written = writer.join().unwrap();
@@ -185,6 +191,20 @@ impl fmt::Display for Count {
         }
         if examples.is_empty() { Ok(()) } else { write!(f, " ({})", examples.join("; ")) }
     }
+}
+
+/// Stops the clients and counts their requests, except those that were refused during one of the `gaps`.
+fn count_requests(clients: Vec<web::Load>, gaps: &[Range<Instant>]) -> Count {
+    let mut count = Count::default();
+    for asked in clients.into_iter().flat_map(|client| client.end().unwrap()) {
+        let is_refused = asked.answer.as_ref().is_err_and(|why| why.contains("refused"));
+        if is_refused && gaps.iter().any(|gap| gap.contains(&asked.at)) {
+            println!("The routing mesh refused a connection during a rollback.");
+        } else {
+            count.took(asked.answer.map(drop), Duration::ZERO);
+        }
+    }
+    count
 }
 
 fn tables() -> [Table<'static>; 2] {

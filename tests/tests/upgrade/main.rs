@@ -20,7 +20,7 @@ mod streams;
 mod uses;
 mod versions;
 
-use std::{env, path::Path};
+use std::{env, path::Path, time::Instant};
 
 use netdb_tests::{
     binaries::Binaries, effort::few_or_many, namespaces::set_apart, skips::left_out,
@@ -36,6 +36,9 @@ use crate::{
 const RELEASED: &str = "NETDB_RELEASED";
 /// If it is set, the cluster moves to the last version of the protocol that the released programs speak.
 const FINISHED: &str = "NETDB_RELEASED_FINISHED";
+/// Releases that support this protocol version also support the routing mesh's ingress ports. An older release
+/// closes these ports when it starts, possibly before the other hosts have stopped using them.
+const INGRESS_PORTS_SINCE: u8 = 4;
 
 #[test]
 fn a_cluster_is_upgraded_host_by_host_and_taken_back() {
@@ -75,9 +78,13 @@ fn releases(test: &str) -> Option<Releases> {
 
 /// Switches the hosts to one release in turn, under load.
 async fn replace_all(site: &mut Site, round: usize, what: &str, is_new: bool) -> Outcome {
-    let load = Load::start(site);
+    let mut load = Load::start(site);
     for place in 0..HOSTS {
+        let (started, is_rollback) = (Instant::now(), site.is_new[place] && !is_new);
         site.replace(place, is_new).await;
+        if is_rollback && site.protocol.1 < INGRESS_PORTS_SINCE {
+            load.allow_mesh_refusals(started);
+        }
         versions::check(site).await;
         // With the host that goes next, which is the last but one with the other programs.
         uses::all(site, place, (place + 1) % HOSTS, round).await;
