@@ -316,16 +316,20 @@ impl Node {
     /// generation is enough to contact the node.
     fn contact_from_record(&mut self, now: Now, entry: &Entry, record: &NodeRecord) {
         let fresh = self.env.cluster_time(now).0.saturating_sub(entry.at) < FRESH_RECORD_AGE_US;
-        let known = self.env.gossip.member(record.member.id).map(|(member, seen)| (*member, seen));
-        if let Some((member, seen)) = known {
-            self.update_liveness(now, member, seen);
-        }
-        let newer = known.is_none_or(|(member, _)| record.member.generation > member.generation);
+        let known = self.copy_liveness(now, record.member.id);
+        let newer = known.is_none_or(|member| record.member.generation > member.generation);
         if fresh && newer && record.status == NodeStatus::Active && record.member.id != self.env.id
         {
             self.env.gossip.contact(now, &[(record.member, Seen::Alive)]);
-            self.drain_gossip(now);
+            self.copy_liveness(now, record.member.id);
         }
+    }
+
+    /// Applies the gossip layer's current view of a node, ahead of any queued events. Returns that member.
+    fn copy_liveness(&mut self, now: Now, node: NodeId) -> Option<Member> {
+        let (&member, seen) = self.env.gossip.member(node)?;
+        self.update_liveness(now, member, seen);
+        Some(member)
     }
 
     pub(super) fn attachment_changed(&mut self, now: Now, change: &Change) {

@@ -130,6 +130,7 @@ impl Node {
             return;
         }
         self.receive_message(now, from, message, Channel::Stream);
+        self.drain_gossip(now);
     }
 
     /// Handles a stream to a peer that broke or could not be opened; messages may have been lost.
@@ -299,6 +300,8 @@ impl Node {
         }
     }
 
+    /// Handles the gossip layer's queued events and frames. A frame's handler must not call this function,
+    /// because the packet's later frames would overtake that frame.
     fn drain_gossip(&mut self, now: Now) {
         // Packets stay in the gossip layer until the outputs are polled, so that frames can share them.
         while let Some(received) = self.env.gossip.poll_told() {

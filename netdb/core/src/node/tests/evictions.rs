@@ -347,3 +347,23 @@ fn a_node_that_trusts_no_authority_hands_the_evicted_no_key() {
     net.until(MINUTE * 3, |net| sees(net, 0, 2) && shares(net, 2) && !shares(net, 3));
     assert_eq!(net.call(2, |node, now| node.obey_instead(now, slip)), Ok(authority().id()));
 }
+
+/// A node that missed an eviction can't be heard until it has the new key. It then retransmits its earlier
+/// record together with the current record, possibly before its peers know of the restart.
+#[test]
+fn the_last_record_in_the_first_packet_of_a_restarted_node_wins() {
+    let mut net = members(2);
+    net.cut.insert((1, 0));
+    net.start(1);
+    net.until(SECOND * 5, |net| !net.node(1).env.is_starting());
+    net.cut.clear();
+    net.call(1, |node, now| {
+        for text in ["earlier", "current"] {
+            node.env.name = name(text);
+            node.publish_self(now, records::NodeStatus::Active);
+            node.outbox.flush_outbox(cx!(node), now);
+        }
+    });
+    net.run(MINUTE);
+    assert_eq!(net.node(0).members.presences().record(net.id(1)).unwrap().name, name("current"));
+}
