@@ -70,6 +70,8 @@ async fn a_year_in_a_home_lab() {
     lab.retire(NEW_SERVER).await;
     lab.join(NEW_SERVER, SERVER).await;
     lab.retire(SERVER).await;
+    // With a key that is still valid, the laptop would reconnect without help.
+    lab.until_keys_replaced(NEW_SERVER).await;
     lab.start_containers().await;
 
     println!("The laptop knows no member any more.");
@@ -191,6 +193,19 @@ impl Lab {
         until_in(MEMBERSHIP_TIMEOUT, &format!("{other} is {wanted:?}"), async || {
             let state = self.engines.cluster.nodes[host].state_of(other).await?;
             ensure!(state == Some(wanted), "{state:?}");
+            Ok(())
+        })
+        .await
+        .unwrap();
+    }
+
+    /// Waits until a host has retired all the cluster keys that it holds now.
+    async fn until_keys_replaced(&self, host: usize) {
+        let client = self.engines.cluster.nodes[host].client();
+        let newest = client.keys().await.unwrap().keys.iter().map(|key| key.epoch).max();
+        until_in(MEMBERSHIP_TIMEOUT, "the cluster keys are replaced", async || {
+            let keys = client.keys().await?.keys;
+            ensure!(keys.iter().all(|key| Some(key.epoch) > newest), "{keys:?}");
             Ok(())
         })
         .await
