@@ -120,6 +120,8 @@ pub(super) fn join(namespace: &Path, name: &str, token: &str, member: &str) -> D
 pub(super) fn emulated_daemon(namespace: &Path, name: &str) -> Daemon {
     let mut daemon = Daemon::anywhere(namespace, name);
     daemon.set("NETNODE_REPLACE_AFTER", "1m");
+    // All hosts share one emulated CPU, so an attach can take a minute on a busy machine.
+    daemon.client = daemon.client.clone().with_timeout(Duration::from_mins(2));
     daemon
 }
 
