@@ -8,11 +8,8 @@ mod report;
 
 use std::{
     fs::{self, File},
-    iter, panic,
     path::{Path, PathBuf},
     process::{Command, ExitCode, Stdio},
-    sync::{Mutex, PoisonError},
-    thread::{self, ScopedJoinHandle},
     time::{Duration, Instant},
 };
 
@@ -21,6 +18,7 @@ use clap::Args;
 
 use crate::{
     lanes::{Lane, Size, Verdict, refuse_unknown},
+    parallel,
     shell::{Shell, cargo, root, target_dir},
     tools,
 };
@@ -174,20 +172,7 @@ fn chosen(targets: Vec<Target>, only: &[String]) -> Result<Vec<Target>> {
 /// Builds the targets and runs them in parallel, one per core.
 fn all(shell: &Shell, targets: &[Target], search: &Search) -> Result<Vec<Row>> {
     let built = if search.thorough { build(shell, targets)? } else { build_quick(shell, targets)? };
-    let waiting = Mutex::new(targets.iter());
-    let next = || waiting.lock().unwrap_or_else(PoisonError::into_inner).next();
-    let work = || iter::from_fn(next).map(|target| one(shell, &built, target, search)).collect();
-    let rows: Result<Vec<Vec<Row>>> = thread::scope(|scope| {
-        let workers: Vec<_> =
-            (0..thread::available_parallelism()?.get()).map(|_| scope.spawn(work)).collect();
-        let done = |worker: ScopedJoinHandle<'_, Result<Vec<Row>>>| {
-            worker.join().unwrap_or_else(|panic| panic::resume_unwind(panic))
-        };
-        workers.into_iter().map(done).collect()
-    });
-    let mut rows: Vec<Row> = rows?.into_iter().flatten().collect();
-    rows.sort_by(|one, other| one.target.cmp(&other.target));
-    Ok(rows)
+    parallel::map(targets, |target| one(shell, &built, target, search)).into_iter().collect()
 }
 
 /// Builds the targets for a long search; returns the directory of the programs.

@@ -11,6 +11,7 @@ mod figures;
 mod fuzz;
 mod interrupt;
 mod lanes;
+mod parallel;
 mod process;
 mod shell;
 mod soak;

@@ -11,6 +11,7 @@ use anyhow::Result;
 
 use super::{Lane, Size, Verdict};
 use crate::{
+    parallel,
     shell::{Shell, cargo, root},
     tools,
 };
@@ -48,17 +49,21 @@ const BOOTS: &[Boot] = &[
             "macvlan::a_vlan",
             "macvlan::dockers_example_works_on_a_vlan",
             "firewall_tests::the_advice",
-            "ipsec::encrypted_overlays_send",
-            "wireguard::direct",
         ],
     },
+    Boot {
+        size: Size::Ci,
+        options: "-t 540",
+        binary: DATAPLANE,
+        tests: &["ipsec::encrypted_overlays_send", "wireguard::direct"],
+    },
+    Boot { size: Size::Ci, options: "-t 540", binary: END_TO_END, tests: &["pages::devices"] },
     Boot {
         size: Size::Ci,
         options: "-t 540 -k ipv6.disable=1",
         binary: DATAPLANE,
         tests: &["without_v6::", "macvlan::missing_kernel_features"],
     },
-    Boot { size: Size::Ci, options: "-t 540", binary: END_TO_END, tests: &["pages::devices"] },
     Boot {
         size: Size::Long,
         options: "-t 1200",
@@ -103,18 +108,18 @@ fn run(shell: &Shell) -> Result<Verdict> {
     if shell.long() {
         result = shell.run(Command::new(&run).arg("--").arg(root().join("tests/vm/patch-kernel")));
     }
-    for Boot { options, binary, tests, .. } in
-        BOOTS.iter().filter(|boot| boot.size == Size::Ci || shell.long())
-    {
+    let boots: Vec<_> = BOOTS.iter().filter(|boot| boot.size == Size::Ci || shell.long()).collect();
+    // Each virtual machine has one CPU, and prints its output only when it has stopped.
+    let results = parallel::map(&boots, |Boot { options, binary, tests, .. }| {
         let runner = format!("target.'cfg(unix)'.runner = '{} {options} --'", run.display());
         let name = binary.rsplit('/').next().unwrap_or(binary);
         let mut test = cargo(["test", "--workspace", "--test", name, "--config"]);
         // The processor is emulated: one test at a time, or time limits would be missed.
         test.arg(runner).arg("--").args(*tests).arg("--test-threads=1");
         // Other lanes skip these tests because they run here, so here none may be skipped.
-        result = result.and(shell.run(test.env("NETDB_SKIPS_NOTHING", "1")));
-    }
-    result.map(|()| Verdict::Passed)
+        shell.run(test.env("NETDB_SKIPS_NOTHING", "1"))
+    });
+    result.and(results.into_iter().collect()).map(|()| Verdict::Passed)
 }
 
 /// The last line of standard error if a command fails.
