@@ -110,10 +110,14 @@ fn first_block<'a>(readme: &'a str, language: &str) -> Result<&'a str> {
 
 /// Installs the daemon and its client from git, and writes and reads a row.
 fn install(shell: &Shell, url: &str) -> Result<()> {
+    let profile = if shell.long() { "--profile=release" } else { "--profile=dev" };
+    // With a shared target directory, `cargo install --git` reuses the build of an earlier commit.
+    shell.run(outside(&mut cargo(["clean", "--workspace", profile])))?;
     let prefix = TempDir::new()?;
     let mut install = cargo(["install", "--locked", "--git", url, "netnode", "netnode-cli"]);
-    install.arg("--root").arg(prefix.path()).args((!shell.long()).then_some("--debug"));
+    install.arg("--root").arg(prefix.path()).arg(profile);
     shell.run(outside(&mut install))?;
+    ensure_built_from_head(&prefix.path().join("bin/netnode"))?;
     let binaries = Binaries::within(&prefix.path().join("bin"))?;
     tokio::runtime::Runtime::new().context("starting a runtime")?.block_on(async {
         let mut cluster = Cluster::found(binaries, Addresses::apart(), &[]).await?;
@@ -124,6 +128,27 @@ fn install(shell: &Shell, url: &str) -> Result<()> {
         ensure!(row.stdout.trim() == "40", "the row was not read back: {}", row.describe());
         node.terminate().await
     })
+}
+
+fn ensure_built_from_head(program: &Path) -> Result<()> {
+    let head =
+        stdout(Command::new("git").args(["rev-parse", "--short=7", "HEAD"]).current_dir(root()))?;
+    let version = stdout(Command::new(program).arg("--version"))?;
+    ensure!(
+        version.contains(&head),
+        "cargo installed {version} instead of commit {head}: delete target/library and run the lane again"
+    );
+    Ok(())
+}
+
+fn stdout(command: &mut Command) -> Result<String> {
+    let output = command.output().with_context(|| format!("running {command:?}"))?;
+    ensure!(
+        output.status.success(),
+        "{command:?} failed: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
 fn within<'a>(program: &TempDir, cargo: &'a mut Command) -> &'a mut Command {
