@@ -130,14 +130,16 @@ impl NetDb {
             entropy: Box::new(entropy::system()),
             disk: contents.pairs,
         };
-        let path = storage.path().display().to_string();
-        let mut node = Node::start(setup, clock.now()).map_err(|error| match error {
-            StartError::NotAMember => OpenError::NotAMember(state_dir.display().to_string()),
-            error @ StartError::Damaged { .. } => OpenError::Start { path, error },
-        })?;
-        node.hold_authority(clock.now(), authority.clone());
-        let mut disk = Disk::new(storage);
-        commit_generation(&mut node, &mut disk, clock).await?;
+        let started = start_core(setup, storage, authority.clone(), &state_dir, clock).await;
+        let (mut node, mut disk) = match started {
+            Ok(started) => started,
+            Err(error) => {
+                // A dropped transport closes its sockets in the background, too late for an immediate retry.
+                drop(inbox);
+                transport.shutdown().await;
+                return Err(error);
+            }
+        };
         look_for_duplicate(&mut node, &mut disk, (&transport, &mut inbox), clock).await;
         let (commands, receiver) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
         let (ended_sender, ended) = watch::channel(());
@@ -200,6 +202,25 @@ fn read_state(path: &std::path::Path) -> Result<State, OpenError> {
     Ok(State { lock: Some(lock), identity, storage, contents, authority })
 }
 
+/// Starts the core and stores its new generation.
+async fn start_core(
+    setup: Setup,
+    storage: Storage,
+    authority: Option<Authority>,
+    state_dir: &std::path::Path,
+    clock: Clock,
+) -> Result<(Node, Disk), OpenError> {
+    let path = storage.path().display().to_string();
+    let mut node = Node::start(setup, clock.now()).map_err(|error| match error {
+        StartError::NotAMember => OpenError::NotAMember(state_dir.display().to_string()),
+        error @ StartError::Damaged { .. } => OpenError::Start { path, error },
+    })?;
+    node.hold_authority(clock.now(), authority);
+    let mut disk = Disk::new(storage);
+    commit_generation(&mut node, &mut disk, clock).await?;
+    Ok((node, disk))
+}
+
 /// Makes the new generation durable. The node sends nothing before that, and can't run without it.
 async fn commit_generation(
     node: &mut Node,
@@ -250,6 +271,28 @@ async fn look_for_duplicate(
             Ok(Some(_)) => {}
             Ok(None) => return,
             Err(_) => node.handle_timeout(clock.now()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use netdb_gossip_core::identity::Name;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_failed_start_has_closed_its_sockets_when_it_returns() {
+        // Each process has its own address, so no other test uses the port.
+        let [_, high, middle, low] = std::process::id().to_be_bytes();
+        let listen = SocketAddr::from(([127, 2 * (high + 1), middle, low], 17117));
+        let config = Config { listen, ..Config::local(Config::IN_MEMORY, Name::new("a").unwrap()) };
+        for _ in 0..2 {
+            // The core rejects an empty state, after the sockets have been bound.
+            let identity = Identity::generate(&mut entropy::system());
+            let state = State::in_memory(identity, ClusterId([1; 16]), Vec::new());
+            let error = NetDb::start(config.clone(), state, None, Vec::new()).await.unwrap_err();
+            assert!(matches!(error, OpenError::NotAMember(_)), "{error}");
         }
     }
 }
