@@ -13,7 +13,7 @@ use std::{
     time::Instant,
 };
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use netdb_tests::binaries::Binaries;
 use nix::{
     sys::signal::{Signal, kill},
@@ -111,6 +111,14 @@ pub(crate) fn cargo<const N: usize>(args: [&str; N]) -> Command {
     let mut command = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.args(args);
     command
+}
+
+/// The standard output of a command. If the command fails, the error contains its standard error.
+pub(crate) fn output(command: &mut Command) -> Result<String> {
+    let output = command.output().with_context(|| format!("running {command:?}"))?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{command:?} failed ({}): {stderr}", output.status);
+    String::from_utf8(output.stdout).with_context(|| format!("reading the output of {command:?}"))
 }
 
 /// Whether a command runs and succeeds.

@@ -12,7 +12,7 @@ use std::{
     ffi::OsStr,
     fs,
     path::{Path, PathBuf},
-    process::{Command, Stdio},
+    process::Command,
 };
 
 use anyhow::{Context, Result, bail, ensure};
@@ -20,7 +20,7 @@ use nix::unistd::geteuid;
 
 use crate::{
     dist::Arch,
-    shell::{Shell, cargo, root, target_dir, works},
+    shell::{Shell, cargo, output, root, target_dir, works},
 };
 
 /// The version that `deny.toml` is written for.
@@ -408,8 +408,7 @@ fn apt(words: &[&str]) -> Command {
 
 /// The output of a command, if it succeeds.
 fn said(command: &mut Command) -> Option<String> {
-    let output = command.current_dir(root()).stdin(Stdio::null()).output().ok()?;
-    output.status.success().then(|| String::from_utf8(output.stdout).ok())?
+    output(command.current_dir(root())).ok()
 }
 
 #[cfg(test)]

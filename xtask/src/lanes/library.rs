@@ -10,7 +10,7 @@ use tempfile::TempDir;
 
 use super::{Lane, Size, Verdict};
 use crate::{
-    shell::{Shell, cargo, root, target_dir},
+    shell::{Shell, cargo, output, root, target_dir},
     tools::conda,
 };
 
@@ -132,23 +132,14 @@ fn install(shell: &Shell, url: &str) -> Result<()> {
 
 fn ensure_built_from_head(program: &Path) -> Result<()> {
     let head =
-        stdout(Command::new("git").args(["rev-parse", "--short=7", "HEAD"]).current_dir(root()))?;
-    let version = stdout(Command::new(program).arg("--version"))?;
+        output(Command::new("git").args(["rev-parse", "--short=7", "HEAD"]).current_dir(root()))?;
+    let version = output(Command::new(program).arg("--version"))?;
+    let (head, version) = (head.trim(), version.trim());
     ensure!(
-        version.contains(&head),
+        version.contains(head),
         "cargo installed {version} instead of commit {head}: delete target/library and run the lane again"
     );
     Ok(())
-}
-
-fn stdout(command: &mut Command) -> Result<String> {
-    let output = command.output().with_context(|| format!("running {command:?}"))?;
-    ensure!(
-        output.status.success(),
-        "{command:?} failed: {}",
-        String::from_utf8_lossy(&output.stderr)
-    );
-    Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
 fn within<'a>(program: &TempDir, cargo: &'a mut Command) -> &'a mut Command {

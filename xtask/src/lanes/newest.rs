@@ -7,14 +7,14 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    process::{Command, Stdio},
+    process::Command,
     time::Duration,
 };
 
 use anyhow::{Context, Result, ensure};
 
 use super::{Lane, Size, Verdict};
-use crate::shell::{Shell, cargo, root, target_dir};
+use crate::shell::{Shell, cargo, output, root, target_dir};
 
 pub(crate) const LANE: Lane = Lane {
     name: "newest",
@@ -50,7 +50,7 @@ fn check_each(shell: &Shell, copy: &Path, target: &Path) -> Result<()> {
 fn packages(copy: &Path) -> Result<Vec<String>> {
     let mut metadata = cargo(["metadata", "--no-deps", "--format-version=1", "--manifest-path"]);
     let text = output(metadata.arg(copy.join("Cargo.toml")))?;
-    let metadata: serde_json::Value = serde_json::from_slice(&text)?;
+    let metadata: serde_json::Value = serde_json::from_str(&text)?;
     let packages = metadata.get("packages").and_then(serde_json::Value::as_array);
     let name = |package: &serde_json::Value| Some(package.get("name")?.as_str()?.to_owned());
     Ok(packages.context("cargo names no packages")?.iter().filter_map(name).collect())
@@ -63,7 +63,7 @@ fn copy_tree(from: &Path, to: &Path) -> Result<()> {
     }
     let mut list = Command::new("git");
     list.args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"]).current_dir(from);
-    let list = String::from_utf8(output(&mut list)?)?;
+    let list = output(&mut list)?;
     for file in list.split_terminator('\0').map(PathBuf::from) {
         // A file that was deleted without a commit is still listed.
         if !from.join(&file).is_file() {
@@ -75,15 +75,6 @@ fn copy_tree(from: &Path, to: &Path) -> Result<()> {
             .with_context(|| format!("copying {}", file.display()))?;
     }
     Ok(())
-}
-
-/// The output of a command; fails unless the command succeeds.
-fn output(command: &mut Command) -> Result<Vec<u8>> {
-    let shown = command.get_program().to_string_lossy().into_owned();
-    let output = command.stdin(Stdio::null()).stderr(Stdio::inherit()).output();
-    let output = output.with_context(|| format!("`{shown}` could not be started"))?;
-    ensure!(output.status.success(), "`{shown}`: {}", output.status);
-    Ok(output.stdout)
 }
 
 #[cfg(test)]
