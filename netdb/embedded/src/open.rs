@@ -175,6 +175,20 @@ impl NetDb {
     }
 }
 
+/// Fails if the sockets can't be opened. Otherwise each failed start would leave a member that never runs.
+///
+/// The sockets are closed again, because replicas that start together would wait for each other's responses.
+pub(crate) async fn check_listen_address(
+    listen: SocketAddr,
+    identity: Identity,
+    cluster: ClusterId,
+) -> Result<(), OpenError> {
+    let config = netdb_gossip::Config { listen, identity, cluster, limits: Limits::default() };
+    let (transport, _) = Transport::bind(config)?;
+    transport.shutdown().await;
+    Ok(())
+}
+
 /// Runs [`read_state`] on a blocking thread. redb panics on some kinds of corruption, which is reported as damage.
 pub(crate) async fn load_state(state_dir: &std::path::Path) -> Result<State, OpenError> {
     let (path, store) = (state_dir.to_owned(), state_dir.join("netdb.redb"));

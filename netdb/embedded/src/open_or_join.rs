@@ -16,13 +16,13 @@ use crate::{
     entropy,
     init::InitError,
     join::{JoinError, adopt, ask},
-    open::{OpenError, State},
+    open::{OpenError, State, check_listen_address},
 };
 
 /// Why [`NetDb::open_or_join`] did not start the node.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenOrJoinError {
-    /// The node is a member, or has just become one, but could not be started.
+    /// The node could not be started. With a state directory, it may have just become a member.
     #[error(transparent)]
     Open(#[from] OpenError),
     /// The node is not a member, and joining failed.
@@ -51,7 +51,11 @@ impl NetDb {
         peers: &[SocketAddr],
     ) -> Result<Self, OpenOrJoinError> {
         if is_in_memory(&config.state_dir) {
-            let state = join_in_memory(&config, token, peers).await?;
+            config.validate().map_err(JoinError::from)?;
+            let token: Token = token.parse().map_err(JoinError::from)?;
+            let identity = Identity::generate(&mut entropy::system());
+            check_listen_address(config.listen, identity.clone(), token.cluster()).await?;
+            let state = join_in_memory(&config, &token, identity, peers).await?;
             return Ok(Self::start(config, state, None, Vec::new()).await?);
         }
         match Self::open(config.clone()).await {
@@ -101,15 +105,14 @@ fn init_in_memory(config: &Config) -> Result<State, InitError> {
 
 async fn join_in_memory(
     config: &Config,
-    token: &str,
+    token: &Token,
+    identity: Identity,
     peers: &[SocketAddr],
 ) -> Result<State, JoinError> {
-    config.validate()?;
-    let (name, token): (_, Token) = (config.node_name()?, token.parse()?);
-    let identity = Identity::generate(&mut entropy::system());
+    let name = config.node_name()?;
     let addr = address_to_advertise(config, config.listen, peers)?;
     let request = || Node::join_request(&name, addr, wall());
-    let adopted = adopt(&token, &ask(&token, &identity, peers, request).await?)?;
+    let adopted = adopt(token, &ask(token, &identity, peers, request).await?)?;
     log_join_warnings(adopted.clock_off, adopted.name_taken);
     Ok(State::in_memory(identity, adopted.cluster, adopted.ops))
 }

@@ -10,12 +10,7 @@ use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, time::Duration}
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use netdb_core::node::{Adopted, DiskOp, Node};
-use netdb_gossip::{Limits, Transport};
-use netdb_gossip_core::{
-    identity::{ClusterId, Identity},
-    packet::SIGNED_SINCE,
-    token::Token,
-};
+use netdb_gossip_core::{identity::Identity, packet::SIGNED_SINCE, token::Token};
 use tokio::{
     sync::oneshot,
     time::{Instant, sleep_until},
@@ -30,7 +25,7 @@ use crate::{
     driver::ReplicaState,
     entropy,
     join::{Attempts, JoinError, adopt, find_identity, run_blocking, write_state},
-    open::{OpenError, State, load_state},
+    open::{OpenError, State, check_listen_address, load_state},
 };
 
 /// Minimum length of the secret, in bytes. A captured packet is enough to test guesses offline.
@@ -192,20 +187,6 @@ async fn load_or_create(
     })
     .await?;
     Ok(load_state(&config.state_dir).await?)
-}
-
-/// Fails if the sockets can't be opened. Otherwise each failed start would leave a member that never runs.
-///
-/// The sockets are closed again, because replicas that start together would wait for each other's responses.
-async fn check_listen_address(
-    listen: SocketAddr,
-    identity: Identity,
-    cluster: ClusterId,
-) -> Result<(), OpenError> {
-    let config = netdb_gossip::Config { listen, identity, cluster, limits: Limits::default() };
-    let (transport, _) = Transport::bind(config)?;
-    transport.shutdown().await;
-    Ok(())
 }
 
 /// Returns the initial state of a new member, and adds the addresses that were tried to `resolved`.

@@ -1,6 +1,8 @@
 //! Nodes without a state directory.
 
-use netdb::{AuthorityError, Config, Farewell, Lifetime, MemberState, NetDb};
+use netdb::{
+    AuthorityError, Config, Farewell, Lifetime, MemberState, NetDb, OpenError, OpenOrJoinError,
+};
 
 use crate::cluster::{attach_all, config, until, until_value};
 
@@ -33,6 +35,16 @@ async fn a_node_in_memory_returns_as_a_new_member_and_its_old_id_can_be_evicted(
     assert!(matches!(first.evict([old.id()].into(), false).await, Err(AuthorityError::NotHere)));
     first.import_authority(&key, "passphrase").await.unwrap();
     first.evict([old.id()].into(), true).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_node_whose_port_is_in_use_does_not_join() {
+    let first = NetDb::open_or_init(in_memory(0)).await.unwrap();
+    let (token, listen) = (first.token().await.unwrap().unwrap().text, first.local_addr());
+    let config = Config { listen, ..in_memory(1) };
+    let error = NetDb::open_or_join(config, &token, &[listen]).await.unwrap_err();
+    assert!(matches!(error, OpenOrJoinError::Open(OpenError::Bind(_))), "{error}");
+    assert_eq!(first.members().await.unwrap().len(), 1);
 }
 
 #[tokio::test]
