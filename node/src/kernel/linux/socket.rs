@@ -36,6 +36,10 @@ pub(super) const HEADER_LEN: usize = 16;
 const MAX_DUMP_BYTES: usize = 64 * 1024 * 1024;
 /// Size of the send and the receive buffer, in bytes.
 const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
+/// The lowest random port ID. The kernel assigns process IDs, which are below 2^22, and IDs from 2^31.
+const FIRST_PORT_ID: u32 = 1 << 30;
+/// Attempts to find a free port ID.
+const MAX_BIND_ATTEMPTS: usize = 4;
 
 /// A socket in the namespace of the thread that opened it.
 #[derive(Debug)]
@@ -98,7 +102,7 @@ impl Socket {
     fn open_with_groups(protocol: i32, groups: u32) -> io::Result<Self> {
         let (family, protocol) = (Domain::from(libc::AF_NETLINK), Protocol::from(protocol));
         let fd = OwnedFd::from(socket2::Socket::new(family, Type::RAW, Some(protocol))?);
-        bind(fd.as_raw_fd(), &NetlinkAddr::new(0, groups))?;
+        bind_random_port(&fd, groups)?;
         setsockopt(&fd, sockopt::ReceiveTimeout, &TimeVal::new(RECEIVE_TIMEOUT_S, 0))?;
         // Exceeding the system limit requires privileges. Without them, the default size applies.
         let _ = setsockopt(&fd, sockopt::RcvBufForce, &SOCKET_BUFFER_BYTES);
@@ -435,4 +439,19 @@ fn decode(bytes: &[u8]) -> Option<RouteNetlinkMessage> {
         NetlinkPayload::InnerMessage(message) => Some(message),
         _ => None,
     }
+}
+
+/// Binds a socket to a random port ID, instead of the process ID that the kernel prefers.
+///
+/// An nftables table is owned by a port ID. When a socket closes, the kernel first frees the socket's ID and
+/// then deletes the tables of that ID. A new socket that got the same ID in between would silently lose its table.
+fn bind_random_port(fd: &OwnedFd, groups: u32) -> io::Result<()> {
+    for _ in 0..MAX_BIND_ATTEMPTS {
+        let port = FIRST_PORT_ID + getrandom::u32().map_err(io::Error::other)? % FIRST_PORT_ID;
+        match bind(fd.as_raw_fd(), &NetlinkAddr::new(port, groups)) {
+            Err(Errno::EADDRINUSE) => {}
+            bound => return Ok(bound?),
+        }
+    }
+    Err(Errno::EADDRINUSE.into())
 }

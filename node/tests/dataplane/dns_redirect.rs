@@ -1,0 +1,55 @@
+//! The nftables rules that redirect port 53 in a sandbox last as long as the DNS sockets.
+
+use std::{
+    collections::BTreeSet,
+    net::{SocketAddr, UdpSocket},
+    os::fd::AsRawFd,
+    thread,
+};
+
+use netdb_tests::wait::WAIT_TIMEOUT;
+use netnode::kernel::{Namespace, open_dns_sockets};
+use nix::sys::socket::{
+    AddressFamily, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, getsockname, socket,
+};
+
+use crate::lab::{Lab, inside};
+
+const ROUNDS: usize = 20;
+
+/// Opens and closes a netfilter socket with an automatic port ID.
+fn open_and_close_socket() {
+    let netfilter = SockProtocol::NetlinkNetFilter;
+    let fd =
+        socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, netfilter).unwrap();
+    bind(fd.as_raw_fd(), &NetlinkAddr::new(0, 0)).unwrap();
+}
+
+#[test]
+fn the_redirect_survives_other_sockets_that_close() {
+    let Some(lab) = Lab::new("the_redirect_survives_other_sockets_that_close", 1) else { return };
+    let server: SocketAddr = "127.0.0.11:53".parse().unwrap();
+    let mut port_ids = BTreeSet::new();
+    for round in 0..ROUNDS {
+        let sandbox = lab.namespace(&format!("c{round}"));
+        let namespace = Namespace::open(sandbox.to_str().unwrap()).unwrap();
+        let sockets = thread::scope(|scope| {
+            let opening = scope.spawn(|| open_dns_sockets(&namespace, server).unwrap());
+            inside(&sandbox, || {
+                while !opening.is_finished() {
+                    open_and_close_socket();
+                }
+            });
+            opening.join().unwrap()
+        });
+        let client = inside(&sandbox, || UdpSocket::bind("127.0.0.1:0").unwrap());
+        client.send_to(b"query", server).unwrap();
+        sockets.udp.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+        sockets.udp.recv(&mut [0; 8]).expect("the query is redirected");
+        // The race needs a busy machine, so also check for its cause. Before Linux 5.12, there is no redirect.
+        if let Some(owner) = &sockets.redirect {
+            let id = getsockname::<NetlinkAddr>(owner.as_raw_fd()).unwrap().pid();
+            assert!(id != std::process::id() && port_ids.insert(id), "port ID {id} is reused");
+        }
+    }
+}
