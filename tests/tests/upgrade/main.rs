@@ -11,6 +11,7 @@
 )]
 #![cfg(target_os = "linux")]
 
+mod attach;
 mod features;
 mod load;
 mod port_ranges;

@@ -10,7 +10,7 @@ use netdb_tests::{
     agreement::wait_agreed,
     binaries::Binaries,
     cluster::Cluster,
-    endpoints::{addresses, create_overlay_with, plug},
+    endpoints::{addresses, create_overlay_with},
     hosts::Hosts,
     node::Node,
     rows::{EventLog, Table},
@@ -25,7 +25,7 @@ use netnode_api::{
     services::{CreateService, PublishedPort},
 };
 
-use crate::streams;
+use crate::{attach::plug, streams};
 
 pub(crate) const HOSTS: usize = 5;
 /// The overlay network of the containers, and the service on it.

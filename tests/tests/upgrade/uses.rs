@@ -5,14 +5,17 @@ use std::{net::Ipv4Addr, path::PathBuf, time::Duration};
 use anyhow::ensure;
 use netdb_tests::{
     dns::Asker,
-    endpoints::{addresses, create_overlay, move_here, plug},
+    endpoints::{addresses, create_overlay, move_here},
     node::Node,
     ping::answers,
     wait::{until, until_in},
 };
 use netnode_api::{endpoints::AttachEndpoint, keys::Rotation, services::CreateService};
 
-use crate::site::{FIXED_PREFIX, HOSTS, NETWORK, SERVICE, Site, v4};
+use crate::{
+    attach::plug,
+    site::{FIXED_PREFIX, HOSTS, NETWORK, SERVICE, Site, v4},
+};
 
 /// Bytes of payload of a ping.
 const PAYLOAD: usize = 56;
