@@ -1,5 +1,7 @@
 //! Nodes without a state directory.
 
+use std::{io::ErrorKind, net::TcpListener};
+
 use netdb::{
     AuthorityError, Config, Farewell, Lifetime, MemberState, NetDb, OpenError, OpenOrJoinError,
 };
@@ -41,10 +43,13 @@ async fn a_node_in_memory_returns_as_a_new_member_and_its_old_id_can_be_evicted(
 async fn a_node_whose_port_is_in_use_does_not_join() {
     let first = NetDb::open_or_init(in_memory(0)).await.unwrap();
     let (token, listen) = (first.token().await.unwrap().unwrap().text, first.local_addr());
+    let peer = TcpListener::bind((listen.ip(), 0)).unwrap();
+    peer.set_nonblocking(true).unwrap();
     let config = Config { listen, ..in_memory(1) };
-    let error = NetDb::open_or_join(config, &token, &[listen]).await.unwrap_err();
+    let error =
+        NetDb::open_or_join(config, &token, &[peer.local_addr().unwrap()]).await.unwrap_err();
     assert!(matches!(error, OpenOrJoinError::Open(OpenError::Bind(_))), "{error}");
-    assert_eq!(first.members().await.unwrap().len(), 1);
+    assert_eq!(peer.accept().unwrap_err().kind(), ErrorKind::WouldBlock, "no peer was contacted");
 }
 
 #[tokio::test]
