@@ -3,7 +3,12 @@
 //! A node must store its new generation before it sends anything. If that write failed after a restart,
 //! running containers would have no DNS or load balancing until space was freed.
 
-use std::{fs::File, io, path::PathBuf, time::Duration};
+use std::{
+    fs::File,
+    io,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use netdb::{Config, NetDb, OpenError, StorageError};
 use rustix::fs::{FallocateFlags, fallocate};
@@ -23,20 +28,32 @@ const REFILL_INTERVAL: Duration = Duration::from_mins(1);
 /// start.
 pub(crate) async fn open(config: Config) -> Result<NetDb, OpenError> {
     let path = config.state_dir.join(FILE);
-    let db = match NetDb::open(config.clone()).await {
-        Err(OpenError::Storage(StorageError::DiskFull(_))) if path.exists() => {
-            tracing::warn!("the disk is full; using netnode's reserved disk space to start");
-            // If the file stays, the second attempt reports the full disk.
-            let _ = remove_file(&path);
-            NetDb::open(config).await?
-        }
-        opened => opened?,
-    };
+    let db = retry_with_reserve(&path, || NetDb::open(config.clone())).await?;
     // Reserve immediately, before another process fills the space that was just freed.
     if !reserve(path.clone()).await {
         tokio::spawn(refill(db.clone(), path));
     }
     Ok(db)
+}
+
+/// Runs `start`. If the disk is full, deletes the reserve file at `path` and runs `start` again.
+async fn retry_with_reserve<T, F>(path: &Path, mut start: impl FnMut() -> F) -> Result<T, OpenError>
+where
+    F: Future<Output = Result<T, OpenError>>,
+{
+    match start().await {
+        Err(OpenError::Storage(StorageError::DiskFull(_))) if path.exists() => {}
+        started => return started,
+    }
+    tracing::warn!("the disk is full; using netnode's reserved disk space to start");
+    // If the file stays, the second attempt reports the full disk.
+    let _ = remove_file(path);
+    let started = start().await;
+    if started.is_err() {
+        // The next start needs the space, which another process could fill in the meantime.
+        reserve(path.to_owned()).await;
+    }
+    started
 }
 
 /// Retries until the reserve file has its full size or the node stops.
@@ -59,4 +76,24 @@ async fn reserve(path: PathBuf) -> bool {
             .try_for_each(|offset| fallocate(&file, FallocateFlags::empty(), offset, STEP_BYTES))?)
     };
     !matches!(spawn_blocking(allocate).await, Ok(Err(error)) if error.kind() == io::ErrorKind::StorageFull)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_space_is_reserved_again_after_a_failed_retry() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(FILE);
+        reserve(path.clone()).await;
+        let mut was_reserved = Vec::new();
+        let start = || {
+            was_reserved.push(path.exists());
+            std::future::ready(Err::<(), _>(StorageError::DiskFull(path.clone()).into()))
+        };
+        retry_with_reserve(&path, start).await.unwrap_err();
+        assert_eq!(was_reserved, [true, false]);
+        assert_eq!(path.metadata().unwrap().len(), RESERVE_BYTES);
+    }
 }
