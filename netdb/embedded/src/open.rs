@@ -131,15 +131,11 @@ impl NetDb {
             disk: contents.pairs,
         };
         let started = start_core(setup, storage, authority.clone(), &state_dir, clock).await;
-        let (mut node, mut disk) = match started {
-            Ok(started) => started,
-            Err(error) => {
-                // A dropped transport closes its sockets in the background, too late for an immediate retry.
-                drop(inbox);
-                transport.shutdown().await;
-                return Err(error);
-            }
-        };
+        if started.is_err() {
+            // A dropped transport closes its sockets in the background, too late for an immediate retry.
+            transport.shutdown().await;
+        }
+        let (mut node, mut disk) = started?;
         look_for_duplicate(&mut node, &mut disk, (&transport, &mut inbox), clock).await;
         let (commands, receiver) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
         let (ended_sender, ended) = watch::channel(());
@@ -155,7 +151,7 @@ impl NetDb {
             writers: 0.into(),
         };
         let parts = DriverParts {
-            node,
+            node: *node,
             transport,
             inbox,
             disk,
@@ -175,9 +171,9 @@ impl NetDb {
     }
 }
 
-/// Fails if the sockets can't be opened. Otherwise each failed start would leave a member that never runs.
+/// Fails if the sockets can't be opened. Otherwise each failed start would leave an unused admission.
 ///
-/// The sockets are closed again, because replicas that start together would wait for each other's responses.
+/// The sockets are closed again, because nodes that join each other would wait for each other's responses.
 pub(crate) async fn check_listen_address(
     listen: SocketAddr,
     identity: Identity,
@@ -223,7 +219,7 @@ async fn start_core(
     authority: Option<Authority>,
     state_dir: &std::path::Path,
     clock: Clock,
-) -> Result<(Node, Disk), OpenError> {
+) -> Result<(Box<Node>, Disk), OpenError> {
     let path = storage.path().display().to_string();
     let mut node = Node::start(setup, clock.now()).map_err(|error| match error {
         StartError::NotAMember => OpenError::NotAMember(state_dir.display().to_string()),
@@ -232,7 +228,7 @@ async fn start_core(
     node.hold_authority(clock.now(), authority);
     let mut disk = Disk::new(storage);
     commit_generation(&mut node, &mut disk, clock).await?;
-    Ok((node, disk))
+    Ok((Box::new(node), disk))
 }
 
 /// Makes the new generation durable. The node sends nothing before that, and can't run without it.

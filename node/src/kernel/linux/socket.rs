@@ -36,7 +36,7 @@ pub(super) const HEADER_LEN: usize = 16;
 const MAX_DUMP_BYTES: usize = 64 * 1024 * 1024;
 /// Size of the send and the receive buffer, in bytes.
 const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
-/// The lowest random port ID. The kernel assigns process IDs, which are below 2^22, and IDs from 2^31.
+/// The lowest random port ID. Automatic IDs are either a process ID (below 2^22) or at least 2^31.
 const FIRST_PORT_ID: u32 = 1 << 30;
 /// Attempts to find a free port ID.
 const MAX_BIND_ATTEMPTS: usize = 4;
