@@ -29,6 +29,8 @@ use crate::{
 
 /// The prefix of netnode's environment variables. Nodes must not inherit the developer's settings.
 const ENV_PREFIX: &str = "NETNODE_";
+/// The variable that `tests/vm/run` sets in its emulated machine.
+const EMULATED_ENV: &str = "NETDB_EMULATED";
 /// The service manager's notification variables, which nodes must not inherit from the test process.
 const SERVICE_MANAGER_ENV: [&str; 3] = ["NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"];
 /// The number of log lines that are shown after a failure.
@@ -196,7 +198,7 @@ impl Node {
             }
             None => Command::new(&self.binaries.netnode),
         };
-        clear_inherited_env(&mut command);
+        prepare_env(&mut command);
         let listen = ["--listen", &self.address.to_string()];
         let defaults = [
             &["--profile", "local", "--name", &self.name][..],
@@ -224,7 +226,7 @@ impl Node {
     pub fn netdbctl_command(&self, words: &[&str]) -> Command {
         let mut command = Command::new(&self.binaries.netdbctl);
         command.arg("--socket").arg(&self.socket).args(words);
-        clear_inherited_env(&mut command);
+        prepare_env(&mut command);
         command
     }
 
@@ -411,12 +413,17 @@ fn has_ended(process: Pid) -> bool {
     state.map_or(true, |state| state.contains(") Z")) && threads <= 1
 }
 
-/// Removes the developer's settings from the environment of a program under test.
-fn clear_inherited_env(command: &mut Command) {
+/// Removes the developer's settings from the environment of a program under test, and allows for emulation.
+fn prepare_env(command: &mut Command) {
     for (name, _) in env::vars_os() {
         let ours = name.to_string_lossy();
         if ours.starts_with(ENV_PREFIX) || SERVICE_MANAGER_ENV.contains(&ours.as_ref()) {
             command.env_remove(&name);
         }
+    }
+    // An emulated start can exceed the default of 10 s. Other hosts would then drop the host's endpoints before
+    // it publishes them again, and packets would be lost.
+    if env::var_os(EMULATED_ENV).is_some() {
+        command.env("NETNODE_REPLACE_AFTER", "1m");
     }
 }

@@ -115,11 +115,9 @@ pub(super) fn join(namespace: &Path, name: &str, token: &str, member: &str) -> D
     daemon
 }
 
-/// A daemon for the virtual machine, where a start can take longer than the default `replace_after` of 10 s. The other
-/// hosts would then remove its endpoints before it publishes them again, and packets would be lost.
+/// A daemon for the virtual machine.
 pub(super) fn emulated_daemon(namespace: &Path, name: &str) -> Daemon {
     let mut daemon = Daemon::anywhere(namespace, name);
-    daemon.set("NETNODE_REPLACE_AFTER", "1m");
     // All hosts share one emulated CPU, so an attach can take a minute on a busy machine.
     daemon.client = daemon.client.clone().with_timeout(Duration::from_mins(2));
     daemon
