@@ -80,8 +80,11 @@ fn a_connection_over_the_limit_is_told_so_and_a_freed_one_is_served() {
     let host = Host::running("a");
     let connect = || UnixStream::connect(host.socket()).unwrap();
     let mut open: Vec<UnixStream> = (1..MAX_CONNECTIONS).map(|_| connect()).collect();
-    // The last connection below the limit.
-    assert!(host.ctl("status").code == 0);
+    // The harness's readiness check closes its connection in the background, and has the last slot until then.
+    until("the last connection below the limit is served", || host.ctl("status").code == 0);
+    // An idle connection that timed out would also have freed a slot.
+    open[0].set_nonblocking(true).unwrap();
+    assert_eq!(open[0].read(&mut [0]).unwrap_err().kind(), ErrorKind::WouldBlock);
     until("the limit is reached", || {
         open.push(connect());
         host.ctl("status")
