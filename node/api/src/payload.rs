@@ -127,6 +127,14 @@ impl<'de> de::Visitor<'de> for PayloadInput {
         };
         encoding.decode(&data).map(Payload).map_err(de::Error::custom)
     }
+
+    /// Reads the undocumented form `["text","web"]`, which releases before 0.2.0 accepted.
+    fn visit_seq<A: de::SeqAccess<'de>>(self, seq: A) -> Result<Payload, A::Error> {
+        let pair = <(Encoding, String)>::deserialize(de::value::SeqAccessDeserializer::new(seq));
+        let (encoding, data) =
+            pair.map_err(|_| de::Error::invalid_value(de::Unexpected::Seq, &self))?;
+        encoding.decode(&data).map(Payload).map_err(de::Error::custom)
+    }
 }
 
 impl From<&[u8]> for Payload {
@@ -186,6 +194,16 @@ mod tests {
         assert!(read(r#"{"encoding":"hex","data":"f"}"#).is_err());
         assert!(read(r#"{"encoding":"base64","data":"*"}"#).is_err());
         assert!(read(r#"{"encoding":"rot13","data":"a"}"#).is_err());
+    }
+
+    #[test]
+    fn a_pair_of_encoding_and_data_is_accepted() {
+        let read = |json| serde_json::from_str::<Payload>(json);
+        assert_eq!(read(r#"["text","a"]"#).unwrap(), "a".into());
+        assert_eq!(read(r#"["base64","/wA="]"#).unwrap().0, [255, 0]);
+        for json in ["[]", r#"["text"]"#, r#"["a","b"]"#, r#"["text","a","b"]"#] {
+            assert!(read(json).is_err(), "{json}");
+        }
     }
 
     #[test]
