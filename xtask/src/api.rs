@@ -10,7 +10,7 @@ use std::{
     fmt::Write as _,
     fs,
     path::Path,
-    process::ExitCode,
+    process::{Command, ExitCode},
     time::{Duration, Instant},
 };
 
@@ -18,8 +18,8 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 
 use crate::{
-    lanes::{Lane, Size, Verdict},
-    shell::{Shell, cargo, root, target_dir},
+    lanes::{Lane, Size, Verdict, upgrade::LATEST_RELEASE},
+    shell::{Shell, cargo, output, root, target_dir},
 };
 
 /// The CI lane that checks the documentation and the public API.
@@ -83,10 +83,27 @@ fn check(shell: &Shell) -> Result<()> {
          field or variant into a private or `#[non_exhaustive]` type.\n{}",
         breaks.join("\n")
     );
+    check_released_items(&api.items)?;
     print!("{}", changes(&listed, &api.items));
     ensure!(
         listed == api.items,
         "{LIST} lists something else: if that is meant, `cargo xtask api > {LIST}`"
+    );
+    Ok(())
+}
+
+/// Compares with the list in the latest release's commit, which regenerating the file can't change.
+fn check_released_items(items: &str) -> Result<()> {
+    let mut show = Command::new("git");
+    show.args(["show", &format!("{LATEST_RELEASE}:{LIST}")]).current_dir(root());
+    let released = output(&mut show)
+        .context("reading the released API; in a shallow clone, run `git fetch --unshallow`")?;
+    let changes = changes(&released, items);
+    let gone: Vec<&str> = changes.lines().filter(|line| line.starts_with('-')).collect();
+    ensure!(
+        gone.is_empty(),
+        "these items of release {LATEST_RELEASE} are missing:\n{}",
+        gone.join("\n")
     );
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Features that every host must support are refused while a host runs a released version.
+//! Features that every host must support are refused while a host runs a released version that lacks them.
 
 use anyhow::{Result, ensure};
 use netdb_tests::{cluster::Cluster, hosts::Hosts, node::Node, wait::until};
@@ -24,6 +24,13 @@ async fn upgrade(Releases { released, current }: Releases) -> Result<()> {
     let [new, old] = &mut cluster.nodes[..] else { panic!("two hosts were requested") };
     replace(new, current.clone()).await?;
     until("the network is created", async || say(new, "network create shop").await).await?;
+    if say(old, "policy ls").await.is_ok() {
+        // The release has every feature, so nothing may wait for its upgrade.
+        for command in commands() {
+            say(new, &command).await?;
+        }
+        return Ok(());
+    }
     is_refused(new, old).await?;
     old.terminate().await?;
     is_refused(new, old).await?;
@@ -70,11 +77,15 @@ async fn upgrade(Releases { released, current }: Releases) -> Result<()> {
     Ok(())
 }
 
+/// One command for each feature.
+fn commands() -> [String; 3] {
+    [&format!("{CREATE} one"), "network create --isolate two", "policy egress shop db none"]
+        .map(str::to_owned)
+}
+
 async fn is_refused(new: &Node, old: &Node) -> Result<()> {
-    for command in
-        [&format!("{CREATE} one"), "network create --isolate one", "policy egress shop db none"]
-    {
-        let error = say(new, command).await.unwrap_err().to_string();
+    for command in commands() {
+        let error = say(new, &command).await.unwrap_err().to_string();
         ensure!(
             error.contains(&format!("require a newer netnode on host {}", old.name())),
             "{error}"

@@ -1,5 +1,5 @@
-//! The current binaries read the state of each released version intact: networks, services, rows and rotated
-//! keys.
+//! The current binaries read the state of each released version intact: networks, services, policies, rows and
+//! rotated keys.
 //!
 //! Each archive holds the state directories `h1` and `h2`, and the output of that version's `netdbctl` for
 //! them.
@@ -17,7 +17,9 @@ use netdb_tests::{
     skips::left_out,
     wait::until,
 };
-use netnode_api::{keys::Rotation, networks::Network, rows::Row, services::Service};
+use netnode_api::{
+    keys::Rotation, networks::Network, policies::Policy, rows::Row, services::Service,
+};
 use serde::de::DeserializeOwned;
 use tokio::runtime::Runtime;
 
@@ -47,6 +49,11 @@ fn the_state_of_ede4904_at_protocol_3_opens_whole() {
 #[test]
 fn the_state_of_220cd37_opens_whole() {
     opens_whole("the_state_of_220cd37_opens_whole", include_bytes!("state-220cd37.tar.gz"));
+}
+
+#[test]
+fn the_state_of_9c27499b_opens_whole() {
+    opens_whole("the_state_of_9c27499b_opens_whole", include_bytes!("state-9c27499b.tar.gz"));
 }
 
 fn opens_whole(test: &str, state: &[u8]) {
@@ -94,6 +101,10 @@ async fn is_whole(node: &Node, said_by_old: &Path) {
     let services = node.client().services().await.unwrap().into_iter().map(lasting);
     let before = said::<Service>(said_by_old, "services.json").into_iter().map(lasting);
     assert_eq!(services.collect::<Vec<_>>(), before.collect::<Vec<_>>());
+    if said_by_old.join("policies.json").exists() {
+        let policies = node.client().policies(None).await.unwrap().policies;
+        assert_eq!(policies, said::<Policy>(said_by_old, "policies.json"));
+    }
     until("it has the changed key alone", async || {
         let keys = node.client().keys().await?;
         let epochs: Vec<u64> = keys.keys.iter().map(|key| key.epoch).collect();

@@ -20,11 +20,16 @@ use crate::{
 /// The tests that need released programs.
 const TESTS: &str = "binary(upgrade) - test(/^stored::/)";
 /// The commit of the latest release.
-pub(crate) const LATEST_RELEASE: &str = "220cd37";
+pub(crate) const LATEST_RELEASE: &str = "9c27499b";
 /// The commit of each release, latest first, and whether the cluster first switches to that release's highest
 /// protocol version.
-const RUNS: [(&str, bool); 4] =
-    [(LATEST_RELEASE, false), ("ede4904", false), ("ede4904", true), ("2d38d57", false)];
+const RUNS: [(&str, bool); 5] = [
+    (LATEST_RELEASE, false),
+    ("220cd37", false),
+    ("ede4904", false),
+    ("ede4904", true),
+    ("2d38d57", false),
+];
 /// The environment variable that passes a directory with netnode and netdbctl to the test. If it is already
 /// set, the lane tests that directory instead of the releases.
 const NAMED: &str = "NETDB_RELEASED";
