@@ -174,6 +174,8 @@ async fn start_components(
     settings: &Settings,
     docker: Option<netnode_docker::Config>,
 ) -> Result<Components, Failure> {
+    // Leftover tables affect no traffic, and a daemon without privileges can't remove them.
+    let _ = tokio::task::spawn_blocking(crate::kernel::remove_temporary_tables).await;
     let wireguard = WireGuard::start(db, settings).await?;
     let state_dir = &settings.state_dir;
     let founding = setup::load_founder_pools(state_dir)?;

@@ -22,6 +22,7 @@ pub(crate) mod remote;
 pub(crate) mod resolvers;
 pub(crate) mod roster;
 mod routing;
+mod saved_ruleset;
 pub(crate) mod services;
 pub(crate) mod wireguard;
 
@@ -109,7 +110,8 @@ async fn combine_findings(
     (mut reach, mut back): (reach::Reach, Option<Finding>),
 ) -> Result<(Vec<Finding>, BTreeSet<NodeId>), Stopped> {
     let own = passive::examine(db, parts, reach.refused_by.as_deref(), Freshness::Now);
-    let (own, of_kernel) = tokio::join!(own, kernel::examine(parts.0, parts.1));
+    let (own, of_kernel, of_ruleset) =
+        tokio::join!(own, kernel::examine(parts.0, parts.1), saved_ruleset::examine());
     let (own, port) = (own?, db.info().await?.node.member.addr.port());
     // Drop the symptoms of this host's own firewall, which would wrongly point the user to other hosts.
     let blocks = |opening| own.iter().flat_map(|it| &it.rule).any(|rule| rule.opening == opening);
@@ -126,6 +128,7 @@ async fn combine_findings(
     let mut findings: Vec<Finding> = own.into_iter().map(|it| it.finding).collect();
     findings.extend([merge_directions(back, reach.no_tcp), reach.no_udp].into_iter().flatten());
     findings.extend(reach.unreached.into_iter().chain(reach.remote_findings).chain(of_kernel));
+    findings.extend(of_ruleset);
     findings.extend(wireguard::examine(parts.2, members, &reach.down).await?);
     Ok((findings, reach.down))
 }

@@ -20,7 +20,7 @@ use crate::{
     devices, disk_reserve,
     drivers::{reconcile::reconcile, reconciler::RETRY},
     endpoints::Endpoints,
-    kernel::{DeviceGateways, Linux, Sandboxes, Xfrm, remove_test_table},
+    kernel::{DeviceGateways, Linux, Sandboxes, Xfrm, remove_temporary_tables},
     planning::NAMESPACES_DIR,
     settings::Settings,
     state_file::remove_file,
@@ -133,8 +133,8 @@ fn remove_kernel_state(
             report => report.map_err(|error| error.to_string())?,
         };
         if report.steps == 0 && report.is_settled() {
-            remove_test_table().map_err(|error| {
-                format!("failed to remove the nftables table used for firewall tests: {error}")
+            remove_temporary_tables().map_err(|error| {
+                format!("failed to remove netnode's temporary nftables tables: {error}")
             })?;
             return remove_ipsec_state()
                 .map_err(|error| format!("failed to remove the IPsec state: {error}"));

@@ -447,7 +447,8 @@ mod tests {
         let links = Links::from([(name.clone(), link)]);
         let mut wanted: Desired = Wanted::from([(Netns::Host, links)]).into();
         comparer.compare(&mut kernel, &wanted.clone().into()).unwrap();
-        wanted.policy = Some(policy::Policy { link: name, families: [Family::V4].into() });
+        wanted.policy =
+            Some(policy::Policy { link: name, families: [Family::V4].into(), nodes: [].into() });
         let report = comparer.follow(&mut kernel, &wanted.clone().into()).unwrap();
         assert_eq!((report.steps, report.is_settled()), (4, true));
         assert_eq!(kernel.model.policy.rules.len(), 3);

@@ -29,7 +29,6 @@ use socket2::{Domain, Socket, Type};
 use crate::{
     daemon::{Daemon, addresses, cluster},
     lab::{Lab, in_shell, inside},
-    mesh,
     random::number,
     silence::drain_all,
 };
@@ -59,7 +58,7 @@ fn a_small_table_matches_the_model() {
 }
 
 fn run(test: &str, containers: u16, rounds: usize) {
-    let Some(lab) = mesh::lab(test, 3) else { return };
+    let Some(lab) = Lab::new(test, 3) else { return };
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
     let seed = number("NETDB_SEED").unwrap_or(if few_or_many(0, 1) == 0 { 1 } else { now });
     let rounds = number("NETDB_STEPS").unwrap_or(rounds as u64);

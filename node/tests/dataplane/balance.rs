@@ -160,7 +160,7 @@ fn connections_are_spread_by_weight_and_the_clients_address_is_kept() {
     }
     // The rules as `nft` prints them.
     let shown = by_hand(&site.client, "nft list ruleset");
-    for part in ["set services-v4-4", "map backends-v6", "numgen random mod 4", "dnat ip6 to"] {
+    for part in ["set services-v4-4", "map slots-v6", "numgen random mod 4", "dnat ip6 to"] {
         assert!(shown.contains(part), "no {part} in {shown}");
     }
     // Rules that another program deletes are restored.

@@ -79,7 +79,7 @@ fn hosts_find_each_other_when_all_have_new_addresses() {
 #[test]
 fn a_host_that_left_has_nothing_of_netnode_any_more() {
     let test = "a_host_that_left_has_nothing_of_netnode_any_more";
-    let Some(lab) = crate::mesh::lab(test, 2) else { return };
+    let Some(lab) = Lab::new(test, 2) else { return };
     let mut daemons = cluster(&lab, 2);
     let host = lab.hosts[1].namespace.clone();
     let before = (links(&host), by_hand(&host, "ip rule"), by_hand(&host, "ip -6 rule"));

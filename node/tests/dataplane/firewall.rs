@@ -232,7 +232,7 @@ fn damage_is_repaired_and_other_programs_rules_stay() {
         "flush ruleset",
         "delete table inet netnode",
         "flush chain inet netnode forward",
-        "flush map inet netnode ports-v4",
+        "flush map inet netnode ports-v4-slots",
         "insert rule inet netnode forward accept",
         "add rule inet netnode forward counter",
         "add chain inet netnode forward { policy drop; }",

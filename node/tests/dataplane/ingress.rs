@@ -241,7 +241,7 @@ fn a_host_without_its_last_backend_passes_connections_on() {
     let drain = ChangeBackend { state: Some("draining".into()), ..ChangeBackend::default() };
     second.ask(second.client.change_backend("api-2", &drain)).unwrap();
     until("no port leads to it", || {
-        let map = by_hand(site.host(1), "nft list map inet netnode address-ports-v4");
+        let map = by_hand(site.host(1), "nft list map inet netnode address-ports-v4-slots");
         !map.split([' ', ',']).any(|word| word == "80")
     });
     all_are_served();

@@ -39,6 +39,8 @@ use netnode_plan::{
     tables::Row,
 };
 
+use crate::saved_ruleset;
+
 /// MTU of the wires between hosts.
 pub(crate) const UNDERLAY_MTU: u32 = 1500;
 
@@ -53,6 +55,8 @@ pub(crate) fn link(text: &str) -> LinkName {
 pub(crate) struct Lab {
     namespaces: Namespaces,
     pub(crate) hosts: Vec<Host>,
+    /// The namespaces whose rulesets are checked at the end. Tests may take entries out of `hosts`.
+    rulesets: Vec<PathBuf>,
 }
 
 /// A host: a namespace with an address, and the kernel interface of its netnode.
@@ -72,6 +76,7 @@ impl Lab {
             return None;
         }
         let Hosts { namespaces, hosts, .. } = Hosts::dual_stack(hosts).unwrap();
+        let rulesets = hosts.iter().map(|host| host.namespace.clone()).collect();
         let hosts = (1..).zip(hosts).map(|(number, host)| {
             let folder = namespaces.folder().join(format!("nets{number}"));
             Host {
@@ -82,7 +87,7 @@ impl Lab {
                 v6: format!("2001:db8::{number}"),
             }
         });
-        Some(Self { hosts: hosts.collect(), namespaces })
+        Some(Self { hosts: hosts.collect(), namespaces, rulesets })
     }
 
     /// A namespace as a container runtime makes one.
@@ -98,6 +103,17 @@ impl Lab {
     /// The file on which a host mounts the namespace of a network.
     pub(crate) fn network_namespace(&self, host: usize, network: NetworkId) -> PathBuf {
         self.namespaces.folder().join(format!("nets{}", host + 1)).join(network.to_string())
+    }
+}
+
+impl Drop for Lab {
+    fn drop(&mut self) {
+        if !thread::panicking() {
+            self.rulesets
+                .iter()
+                .filter(|host| host.exists())
+                .for_each(|host| saved_ruleset::assert_it_loads(host));
+        }
     }
 }
 

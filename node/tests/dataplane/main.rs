@@ -77,6 +77,7 @@ mod reunions;
 mod reuse;
 mod routed;
 mod sandboxes;
+mod saved_ruleset;
 mod sctp;
 mod services;
 mod silence;

@@ -5,11 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use netdb_tests::skips;
-use netnode::{
-    drivers::reconcile::reconcile,
-    kernel::{EGRESS, has_v6, missing_features},
-};
+use netnode::{drivers::reconcile::reconcile, kernel::has_v6};
 use netnode_plan::{
     host::{
         desired::Desired,
@@ -41,38 +37,36 @@ fn mesh(nodes: &[u8], masquerades: bool) -> Firewall {
     Firewall { mesh: Some(mesh), ..Firewall::default() }
 }
 
-/// Hosts that can have a mesh; Prints a message and returns `None` if the kernel lacks a required feature.
-pub(crate) fn lab(test: &str, hosts: u8) -> Option<Lab> {
-    let lab = Lab::new(test, hosts)?;
-    let is_missing = missing_features().unwrap().contains(&EGRESS);
-    if is_missing {
-        skips::left_out(test, &EGRESS.to_string());
-    }
-    (!is_missing).then_some(lab)
-}
-
-pub(crate) fn policy() -> Policy {
+/// The routing for the nodes with these numbers, which are also the last bytes of their addresses.
+pub(crate) fn policy(nodes: &[u8]) -> Policy {
     let families: BTreeSet<Family> =
         [Some(Family::V4), has_v6().then_some(Family::V6)].into_iter().flatten().collect();
-    Policy { link: link("mesh0"), families }
+    let address = |node: u8, of: Family| match of {
+        Family::V4 => format!("10.9.0.{node}").parse().unwrap(),
+        Family::V6 => format!("fd09::{node}").parse().unwrap(),
+    };
+    let nodes = nodes
+        .iter()
+        .flat_map(|node| families.iter().map(|of| ((u32::from(*node), *of), address(*node, *of))));
+    Policy { link: link("mesh0"), nodes: nodes.collect(), families }
 }
 
 impl Site {
-    /// Prints a message and returns `None` if the kernel lacks a required feature.
+    /// Prints a message and returns `None` if namespaces are unavailable.
     fn new(test: &str) -> Option<Self> {
-        let lab = lab(test, 1)?;
+        let lab = Lab::new(test, 1)?;
         let end = Netns::Sandbox(lab.namespace("end").to_str().unwrap().to_owned());
         let mark = Mark::network(NETWORK);
         let kind = Kind::Veth { peer_at: end.clone(), peer: link("end0") };
         let mut made = Link::new(mark, kind, 1450);
         made.addresses.insert("10.9.0.1/24".parse().unwrap());
-        made.neighbours = policy().neighbours();
+        made.neighbours = policy(&[]).neighbours();
         let mut wanted = Desired::default();
         wanted.links.insert(Netns::Host, [(link("mesh0"), made)].into());
         let other = Link::new(mark, Kind::VethEnd, 1450);
         wanted.links.insert(end, [(link("end0"), other)].into());
         wanted.firewalls.insert(Netns::Host, mesh(&[1, 2], true));
-        wanted.policy = Some(policy());
+        wanted.policy = Some(policy(&[2]));
         Some(Self { lab, wanted })
     }
 
@@ -94,37 +88,33 @@ fn rules(host: &Path) -> String {
 fn damage_to_the_mesh_is_repaired() {
     let Some(mut site) = Site::new("damage_to_the_mesh_is_repaired") else { return };
     let host = site.host();
-    // The link comes first, then the chain that needs it.
     let report = reconcile(&mut site.lab.hosts[0].kernel, &site.wanted).unwrap();
     assert!(report.is_settled() && report.failures.is_empty(), "{report:?}");
     assert_eq!(site.settle(), 0, "a second look finds nothing to do");
     let ours = rules(&host);
     for part in [
-        "iifname \"mesh0\" ct original zone set ether saddr map @mesh-zones",
+        "iifname \"mesh0\" ether saddr vmap @mesh-senders",
         "iifname \"mesh0\" ct state new ct mark set ether saddr map @mesh-marks",
         "ct direction reply ct mark 0x4d000000/8 meta mark set ct mark",
         "iifname \"mesh0\" meta nfproto ipv4 ct direction original meta mark set 0x4e000000",
         "type route hook output priority mangle + 5",
         "oifname \"mesh0\" tcp flags syn tcp option maxseg size set rt mtu",
-        "iifname \"\" oifname \"mesh0\" masquerade",
+        "iif 0 oifname \"mesh0\" masquerade",
         "oifname \"mesh0\" ct status dnat masquerade",
-        "hook egress device \"mesh0\" priority filter",
-        "meta mark 0x4d000000/8 ether daddr set meta mark map @mesh-macs",
-        "elements = { 0x4d000001 : 02:00:00:00:00:01",
+        "ct original zone set 2",
         "02:00:00:00:00:02 : 0x4d000002",
-        "02:00:00:00:00:02 : 0x00000002",
+        "02:00:00:00:00:02 : jump mesh-zone-2",
         "elements = { \"mesh0\" }",
     ] {
         assert!(ours.contains(part), "{part} is not in\n{ours}");
     }
     for harm in [
         "nft flush ruleset",
-        "nft delete table netdev netnode",
         "nft delete table inet netnode",
-        "nft flush chain netdev netnode mesh-back",
-        "nft flush map netdev netnode mesh-macs",
+        "nft flush chain inet netnode mesh-zone-1",
+        "nft flush map inet netnode mesh-senders",
         "nft add element inet netnode mesh-marks { 02:00:00:00:00:07 : 0x4d000007 }",
-        "nft add chain netdev netnode more",
+        "nft add table netdev netnode ; add chain netdev netnode mesh-back",
         "ip link delete mesh0",
     ] {
         by_hand(&host, harm);
@@ -142,8 +132,8 @@ fn damage_to_the_mesh_is_repaired() {
 }
 
 #[test]
-fn a_link_that_is_somebody_elses_gets_no_chain() {
-    let Some(mut site) = Site::new("a_link_that_is_somebody_elses_gets_no_chain") else { return };
+fn a_link_that_is_somebody_elses_gets_no_routes() {
+    let Some(mut site) = Site::new("a_link_that_is_somebody_elses_gets_no_routes") else { return };
     let host = site.host();
     by_hand(&host, "ip link add mesh0 type bridge");
     let kernel = &mut site.lab.hosts[0].kernel;
@@ -151,16 +141,26 @@ fn a_link_that_is_somebody_elses_gets_no_chain() {
     assert_eq!(report.obstacles.len(), 1);
     let filters = |action: &Action| matches!(action, Action::Filter { .. });
     assert!(!report.pending.iter().any(filters), "{report:?}");
-    assert!(rules(&host).contains("mesh-zones") && !rules(&host).contains("netdev"));
+    assert!(!routing(&host).contains("proto 110"));
     by_hand(&host, "ip link delete mesh0");
     site.settle();
-    assert!(rules(&host).contains("hook egress device \"mesh0\""));
+    assert!(routing(&host).contains("dev mesh0"));
 }
 
-/// Routing rules and our routing table, for IPv4 and IPv6.
+/// Routing rules and our routing tables, for IPv4 and IPv6.
 fn routing(host: &Path) -> String {
-    let shown = ["-4 rule", "-6 rule", "-4 route show table 28270", "-6 route show table 28270"];
-    shown.map(|what| by_hand(host, &format!("ip {what}"))).concat()
+    let shown = ["-4 rule", "-6 rule", "-4 route show table all", "-6 route show table all"];
+    let shown = shown.map(|what| by_hand(host, &format!("ip {what}"))).concat();
+    let is_relevant = |line: &&str| {
+        line.contains("lookup")
+            || line.contains("goto")
+            || line.contains(" table 28270")
+            || line.contains("proto 110")
+    };
+    // Rules of the same priority are listed in the order of their creation.
+    let mut lines: Vec<&str> = shown.lines().filter(is_relevant).collect();
+    lines.sort_unstable();
+    lines.join("\n")
 }
 
 #[test]
@@ -173,19 +173,24 @@ fn damage_to_the_meshs_routing_is_repaired() {
     assert_eq!(site.settle(), 0, "a second look finds nothing to do");
     let ours = routing(&host);
     for part in [
-        "30077:\tfrom all fwmark 0x4d000000/0xff000000 lookup 28270 proto 110",
+        "30077:\tnot from all fwmark 0x4d000000/0xff000000 goto 30078 proto 110",
+        "30077:\tfrom all fwmark 0x4d000002 lookup 1291845634 proto 110",
+        "default via 10.9.0.2 dev mesh0 table 1291845634 proto 110 onlink",
+        "30078:\tfrom all fwmark 0x4d000000/0xff000000 lookup 28270 proto 110",
         "30078:\tfrom all fwmark 0x4e000000/0xff000000 iif mesh0 lookup main proto 110",
         "30079:\tfrom all fwmark 0x4e000000/0xff000000 lookup 28270 proto 110",
-        "default via 169.254.77.1 dev mesh0 proto 110 onlink",
+        "default via 169.254.77.1 dev mesh0 table 28270 proto 110 onlink",
     ] {
         assert!(ours.contains(part), "{part} is not in\n{ours}");
     }
     if has_v6() {
-        let part = "default via fe80::4d:1 dev mesh0 proto 110 metric 1024 onlink";
+        let part = "default via fe80::4d:1 dev mesh0 table 28270 proto 110 metric 1024 onlink";
         assert!(ours.contains(part), "{part} is not in\n{ours}");
     }
     for harm in [
         "ip rule del fwmark 0x4d000000/0xff000000",
+        "ip rule del fwmark 0x4d000002",
+        "ip route del default table 1291845634",
         "ip rule del pref 30078",
         "ip rule del pref 30079",
         "ip rule add pref 7 fwmark 0x4d000000/0xff000000 lookup 7 protocol 110",

@@ -25,7 +25,7 @@ use crate::{
     daemon::until,
     firewall::plug,
     lab::{Lab, Net, by_hand, inside, link, settle_one},
-    mesh::{lab, policy},
+    mesh::policy,
     silence::{Fate, Probe, is_blocked},
     talk::{ask, ask_udp, serve},
 };
@@ -57,7 +57,7 @@ fn mesh_mac(host: usize) -> Mac {
 impl Site {
     /// Prints a message and returns `None` if the kernel lacks a required feature.
     fn new(test: &str) -> Option<Self> {
-        let lab = lab(test, 4)?;
+        let lab = Lab::new(test, 4)?;
         let sandbox = lab.namespace("backend");
         let mut net = Net::new(9, &["10.9.0.0/24", "fd09::/64"]);
         for (host, nth) in [0, 1, 2].into_iter().zip(1..) {
@@ -88,7 +88,9 @@ impl Site {
         assert!(outcome.faults.is_empty() && outcome.clashes.is_empty());
         let mut wanted = outcome.wanted;
         let made = wanted.links.get_mut(&Netns::Host).unwrap().get_mut(&link("mesh0")).unwrap();
-        made.neighbours.extend(policy().neighbours());
+        let others: Vec<u8> = (1..=3).filter(|node| usize::from(*node) != host + 1).collect();
+        let policy = policy(&others);
+        made.neighbours.extend(policy.neighbours());
         made.settings.extend([(Setting::RpFilter, 0), (Setting::SrcValidMark, 1)]);
         made.settings.extend([(Setting::Forwarding, 1), (Setting::ForwardingV6, 1)]);
         let mut firewall = wanted.firewalls.get(&Netns::Host).cloned().unwrap_or_default();
@@ -115,7 +117,7 @@ impl Site {
             }
         }
         wanted.firewalls.insert(Netns::Host, firewall);
-        wanted.policy = Some(policy());
+        wanted.policy = Some(policy);
         wanted
     }
 
@@ -250,13 +252,13 @@ fn backends_see_their_clients_and_answers_go_back_the_way_they_came() {
         }
     }
     // Without conntrack zones, the second connection would be taken for the first.
-    by_hand(site.host(BACKEND), "nft flush chain inet netnode guard");
+    by_hand(site.host(BACKEND), "nft flush chain inet netnode mesh-zone");
     let [first, second] = site.fronts(false, PORT);
     let stream = connected(site.client(), first, 0).unwrap();
     let port = stream.local_addr().unwrap().as_socket().unwrap().port();
     assert!(connected(site.client(), second, port).is_err());
     // Without the routing rule, answers would follow the host's own routes.
-    by_hand(site.host(BACKEND), "ip rule del fwmark 0x4d000000/0xff000000");
+    by_hand(site.host(BACKEND), "ip rule del fwmark 0x4d000001");
     let fate = Probe::connect(site.client(), &first.to_string()).fate();
     assert_eq!(fate, Fate::Delivered(vec![site.sandbox.clone()]));
     site.settle();

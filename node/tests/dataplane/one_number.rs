@@ -116,7 +116,8 @@ fn a_port_opens_with_its_address() {
     };
     until("nobody has the address, and nothing is wrong", || is_known(0) && is_known(1));
     until("the first host knows of the backend", || {
-        by_hand(site.host(0), "nft list map inet netnode address-ports-v4").contains("192.0.2.100")
+        by_hand(site.host(0), "nft list map inet netnode address-ports-v4-slots")
+            .contains("192.0.2.100")
     });
     for (host, before) in [(0, None), (1, Some(0)), (0, Some(1))] {
         if let Some(before) = before {
@@ -137,7 +138,7 @@ fn a_service_is_reached_by_its_own_address_alone() {
     plug(&site, 1, "inner", &[80]);
     lead(&site, &[("192.0.2.1:8080", "inner:80")]);
     // The mesh's internal ports are reserved for traffic between hosts.
-    let entrances = by_hand(site.host(1), "nft -j list map inet netnode address-ports-v4");
+    let entrances = by_hand(site.host(1), "nft -j list map inet netnode address-ports-v4-slots");
     let saved = fs::read_to_string(site.daemons[1].state("ingress-ports.json")).unwrap();
     let own = by_hand(site.host(1), "ip -4 -brief address show nn-ingress");
     let own = own.split_whitespace().nth(2).unwrap().split('/').next().unwrap().to_owned();

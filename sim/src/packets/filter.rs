@@ -42,6 +42,8 @@ pub(super) struct Packet {
     pub(super) sender: Mac,
     /// The firewall mark.
     pub(super) mark: u32,
+    /// The priority, in which rules keep a number.
+    priority: u32,
     /// Whether DNAT was applied.
     pub(super) translated: bool,
     /// Whether the source must be rewritten to the address of the outgoing link.
@@ -61,6 +63,7 @@ impl Packet {
             original: (to, port),
             sender,
             mark,
+            priority: 0,
             translated,
             masqueraded,
             choices,
@@ -198,6 +201,9 @@ impl Evaluation<'_> {
                 Expr::Put(Target::Mark, from) => {
                     packet.mark = u32::from_ne_bytes(registers.bytes(*from));
                 }
+                Expr::Put(Target::Priority, from) => {
+                    packet.priority = u32::from_ne_bytes(registers.bytes(*from));
+                }
                 // Clients may have any address.
                 Expr::Random { modulus, into } | Expr::Hash { modulus, at: into, .. } => {
                     registers.put(*into, &packet.choices.choose(*modulus).to_ne_bytes());
@@ -222,10 +228,12 @@ impl Evaluation<'_> {
             Expr::Meta(what, into) => {
                 let bytes = match what {
                     Meta::InLink => link(self.at.in_link),
+                    Meta::InIndex => u32::from(self.at.in_link.is_some()).to_ne_bytes().into(),
                     Meta::OutLink => link(self.at.out_link),
                     Meta::Family => vec![Family::of(packet.to).number()],
                     Meta::Protocol => vec![TCP],
                     Meta::Mark => packet.mark.to_ne_bytes().into(),
+                    Meta::Priority => packet.priority.to_ne_bytes().into(),
                     Meta::InType => ETHERNET.to_ne_bytes().into(),
                     Meta::Secured | Meta::PacketType => vec![0],
                     // No simulated sender runs as a user that the rules match.

@@ -1,9 +1,12 @@
 //! Policy routing, which sends marked routing mesh replies over the mesh link regardless of the host's other
 //! routes.
 //!
-//! For each IP version, a rule selects our routing table, whose only route uses a dummy gateway on the mesh
-//! link. Frames leave with that gateway's dummy MAC address, which the packet filter replaces with the real
-//! one. For IPv4, two more rules satisfy the reverse path lookup of `rp_filter`.
+//! Each entry node has a rule for its mark, and a routing table with the same number as the mark, whose only route
+//! leads to that node. Other packets skip these rules. The table [`TABLE`] has a dummy gateway on the mesh link. It
+//! discards the replies for unknown nodes and, for IPv4, satisfies the reverse path lookup of `rp_filter`.
+//!
+//! A `netdev` chain could select the node without any rules. But such a chain needs Linux 5.16, and before Linux 6.16
+//! it keeps a saved ruleset from loading while the link doesn't exist.
 //!
 //! Our rules and routes are identified by their protocol field, and others are never modified. `foreign.rs`
 //! orders our rules relative to those of other software.
@@ -55,6 +58,8 @@ pub struct Policy {
     pub link: LinkName,
     /// The IP versions in use.
     pub families: BTreeSet<Family>,
+    /// The addresses of the other nodes on the link, by node number and IP version.
+    pub nodes: BTreeMap<(u32, Family), IpAddr>,
 }
 
 /// A policy routing rule (`ip rule`) that netnode manages.
@@ -76,12 +81,24 @@ pub struct Rule {
     pub to: Option<IpNet>,
     /// Ignores routes with a prefix of up to this length (`suppress_prefixlength`).
     pub suppress: Option<u8>,
+    /// If set, no table is looked up. Packets that don't match continue at the rule with this priority.
+    pub others_go_to: Option<u32>,
 }
 
 impl Rule {
     /// A rule for all packets.
     pub fn new(family: Family, priority: u32, table: u32) -> Self {
-        Self { family, priority, mark: 0, mask: 0, from: None, table, to: None, suppress: None }
+        Self {
+            family,
+            priority,
+            mark: 0,
+            mask: 0,
+            from: None,
+            table,
+            to: None,
+            suppress: None,
+            others_go_to: None,
+        }
     }
 }
 
@@ -131,8 +148,26 @@ impl Policy {
             let priority = routing.mesh.get(&family).unwrap_or(&PRIORITY).saturating_add(nth);
             Rule { mark, mask: mark::KIND, from, ..Rule::new(family, priority, table) }
         };
-        let back = |family| rule(family, 0, mark::BACK, None, TABLE);
-        let mut rules: Vec<Rule> = self.families.iter().copied().map(back).collect();
+        let mut rules = Vec::new();
+        for &family in &self.families {
+            let unknown = rule(family, 1, mark::BACK, None, TABLE);
+            let mut marks = self
+                .nodes
+                .keys()
+                .filter(|(_, of)| *of == family)
+                .map(|(node, _)| mark::reply(*node))
+                .peekable();
+            if marks.peek().is_some() {
+                rules.push(Rule {
+                    others_go_to: Some(unknown.priority),
+                    ..rule(family, 0, mark::BACK, None, 0)
+                });
+            }
+            rules.extend(
+                marks.map(|mark| Rule { mask: u32::MAX, ..rule(family, 0, mark, None, mark) }),
+            );
+            rules.push(unknown);
+        }
         if self.families.contains(&Family::V4) {
             // The packet's own route lookup has the same mark as the `rp_filter` lookup, but only the former
             // has the mesh link as its input interface.
@@ -144,10 +179,12 @@ impl Policy {
     }
 
     fn routes(&self) -> BTreeSet<TableRoute> {
-        let routes = self.families.iter().filter_map(|of| Route::default_over(gateway(*of)));
-        routes
-            .map(|route| TableRoute { table: TABLE, link: self.link.clone(), route })
-            .collect_small()
+        let dummies = self.families.iter().map(|of| (TABLE, gateway(*of)));
+        let nodes = self.nodes.iter().map(|((node, _), at)| (mark::reply(*node), *at));
+        let route = |(table, via)| {
+            Some(TableRoute { table, link: self.link.clone(), route: Route::default_over(via)? })
+        };
+        dummies.chain(nodes).filter_map(route).collect_small()
     }
 }
 

@@ -7,7 +7,7 @@ use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::{
     AddressFamily, RouteNetlinkMessage,
     route::{RouteAttribute, RouteFlags, RouteMessage, RouteProtocol},
-    rule::{RuleAction, RuleAttribute, RuleMessage},
+    rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage},
 };
 use netnode_plan::{
     host::{
@@ -94,6 +94,7 @@ fn rule(family: Family, found: &RuleMessage) -> Option<Rule> {
             RuleAttribute::FwMask(mask) => rule.mask = *mask,
             RuleAttribute::Iifname(name) => rule.from = Some(LinkName::new(name).ok()?),
             RuleAttribute::Table(table) => rule.table = *table,
+            RuleAttribute::Goto(priority) => rule.others_go_to = Some(*priority),
             RuleAttribute::Protocol(of) => protocol = Some(*of),
             RuleAttribute::Destination(at) => rule.to = IpNet::new(*at, found.header.dst_len).ok(),
             RuleAttribute::SuppressPrefixLen(length) => rule.suppress = u8::try_from(*length).ok(),
@@ -106,8 +107,8 @@ fn rule(family: Family, found: &RuleMessage) -> Option<Rule> {
             _ => {}
         }
     }
-    let leads = found.header.action == RuleAction::ToTable;
-    (leads && protocol == Some(RouteProtocol::Other(PROTOCOL))).then_some(rule)
+    let is_known = matches!(found.header.action, RuleAction::ToTable | RuleAction::Goto);
+    (is_known && protocol == Some(RouteProtocol::Other(PROTOCOL))).then_some(rule)
 }
 
 /// Encodes a policy routing change. `index` is the output link, which only routes use.
@@ -142,6 +143,10 @@ fn message(rule: &Rule) -> RuleMessage {
     if let Some(to) = rule.to {
         message.header.dst_len = to.prefix_len();
         message.attributes.push(RuleAttribute::Destination(to.addr()));
+    }
+    if let Some(priority) = rule.others_go_to {
+        (message.header.action, message.header.flags) = (RuleAction::Goto, RuleFlags::Invert);
+        message.attributes.push(RuleAttribute::Goto(priority));
     }
     message.attributes.extend(rule.suppress.map(u32::from).map(RuleAttribute::SuppressPrefixLen));
     message

@@ -3,7 +3,7 @@
 //! | set or chain | purpose |
 //! | --- | --- |
 //! | `services-v4-N` | virtual addresses with N slots |
-//! | `backends-v4` | maps a virtual address and a slot to the backend |
+//! | `slots-v4` | maps a virtual address and a slot to the backend |
 //! | `unserved-v4` | virtual addresses without a backend |
 //! | `balance-in`, `balance-out` | send new connections to `balance-v4` or `balance-v6` |
 //! | `balance-v4` | for each N, translates an address with N slots to the backend of a random slot |
@@ -27,8 +27,8 @@ use super::{
     Chain, Edit, Edits, Elements, Expr, Family, Field, Firewall, Hook, Kind, Layer, Refusal,
     Register, Rule, SeenFirewall, Set, Table, Verdict, invalid,
     render::{
-        DSTNAT, FILTER, FIRST, address, address_field, chain, equals, family, load, number,
-        protocol, register_after,
+        DSTNAT, FILTER, FIRST, address, address_field, as_number_field, chain, equals, family,
+        load, number, protocol, register_after,
     },
 };
 use crate::{
@@ -51,7 +51,7 @@ impl SetKind {
         let family = family_suffix(family);
         match self {
             Self::Services(slots) => format!("services-{family}-{slots}"),
-            Self::Backends => format!("backends-{family}"),
+            Self::Backends => format!("slots-{family}"),
             Self::Unserved => format!("unserved-{family}"),
         }
     }
@@ -60,7 +60,7 @@ impl SetKind {
         let at = address_field(family);
         match self {
             Self::Services(_) | Self::Unserved => Set::new(&[at], &[]),
-            Self::Backends => Set::new(&[at, Field::Mark], &[at]),
+            Self::Backends => Set::new(&[at, Field::Number], &[at]),
         }
     }
 }
@@ -191,8 +191,10 @@ pub fn rebalance(before: &Firewall, now: &Firewall) -> Option<Edits> {
 pub fn slots(there: &SeenFirewall) -> Vec<(IpAddr, IpAddr)> {
     let Some(table) = there.ours.get(&Layer::Packets) else { return Vec::new() };
     let of = |family: Family| {
-        let elements = table.sets.get(&SetKind::Backends.name(family)).map(|set| &set.elements);
-        elements.into_iter().flatten().filter_map(move |(key, to)| {
+        // Up to 0.2.0, the map had another name.
+        let names = [SetKind::Backends.name(family), format!("backends-{}", family_suffix(family))];
+        let maps = names.into_iter().filter_map(|name| table.sets.get(&name));
+        maps.flat_map(|map| &map.elements).filter_map(move |(key, to)| {
             // The number of the slot comes after the address.
             Some((decode_address(family, key.get(..to.len())?)?, decode_address(family, to)?))
         })
@@ -246,19 +248,23 @@ fn dnat_rules(tiers: &BTreeSet<(Family, usize)>, of: Family) -> Vec<Rule> {
     tiers.map(|(_, slots)| dnat_rule(of, *slots)).collect()
 }
 
-/// `ip daddr @services-v4-N dnat ip to ip daddr . numgen random mod N map @backends-v4`
+/// `ip daddr @services-v4-N meta priority set numgen random mod N dnat ip to ip daddr . meta priority map @slots-v4`
 fn dnat_rule(of: Family, slots: usize) -> Rule {
     let at = address_field(of);
     let slot: Register = register_after(FIRST, at);
     let modulus = u32::try_from(slots).unwrap_or(u32::MAX);
-    vec![
+    let mut rule = vec![
         load(at, FIRST),
         Expr::Lookup { set: SetKind::Services(slots).name(of), key: FIRST, into: None },
         load(at, FIRST),
         Expr::Random { modulus, into: slot },
+    ];
+    rule.extend(as_number_field(slot));
+    rule.extend([
         Expr::Lookup { set: SetKind::Backends.name(of), key: FIRST, into: Some(FIRST) },
         Expr::Dnat { family: of, address: FIRST, port: None },
-    ]
+    ]);
+    rule
 }
 
 /// Rejects packets for addresses without a backend, as a closed port would.

@@ -171,6 +171,8 @@ impl Expr {
 pub enum Target {
     /// The packet's mark, 32 bits.
     Mark,
+    /// The packet's priority, 32 bits.
+    Priority,
     /// The connection's mark, 32 bits.
     ConnectionMark,
     /// The connection's labels, 128 bits. Labels that are already set stay.
@@ -199,6 +201,8 @@ pub enum Refusal {
 pub enum Meta {
     /// Name of the input interface, padded with zeros to 16 bytes.
     InLink,
+    /// Index of the input interface, 32 bits. It is 0 for a packet that this host has sent.
+    InIndex,
     /// Name of the output interface.
     OutLink,
     /// IP version, one byte ([`Family::number`]).
@@ -207,6 +211,8 @@ pub enum Meta {
     Protocol,
     /// Mark, 32 bits.
     Mark,
+    /// Priority, 32 bits.
+    Priority,
     /// Type of the input interface (`ARPHRD_*`), 16 bits.
     InType,
     /// Whether the packet came in by IPsec, one byte.

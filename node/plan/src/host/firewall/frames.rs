@@ -3,9 +3,9 @@
 //!
 //! | set or chain | hook, priority | purpose |
 //! | --- | --- | --- |
-//! | `frames` | – | the VNIs of this host's networks |
-//! | `frames-all` | – | all VNIs of the cluster |
-//! | `frames-v4`, `frames-v6` | – | the hosts of each VNI |
+//! | `vnis-local` | – | the VNIs of this host's networks |
+//! | `vnis-cluster` | – | all VNIs of the cluster |
+//! | `vni-hosts-v4`, `vni-hosts-v6` | – | the hosts of each VNI |
 //! | `frames-in` | prerouting, raw + 5 | accepts packets from a network's hosts, and drops those from containers and non-members |
 //! | `frames-out` | output, raw + 5 | drops local packets that no tunnel sent |
 //!
@@ -16,13 +16,14 @@
 //! ports are accepted too. Tunnels created by earlier releases use other ports, and are kept. Tunnels of
 //! other software, such as Docker swarm, use other VNIs.
 
-use alloc::{borrow::Cow, collections::BTreeMap, format, string::String, vec, vec::Vec};
+use alloc::{borrow::Cow, collections::BTreeMap, string::String, vec, vec::Vec};
 
 use super::{
     Expr, Family, Field, Firewall, Header, Hook, Kind, Meta, Register, Rule, Set, Table, Verdict,
+    access_rules::set_name,
     render::{
-        BRIDGES_SET, FIRST, RAW, address, address_field, chain, equals, family, load_source,
-        match_udp_port, meta_in_set, register_after,
+        BRIDGES_SET, FIRST, RAW, address, address_field, as_number_field, chain, equals, family,
+        load_source, match_udp_port, meta_in_set, register_after,
     },
 };
 use crate::host::links;
@@ -33,8 +34,8 @@ pub const SOURCE_PORTS: (u16, u16) = (768, 1023);
 /// The mask of the bits that all [`SOURCE_PORTS`] share.
 pub const SOURCE_MASK: u16 = 0xff00;
 
-const LOCAL_VNIS_SET: &str = "frames";
-const CLUSTER_VNIS_SET: &str = "frames-all";
+const LOCAL_VNIS_SET: &str = "vnis-local";
+const CLUSTER_VNIS_SET: &str = "vnis-cluster";
 const INBOUND_CHAIN: &str = "frames-in";
 /// Name prefixes of container engine bridges. Unlike a list of names, a prefix covers a bridge as soon as it
 /// is created.
@@ -52,7 +53,7 @@ pub(super) fn render(firewall: &Firewall, table: &mut Table) {
         filter(Hook::Output, ports().map(drop_local_forgeries).collect()),
     );
     for family in Family::BOTH {
-        let mut set = Set::new(&[address_field(family), Field::Mark], &[]);
+        let mut set = Set::new(&[address_field(family), Field::Number], &[]);
         for (vni, hosts) in &firewall.frames {
             let hosts = hosts.iter().filter(|host| Family::of(**host) == family);
             set.elements
@@ -97,13 +98,13 @@ pub(super) fn match_forged_source() -> [Expr; 2] {
 pub(super) fn guard_links(firewall: &Firewall, links: &str, table: &mut Table) {
     let Some(port) = firewall.vxlan_port else { return };
     table.sets.insert(CLUSTER_VNIS_SET.into(), vni_set(&firewall.vnis));
-    let drop = |matches: [Expr; 2]| {
+    let drop = |matches: Vec<Expr>| {
         let verdict = vec![Expr::Verdict(Verdict::Drop)];
-        [match_udp_port(port), meta_in_set(Meta::InLink, links), matches.into(), verdict].concat()
+        [match_udp_port(port), meta_in_set(Meta::InLink, links), matches, verdict].concat()
     };
     let empty = || chain(Kind::Filter, Hook::Prerouting, RAW, Vec::new());
     let rules = &mut table.chains.entry(INBOUND_CHAIN.into()).or_insert_with(empty).rules;
-    rules.insert(0, drop(match_forged_source()));
+    rules.insert(0, drop(match_forged_source().into()));
     rules.push(drop(match_vni_in(CLUSTER_VNIS_SET)));
 }
 
@@ -137,10 +138,7 @@ impl Firewall {
 }
 
 fn hosts_set_name(family: Family) -> String {
-    match family {
-        Family::V4 => format!("{LOCAL_VNIS_SET}-v4"),
-        Family::V6 => format!("{LOCAL_VNIS_SET}-v6"),
-    }
+    set_name("vni-hosts", family)
 }
 
 /// Encodes a VNI as in the VXLAN header, followed by the reserved byte.
@@ -148,18 +146,21 @@ fn encode_vni(vni: u32) -> Vec<u8> {
     (vni << 8).to_be_bytes().into()
 }
 
-fn load_vni(into: Register) -> Expr {
-    Expr::Payload { base: Header::Transport, offset: VNI_OFFSET, length: 4, into }
+fn load_vni(into: Register) -> Vec<Expr> {
+    let mut rule =
+        vec![Expr::Payload { base: Header::Transport, offset: VNI_OFFSET, length: 4, into }];
+    rule.extend(as_number_field(into));
+    rule
 }
 
 fn vni_set<'a>(vnis: impl IntoIterator<Item = &'a u32>) -> Set {
-    let mut set = Set::new(&[Field::Mark], &[]);
+    let mut set = Set::new(&[Field::Number], &[]);
     set.elements.extend(vnis.into_iter().map(|vni| (encode_vni(*vni), Vec::new())));
     set
 }
 
-fn match_vni_in(set: &str) -> [Expr; 2] {
-    [load_vni(FIRST), Expr::Lookup { set: set.into(), key: FIRST, into: None }]
+fn match_vni_in(set: &str) -> Vec<Expr> {
+    [load_vni(FIRST), vec![Expr::Lookup { set: set.into(), key: FIRST, into: None }]].concat()
 }
 
 /// Drops VXLAN packets forged by a local process.
@@ -183,15 +184,12 @@ fn inbound_rules(port: u16) -> Vec<Rule> {
     let from_host = |of: Family| {
         let vni = load_vni(register_after(FIRST, address_field(of)));
         let known = Expr::Lookup { set: hosts_set_name(of), key: FIRST, into: None };
-        let matches = vec![load_source(of), vni, known, Expr::Verdict(Verdict::Accept)];
-        [family(of), match_udp_port(port), matches].concat()
+        let matches = vec![load_source(of), known, Expr::Verdict(Verdict::Accept)];
+        [family(of), match_udp_port(port), vni, matches].concat()
     };
-    let others = [
-        match_udp_port(port),
-        match_vni_in(LOCAL_VNIS_SET).into(),
-        vec![Expr::Verdict(Verdict::Drop)],
-    ]
-    .concat();
+    let others =
+        [match_udp_port(port), match_vni_in(LOCAL_VNIS_SET), vec![Expr::Verdict(Verdict::Drop)]]
+            .concat();
     vec![from_host(Family::V4), from_host(Family::V6), others]
 }
 
@@ -209,9 +207,9 @@ mod tests {
     fn each_network_has_its_hosts() {
         let table = firewall(&["192.0.2.2", "2001:db8::2"]).table().unwrap();
         let elements = |set: &str| table.sets[set].elements.keys().cloned().collect::<Vec<_>>();
-        assert_eq!(elements("frames"), [[0, 16, 0, 0]]);
-        assert_eq!(elements("frames-v4"), [[192, 0, 2, 2, 0, 16, 0, 0]]);
-        assert_eq!(elements("frames-v6").len(), 1);
+        assert_eq!(elements("vnis-local"), [[0, 16, 0, 0]]);
+        assert_eq!(elements("vni-hosts-v4"), [[192, 0, 2, 2, 0, 16, 0, 0]]);
+        assert_eq!(elements("vni-hosts-v6").len(), 1);
     }
 
     #[test]
@@ -223,7 +221,7 @@ mod tests {
             kernel = kernel.edited(kernel.generation, &edits).unwrap();
             let table = &kernel.ours[&Layer::Packets];
             assert!(table.chains.contains_key(INBOUND_CHAIN));
-            table.sets["frames-v4"].elements.keys().map(|key| key[3]).collect::<Vec<_>>()
+            table.sets["vni-hosts-v4"].elements.keys().map(|key| key[3]).collect::<Vec<_>>()
         };
         assert_eq!(apply(&[], true), []);
         assert_eq!(apply(&["192.0.2.2"], false), [2]);

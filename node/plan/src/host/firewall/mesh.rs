@@ -3,16 +3,16 @@
 //!
 //! | chain or map | hook, priority | purpose |
 //! | --- | --- | --- |
-//! | `guard` | prerouting, raw + 5 | assigns a conntrack zone per entry node, because a client may use one source port with two nodes (`mesh-zones`); drops packets for this host's mesh address that arrive on other links |
+//! | `guard` | prerouting, raw + 5 | drops packets for this host's mesh address that arrive on other links |
+//! | `mesh-zone` | prerouting, raw + 6 | assigns a conntrack zone per entry node, because a client may use one source port with two nodes (`mesh-senders`, `mesh-zone-N`) |
 //! | `mesh-publish` | prerouting, dstnat - 5 | sends connections from the link to `publish`, before other software can translate the same port |
 //! | `mesh-in` | prerouting, mangle + 5 | marks connections and their replies with the entry node (`mesh-marks`) |
 //! | `mesh-out` | output, mangle + 5 | marks locally generated replies, such as errors |
 //! | `mesh-own` | input, filter + 5 | rejects connections from the link to this host's own ports |
 //! | `forward` | filter + 5 | clamps the TCP MSS to the link; allows only connections to published ports on the link, in both directions |
 //! | `postrouting` | srcnat + 5 | masquerades this host's own packets on the link, connections forwarded back to their source host (`mesh-hosts-v4`, `mesh-hosts-v6`) and, if configured, all connections to published ports |
-//! | `mesh-back` | egress of the link, in the `netdev` table | sends marked frames to the MAC address of their entry node (`mesh-macs`) |
 //!
-//! A frame's source MAC address identifies the entry node. A routing rule directs marked replies to the link:
+//! A frame's source MAC address identifies the entry node. Routing rules direct marked replies to that node:
 //! see [`crate::host::policy`].
 
 #[cfg(test)]
@@ -20,6 +20,7 @@ mod tests;
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
+    format,
     string::String,
     vec,
     vec::Vec,
@@ -27,22 +28,21 @@ use alloc::{
 use core::net::IpAddr;
 
 use super::{
-    Ct, Expr, Family, Field, Header, Hook, Kind, Layer, Meta, Protocol, Refusal, Register, Rule,
+    Chain, Ct, Expr, Family, Field, Header, Hook, Kind, Layer, Meta, Protocol, Refusal, Rule,
     SeenFirewall, Set, Table, Target, Verdict,
     render::{
-        BRIDGES_SET, FILTER, FIRST, address, address_field, chain, ct_has, encode_link_name,
+        BRIDGES_SET, FILTER, FIRST, RAW, address, address_field, chain, ct_has, encode_link_name,
         equals, family, jump_to_publish, link, load, protocol, register_after,
     },
     state, status,
 };
 use crate::{
-    host::links::{LOOPBACK, SeenLink},
+    host::links::LOOPBACK,
     records::{LinkName, Mac},
 };
 
-const ZONES_MAP: &str = "mesh-zones";
+const SENDERS_MAP: &str = "mesh-senders";
 const MARKS_MAP: &str = "mesh-marks";
-const MACS_MAP: &str = "mesh-macs";
 const PUBLISH_CHAIN: &str = "mesh-publish";
 
 /// Just after the priority that `nft` calls `mangle` (`NF_IP_PRI_MANGLE`).
@@ -50,8 +50,6 @@ const MANGLE_PRIORITY: i32 = -145;
 /// Just before `dstnat` (`NF_IP_PRI_NAT_DST`), the priority at which container engines translate their
 /// published ports.
 const BEFORE_DSTNAT: i32 = -105;
-/// The priority that `nft` calls `filter` in a `netdev` table.
-const NETDEV_FILTER: i32 = 0;
 /// The interface type of Ethernet links.
 const ARPHRD_ETHER: u16 = 1;
 /// The TCP SYN flag.
@@ -70,6 +68,11 @@ pub mod mark {
     /// The bits of an [`UPLINK`] mark that select the routing rules. Lower bits would match the rules of
     /// other software.
     pub const UPLINK_NUMBER: u32 = 0x1f00_0000;
+
+    /// The mark of the replies that return through the node with this number.
+    pub fn reply(number: u32) -> u32 {
+        BACK | number & !KIND
+    }
 }
 
 /// The packet filter settings for the routing mesh, whose link connects this host to backends on other nodes.
@@ -83,7 +86,7 @@ pub struct Mesh {
     /// Maps the MAC address of each other node to its number, from 1 to 0xffffff.
     ///
     /// Nodes whose numbers share the lower 16 bits share a conntrack zone, so connections through both from
-    /// the same client port collide. Empty if the kernel can't send replies back ([`Hook::Egress`]).
+    /// the same client port collide. Empty if connections are masqueraded.
     pub nodes: BTreeMap<Mac, u32>,
     /// Pairs of (host address, mesh address) of the other nodes. A host drops packets with its own source
     /// address, so a request that is forwarded back to its source host is masqueraded.
@@ -93,34 +96,6 @@ pub struct Mesh {
 }
 
 impl Mesh {
-    /// The `netdev` table, which can exist only while the link does.
-    pub(super) fn netdev_table(&self, links: &BTreeMap<LinkName, SeenLink>) -> Option<Table> {
-        let is_there = links.get(&self.link).is_some_and(|link| link.mark.is_some());
-        if !is_there || self.nodes.is_empty() {
-            return None;
-        }
-        let macs = self.map(&[Field::Mark], &[Field::Mac], |mac, number| {
-            (reply_mark(number).to_ne_bytes().into(), mac.0.into())
-        });
-        let hook = Hook::Egress(self.link.clone());
-        let back = chain(Kind::Filter, hook, NETDEV_FILTER, vec![set_reply_mac(), clear_mark()]);
-        Some(Table {
-            sets: [(MACS_MAP.into(), macs)].into(),
-            chains: [("mesh-back".into(), back)].into(),
-        })
-    }
-
-    fn map(
-        &self,
-        key: &[Field],
-        value: &[Field],
-        element: impl Fn(Mac, u32) -> (Vec<u8>, Vec<u8>),
-    ) -> Set {
-        let mut map = Set::new(key, value);
-        map.elements.extend(self.nodes.iter().map(|(mac, number)| element(*mac, *number)));
-        map
-    }
-
     fn match_input(&self) -> Vec<Expr> {
         vec![Expr::Meta(Meta::InLink, FIRST), equals(link(&self.link))]
     }
@@ -129,11 +104,10 @@ impl Mesh {
         vec![Expr::Meta(Meta::OutLink, FIRST), equals(link(&self.link))]
     }
 
-    /// `ether saddr map @MAP`
-    fn lookup_source_mac(map: &str) -> Vec<Expr> {
-        let mut sender: Vec<Expr> = match_ethernet().into();
-        sender.extend([load(Field::Mac, FIRST), map_lookup(map)]);
-        sender
+    /// Loads the source MAC address. The type of the link is checked first, as `nft` does.
+    fn load_sender() -> [Expr; 3] {
+        let is_ethernet = equals(ARPHRD_ETHER.to_ne_bytes().into());
+        [Expr::Meta(Meta::InType, FIRST), is_ethernet, load(Field::Mac, FIRST)]
     }
 
     /// `iifname != { link, lo } ip daddr ADDRESS drop`
@@ -155,18 +129,33 @@ impl Mesh {
         [self.match_input(), new, vec![Expr::Verdict(Verdict::Drop)]].concat()
     }
 
-    /// `ct original zone set ether saddr map @mesh-zones`. Replies need no zone: they come in by links that set none.
-    fn set_zone(&self) -> Rule {
+    /// Gives the packets of each entry node a conntrack zone. Replies need no zone: they come in by links that set
+    /// none. Each zone has a chain, because `nft` has no type name for a map whose values are zones.
+    fn render_zones(&self, table: &mut Table) {
+        let mut senders = Set::new(&[Field::Mac], &[Field::Chain]);
+        for (mac, number) in &self.nodes {
+            let [_, _, high, low] = number.to_be_bytes();
+            let zone = u16::from_be_bytes([high, low]);
+            let load = Expr::Immediate(zone.to_ne_bytes().into(), FIRST);
+            let (name, rule) =
+                (format!("mesh-zone-{zone}"), vec![load, Expr::Put(Target::OriginalZone, FIRST)]);
+            senders.elements.insert(mac.0.into(), name.clone().into());
+            table.chains.insert(name, Chain { base: None, rules: vec![rule] });
+        }
+        table.sets.insert(SENDERS_MAP.into(), senders);
         let mut rule = self.match_input();
-        rule.extend(Self::lookup_source_mac(ZONES_MAP));
-        rule.push(Expr::Put(Target::OriginalZone, FIRST));
-        rule
+        rule.extend(Self::load_sender());
+        rule.push(Expr::Dispatch { map: SENDERS_MAP.into(), key: FIRST });
+        table
+            .chains
+            .insert("mesh-zone".into(), chain(Kind::Filter, Hook::Prerouting, RAW + 1, vec![rule]));
     }
 
     fn mark_connection(&self) -> Rule {
         let mut rule = self.match_input();
         rule.extend(ct_has(Ct::State, state::NEW));
-        rule.extend(Self::lookup_source_mac(MARKS_MAP));
+        rule.extend(Self::load_sender());
+        rule.push(Expr::Lookup { set: MARKS_MAP.into(), key: FIRST, into: Some(FIRST) });
         rule.push(Expr::Put(Target::ConnectionMark, FIRST));
         rule
     }
@@ -232,8 +221,7 @@ impl Mesh {
     }
 
     fn masquerade_rules(&self) -> Vec<Rule> {
-        // A packet of this host has no input interface.
-        let nowhere = vec![Expr::Meta(Meta::InLink, FIRST), equals(encode_link_name(""))];
+        let nowhere = vec![Expr::Meta(Meta::InIndex, FIRST), equals(vec![0; 4])];
         let own = [nowhere, self.match_output(), vec![Expr::Masquerade]].concat();
         let published = ct_has(Ct::Status, status::DNAT);
         let all = [self.match_output(), published, vec![Expr::Masquerade]].concat();
@@ -271,9 +259,7 @@ pub(super) fn render(mesh: &Mesh, table: &mut Table) {
     if mesh.nodes.is_empty() {
         return;
     }
-    if let Some(guard) = table.chains.get_mut("guard") {
-        guard.rules.push(mesh.set_zone());
-    }
+    mesh.render_zones(table);
     for of in [Family::V4, Family::V6] {
         if let Some(postrouting) = table.chains.get_mut("postrouting") {
             postrouting.rules.push(mesh.masquerade_hairpin(of));
@@ -286,18 +272,11 @@ pub(super) fn render(mesh: &Mesh, table: &mut Table) {
         ("mesh-out", chain(Kind::Route, Hook::Output, MANGLE_PRIORITY, vec![mark_replies()])),
     ];
     table.chains.extend(chains.map(|(name, chain)| (String::from(name), chain)));
-    // The kernel reads a zone as a 16-bit number at the start of the register.
-    let zones = mesh.map(&[Field::Mac], &[Field::Mark], |mac, number| {
-        let [_, _, high, low] = number.to_be_bytes();
-        let [first, second] = u16::from_be_bytes([high, low]).to_ne_bytes();
-        (mac.0.into(), vec![first, second, 0, 0])
-    });
-    let marks = mesh.map(&[Field::Mac], &[Field::Mark], |mac, number| {
-        (mac.0.into(), reply_mark(number).to_ne_bytes().into())
-    });
-    table
-        .sets
-        .extend([(ZONES_MAP, zones), (MARKS_MAP, marks)].map(|(name, set)| (name.into(), set)));
+    let mut marks = Set::new(&[Field::Mac], &[Field::Mark]);
+    for (mac, number) in &mesh.nodes {
+        marks.elements.insert(mac.0.into(), mark::reply(*number).to_ne_bytes().into());
+    }
+    table.sets.insert(MARKS_MAP.into(), marks);
 }
 
 fn hosts_set_name(of: Family) -> String {
@@ -307,52 +286,16 @@ fn hosts_set_name(of: Family) -> String {
     }
 }
 
-/// Checks the type of the link, as `nft` does before it looks at a frame's addresses.
-fn match_ethernet() -> [Expr; 2] {
-    [Expr::Meta(Meta::InType, FIRST), equals(ARPHRD_ETHER.to_ne_bytes().into())]
-}
-
-fn reply_mark(number: u32) -> u32 {
-    mark::BACK | number & !mark::KIND
-}
-
-fn map_lookup(map: &str) -> Expr {
-    Expr::Lookup { set: map.into(), key: FIRST, into: Some(FIRST) }
-}
-
 pub(super) fn match_direction(which: u8) -> [Expr; 2] {
     [Expr::Ct(Ct::Direction, FIRST), equals(vec![which])]
-}
-
-/// Matches a loaded mark of the kind `mark::BACK`.
-fn match_reply_mark(at: Register) -> [Expr; 2] {
-    [Expr::Mask(at, mark::KIND.to_ne_bytes().into()), equals(mark::BACK.to_ne_bytes().into())]
 }
 
 /// `ct direction reply ct mark & KIND == BACK meta mark set ct mark`
 fn mark_replies() -> Rule {
     let mut rule: Rule = match_direction(1).into();
     rule.push(Expr::Ct(Ct::Mark, FIRST));
-    rule.extend(match_reply_mark(FIRST));
+    rule.push(Expr::Mask(FIRST, mark::KIND.to_ne_bytes().into()));
+    rule.push(equals(mark::BACK.to_ne_bytes().into()));
     rule.extend([Expr::Ct(Ct::Mark, FIRST), Expr::Put(Target::Mark, FIRST)]);
     rule
-}
-
-/// `meta mark & KIND == BACK ether daddr set meta mark map @mesh-macs`
-fn set_reply_mac() -> Rule {
-    let mut rule = vec![Expr::Meta(Meta::Mark, FIRST)];
-    rule.extend(match_reply_mark(FIRST));
-    rule.extend(match_ethernet());
-    rule.extend([
-        Expr::Meta(Meta::Mark, FIRST),
-        map_lookup(MACS_MAP),
-        Expr::Write { base: Header::Link, offset: 0, length: 6, from: FIRST, summed: false },
-    ]);
-    rule
-}
-
-/// Clears the mark, which is meaningful only in the host namespace. The link may end in another namespace on
-/// this host.
-pub(super) fn clear_mark() -> Rule {
-    vec![Expr::Immediate(vec![0; 4], FIRST), Expr::Put(Target::Mark, FIRST)]
 }

@@ -1,12 +1,16 @@
 //! The desired packet filter, and the nftables tables that implement it.
 //!
 //! Drivers describe their needs as a [`Firewall`], [`Firewall::tables`] renders it as nftables tables, and
-//! [`edits`] compares those with the kernel's. netnode owns `inet netnode`, `netdev netnode` (routing mesh
-//! and bandwidth limits) and `bridge netnode` (`isolation.rs`). The only change to any other table is one
+//! [`edits`] compares those with the kernel's. netnode owns `inet netnode`, `netdev netnode`
+//! (bandwidth limits) and `bridge netnode` (`isolation.rs`). The only change to any other table is one
 //! rule in `DOCKER-USER` and two in `FORWARD`. `render.rs` lists the chains with their hooks and purposes.
 //!
 //! Bridges and ports are elements of sets and maps, so the number of rules doesn't grow with them, and
 //! updates are incremental.
+//!
+//! Administrators save the host's ruleset with `nft list ruleset`, and load it at boot in one transaction with their
+//! own rules. `nft` must therefore be able to parse every rule of the host that it prints, and no host chain may depend
+//! on an interface. The teardown of the data plane tests checks this.
 //!
 //! An accept in our table does not override a drop in another. [`testing`] detects such drops and suggests a
 //! rule that allows the traffic. That rule is added automatically only for Docker (`engine.rs`).
@@ -320,8 +324,7 @@ impl Firewall {
         }
         let packets = self.table().filter(|table| !table.chains.is_empty());
         let packets = packets.map(|table| (Layer::Packets, table));
-        let mut frames =
-            self.mesh.as_ref().and_then(|mesh| mesh.netdev_table(links)).unwrap_or_default();
+        let mut frames = Table::default();
         bandwidth::render_egress(self, links, &mut frames);
         let frames = Some(frames).filter(|table| !table.chains.is_empty());
         let bridges = isolation::table(&self.isolated_ports).map(|table| (Layer::Bridges, table));

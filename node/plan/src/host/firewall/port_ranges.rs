@@ -1,7 +1,7 @@
 //! Ranges of published ports in our table.
 //!
 //! A range that keeps its port numbers is one rule for each IP version, whatever its length: it translates the address
-//! alone. With several slots it has a map of its own from slots to addresses, such as `ports-v4-range-0`.
+//! alone. With several slots it has a map of its own from slots to addresses, such as `ports-v4-slots-range-0`.
 //!
 //! nftables can't add to a port number. So a shifted range, such as `8000-8009:9000-9009`, becomes single ports, of which
 //! there are [`MAX_SHIFTED`](crate::records::MAX_SHIFTED) at most for a service or an endpoint.
@@ -15,7 +15,7 @@ use super::{
     render::{FIRST, address, address_field, equals, family, link, load, number, protocol},
 };
 
-/// `udp dport 30000-39999 dnat ip to numgen random mod N map @NAME`, and that map if the rule needs it.
+/// `udp dport 30000-39999 dnat ip to SLOT map @NAME`, and that map if the rule needs it.
 pub(super) fn rule(
     front: &Front,
     of: Family,
@@ -43,7 +43,7 @@ pub(super) fn rule(
                 Expr::Lookup { set: name.into(), key: FIRST, into: Some(FIRST) },
                 translate,
             ]);
-            let mut map = Set::new(&[Field::Mark], &[address_field(of)]);
+            let mut map = Set::new(&[Field::Number], &[address_field(of)]);
             let slots = slots.iter().enumerate();
             map.elements.extend(slots.map(|(slot, to)| (number(slot).into(), address(to.ip()))));
             return (rule, Some(map));

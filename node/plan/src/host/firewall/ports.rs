@@ -3,9 +3,9 @@
 //! | set or map | purpose |
 //! | --- | --- |
 //! | `ports-v4-N` | ports with N slots that are open on all addresses |
-//! | `ports-v4` | maps such a port and a slot to the backend's address and port |
-//! | `address-ports-v4-N`, `address-ports-v4` | the same for ports on one address |
-//! | `link-ports-v4-N`, `link-ports-v4` | the same for ports on one link |
+//! | `ports-v4-slots` | maps such a port and a slot to the backend's address and port |
+//! | `address-ports-v4-N`, `address-ports-v4-slots` | the same for ports on one address |
+//! | `link-ports-v4-N`, `link-ports-v4-slots` | the same for ports on one link |
 //! | `ports-v4-N-hash-SEED` and so on | ports whose slot follows from the client's address |
 //!
 //! As for virtual addresses (`balance.rs`), there is one rule per distinct slot count, regardless of the
@@ -24,8 +24,8 @@ use core::net::SocketAddr;
 use super::{
     Backs, Bind, Expr, Family, Field, Front, Register, Rule, Set, Verdict, port_ranges,
     render::{
-        FIRST, address, address_field, dnat_by_map, encode_protocol, encode_socket_addr, link,
-        load_key, load_source_into, number, port,
+        FIRST, address, address_field, as_number_field, dnat_by_map, encode_protocol,
+        encode_socket_addr, link, load_key, load_source_into, number, port,
     },
 };
 
@@ -46,6 +46,10 @@ const BIND_KINDS: [BindKind; 3] = [BindKind::Address, BindKind::Link, BindKind::
 impl BindKind {
     /// Name of the map from slots to backends.
     fn map_name(self, family: Family) -> String {
+        format!("{}-slots", self.prefix(family))
+    }
+
+    fn prefix(self, family: Family) -> &'static str {
         match (self, family) {
             (Self::Address, Family::V4) => "address-ports-v4",
             (Self::Address, Family::V6) => "address-ports-v6",
@@ -54,14 +58,13 @@ impl BindKind {
             (Self::All, Family::V4) => "ports-v4",
             (Self::All, Family::V6) => "ports-v6",
         }
-        .into()
     }
 
     /// Name of the set of ports that share a slot count and hash seed.
     fn set_name(self, family: Family, SlotSelector { slots, hash_seed }: SlotSelector) -> String {
         match hash_seed {
-            Some(seed) => format!("{}-{slots}-hash-{seed}", self.map_name(family)),
-            None => format!("{}-{slots}", self.map_name(family)),
+            Some(seed) => format!("{}-{slots}-hash-{seed}", self.prefix(family)),
+            None => format!("{}-{slots}", self.prefix(family)),
         }
     }
 
@@ -102,9 +105,15 @@ impl SlotSelector {
     /// Loads the slot: `numgen random mod N`, or `jhash ip saddr mod N seed SEED`.
     pub(super) fn load(self, of: Family, into: Register) -> Vec<Expr> {
         let modulus = u32::try_from(self.slots).unwrap_or(u32::MAX);
-        let Some(seed) = self.hash_seed else { return vec![Expr::Random { modulus, into }] };
         let length = if of == Family::V4 { 4 } else { 16 };
-        vec![load_source_into(of, into), Expr::Hash { at: into, length, modulus, seed }]
+        let mut rule = match self.hash_seed {
+            Some(seed) => {
+                vec![load_source_into(of, into), Expr::Hash { at: into, length, modulus, seed }]
+            }
+            None => vec![Expr::Random { modulus, into }],
+        };
+        rule.extend(as_number_field(into));
+        rule
     }
 }
 
@@ -123,7 +132,7 @@ pub(super) fn render(published: &BTreeMap<Front, Backs>) -> (Vec<Rule>, BTreeMap
     let shifted = port_ranges::expand_shifted(published);
     for (kind, family) in kinds_and_families() {
         let key = kind.key_fields(family);
-        let with_slot = [key.clone(), vec![Field::Mark]].concat();
+        let with_slot = [key.clone(), vec![Field::Number]].concat();
         let mut map = Set::new(&with_slot, &[address_field(family), Field::Port]);
         let (mut tiers, mut ranges) = (BTreeSet::new(), Vec::new());
         for (front, backs) in published.iter().chain(&shifted) {
@@ -161,7 +170,8 @@ fn kinds_and_families() -> impl Iterator<Item = (BindKind, Family)> {
     BIND_KINDS.into_iter().flat_map(|kind| Family::BOTH.map(|family| (kind, family)))
 }
 
-/// `th dport . meta l4proto @ports-v4-N dnat ip to … . numgen random mod N map @ports-v4`
+/// `meta l4proto . th dport @ports-v4-N meta priority set numgen random mod N dnat ip to … . meta priority map
+/// @ports-v4-slots`
 fn rule(kind: BindKind, of: Family, choice: SlotSelector) -> Rule {
     let (mut rule, at) = load_key(of, &kind.key_fields(of));
     rule.push(Expr::Lookup { set: kind.set_name(of, choice), key: FIRST, into: None });

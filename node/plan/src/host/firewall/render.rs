@@ -29,7 +29,7 @@ use ipnet::IpNet;
 
 use super::{
     Base, Chain, Ct, Egress, Expr, Family, Field, Firewall, Header, Hook, Kind, LINK_NAME, Meta,
-    Protocol, Register, Rule, Set, Table, USER, Verdict, balance, bandwidth, devices,
+    Protocol, Register, Rule, Set, Table, Target, USER, Verdict, balance, bandwidth, devices,
     expr::RTN_LOCAL, frames, half_closed, invalid, localhost, mesh, names, ports, routed, state,
     status, uplinks, wireguard,
 };
@@ -289,6 +289,7 @@ pub(super) fn load(field: Field, into: Register) -> Expr {
         Field::V6 => network(24, 16),
         Field::Link => Expr::Meta(Meta::InLink, into),
         Field::Protocol => protocol(into),
+        Field::Number => Expr::Meta(Meta::Priority, into),
         Field::Mac => Expr::Payload { base: Header::Link, offset: 6, length: 6, into },
         Field::Port | Field::Mark | Field::Chain | Field::Other => {
             Expr::Payload { base: Header::Transport, offset: 2, length: 2, into }
@@ -304,6 +305,16 @@ pub(super) fn load_key(of: Family, key: &[Field]) -> (Rule, Register) {
         at = register_after(at, *field);
     }
     (rule, at)
+}
+
+/// Makes the number in a register usable as a [`Field::Number`] of a key, by storing it in the packet's priority
+/// and loading it again.
+///
+/// The kernel doesn't need this step, but a saved ruleset does. `nft` rejects a lookup unless the key's type matches
+/// the set, and before version 1.0.3 it has no set type for a plain integer within a key. The priority has a type, and
+/// is reset when the packet enters another namespace.
+pub(super) fn as_number_field(at: Register) -> [Expr; 2] {
+    [Expr::Put(Target::Priority, at), load(Field::Number, at)]
 }
 
 /// Looks up an address and port in a map and translates to it.
@@ -325,9 +336,7 @@ pub(super) fn register_after(Register(word): Register, field: Field) -> Register
     match field {
         Field::V6 | Field::Link => Register(word.saturating_add(4)),
         Field::Mac => Register(word.saturating_add(2)),
-        Field::V4 | Field::Protocol | Field::Port | Field::Mark | Field::Chain | Field::Other => {
-            Register(word.saturating_add(1))
-        }
+        _ => Register(word.saturating_add(1)),
     }
 }
 

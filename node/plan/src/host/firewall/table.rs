@@ -113,8 +113,11 @@ pub enum Field {
     Link,
     /// MAC address.
     Mac,
-    /// A 32-bit number, such as a packet's mark.
+    /// A packet's or a connection's mark.
     Mark,
+    /// Any other 32-bit number, such as a slot or a VNI. Rules pass it through the packet's priority: see
+    /// `render::as_number_field`.
+    Number,
     /// A jump, as the only value of a verdict map. The bytes are the name of the chain.
     Chain,
     /// A field that we never use.
@@ -125,7 +128,7 @@ impl Field {
     /// The field's length in bytes, including padding.
     pub fn bytes(self) -> usize {
         match self {
-            Self::V4 | Self::Protocol | Self::Port | Self::Mark => 4,
+            Self::V4 | Self::Protocol | Self::Port | Self::Mark | Self::Number => 4,
             Self::Mac => 8,
             Self::V6 | Self::Link => 16,
             Self::Chain | Self::Other => 0,

@@ -98,7 +98,7 @@ fn a_port_is_an_element_and_one_for_its_slot() {
     let port: Elements = [(key, vec![])].into();
     let slot: Elements = [(slot, value)].into();
     let all = |edit: fn(String, Elements) -> Edit| {
-        [edit("ports-v4".into(), slot.clone()), edit("ports-v4-1".into(), port.clone())]
+        [edit("ports-v4-1".into(), port.clone()), edit("ports-v4-slots".into(), slot.clone())]
     };
     assert_eq!(settle(&mut model, &more), all(Edit::AddElements));
     assert_eq!(settle(&mut model, &firewall()), all(Edit::RemoveElements));
@@ -220,7 +220,7 @@ fn a_damaged_table_is_repaired() {
         |table| table.chains.get_mut("forward").unwrap().rules.clear(),
         |table| table.chains.get_mut("forward").unwrap().base.as_mut().unwrap().drops = true,
         |table| drop(table.sets.remove("bridges")),
-        |table| table.sets.get_mut("ports-v4").unwrap().elements.clear(),
+        |table| table.sets.get_mut("ports-v4-slots").unwrap().elements.clear(),
         |table| drop(table.chains.insert("theirs".into(), Chain::default())),
     ];
     for harm in breaks {
@@ -257,7 +257,7 @@ fn the_first_definition_of_a_port_or_bridge_counts() {
 #[test]
 fn a_port_of_one_family_is_in_no_map_of_the_other() {
     let table = firewall().table().unwrap();
-    let count = |set: &str| table.sets[set].elements.len();
+    let count = |set: &str| table.sets[&alloc::format!("{set}-slots")].elements.len();
     let sets = ["address-ports-v4", "link-ports-v4", "ports-v4"];
     assert_eq!(sets.map(count), [1, 1, 1]);
     let sets = ["address-ports-v6", "link-ports-v6", "ports-v6"];

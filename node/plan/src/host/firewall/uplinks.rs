@@ -24,7 +24,7 @@ use ipnet::IpNet;
 
 use super::{
     Chain, Ct, Expr, Family, Field, Hook, Kind, Meta, Rule, Set, Table, Target, Verdict, mark,
-    mesh::{clear_mark, match_direction},
+    mesh::match_direction,
     render::{
         BRIDGES_SET, DSTNAT, FILTER, FIRST, address, address_field, chain, ct_has, equals, family,
         load, match_source, match_subnet, meta_in_set,
@@ -74,7 +74,8 @@ pub(super) fn render(uplinks: &Uplinks, table: &mut Table) {
         Expr::Mask(FIRST, (!mark::UPLINK_NUMBER).to_ne_bytes().into()),
         equals(mark::UPLINK.to_ne_bytes().into()),
     ];
-    let clear = [is_ours, clear_mark()].concat();
+    let clear = [is_ours, vec![Expr::Immediate(vec![0; 4], FIRST), Expr::Put(Target::Mark, FIRST)]]
+        .concat();
     let chains = [
         (MARK_CHAIN, Chain { base: None, rules }),
         ("uplink-in", chain(Kind::Filter, Hook::Prerouting, AFTER_DSTNAT, arriving)),

@@ -6,6 +6,7 @@ use alloc::{
     sync::Arc,
     vec::Vec,
 };
+use core::net::IpAddr;
 
 use ipnet::IpNet;
 use netdb_core::view::OwnerState;
@@ -102,7 +103,15 @@ impl Planner {
         // Masqueraded connections carry the entry node's address, so their replies need no policy routing.
         let masquerades = network.is_some_and(|listed| listed.record.options.masquerade);
         let families = local.addresses.iter().map(|net| Family::of(net.addr())).collect_small();
-        let policy = Policy { link: local.interface.clone(), families };
+        // The kernel rejects a route whose gateway is a local address, as after an address conflict.
+        let is_own = |at: &IpAddr| {
+            local.addresses.iter().chain(&self.setup.addresses).any(|net| net.addr() == *at)
+        };
+        let nodes = mesh.neighbours.iter().filter(|(at, _)| !is_own(at));
+        let nodes =
+            nodes.filter_map(|(at, mac)| Some(((*mesh.peers.get(mac)?, Family::of(*at)), *at)));
+        let policy =
+            Policy { link: local.interface.clone(), families, nodes: nodes.collect_small() };
         if let Some(link) = wanted.link_mut(&Netns::Host, &local.interface) {
             link.settings.extend(mesh_link_sysctls(local));
             link.neighbours.extend(policy.neighbours());

@@ -14,7 +14,7 @@ fn name(text: &str) -> LinkName {
 }
 
 fn policy() -> Policy {
-    Policy { link: name("mesh0"), families: Family::BOTH.into() }
+    Policy { link: name("mesh0"), families: Family::BOTH.into(), nodes: BTreeMap::new() }
 }
 
 /// A host with the link.
@@ -45,6 +45,32 @@ fn it_comes_stays_and_goes() {
     assert_eq!(settle(&mut model, Some(&v4)).len(), 2);
     assert_eq!(settle(&mut model, None).len(), 4);
     assert_eq!(model.policy, Seen::default());
+}
+
+#[test]
+fn each_node_has_a_rule_that_packets_without_a_reply_mark_skip() {
+    let mut model = model();
+    let nodes = [7, 8].map(|node| ((u32::from(node), Family::V4), IpAddr::from([10, 9, 0, node])));
+    settle(
+        &mut model,
+        Some(&Policy { nodes: nodes.into(), families: [Family::V4].into(), ..policy() }),
+    );
+    let rules = model
+        .policy
+        .rules
+        .iter()
+        .take(4)
+        .map(|it| (it.priority - PRIORITY, it.mark, it.table, it.others_go_to));
+    let (first, second) = (mark::reply(7), mark::reply(8));
+    let expected = [
+        (0, mark::BACK, 0, Some(PRIORITY + 1)),
+        (0, first, first, None),
+        (0, second, second, None),
+        (1, mark::BACK, TABLE, None),
+    ];
+    assert_eq!(rules.collect::<Vec<_>>(), expected);
+    let route = model.policy.routes.iter().find(|it| it.table == second).unwrap();
+    assert_eq!(route.route.via, Some([10, 9, 0, 8].into()));
 }
 
 #[test]

@@ -11,7 +11,8 @@ use netnode_plan::host::firewall::{Expr, Header, Meta, Protocol, Register};
 use super::{
     batch_delimiter, encode, message,
     numbers::{
-        BATCH_BEGIN, BATCH_END, LIST_ELEM, NEWCHAIN, NEWRULE, NEWTABLE, chain, expr, rule, table,
+        BATCH_BEGIN, BATCH_END, DELTABLE, GETTABLE, LIST_ELEM, NEWCHAIN, NEWRULE, NEWTABLE, chain,
+        expr, rule, table,
     },
 };
 use crate::kernel::linux::{
@@ -91,6 +92,19 @@ impl RuleBuilder {
     }
 }
 
+/// Removes a table if it exists.
+pub(super) fn remove_table(socket: &mut Socket, family: u8, name: &'static str) -> io::Result<()> {
+    let named = || Attributes::default().text(table::NAME, name);
+    // A failed transaction takes much longer than this request.
+    match socket.request_raw(message(GETTABLE, 0, family, &named().end())) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        found => found?,
+    };
+    let mut transaction = Transaction::new(family, name);
+    transaction.push(DELTABLE, 0, named());
+    transaction.commit(socket)
+}
+
 /// An atomic batch of changes to one table.
 pub(super) struct Transaction {
     family: u8,
@@ -109,6 +123,15 @@ impl Transaction {
         let owned =
             Attributes::default().text(table::NAME, name).number(table::FLAGS, table::OWNER);
         transaction.push(NEWTABLE, NLM_F_CREATE | NLM_F_EXCL, owned);
+        transaction
+    }
+
+    /// Starts by creating an empty table, in place of any existing table with that name.
+    pub(super) fn replacing_table(family: u8, name: &'static str) -> Self {
+        let mut transaction = Self::new(family, name);
+        for (kind, flags) in [(NEWTABLE, NLM_F_CREATE), (DELTABLE, 0), (NEWTABLE, NLM_F_CREATE)] {
+            transaction.push(kind, flags, Attributes::default().text(table::NAME, name));
+        }
         transaction
     }
 

@@ -1,12 +1,11 @@
-//! Building blocks for `flows` and `sent`: socket-owned tables (Linux 5.12) that count packets per key in
-//! dynamic sets.
+//! Building blocks for `flows` and `sent`: tables that count packets per key in dynamic sets.
 
 use std::io;
 
-use netnode_plan::host::firewall::LINK_NAME;
+use netnode_plan::host::firewall::{Field, LINK_NAME};
 
 use super::{
-    body, message,
+    body, encode, message,
     numbers::{self, GETSETELEM, data, dynset, expr},
 };
 use crate::kernel::linux::{
@@ -25,15 +24,15 @@ fn new() -> Attributes {
     Attributes::default()
 }
 
-/// Defines a dynamic set with keys of `length` bytes.
-pub(super) fn set(table: &str, name: &str, id: u32, length: u32) -> Attributes {
+/// Defines a dynamic set.
+pub(super) fn set(table: &str, name: &str, id: u32, key: &[Field]) -> Attributes {
     use numbers::set;
     new()
         .text(set::TABLE, table)
         .text(set::NAME, name)
         .number(set::FLAGS, set::TIMED | set::DYNAMIC)
-        .number(set::KEY_TYPE, 0)
-        .number(set::KEY_LEN, length)
+        .number(set::KEY_TYPE, encode::concat_type_id(key))
+        .number(set::KEY_LEN, encode::concat_len(key))
         .number(set::ID, id)
         .nest(set::DESCRIPTION, new().number(set::SIZE, MAX_KEYS))
         .bytes(set::TIMEOUT, &KEY_TIMEOUT_MS.to_be_bytes())

@@ -73,8 +73,16 @@ pub(super) fn set(read: AttributeReader<'_>) -> Option<(String, Set)> {
 
 fn fields(mut number: u32, length: u32) -> Vec<Field> {
     let of = number;
-    let known =
-        [Field::V4, Field::V6, Field::Mac, Field::Protocol, Field::Port, Field::Link, Field::Mark];
+    let known = [
+        Field::V4,
+        Field::V6,
+        Field::Mac,
+        Field::Protocol,
+        Field::Port,
+        Field::Link,
+        Field::Mark,
+        Field::Number,
+    ];
     let mut fields = Vec::new();
     while number != 0 && fields.len() < MAX_KEY_FIELDS {
         let field = known.into_iter().find(|field| field_type_id(*field) == number & 0x3f);
@@ -192,14 +200,20 @@ fn meta(read: AttributeReader<'_>) -> Option<Expr> {
     let at = |kind| read.number(kind).and_then(register);
     let key = read.number(expr::META_KEY)?;
     if let Some(from) = at(expr::META_SREG) {
-        return (key == expr::MARK).then_some(Expr::Put(Target::Mark, from));
+        return match key {
+            expr::MARK => Some(Expr::Put(Target::Mark, from)),
+            expr::PRIORITY => Some(Expr::Put(Target::Priority, from)),
+            _ => None,
+        };
     }
     let meta = match key {
         expr::IIFNAME => Meta::InLink,
+        expr::IIF => Meta::InIndex,
         expr::OIFNAME => Meta::OutLink,
         expr::NFPROTO => Meta::Family,
         expr::L4PROTO => Meta::Protocol,
         expr::MARK => Meta::Mark,
+        expr::PRIORITY => Meta::Priority,
         expr::IIFTYPE => Meta::InType,
         expr::PKTTYPE => Meta::PacketType,
         expr::SECPATH => Meta::Secured,

@@ -161,7 +161,7 @@ fn add_set(name: &str, set: &Set) -> Attributes {
 /// is host order and 2 is network order. The value is opaque to the kernel.
 fn byte_order_hint(which: u8, fields: &[Field]) -> Vec<u8> {
     let order: u32 = match fields {
-        [Field::Mark | Field::Link] => 1,
+        [Field::Mark | Field::Number | Field::Link] => 1,
         [Field::Chain | Field::Other] | [] | [_, _, ..] => return Vec::new(),
         [_] => 2,
     };
@@ -182,6 +182,7 @@ pub(super) fn field_type_id(field: Field) -> u32 {
         Field::Protocol => 12,
         Field::Port => 13,
         Field::Mark => 19,
+        Field::Number => 23,
         Field::Mac => 9,
         Field::Link => 41,
         Field::Chain | Field::Other => 0,
@@ -379,10 +380,12 @@ fn ct_key(what: Ct) -> Attributes {
 fn meta_key(meta: Meta) -> u32 {
     match meta {
         Meta::InLink => expr::IIFNAME,
+        Meta::InIndex => expr::IIF,
         Meta::OutLink => expr::OIFNAME,
         Meta::Family => expr::NFPROTO,
         Meta::Protocol => expr::L4PROTO,
         Meta::Mark => expr::MARK,
+        Meta::Priority => expr::PRIORITY,
         Meta::InType => expr::IIFTYPE,
         Meta::PacketType => expr::PKTTYPE,
         Meta::Secured => expr::SECPATH,
@@ -406,6 +409,7 @@ fn set_metadata(what: Target, from: Register) -> (&'static str, Attributes) {
     let connection = |key| new().number(expr::CT_KEY, key).number(expr::CT_SREG, register(from));
     match what {
         Target::Mark => ("meta", packet(expr::MARK)),
+        Target::Priority => ("meta", packet(expr::PRIORITY)),
         Target::Trace => ("meta", packet(expr::NFTRACE)),
         Target::ConnectionMark => ("ct", connection(expr::CT_MARK)),
         Target::ConnectionLabels => ("ct", connection(expr::CT_LABELS)),

@@ -14,7 +14,7 @@ use std::{
 use netlink_packet_core::NLM_F_CREATE;
 use netnode_plan::{
     host::{
-        firewall::{Expr, Meta},
+        firewall::{Expr, Field, Meta},
         links::Netns,
         overlay::VXLAN,
     },
@@ -52,6 +52,7 @@ struct IpVersion {
     /// Offset of the source address, which the destination follows.
     source: u32,
     length: u32,
+    address: Field,
     /// The kernel's register numbers for the source and destination addresses.
     registers: [u32; 2],
 }
@@ -63,6 +64,7 @@ const IP_VERSIONS: [IpVersion; 2] = [
         opened: "opened4",
         source: 12,
         length: 4,
+        address: Field::V4,
         registers: [8, 9],
     },
     IpVersion {
@@ -71,6 +73,7 @@ const IP_VERSIONS: [IpVersion; 2] = [
         opened: "opened6",
         source: 8,
         length: 16,
+        address: Field::V6,
         registers: [1, 2],
     },
 ];
@@ -126,7 +129,7 @@ impl FlowCounters {
         transaction.add_base_chain(counting::CHAIN, PREROUTING, 0, NLM_F_CREATE);
         for version in &IP_VERSIONS {
             for (id, name) in (1..).zip([version.bytes, version.opened]) {
-                let set = counting::set(TABLE, name, id, version.length * 2);
+                let set = counting::set(TABLE, name, id, &[version.address; 2]);
                 transaction.push(NEWSET, NLM_F_CREATE, set);
                 transaction.append_rule(counting::CHAIN, rule(version, name));
             }

@@ -38,7 +38,7 @@ use std::{fs::File, io};
 use netlink_packet_core::NLM_F_REQUEST;
 use netnode_plan::host::firewall::{
     Chain, DOMAIN_SET_PREFIX, ENGINE_USER, Edits, IPTABLES_FORWARD, Layer, SeenFirewall, Set,
-    TABLE, Table, Tables,
+    TABLE, Table, Tables, testing::TEST_TABLE,
 };
 
 pub(super) use self::dns_redirect::{ENGINE, ENGINE_MARK, is_redirected, redirect};
@@ -46,7 +46,7 @@ pub(super) use self::engine_guard::guard_engine;
 pub(super) use self::moved_resolver::follow_moved_resolver;
 use self::numbers::{
     BATCH_BEGIN, BATCH_END, BATCH_GENID, BRIDGE, DELRULE, DELSETELEM, GEN_ID, GETCHAIN, GETGEN,
-    GETRULE, GETSET, GETSETELEM, GETTABLE, INET, NETDEV, NEWCHAIN, NEWGEN, NEWRULE, NEWSETELEM,
+    GETRULE, GETSET, GETSETELEM, GETTABLE, INET, IP, NETDEV, NEWCHAIN, NEWGEN, NEWRULE, NEWSETELEM,
     NFTABLES, UNSPEC, chain, rule, set, table,
 };
 pub(super) use self::resolved::between_admissions;
@@ -55,7 +55,6 @@ pub use self::{
     flows::{FlowCount, FlowCounter, FlowCounters},
     resolved::DomainSets,
     sent::SentCounter,
-    trace::remove_test_table,
 };
 use super::{
     attributes::{AttributeReader, Attributes},
@@ -112,6 +111,17 @@ pub(super) fn edit(socket: &mut Socket, generation: u32, edits: &Edits) -> io::R
     }
     messages.push(batch_delimiter(BATCH_END, &[]));
     socket.transact(messages)
+}
+
+/// Removes the host's tables for firewall tests and WireGuard counters. A killed process or a saved ruleset can leave
+/// them behind.
+///
+/// # Errors
+/// The kernel rejected the request.
+pub fn remove_temporary_tables() -> io::Result<()> {
+    let mut socket = Socket::netfilter()?;
+    builder::remove_table(&mut socket, INET, TEST_TABLE)?;
+    builder::remove_table(&mut socket, IP, sent::TABLE)
 }
 
 /// Whether a notification concerns our table, `DOCKER-USER` or `FORWARD`. Every message type has the table

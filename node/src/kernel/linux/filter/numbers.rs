@@ -167,6 +167,8 @@ pub(super) mod expr {
     pub(in super::super) const META_KEY: u16 = 2;
     /// The frame's Ethernet type.
     pub(in super::super) const PROTOCOL: u32 = 1;
+    pub(in super::super) const PRIORITY: u32 = 2;
+    pub(in super::super) const IIF: u32 = 4;
     pub(in super::super) const IIFNAME: u32 = 6;
     pub(in super::super) const OIFNAME: u32 = 7;
     pub(in super::super) const META_SREG: u16 = 3;

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use netnode_plan::{
     host::{
         firewall::{
-            Backs, Bind, Bridge, Edit, Egress, Elements, Firewall, Front, Layer, Mesh, Protocol,
-            Set, Table,
+            Backs, Bandwidth, Bind, Bridge, Edit, Egress, Elements, Field, Firewall, Front, Layer,
+            Limited, Mesh, Protocol, Set, Table,
         },
         lb::{Balance, Spread},
         links::{Mark, SeenLink},
@@ -63,7 +63,9 @@ fn firewall() -> Firewall {
     let others = ["192.0.2.2", "2001:db8::2"].map(|host| host.parse().unwrap());
     let frames = [(4096, others.into())].into();
     let others = Firewall { vxlan_port: Some(4789), wireguard: true, ..Firewall::default() };
-    Firewall { bridges, published, tunnels, frames, sealed, balances, mesh, ..others }
+    let bandwidth = Bandwidth { ingress_bps: Some(8000), egress_bps: Some(8000) };
+    let limits = [(name("mesh0"), Limited { bandwidth, links: vec![name("mesh0")] })].into();
+    Firewall { bridges, limits, published, tunnels, frames, sealed, balances, mesh, ..others }
 }
 
 #[test]
@@ -92,7 +94,8 @@ fn is_read_as_written(layer: Layer, table: Table) {
         assert_eq!(read.collect::<Vec<_>>(), written);
     }
     for (name, mut set) in table.sets {
-        let edit = Edit::AddElements(name.clone(), set.elements.clone());
+        let add = if set.value == [Field::Chain] { Edit::AddJumps } else { Edit::AddElements };
+        let edit = add(name.clone(), set.elements.clone());
         let messages = encode::edit(layer, &edit);
         let read = messages.iter().filter_map(|message| body(&message.body).map(decode::elements));
         assert_eq!(read.flatten().collect::<Elements>(), set.elements);

@@ -16,11 +16,9 @@ use netnode_plan::{
 
 use super::{
     body,
-    builder::{RuleBuilder, Transaction},
+    builder::{RuleBuilder, Transaction, remove_table},
     dump, encode, foreign,
-    numbers::{
-        DELTABLE, GETCHAIN, INET, NEWCHAIN, NEWTABLE, UNSPEC, chain, data, table, trace, verdict,
-    },
+    numbers::{GETCHAIN, INET, NEWCHAIN, UNSPEC, chain, data, trace, verdict},
 };
 use crate::kernel::linux::{
     attributes::{AttributeReader, Attributes},
@@ -97,26 +95,12 @@ pub(in super::super) fn legacy_tables() -> LegacyTables {
     legacy
 }
 
-/// Removes the nftables table left behind by an interrupted firewall test, if any.
-///
-/// # Errors
-/// The kernel rejected the request.
-pub fn remove_test_table() -> io::Result<()> {
-    let removed = Socket::netfilter().and_then(|mut socket| TestTable::remove(&mut socket));
-    removed
-        .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
-}
-
 /// The temporary nftables table that traces test packets. It is removed on drop.
 struct TestTable(Socket);
 
 impl TestTable {
     fn create(packets: &[TestPacket], nonce: [u8; 8]) -> io::Result<Self> {
-        let mut transaction = Transaction::new(INET, TEST_TABLE);
-        // Creating and deleting the table first removes any leftover from an interrupted test.
-        transaction.push(NEWTABLE, NLM_F_CREATE, Self::name());
-        transaction.push(DELTABLE, 0, Self::name());
-        transaction.push(NEWTABLE, NLM_F_CREATE, Self::name());
+        let mut transaction = Transaction::replacing_table(INET, TEST_TABLE);
         for (name, chain) in test_chains(packets, nonce) {
             let definition = encode::add_chain(TEST_TABLE, name, chain.base.as_ref());
             transaction.push(NEWCHAIN, NLM_F_CREATE, definition);
@@ -128,22 +112,12 @@ impl TestTable {
         transaction.commit(&mut socket)?;
         Ok(Self(socket))
     }
-
-    fn remove(socket: &mut Socket) -> io::Result<()> {
-        let mut transaction = Transaction::new(INET, TEST_TABLE);
-        transaction.push(DELTABLE, 0, Self::name());
-        transaction.commit(socket)
-    }
-
-    fn name() -> Attributes {
-        Attributes::default().text(table::NAME, TEST_TABLE)
-    }
 }
 
 impl Drop for TestTable {
     fn drop(&mut self) {
         // A table that remains matches no other traffic, and the next test replaces it.
-        let _ = Self::remove(&mut self.0);
+        let _ = remove_table(&mut self.0, INET, TEST_TABLE);
     }
 }
 

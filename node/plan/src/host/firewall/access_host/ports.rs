@@ -2,6 +2,7 @@
 //! extend the chains that overlays use, and ignore the ports of other software.
 
 use alloc::{vec, vec::Vec};
+use core::net::IpAddr;
 
 use super::{HostAccess, HostBridge};
 pub(super) use crate::host::firewall::access_overlay::ports::GUARDED_SET;
@@ -11,11 +12,13 @@ use crate::{
         Table, Tables, Verdict,
         access_overlay::ports::{
             self, ADVERTISEMENT, BLOCKED_SET, DISCOVERY_CHAIN, ETHER_TYPE_ARP, SOURCE_CHAIN,
-            match_ether_type, match_icmp_v6, match_ip,
+            load_target, match_ether_type, match_icmp_v6, match_ip,
         },
         access_rules::{rule, set_name},
         isolation::drop_bridged,
-        render::{FIRST, RAW, address, address_field, chain, link, load, load_source, meta_in_set},
+        render::{
+            FIRST, RAW, address, address_field, chain, equals, link, load, load_source, meta_in_set,
+        },
     },
     records::{Family, LinkName},
 };
@@ -26,6 +29,7 @@ const MACS_SET: &str = "guarded-macs";
 const GATEWAY_SET: &str = "guarded-gateway-ports";
 const OTHERS_SET: &str = "other-ports";
 const OTHERS_CHAIN: &str = "check-other";
+const OTHER_TARGET_CHAIN: &str = "check-other-target";
 
 pub(super) fn render(access: &HostAccess, table: &mut Table) {
     let bound = access.containers.values().flat_map(|container| {
@@ -41,8 +45,15 @@ pub(super) fn render(access: &HostAccess, table: &mut Table) {
             },
         })
     });
-    ports::render_endpoints(&bound.collect::<Vec<_>>(), table);
-    ports::render_chains(true, table);
+    let bound: Vec<_> = bound.collect();
+    ports::render_endpoints(&bound, table);
+    let own_targets = bound.iter().flat_map(|port| {
+        let from_port = || vec![Expr::Meta(Meta::InLink, FIRST), equals(link(&port.name))];
+        match_targets(&port.addresses).map(move |target| [from_port(), target].concat())
+    });
+    ports::render_chains(Some(own_targets.collect()), table);
+    let guarded = access.ports().flat_map(|port| match_targets(&port.addresses));
+    let guarded = guarded.map(|target| rule(&[target], Verdict::Drop)).collect();
     render_addresses(access, table);
     let on_gateway = access.ports().filter(|port| port.bridge != HostBridge::Network);
     table.sets.extend([
@@ -63,6 +74,7 @@ pub(super) fn render(access: &HostAccess, table: &mut Table) {
         ("to-port".into(), chain(Kind::Filter, Hook::Forward, RAW, between)),
         ("from-host".into(), chain(Kind::Filter, Hook::Output, RAW, to_blocked)),
         (OTHERS_CHAIN.into(), Chain { base: None, rules: drop_impersonation() }),
+        (OTHER_TARGET_CHAIN.into(), Chain { base: None, rules: guarded }),
     ]);
 }
 
@@ -78,18 +90,27 @@ pub(super) fn render_addresses(access: &HostAccess, table: &mut Table) {
 
 /// Drops frames that claim an address of a guarded container.
 fn drop_impersonation() -> Vec<Rule> {
-    let field = |base, offset, length| Expr::Payload { base, offset, length, into: FIRST };
     let claims = |of, loaded| in_set(loaded, &set_name(ADDRESSES_SET, of));
     let drop = |matches: &[Vec<Expr>]| rule(matches, Verdict::Drop);
     let (v4, v6) = (Family::V4, Family::V6);
-    let (arp_sender, advertised) = (field(Header::Network, 14, 4), field(Header::Transport, 8, 16));
+    let arp_sender = Expr::Payload { base: Header::Network, offset: 14, length: 4, into: FIRST };
     vec![
         drop(&[in_set(load(Field::Mac, FIRST), MACS_SET)]),
         drop(&[match_ip(v4), claims(v4, load_source(v4))]),
         drop(&[match_ip(v6), claims(v6, load_source(v6))]),
         drop(&[match_ether_type(ETHER_TYPE_ARP), claims(v4, arp_sender)]),
-        drop(&[match_ip(v6), match_icmp_v6(ADVERTISEMENT), claims(v6, advertised)]),
+        rule(
+            &[match_ip(v6), match_icmp_v6(ADVERTISEMENT)],
+            Verdict::Jump(OTHER_TARGET_CHAIN.into()),
+        ),
     ]
+}
+
+/// Matches neighbour advertisements for each of the IPv6 addresses. A set lookup would keep a saved ruleset from
+/// loading, because older versions of `nft` don't know that this field is an address.
+fn match_targets(addresses: &[IpAddr]) -> impl Iterator<Item = Vec<Expr>> {
+    let v6 = addresses.iter().filter(|at| at.is_ipv6());
+    v6.map(|at| vec![load_target(FIRST), equals(address(*at))])
 }
 
 /// Whether a set of the `bridge` table has a port, or `None` if the set doesn't exist.

@@ -155,7 +155,8 @@ impl OverlayAccess {
             return Tables::new();
         }
         let mut tables = self.endpoint_tables();
-        ports::render_chains(self.binds_addresses, tables.entry(Layer::Bridges).or_default());
+        let own_targets = self.binds_addresses.then(|| [ports::match_own_target()].into());
+        ports::render_chains(own_targets, tables.entry(Layer::Bridges).or_default());
         if let Some(layer) = self.stateful_layer() {
             let table = tables.entry(layer).or_default();
             ingress::render_chains(layer, table);

@@ -4,6 +4,7 @@
 //! | --- | --- | --- |
 //! | `from-port` | prerouting | stops blocked ports, and sends the frames of containers to `check-source` |
 //! | `check-source` | – | drops frames with a foreign address, and all frames of unknown ports |
+//! | `check-target` | – | drops neighbour advertisements for a foreign address |
 //! | `to-port` | forward | delivers to a guarded port only the packets for its own addresses |
 //! | `discovery-only` | – | drops everything except ARP and neighbour discovery |
 
@@ -31,6 +32,7 @@ pub(in super::super) const BLOCKED_SET: &str = "blocked-ports";
 const MACS_SET: &str = "port-macs";
 const ADDRESSES_SET: &str = "port-addresses";
 pub(in super::super) const SOURCE_CHAIN: &str = "check-source";
+const TARGET_CHAIN: &str = "check-target";
 pub(in super::super) const DISCOVERY_CHAIN: &str = "discovery-only";
 
 /// The register after an interface name.
@@ -83,16 +85,32 @@ pub(in super::super) fn render_endpoints<'a>(
     }
 }
 
-pub(in super::super) fn render_chains(binds_addresses: bool, table: &mut Table) {
+/// Matches a neighbour advertisement for an address of the port that it came from.
+pub(super) fn match_own_target() -> Vec<Expr> {
+    port_has(Meta::InLink, load_target(SECOND), &set_name(ADDRESSES_SET, Family::V6))
+}
+
+/// Loads the address that a neighbour advertisement is about.
+pub(in super::super) fn load_target(into: Register) -> Expr {
+    Expr::Payload { base: Header::Transport, offset: 8, length: 16, into }
+}
+
+/// Adds the chains. If `own_targets` is set, ports are bound to their addresses, and can advertise only the IPv6
+/// addresses that one of these alternatives matches.
+pub(in super::super) fn render_chains(own_targets: Option<Vec<Vec<Expr>>>, table: &mut Table) {
     let discovery_only = || Verdict::Jump(DISCOVERY_CHAIN.into());
     let from_tunnel = vec![Expr::Meta(Meta::InLink, FIRST), equals(encode_link_name(VXLAN))];
     let mut from = vec![
         rule(&[from_tunnel], Verdict::Accept),
         rule(&[meta_in_set(Meta::InLink, BLOCKED_SET)], discovery_only()),
     ];
-    if binds_addresses {
+    if let Some(mut targets) = own_targets {
         from.push(rule(&[], Verdict::Goto(SOURCE_CHAIN.into())));
         table.chains.insert(SOURCE_CHAIN.into(), Chain { base: None, rules: source_rules() });
+        // Link-local addresses serve only neighbour discovery, so they need no owner.
+        targets.push(is_link_local(Header::Transport));
+        let rules = targets.into_iter().map(|it| rule(&[it], Verdict::Accept)).collect();
+        table.chains.insert(TARGET_CHAIN.into(), Chain { base: None, rules });
     }
     let unguarded =
         vec![Expr::Meta(Meta::OutLink, FIRST), Expr::NotIn { set: GUARDED_SET.into(), key: FIRST }];
@@ -125,29 +143,25 @@ fn source_rules() -> Vec<Rule> {
     let own_mac = || port_has(Meta::InLink, load(Field::Mac, SECOND), MACS_SET);
     let accept = |matches: &[Vec<Expr>]| rule(&[matches.concat(), own_mac()], Verdict::Accept);
     let icmp = |kind| [match_ip(Family::V6), match_icmp_v6(kind)].concat();
-    // Both the source of an IPv6 packet and the target of an advertisement are at offset 8.
-    let starts_with = |base, prefix: u16| {
-        vec![
-            Expr::Payload { base, offset: 8, length: 2, into: FIRST },
-            equals(prefix.to_be_bytes().into()),
-        ]
-    };
     let arp_mac = port_has(Meta::InLink, field(Header::Network, 8, 6), MACS_SET);
     let arp_address = owns(Family::V4, field(Header::Network, 14, 4));
     vec![
         accept(&[match_ip(Family::V4), own_source(Family::V4)]),
         rule(&[meta_in_set(Meta::InLink, HOST_SET)], Verdict::Accept),
         accept(&[match_ether_type(ETHER_TYPE_ARP), arp_mac, arp_address]),
-        accept(&[icmp(ADVERTISEMENT), owns(Family::V6, field(Header::Transport, 8, 16))]),
-        // Link-local addresses serve only neighbour discovery, so they need no owner.
-        accept(&[icmp(ADVERTISEMENT), starts_with(Header::Transport, 0xfe80)]),
+        rule(&[icmp(ADVERTISEMENT), own_mac()], Verdict::Jump(TARGET_CHAIN.into())),
         rule(&[icmp(ADVERTISEMENT)], Verdict::Drop),
         rule(&[icmp(ROUTER_ADVERTISEMENT)], Verdict::Drop),
         rule(&[icmp(REDIRECT)], Verdict::Drop),
         accept(&[match_ip(Family::V6), own_source(Family::V6)]),
-        accept(&[icmp(SOLICITATION), starts_with(Header::Network, 0xfe80)]),
+        accept(&[icmp(SOLICITATION), is_link_local(Header::Network)]),
         rule(&[], Verdict::Drop),
     ]
+}
+
+/// Matches a link-local source of an IPv6 packet, or a link-local target of an advertisement. Both are at offset 8.
+fn is_link_local(base: Header) -> Vec<Expr> {
+    vec![Expr::Payload { base, offset: 8, length: 2, into: FIRST }, equals(vec![0xfe, 0x80])]
 }
 
 /// Returns from the chain for neighbour solicitations and advertisements.
