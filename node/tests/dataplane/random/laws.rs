@@ -94,8 +94,9 @@ type Way = (Option<Member>, IpAddr);
 
 /// Checks that a datagram arrives exactly if its sender and receiver share a network.
 fn datagrams(site: &Site, attached: &[Attached]) -> Vec<String> {
-    lead_outsiders_in(site, attached);
-    let mut numbered = send_all(site, attached);
+    let vips = virtual_addresses(site);
+    lead_outsiders_in(site, attached, &vips);
+    let mut numbered = send_all(site, attached, &vips);
     // Many of the addresses are unreachable by design, so this doesn't wait for neighbour resolution to fail.
     drain_backlogs();
     // All members of its sender's networks at that address are to get it, and nobody else.
@@ -115,9 +116,10 @@ fn datagrams(site: &Site, attached: &[Attached]) -> Vec<String> {
         .cut_off
         .map(|host| &site.daemons[host])
         .map(|it| it.ask(it.client.services()).unwrap());
-    let vips = services.iter().flatten().flat_map(|service| &service.vips);
-    let vips: Vec<IpAddr> = vips.map(|vip| vip.parse().unwrap()).collect();
-    numbered.retain(|_, (from, to)| from.map(Member::host) != site.cut_off || !vips.contains(to));
+    let stale = services.iter().flatten().flat_map(|service| &service.vips);
+    let stale: Vec<IpAddr> = stale.map(|vip| vip.parse().unwrap()).collect();
+    let is_reused = |to: &IpAddr| stale.contains(to) && !vips.contains_key(to);
+    numbered.retain(|_, (from, to)| from.map(Member::host) != site.cut_off || !is_reused(to));
     let mut broken = Vec::new();
     for (number, way) in numbered {
         let (from, to) = (way.0.map_or("the LAN".into(), |from| format!("{from:?}")), way.1);
@@ -138,16 +140,36 @@ fn datagrams(site: &Site, attached: &[Attached]) -> Vec<String> {
     broken
 }
 
-/// Sends a datagram from each member, and from a neighbour, to each address of the others.
-fn send_all(site: &Site, attached: &[Attached]) -> BTreeMap<u64, Way> {
+/// The virtual addresses of all services, with their networks.
+fn virtual_addresses(site: &Site) -> BTreeMap<IpAddr, Net> {
+    let daemon = &site.daemons[usize::from(site.cut_off == Some(0))];
+    let mut all = BTreeMap::new();
+    for service in daemon.ask(daemon.client.services()).unwrap() {
+        let net =
+            Net::ALL.into_iter().find(|net| net.services().contains(&&*service.name)).unwrap();
+        all.extend(service.vips.iter().map(|vip| (vip.parse::<IpAddr>().unwrap(), net)));
+    }
+    all
+}
+
+/// Sends a datagram from each member, and from a neighbour, to each address of the others, and to the virtual
+/// addresses of the networks that the sender is not on.
+fn send_all(
+    site: &Site,
+    attached: &[Attached],
+    vips: &BTreeMap<IpAddr, Net>,
+) -> BTreeMap<u64, Way> {
     static NUMBERS: AtomicU64 = AtomicU64::new(1);
     let (mut numbered, mut sources) = (BTreeMap::new(), Vec::new());
     let all: BTreeSet<IpAddr> = attached.iter().flat_map(Attached::addresses).collect();
     for from in Member::all().map(Some).chain([None]) {
         let own = attached.iter().filter(|there| Some(there.place) == from);
+        let nets: BTreeSet<Net> = own.clone().map(|there| there.net).collect();
         let own: BTreeSet<IpAddr> = own.flat_map(Attached::addresses).collect();
+        let foreign = vips.iter().filter(|(_, net)| !nets.contains(net)).map(|(vip, _)| vip);
+        let to = all.difference(&own).chain(foreign);
         let to: Vec<(u64, IpAddr)> =
-            all.difference(&own).map(|to| (NUMBERS.fetch_add(1, Ordering::Relaxed), *to)).collect();
+            to.map(|to| (NUMBERS.fetch_add(1, Ordering::Relaxed), *to)).collect();
         numbered.extend(to.iter().map(|(number, to)| (*number, (from, *to))));
         let work = move || {
             let socket = UdpSocket::bind(("::", 0)).unwrap();
@@ -167,11 +189,12 @@ fn send_all(site: &Site, attached: &[Attached]) -> BTreeMap<u64, Way> {
 }
 
 /// Routes each network from the LAN neighbour through an attached host, if any.
-fn lead_outsiders_in(site: &Site, attached: &[Attached]) {
+fn lead_outsiders_in(site: &Site, attached: &[Attached], vips: &BTreeMap<IpAddr, Net>) {
     for there in attached {
         let on_it = attached.iter().find(|other| other.place.is_host() && other.net == there.net);
         let by = on_it.map_or(there.place, |other| other.place).host();
-        for to in there.addresses().filter(IpAddr::is_ipv4) {
+        let vips = vips.iter().filter(|(_, net)| there.place.is_host() && **net == there.net);
+        for to in there.addresses().chain(vips.map(|(vip, _)| *vip)).filter(IpAddr::is_ipv4) {
             by_hand(site.outside(), &format!("ip route replace {to}/32 via 192.0.2.{}", by + 1));
         }
     }
@@ -204,9 +227,7 @@ fn services(site: &Site, attached: &[Attached]) -> Vec<String> {
             let to = SocketAddr::new(at.parse().unwrap(), port);
             requests.push((site.outside().to_owned(), to, service.into(), backends(host)));
         }
-        let on_it = |there: &&Attached| {
-            !there.place.is_host() && there.endpoint.network == known.service.network
-        };
+        let on_it = |there: &&Attached| there.endpoint.network == known.service.network;
         // A host that is cut off may not have heard of it.
         let has_heard = |there: &&Attached| {
             let daemon = &site.daemons[there.place.host()];

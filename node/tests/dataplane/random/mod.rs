@@ -109,6 +109,17 @@ fn a_host_on_a_network_opens_it_to_nobody() {
 }
 
 #[test]
+fn an_attached_host_opens_virtual_addresses_only_to_itself() {
+    let steps = [
+        Step::Toggle(ONE, Net::Red, PLAIN),
+        Step::Toggle(Member(6), Net::Blue, serving("blue-at")),
+        Step::Toggle(TWO, Net::Blue, serving("blue-v6")),
+        Step::Toggle(Member(0), Net::Blue, PLAIN),
+    ];
+    run("an_attached_host_opens_virtual_addresses_only_to_itself", "", &steps, 4);
+}
+
+#[test]
 fn a_port_stays_open_whatever_network_has_the_default_route() {
     let steps = [
         Step::Service("blue-at"),

@@ -5,7 +5,7 @@
 //! | `services-v4-N` | virtual addresses with N slots |
 //! | `slots-v4` | maps a virtual address and a slot to the backend |
 //! | `unserved-v4` | virtual addresses without a backend |
-//! | `balance-in`, `balance-out` | send new connections to `balance-v4` or `balance-v6` |
+//! | `balance-in`, `balance-out` | send new connections to `balance-v4` or `balance-v6`; a host balances only its own connections |
 //! | `balance-v4` | for each N, translates an address with N slots to the backend of a random slot |
 //! | `refuse-out`, `refuse-through` | reject packets for addresses without a backend |
 //! | `resets` | see `invalid.rs` |
@@ -107,12 +107,17 @@ pub(super) fn render(firewall: &Firewall, table: &mut Table) {
     }
     let balance: Vec<Rule> = Family::BOTH.map(goto_family_chain).into();
     let reject_rules: Vec<Rule> = Family::BOTH.map(reject_rules).into_iter().flatten().collect();
-    let chains = [
-        ("balance-in", chain(Kind::Nat, Hook::Prerouting, DSTNAT, balance.clone())),
-        ("balance-out", chain(Kind::Nat, Hook::Output, DSTNAT, balance)),
+    let own = [
+        ("balance-out", chain(Kind::Nat, Hook::Output, DSTNAT, balance.clone())),
         ("refuse-out", chain(Kind::Filter, Hook::Output, FILTER, reject_rules.clone())),
+    ];
+    let forwarded = [
+        ("balance-in", chain(Kind::Nat, Hook::Prerouting, DSTNAT, balance)),
         ("refuse-through", chain(Kind::Filter, Hook::Forward, FILTER, reject_rules)),
     ];
+    // The clients behind a host aren't on the network, and the host would accept their translated packets as
+    // connections to published ports.
+    let chains = own.into_iter().chain(forwarded.into_iter().filter(|_| !firewall.is_host));
     table.chains.extend(chains.map(|(name, chain)| (name.into(), chain)));
     table.chains.extend([invalid::resets_chain()]);
 }
@@ -129,6 +134,7 @@ pub fn rebalance(before: &Firewall, now: &Firewall) -> Option<Edits> {
         || before.frames != now.frames
         || before.vnis != now.vnis
         || before.lacks_hosts != now.lacks_hosts
+        || before.is_host != now.is_host
         || before.wireguard != now.wireguard
         || before.lacks_timeouts != now.lacks_timeouts
         || before.is_device_gateway != now.is_device_gateway

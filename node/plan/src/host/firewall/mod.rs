@@ -161,6 +161,8 @@ pub struct Firewall {
     pub own_addresses: BTreeSet<IpNet>,
     /// Bandwidth limits of the endpoints in a sandbox, by their interfaces.
     pub limits: BTreeMap<LinkName, Limited>,
+    /// Whether the namespace is the host's, which forwards the packets of other networks.
+    pub is_host: bool,
     /// Whether the host has our WireGuard link.
     pub wireguard: bool,
     /// Whether the namespace is a [device gateway](crate::devices).
@@ -370,6 +372,7 @@ impl Firewall {
         self.mesh = self.mesh.take().or(other.mesh);
         self.localhost_via = self.localhost_via.or(other.localhost_via);
         self.limits.extend(other.limits);
+        self.is_host |= other.is_host;
         self.wireguard |= other.wireguard;
         self.is_device_gateway |= other.is_device_gateway;
         self.lacks_timeouts |= other.lacks_timeouts;

@@ -40,6 +40,7 @@ impl Planner {
         wanted.routing = fit.routing.clone();
         wanted.firewalls.update(Netns::Host, |host| {
             (host.uplinks, host.wireguard) = (fit.uplinks.clone(), has_wireguard);
+            host.is_host = true;
             host.lacks_timeouts = self.setup.lacks_timeouts;
             host.vxlan_port = Some(self.host.vxlan_port);
             host.vnis = self.catalog.iter().filter_map(|(_, it)| it.record.options.vni).collect();
