@@ -298,6 +298,8 @@ pub mod status {
     pub const DNAT: u32 = 1 << 5;
 }
 
+/// The route type of an address of another machine.
+pub(super) const RTN_UNICAST: u32 = 1;
 /// The route type of an address of this host.
 pub(super) const RTN_LOCAL: u32 = 2;
 /// The padded length of an interface name in rules and sets (`IFNAMSIZ`).

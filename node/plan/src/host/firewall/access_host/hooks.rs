@@ -22,6 +22,8 @@ use crate::{
         Chain, Ct, Expr, Field, Firewall, Hook, Kind, Meta, Rule, Set, Table, Verdict,
         access_overlay::ports::pass_discovery,
         access_rules::{rule, set_name},
+        expr::RTN_UNICAST,
+        frames::match_forged_source,
         render::{
             FIRST, address, address_field, chain, ct_has, encode_link_name, equals, family, link,
             load, load_source, match_same_bridge,
@@ -100,6 +102,10 @@ fn render_chains(firewall: &Firewall, table: &mut Table) {
         })
     };
     table.chains.extend([
+        (
+            "access-source".into(),
+            chain(Kind::Filter, Hook::Prerouting, PRIORITY, source_rules(firewall)),
+        ),
         ("access-forward".into(), chain(Kind::Filter, Hook::Forward, PRIORITY, forward)),
         ("access-input".into(), chain(Kind::Filter, Hook::Input, PRIORITY, input)),
         ("access-output".into(), chain(Kind::Filter, Hook::Output, PRIORITY, output)),
@@ -120,20 +126,27 @@ fn bypass_rules(firewall: &Firewall) -> Vec<Rule> {
             rules.push(rule(&[match_same_bridge(), direct], Verdict::Accept));
         }
     }
-    // A forged source address could pass for an allowed client of a published port.
-    for gateway in
-        firewall.isolating.iter().map(link).chain([encode_link_name(DOCKER_GATEWAY_BRIDGE)])
-    {
-        let is_first = ct_has(Ct::State, state::NEW | state::INVALID | state::UNTRACKED);
-        let is_forged = vec![Expr::ReversePath(FIRST), equals(vec![0; 4])];
-        rules.push(rule(&[is_first, from(gateway), is_forged], Verdict::Drop));
-    }
     // A container could use the host's own endpoint on an overlay as its router.
     for name in firewall.own_links.keys() {
         let is_first = ct_has(Ct::State, state::NEW);
         rules.push(rule(&[is_first, from(link(name)), match_untranslated()], Verdict::Drop));
     }
     rules
+}
+
+/// Drops new connections with a forged source address, which could pass for an allowed client of a published port.
+/// Before Linux 5.19, the reverse path can be checked only at the prerouting hook.
+fn source_rules(firewall: &Firewall) -> Vec<Rule> {
+    let gateways =
+        firewall.isolating.iter().map(link).chain([encode_link_name(DOCKER_GATEWAY_BRIDGE)]);
+    let drop_forged = |gateway| {
+        let is_first = ct_has(Ct::State, state::NEW | state::INVALID | state::UNTRACKED);
+        let from = vec![Expr::Meta(Meta::InLink, FIRST), equals(gateway)];
+        let is_forwarded =
+            vec![Expr::DestinationType(FIRST), equals(RTN_UNICAST.to_ne_bytes().into())];
+        rule(&[is_first, from, is_forwarded, match_forged_source().into()], Verdict::Drop)
+    };
+    gateways.map(drop_forged).collect()
 }
 
 fn add_jumps(table: &mut Table, map: &str, addresses: impl Iterator<Item = IpAddr>, chain: &str) {
