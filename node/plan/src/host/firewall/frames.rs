@@ -42,6 +42,9 @@ const INBOUND_CHAIN: &str = "frames-in";
 const ENGINE_PREFIXES: [&str; 4] = ["br-", "docker", "podman", "cni"];
 /// Offset of the VNI in a datagram: after the headers of UDP and the flags of VXLAN (RFC 7348, section 5).
 const VNI_OFFSET: u32 = 12;
+/// The parameters of the hash of VNIs. Without a seed, the kernel would choose a random seed.
+const HASH_MODULUS: u32 = u32::MAX;
+const HASH_SEED: u32 = 1;
 
 /// Adds the sets and chains that reject spoofed VXLAN packets.
 pub(super) fn render(firewall: &Firewall, table: &mut Table) {
@@ -141,16 +144,33 @@ fn hosts_set_name(family: Family) -> String {
     set_name("vni-hosts", family)
 }
 
-/// Encodes a VNI as in the VXLAN header, followed by the reserved byte.
+/// Encodes a VNI as a field of a key, which is the value that [`load_vni`] computes for the VNI's packets.
 fn encode_vni(vni: u32) -> Vec<u8> {
-    (vni << 8).to_be_bytes().into()
+    let in_header = (vni << 8).to_be_bytes();
+    let hash = u64::from(jhash(in_header)) * u64::from(HASH_MODULUS);
+    u32::try_from(hash >> u32::BITS).unwrap_or_default().to_ne_bytes().into()
 }
 
+/// Loads a 32-bit hash of the VNI and the reserved byte. The bytes themselves would keep a saved ruleset from loading:
+/// newer versions of `nft` don't assign them to the priority, and older versions don't allow them in a key.
 fn load_vni(into: Register) -> Vec<Expr> {
-    let mut rule =
-        vec![Expr::Payload { base: Header::Transport, offset: VNI_OFFSET, length: 4, into }];
+    let mut rule = vec![
+        Expr::Payload { base: Header::Transport, offset: VNI_OFFSET, length: 4, into },
+        Expr::Hash { at: into, length: 4, modulus: HASH_MODULUS, seed: HASH_SEED },
+    ];
     rule.extend(as_number_field(into));
     rule
+}
+
+/// Hashes four bytes with Bob Jenkins' `lookup3`, like the kernel's `jhash` expression.
+fn jhash(bytes: [u8; 4]) -> u32 {
+    let start = (0xdead_beef + 4_u32).wrapping_add(HASH_SEED);
+    let (mut next, mut after, mut last) =
+        (start, start.wrapping_add(u32::from_le_bytes(bytes)), start);
+    for bits in [14, 11, 25, 16, 4, 14, 24] {
+        (next, after, last) = (after, last, (next ^ last).wrapping_sub(last.rotate_left(bits)));
+    }
+    last
 }
 
 fn vni_set<'a>(vnis: impl IntoIterator<Item = &'a u32>) -> Set {
@@ -207,8 +227,8 @@ mod tests {
     fn each_network_has_its_hosts() {
         let table = firewall(&["192.0.2.2", "2001:db8::2"]).table().unwrap();
         let elements = |set: &str| table.sets[set].elements.keys().cloned().collect::<Vec<_>>();
-        assert_eq!(elements("vnis-local"), [[0, 16, 0, 0]]);
-        assert_eq!(elements("vni-hosts-v4"), [[192, 0, 2, 2, 0, 16, 0, 0]]);
+        assert_eq!(elements("vnis-local"), [encode_vni(4096)]);
+        assert_eq!(elements("vni-hosts-v4"), [[vec![192, 0, 2, 2], encode_vni(4096)].concat()]);
         assert_eq!(elements("vni-hosts-v6").len(), 1);
     }
 

@@ -115,7 +115,7 @@ pub enum Field {
     Mac,
     /// A packet's or a connection's mark.
     Mark,
-    /// Any other 32-bit number, such as a slot or a VNI. Rules pass it through the packet's priority: see
+    /// Any other 32-bit number, such as a slot or a hash. Rules pass it through the packet's priority: see
     /// `render::as_number_field`.
     Number,
     /// A jump, as the only value of a verdict map. The bytes are the name of the chain.

@@ -14,7 +14,7 @@ use crate::kernel::linux::{
 };
 
 /// The only chain of a counting table.
-pub(super) const CHAIN: &str = "count";
+pub(super) const CHAIN: &str = "counting";
 /// Maximum number of keys per set. Packets with additional keys are not counted.
 const MAX_KEYS: u32 = 65_535;
 /// Idle time after which a key expires, in milliseconds.
