@@ -153,6 +153,7 @@ async fn plan_findings(
     let copies = duplicates::warnings(db, members).await?;
     let mut findings: Vec<_> = copies.into_iter().map(|copy| fault(Cause::Copy, copy)).collect();
     findings.extend(routing::examine(endpoints).await);
+    findings.extend(kernel::rejected_rules(endpoints));
     findings.extend(networks::check_removed_networks(endpoints));
     findings.extend(roster::check_minority(db, networks.ipam(), members).await?);
     findings.extend(

@@ -71,7 +71,7 @@ pub(super) async fn create(
         return answer(found);
     }
     if request.parsed_options().is_isolated() {
-        control.endpoints.check_ingress_support().await?;
+        control.endpoints.check_rule_support(true, None).await?;
     }
     let (id, listed) = match control.networks.create(request, ipv6).await {
         Ok(created) => created,

@@ -12,7 +12,10 @@ use futures_util::future::BoxFuture;
 use netnode_dns::{Access, Policy};
 use netnode_plan::{
     access::{Target, Workload},
-    host::{firewall::domain_set, planner::Locals},
+    host::{
+        firewall::{Capability, domain_set},
+        planner::Locals,
+    },
     records::Family,
     tables::catalog::Catalog,
 };
@@ -22,7 +25,7 @@ use tokio::{
     time::sleep,
 };
 
-use crate::kernel::{DomainSets, has_conntrack_labels};
+use crate::kernel::{DomainSets, supports};
 
 /// Delay before a set is tried again. The reconciler creates it shortly after a new rule or a flush.
 const SET_RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -152,7 +155,7 @@ impl SandboxPolicy {
             let (name, addresses) = (set.clone(), addresses.clone());
             let added = task::spawn_blocking(move || sets.admit(&name, &addresses, ttl)).await?;
             let Err(error) = added else { return Ok(()) };
-            if !task::spawn_blocking(has_conntrack_labels).await? {
+            if !task::spawn_blocking(|| supports(Capability::Domains)).await? {
                 // The set will never exist, but another rule may allow the addresses.
                 return Ok(());
             }

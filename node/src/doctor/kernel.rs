@@ -1,18 +1,27 @@
-//! Notes about missing kernel features, limited to the features that the cluster uses.
+//! Reports rejected rules, and the missing kernel features that the cluster uses.
+
+use std::collections::BTreeSet;
 
 use netnode_api::doctor::{Cause, Finding};
-use netnode_plan::records::{Driver, GATEWAY, INGRESS, NetworkRecord};
+use netnode_plan::{
+    host::firewall::FilterFeature,
+    records::{Driver, GATEWAY, INGRESS, NetworkRecord},
+};
 use tokio::task::spawn_blocking;
 
 use super::warning;
-use crate::{endpoints::Endpoints, kernel::missing_features, networks::Networks};
+use crate::{
+    endpoints::Endpoints,
+    kernel::{missing_features, missing_modules_advice},
+    networks::Networks,
+};
 
 /// The parts of the configuration that depend on optional kernel features.
 #[derive(Default)]
 struct Usage<'a> {
     /// The networks that users have created.
     networks: Vec<&'a NetworkRecord>,
-    has_routing_mesh: bool,
+    has_egress_limits: bool,
     has_published_ports: bool,
     has_services: bool,
 }
@@ -26,14 +35,28 @@ pub(super) async fn examine(networks: &Networks, endpoints: &Endpoints) -> Vec<F
     let has_routing_mesh = !shown.mesh.open.is_empty();
     let usage = Usage {
         networks: records.filter(|it| ![INGRESS, GATEWAY].contains(&it.name.as_str())).collect(),
-        has_routing_mesh,
+        has_egress_limits: shown.locals.values().any(|it| it.bandwidth.egress_bps.is_some()),
         has_published_ports: has_routing_mesh
             || shown.hosted.values().any(|ports| !ports.is_empty())
             || shown.locals.iter().any(|(_, local)| !local.published.is_empty()),
         has_services: endpoints.has_services(),
     };
     let needed = missing.filter(|feature| usage.needs(feature.option));
-    needed.map(|feature| warning(Cause::Kernel, feature.to_string())).collect()
+    let advice = spawn_blocking(missing_modules_advice).await.ok().flatten();
+    let advice = advice.map(|it| format!("; {it}")).unwrap_or_default();
+    needed.map(|feature| warning(Cause::Kernel, format!("{feature}{advice}"))).collect()
+}
+
+/// Reports the features whose rules the kernel rejects.
+pub(super) fn rejected_rules(endpoints: &Endpoints) -> Vec<Finding> {
+    let rejected = endpoints.watch().borrow().rejected.clone();
+    let messages: BTreeSet<_> =
+        rejected.iter().map(|((_, feature), why)| (*feature, why)).collect();
+    let finding = |(feature, why): (_, &String)| Finding {
+        is_fault: feature != FilterFeature::NestedDns,
+        ..warning(Cause::Kernel, why)
+    };
+    messages.into_iter().map(finding).collect()
 }
 
 impl Usage<'_> {
@@ -48,7 +71,7 @@ impl Usage<'_> {
             "CONFIG_IPV6" => {
                 networks.flat_map(|it| &it.subnets).any(|it| it.prefix.addr().is_ipv6())
             }
-            "CONFIG_NETFILTER_EGRESS" => self.has_routing_mesh,
+            "CONFIG_NETFILTER_EGRESS" => self.has_egress_limits,
             "CONFIG_NF_TABLES_BRIDGE" => self.has_published_ports,
             "CONFIG_NF_CONNTRACK_TIMEOUT" => self.has_published_ports || self.has_services,
             // A default network needs bridges, veth pairs, VXLAN and nftables.
@@ -69,7 +92,7 @@ mod tests {
         for option in ["CONFIG_VLAN_8021Q", "CONFIG_INET_ESP", "CONFIG_IPV6", EGRESS.option] {
             assert!(!unused.needs(option), "{option}");
         }
-        assert!(Usage { has_routing_mesh: true, ..Usage::default() }.needs(EGRESS.option));
+        assert!(Usage { has_egress_limits: true, ..Usage::default() }.needs(EGRESS.option));
         assert!(Usage { has_services: true, ..unused }.needs("CONFIG_NF_CONNTRACK_TIMEOUT"));
     }
 }

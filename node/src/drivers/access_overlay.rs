@@ -4,7 +4,7 @@ use std::io;
 
 use netnode_plan::host::{
     desired::Desired,
-    firewall::OverlayAccess,
+    firewall::{OverlayAccess, OverlayPort},
     links::{Netns, Seen, Setting},
     reconcile::{Action, LinkChange},
 };
@@ -49,12 +49,20 @@ pub(super) fn act(kernel: &mut impl Kernel, actions: &[Action], wanted: &Desired
     failures
 }
 
-/// Detaches the guarded ports of the namespaces whose rules have failed. The next reconciliation that
-/// installs the rules attaches them again.
+/// Detaches the guarded ports of the namespaces whose rules have failed, unless earlier rules still guard them. The
+/// next reconciliation that installs the rules attaches them again.
 pub(super) fn detach_unprotected(kernel: &mut impl Kernel, failures: &[Failure], wanted: &Desired) {
-    for at in failures.iter().filter_map(unprotected_by) {
+    for failure in failures {
+        let Some(at) = unprotected_by(failure) else { continue };
+        // If a setting of the bridge has failed, the earlier rules see no packets.
+        let kept = matches!(failure.action, Action::Filter { .. })
+            .then(|| kernel.firewall(at).ok())
+            .flatten();
+        let is_open = |port: &&OverlayPort| {
+            port.is_guarded() && !kept.as_ref().is_some_and(|it| it.guards_port(&port.name))
+        };
         let ports = enforced(wanted, at).into_iter().flat_map(|access| access.ports.values());
-        let detach = ports.filter(|port| port.is_guarded()).map(|port| Action::Change {
+        let detach = ports.filter(is_open).map(|port| Action::Change {
             at: at.clone(),
             name: port.name.clone(),
             change: LinkChange::PortOf(None),

@@ -9,6 +9,7 @@
 //! | `paths` | tests whether overlay packets reach other hosts and return |
 //! | [`reconcile`] | one reconciliation for all drivers: read, plan, apply, verify |
 //! | [`reconciler`] | the loop that reconciles after every change, and periodically |
+//! | [`rejections`] | keeps a feature whose rules the kernel rejects from blocking the others |
 //! | `view` | a cache of the kernel's namespaces and links |
 //!
 //! The sans-IO half of each driver is in `netnode_plan`, and turns rows into a
@@ -22,4 +23,5 @@ pub(crate) mod ipsec;
 pub(crate) mod paths;
 pub mod reconcile;
 pub mod reconciler;
+pub mod rejections;
 mod view;

@@ -1,11 +1,11 @@
 //! One reconciliation: reads the kernel's state, applies the difference to the desired state, and verifies
 //! the result. The loop in [`reconciler`](super::reconciler) decides when to run it.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, io, sync::Arc};
 
 use netnode_plan::host::{
     desired::Desired,
-    firewall,
+    firewall::{self, FilterFeature},
     links::{Kind, Netns, Seen},
     policy,
     reconcile::{Action, LinkChange, Obstacle, Plan, plan_filters},
@@ -14,6 +14,7 @@ use netnode_plan::host::{
 use super::{
     access_overlay,
     filters::{FilterCache, FilterUpdate, is_sandbox},
+    rejections::{self, Rejected, rejected_in},
     view::KernelView,
 };
 use crate::kernel::{Failure, Kernel, KernelError};
@@ -38,6 +39,8 @@ pub struct Report {
     pub pending: Vec<Action>,
     /// The error from enabling IP forwarding, without which endpoints have no egress.
     pub closed: Option<KernelError>,
+    /// The features whose rules the kernel rejects.
+    pub rejected: Rejected,
 }
 
 impl Report {
@@ -46,10 +49,12 @@ impl Report {
         self.pending.is_empty()
     }
 
-    /// The error from installing the rules of the host or of an overlay, if that failed.
+    /// The error from installing the rules of the host or of an overlay, unless `rejected` describes it.
     pub fn filter_error(&self) -> Option<String> {
-        let is_filter =
-            |it: &&Failure| matches!(&it.action, Action::Filter { at, .. } if !is_sandbox(at));
+        let is_filter = |it: &&Failure| {
+            matches!(&it.action, Action::Filter { at, .. } if !is_sandbox(at))
+                && !matches!(rejected_in(it), Some(Netns::Network(_)))
+        };
         self.failures.iter().find(is_filter).map(|failure| failure.error.to_string())
     }
 
@@ -123,6 +128,12 @@ fn compare(
             view = KernelView::read_all(kernel, wanted)?;
         }
     }
+    for failure in &report.failures {
+        if let Some(at @ Netns::Network(_)) = rejected_in(failure) {
+            let why = rejections::describe(FilterFeature::Policies, &failure.error);
+            report.rejected.insert((at.clone(), FilterFeature::Policies), why);
+        }
+    }
     Ok((report, view))
 }
 
@@ -145,7 +156,7 @@ fn precedes_rules(
     }
 }
 
-/// Applies the actions, host firewall rules first. If a rule fails, encrypted tunnels are not created,
+/// Applies the actions, host firewall rules first. Without their rules, encrypted tunnels are not created,
 /// because they could carry cleartext, and ports with network policies are not attached.
 fn act(kernel: &mut impl Kernel, pending: &[Action], wanted: &Desired) -> Vec<Failure> {
     let Some(host) = wanted
@@ -158,19 +169,33 @@ fn act(kernel: &mut impl Kernel, pending: &[Action], wanted: &Desired) -> Vec<Fa
     let is_rule = |action: &Action| matches!(action, Action::Filter { at: Netns::Host, .. });
     let (rules, others) = pending.split_at(pending.iter().position(is_rule).map_or(0, |at| at + 1));
     let mut failures = kernel.act(rules);
-    let needs_rules = |action: &&Action| match action {
-        Action::AddLink { link, .. } => {
-            matches!(link.kind, Kind::Vxlan { port, .. } if host.sealed.contains(&port))
-        }
-        Action::Change { at: Netns::Host, name, change: LinkChange::PortOf(Some(_)) } => {
-            host.host_access.iter().flat_map(|access| access.ports()).any(|port| port.name == *name)
-        }
-        _ => false,
-    };
-    let others = others.iter().filter(|action| failures.is_empty() || !needs_rules(action));
-    let others: Vec<Action> = others.cloned().collect();
+    let is_missing = |feature| !failures.is_empty() || host.frozen.contains(&feature);
+    let (withheld, others): (Vec<Action>, Vec<Action>) = others
+        .iter()
+        .cloned()
+        .partition(|action| required_feature(action, host).is_some_and(is_missing));
+    let error = || io::Error::other("the nftables rules that protect the interface are missing");
+    failures.extend(withheld.into_iter().map(|action| Failure { action, error: error() }));
     failures.extend(access_overlay::act(kernel, &others, wanted));
     failures
+}
+
+/// The feature of the host's rules without which an action must not be applied.
+pub(crate) fn required_feature(
+    action: &Action,
+    host: &firewall::Firewall,
+) -> Option<FilterFeature> {
+    match action {
+        Action::AddLink { link, .. } => {
+            matches!(link.kind, Kind::Vxlan { port, .. } if host.sealed.contains(&port))
+                .then_some(FilterFeature::Encryption)
+        }
+        Action::Change { at: Netns::Host, name, change: LinkChange::PortOf(Some(_)) } => {
+            let mut guarded = host.host_access.iter().flat_map(|access| access.ports());
+            guarded.any(|port| port.name == *name).then_some(FilterFeature::Policies)
+        }
+        _ => None,
+    }
 }
 
 /// Plans the changes to the host's policy routing.
@@ -434,7 +459,7 @@ mod tests {
         let tunnel = Action::AddLink { at: Netns::Host, name, link: Box::new(link) };
         // Another program has changed the ruleset since it was read.
         let failures = act(&mut kernel, &[rules(7), tunnel.clone()], &wanted);
-        assert_eq!((failures.len(), kernel.model.seen[&Netns::Host].len()), (1, 0));
+        assert_eq!((failures.len(), kernel.model.seen[&Netns::Host].len()), (2, 0));
         let failures = act(&mut kernel, &[rules(0), tunnel], &wanted);
         assert_eq!((failures.len(), kernel.model.seen[&Netns::Host].len()), (0, 1));
     }

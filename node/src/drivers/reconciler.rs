@@ -9,7 +9,10 @@ use tokio::{
     time::{self, Instant},
 };
 
-use super::reconcile::{Comparer, Report};
+use super::{
+    reconcile::{Comparer, Report},
+    rejections::Rejections,
+};
 use crate::kernel::{Kernel, KernelError};
 
 /// Minimum ratio of idle time to scan time, which slows the periodic scans down if they are expensive.
@@ -55,21 +58,22 @@ pub async fn run<K: Kernel + 'static>(
     period: Duration,
     mut report: impl FnMut(Comparison) + Send + 'static,
 ) {
-    let mut kernel = Some((kernel, Comparer::default()));
+    let mut kernel = Some((kernel, Comparer::default(), Rejections::new(period)));
     let (mut retry, mut scan, mut last_scan, mut scan_interval) =
         (RETRY, Scan::All, Instant::now(), period);
-    while let Some((mut working, mut comparer)) = kernel.take() {
+    while let Some((mut working, mut comparer, mut rejections)) = kernel.take() {
         let (wanted, began) = (Arc::clone(&wants.borrow_and_update()), Instant::now());
         // System calls to the kernel block, so they run on a thread that serves no other tasks.
         let done = task::spawn_blocking(move || {
-            let report = match scan {
-                Scan::All => comparer.compare(&mut working, &wanted),
-                Scan::NextBatch => comparer.patrol(&mut working, &wanted),
-                Scan::Changed => comparer.follow(&mut working, &wanted),
+            let scan = match scan {
+                Scan::All => Comparer::compare,
+                Scan::NextBatch => Comparer::patrol,
+                Scan::Changed => Comparer::follow,
             };
-            (working, comparer, Comparison { wanted, report })
+            let report = rejections.reconcile((&mut working, &mut comparer), &wanted, scan);
+            (working, comparer, rejections, Comparison { wanted, report })
         });
-        let Ok((mut back, comparer, comparison)) = done.await else { return };
+        let Ok((mut back, comparer, rejections, comparison)) = done.await else { return };
         if scan != Scan::Changed {
             last_scan = Instant::now();
         }
@@ -108,7 +112,7 @@ pub async fn run<K: Kernel + 'static>(
             }
             () = time::sleep(pause) => Scan::NextBatch,
         };
-        kernel = Some((back, comparer));
+        kernel = Some((back, comparer, rejections));
     }
 }
 

@@ -1,4 +1,4 @@
-//! Checks whether network policies can be enforced for an endpoint.
+//! Checks whether network policies and the other nftables rules of an endpoint can be enforced.
 //!
 //! Only a new endpoint is refused, so its container doesn't start. Refusing the rules of a running container
 //! would leave it open, so those rules are always stored, and `doctor` reports any obstacle.
@@ -7,16 +7,21 @@ use std::time::Duration;
 
 use netdb::Name;
 use netnode_plan::{
-    access::{Rule, Rules, Target},
-    host::{links::HOST, planner::Local},
-    records::{Feature, NetworkRecord},
+    access::{Rule, Rules, Target, Workload},
+    host::{
+        firewall::{Capability, FilterFeature},
+        links::{HOST, Netns},
+        planner::Local,
+    },
+    records::{EndpointId, Feature, NetworkRecord},
 };
 use tokio::{task::spawn_blocking, time::timeout};
 
 use super::{AttachError, Endpoints};
 use crate::{
     features::{self, Unsupported},
-    kernel::{bridge_tracking, has_conntrack_labels},
+    kernel::{EGRESS, bridge_tracking, bridge_tracking_advice, supports},
+    planning::EndpointsSnapshot,
 };
 
 /// How long a starting container waits for its rules. Docker abandons a request after 30 s.
@@ -34,10 +39,18 @@ pub(crate) enum Unenforceable {
     )]
     Host,
     #[error(
-        "this host's kernel cannot enforce ingress rules, because it cannot track connections on a bridge; run \
-         `modprobe nf_conntrack_bridge` (Linux 5.3 or later), and restart netnode"
+        "this host's kernel cannot enforce ingress rules, because it cannot track connections on a bridge; {0}"
     )]
-    Kernel,
+    Kernel(String),
+    #[error(
+        "this host's kernel rejects the nftables rules for network policies; install all netfilter modules of this \
+         kernel or upgrade the kernel, and restart netnode"
+    )]
+    Rules,
+    #[error("{EGRESS}; use Linux 5.16 or later, or remove the limit")]
+    EgressLimit,
+    #[error("failed to install the container's rules: {0}")]
+    Rejected(String),
     #[error(
         "domain rules allow nothing on this host, because its kernel lacks CONFIG_NF_CONNTRACK_LABELS; use a \
          kernel with that option, or replace the domains with address blocks"
@@ -56,20 +69,17 @@ impl Unenforceable {
     pub(crate) fn check_network(record: &NetworkRecord) -> Result<(), Self> {
         if record.supports_policies() { Ok(()) } else { Err(Self::Network(record.name.clone())) }
     }
-
-    /// Checks that the kernel can enforce these egress rules.
-    pub(crate) async fn check_egress(rules: Option<Rules<Target>>) -> Result<(), Self> {
-        let has_domains = rules.is_some_and(|rules| rules.valid.iter().any(Rule::is_domain));
-        let is_supported =
-            !has_domains || spawn_blocking(has_conntrack_labels).await.is_ok_and(|it| it);
-        if is_supported { Ok(()) } else { Err(Self::Domains) }
-    }
 }
 
 impl Endpoints {
     /// Refuses a new endpoint whose rules would not be enforced.
     pub(super) async fn admit_policy(&self, local: &Local) -> Result<(), AttachError> {
         self.check_policy(local).await?;
+        if local.bandwidth.egress_bps.is_some()
+            && spawn_blocking(|| supports(Capability::EgressLimits)).await.is_ok_and(|it| !it)
+        {
+            return Err(Unenforceable::EgressLimit.into());
+        }
         if local.policy.has_rules() {
             let supported = features::require_of_running(&self.db, Feature::Policies).await?;
             supported.map_err(Unenforceable::from)?;
@@ -79,15 +89,18 @@ impl Endpoints {
 
     /// Waits until the kernel has the rules of a restricted endpoint. Docker creates a container's gateway
     /// interface itself, so only an error keeps the container from starting without its rules.
-    pub(super) async fn confirm_enforcement(&self, local: &Local) -> Result<(), Unenforceable> {
-        let workload = local.workload(&self.networks.catalog());
-        if !workload.is_pending && workload.ingress.is_none() && workload.egress.is_none() {
+    pub(super) async fn confirm_enforcement(
+        &self,
+        id: EndpointId,
+        local: &Local,
+    ) -> Result<(), Unenforceable> {
+        if !local.workload(&self.networks.catalog()).is_guarded() {
             return Ok(());
         }
         let mut snapshots = self.planning.watch();
         let installed = snapshots.wait_for(|it| it.settled && it.filter_error.is_none());
         if timeout(INSTALL_TIMEOUT, installed).await.is_ok_and(|it| it.is_ok()) {
-            return Ok(());
+            return self.check_accepted(id, local);
         }
         let why = self.planning.snapshot().filter_error.clone();
         Err(Unenforceable::NotInstalled(why.unwrap_or_else(|| "the update timed out".into())))
@@ -102,17 +115,80 @@ impl Endpoints {
         if let Some(listed) = catalog.get(local.network).filter(|_| has_rules) {
             Unenforceable::check_network(&listed.record)?;
         }
-        let workload = local.workload(&catalog);
-        if workload.ingress.is_some() {
-            self.check_ingress_support().await?;
-        }
-        Unenforceable::check_egress(workload.egress).await
+        let Workload { ingress, egress, .. } = local.workload(&catalog);
+        self.check_rule_support(ingress.is_some(), egress).await
     }
 
-    /// Checks that the kernel can enforce ingress rules. A daemon without privileges has no containers to protect.
-    pub(crate) async fn check_ingress_support(&self) -> Result<(), Unenforceable> {
-        let is_supported = self.planning.check_kernel().is_err()
-            || spawn_blocking(bridge_tracking).await.is_ok_and(|it| it.is_some());
-        if is_supported { Ok(()) } else { Err(Unenforceable::Kernel) }
+    /// Checks that the kernel can enforce rules. A daemon without privileges has no containers to protect.
+    pub(crate) async fn check_rule_support(
+        &self,
+        has_ingress: bool,
+        egress: Option<Rules<Target>>,
+    ) -> Result<(), Unenforceable> {
+        if self.planning.check_kernel().is_err() || (!has_ingress && egress.is_none()) {
+            return Ok(());
+        }
+        let has_domains = egress.is_some_and(|rules| rules.valid.iter().any(Rule::is_domain));
+        let check = move || match () {
+            () if !supports(Capability::Policies) => Err(Unenforceable::Rules),
+            () if has_ingress && bridge_tracking().is_none() => {
+                Err(Unenforceable::Kernel(bridge_tracking_advice()))
+            }
+            () if has_domains && !supports(Capability::Domains) => Err(Unenforceable::Domains),
+            () => Ok(()),
+        };
+        // The reconciler reports a rejection even without this check.
+        spawn_blocking(check).await.unwrap_or(Ok(()))
+    }
+
+    /// The reasons why the kernel lacks rules that concern an endpoint, by feature.
+    pub(super) fn rejections<'a>(
+        &self,
+        snapshot: &'a EndpointsSnapshot,
+        id: EndpointId,
+        local: &'a Local,
+    ) -> impl Iterator<Item = (FilterFeature, &'a String)> + use<'a> {
+        use FilterFeature::{Balancing, Encryption, NestedDns, Policies, WireGuard};
+        let catalog = (!snapshot.rejected.is_empty()).then(|| self.networks.catalog());
+        let concerns = move |at: &Netns, feature| match (at, feature, &catalog) {
+            // Few containers run containers of their own, so `doctor` prints only a note.
+            (_, NestedDns, _) | (_, _, None) => false,
+            (Netns::Sandbox(path), ..) => *path == local.netns,
+            (Netns::Network(network), _, Some(catalog)) => {
+                *network == local.network && local.workload(catalog).is_guarded()
+            }
+            (Netns::Host, Policies, Some(catalog)) => local.workload(catalog).is_guarded(),
+            (Netns::Host, Encryption, Some(catalog)) => {
+                catalog.get(local.network).is_some_and(|it| it.record.options.encrypted)
+            }
+            (Netns::Host, Balancing | FilterFeature::Limits, _) => {
+                local.netns == HOST && !local.is_waiting()
+            }
+            (Netns::Host, WireGuard, _) => false,
+            // All other features of the host serve published ports.
+            (Netns::Host, ..) => {
+                !local.published.is_empty()
+                    || snapshot.hosted.contains_key(&id)
+                    || snapshot.mesh.led_to.contains(&id)
+            }
+        };
+        let own = snapshot.rejected.iter().filter(move |((at, feature), _)| concerns(at, *feature));
+        own.map(|((_, feature), why)| (*feature, why))
+    }
+
+    /// Fails if the kernel has rejected the rules for an endpoint's policies, own published ports or bandwidth limits.
+    pub(crate) fn check_accepted(
+        &self,
+        id: EndpointId,
+        local: &Local,
+    ) -> Result<(), Unenforceable> {
+        let snapshot = self.planning.snapshot();
+        let is_requested = |(feature, _): &(FilterFeature, _)| match feature {
+            FilterFeature::PublishedPorts => !local.published.is_empty(),
+            FilterFeature::Limits => !local.bandwidth.is_unlimited(),
+            other => *other == FilterFeature::Policies,
+        };
+        let rejected = self.rejections(&snapshot, id, local).find(is_requested);
+        rejected.map_or(Ok(()), |(_, why)| Err(Unenforceable::Rejected(why.clone())))
     }
 }

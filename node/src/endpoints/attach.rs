@@ -241,7 +241,16 @@ impl Endpoints {
         if found.1.record.is_routed() {
             self.ensure_router(found.0, &found.1).await?;
         }
-        self.attach_to(found, request).await
+        // A repeated request or a move must not delete an endpoint that existed before.
+        let is_repeated = self.find_by_key(request.key.as_deref()).is_some() || request.move_here;
+        let endpoint = self.attach_to(found, request).await?;
+        if let (false, Err(error)) =
+            (is_repeated, self.check_accepted(endpoint.id, &endpoint.local))
+        {
+            self.undo_attach(&endpoint).await;
+            return Err(error.into());
+        }
+        Ok(endpoint)
     }
 
     /// Like [`Self::attach`], but also accepts the ingress network.
@@ -316,11 +325,15 @@ impl Endpoints {
     pub(crate) async fn write_resolv_conf(&self, endpoint: &Endpoint) -> Result<(), AttachError> {
         let Some(file) = &endpoint.local.resolv_conf else { return Ok(()) };
         let Err(error) = resolv_conf::write(file).await else { return Ok(()) };
-        if let Err(cleanup) = self.detach_by_id(endpoint.local.network, endpoint.id).await {
-            tracing::warn!(endpoint = %endpoint.id, "failed to detach the endpoint after its resolv.conf file could \
-                 not be written: {cleanup}");
-        }
+        self.undo_attach(endpoint).await;
         Err(error.into())
+    }
+
+    /// Detaches the endpoint of a failed request. If that fails too, the endpoint stays listed.
+    async fn undo_attach(&self, endpoint: &Endpoint) {
+        if let Err(error) = self.detach_by_id(endpoint.local.network, endpoint.id).await {
+            tracing::warn!(endpoint = %endpoint.id, "failed to detach the endpoint of a failed request: {error}");
+        }
     }
 
     /// Fails if the kernel lacks the IPsec support that encrypted networks need.

@@ -106,7 +106,7 @@ impl Endpoints {
         }
         drop(changing);
         if require_enforcement {
-            self.confirm_enforcement(&local).await.map_err(AttachError::from)?;
+            self.confirm_enforcement(id, &local).await.map_err(AttachError::from)?;
         }
         Ok(self.get(id).ok_or_else(unknown)?)
     }

@@ -180,6 +180,7 @@ impl Endpoints {
         let mut degraded = snapshot.paths.degraded.get(&id).cloned().unwrap_or_default();
         degraded.extend(ports::missing_support(&local.published));
         degraded.extend(forwarding::describe_block(snapshot, local));
+        degraded.extend(self.rejections(snapshot, id, local).map(|(_, why)| why.clone()));
         Endpoint { id, local: local.clone(), hosted, state, namesake, degraded, mtu }
     }
 
@@ -194,6 +195,7 @@ impl Endpoints {
         let faulty: BTreeSet<EndpointId> = faulty.copied().collect();
         move |id, local| {
             faulty.contains(&id)
+                || !snapshot.rejected.is_empty()
                 || ports::missing_support(&local.published).is_some()
                 || forwarding::describe_block(&snapshot, local).is_some()
         }

@@ -7,7 +7,7 @@ use std::{
 
 use netnode_plan::{
     host::{
-        firewall::SeenFirewall,
+        firewall::{Edit, Expr, SeenFirewall},
         links::{Netns, Seen, SeenLink},
         policy,
         reconcile::{Action, Model},
@@ -24,13 +24,24 @@ pub struct Fake {
     pub model: Model,
     /// Number of calls of `look`.
     pub looks: u32,
+    /// An expression for which the kernel rejects a whole transaction.
+    pub unsupported: Option<Expr>,
 }
 
 impl Default for Fake {
     fn default() -> Self {
         let mut model = Model::default();
         model.seen.insert(Netns::Host, [].into());
-        Self { model, looks: 0 }
+        Self { model, looks: 0, unsupported: None }
+    }
+}
+
+impl Fake {
+    fn is_unsupported(&self, action: &Action) -> bool {
+        let (Action::Filter { edits, .. }, Some(expr)) = (action, &self.unsupported) else {
+            return false;
+        };
+        edits.values().flatten().any(|edit| matches!(edit, Edit::SetRules(_, rules) if rules.iter().any(|it| it.contains(expr))))
     }
 }
 
@@ -73,7 +84,7 @@ impl Kernel for Fake {
         let mut failures: Vec<Failure> = Vec::new();
         for action in actions {
             let blocked = failures.iter().any(|failure| failure.blocks(action));
-            if blocked || self.model.apply(action).is_err() {
+            if blocked || self.is_unsupported(action) || self.model.apply(action).is_err() {
                 let error = io::Error::other("refused");
                 failures.push(Failure { action: action.clone(), error });
             }

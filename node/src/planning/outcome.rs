@@ -9,6 +9,7 @@ use netnode_plan::{
     host::{
         bridge,
         desired::Desired,
+        firewall::FilterFeature,
         links::{HOST, Kind, Link, Netns, port_name},
         planner::{Local, State},
         reconcile::{Action, LinkChange, Obstacle},
@@ -19,7 +20,7 @@ use netnode_plan::{
 use nix::errno::Errno;
 
 use crate::{
-    drivers::reconcile::Report,
+    drivers::reconcile::{Report, required_feature},
     kernel::{Failure, missing_feature},
 };
 
@@ -46,7 +47,17 @@ pub(super) fn state_of(wanted: &Desired, report: &Report, id: EndpointId, local:
     if let Some(obstacle) = report.obstacles.iter().find(blocks) {
         return State::Error(obstacle.to_string());
     }
-    let affects = |action: &Action| affects(action, wanted, id, local);
+    // The rules that an overlay last accepted keep its attached endpoints working.
+    let is_kept = |action: &Action| matches!(action, Action::Filter { at: at @ Netns::Network(_), .. } if report.rejected.contains_key(&(at.clone(), FilterFeature::Policies)));
+    let affects = |action: &Action| affects(action, wanted, id, local) && !is_kept(action);
+    if let Some(why) = report
+        .pending
+        .iter()
+        .filter(|it| affects(it))
+        .find_map(|it| withheld_by(it, wanted, report))
+    {
+        return State::Error(format!("the endpoint is disconnected, because {why}"));
+    }
     if !report.pending.iter().any(affects) {
         return State::Ready;
     }
@@ -54,6 +65,17 @@ pub(super) fn state_of(wanted: &Desired, report: &Report, id: EndpointId, local:
         Some(failure) => failure_state(failure, wanted),
         None => State::Pending("network setup is still in progress".into()),
     }
+}
+
+/// The rejection that keeps an action from being applied.
+fn withheld_by<'a>(action: &Action, wanted: &Desired, report: &'a Report) -> Option<&'a String> {
+    let key = match action {
+        Action::Change {
+            at: at @ Netns::Network(_), change: LinkChange::PortOf(Some(_)), ..
+        } => (at.clone(), FilterFeature::Policies),
+        _ => (Netns::Host, required_feature(action, wanted.firewalls.get(&Netns::Host)?)?),
+    };
+    report.rejected.get(&key)
 }
 
 /// The ID after which the endpoint's egress link is named, if that differs from the endpoint's ID.
@@ -103,14 +125,6 @@ fn failure_state(Failure { action, error }: &Failure, wanted: &Desired) -> State
         return State::Pending(format!(
             "UDP port {port} is already in use on this host by another process or tunnel, such as Open vSwitch; free \
              the port, or set a different vxlan_port on all hosts"
-        ));
-    }
-    if let Action::Filter { at: Netns::Network(_), .. } = action
-        && !is(Errno::ERESTART)
-    {
-        return State::Error(format!(
-            "cannot install the network's policy rules: {error}. New and restricted endpoints stay disconnected \
-             until that succeeds; run `netdbctl doctor` to check this host's kernel"
         ));
     }
     if is(Errno::EXFULL) {

@@ -19,6 +19,7 @@ use netnode_plan::{
 };
 
 use super::path_tests::PathFaults;
+use crate::drivers::rejections::Rejected;
 
 /// A consistent view of this host's endpoints and of the plan for them.
 #[derive(Clone, Debug, Default)]
@@ -34,6 +35,8 @@ pub(crate) struct EndpointsSnapshot {
     pub(crate) settled: bool,
     /// The reason why the rules of the host or of an overlay could not be installed.
     pub(crate) filter_error: Option<String>,
+    /// The features whose rules the kernel rejects.
+    pub(crate) rejected: Arc<Rejected>,
     /// Sandboxes that may still contain netnode's links or rules.
     pub(crate) left: BTreeSet<String>,
     /// Local endpoints that have moved, with their new nodes.

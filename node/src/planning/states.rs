@@ -132,6 +132,14 @@ impl Planning {
         let states = Arc::new(BTreeMap::from_iter(states));
         let settled = comparison.report.as_ref().is_ok_and(Report::is_at_its_end);
         let filter_error = comparison.report.as_ref().ok().and_then(Report::filter_error);
+        let before = Arc::clone(&self.snapshot.borrow().rejected);
+        let rejected = comparison
+            .report
+            .as_ref()
+            .map_or_else(|_| Arc::clone(&before), |it| it.rejected.clone().into());
+        for ((at, _), why) in rejected.iter().filter(|(key, _)| !before.contains_key(key)) {
+            tracing::warn!(%at, "{why}");
+        }
         if self.is_settled() {
             self.planner.handle_settled();
         }
@@ -141,6 +149,7 @@ impl Planning {
                 states,
                 settled,
                 filter_error,
+                rejected,
                 left,
                 ..EndpointsSnapshot::clone(snapshot)
             });

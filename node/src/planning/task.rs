@@ -5,6 +5,7 @@ use std::{collections::BTreeSet, mem, sync::Arc, time::Duration};
 use netdb::{NetDb, NodeId, Stopped};
 use netnode_plan::{
     host::{
+        firewall::Capability,
         mesh::IngressPorts,
         paths::Advice,
         planner::{Host, Planner},
@@ -26,7 +27,7 @@ use super::{
 };
 use crate::{
     drivers::reconciler::{self, Comparison, DesiredSender},
-    kernel::{Linux, has_conntrack_labels},
+    kernel::{Linux, supports},
     members::{host_id_label, host_label},
     tables::Tables,
 };
@@ -253,7 +254,7 @@ impl Planning {
         self.ports.busy = self.probe_ports();
         self.ports.host_processes.update(&self.ports.busy, &self.tables.services.borrow());
         self.planner.plan(&self.ports.busy);
-        if self.planner.needs_conntrack_labels() && !has_conntrack_labels() {
+        if self.planner.needs_conntrack_labels() && !supports(Capability::Domains) {
             self.planner.handle_missing_conntrack_labels();
             self.planner.plan(&self.ports.busy);
         }
@@ -291,6 +292,7 @@ impl Planning {
             paths: self.paths.summary(&self.planner),
             desired: Arc::clone(&plan.desired),
             filter_error: self.snapshot.borrow().filter_error.clone(),
+            rejected: Arc::clone(&self.snapshot.borrow().rejected),
             forwarding: Arc::clone(&self.snapshot.borrow().forwarding),
         };
         self.snapshot.send_modify(|snapshot| {

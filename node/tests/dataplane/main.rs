@@ -68,6 +68,7 @@ mod probes;
 mod random;
 mod reconciler;
 mod refusals;
+mod rejections;
 mod removed;
 mod repairs;
 mod resolver_files;

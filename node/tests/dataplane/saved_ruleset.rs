@@ -42,7 +42,12 @@ fn save(host: &Path, file: &Path) -> Option<String> {
     let list = inside(host, || Command::new("nft").args(["list", "ruleset"]).output()).ok()?;
     let all = String::from_utf8(list.stdout).unwrap();
     // The tables of iptables may use extensions that `nft` can't parse.
-    let is_ours = |table: &&str| table.lines().next().is_some_and(|line| line.contains(" netnode"));
+    let is_ours = |table: &&str| {
+        table
+            .lines()
+            .next()
+            .is_some_and(|line| line.contains(" netnode") && !line.contains("netnode-names"))
+    }; //TMP
     let ours: String = all.split_inclusive("\n}\n").filter(is_ours).collect();
     fs::write(file, format!("flush ruleset\n{ours}")).unwrap();
     (!ours.is_empty()).then_some(ours)

@@ -106,6 +106,11 @@ impl Workload {
         }
     }
 
+    /// Whether the workload needs rules in the kernel.
+    pub fn is_guarded(&self) -> bool {
+        self.is_pending || self.ingress.is_some() || self.egress.is_some()
+    }
+
     /// Decides a connection. `port` is the server's port, or `None` for protocols such as ICMP. For an inbound
     /// connection, that is the container's port rather than a published port.
     pub fn allows(&self, connection: Connection<'_>, port: Option<(Protocol, u16)>) -> bool {

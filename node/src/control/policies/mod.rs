@@ -58,13 +58,10 @@ pub(super) async fn add(
         return Err(invalid("specify the rules to add; the rule `none` allows nothing"));
     }
     Unenforceable::check_network(&listed.record)?;
-    if !wanted.allow.is_empty() {
-        control.endpoints.check_ingress_support().await?;
-    }
     let egress = Rules::parse(wanted.egress.iter().map(String::as_str));
-    Unenforceable::check_egress(egress).await?;
+    control.endpoints.check_rule_support(!wanted.allow.is_empty(), egress).await?;
     features::require(&control.db, Feature::Policies).await?.map_err(Unenforceable::from)?;
-    control.networks.add_rules(id, &rules).await?;
+    control.add_accepted_rules(id, &wanted.subject, &rules).await?;
     let view = control.finish_change(id, &wanted.subject, "added").await?;
     Ok(Json(view.changed(&wanted.subject, view.warnings_for_added(&rules))))
 }
@@ -99,10 +96,14 @@ pub(super) async fn remove(
         });
     }
     control.networks.remove_rules(&rules).await.map_err(|error| write_problem(&error))?;
+    control.apply_rules(id).await?;
     let view = control.finish_change(id, subject, "removed").await?;
     let directions: BTreeSet<_> = rules.iter().map(|it| it.direction).collect();
     let warnings = directions.into_iter().filter_map(|it| view.warning_if_open(subject, it));
-    Ok(Json(view.changed(subject, warnings.collect())))
+    let endpoints = control.endpoints.select(|_, local| local.network == id);
+    let rejected =
+        endpoints.iter().find_map(|it| control.endpoints.check_accepted(it.id, &it.local).err());
+    Ok(Json(view.changed(subject, warnings.chain(rejected.map(|it| it.to_string())).collect())))
 }
 
 /// Parses a request, and normalises its subject.
@@ -171,7 +172,45 @@ impl Control {
         Ok((members, names.all(silent)))
     }
 
-    /// Records a change of rules, and waits until this host enforces it.
+    /// Stores rules, and removes them again if this host's kernel rejects them for an endpoint of the subject.
+    async fn add_accepted_rules(
+        &self,
+        network: NetworkId,
+        subject: &str,
+        rules: &BTreeSet<StoredRule>,
+    ) -> Result<(), ApiError> {
+        let before = self.networks.catalog();
+        self.networks.add_rules(network, rules).await?;
+        self.apply_rules(network).await?;
+        let catalog = self.networks.catalog();
+        let changed = self
+            .endpoints
+            .select(|_, it| it.network == network && it.workload(&before) != it.workload(&catalog));
+        let Some(error) =
+            changed.iter().find_map(|it| self.endpoints.check_accepted(it.id, &it.local).err())
+        else {
+            return Ok(());
+        };
+        let added =
+            rules.iter().filter(|rule| before.rules_for(network, subject).all(|it| it != *rule));
+        self.networks
+            .remove_rules(&added.cloned().collect())
+            .await
+            .map_err(|error| write_problem(&error))?;
+        self.apply_rules(network).await?;
+        Err(error.into())
+    }
+
+    /// Waits until this host has applied the stored rules of a network.
+    async fn apply_rules(&self, network: NetworkId) -> Result<(), Stopped> {
+        if self.endpoints.is_used(network) {
+            self.endpoints.planning.replan().await?;
+            self.endpoints.planning.wait_reconciled().await;
+        }
+        Ok(())
+    }
+
+    /// Records a change of rules, and returns the network's policies.
     async fn finish_change(
         &self,
         network: NetworkId,
@@ -182,10 +221,6 @@ impl Control {
         if let Some(listed) = catalog.get(network) {
             let what = format!("had policy rules for {subject} {verb}");
             self.record_event(Kind::Network, listed.record.name.as_str(), None, &what).await;
-        }
-        if self.endpoints.is_used(network) {
-            self.endpoints.planning.replan().await?;
-            self.endpoints.planning.wait_reconciled().await;
         }
         Ok(NetworkView::new(catalog, network, &self.policy_members().await?.0))
     }

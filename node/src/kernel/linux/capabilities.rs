@@ -1,19 +1,18 @@
 //! Detects the kernel features that drivers need, by trying each in a temporary network namespace.
 
 use std::{
+    collections::BTreeMap,
     fs::File,
     io,
     net::{Ipv4Addr, Ipv6Addr, UdpSocket},
     path::{Path, PathBuf},
-    sync::OnceLock,
+    sync::{Mutex, PoisonError},
     thread,
 };
 
 use netnode_plan::{
     host::{
-        firewall::{
-            Base, BridgeTracking, Ct, Edit, Expr, Hook, Kind as ChainKind, Layer, Register,
-        },
+        firewall::{BridgeTracking, Capability, Edits},
         links::{Kind, Link, Mark, Netns},
         reconcile::Action,
     },
@@ -25,13 +24,8 @@ use nix::{
 };
 
 use super::{
-    act::Session,
-    filter,
-    forwarding::read_number,
-    namespace::{Namespaces, inside},
-    notifications::Watches,
-    socket::Socket,
-    xfrm::can_encrypt,
+    act::Session, filter, forwarding::read_number, namespace::Namespaces, notifications::Watches,
+    socket::Socket, xfrm::can_encrypt,
 };
 
 /// Returns the lowest port that unprivileged users can bind.
@@ -80,7 +74,7 @@ const VLAN: MissingFeature = MissingFeature {
     without: "a macvlan network cannot use a VLAN such as eth0.41 as its parent",
 };
 const FILTER: MissingFeature = MissingFeature {
-    what: "nftables",
+    what: "nftables with NAT",
     option: "CONFIG_NF_TABLES",
     without: "outbound traffic from containers and published ports do not work",
 };
@@ -95,11 +89,11 @@ const BRIDGE_FILTER: MissingFeature = MissingFeature {
     without: "while br_netfilter is loaded, containers on overlay networks cannot connect to published ports that \
          forward to their own host",
 };
-/// The egress hook, which a [`Mesh`](netnode_plan::host::firewall::Mesh) needs if it lists nodes.
+/// The egress hook (Linux 5.16), which limits the bandwidth of the traffic that containers send.
 pub const EGRESS: MissingFeature = MissingFeature {
     what: "the netfilter egress hook",
     option: "CONFIG_NETFILTER_EGRESS",
-    without: "the routing mesh cannot preserve client IP addresses for connections that other hosts forward to this host",
+    without: "egress bandwidth limits do not work",
 };
 const SCTP: MissingFeature = MissingFeature {
     what: "connection tracking for SCTP",
@@ -157,51 +151,56 @@ pub fn missing_features() -> io::Result<Vec<MissingFeature>> {
     in_temporary_namespace(probe_features)
 }
 
-/// Whether this kernel has tables of the family `bridge`.
-pub(super) fn has_bridge_tables() -> bool {
-    static HAS_TABLES: OnceLock<bool> = OnceLock::new();
-    *HAS_TABLES.get_or_init(|| {
-        in_temporary_namespace(|netns| has_chains(&netns, Layer::Bridges, Hook::Forward))
-            .unwrap_or(false)
-    })
+/// Whether the kernel accepts the rules of a capability, which are installed in a temporary namespace once. If the
+/// trial can't run, the capability is assumed until the next call, and the reconciler reports any rejection.
+pub fn supports(capability: Capability) -> bool {
+    static KNOWN: Mutex<BTreeMap<Capability, bool>> = Mutex::new(BTreeMap::new());
+    let known = || KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some(result) = known().get(&capability) {
+        return *result;
+    }
+    let result = try_rules(&capability.trial());
+    known().extend(result.map(|it| (capability, it)));
+    result.unwrap_or(true)
 }
 
 /// How this kernel tracks bridged connections, or `None` if it can't enforce ingress rules. `br_netfilter` is
 /// used only if it is already loaded, because loading it affects all bridges of the host.
 pub fn bridge_tracking() -> Option<BridgeTracking> {
-    static IS_NATIVE: OnceLock<bool> = OnceLock::new();
-    let probe = |netns: File| {
-        let rule = Edit::SetRules("trial".into(), vec![vec![Expr::Ct(Ct::State, Register(0))]]);
-        let edits = vec![Edit::AddTable, Edit::AddChain("trial".into(), None), rule];
-        let mut socket = inside(&netns, Socket::netfilter)??;
-        let generation = filter::generation(&mut socket)?;
-        filter::edit(&mut socket, generation, &[(Layer::Bridges, edits)].into())
+    let is_available = |tracking: &BridgeTracking| {
+        (*tracking == BridgeTracking::Native || Path::new("/proc/sys/net/bridge").exists())
+            && supports(Capability::Ingress(*tracking))
     };
-    if *IS_NATIVE.get_or_init(|| in_temporary_namespace(probe).is_ok()) {
-        return Some(BridgeTracking::Native);
-    }
-    (Path::new("/proc/sys/net/bridge").exists() && has_bridge_tables())
-        .then_some(BridgeTracking::Netfilter)
+    [BridgeTracking::Native, BridgeTracking::Netfilter].into_iter().find(is_available)
 }
 
-/// Whether the kernel has conntrack labels, which domain rules need. Only the kernel's refusal counts as a lack.
-pub fn has_conntrack_labels() -> bool {
-    static HAS_LABELS: OnceLock<bool> = OnceLock::new();
-    let probe = |netns| supports_expression(&netns, Expr::Ct(Ct::Labels, Register(0)));
-    *HAS_LABELS.get_or_init(|| in_temporary_namespace(probe).unwrap_or(true))
+/// Whether the kernel accepts a transaction in an empty namespace, or `None` if the trial could not run.
+fn try_rules(edits: &Edits) -> Option<bool> {
+    let install = || {
+        let mut socket = Socket::netfilter()?;
+        let generation = filter::generation(&mut socket)?;
+        filter::edit(&mut socket, generation, edits)
+    };
+    verdict(in_temporary_namespace(|_| Ok(install())).ok()?)
 }
 
-/// Whether the kernel supports per-connection conntrack timeouts.
-pub(super) fn has_timeout_policies() -> bool {
-    in_temporary_namespace(|netns| has_timeouts(&netns)).unwrap_or(false)
+/// Distinguishes the errors with which kernels report a missing feature from a lack of resources or privileges.
+fn verdict(result: io::Result<()>) -> Option<bool> {
+    use Errno::{EAFNOSUPPORT, EINVAL, ENOENT, EOPNOTSUPP, EPROTO, EPROTONOSUPPORT};
+    let Err(error) = result else { return Some(true) };
+    let code = Errno::from_raw(error.raw_os_error()?);
+    matches!(code, EOPNOTSUPP | ENOENT | EINVAL | EPROTO | EPROTONOSUPPORT | EAFNOSUPPORT)
+        .then_some(false)
 }
 
-fn in_temporary_namespace<T: Send>(attempt: fn(File) -> io::Result<T>) -> io::Result<T> {
+fn in_temporary_namespace<T: Send>(
+    attempt: impl FnOnce(File) -> io::Result<T> + Send,
+) -> io::Result<T> {
     thread::scope(|scope| {
-        let tried = scope.spawn(|| {
+        let tried = thread::Builder::new().spawn_scoped(scope, || {
             unshare(CloneFlags::CLONE_NEWNET)?;
             attempt(File::open("/proc/thread-self/ns/net")?)
-        });
+        })?;
         tried.join().unwrap_or_else(|_| {
             Err(io::Error::other("the thread that detects kernel features failed"))
         })
@@ -209,7 +208,6 @@ fn in_temporary_namespace<T: Send>(attempt: fn(File) -> io::Result<T>) -> io::Re
 }
 
 fn probe_features(netns: File) -> io::Result<Vec<MissingFeature>> {
-    let filter = filter::read_ruleset(&netns, None, 0).err().map(|_| FILTER);
     let namespaces = Namespaces::new(netns, PathBuf::new());
     let name = |text: &str| {
         LinkName::new(text).map_err(|error: LinkNameError| io::Error::other(error.to_string()))
@@ -239,16 +237,17 @@ fn probe_features(netns: File) -> io::Result<Vec<MissingFeature>> {
             missing.push(feature);
         }
     }
-    missing.extend(filter);
-    // Every namespace has a loopback link.
-    let egress = (EGRESS, Layer::Frames, Hook::Egress(name("lo")?));
-    for (feature, layer, hook) in [egress, (BRIDGE_FILTER, Layer::Bridges, Hook::Forward)] {
-        if filter.is_none() && !has_chains(&namespaces.open(&Netns::Host)?, layer, hook)? {
-            missing.push(feature);
-        }
-    }
-    if filter.is_none() && !has_timeouts(&namespaces.open(&Netns::Host)?)? {
-        missing.push(TIMEOUTS);
+    if supports(Capability::Networks) {
+        let optional = [
+            (EGRESS, Capability::EgressLimits),
+            (BRIDGE_FILTER, Capability::Isolation),
+            (TIMEOUTS, Capability::HalfClosed),
+        ];
+        missing.extend(
+            optional.into_iter().filter(|(_, it)| !supports(*it)).map(|(feature, _)| feature),
+        );
+    } else {
+        missing.push(FILTER);
     }
     missing.extend((!has_v6()).then_some(V6));
     let has_ipsec = can_encrypt(namespaces.open(&Netns::Host)?, Family::V4);
@@ -256,38 +255,16 @@ fn probe_features(netns: File) -> io::Result<Vec<MissingFeature>> {
     Ok(missing)
 }
 
-/// Tests whether the kernel supports nftables chains at this hook.
-fn has_chains(netns: &File, layer: Layer, hook: Hook) -> io::Result<bool> {
-    let base = Base { kind: ChainKind::Filter, hook, priority: 0, drops: false };
-    supports_edits(netns, layer, vec![Edit::AddTable, Edit::AddChain("trial".into(), Some(base))])
-}
-
-/// Tries to create a rule with a timeout policy.
-fn has_timeouts(netns: &File) -> io::Result<bool> {
-    supports_expression(netns, Expr::KeepHalfClosed)
-}
-
-fn supports_expression(netns: &File, expression: Expr) -> io::Result<bool> {
-    let rule = Edit::SetRules("trial".into(), vec![vec![expression]]);
-    supports_edits(
-        netns,
-        Layer::Packets,
-        vec![Edit::AddTable, Edit::AddChain("trial".into(), None), rule],
-    )
-}
-
-/// Whether the kernel supports everything that these edits need.
-fn supports_edits(netns: &File, layer: Layer, edits: Vec<Edit>) -> io::Result<bool> {
-    let mut socket = inside(netns, Socket::netfilter)??;
-    let generation = filter::generation(&mut socket)?;
-    let tried = filter::edit(&mut socket, generation, &[(layer, edits)].into());
-    let unknown = [Errno::EOPNOTSUPP, Errno::ENOENT].map(|code| Some(code as i32));
-    Ok(!tried.is_err_and(|error| unknown.contains(&error.raw_os_error())))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_trial_that_lacks_resources_or_privileges_has_no_result() {
+        let of = |code: Errno| verdict(Err(code.into()));
+        assert_eq!([Errno::ENOMEM, Errno::EMFILE, Errno::EPERM, Errno::EAGAIN].map(of), [None; 4]);
+        assert_eq!((of(Errno::EOPNOTSUPP), verdict(Ok(()))), (Some(false), Some(true)));
+    }
 
     #[test]
     fn sctp_is_missing_where_conntrack_knows_tcp_alone() {

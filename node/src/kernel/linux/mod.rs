@@ -24,6 +24,7 @@ mod link_group;
 mod links;
 mod listen;
 mod listeners;
+mod modules;
 mod mounts;
 mod namespace;
 mod nets;
@@ -69,8 +70,8 @@ use netnode_plan::{
 };
 
 pub use capabilities::{
-    EGRESS, MissingFeature, bridge_tracking, conntrack_fill, has_conntrack_labels, has_v6,
-    missing_feature, missing_features, missing_sctp, unprivileged_ports,
+    EGRESS, MissingFeature, bridge_tracking, conntrack_fill, has_v6, missing_feature,
+    missing_features, missing_sctp, supports, unprivileged_ports,
 };
 pub use container::{ProcessRoot, socket_in};
 pub use dns_sockets::DnsSockets;
@@ -82,6 +83,7 @@ pub use firewall_tests::{Freshness, outside_peers, peer_at, test_firewalls, trac
 pub use identity::{Namespace, NamespaceId};
 pub use listen::{ask_engine, guard_engine, open_dns_sockets, reuse_dns_sockets};
 pub use listeners::{listeners_in, listening_ports, server_ports};
+pub use modules::{bridge_tracking_advice, missing_modules_advice};
 pub use nets::{host_nets, swarm_nets};
 pub use notifications::HostChanges;
 pub use path_socket::{PathSocket, PathSockets};

@@ -1,7 +1,7 @@
 //! Reads the host configuration that planning depends on: addresses, foreign routing rules and
 //! `br_netfilter`.
 
-use std::{io, sync::OnceLock};
+use std::io;
 
 use ipnet::IpNet;
 use netlink_packet_route::{
@@ -10,13 +10,16 @@ use netlink_packet_route::{
     rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage},
 };
 use netnode_plan::{
-    host::policy::{ForeignRule, HostSetup},
+    host::{
+        firewall::Capability,
+        policy::{ForeignRule, HostSetup},
+    },
     records::{Family, LinkName},
 };
 
 use super::{
     KernelError, PROTOCOL,
-    capabilities::{bridge_tracking, has_bridge_tables, has_timeout_policies},
+    capabilities::{bridge_tracking, supports},
     forwarding::read_number,
     nets,
     policy::family_of,
@@ -28,13 +31,12 @@ use super::{
 /// # Errors
 /// The kernel can't be read.
 pub fn host_setup() -> Result<HostSetup, KernelError> {
-    static HAS_TIMEOUTS: OnceLock<bool> = OnceLock::new();
     let read = || -> io::Result<HostSetup> {
         let mut socket = Socket::route()?;
         let addresses = nets::addresses(&mut socket)?.into_iter().map(|(_, net)| net).collect();
         let rules =
             Family::BOTH.into_iter().flat_map(|of| read_foreign_rules(&mut socket, of)).collect();
-        let lacks_timeouts = !*HAS_TIMEOUTS.get_or_init(has_timeout_policies);
+        let lacks_timeouts = !supports(Capability::HalfClosed);
         Ok(HostSetup {
             addresses,
             rules,
@@ -58,7 +60,7 @@ pub fn rejects_marked(link: &LinkName) -> bool {
 fn filters_bridges() -> bool {
     let is_on =
         |name| read_number(&format!("/proc/sys/net/bridge/bridge-nf-call-{name}")) == Some(1);
-    (is_on("iptables") || is_on("ip6tables")) && has_bridge_tables()
+    (is_on("iptables") || is_on("ip6tables")) && supports(Capability::Isolation)
 }
 
 fn read_foreign_rules(socket: &mut Socket, family: Family) -> Vec<ForeignRule> {

@@ -24,8 +24,8 @@ use alloc::{
 use core::net::IpAddr;
 
 use super::{
-    Chain, Edit, Edits, Elements, Expr, Family, Field, Firewall, Hook, Kind, Layer, Refusal,
-    Register, Rule, SeenFirewall, Set, Table, Verdict, invalid,
+    Chain, Edit, Edits, Elements, Expr, Family, Field, FilterFeature, Firewall, Hook, Kind, Layer,
+    Refusal, Register, Rule, SeenFirewall, Set, Table, Verdict, invalid,
     render::{
         DSTNAT, FILTER, FIRST, address, address_field, as_number_field, chain, equals, family,
         load, number, protocol, register_after,
@@ -135,6 +135,8 @@ pub fn rebalance(before: &Firewall, now: &Firewall) -> Option<Edits> {
         || before.vnis != now.vnis
         || before.lacks_hosts != now.lacks_hosts
         || before.is_host != now.is_host
+        || before.frozen != now.frozen
+        || now.frozen.contains(&FilterFeature::Balancing)
         || before.wireguard != now.wireguard
         || before.lacks_timeouts != now.lacks_timeouts
         || before.is_device_gateway != now.is_device_gateway
@@ -259,12 +261,14 @@ fn dnat_rule(of: Family, slots: usize) -> Rule {
     let at = address_field(of);
     let slot: Register = register_after(FIRST, at);
     let modulus = u32::try_from(slots).unwrap_or(u32::MAX);
-    let mut rule = vec![
+    // The chain sees only this IP version, but `nft` needs the match to recognise the address.
+    let mut rule = family(of);
+    rule.extend([
         load(at, FIRST),
         Expr::Lookup { set: SetKind::Services(slots).name(of), key: FIRST, into: None },
         load(at, FIRST),
         Expr::Random { modulus, into: slot },
-    ];
+    ]);
     rule.extend(as_number_field(slot));
     rule.extend([
         Expr::Lookup { set: SetKind::Backends.name(of), key: FIRST, into: Some(FIRST) },

@@ -14,7 +14,7 @@ use alloc::{
 
 use super::{
     Base, Chain, Elements, Field, Firewall, Layer, Rule, Scope, SeenFirewall, Set, Table, Tables,
-    USER, engine, frames,
+    USER, engine, features, frames,
 };
 use crate::{collect::CollectSmall, host::links::SeenLink, records::LinkName};
 
@@ -57,6 +57,17 @@ pub enum Edit {
 }
 
 impl Edit {
+    /// Whether the edit concerns a chain of iptables instead of our table.
+    pub fn is_foreign(&self) -> bool {
+        matches!(
+            self,
+            Self::AddPass(..)
+                | Self::RemovePass(..)
+                | Self::AppendForward(..)
+                | Self::RemoveForward(..)
+        )
+    }
+
     /// The number of set elements that this edit adds or removes.
     pub fn elements(&self) -> usize {
         match self {
@@ -106,6 +117,7 @@ fn tables(wanted: &Firewall, there: &SeenFirewall, links: &BTreeMap<LinkName, Se
             frames::keep_hosts(there, table);
         }
     }
+    features::freeze(&wanted.frozen, &mut tables, &there.ours);
     tables
 }
 

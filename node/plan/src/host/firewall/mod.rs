@@ -21,10 +21,12 @@ mod access_rules;
 mod balance;
 mod bandwidth;
 mod barrier;
+mod capability;
 mod devices;
 mod diff;
 mod engine;
 mod expr;
+mod features;
 mod flow;
 mod flush;
 mod forward_policy;
@@ -65,11 +67,13 @@ pub use access_overlay::{BridgeTracking, Clients, OverlayAccess, OverlayPort, Po
 pub use balance::{balanced, rebalance, slots};
 pub use bandwidth::{Bandwidth, Limited};
 pub use barrier::{Barrier, MAX_BARRIERS, Opening};
+pub use capability::Capability;
 pub use diff::{Edit, Edits, edits};
 pub use engine::{ENGINE_COMMENT, ENGINE_PASS, ENGINE_TABLE, ENGINE_USER, UserChain};
 pub use expr::{
     Ct, Expr, Header, LINK_NAME, Meta, Refusal, Register, Rule, Target, Verdict, state, status,
 };
+pub use features::FilterFeature;
 pub use flow::Flow;
 pub use flush::{ConntrackFlush, PortBackend, RemoteBackends};
 pub use forward_policy::{ForwardChain, IPTABLES_FORWARD};
@@ -169,6 +173,9 @@ pub struct Firewall {
     pub is_device_gateway: bool,
     /// Whether the kernel lacks timeout policies for conntrack.
     pub lacks_timeouts: bool,
+    /// The features whose rules the kernel rejects, and which keep the rules that the kernel has. Only the reconciler
+    /// sets this field.
+    pub frozen: BTreeSet<FilterFeature>,
 }
 
 /// A bridge with endpoints behind it.

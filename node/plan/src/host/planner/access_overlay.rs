@@ -25,7 +25,7 @@ use crate::{
 };
 
 const UNSUPPORTED: &str = "the endpoint's traffic is blocked, because this host's kernel cannot enforce its ingress \
-    rules; install the kernel module nf_conntrack_bridge and restart netnode, or remove the rules";
+    rules; run `netdbctl doctor` to see what the kernel needs, or remove the rules";
 
 impl Planner {
     /// Marks the addresses whose identity a row affects. Must run before the change is applied.

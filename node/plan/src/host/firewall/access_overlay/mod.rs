@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// How a kernel tracks the connections between the ports of a bridge.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BridgeTracking {
     /// With `nf_conntrack_bridge` (Linux 5.3).
     Native,

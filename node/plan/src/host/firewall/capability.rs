@@ -1,0 +1,119 @@
+//! The optional abilities of a kernel's packet filter, each with the rules that prove it.
+//!
+//! A kernel may know every expression of a feature, and still reject one of them at a certain hook. The rules are
+//! therefore rendered by the code that renders a host's rules.
+
+use alloc::{string::String, sync::Arc, vec};
+use core::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV4};
+
+use super::{
+    Backs, Bandwidth, Bind, Bridge, BridgeTracking, Clients, Edits, Egress, Firewall, Front,
+    GuardedContainer, HostAccess, HostBridge, HostPort, Limited, OverlayAccess, OverlayPort,
+    PortHold, PortMode, Protocol, SeenFirewall, edits,
+};
+use crate::{
+    access::{Group, Ports, Rule, Rules},
+    host::links::{LOOPBACK, Mark, SeenLink},
+    records::{EndpointId, LinkName, Mac},
+};
+
+const ENDPOINT: EndpointId = EndpointId([1; 16]);
+const MAC: Mac = Mac([2, 0, 0, 0, 0, 1]);
+const ADDRESS_V4: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 2);
+const ADDRESS_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 2);
+
+/// An ability that the planner or a command must know about in advance.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Capability {
+    /// Isolated networks with outbound access and published ports.
+    Networks,
+    /// The isolation of bridge ports by the packet filter.
+    Isolation,
+    /// Longer timeouts for half-closed connections.
+    HalfClosed,
+    /// Limits of the traffic that a container sends.
+    EgressLimits,
+    /// The rules that every restricted container needs in the host's namespace, including egress rules.
+    Policies,
+    /// Egress rules with domains.
+    Domains,
+    /// Ingress rules on an overlay.
+    Ingress(BridgeTracking),
+}
+
+impl Capability {
+    /// The transaction that installs the rules in an empty namespace.
+    pub fn trial(self) -> Edits {
+        // The only interface of a new namespace stands in for all interfaces.
+        let Ok(link) = LinkName::new(LOOPBACK) else { return Edits::new() };
+        let ours = SeenLink { mark: Some(Mark::UNFINISHED), ..SeenLink::default() };
+        edits(&self.firewall(&link), &SeenFirewall::default(), &[(link, ours)].into())
+    }
+
+    fn firewall(self, link: &LinkName) -> Firewall {
+        let bridge =
+            Bridge { subnets: [IpAddr::V4(ADDRESS_V4).into()].into(), egress: Egress::Masqueraded };
+        let mut host = Firewall {
+            bridges: [(link.clone(), bridge)].into(),
+            lacks_timeouts: true,
+            ..Firewall::default()
+        };
+        match self {
+            Self::Networks => {
+                let front = Front { bind: Bind::Any, protocol: Protocol::Tcp, port: 80, count: 1 };
+                host.published.insert(
+                    front,
+                    Backs { v4: vec![SocketAddrV4::new(ADDRESS_V4, 80)], ..Backs::default() },
+                );
+            }
+            Self::Isolation => host.isolated_ports = [link.clone()].into(),
+            Self::HalfClosed => host.lacks_timeouts = false,
+            Self::EgressLimits => {
+                let bandwidth = Bandwidth { ingress_bps: None, egress_bps: Some(1_000_000) };
+                host.limits.insert(link.clone(), Limited { bandwidth, links: vec![link.clone()] });
+            }
+            Self::Policies => {
+                host.host_access = Some(host_access(link, "internet:80-81, lan, host"))
+            }
+            Self::Domains => host.host_access = Some(host_access(link, "example.com")),
+            Self::Ingress(tracking) => host.access = Some(overlay_access(link, tracking)),
+        }
+        host
+    }
+}
+
+fn host_access(link: &LinkName, egress: &str) -> Arc<HostAccess> {
+    let addresses = vec![ADDRESS_V4.into(), ADDRESS_V6.into()];
+    let container = GuardedContainer {
+        ports: vec![HostPort {
+            name: link.clone(),
+            bridge: HostBridge::Docker,
+            mac: MAC,
+            addresses,
+        }],
+        ingress: Rules::parse(["192.0.2.0/24:80"].into_iter()).map(|rules| (ENDPOINT, rules)),
+        egress: Rules::parse([egress].into_iter()).map(|rules| (ENDPOINT, rules)),
+        is_pending: false,
+    };
+    let containers = [(String::new(), container)].into();
+    Arc::new(HostAccess { containers, hold: Some(PortHold::default()), ..HostAccess::default() })
+}
+
+fn overlay_access(link: &LinkName, tracking: BridgeTracking) -> OverlayAccess {
+    let ports = Some(Ports { protocol: Protocol::Tcp, first: 80, last: 81 });
+    let mode = PortMode::Restricted(
+        [Rule { peer: Clients::Group(Group::Name("web".into())), ports }].into(),
+    );
+    let port = OverlayPort {
+        name: link.clone(),
+        mac: MAC,
+        addresses: vec![ADDRESS_V4.into(), ADDRESS_V6.into()],
+        mode,
+    };
+    OverlayAccess {
+        binds_addresses: true,
+        tracking: Some(tracking),
+        ports: [(ENDPOINT, port)].into(),
+        ..OverlayAccess::default()
+    }
+}

@@ -1,0 +1,206 @@
+//! Divides a ruleset into features, so that a feature whose rules the kernel rejects doesn't block the others.
+//!
+//! A feature consists of the chains with its names, and of the chains and sets that only those chains refer to. A
+//! *frozen* feature keeps the version of these objects that the kernel has, which also works after a restart. The
+//! rules that belong to no feature isolate the networks, and are never frozen.
+
+#[cfg(test)]
+mod tests;
+
+use alloc::{collections::BTreeSet, string::String, vec::Vec};
+use core::fmt;
+
+use super::{Chain, Expr, Field, Table, Tables, Verdict};
+
+/// A group of rules that can be installed without the other groups.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum FilterFeature {
+    /// Ingress and egress rules.
+    Policies,
+    /// The rules that drop cleartext packets of encrypted networks.
+    Encryption,
+    /// The rules that protect the WireGuard link.
+    WireGuard,
+    /// The isolation of bridge ports on hosts with `br_netfilter`.
+    Isolation,
+    /// The translation of published ports.
+    PublishedPorts,
+    /// The routing mesh.
+    Mesh,
+    /// Published ports at `::1`.
+    Localhost,
+    /// The reply marks for source-based routing.
+    Uplinks,
+    /// The translation of virtual addresses.
+    Balancing,
+    /// The timeout of half-closed connections.
+    HalfClosed,
+    /// Bandwidth limits.
+    Limits,
+    /// The redirection of DNS queries to a gateway.
+    GatewayDns,
+    /// The redirection of DNS queries from nested containers.
+    NestedDns,
+}
+
+impl FilterFeature {
+    /// All features, starting with those that protect containers.
+    pub const ALL: [Self; 13] = [
+        Self::Policies,
+        Self::Encryption,
+        Self::WireGuard,
+        Self::Isolation,
+        Self::PublishedPorts,
+        Self::Mesh,
+        Self::Localhost,
+        Self::Uplinks,
+        Self::Balancing,
+        Self::HalfClosed,
+        Self::Limits,
+        Self::GatewayDns,
+        Self::NestedDns,
+    ];
+
+    /// The feature that a chain belongs to by its name.
+    fn of_chain(name: &str) -> Option<Self> {
+        Some(match name.split_once('-').unwrap_or((name, "")) {
+            ("access" | "hold" | "from" | "to", _) => Self::Policies,
+            ("clear", _) => Self::Encryption,
+            ("wireguard", _) => Self::WireGuard,
+            ("isolate", _) => Self::Isolation,
+            ("publish", _) => Self::PublishedPorts,
+            ("mesh", _) => Self::Mesh,
+            ("localhost", _) => Self::Localhost,
+            ("uplink", _) => Self::Uplinks,
+            ("balance" | "refuse", _) => Self::Balancing,
+            ("half", _) => Self::HalfClosed,
+            ("limits" | "leaves", _) => Self::Limits,
+            ("names", "") => Self::GatewayDns,
+            ("names", _) => Self::NestedDns,
+            _ => return None,
+        })
+    }
+}
+
+impl fmt::Display for FilterFeature {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Policies => "network policies",
+            Self::Encryption => "encrypted networks",
+            Self::WireGuard => "the WireGuard interface",
+            Self::Isolation => "isolating containers with published ports",
+            Self::PublishedPorts => "published ports",
+            Self::Mesh => "the routing mesh",
+            Self::Localhost => "published ports at [::1]",
+            Self::Uplinks => "replies through additional uplinks",
+            Self::Balancing => "virtual IPs",
+            Self::HalfClosed => "half-closed connections",
+            Self::Limits => "bandwidth limits",
+            Self::GatewayDns => "DNS queries to the gateway address",
+            Self::NestedDns => "DNS queries from nested containers",
+        })
+    }
+}
+
+/// A chain or a set, by name.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Object {
+    Chain(String),
+    Set(String),
+}
+
+/// Replaces the objects of the `frozen` features in `wanted` with those in `there`.
+pub(super) fn freeze(frozen: &BTreeSet<FilterFeature>, wanted: &mut Tables, there: &Tables) {
+    if frozen.is_empty() {
+        return;
+    }
+    for layer in there.keys() {
+        wanted.entry(*layer).or_default();
+    }
+    let (none, is_frozen) = (Table::default(), |name: &str| {
+        FilterFeature::of_chain(name).is_some_and(|it| frozen.contains(&it))
+    });
+    for (layer, table) in &mut *wanted {
+        freeze_table(table, there.get(layer).unwrap_or(&none), &is_frozen);
+    }
+    wanted.retain(|_, table| !table.chains.is_empty());
+}
+
+fn freeze_table(wanted: &mut Table, there: &Table, is_frozen: &impl Fn(&str) -> bool) {
+    let is_live = |name: &str, chain: &Chain| {
+        !is_frozen(name) && (chain.base.is_some() || FilterFeature::of_chain(name).is_some())
+    };
+    let live = reachable(wanted, is_live, |name| !is_frozen(name));
+    let own = |table: &Table| {
+        let mut all = reachable(
+            table,
+            |name, _| is_frozen(name),
+            |name| is_frozen(name) || FilterFeature::of_chain(name).is_none(),
+        );
+        all.retain(|it| !live.contains(it) || matches!(it, Object::Chain(name) if is_frozen(name)));
+        all
+    };
+    for object in own(wanted) {
+        match &object {
+            // A live chain jumps to this chain, so it must exist.
+            Object::Chain(name) if live.contains(&object) => {
+                drop(wanted.chains.insert(name.clone(), Chain::default()))
+            }
+            Object::Chain(name) => drop(wanted.chains.remove(name)),
+            Object::Set(name) => drop(wanted.sets.remove(name)),
+        }
+    }
+    for object in own(there) {
+        match object {
+            Object::Chain(name) => {
+                wanted.chains.extend(there.chains.get(&name).cloned().map(|it| (name, it)))
+            }
+            Object::Set(name) => {
+                wanted.sets.extend(there.sets.get(&name).cloned().map(|it| (name, it)))
+            }
+        }
+    }
+}
+
+/// The selected chains, and all objects that they refer to. References are followed only through the chains that
+/// `is_entered` accepts.
+fn reachable(
+    table: &Table,
+    is_selected: impl Fn(&str, &Chain) -> bool,
+    is_entered: impl Fn(&str) -> bool,
+) -> BTreeSet<Object> {
+    let selected = table.chains.iter().filter(|(name, chain)| is_selected(name, chain));
+    let mut pending: Vec<Object> = selected.map(|(name, _)| Object::Chain(name.clone())).collect();
+    let mut found = BTreeSet::new();
+    while let Some(object) = pending.pop() {
+        if !found.insert(object.clone()) {
+            continue;
+        }
+        match object {
+            Object::Chain(name) => {
+                let chain = table.chains.get(&name).filter(|_| is_entered(&name));
+                pending
+                    .extend(chain.iter().flat_map(|it| &it.rules).flatten().filter_map(reference));
+            }
+            Object::Set(name) => {
+                let map = table.sets.get(&name).filter(|set| set.value == [Field::Chain]);
+                let chains = map.into_iter().flat_map(|map| map.elements.values());
+                pending
+                    .extend(chains.map(|name| Object::Chain(String::from_utf8_lossy(name).into())));
+            }
+        }
+    }
+    found
+}
+
+fn reference(expression: &Expr) -> Option<Object> {
+    match expression {
+        Expr::Verdict(Verdict::Jump(chain) | Verdict::Goto(chain)) => {
+            Some(Object::Chain(chain.clone()))
+        }
+        Expr::Lookup { set, .. } | Expr::NotIn { set, .. } | Expr::Dispatch { map: set, .. } => {
+            Some(Object::Set(set.clone()))
+        }
+        _ => None,
+    }
+}

@@ -1,0 +1,153 @@
+//! Tests that a frozen feature keeps the kernel's rules, and that all other rules are updated.
+
+use alloc::{collections::BTreeMap, sync::Arc, vec};
+
+use super::*;
+use crate::{
+    access::Rules,
+    host::{
+        firewall::{
+            Backs, Bandwidth, Bind, Bridge, Egress, Firewall, Front, GuardedContainer, HostAccess,
+            HostBridge, HostPort, Layer, Limited, Mesh, PortHold, Protocol, SeenFirewall, Uplinks,
+            edits,
+        },
+        lb::{Balance, Spread},
+        links::{Mark, SeenLink},
+    },
+    records::{EndpointId, LinkName, Mac, NetworkId},
+};
+
+/// A firewall with every feature. The rules of most features depend on `version`.
+fn firewall(version: u8) -> Firewall {
+    let link: LinkName = "eth0".parse().unwrap();
+    let (address, port) = ([10, 0, 0, version].into(), u16::from(version));
+    let mac = Mac([2, 0, 0, 0, 0, version]);
+    let container = GuardedContainer {
+        ports: vec![HostPort {
+            name: link.clone(),
+            bridge: HostBridge::Docker,
+            mac,
+            addresses: vec![address],
+        }],
+        egress: Rules::parse(["lan, example.com"].into_iter())
+            .map(|it| (EndpointId([version; 16]), it)),
+        ..GuardedContainer::default()
+    };
+    let containers = [(String::new(), container)].into();
+    let mut balance = Balance::default();
+    balance.put(address, Some(Spread::new(None, &[(address, 1)].into(), BTreeMap::new())));
+    let limit = Some(8 * u64::from(version));
+    let backs = Backs { v4: vec!["10.0.0.9:80".parse().unwrap()], ..Backs::default() };
+    Firewall {
+        host_access: Some(Arc::new(HostAccess {
+            containers,
+            hold: Some(PortHold::default()),
+            ..HostAccess::default()
+        })),
+        bridges: [(
+            link.clone(),
+            Bridge { subnets: [address.into()].into(), egress: Egress::Masqueraded },
+        )]
+        .into(),
+        isolated_ports: [link.clone()].into(),
+        uplinks: Uplinks { marks: [(address, 1)].into(), ..Uplinks::default() },
+        published: [(Front { bind: Bind::Any, protocol: Protocol::Tcp, port, count: 1 }, backs)]
+            .into(),
+        localhost_via: Some([port; 8].into()),
+        sealed: [port].into(),
+        balances: [(NetworkId([1; 16]), balance)].into(),
+        mesh: Some(Mesh {
+            link: link.clone(),
+            addresses: [].into(),
+            nodes: [(mac, version.into())].into(),
+            hosts: [].into(),
+            masquerades: false,
+        }),
+        names: [(address, "127.0.0.11:53".parse().unwrap())].into(),
+        own_addresses: [address.into()].into(),
+        limits: [(
+            link.clone(),
+            Limited {
+                bandwidth: Bandwidth { ingress_bps: limit, egress_bps: limit },
+                links: vec![link],
+            },
+        )]
+        .into(),
+        wireguard: true,
+        ..Firewall::default()
+    }
+}
+
+/// Applies a firewall, and checks that the result is stable and has no dangling reference.
+fn apply(firewall: &Firewall, there: &SeenFirewall) -> SeenFirewall {
+    let links = [(
+        "eth0".parse().unwrap(),
+        SeenLink { mark: Some(Mark::UNFINISHED), ..SeenLink::default() },
+    )]
+    .into();
+    let after = there.edited(there.generation, &edits(firewall, there, &links)).unwrap();
+    assert_eq!(edits(firewall, &after, &links), [].into());
+    for table in after.ours.values() {
+        for object in reachable(table, |_, _| true, |_| true) {
+            match object {
+                Object::Chain(name) => assert!(table.chains.contains_key(&name), "{name}"),
+                Object::Set(name) => assert!(table.sets.contains_key(&name), "{name}"),
+            }
+        }
+    }
+    after
+}
+
+fn chains(there: &SeenFirewall, of: Option<FilterFeature>) -> Vec<(&String, &Chain)> {
+    let all = there.ours.values().flat_map(|table| &table.chains);
+    all.filter(|(name, chain)| {
+        FilterFeature::of_chain(name) == of && (of.is_some() || chain.base.is_some())
+    })
+    .collect()
+}
+
+#[test]
+fn a_frozen_feature_keeps_its_rules_while_the_others_change() {
+    let old = apply(&firewall(1), &SeenFirewall::default());
+    let new = apply(&firewall(2), &old);
+    for frozen in FilterFeature::ALL {
+        let mixed = apply(&Firewall { frozen: [frozen].into(), ..firewall(2) }, &old);
+        assert_ne!(chains(&old, Some(frozen)), [], "{frozen}");
+        for feature in FilterFeature::ALL.map(Some).into_iter().chain([None]) {
+            let expected = if feature == Some(frozen) { &old } else { &new };
+            assert_eq!(chains(&mixed, feature), chains(expected, feature), "{frozen}");
+        }
+        assert_eq!(apply(&firewall(2), &mixed).ours, new.ours, "{frozen}");
+    }
+}
+
+#[test]
+fn frozen_policies_keep_their_sets_even_if_no_policy_is_wanted() {
+    let old = apply(&firewall(1), &SeenFirewall::default());
+    let wanted =
+        Firewall { frozen: [FilterFeature::Policies].into(), host_access: None, ..firewall(2) };
+    let kept = apply(&wanted, &old);
+    let egress = |there: &SeenFirewall| there.ours[&Layer::Packets].sets["egress-v4"].clone();
+    assert_eq!(egress(&kept), egress(&old));
+    assert!(kept.guards_port(&"eth0".parse().unwrap()));
+}
+
+#[test]
+fn a_feature_that_was_never_accepted_has_no_rules() {
+    let wanted = Firewall { frozen: FilterFeature::ALL.into(), ..firewall(1) };
+    let there = apply(&wanted, &SeenFirewall::default());
+    assert!(there.ours.keys().eq([&Layer::Packets]));
+    let names: Vec<&String> = there.ours[&Layer::Packets].chains.keys().collect();
+    let expected = [
+        "forward",
+        "guard",
+        "leaving",
+        "output",
+        "postrouting",
+        "prerouting",
+        "publish",
+        "resets",
+        "user",
+    ];
+    assert_eq!(names, expected);
+}

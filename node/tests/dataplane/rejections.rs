@@ -1,0 +1,127 @@
+//! The kernel rejects the rules of network policies, and everything else keeps working.
+
+use std::{
+    io::Write,
+    process::{Command, Stdio},
+};
+
+use netdb_tests::skips::left_to_vm;
+use netnode::kernel::supports;
+use netnode_api::{
+    endpoints::{AttachEndpoint, ChangeEndpoint, EndpointState},
+    policies::{ChangeRules, EndpointPolicy},
+};
+use netnode_plan::host::firewall::Capability;
+
+use crate::{
+    daemon::{Daemon, cluster, until},
+    lab::{Lab, by_hand, inside},
+    talk::{ask, serve},
+};
+
+const OUTSIDE: &str = "192.0.2.2:80";
+
+#[test]
+fn a_command_whose_rules_are_rejected_fails_and_stores_nothing() {
+    let test = "a_command_whose_rules_are_rejected_fails_and_stores_nothing";
+    let Some(lab) = Lab::new(test, 2) else { return };
+    let (host, outside) = (&lab.hosts[0].namespace, &lab.hosts[1].namespace);
+    serve(outside, OUTSIDE);
+    let (daemon, job) = (cluster(&lab, 1).remove(0), lab.namespace("job"));
+    daemon.attach("web", "job", &job);
+    // Policies need this table, which only its owner can change. The trial in a temporary namespace still succeeds.
+    let spawn =
+        || Command::new("nft").arg("-i").stdin(Stdio::piped()).stdout(Stdio::null()).spawn();
+    let mut owner = inside(host, spawn).unwrap();
+    writeln!(owner.stdin.as_ref().unwrap(), "add table bridge netnode {{ flags owner; }}").unwrap();
+    until("the table is taken", || by_hand(host, "nft list tables").contains("bridge netnode"));
+
+    let rules =
+        ChangeRules { subject: "job".into(), egress: vec!["none".into()], ..Default::default() };
+    let error = daemon.ask(daemon.client.add_rules("web", &rules)).unwrap_err().to_string();
+    assert!(error.contains("rejected the nftables rules for network policies"), "{error}");
+    assert_eq!(daemon.ask(daemon.client.policies(None)).unwrap().policies, []);
+    let policy = EndpointPolicy { egress: Some("none".into()), ..Default::default() };
+    let netns = lab.namespace("new").display().to_string();
+    let new = AttachEndpoint {
+        network: "web".into(),
+        name: "new".into(),
+        netns,
+        policy,
+        ..Default::default()
+    };
+    daemon.ask(daemon.client.attach_endpoint(&new)).unwrap_err();
+    assert_eq!(daemon.ask(daemon.client.endpoints()).unwrap().len(), 1);
+    assert!(ask(&job, OUTSIDE).is_some());
+
+    owner.wait().unwrap();
+    daemon.ask(daemon.client.add_rules("web", &rules)).unwrap();
+    assert!(ask(&job, OUTSIDE).is_none());
+}
+
+/// The lane `vm` runs this test on Linux 5.10 without the module `nft_counter`.
+#[test]
+fn rejected_policies_are_refused_or_reported_and_affect_no_other_container() {
+    let test = "rejected_policies_are_refused_or_reported_and_affect_no_other_container";
+    let Some(lab) = Lab::new(test, 2) else { return };
+    if supports(Capability::Policies) {
+        return left_to_vm(test, "this kernel accepts the rules");
+    }
+    let (host, outside) = (&lab.hosts[0].namespace, &lab.hosts[1].namespace);
+    serve(outside, OUTSIDE);
+    let mut daemon = cluster(&lab, 1).remove(0);
+    let job = daemon.attach_slowly("web", "job", &lab.namespace("job"));
+
+    let rules =
+        ChangeRules { subject: "job".into(), egress: vec!["none".into()], ..Default::default() };
+    let error = daemon.ask(daemon.client.add_rules("web", &rules)).unwrap_err().to_string();
+    assert!(error.contains("rejects the nftables rules for network policies"), "{error}");
+    assert_eq!(daemon.ask(daemon.client.policies(None)).unwrap().policies, []);
+    let policy = EndpointPolicy { egress: Some("none".into()), ..Default::default() };
+    let netns = lab.namespace("new").display().to_string();
+    let new = AttachEndpoint {
+        network: "web".into(),
+        name: "new".into(),
+        netns,
+        policy: policy.clone(),
+        ..Default::default()
+    };
+    daemon.ask(daemon.client.attach_endpoint(&new)).unwrap_err();
+
+    // The rules of a running container are always stored, like the rules that other hosts add.
+    let relabel = |policy| ChangeEndpoint { policy: Some(policy), ..Default::default() };
+    daemon.ask(daemon.client.change_endpoint(&job.id, &relabel(policy))).unwrap();
+    let degraded = |daemon: &Daemon| {
+        let all = daemon.ask(daemon.client.endpoints()).unwrap();
+        all.into_iter()
+            .flat_map(|it| it.degraded.into_iter().map(move |why| (it.name.clone(), why)))
+            .collect::<Vec<_>>()
+    };
+    until(
+        "the endpoint is degraded",
+        || matches!(&degraded(&daemon)[..], [(name, why)] if name == "job" && why.contains("network policies")),
+    );
+    let findings = daemon.ask(daemon.client.doctor()).unwrap().findings;
+    assert!(
+        findings.iter().any(|it| it.is_fault && it.what.contains("kernel rejected")),
+        "{findings:?}"
+    );
+
+    // After a reboot, the host has no rules.
+    daemon.kill();
+    by_hand(host, "nft flush ruleset");
+    daemon.start();
+    let plain = lab.namespace("plain");
+    serve(&plain, "[::]:80");
+    let endpoint = daemon.publish("web", "plain", &plain, &["8080:80"]).unwrap();
+    assert!(!matches!(endpoint.state, EndpointState::Error(_)), "{endpoint:?}");
+    daemon.until_ready(&endpoint);
+    until("the other container works", || {
+        ask(&plain, OUTSIDE).is_some() && ask(outside, "192.0.2.1:8080").is_some()
+    });
+
+    daemon
+        .ask(daemon.client.change_endpoint(&job.id, &relabel(EndpointPolicy::default())))
+        .unwrap();
+    until("no endpoint is degraded", || degraded(&daemon).is_empty());
+}
