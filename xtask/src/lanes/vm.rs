@@ -1,4 +1,4 @@
-//! The lane that runs tests of the data plane on Debian's stock kernel, in a virtual machine.
+//! The lane that runs tests of the data plane on Debian's stock kernels, in a virtual machine.
 //!
 //! It does not use nextest, which would boot a machine for each test.
 
@@ -19,7 +19,7 @@ use crate::{
 pub(super) const LANE: Lane = Lane {
     name: "vm",
     size: Size::Ci,
-    about: "the data plane on Debian's stock kernel, in a virtual machine: VLANs, IPsec, WireGuard, and no IPv6",
+    about: "the data plane on Debian's stock kernels, in a virtual machine: VLANs, IPsec, WireGuard, no IPv6, and Linux 5.10",
     limit: Duration::from_mins(30),
     run,
 };
@@ -38,14 +38,25 @@ struct Boot {
 }
 
 /// The tests that other lanes skip in favour of this one, and the tests that depend on the kernel. Emulation is slow, so CI
-/// tries each feature of the kernel once, and long runs try the rest.
+/// tries each feature of the kernel once, and long runs try the rest. Debian 11 (bullseye) has the oldest supported kernel.
 const BOOTS: &[Boot] = &[
+    Boot {
+        size: Size::Ci,
+        options: "-t 540 -d bullseye",
+        binary: DATAPLANE,
+        tests: &["access_tables::a_small_table"],
+    },
+    Boot {
+        size: Size::Ci,
+        options: "-t 540 -d bullseye -k module_blacklist=nft_counter",
+        binary: DATAPLANE,
+        tests: &["rejections::rejected_policies"],
+    },
     Boot {
         size: Size::Ci,
         options: "-t 540",
         binary: DATAPLANE,
         tests: &[
-            "access_tables::a_small_table",
             "macvlan::a_vlan",
             "macvlan::dockers_example_works_on_a_vlan",
             "firewall_tests::the_advice",
@@ -92,7 +103,28 @@ const BOOTS: &[Boot] = &[
         size: Size::Long,
         options: "-t 3000",
         binary: DATAPLANE,
-        tests: &["bridge::", "overlay::", "firewall::"],
+        tests: &["bridge::", "overlay::", "firewall::", "access_tables::a_small_table"],
+    },
+    Boot {
+        size: Size::Long,
+        options: "-t 3000 -d bullseye",
+        binary: DATAPLANE,
+        tests: &[
+            "bridge::",
+            "overlay::",
+            "firewall::",
+            "mesh::",
+            "mesh_ways::",
+            "saved_ruleset::netnode_replaces",
+            "ipsec::encrypted_overlays_send",
+            "wireguard::direct",
+        ],
+    },
+    Boot {
+        size: Size::Long,
+        options: "-t 3000 -d bullseye",
+        binary: DATAPLANE,
+        tests: &["access_commands::", "access_dns::", "access_host::"],
     },
 ];
 
@@ -100,8 +132,10 @@ fn run(shell: &Shell) -> Result<Verdict> {
     tools::clients(shell);
     tools::machine(shell);
     let run = root().join("tests/vm/run");
-    if let Err(why) = check_command(Command::new(&run).arg("-p")) {
-        return Ok(Verdict::Skipped(why));
+    for options in [&["-p"][..], &["-p", "-d", "bullseye"]] {
+        if let Err(why) = check_command(Command::new(&run).args(options)) {
+            return Ok(Verdict::Skipped(why));
+        }
     }
     shell.build_all()?;
     let mut result = Ok(());
