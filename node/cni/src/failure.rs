@@ -2,7 +2,7 @@
 
 use std::{fmt, io};
 
-use netnode_api::{client::ClientError, error::Code, start_failure::StartFailure};
+use netnode_api::{SOCKET_VARIABLE, client::ClientError, error::Code, start_failure::StartFailure};
 
 /// Error codes of the CNI specification, section 5, and one of our own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,12 +76,18 @@ impl From<ClientError> for Failure {
         };
         let hint = match &error {
             ClientError::Refused(problem) => problem.hint.clone(),
-            ClientError::Unreachable { socket, .. } if StartFailure::read(socket).is_some() => error.hint(),
-            ClientError::Unreachable { .. } => Some(
-                "check that netnode is running (`netnode init` or `netnode join` starts it). If netnode uses \
-                 a different control socket, set \"socket\" in the network configuration"
-                    .to_owned(),
-            ),
+            ClientError::Unreachable { source, .. }
+                if source.kind() == io::ErrorKind::PermissionDenied =>
+            {
+                Some("run the container engine as root".to_owned())
+            }
+            ClientError::Unreachable { socket, .. } if StartFailure::read(socket).is_some() => {
+                error.hint()
+            }
+            ClientError::Unreachable { .. } => Some(format!(
+                "check that netnode is running with `systemctl status netnode`. If netnode uses a different \
+                 control socket, set {SOCKET_VARIABLE} in the environment of the container engine"
+            )),
             ClientError::NotUnderstood(_) => {
                 Some("install the same version of netnode and netnode-cni".to_owned())
             }

@@ -9,6 +9,7 @@
 //! | `names` | endpoint names and keys |
 //! | `netavark` | the netavark plugin protocol |
 //! | `ports` | published ports |
+//! | `startup` | waiting for a daemon that is starting |
 //!
 //! The process handles one call and keeps no state. Only the daemon may change the kernel or netnode's files.
 #![cfg_attr(
@@ -22,6 +23,7 @@ mod failure;
 mod names;
 mod netavark;
 mod ports;
+mod startup;
 
 use std::{
     env,
@@ -39,6 +41,9 @@ const USAGE: &str = "\
 netnode-cni attaches containers to netnode networks. Container runtimes run it for you.
 As a CNI plugin, it is installed in /opt/cni/bin or /usr/lib/cni and reads the variable CNI_COMMAND.
 As a netavark plugin, it takes the arguments info, create, setup NETNS or teardown NETNS.";
+
+const ROOTLESS_HINT: &str =
+    "netnode does not support rootless containers; run the container engine as root";
 
 /// The JSON to print on success or failure.
 type Response = Result<Option<Value>, Value>;
@@ -77,8 +82,15 @@ fn input() -> Result<Vec<u8>, Failure> {
     Ok(input)
 }
 
-/// Runs a future on a new single-threaded runtime.
+/// Runs a call to netnode on a new single-threaded runtime.
 fn block_on<T>(future: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(|error| Failure::new(Kind::Io, error))?.block_on(future)
+    let done = runtime.map_err(|error| Failure::new(Kind::Io, error))?.block_on(future);
+    done.map_err(|failure| if is_rootless() { failure.with_hint(ROOTLESS_HINT) } else { failure })
+}
+
+/// Whether the caller is rootless Podman, or runs under `rootlesskit`, as rootless containerd does.
+fn is_rootless() -> bool {
+    env::var_os("_CONTAINERS_ROOTLESS_UID").is_some_and(|uid| uid != "0")
+        || env::var_os("ROOTLESSKIT_STATE_DIR").is_some()
 }

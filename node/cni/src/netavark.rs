@@ -19,6 +19,7 @@ use crate::{
     failure::{Failure, Kind},
     names::{aliases, candidates, key},
     ports::{Mapping, published},
+    startup::wait_for_daemon,
 };
 
 /// The endpoint key prefix.
@@ -101,7 +102,9 @@ pub(crate) fn handle(arguments: &[&str], input: impl Fn() -> Result<Vec<u8>, Fai
 fn create(input: &[u8]) -> Result<Value, Failure> {
     let mut kept: Map<String, Value> = read(input)?;
     let wanted = read::<PodmanNetwork>(input)?.create_request()?;
-    let network = block_on(async { Ok(client().create_network(&wanted).await?) })?;
+    let client = client();
+    wait_for_daemon(client.socket());
+    let network = block_on(async { Ok(client.create_network(&wanted).await?) })?;
     let subnet = |subnet: &netnode_api::networks::Subnet| json!({ "subnet": subnet.subnet, "gateway": subnet.gateway });
     kept.insert("subnets".to_owned(), network.subnets.iter().map(subnet).collect());
     kept.insert("internal".to_owned(), network.internal.into());
@@ -120,8 +123,9 @@ fn create(input: &[u8]) -> Result<Value, Failure> {
 
 fn setup(input: &[u8], netns: &str) -> Result<Value, Failure> {
     let asked = read::<ContainerRequest>(input)?;
+    let client = client();
+    wait_for_daemon(client.socket());
     let attached = block_on(async {
-        let client = client();
         asked.network.check(&client.networks().await?)?;
         asked.attachment(netns).attach(&client).await
     })?;

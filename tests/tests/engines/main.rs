@@ -55,5 +55,6 @@ mod getting_started;
 mod home_lab;
 mod kubernetes;
 mod names;
+mod plugin_startup;
 mod policies;
 mod why;

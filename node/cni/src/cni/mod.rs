@@ -28,6 +28,7 @@ use crate::{
     block_on,
     failure::{Failure, Kind},
     names::candidates,
+    startup::wait_for_daemon,
 };
 
 /// The supported CNI versions. They are compared as strings, so their lexical and numeric orders must agree.
@@ -56,6 +57,7 @@ async fn run(call: Call) -> Result<Option<Value>, Failure> {
         Command::Version => return Ok(Some(result::versions(&call.config.cni_version))),
         Command::Add => {
             let mut attachment = call.attachment()?;
+            wait_for_daemon(client.socket());
             report_ignored_fields(&call.config, &mut attachment, &client).await?;
             let attached = attachment.attach(&client).await?;
             if let Some(key) = call.config.host_key(&attached.network) {
