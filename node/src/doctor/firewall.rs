@@ -4,6 +4,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     net::{IpAddr, Ipv4Addr},
+    path::Path,
 };
 
 use netdb::{MemberState, NetDb, NodeId, Stopped};
@@ -22,12 +23,14 @@ use super::{fault, warning};
 use crate::{
     drivers::firewall::{self, Senders},
     endpoints::Endpoints,
-    kernel::{Freshness, host_nets, outside_peers, peer_at, test_firewalls},
+    kernel::{Freshness, docker_uses_nftables, host_nets, outside_peers, peer_at, test_firewalls},
     planning::Forwarding,
 };
 
 /// Maximum number of members used as sources of test packets. Unresponsive members come first.
 const MAX_SENDERS: usize = 4;
+/// The runtime directory of Docker from a snap.
+const SNAP_DOCKER_DIR: &str = "/run/snap.docker";
 
 /// A port that other hosts need, and the firewall that blocks it.
 #[derive(Clone, Debug)]
@@ -112,9 +115,9 @@ pub(super) async fn examine(
     let forwarding = endpoints.forwarding.test_forwarding(freshness).await?;
     let mut findings = forwarding_findings(&forwarding);
     if endpoints.list().iter().any(|it| it.local.handed_over) {
-        findings.extend(
-            spawn_blocking(move || check_docker_gateway(freshness)).await.map_err(|_| Stopped)?,
-        );
+        let tested = spawn_blocking(move || check_docker_gateway(freshness)).await;
+        let tested = tested.map_err(|_| Stopped)?;
+        findings.extend(tested.unwrap_or_else(|error| Some(untested_warning(&error.to_string()))));
     }
     let error =
         tested.as_ref().err().filter(|error| error.kind() != io::ErrorKind::PermissionDenied);
@@ -271,24 +274,39 @@ fn forwarding_findings(forwarding: &Forwarding) -> Vec<Finding> {
     droppers.into_iter().map(finding).chain(of_ipv6).collect()
 }
 
-/// Tests outbound traffic through Docker's gateway bridge, whose rules only Docker can restore. Blocks the
-/// thread.
-fn check_docker_gateway(freshness: Freshness) -> Option<Finding> {
-    let all = host_nets().ok()?.addresses;
-    let (link, net) = all
-        .iter()
-        .find(|(link, net)| link.as_str() == DOCKER_GATEWAY_BRIDGE && net.addr().is_ipv4())?;
+/// Tests outbound traffic through Docker's gateway bridge. Blocks the thread.
+fn check_docker_gateway(freshness: Freshness) -> io::Result<Option<Finding>> {
+    let mut all = host_nets().map_err(io::Error::other)?.addresses.into_iter();
+    let bridge =
+        all.find(|(link, net)| link.as_str() == DOCKER_GATEWAY_BRIDGE && net.addr().is_ipv4());
+    let Some((link, net)) = bridge else { return Ok(None) };
     // Docker assigns the lowest addresses first, and their containers may have egress rules.
-    let client = net.hosts().rfind(|it| *it != net.addr())?;
-    let tests = ForwardingTests::of_foreign_bridge(link, client, &outside_peers());
-    let blocked = tests.blocked(&test_firewalls(&tests.packets(), freshness).ok()?).pop_first()?;
+    let Some(client) = net.hosts().rfind(|it| *it != net.addr()) else { return Ok(None) };
+    let tests = ForwardingTests::of_foreign_bridge(&link, client, &outside_peers());
+    let blocked = tests.blocked(&test_firewalls(&tests.packets(), freshness)?).pop_first();
+    Ok(blocked.map(|it| docker_gateway_finding(&it.dropper)))
+}
+
+/// Advises a restart of Docker only if Docker itself opens the firewall that drops the packets.
+fn docker_gateway_finding(dropper: &Dropper) -> Finding {
     let what = format!(
-        "{} blocks outbound traffic from Docker containers on bridge {link}. Restarting Docker restores its firewall \
-         rules",
-        blocked.dropper.name()
+        "{} blocks outbound traffic from Docker containers on bridge {DOCKER_GATEWAY_BRIDGE}",
+        dropper.name()
     );
-    let command = Some("systemctl restart docker".to_owned());
-    Some(Finding { command, place: Some(Place::Here), ..fault(Cause::Firewall, what) })
+    let is_opened_by_docker = match dropper.tool {
+        Tool::Firewalld { .. } => true,
+        Tool::Ufw | Tool::Iptables { .. } => {
+            dropper.hook == Hook::Forward && !docker_uses_nftables()
+        }
+        _ => false,
+    };
+    if !is_opened_by_docker {
+        return fault_with_fix(what, dropper.open_docker_gateway());
+    }
+    let what = format!("{what}. Restarting Docker restores its firewall rules");
+    let is_snap = Path::new(SNAP_DOCKER_DIR).exists();
+    let command = if is_snap { "snap restart docker" } else { "systemctl restart docker" };
+    Finding { is_safe: false, ..fault_with_fix(what, Some(command.to_owned())) }
 }
 
 fn untested_warning(error: &str) -> Finding {

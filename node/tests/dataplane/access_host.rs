@@ -85,7 +85,7 @@ fn flow(from: &Path, to: &str) -> Flow {
 }
 
 /// Connects a sandbox to Docker's gateway bridge, in the same order as Docker.
-fn plug_into_docker(host: &Path, sandbox: &Path, number: u8) {
+pub(crate) fn plug_into_docker(host: &Path, sandbox: &Path, number: u8) {
     by_hand(
         host,
         &format!("ip link add veth{number} up master docker_gwbridge type veth peer name inner"),

@@ -5,11 +5,12 @@ use std::{net::SocketAddr, path::PathBuf, process::Command};
 use netdb_tests::skips;
 use netnode_api::{
     doctor::{Cause, Finding},
-    endpoints::EndpointState,
+    endpoints::{AttachEndpoint, EndpointState},
     networks::CreateNetwork,
 };
 
 use crate::{
+    access_host::plug_into_docker,
     daemon::{Daemon, addresses, until},
     doctor::{doctor, netdbctl, typed},
     lab::{by_hand, in_shell, inside},
@@ -199,4 +200,49 @@ fn a_firewall_that_blocks_a_routed_network_is_found_and_opened() {
         by_hand(host, &format!("nft insert rule inet f f ip saddr {address} drop"));
     }
     assert_eq!(firewall_findings(daemon), []);
+}
+
+#[test]
+fn the_advice_for_dockers_gateway_depends_on_the_firewall_that_drops() {
+    let test = "the_advice_for_dockers_gateway_depends_on_the_firewall_that_drops";
+    let Some(site) = Site::new(test, 1) else { return };
+    let (daemon, host, container) = (&site.daemons[0], site.host(0), site.sandbox("c"));
+    by_hand(host, "sysctl -w net.ipv4.ip_forward=1");
+    by_hand(host, "ip link add docker_gwbridge up type bridge");
+    by_hand(host, "ip addr add 198.51.100.1/24 dev docker_gwbridge");
+    by_hand(site.outside(), "ip route add 198.51.100.0/24 via 192.0.2.1");
+    plug_into_docker(host, &container, 2);
+    let (network, name, netns) = ("web".into(), "c".into(), "host".into());
+    let request =
+        AttachEndpoint { network, name, netns, hand_over: true, ..AttachEndpoint::default() };
+    daemon.until_ready(&daemon.ask(daemon.client.attach_endpoint(&request)).unwrap());
+    let check_fix = || {
+        let fix = only_finding(daemon);
+        assert!(fix.is_safe, "{fix:?}");
+        in_shell(host, &fix.command.unwrap().replace("iptables ", "iptables-nft "));
+        assert_eq!(firewall_findings(daemon), []);
+        assert!(ask(&container, "192.0.2.2:80").is_some());
+        assert!(is_blocked(site.outside(), "198.51.100.2:80"));
+    };
+
+    // With either backend, Docker adds nothing to the administrator's own table.
+    in_shell(host, FORWARD);
+    check_fix();
+    by_hand(host, "nft delete table inet f");
+
+    let policy = || Command::new("iptables-nft").args(["-P", "FORWARD", "DROP"]).output();
+    if !inside(host, policy).is_ok_and(|it| it.status.success()) {
+        return skips::left_to_vm(test, "iptables or its part of the kernel is missing");
+    }
+    in_shell(
+        host,
+        "iptables-nft -N ufw-user-forward && iptables-nft -A FORWARD -j ufw-user-forward",
+    );
+    let restart = only_finding(daemon);
+    assert!(restart.command.unwrap().ends_with("restart docker") && !restart.is_safe);
+    by_hand(host, "nft add table ip docker-bridges");
+    let command = only_finding(daemon).command.unwrap();
+    assert_eq!(command, "ufw route allow in on docker_gwbridge comment netnode");
+    by_hand(host, "iptables-nft -F FORWARD");
+    check_fix();
 }

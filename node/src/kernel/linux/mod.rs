@@ -75,7 +75,7 @@ pub use capabilities::{
 };
 pub use container::{ProcessRoot, socket_in};
 pub use dns_sockets::DnsSockets;
-pub use docker_gateway::docker_gateway;
+pub use docker_gateway::{docker_gateway, docker_uses_nftables};
 pub use filter::{
     DomainSets, FlowCount, FlowCounter, FlowCounters, SentCounter, remove_temporary_tables,
 };

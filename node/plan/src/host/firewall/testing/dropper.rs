@@ -5,7 +5,7 @@ use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
 
 use crate::{
     host::{
-        firewall::{Barrier, Hook, Opening, barrier::is_shell_safe},
+        firewall::{Barrier, DOCKER_GATEWAY_BRIDGE, Hook, Opening, barrier::is_shell_safe},
         links::{BRIDGE_PREFIX, ROUTED_PREFIX},
     },
     records::LinkName,
@@ -185,6 +185,24 @@ impl Dropper {
                 let way = if is_from { "iifname" } else { "oifname" };
                 format!("{} {way} '\"{name}\"' accept", self.insert_command())
             }),
+        })
+    }
+
+    /// Returns the command that allows outbound connections from Docker's gateway bridge, and their replies.
+    /// Returns `None` for firewalld, in which Docker manages the bridge's zone.
+    pub fn open_docker_gateway(&self) -> Option<String> {
+        self.barrier().filter(|_| self.hook == Hook::Forward)?;
+        let (insert, link) = (self.insert_command(), DOCKER_GATEWAY_BRIDGE);
+        Some(match &self.tool {
+            Tool::Firewalld { .. } => return None,
+            // ufw accepts replies by default.
+            Tool::Ufw => format!("ufw route allow in on {link} comment netnode"),
+            Tool::Iptables { .. } => format!(
+                "{insert} -i {link} -j ACCEPT && {insert} -o {link} -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT"
+            ),
+            _ => format!(
+                "{insert} iifname {link} accept && {insert} oifname {link} ct state established,related accept"
+            ),
         })
     }
 
