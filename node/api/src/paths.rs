@@ -37,8 +37,8 @@ pub const BACKEND: &str = "/v1/endpoints/{endpoint}/backend";
 /// `GET`: server-sent [`DriverEvent`](crate::drivers::DriverEvent)s. The client acts as this driver on this
 /// host while the connection is open.
 pub const DRIVER: &str = "/v1/drivers/{driver}";
-/// `POST` of an [`EndpointState`](crate::endpoints::EndpointState) by the network's external driver: the
-/// [`Endpoint`](crate::endpoints::Endpoint).
+/// `POST` of an [`EndpointState`](crate::endpoints::EndpointState) by the network's external driver, or of the
+/// error of a failed hand-over: the [`Endpoint`](crate::endpoints::Endpoint).
 pub const ENDPOINT_STATE: &str = "/v1/endpoints/{endpoint}/state";
 /// `GET`: [`AllEndpoints`](crate::hosts::AllEndpoints).
 pub const ALL_ENDPOINTS: &str = "/v1/hosts/endpoints";
@@ -167,6 +167,11 @@ pub fn of_one_endpoint(endpoint: &str) -> String {
 /// The path of a local endpoint's backend state.
 pub fn of_backend(endpoint: &str) -> String {
     BACKEND.replace("{endpoint}", &percent_encode(endpoint))
+}
+
+/// The path of an endpoint's reported state.
+pub fn of_endpoint_state(endpoint: &str) -> String {
+    ENDPOINT_STATE.replace("{endpoint}", &percent_encode(endpoint))
 }
 
 /// The path of one device.

@@ -11,7 +11,7 @@ use std::{
 
 use netnode_api::{
     client::ClientError,
-    endpoints::{AttachEndpoint, ChangeEndpoint, Endpoint},
+    endpoints::{AttachEndpoint, ChangeEndpoint, Endpoint, EndpointState},
     error::Code,
     networks::CreateNetwork,
 };
@@ -24,6 +24,7 @@ use crate::{
     networks::{
         MACVLAN, cluster_name, create_request, definition, find_by_subnet, strip_prefix_len,
     },
+    notes::Note,
     protocol::{self, Interface},
     state::StoredNetwork,
 };
@@ -266,16 +267,31 @@ impl Plugin {
     async fn report_sandbox(&self, key: &str, sandbox: String) {
         let deadline = Instant::now() + HAND_OVER_TIMEOUT;
         let change = ChangeEndpoint { netns: Some(sandbox), ..ChangeEndpoint::default() };
+        let mut is_reported = false;
         loop {
-            match self.node.change_endpoint(key, &change).await {
-                Ok(_) => return,
-                Err(error) if is_not_found(&error) => return,
-                Err(error) if Instant::now() > deadline => {
-                    tracing::warn!(endpoint = key, %error, "failed to find a container's interface");
-                    return;
-                }
-                Err(_) => sleep(HAND_OVER_RETRY_DELAY).await,
+            let has_started = self.inventory.read().has_started(key);
+            let why = match self.node.change_endpoint(key, &change).await {
+                Err(error) if !is_not_found(&error) => format!(
+                    "netnode cannot serve DNS or apply policy rules in the container: {error}. Restart the \
+                     container. If the error persists, check that netnode and Docker see the same /run"
+                ),
+                _ => return,
+            };
+            // The report releases gateway ports that appear later, so the container must already have its port.
+            if has_started && !is_reported {
+                tracing::warn!(endpoint = key, "{why}");
+                let error = EndpointState::Error(why.clone());
+                is_reported = self.node.report_endpoint(key, &error).await.is_ok();
             }
+            // The container's next sync starts another hand-over.
+            if Instant::now() > deadline {
+                if !is_reported {
+                    let name = placeholder_name(key.trim_start_matches(KEY));
+                    self.notes.set(key, &name, vec![Note::fault(why)]);
+                }
+                return;
+            }
+            sleep(HAND_OVER_RETRY_DELAY).await;
         }
     }
 

@@ -174,7 +174,7 @@ pub(super) async fn report(
         EndpointState::Conflict(why) => planner::State::Conflict(why),
         EndpointState::Error(why) => planner::State::Error(why),
     };
-    if !control.endpoints.report_driver_state(&endpoint, state)? {
+    if !control.endpoints.report_driver_state(&endpoint, state).await? {
         let message = format!(
             "cannot set the state of endpoint {endpoint}: its network uses a built-in driver"
         );

@@ -1,7 +1,7 @@
 //! Updates an attached endpoint: its names, its backend settings, or the sandbox into which a container
 //! runtime has moved its interface.
 
-use std::time::Duration;
+use std::{io, time::Duration};
 
 use netdb::Name;
 use netnode_plan::{
@@ -22,7 +22,7 @@ use super::{
     sandboxes::SandboxError,
 };
 use crate::{
-    kernel::{Hold, Namespace},
+    kernel::{Hold, open_sandbox},
     planning::Command,
 };
 
@@ -137,15 +137,20 @@ impl Endpoints {
         Ok(self.get(id).ok_or_else(unknown)?)
     }
 
-    /// Records the endpoint state that an external driver reports. Returns `false` if the endpoint's network
-    /// has no external driver.
-    pub(crate) fn report_driver_state(
+    /// Records the endpoint state that an external driver reports, or the error of a hand-over that has failed.
+    /// Returns `false` if neither applies to the endpoint.
+    pub(crate) async fn report_driver_state(
         &self,
         text: &str,
         state: State,
     ) -> Result<bool, UpdateError> {
         let id = self.resolve(text)?;
         let locals = self.planning.locals();
+        if matches!(state, State::Error(_)) && locals.get(&id).is_some_and(Local::is_waiting) {
+            let failed = |reply| Command::HandOverFailed { id, state, reply };
+            self.planning.request(failed).await.map_err(AttachError::from)?;
+            return Ok(true);
+        }
         let catalog = self.networks.catalog();
         let is_external = locals.get(&id).is_some_and(|local| {
             catalog.get(local.network).is_some_and(|on| on.record.program().is_some())
@@ -181,7 +186,7 @@ impl Endpoints {
         let deadline = Instant::now() + HAND_OVER_TIMEOUT;
         loop {
             let found = interface_at(path.to_owned(), mark, namespace_suffices).await;
-            if let Some(interface) = found {
+            if let Ok(Some(interface)) = found {
                 let hold = self.open_live_sandbox(path).await?;
                 let netns = hold.name().to_owned();
                 let namespace = self.sandboxes.identity_of(&netns).await;
@@ -192,29 +197,36 @@ impl Endpoints {
                 return Ok(MovedInterface { netns, namespace, interface, _hold: Some(hold) });
             }
             if Instant::now() > deadline {
-                return Err(SandboxError::NotFound { name: name(), path: path.to_owned() }.into());
+                let path = path.to_owned();
+                return Err(AttachError::from(match found {
+                    Ok(_) => SandboxError::NotFound { name: name(), path },
+                    Err(error) => SandboxError::Path { path, error },
+                }));
             }
             sleep(HAND_OVER_POLL_INTERVAL).await;
         }
     }
 }
 
-/// Finds the interface with `mark` in the namespace at `path`. Returns `None` until the namespace exists and
-/// the interface is up. With `namespace_suffices`, a missing interface yields `Some(None)`.
+/// Finds the interface with `mark` in the namespace at `path`. Returns `None` until the interface is up.
+/// With `namespace_suffices`, a missing interface yields `Some(None)`.
 #[allow(clippy::option_option, reason = "the outer one says whether there is more to wait for")]
 async fn interface_at(
     path: String,
     mark: Mark,
     namespace_suffices: bool,
-) -> Option<Option<LinkName>> {
+) -> io::Result<Option<Option<LinkName>>> {
     let find = move || {
-        let namespace = Namespace::open(&path).ok().filter(|namespace| !namespace.is_hosts())?;
-        let links = namespace.marked_links().ok()?;
+        let namespace = open_sandbox(&path)?;
+        if namespace.is_hosts() {
+            return Ok(None);
+        }
+        let links = namespace.marked_links()?;
         let found = links.into_iter().find(|link| link.mark == mark && link.up);
         let found = found.map(|link| link.name);
-        (namespace_suffices || found.is_some()).then_some(found)
+        Ok((namespace_suffices || found.is_some()).then_some(found))
     };
-    task::spawn_blocking(find).await.ok()?
+    task::spawn_blocking(find).await?
 }
 
 fn apply(local: &mut Local, wanted: Changes) -> Result<(), UpdateError> {

@@ -23,7 +23,7 @@ use tokio::{
 
 use super::{AttachError, StartError, attach::AttachRequest, change::HAND_OVER_TIMEOUT};
 use crate::{
-    kernel::{Hold, Namespace, Sandboxes, foreign_links, is_dockers_mount},
+    kernel::{Hold, Namespace, Sandboxes, foreign_links, is_dockers_mount, open_sandbox},
     planning::PlanningClient,
 };
 
@@ -92,7 +92,7 @@ impl SandboxHandles {
     }
 
     pub(super) fn open(&self, path: &str) -> Result<Hold, SandboxError> {
-        let there = Namespace::open(path)
+        let there = open_sandbox(path)
             .map_err(|error| SandboxError::Path { path: path.to_owned(), error })?;
         self.sandboxes.hold(path, there).map_err(|_| SandboxError::PathInUse(path.to_owned()))
     }
@@ -221,7 +221,7 @@ fn reopen_matching(sandboxes: &Sandboxes, locals: &Locals) {
         all.entry(&local.netns).or_default().push((*id, local));
     }
     for (path, endpoints) in all {
-        let Ok(there) = Namespace::open(path) else { continue };
+        let Ok(there) = open_sandbox(path) else { continue };
         if !there.is_hosts() && is_same_namespace(&there, &endpoints) {
             // This drops the handle if the namespace is already open under another path.
             let _ = sandboxes.hold(path, there);

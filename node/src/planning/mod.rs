@@ -45,10 +45,10 @@ use netnode_plan::{
     host::{
         lb::Explained,
         paths,
-        planner::{Busy, ETHERNET_MTU, Host, Locals, OwnRow},
+        planner::{Busy, ETHERNET_MTU, Host, Locals, OwnRow, State},
         tunnels::Tunnels,
     },
-    records::ServiceId,
+    records::{EndpointId, ServiceId},
 };
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -87,6 +87,8 @@ pub(crate) enum Command {
     CompareRows { tunnels: Vec<IpAddr>, reply: oneshot::Sender<BTreeSet<OwnRow>> },
     /// Releases netnode's reservations of the service ports that Docker publishes on this host.
     DockerPorts { ports: DockerPorts, released: oneshot::Sender<()> },
+    /// The container of a waiting endpoint is running, but its sandbox can't be found.
+    HandOverFailed { id: EndpointId, state: State, reply: oneshot::Sender<()> },
     /// Allows plans to be applied to the kernel.
     StartReconciling,
     /// Updates the host's own network configuration.

@@ -117,6 +117,7 @@ impl Planning {
         let mut states = Vec::new();
         for (id, local) in self.planner.locals().iter() {
             let fault = ipsec_faults.get(id).or_else(|| faults.get(id));
+            let fault = fault.or_else(|| self.planner.failed_hand_over(*id));
             let state = match (&comparison.report, fault, self.driver_of(local)) {
                 (_, Some(fault), _) => fault.clone(),
                 (_, None, Some(driver)) => drivers.state_of(*id, driver),

@@ -181,6 +181,12 @@ impl Planning {
                 self.leave_to_docker(ports);
                 let _ = released.send(());
             }
+            Command::HandOverFailed { id, state, reply } => {
+                self.planner.handle_failed_hand_over(id, state);
+                self.publish_states();
+                self.replan();
+                let _ = reply.send(());
+            }
             Command::CompareRows { tunnels, reply } => {
                 let _ = reply.send(self.planner.differing_rows(&tunnels));
             }

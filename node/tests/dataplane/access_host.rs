@@ -6,7 +6,7 @@ use std::{
 };
 
 use netnode_api::{
-    endpoints::{AttachEndpoint, ChangeEndpoint, Endpoint},
+    endpoints::{AttachEndpoint, ChangeEndpoint, Endpoint, EndpointState},
     policies::EndpointPolicy,
 };
 use netnode_plan::{access::Target, host::firewall::domain_set, records::Family};
@@ -223,4 +223,35 @@ fn a_docker_container_is_held_until_its_gateway_port_is_known() {
     by_hand(&job, "ip addr add 198.51.100.77/24 dev inner");
     by_hand(&job, "ip route replace default via 198.51.100.1 src 198.51.100.77");
     assert!(flow(&job, HOST).poll().is_err());
+}
+
+#[test]
+fn a_failed_hand_over_is_an_error_and_holds_only_its_own_port() {
+    let Some(site) = site("a_failed_hand_over_is_an_error_and_holds_only_its_own_port") else {
+        return;
+    };
+    let (host, daemon) = (site.host(0), &site.daemons[0]);
+    by_hand(host, "ip link add docker_gwbridge up address 02:00:00:00:00:01 type bridge");
+    by_hand(host, "ip addr add 198.51.100.1/24 dev docker_gwbridge");
+    let [job, later] = ["job", "later"].map(|name| site.lab.namespace(name));
+    let waiting =
+        AttachEndpoint { netns: "host".into(), hand_over: true, ..AttachEndpoint::default() };
+    let endpoint =
+        attach(&site, AttachEndpoint { policy: egress("host:81/udp"), ..waiting.clone() });
+    plug_into_docker(host, &job, 2);
+    take(host, &endpoint, &job);
+
+    let error = EndpointState::Error("no sandbox".into());
+    daemon.ask(daemon.client.report_endpoint(&endpoint.id, &error)).unwrap();
+    let unrestricted = AttachEndpoint { network: "web".into(), name: "later".into(), ..waiting };
+    daemon.ask(daemon.client.attach_endpoint(&unrestricted)).unwrap();
+    plug_into_docker(host, &later, 3);
+    until("the later container is released", || flow(&later, HOST).poll().is_ok());
+    assert!(flow(&job, HOST).poll().is_err());
+    assert_eq!(daemon.ask(daemon.client.endpoint(&endpoint.id)).unwrap().state, error);
+
+    let netns = Some(job.to_str().unwrap().into());
+    change(&site, &endpoint, &ChangeEndpoint { netns, ..ChangeEndpoint::default() });
+    flow(&job, HOST).ask().unwrap();
+    assert!(is_rejected(&job, HOST));
 }

@@ -149,8 +149,12 @@ impl Machine {
 
     /// Starts the daemon `dockerd` with these flags, and waits until it responds and has the image [`IMAGE`].
     pub async fn start_docker(&mut self, flags: &[&str]) -> Result<()> {
+        self.start_docker_with(Command::new(DOCKERD), flags).await
+    }
+
+    /// Like [`Machine::start_docker`], with a command that passes its further arguments to `dockerd`.
+    pub async fn start_docker_with(&mut self, mut dockerd: Command, flags: &[&str]) -> Result<()> {
         let (data, socket) = (self.folder.join("docker"), self.folder.join("docker.sock"));
-        let mut dockerd = Command::new("dockerd");
         dockerd
             .args(["--log-level", "warn"])
             .arg("--data-root")

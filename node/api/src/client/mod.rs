@@ -29,7 +29,7 @@ use crate::{
     debug::Debug,
     diff::{Diff, DiffQuery},
     dns::DnsAnswer,
-    endpoints::{AttachEndpoint, ChangeBackend, ChangeEndpoint, Endpoint},
+    endpoints::{AttachEndpoint, ChangeBackend, ChangeEndpoint, Endpoint, EndpointState},
     error::{ErrorBody, Problem},
     evict::{
         Authority, Evict, Evicted, Evictions, ExportAuthority, ExportedAuthority, ImportAuthority,
@@ -237,6 +237,15 @@ impl Client {
         request: &ChangeBackend,
     ) -> Result<Endpoint, ClientError> {
         self.call(Method::POST, &paths::of_backend(endpoint), json(request)?).await
+    }
+
+    /// Reports the state of an external driver's endpoint, or the error of a failed hand-over.
+    pub async fn report_endpoint(
+        &self,
+        endpoint: &str,
+        state: &EndpointState,
+    ) -> Result<Endpoint, ClientError> {
+        self.call(Method::POST, &paths::of_endpoint_state(endpoint), json(state)?).await
     }
 
     /// Lists the cluster's services.

@@ -154,6 +154,11 @@ impl Index {
         Some(Resolver { index: self, container })
     }
 
+    /// Whether Docker has finished starting or connecting the container of an endpoint.
+    pub(crate) fn has_started(&self, key: &str) -> bool {
+        self.by_endpoint.contains_key(key)
+    }
+
     /// The ways in which an endpoint's container can get around policy rules, each with the container's name.
     pub fn bypasses(&self, key: &str) -> Vec<(&str, &str)> {
         let container = self.by_endpoint.get(key).and_then(|id| self.containers.get(id));

@@ -19,7 +19,10 @@ pub(super) fn driver_routes() -> Vec<Route> {
         Route::new(
             POST,
             paths::ENDPOINT_STATE,
-            ("reportEndpoint", "Report the state of an endpoint from an external driver"),
+            (
+                "reportEndpoint",
+                "Report the state of an endpoint from an external driver, or a failed hand-over",
+            ),
             control::drivers::report,
         )
         .body::<endpoints::EndpointState>()

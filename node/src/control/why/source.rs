@@ -147,6 +147,9 @@ fn local_source(control: &Control, cluster: &Cluster, found: &Container) -> Foun
     let Some(namespace) =
         namespace.ok().filter(|it| !(found.endpoint.handed_over && it.is_hosts()))
     else {
+        if let EndpointState::Error(why) = &found.endpoint.state {
+            return Found::Unusable(Step::fail("source", "endpoint", format!("{name}: {why}")));
+        }
         let detail = format!("{} is not running", cluster.describe(found));
         return Found::Unusable(Step::fail("source", "not-running", detail));
     };

@@ -77,6 +77,8 @@ pub struct Namespace {
     id: NamespaceId,
     /// Cached, because reading the cookie spawns a thread.
     cookie: OnceLock<Option<u64>>,
+    /// Whether the sandbox's path refers to the namespace only in another process's mount namespace.
+    pub(super) is_mounted_elsewhere: bool,
 }
 
 impl Namespace {
@@ -88,7 +90,7 @@ impl Namespace {
         let file = File::open(if path == HOST { HOST_NETNS } else { path })?;
         let id = NamespaceId::of(&file.metadata()?);
         if id.device == NamespaceId::at(HOST_NETNS)?.device {
-            Ok(Self { file, id, cookie: OnceLock::new() })
+            Ok(Self { file, id, cookie: OnceLock::new(), is_mounted_elsewhere: false })
         } else {
             Err(io::Error::new(io::ErrorKind::InvalidInput, "not a network namespace"))
         }

@@ -89,7 +89,7 @@ pub use notifications::HostChanges;
 pub use path_socket::{PathSocket, PathSockets};
 pub use probe::holders;
 pub use read::MarkedLink;
-pub use sandboxes::{Ends, Hold, Sandboxes, Taken, is_dockers_mount};
+pub use sandboxes::{Ends, Hold, Sandboxes, Taken, is_dockers_mount, open_sandbox};
 pub use setup::{host_setup, rejects_marked};
 pub use udp_ports::is_roots_port;
 pub(crate) use wireguard::{DeviceGateways, GatewaySetup};

@@ -54,11 +54,31 @@ impl Processes {
     }
 
     fn rescan(&mut self) {
-        let all = fs::read_dir("/proc").into_iter().flatten();
-        let all = all.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
-        let all = all.filter_map(|pid| Some((NamespaceId::at(&netns_path(pid)).ok()?, pid)));
+        let all = pids().filter_map(|pid| Some((NamespaceId::at(&netns_path(pid)).ok()?, pid)));
         self.0 = all.collect();
     }
+}
+
+/// Opens a network namespace that a service of this host has mounted at `path` in its own mount namespace, as
+/// Docker from a snap does. Other processes see only the empty mount point.
+pub(super) fn open_in_other_mounts(path: &str) -> Option<Namespace> {
+    // An absolute symbolic link, such as `/var/run`, would lead back into netnode's mounts.
+    let path = fs::canonicalize(path).ok()?;
+    // Containers and unprivileged users control their own mounts, so they must not supply a sandbox.
+    let is_service = |pid: &i32| {
+        ["net", "pid", "user"].iter().all(|kind| {
+            let ids = [format!("/proc/{pid}/ns/{kind}"), format!("/proc/self/ns/{kind}")];
+            matches!(ids.map(|it| NamespaceId::at(&it)), [Ok(there), Ok(own)] if there == own)
+        })
+    };
+    let mut paths =
+        pids().filter(is_service).map(|pid| format!("/proc/{pid}/root{}", path.display()));
+    paths.find_map(|path| Namespace::open(&path).ok())
+}
+
+fn pids() -> impl Iterator<Item = i32> {
+    let all = fs::read_dir("/proc").into_iter().flatten();
+    all.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
 }
 
 /// Extracts the PID from a path of the form `/proc/PID/…`.

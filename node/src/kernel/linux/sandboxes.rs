@@ -6,7 +6,7 @@
 //!
 //! A mounted sandbox terminates when its path no longer refers to it. A sandbox attached by PID terminates
 //! with its last process. So does a Docker sandbox, whose mount remains if Docker is down when the container
-//! exits.
+//! exits. If Docker has its own mount namespace, only the processes count, because netnode can't see the mount.
 
 use std::{
     collections::BTreeMap,
@@ -24,7 +24,7 @@ use tokio::io::{Interest, unix::AsyncFd};
 
 use super::{
     identity::Namespace,
-    processes::{Process, Processes, pid_in},
+    processes::{Process, Processes, open_in_other_mounts, pid_in},
 };
 
 /// Polling this file reports mounts and unmounts (`proc_pid_mountinfo(5)`).
@@ -140,7 +140,7 @@ impl Sandboxes {
             self.lock_registry().iter().filter(|(path, _)| is_selected(path)).map(of).collect();
         let mut processes = Processes::default();
         let alive = all.into_iter().filter(|(path, namespace, known, opened_at)| {
-            if pid_in(path).is_none() && !namespace.is_at(path) {
+            if pid_in(path).is_none() && !namespace.is_mounted_elsewhere && !namespace.is_at(path) {
                 return false;
             }
             let found = match known {
@@ -259,6 +259,19 @@ impl Ends {
         }
         Ok(())
     }
+}
+
+/// Opens the network namespace of a sandbox, also if Docker has mounted it in its own mount namespace.
+///
+/// # Errors
+/// The path doesn't exist or is not a namespace.
+pub fn open_sandbox(path: &str) -> io::Result<Namespace> {
+    Namespace::open(path).or_else(|error| {
+        let found = is_dockers_mount(path).then(|| open_in_other_mounts(path));
+        let mut namespace = found.flatten().ok_or(error)?;
+        namespace.is_mounted_elsewhere = true;
+        Ok(namespace)
+    })
 }
 
 /// Whether the path looks like a Docker container's namespace, such as `/run/docker/netns/ID`. `/run/netns`

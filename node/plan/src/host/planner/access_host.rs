@@ -9,7 +9,7 @@ use alloc::{
 
 use ipnet::IpNet;
 
-use super::{Local, Plan, Planner};
+use super::{Local, Plan, Planner, State};
 use crate::{
     access::{Rule, Rules},
     cow_map::CowMap,
@@ -37,6 +37,9 @@ pub(super) struct HostAccessPlan {
     containers: CowMap<String, GuardedContainer>,
     /// `None` if nothing is guarded, or if an input has changed.
     cached: Option<Arc<HostAccess>>,
+    /// The waiting endpoints whose sandboxes can't be found. Each has its error, and the unidentified ports at
+    /// the time of the failure, one of which may be its container's port.
+    failed: BTreeMap<EndpointId, (State, BTreeSet<LinkName>)>,
     has_docker: bool,
     has_domains: bool,
     lacks_labels: bool,
@@ -70,8 +73,22 @@ impl Planner {
         (self.host_access.docker, self.host_access.cached, self.stale) = (now, None, true);
     }
 
+    /// Records that the container of a waiting endpoint has started, but its sandbox can't be found. The
+    /// container already has its gateway port, so ports that appear later need not be held for it.
+    pub fn handle_failed_hand_over(&mut self, id: EndpointId, error: State) {
+        let access = &mut self.host_access;
+        access.failed.insert(id, (error, access.docker.other_ports.clone()));
+        (access.cached, self.stale) = (None, true);
+    }
+
+    /// The error of an endpoint's hand-over, until the endpoint has a sandbox.
+    pub fn failed_hand_over(&self, id: EndpointId) -> Option<&State> {
+        self.host_access.failed.get(&id).map(|(error, _)| error)
+    }
+
     /// Adds the host's policies to a plan that has all links.
     pub(super) fn plan_host_access(&mut self, plan: &mut Plan) {
+        self.host_access.failed.retain(|id, _| self.locals.get(id).is_some_and(Local::is_waiting));
         if self.outdated.all || !self.outdated.containers.is_empty() {
             self.host_access.containers = self.guarded_containers();
             self.host_access.cached = None;
@@ -157,12 +174,17 @@ impl Planner {
     fn port_hold(&self) -> Option<PortHold> {
         let docker = &self.host_access.docker;
         // Docker adds no gateway port for an internal network.
-        let leads_out = |local: &&Local| {
+        let leads_out = |(_, local): &(&EndpointId, &Local)| {
             self.catalog.get(local.network).is_none_or(|it| !it.record.options.internal)
         };
-        let endpoints = self.guarded_docker_endpoints().filter(leads_out);
-        let found: Vec<_> = endpoints.map(|local| docker.sandboxes.get(&local.netns)).collect();
-        if found.iter().all(|port| matches!(port, Some(Some(_)))) {
+        let (mut found, mut suspects) = (Vec::new(), Vec::new());
+        for (id, local) in self.guarded_docker_endpoints().filter(leads_out) {
+            match self.host_access.failed.get(id) {
+                Some((_, ports)) => suspects.push(ports),
+                None => found.push(docker.sandboxes.get(&local.netns)),
+            }
+        }
+        if suspects.is_empty() && found.iter().all(|port| matches!(port, Some(Some(_)))) {
             return None;
         }
         let mut hold = PortHold {
@@ -170,14 +192,23 @@ impl Planner {
             undecided: docker.other_ports.clone(),
         };
         if found.iter().all(Option::is_some) {
-            hold.released.append(&mut hold.undecided);
+            let is_later = |port: &LinkName| !suspects.iter().any(|ports| ports.contains(port));
+            hold.released.extend(hold.undecided.extract_if(.., is_later));
         }
         Some(hold)
     }
 
-    fn guarded_docker_endpoints(&self) -> impl Iterator<Item = &Local> {
-        let guarded = &self.host_access.containers;
-        self.locals.values().filter(|local| local.handed_over && guarded.contains_key(&local.netns))
+    fn guarded_docker_endpoints(&self) -> impl Iterator<Item = (&EndpointId, &Local)> {
+        // The waiting endpoints of all containers share one entry.
+        let has_rules = |local: &Local| {
+            let workload = local.workload(&self.catalog);
+            workload.is_pending || workload.ingress.is_some() || workload.egress.is_some()
+        };
+        self.locals.iter().filter(move |(_, local)| {
+            local.handed_over
+                && self.host_access.containers.contains_key(&local.netns)
+                && (!local.is_waiting() || has_rules(local))
+        })
     }
 }
 
