@@ -31,19 +31,10 @@ impl Plugin {
         {
             tracing::debug!(container = id, %error, "failed to register a container's name before it started");
         }
-        let container = match self.engine.container(id).await {
-            Err(error) if error.is_not_found() => {
-                self.inventory.put(id, None);
-                self.deploy_labels.forget(id);
-                return Ok(());
-            }
-            container => container?,
-        };
-        self.inventory.put(id, Some(self.container_info(&container).await?));
-        let mut endpoints = self.endpoints(&container).await?;
-        if endpoints.is_empty() {
-            return Ok(());
-        }
+        let inspected = self.inspect_container(id).await;
+        let task = format!("read the names and labels of container {}", id.get(..12).unwrap_or(id));
+        self.notes.record_attempt(&task, inspected.as_ref().err());
+        let Some((container, mut endpoints)) = inspected? else { return Ok(()) };
         let now = SystemTime::now();
         let stops = [StopPeriod::from_signals(&pending.signals, &container), self.state.stop(id)];
         let stop = stops.into_iter().flatten().find(|stop| stop.is_in_progress(&container, now));
@@ -88,6 +79,24 @@ impl Plugin {
             self.notes.set(&attached.key, name, attached.notes);
         }
         synced
+    }
+
+    /// Updates a container's entry in the inventory. Returns the container if it has endpoints.
+    async fn inspect_container(
+        &self,
+        id: &str,
+    ) -> Result<Option<(Container, Vec<ContainerEndpoint>)>, CallError> {
+        let container = match self.engine.container(id).await {
+            Err(error) if error.is_not_found() => {
+                self.inventory.put(id, None);
+                self.deploy_labels.forget(id);
+                return Ok(None);
+            }
+            container => container?,
+        };
+        self.inventory.put(id, Some(self.container_info(&container).await?));
+        let endpoints = self.endpoints(&container).await?;
+        Ok((!endpoints.is_empty()).then_some((container, endpoints)))
     }
 
     /// Records the ports of a new container.

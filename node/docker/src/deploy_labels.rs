@@ -29,9 +29,9 @@ const MAX_BYTES: u64 = 1 << 20;
 /// Reading needs a timeout because the files may be on a network file system.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The misplaced labels of each container. The files are read once for a container.
+/// The misplaced labels of each container. The files are read once for a container; `None` if that timed out.
 #[derive(Debug, Default)]
-pub(crate) struct DeployLabels(Mutex<BTreeMap<String, BTreeSet<&'static str>>>);
+pub(crate) struct DeployLabels(Mutex<BTreeMap<String, Option<BTreeSet<&'static str>>>>);
 
 impl DeployLabels {
     /// A note for each label that a container has under `deploy.labels` only. Policy labels have their own notes.
@@ -42,7 +42,10 @@ impl DeployLabels {
             ))
         };
         let misplaced = self.misplaced(container, labels).await.into_iter();
-        misplaced.filter(|label| intended_label(label).is_none()).map(note).collect()
+        let unread = self.lock().get(container).is_some_and(Option::is_none).then(|| {
+            Note::warning("reading the Compose file timed out, so netnode did not check it for labels under `deploy.labels`, which have no effect")
+        });
+        misplaced.filter(|label| intended_label(label).is_none()).map(note).chain(unread).collect()
     }
 
     /// The labels that a container has under `deploy.labels` only.
@@ -58,9 +61,9 @@ impl DeployLabels {
                 texts.flat_map(|text| misplaced_labels(&text, &service)).collect()
             });
             let found = timeout(READ_TIMEOUT, reading).await.ok().and_then(Result::ok);
-            self.lock().insert(container.to_owned(), found.unwrap_or_default());
+            self.lock().insert(container.to_owned(), found);
         }
-        let found = self.lock().get(container).cloned().unwrap_or_default();
+        let found = self.lock().get(container).cloned().flatten().unwrap_or_default();
         found.into_iter().filter(|label| !labels.contains_key(*label)).map(str::to_owned).collect()
     }
 
@@ -68,7 +71,7 @@ impl DeployLabels {
         self.lock().remove(container);
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, BTreeSet<&'static str>>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Option<BTreeSet<&'static str>>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -153,6 +156,13 @@ services:\r
         for other in [file, "", "}{", &"[".repeat(100_000), &"- ".repeat(100_000)] {
             assert!(misplaced_labels(other, "db").is_empty());
         }
+    }
+
+    #[tokio::test]
+    async fn a_compose_file_that_was_not_read_in_time_is_reported() {
+        let labels = DeployLabels(Mutex::new([("slow".to_owned(), None)].into()));
+        assert!(labels.notes("slow", &Labels::new()).await[0].what.contains("timed out"));
+        assert_eq!(labels.notes("other", &Labels::new()).await, []);
     }
 
     #[test]

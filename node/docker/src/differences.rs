@@ -29,14 +29,17 @@ pub struct Difference {
     pub is_used: bool,
 }
 
-/// Lists the Docker networks that differ from their cluster networks. The list is empty if Docker does not
-/// respond.
-pub async fn differences(config: &Config, cluster: &[Network]) -> Vec<Difference> {
+/// Lists the Docker networks that differ from their cluster networks.
+///
+/// # Errors
+/// Docker doesn't list its networks. The text says why.
+pub async fn differences(config: &Config, cluster: &[Network]) -> Result<Vec<Difference>, String> {
     let engine = Engine::new(&config.engine);
-    let Ok(Ok(all)) = timeout(LIST_TIMEOUT, engine.networks()).await else { return Vec::new() };
+    let listed = timeout(LIST_TIMEOUT, engine.networks()).await;
+    let all = listed.map_err(|_| "Docker did not respond")?.map_err(|error| error.to_string())?;
     let (driver, stored) = (config.driver(), State::load(&config.state).snapshot());
     let ours = all.iter().filter(|in_docker| in_docker.driver == driver);
-    ours.filter_map(|in_docker| difference(in_docker, &stored, cluster, &driver)).collect()
+    Ok(ours.filter_map(|in_docker| difference(in_docker, &stored, cluster, &driver)).collect())
 }
 
 fn difference(

@@ -16,7 +16,7 @@ use tokio::{
 use crate::{
     CallError, Plugin,
     driver::{KEY, endpoint_key, ignore_not_found},
-    engine::{Actor, ContainerSummary, Event, Events},
+    engine::{Actor, ContainerSummary, EngineError, Event, Events},
     follow::SERVICES_TABLE,
     health::STOP_TIMEOUT,
     ipam::RESERVATION_PREFIX,
@@ -51,7 +51,11 @@ impl Plugin {
     /// Keeps containers in sync, and reconnects whenever Docker restarts. Never returns.
     pub(crate) async fn follow_containers(self: Arc<Self>) {
         loop {
-            match self.engine.events().await {
+            let events = self.engine.events().await;
+            let refusal =
+                events.as_ref().err().filter(|it| matches!(it, EngineError::Refused { .. }));
+            self.notes.record_attempt("subscribe to Docker's events", refusal);
+            match events {
                 Ok(events) => {
                     tracing::info!("connected to Docker");
                     // Networks may have changed before the event stream was opened.
@@ -62,8 +66,7 @@ impl Plugin {
                         () = self.follow_services() => {}
                     }
                     self.inventory.set_connected(false);
-                    self.notes.keys().iter().for_each(|key| self.notes.forget(key));
-                    self.notes.set_unattached(Vec::new());
+                    self.notes.clear();
                     self.engine.record_disconnect();
                 }
                 Err(error) => tracing::trace!(%error, "Docker is not available yet"),
@@ -80,13 +83,15 @@ impl Plugin {
             let (mut review, mut full_at) = (Review::default(), Instant::now());
             loop {
                 let full = full_at <= Instant::now();
-                match self.review(&mut review, full).await {
+                let reviewed = self.review(&mut review, full).await;
+                self.notes.record_attempt(
+                    "update the services of Docker's containers",
+                    reviewed.as_ref().err(),
+                );
+                match reviewed {
                     Ok(()) if full => full_at = Instant::now() + self.cleanup_period,
                     Ok(()) => {}
-                    Err(error) => {
-                        tracing::debug!(%error, "failed to reconcile services with Docker's containers");
-                        self.containers_changed.notify_one();
-                    }
+                    Err(_) => self.containers_changed.notify_one(),
                 }
                 sleep(MIN_RECONCILE_INTERVAL).await;
                 tokio::select! {
@@ -268,9 +273,8 @@ impl Plugin {
             }
             Ok(())
         };
-        if let Err(error) = removed.await {
-            tracing::debug!(%error, "failed to reconcile endpoints with Docker");
-        }
+        let error = removed.await.err();
+        self.notes.record_attempt("remove endpoints that no longer exist in Docker", error);
         TaskResult::Finished
     }
 
@@ -291,8 +295,9 @@ impl Plugin {
     /// The keys of the endpoints that the engine has on our networks.
     async fn docker_endpoint_keys(&self) -> Result<BTreeSet<String>, CallError> {
         let mut endpoints = BTreeSet::new();
-        for network in self.state.snapshot().networks.keys() {
-            let there = match self.engine.network(network).await {
+        // The stored networks would not do: if their file was lost, every endpoint would count as an orphan.
+        for network in self.engine.networks().await?.iter().filter(|it| it.driver == self.driver) {
+            let there = match self.engine.network(&network.id).await {
                 Err(error) if error.is_not_found() => continue,
                 there => there?,
             };

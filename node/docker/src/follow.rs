@@ -46,15 +46,18 @@ impl Plugin {
             loop {
                 // A timeout triggers a reconciliation too.
                 let _ = timeout(RECONCILE_INTERVAL, self.networks_changed.notified()).await;
-                match self.reconcile_networks().await {
+                let failed = match self.reconcile_networks().await {
+                    Ok(failed) => failed,
                     // If Docker is down, the event loop signals `networks_changed` after it has reconnected.
-                    Ok(()) | Err(CallError::Engine(EngineError::Unreachable { .. })) => {}
+                    Err(CallError::Engine(EngineError::Unreachable { .. })) => Vec::new(),
                     Err(error) => {
-                        tracing::debug!(%error, "failed to reconcile networks with Docker; retrying");
                         sleep(RETRY_DELAY).await;
                         self.networks_changed.notify_one();
+                        vec![error.to_string()]
                     }
-                }
+                };
+                let error = (!failed.is_empty()).then(|| failed.join("; "));
+                self.notes.record_attempt("synchronise networks with Docker", error);
             }
         };
         tokio::join!(
@@ -64,7 +67,9 @@ impl Plugin {
         );
     }
 
-    async fn reconcile_networks(&self) -> Result<(), CallError> {
+    /// Returns the errors of the steps that failed in the last round.
+    async fn reconcile_networks(&self) -> Result<Vec<String>, CallError> {
+        let mut failed = Vec::new();
         for _ in 0..MAX_ROUNDS {
             let engine = self.engine.networks().await?;
             let (cluster, claims) = (self.node.networks().await?, self.claims().await?);
@@ -88,20 +93,22 @@ impl Plugin {
                 now_us: u64::try_from(now.as_micros()).unwrap_or(u64::MAX),
             });
             let mut has_changed = false;
+            failed.clear();
             for step in steps {
-                let message = format!("{step:?}");
+                let name = step.network_name(&engine).to_owned();
                 match self.apply_step(step).await {
                     Ok(changed) => has_changed |= changed,
                     Err(error) => {
-                        tracing::info!(step = message, %error, "failed to synchronise a network with Docker");
+                        tracing::info!(name, %error, "failed to synchronise a network with Docker");
+                        failed.push(format!("network {name}: {error}"));
                     }
                 }
             }
             if !has_changed {
-                return Ok(());
+                break;
             }
         }
-        Ok(())
+        Ok(failed)
     }
 
     /// Returns whether the step changed anything.

@@ -125,7 +125,7 @@ impl Config {
 
 /// Runs the plugin's server and background tasks.
 pub async fn run(config: Config) -> Infallible {
-    let socket = bind_with_retry(&config.plugin).await;
+    let socket = bind_with_retry(&config.plugin, &config.notes).await;
     let plugin = Arc::new(Plugin::new(&config));
     let descriptions = config.state.with_file_name(INVENTORY_FILE);
     config.inventory.load(&descriptions);
@@ -135,7 +135,7 @@ pub async fn run(config: Config) -> Infallible {
         async move { plugin.handle_request(&method, &body).await }
     };
     tokio::join!(
-        socket.serve(answer),
+        socket.serve(answer, config.notes.clone()),
         plugin.clone().follow_networks(),
         plugin.follow_containers(),
         config.inventory.save_on_change(&descriptions)
@@ -145,19 +145,20 @@ pub async fn run(config: Config) -> Infallible {
 
 /// Rejects Docker's requests with the error `why`. Used when netnode cannot start.
 pub async fn refuse(plugin: &Path, why: &str) -> Infallible {
-    let socket = bind_with_retry(plugin).await;
+    let notes = Notes::default();
+    let socket = bind_with_retry(plugin, &notes).await;
     let why: Arc<str> = why.into();
     let answer = move |method: String, _: Bytes| {
         let why = why.clone();
         async move { static_response(&method).unwrap_or_else(|| error_response(&method, &why)) }
     };
-    socket.serve(answer).await;
+    socket.serve(answer, notes).await;
     std::future::pending().await
 }
 
-async fn bind_with_retry(path: &Path) -> PluginSocket {
+async fn bind_with_retry(path: &Path, notes: &Notes) -> PluginSocket {
     loop {
-        match PluginSocket::bind(path).await {
+        match PluginSocket::bind(path, notes).await {
             Ok(socket) => return socket,
             Err(error) => {
                 tracing::warn!(path = %path.display(), %error, "failed to open the Docker plugin socket; choose another path with the `docker_plugin` setting");

@@ -1,9 +1,16 @@
-//! Warnings and faults of this host's containers, kept for `endpoint ls` and `doctor`.
+//! Warnings and faults of this host's containers and of the plugin's background tasks, kept for `endpoint ls` and `doctor`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    fmt::Display,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
 };
+
+use tokio::time::Instant;
+
+/// How long a background task must keep failing before `doctor` reports it. Most failures end with the next retry.
+const FAILURE_GRACE: Duration = Duration::from_secs(3);
 
 /// A warning or fault about a container setting that was ignored, shortened or rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,6 +47,8 @@ struct Inner {
     by_endpoint: BTreeMap<String, (String, Vec<Note>)>,
     /// Notes about containers without an endpoint.
     unattached: Vec<Note>,
+    /// The background tasks whose last attempt failed, each with the time of its first failure and its error.
+    failing: BTreeMap<String, (Instant, String)>,
 }
 
 impl Notes {
@@ -54,7 +63,21 @@ impl Notes {
         let by_endpoint = all.by_endpoint.values().flat_map(|(container, notes)| {
             notes.iter().map(move |note| note.about(&format!("container {container}")))
         });
-        by_endpoint.chain(all.unattached.iter().cloned()).collect()
+        let failing = all.failing.iter().filter(|(_, (since, _))| since.elapsed() >= FAILURE_GRACE);
+        let failing = failing
+            .map(|(task, (_, error))| Note::fault(format!("netnode failed to {task}: {error}")));
+        by_endpoint.chain(all.unattached.iter().cloned()).chain(failing).collect()
+    }
+
+    /// Records the result of an attempt of a background task. `task` completes the phrase "failed to".
+    pub(crate) fn record_attempt(&self, task: &str, error: Option<impl Display>) {
+        let mut all = self.lock();
+        let before = all.failing.remove(task);
+        if let Some(error) = error {
+            tracing::debug!(%error, "failed to {task}");
+            let since = before.map_or_else(Instant::now, |(since, _)| since);
+            all.failing.insert(task.to_owned(), (since, error.to_string()));
+        }
     }
 
     /// Replaces the notes about an endpoint, and logs the new ones.
@@ -78,6 +101,11 @@ impl Notes {
         all.unattached = notes;
     }
 
+    /// Forgets all notes. A task that keeps failing is reported again.
+    pub(crate) fn clear(&self) {
+        *self.lock() = Inner::default();
+    }
+
     /// Keys of the endpoints that have notes.
     pub(crate) fn keys(&self) -> BTreeSet<String> {
         self.lock().by_endpoint.keys().cloned().collect()
@@ -89,5 +117,24 @@ impl Notes {
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::sleep;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_task_is_reported_while_it_keeps_failing() {
+        let notes = Notes::default();
+        notes.record_attempt("list", Some("first"));
+        assert_eq!(notes.all(), []);
+        sleep(FAILURE_GRACE).await;
+        notes.record_attempt("list", Some("second"));
+        assert_eq!(notes.all(), [Note::fault("netnode failed to list: second")]);
+        notes.record_attempt("list", None::<&str>);
+        assert_eq!(notes.all(), []);
     }
 }

@@ -61,6 +61,21 @@ pub(crate) enum Step {
     Drop { network: String },
 }
 
+impl Step {
+    /// The Docker name of the step's network, or else its ID.
+    pub(crate) fn network_name<'a>(&'a self, engine: &'a [EngineNetwork]) -> &'a str {
+        match self {
+            Self::Claim { spec, .. } | Self::Create { spec, .. } => &spec.name,
+            Self::Settle { id }
+            | Self::Forget { id }
+            | Self::Remove { id }
+            | Self::Drop { network: id } => {
+                engine.iter().find(|it| it.id == *id).map_or(id, |it| &it.spec.name)
+            }
+        }
+    }
+}
+
 /// Plans one round of steps. Applying them can make more steps necessary.
 pub(crate) fn steps(snapshot: &Snapshot<'_>) -> Vec<Step> {
     let mut steps = Vec::new();

@@ -82,8 +82,9 @@ impl Plugin {
             self.notes.forget(&key);
         }
         let ours = self.state.snapshot().networks;
-        self.notes
-            .set_unattached(usage::unused_label_notes(&containers, |id| ours.contains_key(id)));
+        let mut notes = usage::unused_label_notes(&containers, |id| ours.contains_key(id));
+        notes.extend(self.state.loss.clone());
+        self.notes.set_unattached(notes);
         Ok(containers)
     }
 

@@ -25,7 +25,7 @@ use tokio::{
     time::{interval, sleep, timeout},
 };
 
-use crate::protocol::error_response;
+use crate::{Notes, protocol::error_response};
 
 /// Connections beyond this limit wait in the listen backlog.
 const MAX_CONNECTIONS: usize = 256;
@@ -48,8 +48,16 @@ pub(crate) struct PluginSocket {
 }
 
 impl PluginSocket {
-    /// Listens at `path`, atomically replacing any stale socket file.
-    pub(crate) async fn bind(path: &Path) -> io::Result<Self> {
+    /// Listens at `path`, atomically replacing any stale socket file. `notes` receives any error.
+    pub(crate) async fn bind(path: &Path, notes: &Notes) -> io::Result<Self> {
+        let bound = Self::listen(path).await;
+        let task =
+            format!("open the Docker plugin socket {} (setting `docker_plugin`)", path.display());
+        notes.record_attempt(&task, bound.as_ref().err());
+        bound
+    }
+
+    async fn listen(path: &Path) -> io::Result<Self> {
         if UnixStream::connect(path).await.is_ok() {
             return Err(io::Error::new(
                 io::ErrorKind::AddrInUse,
@@ -76,6 +84,7 @@ impl PluginSocket {
     pub(crate) async fn serve<A>(
         mut self,
         handler: impl Fn(String, Bytes) -> A + Clone + Send + 'static,
+        notes: Notes,
     ) where
         A: Future<Output = Value> + Send + 'static,
     {
@@ -85,7 +94,7 @@ impl PluginSocket {
                 accepted = self.listener.accept(), if connections.len() < MAX_CONNECTIONS => accepted,
                 Some(_) = connections.join_next() => continue,
                 _ = period.tick() => {
-                    self.rebind_if_removed().await;
+                    self.rebind_if_removed(&notes).await;
                     continue;
                 }
             };
@@ -102,18 +111,12 @@ impl PluginSocket {
     }
 
     /// Binds the socket again if its file is gone. Installing or removing Docker clears the plugin directory.
-    async fn rebind_if_removed(&mut self) {
-        if self.file.exists() {
-            return;
-        }
-        match Self::bind(&self.file.path).await {
-            Ok(new) => {
-                tracing::warn!(path = %self.file.path.display(), "recreated the Docker plugin socket, which had been removed");
-                *self = new;
-            }
-            Err(error) => {
-                tracing::debug!(path = %self.file.path.display(), %error, "failed to recreate the Docker plugin socket");
-            }
+    async fn rebind_if_removed(&mut self, notes: &Notes) {
+        if !self.file.exists()
+            && let Ok(new) = Self::bind(&self.file.path, notes).await
+        {
+            tracing::warn!(path = %self.file.path.display(), "recreated the Docker plugin socket, which had been removed");
+            *self = new;
         }
     }
 }
@@ -173,9 +176,12 @@ mod tests {
     async fn a_socket_whose_file_is_removed_comes_back() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("plugins/netnode.sock");
-        let socket = PluginSocket::bind(&path).await.unwrap();
-        assert!(PluginSocket::bind(&path).await.is_err(), "it is in use");
-        tokio::spawn(socket.serve(|method, _| async move { method.into() }));
+        let notes = Notes::default();
+        let socket = PluginSocket::bind(&path, &notes).await.unwrap();
+        assert!(PluginSocket::bind(&path, &notes).await.is_err(), "it is in use");
+        sleep(READ_TIMEOUT).await;
+        assert!(notes.all()[0].what.contains("another process is listening"));
+        tokio::spawn(socket.serve(|method, _| async move { method.into() }, notes.clone()));
         fs::remove_dir_all(folder.path().join("plugins")).unwrap();
         let mut stream = loop {
             match UnixStream::connect(&path).await {
@@ -187,5 +193,6 @@ mod tests {
         let mut message = String::new();
         stream.read_to_string(&mut message).await.unwrap();
         assert!(message.ends_with("\"Plugin.Activate\""), "{message}");
+        assert_eq!(notes.all(), []);
     }
 }

@@ -14,7 +14,7 @@ use netnode_api::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::{health::StopPeriod, networks::OVERLAY};
+use crate::{health::StopPeriod, networks::OVERLAY, notes::Note};
 
 /// The content of the state file.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -69,6 +69,8 @@ impl StoredNetwork {
 pub(crate) struct State {
     path: PathBuf,
     stored: Mutex<StoredState>,
+    /// A warning if the saved state was lost.
+    pub(crate) loss: Option<Note>,
 }
 
 impl State {
@@ -80,11 +82,14 @@ impl State {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(StoredState::default()),
             Err(error) => Err(error),
         };
-        let stored = read.unwrap_or_else(|error| {
-            tracing::warn!(path = %path.display(), %error, "failed to load the saved state of Docker networks");
-            StoredState::default()
+        let loss = read.as_ref().err().map(|error| {
+            Note::warning(format!(
+                "netnode failed to load {}: {error}. Restart the Docker containers on netnode networks, and then \
+                 netnode, to restore their names and labels",
+                path.display()
+            ))
         });
-        Self { path: path.to_owned(), stored: Mutex::new(stored) }
+        Self { path: path.to_owned(), stored: Mutex::new(read.unwrap_or_default()), loss }
     }
 
     pub(crate) fn snapshot(&self) -> StoredState {
@@ -135,5 +140,6 @@ mod tests {
         assert_eq!(State::load(&path).network("d1"), Some(known));
         fs::write(&path, "{").unwrap();
         assert_eq!(State::load(&path).snapshot(), StoredState::default());
+        assert!(State::load(&path).loss.unwrap().what.contains("docker.json"));
     }
 }

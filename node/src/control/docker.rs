@@ -7,7 +7,7 @@ use netnode_api::{
     doctor::{Cause, Finding},
     services::PublishedPort,
 };
-use netnode_docker::{Difference, Inventory, Note, USAGE, Usages, listed_as};
+use netnode_docker::{Difference, Inventory, KEY, Note, USAGE, Usages, listed_as};
 use netnode_plan::{host::publish::Published, records::ServiceRecord};
 
 use super::{Control, names::Names, networks};
@@ -51,9 +51,12 @@ pub(super) async fn findings(control: &Control) -> Vec<Finding> {
     let Some(docker) = &control.docker else { return Vec::new() };
     let catalog = control.networks.catalog();
     let all: Vec<_> = catalog.iter().map(|(id, listed)| networks::network(id, listed)).collect();
-    let differences = netnode_docker::differences(docker, &all).await;
     // An error means that the node is stopping, which ends the diagnosis anyway.
     let mut notes = local_service_notes(control).await.unwrap_or_default();
+    let differences = netnode_docker::differences(docker, &all).await.unwrap_or_else(|error| {
+        notes.extend(unreachable_engine(control, &error));
+        Vec::new()
+    });
     notes.extend(docker.notes.all());
     notes.extend(blocked_containers(control, &docker.inventory));
     notes.extend(policy_bypasses(control, &docker.inventory));
@@ -67,6 +70,17 @@ pub(super) async fn findings(control: &Control) -> Vec<Finding> {
     }
     let of_note = |Note { what, is_fault }| Finding { is_fault, ..fault(Cause::Container, what) };
     differences.into_iter().map(mismatch_finding).chain(notes.into_iter().map(of_note)).collect()
+}
+
+/// The fault of an Engine API that is unavailable although Docker has endpoints.
+fn unreachable_engine(control: &Control, error: &str) -> Option<Note> {
+    let endpoints = control.endpoints.list();
+    endpoints.iter().filter_map(|it| it.local.key.as_ref()).find(|key| key.starts_with(KEY))?;
+    let what = format!(
+        "netnode cannot read the names, labels and health of Docker's containers: {error}. Start Docker, or \
+         correct the `docker_engine` setting"
+    );
+    Some(Note { what, is_fault: true })
 }
 
 /// Warnings about containers that have policy rules, but can get around them.

@@ -45,12 +45,17 @@ pub(super) async fn examine(
             .into_iter()
             .chain(check_writable(&state_dir).or_else(|| low_disk_space(&state_dir)))
             .collect();
-        if let Ok(nets) = host_nets() {
-            findings.extend(check_addresses(&nets, own, &further));
-            findings.extend(
-                used.iter()
-                    .flat_map(|(record, has_host)| shadowed_routes(&nets, record, *has_host)),
-            );
+        match host_nets() {
+            Ok(nets) => {
+                findings.extend(check_addresses(&nets, own, &further));
+                let shadowed =
+                    |(record, has_host): &(_, bool)| shadowed_routes(&nets, record, *has_host);
+                findings.extend(used.iter().flat_map(shadowed));
+            }
+            Err(error) => {
+                let what = format!("this host's addresses and routes were not checked: {error}");
+                findings.push(warning(Cause::Kernel, what));
+            }
         }
         findings
     };

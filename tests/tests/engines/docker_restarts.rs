@@ -9,9 +9,13 @@ use netdb_tests::{
     node::Node,
     wait::until,
 };
+use netnode_api::endpoints::AttachEndpoint;
 use nix::sys::signal::Signal;
 
-use crate::docker::{CREATE, wait_ping};
+use crate::{
+    docker::{CREATE, wait_ping},
+    policies::wait_finding,
+};
 
 /// Waits until a node has these endpoints and no others.
 async fn wait_endpoints(node: &Node, wanted: &[&str]) {
@@ -174,4 +178,32 @@ async fn containers_that_come_and_go_leave_nothing() {
     }
     wait_endpoints(node, &[]).await;
     assert_eq!(state().await, before);
+}
+
+#[tokio::test]
+async fn a_damaged_plugin_state_is_reported_and_detaches_no_container() {
+    let test = "a_damaged_plugin_state_is_reported_and_detaches_no_container";
+    let Some(mut engines) = Engines::start(test, 1).await.unwrap() else { return };
+    let (node, machine) = (&mut engines.cluster.nodes[0], &engines.machines[0]);
+    machine.docker(&[&CREATE[..], &["null", "web"]].concat()).await.unwrap();
+    machine.container("kept", &["--network=web"], &[]).await.unwrap();
+    wait_endpoints(node, &["kept"]).await;
+    // The removal of a real orphan shows that netnode has searched for orphans.
+    let orphan = AttachEndpoint {
+        network: "web".into(),
+        name: "orphan".into(),
+        netns: "host".into(),
+        key: Some("docker:orphan".into()),
+        hand_over: true,
+        ..AttachEndpoint::default()
+    };
+    node.client().attach_endpoint(&orphan).await.unwrap();
+    node.kill().unwrap();
+    fs::write(node.state_dir().join("docker.json"), "{").unwrap();
+    machine.shell("mv /run/docker.sock /run/hidden.sock").await.unwrap();
+    node.start().await.unwrap();
+    wait_finding(node, "correct the `docker_engine` setting").await;
+    machine.shell("mv /run/hidden.sock /run/docker.sock").await.unwrap();
+    wait_finding(node, "docker.json").await;
+    wait_endpoints(node, &["kept"]).await;
 }

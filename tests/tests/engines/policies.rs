@@ -208,7 +208,7 @@ async fn wait_log(machine: &Machine, container: &str, expected: &[&str]) {
     .unwrap();
 }
 
-async fn wait_finding(node: &Node, text: &str) {
+pub(crate) async fn wait_finding(node: &Node, text: &str) {
     until(&format!("doctor reports {text:?}"), async || {
         let all = findings(node, Cause::Container).await.join("\n");
         ensure!(all.contains(text), "{all}");
