@@ -98,8 +98,7 @@ async fn a_sandbox_that_cannot_be_found_is_an_endpoint_error() {
     start_containers(machine).await;
     until("both endpoints have an error", async || {
         let all = node.client().endpoints().await?;
-        let is_error =
-            |state| matches!(state, &EndpointState::Error(ref why) if why.contains("/run/private"));
+        let is_error = |state: &EndpointState| matches!(state, EndpointState::Error(why) if why.contains("/run/private"));
         ensure!(all.iter().all(|it| is_error(&it.state)), "{all:?}");
         Ok(())
     })
