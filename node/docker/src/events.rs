@@ -224,12 +224,15 @@ impl Plugin {
     /// Searches Docker's event history for signals sent before the event stream was opened.
     async fn missed_signals(self: Arc<Self>) -> TaskResult {
         let now = SystemTime::now();
-        let kills =
-            self.engine.kill_events(now.checked_sub(STOP_TIMEOUT).unwrap_or(now)..now).await;
-        let kills = kills.unwrap_or_else(|error| {
-            tracing::debug!(%error, "failed to read past events from Docker");
-            Vec::new()
-        });
+        let kills = loop {
+            let kills =
+                self.engine.kill_events(now.checked_sub(STOP_TIMEOUT).unwrap_or(now)..now).await;
+            self.notes.record_attempt("read past stop signals from Docker", kills.as_ref().err());
+            match kills {
+                Ok(kills) => break kills,
+                Err(_) => sleep(RECONNECT_DELAY).await,
+            }
+        };
         TaskResult::NeedsSync(
             kills.iter().map(|kill| (kill.actor.id.clone(), pending_signal(kill))).collect(),
         )

@@ -98,8 +98,12 @@ async fn report_ignored_fields(
         }
     }
     let source = format!("CNI configuration {}", config.name);
-    // An empty list withdraws earlier warnings. A netnode of an earlier release doesn't have this route.
-    let _ = client.set_warnings(&PluginWarnings { source, messages }).await;
+    // An empty list withdraws earlier warnings.
+    let warnings = PluginWarnings { source, messages };
+    if client.set_warnings(&warnings).await.is_err() {
+        // A netnode of an earlier release doesn't have this route, so use the runtime's log.
+        wanted.warnings.extend(warnings.messages);
+    }
     Ok(())
 }
 

@@ -90,6 +90,16 @@ fn fields_without_an_effect_are_named() {
     }
 }
 
+#[tokio::test]
+async fn warnings_that_netnode_does_not_accept_go_to_the_runtime() {
+    let mut attachment = read(&recorded("podman")).unwrap().attachment().unwrap();
+    attachment.create = None;
+    let folder = tempfile::tempdir().unwrap();
+    let client = Client::new(folder.path().join("missing.sock"));
+    report_ignored_fields(&config(r#""encrypted": true"#), &mut attachment, &client).await.unwrap();
+    assert!(attachment.warnings.iter().any(|it| it.contains("has no effect")));
+}
+
 #[test]
 fn a_value_of_the_wrong_type_fails_add_but_not_del() {
     let [add, del] = ["containerd", "containerd removes a pod"].map(|of| {
