@@ -2,8 +2,9 @@
 
 use std::{
     fs,
-    net::TcpListener,
+    net::{TcpListener, UdpSocket},
     path::{Path, PathBuf},
+    thread,
 };
 
 use netdb_tests::blocking::use_fast_detection;
@@ -79,6 +80,15 @@ fn attach(daemon: &Daemon, (network, name): (&str, &str), sandbox: &Path, resolv
     let (network, name, resolv_conf) = (network.into(), name.into(), Some(file));
     let request = AttachEndpoint { network, name, netns, resolv_conf, ..AttachEndpoint::default() };
     daemon.ask(daemon.client.attach_endpoint(&request)).unwrap();
+}
+
+/// Answers every DNS query with NXDOMAIN.
+fn deny_all_names(socket: &UdpSocket) {
+    let mut message = [0; 512];
+    while let Ok((length, from)) = socket.recv_from(&mut message) {
+        message[2..4].copy_from_slice(&[0x81, 0x83]);
+        socket.send_to(&message[..length], from).unwrap();
+    }
 }
 
 #[test]
@@ -201,4 +211,21 @@ fn the_path_to_a_host_that_just_went_down_does_not_pass() {
     in_shell(site.host(1), &format!("{INPUT} && {output}"));
     let (code, out) = why();
     assert!(code == 1 && !out.contains("no loss"), "{out}");
+}
+
+#[test]
+fn queries_that_reach_another_resolver_are_explained() {
+    let test = "queries_that_reach_another_resolver_are_explained";
+    let Some(Shop { site, .. }) = Shop::new(test, 1) else { return };
+    let daemon = &site.daemons[0];
+    let client = site.lab.namespace("diverted");
+    attach(daemon, ("web", "diverted"), &client, &daemon.state("diverted.conf"));
+    let resolver = inside(&client, || UdpSocket::bind("127.0.0.11:5300").unwrap());
+    thread::spawn(move || deny_all_names(&resolver));
+    in_shell(
+        &client,
+        "nft 'table ip n { chain o { type filter hook output priority -310;
+        udp dport 53 udp dport set 5300; udp sport 5300 udp sport set 53; }; }'",
+    );
+    expect(daemon, ("diverted", "api-1:80"), "resolver-blocked", "api-1 is ready, but");
 }

@@ -31,7 +31,7 @@ const MAX_LISTENERS: usize = 512;
 pub(super) type Listeners = Option<BTreeSet<SocketAddr>>;
 
 /// Returns the reason why a backend receives no new connections, or `None` if it is ready.
-fn why_unready(cluster: &Cluster, container: &Container) -> Option<String> {
+pub(super) fn why_unready(cluster: &Cluster, container: &Container) -> Option<String> {
     if cluster.is_down(container.node) {
         return Some(format!("is on {} (down)", cluster.host(container.node)));
     }

@@ -282,6 +282,14 @@ async fn explain_known_name(
     {
         return Some(missing::explain_host_down(control, cluster, "name", first).await);
     }
+    if shared.iter().any(|it| super::backends::why_unready(cluster, it).is_none()) {
+        let detail =
+            format!("{name} is ready, but the resolver of {} has no address for it", source.name);
+        return Some(Step::fail("resolver", "resolver-blocked", detail).with_advice(
+            "Check that no firewall rule inside the container sends its queries to another resolver, and run \
+             `netdbctl doctor` on its host.",
+        ));
+    }
     if !shared.is_empty() || services().any(|it| source.is_on(it.network)) {
         let reasons = super::backends::unready_reasons(cluster, &shared);
         return Some(Step::fail(
