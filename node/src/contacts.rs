@@ -12,11 +12,18 @@ use std::{
 };
 
 use netdb::{DEFAULT_PORT, NetDb, Stopped, TOKEN_PREFIX};
+use netnode_api::doctor::Cause;
 use netnode_plan::wireguard::is_inside;
 use serde::{Deserialize, Serialize};
 use tokio::{sync::Mutex, task::spawn_blocking, time::sleep};
 
-use crate::{EXIT_USAGE, Failure, state_file::StateFile};
+use crate::{EXIT_USAGE, Failure, fallbacks::Fallback, state_file::StateFile};
+
+const LOAD: Fallback = Fallback::note(
+    Cause::Disk,
+    "load the addresses saved by `netnode join`",
+    "netnode uses only the last known addresses of the other hosts",
+);
 
 /// The name of the contacts file in the state directory.
 pub(crate) const FILE: &str = "contacts.json";
@@ -43,11 +50,8 @@ pub(crate) struct Contacts {
 impl Contacts {
     /// Loads the contacts, and tries them every `period` while this node is isolated.
     pub(crate) fn start(db: &NetDb, state_dir: &Path, period: Duration) -> Self {
-        // The node knows the last addresses of its peers without this file.
-        let ContactsFile { peers } = StateFile::new(state_dir, FILE).load().unwrap_or_else(|error| {
-            tracing::warn!("failed to load the addresses saved by `netnode join`; continuing without them: {error}");
-            ContactsFile::default()
-        });
+        let ContactsFile { peers } =
+            LOAD.check(StateFile::new(state_dir, FILE).load()).unwrap_or_default();
         let contacts = Self { state_dir: state_dir.to_owned(), peers: Arc::new(Mutex::new(peers)) };
         tokio::spawn(contacts.clone().search_for_cluster(db.clone(), period));
         contacts

@@ -5,6 +5,7 @@
 //! | [`settings`] | loading and validating settings |
 //! | `args` | the command line |
 //! | `logging` | log output and format |
+//! | `fallbacks` | failed operations that the daemon carries on without |
 //! | `setup` | the one-shot commands `init`, `join` and `config` |
 //! | `generated` | shell completions, man pages and the configuration template |
 //! | `dns` | the DNS servers inside sandboxes |
@@ -51,6 +52,7 @@ mod doctor;
 pub mod drivers;
 mod duplicates;
 mod endpoints;
+mod fallbacks;
 mod features;
 mod generated;
 mod ipam;

@@ -6,8 +6,14 @@
 
 use futures_util::{StreamExt, future::BoxFuture, stream};
 use netdb::{NetDb, NodeId, Request, Requests, Stopped};
+use netnode_api::doctor::Cause;
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::sync::OwnedSemaphorePermit;
+
+use crate::fallbacks::Fallback;
+
+const LISTEN: Fallback =
+    Fallback::note(Cause::Network, "start serving requests from other hosts", "restart netnode");
 
 /// The topic on which hosts serve their endpoints, events and statistics.
 pub(crate) const HOSTS_TOPIC: &str = "hosts";
@@ -43,10 +49,10 @@ impl Reply {
     }
 }
 
-/// Registers a topic that the daemon can run without. A failure is logged as "failed to start `purpose`".
+/// Registers a topic that the daemon can run without. `purpose` names it in the report of a failure.
 pub(crate) async fn listen(db: &NetDb, topic: &str, purpose: &str) -> Option<Requests> {
     let requests = db.serve(topic).await;
-    requests.inspect_err(|error| tracing::error!("failed to start {purpose}: {error}")).ok()
+    requests.inspect_err(|error| LISTEN.fail(format!("{purpose}: {error}"))).ok()
 }
 
 /// Calls `handle` with the sender and decoded body of each request, one at a time, until the node stops.

@@ -12,9 +12,18 @@ use std::{
     time::Duration,
 };
 
+use netnode_api::doctor::Cause;
 use rustix::process::{PidfdFlags, PidfdGetfdFlags, getpid, pidfd_getfd, pidfd_open};
 use sd_notify::NotifyState;
 use tokio::{process::Command, time::timeout};
+
+use crate::fallbacks::Fallback;
+
+const STORE_FDS: Fallback = Fallback::note(
+    Cause::Container,
+    "pass DNS sockets to or from systemd's file descriptor store",
+    "queries fail while netnode restarts",
+);
 
 /// Timeout for asking whether the host is shutting down. The query delays every stop of the daemon.
 const SHUTDOWN_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -63,9 +72,7 @@ pub(crate) fn is_managed() -> bool {
 pub(crate) fn store_fds(name: &str, files: &[BorrowedFd<'_>]) {
     // Without `FDPOLL=0`, systemd closes a socket that reports an error, which other processes can trigger.
     let states = [NotifyState::FdStore, NotifyState::FdName(name), NotifyState::Custom("FDPOLL=0")];
-    if let Err(error) = sd_notify::notify_with_fds(&states, files) {
-        tracing::debug!(%error, "failed to save sockets in systemd's file descriptor store");
-    }
+    STORE_FDS.check(sd_notify::notify_with_fds(&states, files));
 }
 
 /// Removes the sockets with this name from systemd's file descriptor store.
@@ -77,10 +84,7 @@ pub(crate) fn remove_stored_fds(name: &str) {
 /// of all inherited descriptors.
 pub(crate) fn take_stored_fds() -> BTreeMap<String, Vec<OwnedFd>> {
     let mut kept = BTreeMap::<_, Vec<_>>::new();
-    let taken = inherited_fds(|name, file| kept.entry(name).or_default().push(file));
-    if let Err(error) = taken {
-        tracing::warn!(%error, "failed to restore sockets from systemd's file descriptor store");
-    }
+    STORE_FDS.check(inherited_fds(|name, file| kept.entry(name).or_default().push(file)));
     kept
 }
 

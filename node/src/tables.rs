@@ -27,7 +27,10 @@ use netnode_plan::{
 };
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::ipam::{Ipam, Role, SpaceName};
+use crate::{
+    fallbacks::INVALID_ROW,
+    ipam::{Ipam, Role, SpaceName},
+};
 
 /// The tables to watch: cluster tables in the cluster scope, and owner tables in each network's scope.
 const CLUSTER_TABLES: [&str; 3] = [POLICY_RULES, NETWORKS, SERVICES];
@@ -201,7 +204,7 @@ impl Reader {
             return;
         };
         if let Some(error) = error {
-            tracing::warn!(scope = %event.network, "ignoring an invalid table row: {error}");
+            INVALID_ROW.fail(format!("{error} (scope {})", event.network));
         }
         self.cache.handle_row(change, entry.dot.writer.node);
     }

@@ -52,6 +52,15 @@ pub(super) fn all(control: &Control) -> Vec<Endpoint> {
     control.endpoints.list().iter().map(|endpoint| to_api(control, endpoint)).collect()
 }
 
+/// Like [`all`], without the reasons for being degraded that other checks of `doctor` report.
+pub(super) fn undiagnosed(control: &Control) -> Vec<Endpoint> {
+    let mut all = control.endpoints.list();
+    for endpoints::Endpoint { degraded, diagnosed, .. } in &mut all {
+        degraded.retain(|why| !diagnosed.contains(why));
+    }
+    all.iter().map(|endpoint| to_api(control, endpoint)).collect()
+}
+
 /// The endpoints of this host on one network.
 pub(super) fn on_network(control: &Control, network: NetworkId) -> Vec<Endpoint> {
     let on = control.endpoints.select(|_, local| local.network == network);

@@ -11,6 +11,7 @@ use netnode_docker::FoundContainer;
 use super::{Control, admin, docker, endpoints, problem::ApiError};
 use crate::{
     doctor::{self, passive::ReportedFinding, refused::refused_by, warning},
+    fallbacks,
     kernel::Freshness,
 };
 
@@ -60,7 +61,7 @@ impl Control {
     async fn container_findings(&self, freshness: Freshness) -> Vec<Finding> {
         let (of_devices, of_endpoints, of_docker, of_ports, of_resolvers, of_settings) = tokio::join!(
             doctor::devices::examine(&self.devices, freshness),
-            doctor::endpoints::examine(|| endpoints::all(self)),
+            doctor::endpoints::examine(|| endpoints::undiagnosed(self)),
             docker::findings(self),
             async {
                 doctor::listeners::examine(
@@ -80,6 +81,7 @@ impl Control {
         all.extend(
             of_resolvers.into_iter().chain(of_settings.map(|what| warning(Cause::Setting, what))),
         );
+        all.extend(fallbacks::of_host().into_iter().map(|(cause, what)| warning(cause, what)));
         all
     }
 }

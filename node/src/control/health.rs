@@ -2,13 +2,14 @@
 //! backends for external traffic.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
     time::Duration,
 };
 
 use axum::{Json, Router, http::StatusCode, response::IntoResponse};
+use netnode_api::doctor::Cause;
 use netnode_plan::{
     records::{Protocol, PublishedPort, ServiceId},
     tables::services::{Claim, Services as All},
@@ -23,9 +24,16 @@ use tokio::{
 use super::serve::Server;
 use crate::{
     endpoints::Endpoints,
+    fallbacks::Fallback,
     kernel::{has_v6, listening_ports},
     services::Services,
 };
+
+const LISTEN: Fallback = Fallback::note(
+    Cause::Port,
+    "open a service's health check port",
+    "load balancers get no response from netnode. Free the port, or choose another one",
+);
 
 /// Delay before a port that is in use is tried again.
 const BIND_RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -44,7 +52,6 @@ struct HealthServer {
 pub(crate) async fn serve(services: Services, endpoints: Endpoints) {
     let mut all = services.watch();
     let mut open: BTreeMap<(u16, ServiceId), HealthServer> = BTreeMap::new();
-    let mut warned = BTreeSet::new();
     let mut programs = ForeignListeners::default();
     loop {
         let wanted = desired_ports(&all.borrow_and_update().clone());
@@ -55,9 +62,8 @@ pub(crate) async fn serve(services: Services, endpoints: Endpoints) {
             // Another service may get the port next, so slow clients are cut off.
             let _ = timeout(SHUTDOWN_TIMEOUT, server.ended()).await;
         }
-        warned.retain(|port| wanted.contains_key(port));
         programs.0.retain(|port, _| wanted.keys().any(|(wanted, _)| wanted == port));
-        let mut missing = false;
+        let mut errors = Vec::new();
         for (port, name) in wanted {
             if open.contains_key(&port) {
                 continue;
@@ -69,18 +75,10 @@ pub(crate) async fn serve(services: Services, endpoints: Endpoints) {
                     let server = Server::start(listener, router, stopping);
                     open.insert(port, HealthServer { server, stop });
                 }
-                Err(error) => {
-                    missing = true;
-                    if warned.insert(port) {
-                        tracing::warn!(
-                            port = port.0,
-                            service = name,
-                            "failed to open the service's health check port, will retry: {error}"
-                        );
-                    }
-                }
+                Err(error) => errors.push(format!("port {} of {name}: {error}", port.0)),
             }
         }
+        let missing = LISTEN.check(errors.into_iter().next().map_or(Ok(()), Err)).is_none();
         let again = async {
             if missing { sleep(BIND_RETRY_DELAY).await } else { std::future::pending().await }
         };

@@ -20,6 +20,7 @@ use axum::{
     response::Response,
 };
 use netnode_api::{
+    doctor::Cause,
     error::{Code, Problem},
     hosts::{HostEvent, Kind, Repeated},
     node::Who,
@@ -33,6 +34,10 @@ pub(crate) use self::file::FILE;
 use self::file::JournalFile;
 
 use super::{Control, convert::cluster_time};
+use crate::fallbacks::Fallback;
+
+const SAVE: Fallback =
+    Fallback::note(Cause::Disk, "save recent events", "they will be lost when netnode restarts");
 
 /// Maximum number of events kept.
 const MAX_EVENTS: usize = 1024;
@@ -141,11 +146,7 @@ impl Journal {
             file.as_mut().map_or(Ok(()), |file| file.save(&this))
         };
         let saved = task::spawn_blocking(save).await.unwrap_or_else(|error| Err(error.into()));
-        saved
-            .inspect_err(|error| {
-                tracing::warn!("failed to save recent events to {FILE}: {error}");
-            })
-            .is_ok()
+        SAVE.check(saved).is_some()
     }
 
     /// Adds an event from the file, replacing any earlier event that was coalesced into it. Returns the

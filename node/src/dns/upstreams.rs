@@ -1,11 +1,19 @@
 //! Configures the forwarder's upstream resolvers from `dns_resolvers`, or else from the host's `resolv.conf`.
 
-use std::{fs, net::IpAddr, path::Path, sync::Arc, time::Duration};
+use std::{fs, io::ErrorKind, net::IpAddr, path::Path, sync::Arc, time::Duration};
 
+use netnode_api::doctor::Cause;
 use netnode_dns::{Forwarder, resolv_conf};
 use tokio::{task, time::sleep};
 
 use super::{Settings, store::NameStore};
+use crate::fallbacks::Fallback;
+
+const READ: Fallback = Fallback::note(
+    Cause::Container,
+    "read /etc/resolv.conf",
+    "containers can resolve external names only if you set `dns_resolvers`",
+);
 
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// Interval at which `resolv.conf` is reread, because DHCP clients and network managers rewrite it.
@@ -40,7 +48,11 @@ pub(super) fn forwarder(settings: &Settings, store: &Arc<NameStore>) -> Forwarde
 
 /// Reads the host's `resolv.conf`. An unreadable file counts as empty.
 pub(super) fn read_host_resolv_conf() -> String {
-    fs::read_to_string(RESOLV_CONF).unwrap_or_default()
+    match fs::read(RESOLV_CONF) {
+        Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
+        // The C library accepts comments in any encoding.
+        read => String::from_utf8_lossy(&READ.check(read).unwrap_or_default()).into_owned(),
+    }
 }
 
 /// The index of a host interface, which is the scope ID of its link-local addresses.

@@ -1,4 +1,4 @@
-//! Reports local endpoints that are not working.
+//! Reports local endpoints that are not working, or are degraded.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -17,12 +17,22 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum number of distinct reasons listed.
 const MAX_REASONS: usize = 16;
 
+/// How much of an endpoint works.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Condition {
+    Broken,
+    Degraded,
+    InConflict,
+}
+
 /// Returns one finding per reason. Endpoints on removed networks are reported separately.
 pub(crate) async fn examine(list: impl Fn() -> Vec<Endpoint>) -> Vec<Finding> {
     let troubled = || {
         let all = list().into_iter().filter(|endpoint| endpoint.network_name.is_some());
-        all.filter(|endpoint| endpoint.state != EndpointState::Ready)
-            .map(|endpoint| (endpoint.id.clone(), endpoint))
+        all.filter(|endpoint| {
+            endpoint.state != EndpointState::Ready || !endpoint.degraded.is_empty()
+        })
+        .map(|endpoint| (endpoint.id.clone(), endpoint))
     };
     let before: BTreeMap<String, Endpoint> = troubled().collect();
     let is_pending = |(id, it): (String, Endpoint)| {
@@ -32,19 +42,24 @@ pub(crate) async fn examine(list: impl Fn() -> Vec<Endpoint>) -> Vec<Finding> {
     while !before.is_empty() && Instant::now() < end && troubled().any(is_pending) {
         sleep(POLL_INTERVAL).await;
     }
-    let mut reasons = BTreeMap::<(bool, String), Vec<String>>::new();
+    let mut reasons = BTreeMap::<(Condition, String), Vec<String>>::new();
     for (_, endpoint) in troubled().filter(|(id, _)| before.contains_key(id)) {
-        let (works, why) = match endpoint.state {
+        for why in endpoint.degraded {
+            reasons.entry((Condition::Degraded, why)).or_default().push(endpoint.name.clone());
+        }
+        let reason = match endpoint.state {
             EndpointState::Ready => continue,
-            EndpointState::Conflict(why) => (endpoint.works, why),
-            EndpointState::Pending(why) | EndpointState::Error(why) => (false, why),
+            EndpointState::Conflict(why) if endpoint.works => (Condition::InConflict, why),
+            EndpointState::Conflict(why)
+            | EndpointState::Pending(why)
+            | EndpointState::Error(why) => (Condition::Broken, why),
         };
-        reasons.entry((works, why)).or_default().push(endpoint.name);
+        reasons.entry(reason).or_default().push(endpoint.name);
     }
     let more = reasons.len().saturating_sub(MAX_REASONS);
-    let findings = reasons.into_iter().take(MAX_REASONS).map(|((works, why), names)| {
-        let what = describe(names, works, &why);
-        Finding { is_fault: !works, ..fault(Cause::Endpoint, what) }
+    let findings = reasons.into_iter().take(MAX_REASONS).map(|((condition, why), names)| {
+        let what = describe(names, condition, &why);
+        Finding { is_fault: condition != Condition::InConflict, ..fault(Cause::Endpoint, what) }
     });
     let rest =
         format!("{more} more problem(s) are not shown; run `netdbctl ps` to list all endpoints");
@@ -53,9 +68,13 @@ pub(crate) async fn examine(list: impl Fn() -> Vec<Endpoint>) -> Vec<Finding> {
 
 /// Builds the message for endpoints with the same problem. It starts with their names, because `doctor`
 /// already prints "endpoint" before it.
-fn describe(names: Vec<String>, works: bool, why: &str) -> String {
+fn describe(names: Vec<String>, condition: Condition, why: &str) -> String {
     let verb = if names.len() == 1 { "is" } else { "are" };
-    let state = if works { "working, but with a conflict" } else { "not working" };
+    let state = match condition {
+        Condition::Broken => "not working",
+        Condition::Degraded => "degraded",
+        Condition::InConflict => "working, but with a conflict",
+    };
     format!("{} {verb} {state}: {why}", short_list(names.into_iter()))
 }
 
@@ -65,9 +84,9 @@ mod tests {
 
     #[test]
     fn a_finding_does_not_repeat_its_cause() {
-        assert_eq!(describe(vec!["a".into()], false, "why"), "a is not working: why");
+        assert_eq!(describe(vec!["a".into()], Condition::Broken, "why"), "a is not working: why");
         assert_eq!(
-            describe(vec!["a".into(), "b".into()], false, "why"),
+            describe(vec!["a".into(), "b".into()], Condition::Broken, "why"),
             "a and b are not working: why"
         );
     }

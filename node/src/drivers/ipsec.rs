@@ -12,6 +12,7 @@ use std::{
 };
 
 use netdb::{AskError, Generation, MemberState, NetDb, NodeId, Request, Requests, ServeError};
+use netnode_api::doctor::Cause;
 use netnode_plan::host::ipsec::{
     self, Answer, Association, History, IpsecChange, Members, Question, Seen, Wanted,
 };
@@ -21,7 +22,12 @@ use tokio::{
     time::sleep,
 };
 
-use crate::kernel::{Xfrm, is_roots_port};
+use crate::{
+    fallbacks::Fallback,
+    kernel::{Xfrm, is_roots_port},
+};
+
+const INSTALL_KEYS: Fallback = Fallback::retried(Cause::Kernel, "install IPsec keys");
 
 /// The request topic for IPsec key exchanges.
 const TOPIC: &str = "ipsec";
@@ -283,8 +289,7 @@ impl KeyExchange {
         {
             self.history.note_keys(node, at, now_s());
             let changes = self.seen.renewed(local, at, answer);
-            if let Err(error) = self.apply_changes(changes).await {
-                tracing::warn!(%at, "failed to install new IPsec keys: {error}");
+            if INSTALL_KEYS.check(self.apply_changes(changes).await).is_none() {
                 self.last_read = None;
             }
         }
@@ -311,14 +316,13 @@ impl KeyExchange {
             return refuse(request).await;
         }
         self.history.note_keys(asker, at, now_s);
-        match self.generate_keys(local, &question, now_s).await {
+        if let Some(answer) = INSTALL_KEYS.check(self.generate_keys(local, &question, now_s).await)
+        {
             // It fails only if the node is stopping.
-            Ok(answer) => drop(request.answer(answer.encode()).await),
-            Err(error) => {
-                tracing::warn!(from = %at, "failed to create IPsec keys: {error}");
-                self.last_read = None;
-                refuse(request).await;
-            }
+            let _ = request.answer(answer.encode()).await;
+        } else {
+            self.last_read = None;
+            refuse(request).await;
         }
         // Request keys for the opposite direction immediately, skipping the backoff.
         if !self.seen.has_keys(local, at)

@@ -8,6 +8,7 @@ use std::{
 };
 
 use netdb::{AskError, NetDb, NodeId, Request, Requests, ServeError};
+use netnode_api::doctor::Cause;
 use netnode_plan::{
     host::{
         firewall::Opening,
@@ -23,7 +24,13 @@ use tokio::{
 };
 
 use super::firewall::{self, Senders};
-use crate::kernel::{Freshness, PathSocket, PathSockets, host_nets, peer_at};
+use crate::{
+    fallbacks::Fallback,
+    kernel::{Freshness, PathSocket, PathSockets, host_nets, peer_at},
+};
+
+const OPEN: Fallback =
+    Fallback::retried(Cause::Network, "start the tests of the paths to other hosts");
 
 /// The request topic for path tests.
 const TOPIC: &str = "paths";
@@ -227,14 +234,14 @@ impl PathTester {
         };
         let (no_offload, opened) = spawn_blocking(open).await.unwrap_or_default();
         self.no_offload |= no_offload;
+        let mut result = Ok(());
         for (network, opened) in opened {
             match opened {
                 Ok(socket) => drop(self.open.insert(network, self.spawn_receiver(network, socket))),
-                Err(error) => {
-                    tracing::debug!(%network, "cannot test the network's tunnels yet: {error}");
-                }
+                Err(error) => result = Err(error),
             }
         }
+        OPEN.check(result);
         self.last_open_attempt = Instant::now();
         ways.retain(|_, way| self.open.contains_key(&way.network));
         self.paths.handle_ways(self.now(), &ways);

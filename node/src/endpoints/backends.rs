@@ -13,7 +13,12 @@ use netnode_plan::{
 use tokio::time::sleep;
 
 use super::{AttachError, Endpoints};
-use crate::planning::store::now_s;
+use crate::{fallbacks::Fallback, planning::store::now_s};
+
+const END_DRAIN: Fallback = Fallback::degraded(
+    "finish draining the backend",
+    "its connections stay open, and netnode keeps trying",
+);
 
 /// Maximum interval between checks of draining backends, to detect changes of the system clock.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_mins(1);
@@ -52,20 +57,23 @@ const DEFAULT_GRACE_S: u64 = 300;
 /// Disables each backend when its drain period ends. Runs until the node stops.
 pub(super) async fn end_drains(endpoints: Endpoints) {
     let mut snapshot = endpoints.watch();
-    let mut drains = Drains::default();
+    let (mut drains, mut failed) = (Drains::default(), Vec::<String>::new());
     loop {
         let locals = snapshot.borrow_and_update().locals.clone();
         let ends = locals.iter().filter_map(|(id, local)| Some((*id, local.drained_s?)));
         let (due, wait) = drains.update_countdowns(ends, Instant::now(), now_s());
+        for id in failed.extract_if(.., |id| due.iter().all(|(other, _)| other.to_string() != *id))
+        {
+            END_DRAIN.clear(&id);
+        }
         for (id, wanted) in due {
-            match endpoints.update_backend(&id.to_string(), wanted).await {
-                Ok(_) if wanted.grace_s.is_some() => {}
-                Ok(endpoint) => {
+            let id = id.to_string();
+            match END_DRAIN.check_for(&id, endpoints.update_backend(&id, wanted).await) {
+                Some(_) if wanted.grace_s.is_some() => {}
+                Some(endpoint) => {
                     tracing::info!(name = %endpoint.local.name, "the backend's drain period has ended");
                 }
-                Err(error) => {
-                    tracing::warn!(endpoint = %id, "failed to finish draining the backend: {error}");
-                }
+                None => failed.push(id),
             }
         }
         tokio::select! {

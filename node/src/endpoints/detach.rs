@@ -6,6 +6,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use netdb::{Lifetime, Name, NameError, Stopped, WriteError};
+use netnode_api::doctor::Cause;
 use netnode_plan::{
     host::planner::{EgressLink, Local},
     records::{EndpointId, NetworkId, PEER_KEY, PEERS},
@@ -18,10 +19,18 @@ use super::{
     resolv_conf::{reapply, restore_unless_shared},
 };
 use crate::{
+    fallbacks::{self, Fallback},
     planning::{Command, Edit, Removed},
     scopes::JoinScopeError,
     state_file::StateFileError,
 };
+
+const REAPPLY: Fallback = Fallback::degraded(
+    "write resolv.conf again after a failed detach",
+    "the container cannot resolve netnode's names. Detach it, and attach it again",
+);
+const DETACH_REASSIGNED: Fallback =
+    Fallback::retried(Cause::Endpoint, "detach an endpoint whose address was reassigned");
 
 /// Maximum interval between checks for reassigned addresses. Range updates and endpoint rows arrive
 /// independently.
@@ -166,10 +175,10 @@ impl Endpoints {
             self.planning.request(|reply| Command::Edit(Edit::Remove { id, link, reply })).await?;
         if removed.is_err()
             && let Some(file) = self.planning.local(id).and_then(|local| local.resolv_conf)
-            && let Err(error) = reapply(&file).await
         {
-            tracing::warn!(endpoint = %id, "the endpoint is still attached, but its resolv.conf file could not be \
-                 rewritten: {error}");
+            REAPPLY.check_for(&id.to_string(), reapply(&file).await);
+        } else if removed.is_ok() {
+            fallbacks::forget(&id.to_string());
         }
         Ok(removed?)
     }
@@ -202,15 +211,15 @@ impl Endpoints {
         let mut snapshot = self.planning.watch();
         while self.networks.ipam().wait_borrowing().await.is_ok() {
             let locals = Arc::clone(&snapshot.borrow_and_update().locals);
+            let mut result = Ok(());
             for network in locals.values().map(|local| local.network).collect::<BTreeSet<_>>() {
                 match self.detach_reassigned_on(network).await {
                     Ok(()) => {}
                     Err(DetachError::Stopped(_)) => return,
-                    Err(error) => {
-                        tracing::warn!(%network, "failed to resolve an address conflict: {error}");
-                    }
+                    Err(error) => result = Err(error),
                 }
             }
+            DETACH_REASSIGNED.check(result);
             if let Ok(Err(_)) = timeout(REASSIGNMENT_POLL_INTERVAL, snapshot.changed()).await {
                 return;
             }

@@ -7,6 +7,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use ipnet::IpNet;
 use netdb::Lifetime;
+use netnode_api::doctor::Cause;
 use netnode_plan::{
     host::{
         links::HOST,
@@ -18,9 +19,16 @@ use tokio::time::{sleep, timeout};
 
 use super::{DetachError, Endpoints, resolv_conf::restore_unless_shared, sandboxes::SandboxError};
 use crate::{
+    fallbacks::Fallback,
     kernel::{Ends, Hold},
     planning::Removed,
 };
+
+const DETACH: Fallback = Fallback::note(
+    Cause::Endpoint,
+    "remove endpoints whose network namespaces no longer exist",
+    "their names and addresses may stay in use",
+);
 
 /// Interval between checks for ended sandboxes when no notification arrives.
 const SANDBOX_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -92,11 +100,7 @@ impl Endpoints {
         if ended.is_empty() {
             return *count;
         }
-        if let Err(error) = self.detach_ended(&ended).await {
-            tracing::warn!(
-                "failed to remove endpoints whose network namespaces no longer exist: {error}"
-            );
-        }
+        DETACH.check(self.detach_ended(&ended).await);
         // Free the paths for reuse by new sandboxes.
         let locals = self.planning.locals();
         let is_used = |path: &str| locals.values().any(|local| local.netns == path);

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use netdb::{Lifetime, Name, NameError};
+use netnode_api::doctor::Cause;
 use netnode_plan::{
     host::{links::HOST, mesh, planner::State},
     records::{self, ANNOUNCES, INGRESS, INGRESS_PORTS, IngressRecord, LinkName, NetworkId},
@@ -11,7 +12,10 @@ use netnode_plan::{
 use tokio::time::sleep;
 
 use super::{AttachError, DetachError, Endpoints, attach::AttachRequest};
-use crate::{scopes, services::Services};
+use crate::{fallbacks::Fallback, scopes, services::Services};
+
+const JOIN: Fallback =
+    Fallback::retried(Cause::Port, "update this host's part of the routing mesh");
 
 /// The name of the host's interface on the ingress network.
 const INTERFACE: &str = "nn-ingress";
@@ -45,7 +49,6 @@ impl MeshMembership {
     pub(super) async fn run(mut self) {
         let (mut snapshot, mut services) = (self.endpoints.planning.watch(), self.services.watch());
         let mut catalog = self.endpoints.networks.watch();
-        let mut last_error = String::new();
         if self.endpoints.gate.wait_open().await.is_err() {
             return;
         }
@@ -53,16 +56,11 @@ impl MeshMembership {
             snapshot.mark_unchanged();
             services.mark_unchanged();
             catalog.mark_unchanged();
-            let result = self.update_membership().await;
-            let why = result.as_ref().err().map(ToString::to_string).unwrap_or_default();
-            if why != last_error && !why.is_empty() {
-                tracing::warn!("this host cannot participate in the routing mesh: {why}");
-            }
-            last_error = why;
+            let result = JOIN.check(self.update_membership().await);
             let retry = async {
                 match result {
-                    Ok(()) => std::future::pending().await,
-                    Err(_) => sleep(RETRY_DELAY).await,
+                    Some(()) => std::future::pending().await,
+                    None => sleep(RETRY_DELAY).await,
                 }
             };
             let changed = tokio::select! {

@@ -79,6 +79,7 @@ use sandboxes::SandboxHandles;
 use start::StartError;
 
 use crate::{
+    fallbacks,
     kernel::Sandboxes,
     networks::Networks,
     planning::{Command, EndpointsSnapshot, PlanningClient, ports},
@@ -118,9 +119,11 @@ pub(crate) struct Endpoint {
     pub(crate) state: State,
     /// A description of another endpoint with the same name on the same network, if any.
     pub(crate) namesake: Option<String>,
-    /// Warnings about faulty paths to other hosts, blocking firewalls, and ports that the kernel cannot
-    /// publish.
+    /// The reasons why the endpoint works only partly.
     pub(crate) degraded: Vec<String>,
+    /// The reasons in `degraded` for which `doctor` has separate checks: faulty paths, blocking firewalls and
+    /// rejected rules.
+    pub(crate) diagnosed: Vec<String>,
     /// MTU in bytes, if known.
     pub(crate) mtu: Option<u32>,
 }
@@ -177,11 +180,13 @@ impl Endpoints {
         let mtu = snapshot.mtus.get(&local.network).copied();
         let hosted = snapshot.hosted.get(&id).cloned().unwrap_or_default();
         let namesake = snapshot.namesakes.get(&id).cloned();
-        let mut degraded = snapshot.paths.degraded.get(&id).cloned().unwrap_or_default();
+        let mut diagnosed = snapshot.paths.degraded.get(&id).cloned().unwrap_or_default();
+        diagnosed.extend(forwarding::describe_block(snapshot, local));
+        diagnosed.extend(self.rejections(snapshot, id, local).map(|(_, why)| why.clone()));
+        let mut degraded = diagnosed.clone();
         degraded.extend(ports::missing_support(&local.published));
-        degraded.extend(forwarding::describe_block(snapshot, local));
-        degraded.extend(self.rejections(snapshot, id, local).map(|(_, why)| why.clone()));
-        Endpoint { id, local: local.clone(), hosted, state, namesake, degraded, mtu }
+        degraded.extend(failed_operations(id, local));
+        Endpoint { id, local: local.clone(), hosted, state, namesake, degraded, diagnosed, mtu }
     }
 
     /// Returns a predicate for endpoints that may have a fault in the current snapshot. This is cheaper than
@@ -196,6 +201,7 @@ impl Endpoints {
         move |id, local| {
             faulty.contains(&id)
                 || !snapshot.rejected.is_empty()
+                || failed_operations(id, local).next().is_some()
                 || ports::missing_support(&local.published).is_some()
                 || forwarding::describe_block(&snapshot, local).is_some()
         }
@@ -313,4 +319,9 @@ impl Endpoints {
     pub(crate) fn tunnel_openings(&self) -> [Vec<netnode_plan::host::firewall::Opening>; 2] {
         self.planning.snapshot().paths.openings.clone()
     }
+}
+
+/// The failures that are on record for an endpoint or its sandbox.
+fn failed_operations(id: EndpointId, local: &Local) -> impl Iterator<Item = String> {
+    fallbacks::reasons(&id.to_string()).chain(fallbacks::reasons(&local.netns))
 }

@@ -13,7 +13,12 @@ use netnode_plan::{
 use tokio::time::{interval, timeout};
 
 use super::{AttachError, Endpoints, attach::Identity};
-use crate::members;
+use crate::{fallbacks::Fallback, members};
+
+const DETACH: Fallback = Fallback::degraded(
+    "remove the endpoint after it moved to another host",
+    "netnode keeps trying",
+);
 
 /// How long to wait for an endpoint's row, and how many times to check. Hosts that have just joined a network
 /// may at first synchronise only with each other.
@@ -114,16 +119,12 @@ impl Endpoints {
                 if self.planning.snapshot().moved.get(&id) != Some(&to) {
                     continue;
                 }
-                match self.detach_by_id(endpoint.local.network, id).await {
-                    Ok(_) => {
-                        let name = &endpoint.local.name;
-                        tracing::info!(%name, endpoint = %id, node = %to, "endpoint moved to {host}");
-                    }
-                    Err(error) => {
-                        tracing::warn!(endpoint = %id, "failed to clean up an endpoint that moved to another host: \
-                             {error}");
-                        needs_retry = true;
-                    }
+                let detached = self.detach_by_id(endpoint.local.network, id).await;
+                if DETACH.check_for(&id.to_string(), detached).is_some() {
+                    let name = &endpoint.local.name;
+                    tracing::info!(%name, endpoint = %id, node = %to, "endpoint moved to {host}");
+                } else {
+                    needs_retry = true;
                 }
             }
         }

@@ -18,6 +18,7 @@ use std::{
     time::Duration,
 };
 
+use netnode_api::doctor::Cause;
 use netnode_plan::{
     host::planner::{Local, ResolvConf},
     records::EndpointId,
@@ -28,7 +29,13 @@ use nix::{
 };
 use tokio::{task, time::timeout};
 
-use crate::planning::PlanningClient;
+use crate::{fallbacks::Fallback, planning::PlanningClient};
+
+const RESTORE: Fallback = Fallback::note(
+    Cause::Container,
+    "restore the resolv.conf file of a detached container",
+    "correct the name server in that file",
+);
 
 /// Maximum size of a file that is read or written.
 const MAX_BYTES: u64 = 64 * 1024;
@@ -106,8 +113,8 @@ pub(super) async fn restore_unless_shared(planning: &PlanningClient, id: Endpoin
     };
     let has_it = |other: &Local| other.resolv_conf.as_ref().is_some_and(|it| it.path == file.path);
     let is_shared = planning.locals().iter().any(|(of, other)| *of != id && has_it(other));
-    if !is_shared && let Err(error) = restore_if_unchanged(&file).await {
-        tracing::warn!(endpoint = %id, "failed to restore the original resolv.conf file: {error}");
+    if !is_shared {
+        RESTORE.check(restore_if_unchanged(&file).await);
     }
 }
 

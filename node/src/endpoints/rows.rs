@@ -14,6 +14,7 @@ use std::{
 use netdb::{
     Filter, Lifetime, NetDb, Network, NodeId, OwnerState, Stopped, Table, WriteError, WriteRefused,
 };
+use netnode_api::doctor::Cause;
 use netnode_plan::{
     host::{
         links::HOST,
@@ -31,11 +32,14 @@ use tokio::{sync::watch, time::sleep};
 
 use super::{AttachError, gate::ChangeGate, sandboxes::SandboxHandles};
 use crate::{
+    fallbacks::Fallback,
     networks::Networks,
     planning::{Command, PlanningClient},
     scopes::{self, JoinScopeError, Lease, Scopes},
     services::Services,
 };
+
+const REPAIR: Fallback = Fallback::retried(Cause::Network, "update this host's table rows");
 
 /// Writes this host's rows, and joins and leaves the gossip scopes that contain them.
 #[derive(Debug)]
@@ -314,7 +318,9 @@ impl RowPublisher {
         sandboxes: &SandboxHandles,
     ) -> Result<BTreeMap<EndpointId, String>, Stopped> {
         let mut failed = BTreeMap::new();
+        let mut result = Ok(());
         if persistent.is_empty() {
+            REPAIR.check(result);
             return Ok(failed);
         }
         let _changing = self.gate.exclusive().await;
@@ -326,11 +332,12 @@ impl RowPublisher {
             if let AttachError::Stopped(stopped) = error {
                 return Err(stopped);
             }
-            tracing::warn!(?row, "failed to update one of this host's table rows: {error}");
             if let OwnRow::Endpoint(_, id) = row {
                 failed.insert(*id, error.to_string());
             }
+            result = Err(error);
         }
+        REPAIR.check(result);
         Ok(failed)
     }
 

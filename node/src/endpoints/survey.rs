@@ -7,6 +7,7 @@
 use std::{collections::BTreeMap, future, net::IpAddr, sync::Arc, time::Duration};
 
 use netdb::{EventsError, Member, NetDb, NodeEvent, NodeId};
+use netnode_api::doctor::Cause;
 use tokio::{
     sync::watch,
     task,
@@ -15,9 +16,12 @@ use tokio::{
 
 use super::rows::RowPublisher;
 use crate::{
+    fallbacks::Fallback,
     kernel::HostChanges,
     planning::{Command, PlanningClient, Survey},
 };
+
+const READ: Fallback = Fallback::retried(Cause::Kernel, "read the host's network configuration");
 
 /// Delay that combines a burst of membership, link or address changes into one survey.
 const DEBOUNCE: Duration = Duration::from_millis(100);
@@ -89,13 +93,7 @@ pub(super) async fn survey(
     let others: Vec<IpAddr> =
         others.map(|info| route_to(&info.member).unwrap_or(info.member.addr.ip())).collect();
     let result = task::spawn_blocking(move || Survey::read(own, &others)).await.ok()?;
-    let survey = match result {
-        Ok(survey) => Survey { routes, further: rows.further_addresses(), ..survey },
-        Err(error) => {
-            tracing::debug!("failed to read the host's network configuration: {error}");
-            return None;
-        }
-    };
+    let survey = Survey { routes, further: rows.further_addresses(), ..READ.check(result)? };
     planning.request(|reply| Command::Survey { survey: survey.clone(), reply }).await.ok()?;
     Some(survey)
 }

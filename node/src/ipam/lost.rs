@@ -8,10 +8,18 @@ use std::collections::BTreeMap;
 use netdb::{
     CLUSTER_NETWORK, Lifetime, MemberInfo, MemberState, NetDb, NodeId, Row, Stopped, Table, Watch,
 };
+use netnode_api::doctor::Cause;
 use netnode_plan::records::LOST;
 use tokio::sync::watch;
 
 use super::{Ipam, StartError};
+use crate::fallbacks::Fallback;
+
+const MARK: Fallback = Fallback::note(
+    Cause::Down,
+    "mark a host as permanently down",
+    "the other hosts keep waiting for it. Run `netdbctl ipam reclaim` again",
+);
 
 /// The IDs and last known names of the nodes that were declared permanently down.
 pub(super) type LostNodes = BTreeMap<NodeId, String>;
@@ -46,9 +54,7 @@ impl Ipam {
             };
         }
         for (node, name) in down.into_iter().filter(|(node, _)| nodes.contains(node)) {
-            if let Err(error) = table.upsert(node.0, name.as_str().as_bytes()).await {
-                tracing::warn!(%node, "failed to mark the host as permanently down: {error}");
-            }
+            MARK.check(table.upsert(node.0, name.as_str().as_bytes()).await);
         }
         Ok(())
     }

@@ -9,11 +9,18 @@ use std::{
 };
 
 use netdb::{MemberInfo, NetDb, NodeId, Stopped};
+use netnode_api::doctor::Cause;
 use netnode_plan::numbers::ring::{Heir, TakeoverError};
 use tokio::time::sleep;
 
 use super::{Ipam, ReclaimError};
-use crate::state_file::remove_file;
+use crate::{fallbacks::Fallback, state_file::remove_file};
+
+const TAKE_OVER: Fallback = Fallback::note(
+    Cause::Down,
+    "take over the address ranges of a replaced host",
+    "netnode keeps trying",
+);
 
 /// The file in the state directory that names the old node until the takeover is complete.
 const FILE: &str = "replaces";
@@ -40,13 +47,7 @@ pub(crate) fn clear(state_dir: &Path) -> io::Result<()> {
 pub(crate) fn resume(db: &NetDb, ipam: &Ipam, state_dir: &Path) {
     let path = state_dir.join(FILE);
     if let Ok(old) = fs::read_to_string(&path) {
-        let task = Replacement {
-            db: db.clone(),
-            ipam: ipam.clone(),
-            path,
-            node: None,
-            last_warning: String::new(),
-        };
+        let task = Replacement { db: db.clone(), ipam: ipam.clone(), path, node: None };
         tokio::spawn(task.run(old.trim().to_owned()));
     }
 }
@@ -58,8 +59,6 @@ struct Replacement {
     /// The ID of the old node. It is cached because the node may leave the member list before the takeover
     /// completes.
     node: Option<NodeId>,
-    /// The last message that was logged.
-    last_warning: String,
 }
 
 impl Replacement {
@@ -93,22 +92,17 @@ impl Replacement {
         let node = match self.find(old).await? {
             Ok(node) => *self.node.insert(node),
             Err(why) => {
-                self.warn_once(&format!("cannot replace host {old}: {why}"));
+                TAKE_OVER.fail(format!("{old}: {why}"));
                 return Ok(false);
             }
         };
         let lost = match self.ipam.preview_reclaim(&[node]).await {
-            Ok(lost) => lost,
             // This error is expected shortly after startup.
             Err(ReclaimError::Takeover(TakeoverError::NotSynced)) => return Ok(false),
             Err(ReclaimError::Stopped(stopped)) => return Err(stopped),
-            Err(error) => {
-                self.warn_once(&format!(
-                    "cannot take over the address ranges of host {old} yet: {error}"
-                ));
-                return Ok(false);
-            }
+            previewed => TAKE_OVER.check(previewed.map_err(|error| format!("{old}: {error}"))),
         };
+        let Some(lost) = lost else { return Ok(false) };
         if !lost.is_empty() {
             // The next poll reports any refusal.
             let _ = self.ipam.reclaim(&[node], Heir::Me).await;
@@ -131,14 +125,6 @@ impl Replacement {
         let mut lost = lost.iter().filter(|(_, name)| *name == old).map(|(node, _)| *node);
         let forgotten = lost.next().filter(|_| lost.next().is_none());
         Ok(forgotten.map_or(found, Ok))
-    }
-
-    /// Logs a warning unless it repeats the previous warning.
-    fn warn_once(&mut self, message: &str) {
-        if self.last_warning != message {
-            message.clone_into(&mut self.last_warning);
-            tracing::warn!("{message}");
-        }
     }
 }
 

@@ -13,6 +13,7 @@ use netdb::{
     CLUSTER_NETWORK, Entry, Event, Events, EventsError, Lifetime, NetDb, Network, NodeEvent,
     NodeId, Request, Requests, Stopped, Table, Watch, WatchError,
 };
+use netnode_api::doctor::Cause;
 use netnode_plan::{
     numbers::{
         allocator::{Allocator, BORROWED, INHERITED, Output, RANGES, ROSTER_PERIOD, Role},
@@ -28,6 +29,13 @@ use tokio::{
 };
 
 use super::{AllocateError, StartError, effects::Effects, lost::LostNodes};
+use crate::fallbacks::Fallback;
+
+const WATCH: Fallback = Fallback::note(
+    Cause::Network,
+    "follow the address ranges of other hosts",
+    "netnode tries again after the next change. Close unused watches",
+);
 
 /// The reply channel of an allocation request.
 pub(super) type AllocationReply = oneshot::Sender<Result<u128, AllocateError>>;
@@ -220,15 +228,12 @@ impl Task {
         self.read_borrowed().await?;
         self.read_inherited().await?;
         match snapshot(&self.table).await {
-            Ok((watch, rows)) => {
-                self.ranges = watch;
-                self.allocator.handle_ranges(self.now(), rows);
-                Ok(())
-            }
             Err(WatchError::Stopped(stopped)) => Err(stopped),
-            // The next change in the cluster triggers a retry.
-            Err(error @ WatchError::TooMany(_)) => {
-                tracing::warn!("failed to transfer address ranges: {error}");
+            watched => {
+                if let Some((watch, rows)) = WATCH.check(watched) {
+                    self.ranges = watch;
+                    self.allocator.handle_ranges(self.now(), rows);
+                }
                 Ok(())
             }
         }

@@ -5,6 +5,7 @@ use std::{net::Ipv4Addr, time::Duration};
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use netdb::{ClusterId, Entry, Lifetime, Network, NodeId, Table, WriteError, WriteRefused};
+use netnode_api::doctor::Cause;
 use netnode_plan::{
     numbers::spaces::SpaceId,
     records::{self, POOL4_KEY, POOL6_KEY, POOLS, Pool, PoolError, Pools},
@@ -13,9 +14,17 @@ use tokio::{sync::watch, time::sleep};
 
 use super::{SpaceName, StartError};
 use crate::{
+    fallbacks::{Fallback, INVALID_ROW},
     ipam::{Ipam, Role},
     settings::Settings,
 };
+
+const APPLY: Fallback =
+    Fallback::note(Cause::Setting, "apply the configuration", "remove the setting");
+const PUBLISH: Fallback =
+    Fallback::retried(Cause::Network, "advertise the subnet pools to other hosts");
+const OPEN: Fallback =
+    Fallback::note(Cause::Network, "open the subnet pools", "new networks need a --subnet");
 
 /// The default IPv4 pool: 4,096 subnets of 4,094 endpoints each.
 const POOL4: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 0, 0, 0), 8);
@@ -59,9 +68,9 @@ impl PoolSettings {
         {
             if let Some(configured) = configured.filter(|configured| *configured != actual) {
                 let (configured, actual) = (configured.to_setting(), actual.to_setting());
-                tracing::warn!(
+                APPLY.fail(format!(
                     "ignoring {name} = {configured}: this setting was fixed at {actual} when the cluster was created"
-                );
+                ));
             }
         }
     }
@@ -127,7 +136,7 @@ pub(super) async fn start(
                 configured.warn_if_ignored(pools);
                 match open(&ipam, pools, Role::Member).await {
                     Ok(()) | Err(StartError::Stopped(_)) => {}
-                    Err(error) => tracing::warn!("cannot allocate subnets: {error}"),
+                    Err(error) => OPEN.fail(error),
                 }
                 // Notify waiters only now that the spaces are open.
                 sender.send_replace(Some(pools));
@@ -141,19 +150,15 @@ pub(super) async fn start(
 /// Writes the pool rows, and retries indefinitely, because a full table may have room later.
 async fn publish(table: Table, pools: Pools) {
     for (key, pool) in [(POOL4_KEY, pools.v4), (POOL6_KEY, pools.v6)] {
-        let mut has_warned = false;
-        while let Err(error) = table.create(key, records::encode(&pool)).await {
-            match error {
-                WriteError::Refused(WriteRefused::Exists) => break,
-                WriteError::Stopped(_) => return,
-                error if !has_warned => {
-                    tracing::warn!(
-                        "failed to advertise subnet pool {pool} to other hosts: {error}"
-                    );
-                }
-                _ => {}
+        loop {
+            let created = match table.create(key, records::encode(&pool)).await {
+                Err(WriteError::Refused(WriteRefused::Exists)) => Ok(()),
+                Err(WriteError::Stopped(_)) => return,
+                created => created.map(drop),
+            };
+            if PUBLISH.check(created).is_some() {
+                break;
             }
-            has_warned = true;
             sleep(RETRY_DELAY).await;
         }
     }
@@ -182,7 +187,7 @@ impl PoolRows {
         };
         match entry.value.as_ref().map(|value| records::decode(value)) {
             Some(Ok(pool)) => *slot = Some(pool),
-            Some(Err(error)) => tracing::warn!("ignoring an invalid subnet pool record: {error}"),
+            Some(Err(error)) => INVALID_ROW.fail(error),
             None => {}
         }
     }

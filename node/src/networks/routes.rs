@@ -4,6 +4,7 @@
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
 use netdb::{Event, NetDb, NodeId, Stopped, Table, Watch};
+use netnode_api::doctor::Cause;
 use netnode_plan::{
     records::{ROUTES_KEY, RoutesRecord, decode, encode},
     tables::host_nets::HostNets,
@@ -15,7 +16,17 @@ use tokio::{
 };
 
 use super::pools::PoolsWatch;
-use crate::kernel::{host_nets, swarm_nets};
+use crate::{
+    fallbacks::{Fallback, INVALID_ROW},
+    kernel::{host_nets, swarm_nets},
+};
+
+const READ: Fallback = Fallback::note(
+    Cause::Routes,
+    "read this host's routes",
+    "the subnets of new networks may overlap them",
+);
+const PUBLISH: Fallback = Fallback::retried(Cause::Routes, "advertise this host's routes");
 
 /// Interval for reading this host's routes. They are also read whenever a subnet is allocated.
 const ROUTES_POLL_INTERVAL: Duration = Duration::from_mins(1);
@@ -35,8 +46,7 @@ pub(super) fn spawn_publisher(db: NetDb, table: Table, mut pools: PoolsWatch) {
                 let host_routes = host.routes.iter().copied().chain(host.needed());
                 let record = RoutesRecord::new(host_routes, &[pools.v4, pools.v6]);
                 if published.as_ref() != Some(&record) {
-                    // A failed write is retried in the next iteration.
-                    if table.upsert(ROUTES_KEY, encode(&record)).await.is_ok() {
+                    if PUBLISH.check(table.upsert(ROUTES_KEY, encode(&record)).await).is_some() {
                         published = Some(record);
                     }
                 }
@@ -66,7 +76,7 @@ fn apply_event(published: &mut BTreeMap<NodeId, RoutesRecord>, event: &Event) {
     let standing = event.kind.standing().and_then(|standing| standing.value.as_ref());
     match standing.map(|value| decode(value)) {
         Some(Ok(record)) => drop(published.insert(entry.row.owner, record)),
-        Some(Err(error)) => tracing::warn!("ignoring an invalid route record: {error}"),
+        Some(Err(error)) => INVALID_ROW.fail(error),
         None => drop(published.remove(&entry.row.owner)),
     }
 }
@@ -76,13 +86,11 @@ pub(super) async fn read_host(db: &NetDb) -> Result<HostNets, Stopped> {
     let tunnel: IpAddr = db.info().await?.node.member.addr.ip();
     let result = timeout(READ_TIMEOUT, task::spawn_blocking(host_nets)).await;
     let host = match result {
-        Ok(Ok(Ok(host))) => host,
-        Ok(Ok(Err(error))) => {
-            tracing::debug!("{error}");
-            HostNets::default()
-        }
-        _ => HostNets::default(),
+        Ok(Ok(read)) => READ.check(read),
+        Ok(Err(_)) => return Err(Stopped),
+        Err(elapsed) => READ.check(Err(elapsed)),
     };
+    let host = host.unwrap_or_default();
     Ok(HostNets { tunnel: Some(tunnel), ..host })
 }
 

@@ -2,10 +2,20 @@
 
 use std::{future::pending, io, sync::Arc, time::Duration};
 
+use netnode_api::doctor::Cause;
 use netnode_plan::host::planner::{DockerGateway, Locals, Planner};
 use tokio::time::{Instant, sleep_until};
 
-use crate::kernel::{HostChanges, Sandboxes, docker_gateway};
+use crate::{
+    fallbacks::Fallback,
+    kernel::{HostChanges, Sandboxes, docker_gateway},
+};
+
+const READ: Fallback = Fallback::note(
+    Cause::Container,
+    "read the ports of Docker's gateway bridge",
+    "new containers may have no external connectivity, and netnode keeps trying",
+);
 
 /// The delay before a failed or incomplete read is repeated without a notification.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -62,10 +72,7 @@ impl GatewayWatch {
             });
             self.read_for = Some(Arc::clone(locals));
             self.retry_at = (!is_complete).then(|| Instant::now() + RETRY_DELAY);
-            read.unwrap_or_else(|error| {
-                tracing::warn!(%error, "failed to read the ports of Docker's gateway bridge");
-                self.found.clone()
-            })
+            READ.check(read).unwrap_or_else(|| self.found.clone())
         };
         let is_changed = found != self.found;
         self.found.clone_from(&found);

@@ -4,6 +4,7 @@
 use std::{collections::BTreeSet, mem, sync::Arc};
 
 use ipnet::IpNet;
+use netnode_api::doctor::Cause;
 use netnode_plan::{
     host::planner::{EgressLink, Local, Locals, Taken, settle},
     records::{EndpointId, NetworkId},
@@ -15,9 +16,16 @@ use super::{
     task::Planning,
 };
 use crate::{
+    fallbacks::Fallback,
     scopes::{Lease, Scopes},
     state_file::StateFileError,
 };
+
+const SAVE_REMOVAL: Fallback = Fallback::note(
+    Cause::Disk,
+    "remove a detached endpoint from the state directory",
+    "netnode removes it with the next change or restart",
+);
 
 /// Addresses that are no longer in use after an edit.
 type Freed = Vec<(NetworkId, IpNet)>;
@@ -85,11 +93,9 @@ impl StoredEndpoints {
         self.store.expire_quarantine(&mut quarantined);
         quarantined.extend(QuarantinedAddress::from_now(freed));
         match self.store.save(locals, &quarantined) {
-            Err(error) if is_forced => tracing::warn!(
-                "failed to remove a detached endpoint from the state directory: {error}"
-            ),
-            saved => saved?,
-        }
+            Err(error) if !is_forced => return Err(error),
+            saved => SAVE_REMOVAL.check(saved),
+        };
         (self.quarantined, self.leases) = (quarantined, leases(&self.scopes, locals));
         Ok(())
     }

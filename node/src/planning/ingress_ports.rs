@@ -3,10 +3,17 @@
 
 use std::path::Path;
 
+use netnode_api::doctor::Cause;
 use netnode_plan::host::mesh::{IngressPorts, Target};
 use serde::{Deserialize, Serialize};
 
-use crate::state_file::StateFile;
+use crate::{fallbacks::Fallback, state_file::StateFile};
+
+const STORE: Fallback = Fallback::note(
+    Cause::Disk,
+    "load or save the routing mesh's internal ports",
+    "new ports are allocated when netnode starts, which interrupts connections between hosts",
+);
 
 /// The file name in the state directory.
 const FILE: &str = "ingress-ports.json";
@@ -28,12 +35,7 @@ impl IngressPortStore {
     /// Loads the saved ports. If that fails, the planner allocates new ports.
     pub(super) fn load(state_dir: &Path) -> Self {
         let file = StateFile::new(state_dir, FILE);
-        let content: Content = file.load().unwrap_or_else(|error| {
-            tracing::warn!(
-                "failed to load the routing mesh's internal ports; allocating new ports: {error}"
-            );
-            Content::default()
-        });
+        let content: Content = STORE.check(file.load()).unwrap_or_default();
         Self { file, saved: content.ports.into_iter().collect() }
     }
 
@@ -49,11 +51,7 @@ impl IngressPortStore {
         }
         self.saved.clone_from(ports);
         let ports = ports.iter().map(|(target, port)| (*target, *port)).collect();
-        if let Err(error) = self.file.save(&Content { ports }) {
-            tracing::warn!(
-                "failed to save the routing mesh's internal ports, so they may change when netnode restarts: {error}"
-            );
-        }
+        STORE.check(self.file.save(&Content { ports }));
     }
 }
 

@@ -8,6 +8,7 @@
 
 use std::{collections::BTreeSet, path::Path};
 
+use netnode_api::doctor::Cause;
 use netnode_plan::{
     host::{
         planner::{Busy, Hindrance},
@@ -19,7 +20,13 @@ use netnode_plan::{
 use serde::{Deserialize, Serialize};
 
 use super::ports::used_ports;
-use crate::{kernel::listening_ports, state_file::StateFile};
+use crate::{fallbacks::Fallback, kernel::listening_ports, state_file::StateFile};
+
+const STORE: Fallback = Fallback::note(
+    Cause::Disk,
+    "load or save the list of ports that host processes use",
+    "after a restart, services may take the ports of stopped processes",
+);
 
 /// The file name in the state directory.
 const FILE: &str = "program-ports.json";
@@ -46,11 +53,7 @@ pub(super) struct ProcessPorts {
 impl ProcessPorts {
     pub(super) fn load(state_dir: &Path) -> Self {
         let file = StateFile::new(state_dir, FILE);
-        let content = file.load().unwrap_or_else(|error| {
-            tracing::warn!("failed to load the list of ports used by host processes, so services may take the ports \
-                 of stopped processes: {error}");
-            Content::default()
-        });
+        let content = STORE.check(file.load()).unwrap_or_default();
         Self { file, content, docker_ports: BTreeSet::new(), is_unsaved: false }
     }
 
@@ -92,14 +95,7 @@ impl ProcessPorts {
         }
         if ports != self.content.ports || self.is_unsaved {
             self.content = Content { ports };
-            let failed = self.file.save(&self.content).err();
-            if let Some(error) = failed.as_ref().filter(|_| !self.is_unsaved) {
-                tracing::warn!(
-                    "failed to save the list of ports used by host processes, so services may take those ports after \
-                     a restart: {error}"
-                );
-            }
-            self.is_unsaved = failed.is_some();
+            self.is_unsaved = STORE.check(self.file.save(&self.content)).is_none();
         }
     }
 

@@ -6,6 +6,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use netnode_api::doctor::Cause;
 use netnode_plan::wireguard::{Announcement, Keys, SPACING, Stage};
 use tokio::{
     sync::watch,
@@ -17,6 +18,12 @@ use super::{
     WireGuard,
     store::{Row, Store, StoredState},
 };
+use crate::fallbacks::Fallback;
+
+const PUBLISH: Fallback =
+    Fallback::retried(Cause::WireGuard, "advertise this host's WireGuard configuration");
+const SAVE: Fallback =
+    Fallback::note(Cause::Disk, "save the WireGuard state", "netnode keeps trying");
 
 /// Minimum interval between repairs of the row, so that a member that keeps overwriting it cannot cause a
 /// write storm.
@@ -67,10 +74,11 @@ async fn publish(
             own.serial = own.serial.max(current).saturating_add(1).max(unix_secs());
             published.send_replace(own.serial);
             let row = keys.sign(&own);
-            if let Ok(Err(error)) =
+            // After a timeout, the write continues in the background.
+            if let Ok(written) =
                 timeout(WRITE_TIMEOUT, wireguard.table.upsert(node.0, row.clone())).await
             {
-                tracing::debug!("failed to advertise this host's WireGuard configuration: {error}");
+                PUBLISH.check(written);
             }
             last = Some((own, row, Instant::now()));
             sleep(SPACING).await;
@@ -115,12 +123,11 @@ async fn save(
         let mut is_behind = stored != saved && stored.serial > 0;
         if is_behind && (own(&stored) != own(&saved) || saved_at.elapsed() >= SAVE_INTERVAL) {
             let store = Arc::clone(&store);
-            match spawn_blocking(move || store.save(&stored).map(|()| stored)).await.ok()? {
-                Ok(stored) => (saved, is_behind) = (stored, false),
-                Err(error) => {
-                    tracing::warn!("failed to save the WireGuard state: {error}");
-                    sleep(REPAIR_INTERVAL).await;
-                }
+            match SAVE
+                .check(spawn_blocking(move || store.save(&stored).map(|()| stored)).await.ok()?)
+            {
+                Some(stored) => (saved, is_behind) = (stored, false),
+                None => sleep(REPAIR_INTERVAL).await,
             }
             saved_at = Instant::now();
         }

@@ -13,6 +13,7 @@ use tokio::{
 
 use super::store::StoredState;
 use crate::Failure;
+use crate::fallbacks::INVALID_ROW;
 
 /// The member poll interval while a row belongs to a non-member. Polling is needed because an admission
 /// causes no event.
@@ -117,7 +118,7 @@ impl ViewTask {
             self.view.own_row = value.map(Arc::from);
         }
         if let Some(Err(error)) = value.map(|value| self.view.directory.insert(value)) {
-            tracing::warn!("ignoring an invalid row in the wireguard table: {error}");
+            INVALID_ROW.fail(format!("{error} (table wireguard)"));
         }
     }
 

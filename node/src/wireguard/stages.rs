@@ -8,6 +8,7 @@ use std::{
 };
 
 use netdb::{AdvertiseError, MAX_FURTHER, MemberInfo, MemberState, NodeId, Stopped};
+use netnode_api::doctor::Cause;
 use netnode_plan::wireguard::{Addresses, Other, SWITCH_KEY, Stage, is_inside};
 use tokio::{
     sync::watch,
@@ -15,6 +16,10 @@ use tokio::{
 };
 
 use super::WireGuard;
+use crate::fallbacks::Fallback;
+
+const ADVERTISE: Fallback =
+    Fallback::note(Cause::WireGuard, "advertise this host's address", "netnode keeps trying");
 
 /// The poll interval while a transition is pending.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -66,15 +71,10 @@ impl Stages {
         }
         loop {
             let own = self.wireguard.status.borrow_and_update().own.clone();
-            if (own.stage, own.addresses()) != self.advertised {
-                match self.advertise((own.stage, own.addresses())).await {
-                    Ok(()) => {
-                        tracing::info!(stage = ?own.stage, "WireGuard state changed on this host");
-                    }
-                    Err(error) => {
-                        tracing::warn!("failed to advertise this host's address: {error}");
-                    }
-                }
+            if (own.stage, own.addresses()) != self.advertised
+                && ADVERTISE.check(self.advertise((own.stage, own.addresses())).await).is_some()
+            {
+                tracing::info!(stage = ?own.stage, "WireGuard state changed on this host");
             }
             let is_on = self.wireguard.is_on();
             let next = own.stage.towards(is_on);

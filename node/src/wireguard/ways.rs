@@ -6,6 +6,7 @@
 use std::{collections::BTreeMap, future, mem, sync::Arc, time::Duration};
 
 use netdb::{MemberState, NodeId, Time};
+use netnode_api::doctor::Cause;
 use netnode_plan::wireguard::{
     Announcement, DEFAULT_PORT, Device, Keys, MAX_MTU, Member, Output, Peers, SENT_PERIOD, Stage,
     TICK, Way,
@@ -24,7 +25,17 @@ use super::{
     rows::ClusterView,
     store::{StoredState, UnderlayInfo},
 };
-use crate::kernel::{HostChanges, LinkSetup};
+use crate::{
+    fallbacks::Fallback,
+    kernel::{HostChanges, LinkSetup},
+};
+
+const REMOVE: Fallback = Fallback::note(
+    Cause::WireGuard,
+    "remove the WireGuard interface",
+    "run `ip link delete nn-wg`",
+);
+const UPDATE_PEERS: Fallback = Fallback::retried(Cause::WireGuard, "update the WireGuard peers");
 
 /// The interval for rechecking the interface and uplink without a kernel notification, and the retry delay
 /// after a failure.
@@ -164,10 +175,8 @@ impl PathTask {
             return self.set_up().await;
         }
         // An attempt that failed may have left a link.
-        if (mem::take(&mut self.has_link) | self.obstacle.take().is_some())
-            && let Err(error) = self.link.remove().await
-        {
-            tracing::warn!("failed to remove the WireGuard interface: {error}");
+        if mem::take(&mut self.has_link) | self.obstacle.take().is_some() {
+            REMOVE.check(self.link.remove().await);
         }
         let mut own = self.peers.own().clone();
         (own.stage, own.relays, own.more_relays) = (Stage::Off, Vec::new(), Vec::new());
@@ -281,10 +290,8 @@ impl PathTask {
                 Output::Probe(at) => self.probes.send(at),
             }
         }
-        if !changes.is_empty()
-            && let Err(error) = self.link.apply(changes).await
-        {
-            tracing::debug!("failed to update a WireGuard peer: {error}");
+        if !changes.is_empty() {
+            UPDATE_PEERS.check(self.link.apply(changes).await);
         }
         for (to, message) in messages {
             self.link.send(to, &message);

@@ -33,6 +33,7 @@ mod egress;
 mod elsewhere;
 mod ended;
 mod external;
+mod fallbacks;
 mod firewall;
 mod firewall_tests;
 mod frames;

@@ -13,7 +13,17 @@ use std::{
     process,
 };
 
+use netnode_api::doctor::Cause;
 use nix::sched::{CloneFlags, setns, unshare};
+
+use crate::fallbacks::Fallback;
+
+const PERSIST: Fallback = Fallback::note(
+    Cause::Setting,
+    "keep the networks' namespaces mounted on the host",
+    "containers lose connectivity while netnode is stopped. Specify a --state-dir that has the same path on the \
+     host, such as /var/lib/netnode",
+);
 
 /// The init process, which is in the host's mount namespace.
 const INIT_PID: u32 = 1;
@@ -45,12 +55,10 @@ impl Mounts {
         let mut all = iter::once(INIT_PID).chain(ancestors().into_iter().rev());
         let host = all.find_map(|process| HostMounts::for_process(process, folder));
         if host.is_none() && !is_shared(folder) {
-            tracing::warn!(
-                "netnode is running in a private mount namespace, and {} is not shared with the host, so containers \
-                 on this host will lose connectivity while netnode is stopped. Specify a --state-dir that has the \
-                 same path on the host, such as /var/lib/netnode",
-                folder.display()
-            );
+            let folder = folder.display();
+            PERSIST.fail(format!(
+                "netnode runs in a private mount namespace, and {folder} is not shared"
+            ));
         }
         Self { host }
     }

@@ -1,0 +1,169 @@
+//! Records the failed operations that the daemon carries on without, so that the user learns of them.
+//!
+//! A failure stays on record until its operation succeeds. It marks endpoints as degraded, or is a note in `doctor`
+//! if it concerns no endpoint. The record belongs to the process, like the log, and must never influence a decision.
+
+use std::{
+    collections::BTreeMap,
+    fmt::Display,
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
+};
+
+use netnode_api::doctor::Cause;
+
+/// Shared by the readers of all replicated tables.
+pub(crate) const INVALID_ROW: Fallback = Fallback::note(
+    Cause::Network,
+    "decode a table row",
+    "this host ignores the row. Check that all hosts run the same release",
+);
+
+/// How long an operation that is retried has to keep failing before it is reported.
+const RETRY_GRACE: Duration = Duration::from_secs(5);
+/// Maximum number of subjects on record. At the limit, failures of other subjects are only logged.
+const MAX_SUBJECTS: usize = 8_192;
+/// The subject of failures that concern no endpoint.
+const HOST: &str = "";
+
+/// The failures by subject, which is an endpoint's ID or a sandbox's path, and then by action.
+type Record = BTreeMap<String, BTreeMap<&'static str, Failure>>;
+
+static RECORD: Mutex<Record> = Mutex::new(BTreeMap::new());
+
+/// An operation that the daemon can run without. Its failure reads "failed to ACTION: ERROR; EFFECT".
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Fallback {
+    cause: Cause,
+    /// Identifies the operation.
+    action: &'static str,
+    /// What the user gets instead, and what to do.
+    effect: &'static str,
+    grace: Duration,
+}
+
+struct Failure {
+    cause: Cause,
+    since: Instant,
+    /// `None` during the grace period.
+    message: Option<String>,
+}
+
+impl Fallback {
+    /// An operation of the host, for [`Self::check`].
+    pub(crate) const fn note(cause: Cause, action: &'static str, effect: &'static str) -> Self {
+        Self { cause, action, effect, grace: Duration::ZERO }
+    }
+
+    /// An operation of the host that may fail briefly, for [`Self::check`].
+    pub(crate) const fn retried(cause: Cause, action: &'static str) -> Self {
+        Self { cause, action, effect: "netnode keeps trying", grace: RETRY_GRACE }
+    }
+
+    /// An operation for an endpoint or sandbox, for [`Self::check_for`].
+    pub(crate) const fn degraded(action: &'static str, effect: &'static str) -> Self {
+        Self::note(Cause::Endpoint, action, effect)
+    }
+
+    /// Records the result of an operation that concerns no endpoint.
+    pub(crate) fn check<T>(self, result: Result<T, impl Display>) -> Option<T> {
+        self.check_for(HOST, result)
+    }
+
+    /// Records a failure that concerns no endpoint.
+    pub(crate) fn fail(self, error: impl Display) {
+        self.add(&mut record(), HOST, &error, Instant::now());
+    }
+
+    /// Records the result for the endpoint with this ID, or for all endpoints of the sandbox with this path.
+    pub(crate) fn check_for<T>(self, subject: &str, result: Result<T, impl Display>) -> Option<T> {
+        match &result {
+            Ok(_) => self.clear(subject),
+            Err(error) => self.add(&mut record(), subject, error, Instant::now()),
+        }
+        result.ok()
+    }
+
+    /// Withdraws a failure that no longer has an effect.
+    pub(crate) fn clear(self, subject: &str) {
+        let mut record = record();
+        let Some(failures) = record.get_mut(subject) else { return };
+        failures.remove(self.action);
+        if failures.is_empty() {
+            record.remove(subject);
+        }
+    }
+
+    /// Records a failure, and logs it unless it repeats the previous one.
+    fn add(self, record: &mut Record, subject: &str, error: &dyn Display, now: Instant) {
+        let Self { cause, action, effect, grace } = self;
+        let message = format!("failed to {action}: {error}; {effect}");
+        let mut unrecorded = BTreeMap::new();
+        let has_room =
+            record.len() < MAX_SUBJECTS || subject == HOST || record.contains_key(subject);
+        let failures =
+            if has_room { record.entry(subject.to_owned()).or_default() } else { &mut unrecorded };
+        let failure =
+            failures.entry(action).or_insert(Failure { cause, since: now, message: None });
+        if failure.since + grace <= now && failure.message.as_ref() != Some(&message) {
+            tracing::warn!(of = Some(subject).filter(|it| *it != HOST), "{message}");
+            failure.message = Some(message);
+        }
+    }
+}
+
+/// The failures that concern no endpoint.
+pub(crate) fn of_host() -> Vec<(Cause, String)> {
+    reported(&record(), HOST)
+}
+
+/// The failures for an endpoint's ID or a sandbox's path.
+pub(crate) fn reasons(subject: &str) -> impl Iterator<Item = String> + use<> {
+    reported(&record(), subject).into_iter().map(|(_, message)| message)
+}
+
+/// Withdraws all failures of an endpoint or sandbox that is gone.
+pub(crate) fn forget(subject: &str) {
+    record().remove(subject);
+}
+
+fn reported(record: &Record, subject: &str) -> Vec<(Cause, String)> {
+    let failures = record.get(subject).into_iter().flat_map(BTreeMap::values);
+    failures.filter_map(|it| Some((it.cause, it.message.clone()?))).collect()
+}
+
+fn record() -> MutexGuard<'static, Record> {
+    RECORD.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failure_is_reported_until_its_operation_succeeds() {
+        let fallback = Fallback::degraded("test", "try again");
+        assert_eq!(fallback.check_for("subject", Err::<u8, _>("no room")), None);
+        assert_eq!(Vec::from_iter(reasons("subject")), ["failed to test: no room; try again"]);
+        assert_eq!(fallback.check_for("subject", Ok::<_, &str>(1)), Some(1));
+        assert!(!record().contains_key("subject"));
+    }
+
+    #[test]
+    fn a_retried_operation_is_reported_only_if_it_keeps_failing() {
+        let (mut record, start) = (Record::new(), Instant::now());
+        for (elapsed, count) in [(Duration::ZERO, 0), (RETRY_GRACE / 2, 0), (RETRY_GRACE, 1)] {
+            Fallback::retried(Cause::Disk, "test").add(&mut record, HOST, &"why", start + elapsed);
+            assert_eq!(reported(&record, HOST).len(), count);
+        }
+    }
+
+    #[test]
+    fn the_host_is_recorded_even_at_the_limit() {
+        let (mut record, fallback) = (Record::new(), Fallback::degraded("test", "try again"));
+        for subject in (0..=MAX_SUBJECTS).map(|number| number.to_string()).chain([HOST.into()]) {
+            fallback.add(&mut record, &subject, &"why", Instant::now());
+        }
+        assert_eq!((record.len(), reported(&record, HOST).len()), (MAX_SUBJECTS + 1, 1));
+    }
+}

@@ -1,0 +1,45 @@
+//! `doctor` reports the failed operations that the daemon carries on without.
+
+use std::{fs, net::TcpListener};
+
+use netnode_api::services::CreateService;
+
+use crate::{
+    daemon::{Daemon, members, until},
+    lab::{Lab, inside},
+};
+
+fn has_note(daemon: &Daemon, text: &str) -> bool {
+    let findings = daemon.ask(daemon.client.findings()).unwrap();
+    findings.iter().any(|it| !it.is_fault && it.what.contains(text))
+}
+
+#[test]
+fn failures_are_notes_until_they_end() {
+    let Some(lab) = Lab::new("failures_are_notes_until_they_end", 1) else { return };
+    let mut daemon = members(&lab, 1).remove(0);
+    let files = ["contacts.json", "ingress-ports.json", "program-ports.json"];
+    daemon.stop();
+    for file in files {
+        fs::write(daemon.state(file), "damaged").unwrap();
+    }
+    daemon.start();
+    for file in files {
+        assert!(has_note(&daemon, file), "{file}");
+    }
+
+    daemon.create("overlay", "web", false);
+    let _process = inside(&lab.hosts[0].namespace, || TcpListener::bind("[::]:8099").unwrap());
+    let service = CreateService {
+        name: "api".into(),
+        network: "web".into(),
+        ports: vec!["8080:80".parse().unwrap()],
+        health_port: Some(8099),
+        ..CreateService::default()
+    };
+    daemon.ask(daemon.client.create_service(&service)).unwrap();
+    let is_reported = || has_note(&daemon, "health check port: port 8099 of api");
+    until("the health port is reported", is_reported);
+    daemon.ask(daemon.client.remove_service("api")).unwrap();
+    until("the note is withdrawn", || !is_reported());
+}
