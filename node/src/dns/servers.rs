@@ -14,6 +14,7 @@ use std::{
 };
 
 use futures_util::{StreamExt, stream};
+use netnode_api::doctor::Cause;
 use netnode_dns::{Client, Forwarder, wire::Via};
 use netnode_plan::records::NetworkId;
 use tokio::{
@@ -31,9 +32,10 @@ use super::{
 };
 use crate::{
     endpoints::Endpoints,
+    fallbacks::{self, Fallback},
     kernel::{
-        DnsSockets, Namespace, NamespaceId, Sandboxes as OpenSandboxes, ask_engine, guard_engine,
-        open_dns_sockets, reuse_dns_sockets,
+        DnsSockets, Namespace, NamespaceId, Sandboxes as OpenSandboxes, ask_engine,
+        end_dns_redirect, guard_engine, is_dns_redirected, open_dns_sockets, reuse_dns_sockets,
     },
     planning::EndpointsSnapshot,
     service,
@@ -52,6 +54,28 @@ const SAVED_SOCKETS_TTL: Duration = Duration::from_mins(1);
 /// Maximum number of sandboxes whose sockets are opened concurrently. Each blocks a thread in the kernel.
 const MAX_CONCURRENT_OPENS: usize = 4;
 
+const SERVE: Fallback =
+    Fallback::degraded("answer DNS queries", "netnode restarts the container's DNS server");
+const REDIRECT: Fallback = Fallback::degraded(
+    "redirect DNS port 53 in the container",
+    "netnode occupies that port instead, and gets no queries if Docker's resolver has the same address. Use an IPv4 \
+     `dns_listen` address, and a kernel with CONFIG_NFT_NAT",
+);
+const REDIRECT_NESTED: Fallback = Fallback::degraded(
+    "install the DNS rules for nested containers",
+    "kind and its pods cannot resolve netnode's names. Upgrade the kernel",
+);
+const TAKE_SOCKETS: Fallback = Fallback::note(
+    Cause::Container,
+    "take over the DNS sockets of the previous netnode process",
+    "queries fail while netnode restarts. Run netnode with its systemd unit",
+);
+const RELEASE: Fallback = Fallback::note(
+    Cause::Container,
+    "remove the DNS rules of a detached container",
+    "restart that container if it cannot resolve names",
+);
+
 /// Which networks each sandbox is on, by the path to its namespace.
 pub(super) type Sandboxes = BTreeMap<String, Vec<NetworkId>>;
 
@@ -68,6 +92,19 @@ struct Server {
 }
 
 impl Server {
+    /// Whether queries still reach the server.
+    fn is_serving(&self, at: SocketAddr) -> bool {
+        let redirect = self.files.get(2).and_then(|file| file.try_clone().ok());
+        !self.task.is_finished() && redirect.is_none_or(|redirect| is_dns_redirected(redirect, at))
+    }
+
+    /// Removes the rules that would outlive the server.
+    async fn remove_rules(&mut self, at: SocketAddr) -> io::Result<()> {
+        self.set_guarded(false).await?;
+        let Some(redirect) = self.files.get(2).map(OwnedFd::try_clone) else { return Ok(()) };
+        task::spawn_blocking(move || end_dns_redirect(redirect?, at)).await?
+    }
+
     /// Blocks or unblocks Docker's resolver in the sandbox.
     async fn set_guarded(&mut self, is_guarded: bool) -> io::Result<()> {
         if self.is_guarded != Some(is_guarded)
@@ -130,12 +167,9 @@ impl Servers {
         status_tx: watch::Sender<ServerStatuses>,
     ) -> Self {
         let mut saved = service::take_stored_fds();
-        match handover::take(&settings.handover_file) {
-            Ok(more) => saved.extend(more),
-            Err(error) => {
-                tracing::info!(%error, "failed to take over the DNS sockets of the previous netnode process");
-            }
-        }
+        saved.extend(
+            TAKE_SOCKETS.check(handover::take(&settings.handover_file)).unwrap_or_default(),
+        );
         Self {
             settings: Arc::clone(settings),
             store: Arc::clone(store),
@@ -167,18 +201,18 @@ impl Servers {
         let mut openings = Vec::new();
         for path in only.cloned().unwrap_or_else(all) {
             let Some(networks) = sandboxes.get(&path) else {
-                self.release(&path).await;
+                self.release(&path, at).await;
                 self.status_tx.send_if_modified(|statuses| statuses.remove(&path).is_some());
                 continue;
             };
-            match self.update(&path, networks) {
+            match self.update(&path, networks, at) {
                 Ok(None) => self.update_guard(&path).await,
                 Ok(Some(pending)) => {
                     let saved = self.saved.remove(&fd_store_name(pending.namespace.id()));
                     openings.push(pending.open(at, saved));
                 }
                 Err(error) => {
-                    self.release(&path).await;
+                    self.release(&path, at).await;
                     self.publish_status(path, Err(describe_error(at, &error)));
                 }
             }
@@ -219,10 +253,16 @@ impl Servers {
     }
 
     /// Updates the networks of a running server. Returns the sandbox if it needs a new server.
-    fn update(&mut self, path: &str, networks: &[NetworkId]) -> io::Result<Option<PendingServer>> {
+    fn update(
+        &mut self,
+        path: &str,
+        networks: &[NetworkId],
+        at: SocketAddr,
+    ) -> io::Result<Option<PendingServer>> {
         let namespace = self.open_sandboxes.find(path)?;
         if let Some(server) = self.running.get(path) {
-            if server.namespace.id() == namespace.id() && !server.task.is_finished() {
+            if server.namespace.id() == namespace.id() && server.is_serving(at) {
+                SERVE.clear(path);
                 server.names.set_networks(networks.to_vec());
                 return Ok(None);
             }
@@ -245,11 +285,15 @@ impl Servers {
         if sockets.precede_engine(at) {
             client = client.with_engine(Arc::new(move |via| ask_engine(&netns, via == Via::Tcp)));
         }
-        let DnsSockets { udp, tcp, .. } = sockets;
+        let DnsSockets { udp, tcp, redirect, rejection } = sockets;
+        REDIRECT.clear(&path);
+        REDIRECT_NESTED.clear(&path);
+        let fallback = if redirect.is_some() { REDIRECT_NESTED } else { REDIRECT };
+        fallback.check_for(&path, rejection.map_or(Ok(()), Err));
         let (mut synced, mut local_state) = (self.store.synced(), self.local_state.clone());
         let is_docker =
             local_state.borrow().locals.values().any(|it| it.handed_over && it.netns == path);
-        let deadline = Instant::now() + SYNC_TIMEOUT;
+        let (deadline, sandbox) = (Instant::now() + SYNC_TIMEOUT, path.clone());
         let task = self.worker.runtime().spawn(async move {
             // Before the sync, queries would get SERVFAIL, which some clients treat as final.
             let all = synced.wait_for(|synced| networks.iter().all(|on| synced.contains(on)));
@@ -258,9 +302,7 @@ impl Servers {
                 // Docker doesn't wait for the container's load balancer, without which a virtual IP is unreachable.
                 let _ = timeout_at(deadline, local_state.wait_for(|state| state.settled)).await;
             }
-            if let Err(error) = client.serve(udp, tcp).await {
-                tracing::warn!("the DNS server for a container stopped: {error}");
-            }
+            SERVE.check_for(&sandbox, client.serve(udp, tcp).await);
         });
         let server =
             Server { namespace, names, task: task.abort_handle(), files, is_guarded: None };
@@ -285,13 +327,12 @@ impl Servers {
     }
 
     /// Stops the server of a detached sandbox, which may keep running on Docker's networks.
-    async fn release(&mut self, path: &str) {
-        if let Some(server) = self.running.get_mut(path)
-            && let Err(error) = server.set_guarded(false).await
-        {
-            tracing::warn!(sandbox = path, %error, "failed to unblock Docker's resolver");
+    async fn release(&mut self, path: &str, at: SocketAddr) {
+        if let Some(server) = self.running.get_mut(path) {
+            RELEASE.check(server.remove_rules(at).await);
         }
         self.stop(path);
+        fallbacks::forget(path);
     }
 
     /// Stops a sandbox's server, and removes its sockets from the service manager's descriptor store.

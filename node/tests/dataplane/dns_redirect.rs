@@ -46,10 +46,8 @@ fn the_redirect_survives_other_sockets_that_close() {
         client.send_to(b"query", server).unwrap();
         sockets.udp.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         sockets.udp.recv(&mut [0; 8]).expect("the query is redirected");
-        // The race needs a busy machine, so also check for its cause. Before Linux 5.12, there is no redirect.
-        if let Some(owner) = &sockets.redirect {
-            let id = getsockname::<NetlinkAddr>(owner.as_raw_fd()).unwrap().pid();
-            assert!(id != std::process::id() && port_ids.insert(id), "port ID {id} is reused");
-        }
+        // The race needs a busy machine, so also check for its cause.
+        let id = getsockname::<NetlinkAddr>(sockets.redirect.unwrap().as_raw_fd()).unwrap().pid();
+        assert!(id != std::process::id() && port_ids.insert(id), "port ID {id} is reused");
     }
 }

@@ -6,7 +6,9 @@
 use std::{
     collections::BTreeMap,
     fs::File,
+    io::Read,
     path::{Path, PathBuf},
+    process::{Command, Stdio},
     thread,
     time::{Duration, Instant},
 };
@@ -95,6 +97,22 @@ impl Lab {
         self.namespaces.make(name).unwrap()
     }
 
+    /// A network namespace that a new user namespace owns, as with Docker's `userns-remap`.
+    pub(crate) fn remapped_namespace(&self, name: &str) -> PathBuf {
+        let path = self.namespaces.folder().join(name);
+        File::create(&path).unwrap();
+        let mut unshare = Command::new("unshare");
+        unshare.args(["--user", "--net", "sh", "-c", "echo; exec cat"]);
+        let mut holder = unshare.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        holder.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+        let mut mount = Command::new("mount");
+        mount.arg("--bind").arg(format!("/proc/{}/ns/net", holder.id())).arg(&path);
+        assert!(mount.status().unwrap().success());
+        // This closes the holder's input.
+        holder.wait().unwrap();
+        path
+    }
+
     /// Removes a namespace, as a container runtime does.
     pub(crate) fn remove_namespace(&self, namespace: &Path) {
         self.namespaces.remove(namespace).unwrap();
@@ -129,7 +147,7 @@ pub(crate) fn by_hand(namespace: &Path, command: &str) -> String {
 
 /// Runs a command line in a namespace, as a user would paste it.
 pub(crate) fn in_shell(namespace: &Path, line: &str) {
-    let run = || std::process::Command::new("sh").args(["-c", line]).output().unwrap();
+    let run = || Command::new("sh").args(["-c", line]).output().unwrap();
     let output = inside(namespace, run);
     assert!(output.status.success(), "{line}: {output:?}");
 }

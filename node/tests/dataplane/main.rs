@@ -25,6 +25,7 @@ mod daemon;
 mod daemon_set;
 mod dashboard;
 mod detach;
+mod dns_fallbacks;
 mod dns_redirect;
 mod doctor;
 mod doctor_causes;

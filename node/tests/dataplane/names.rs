@@ -334,7 +334,8 @@ fn a_dns_server_of_the_containers_own_has_port_53() {
     by_hand(&sandbox, "nft add rule ip own in ct state established accept");
     by_hand(&sandbox, "nft add rule ip own in ip daddr 127.0.0.11 th dport 53 accept");
     for words in ["one A", "+tcp one A"] {
-        assert_eq!(short(&sandbox, words), own, "{words}");
+        // Before Linux 5.12, netnode has to restore its table first.
+        until(words, || short(&sandbox, words) == own);
     }
     // The container's server was there before netnode starts.
     daemons[0].kill();
@@ -350,18 +351,19 @@ fn a_dns_server_of_the_containers_own_has_port_53() {
 #[test]
 fn a_resolver_address_in_use_is_reported() {
     let test = "a_resolver_address_in_use_is_reported";
-    let Some((lab, daemons)) = site(test, 1) else { return };
+    let Some((lab, mut daemons)) = site(test, 1) else { return };
+    daemons[0].kill();
+    daemons[0].set("NETNODE_DNS_LISTEN", "127.0.0.11:5353");
+    daemons[0].start();
     let sandbox = lab.namespace("taken");
     by_hand(&sandbox, "ip link set lo up");
-    // A table with this name prevents the redirection, as a kernel before Linux 5.12 does.
-    by_hand(&sandbox, "nft add table ip netnode-names");
-    let other = inside(&sandbox, || UdpSocket::bind("127.0.0.11:53").unwrap());
+    let other = inside(&sandbox, || UdpSocket::bind("127.0.0.11:5353").unwrap());
     let endpoint = daemons[0].publish("web", "one", &sandbox, &[]).unwrap();
     let EndpointState::Error(why) = &endpoint.state else { panic!("{endpoint:?}") };
-    assert!(why.contains("another process is listening on 127.0.0.11:53"), "{why}");
+    assert!(why.contains("another process is listening on 127.0.0.11:5353"), "{why}");
     drop(other);
     daemons[0].until_ready(&endpoint);
-    assert_eq!(short(&sandbox, "one A").len(), 1);
+    assert_eq!(short(&sandbox, "-p 5353 one A").len(), 1);
 }
 
 #[test]

@@ -49,6 +49,7 @@ mod docker_edits;
 mod docker_health;
 mod docker_labels;
 mod docker_mounts;
+mod docker_names;
 mod docker_networks;
 mod docker_restarts;
 mod events;

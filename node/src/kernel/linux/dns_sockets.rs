@@ -24,8 +24,10 @@ pub struct DnsSockets {
     pub udp: UdpSocket,
     /// The listener for TCP queries.
     pub tcp: TcpListener,
-    /// Owns the `nf_tables` rules that redirect port 53 to the sockets' port: closing it removes them.
+    /// Manages the `nf_tables` rules that redirect port 53 to the sockets' port. Closing all three ends the redirect.
     pub redirect: Option<OwnedFd>,
+    /// The kernel's error if it rejected the redirect, or otherwise its rules for nested containers.
+    pub rejection: Option<io::Error>,
 }
 
 impl DnsSockets {
@@ -45,17 +47,16 @@ impl DnsSockets {
     ///
     /// Port 53 itself is taken only where the kernel can't redirect it.
     pub(super) fn open(at: SocketAddr) -> io::Result<Self> {
+        let mut rejection = None;
         if at.port() == PORT {
             match Self::open_redirected(at) {
-                Err(error) if error.kind() != ErrorKind::ResourceBusy => {
-                    tracing::debug!(%error, "failed to redirect port 53 in a container");
-                }
+                Err(error) if error.kind() != ErrorKind::ResourceBusy => rejection = Some(error),
                 opened => return opened,
             }
         }
         // TCP first: its bind fails if another server listens there.
         let tcp = TcpListener::bind(at)?;
-        Ok(Self { udp: UdpSocket::bind(at)?, tcp, redirect: None })
+        Ok(Self { udp: UdpSocket::bind(at)?, tcp, redirect: None, rejection })
     }
 
     /// Reuses sockets that an earlier process left open, if all of them are in the namespace with this cookie and answer
@@ -85,11 +86,18 @@ impl DnsSockets {
         let is_redirected = at.port() == PORT
             && own.ip() == at.ip()
             && redirect.as_mut().is_some_and(|owner| filter::is_redirected(owner, at));
-        // Tables of earlier releases lack these rules.
-        let redirect = redirect.map(|owner| {
-            if is_redirected { with_moved_resolver(owner, at, own.port()) } else { owner.into() }
-        });
-        Ok((own == of_tcp && (is_redirected || own == at)).then_some(Self { udp, tcp, redirect }))
+        Ok(match redirect.filter(|_| is_redirected) {
+            _ if own != of_tcp => None,
+            // Tables of earlier releases lack the rules for a moved resolver.
+            Some(owner) => Some(Self::with_moved_resolver((udp, tcp), owner, at, own.port())),
+            // Sockets on port 53 are replaced, because the redirect may be possible now.
+            None => (own == at && at.port() != PORT).then_some(Self {
+                udp,
+                tcp,
+                redirect: None,
+                rejection: None,
+            }),
+        })
     }
 
     /// Opens sockets on another port of the same address, and redirects port 53 to it.
@@ -97,20 +105,20 @@ impl DnsSockets {
         let (udp, tcp) = bind_pair(at)?;
         let mut socket = Socket::netfilter()?;
         let port = tcp.local_addr()?.port();
-        filter::redirect(&mut socket, at, port)?;
-        Ok(Self { udp, tcp, redirect: Some(with_moved_resolver(socket, at, port)) })
+        filter::redirect(&mut socket, at, Some(port))?;
+        Ok(Self::with_moved_resolver((udp, tcp), socket, at, port))
     }
-}
 
-/// Adds the rules for queries sent to another address. A failure is only logged, because queries to `at` work
-/// without these rules.
-fn with_moved_resolver(mut owner: Socket, at: SocketAddr, port: u16) -> OwnedFd {
-    if at == filter::ENGINE
-        && let Err(error) = filter::follow_moved_resolver(&mut owner, port)
-    {
-        tracing::warn!(%error, "nested containers will not be able to resolve container and service names");
+    /// Adds the rules for queries sent to another address. Queries to `at` work without these rules.
+    fn with_moved_resolver(
+        (udp, tcp): (UdpSocket, TcpListener),
+        mut owner: Socket,
+        at: SocketAddr,
+        port: u16,
+    ) -> Self {
+        let added = (at == filter::ENGINE).then(|| filter::follow_moved_resolver(&mut owner, port));
+        Self { udp, tcp, redirect: Some(owner.into()), rejection: added.and_then(Result::err) }
     }
-    owner.into()
 }
 
 /// Opens a UDP and a TCP socket on one port, which the kernel chooses.

@@ -58,6 +58,20 @@ pub fn guard_engine(
     filter::guard_engine(&mut socket, only_port)
 }
 
+/// Whether port 53 is still redirected. A container can delete a table that has no owner. `redirect` is a duplicate
+/// of [`DnsSockets::redirect`].
+pub fn is_dns_redirected(redirect: OwnedFd, at: SocketAddr) -> bool {
+    filter::is_redirected(&mut redirect.into(), at)
+}
+
+/// Removes the rules that would outlive [`DnsSockets::redirect`], of which `redirect` is a duplicate.
+///
+/// # Errors
+/// The kernel rejected the change.
+pub fn end_dns_redirect(redirect: OwnedFd, at: SocketAddr) -> io::Result<()> {
+    filter::redirect(&mut redirect.into(), at, None)
+}
+
 /// Reuses sockets that an earlier process left open, if they are in this namespace and answer at this address.
 ///
 /// # Errors

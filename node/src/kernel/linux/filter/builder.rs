@@ -70,6 +70,17 @@ impl RuleBuilder {
         self.load(Header::Transport, offset, 2, SCRATCH).compare(equal, &port.to_be_bytes())
     }
 
+    /// Matches the bytes at an offset in the transport header.
+    pub(super) fn match_transport(self, offset: u32, value: &[u8]) -> Self {
+        let length = u32::try_from(value.len()).unwrap_or_default();
+        self.load(Header::Transport, offset, length, SCRATCH).compare(true, value)
+    }
+
+    /// Overwrites a port in the packet that an ICMP error quotes.
+    pub(super) fn set_quoted_port(self, offset: u32, port: u16) -> Self {
+        self.expr(&Expr::Immediate(port.to_be_bytes().into(), SCRATCH)).write_summed(offset, 2)
+    }
+
     /// Overwrites a UDP or TCP port with a constant.
     pub(super) fn set_port(self, protocol: Protocol, offset: u32, port: u16) -> Self {
         self.expr(&Expr::Immediate(port.to_be_bytes().into(), SCRATCH)).write_port(protocol, offset)
@@ -77,7 +88,10 @@ impl RuleBuilder {
 
     /// Overwrites a UDP or TCP port with [`SCRATCH`], and updates the checksum.
     pub(super) fn write_port(self, protocol: Protocol, offset: u32) -> Self {
-        let checksum_offset = if protocol == Protocol::Udp { 6 } else { 16 };
+        self.write_summed(offset, if protocol == Protocol::Udp { 6 } else { 16 })
+    }
+
+    fn write_summed(self, offset: u32, checksum_offset: u32) -> Self {
         let write = encode::payload(Header::Transport, offset, 2)
             .number(expr::PAYLOAD_SREG, encode::register(SCRATCH))
             .number(expr::PAYLOAD_CSUM_TYPE, expr::CSUM_INET)
@@ -141,10 +155,18 @@ impl Transaction {
 
     /// Adds a base chain of type `filter` with the default policy.
     pub(super) fn add_base_chain(&mut self, name: &str, hook: u32, priority: i32, flags: u16) {
+        self.add_chain("filter", name, hook, priority, flags);
+    }
+
+    pub(super) fn add_nat_chain(&mut self, name: &str, hook: u32, priority: i32) {
+        self.add_chain("nat", name, hook, priority, NLM_F_CREATE);
+    }
+
+    fn add_chain(&mut self, kind: &str, name: &str, hook: u32, priority: i32, flags: u16) {
         let hook =
             Attributes::default().number(chain::HOOKNUM, hook).signed(chain::PRIORITY, priority);
         let chain = encode::add_chain(self.table, name, None).nest(chain::HOOK, hook);
-        self.push(NEWCHAIN, flags, chain.text(chain::TYPE, "filter"));
+        self.push(NEWCHAIN, flags, chain.text(chain::TYPE, kind));
     }
 
     pub(super) fn append_rule(&mut self, chain: &str, rule: RuleBuilder) {

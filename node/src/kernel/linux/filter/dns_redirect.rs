@@ -10,6 +10,9 @@
 //!
 //! The table is owned by the socket that created it (Linux 5.12). Other programs can't flush it, and it
 //! disappears when the socket is closed.
+//!
+//! There are two independent fallbacks for IPv4. Without owned tables, an ordinary table switches itself off when
+//! our sockets are closed. Where a user namespace forbids rewriting packets, a NAT rule precedes Docker's rules.
 
 use std::{
     io::{self, ErrorKind},
@@ -17,14 +20,20 @@ use std::{
 };
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
-use netnode_plan::host::firewall::{Meta, Protocol};
+use netnode_plan::{
+    host::firewall::{Expr, Header, Meta, Protocol, Register, Target, Verdict},
+    records::Family,
+};
 
 use super::{
-    builder::{RuleBuilder, Transaction},
+    body,
+    builder::{RuleBuilder, SCRATCH, Transaction},
+    decode, elements,
+    encode::register,
     message,
-    numbers::{GETCHAIN, GETTABLE, IP, IP6, chain, expr, table},
+    numbers::{DELTABLE, GETCHAIN, GETTABLE, IP, IP6, NEWSET, chain, dynset, expr, set, table},
 };
-use crate::kernel::linux::{attributes::Attributes, socket::Socket};
+use crate::kernel::linux::{attributes::Attributes, conntrack, socket::Socket};
 
 pub(super) const TABLE: &str = "netnode-names";
 /// The input chain, which runs after all other chains.
@@ -34,12 +43,21 @@ pub(super) const INPUT_PRIORITY: i32 = 305;
 pub(super) const OUTPUT_CHAIN: &str = "out";
 /// The output chain that runs after NAT and before filtering.
 const AFTER_NAT: &str = "after-nat";
+/// The NAT chain that runs before Docker's, in a table that can't rewrite packets.
+pub(super) const NAT_CHAIN: &str = "translate";
+/// In a table without an owner, the set that contains the server's address once its sockets are closed.
+pub(super) const CLOSED_SET: &str = "closed";
 /// The hooks `NF_INET_LOCAL_IN` and `NF_INET_LOCAL_OUT`.
 pub(super) const LOCAL_IN: u32 = 1;
 const LOCAL_OUT: u32 = 3;
 /// Offsets of the ports in a UDP or TCP header.
 pub(super) const SOURCE_PORT: u32 = 0;
 pub(super) const DESTINATION_PORT: u32 = 2;
+/// Offsets of the addresses in an IPv4 header.
+pub(super) const SOURCE_OFFSET: u32 = 12;
+pub(super) const DESTINATION_OFFSET: u32 = 16;
+/// The type by which `nft` prints IPv4 addresses.
+pub(super) const ADDRESS_TYPE: u32 = 7;
 /// The first byte of IPv4 loopback addresses.
 pub(super) const LOOPBACK_PREFIX: u8 = 127;
 
@@ -49,36 +67,172 @@ pub(in super::super) const ENGINE: SocketAddr =
 pub(super) const ENGINE_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 /// The packet mark of our own queries to Docker's resolver.
 pub(in super::super) const ENGINE_MARK: u32 = 0x6e6e_0035;
+/// The conntrack zone of those queries. Without it, a query would follow the translation of an earlier query that
+/// had the same source port, and reach the wrong resolver.
+const ENGINE_ZONE: u16 = 53;
 
-/// Redirects packets for `at` to another port of that address, in the socket's namespace and until the socket is
-/// closed.
+/// The kernel features that a table uses.
+#[derive(Clone, Copy)]
+struct Method {
+    is_owned: bool,
+    uses_nat: bool,
+}
+
+/// Redirects packets for `at` to another port of that address, in the socket's namespace. The redirect lasts until
+/// the socket and the server's sockets are closed. `None` removes a table that would outlive the socket.
 ///
 /// # Errors
 /// The kernel lacks support, or another process redirects port 53 already (`ResourceBusy`).
-pub(in super::super) fn redirect(socket: &mut Socket, at: SocketAddr, port: u16) -> io::Result<()> {
-    let family = family(at);
-    let mut transaction = Transaction::with_owned_table(family, TABLE);
-    let flags = NLM_F_CREATE | NLM_F_EXCL;
-    transaction.add_base_chain(INPUT_CHAIN, LOCAL_IN, INPUT_PRIORITY, flags);
-    transaction.add_base_chain(OUTPUT_CHAIN, LOCAL_OUT, -305, flags);
-    if at == ENGINE {
-        transaction.add_base_chain(AFTER_NAT, LOCAL_OUT, -90, flags);
-        transaction.append_rule(INPUT_CHAIN, reject_untranslated());
+pub(in super::super) fn redirect(
+    socket: &mut Socket,
+    at: SocketAddr,
+    port: Option<u16>,
+) -> io::Result<()> {
+    let Some(port) = port else { return remove_unowned(socket, at) };
+    let mut result = install(socket, at, port, Method { is_owned: true, uses_nat: false });
+    for (is_owned, uses_nat) in [(true, true), (false, false), (false, true)] {
+        let is_rejected = result.as_ref().is_err_and(|it| it.kind() != ErrorKind::ResourceBusy);
+        if is_rejected && at.is_ipv4() {
+            result = install(socket, at, port, Method { is_owned, uses_nat });
+        }
     }
-    add_rewrites(&mut transaction, at, port);
-    transaction.commit(socket).map_err(|error| {
-        let named = Attributes::default().text(table::NAME, TABLE).end();
-        let has_other_owner = error.kind() == ErrorKind::PermissionDenied
-            && socket.request_raw(message(GETTABLE, 0, family, &named)).is_ok();
-        if has_other_owner { ErrorKind::ResourceBusy.into() } else { error }
-    })
+    result
 }
 
 /// Whether port 53 is redirected as [`redirect`] does it, and not as an earlier release did.
 pub(in super::super) fn is_redirected(socket: &mut Socket, at: SocketAddr) -> bool {
     let name = if at == ENGINE { AFTER_NAT } else { INPUT_CHAIN };
+    is_closed(socket, at) != Some(true)
+        && (has_chain(socket, at, name) || has_chain(socket, at, NAT_CHAIN))
+}
+
+pub(super) fn has_chain(socket: &mut Socket, at: SocketAddr, name: &str) -> bool {
     let named = Attributes::default().text(chain::TABLE, TABLE).text(chain::NAME, name);
     socket.request_raw(message(GETCHAIN, 0, family(at), &named.end())).is_ok()
+}
+
+/// Whether a table without an owner has switched itself off. Returns `None` if there is no such table.
+pub(super) fn is_closed(socket: &mut Socket, at: SocketAddr) -> Option<bool> {
+    let parts = elements(socket, family(at), TABLE, CLOSED_SET).ok()?;
+    Some(parts.iter().filter_map(|part| body(part)).flat_map(decode::elements).next().is_some())
+}
+
+fn remove_unowned(socket: &mut Socket, at: SocketAddr) -> io::Result<()> {
+    if is_closed(socket, at).is_none() {
+        return Ok(());
+    }
+    let mut transaction = Transaction::new(family(at), TABLE);
+    transaction.push(DELTABLE, 0, Attributes::default().text(table::NAME, TABLE));
+    transaction.commit(socket)
+}
+
+fn install(socket: &mut Socket, at: SocketAddr, port: u16, method: Method) -> io::Result<()> {
+    let family = family(at);
+    let start =
+        if method.is_owned { Transaction::with_owned_table } else { Transaction::replacing_table };
+    let mut transaction = start(family, TABLE);
+    let flags = NLM_F_CREATE | NLM_F_EXCL;
+    transaction.add_base_chain(INPUT_CHAIN, LOCAL_IN, INPUT_PRIORITY, flags);
+    transaction.add_base_chain(OUTPUT_CHAIN, LOCAL_OUT, -305, flags);
+    let mut chains = vec![INPUT_CHAIN];
+    if method.uses_nat {
+        transaction.add_nat_chain(NAT_CHAIN, LOCAL_OUT, -105);
+        chains.push(NAT_CHAIN);
+    } else if at == ENGINE {
+        transaction.add_base_chain(AFTER_NAT, LOCAL_OUT, -90, flags);
+        chains.push(AFTER_NAT);
+    }
+    if let (false, SocketAddr::V4(at)) = (method.is_owned, at) {
+        add_closing(&mut transaction, at, port, method);
+        for chain in chains.into_iter().chain([OUTPUT_CHAIN]) {
+            let closed = Expr::Lookup { set: CLOSED_SET.into(), key: SCRATCH, into: None };
+            let rule = RuleBuilder::default().load(Header::Network, DESTINATION_OFFSET, 4, SCRATCH);
+            transaction
+                .append_rule(chain, rule.expr(&closed).expr(&Expr::Verdict(Verdict::Accept)));
+        }
+    }
+    if at == ENGINE {
+        transaction.append_rule(INPUT_CHAIN, reject_untranslated());
+    }
+    match at {
+        SocketAddr::V4(at) if method.uses_nat => add_translation(&mut transaction, at, port),
+        _ => add_rewrites(&mut transaction, at, port),
+    }
+    transaction.commit(socket).map_err(|error| {
+        let named = Attributes::default().text(table::NAME, TABLE).end();
+        let has_other_owner = error.kind() == ErrorKind::PermissionDenied
+            && socket.request_raw(message(GETTABLE, 0, family, &named)).is_ok_and(|found| {
+                body(&found).and_then(|it| it.number(table::FLAGS)).unwrap_or(0) & table::OWNER != 0
+            });
+        if has_other_owner { ErrorKind::ResourceBusy.into() } else { error }
+    })?;
+    if method.uses_nat {
+        // A client that keeps its source port would stay with Docker's resolver or with our previous port.
+        conntrack::delete_matching(socket, |flow| {
+            flow.protocol == Protocol::Udp.number() && flow.front == at && flow.to.port() != port
+        })?;
+    }
+    Ok(())
+}
+
+/// Adds the rules that fill [`CLOSED_SET`] when the kernel refuses a query because our port is closed. The client's
+/// next attempt then reaches Docker's resolver, or an earlier release that listens on port 53.
+fn add_closing(transaction: &mut Transaction, at: SocketAddrV4, port: u16, method: Method) {
+    /// The offset of the original packet in an ICMP error, and of its ports if it has no IP options.
+    const QUOTED: u32 = 8;
+    const QUOTED_PORTS: u32 = QUOTED + 20;
+    let set = Attributes::default()
+        .text(set::TABLE, TABLE)
+        .text(set::NAME, CLOSED_SET)
+        .number(set::ID, 1)
+        .number(set::FLAGS, set::DYNAMIC)
+        .number(set::KEY_TYPE, ADDRESS_TYPE)
+        .number(set::KEY_LEN, 4);
+    transaction.push(NEWSET, NLM_F_CREATE, set);
+    let from_server = |protocol: u8| {
+        let rule = RuleBuilder::default().match_address(SOURCE_OFFSET, true, &at.ip().octets());
+        rule.match_meta(Meta::Protocol, true, &[protocol])
+    };
+    let close = |rule: RuleBuilder| {
+        let add = Attributes::default().text(dynset::SET, CLOSED_SET);
+        let add = add.number(dynset::OPERATION, dynset::ADD).number(dynset::KEY, register(SCRATCH));
+        rule.load(Header::Network, SOURCE_OFFSET, 4, SCRATCH).raw(("dynset", add))
+    };
+    // ICMP "port unreachable".
+    let mut udp =
+        close(from_server(1).match_transport(0, &[3]).match_transport(1, &[3]).match_port(
+            QUOTED_PORTS + DESTINATION_PORT,
+            true,
+            port,
+        ));
+    if !method.uses_nat {
+        // The client recognises the error only by port 53, and would otherwise wait for its timeout.
+        udp = udp.set_quoted_port(QUOTED_PORTS + DESTINATION_PORT, at.port());
+    }
+    // Only the reset for a closed port has the sequence number 0 and the flags RST and ACK.
+    let tcp = from_server(Protocol::Tcp.number()).match_port(SOURCE_PORT, true, port);
+    let tcp = close(tcp.match_transport(4, &[0; 4]).match_transport(13, &[0x14]));
+    transaction.append_rule(OUTPUT_CHAIN, udp);
+    transaction.append_rule(OUTPUT_CHAIN, tcp);
+}
+
+/// Adds the rules that translate the port of queries to `at`, except for our own queries to Docker's resolver.
+fn add_translation(transaction: &mut Transaction, at: SocketAddrV4, port: u16) {
+    let (address, port_register) = (at.ip().octets(), Register(4));
+    let zone = match_own_query(true)
+        .expr(&Expr::Immediate(ENGINE_ZONE.to_ne_bytes().into(), SCRATCH))
+        .expr(&Expr::Put(Target::OriginalZone, SCRATCH));
+    transaction.append_rule(OUTPUT_CHAIN, zone);
+    for protocol in [Protocol::Udp, Protocol::Tcp] {
+        let rule = match_own_query(false)
+            .match_address(DESTINATION_OFFSET, true, &address)
+            .match_meta(Meta::Protocol, true, &[protocol.number()])
+            .match_port(DESTINATION_PORT, true, at.port())
+            .expr(&Expr::Immediate(address.into(), SCRATCH))
+            .expr(&Expr::Immediate(port.to_be_bytes().into(), port_register))
+            .expr(&Expr::Dnat { family: Family::V4, address: SCRATCH, port: Some(port_register) });
+        transaction.append_rule(NAT_CHAIN, rule);
+    }
 }
 
 fn family(at: SocketAddr) -> u8 {
@@ -89,7 +243,7 @@ fn family(at: SocketAddr) -> u8 {
 /// resolver, the port stays hidden until the packet has passed Docker's NAT rules.
 fn add_rewrites(transaction: &mut Transaction, at: SocketAddr, port: u16) {
     let (address, source, destination) = match at {
-        SocketAddr::V4(at) => (at.ip().octets().to_vec(), 12, 16),
+        SocketAddr::V4(at) => (at.ip().octets().to_vec(), SOURCE_OFFSET, DESTINATION_OFFSET),
         SocketAddr::V6(at) => (at.ip().octets().to_vec(), 8, 24),
     };
     let mut rewrite = |chain, (address_offset, port_offset), from, to, condition: &RuleBuilder| {

@@ -11,9 +11,10 @@ use netnode_plan::host::firewall::{Expr, Meta, Protocol, Verdict};
 
 use super::{
     builder::{RuleBuilder, Transaction},
-    dns_redirect::{DESTINATION_PORT, ENGINE_ADDRESS, INPUT_CHAIN, INPUT_PRIORITY, LOCAL_IN},
+    dns_redirect::{
+        DESTINATION_OFFSET, DESTINATION_PORT, ENGINE_ADDRESS, INPUT_CHAIN, INPUT_PRIORITY, LOCAL_IN,
+    },
     message,
-    moved_resolver::DESTINATION_OFFSET,
     numbers::{DELTABLE, GETTABLE, IP, NEWTABLE, table},
 };
 use crate::kernel::linux::{attributes::Attributes, socket::Socket};

@@ -17,12 +17,12 @@ use netnode_plan::host::firewall::{
 use super::{
     builder::{RuleBuilder, SCRATCH, Transaction},
     dns_redirect::{
-        DESTINATION_PORT, ENGINE, ENGINE_ADDRESS, INPUT_CHAIN, LOOPBACK_PREFIX, OUTPUT_CHAIN,
-        SOURCE_PORT, TABLE, match_own_query,
+        ADDRESS_TYPE, CLOSED_SET, DESTINATION_OFFSET, DESTINATION_PORT, ENGINE, ENGINE_ADDRESS,
+        INPUT_CHAIN, LOOPBACK_PREFIX, NAT_CHAIN, OUTPUT_CHAIN, SOURCE_OFFSET, SOURCE_PORT, TABLE,
+        has_chain, is_closed, match_own_query,
     },
     encode::register,
-    message,
-    numbers::{GETCHAIN, IP, NEWCHAIN, NEWRULE, NEWSET, chain, dynset, set},
+    numbers::{IP, NEWCHAIN, NEWRULE, NEWSET, chain, dynset, set},
 };
 use crate::kernel::linux::{attributes::Attributes, socket::Socket};
 
@@ -37,26 +37,28 @@ const ORIGINAL_PORTS: &str = "asked-ports";
 /// Idle timeout of a map entry. It exceeds the query timeout and the idle timeout of TCP connections.
 const ENTRY_TIMEOUT_MS: u64 = 15_000;
 /// The types by which `nft` prints elements, six bits for each part of a key.
-const ADDRESS_TYPE: u32 = 7;
 const PROTOCOL_TYPE: u32 = 12;
 const PORT_TYPE: u32 = 13;
 /// The first of the three registers of a key, and the register of a value.
 const KEY: Register = Register(4);
 const VALUE: Register = Register(8);
 
-/// Offsets of the addresses in an IPv4 header.
-const SOURCE_OFFSET: u32 = 12;
-pub(super) const DESTINATION_OFFSET: u32 = 16;
-
-/// Adds the rules to the table that this socket owns, if they are missing. Our server listens on `port`.
+/// Adds the rules to the table of `dns_redirect`, if they are missing and the table can rewrite packets. Our server
+/// listens on `port`.
 ///
 /// # Errors
 /// The kernel rejected the transaction, and nothing changed.
 pub(in super::super) fn follow_moved_resolver(socket: &mut Socket, port: u16) -> io::Result<()> {
     let named = |name| Attributes::default().text(chain::TABLE, TABLE).text(chain::NAME, name);
-    if socket.request_raw(message(GETCHAIN, 0, IP, &named(QUERY_CHAIN).end())).is_ok() {
+    if has_chain(socket, ENGINE, QUERY_CHAIN) || has_chain(socket, ENGINE, NAT_CHAIN) {
         return Ok(());
     }
+    let can_close = is_closed(socket, ENGINE).is_some();
+    let while_open = |offset| {
+        let (rule, open) =
+            (RuleBuilder::default(), Expr::NotIn { set: CLOSED_SET.into(), key: SCRATCH });
+        if can_close { rule.load(Header::Network, offset, 4, SCRATCH).expr(&open) } else { rule }
+    };
     let mut transaction = Transaction::new(IP, TABLE);
     let client_type = PROTOCOL_TYPE << 12 | ADDRESS_TYPE << 6 | PORT_TYPE;
     transaction.push(NEWSET, NLM_F_CREATE, map(ENGINE_PORTS, 1, PROTOCOL_TYPE, 1));
@@ -82,6 +84,7 @@ pub(in super::super) fn follow_moved_resolver(socket: &mut Socket, port: u16) ->
         }
         let jump = RuleBuilder::default()
             .match_address(offset, true, &ENGINE_ADDRESS.octets())
+            .then(&while_open(offset))
             .expr(&Expr::Verdict(Verdict::Jump(name.into())));
         // Without `NLM_F_APPEND`, the jump is inserted before the rules of `dns_redirect`.
         transaction.push(NEWRULE, NLM_F_CREATE, jump.build(TABLE, base));

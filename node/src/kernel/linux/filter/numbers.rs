@@ -124,6 +124,7 @@ pub(super) mod dynset {
     pub(in super::super) const KEY: u16 = 4;
     pub(in super::super) const DATA: u16 = 5;
     pub(in super::super) const EXPRESSION: u16 = 7;
+    pub(in super::super) const ADD: u32 = 0;
     /// Adds an element, or resets its timeout.
     pub(in super::super) const UPDATE: u32 = 1;
     pub(in super::super) const DELETE: u32 = 2;
