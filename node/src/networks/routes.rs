@@ -45,10 +45,10 @@ pub(super) fn spawn_publisher(db: NetDb, table: Table, mut pools: PoolsWatch) {
                 let Ok(host) = read_with_swarm(&db).await else { return };
                 let host_routes = host.routes.iter().copied().chain(host.needed());
                 let record = RoutesRecord::new(host_routes, &[pools.v4, pools.v6]);
-                if published.as_ref() != Some(&record) {
-                    if PUBLISH.check(table.upsert(ROUTES_KEY, encode(&record)).await).is_some() {
-                        published = Some(record);
-                    }
+                if published.as_ref() != Some(&record)
+                    && PUBLISH.check(table.upsert(ROUTES_KEY, encode(&record)).await).is_some()
+                {
+                    published = Some(record);
                 }
             }
             // An error means that the pools are known and their task has ended.
