@@ -20,7 +20,9 @@ use crate::{
     devices, disk_reserve,
     drivers::{reconcile::reconcile, reconciler::RETRY},
     endpoints::Endpoints,
-    kernel::{DeviceGateways, Linux, Sandboxes, Xfrm, remove_temporary_tables},
+    kernel::{
+        DeviceGateways, Linux, Sandboxes, Xfrm, end_host_dns_redirect, remove_temporary_tables,
+    },
     planning::NAMESPACES_DIR,
     settings::Settings,
     state_file::remove_file,
@@ -133,7 +135,7 @@ fn remove_kernel_state(
             report => report.map_err(|error| error.to_string())?,
         };
         if report.steps == 0 && report.is_settled() {
-            remove_temporary_tables().map_err(|error| {
+            remove_temporary_tables().and_then(|()| end_host_dns_redirect()).map_err(|error| {
                 format!("failed to remove netnode's temporary nftables tables: {error}")
             })?;
             return remove_ipsec_state()

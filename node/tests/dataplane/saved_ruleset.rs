@@ -42,12 +42,7 @@ fn save(host: &Path, file: &Path) -> Option<String> {
     let list = inside(host, || Command::new("nft").args(["list", "ruleset"]).output()).ok()?;
     let all = String::from_utf8(list.stdout).unwrap();
     // The tables of iptables may use extensions that `nft` can't parse.
-    let is_ours = |table: &&str| {
-        table
-            .lines()
-            .next()
-            .is_some_and(|line| line.contains(" netnode") && !line.contains("netnode-names"))
-    }; //TMP
+    let is_ours = |table: &&str| table.lines().next().is_some_and(|line| line.contains(" netnode"));
     let ours: String = all.split_inclusive("\n}\n").filter(is_ours).collect();
     fs::write(file, format!("flush ruleset\n{ours}")).unwrap();
     (!ours.is_empty()).then_some(ours)
@@ -97,8 +92,23 @@ fn netnode_replaces_a_stale_copy_of_its_tables_and_keeps_the_administrators_rule
 
     let load = || in_shell(host, &format!("nft -f {}", file.display()));
     let is_replaced = || !by_hand(host, "nft list table inet netnode").contains("7070");
+    // A host that is attached to a network has a DNS server too.
+    daemons[1].attach("web", "host", Path::new("host"));
+    let query = || {
+        inside(host, || {
+            Command::new("dig")
+                .args(["+short", "+time=1", "+tries=1", "@127.0.0.11", "backend"])
+                .output()
+                .unwrap()
+        })
+    };
+    let resolves = || query().stdout.starts_with(b"10.");
+    until("the host resolves names", resolves);
+    by_hand(host, "nft flush ruleset");
+    until("the host resolves names again", resolves);
     load();
     until("the running daemon has replaced the copy", is_replaced);
+    until("the host resolves names with the copy", resolves);
     until("the port is open", is_served);
     daemons[1].stop();
     load();

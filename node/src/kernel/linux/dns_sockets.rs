@@ -46,10 +46,10 @@ impl DnsSockets {
     /// Opens sockets for queries to `at`, in the namespace of this thread.
     ///
     /// Port 53 itself is taken only where the kernel can't redirect it.
-    pub(super) fn open(at: SocketAddr) -> io::Result<Self> {
+    pub(super) fn open(at: SocketAddr, is_host: bool) -> io::Result<Self> {
         let mut rejection = None;
         if at.port() == PORT {
-            match Self::open_redirected(at) {
+            match Self::open_redirected(at, is_host) {
                 Err(error) if error.kind() != ErrorKind::ResourceBusy => rejection = Some(error),
                 opened => return opened,
             }
@@ -62,7 +62,7 @@ impl DnsSockets {
     /// Reuses sockets that an earlier process left open, if all of them are in the namespace with this cookie and answer
     /// queries to `at`.
     pub(super) fn reuse(
-        cookie: Option<u64>,
+        (cookie, is_host): (Option<u64>, bool),
         at: SocketAddr,
         inherited: Vec<OwnedFd>,
     ) -> io::Result<Option<Self>> {
@@ -85,7 +85,11 @@ impl DnsSockets {
         let (own, of_tcp) = (udp.local_addr()?, tcp.local_addr()?);
         let is_redirected = at.port() == PORT
             && own.ip() == at.ip()
-            && redirect.as_mut().is_some_and(|owner| filter::is_redirected(owner, at));
+            && redirect.as_mut().is_some_and(|owner| {
+                // Earlier releases had an owned table on the host too.
+                filter::is_redirected(owner, at)
+                    && !(is_host && at.is_ipv4() && filter::is_closed(owner, at).is_none())
+            });
         Ok(match redirect.filter(|_| is_redirected) {
             _ if own != of_tcp => None,
             // Tables of earlier releases lack the rules for a moved resolver.
@@ -101,11 +105,11 @@ impl DnsSockets {
     }
 
     /// Opens sockets on another port of the same address, and redirects port 53 to it.
-    fn open_redirected(at: SocketAddr) -> io::Result<Self> {
+    fn open_redirected(at: SocketAddr, is_host: bool) -> io::Result<Self> {
         let (udp, tcp) = bind_pair(at)?;
         let mut socket = Socket::netfilter()?;
         let port = tcp.local_addr()?.port();
-        filter::redirect(&mut socket, at, Some(port))?;
+        filter::redirect(&mut socket, at, port, is_host)?;
         Ok(Self::with_moved_resolver((udp, tcp), socket, at, port))
     }
 

@@ -17,11 +17,12 @@ use super::{
 /// # Errors
 /// The namespace can't be entered, or the address is in use.
 pub fn open_dns_sockets(netns: &Namespace, at: SocketAddr) -> io::Result<DnsSockets> {
+    let is_host = netns.is_hosts();
     inside(&netns.file, || {
         if at.ip().is_loopback() {
             loopback_up()?;
         }
-        DnsSockets::open(at)
+        DnsSockets::open(at, is_host)
     })?
 }
 
@@ -69,7 +70,15 @@ pub fn is_dns_redirected(redirect: OwnedFd, at: SocketAddr) -> bool {
 /// # Errors
 /// The kernel rejected the change.
 pub fn end_dns_redirect(redirect: OwnedFd, at: SocketAddr) -> io::Result<()> {
-    filter::redirect(&mut redirect.into(), at, None)
+    filter::remove_unowned(&mut redirect.into(), at)
+}
+
+/// Removes the redirect of port 53 in the host's own namespace, while netnode is not running.
+///
+/// # Errors
+/// The kernel rejected the change.
+pub fn end_host_dns_redirect() -> io::Result<()> {
+    filter::remove_unowned(&mut Socket::netfilter()?, filter::ENGINE)
 }
 
 /// Reuses sockets that an earlier process left open, if they are in this namespace and answer at this address.
@@ -81,7 +90,7 @@ pub fn reuse_dns_sockets(
     at: SocketAddr,
     inherited: Vec<OwnedFd>,
 ) -> io::Result<Option<DnsSockets>> {
-    DnsSockets::reuse(netns.cookie()?, at, inherited)
+    DnsSockets::reuse((netns.cookie()?, netns.is_hosts()), at, inherited)
 }
 
 fn loopback_up() -> io::Result<()> {

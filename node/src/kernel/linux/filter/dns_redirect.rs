@@ -13,6 +13,9 @@
 //!
 //! There are two independent fallbacks for IPv4. Without owned tables, an ordinary table switches itself off when
 //! our sockets are closed. Where a user namespace forbids rewriting packets, a NAT rule precedes Docker's rules.
+//!
+//! The host's own namespace always gets an ordinary table. `flush ruleset` would keep an owned table, and the copy in a
+//! saved ruleset would then fail to load.
 
 use std::{
     io::{self, ErrorKind},
@@ -27,11 +30,11 @@ use netnode_plan::{
 
 use super::{
     body,
-    builder::{RuleBuilder, SCRATCH, Transaction},
+    builder::{RuleBuilder, SCRATCH, Transaction, remove_table},
     decode, elements,
     encode::register,
     message,
-    numbers::{DELTABLE, GETCHAIN, GETTABLE, IP, IP6, NEWSET, chain, dynset, expr, set, table},
+    numbers::{GETCHAIN, GETTABLE, IP, IP6, NEWSET, chain, dynset, expr, set, table},
 };
 use crate::kernel::linux::{attributes::Attributes, conntrack, socket::Socket};
 
@@ -79,21 +82,26 @@ struct Method {
 }
 
 /// Redirects packets for `at` to another port of that address, in the socket's namespace. The redirect lasts until
-/// the socket and the server's sockets are closed. `None` removes a table that would outlive the socket.
+/// the socket and the server's sockets are closed.
 ///
 /// # Errors
 /// The kernel lacks support, or another process redirects port 53 already (`ResourceBusy`).
 pub(in super::super) fn redirect(
     socket: &mut Socket,
     at: SocketAddr,
-    port: Option<u16>,
+    port: u16,
+    is_host: bool,
 ) -> io::Result<()> {
-    let Some(port) = port else { return remove_unowned(socket, at) };
-    let mut result = install(socket, at, port, Method { is_owned: true, uses_nat: false });
-    for (is_owned, uses_nat) in [(true, true), (false, false), (false, true)] {
-        let is_rejected = result.as_ref().is_err_and(|it| it.kind() != ErrorKind::ResourceBusy);
-        if is_rejected && at.is_ipv4() {
-            result = install(socket, at, port, Method { is_owned, uses_nat });
+    let methods = [(true, false), (true, true), (false, false), (false, true)];
+    let is_usable = |&(is_owned, uses_nat): &(bool, bool)| match at {
+        SocketAddr::V4(_) => !(is_owned && is_host),
+        SocketAddr::V6(_) => is_owned && !uses_nat,
+    };
+    let mut result = Ok(());
+    for (is_owned, uses_nat) in methods.into_iter().filter(is_usable) {
+        result = install(socket, at, port, Method { is_owned, uses_nat });
+        if !result.as_ref().is_err_and(|it| it.kind() != ErrorKind::ResourceBusy) {
+            break;
         }
     }
     result
@@ -112,18 +120,17 @@ pub(super) fn has_chain(socket: &mut Socket, at: SocketAddr, name: &str) -> bool
 }
 
 /// Whether a table without an owner has switched itself off. Returns `None` if there is no such table.
-pub(super) fn is_closed(socket: &mut Socket, at: SocketAddr) -> Option<bool> {
+pub(in super::super) fn is_closed(socket: &mut Socket, at: SocketAddr) -> Option<bool> {
     let parts = elements(socket, family(at), TABLE, CLOSED_SET).ok()?;
     Some(parts.iter().filter_map(|part| body(part)).flat_map(decode::elements).next().is_some())
 }
 
-fn remove_unowned(socket: &mut Socket, at: SocketAddr) -> io::Result<()> {
+/// Removes a table that would outlive its socket.
+pub(in super::super) fn remove_unowned(socket: &mut Socket, at: SocketAddr) -> io::Result<()> {
     if is_closed(socket, at).is_none() {
         return Ok(());
     }
-    let mut transaction = Transaction::new(family(at), TABLE);
-    transaction.push(DELTABLE, 0, Attributes::default().text(table::NAME, TABLE));
-    transaction.commit(socket)
+    remove_table(socket, family(at), TABLE)
 }
 
 fn install(socket: &mut Socket, at: SocketAddr, port: u16, method: Method) -> io::Result<()> {

@@ -41,7 +41,9 @@ use netnode_plan::host::firewall::{
     TABLE, Table, Tables, testing::TEST_TABLE,
 };
 
-pub(super) use self::dns_redirect::{ENGINE, ENGINE_MARK, is_redirected, redirect};
+pub(super) use self::dns_redirect::{
+    ENGINE, ENGINE_MARK, is_closed, is_redirected, redirect, remove_unowned,
+};
 pub(super) use self::engine_guard::guard_engine;
 pub(super) use self::moved_resolver::follow_moved_resolver;
 use self::numbers::{
