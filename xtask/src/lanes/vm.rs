@@ -25,6 +25,7 @@ pub(super) const LANE: Lane = Lane {
 };
 
 const DATAPLANE: &str = "node/tests/dataplane";
+const ENGINES: &str = "tests/tests/engines";
 const END_TO_END: &str = "tests/tests/e2e";
 
 /// One boot of the machine.
@@ -44,7 +45,7 @@ const BOOTS: &[Boot] = &[
         size: Size::Ci,
         options: "-t 540 -d bullseye",
         binary: DATAPLANE,
-        tests: &["access_tables::a_small_table"],
+        tests: &["access_tables::a_small_table", "dns_fallbacks::names_resolve_without"],
     },
     Boot {
         size: Size::Ci,
@@ -124,13 +125,19 @@ const BOOTS: &[Boot] = &[
         size: Size::Long,
         options: "-t 3000 -d bullseye",
         binary: DATAPLANE,
-        tests: &["access_commands::", "access_dns::", "access_host::"],
+        tests: &["access_commands::", "access_dns::", "access_host::", "dns_fallbacks::"],
     },
+    Boot { size: Size::Long, options: "-t 3000 -d bullseye", binary: ENGINES, tests: &["docker_names::"] },
 ];
 
 fn run(shell: &Shell) -> Result<Verdict> {
     tools::clients(shell);
     tools::machine(shell);
+    if shell.long()
+        && let Err(why) = tools::engines(shell)
+    {
+        return Ok(Verdict::Skipped(format!("{why:#}")));
+    }
     let run = root().join("tests/vm/run");
     for options in [&["-p"][..], &["-p", "-d", "bullseye"]] {
         if let Err(why) = check_command(Command::new(&run).args(options)) {
