@@ -1,9 +1,11 @@
 //! Polls for a condition, with a deadline. Tests never wait for a fixed time.
 
-use std::{thread, time::Duration};
+use std::{env, thread, time::Duration};
 
 use anyhow::{Context, Result, bail, ensure};
 use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::node::EMULATED_ENV;
 
 /// The default timeout. The value is generous, because load on the machine must not fail a test, and only a
 /// failing test waits this long.
@@ -12,9 +14,14 @@ pub const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval between two checks of a condition.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
+/// The default timeout of [`until`] and [`in_time`]. On an emulated machine, a container engine takes minutes to start.
+fn async_timeout() -> Duration {
+    if env::var_os(EMULATED_ENV).is_some() { WAIT_TIMEOUT * 10 } else { WAIT_TIMEOUT }
+}
+
 /// Waits until `probe` succeeds; its last error explains a timeout.
 pub async fn until<T>(what: &str, probe: impl AsyncFnMut() -> Result<T>) -> Result<T> {
-    until_in(WAIT_TIMEOUT, what, probe).await
+    until_in(async_timeout(), what, probe).await
 }
 
 /// Like [`until`], with a custom timeout.
@@ -54,11 +61,12 @@ pub fn poll(
     Ok(())
 }
 
-/// Waits for a future, no longer than [`WAIT_TIMEOUT`].
+/// Waits for a future, no longer than [`until`] does.
 pub async fn in_time<T>(what: &str, future: impl Future<Output = T>) -> Result<T> {
-    match tokio::time::timeout(WAIT_TIMEOUT, future).await {
+    let limit = async_timeout();
+    match tokio::time::timeout(limit, future).await {
         Ok(value) => Ok(value),
-        Err(_) => bail!("waited {WAIT_TIMEOUT:?} in vain until {what}"),
+        Err(_) => bail!("waited {limit:?} in vain until {what}"),
     }
 }
 

@@ -127,7 +127,12 @@ const BOOTS: &[Boot] = &[
         binary: DATAPLANE,
         tests: &["access_commands::", "access_dns::", "access_host::", "dns_fallbacks::"],
     },
-    Boot { size: Size::Long, options: "-t 3000 -d bullseye", binary: ENGINES, tests: &["docker_names::"] },
+    Boot {
+        size: Size::Long,
+        options: "-t 3000 -d bullseye",
+        binary: ENGINES,
+        tests: &["docker_names::"],
+    },
 ];
 
 fn run(shell: &Shell) -> Result<Verdict> {

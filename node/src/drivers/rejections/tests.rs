@@ -62,7 +62,14 @@ fn with_ports(at: &Netns, containers: &[u8]) -> Desired {
         wanted.add_link(
             at.clone(),
             port(*container),
-            Link { kind, port_of: Some((bridge.clone(), Port::default())), ..link.clone() },
+            Link {
+                kind,
+                port_of: Some((
+                    bridge.clone(),
+                    Port { learning: false, flood: false, isolated: false, hairpin: false },
+                )),
+                ..link.clone()
+            },
         );
     }
     wanted
