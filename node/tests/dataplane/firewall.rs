@@ -223,7 +223,7 @@ fn damage_is_repaired_and_other_programs_rules_stay() {
     for part in [
         "hook forward priority filter + 5; policy accept",
         "ip saddr 10.1.0.0/24 oifname != \"br1\" masquerade",
-        "tcp . 8080 . 0x00000000 : 10.1.0.2 . 80",
+        "tcp . 8080 . none : 10.1.0.2 . 80",
         "fib daddr type local jump publish",
     ] {
         assert!(ours.contains(part), "{part} is not in\n{ours}");
@@ -250,10 +250,23 @@ fn damage_is_repaired_and_other_programs_rules_stay() {
     site.nft("add rule inet netnode user meta l4proto tcp ct original proto-dst 8080 drop");
     assert_eq!(site.settle(), 0);
     assert!(is_blocked(site.outside(), "192.0.2.1:8080"));
-    site.nft("add chain inet netnode more");
+    for change in [
+        "add rule inet netnode user ip saddr { 203.0.113.1, 203.0.113.9 } drop",
+        "add set inet netnode banned { type ipv4_addr ; flags interval ; elements = { 203.0.113.0/24 } ; } ; \
+         add chain inet netnode more ; add rule inet netnode more ip saddr @banned drop ; \
+         add rule inet netnode user tcp dport vmap { 22 : goto more, 23 : drop }",
+        "add set inet netnode floods { type ipv4_addr ; flags dynamic, timeout ; timeout 1m ; } ; \
+         insert rule inet netnode user update @floods { ip saddr limit rate over 100/second } drop",
+    ] {
+        site.nft(change);
+        assert_eq!(site.settle(), 0, "{change}");
+    }
+    site.nft("add rule inet netnode forward ip saddr { 203.0.113.1, 203.0.113.9 } drop");
     assert!(site.settle() > 0);
     assert!(is_blocked(site.outside(), "192.0.2.1:8080"));
     site.nft("flush chain inet netnode user");
+    site.settle();
+    assert_eq!(shown(site.host(), "table inet netnode"), ours);
     assert!(ask(site.outside(), "192.0.2.1:8080").is_some());
     site.nft("add table inet theirs");
     site.nft("add table ip netnode");

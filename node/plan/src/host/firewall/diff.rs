@@ -4,7 +4,7 @@
 //! sets, chains and rules are changed in place. Changing the fields of a set requires recreating the table.
 //!
 //! The chain [`USER`] belongs to the administrator. Its rules are never changed, and it is kept while it has
-//! any.
+//! any, along with the sets and chains that they may use.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -14,9 +14,14 @@ use alloc::{
 
 use super::{
     Base, Chain, Elements, Field, Firewall, Layer, Rule, Scope, SeenFirewall, Set, Table, Tables,
-    USER, engine, features, frames,
+    USER, engine,
+    features::{self, Object},
+    frames,
 };
 use crate::{collect::CollectSmall, host::links::SeenLink, records::LinkName};
+
+/// The name prefix of the sets and chains that are written inside a rule. The kernel removes them with that rule.
+const ANONYMOUS_PREFIX: &str = "__";
 
 /// A transaction: the edits of each of our tables, in this order.
 pub type Edits = BTreeMap<Layer, Vec<Edit>>;
@@ -170,7 +175,14 @@ pub(super) fn in_place_edits(wanted: Table, there: &Table) -> Vec<Edit> {
     let stays = |name: &String| there.chains.contains_key(name) && !moved.contains(name);
     let new = chains.iter().filter(|(name, _)| !stays(name));
     edits.extend(new.map(|(name, chain)| Edit::AddChain(name.clone(), chain.base.clone())));
-    let stale_sets = there.sets.iter().filter(|(name, _)| !sets.contains_key(*name));
+    let kept = features::user_objects(there);
+    let is_removable = |name: &String, object: fn(String) -> Object| {
+        !name.starts_with(ANONYMOUS_PREFIX) && !kept.contains(&object(name.clone()))
+    };
+    let stale_sets = there
+        .sets
+        .iter()
+        .filter(|(name, _)| !sets.contains_key(*name) && is_removable(name, Object::Set));
     let stale_sets: Vec<_> = stale_sets.collect();
     add_set_edits(&mut edits, sets, there);
     for (name, chain) in chains.iter().filter(|(name, _)| *name != USER) {
@@ -181,7 +193,8 @@ pub(super) fn in_place_edits(wanted: Table, there: &Table) -> Vec<Edit> {
     }
     // Stale chains may jump to each other, so all are emptied before the first is removed.
     let stale = there.chains.keys().filter(|name| !chains.contains_key(*name));
-    let stale: Vec<&String> = stale.filter(|name| *name != USER).collect();
+    let stale: Vec<&String> =
+        stale.filter(|name| *name != USER && is_removable(name, Object::Chain)).collect();
     edits.extend(stale.iter().map(|name| Edit::SetRules((*name).clone(), Vec::new())));
     for (name, set) in stale_sets {
         // Older kernels release the chains of a removed verdict map only after the transaction.

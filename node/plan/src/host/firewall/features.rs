@@ -10,7 +10,7 @@ mod tests;
 use alloc::{collections::BTreeSet, string::String, vec::Vec};
 use core::fmt;
 
-use super::{Chain, Expr, Field, Table, Tables, Verdict};
+use super::{Chain, Expr, Field, Table, Tables, USER, Verdict};
 
 /// A group of rules that can be installed without the other groups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -104,7 +104,7 @@ impl fmt::Display for FilterFeature {
 
 /// A chain or a set, by name.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum Object {
+pub(super) enum Object {
     Chain(String),
     Set(String),
 }
@@ -144,7 +144,7 @@ fn freeze_table(wanted: &mut Table, there: &Table, is_frozen: &impl Fn(&str) -> 
         match &object {
             // A live chain jumps to this chain, so it must exist.
             Object::Chain(name) if live.contains(&object) => {
-                drop(wanted.chains.insert(name.clone(), Chain::default()))
+                drop(wanted.chains.insert(name.clone(), Chain::default()));
             }
             Object::Chain(name) => drop(wanted.chains.remove(name)),
             Object::Set(name) => drop(wanted.sets.remove(name)),
@@ -153,13 +153,33 @@ fn freeze_table(wanted: &mut Table, there: &Table, is_frozen: &impl Fn(&str) -> 
     for object in own(there) {
         match object {
             Object::Chain(name) => {
-                wanted.chains.extend(there.chains.get(&name).cloned().map(|it| (name, it)))
+                wanted.chains.extend(there.chains.get(&name).cloned().map(|it| (name, it)));
             }
             Object::Set(name) => {
-                wanted.sets.extend(there.sets.get(&name).cloned().map(|it| (name, it)))
+                wanted.sets.extend(there.sets.get(&name).cloned().map(|it| (name, it)));
             }
         }
     }
+}
+
+/// The objects that the rules of the chain [`USER`] may depend on. Not every reference can be decoded, so this includes
+/// the chains that our own rules don't use and, if a rule updates a set, such sets too.
+pub(super) fn user_objects(table: &Table) -> BTreeSet<Object> {
+    if table.chains.get(USER).is_none_or(|chain| chain.rules.is_empty()) {
+        return BTreeSet::new();
+    }
+    let is_root =
+        |name: &str, chain: &Chain| chain.base.is_some() || FilterFeature::of_chain(name).is_some();
+    let ours = reachable(table, is_root, |name| name != USER);
+    let is_theirs =
+        |name: &str, _: &Chain| name == USER || !ours.contains(&Object::Chain(name.into()));
+    let mut theirs = reachable(table, is_theirs, |_| true);
+    let chains = table.chains.iter().filter(|(name, chain)| is_theirs(name, chain));
+    let hides_set = |it: &Expr| matches!(it, Expr::Other(name) if ["dynset", "objref"].contains(&name.as_str()));
+    if chains.flat_map(|(_, chain)| &chain.rules).flatten().any(hides_set) {
+        theirs.extend(table.sets.keys().cloned().map(Object::Set).filter(|it| !ours.contains(it)));
+    }
+    theirs
 }
 
 /// The selected chains, and all objects that they refer to. References are followed only through the chains that
