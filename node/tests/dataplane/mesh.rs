@@ -166,6 +166,8 @@ fn routing(host: &Path) -> String {
 #[test]
 fn damage_to_the_meshs_routing_is_repaired() {
     let Some(mut site) = Site::new("damage_to_the_meshs_routing_is_repaired") else { return };
+    // Only a large cluster has the `goto` rule.
+    site.wanted.policy = Some(policy(&(2..=18).collect::<Vec<_>>()));
     let host = site.host();
     by_hand(&host, "ip rule add pref 99 fwmark 1 lookup 28270");
     by_hand(&host, "ip route add 192.0.2.77 dev eth0 table 28270");

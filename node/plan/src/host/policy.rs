@@ -2,7 +2,7 @@
 //! routes.
 //!
 //! Each entry node has a rule for its mark, and a routing table with the same number as the mark, whose only route
-//! leads to that node. Other packets skip these rules. The table [`TABLE`] has a dummy gateway on the mesh link. It
+//! leads to that node. In a large cluster, other packets skip these rules. The table [`TABLE`] has a dummy gateway on the mesh link. It
 //! discards the replies for unknown nodes and, for IPv4, satisfies the reverse path lookup of `rp_filter`.
 //!
 //! A `netdev` chain could select the node without any rules. But such a chain needs Linux 5.16, and before Linux 6.16
@@ -41,6 +41,9 @@ pub const TABLE: u32 = 0x6e6e;
 /// The default priority of our first rule. It precedes the main table (32766), and rules that other software
 /// puts just before that table. A lower value is used if foreign rules come earlier.
 pub const PRIORITY: u32 = 30_077;
+
+/// The number of entry nodes up to which checking each node's rule costs too little to be worth skipping.
+const MAX_UNSKIPPED_NODES: usize = 16;
 
 /// The main table (`RT_TABLE_MAIN`).
 const MAIN_TABLE: u32 = 254;
@@ -151,13 +154,14 @@ impl Policy {
         let mut rules = Vec::new();
         for &family in &self.families {
             let unknown = rule(family, 1, mark::BACK, None, TABLE);
-            let mut marks = self
+            let marks = self
                 .nodes
                 .keys()
                 .filter(|(_, of)| *of == family)
-                .map(|(node, _)| mark::reply(*node))
-                .peekable();
-            if marks.peek().is_some() {
+                .map(|(node, _)| mark::reply(*node));
+            if marks.clone().count() > MAX_UNSKIPPED_NODES
+                && !routing.shares_priority.contains(&family)
+            {
                 rules.push(Rule {
                     others_go_to: Some(unknown.priority),
                     ..rule(family, 0, mark::BACK, None, 0)

@@ -89,6 +89,8 @@ impl ForeignRule {
 pub struct Routing {
     /// Priority of the first rule of the routing mesh, in place of [`PRIORITY`].
     pub mesh: BTreeMap<Family, u32>,
+    /// The IP versions in which a foreign rule has that priority too. Skipping the mesh rules would skip that rule.
+    pub shares_priority: BTreeSet<Family>,
     /// Rules for our subnets, then those for marks.
     pub rules: Vec<Rule>,
 }
@@ -118,6 +120,12 @@ impl Fit {
         for family in families {
             fit.add_family_rules(setup, ours, family);
         }
+        let Routing { mesh, shares_priority, .. } = &mut fit.routing;
+        let sharing = setup
+            .rules
+            .iter()
+            .filter(|it| it.priority == *mesh.get(&it.family).unwrap_or(&PRIORITY));
+        shares_priority.extend(sharing.map(|it| it.family));
         let Uplinks { marks, ours: subnets, direct } = &mut fit.uplinks;
         if !marks.is_empty() {
             let nets = setup.addresses.iter().filter(|net| net.prefix_len() < net.max_prefix_len());

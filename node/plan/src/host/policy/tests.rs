@@ -48,29 +48,23 @@ fn it_comes_stays_and_goes() {
 }
 
 #[test]
-fn each_node_has_a_rule_that_packets_without_a_reply_mark_skip() {
-    let mut model = model();
-    let nodes = [7, 8].map(|node| ((u32::from(node), Family::V4), IpAddr::from([10, 9, 0, node])));
-    settle(
-        &mut model,
-        Some(&Policy { nodes: nodes.into(), families: [Family::V4].into(), ..policy() }),
+fn other_packets_skip_the_rules_of_many_nodes_but_never_a_foreign_rule() {
+    let rules = |count: u8, routing: &Routing| {
+        let nodes = (1..=count).map(|it| ((it.into(), Family::V4), IpAddr::from([10, 9, 0, it])));
+        let rules = Policy { nodes: nodes.collect(), ..policy() }.rules(routing).into_iter();
+        rules
+            .map(|it| (it.priority - PRIORITY, it.mark, it.table, it.others_go_to))
+            .collect::<Vec<_>>()
+    };
+    let [first, second] = [1, 2].map(|it| (0, mark::reply(it), mark::reply(it), None));
+    assert_eq!(rules(2, &Routing::default())[..3], [first, second, (1, mark::BACK, TABLE, None)]);
+    assert_eq!(
+        rules(17, &Routing::default())[..2],
+        [(0, mark::BACK, 0, Some(PRIORITY + 1)), first]
     );
-    let rules = model
-        .policy
-        .rules
-        .iter()
-        .take(4)
-        .map(|it| (it.priority - PRIORITY, it.mark, it.table, it.others_go_to));
-    let (first, second) = (mark::reply(7), mark::reply(8));
-    let expected = [
-        (0, mark::BACK, 0, Some(PRIORITY + 1)),
-        (0, first, first, None),
-        (0, second, second, None),
-        (1, mark::BACK, TABLE, None),
-    ];
-    assert_eq!(rules.collect::<Vec<_>>(), expected);
-    let route = model.policy.routes.iter().find(|it| it.table == second).unwrap();
-    assert_eq!(route.route.via, Some([10, 9, 0, 8].into()));
+    let ban = ForeignRule { refuses: true, ..ForeignRule::new(Family::V4, PRIORITY, 0) };
+    let setup = HostSetup { rules: [ban].into(), ..HostSetup::default() };
+    assert_eq!(rules(17, &Fit::new(&setup, &BTreeSet::new()).routing)[0], first);
 }
 
 #[test]
