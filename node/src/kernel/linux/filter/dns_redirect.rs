@@ -38,7 +38,10 @@ use super::{
 };
 use crate::kernel::linux::{attributes::Attributes, conntrack, socket::Socket};
 
-pub(super) const TABLE: &str = "netnode-names";
+const TABLE: &str = "netnode-names";
+/// The name of the ordinary table on the host. After a rollback, it doesn't keep an earlier release from creating
+/// [`TABLE`].
+const HOST_TABLE: &str = "netnode-host-names";
 /// The input chain, which runs after all other chains.
 pub(super) const INPUT_CHAIN: &str = "in";
 pub(super) const INPUT_PRIORITY: i32 = 305;
@@ -74,9 +77,10 @@ pub(in super::super) const ENGINE_MARK: u32 = 0x6e6e_0035;
 /// had the same source port, and reach the wrong resolver.
 const ENGINE_ZONE: u16 = 53;
 
-/// The kernel features that a table uses.
+/// A table, and the kernel features that it uses.
 #[derive(Clone, Copy)]
 struct Method {
+    table: &'static str,
     is_owned: bool,
     uses_nat: bool,
 }
@@ -97,9 +101,10 @@ pub(in super::super) fn redirect(
         SocketAddr::V4(_) => !(is_owned && is_host),
         SocketAddr::V6(_) => is_owned && !uses_nat,
     };
+    let table = if is_host && at.is_ipv4() { HOST_TABLE } else { TABLE };
     let mut result = Ok(());
     for (is_owned, uses_nat) in methods.into_iter().filter(is_usable) {
-        result = install(socket, at, port, Method { is_owned, uses_nat });
+        result = install(socket, at, port, Method { table, is_owned, uses_nat });
         if !result.as_ref().is_err_and(|it| it.kind() != ErrorKind::ResourceBusy) {
             break;
         }
@@ -114,14 +119,26 @@ pub(in super::super) fn is_redirected(socket: &mut Socket, at: SocketAddr) -> bo
         && (has_chain(socket, at, name) || has_chain(socket, at, NAT_CHAIN))
 }
 
+/// The name of the table that [`redirect`] has created in the socket's namespace.
+pub(super) fn table_name(socket: &mut Socket, at: SocketAddr) -> &'static str {
+    let named = Attributes::default().text(table::NAME, HOST_TABLE).end();
+    if socket.request_raw(message(GETTABLE, 0, family(at), &named)).is_ok() {
+        HOST_TABLE
+    } else {
+        TABLE
+    }
+}
+
 pub(super) fn has_chain(socket: &mut Socket, at: SocketAddr, name: &str) -> bool {
-    let named = Attributes::default().text(chain::TABLE, TABLE).text(chain::NAME, name);
+    let named =
+        Attributes::default().text(chain::TABLE, table_name(socket, at)).text(chain::NAME, name);
     socket.request_raw(message(GETCHAIN, 0, family(at), &named.end())).is_ok()
 }
 
 /// Whether a table without an owner has switched itself off. Returns `None` if there is no such table.
 pub(in super::super) fn is_closed(socket: &mut Socket, at: SocketAddr) -> Option<bool> {
-    let parts = elements(socket, family(at), TABLE, CLOSED_SET).ok()?;
+    let table = table_name(socket, at);
+    let parts = elements(socket, family(at), table, CLOSED_SET).ok()?;
     Some(parts.iter().filter_map(|part| body(part)).flat_map(decode::elements).next().is_some())
 }
 
@@ -130,14 +147,15 @@ pub(in super::super) fn remove_unowned(socket: &mut Socket, at: SocketAddr) -> i
     if is_closed(socket, at).is_none() {
         return Ok(());
     }
-    remove_table(socket, family(at), TABLE)
+    let table = table_name(socket, at);
+    remove_table(socket, family(at), table)
 }
 
 fn install(socket: &mut Socket, at: SocketAddr, port: u16, method: Method) -> io::Result<()> {
     let family = family(at);
     let start =
         if method.is_owned { Transaction::with_owned_table } else { Transaction::replacing_table };
-    let mut transaction = start(family, TABLE);
+    let mut transaction = start(family, method.table);
     let flags = NLM_F_CREATE | NLM_F_EXCL;
     transaction.add_base_chain(INPUT_CHAIN, LOCAL_IN, INPUT_PRIORITY, flags);
     transaction.add_base_chain(OUTPUT_CHAIN, LOCAL_OUT, -305, flags);
@@ -166,7 +184,7 @@ fn install(socket: &mut Socket, at: SocketAddr, port: u16, method: Method) -> io
         _ => add_rewrites(&mut transaction, at, port),
     }
     transaction.commit(socket).map_err(|error| {
-        let named = Attributes::default().text(table::NAME, TABLE).end();
+        let named = Attributes::default().text(table::NAME, method.table).end();
         let has_other_owner = error.kind() == ErrorKind::PermissionDenied
             && socket.request_raw(message(GETTABLE, 0, family, &named)).is_ok_and(|found| {
                 body(&found).and_then(|it| it.number(table::FLAGS)).unwrap_or(0) & table::OWNER != 0
@@ -189,7 +207,7 @@ fn add_closing(transaction: &mut Transaction, at: SocketAddrV4, port: u16, metho
     const QUOTED: u32 = 8;
     const QUOTED_PORTS: u32 = QUOTED + 20;
     let set = Attributes::default()
-        .text(set::TABLE, TABLE)
+        .text(set::TABLE, method.table)
         .text(set::NAME, CLOSED_SET)
         .number(set::ID, 1)
         .number(set::FLAGS, set::DYNAMIC)

@@ -18,8 +18,8 @@ use super::{
     builder::{RuleBuilder, SCRATCH, Transaction},
     dns_redirect::{
         ADDRESS_TYPE, CLOSED_SET, DESTINATION_OFFSET, DESTINATION_PORT, ENGINE, ENGINE_ADDRESS,
-        INPUT_CHAIN, LOOPBACK_PREFIX, NAT_CHAIN, OUTPUT_CHAIN, SOURCE_OFFSET, SOURCE_PORT, TABLE,
-        has_chain, is_closed, match_own_query,
+        INPUT_CHAIN, LOOPBACK_PREFIX, NAT_CHAIN, OUTPUT_CHAIN, SOURCE_OFFSET, SOURCE_PORT,
+        has_chain, is_closed, match_own_query, table_name,
     },
     encode::register,
     numbers::{IP, NEWCHAIN, NEWRULE, NEWSET, chain, dynset, set},
@@ -49,7 +49,8 @@ const VALUE: Register = Register(8);
 /// # Errors
 /// The kernel rejected the transaction, and nothing changed.
 pub(in super::super) fn follow_moved_resolver(socket: &mut Socket, port: u16) -> io::Result<()> {
-    let named = |name| Attributes::default().text(chain::TABLE, TABLE).text(chain::NAME, name);
+    let table = table_name(socket, ENGINE);
+    let named = |name| Attributes::default().text(chain::TABLE, table).text(chain::NAME, name);
     if has_chain(socket, ENGINE, QUERY_CHAIN) || has_chain(socket, ENGINE, NAT_CHAIN) {
         return Ok(());
     }
@@ -59,10 +60,10 @@ pub(in super::super) fn follow_moved_resolver(socket: &mut Socket, port: u16) ->
             (RuleBuilder::default(), Expr::NotIn { set: CLOSED_SET.into(), key: SCRATCH });
         if can_close { rule.load(Header::Network, offset, 4, SCRATCH).expr(&open) } else { rule }
     };
-    let mut transaction = Transaction::new(IP, TABLE);
+    let mut transaction = Transaction::new(IP, table);
     let client_type = PROTOCOL_TYPE << 12 | ADDRESS_TYPE << 6 | PORT_TYPE;
-    transaction.push(NEWSET, NLM_F_CREATE, map(ENGINE_PORTS, 1, PROTOCOL_TYPE, 1));
-    transaction.push(NEWSET, NLM_F_CREATE, map(ORIGINAL_PORTS, 2, client_type, 12));
+    transaction.push(NEWSET, NLM_F_CREATE, map(table, ENGINE_PORTS, 1, PROTOCOL_TYPE, 1));
+    transaction.push(NEWSET, NLM_F_CREATE, map(table, ORIGINAL_PORTS, 2, client_type, 12));
     let protocols = [Protocol::Udp, Protocol::Tcp];
     for (name, base, offset, rules) in [
         (
@@ -87,7 +88,7 @@ pub(in super::super) fn follow_moved_resolver(socket: &mut Socket, port: u16) ->
             .then(&while_open(offset))
             .expr(&Expr::Verdict(Verdict::Jump(name.into())));
         // Without `NLM_F_APPEND`, the jump is inserted before the rules of `dns_redirect`.
-        transaction.push(NEWRULE, NLM_F_CREATE, jump.build(TABLE, base));
+        transaction.push(NEWRULE, NLM_F_CREATE, jump.build(table, base));
     }
     transaction.commit(socket)
 }
@@ -162,9 +163,9 @@ fn modify_map(map: &str, operation: u32) -> (&'static str, Attributes) {
 }
 
 /// Defines a dynamic map whose values are ports.
-fn map(name: &str, id: u32, key_type: u32, key_bytes: u32) -> Attributes {
+fn map(table: &str, name: &str, id: u32, key_type: u32, key_bytes: u32) -> Attributes {
     Attributes::default()
-        .text(set::TABLE, TABLE)
+        .text(set::TABLE, table)
         .text(set::NAME, name)
         .number(set::ID, id)
         .number(set::FLAGS, set::MAP | set::TIMED | set::DYNAMIC)
