@@ -190,7 +190,11 @@ pub(crate) fn required_feature(
             matches!(link.kind, Kind::Vxlan { port, .. } if host.sealed.contains(&port))
                 .then_some(FilterFeature::Encryption)
         }
-        Action::Change { at: Netns::Host, name, change: LinkChange::PortOf(Some(_)) } => {
+        Action::Change {
+            at: Netns::Host,
+            name,
+            change: LinkChange::PortOf(Some(_)) | LinkChange::Port(_),
+        } => {
             let mut guarded = host.host_access.iter().flat_map(|access| access.ports());
             guarded.any(|port| port.name == *name).then_some(FilterFeature::Policies)
         }

@@ -145,7 +145,7 @@ impl Frozen {
                 };
                 Some(firewall::edits(&firewall, &found, seen.get(at)?))
             };
-            // If the basic rules are rejected too, a feature that is not in use must not be blamed.
+            // If the basic rules are rejected too, only the features with pending changes are affected.
             let (without, edits) = (plan(true)?, plan(false)?);
             if edits == without {
                 continue;
@@ -176,6 +176,10 @@ pub(super) fn describe(feature: FilterFeature, error: &io::Error) -> String {
         Some(Errno::EPERM) => {
             "Either the container has its own user namespace, in which the kernel restricts nftables, or another \
              program owns a table named netnode"
+        }
+        Some(Errno::EBUSY) => {
+            "A rule that netnode didn't add uses one of its sets or chains. Find the rule with `nft list table inet \
+             netnode`, and remove it"
         }
         Some(Errno::ENOMEM | Errno::ENOBUFS) => "Free some memory, and netnode will try again",
         _ => "Install all netfilter modules of this kernel, or upgrade the kernel",

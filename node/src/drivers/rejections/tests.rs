@@ -62,14 +62,7 @@ fn with_ports(at: &Netns, containers: &[u8]) -> Desired {
         wanted.add_link(
             at.clone(),
             port(*container),
-            Link {
-                kind,
-                port_of: Some((
-                    bridge.clone(),
-                    Port { learning: false, flood: false, isolated: false, hairpin: false },
-                )),
-                ..link.clone()
-            },
+            Link { kind, port_of: Some((bridge.clone(), Port::STATIC)), ..link.clone() },
         );
     }
     wanted
@@ -92,7 +85,7 @@ fn on_host(containers: &[u8], restricted: &[u8]) -> Desired {
             mac: Mac([2, 0, 0, 0, 0, it]),
             addresses,
         }];
-        let egress = Rules::parse(["none"].into_iter()).map(|rules| (EndpointId([it; 16]), rules));
+        let egress = Rules::parse(["none"]).map(|rules| (EndpointId([it; 16]), rules));
         (it.to_string(), GuardedContainer { ports, egress, ..GuardedContainer::default() })
     });
     let access = HostAccess { containers: guarded.collect(), ..HostAccess::default() };
@@ -143,8 +136,10 @@ fn rejected_basic_rules_are_reported_without_blaming_unused_features() {
     let mut host = Host::new(Fake { unsupported: Some(Expr::Masquerade), ..Fake::default() });
     let report = host.apply(&on_host(&[1], &[]));
     assert!(report.filter_error().is_some(), "{report:?}");
+    let is_rejected = |it| report.rejected.contains_key(&(Netns::Host, it));
+    assert!(is_rejected(FilterFeature::PublishedPorts), "{report:?}");
     assert!(
-        report.rejected.keys().eq([&(Netns::Host, FilterFeature::PublishedPorts)]),
+        !is_rejected(FilterFeature::Policies) && !is_rejected(FilterFeature::Mesh),
         "{report:?}"
     );
 }
