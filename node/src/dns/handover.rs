@@ -105,7 +105,11 @@ pub(super) fn take(file: &Path) -> io::Result<SavedSockets> {
     let Some(Ok(process)) = process.map(|id| pidfd_open(id, PidfdFlags::empty())) else {
         return Ok(SavedSockets::new());
     };
-    let from = File::from(pidfd_getfd(&process, 0, PidfdGetfdFlags::empty())?);
+    let from = match pidfd_getfd(&process, 0, PidfdGetfdFlags::empty()) {
+        // The holder is exiting.
+        Err(Errno::BADF | Errno::SRCH) => return Ok(SavedSockets::new()),
+        from => File::from(from?),
+    };
     // The PID may have been reused.
     if from.metadata()?.ino() != inode {
         return Ok(SavedSockets::new());

@@ -57,6 +57,11 @@ impl GatewayWatch {
         self.read_for = None;
     }
 
+    /// Makes the next [`Self::update`] read the ports, even if no change has been announced yet.
+    pub(super) fn invalidate(&mut self) {
+        self.read_for = None;
+    }
+
     /// Passes the current ports to the planner if its last plan depends on them. Returns whether they changed.
     pub(super) fn update(&mut self, planner: &mut Planner) -> bool {
         let locals = planner.locals();

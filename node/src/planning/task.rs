@@ -8,7 +8,7 @@ use netnode_plan::{
         firewall::Capability,
         mesh::IngressPorts,
         paths::Advice,
-        planner::{Host, Planner},
+        planner::{Host, Planner, State},
         tunnels::Tunnels,
     },
     records::EndpointId,
@@ -182,9 +182,7 @@ impl Planning {
                 let _ = released.send(());
             }
             Command::HandOverFailed { id, state, reply } => {
-                self.planner.handle_failed_hand_over(id, state);
-                self.publish_states();
-                self.replan();
+                self.fail_hand_over(id, state);
                 let _ = reply.send(());
             }
             Command::CompareRows { tunnels, reply } => {
@@ -248,6 +246,15 @@ impl Planning {
         self.planner.handle_services(services.borrow().clone());
         let rows = rows.borrow().clone();
         self.planner.handle_tables(&rows);
+    }
+
+    fn fail_hand_over(&mut self, id: EndpointId, state: State) {
+        // The planner remembers which ports Docker's gateway has now, and the container's port must be among them.
+        self.docker_gateway.invalidate();
+        self.docker_gateway.update(&mut self.planner);
+        self.planner.handle_failed_hand_over(id, state);
+        self.publish_states();
+        self.replan();
     }
 
     /// Computes and distributes a new plan if an input has changed.
