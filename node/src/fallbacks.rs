@@ -144,7 +144,7 @@ mod tests {
     fn a_failure_is_reported_until_its_operation_succeeds() {
         let fallback = Fallback::degraded("test", "try again");
         assert_eq!(fallback.check_for("subject", Err::<u8, _>("no room")), None);
-        assert_eq!(Vec::from_iter(reasons("subject")), ["failed to test: no room; try again"]);
+        assert_eq!(reasons("subject").collect::<Vec<_>>(), ["failed to test: no room; try again"]);
         assert_eq!(fallback.check_for("subject", Ok::<_, &str>(1)), Some(1));
         assert!(!record().contains_key("subject"));
     }

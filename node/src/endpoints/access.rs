@@ -151,8 +151,8 @@ impl Endpoints {
         use FilterFeature::{Balancing, Encryption, NestedDns, Policies, WireGuard};
         let catalog = (!snapshot.rejected.is_empty()).then(|| self.networks.catalog());
         let concerns = move |at: &Netns, feature| match (at, feature, &catalog) {
-            // Few containers run containers of their own, so `doctor` prints only a note.
-            (_, NestedDns, _) | (_, _, None) => false,
+            // Few containers run containers of their own, and WireGuard is the host's, so only `doctor` reports these.
+            (_, NestedDns | WireGuard, _) | (_, _, None) => false,
             (Netns::Sandbox(path), ..) => *path == local.netns,
             (Netns::Network(network), _, Some(catalog)) => {
                 *network == local.network && local.workload(catalog).is_guarded()
@@ -164,7 +164,6 @@ impl Endpoints {
             (Netns::Host, Balancing | FilterFeature::Limits, _) => {
                 local.netns == HOST && !local.is_waiting()
             }
-            (Netns::Host, WireGuard, _) => false,
             // All other features of the host serve published ports.
             (Netns::Host, ..) => {
                 !local.published.is_empty()

@@ -190,7 +190,8 @@ pub(super) mod tests {
             (path, rest) = (path.join(module), after);
         }
         let code = fs::read_to_string(path.with_extension("rs")).unwrap();
-        assert!(code.contains(&format!("#[test]\nfn {rest}")), "{prefix}");
+        let starts = ["#[test]\nfn", "#[tokio::test]\nasync fn"];
+        assert!(starts.iter().any(|it| code.contains(&format!("{it} {rest}"))), "{prefix}");
     }
 
     #[test]

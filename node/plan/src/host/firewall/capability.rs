@@ -73,7 +73,7 @@ impl Capability {
                 host.limits.insert(link.clone(), Limited { bandwidth, links: vec![link.clone()] });
             }
             Self::Policies => {
-                host.host_access = Some(host_access(link, "internet:80-81, lan, host"))
+                host.host_access = Some(host_access(link, "internet:80-81, lan, host"));
             }
             Self::Domains => host.host_access = Some(host_access(link, "example.com")),
             Self::Ingress(tracking) => host.access = Some(overlay_access(link, tracking)),
@@ -91,8 +91,8 @@ fn host_access(link: &LinkName, egress: &str) -> Arc<HostAccess> {
             mac: MAC,
             addresses,
         }],
-        ingress: Rules::parse(["192.0.2.0/24:80"].into_iter()).map(|rules| (ENDPOINT, rules)),
-        egress: Rules::parse([egress].into_iter()).map(|rules| (ENDPOINT, rules)),
+        ingress: Rules::parse(["192.0.2.0/24:80"]).map(|rules| (ENDPOINT, rules)),
+        egress: Rules::parse([egress]).map(|rules| (ENDPOINT, rules)),
         is_pending: false,
     };
     let containers = [(String::new(), container)].into();

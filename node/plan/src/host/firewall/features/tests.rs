@@ -29,8 +29,7 @@ fn firewall(version: u8) -> Firewall {
             mac,
             addresses: vec![address],
         }],
-        egress: Rules::parse(["lan, example.com"].into_iter())
-            .map(|it| (EndpointId([version; 16]), it)),
+        egress: Rules::parse(["lan, example.com"]).map(|it| (EndpointId([version; 16]), it)),
         ..GuardedContainer::default()
     };
     let containers = [(String::new(), container)].into();
