@@ -102,15 +102,14 @@ async fn is_whole(node: &Node, said_by_old: &Path) {
     let before = said::<Service>(said_by_old, "services.json").into_iter().map(lasting);
     assert_eq!(services.collect::<Vec<_>>(), before.collect::<Vec<_>>());
     if said_by_old.join("policies.json").exists() {
-        // The notes say whether the names in a rule match any container.
-        let stored = |mut policies: Vec<Policy>| {
-            for policy in &mut policies {
-                policy.notes.clear();
-            }
-            policies
-        };
-        let policies = node.client().policies(None).await.unwrap().policies;
-        assert_eq!(stored(policies), stored(said(said_by_old, "policies.json")));
+        let mut policies = node.client().policies(None).await.unwrap().policies;
+        // The container `web` was running when the state was archived.
+        for policy in &mut policies {
+            policy
+                .notes
+                .retain(|it| it != "web matches no running container or service on the network");
+        }
+        assert_eq!(policies, said::<Policy>(said_by_old, "policies.json"));
     }
     until("it has the changed key alone", async || {
         let keys = node.client().keys().await?;
