@@ -37,7 +37,7 @@ pub(crate) struct Fallback {
     cause: Cause,
     /// Identifies the operation.
     action: &'static str,
-    /// What the user gets instead, and what to do.
+    /// The consequence for the user, and the remedy.
     effect: &'static str,
     grace: Duration,
 }

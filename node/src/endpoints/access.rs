@@ -129,13 +129,16 @@ impl Endpoints {
             return Ok(());
         }
         let has_domains = egress.is_some_and(|rules| rules.valid.iter().any(Rule::is_domain));
-        let check = move || match () {
-            () if !supports(Capability::Policies) => Err(Unenforceable::Rules),
-            () if has_ingress && bridge_tracking().is_none() => {
+        let check = move || {
+            if !supports(Capability::Policies) {
+                Err(Unenforceable::Rules)
+            } else if has_ingress && bridge_tracking().is_none() {
                 Err(Unenforceable::Kernel(bridge_tracking_advice()))
+            } else if has_domains && !supports(Capability::Domains) {
+                Err(Unenforceable::Domains)
+            } else {
+                Ok(())
             }
-            () if has_domains && !supports(Capability::Domains) => Err(Unenforceable::Domains),
-            () => Ok(()),
         };
         // The reconciler reports a rejection even without this check.
         spawn_blocking(check).await.unwrap_or(Ok(()))

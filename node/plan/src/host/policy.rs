@@ -2,8 +2,9 @@
 //! routes.
 //!
 //! Each entry node has a rule for its mark, and a routing table with the same number as the mark, whose only route
-//! leads to that node. In a large cluster, other packets skip these rules. The table [`TABLE`] has a dummy gateway on the mesh link. It
-//! discards the replies for unknown nodes and, for IPv4, satisfies the reverse path lookup of `rp_filter`.
+//! leads to that node. In a large cluster, other packets skip these rules. The table [`TABLE`] has a dummy gateway
+//! on the mesh link. It discards the replies for unknown nodes and, for IPv4, satisfies the reverse path lookup of
+//! `rp_filter`.
 //!
 //! A `netdev` chain could select the node without any rules. But such a chain needs Linux 5.16, and before Linux 6.16
 //! it keeps a saved ruleset from loading while the link doesn't exist.

@@ -200,14 +200,10 @@ impl Planner {
 
     fn guarded_docker_endpoints(&self) -> impl Iterator<Item = (&EndpointId, &Local)> {
         // The waiting endpoints of all containers share one entry.
-        let has_rules = |local: &Local| {
-            let workload = local.workload(&self.catalog);
-            workload.is_pending || workload.ingress.is_some() || workload.egress.is_some()
-        };
         self.locals.iter().filter(move |(_, local)| {
             local.handed_over
                 && self.host_access.containers.contains_key(&local.netns)
-                && (!local.is_waiting() || has_rules(local))
+                && (!local.is_waiting() || local.workload(&self.catalog).is_guarded())
         })
     }
 }

@@ -62,6 +62,11 @@ fn other_packets_skip_the_rules_of_many_nodes_but_never_a_foreign_rule() {
         rules(17, &Routing::default())[..2],
         [(0, mark::BACK, 0, Some(PRIORITY + 1)), first]
     );
+    let nodes = [((2, Family::V4), IpAddr::from([10, 9, 0, 2]))].into();
+    let mut model = model();
+    settle(&mut model, Some(&Policy { nodes, ..policy() }));
+    let route = model.policy.routes.iter().find(|it| it.table == mark::reply(2)).unwrap();
+    assert_eq!(route.route.via, Some([10, 9, 0, 2].into()));
     let ban = ForeignRule { refuses: true, ..ForeignRule::new(Family::V4, PRIORITY, 0) };
     let setup = HostSetup { rules: [ban].into(), ..HostSetup::default() };
     assert_eq!(rules(17, &Fit::new(&setup, &BTreeSet::new()).routing)[0], first);
