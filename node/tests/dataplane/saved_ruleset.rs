@@ -118,6 +118,18 @@ fn netnode_replaces_a_stale_copy_of_its_tables_and_keeps_the_administrators_rule
     until("the port is open", is_served);
     let rules = by_hand(host, "nft list ruleset");
     assert!(rules.contains("tcp dport 2222 drop") && !rules.contains("netnode-sent"), "{rules}");
+
+    // After a rollback, the inherited sockets own the earlier release's table, so they must be replaced.
+    let header = || {
+        by_hand(host, "nft -a list table ip netnode-host-names").lines().next().map(str::to_owned)
+    };
+    until("the host resolves names", resolves);
+    let before = header();
+    daemons[1].stop();
+    by_hand(host, "nft add table ip netnode-names");
+    daemons[1].start();
+    until("the host has a new redirect", || header() != before);
+    until("the host resolves names", resolves);
 }
 
 #[test]

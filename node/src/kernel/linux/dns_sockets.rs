@@ -86,9 +86,8 @@ impl DnsSockets {
         let is_redirected = at.port() == PORT
             && own.ip() == at.ip()
             && redirect.as_mut().is_some_and(|owner| {
-                // Earlier releases had an owned table on the host too.
                 filter::is_redirected(owner, at)
-                    && !(is_host && at.is_ipv4() && filter::is_closed(owner, at).is_none())
+                    && !(is_host && filter::has_owned_host_table(owner, at))
             });
         Ok(match redirect.filter(|_| is_redirected) {
             _ if own != of_tcp => None,

@@ -1,5 +1,4 @@
-//! Finds the ports and addresses that Docker has given to sandboxes on its gateway bridge, and which
-//! firewall backend Docker uses for that bridge.
+//! Finds the ports and addresses that Docker has given to sandboxes on its gateway bridge.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,13 +30,6 @@ use super::{
 /// Attributes of `RTM_GETNSID`.
 const NETNSA_NSID: u16 = 1;
 const NETNSA_FD: u16 = 3;
-/// `NFT_MSG_GETTABLE` in the `nf_tables` subsystem, and its attribute.
-const GET_TABLE: u16 = 0x0a01;
-const NFTA_TABLE_NAME: u16 = 1;
-/// `NFPROTO_IPV4`.
-const IPV4: u8 = 2;
-/// The table of Docker's nftables backend.
-const DOCKER_TABLE: &str = "docker-bridges";
 /// The padded size of `struct rtgenmsg`.
 const HEADER_LEN: usize = 4;
 /// Maximum number of addresses per port. Docker assigns one for each IP version.
@@ -88,14 +80,6 @@ pub fn docker_gateway(
     found.other_ports.extend(ports.values().filter_map(|port| port.name()));
     remove_disputed(&mut found, &new);
     Ok(found)
-}
-
-/// Whether Docker's nftables backend has its rules in the kernel. That backend adds nothing to iptables.
-pub fn docker_uses_nftables() -> bool {
-    let name = Attributes::default().text(NFTA_TABLE_NAME, DOCKER_TABLE);
-    let body = [vec![IPV4, 0, 0, 0], name.end()].concat();
-    let request = RawMessage { kind: GET_TABLE, flags: NLM_F_REQUEST, body };
-    Socket::netfilter().and_then(|mut socket| socket.request_raw(request)).is_ok()
 }
 
 /// Removes the addresses of new ports that another port has too. An address selects a container's rules.

@@ -75,9 +75,10 @@ pub use capabilities::{
 };
 pub use container::{ProcessRoot, socket_in};
 pub use dns_sockets::DnsSockets;
-pub use docker_gateway::{docker_gateway, docker_uses_nftables};
+pub use docker_gateway::docker_gateway;
 pub use filter::{
-    DomainSets, FlowCount, FlowCounter, FlowCounters, SentCounter, remove_temporary_tables,
+    DomainSets, FlowCount, FlowCounter, FlowCounters, SentCounter, docker_uses_nftables,
+    remove_temporary_tables,
 };
 pub use firewall_tests::{Freshness, outside_peers, peer_at, test_firewalls, trace_packet};
 pub use identity::{Namespace, NamespaceId};

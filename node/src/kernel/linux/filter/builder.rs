@@ -106,6 +106,12 @@ impl RuleBuilder {
     }
 }
 
+/// Whether a table exists and can be read.
+pub(super) fn has_table(socket: &mut Socket, family: u8, name: &str) -> bool {
+    let named = Attributes::default().text(table::NAME, name).end();
+    socket.request_raw(message(GETTABLE, 0, family, &named)).is_ok()
+}
+
 /// Removes a table if it exists.
 pub(super) fn remove_table(socket: &mut Socket, family: u8, name: &'static str) -> io::Result<()> {
     let named = || Attributes::default().text(table::NAME, name);

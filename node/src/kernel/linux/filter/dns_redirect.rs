@@ -30,7 +30,7 @@ use netnode_plan::{
 
 use super::{
     body,
-    builder::{RuleBuilder, SCRATCH, Transaction, remove_table},
+    builder::{RuleBuilder, SCRATCH, Transaction, has_table, remove_table},
     decode, elements,
     encode::register,
     message,
@@ -115,39 +115,38 @@ pub(in super::super) fn redirect(
 /// Whether port 53 is redirected as [`redirect`] does it, and not as an earlier release did.
 pub(in super::super) fn is_redirected(socket: &mut Socket, at: SocketAddr) -> bool {
     let name = if at == ENGINE { AFTER_NAT } else { INPUT_CHAIN };
-    is_closed(socket, at) != Some(true)
-        && (has_chain(socket, at, name) || has_chain(socket, at, NAT_CHAIN))
+    let table = table_name(socket, at);
+    is_closed(socket, at, table) != Some(true)
+        && (has_chain(socket, at, table, name) || has_chain(socket, at, table, NAT_CHAIN))
 }
 
 /// The name of the table that [`redirect`] has created in the socket's namespace.
 pub(super) fn table_name(socket: &mut Socket, at: SocketAddr) -> &'static str {
-    let named = Attributes::default().text(table::NAME, HOST_TABLE).end();
-    if socket.request_raw(message(GETTABLE, 0, family(at), &named)).is_ok() {
-        HOST_TABLE
-    } else {
-        TABLE
-    }
+    if has_table(socket, family(at), HOST_TABLE) { HOST_TABLE } else { TABLE }
 }
 
-pub(super) fn has_chain(socket: &mut Socket, at: SocketAddr, name: &str) -> bool {
-    let named =
-        Attributes::default().text(chain::TABLE, table_name(socket, at)).text(chain::NAME, name);
+/// Whether the host's namespace has the owned table of an earlier release.
+pub(in super::super) fn has_owned_host_table(socket: &mut Socket, at: SocketAddr) -> bool {
+    at.is_ipv4() && has_table(socket, IP, TABLE)
+}
+
+pub(super) fn has_chain(socket: &mut Socket, at: SocketAddr, table: &str, name: &str) -> bool {
+    let named = Attributes::default().text(chain::TABLE, table).text(chain::NAME, name);
     socket.request_raw(message(GETCHAIN, 0, family(at), &named.end())).is_ok()
 }
 
 /// Whether a table without an owner has switched itself off. Returns `None` if there is no such table.
-pub(in super::super) fn is_closed(socket: &mut Socket, at: SocketAddr) -> Option<bool> {
-    let table = table_name(socket, at);
+pub(super) fn is_closed(socket: &mut Socket, at: SocketAddr, table: &str) -> Option<bool> {
     let parts = elements(socket, family(at), table, CLOSED_SET).ok()?;
     Some(parts.iter().filter_map(|part| body(part)).flat_map(decode::elements).next().is_some())
 }
 
 /// Removes a table that would outlive its socket.
 pub(in super::super) fn remove_unowned(socket: &mut Socket, at: SocketAddr) -> io::Result<()> {
-    if is_closed(socket, at).is_none() {
+    let table = table_name(socket, at);
+    if is_closed(socket, at, table).is_none() {
         return Ok(());
     }
-    let table = table_name(socket, at);
     remove_table(socket, family(at), table)
 }
 

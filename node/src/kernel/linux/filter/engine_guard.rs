@@ -10,12 +10,11 @@ use netlink_packet_core::NLM_F_CREATE;
 use netnode_plan::host::firewall::{Expr, Meta, Protocol, Verdict};
 
 use super::{
-    builder::{RuleBuilder, Transaction},
+    builder::{RuleBuilder, Transaction, has_table},
     dns_redirect::{
         DESTINATION_OFFSET, DESTINATION_PORT, ENGINE_ADDRESS, INPUT_CHAIN, INPUT_PRIORITY, LOCAL_IN,
     },
-    message,
-    numbers::{DELTABLE, GETTABLE, IP, NEWTABLE, table},
+    numbers::{DELTABLE, IP, NEWTABLE, table},
 };
 use crate::kernel::linux::{attributes::Attributes, socket::Socket};
 
@@ -28,7 +27,7 @@ pub(in super::super) fn guard_engine(
 ) -> io::Result<()> {
     let named = || Attributes::default().text(table::NAME, TABLE);
     let mut transaction = Transaction::new(IP, TABLE);
-    if socket.request_raw(message(GETTABLE, 0, IP, &named().end())).is_ok() {
+    if has_table(socket, IP, TABLE) {
         transaction.push(DELTABLE, 0, named());
     } else if only_port.is_none() {
         return Ok(());

@@ -42,7 +42,7 @@ use netnode_plan::host::firewall::{
 };
 
 pub(super) use self::dns_redirect::{
-    ENGINE, ENGINE_MARK, is_closed, is_redirected, redirect, remove_unowned,
+    ENGINE, ENGINE_MARK, has_owned_host_table, is_redirected, redirect, remove_unowned,
 };
 pub(super) use self::engine_guard::guard_engine;
 pub(super) use self::moved_resolver::follow_moved_resolver;
@@ -113,6 +113,12 @@ pub(super) fn edit(socket: &mut Socket, generation: u32, edits: &Edits) -> io::R
     }
     messages.push(batch_delimiter(BATCH_END, &[]));
     socket.transact(messages)
+}
+
+/// Whether Docker's nftables backend has its rules in the kernel. That backend adds nothing to iptables.
+pub fn docker_uses_nftables() -> bool {
+    Socket::netfilter()
+        .is_ok_and(|mut socket| builder::has_table(&mut socket, IP, "docker-bridges"))
 }
 
 /// Removes the host's tables for firewall tests and WireGuard counters. A killed process or a saved ruleset can leave

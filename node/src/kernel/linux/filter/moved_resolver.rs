@@ -51,10 +51,11 @@ const VALUE: Register = Register(8);
 pub(in super::super) fn follow_moved_resolver(socket: &mut Socket, port: u16) -> io::Result<()> {
     let table = table_name(socket, ENGINE);
     let named = |name| Attributes::default().text(chain::TABLE, table).text(chain::NAME, name);
-    if has_chain(socket, ENGINE, QUERY_CHAIN) || has_chain(socket, ENGINE, NAT_CHAIN) {
+    if has_chain(socket, ENGINE, table, QUERY_CHAIN) || has_chain(socket, ENGINE, table, NAT_CHAIN)
+    {
         return Ok(());
     }
-    let can_close = is_closed(socket, ENGINE).is_some();
+    let can_close = is_closed(socket, ENGINE, table).is_some();
     let while_open = |offset| {
         let (rule, open) =
             (RuleBuilder::default(), Expr::NotIn { set: CLOSED_SET.into(), key: SCRATCH });
