@@ -40,40 +40,22 @@
     allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)
 )]
 
-mod args;
-mod contacts;
+mod cli;
+mod cluster;
 mod control;
-mod coordinator;
 mod daemon;
+pub mod dataplane;
 mod devices;
-mod disk_reserve;
+mod diagnose;
 mod dns;
-mod doctor;
-pub mod drivers;
-mod duplicates;
 mod endpoints;
-mod fallbacks;
-mod features;
-mod generated;
 mod ipam;
-pub mod kernel;
 mod kubernetes;
-mod logging;
-mod members;
-mod metrics;
-mod name_claims;
 mod networks;
-mod own_writes;
-mod planning;
-mod row_locks;
-mod rpc;
-mod scopes;
-mod service;
+mod observe;
+mod runtime;
 mod services;
 pub mod settings;
-mod setup;
-mod state_file;
-mod tables;
 mod wireguard;
 
 use std::{
@@ -84,9 +66,19 @@ use std::{
     process::ExitCode,
 };
 
-use args::{Action, CommandLine};
 use netnode_api::{DEFAULT_SOCKET, start_failure::StartFailure};
 use rustix::process::{Resource, Rlimit, setrlimit};
+
+use cli::{
+    args::{self, Action, CommandLine},
+    generated,
+};
+use daemon::{logging, setup};
+use observe::metrics;
+use runtime::systemd;
+
+/// The names under which earlier releases exported these modules.
+pub use {dataplane as drivers, netnode_kernel as kernel};
 
 /// The exit code for an invalid command line or invalid settings.
 pub const EXIT_USAGE: u8 = 2;
@@ -188,7 +180,7 @@ fn run(command_line: CommandLine) -> Result<(), Failure> {
             let socket = sources.raw_value("socket").unwrap_or_else(|| DEFAULT_SOCKET.to_owned());
             save_start_failure(socket.as_ref(), &Failure::new(&error));
             let plugin = sources.raw_value("docker_plugin").filter(|path| !path.is_empty());
-            let Some(plugin) = plugin.filter(|_| service::is_managed()) else {
+            let Some(plugin) = plugin.filter(|_| systemd::is_managed()) else {
                 return Err(error.into());
             };
             logging::start(&settings::Settings::of_profile(settings::Profile::default()));
@@ -261,8 +253,8 @@ fn save_start_failure(socket: &Path, failure: &Failure) {
     }
     // With invalid settings the unit stays active to respond to Docker, so `systemctl start` would do
     // nothing.
-    let again = if service::is_managed() {
-        format!("run `systemctl restart {}`", service::UNIT)
+    let again = if systemd::is_managed() {
+        format!("run `systemctl restart {}`", systemd::UNIT)
     } else {
         "start netnode again".to_owned()
     };

@@ -16,6 +16,7 @@ use netnode_api::{
     node::{Left, Member, MemberState, Reloaded, Stats, Status},
     settings::Setting,
 };
+use netnode_kernel::unprivileged_ports;
 use netnode_plan::host::firewall::SOURCE_PORTS;
 use tokio::sync::oneshot;
 
@@ -26,13 +27,14 @@ use super::{
     upgrade,
 };
 use crate::{
-    doctor::{
-        self, networks::quarantined_writes, node_findings, refused::refused_by,
-        roster::check_minority,
+    diagnose::{
+        doctor::{
+            self, networks::quarantined_writes, node_findings, refused::refused_by,
+            roster::check_minority,
+        },
+        duplicates,
     },
-    duplicates,
     endpoints::Endpoint,
-    kernel::unprivileged_ports,
 };
 
 pub(super) async fn status(State(control): State<Arc<Control>>) -> Result<Json<Status>, ApiError> {

@@ -17,6 +17,7 @@ use netnode_api::{
     error::{Code, Problem},
     hosts::Kind,
 };
+use netnode_kernel::Freshness;
 use netnode_plan::{
     devices::{MTU, POLICY_NAME, RANGE, gateway_address, to_v6},
     host::planner::State::{Conflict, Error, Pending},
@@ -30,8 +31,7 @@ use super::{
 };
 use crate::{
     devices::{self, DeviceError, Gateway, GatewayStatus, NewDevice, Refusal, Running},
-    doctor::devices::check_port,
-    kernel::Freshness,
+    diagnose::doctor::devices::check_port,
     settings::Endpoint,
 };
 

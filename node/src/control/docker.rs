@@ -11,7 +11,7 @@ use netnode_docker::{Difference, Inventory, KEY, Note, USAGE, Usages, listed_as}
 use netnode_plan::{host::publish::Published, records::ServiceRecord};
 
 use super::{Control, names::Names, networks};
-use crate::doctor::fault;
+use crate::diagnose::doctor::fault;
 
 /// Maximum number of container findings in one diagnosis.
 const MAX_FINDINGS: usize = 20;

@@ -26,7 +26,7 @@ use super::{
     stopped,
     stream::{self, Source, respond, sse_event},
 };
-use crate::planning::{DriverRegistration, EndpointsSnapshot};
+use crate::dataplane::planning::{DriverRegistration, EndpointsSnapshot};
 
 /// The event stream of one connected driver.
 struct DriverStream {

@@ -31,12 +31,12 @@ use super::{
     problem::{ApiError, body, write_problem},
 };
 use crate::{
+    dataplane::planning::{AddError, ports::PortError},
     dns::NoResolvConf,
     endpoints::{
         self, AttachError, AttachRequest, BackendRequest, BackendUpdate, DetachError,
         EndpointChanges, GoneError, UpdateError,
     },
-    planning::{AddError, ports::PortError},
     settings::DEFAULT_DNS,
 };
 

@@ -23,7 +23,7 @@ use super::{
     names::Names,
     problem::{ApiError, body},
 };
-use crate::members::{host_id_label, short_list};
+use crate::cluster::members::{host_id_label, short_list};
 
 pub(super) async fn evict(
     State(control): State<Arc<Control>>,

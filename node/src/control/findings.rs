@@ -7,12 +7,12 @@ use axum::{Json, extract::State};
 use netdb::Stopped;
 use netnode_api::doctor::{Cause, Diagnosis, Finding};
 use netnode_docker::FoundContainer;
+use netnode_kernel::Freshness;
 
 use super::{Control, admin, docker, endpoints, problem::ApiError};
 use crate::{
-    doctor::{self, passive::ReportedFinding, refused::refused_by, warning},
-    fallbacks,
-    kernel::Freshness,
+    diagnose::doctor::{self, passive::ReportedFinding, refused::refused_by, warning},
+    runtime::fallbacks,
 };
 
 pub(super) async fn doctor(

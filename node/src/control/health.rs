@@ -10,6 +10,7 @@ use std::{
 
 use axum::{Json, Router, http::StatusCode, response::IntoResponse};
 use netnode_api::doctor::Cause;
+use netnode_kernel::{has_v6, listening_ports};
 use netnode_plan::{
     records::{Protocol, PublishedPort, ServiceId},
     tables::services::{Claim, Services as All},
@@ -22,12 +23,7 @@ use tokio::{
 };
 
 use super::serve::Server;
-use crate::{
-    endpoints::Endpoints,
-    fallbacks::Fallback,
-    kernel::{has_v6, listening_ports},
-    services::Services,
-};
+use crate::{endpoints::Endpoints, runtime::fallbacks::Fallback, services::Services};
 
 const LISTEN: Fallback = Fallback::note(
     Cause::Port,

@@ -21,7 +21,7 @@ use super::{
     Control, dashboard::report::ReportCursor, endpoints, journal::JournalEntry, names::Names,
     problem::ApiError,
 };
-use crate::rpc::{self, HOSTS_TOPIC as TOPIC, Reply};
+use crate::cluster::rpc::{self, HOSTS_TOPIC as TOPIC, Reply};
 
 /// Maximum number of hosts queried concurrently.
 const MAX_CONCURRENT_HOSTS: usize = 32;
@@ -319,7 +319,7 @@ mod tests {
 
     #[test]
     fn the_probe_for_earlier_releases_is_understood() {
-        assert!(rpc::from_json::<HostRequest>(crate::features::PROBE).is_some());
+        assert!(rpc::from_json::<HostRequest>(crate::cluster::compat::PROBE).is_some());
     }
 
     #[test]

@@ -34,7 +34,7 @@ pub(crate) use self::file::FILE;
 use self::file::JournalFile;
 
 use super::{Control, convert::cluster_time};
-use crate::fallbacks::Fallback;
+use crate::runtime::fallbacks::Fallback;
 
 const SAVE: Fallback =
     Fallback::note(Cause::Disk, "save recent events", "they will be lost when netnode restarts");

@@ -8,7 +8,7 @@ use netdb::{Name, NodeId};
 use netnode_api::error::{Code, Problem};
 
 use super::{Control, names::Names, problem::ApiError};
-use crate::members::short_list;
+use crate::cluster::members::short_list;
 
 impl Control {
     /// Replaces a "not found" error with the endpoint's location, if this host's tables contain it.

@@ -8,8 +8,8 @@ use netnode_plan::numbers::usage::Level;
 
 use super::{Control, endpoints, problem::ApiError};
 use crate::{
-    metrics::{self, DataPlaneStats, Snapshot},
     networks::SpaceName,
+    observe::metrics::{self, DataPlaneStats, Snapshot},
 };
 
 const LEVELS: [Level; 3] = [Level::Enough, Level::Filling, Level::Scarce];

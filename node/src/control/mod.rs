@@ -69,8 +69,8 @@ use netnode_api::{
 use tokio::sync::{Mutex, Semaphore, mpsc, oneshot, watch as signal};
 
 use crate::{
-    contacts::Contacts, devices::Devices, dns::Dns, endpoints::Endpoints, networks::Networks,
-    services::Services, wireguard::WireGuard,
+    cluster::contacts::Contacts, devices::Devices, dns::Dns, endpoints::Endpoints,
+    networks::Networks, services::Services, wireguard::WireGuard,
 };
 pub(crate) use journal::FILE as EVENTS_FILE;
 use journal::{CALLER, Journal};

@@ -31,10 +31,7 @@ use super::{
     drivers, endpoints, ipam,
     problem::{ApiError, body, write_problem},
 };
-use crate::{
-    networks::{CreateError, RemoveError},
-    scopes::JoinScopeError,
-};
+use crate::networks::{CreateError, RemoveError, scopes::JoinScopeError};
 
 pub(super) async fn list(
     State(control): State<Arc<Control>>,

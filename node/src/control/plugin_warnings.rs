@@ -18,7 +18,7 @@ use super::{
     Control,
     problem::{ApiError, body},
 };
-use crate::doctor::warning;
+use crate::diagnose::doctor::warning;
 
 /// Maximum number of sources whose warnings are kept. At the limit, the oldest source is evicted.
 const MAX_SOURCES: usize = 16;

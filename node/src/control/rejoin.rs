@@ -20,7 +20,7 @@ use super::{
     Control,
     problem::{self, ApiError},
 };
-use crate::{Failure, contacts, doctor::reach::unresponsive_members};
+use crate::{Failure, cluster::contacts, diagnose::doctor::reach::unresponsive_members};
 
 /// How long to wait for the contacted member to respond over gossip.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);

@@ -158,7 +158,7 @@ fn node_routes() -> Vec<Route> {
             ("metrics", "Get metrics in Prometheus text format"),
             metrics::metrics,
         )
-        .text(crate::metrics::CONTENT_TYPE),
+        .text(crate::observe::metrics::CONTENT_TYPE),
         Route::new(
             GET,
             paths::DEBUG,

@@ -43,9 +43,11 @@ use super::{
     problem::{ApiError, body, write_problem},
 };
 use crate::{
+    cluster::{
+        locks::row_locks::LockError,
+        members::{host_id_label, short_list},
+    },
     endpoints,
-    members::{host_id_label, short_list},
-    row_locks::LockError,
     services::{
         self, BackendsError, ChangeError, NewService, RemoveError, ServiceUpdate, VipError,
     },

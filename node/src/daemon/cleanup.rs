@@ -6,6 +6,9 @@
 use std::{collections::BTreeSet, io, path::Path, thread, time::Duration};
 
 use futures_util::{StreamExt, stream};
+use netnode_kernel::{
+    DeviceGateways, Linux, Sandboxes, Xfrm, end_host_dns_redirect, remove_temporary_tables,
+};
 use netnode_plan::host::{
     desired::Desired,
     firewall::Firewall,
@@ -15,17 +18,15 @@ use netnode_plan::host::{
 use tokio::{task, time::timeout};
 
 use crate::{
-    Failure, contacts,
+    Failure,
+    cluster::contacts,
     control::{ControlSocket, EVENTS_FILE},
-    devices, disk_reserve,
-    drivers::{reconcile::reconcile, reconciler::RETRY},
+    daemon::disk_reserve,
+    dataplane::{planning::NAMESPACES_DIR, reconcile::reconcile, reconciler::RETRY},
+    devices,
     endpoints::Endpoints,
-    kernel::{
-        DeviceGateways, Linux, Sandboxes, Xfrm, end_host_dns_redirect, remove_temporary_tables,
-    },
-    planning::NAMESPACES_DIR,
+    runtime::state_file::remove_file,
     settings::Settings,
-    state_file::remove_file,
     wireguard,
 };
 

@@ -7,7 +7,7 @@ use netnode_api::{
 };
 
 use crate::{
-    logging::Logging,
+    daemon::logging::Logging,
     settings::{
         Resolved, Settings, Sources,
         table::{SETTINGS, Setting},

@@ -12,7 +12,7 @@ use super::{NO_CLUSTER_HINT, Signals, watchdog, watchdog_tick};
 use crate::{
     Failure,
     control::{self, ControlSocket, Server},
-    service,
+    runtime::systemd,
     settings::SettingsError,
 };
 
@@ -29,7 +29,7 @@ pub(super) async fn wait(
     let status = format!("{message}; {NO_CLUSTER_HINT}");
     tracing::info!("{status}");
     idle(&status, signals).await;
-    service::notify_stopping();
+    systemd::notify_stopping();
     stop.send_replace(true);
     server.ended().await;
     Ok(())
@@ -48,13 +48,13 @@ pub(crate) async fn serve_error_to_docker(
         () = idle(&status, &mut signals) => {}
         never = netnode_docker::refuse(plugin, &status) => match never {},
     }
-    service::notify_stopping();
+    systemd::notify_stopping();
     Ok(())
 }
 
 /// Reports `status` to the service manager, and keeps notifying its watchdog until SIGTERM or SIGINT.
 async fn idle(status: &str, signals: &mut Signals) {
-    service::notify_ready(status);
+    systemd::notify_ready(status);
     let mut watchdog_timer = watchdog();
     loop {
         tokio::select! {
@@ -62,10 +62,10 @@ async fn idle(status: &str, signals: &mut Signals) {
             _ = signals.interrupt.recv() => break,
             _ = signals.hangup.recv() => {
                 // Settings are read when the service is started again.
-                service::notify_reloading();
-                service::notify_ready(status);
+                systemd::notify_reloading();
+                systemd::notify_ready(status);
             }
-            () = watchdog_tick(&mut watchdog_timer) => service::notify_watchdog(),
+            () = watchdog_tick(&mut watchdog_timer) => systemd::notify_watchdog(),
         }
     }
 }

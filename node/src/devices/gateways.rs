@@ -6,6 +6,7 @@ use std::{io, path::Path};
 
 use netdb::Name;
 use netnode_api::devices::Key;
+use netnode_kernel::{DeviceGateways, Sandboxes, SeenWireGuard};
 use netnode_plan::{records::NetworkId, tables::catalog::Catalog};
 
 use super::{
@@ -13,9 +14,7 @@ use super::{
     registry::{Device, Gateway, NewDevice, Registry},
 };
 use crate::{
-    kernel::{DeviceGateways, Sandboxes, SeenWireGuard},
-    planning::NAMESPACES_DIR,
-    state_file::StateFile,
+    dataplane::planning::NAMESPACES_DIR, runtime::state_file::StateFile,
     wireguard::is_udp_port_free,
 };
 

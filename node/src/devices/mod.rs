@@ -9,6 +9,7 @@ mod registry;
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
 use netdb::{Name, Stopped};
+use netnode_kernel::SeenWireGuard;
 use netnode_plan::{host::planner::State, records::NetworkId, tables::catalog::Catalog};
 use tokio::{
     sync::{Mutex, Notify, watch},
@@ -23,10 +24,9 @@ pub(crate) use self::{
 };
 use crate::{
     endpoints::{AttachError, Endpoints},
-    kernel::SeenWireGuard,
     networks::Networks,
+    runtime::state_file::StateFileError,
     settings::Settings,
-    state_file::StateFileError,
 };
 
 /// The state file, which includes the private keys of the gateways.

@@ -4,10 +4,9 @@ use std::{collections::BTreeMap, net::Ipv4Addr, num::NonZeroU16};
 
 use netdb::Name;
 use netnode_api::devices::Key;
+use netnode_kernel::GatewaySetup;
 use netnode_plan::{devices::device_addresses, records::NetworkId, wireguard};
 use serde::{Deserialize, Serialize};
-
-use crate::kernel::GatewaySetup;
 
 /// Maximum number of devices on one host.
 const MAX_DEVICES: usize = 1024;

@@ -10,6 +10,7 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use netnode_dns::{Access, Policy};
+use netnode_kernel::{DomainSets, supports};
 use netnode_plan::{
     access::{Target, Workload},
     host::{
@@ -24,8 +25,6 @@ use tokio::{
     task,
     time::sleep,
 };
-
-use crate::kernel::{DomainSets, supports};
 
 /// Delay before a set is tried again. The reconciler creates it shortly after a new rule or a flush.
 const SET_RETRY_DELAY: Duration = Duration::from_millis(20);

@@ -27,7 +27,7 @@ use super::{
     servers::{Sandboxes, Servers},
     store::NameStore,
 };
-use crate::{planning::EndpointsSnapshot, tables::Tables};
+use crate::{dataplane::planning::EndpointsSnapshot, networks::tables::Tables};
 
 /// Interval between checks of all sandboxes.
 const SANDBOX_CHECK_INTERVAL: Duration = Duration::from_secs(1);

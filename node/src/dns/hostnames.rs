@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
 use netnode_api::endpoints::check_alias;
+use netnode_kernel::Sandboxes as OpenSandboxes;
 use netnode_plan::host::{dns::Hostname, planner::Locals};
 use tokio::task;
 
 use super::servers::Sandboxes;
-use crate::kernel::Sandboxes as OpenSandboxes;
 
 /// Reads host names from the open sandboxes.
 #[derive(Debug)]

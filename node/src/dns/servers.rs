@@ -16,6 +16,10 @@ use std::{
 use futures_util::{StreamExt, stream};
 use netnode_api::doctor::Cause;
 use netnode_dns::{Client, Forwarder, wire::Via};
+use netnode_kernel::{
+    DnsSockets, Namespace, NamespaceId, Sandboxes as OpenSandboxes, ask_engine, end_dns_redirect,
+    guard_engine, is_dns_redirected, open_dns_sockets, reuse_dns_sockets,
+};
 use netnode_plan::records::NetworkId;
 use tokio::{
     runtime::Handle,
@@ -31,14 +35,12 @@ use super::{
     worker::Worker,
 };
 use crate::{
+    dataplane::planning::EndpointsSnapshot,
     endpoints::Endpoints,
-    fallbacks::{self, Fallback},
-    kernel::{
-        DnsSockets, Namespace, NamespaceId, Sandboxes as OpenSandboxes, ask_engine,
-        end_dns_redirect, guard_engine, is_dns_redirected, open_dns_sockets, reuse_dns_sockets,
+    runtime::{
+        fallbacks::{self, Fallback},
+        systemd,
     },
-    planning::EndpointsSnapshot,
-    service,
 };
 
 /// How long a new server waits for its networks to sync before it answers. This is half of a client's
@@ -166,7 +168,7 @@ impl Servers {
         worker: Worker,
         status_tx: watch::Sender<ServerStatuses>,
     ) -> Self {
-        let mut saved = service::take_stored_fds();
+        let mut saved = systemd::take_stored_fds();
         saved.extend(
             TAKE_SOCKETS.check(handover::take(&settings.handover_file)).unwrap_or_default(),
         );
@@ -193,7 +195,7 @@ impl Servers {
     ) {
         if self.saved_until < Instant::now() || self.settings.listen.is_none() {
             for (name, _) in mem::take(&mut self.saved) {
-                service::remove_stored_fds(&name);
+                systemd::remove_stored_fds(&name);
             }
         }
         let Some(at) = self.settings.listen else { return };
@@ -315,7 +317,7 @@ impl Servers {
         let sockets: SavedSockets = servers
             .map(|mut server| (fd_store_name(server.namespace.id()), mem::take(&mut server.files)))
             .collect();
-        if service::is_managed() {
+        if systemd::is_managed() {
             return;
         }
         let settings = Arc::clone(&self.settings);
@@ -338,7 +340,7 @@ impl Servers {
     /// Stops a sandbox's server, and removes its sockets from the service manager's descriptor store.
     fn stop(&mut self, path: &str) {
         if let Some(server) = self.running.remove(path) {
-            service::remove_stored_fds(&fd_store_name(server.namespace.id()));
+            systemd::remove_stored_fds(&fd_store_name(server.namespace.id()));
         }
     }
 }
@@ -383,7 +385,7 @@ fn open(
         }
     }
     // Port 53 is redirected to the old sockets for as long as the service manager holds them.
-    service::remove_stored_fds(name);
+    systemd::remove_stored_fds(name);
     let mut tries = REDIRECT_RETRIES;
     let opened = loop {
         match open_dns_sockets(netns, at) {
@@ -394,7 +396,7 @@ fn open(
             opened => break opened?,
         }
     };
-    service::store_fds(name, &opened.files());
+    systemd::store_fds(name, &opened.files());
     with_copies(opened)
 }
 

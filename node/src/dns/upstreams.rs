@@ -7,7 +7,7 @@ use netnode_dns::{Forwarder, resolv_conf};
 use tokio::{task, time::sleep};
 
 use super::{Settings, store::NameStore};
-use crate::fallbacks::Fallback;
+use crate::runtime::fallbacks::Fallback;
 
 const READ: Fallback = Fallback::note(
     Cause::Container,

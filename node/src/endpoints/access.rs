@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use netdb::Name;
+use netnode_kernel::{EGRESS, bridge_tracking, bridge_tracking_advice, supports};
 use netnode_plan::{
     access::{Rule, Rules, Target, Workload},
     host::{
@@ -19,9 +20,8 @@ use tokio::{task::spawn_blocking, time::timeout};
 
 use super::{AttachError, Endpoints};
 use crate::{
-    features::{self, Unsupported},
-    kernel::{EGRESS, bridge_tracking, bridge_tracking_advice, supports},
-    planning::EndpointsSnapshot,
+    cluster::compat::{self, Unsupported},
+    dataplane::planning::EndpointsSnapshot,
 };
 
 /// How long a starting container waits for its rules. Docker abandons a request after 30 s.
@@ -81,7 +81,7 @@ impl Endpoints {
             return Err(Unenforceable::EgressLimit.into());
         }
         if local.policy.has_rules() {
-            let supported = features::require_of_running(&self.db, Feature::Policies).await?;
+            let supported = compat::require_of_running(&self.db, Feature::Policies).await?;
             supported.map_err(Unenforceable::from)?;
         }
         Ok(())

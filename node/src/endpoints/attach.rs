@@ -8,6 +8,7 @@ use std::{io, mem, net::IpAddr, sync::Arc};
 
 use ipnet::IpNet;
 use netdb::{AttachError as ScopeError, Name, NameError, NetDb, Stopped, WriteError};
+use netnode_kernel::{has_ipsec, has_v6};
 use netnode_plan::{
     host::{
         firewall::Bandwidth,
@@ -37,15 +38,13 @@ use super::{
     survey,
 };
 use crate::{
-    ipam::AllocateError,
-    kernel::{has_ipsec, has_v6},
-    networks::{CreateError, SpaceName},
-    planning::{
+    dataplane::planning::{
         AddError, Command, Removed,
         ports::{self, PortError},
     },
-    scopes::JoinScopeError,
-    state_file::StateFileError,
+    ipam::AllocateError,
+    networks::{CreateError, SpaceName, scopes::JoinScopeError},
+    runtime::state_file::StateFileError,
 };
 
 /// Maximum number of retries when a concurrent attach takes the chosen interface name.

@@ -13,7 +13,7 @@ use netnode_plan::{
 use tokio::time::sleep;
 
 use super::{AttachError, Endpoints};
-use crate::{fallbacks::Fallback, planning::store::now_s};
+use crate::{dataplane::planning::store::now_s, runtime::fallbacks::Fallback};
 
 const END_DRAIN: Fallback = Fallback::degraded(
     "finish draining the backend",

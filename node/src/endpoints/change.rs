@@ -4,6 +4,7 @@
 use std::{io, time::Duration};
 
 use netdb::Name;
+use netnode_kernel::{Hold, open_sandbox};
 use netnode_plan::{
     host::{
         links::{HOST, Identity, Mark, waiting_name},
@@ -21,10 +22,7 @@ use super::{
     AttachError, BackendUpdate, Endpoint, Endpoints, UpdateError, backends::drain_deadline,
     sandboxes::SandboxError,
 };
-use crate::{
-    kernel::{Hold, open_sandbox},
-    planning::Command,
-};
+use crate::dataplane::planning::Command;
 
 /// How long a container runtime has to move an interface into the sandbox and bring it up. Docker 20.10 takes
 /// half a second.

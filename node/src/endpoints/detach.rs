@@ -19,10 +19,12 @@ use super::{
     resolv_conf::{reapply, restore_unless_shared},
 };
 use crate::{
-    fallbacks::{self, Fallback},
-    planning::{Command, Edit, Removed},
-    scopes::JoinScopeError,
-    state_file::StateFileError,
+    dataplane::planning::{Command, Edit, Removed},
+    networks::scopes::JoinScopeError,
+    runtime::{
+        fallbacks::{self, Fallback},
+        state_file::StateFileError,
+    },
 };
 
 const REAPPLY: Fallback = Fallback::degraded(

@@ -11,7 +11,7 @@ use netnode_docker::{DockerPort, Inventory, listed_as};
 use netnode_plan::{host::publish::Published, tables::services::Services};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::planning::{Command, ports::DockerPorts};
+use crate::dataplane::planning::{Command, ports::DockerPorts};
 
 pub(super) async fn follow(
     inventory: Inventory,

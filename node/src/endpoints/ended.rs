@@ -8,6 +8,7 @@ use std::{collections::BTreeSet, time::Duration};
 use ipnet::IpNet;
 use netdb::Lifetime;
 use netnode_api::doctor::Cause;
+use netnode_kernel::{Ends, Hold};
 use netnode_plan::{
     host::{
         links::HOST,
@@ -18,11 +19,7 @@ use netnode_plan::{
 use tokio::time::{sleep, timeout};
 
 use super::{DetachError, Endpoints, resolv_conf::restore_unless_shared, sandboxes::SandboxError};
-use crate::{
-    fallbacks::Fallback,
-    kernel::{Ends, Hold},
-    planning::Removed,
-};
+use crate::{dataplane::planning::Removed, runtime::fallbacks::Fallback};
 
 const DETACH: Fallback = Fallback::note(
     Cause::Endpoint,

@@ -11,6 +11,7 @@ use std::{
 };
 
 use netnode_api::traffic::Flow;
+use netnode_kernel::{FlowCount, FlowCounter, FlowCounters, Sandboxes};
 use netnode_plan::{
     host::{links::Netns, planner::Local},
     records::{Direction, EndpointId, NetworkId},
@@ -20,9 +21,8 @@ use serde::{Deserialize, Serialize};
 use tokio::{task::spawn_blocking, time::sleep};
 
 use crate::{
-    kernel::{FlowCount, FlowCounter, FlowCounters, Sandboxes},
+    dataplane::planning::{NAMESPACES_DIR, PlanningClient},
     networks::Networks,
-    planning::{NAMESPACES_DIR, PlanningClient},
 };
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);

@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use netdb::Stopped;
+use netnode_kernel::{Freshness, outside_peers, test_firewalls};
 use netnode_plan::{
     host::{
         bridge::bridge_name,
@@ -18,10 +19,7 @@ use netnode_plan::{
 };
 use tokio::{sync::Mutex, task::spawn_blocking, time::timeout};
 
-use crate::{
-    kernel::{Freshness, outside_peers, test_firewalls},
-    planning::{Command, EndpointsSnapshot, Forwarding, PlanningClient},
-};
+use crate::dataplane::planning::{Command, EndpointsSnapshot, Forwarding, PlanningClient};
 
 /// How long the first endpoint on a bridge waits for the test.
 const FIRST_TEST_TIMEOUT: Duration = Duration::from_secs(1);

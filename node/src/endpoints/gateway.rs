@@ -27,8 +27,8 @@ use super::{
     sandboxes::SandboxHandles,
 };
 use crate::{
+    dataplane::planning::{Command, PlanningClient, ports::PortError},
     networks::{CreateError, Networks},
-    planning::{Command, PlanningClient, ports::PortError},
     services::Services,
 };
 

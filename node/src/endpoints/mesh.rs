@@ -12,7 +12,7 @@ use netnode_plan::{
 use tokio::time::sleep;
 
 use super::{AttachError, DetachError, Endpoints, attach::AttachRequest};
-use crate::{fallbacks::Fallback, scopes, services::Services};
+use crate::{networks::scopes, runtime::fallbacks::Fallback, services::Services};
 
 const JOIN: Fallback =
     Fallback::retried(Cause::Port, "update this host's part of the routing mesh");

@@ -46,6 +46,7 @@ use std::{
 };
 
 use netdb::{NetDb, NodeId, Stopped};
+use netnode_kernel::Sandboxes;
 use netnode_plan::{
     host::{
         dns::lookup_order,
@@ -79,10 +80,9 @@ use sandboxes::SandboxHandles;
 use start::StartError;
 
 use crate::{
-    fallbacks,
-    kernel::Sandboxes,
+    dataplane::planning::{Command, EndpointsSnapshot, PlanningClient, ports},
     networks::Networks,
-    planning::{Command, EndpointsSnapshot, PlanningClient, ports},
+    runtime::fallbacks,
 };
 
 /// The time needed to confirm a path fault: a base time plus a time per path, up to a maximum.

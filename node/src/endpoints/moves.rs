@@ -13,7 +13,7 @@ use netnode_plan::{
 use tokio::time::{interval, timeout};
 
 use super::{AttachError, Endpoints, attach::Identity};
-use crate::{fallbacks::Fallback, members};
+use crate::{cluster::members, runtime::fallbacks::Fallback};
 
 const DETACH: Fallback = Fallback::degraded(
     "remove the endpoint after it moved to another host",

@@ -29,7 +29,7 @@ use nix::{
 };
 use tokio::{task, time::timeout};
 
-use crate::{fallbacks::Fallback, planning::PlanningClient};
+use crate::{dataplane::planning::PlanningClient, runtime::fallbacks::Fallback};
 
 const RESTORE: Fallback = Fallback::note(
     Cause::Container,

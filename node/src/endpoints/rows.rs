@@ -32,10 +32,12 @@ use tokio::{sync::watch, time::sleep};
 
 use super::{AttachError, gate::ChangeGate, sandboxes::SandboxHandles};
 use crate::{
-    fallbacks::Fallback,
-    networks::Networks,
-    planning::{Command, PlanningClient},
-    scopes::{self, JoinScopeError, Lease, Scopes},
+    dataplane::planning::{Command, PlanningClient},
+    networks::{
+        Networks,
+        scopes::{self, JoinScopeError, Lease, Scopes},
+    },
+    runtime::fallbacks::Fallback,
     services::Services,
 };
 

@@ -9,6 +9,7 @@ use std::{
 };
 
 use netdb::{Name, Stopped};
+use netnode_kernel::{Hold, Namespace, Sandboxes, foreign_links, is_dockers_mount, open_sandbox};
 use netnode_plan::{
     host::{
         links::{HOST, Identity, Mark},
@@ -22,10 +23,7 @@ use tokio::{
 };
 
 use super::{AttachError, StartError, attach::AttachRequest, change::HAND_OVER_TIMEOUT};
-use crate::{
-    kernel::{Hold, Namespace, Sandboxes, foreign_links, is_dockers_mount, open_sandbox},
-    planning::PlanningClient,
-};
+use crate::dataplane::planning::PlanningClient;
 
 /// Maximum number of ended endpoints to remember, so that a later request to detach them succeeds.
 const MAX_ENDED_ENDPOINTS: usize = 1024;

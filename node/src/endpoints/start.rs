@@ -4,6 +4,7 @@ use std::{collections::BTreeSet, io, net::IpAddr, path::Path, sync::Arc, time::D
 
 use netdb::{NetDb, Stopped};
 use netnode_docker::Inventory;
+use netnode_kernel::{Sandboxes, missing_features};
 use netnode_plan::{
     host::planner::{Local, Locals},
     records::NetworkId,
@@ -25,16 +26,14 @@ use super::{
     survey,
 };
 use crate::{
-    kernel::{Sandboxes, missing_features},
-    networks::Networks,
-    planning::{
+    dataplane::planning::{
         self, Command, StoredEndpoints,
         store::{QuarantinedAddress, Store},
     },
-    scopes::Scopes,
+    networks::{Networks, scopes::Scopes},
+    runtime::state_file::StateFileError,
     services::Services,
     settings::{Settings, Timings},
-    state_file::StateFileError,
 };
 
 /// How often an isolated node checks whether it has reached another node.

@@ -8,6 +8,7 @@ use std::{collections::BTreeMap, future, net::IpAddr, sync::Arc, time::Duration}
 
 use netdb::{EventsError, Member, NetDb, NodeEvent, NodeId};
 use netnode_api::doctor::Cause;
+use netnode_kernel::HostChanges;
 use tokio::{
     sync::watch,
     task,
@@ -16,9 +17,8 @@ use tokio::{
 
 use super::rows::RowPublisher;
 use crate::{
-    fallbacks::Fallback,
-    kernel::HostChanges,
-    planning::{Command, PlanningClient, Survey},
+    dataplane::planning::{Command, PlanningClient, Survey},
+    runtime::fallbacks::Fallback,
 };
 
 const READ: Fallback = Fallback::retried(Cause::Kernel, "read the host's network configuration");

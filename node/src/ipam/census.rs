@@ -11,7 +11,7 @@ use netnode_plan::numbers::{
 };
 
 use super::Ipam;
-use crate::rpc::{self, Reply};
+use crate::cluster::rpc::{self, Reply};
 
 const TOPIC: &str = "usage";
 /// Maximum number of nodes queried concurrently.

@@ -13,7 +13,7 @@ use netnode_plan::records::LOST;
 use tokio::sync::watch;
 
 use super::{Ipam, StartError};
-use crate::fallbacks::Fallback;
+use crate::runtime::fallbacks::Fallback;
 
 const MARK: Fallback = Fallback::note(
     Cause::Down,

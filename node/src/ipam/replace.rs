@@ -14,7 +14,7 @@ use netnode_plan::numbers::ring::{Heir, TakeoverError};
 use tokio::time::sleep;
 
 use super::{Ipam, ReclaimError};
-use crate::{fallbacks::Fallback, state_file::remove_file};
+use crate::runtime::{fallbacks::Fallback, state_file::remove_file};
 
 const TAKE_OVER: Fallback = Fallback::note(
     Cause::Down,

@@ -29,7 +29,7 @@ use tokio::{
 };
 
 use super::{AllocateError, StartError, effects::Effects, lost::LostNodes};
-use crate::fallbacks::Fallback;
+use crate::runtime::fallbacks::Fallback;
 
 const WATCH: Fallback = Fallback::note(
     Cause::Network,

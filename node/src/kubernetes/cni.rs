@@ -20,7 +20,7 @@ use netnode_plan::host::links::HOST;
 use serde_json::{Value, json};
 
 use super::{daemon_failure, file_failure, options::Options};
-use crate::{Failure, state_file::remove_file};
+use crate::{Failure, runtime::state_file::remove_file};
 
 const PLUGIN_TYPE: &str = "netnode-cni";
 const PLUGIN_IN_IMAGE: &str = "usr/lib/cni/netnode-cni";

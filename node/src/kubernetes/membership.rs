@@ -17,7 +17,7 @@ use super::{
     file_failure,
     options::Options,
 };
-use crate::{Failure, ipam::replace, settings::Resolved, setup};
+use crate::{Failure, daemon::setup, ipam::replace, settings::Resolved};
 
 /// How often a member whose entry is unchanged reads the directory.
 const REFRESH_PERIOD: Duration = Duration::from_mins(1);

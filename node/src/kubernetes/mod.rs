@@ -25,8 +25,8 @@ use tokio::{
 use crate::{
     Failure,
     daemon::{self, Signals},
+    runtime::state_file::remove_file,
     settings::{Resolved, Sources, table::flag_of},
-    state_file::remove_file,
 };
 use membership::Membership;
 pub(crate) use options::Options;

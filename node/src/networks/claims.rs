@@ -10,7 +10,7 @@ use netnode_plan::{
 };
 
 use super::{CreateError, Networks};
-use crate::name_claims::Unique;
+use crate::cluster::locks::name_claims::Unique;
 
 /// The request topic for VNI and subnet claims. If the coordinator runs an older release without this topic,
 /// conflicts are resolved when the rows are merged.

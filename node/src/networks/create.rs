@@ -23,10 +23,12 @@ use tokio::time::{Instant, timeout};
 
 use super::{Networks, SpaceName, holder, local::LocalNetworks, pools::LocalPools, routes};
 use crate::{
-    features::{self, Unsupported},
+    cluster::{
+        compat::{self, Unsupported},
+        own_writes::wait_until_visible,
+    },
     ipam::AllocateError,
-    own_writes::wait_until_visible,
-    state_file::StateFileError,
+    runtime::state_file::StateFileError,
 };
 
 /// Why a network was not created. Nothing changed.
@@ -104,10 +106,10 @@ impl Networks {
     ) -> Result<(NetworkId, Listed), CreateError> {
         let options = request.parsed_options();
         if options.is_routed() {
-            features::require(&self.db, Feature::RoutedNetworks).await??;
+            compat::require(&self.db, Feature::RoutedNetworks).await??;
         }
         if options.is_isolated() {
-            features::require(&self.db, Feature::Policies).await??;
+            compat::require(&self.db, Feature::Policies).await??;
         }
         let mut id = [0; 16];
         getrandom::fill(&mut id)?;

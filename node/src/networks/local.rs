@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, path::Path};
 use netnode_plan::records::{NetworkId, NetworkRecord};
 use serde::{Deserialize, Serialize};
 
-use crate::state_file::{StateFile, StateFileError};
+use crate::runtime::state_file::{StateFile, StateFileError};
 
 /// File name in the state directory.
 const FILE: &str = "networks.json";

@@ -20,7 +20,9 @@ mod pools;
 mod renumber;
 mod routes;
 mod rules;
+pub(crate) mod scopes;
 mod spaces;
+pub(crate) mod tables;
 mod unreachable;
 
 use std::{collections::BTreeSet, sync::Arc};
@@ -52,15 +54,13 @@ pub(crate) use pools::PoolSettings;
 use pools::{LocalPools, PoolsWatch};
 pub(crate) use rules::AddRulesError;
 pub(crate) use spaces::NamedSpace;
+use tables::Tables;
 
 use crate::{
-    features,
+    cluster::{compat, locks::name_claims::NameClaims, own_writes::wait_until_visible},
     ipam::{self, Census, Ipam, Role},
-    name_claims::NameClaims,
-    own_writes::wait_until_visible,
+    runtime::state_file::StateFileError,
     settings::Settings,
-    state_file::StateFileError,
-    tables::{self, Tables},
 };
 
 /// The request topic for claims to network names.
@@ -131,7 +131,7 @@ impl Networks {
         let network = db.network(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
         let table = network.table(NETWORKS, Lifetime::Cluster)?;
         let rules = network.table(POLICY_RULES, Lifetime::Cluster)?;
-        tokio::spawn(features::advertise(db.clone()));
+        tokio::spawn(compat::advertise(db.clone()));
         let ipam = Ipam::start(db, settings.to_ring_config()).await?;
         let pools = pools::start(&network, &ipam, founding, settings.into()).await?;
         let role = if founding.is_some() { Role::Founder } else { Role::Member };

@@ -14,8 +14,8 @@ use tokio::{sync::watch, time::sleep};
 
 use super::{SpaceName, StartError};
 use crate::{
-    fallbacks::{Fallback, INVALID_ROW},
     ipam::{Ipam, Role},
+    runtime::fallbacks::{Fallback, INVALID_ROW},
     settings::Settings,
 };
 

@@ -8,7 +8,7 @@ use netnode_plan::{
 };
 
 use super::{CreateError, Networks, SpaceName};
-use crate::own_writes::wait_until_visible;
+use crate::cluster::own_writes::wait_until_visible;
 
 /// Whether the network's VNI conflicts with an older network and may be replaced automatically.
 fn has_vni_conflict(listed: &Listed) -> bool {

@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
 use netdb::{Event, NetDb, NodeId, Stopped, Table, Watch};
 use netnode_api::doctor::Cause;
+use netnode_kernel::{host_nets, swarm_nets};
 use netnode_plan::{
     records::{ROUTES_KEY, RoutesRecord, decode, encode},
     tables::host_nets::HostNets,
@@ -16,10 +17,7 @@ use tokio::{
 };
 
 use super::pools::PoolsWatch;
-use crate::{
-    fallbacks::{Fallback, INVALID_ROW},
-    kernel::{host_nets, swarm_nets},
-};
+use crate::runtime::fallbacks::{Fallback, INVALID_ROW};
 
 const READ: Fallback = Fallback::note(
     Cause::Routes,

@@ -11,7 +11,7 @@ use netnode_plan::{
 };
 
 use super::Networks;
-use crate::scopes::{self, JoinScopeError};
+use crate::networks::scopes::{self, JoinScopeError};
 
 /// The cluster-wide table in which each node publishes a record about itself.
 const NODES_TABLE: &str = "_nodes";

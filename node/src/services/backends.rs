@@ -18,8 +18,8 @@ use netnode_plan::{
 
 use super::Services;
 use crate::{
-    rpc::{self, Reply},
-    tables::Tables,
+    cluster::rpc::{self, Reply},
+    networks::tables::Tables,
 };
 
 pub(super) const TOPIC: &str = "backends";

@@ -5,6 +5,7 @@
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 use netdb::{Name, NameError, Stopped, WriteError};
+use netnode_kernel::has_v6;
 use netnode_plan::{
     host::mesh,
     records::{
@@ -25,10 +26,11 @@ use super::{
     vips::{Reservations, VipError},
 };
 use crate::{
-    kernel::has_v6,
+    cluster::{
+        locks::row_locks::{LockError, RowLock, Stamp},
+        own_writes::wait_until_visible,
+    },
     networks::CreateError,
-    own_writes::wait_until_visible,
-    row_locks::{LockError, RowLock, Stamp},
 };
 
 /// How long to wait for a row that another node has just written.

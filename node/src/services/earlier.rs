@@ -8,8 +8,8 @@ use netnode_plan::{
 };
 
 use super::{ChangeError, Services};
-use crate::{
-    features::wait_for,
+use crate::cluster::{
+    compat::wait_for,
     members::{host_id_label, host_label, short_list},
 };
 

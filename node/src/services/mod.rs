@@ -28,7 +28,10 @@ pub(crate) use backends::{Backends, BackendsError};
 pub(crate) use change::{ChangeError, NewService, RemoveError, ServiceUpdate};
 pub(crate) use vips::VipError;
 
-use crate::{name_claims::NameClaims, networks::Networks, row_locks::RowLocks, scopes::Scopes};
+use crate::{
+    cluster::locks::{name_claims::NameClaims, row_locks::RowLocks},
+    networks::{Networks, scopes::Scopes},
+};
 
 /// The request topic for claiming service names.
 const NAMES_TOPIC: &str = "service-names";

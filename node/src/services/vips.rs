@@ -15,7 +15,11 @@ use netnode_plan::{
 use tokio::time::timeout;
 
 use super::Services;
-use crate::{ipam::AllocateError, members, networks::SpaceName, scopes::JoinScopeError};
+use crate::{
+    cluster::members,
+    ipam::AllocateError,
+    networks::{SpaceName, scopes::JoinScopeError},
+};
 
 /// How long to wait for a written row to appear in the snapshot.
 const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(5);

@@ -6,6 +6,7 @@ use std::{
     num::NonZeroU16,
 };
 
+use netnode_kernel::{Freshness, WireGuardLink, host_nets, test_firewalls, uplinks};
 use netnode_plan::{
     host::firewall::testing::ForwardingTests,
     wireguard::{
@@ -16,10 +17,7 @@ use netnode_plan::{
 use serde::{Deserialize, Serialize};
 
 use super::store::UnderlayInfo;
-use crate::{
-    kernel::{Freshness, WireGuardLink, host_nets, test_firewalls, uplinks},
-    settings::{Settings, Switch},
-};
+use crate::settings::{Settings, Switch};
 
 /// Addresses reserved for documentation. Packets to them would take the default routes.
 const DEFAULT_ROUTE_TARGETS: [IpAddr; 2] = [

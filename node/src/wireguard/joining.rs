@@ -12,6 +12,7 @@ use std::{
 
 use futures_util::future::join_all;
 use netdb::{Attempts, JoinError, Joiner, JoinerQuestion, JoinerQuestions, NodeId, Rejoiner};
+use netnode_kernel::{Uplinks, uplinks};
 use netnode_plan::wireguard::{Announcement, DEFAULT_PORT, Directory, Keys, Stage, is_public};
 use serde::{Deserialize, Serialize};
 use tokio::{task::spawn_blocking, time::timeout};
@@ -21,12 +22,7 @@ use super::{
     publish::unix_secs,
     store::{PeerName, Row, StoredState, UnderlayInfo},
 };
-use crate::{
-    Failure,
-    contacts::ResolvedPeer,
-    kernel::{Uplinks, uplinks},
-    settings::Endpoint,
-};
+use crate::{Failure, cluster::contacts::ResolvedPeer, settings::Endpoint};
 
 /// Maximum number of announcements in a response, public hosts first. The joiner receives the rest by gossip.
 const MAX_ROWS: usize = 256;

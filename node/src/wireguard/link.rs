@@ -8,12 +8,12 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
+use netnode_kernel::{LinkSetup, SentCounter, WireGuardLink};
 use netnode_plan::wireguard::{Addresses, Device, DeviceChange, Key, LINK, MESSAGE_PORT};
 use socket2::{Domain, SockRef, Socket, Type};
 use tokio::{net::UdpSocket, task::spawn_blocking};
 
 use super::host::Obstacle;
-use crate::kernel::{LinkSetup, SentCounter, WireGuardLink};
 
 /// Maximum size of a path message in bytes.
 const MAX_MESSAGE_BYTES: usize = 256;

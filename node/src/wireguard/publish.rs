@@ -18,7 +18,7 @@ use super::{
     WireGuard,
     store::{Row, Store, StoredState},
 };
-use crate::fallbacks::Fallback;
+use crate::runtime::fallbacks::Fallback;
 
 const PUBLISH: Fallback =
     Fallback::retried(Cause::WireGuard, "advertise this host's WireGuard configuration");

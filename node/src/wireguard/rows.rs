@@ -13,7 +13,7 @@ use tokio::{
 
 use super::store::StoredState;
 use crate::Failure;
-use crate::fallbacks::INVALID_ROW;
+use crate::runtime::fallbacks::INVALID_ROW;
 
 /// The member poll interval while a row belongs to a non-member. Polling is needed because an admission
 /// causes no event.

@@ -16,7 +16,7 @@ use tokio::{
 };
 
 use super::WireGuard;
-use crate::fallbacks::Fallback;
+use crate::runtime::fallbacks::Fallback;
 
 const ADVERTISE: Fallback =
     Fallback::note(Cause::WireGuard, "advertise this host's address", "netnode keeps trying");

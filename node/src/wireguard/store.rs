@@ -15,7 +15,7 @@ use netdb::NodeId;
 use netnode_plan::wireguard::{Announcement, DEFAULT_PORT, Keys, Stage};
 use serde::{Deserialize, Serialize};
 
-use crate::state_file::{StateFile, StateFileError};
+use crate::runtime::state_file::{StateFile, StateFileError};
 
 /// The file in the state directory. It is absent on hosts that have never used WireGuard.
 pub(crate) const FILE: &str = "wireguard.json";
@@ -105,7 +105,7 @@ impl StoredState {
     pub(crate) fn prepare(stored: Option<&Self>, state_dir: &Path) -> std::io::Result<()> {
         match stored {
             Some(stored) => Store::new(state_dir).save(stored).map_err(std::io::Error::other),
-            None => crate::state_file::remove_file(&state_dir.join(FILE)),
+            None => crate::runtime::state_file::remove_file(&state_dir.join(FILE)),
         }
     }
 

@@ -8,7 +8,7 @@ use netnode_plan::wireguard::{SINCE_VERSION, SWITCH_KEY, Stage, Way};
 use tokio::task::spawn_blocking;
 
 use super::{WireGuard, host::Obstacle};
-use crate::{
+use crate::cluster::{
     members::host_label,
     rpc::{self, Reply},
 };

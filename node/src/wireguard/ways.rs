@@ -7,6 +7,7 @@ use std::{collections::BTreeMap, future, mem, sync::Arc, time::Duration};
 
 use netdb::{MemberState, NodeId, Time};
 use netnode_api::doctor::Cause;
+use netnode_kernel::{HostChanges, LinkSetup};
 use netnode_plan::wireguard::{
     Announcement, DEFAULT_PORT, Device, Keys, MAX_MTU, Member, Output, Peers, SENT_PERIOD, Stage,
     TICK, Way,
@@ -25,10 +26,7 @@ use super::{
     rows::ClusterView,
     store::{StoredState, UnderlayInfo},
 };
-use crate::{
-    fallbacks::Fallback,
-    kernel::{HostChanges, LinkSetup},
-};
+use crate::runtime::fallbacks::Fallback;
 
 const REMOVE: Fallback = Fallback::note(
     Cause::WireGuard,

@@ -18,6 +18,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("netdb-embedded", &["netdb-core", "netdb-gossip", "netdb-gossip-core"]),
     ("netnode-plan", &["netdb-core", "netdb-gossip-core"]),
     ("netdb-sim", &["netdb-core", "netdb-gossip-core", "netnode-plan"]),
+    ("netnode-kernel", &["netnode-plan"]),
     // The DNS server gets all names from its caller.
     ("netnode-dns", &[]),
     ("netnode-api", &[]),
@@ -32,6 +33,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "netnode-api",
             "netnode-dns",
             "netnode-docker",
+            "netnode-kernel",
             "netnode-plan",
             "netnode-version",
         ],

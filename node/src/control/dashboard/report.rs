@@ -19,7 +19,7 @@ use crate::{
     control::{
         Control, endpoints, find, journal::JournalEntry, traffic::FlowReportItem, wireguard,
     },
-    doctor::{self, passive::ReportedFinding},
+    diagnose::doctor::{self, passive::ReportedFinding},
 };
 
 /// A request triggers a new diagnosis if the cached findings are older than this.

@@ -29,7 +29,7 @@ use crate::{
         journal::is_provisional,
         traffic::{FlowReportItem, sum_flows},
     },
-    doctor::listeners,
+    diagnose::doctor::listeners,
 };
 
 /// The poll interval grows with the number of hosts, to keep the load constant. Beyond the maximum interval,

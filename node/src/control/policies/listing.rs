@@ -18,9 +18,9 @@ use netnode_plan::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    cluster::members::short_list,
     control::policy_labels::fit_policy,
     endpoints::{Denied, Unenforceable},
-    members::short_list,
 };
 
 /// The properties of an endpoint, on any host, that matter to policies.

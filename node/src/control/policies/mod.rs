@@ -32,7 +32,7 @@ use super::{
     hosts::{HostRequest, HostResponses},
     problem::{ApiError, body, write_problem},
 };
-use crate::{endpoints::Unenforceable, features, networks::AddRulesError};
+use crate::{cluster::compat, endpoints::Unenforceable, networks::AddRulesError};
 
 pub(super) async fn list(
     State(control): State<Arc<Control>>,
@@ -60,7 +60,7 @@ pub(super) async fn add(
     Unenforceable::check_network(&listed.record)?;
     let egress = Rules::parse(wanted.egress.iter().map(String::as_str));
     control.endpoints.check_rule_support(!wanted.allow.is_empty(), egress).await?;
-    features::require(&control.db, Feature::Policies).await?.map_err(Unenforceable::from)?;
+    compat::require(&control.db, Feature::Policies).await?.map_err(Unenforceable::from)?;
     control.add_accepted_rules(id, &wanted.subject, &rules).await?;
     let view = control.finish_change(id, &wanted.subject, "added").await?;
     Ok(Json(view.changed(&wanted.subject, view.warnings_for_added(&rules))))

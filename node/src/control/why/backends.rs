@@ -18,9 +18,9 @@ use super::{
     remote::{self, RemoteCheck},
 };
 use crate::{
+    cluster::members::short_list,
     control::{Control, wireguard},
-    doctor::listeners::{self, NoListener},
-    members::short_list,
+    diagnose::doctor::listeners::{self, NoListener},
 };
 
 /// Maximum number of backends checked, and of listeners that a host reports.

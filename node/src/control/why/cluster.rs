@@ -8,8 +8,8 @@ use netnode_api::{endpoints::Endpoint, hosts::HostEndpoint};
 use netnode_plan::records::{INGRESS, ServiceRecord};
 
 use crate::{
+    cluster::members::{host_id_label, host_label},
     control::Control,
-    members::{host_id_label, host_label},
 };
 
 pub(super) struct Cluster {

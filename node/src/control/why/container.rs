@@ -8,6 +8,7 @@ use std::{
 use futures_util::future::join_all;
 use netdb::{Stopped, may_name};
 use netnode_api::why::Step;
+use netnode_kernel::peer_at;
 use netnode_plan::{
     host::{firewall::testing::Outcome, planner::Local},
     records::{LinkName, NetworkId, Protocol, ServiceRecord},
@@ -22,7 +23,7 @@ use super::{
     probe::{self, ProbeResult},
     source::Source,
 };
-use crate::{control::Control, doctor::listeners, kernel::peer_at, members::short_list};
+use crate::{cluster::members::short_list, control::Control, diagnose::doctor::listeners};
 
 /// The port used in the firewall test when the destination has no port.
 const FALLBACK_PORT: u16 = 443;

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use netnode_api::why::Step;
+use netnode_kernel::{Freshness, trace_packet};
 use netnode_plan::{
     host::firewall::{
         Hook,
@@ -13,10 +14,7 @@ use netnode_plan::{
 };
 use tokio::task::spawn_blocking;
 
-use crate::{
-    control::Control,
-    kernel::{Freshness, trace_packet},
-};
+use crate::control::Control;
 
 /// Traces a connection's first packet through this host's firewalls, as if it had arrived on `link`.
 pub(super) async fn trace(

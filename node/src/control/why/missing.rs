@@ -4,6 +4,7 @@
 use netdb::NodeId;
 use netnode_api::why::Step;
 use netnode_docker::FoundContainer;
+use netnode_kernel::Freshness;
 use netnode_plan::host::firewall::Opening;
 
 use super::{
@@ -11,7 +12,9 @@ use super::{
     remote::{self, RemoteCheck},
 };
 use crate::{
-    control::Control, doctor::firewall::closed, kernel::Freshness, members::short_list, rpc,
+    cluster::{members::short_list, rpc},
+    control::Control,
+    diagnose::doctor::firewall::closed,
 };
 
 /// Maximum number of other hosts whose Docker Engine is searched.

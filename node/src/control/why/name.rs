@@ -10,6 +10,7 @@ use std::{
 use futures_util::future::join_all;
 use netnode_api::why::Step;
 use netnode_dns::{Answered, resolv_conf};
+use netnode_kernel::{Namespace, ProcessRoot};
 use netnode_plan::host::planner::Local;
 use tokio::task::spawn_blocking;
 
@@ -19,12 +20,7 @@ use super::{
     missing, policy, probe,
     source::Source,
 };
-use crate::{
-    control::Control,
-    doctor::resolvers::ADVICE,
-    kernel::{Namespace, ProcessRoot},
-    members::short_list,
-};
+use crate::{cluster::members::short_list, control::Control, diagnose::doctor::resolvers::ADVICE};
 
 /// Maximum number of search domains and name servers tried, as in musl and glibc.
 const MAX_DOMAINS: usize = 6;

@@ -8,6 +8,7 @@ use std::{
 use futures_util::future::join_all;
 use netdb::{NodeId, Stopped, may_name};
 use netnode_api::why::{OUTSIDE, Step, WhyRequest};
+use netnode_kernel::outside_peers;
 use netnode_plan::{
     host::{
         firewall::{
@@ -29,7 +30,7 @@ use super::{
     publications::{self, Publication},
     remote::{self, RemoteCheck},
 };
-use crate::{control::Control, doctor::listeners, kernel::outside_peers, rpc};
+use crate::{cluster::rpc, control::Control, diagnose::doctor::listeners};
 
 /// The suffix of the warning about a firewall that allows only certain addresses.
 const PARTIAL_BLOCK_TEXT: &str = "blocks some clients";

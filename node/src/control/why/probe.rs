@@ -8,6 +8,7 @@ use std::{
 };
 
 use netnode_dns::Answered;
+use netnode_kernel::{Namespace, socket_in};
 use netnode_plan::{
     host::{checksum::checksum, links::HOST},
     records::Protocol,
@@ -20,8 +21,6 @@ use tokio::{
     task::spawn_blocking,
     time::{Instant, timeout},
 };
-
-use crate::kernel::{Namespace, socket_in};
 
 /// The TCP connect timeout, which allows for the SYN retransmissions after one and three seconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(3500);

@@ -15,7 +15,7 @@ use super::{
     destination::Destination,
     missing,
 };
-use crate::members::short_list;
+use crate::cluster::members::short_list;
 
 /// A published port and the containers that it forwards to.
 pub(super) struct Publication<'a> {

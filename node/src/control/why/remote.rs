@@ -13,7 +13,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use crate::rpc::{self, Reply};
+use crate::cluster::rpc::{self, Reply};
 
 const TOPIC: &str = "why";
 /// How long a poll is held open while the result is not ready. The requester times out after two seconds.

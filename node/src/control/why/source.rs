@@ -8,6 +8,7 @@ use netnode_api::{
     error::{Code, Problem},
     why::Step,
 };
+use netnode_kernel::Namespace;
 use netnode_plan::{host::planner::Local, records::NetworkId};
 
 use super::{
@@ -15,9 +16,8 @@ use super::{
     missing, policy,
 };
 use crate::{
+    cluster::members::short_list,
     control::{Control, policies::Member, problem::ApiError},
-    kernel::Namespace,
-    members::short_list,
 };
 
 /// Minimum length of an ID prefix that selects a container.

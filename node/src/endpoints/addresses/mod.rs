@@ -15,6 +15,7 @@ use std::{
 
 use ipnet::IpNet;
 use netdb::{NetDb, Stopped};
+use netnode_kernel::holders;
 use netnode_plan::{
     host::planner::{Local, Locals},
     numbers::{
@@ -30,11 +31,12 @@ use conflicts::Reports;
 
 use super::{AttachError, AttachRequest};
 use crate::{
+    cluster::members,
+    dataplane::planning::{
+        Command, Edit, PlanningClient, history::History, store::QuarantinedAddress,
+    },
     ipam::AllocateError,
-    kernel::holders,
-    members,
     networks::{Networks, SpaceName},
-    planning::{Command, Edit, PlanningClient, history::History, store::QuarantinedAddress},
     services::Services,
 };
 

@@ -1,0 +1,141 @@
+//! The only code that touches the host: namespaces, links, forwarding and neighbour entries, settings in `/proc/sys`,
+//! the packet filter, policy routing.
+//!
+//! Drivers describe the wanted state with the types of [`netnode_plan::host::links`]; this trait reads the present state and
+//! changes it. [`Linux`] is the real kernel, [`Fake`] the one for tests.
+
+mod fake;
+mod linux;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::IpAddr,
+};
+
+use netnode_plan::{
+    host::{
+        firewall::SeenFirewall,
+        links::{Kind, Netns, Seen, SeenLink},
+        policy,
+        reconcile::Action,
+    },
+    records::{Family, LinkName},
+};
+
+pub use fake::Fake;
+pub use linux::{DeviceGateways, GatewaySetup};
+pub use linux::{
+    DnsSockets, DomainSets, EGRESS, Ends, FlowCount, FlowCounter, FlowCounters, Freshness, Hold,
+    HostChanges, LinkSetup, Linux, MarkedLink, MissingFeature, Namespace, NamespaceId, PathSocket,
+    PathSockets, ProcessRoot, Sandboxes, SeenWireGuard, SentCounter, Taken, Uplinks, WireGuardLink,
+    Xfrm, ask_engine, bridge_tracking, bridge_tracking_advice, conntrack_fill, docker_gateway,
+    docker_uses_nftables, end_dns_redirect, end_host_dns_redirect, foreign_links, guard_engine,
+    has_ipsec, has_v6, holders, host_nets, host_setup, is_dns_redirected, is_dockers_mount,
+    is_roots_port, listeners_in, listening_ports, missing_feature, missing_features,
+    missing_modules_advice, missing_sctp, open_dns_sockets, open_sandbox, outside_peers, peer_at,
+    rejects_marked, remove_temporary_tables, reuse_dns_sockets, server_ports, socket_in, supports,
+    swarm_nets, test_firewalls, trace_packet, unprivileged_ports, uplinks,
+};
+
+/// Access to a host's kernel. The methods block, so never call them on an async worker thread.
+pub trait Kernel: Send {
+    /// Reads the links in the host's namespace, in each of ours, and in these sandboxes (paths to namespaces).
+    ///
+    /// # Errors
+    /// The host's namespace or one of ours can't be read. A sandbox that can't be read is left out.
+    fn look(&mut self, sandboxes: &BTreeSet<String>) -> Result<Seen, KernelError>;
+
+    /// Reads the links in one sandbox; `None` if it can't be read.
+    ///
+    /// # Errors
+    /// The host's namespace can't be read: links in the sandbox may have their parents there.
+    fn look_into(
+        &mut self,
+        sandbox: &str,
+    ) -> Result<Option<BTreeMap<LinkName, SeenLink>>, KernelError>;
+
+    /// Reads the nftables ruleset of a namespace.
+    ///
+    /// # Errors
+    /// The ruleset can't be read, or the namespace no longer exists.
+    fn firewall(&mut self, at: &Netns) -> Result<SeenFirewall, KernelError>;
+
+    /// Reads our policy routing rules and routes, given the host's links.
+    ///
+    /// # Errors
+    /// The kernel can't be read.
+    fn policy(&mut self, links: &BTreeMap<LinkName, SeenLink>)
+    -> Result<policy::Seen, KernelError>;
+
+    /// Whether a sandbox is still the same namespace, and its ruleset still has this generation. Returns
+    /// false if unknown.
+    fn is_unchanged(&mut self, at: &Netns, generation: u32) -> bool;
+
+    /// Enables IP forwarding on the host's unmanaged links that have routes.
+    ///
+    /// # Errors
+    /// The links can't be read or changed.
+    fn forward(&mut self, families: &BTreeSet<Family>, seen: &Seen) -> Result<(), KernelError>;
+
+    /// Waits until another program may have changed our ruleset, routes or addresses since they were last
+    /// read. The next full comparison finds changes that the kernel doesn't report.
+    fn changed_by_others(&mut self) -> impl Future<Output = ()> + Send;
+
+    /// Applies the actions in order, continues after errors, and returns all failures.
+    fn act(&mut self, actions: &[Action]) -> Vec<Failure>;
+}
+
+/// The source address and MTU of the underlay route to another host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Underlay {
+    /// The local source address.
+    pub from: IpAddr,
+    /// The route's MTU in bytes, or the link's MTU if the route has none.
+    pub mtu: u32,
+}
+
+/// The kernel refused a request, or gave no valid answer.
+#[derive(Debug, thiserror::Error)]
+#[error("failed to {what}: {error}")]
+pub struct KernelError {
+    /// The operation that failed, worded to follow "failed to".
+    pub what: String,
+    /// The underlying system error.
+    pub error: io::Error,
+}
+
+impl KernelError {
+    fn new(what: impl Into<String>, error: impl Into<io::Error>) -> Self {
+        Self { what: what.into(), error: error.into() }
+    }
+
+    /// Whether this process lacks the privileges for the request.
+    pub fn is_denied(&self) -> bool {
+        self.error.kind() == io::ErrorKind::PermissionDenied
+    }
+}
+
+/// A failed action, which the next reconciliation retries.
+#[derive(Debug, thiserror::Error)]
+#[error("failed to {action}: {error}")]
+pub struct Failure {
+    /// The action that was attempted.
+    pub action: Action,
+    /// The underlying system error.
+    pub error: io::Error,
+}
+
+impl Failure {
+    /// Whether `step` must be skipped because it changes a link that this action failed to create. Any link
+    /// with that name belongs to another program.
+    pub fn blocks(&self, step: &Action) -> bool {
+        let Action::Change { at, name, .. } = step else { return false };
+        let Action::AddLink { at: made_at, name: made, link } = &self.action else { return false };
+        let other = match &link.kind {
+            Kind::Veth { peer_at, peer } => Some((peer_at, peer)),
+            _ => None,
+        };
+        (at, name) == (made_at, made) || other == Some((at, name))
+    }
+}

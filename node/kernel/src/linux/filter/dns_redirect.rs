@@ -1,0 +1,314 @@
+//! Redirects port 53 of the DNS address to the port that our server listens on, and rewrites responses to
+//! come from port 53.
+//!
+//! This leaves port 53 free for a DNS server in the container, which usually binds all addresses. Ports are
+//! rewritten at the hooks closest to our socket, so other rules and connection tracking see port 53. NAT is
+//! avoided because it needs connection tracking in each sandbox, which costs 3 to 7 % of TCP throughput.
+//!
+//! Docker's embedded resolver uses the same address, with NAT rules for port 53. Our rules run first and hide
+//! the port from Docker's rules. Only our own queries to that resolver pass, identified by their mark.
+//!
+//! The table is owned by the socket that created it (Linux 5.12). Other programs can't flush it, and it
+//! disappears when the socket is closed.
+//!
+//! There are two independent fallbacks for IPv4. Without owned tables, an ordinary table switches itself off when
+//! our sockets are closed. Where a user namespace forbids rewriting packets, a NAT rule precedes Docker's rules.
+//!
+//! The host's own namespace always gets an ordinary table. `flush ruleset` would keep an owned table, and the copy in a
+//! saved ruleset would then fail to load.
+
+use std::{
+    io::{self, ErrorKind},
+    net::{Ipv4Addr, SocketAddr, SocketAddrV4},
+};
+
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
+use netnode_plan::{
+    host::firewall::{Expr, Header, Meta, Protocol, Register, Target, Verdict},
+    records::Family,
+};
+
+use super::{
+    body,
+    builder::{RuleBuilder, SCRATCH, Transaction, has_table, remove_table},
+    decode, elements,
+    encode::register,
+    message,
+    numbers::{GETCHAIN, GETTABLE, IP, IP6, NEWSET, chain, dynset, expr, set, table},
+};
+use crate::linux::{attributes::Attributes, conntrack, socket::Socket};
+
+const TABLE: &str = "netnode-names";
+/// The name of the ordinary table on the host. After a rollback, it doesn't keep an earlier release from creating
+/// [`TABLE`].
+const HOST_TABLE: &str = "netnode-host-names";
+/// The input chain, which runs after all other chains.
+pub(super) const INPUT_CHAIN: &str = "in";
+pub(super) const INPUT_PRIORITY: i32 = 305;
+/// The output chain that runs before all other chains.
+pub(super) const OUTPUT_CHAIN: &str = "out";
+/// The output chain that runs after NAT and before filtering.
+const AFTER_NAT: &str = "after-nat";
+/// The NAT chain that runs before Docker's, in a table that can't rewrite packets.
+pub(super) const NAT_CHAIN: &str = "translate";
+/// In a table without an owner, the set that contains the server's address once its sockets are closed.
+pub(super) const CLOSED_SET: &str = "closed";
+/// The hooks `NF_INET_LOCAL_IN` and `NF_INET_LOCAL_OUT`.
+pub(super) const LOCAL_IN: u32 = 1;
+const LOCAL_OUT: u32 = 3;
+/// Offsets of the ports in a UDP or TCP header.
+pub(super) const SOURCE_PORT: u32 = 0;
+pub(super) const DESTINATION_PORT: u32 = 2;
+/// Offsets of the addresses in an IPv4 header.
+pub(super) const SOURCE_OFFSET: u32 = 12;
+pub(super) const DESTINATION_OFFSET: u32 = 16;
+/// The type by which `nft` prints IPv4 addresses.
+pub(super) const ADDRESS_TYPE: u32 = 7;
+/// The first byte of IPv4 loopback addresses.
+pub(super) const LOOPBACK_PREFIX: u8 = 127;
+
+/// The address of Docker's embedded resolver, before Docker's NAT rules translate it.
+pub(in super::super) const ENGINE: SocketAddr =
+    SocketAddr::V4(SocketAddrV4::new(ENGINE_ADDRESS, 53));
+pub(super) const ENGINE_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
+/// The packet mark of our own queries to Docker's resolver.
+pub(in super::super) const ENGINE_MARK: u32 = 0x6e6e_0035;
+/// The conntrack zone of those queries. Without it, a query would follow the translation of an earlier query that
+/// had the same source port, and reach the wrong resolver.
+const ENGINE_ZONE: u16 = 53;
+
+/// A table, and the kernel features that it uses.
+#[derive(Clone, Copy)]
+struct Method {
+    table: &'static str,
+    is_owned: bool,
+    uses_nat: bool,
+}
+
+/// Redirects packets for `at` to another port of that address, in the socket's namespace. The redirect lasts until
+/// the socket and the server's sockets are closed.
+///
+/// # Errors
+/// The kernel lacks support, or another process redirects port 53 already (`ResourceBusy`).
+pub(in super::super) fn redirect(
+    socket: &mut Socket,
+    at: SocketAddr,
+    port: u16,
+    is_host: bool,
+) -> io::Result<()> {
+    let methods = [(true, false), (true, true), (false, false), (false, true)];
+    let is_usable = |&(is_owned, uses_nat): &(bool, bool)| match at {
+        SocketAddr::V4(_) => !(is_owned && is_host),
+        SocketAddr::V6(_) => is_owned && !uses_nat,
+    };
+    let table = if is_host && at.is_ipv4() { HOST_TABLE } else { TABLE };
+    let mut result = Ok(());
+    for (is_owned, uses_nat) in methods.into_iter().filter(is_usable) {
+        result = install(socket, at, port, Method { table, is_owned, uses_nat });
+        if !result.as_ref().is_err_and(|it| it.kind() != ErrorKind::ResourceBusy) {
+            break;
+        }
+    }
+    result
+}
+
+/// Whether port 53 is redirected as [`redirect`] does it, and not as an earlier release did.
+pub(in super::super) fn is_redirected(socket: &mut Socket, at: SocketAddr) -> bool {
+    let name = if at == ENGINE { AFTER_NAT } else { INPUT_CHAIN };
+    let table = table_name(socket, at);
+    is_closed(socket, at, table) != Some(true)
+        && (has_chain(socket, at, table, name) || has_chain(socket, at, table, NAT_CHAIN))
+}
+
+/// The name of the table that [`redirect`] has created in the socket's namespace.
+pub(super) fn table_name(socket: &mut Socket, at: SocketAddr) -> &'static str {
+    if has_table(socket, family(at), HOST_TABLE) { HOST_TABLE } else { TABLE }
+}
+
+/// Whether the host's namespace has the owned table of an earlier release.
+pub(in super::super) fn has_owned_host_table(socket: &mut Socket, at: SocketAddr) -> bool {
+    at.is_ipv4() && has_table(socket, IP, TABLE)
+}
+
+pub(super) fn has_chain(socket: &mut Socket, at: SocketAddr, table: &str, name: &str) -> bool {
+    let named = Attributes::default().text(chain::TABLE, table).text(chain::NAME, name);
+    socket.request_raw(message(GETCHAIN, 0, family(at), &named.end())).is_ok()
+}
+
+/// Whether a table without an owner has switched itself off. Returns `None` if there is no such table.
+pub(super) fn is_closed(socket: &mut Socket, at: SocketAddr, table: &str) -> Option<bool> {
+    let parts = elements(socket, family(at), table, CLOSED_SET).ok()?;
+    Some(parts.iter().filter_map(|part| body(part)).flat_map(decode::elements).next().is_some())
+}
+
+/// Removes a table that would outlive its socket.
+pub(in super::super) fn remove_unowned(socket: &mut Socket, at: SocketAddr) -> io::Result<()> {
+    let table = table_name(socket, at);
+    if is_closed(socket, at, table).is_none() {
+        return Ok(());
+    }
+    remove_table(socket, family(at), table)
+}
+
+fn install(socket: &mut Socket, at: SocketAddr, port: u16, method: Method) -> io::Result<()> {
+    let family = family(at);
+    let start =
+        if method.is_owned { Transaction::with_owned_table } else { Transaction::replacing_table };
+    let mut transaction = start(family, method.table);
+    let flags = NLM_F_CREATE | NLM_F_EXCL;
+    transaction.add_base_chain(INPUT_CHAIN, LOCAL_IN, INPUT_PRIORITY, flags);
+    transaction.add_base_chain(OUTPUT_CHAIN, LOCAL_OUT, -305, flags);
+    let mut chains = vec![INPUT_CHAIN];
+    if method.uses_nat {
+        transaction.add_nat_chain(NAT_CHAIN, LOCAL_OUT, -105);
+        chains.push(NAT_CHAIN);
+    } else if at == ENGINE {
+        transaction.add_base_chain(AFTER_NAT, LOCAL_OUT, -90, flags);
+        chains.push(AFTER_NAT);
+    }
+    if let (false, SocketAddr::V4(at)) = (method.is_owned, at) {
+        add_closing(&mut transaction, at, port, method);
+        for chain in chains.into_iter().chain([OUTPUT_CHAIN]) {
+            let closed = Expr::Lookup { set: CLOSED_SET.into(), key: SCRATCH, into: None };
+            let rule = RuleBuilder::default().load(Header::Network, DESTINATION_OFFSET, 4, SCRATCH);
+            transaction
+                .append_rule(chain, rule.expr(&closed).expr(&Expr::Verdict(Verdict::Accept)));
+        }
+    }
+    if at == ENGINE {
+        transaction.append_rule(INPUT_CHAIN, reject_untranslated());
+    }
+    match at {
+        SocketAddr::V4(at) if method.uses_nat => add_translation(&mut transaction, at, port),
+        _ => add_rewrites(&mut transaction, at, port),
+    }
+    transaction.commit(socket).map_err(|error| {
+        let named = Attributes::default().text(table::NAME, method.table).end();
+        let has_other_owner = error.kind() == ErrorKind::PermissionDenied
+            && socket.request_raw(message(GETTABLE, 0, family, &named)).is_ok_and(|found| {
+                body(&found).and_then(|it| it.number(table::FLAGS)).unwrap_or(0) & table::OWNER != 0
+            });
+        if has_other_owner { ErrorKind::ResourceBusy.into() } else { error }
+    })?;
+    if method.uses_nat {
+        // A client that keeps its source port would stay with Docker's resolver or with our previous port.
+        conntrack::delete_matching(socket, |flow| {
+            flow.protocol == Protocol::Udp.number() && flow.front == at && flow.to.port() != port
+        })?;
+    }
+    Ok(())
+}
+
+/// Adds the rules that fill [`CLOSED_SET`] when the kernel refuses a query because our port is closed. The client's
+/// next attempt then reaches Docker's resolver, or an earlier release that listens on port 53.
+fn add_closing(transaction: &mut Transaction, at: SocketAddrV4, port: u16, method: Method) {
+    /// The offset of the original packet in an ICMP error, and of its ports if it has no IP options.
+    const QUOTED: u32 = 8;
+    const QUOTED_PORTS: u32 = QUOTED + 20;
+    let set = Attributes::default()
+        .text(set::TABLE, method.table)
+        .text(set::NAME, CLOSED_SET)
+        .number(set::ID, 1)
+        .number(set::FLAGS, set::DYNAMIC)
+        .number(set::KEY_TYPE, ADDRESS_TYPE)
+        .number(set::KEY_LEN, 4);
+    transaction.push(NEWSET, NLM_F_CREATE, set);
+    let from_server = |protocol: u8| {
+        let rule = RuleBuilder::default().match_address(SOURCE_OFFSET, true, &at.ip().octets());
+        rule.match_meta(Meta::Protocol, true, &[protocol])
+    };
+    let close = |rule: RuleBuilder| {
+        let add = Attributes::default().text(dynset::SET, CLOSED_SET);
+        let add = add.number(dynset::OPERATION, dynset::ADD).number(dynset::KEY, register(SCRATCH));
+        rule.load(Header::Network, SOURCE_OFFSET, 4, SCRATCH).raw(("dynset", add))
+    };
+    // ICMP "port unreachable".
+    let mut udp =
+        close(from_server(1).match_transport(0, &[3]).match_transport(1, &[3]).match_port(
+            QUOTED_PORTS + DESTINATION_PORT,
+            true,
+            port,
+        ));
+    if !method.uses_nat {
+        // The client recognises the error only by port 53, and would otherwise wait for its timeout.
+        udp = udp.set_quoted_port(QUOTED_PORTS + DESTINATION_PORT, at.port());
+    }
+    // Only the reset for a closed port has the sequence number 0 and the flags RST and ACK.
+    let tcp = from_server(Protocol::Tcp.number()).match_port(SOURCE_PORT, true, port);
+    let tcp = close(tcp.match_transport(4, &[0; 4]).match_transport(13, &[0x14]));
+    transaction.append_rule(OUTPUT_CHAIN, udp);
+    transaction.append_rule(OUTPUT_CHAIN, tcp);
+}
+
+/// Adds the rules that translate the port of queries to `at`, except for our own queries to Docker's resolver.
+fn add_translation(transaction: &mut Transaction, at: SocketAddrV4, port: u16) {
+    let (address, port_register) = (at.ip().octets(), Register(4));
+    let zone = match_own_query(true)
+        .expr(&Expr::Immediate(ENGINE_ZONE.to_ne_bytes().into(), SCRATCH))
+        .expr(&Expr::Put(Target::OriginalZone, SCRATCH));
+    transaction.append_rule(OUTPUT_CHAIN, zone);
+    for protocol in [Protocol::Udp, Protocol::Tcp] {
+        let rule = match_own_query(false)
+            .match_address(DESTINATION_OFFSET, true, &address)
+            .match_meta(Meta::Protocol, true, &[protocol.number()])
+            .match_port(DESTINATION_PORT, true, at.port())
+            .expr(&Expr::Immediate(address.into(), SCRATCH))
+            .expr(&Expr::Immediate(port.to_be_bytes().into(), port_register))
+            .expr(&Expr::Dnat { family: Family::V4, address: SCRATCH, port: Some(port_register) });
+        transaction.append_rule(NAT_CHAIN, rule);
+    }
+}
+
+fn family(at: SocketAddr) -> u8 {
+    if at.is_ipv4() { IP } else { IP6 }
+}
+
+/// Adds the rules that rewrite the port of queries to `at` and of their responses. At the address of Docker's
+/// resolver, the port stays hidden until the packet has passed Docker's NAT rules.
+fn add_rewrites(transaction: &mut Transaction, at: SocketAddr, port: u16) {
+    let (address, source, destination) = match at {
+        SocketAddr::V4(at) => (at.ip().octets().to_vec(), SOURCE_OFFSET, DESTINATION_OFFSET),
+        SocketAddr::V6(at) => (at.ip().octets().to_vec(), 8, 24),
+    };
+    let mut rewrite = |chain, (address_offset, port_offset), from, to, condition: &RuleBuilder| {
+        for protocol in [Protocol::Udp, Protocol::Tcp] {
+            let rule = RuleBuilder::default()
+                .match_address(address_offset, true, &address)
+                .match_meta(Meta::Protocol, true, &[protocol.number()])
+                .match_port(port_offset, true, from)
+                .then(condition)
+                .set_port(protocol, port_offset, to);
+            transaction.append_rule(chain, rule);
+        }
+    };
+    let (query, response) = ((destination, DESTINATION_PORT), (source, SOURCE_PORT));
+    let (outer, inner, always) = (at.port(), port, RuleBuilder::default());
+    if at != ENGINE {
+        rewrite(INPUT_CHAIN, query, outer, inner, &always);
+        rewrite(OUTPUT_CHAIN, response, inner, outer, &always);
+        return;
+    }
+    rewrite(OUTPUT_CHAIN, query, outer, inner, &match_own_query(false));
+    rewrite(AFTER_NAT, query, inner, outer, &always);
+    rewrite(INPUT_CHAIN, query, outer, inner, &always);
+    // Conntrack sees the inner port in both directions, except for queries that were translated from a gateway
+    // address. Their responses have a non-loopback destination, and need the outer port before NAT.
+    let to_loopback =
+        |equal| RuleBuilder::default().match_address(destination, equal, &[LOOPBACK_PREFIX]);
+    rewrite(OUTPUT_CHAIN, response, inner, outer, &to_loopback(false));
+    rewrite(AFTER_NAT, response, inner, outer, &to_loopback(true));
+}
+
+/// Rejects our own query to Docker's resolver if no Docker rule has translated it. Otherwise, a DNS server in the
+/// container could receive the query and forward it back to us.
+fn reject_untranslated() -> RuleBuilder {
+    let reject = Attributes::default()
+        .number(expr::REJECT_TYPE, expr::ICMP_UNREACH)
+        .bytes(expr::REJECT_CODE, &[expr::ICMP_PORT_UNREACH]);
+    match_own_query(true).match_port(DESTINATION_PORT, true, ENGINE.port()).raw(("reject", reject))
+}
+
+/// Matches our own queries to Docker's resolver, or all other packets if `equal` is false.
+pub(super) fn match_own_query(equal: bool) -> RuleBuilder {
+    RuleBuilder::default().match_meta(Meta::Mark, equal, &ENGINE_MARK.to_ne_bytes())
+}

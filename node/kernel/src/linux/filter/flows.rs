@@ -1,0 +1,207 @@
+//! Counts traffic by source and destination on a network's bridge, while a [`FlowCounter`] exists.
+//!
+//! The table is owned by a socket, so the kernel removes it even if this process is killed. Packets therefore
+//! incur no overhead while no client is watching.
+
+use std::{
+    collections::BTreeMap,
+    fs::File,
+    io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    path::Path,
+};
+
+use netlink_packet_core::NLM_F_CREATE;
+use netnode_plan::{
+    host::{
+        firewall::{Expr, Field, Meta},
+        links::Netns,
+        overlay::VXLAN,
+    },
+    records::NetworkId,
+};
+
+use super::{
+    builder::{RuleBuilder, SCRATCH, Transaction},
+    counting::{self, load},
+    encode::register,
+    numbers::{BRIDGE, NEWSET, expr},
+};
+use crate::linux::{
+    attributes::Attributes,
+    identity::NamespaceId,
+    namespace::{Namespaces, inside},
+    sandboxes::Sandboxes,
+    socket::Socket,
+};
+
+const TABLE: &str = "netnode-flows";
+/// `NF_BR_PRE_ROUTING`.
+const PREROUTING: u32 = 0;
+const TCP: u8 = 6;
+/// Offset of the TCP flags. A packet with SYN but without ACK opens a connection.
+const TCP_FLAGS_OFFSET: u32 = 13;
+const SYN: u8 = 0x02;
+const SYN_ACK: u8 = 0x12;
+
+/// The set names and header layout for one IP version.
+struct IpVersion {
+    ethertype: [u8; 2],
+    bytes: &'static str,
+    opened: &'static str,
+    /// Offset of the source address, which the destination follows.
+    source: u32,
+    length: u32,
+    address: Field,
+    /// The kernel's register numbers for the source and destination addresses.
+    registers: [u32; 2],
+}
+
+const IP_VERSIONS: [IpVersion; 2] = [
+    IpVersion {
+        ethertype: [0x08, 0x00],
+        bytes: "bytes4",
+        opened: "opened4",
+        source: 12,
+        length: 4,
+        address: Field::V4,
+        registers: [8, 9],
+    },
+    IpVersion {
+        ethertype: [0x86, 0xdd],
+        bytes: "bytes6",
+        opened: "opened6",
+        source: 8,
+        length: 16,
+        address: Field::V6,
+        registers: [1, 2],
+    },
+];
+
+/// Creates a [`FlowCounter`] for any network on this host.
+#[derive(Debug)]
+pub struct FlowCounters(Namespaces);
+
+/// Counts the traffic on one network's bridge until dropped.
+#[derive(Debug)]
+pub struct FlowCounter {
+    socket: Socket,
+    /// The namespace that contains the table.
+    at: NamespaceId,
+}
+
+/// The traffic that local endpoints sent from one address to another.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct FlowCount {
+    /// The total size of the IP packets, in bytes.
+    pub bytes: u64,
+    /// The number of TCP connections opened.
+    pub opened: u64,
+}
+
+impl FlowCounters {
+    /// Uses the network namespaces mounted in `folder`.
+    ///
+    /// # Errors
+    /// The folder's parent doesn't exist, or `/proc` is missing.
+    pub fn new(folder: &Path, sandboxes: Sandboxes) -> io::Result<Self> {
+        let host = File::open("/proc/self/ns/net")?;
+        Ok(Self(Namespaces::persistent(host, folder, sandboxes)?))
+    }
+
+    /// Reads the packet counts of the chains with which policies deny connections, by chain name.
+    ///
+    /// # Errors
+    /// The namespace doesn't exist, or the kernel can't be read.
+    pub fn denied(&self, netns: &Netns) -> io::Result<BTreeMap<String, u64>> {
+        let namespace = self.0.open(netns)?;
+        super::denied::read(&namespace)
+    }
+
+    /// Installs the counting table on a network's bridge.
+    ///
+    /// # Errors
+    /// The network has no bridge on this host, or the kernel is older than Linux 5.12.
+    pub fn start(&self, network: NetworkId) -> io::Result<FlowCounter> {
+        let netns = self.0.open(&Netns::Network(network))?;
+        let mut socket = inside(&netns, Socket::netfilter)??;
+        let mut transaction = Transaction::with_owned_table(BRIDGE, TABLE);
+        transaction.add_base_chain(counting::CHAIN, PREROUTING, 0, NLM_F_CREATE);
+        for version in &IP_VERSIONS {
+            for (id, name) in (1..).zip([version.bytes, version.opened]) {
+                let set = counting::set(TABLE, name, id, &[version.address; 2]);
+                transaction.push(NEWSET, NLM_F_CREATE, set);
+                transaction.append_rule(counting::CHAIN, rule(version, name));
+            }
+        }
+        transaction.commit(&mut socket)?;
+        Ok(FlowCounter { socket, at: NamespaceId::of(&netns.metadata()?) })
+    }
+
+    /// Whether the counter belongs to the network's current namespace, which may have been recreated.
+    pub fn is_of(&self, counter: &FlowCounter, network: NetworkId) -> bool {
+        let netns = self.0.open(&Netns::Network(network)).and_then(|netns| netns.metadata());
+        netns.is_ok_and(|netns| NamespaceId::of(&netns) == counter.at)
+    }
+}
+
+impl FlowCounter {
+    /// Reads the totals by source and destination.
+    ///
+    /// # Errors
+    /// The kernel can't be read.
+    pub fn read(&mut self) -> io::Result<BTreeMap<(IpAddr, IpAddr), FlowCount>> {
+        let mut all: BTreeMap<(IpAddr, IpAddr), FlowCount> = BTreeMap::new();
+        for version in &IP_VERSIONS {
+            for name in [version.bytes, version.opened] {
+                counting::read(&mut self.socket, BRIDGE, (TABLE, name), |key, bytes, packets| {
+                    let Some(pair) = decode_address_pair(key) else { return };
+                    let count = all.entry(pair).or_default();
+                    if name == version.bytes {
+                        count.bytes = bytes;
+                    } else {
+                        count.opened = packets;
+                    }
+                })?;
+            }
+        }
+        Ok(all)
+    }
+}
+
+/// Builds the rule for the set `name`, which counts either all packets from local endpoints or only their SYNs.
+fn rule(version: &IpVersion, name: &str) -> RuleBuilder {
+    let scratch = register(SCRATCH);
+    let ethertype = Attributes::default().number(expr::META_KEY, expr::PROTOCOL);
+    // Frames from the tunnel are counted by the host that sent them.
+    let mut rule = RuleBuilder::default()
+        .match_meta(Meta::InLink, false, &counting::padded_link_name(VXLAN))
+        .raw(("meta", ethertype.number(expr::META_DREG, scratch)))
+        .compare(true, &version.ethertype);
+    if name == version.opened {
+        rule = rule
+            .match_meta(Meta::Protocol, true, &[TCP])
+            .raw(load(expr::TRANSPORT_HEADER, TCP_FLAGS_OFFSET, 1, scratch))
+            .expr(&Expr::Mask(SCRATCH, vec![SYN_ACK]))
+            .compare(true, &[SYN]);
+    }
+    let IpVersion { source: offset, length, registers: [source, destination], .. } = *version;
+    rule.raw(load(expr::NETWORK_HEADER, offset, length, source))
+        .raw(load(expr::NETWORK_HEADER, offset + length, length, destination))
+        .raw(counting::count(name, source))
+}
+
+/// Decodes a set key into its source and destination addresses.
+fn decode_address_pair(key: &[u8]) -> Option<(IpAddr, IpAddr)> {
+    match key.len() {
+        8 => {
+            let (from, to) = (key.first_chunk::<4>()?, key.last_chunk::<4>()?);
+            Some((Ipv4Addr::from(*from).into(), Ipv4Addr::from(*to).into()))
+        }
+        32 => {
+            let (from, to) = (key.first_chunk::<16>()?, key.last_chunk::<16>()?);
+            Some((Ipv6Addr::from(*from).into(), Ipv6Addr::from(*to).into()))
+        }
+        _ => None,
+    }
+}

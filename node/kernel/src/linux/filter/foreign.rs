@@ -1,0 +1,104 @@
+//! Reads iptables' filter tables. netnode changes only its own rules in `DOCKER-USER` and `FORWARD`.
+
+use std::{collections::BTreeMap, io};
+
+use netnode_plan::host::firewall::{
+    Chain, ENGINE_COMMENT, ENGINE_TABLE, ENGINE_USER, ForwardChain, IPTABLES_FORWARD, Other, Rule,
+    Scope, Table, UserChain,
+};
+
+use super::{
+    body, decode, dump,
+    numbers::{GETCHAIN, GETRULE, INET, IP, IP6, UNSPEC, chain, expr, rule},
+};
+use crate::linux::{
+    attributes::{AttributeReader, Attributes},
+    socket::Socket,
+};
+
+/// Reads Docker's filter tables with all their chains and rules, and the `FORWARD` chains.
+pub(super) fn read_tables(socket: &mut Socket) -> io::Result<(Vec<Other>, Vec<ForwardChain>)> {
+    let mut tables: BTreeMap<u8, Table> = BTreeMap::new();
+    for bytes in dump(socket, UNSPEC, GETCHAIN, Attributes::default())? {
+        let (Some(family), Some(read)) = (bytes.first(), body(&bytes)) else { continue };
+        if read.text(chain::TABLE) == Some(ENGINE_TABLE)
+            && let Some((name, base)) = decode::chain(*family, read)
+        {
+            tables
+                .entry(*family)
+                .or_default()
+                .chains
+                .insert(name, Chain { base, rules: Vec::new() });
+        }
+    }
+    let (mut others, mut forward) = (Vec::new(), Vec::new());
+    for (family, mut table) in tables {
+        let Some(scope) = scope(family) else { continue };
+        let base = table.chains.get(IPTABLES_FORWARD).and_then(|chain| chain.base.as_ref());
+        if let Some(base) = base.filter(|_| scope != Scope::Inet) {
+            let rules = read_chain(socket, family, IPTABLES_FORWARD)?;
+            forward.push(ForwardChain { scope, drops: base.drops, rules });
+        }
+        if !table.chains.contains_key(ENGINE_USER) {
+            continue;
+        }
+        for bytes in
+            dump(socket, family, GETRULE, Attributes::default().text(rule::TABLE, ENGINE_TABLE))?
+        {
+            if let Some((chain, rule)) = body(&bytes).and_then(decode::rule)
+                && let Some(chain) = table.chains.get_mut(&chain)
+            {
+                chain.rules.push(rule);
+            }
+        }
+        let user = UserChain::of(&read_chain(socket, family, ENGINE_USER)?);
+        others.push(Other { scope, table, user });
+    }
+    Ok((others, forward))
+}
+
+/// Reads the rules of one chain, each with its handle and whether it has our comment.
+fn read_chain(socket: &mut Socket, family: u8, name: &str) -> io::Result<Vec<(u64, bool, Rule)>> {
+    let which = Attributes::default().text(rule::TABLE, ENGINE_TABLE).text(rule::CHAIN, name);
+    let decode = |bytes: &Vec<u8>| {
+        let read = body(bytes)?;
+        let handle = u64::from_be_bytes(read.get(rule::HANDLE)?.try_into().ok()?);
+        Some((handle, has_our_comment(read), decode::rule(read)?.1))
+    };
+    Ok(dump(socket, family, GETRULE, which)?.iter().filter_map(decode).collect())
+}
+
+/// We store the comment as user data, but `iptables-restore` turns it into a `comment` match.
+fn has_our_comment(read: AttributeReader<'_>) -> bool {
+    let expressions = read.nested(rule::EXPRESSIONS).into_iter().flat_map(AttributeReader::all);
+    let mut comments = expressions
+        .filter_map(|(_, bytes)| AttributeReader(bytes).nested(expr::DATA))
+        .filter(|data| data.text(expr::MATCH_NAME) == Some("comment"))
+        .filter_map(|data| data.get(expr::MATCH_INFO)?.split(|byte| *byte == 0).next());
+    read.get(rule::USERDATA) == Some(&comment())
+        || comments.any(|text| text == ENGINE_COMMENT.as_bytes())
+}
+
+/// Returns the `NFPROTO_*` constant of a table family.
+pub(super) fn family(scope: Scope) -> u8 {
+    match scope {
+        Scope::Inet => INET,
+        Scope::Ip => IP,
+        Scope::Ip6 => IP6,
+    }
+}
+
+/// Encodes our rule's comment as `nft` and `iptables` do: type, length and NUL-terminated text.
+pub(super) fn comment() -> Vec<u8> {
+    let text = [ENGINE_COMMENT.as_bytes(), &[0]].concat();
+    [vec![0, u8::try_from(text.len()).unwrap_or(u8::MAX)], text].concat()
+}
+
+pub(super) fn scope(family: u8) -> Option<Scope> {
+    match family {
+        INET => Some(Scope::Inet),
+        IP => Some(Scope::Ip),
+        IP6 => Some(Scope::Ip6),
+        _ => None,
+    }
+}

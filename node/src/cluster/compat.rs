@@ -1,0 +1,192 @@
+//! Advertises this host's data plane features, and finds the hosts that lack a feature.
+//!
+//! Each host writes its row with both lifetimes. The `Owner` row describes a running host, and disappears if
+//! the host is downgraded. The `Cluster` row describes a host that is switched off.
+
+use std::{collections::BTreeSet, pin::pin, time::Duration};
+
+use netdb::{CLUSTER_NETWORK, Filter, Lifetime, MemberState, Name, NetDb, NodeId, Stopped};
+use netnode_plan::records::{FEATURES, Feature};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::cluster::{members::short_list, rpc};
+
+/// A request that gets an empty response from the releases that have no features.
+pub(crate) const PROBE: &[u8] = br#"{"policies":{"after":null}}"#;
+/// How long to wait for the row of a host that has just started.
+const ADVERTISEMENT_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long the `Owner` row waits for the `Cluster` row.
+const STORE_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_CONCURRENT_HOSTS: usize = 32;
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// A feature can't be used, because some hosts run an earlier release.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{feature} require a newer netnode on {hosts}; upgrade netnode there and start it once. If a host is \
+     permanently down, remove it with `netdbctl ipam reclaim HOST`"
+)]
+pub(crate) struct Unsupported {
+    feature: Feature,
+    hosts: String,
+}
+
+/// The hosts that a check covers.
+#[derive(Clone, Copy)]
+enum Hosts {
+    All,
+    /// The running hosts. A row from before their last start is enough, unless they respond like an earlier release.
+    Running,
+}
+
+/// Writes this host's rows. Retries until that succeeds or the node stops.
+pub(crate) async fn advertise(db: NetDb) {
+    write_in_order(write_row(&db, Lifetime::Cluster), write_row(&db, Lifetime::Owner)).await;
+}
+
+/// Writes the `Cluster` row first, so that a host that has passed a check still passes when it is switched off.
+/// That row needs disk space, so it must not hold back the `Owner` row for ever.
+async fn write_in_order(cluster: impl Future<Output = ()>, owner: impl Future<Output = ()>) {
+    let mut cluster = pin!(cluster);
+    let is_stored = timeout(STORE_TIMEOUT, &mut cluster).await.is_ok();
+    owner.await;
+    if !is_stored {
+        cluster.await;
+    }
+}
+
+async fn write_row(db: &NetDb, lifetime: Lifetime) {
+    let key = db.id().0;
+    loop {
+        let Ok(Some(network)) = db.network(CLUSTER_NETWORK).await else { return };
+        let Ok(table) = network.table(FEATURES, lifetime) else { return };
+        let Ok(rows) = db.rows(table.filter(&key)).await else { return };
+        let mut values = rows.iter().filter_map(|(_, row)| row.entry.value.as_deref());
+        let is_stored =
+            lifetime == Lifetime::Cluster && values.any(|value| value == Feature::ADVERTISED);
+        if is_stored || table.upsert(key, Feature::ADVERTISED.to_vec()).await.is_ok() {
+            break;
+        }
+        sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Checks that every host supports `feature`, including hosts that are switched off.
+pub(crate) async fn require(
+    db: &NetDb,
+    feature: Feature,
+) -> Result<Result<(), Unsupported>, Stopped> {
+    wait_for(|| check_hosts(db, feature, Hosts::All)).await
+}
+
+/// Like [`require`], for starting a container, which must not depend on a host that is off or has just booted.
+pub(crate) async fn require_of_running(
+    db: &NetDb,
+    feature: Feature,
+) -> Result<Result<(), Unsupported>, Stopped> {
+    wait_for(|| check_hosts(db, feature, Hosts::Running)).await
+}
+
+/// Repeats a check of other hosts until it passes, or until a host that has just started has had time to
+/// advertise its capabilities. Returns the last result.
+pub(crate) async fn wait_for<E, F>(check: impl Fn() -> F) -> Result<Result<(), E>, Stopped>
+where
+    F: Future<Output = Result<Result<(), E>, Stopped>>,
+{
+    let deadline = Instant::now() + ADVERTISEMENT_TIMEOUT;
+    loop {
+        let result = check().await?;
+        if result.is_ok() || Instant::now() >= deadline {
+            return Ok(result);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Like [`require`], but doesn't wait for hosts that have just started.
+pub(crate) async fn check(
+    db: &NetDb,
+    feature: Feature,
+) -> Result<Result<(), Unsupported>, Stopped> {
+    check_hosts(db, feature, Hosts::All).await
+}
+
+async fn check_hosts(
+    db: &NetDb,
+    feature: Feature,
+    hosts: Hosts,
+) -> Result<Result<(), Unsupported>, Stopped> {
+    let running = supporters(db, feature, Lifetime::Owner).await?;
+    let recorded = supporters(db, feature, Lifetime::Cluster).await?;
+    let (members, roster) = (db.members().await?, db.roster().await?);
+    let mut lacking = db.admitted().await?;
+    lacking.retain(|(node, _)| {
+        let is_gone = roster.nodes.get(node).is_some_and(|it| it.is_given_up || it.has_left);
+        let is_alive =
+            members.iter().any(|it| it.member.id == *node && it.state == MemberState::Alive);
+        let [is_running, is_recorded] =
+            [&running, &recorded].map(|rows| rows.contains(&node.0[..]));
+        let passes = match hosts {
+            Hosts::All if is_alive => is_running,
+            Hosts::All => is_recorded,
+            Hosts::Running => !is_alive || is_running,
+        };
+        *node != db.id() && !is_gone && !passes
+    });
+    if matches!(hosts, Hosts::Running) {
+        // By its rows alone, a downgraded host looks like a host that has just started.
+        let unsure =
+            lacking.iter().map(|(node, _)| *node).filter(|it| recorded.contains(&it.0[..]));
+        let answers = rpc::ask_all(unsure.collect::<Vec<_>>(), MAX_CONCURRENT_HOSTS, |node| {
+            predates_features(db, node)
+        });
+        let answers = answers.await;
+        lacking.retain(|(node, _)| !answers.contains(&(*node, false)));
+    }
+    let hosts = short_list(lacking.iter().map(|(_, name)| format!("host {name}")));
+    Ok(if lacking.is_empty() { Ok(()) } else { Err(Unsupported { feature, hosts }) })
+}
+
+/// Whether a host responds like an earlier release. A host that is off or still starting doesn't respond.
+async fn predates_features(db: &NetDb, node: NodeId) -> bool {
+    db.ask(node, rpc::HOSTS_TOPIC, PROBE.to_vec()).await.is_ok_and(|response| response.is_empty())
+}
+
+/// The keys of the rows that advertise `feature`.
+async fn supporters(
+    db: &NetDb,
+    feature: Feature,
+    lifetime: Lifetime,
+) -> Result<BTreeSet<Vec<u8>>, Stopped> {
+    let (network, table) = (Name::new(CLUSTER_NETWORK).ok(), Name::new(FEATURES).ok());
+    let rows =
+        db.rows(Filter { network, table, lifetime: Some(lifetime), ..Filter::default() }).await?;
+    let entries = rows.iter().map(|(_, row)| &row.entry);
+    let entries =
+        entries.filter(|entry| entry.value.as_deref().is_some_and(|row| feature.is_in(row)));
+    Ok(entries.map(|entry| entry.row.key.to_vec()).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_owner_row_waits_for_a_slow_disk_but_not_for_a_full_disk() {
+        use Lifetime::{Cluster, Owner};
+        for (delay, order) in
+            [(STORE_TIMEOUT / 2, [Cluster, Owner]), (STORE_TIMEOUT * 2, [Owner, Cluster])]
+        {
+            let written = RefCell::new(Vec::new());
+            let write = async |lifetime, delay| {
+                sleep(delay).await;
+                written.borrow_mut().push(lifetime);
+            };
+            write_in_order(write(Cluster, delay), write(Owner, Duration::ZERO)).await;
+            assert_eq!(written.into_inner(), order);
+        }
+    }
+}

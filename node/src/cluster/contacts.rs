@@ -1,0 +1,157 @@
+//! Stores the addresses and host names that were passed to `netnode join`.
+//!
+//! An isolated host searches for its cluster at these contacts, so it reconnects automatically after an
+//! address change if a DNS name points to the new address.
+
+use std::{
+    io,
+    net::{SocketAddr, ToSocketAddrs},
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use netdb::{DEFAULT_PORT, NetDb, Stopped, TOKEN_PREFIX};
+use netnode_api::doctor::Cause;
+use netnode_plan::wireguard::is_inside;
+use serde::{Deserialize, Serialize};
+use tokio::{sync::Mutex, task::spawn_blocking, time::sleep};
+
+use crate::{
+    EXIT_USAGE, Failure,
+    runtime::{fallbacks::Fallback, state_file::StateFile},
+};
+
+const LOAD: Fallback = Fallback::note(
+    Cause::Disk,
+    "load the addresses saved by `netnode join`",
+    "netnode uses only the last known addresses of the other hosts",
+);
+
+/// The name of the contacts file in the state directory.
+pub(crate) const FILE: &str = "contacts.json";
+/// Maximum number of stored contacts. The most recent contacts are kept.
+const MAX_CONTACTS: usize = 8;
+/// Maximum length of a contact in bytes, enough for a DNS name and a port.
+const MAX_CONTACT_LENGTH: usize = 260;
+
+/// An address argument of `netnode join`, and the socket addresses that it resolves to.
+pub(crate) type ResolvedPeer = (String, Vec<SocketAddr>);
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct ContactsFile {
+    peers: Vec<String>,
+}
+
+/// A cloneable handle to the stored join addresses.
+#[derive(Clone, Debug)]
+pub(crate) struct Contacts {
+    state_dir: PathBuf,
+    peers: Arc<Mutex<Vec<String>>>,
+}
+
+impl Contacts {
+    /// Loads the contacts, and tries them every `period` while this node is isolated.
+    pub(crate) fn start(db: &NetDb, state_dir: &Path, period: Duration) -> Self {
+        let ContactsFile { peers } =
+            LOAD.check(StateFile::new(state_dir, FILE).load()).unwrap_or_default();
+        let contacts = Self { state_dir: state_dir.to_owned(), peers: Arc::new(Mutex::new(peers)) };
+        tokio::spawn(contacts.clone().search_for_cluster(db.clone(), period));
+        contacts
+    }
+
+    /// Adds contacts, and stores all of them.
+    pub(crate) async fn remember(&self, mut latest: Vec<String>) -> io::Result<()> {
+        let mut peers = self.peers.lock().await;
+        peers.retain(|old| !latest.contains(old));
+        latest.append(&mut peers);
+        *peers = limit_contacts(latest);
+        let (state_dir, all) = (self.state_dir.clone(), peers.clone());
+        spawn_blocking(move || store(&state_dir, all)).await?
+    }
+
+    async fn search_for_cluster(self, db: NetDb, period: Duration) -> Result<(), Stopped> {
+        loop {
+            sleep(period).await;
+            let node = db.info().await?.node;
+            // With WireGuard, the names are resolved to peer endpoints instead.
+            if !node.isolated || is_inside(node.member.addr.ip()) {
+                continue;
+            }
+            let peers = self.peers.lock().await.clone();
+            let (resolved, _) = resolve_all(&peers).await.unwrap_or_default();
+            for address in resolved.into_iter().flat_map(|(_, addresses)| addresses) {
+                db.search(address).await?;
+            }
+        }
+    }
+}
+
+/// Replaces the stored contacts.
+pub(crate) fn store(state_dir: &Path, peers: Vec<String>) -> io::Result<()> {
+    StateFile::new(state_dir, FILE)
+        .save(&ContactsFile { peers: limit_contacts(peers) })
+        .map_err(io::Error::other)
+}
+
+fn limit_contacts(peers: Vec<String>) -> Vec<String> {
+    peers.into_iter().filter(|peer| peer.len() <= MAX_CONTACT_LENGTH).take(MAX_CONTACTS).collect()
+}
+
+/// Resolves `peers`, with a warning for each name that has no address. Fails if no name resolves.
+pub(crate) async fn resolve_all(
+    peers: &[String],
+) -> Result<(Vec<ResolvedPeer>, Vec<String>), Failure> {
+    reject_tokens(peers)?;
+    let (mut resolved, mut failures) = (Vec::new(), Vec::new());
+    for peer in peers {
+        let text = peer.clone();
+        let addresses = spawn_blocking(move || resolve(&text)).await.map_err(Failure::new)?;
+        resolved
+            .push((peer.clone(), addresses.map_err(|it| failures.push(it)).unwrap_or_default()));
+    }
+    if failures.len() == peers.len() && !failures.is_empty() {
+        return Err(failures.swap_remove(0));
+    }
+    Ok((resolved, failures.into_iter().map(|failure| failure.message).collect()))
+}
+
+/// Rejects a join token that was passed as an address, because resolving it would leak it to a DNS server.
+pub(crate) fn reject_tokens(peers: &[String]) -> Result<(), Failure> {
+    if peers.iter().any(|peer| peer.starts_with(TOKEN_PREFIX)) {
+        let failure = Failure::new(
+            "expected an address but found a join token; the order is `netnode join TOKEN ADDRESS`",
+        );
+        return Err(Failure { code: EXIT_USAGE, ..failure });
+    }
+    Ok(())
+}
+
+/// Resolves a host name or IP address with an optional port.
+fn resolve(text: &str) -> Result<Vec<SocketAddr>, Failure> {
+    let numbered =
+        text.parse().or_else(|_| text.parse().map(|ip| SocketAddr::new(ip, DEFAULT_PORT)));
+    if let Ok(address) = numbered {
+        return Ok(vec![address]);
+    }
+    let named = if text.contains(':') { text.to_owned() } else { format!("{text}:{DEFAULT_PORT}") };
+    let failed = |error: &dyn std::fmt::Display| {
+        Failure::new(format!("failed to resolve {text}: {error}"))
+            .with_hint("specify an IP address or host name with an optional port, for example 10.0.0.1 or host-1:7940")
+    };
+    let found: Vec<_> = named.to_socket_addrs().map_err(|error| failed(&error))?.collect();
+    if found.is_empty() { Err(failed(&"no addresses were found")) } else { Ok(found) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_are_resolved_with_the_usual_port() {
+        assert_eq!(resolve("10.0.0.1").unwrap(), [SocketAddr::from(([10, 0, 0, 1], DEFAULT_PORT))]);
+        assert_eq!(resolve("[::1]:5").unwrap(), ["[::1]:5".parse().unwrap()]);
+        let failure = resolve("10.0.0.1:99999").unwrap_err();
+        assert!(failure.message.contains("10.0.0.1:99999") && failure.hint.is_some());
+    }
+}

@@ -1,0 +1,8 @@
+//! Working with other hosts: requests, locks, and differences between releases. Nothing here knows about networks.
+
+pub(crate) mod compat;
+pub(crate) mod contacts;
+pub(crate) mod locks;
+pub(crate) mod members;
+pub(crate) mod own_writes;
+pub(crate) mod rpc;

@@ -1,0 +1,99 @@
+//! Reserves space in the state directory, so that netnode can start on a full disk.
+//!
+//! A node must store its new generation before it sends anything. If that write failed after a restart,
+//! running containers would have no DNS or load balancing until space was freed.
+
+use std::{
+    fs::File,
+    io,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use netdb::{Config, NetDb, OpenError, StorageError};
+use rustix::fs::{FallocateFlags, fallocate};
+use tokio::{task::spawn_blocking, time::sleep};
+
+use crate::runtime::state_file::remove_file;
+
+/// The placeholder file in the state directory. Only its size matters.
+pub(crate) const FILE: &str = "reserve";
+/// The file's size and allocation step, in bytes. Startup writes on the order of ten kilobytes.
+const RESERVE_BYTES: u64 = 2 << 20;
+const STEP_BYTES: u64 = 64 << 10;
+/// Interval between attempts to grow the reserve file to its full size.
+const REFILL_INTERVAL: Duration = Duration::from_mins(1);
+
+/// Opens the node, first freeing the reserved space if the disk is full. Then reserves space for the next
+/// start.
+pub(crate) async fn open(config: Config) -> Result<NetDb, OpenError> {
+    let path = config.state_dir.join(FILE);
+    let db = retry_with_reserve(&path, || NetDb::open(config.clone())).await?;
+    // Reserve immediately, before another process fills the space that was just freed.
+    if !reserve(path.clone()).await {
+        tokio::spawn(refill(db.clone(), path));
+    }
+    Ok(db)
+}
+
+/// Runs `start`. If the disk is full, deletes the reserve file at `path` and runs `start` again.
+async fn retry_with_reserve<T, F>(path: &Path, mut start: impl FnMut() -> F) -> Result<T, OpenError>
+where
+    F: Future<Output = Result<T, OpenError>>,
+{
+    match start().await {
+        Err(OpenError::Storage(StorageError::DiskFull(_))) if path.exists() => {}
+        started => return started,
+    }
+    tracing::warn!("the disk is full; using netnode's reserved disk space to start");
+    // If the file stays, the second attempt reports the full disk.
+    let _ = remove_file(path);
+    let started = start().await;
+    if started.is_err() {
+        // The next start needs the space, which another process could fill in the meantime.
+        reserve(path.to_owned()).await;
+    }
+    started
+}
+
+/// Retries until the reserve file has its full size or the node stops.
+async fn refill(db: NetDb, path: PathBuf) {
+    loop {
+        sleep(REFILL_INTERVAL).await;
+        if db.info().await.is_err() || reserve(path.clone()).await {
+            return;
+        }
+    }
+}
+
+/// Reserves up to [`RESERVE_BYTES`] bytes, and returns false if the disk is too full for the whole amount. The reserve
+/// is optional, and `doctor` warns when the disk is nearly full.
+async fn reserve(path: PathBuf) -> bool {
+    let allocate = move || -> io::Result<()> {
+        let file = File::options().write(true).create(true).truncate(false).open(path)?;
+        let mut offsets = (0..RESERVE_BYTES / STEP_BYTES).map(|step| step * STEP_BYTES);
+        Ok(offsets
+            .try_for_each(|offset| fallocate(&file, FallocateFlags::empty(), offset, STEP_BYTES))?)
+    };
+    !matches!(spawn_blocking(allocate).await, Ok(Err(error)) if error.kind() == io::ErrorKind::StorageFull)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_space_is_reserved_again_after_a_failed_retry() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(FILE);
+        reserve(path.clone()).await;
+        let mut was_reserved = Vec::new();
+        let start = || {
+            was_reserved.push(path.exists());
+            std::future::ready(Err::<(), _>(StorageError::DiskFull(path.clone()).into()))
+        };
+        retry_with_reserve(&path, start).await.unwrap_err();
+        assert_eq!(was_reserved, [true, false]);
+        assert_eq!(path.metadata().unwrap().len(), RESERVE_BYTES);
+    }
+}

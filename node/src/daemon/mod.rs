@@ -1,0 +1,420 @@
+//! The daemon's lifecycle: startup, the main loop that handles signals and reloads, and shutdown.
+//!
+//! Only an API request makes the node leave the cluster. On a signal, the node stops and announces a restart,
+//! or withdraws its rows if the host is shutting down.
+
+mod cleanup;
+mod disk_reserve;
+mod events;
+pub(crate) mod logging;
+mod reload;
+pub(crate) mod setup;
+mod waiting;
+
+use std::{iter, path::Path, sync::Arc, time::Duration};
+
+use netdb::{Farewell, MemberState, NetDb, OpenError, StopError};
+use netnode_api::node::Left;
+use tokio::{
+    net::TcpListener,
+    signal::unix::{Signal, SignalKind, signal},
+    sync::{mpsc, watch},
+    time::{Interval, MissedTickBehavior, interval, timeout},
+};
+
+use crate::{
+    Failure,
+    cluster::{
+        contacts::Contacts,
+        members::{host_label, short_list},
+    },
+    control::{
+        self, COMMAND_QUEUE_SIZE, Components, Control, ControlSocket, DaemonCommand, Server,
+    },
+    devices::Devices,
+    diagnose::{
+        doctor::{self, back, check_after_startup, refused, remote},
+        duplicates,
+    },
+    dns::Dns,
+    endpoints::Endpoints,
+    ipam::{Handover, replace},
+    networks::{Networks, scopes::Scopes},
+    runtime::systemd,
+    services::Services,
+    settings::{self, MetricsAddress, Resolved, Settings, Sources},
+    wireguard::{self, WireGuard},
+};
+pub(crate) use cleanup::clean_up;
+use logging::Logging;
+use reload::LiveSettings;
+pub(crate) use waiting::serve_error_to_docker;
+
+/// How long the node may take to answer before the watchdog is no longer notified.
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The hint shown on a host that has not joined a cluster.
+const NO_CLUSTER_HINT: &str = "run `netnode init` to create a cluster, or `netnode join TOKEN ADDRESS` to join an \
+     existing cluster";
+
+/// The signals that netnode handles.
+pub(crate) struct Signals {
+    terminate: Signal,
+    interrupt: Signal,
+    hangup: Signal,
+}
+
+/// The reason why the daemon exits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ExitReason {
+    /// SIGTERM or SIGINT was received.
+    Signalled,
+    /// The node has left the cluster.
+    Left,
+    /// The node stopped unexpectedly.
+    Crashed,
+}
+
+/// Runs the daemon until a signal or a leave request stops it.
+pub(crate) async fn run(
+    sources: Sources,
+    resolved: Resolved,
+    logging: Logging,
+    docker: Option<netnode_docker::Config>,
+) -> Result<(), Failure> {
+    for warning in &resolved.warnings {
+        tracing::warn!("{warning}");
+    }
+    let (mut signals, settings) = (Signals::listen()?, &resolved.settings);
+    let socket = ControlSocket::bind(&settings.socket, settings.socket_group.as_deref());
+    let socket = socket.await.map_err(Failure::new)?;
+    let metrics = bind_metrics(settings.metrics_listen).await?;
+    let db = match disk_reserve::open(wireguard::node_config(&resolved)?).await {
+        Ok(db) => db,
+        Err(OpenError::NotAMember(state_dir)) if systemd::is_managed() => {
+            return waiting::wait(&state_dir, socket, &mut signals).await;
+        }
+        Err(error) => return Err(open_failure(&error)),
+    };
+    let (commands, mut command_queue) = mpsc::channel(COMMAND_QUEUE_SIZE);
+    let (stop, stopping) = watch::channel(false);
+    let parts = start_components(&db, settings, docker).await?;
+    start_monitors(&db, &parts, settings.timings().monitor_period);
+    let control =
+        Control::new(db.clone(), parts.clone(), &settings.state_dir, commands, stopping.clone());
+    let servers = serve(socket, metrics, &control, &stopping);
+    let log = tokio::spawn(events::log(db.clone()));
+    let status = announce_ready(&db, settings);
+    let mut live = LiveSettings { sources, resolved, logging, db: db.clone() };
+    let mut watchdog_timer = watchdog();
+    let end = loop {
+        tokio::select! {
+            _ = signals.terminate.recv() => break ExitReason::Signalled,
+            _ = signals.interrupt.recv() => break ExitReason::Signalled,
+            _ = signals.hangup.recv() => {
+                // Errors are logged, and there is no client to report them to.
+                let _ = reload(&mut live, &status).await;
+            }
+            Some(command) = command_queue.recv() => match command {
+                DaemonCommand::Leave(reply) => {
+                    tracing::info!("leaving the cluster permanently");
+                    systemd::notify_stopping();
+                    let state_dir = &live.resolved.settings.state_dir;
+                    // The client may have gone away.
+                    let _ = reply.send(leave(&db, &parts, state_dir).await);
+                    break ExitReason::Left;
+                }
+                DaemonCommand::Settings(reply) => {
+                    // The client may have gone away.
+                    let _ = reply.send(settings::list(&live.resolved));
+                }
+                DaemonCommand::Reload(reply) => {
+                    // The client may have gone away.
+                    let _ = reply.send(reload(&mut live, &status).await);
+                }
+            },
+            () = watchdog_tick(&mut watchdog_timer) => notify_if_responsive(&db).await,
+            () = wait_node_stopped(&db) => break ExitReason::Crashed,
+        }
+    };
+    systemd::notify_stopping();
+    let result = stop_node(&db, &parts.dns, end, &mut signals, &stop, servers).await;
+    if end != ExitReason::Left {
+        control.save_events().await;
+    }
+    log.abort();
+    result
+}
+
+/// Logs that the node is running and notifies the service manager. Returns the status line.
+fn announce_ready(db: &NetDb, settings: &Settings) -> String {
+    let status = format!("host {} listening on {}", db.id(), db.local_addr());
+    tracing::info!(node = %db.id(), cluster = %db.cluster(), listen = %db.local_addr(),
+        socket = %settings.socket.display(), "running");
+    systemd::notify_ready(&status);
+    status
+}
+
+/// Spawns the background tasks that detect, log and publish problems until the node stops.
+fn start_monitors(db: &NetDb, parts: &Components, period: Duration) {
+    tokio::spawn(control::health::serve(parts.services.clone(), parts.endpoints.clone()));
+    tokio::spawn(duplicates::watch(db.clone(), period));
+    tokio::spawn(back::serve(db.clone()));
+    tokio::spawn(remote::serve(db.clone(), parts.endpoints.clone()));
+    tokio::spawn(refused::watch(db.clone(), period));
+    tokio::spawn(check_after_startup(
+        db.clone(),
+        parts.networks.clone(),
+        parts.endpoints.clone(),
+        parts.wireguard.clone(),
+    ));
+    tokio::spawn(control::upgrade::watch(db.clone()));
+}
+
+/// Starts the parts of the node: WireGuard, networks, services, this host's endpoints, DNS and devices.
+async fn start_components(
+    db: &NetDb,
+    settings: &Settings,
+    docker: Option<netnode_docker::Config>,
+) -> Result<Components, Failure> {
+    // Leftover tables affect no traffic, and a daemon without privileges can't remove them.
+    let _ = tokio::task::spawn_blocking(netnode_kernel::remove_temporary_tables).await;
+    let wireguard = WireGuard::start(db, settings).await?;
+    let state_dir = &settings.state_dir;
+    let founding = setup::load_founder_pools(state_dir)?;
+    let networks = Networks::start(db, founding, settings);
+    let networks = networks
+        .await
+        .map_err(|error| Failure::new(format!("failed to initialise networks: {error}")))?;
+    let scopes = Scopes::new(db, networks.ipam(), networks.tables());
+    let services = Services::start(db, &networks, &scopes).await;
+    let services = services
+        .map_err(|error| Failure::new(format!("failed to initialise services: {error}")))?;
+    replace::resume(db, networks.ipam(), state_dir);
+    let further = wireguard.further.clone();
+    let endpoints = Endpoints::start(db, &networks, &services, &scopes, settings, further).await;
+    let endpoints = endpoints
+        .map_err(|error| Failure::new(format!("failed to initialise endpoints: {error}")))?;
+    let inventory = docker.as_ref().map(|docker| docker.inventory.clone());
+    if let Some(inventory) = inventory.clone() {
+        endpoints.leave_ports_to_docker(inventory);
+    }
+    let dns = Dns::start(db, &networks, &endpoints, settings, inventory.unwrap_or_default());
+    let dns =
+        dns.map_err(|error| Failure::new(format!("failed to start the DNS server: {error}")))?;
+    let devices = Devices::start(&networks, &endpoints, settings).map_err(Failure::new)?;
+    let contacts = Contacts::start(db, state_dir, settings.timings().monitor_period * 2);
+    Ok(Components { networks, services, endpoints, dns, devices, wireguard, contacts, docker })
+}
+
+/// Hands over this node's ranges, leaves the cluster and cleans up the host. The remaining nodes later
+/// reclaim any ranges that were not transferred in time.
+async fn leave(db: &NetDb, parts: &Components, state_dir: &Path) -> Result<Left, StopError> {
+    let Components { networks, endpoints, devices, .. } = parts;
+    devices.forget_all().await;
+    // If the node has already stopped, there is nothing to hand over.
+    let handover = networks.ipam().hand_over().await.unwrap_or_default();
+    let Handover { taken, left, others } = handover;
+    let mut warnings = Vec::new();
+    if left > 0 && others {
+        let id = db.id();
+        let warning = format!(
+            "timed out transferring {left} address ranges to other hosts. The remaining hosts reclaim them \
+             automatically once they have all been up for a minute, or you can run `netdbctl ipam reclaim {id}` on \
+             one of them"
+        );
+        tracing::warn!("{warning}");
+        warnings.push(warning);
+    }
+    warnings.extend(
+        unnotified_members_warning(db).await.inspect(|warning| tracing::warn!("{warning}")),
+    );
+    let sandboxes = cleanup::detach_all(endpoints).await;
+    let left_cluster = db.leave().await;
+    if let Err(why) = cleanup::sweep(endpoints, state_dir, sandboxes).await {
+        let warning = format!("cleanup of this host is incomplete: {why}");
+        tracing::warn!("{warning}");
+        warnings.push(warning);
+    }
+    left_cluster?;
+    Ok(Left { ranges_handed_over: taken, ranges_left: left, warnings })
+}
+
+/// Returns a warning if some members cannot be notified that this node is leaving.
+async fn unnotified_members_warning(db: &NetDb) -> Option<String> {
+    /// A sample is enough, because any reachable member gossips the leave to the others.
+    const MAX_PINGED_MEMBERS: usize = 8;
+    let mut others = db.members().await.ok()?;
+    others.retain(|info| info.member.id != db.id() && info.state != MemberState::Left);
+    let (up, down): (Vec<_>, Vec<_>) =
+        others.iter().partition(|info| info.state == MemberState::Alive);
+    let asked = up.iter().take(MAX_PINGED_MEMBERS).map(|info| info.member.id);
+    if !others.is_empty()
+        && asked.len() == doctor::reach::unresponsive_members(db, asked).await.len()
+    {
+        return Some(format!(
+            "no other host could be notified that this host is leaving, so a backup of this host could still connect \
+             to the cluster. To prevent that, run `netdbctl host evict {}` on the host that created the cluster",
+            db.id()
+        ));
+    }
+    (!down.is_empty()).then(|| {
+        format!(
+            "could not notify {} that this host is leaving. If a host comes back after all the hosts that it knew \
+             have left, run `netnode join` on it again",
+            short_list(down.into_iter().map(host_label))
+        )
+    })
+}
+
+async fn bind_metrics(address: Option<MetricsAddress>) -> Result<Option<TcpListener>, Failure> {
+    let Some(address) = address.map(MetricsAddress::get) else { return Ok(None) };
+    let failed = |error| {
+        Failure::new(format!("failed to serve metrics on {address}: {error}"))
+            .with_hint("specify a different address with --metrics-listen")
+    };
+    let listener = TcpListener::bind(address).await.map_err(failed)?;
+    // Port 0 lets the system choose one.
+    if let Ok(address) = listener.local_addr() {
+        tracing::info!("serving metrics at http://{address}/metrics");
+    }
+    Ok(Some(listener))
+}
+
+/// Starts the control API server and, if configured, the metrics server.
+fn serve(
+    socket: ControlSocket,
+    metrics: Option<TcpListener>,
+    control: &Arc<Control>,
+    stopping: &watch::Receiver<bool>,
+) -> Vec<Server> {
+    control.spawn_tasks();
+    let api = Server::start(socket, control::router(control.clone()), stopping.clone());
+    let metrics = metrics.map(|listener| {
+        Server::start(listener, control::metrics_router(control.clone()), stopping.clone())
+    });
+    iter::once(api).chain(metrics).collect()
+}
+
+async fn reload(
+    live: &mut LiveSettings,
+    status: &str,
+) -> Result<netnode_api::node::Reloaded, netnode_api::error::Problem> {
+    systemd::notify_reloading();
+    let reloaded = live.reload().await;
+    systemd::notify_ready(status);
+    reloaded
+}
+
+/// Stops the node before the API servers, so that slow clients do not delay the notification of peers.
+async fn stop_node(
+    db: &NetDb,
+    dns: &Dns,
+    end: ExitReason,
+    signals: &mut Signals,
+    stop: &watch::Sender<bool>,
+    servers: Vec<Server>,
+) -> Result<(), Failure> {
+    let orderly = async {
+        let stopped = match end {
+            ExitReason::Signalled => {
+                dns.hand_over().await;
+                let how = stop_reason().await;
+                tracing::info!(?how, "stopping");
+                db.stop(how).await
+            }
+            ExitReason::Left | ExitReason::Crashed => Ok(()),
+        };
+        stop.send_replace(true);
+        for server in servers {
+            server.ended().await;
+        }
+        stopped
+    };
+    tokio::select! {
+        stopped = orderly => match (end, stopped) {
+            (ExitReason::Crashed, _) => Err(Failure::new("netnode stopped unexpectedly because of an internal error")),
+            (_, Ok(())) => {
+                tracing::info!("stopped");
+                Ok(())
+            }
+            (_, Err(error)) => Err(Failure::new(error)),
+        },
+        () = signals.stop() => Err(Failure::new("received a second signal; exiting without a graceful shutdown")),
+    }
+}
+
+async fn stop_reason() -> Farewell {
+    if systemd::host_is_stopping().await { Farewell::ShuttingDown } else { Farewell::Restarting }
+}
+
+impl Signals {
+    pub(crate) fn listen() -> Result<Self, Failure> {
+        let listen = |kind| {
+            let failed =
+                |error| Failure::new(format!("failed to install signal handlers: {error}"));
+            signal(kind).map_err(failed)
+        };
+        Ok(Self {
+            terminate: listen(SignalKind::terminate())?,
+            interrupt: listen(SignalKind::interrupt())?,
+            hangup: listen(SignalKind::hangup())?,
+        })
+    }
+
+    /// Waits for SIGTERM or SIGINT.
+    pub(crate) async fn stop(&mut self) {
+        tokio::select! {
+            _ = self.terminate.recv() => {}
+            _ = self.interrupt.recv() => {}
+        }
+    }
+}
+
+fn watchdog() -> Option<Interval> {
+    systemd::watchdog_interval().map(|period| {
+        let mut interval = interval(period);
+        interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        interval
+    })
+}
+
+/// Waits until a watchdog notification is due. Never returns if the watchdog is disabled.
+async fn watchdog_tick(watchdog_timer: &mut Option<Interval>) {
+    match watchdog_timer {
+        Some(interval) => {
+            interval.tick().await;
+        }
+        None => std::future::pending().await,
+    }
+}
+
+/// Notifies the watchdog if the node answers. Without notifications, the service manager restarts netnode.
+async fn notify_if_responsive(db: &NetDb) {
+    if let Ok(Ok(_)) = timeout(LIVENESS_TIMEOUT, db.info()).await {
+        systemd::notify_watchdog();
+    } else {
+        tracing::error!("watchdog check failed: netnode is not responding");
+    }
+}
+
+/// Waits until the node has stopped.
+async fn wait_node_stopped(db: &NetDb) {
+    // Only the end of the event stream matters here.
+    if let Ok(mut events) = db.events().await {
+        while !matches!(events.next().await, Err(netdb::EventsError::Stopped(_))) {}
+    }
+}
+
+fn open_failure(error: &OpenError) -> Failure {
+    let failure = Failure::new(error);
+    match error {
+        OpenError::NotAMember(_) => {
+            failure.with_hint(format!("{NO_CLUSTER_HINT}; to use a different state directory, specify --state-dir"))
+        }
+        OpenError::Bind(_) => {
+            failure.with_hint("check whether netnode is already running, or specify a different address with --listen")
+        }
+        _ => failure,
+    }
+}

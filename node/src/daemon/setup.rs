@@ -1,0 +1,469 @@
+//! The one-shot commands: `init`, `join`, `config check` and `config show`.
+
+use std::{
+    fmt::Write as _,
+    fs,
+    io::{self, Read, Write},
+    net::SocketAddr,
+    num::NonZeroU16,
+    path::Path,
+    pin::pin,
+    time::Duration,
+};
+
+use netdb::{JoinError, Joined, Joiner, LAST_VERSION, NetDb, NodeId};
+use netnode_api::{
+    client::{Client, ClientError},
+    doctor::{Cause, FIX, Finding},
+    node::Rejoin,
+    settings::Setting,
+    start_failure::StartFailure,
+    text_input,
+};
+use netnode_plan::{
+    records::{ParsePoolError, Pool},
+    wireguard,
+};
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+
+use crate::{
+    Failure,
+    cluster::contacts,
+    diagnose::doctor::founder,
+    ipam::replace,
+    networks::PoolSettings,
+    runtime::{
+        state_file::remove_file,
+        systemd::{self, UNIT},
+    },
+    settings::{self, DEFAULT_CONFIG, Resolved},
+    wireguard::{Host, StoredState, joining},
+};
+
+/// Timeout for the diagnosis that runs after a join.
+const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a member may take to reconnect: each address that doesn't answer takes 15 seconds.
+const REJOIN_TIMEOUT: Duration = Duration::from_mins(3);
+/// How long the service may take to start before a progress message is printed.
+const PROGRESS_NOTE_DELAY: Duration = Duration::from_secs(3);
+/// Maximum number of bytes read as a token from standard input.
+const MAX_TOKEN_BYTES: u64 = 4096;
+
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Self {
+        Self::new(format!("failed to write output: {error}"))
+    }
+}
+
+pub(crate) fn config_check(resolved: &Resolved, out: &mut dyn Write) -> Result<(), Failure> {
+    for warning in &resolved.warnings {
+        writeln!(out, "warning: {warning}")?;
+    }
+    Ok(writeln!(out, "the configuration is valid")?)
+}
+
+/// Prints all settings as JSON, or as an annotated configuration file.
+pub(crate) fn config_show(
+    resolved: &Resolved,
+    json: bool,
+    out: &mut dyn Write,
+) -> Result<(), Failure> {
+    let settings = settings::list(resolved);
+    if json {
+        let text = serde_json::to_string_pretty(&settings).map_err(Failure::new)?;
+        return Ok(writeln!(out, "{text}")?);
+    }
+    let mut group = "";
+    for setting in &settings {
+        if group != setting.group {
+            let blank = if group.is_empty() { "" } else { "\n" };
+            writeln!(out, "{blank}# {}", setting.group)?;
+            group = &setting.group;
+        }
+        let line = settings::file_line(&setting.name, setting.value.clone());
+        writeln!(out, "{line:<36} # {}", setting_annotation(setting))?;
+    }
+    Ok(())
+}
+
+/// Describes a setting's unit, source and default, and whether it is reloadable.
+fn setting_annotation(setting: &Setting) -> String {
+    let mut remark = format!("{}, {}", setting.unit, setting.origin);
+    if setting.value != setting.default {
+        let default = setting.default.as_deref().unwrap_or("not set");
+        let _ = write!(remark, ", default: {default}");
+    }
+    if setting.live {
+        remark.push_str(", live");
+    }
+    remark
+}
+
+pub(crate) async fn init(
+    resolved: &Resolved,
+    protocol: u8,
+    wireguard: bool,
+    out: &mut dyn Write,
+) -> Result<(), Failure> {
+    let token = create_cluster(resolved, protocol, wireguard).await?;
+    let config = &resolved.settings;
+    writeln!(out, "{token}")?;
+    out.flush()?;
+    print_note(&format!(
+        "Created a new cluster with state directory {}.",
+        config.state_dir.display()
+    ));
+    let port = resolved.settings.wireguard_port.map_or(wireguard::DEFAULT_PORT, NonZeroU16::get);
+    // Test the firewall before the daemon starts its own tests.
+    let closed = founder::examine(&resolved.settings, wireguard.then_some(port));
+    start_service(resolved).await?;
+    if protocol < LAST_VERSION {
+        print_note(&format!(
+            "The cluster will upgrade from protocol version {protocol} ten minutes after it starts, unless a host \
+             running an older release has joined by then."
+        ));
+    }
+    if wireguard {
+        let joining = config.listen.port();
+        print_note(&format!(
+            "Allow incoming traffic to this host on UDP port {port} (for WireGuard) and TCP port {joining} (for joining)."
+        ));
+    }
+    print_note(
+        "To add a host, run `netnode join TOKEN ADDRESS` on it with the token above and this host's address.\nThe \
+         token is valid for 24 hours. Keep it secret.",
+    );
+    for finding in &closed {
+        print_note(&format!("warning: {}.", settings::escape_message(&finding.what)));
+    }
+    if closed.iter().any(|finding| finding.is_safe) {
+        print_note(&format!("Run `{FIX}` on this host to add the required firewall rules."));
+    }
+    Ok(())
+}
+
+/// Writes the state of a new cluster, and returns its join token.
+pub(crate) async fn create_cluster(
+    resolved: &Resolved,
+    protocol: u8,
+    wireguard: bool,
+) -> Result<String, Failure> {
+    resolved.check_founding()?;
+    print_setting_warnings(resolved);
+    let config = resolved.settings.to_node_config();
+    let (dir, founding) = (config.state_dir.clone(), PoolSettings::from(&resolved.settings));
+    if wireguard {
+        Host::from(&resolved.settings).check().map_err(|obstacle| {
+            Failure::new(format!("cannot enable WireGuard on this host: {obstacle}"))
+        })?;
+    }
+    let prepare = move || {
+        replace::clear(&dir)?;
+        remove_file(&dir.join(contacts::FILE))?;
+        StoredState::prepare(wireguard.then(StoredState::for_first_host).as_ref(), &dir)?;
+        mark_founder(&dir, founding)
+    };
+    let token = NetDb::init_at(protocol, &config, prepare).await.map_err(Failure::new)?;
+    Ok(token.text)
+}
+
+/// Starts the systemd service if it is installed, or else tells the user how to start netnode. Returns
+/// whether the daemon was started.
+async fn start_service(resolved: &Resolved) -> Result<bool, Failure> {
+    if !systemd::has_unit().await {
+        print_note(
+            "Run `netnode` to start the daemon. For Docker, add `--docker-plugin /run/docker/plugins/netnode.sock`.",
+        );
+        return Ok(false);
+    }
+    let others = settings::differences_from_service(resolved);
+    if !others.is_empty() {
+        print_note(&format!(
+            "{UNIT} was not started because it would not use the settings that you passed to this command. Add these \
+             lines to {DEFAULT_CONFIG}, then run `systemctl restart {UNIT}`:\n{}",
+            others.join("\n")
+        ));
+        return Ok(false);
+    }
+    let socket = &resolved.settings.socket;
+    StartFailure::remove(socket);
+    let mut starting = pin!(systemd::start_unit());
+    let started = if let Ok(started) = timeout(PROGRESS_NOTE_DELAY, &mut starting).await {
+        started
+    } else {
+        print_note(&format!(
+            "Waiting for {UNIT}, which starts once the network is online. Run `systemctl list-jobs` to see what \
+             systemd is waiting for. If you press Ctrl-C, the service will still start."
+        ));
+        starting.await
+    };
+    // With invalid settings the unit starts successfully, but netnode stays idle.
+    if let Some(why) = StartFailure::read(socket)
+        .map(|why| format!("{}; {}", why.message, why.hint))
+        .or(started.err())
+    {
+        // A second attempt would only say that this host is a member already.
+        return Err(Failure::new(format!(
+            "this host is now part of the cluster, but {UNIT} failed to start"
+        ))
+        .with_hint(why));
+    }
+    print_note(&format!("Started {UNIT}."));
+    Ok(true)
+}
+
+/// The marker file on the node that created the cluster, which initially owns all ranges.
+const FOUNDER_FILE: &str = "founder";
+
+/// The cluster-wide settings that were passed to `netnode init`.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Founder {
+    subnet_pool: Option<String>,
+    subnet_pool_v6: Option<String>,
+}
+
+fn mark_founder(state_dir: &Path, PoolSettings { v4, v6 }: PoolSettings) -> io::Result<()> {
+    let text = |pool: Pool| pool.to_setting();
+    let founder = Founder { subnet_pool: v4.map(text), subnet_pool_v6: v6.map(text) };
+    let mut file = fs::File::create(state_dir.join(FOUNDER_FILE))?;
+    file.write_all(&serde_json::to_vec(&founder)?)?;
+    file.sync_all()?;
+    fs::File::open(state_dir)?.sync_all()
+}
+
+/// Records which node the new member replaces, if any. Also removes the marker file of a previous cluster
+/// that this host created.
+fn prepare_member(state_dir: &Path, replaces: Option<NodeId>) -> io::Result<()> {
+    remove_file(&state_dir.join(FOUNDER_FILE))?;
+    match replaces {
+        // Store the ID, because the new node may have the same name as the old node.
+        Some(old) => replace::record(state_dir, &old.to_string()),
+        None => replace::clear(state_dir),
+    }
+}
+
+/// Returns the initial cluster settings, if this node created its cluster.
+pub(crate) fn load_founder_pools(state_dir: &Path) -> Result<Option<PoolSettings>, Failure> {
+    let path = state_dir.join(FOUNDER_FILE);
+    let unusable = |what: &dyn std::fmt::Display| {
+        Failure::new(format!("failed to load {}: {what}", path.display()))
+    };
+    let text = match fs::read_to_string(&path) {
+        Ok(text) => text,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(unusable(&error)),
+    };
+    // Older releases wrote an empty file.
+    let text = if text.is_empty() { "{}" } else { text.as_str() };
+    let founder: Founder = serde_json::from_str(text).map_err(|error| unusable(&error))?;
+    let pool = |text: Option<String>| {
+        text.map(|text| text.parse()).transpose().map_err(|error: ParsePoolError| unusable(&error))
+    };
+    let (v4, v6) = (pool(founder.subnet_pool)?, pool(founder.subnet_pool_v6)?);
+    Ok(Some(PoolSettings { v4, v6 }))
+}
+
+pub(crate) async fn join(
+    resolved: &Resolved,
+    token: &str,
+    peers: &[String],
+    replaces: Option<&str>,
+    out: &mut dyn Write,
+) -> Result<(), Failure> {
+    print_setting_warnings(resolved);
+    contacts::reject_tokens(peers)?;
+    // `"$(cat FILE)"` keeps the byte order mark of the file.
+    let token = token.trim_start_matches(text_input::BOM);
+    let token = if token == "-" { read_token(&mut io::stdin().lock())? } else { token.to_owned() };
+    let joined = match join_cluster(resolved, &token, peers, replaces).await? {
+        Ok(joined) => joined,
+        Err(refusal) => {
+            return rejoin(resolved, Rejoin::new(token, peers.to_vec()), refusal, out).await;
+        }
+    };
+    writeln!(out, "joined cluster {} as host {}", joined.cluster, joined.node)?;
+    out.flush()?;
+    if let Some(off_us) = joined.clock_off {
+        let (seconds, way) = (off_us.unsigned_abs() / 1_000_000, clock_offset_direction(off_us));
+        print_note(&format!(
+            "warning: this host's clock is {seconds} s {way} the rest of the cluster; run `timedatectl set-ntp true`."
+        ));
+    }
+    if joined.name_taken {
+        print_note(&format!(
+            "warning: another running host has the same name. To rename this host, set `name = \"NEW-NAME\"` in \
+             {DEFAULT_CONFIG}. If the other host is an earlier installation of this machine, wait until it is listed \
+             as failed, then run `netdbctl doctor` for instructions."
+        ));
+    }
+    if let Some(old) = replaces {
+        print_note(&format!(
+            "This host will take over the address ranges of host {old} once netnode is running and all other hosts \
+             are reachable."
+        ));
+    }
+    if start_service(resolved).await? {
+        print_faults(&resolved.settings.socket).await;
+    } else {
+        print_note("Then run `netdbctl doctor` to check connectivity to the other hosts.");
+    }
+    Ok(())
+}
+
+/// Joins a cluster and writes the state. The inner error means that this host already belongs to a cluster.
+pub(crate) async fn join_cluster(
+    resolved: &Resolved,
+    token: &str,
+    peers: &[String],
+    replaces: Option<&str>,
+) -> Result<Result<Joined, JoinError>, Failure> {
+    let config = resolved.settings.to_node_config();
+    let (given, warnings) = contacts::resolve_all(peers).await?;
+    let mut dual_stack = config.clone();
+    if given.iter().flat_map(|(_, addresses)| addresses).any(SocketAddr::is_ipv6) {
+        dual_stack.listen = crate::wireguard::listen_address(resolved);
+    }
+    let mut newcomer = match Joiner::new(&dual_stack, token).await {
+        Err(error @ JoinError::AlreadyMember(_)) if replaces.is_none() => {
+            return Ok(Err(error));
+        }
+        newcomer => newcomer?,
+    };
+    print_warnings(&warnings);
+    let (addresses, stored) =
+        joining::prepare(&newcomer, Host::from(&resolved.settings), &given).await?;
+    if stored.is_none() && dual_stack.listen != config.listen {
+        // Without WireGuard, the host will listen on the configured address.
+        drop(newcomer);
+        newcomer = Joiner::new(&config, token).await?;
+    }
+    let (dir, peers) = (config.state_dir.clone(), peers.to_vec());
+    let prepare = move |old| {
+        StoredState::prepare(stored.as_ref(), &dir)?;
+        contacts::store(&dir, peers)?;
+        prepare_member(&dir, old)
+    };
+    let (joined, _) = newcomer.join(&addresses, replaces, prepare).await?;
+    Ok(Ok(joined))
+}
+
+/// Asks the running daemon of an existing member to contact its cluster at new addresses. `refusal` is the
+/// error to report if that daemon is not running.
+async fn rejoin(
+    resolved: &Resolved,
+    request: Rejoin,
+    refusal: JoinError,
+    out: &mut dyn Write,
+) -> Result<(), Failure> {
+    let client = Client::new(&resolved.settings.socket).with_timeout(REJOIN_TIMEOUT);
+    // The socket may belong to a node with another state directory.
+    let stored = NetDb::stored_id(&resolved.settings.state_dir).ok().flatten();
+    let running = client.status().await.ok().map(|status| status.node);
+    if running.is_none() || running != stored.map(|node| node.to_string()) {
+        let hint = "to reconnect this host to its current cluster, start netnode and run this command again";
+        return Err(Failure::new(refusal).with_hint(hint));
+    }
+    let rejoined = client.rejoin(&request).await.map_err(|error| match error {
+        ClientError::Refused(problem) => {
+            Failure { hint: problem.hint, ..Failure::new(problem.message) }
+        }
+        error => Failure::new(error),
+    })?;
+    print_warnings(&rejoined.warnings);
+    let member = settings::escape_message(&rejoined.member);
+    if !rejoined.is_connected {
+        let failure =
+            Failure::new(format!("{member} accepted the token but is not responding over UDP yet"));
+        return Err(failure.with_hint(
+            "netnode will keep trying; run `netdbctl doctor` to check whether a firewall is blocking the traffic",
+        ));
+    }
+    Ok(writeln!(out, "this host is already part of the cluster and is now connected to {member}")?)
+}
+
+/// Prints the faults that prevent the new member from reaching other hosts.
+async fn print_faults(socket: &Path) {
+    let Ok(Ok(found)) = timeout(DIAGNOSIS_TIMEOUT, Client::new(socket).doctor()).await else {
+        return print_note("Run `netdbctl doctor` to check connectivity to the other hosts.");
+    };
+    // A rule that overlays will need is worth adding now.
+    let is_down = |finding: &&Finding| finding.cause == Cause::Down && found.members == 0;
+    for finding in found.findings.iter().filter(|it| it.is_fault || it.is_safe || is_down(it)) {
+        let text = if finding.is_safe { finding.what.clone() } else { finding.told() };
+        print_note(&format!("warning: {}.", settings::escape_message(&text)));
+    }
+    if found.findings.iter().any(|finding| finding.is_safe) {
+        print_note(&format!("Run `{FIX}` on this host to add the required firewall rules."));
+    } else if found.members == 0 {
+        print_note(
+            "No other host has responded yet. To find the cause, run `netdbctl doctor` on this host and on the other \
+             hosts.",
+        );
+    } else if !found.findings.iter().any(|finding| finding.is_fault) {
+        let others = if found.members == 1 { "host" } else { "hosts" };
+        print_note(&format!(
+            "No faults were found between this host and {} other {others}.",
+            found.members
+        ));
+    }
+}
+
+fn clock_offset_direction(off_us: i64) -> &'static str {
+    if off_us > 0 { "ahead of" } else { "behind" }
+}
+
+fn print_setting_warnings(resolved: &Resolved) {
+    print_warnings(&resolved.warnings);
+}
+
+fn print_warnings(warnings: &[impl std::fmt::Display]) {
+    for warning in warnings {
+        print_note(&format!("warning: {}", settings::escape_message(&warning.to_string())));
+    }
+}
+
+/// Prints a note to standard error, ignoring write errors.
+fn print_note(text: &str) {
+    let _ = writeln!(io::stderr(), "{text}");
+}
+
+fn read_token(input: &mut dyn Read) -> Result<String, Failure> {
+    let mut bytes = Vec::new();
+    let failed =
+        |error| Failure::new(format!("failed to read the join token from standard input: {error}"));
+    input.take(MAX_TOKEN_BYTES).read_to_end(&mut bytes).map_err(failed)?;
+    Ok(text_input::decode(&bytes).map_err(failed)?.trim().to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::settings::Sources;
+
+    #[test]
+    fn shown_settings_are_a_valid_file() {
+        let flags = vec![("profile", "wan".to_owned()), ("mtu", "1000".to_owned())];
+        let resolved = Sources { flags, ..Sources::default() }.resolve().unwrap();
+        let mut shown = Vec::new();
+        config_show(&resolved, false, &mut shown).unwrap();
+        let text = String::from_utf8(shown.clone()).unwrap();
+        let line = text.lines().find(|line| line.starts_with("mtu")).unwrap();
+        assert_eq!(
+            line.split_whitespace().collect::<Vec<_>>().join(" "),
+            "mtu = \"1000\" # BYTES, flag --mtu, default: 1400"
+        );
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("shown.toml");
+        fs::write(&path, &shown).unwrap();
+        let again = Sources { config: Some(path), ..Sources::default() }.resolve().unwrap();
+        assert_eq!(format!("{:?}", again.settings), format!("{:?}", resolved.settings));
+    }
+
+    #[test]
+    fn a_token_is_read_without_the_space_around_it() {
+        assert_eq!(read_token(&mut "  ndb1-abc\n".as_bytes()).unwrap(), "ndb1-abc");
+        assert_eq!(read_token(&mut &b"\xff\xfen\0\r\0\n\0"[..]).unwrap(), "n");
+    }
+}

@@ -1,0 +1,98 @@
+//! Keeps the ports of an overlay off its bridge while the network's policy rules are missing.
+
+use std::io;
+
+use netnode_kernel::{Failure, Kernel};
+use netnode_plan::host::{
+    desired::Desired,
+    firewall::{OverlayAccess, OverlayPort},
+    links::{Netns, Seen, Setting},
+    reconcile::{Action, LinkChange},
+};
+
+/// Plans the missing namespaces that need rules. Their rules can be planned only once they exist.
+pub(super) fn plan_namespaces(wanted: &Desired, seen: &Seen) -> Vec<Action> {
+    let add = |at: &Netns| match at {
+        Netns::Network(id) if !seen.contains_key(at) => {
+            enforced(wanted, at).map(|_| Action::AddNamespace(*id))
+        }
+        _ => None,
+    };
+    wanted.firewalls.keys().filter_map(add).collect()
+}
+
+/// Whether an action lets traffic pass a bridge, and therefore follows the rules of overlays. The removal of
+/// links and the settings of bridges precede all such actions.
+pub(super) fn opens_path(action: &Action) -> bool {
+    attached_in(action).is_some() || action.is_entry()
+}
+
+/// Applies actions, but attaches no port in a namespace whose rules aren't in effect.
+pub(super) fn act(kernel: &mut impl Kernel, actions: &[Action], wanted: &Desired) -> Vec<Failure> {
+    let needs_rules =
+        |action: &Action| attached_in(action).and_then(|at| enforced(wanted, at)).is_some();
+    let Some(first) = actions.iter().position(needs_rules) else { return kernel.act(actions) };
+    let (early, late) = actions.split_at(first);
+    let mut failures = kernel.act(early);
+    let lacks_rules = |at: &Netns| {
+        failures.iter().any(|failure| unprotected_by(failure) == Some(at))
+            || matches!(at, Netns::Network(id) if early.contains(&Action::AddNamespace(*id)))
+    };
+    let (withheld, late): (Vec<_>, Vec<_>) = late.iter().cloned().partition(|action| {
+        failures.iter().any(|failure| failure.blocks(action))
+            || (needs_rules(action) && attached_in(action).is_some_and(lacks_rules))
+    });
+    let error = || io::Error::other("the interface or its network's policy rules are missing");
+    failures.extend(withheld.into_iter().map(|action| Failure { action, error: error() }));
+    failures.extend(kernel.act(&late));
+    failures
+}
+
+/// Detaches the guarded ports of the namespaces whose rules have failed, unless earlier rules still guard them. The
+/// next reconciliation that installs the rules attaches them again.
+pub(super) fn detach_unprotected(kernel: &mut impl Kernel, failures: &[Failure], wanted: &Desired) {
+    for failure in failures {
+        let Some(at) = unprotected_by(failure) else { continue };
+        // If a setting of the bridge has failed, the earlier rules see no packets.
+        let kept = matches!(failure.action, Action::Filter { .. })
+            .then(|| kernel.firewall(at).ok())
+            .flatten();
+        let is_open = |port: &&OverlayPort| {
+            port.is_guarded() && !kept.as_ref().is_some_and(|it| it.guards_port(&port.name))
+        };
+        let ports = enforced(wanted, at).into_iter().flat_map(|access| access.ports.values());
+        let detach = ports.filter(is_open).map(|port| Action::Change {
+            at: at.clone(),
+            name: port.name.clone(),
+            change: LinkChange::PortOf(None),
+        });
+        for Failure { action, error } in kernel.act(&detach.collect::<Vec<_>>()) {
+            tracing::warn!(%error, "failed to {action}");
+        }
+    }
+}
+
+fn enforced<'a>(wanted: &'a Desired, at: &Netns) -> Option<&'a OverlayAccess> {
+    wanted.firewalls.get(at)?.access.as_ref().filter(|access| access.is_enforced())
+}
+
+fn attached_in(action: &Action) -> Option<&Netns> {
+    match action {
+        Action::Change { at, change: LinkChange::PortOf(Some(_)), .. } => Some(at),
+        _ => None,
+    }
+}
+
+/// The namespace whose rules are not in effect after a failure.
+fn unprotected_by(failure: &Failure) -> Option<&Netns> {
+    use Setting::{BridgeFilter, BridgeFilterV6};
+    match &failure.action {
+        Action::Filter { at: at @ Netns::Network(_), .. }
+        | Action::Change {
+            at,
+            change: LinkChange::Setting(BridgeFilter | BridgeFilterV6, 1),
+            ..
+        } => Some(at),
+        _ => None,
+    }
+}

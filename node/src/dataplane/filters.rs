@@ -1,0 +1,236 @@
+//! Caches the nftables state that the reconciler last applied to each sandbox and overlay.
+//!
+//! A ruleset may have 100,000 elements, which other programs rarely touch. It is not read back while the
+//! kernel's generation number is unchanged, so an update costs only as much as its difference. The generation
+//! is checked for sandboxes that changed, and for all sandboxes during a full scan.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use netnode_kernel::{Failure, Kernel, KernelError};
+use netnode_plan::host::{
+    firewall::{self, ConntrackFlush, Edits, Firewall, next_generation},
+    lb::Balance,
+    links::{Netns, Seen},
+    reconcile::Action,
+};
+
+use super::view::KernelView;
+
+/// The applied ruleset of each sandbox, and the host's NAT state at the last conntrack flush.
+#[derive(Debug, Default)]
+pub(super) struct FilterCache {
+    applied: BTreeMap<Netns, AppliedFilter>,
+    flush: Option<ConntrackFlush>,
+}
+
+/// The ruleset that was last applied to a sandbox.
+#[derive(Clone, Debug)]
+struct AppliedFilter {
+    generation: u32,
+    rules: Firewall,
+    /// The indexes of links with bandwidth limits. Their chains are created after the link and deleted with
+    /// it.
+    limited: Vec<u32>,
+}
+
+/// The actions that update one sandbox's ruleset.
+#[derive(Debug)]
+pub(super) struct FilterUpdate {
+    at: Netns,
+    pub(super) actions: Vec<Action>,
+    /// The cache entry to store once the actions succeed.
+    result: AppliedFilter,
+}
+
+/// Whether the namespace is a sandbox.
+pub(super) fn is_sandbox(at: &Netns) -> bool {
+    matches!(at, Netns::Sandbox(_))
+}
+
+impl FilterCache {
+    /// Plans the updates for existing sandboxes. Reads rulesets that are not cached, and checks the
+    /// generation of sandboxes that were just scanned.
+    ///
+    /// # Errors
+    /// A required ruleset cannot be read.
+    pub(super) fn plan(
+        &mut self,
+        kernel: &mut impl Kernel,
+        wanted: &firewall::Wanted,
+        view: &KernelView,
+    ) -> Result<Vec<FilterUpdate>, KernelError> {
+        let seen = view.seen();
+        let is_gone = |at: &Netns| view.is_fresh(at) && !seen.contains_key(at);
+        let places = view.possibly_stale();
+        let places =
+            places.unwrap_or_else(|| wanted.keys().chain(self.applied.keys()).cloned().collect());
+        let mut steps = Vec::new();
+        for at in places.iter().filter(|at| **at != Netns::Host) {
+            let Some(firewall) = wanted.get(at).filter(|_| !is_gone(at)) else {
+                self.applied.remove(at);
+                continue;
+            };
+            let mut is_current = |applied: &&AppliedFilter| {
+                (is_sandbox(at) && !view.is_fresh(at))
+                    || kernel.is_unchanged(at, applied.generation)
+            };
+            let applied = self.applied.get(at).filter(&mut is_current);
+            let applied = applied
+                .filter(|applied| applied.limited == rate_limited_indexes(firewall, seen, at));
+            if applied.is_some_and(|applied| applied.rules == *firewall) || !seen.contains_key(at) {
+                continue;
+            }
+            if let Some(step) = applied.and_then(|applied| applied.build_update(at, firewall)) {
+                steps.push(step);
+                continue;
+            }
+            match kernel.firewall(at) {
+                Ok(found) => steps.push(full_update(at, firewall, &found, seen)),
+                // A kernel without nftables has no rules to remove, and optional rules can be skipped.
+                Err(_) if firewall.is_optional() => {}
+                Err(error) => return Err(error),
+            }
+        }
+        // Rulesets that are already correct are cached immediately.
+        let idle = steps.extract_if(.., |step| step.actions.is_empty());
+        self.applied.extend(idle.map(|FilterUpdate { at, result, .. }| (at, result)));
+        Ok(steps)
+    }
+
+    /// Plans the updates from the cache alone, assuming that the kernel matches `before`. Returns `None` if
+    /// the kernel has to be read.
+    pub(super) fn plan_from_cache(
+        &self,
+        wanted: &firewall::Wanted,
+        before: &firewall::Wanted,
+    ) -> Option<Vec<FilterUpdate>> {
+        let mut changed = Vec::new();
+        for (at, was, rules) in wanted.differences(before) {
+            let (_, firewall) = was.zip(rules).filter(|_| *at != Netns::Host)?;
+            // If no rules are desired and none are cached, nothing has to be read.
+            if self
+                .applied
+                .get(at)
+                .map_or(!firewall.is_empty(), |applied| applied.rules != *firewall)
+            {
+                changed.push((at, firewall));
+            }
+        }
+        let changed = changed.into_iter();
+        let steps: Option<Vec<FilterUpdate>> = changed
+            .map(|(at, firewall)| self.applied.get(at)?.build_update(at, firewall))
+            .collect();
+        steps.map(|steps| steps.into_iter().filter(|step| !step.actions.is_empty()).collect())
+    }
+
+    /// Plans the removal of conntrack entries that contradict the host's desired rules. If rules were
+    /// missing, as at startup, connections may have bypassed NAT.
+    pub(super) fn plan_flush(
+        &mut self,
+        wanted: &firewall::Wanted,
+        rules_were_missing: bool,
+    ) -> Option<Action> {
+        let now = ConntrackFlush::of(wanted.get(&Netns::Host)?);
+        let mut ends = self.flush.as_ref().and_then(|before| now.ends_of(before));
+        if ends.is_none() && rules_were_missing {
+            ends = now.untranslated();
+        }
+        let Some(flush) = ends else {
+            self.flush = Some(now);
+            return None;
+        };
+        Some(Action::FlushConntrack { at: Netns::Host, flush })
+    }
+
+    /// Records that the planned conntrack flush succeeded.
+    pub(super) fn record_flush(&mut self, wanted: &firewall::Wanted) {
+        self.flush = wanted.get(&Netns::Host).map(ConntrackFlush::of);
+    }
+
+    /// Caches the results of applied updates, and invalidates the sandboxes whose update failed.
+    pub(super) fn record_applied(&mut self, steps: Vec<FilterUpdate>, failures: &[Failure]) {
+        for FilterUpdate { at, result, .. } in steps {
+            if failures.iter().any(|failure| affects_ruleset(&failure.action, &at)) {
+                self.applied.remove(&at);
+            } else {
+                self.applied.insert(at, result);
+            }
+        }
+    }
+}
+
+fn affects_ruleset(action: &Action, place: &Netns) -> bool {
+    matches!(action, Action::Filter { at, .. } | Action::EndFlows { at, .. } if at == place)
+}
+
+impl AppliedFilter {
+    /// Plans an incremental update, or returns `None` if the change requires a full comparison.
+    fn build_update(&self, at: &Netns, firewall: &Firewall) -> Option<FilterUpdate> {
+        let Self { generation, rules, limited } = self;
+        let edits = match (&rules.access, &firewall.access) {
+            _ if rules == firewall => Edits::new(),
+            (Some(before), Some(now)) => now.edits_since(before, *generation)?,
+            _ => firewall::rebalance(rules, firewall)?,
+        };
+        let pairs = firewall
+            .balances
+            .iter()
+            .filter_map(|(network, balance)| Some((balance, rules.balances.get(network)?)));
+        let pairs = pairs.filter(|(balance, before)| balance.ends_of(before));
+        let gone =
+            pairs.map(|(balance, before)| balance.gone_since(before).collect::<BTreeSet<_>>());
+        let ends = gone.reduce(|one, other| one.union(&other).copied().collect());
+        Some(build_update(at, (firewall, limited.clone()), *generation, edits, ends))
+    }
+}
+
+/// Plans an update from a ruleset that was read from the kernel. Backends may have been removed unnoticed, so
+/// conntrack entries are checked too.
+fn full_update(
+    at: &Netns,
+    firewall: &Firewall,
+    found: &firewall::SeenFirewall,
+    seen: &Seen,
+) -> FilterUpdate {
+    let balances = || firewall.balances.values();
+    let mut gone = firewall::balanced(found);
+    gone.retain(|address| balances().all(|balance| balance.get(*address).is_none()));
+    let ends = balances().any(|balance| !balance.is_empty() || !gone.is_empty());
+    let none = BTreeMap::new();
+    let edits =
+        firewall::edits(&firewall.with_tunnel_hosts(seen), found, seen.get(at).unwrap_or(&none));
+    let wanted = (firewall, rate_limited_indexes(firewall, seen, at));
+    build_update(at, wanted, found.generation, edits, ends.then_some(gone))
+}
+
+/// The indices of the links with bandwidth limits that a sandbox has.
+fn rate_limited_indexes(firewall: &Firewall, seen: &Seen, at: &Netns) -> Vec<u32> {
+    let names = firewall.limits.values().flat_map(|limited| &limited.links);
+    let links = names.filter_map(|name| seen.get(at)?.get(name));
+    links.filter(|link| link.mark.is_some()).map(|link| link.index).collect()
+}
+
+/// Builds an update from edits. If `gone` is set, stale flows are ended too, including flows to these
+/// addresses, which are no longer load-balanced.
+fn build_update(
+    at: &Netns,
+    (firewall, limited): (&Firewall, Vec<u32>),
+    generation: u32,
+    edits: Edits,
+    gone: Option<BTreeSet<IpAddr>>,
+) -> FilterUpdate {
+    let mut actions = Vec::new();
+    let mut result = AppliedFilter { generation, rules: firewall.clone(), limited };
+    if !edits.is_empty() {
+        result.generation = next_generation(generation);
+        actions.push(Action::Filter { at: at.clone(), generation, edits });
+    }
+    if let Some(gone) = gone {
+        let balances: Vec<Balance> = firewall.balances.values().cloned().collect();
+        actions.push(Action::EndFlows { at: at.clone(), balances, gone });
+    }
+    FilterUpdate { at: at.clone(), actions, result }
+}

@@ -1,0 +1,52 @@
+//! Tests whether third-party firewalls on this host accept cluster traffic, for `doctor` and the path tests.
+
+use std::{io, net::SocketAddr};
+
+use netnode_kernel::{Freshness, test_firewalls};
+use netnode_plan::host::firewall::{
+    Opening,
+    testing::{Dropper, Outcome, PacketKind, Peer, TestPacket, Transport},
+};
+
+/// The hosts whose packets the firewall must accept.
+#[derive(Clone, Debug)]
+pub(crate) enum Senders {
+    /// Cluster members, all of which must be accepted.
+    Members(Vec<Peer>),
+    /// Sample addresses of hosts that may join. One accepted address is enough, because a firewall may allow
+    /// only the LAN.
+    NonMembers(Vec<Peer>),
+}
+
+/// Returns the ports and protocols in `openings` that a firewall blocks. A UDP port that follows
+/// [`Opening::Esp`] is tested as decrypted IPsec traffic. Blocks the thread.
+pub(crate) fn closed(
+    senders: &Senders,
+    openings: &[Opening],
+    freshness: Freshness,
+) -> io::Result<Vec<(Opening, Dropper)>> {
+    let (Senders::Members(peers) | Senders::NonMembers(peers)) = senders;
+    let mut packets = Vec::new();
+    let mut kind = PacketKind::First;
+    for opening in openings {
+        let (transport, port) = match *opening {
+            Opening::Udp(port) => (Transport::Udp, port),
+            Opening::Tcp(port) => (Transport::Tcp, port),
+            Opening::Esp => (Transport::Esp, 0),
+        };
+        packets.extend(peers.iter().map(|Peer { address, link, own }| {
+            let (link, client, server) = (link.clone(), *address, SocketAddr::new(*own, port));
+            TestPacket { link, client, server, transport, kind }
+        }));
+        kind = if *opening == Opening::Esp { PacketKind::Decrypted } else { PacketKind::First };
+    }
+    let outcomes = test_firewalls(&packets, freshness)?;
+    let results = openings.iter().zip(outcomes.chunks(peers.len().max(1)));
+    let closed = results.filter_map(|(opening, outcomes)| {
+        let dropper = outcomes.iter().find_map(Outcome::foreign_dropper)?;
+        let is_enough =
+            matches!(senders, Senders::NonMembers(_)) && outcomes.iter().any(Outcome::has_passed);
+        (!is_enough).then(|| (*opening, dropper.clone()))
+    });
+    Ok(closed.collect())
+}

@@ -1,0 +1,198 @@
+//! The task that stores this host's endpoints and computes the desired kernel state from them and the tables.
+//! The task passes each plan to the reconciler, the IPsec driver and the path tests, and publishes the state
+//! of every endpoint.
+//!
+//! | Module | Responsibility |
+//! | --- | --- |
+//! | `client`, `snapshot` | the interface to the rest of the daemon |
+//! | `task` | the event loop and the distribution of plans |
+//! | `edits`, `store`, `history` | adding, removing and persisting endpoints |
+//! | `states`, `outcome` | deriving endpoint states from the plan and the reconciler's report |
+//! | `ports`, `process_ports` | reserving published ports, and sharing them with host processes |
+//! | `ingress_ports` | persisting the internal ports of the routing mesh |
+//! | `recovery` | reading backends from the kernel after a restart |
+//! | `encryption`, `path_tests` | clients of the IPsec and path test drivers |
+//! | `external_drivers` | states reported by external network drivers |
+//! | `docker_gateway` | the ports of containers on Docker's gateway bridge |
+//! | `survey` | the host's own network configuration |
+
+mod client;
+mod docker_gateway;
+mod edits;
+mod encryption;
+mod external_drivers;
+pub(crate) mod history;
+mod ingress_ports;
+mod outcome;
+mod path_tests;
+pub(crate) mod ports;
+mod process_ports;
+mod recovery;
+mod snapshot;
+mod states;
+pub(crate) mod store;
+mod survey;
+mod task;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::Arc,
+};
+
+use netdb::{NetDb, NodeId, ServeError, Stopped};
+use netnode_api::doctor::Cause;
+use netnode_kernel::{Linux, Sandboxes};
+use netnode_plan::{
+    host::{
+        lb::Explained,
+        paths,
+        planner::{Busy, ETHERNET_MTU, Host, Locals, OwnRow, State},
+        tunnels::Tunnels,
+    },
+    records::{EndpointId, ServiceId},
+};
+use tokio::sync::{mpsc, oneshot, watch};
+
+pub(crate) use client::{DriverRegistration, PlanningClient};
+pub(crate) use edits::{AddError, Edit, Removed, StoredEndpoints};
+use encryption::IpsecClient;
+use external_drivers::ExternalDrivers;
+use ingress_ports::IngressPortStore;
+use path_tests::PathTests;
+use ports::{DockerPorts, HeldPorts, Ports};
+use process_ports::ProcessPorts;
+pub(crate) use snapshot::{EndpointsSnapshot, Forwarding};
+pub(crate) use survey::Survey;
+use task::{LoggedFaults, Planning, Reconciler};
+
+use crate::{
+    networks::tables::Tables,
+    runtime::fallbacks::Fallback,
+    settings::{Settings, Switch},
+};
+
+const PERSIST: Fallback = Fallback::note(
+    Cause::Setting,
+    "keep the networks' namespaces mounted on the host",
+    "containers lose connectivity while netnode is stopped. Specify a --state-dir that has the same path on the \
+     host, such as /var/lib/netnode",
+);
+
+/// The subdirectory of the state directory that holds the namespaces of networks.
+pub(crate) const NAMESPACES_DIR: &str = "namespaces";
+/// Capacity of the command queue. Senders wait when it is full.
+const MAX_COMMANDS: usize = 128;
+
+/// A request to the planning task.
+pub(crate) enum Command {
+    /// Adds or removes an endpoint.
+    Edit(Edit),
+    /// Replans, which applies earlier removals.
+    Plan(oneshot::Sender<()>),
+    /// Sets the error for each sandbox whose egress link could not be created.
+    EgressErrors(BTreeMap<String, String>),
+    /// Returns this host's rows that do not match its endpoints.
+    CompareRows { tunnels: Vec<IpAddr>, reply: oneshot::Sender<BTreeSet<OwnRow>> },
+    /// Releases netnode's reservations of the service ports that Docker publishes on this host.
+    DockerPorts { ports: DockerPorts, released: oneshot::Sender<()> },
+    /// The container of a waiting endpoint is running, but its sandbox can't be found.
+    HandOverFailed { id: EndpointId, state: State, reply: oneshot::Sender<()> },
+    /// Allows plans to be applied to the kernel.
+    StartReconciling,
+    /// Updates the host's own network configuration.
+    Survey { survey: Survey, reply: oneshot::Sender<()> },
+    /// Describes how this host load-balances the virtual IPs of these services.
+    Explain { services: Vec<ServiceId>, reply: oneshot::Sender<Vec<(ServiceId, Vec<Explained>)>> },
+    /// No other node is reachable, so all other nodes count as failed.
+    Isolated,
+    /// Another node is up and its rows have arrived, or the cluster has no other nodes.
+    PeersReached,
+    /// Returns the paths that are ready for tests.
+    TestablePaths { reply: oneshot::Sender<BTreeSet<paths::Path>> },
+    /// Retests all paths to other hosts, and returns those paths.
+    TestPaths { focus: BTreeSet<NodeId>, reply: oneshot::Sender<Vec<paths::Path>> },
+    /// Stores the latest result of testing third-party firewalls with forwarded packets.
+    Forwarding { result: Arc<Forwarding>, reply: oneshot::Sender<()> },
+    /// Other nodes have had time to publish their rows, so kernel state without a row is now stale.
+    RowsComplete,
+}
+
+/// Why the planning task failed to start.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum StartError {
+    #[error(transparent)]
+    Serve(#[from] ServeError),
+    #[error(transparent)]
+    Stopped(#[from] Stopped),
+}
+
+/// Spawns the planning task with the endpoints that were loaded from disk.
+pub(crate) async fn start(
+    db: &NetDb,
+    tables: &Tables,
+    settings: &Settings,
+    sandboxes: &Sandboxes,
+    (locals, stored): (&Arc<Locals>, StoredEndpoints),
+) -> Result<PlanningClient, StartError> {
+    let state_dir = &settings.state_dir;
+    let (linux, kernel) = match Linux::new(&state_dir.join(NAMESPACES_DIR), sandboxes.clone()) {
+        Ok(linux) => (Some(linux), Ok(())),
+        Err(error) => (None, Err(Arc::new(error))),
+    };
+    if linux.as_ref().is_some_and(Linux::has_transient_namespaces) {
+        let folder = state_dir.display();
+        PERSIST
+            .fail(format!("netnode runs in a private mount namespace, and {folder} is not shared"));
+    }
+    let host = host(db, settings).await?;
+    let (mut planner, linux, has_entrances) =
+        recovery::start(host, linux, locals, &stored.quarantined).await?;
+    let entrances = IngressPortStore::load(state_dir);
+    planner.handle_entrances(entrances.saved().clone());
+    let (commands, queue) = mpsc::channel(MAX_COMMANDS);
+    let (publisher, snapshot) = watch::channel(EndpointsSnapshot::initial(&planner, has_entrances));
+    let (drivers, ports) = (watch::Sender::default(), HeldPorts::default());
+    let host_processes = ProcessPorts::load(state_dir);
+    let planning = Planning {
+        planner,
+        db: db.clone(),
+        tables: tables.clone(),
+        commands: queue,
+        snapshot: publisher,
+        stored,
+        reconciler: Reconciler::new(linux, settings.timings().reconcile_period),
+        ipsec: IpsecClient::start(db).await?,
+        drivers: drivers.subscribe(),
+        paths: PathTests::start(db, settings, sandboxes).await?,
+        ports: Ports {
+            held: ports.clone(),
+            busy: Busy::new(),
+            host_processes,
+            docker_candidates: BTreeSet::new(),
+            entrances,
+        },
+        docker_gateway: docker_gateway::GatewayWatch::new(sandboxes.clone()),
+        logged: LoggedFaults::default(),
+    };
+    tokio::spawn(planning.run());
+    let attach_timeout = settings.timings().attach_timeout;
+    Ok(PlanningClient { commands, snapshot, kernel, drivers, ports, attach_timeout })
+}
+
+/// The description of the host that the planner uses until the first survey.
+async fn host(db: &NetDb, settings: &Settings) -> Result<Host, Stopped> {
+    let resolver = settings.dns_listen.map(|address| address.0);
+    Ok(Host {
+        node: db.id(),
+        vxlan_port: settings.vxlan_port.get(),
+        sealed_port: settings.to_ipsec_port(),
+        names_at: resolver.filter(|_| settings.dns_gateways == Switch::On),
+        resolver,
+        labels: settings.labels.0.clone(),
+        tunnels: Tunnels::at(db.info().await?.node.member.addr.ip()),
+        uplink_mtu: ETHERNET_MTU,
+        links: BTreeMap::new(),
+        names: BTreeMap::new(),
+    })
+}

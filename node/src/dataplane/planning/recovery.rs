@@ -1,0 +1,74 @@
+//! Recovers service backends from the packet filters of sandboxes after a restart, so that remote backends
+//! stay in use until another host is reachable.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use netdb::Stopped;
+use netnode_kernel::{Kernel, Linux, bridge_tracking};
+use netnode_plan::{
+    host::{
+        firewall,
+        lb::Remembered,
+        links::Netns,
+        planner::{Host, Local, Locals, Planner},
+        policy::HostSetup,
+    },
+    records::NetworkId,
+};
+use tokio::task;
+
+use super::store::QuarantinedAddress;
+
+/// Maximum number of sandboxes per network to search for backends. All sandboxes have the same backends,
+/// unless an attach was interrupted.
+const MAX_SANDBOXES_READ: usize = 3;
+
+/// Creates a planner with the recovered backends, and returns whether the kernel still forwards ingress
+/// ports. Must run before the kernel is changed.
+pub(super) async fn start(
+    host: Host,
+    kernel: Option<Linux>,
+    locals: &Arc<Locals>,
+    quarantined: &[QuarantinedAddress],
+) -> Result<(Planner, Option<Linux>, bool), Stopped> {
+    let mut planner = Planner::new(host, Arc::clone(locals));
+    let Some(mut kernel) = kernel else { return Ok((planner, None, false)) };
+    let (locals, quarantined) = (Arc::clone(locals), quarantined.to_vec());
+    let reading = task::spawn_blocking(move || {
+        let found = read_backends(&mut kernel, &locals, &quarantined);
+        let host = kernel.firewall(&Netns::Host);
+        (kernel, found, bridge_tracking(), host.is_ok_and(|host| firewall::has_entrances(&host)))
+    });
+    let (kernel, found, bridge_tracking, has_entrances) = reading.await.map_err(|_| Stopped)?;
+    // The first survey of the host may fail, which must not block restricted endpoints.
+    planner.handle_setup(HostSetup { bridge_tracking, ..HostSetup::default() });
+    planner.handle_remembered(found);
+    Ok((planner, Some(kernel), has_entrances))
+}
+
+fn read_backends(
+    kernel: &mut impl Kernel,
+    locals: &Locals,
+    quarantined: &[QuarantinedAddress],
+) -> BTreeMap<NetworkId, Remembered> {
+    let mut sandboxes: BTreeMap<NetworkId, Vec<&str>> = BTreeMap::new();
+    for local in locals.values().filter(|local| !local.is_waiting()) {
+        sandboxes.entry(local.network).or_default().push(&local.netns);
+    }
+    let mut all = BTreeMap::new();
+    for (network, sandboxes) in sandboxes {
+        let of_ended = quarantined.iter().map(|entry| (entry.network, entry.address));
+        let own = locals.values().flat_map(Local::all_addresses).chain(of_ended);
+        let own = own.filter(|(on, _)| *on == network).map(|(_, net)| net.addr()).collect();
+        // Skip sandboxes that have ended.
+        let mut read = sandboxes.into_iter().filter_map(|sandbox| {
+            let found = kernel.firewall(&Netns::of_sandbox(sandbox)).ok()?;
+            Some(firewall::slots(&found))
+        });
+        if let Some(slots) = read.by_ref().take(MAX_SANDBOXES_READ).find(|slots| !slots.is_empty())
+        {
+            all.insert(network, Remembered::new(slots, own));
+        }
+    }
+    all
+}

@@ -1,0 +1,246 @@
+//! Persists this host's endpoints. The file is written before an address is used, and is loaded before any
+//! address is allocated.
+
+use std::{
+    path::Path,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use ipnet::IpNet;
+use netnode_plan::{
+    cow_map::CowMap,
+    host::planner::{Local, Locals},
+    records::{EndpointId, NetworkId},
+};
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use super::history::History;
+use crate::runtime::state_file::{StateFile, StateFileError};
+
+/// The file name in the state directory.
+const FILE: &str = "endpoints.json";
+
+/// A released address that must not be reallocated yet, even after a restart.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct QuarantinedAddress {
+    pub(crate) network: NetworkId,
+    pub(crate) address: IpNet,
+    /// The start of the quarantine, in seconds since the Unix epoch.
+    since_s: u64,
+}
+
+impl QuarantinedAddress {
+    /// Starts the quarantine of `addresses` at the current time.
+    pub(super) fn from_now(addresses: &[(NetworkId, IpNet)]) -> impl Iterator<Item = Self> {
+        let since_s = now_s();
+        addresses.iter().map(move |(network, address)| Self {
+            network: *network,
+            address: *address,
+            since_s,
+        })
+    }
+}
+
+/// Seconds since the Unix epoch.
+pub(crate) fn now_s() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
+}
+
+#[derive(Default, Deserialize)]
+struct Content {
+    /// The endpoints, stored as a list because their IDs cannot be JSON keys.
+    endpoints: Vec<(EndpointId, Local)>,
+    #[serde(default)]
+    resting: Vec<QuarantinedAddress>,
+    #[serde(default)]
+    history: History,
+}
+
+/// The endpoints file, with a cache of each endpoint's JSON.
+#[derive(Debug)]
+pub(crate) struct Store {
+    file: StateFile,
+    /// How long a released address is quarantined.
+    quarantine: Duration,
+    /// The endpoints as of the last save. `json_cache` holds their serialised form.
+    saved: Locals,
+    json_cache: CowMap<EndpointId, String>,
+    pub(crate) history: watch::Sender<History>,
+}
+
+impl Store {
+    pub(crate) fn new(state_dir: &Path, quarantine: Duration) -> Self {
+        Self {
+            file: StateFile::new(state_dir, FILE),
+            quarantine,
+            saved: Locals::new(),
+            json_cache: CowMap::new(),
+            history: watch::Sender::default(),
+        }
+    }
+
+    /// Loads the endpoints and the addresses that are still quarantined.
+    pub(crate) fn load(&self) -> Result<(Locals, Vec<QuarantinedAddress>), StateFileError> {
+        let Content { mut endpoints, mut resting, history } = self.file.load()?;
+        self.history.send_replace(history);
+        let ahead_s = self.file.clock_rollback().as_secs();
+        for end_s in endpoints.iter_mut().filter_map(|(_, local)| local.drained_s.as_mut()) {
+            *end_s = end_s.saturating_sub(ahead_s);
+        }
+        self.expire_quarantine(&mut resting);
+        Ok((endpoints.into_iter().collect(), resting))
+    }
+
+    /// Drops addresses whose quarantine has expired. Uses the absolute time difference, so that setting the
+    /// clock back cannot prolong a quarantine indefinitely.
+    pub(super) fn expire_quarantine(&self, resting: &mut Vec<QuarantinedAddress>) {
+        let (now_s, quarantine_s) = (now_s(), self.quarantine.as_secs());
+        resting.retain(|address| now_s.abs_diff(address.since_s) < quarantine_s);
+    }
+
+    /// Replaces the file; durable when this returns. Only endpoints that changed are serialised again.
+    pub(super) fn save(
+        &mut self,
+        endpoints: &Locals,
+        resting: &[QuarantinedAddress],
+    ) -> Result<(), StateFileError> {
+        let mut json_cache = self.json_cache.clone();
+        self.file.save_fields(|json| {
+            for (id, _, local) in endpoints.changes_since(&self.saved) {
+                match local {
+                    Some(local) => json_cache.insert(*id, serde_json::to_string(&(id, local))?),
+                    None => drop(json_cache.remove(id)),
+                }
+            }
+            json.reserve(json_cache.values().map(|text| text.len() + 1).sum());
+            json.push_str(r#""endpoints":["#);
+            for (nth, text) in json_cache.values().enumerate() {
+                json.push_str(if nth == 0 { "" } else { "," });
+                json.push_str(text);
+            }
+            json.push_str(r#"],"resting":"#);
+            json.push_str(&serde_json::to_string(resting)?);
+            json.push_str(r#","history":"#);
+            json.push_str(&serde_json::to_string(&*self.history.borrow())?);
+            Ok(())
+        })?;
+        (self.saved, self.json_cache) = (endpoints.clone(), json_cache);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use netdb::Name;
+    use netnode_plan::{
+        host::planner::EgressLink,
+        records::{Aliases, Backend, LinkName, Mac},
+    };
+
+    use super::*;
+
+    const RESOLV_CONF: &str = r##"{"path":"/run/api/resolv.conf","before":"# none\n","after":"nameserver 127.0.0.11\n"}"##;
+
+    const NAMESPACE: &str = r#"{"boot":"0b1c","cookie":7}"#;
+
+    fn name(text: &str) -> Name {
+        Name::new(text).unwrap()
+    }
+
+    #[test]
+    fn what_is_saved_is_loaded() {
+        let folder = tempfile::tempdir().unwrap();
+        let quarantine_s = 60;
+        let mut store = Store::new(folder.path(), Duration::from_secs(quarantine_s));
+        assert_eq!(store.load().unwrap(), (Locals::new(), Vec::new()));
+        let local = Local {
+            namespace: Some(serde_json::from_str(NAMESPACE).unwrap()),
+            default_route: true,
+            gw_priority: -1,
+            moves: 3,
+            published: ["[::1]:8080:80/udp", "90-99:90-99", "9:9/sctp"]
+                .map(|p| p.parse().unwrap())
+                .into(),
+            egress_link: Some(EgressLink {
+                network: NetworkId([2; 16]),
+                interface: LinkName::new("gw0").unwrap(),
+                addresses: vec!["172.18.0.2/20".parse().unwrap()],
+                mac: Mac([2, 0, 0, 0, 0, 2]),
+                id: None,
+            }),
+            backend: Some(Backend::new(name("api"), name("api.1"))),
+            drained_s: Some(7),
+            resolv_conf: Some(serde_json::from_str(RESOLV_CONF).unwrap()),
+            key: Some("docker:7".into()),
+            handed_over: true,
+            ..Local::new(
+                NetworkId([1; 16]),
+                name("api-1"),
+                "/run/netns/api".into(),
+                LinkName::new("eth0").unwrap(),
+                vec!["10.0.0.2/20".parse().unwrap()],
+                Mac([2, 0, 0, 0, 0, 1]),
+            )
+        };
+        // Earlier releases parse this field, and know single ports of TCP and UDP only.
+        let stored = serde_json::to_value(&local).unwrap();
+        assert_eq!(stored["published"], serde_json::json!(["[::1]:8080:80/udp"]));
+        assert_eq!(local.networks().count(), local.interfaces().count());
+        assert_eq!(local.all_addresses().count(), 2);
+        let addresses: Vec<_> = local.all_addresses().collect();
+        let mut resting: Vec<QuarantinedAddress> =
+            QuarantinedAddress::from_now(&addresses).collect();
+        assert_eq!(resting.len(), 2);
+        let all: Locals = [(EndpointId([9; 16]), local)].into();
+        store.save(&all, &resting).unwrap();
+        assert_eq!(store.load().unwrap(), (all.clone(), resting.clone()));
+        for at in [now_s() - quarantine_s, now_s() + 2 * quarantine_s] {
+            resting[0].since_s = at;
+            store.save(&all, &resting).unwrap();
+            assert_eq!(store.load().unwrap(), (all.clone(), resting[1..].to_vec()));
+        }
+        let mut other = all.clone();
+        for local in other.values_mut() {
+            local.moves += 1;
+        }
+        store.save(&other, &[]).unwrap();
+        assert_eq!(store.load().unwrap().0, other);
+        // Setting the clock back after the save must not prolong draining.
+        let file = fs::File::open(folder.path().join(FILE)).unwrap();
+        file.set_modified(SystemTime::now() + Duration::from_hours(3)).unwrap();
+        assert!(store.load().unwrap().0.values().all(|local| local.drained_s == Some(0)));
+    }
+
+    #[test]
+    fn earlier_releases_read_the_short_aliases() {
+        #[derive(Deserialize)]
+        struct Earlier {
+            aliases: Vec<Name>,
+        }
+        let all = ["a.".repeat(40) + "long"].into_iter().chain((0..40).map(|n| format!("a{n}")));
+        let aliases = Aliases::new(all.map(|text| text.try_into().unwrap()).collect()).unwrap();
+        let text = serde_json::to_string(&aliases).unwrap();
+        let Earlier { aliases: short } = serde_json::from_str(&text).unwrap();
+        assert_eq!((short.len(), &short[0]), (32, &name("a0")));
+        assert_eq!(serde_json::from_str::<Aliases>(&text).unwrap(), aliases);
+    }
+
+    #[test]
+    fn what_was_saved_before_there_were_services_is_loaded() {
+        let folder = tempfile::tempdir().unwrap();
+        let id = (1..=16).map(|n| n.to_string()).collect::<Vec<_>>().join(",");
+        let text = format!(
+            r#"{{"version":1,"endpoints":[[[{id}],{{"network":[{id}],"name":"api-1","aliases":[],
+            "sandbox":"/run/netns/api","interface":"eth0","addresses":["10.0.0.2/20"],
+            "mac":[2,0,0,0,0,1],"default_route":true,"moves":3}}]]}}"#
+        );
+        fs::write(folder.path().join(FILE), text).unwrap();
+        let all = Store::new(folder.path(), Duration::ZERO).load().unwrap();
+        let [local] = all.0.values().collect::<Vec<_>>()[..] else { panic!("{all:?}") };
+        assert_eq!((local.moves, &local.published, &local.backend), (3, &vec![], &None));
+        assert_eq!((&local.resolv_conf, &local.namespace), (&None, &None));
+    }
+}

@@ -1,0 +1,592 @@
+//! One reconciliation: reads the kernel's state, applies the difference to the desired state, and verifies
+//! the result. The loop in [`reconciler`](super::reconciler) decides when to run it.
+
+use std::{collections::BTreeMap, io, sync::Arc};
+
+use netnode_kernel::{Failure, Kernel, KernelError};
+use netnode_plan::host::{
+    desired::Desired,
+    firewall::{self, FilterFeature},
+    links::{Kind, Netns, Seen},
+    policy,
+    reconcile::{Action, LinkChange, Obstacle, Plan, plan_filters},
+};
+
+use super::{
+    access_overlay,
+    filters::{FilterCache, FilterUpdate, is_sandbox},
+    rejections::{self, Rejected, rejected_in},
+    view::KernelView,
+};
+
+/// Maximum number of apply rounds before the remaining actions are reported. Several may be needed, because
+/// the kernel frees link names and VNIs only shortly after their namespace is deleted.
+const MAX_ROUNDS: usize = 3;
+/// Maximum number of sandboxes per periodic scan. A scan delays changes by about 1 ms per sandbox on a busy
+/// machine.
+const SANDBOXES_PER_SCAN: usize = 32;
+
+/// The outcome of a reconciliation.
+#[derive(Debug, Default)]
+pub struct Report {
+    /// The number of actions attempted.
+    pub steps: usize,
+    /// Conditions that prevent part of the desired state from being applied.
+    pub obstacles: Vec<Obstacle>,
+    /// The actions that failed in the last round.
+    pub failures: Vec<Failure>,
+    /// The actions still needed after the last round. Empty if the kernel has converged.
+    pub pending: Vec<Action>,
+    /// The error from enabling IP forwarding, without which endpoints have no egress.
+    pub closed: Option<KernelError>,
+    /// The features whose rules the kernel rejects.
+    pub rejected: Rejected,
+}
+
+impl Report {
+    /// Whether the kernel matches the desired state, except where `obstacles` prevent that.
+    pub fn is_settled(&self) -> bool {
+        self.pending.is_empty()
+    }
+
+    /// The error from installing the rules of the host or of an overlay, unless `rejected` describes it.
+    pub fn filter_error(&self) -> Option<String> {
+        let is_filter = |it: &&Failure| {
+            matches!(&it.action, Action::Filter { at, .. } if !is_sandbox(at))
+                && !matches!(rejected_in(it), Some(Netns::Network(_)))
+        };
+        self.failures.iter().find(is_filter).map(|failure| failure.error.to_string())
+    }
+
+    /// Whether only failed actions remain, so that callers waiting for other actions can stop waiting.
+    pub fn is_at_its_end(&self) -> bool {
+        self.pending.len() <= self.failures.len()
+    }
+}
+
+/// Compares and applies repeatedly, until no actions remain or the round limit is reached.
+///
+/// # Errors
+/// The kernel can't be read. Actions that were already applied are not rolled back.
+pub fn reconcile(kernel: &mut impl Kernel, wanted: &Desired) -> Result<Report, KernelError> {
+    let view = KernelView::read_all(kernel, wanted)?;
+    compare(kernel, wanted, &mut FilterCache::default(), view).map(|(report, _)| report)
+}
+
+/// Reconciles starting from a cached view, and returns the updated view with the report.
+fn compare(
+    kernel: &mut impl Kernel,
+    wanted: &Desired,
+    filter_cache: &mut FilterCache,
+    mut view: KernelView,
+) -> Result<(Report, KernelView), KernelError> {
+    let mut report = Report::default();
+    let namespaces = access_overlay::plan_namespaces(wanted, view.seen());
+    let is_known = namespaces.is_empty()
+        || (kernel.act(&namespaces).is_empty() && view.record(&namespaces, wanted));
+    if !is_known {
+        view = KernelView::read_all(kernel, wanted)?;
+    }
+    for round in 0..=MAX_ROUNDS {
+        let seen = view.seen();
+        // Install firewall rules before creating the links that they protect.
+        let filters = read_host_firewall(kernel, &wanted.firewalls, seen)?;
+        report.pending = plan_filters(&wanted.firewalls, &filters, seen);
+        let rules_were_missing = !report.pending.is_empty();
+        let plan = view.plan(&wanted.links);
+        report.obstacles = plan.obstacles;
+        let mut steps = filter_cache.plan(kernel, &wanted.firewalls, &view)?;
+        report.pending.extend(order_actions(plan.actions, &mut steps));
+        report.pending.extend(plan_policy_routing(kernel, wanted, seen)?);
+        let flush = filter_cache.plan_flush(&wanted.firewalls, rules_were_missing);
+        report.pending.extend(flush.clone());
+        if let Some(host) = filters.get(&Netns::Host) {
+            report.pending.sort_by_key(|action| !precedes_rules(action, wanted, seen, host));
+        }
+        let settled = report.is_settled();
+        if settled {
+            report.failures.clear();
+        } else if round < MAX_ROUNDS {
+            report.steps += report.pending.len();
+            report.failures = act(kernel, &report.pending, wanted);
+            filter_cache.record_applied(steps, &report.failures);
+            if round + 1 == MAX_ROUNDS {
+                access_overlay::detach_unprotected(kernel, &report.failures, wanted);
+            }
+            let failures: Vec<&Action> = report.failures.iter().map(|f| &f.action).collect();
+            if flush.as_ref().is_some_and(|end| !failures.contains(&end)) {
+                filter_cache.record_flush(&wanted.firewalls);
+            }
+        }
+        // Enable forwarding only after the rules that block unwanted traffic are installed.
+        report.closed = kernel.forward(&wanted.forwarded(), seen).err();
+        if settled || round == MAX_ROUNDS {
+            break;
+        }
+        let known = report.failures.is_empty() && view.record_if_partial(&report.pending, wanted);
+        if !known {
+            view = KernelView::read_all(kernel, wanted)?;
+        }
+    }
+    for failure in &report.failures {
+        if let Some(at @ Netns::Network(_)) = rejected_in(failure) {
+            let why = rejections::describe(FilterFeature::Policies, &failure.error);
+            report.rejected.insert((at.clone(), FilterFeature::Policies), why);
+        }
+    }
+    Ok((report, view))
+}
+
+/// Whether an action removes a link that is about to lose the host's rules. The link must be removed first, because
+/// its containers may still be running.
+fn precedes_rules(
+    action: &Action,
+    wanted: &Desired,
+    seen: &Seen,
+    rules: &firewall::SeenFirewall,
+) -> bool {
+    let Action::RemoveLink { at, name } = action else { return false };
+    let Some(link) = seen.get(at).and_then(|links| links.get(name)) else { return false };
+    let stays = |bridge| wanted.firewalls.get(at).is_some_and(|it| it.bridges.contains_key(bridge));
+    match (at, &link.port_of) {
+        (Netns::Host, Some((bridge, _))) => rules.guards_port(name) || !stays(bridge),
+        // Routed containers, and the host's own endpoints.
+        (Netns::Host, None) => link.mark.is_some_and(|mark| mark.endpoint.is_some()),
+        _ => matches!(link.kind, Some(Kind::Vxlan { .. })),
+    }
+}
+
+/// Applies the actions, host firewall rules first. Without their rules, encrypted tunnels are not created,
+/// because they could carry cleartext, and ports with network policies are not attached.
+fn act(kernel: &mut impl Kernel, pending: &[Action], wanted: &Desired) -> Vec<Failure> {
+    let Some(host) = wanted
+        .firewalls
+        .get(&Netns::Host)
+        .filter(|host| !host.sealed.is_empty() || host.host_access.is_some())
+    else {
+        return access_overlay::act(kernel, pending, wanted);
+    };
+    let is_rule = |action: &Action| matches!(action, Action::Filter { at: Netns::Host, .. });
+    let (rules, others) = pending.split_at(pending.iter().position(is_rule).map_or(0, |at| at + 1));
+    let mut failures = kernel.act(rules);
+    let is_missing = |feature| !failures.is_empty() || host.frozen.contains(&feature);
+    let (withheld, others): (Vec<Action>, Vec<Action>) = others
+        .iter()
+        .cloned()
+        .partition(|action| required_feature(action, host).is_some_and(is_missing));
+    let error = || io::Error::other("the nftables rules that protect the interface are missing");
+    failures.extend(withheld.into_iter().map(|action| Failure { action, error: error() }));
+    failures.extend(access_overlay::act(kernel, &others, wanted));
+    failures
+}
+
+/// The feature of the host's rules without which an action must not be applied.
+pub(crate) fn required_feature(
+    action: &Action,
+    host: &firewall::Firewall,
+) -> Option<FilterFeature> {
+    match action {
+        Action::AddLink { link, .. } => {
+            matches!(link.kind, Kind::Vxlan { port, .. } if host.sealed.contains(&port))
+                .then_some(FilterFeature::Encryption)
+        }
+        Action::Change {
+            at: Netns::Host,
+            name,
+            change: LinkChange::PortOf(Some(_)) | LinkChange::Port(_),
+        } => {
+            let mut guarded = host.host_access.iter().flat_map(|access| access.ports());
+            guarded.any(|port| port.name == *name).then_some(FilterFeature::Policies)
+        }
+        _ => None,
+    }
+}
+
+/// Plans the changes to the host's policy routing.
+fn plan_policy_routing(
+    kernel: &mut impl Kernel,
+    wanted: &Desired,
+    seen: &Seen,
+) -> Result<Vec<Action>, KernelError> {
+    let none = BTreeMap::new();
+    let links = seen.get(&Netns::Host).unwrap_or(&none);
+    let changes =
+        policy::plan(wanted.policy.as_ref(), &wanted.routing, &kernel.policy(links)?, links);
+    Ok(changes.into_iter().map(Action::Policy).collect())
+}
+
+/// Orders actions as additions, ruleset updates, then removals, so that no rule forwards to a missing target.
+/// The actions are moved out of `steps`, because one action may hold 100,000 elements.
+fn order_actions(
+    links: Vec<Action>,
+    steps: &mut [FilterUpdate],
+) -> impl Iterator<Item = Action> + use<> {
+    let (removals, mut additions): (Vec<Action>, Vec<Action>) =
+        links.into_iter().partition(Action::is_removal);
+    let (policies, rule_updates): (Vec<Action>, Vec<Action>) = steps
+        .iter_mut()
+        .flat_map(|step| std::mem::take(&mut step.actions))
+        .partition(|action| matches!(action, Action::Filter { at: Netns::Network(_), .. }));
+    let first = additions.iter().position(access_overlay::opens_path).unwrap_or(additions.len());
+    additions.splice(first..first, policies);
+    additions.into_iter().chain(rule_updates).chain(removals)
+}
+
+/// An incremental version of [`reconcile`], which caches the kernel's state between calls instead of
+/// rereading it.
+#[derive(Debug, Default)]
+pub struct Comparer {
+    /// The state after the last reconciliation, if that converged.
+    settled: Option<ConvergedState>,
+    filter_cache: FilterCache,
+    /// The sandbox at which the last periodic scan stopped.
+    scan_cursor: Option<Netns>,
+}
+
+#[derive(Debug)]
+struct ConvergedState {
+    view: KernelView,
+    wanted: Arc<Desired>,
+    /// Whether all desired links exist.
+    complete: bool,
+}
+
+impl Comparer {
+    /// Reconciles after reading the complete kernel state.
+    ///
+    /// # Errors
+    /// As [`reconcile`].
+    pub fn compare(
+        &mut self,
+        kernel: &mut impl Kernel,
+        wanted: &Arc<Desired>,
+    ) -> Result<Report, KernelError> {
+        self.settled = None;
+        let view = KernelView::read_all(kernel, wanted)?;
+        self.compare_with(kernel, wanted, view)
+    }
+
+    /// Reconciles after reading the shared namespaces and the next batch of sandboxes. Reads everything if
+    /// the last call did not converge.
+    ///
+    /// # Errors
+    /// As [`reconcile`].
+    pub fn patrol(
+        &mut self,
+        kernel: &mut impl Kernel,
+        wanted: &Arc<Desired>,
+    ) -> Result<Report, KernelError> {
+        let Some(ConvergedState { mut view, .. }) = self.settled.take() else {
+            return self.compare(kernel, wanted);
+        };
+        let after = self.scan_cursor.take();
+        let rest = wanted.links.keys().filter(|place| Some(*place) > after.as_ref());
+        let batch: Vec<&Netns> =
+            rest.filter(|place| is_sandbox(place)).take(SANDBOXES_PER_SCAN).collect();
+        // Wrap around after the last sandbox.
+        self.scan_cursor = batch
+            .last()
+            .filter(|_| batch.len() == SANDBOXES_PER_SCAN)
+            .map(|place| (*place).clone());
+        // A missing sandbox may have reappeared.
+        let missing = wanted.links.keys().filter(|place| !view.seen().contains_key(place));
+        let paths = batch.into_iter().chain(missing).filter_map(|place| match place {
+            Netns::Sandbox(path) => Some(path.clone()),
+            _ => None,
+        });
+        let paths = paths.collect();
+        view.set_desired(wanted, None);
+        view.read_partial(kernel, paths)?;
+        self.compare_with(kernel, wanted, view)
+    }
+
+    /// The number of calls to [`patrol`](Self::patrol) that cover all sandboxes.
+    pub fn turns(wanted: &Desired) -> usize {
+        wanted
+            .links
+            .keys()
+            .filter(|place| is_sandbox(place))
+            .count()
+            .div_ceil(SANDBOXES_PER_SCAN)
+            .max(1)
+    }
+
+    /// Reconciles after reading only the sandboxes whose desired state changed. Assumes that no other program
+    /// has modified the rest.
+    ///
+    /// # Errors
+    /// As [`reconcile`].
+    pub fn follow(
+        &mut self,
+        kernel: &mut impl Kernel,
+        wanted: &Arc<Desired>,
+    ) -> Result<Report, KernelError> {
+        let Some(mut settled) = self.settled.take() else { return self.compare(kernel, wanted) };
+        let before = settled.complete.then_some(&*settled.wanted);
+        settled.view.set_desired(wanted, before);
+        let plan = settled.view.plan(&wanted.links);
+        if let Some(steps) = self.plan_entries_only(&settled, wanted, &plan) {
+            return match self.apply_entries(kernel, wanted, settled, plan.actions, steps) {
+                Some(report) => Ok(report),
+                None => self.compare(kernel, wanted),
+            };
+        }
+        // Cached objects may have disappeared without a notification. On failure, fall back to a full scan.
+        if let Ok(true) = settled.view.refresh(kernel, &plan)
+            && let Ok(report) = self.compare_with(kernel, wanted, settled.view)
+        {
+            return Ok(report);
+        }
+        self.compare(kernel, wanted)
+    }
+
+    fn compare_with(
+        &mut self,
+        kernel: &mut impl Kernel,
+        wanted: &Arc<Desired>,
+        view: KernelView,
+    ) -> Result<Report, KernelError> {
+        let (report, view) = compare(kernel, wanted, &mut self.filter_cache, view)?;
+        if report.is_settled() && report.closed.is_none() {
+            let (wanted, complete) = (Arc::clone(wanted), report.obstacles.is_empty());
+            self.settled = Some(ConvergedState { view, wanted, complete });
+        }
+        Ok(report)
+    }
+
+    /// Returns the ruleset updates if the plan changes only forwarding and neighbour entries. This is the
+    /// common case for remote endpoints, and needs no kernel reads.
+    fn plan_entries_only(
+        &self,
+        settled: &ConvergedState,
+        wanted: &Desired,
+        plan: &Plan,
+    ) -> Option<Vec<FilterUpdate>> {
+        let alike = settled.wanted.policy == wanted.policy
+            && settled.wanted.routing == wanted.routing
+            && settled.complete
+            && plan.obstacles.is_empty()
+            && plan.actions.iter().all(Action::is_entry);
+        alike
+            .then(|| {
+                self.filter_cache.plan_from_cache(&wanted.firewalls, &settled.wanted.firewalls)
+            })
+            .flatten()
+    }
+
+    fn apply_entries(
+        &mut self,
+        kernel: &mut impl Kernel,
+        wanted: &Arc<Desired>,
+        mut settled: ConvergedState,
+        entries: Vec<Action>,
+        mut steps: Vec<FilterUpdate>,
+    ) -> Option<Report> {
+        let actions: Vec<Action> = order_actions(entries, &mut steps).collect();
+        let failures = kernel.act(&actions);
+        self.filter_cache.record_applied(steps, &failures);
+        if !failures.is_empty() || !settled.view.record(&actions, wanted) {
+            return None;
+        }
+        settled.wanted = Arc::clone(wanted);
+        self.settled = Some(settled);
+        Some(Report { steps: actions.len(), ..Report::default() })
+    }
+}
+
+/// Reads the host's ruleset, if the host has a desired firewall.
+fn read_host_firewall(
+    kernel: &mut impl Kernel,
+    wanted: &firewall::Wanted,
+    seen: &Seen,
+) -> Result<firewall::Seen, KernelError> {
+    let Some(firewall) = wanted.get(&Netns::Host).filter(|_| seen.contains_key(&Netns::Host))
+    else {
+        return Ok(firewall::Seen::new());
+    };
+    match kernel.firewall(&Netns::Host) {
+        Ok(found) => Ok([(Netns::Host, found)].into()),
+        // A kernel without nftables has no rules to remove.
+        Err(_) if firewall.is_empty() => Ok(firewall::Seen::new()),
+        Err(error) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use netnode_plan::{
+        host::links::{Kind, Link, Links, Mark, SeenLink, Wanted},
+        records::{Family, LinkName, Mac, NetworkId},
+    };
+
+    use super::*;
+    use netnode_kernel::Fake;
+
+    const NETWORK: NetworkId = NetworkId([1; 16]);
+
+    fn wanted(macs: &[u8]) -> Desired {
+        let kind =
+            Kind::Vxlan { vni: 7, port: 4789, local: [192, 0, 2, 1].into(), low_ports: false };
+        let mut link = Link::new(Mark::network(NETWORK), kind, 1450);
+        for last in macs {
+            link.fdb_remote.insert(Mac([2, 0, 0, 0, 0, *last]), [192, 0, 2, 2].into());
+        }
+        let links = Links::from([(LinkName::new("vxlan0").unwrap(), link)]);
+        Wanted::from([(Netns::Network(NETWORK), links)]).into()
+    }
+
+    #[test]
+    fn entries_are_told_without_a_look_and_are_what_a_look_finds() {
+        let (mut kernel, mut comparer) = (Fake::default(), Comparer::default());
+        assert!(comparer.compare(&mut kernel, &wanted(&[1]).into()).unwrap().steps > 1);
+        for (macs, steps) in [(&[1, 2, 3][..], 2), (&[3], 2), (&[3], 0)] {
+            let looks = kernel.looks;
+            let report = comparer.follow(&mut kernel, &wanted(macs).into()).unwrap();
+            assert_eq!((report.steps, report.is_settled()), (steps, true));
+            assert_eq!(kernel.looks, looks);
+            assert_eq!(reconcile(&mut kernel, &wanted(macs)).unwrap().steps, 0);
+        }
+    }
+
+    #[test]
+    fn a_sealed_tunnel_waits_for_its_rules() {
+        let mut wanted = wanted(&[]);
+        let sealed = firewall::Firewall { sealed: [4789].into(), ..firewall::Firewall::default() };
+        wanted.firewalls.insert(Netns::Host, sealed.clone());
+        let mut kernel = Fake::default();
+        kernel.firewall(&Netns::Host).unwrap();
+        let edits = firewall::edits(&sealed, &firewall::SeenFirewall::default(), &BTreeMap::new());
+        let rules =
+            |generation| Action::Filter { at: Netns::Host, generation, edits: edits.clone() };
+        let link = wanted.links[&Netns::Network(NETWORK)].values().next().unwrap().clone();
+        let name = LinkName::new("vxlan0").unwrap();
+        let tunnel = Action::AddLink { at: Netns::Host, name, link: Box::new(link) };
+        // Another program has changed the ruleset since it was read.
+        let failures = act(&mut kernel, &[rules(7), tunnel.clone()], &wanted);
+        assert_eq!((failures.len(), kernel.model.seen[&Netns::Host].len()), (2, 0));
+        let failures = act(&mut kernel, &[rules(0), tunnel], &wanted);
+        assert_eq!((failures.len(), kernel.model.seen[&Netns::Host].len()), (0, 1));
+    }
+
+    #[test]
+    fn rules_of_routing_come_once_their_link_is_there_and_go() {
+        let (mut kernel, mut comparer) = (Fake::default(), Comparer::default());
+        let name = LinkName::new("mesh0").unwrap();
+        let link = Link::new(Mark::network(NETWORK), Kind::Bridge, 1450);
+        let links = Links::from([(name.clone(), link)]);
+        let mut wanted: Desired = Wanted::from([(Netns::Host, links)]).into();
+        comparer.compare(&mut kernel, &wanted.clone().into()).unwrap();
+        wanted.policy =
+            Some(policy::Policy { link: name, families: [Family::V4].into(), nodes: [].into() });
+        let report = comparer.follow(&mut kernel, &wanted.clone().into()).unwrap();
+        assert_eq!((report.steps, report.is_settled()), (4, true));
+        assert_eq!(kernel.model.policy.rules.len(), 3);
+        // A new process removes the stale rules of its predecessor.
+        let mut restarted = Comparer::default();
+        wanted.policy = None;
+        assert_eq!(restarted.compare(&mut kernel, &wanted.clone().into()).unwrap().steps, 4);
+        assert_eq!(kernel.model.policy, policy::Seen::default());
+    }
+
+    /// The desired state of the network, plus a veth pair to a sandbox.
+    fn with_sandbox(macs: &[u8], path: &str) -> Desired {
+        let mut more = wanted(macs);
+        let (at, name) = (Netns::Sandbox(path.into()), LinkName::new("eth0").unwrap());
+        let kind = Kind::Veth { peer_at: at.clone(), peer: name.clone() };
+        let port = Link::new(Mark::network(NETWORK), kind, 1450);
+        more.add_link(Netns::Network(NETWORK), LinkName::new("p1").unwrap(), port);
+        let end = Link::new(Mark::network(NETWORK), Kind::VethEnd, 1450);
+        more.add_link(at, name, end);
+        more
+    }
+
+    #[test]
+    fn of_sandboxes_only_that_which_changes_is_looked_at() {
+        let (mut kernel, mut comparer) = (Fake::default(), Comparer::default());
+        comparer.follow(&mut kernel, &wanted(&[1]).into()).unwrap();
+        let looks = kernel.looks;
+        let more = with_sandbox(&[1], "/run/1");
+        // A missing sandbox is reported every time.
+        for _ in 0..2 {
+            let report = comparer.follow(&mut kernel, &more.clone().into()).unwrap();
+            assert_eq!(report.obstacles, [Obstacle::SandboxGone("/run/1".into())]);
+        }
+        // The runtime may restore or replace the sandbox without a notification.
+        for _ in 0..2 {
+            let lo = LinkName::new("lo").unwrap();
+            kernel
+                .model
+                .seen
+                .insert(Netns::Sandbox("/run/1".into()), [(lo, SeenLink::default())].into());
+            let report = comparer.follow(&mut kernel, &more.clone().into()).unwrap();
+            assert!(report.steps > 0 && report.is_settled() && report.obstacles.is_empty());
+            assert_eq!(kernel.looks, looks);
+            assert_eq!(reconcile(&mut kernel, &more).unwrap().steps, 0);
+            kernel.looks = looks;
+            comparer.follow(&mut kernel, &wanted(&[1]).into()).unwrap();
+        }
+        assert_eq!(kernel.looks, looks);
+    }
+
+    #[test]
+    fn sandboxes_are_looked_at_in_turn() {
+        let (mut kernel, mut comparer) = (Fake::default(), Comparer::default());
+        let path = |n| format!("/run/{n:03}");
+        let mut all = wanted(&[]);
+        for n in 0..2 * SANDBOXES_PER_SCAN + 3 {
+            let lo = [(LinkName::new("lo").unwrap(), SeenLink::default())].into();
+            kernel.model.seen.insert(Netns::Sandbox(path(n)), lo);
+            let more = with_sandbox(&[], &path(n)).links;
+            all.links.insert_all(&more.filtered(|at, _| matches!(at, Netns::Sandbox(_))));
+            let end = LinkName::new(&format!("p{n}")).unwrap();
+            let (at, peer) = (Netns::Sandbox(path(n)), LinkName::new("eth0").unwrap());
+            let port = Link::new(Mark::network(NETWORK), Kind::Veth { peer_at: at, peer }, 1450);
+            all.links.get_mut(&Netns::Network(NETWORK)).unwrap().insert(end, port);
+        }
+        let all = Arc::new(all);
+        assert!(comparer.compare(&mut kernel, &all).unwrap().is_settled());
+        assert_eq!(Comparer::turns(&all), 3);
+        for broken in [0, SANDBOXES_PER_SCAN, 2 * SANDBOXES_PER_SCAN + 2, 1] {
+            let link = LinkName::new("eth0").unwrap();
+            let there = Netns::Sandbox(path(broken));
+            kernel.model.seen.get_mut(&there).unwrap().get_mut(&link).unwrap().mtu = 9;
+            let steps = (0..3).map(|_| comparer.patrol(&mut kernel, &all).unwrap().steps);
+            assert_eq!(steps.sum::<usize>(), 1, "{broken}");
+            assert_eq!(reconcile(&mut kernel, &all).unwrap().steps, 0);
+        }
+    }
+
+    #[test]
+    fn what_lies_on_a_vlan_that_goes_is_looked_at() {
+        let vlan = |id| {
+            let kind = Kind::Vlan { parent: LinkName::new("eth0").unwrap(), id };
+            let links =
+                [(LinkName::new("v").unwrap(), Link::new(Mark::network(NETWORK), kind, 1500))];
+            Desired::from(Wanted::from([(Netns::Host, links.into())]))
+        };
+        let (mut kernel, mut comparer) = (Fake::default(), Comparer::default());
+        comparer.follow(&mut kernel, &vlan(41).into()).unwrap();
+        let looks = kernel.looks;
+        comparer.follow(&mut kernel, &vlan(42).into()).unwrap();
+        assert!(kernel.looks > looks);
+    }
+
+    #[test]
+    fn where_a_step_fails_everything_is_looked_at() {
+        let (mut kernel, mut comparer) = (Fake::default(), Comparer::default());
+        comparer.follow(&mut kernel, &wanted(&[1]).into()).unwrap();
+        let looks = kernel.looks;
+        // Another program has taken the link's name, so creating the link fails.
+        let name = LinkName::new("p1").unwrap();
+        let links = kernel.model.seen.get_mut(&Netns::Network(NETWORK)).unwrap();
+        links.insert(name, SeenLink::default());
+        let lo = LinkName::new("lo").unwrap();
+        kernel
+            .model
+            .seen
+            .insert(Netns::Sandbox("/run/1".into()), [(lo, SeenLink::default())].into());
+        let report = comparer.follow(&mut kernel, &with_sandbox(&[1], "/run/1").into()).unwrap();
+        assert!(matches!(&report.obstacles[..], [Obstacle::Foreign { .. }]), "{report:?}");
+        assert!(kernel.looks > looks);
+    }
+}

@@ -1,0 +1,190 @@
+//! Keeps a feature whose nftables rules the kernel rejects from blocking the other features of its namespace.
+//!
+//! The rules of a namespace change in one transaction. If that fails, all features there are frozen, which leaves
+//! only the basic rules to update. Each feature is then retried in a transaction of its own, and stays frozen only if
+//! that fails too. An overlay's namespace has only one feature, so `access_overlay` handles its failures.
+
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use netnode_kernel::{Failure, Kernel, KernelError};
+use netnode_plan::host::{
+    desired::Desired,
+    firewall::{self, Edit, FilterFeature, Firewall},
+    links::{Netns, Seen},
+    reconcile::Action,
+};
+use nix::errno::Errno;
+
+use super::reconcile::{Comparer, Report};
+
+/// The features whose rules are not in effect, each with a message for the user.
+pub type Rejected = BTreeMap<(Netns, FilterFeature), String>;
+
+/// The frozen features of all namespaces.
+#[derive(Debug)]
+pub(super) struct Rejections {
+    namespaces: BTreeMap<Netns, Frozen>,
+    /// The average interval between two periodic retries, however many namespaces have frozen features.
+    period: Duration,
+}
+
+#[derive(Debug)]
+struct Frozen {
+    /// The features with their messages.
+    features: BTreeMap<FilterFeature, String>,
+    /// The time and the desired rules of the last retry.
+    retried: Option<(Instant, Firewall)>,
+}
+
+impl Rejections {
+    pub(super) fn new(period: Duration) -> Self {
+        Self { namespaces: BTreeMap::new(), period }
+    }
+
+    /// Reconciles with `scan`, and again whenever the frozen features have changed.
+    pub(super) fn reconcile<K: Kernel>(
+        &mut self,
+        (kernel, comparer): (&mut K, &mut Comparer),
+        wanted: &Arc<Desired>,
+        scan: fn(&mut Comparer, &mut K, &Arc<Desired>) -> Result<Report, KernelError>,
+    ) -> Result<Report, KernelError> {
+        self.namespaces.retain(|at, _| wanted.firewalls.contains_key(at));
+        let mut report = scan(comparer, kernel, &self.with_frozen(wanted))?;
+        if self.freeze(&report.failures) {
+            report = comparer.follow(kernel, &self.with_frozen(wanted))?;
+        }
+        if self.retry(kernel, wanted) {
+            report = comparer.follow(kernel, &self.with_frozen(wanted))?;
+        }
+        for (at, frozen) in &self.namespaces {
+            report
+                .rejected
+                .extend(frozen.features.iter().map(|(it, why)| ((at.clone(), *it), why.clone())));
+        }
+        Ok(report)
+    }
+
+    fn with_frozen(&self, wanted: &Arc<Desired>) -> Arc<Desired> {
+        let mut wanted = Arc::clone(wanted);
+        for (at, frozen) in &self.namespaces {
+            if let Some(firewall) = Arc::make_mut(&mut wanted).firewalls.get_mut(at) {
+                firewall.frozen = frozen.features.keys().copied().collect();
+            }
+        }
+        wanted
+    }
+
+    /// Freezes all features in the namespaces with a rejected transaction. Returns whether anything has changed.
+    fn freeze(&mut self, failures: &[Failure]) -> bool {
+        let mut has_changed = false;
+        for failure in failures {
+            let Some(at @ (Netns::Host | Netns::Sandbox(_))) = rejected_in(failure) else {
+                continue;
+            };
+            let features = FilterFeature::ALL.map(|it| (it, describe(it, &failure.error))).into();
+            let before = self.namespaces.insert(at.clone(), Frozen { features, retried: None });
+            has_changed |= before.is_none_or(|it| it.features.len() < FilterFeature::ALL.len());
+        }
+        has_changed
+    }
+
+    /// Retries the namespaces that are due. Returns whether a feature is no longer frozen.
+    fn retry(&mut self, kernel: &mut impl Kernel, wanted: &Desired) -> bool {
+        let interval =
+            self.period.saturating_mul(u32::try_from(self.namespaces.len()).unwrap_or(u32::MAX));
+        let mut has_changed = false;
+        for (at, frozen) in &mut self.namespaces {
+            let Some(firewall) = wanted.firewalls.get(at) else { continue };
+            // The rules of all sandboxes change with every backend, which would multiply the failed transactions.
+            let is_due = frozen.retried.as_ref().is_none_or(|(time, rules)| {
+                time.elapsed() >= interval || (*at == Netns::Host && rules != firewall)
+            });
+            if is_due {
+                let count = frozen.features.len();
+                frozen.retried = Some((Instant::now(), firewall.clone()));
+                // After an unrelated error, the next reconciliation starts afresh and reports that error.
+                frozen.features = frozen.retry(kernel, at, firewall).unwrap_or_default();
+                has_changed |= frozen.features.len() < count;
+            }
+        }
+        self.namespaces.retain(|_, frozen| !frozen.features.is_empty());
+        has_changed
+    }
+}
+
+impl Frozen {
+    /// Installs the features one by one, and returns those that the kernel rejects. Returns `None` after any other
+    /// error.
+    fn retry(
+        &self,
+        kernel: &mut impl Kernel,
+        at: &Netns,
+        wanted: &Firewall,
+    ) -> Option<BTreeMap<FilterFeature, String>> {
+        let seen: Seen = match at {
+            Netns::Sandbox(path) => [(at.clone(), kernel.look_into(path).ok()??)].into(),
+            _ => kernel.look(&BTreeSet::new()).ok()?,
+        };
+        let mut firewall = wanted.with_tunnel_hosts(&seen).into_owned();
+        firewall.frozen = self.features.keys().copied().collect();
+        let (mut found, mut rejected) = (kernel.firewall(at).ok()?, BTreeMap::new());
+        for &feature in self.features.keys() {
+            let mut plan = |is_frozen| {
+                if is_frozen {
+                    firewall.frozen.insert(feature)
+                } else {
+                    firewall.frozen.remove(&feature)
+                };
+                Some(firewall::edits(&firewall, &found, seen.get(at)?))
+            };
+            // If the basic rules are rejected too, only the features with pending changes are affected.
+            let (without, edits) = (plan(true)?, plan(false)?);
+            if edits == without {
+                continue;
+            }
+            let action = Action::Filter { at: at.clone(), generation: found.generation, edits };
+            match kernel.act(&[action]).pop() {
+                None => found = kernel.firewall(at).ok()?,
+                Some(failure) => {
+                    rejected_in(&failure)?;
+                    rejected.insert(feature, describe(feature, &failure.error));
+                    firewall.frozen.insert(feature);
+                }
+            }
+        }
+        Some(rejected)
+    }
+}
+
+/// The namespace in which the kernel has refused a change of our tables, for another reason than a concurrent change.
+pub(crate) fn rejected_in(failure: &Failure) -> Option<&Netns> {
+    let Action::Filter { at, edits, .. } = &failure.action else { return None };
+    let is_race = failure.error.raw_os_error() == Some(Errno::ERESTART as i32);
+    (!is_race && !edits.values().flatten().all(Edit::is_foreign)).then_some(at)
+}
+
+pub(super) fn describe(feature: FilterFeature, error: &io::Error) -> String {
+    let advice = match error.raw_os_error().map(Errno::from_raw) {
+        Some(Errno::EPERM) => {
+            "Either the container has its own user namespace, in which the kernel restricts nftables, or another \
+             program owns a table named netnode"
+        }
+        Some(Errno::EBUSY) => {
+            "A rule that netnode didn't add uses one of its sets or chains. Find the rule with `nft list table inet \
+             netnode`, and remove it"
+        }
+        Some(Errno::ENOMEM | Errno::ENOBUFS) => "Free some memory, and netnode will try again",
+        _ => "Install all netfilter modules of this kernel, or upgrade the kernel",
+    };
+    format!(
+        "the kernel rejected the nftables rules for {feature}, and keeps any earlier rules for them: {error}. {advice}"
+    )
+}

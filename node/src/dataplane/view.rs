@@ -1,0 +1,185 @@
+//! The reconciler's cache of the kernel's namespaces and links. Applied actions update the cache, so the cost
+//! of adding an endpoint does not grow with the number of endpoints.
+
+use std::collections::BTreeSet;
+
+use netnode_kernel::{Kernel, KernelError};
+use netnode_plan::host::{
+    desired::Desired,
+    links::{Kind, Netns, Seen, Wanted},
+    reconcile::{Action, Model, Obstacle, Part, Plan, plan},
+};
+
+/// A cache of the kernel's network namespaces and their links.
+#[derive(Debug, Default)]
+pub(super) struct KernelView {
+    model: Model,
+    /// The sandboxes included in the latest partial read, or `None` after a full scan.
+    last_read: Option<BTreeSet<String>>,
+    /// The changed part of the desired links, if all other links are known to be correct.
+    changed_links: Option<Part>,
+    /// The namespaces whose desired links or ruleset changed. Valid only while `changed_links` is set.
+    changed: BTreeSet<Netns>,
+}
+
+impl KernelView {
+    /// Reads the host's namespace, netnode's namespaces and all sandboxes in `wanted`.
+    ///
+    /// # Errors
+    /// The kernel can't be read.
+    pub(super) fn read_all(
+        kernel: &mut impl Kernel,
+        wanted: &Desired,
+    ) -> Result<Self, KernelError> {
+        let sandboxes = wanted.links.keys().filter_map(|place| match place {
+            Netns::Sandbox(path) => Some(path.clone()),
+            _ => None,
+        });
+        let model = Model::of(kernel.look(&sandboxes.collect())?);
+        Ok(Self { model, ..Self::default() })
+    }
+
+    pub(super) fn seen(&self) -> &Seen {
+        &self.model.seen
+    }
+
+    /// Whether the namespace was included in the latest read.
+    pub(super) fn is_fresh(&self, at: &Netns) -> bool {
+        let Some(last_read) = &self.last_read else { return true };
+        matches!(at, Netns::Sandbox(path) if last_read.contains(path))
+    }
+
+    /// Rereads the host's namespace, netnode's namespaces and `sandboxes`. Other sandboxes keep their cached
+    /// state.
+    ///
+    /// # Errors
+    /// The kernel can't be read.
+    pub(super) fn read_partial(
+        &mut self,
+        kernel: &mut impl Kernel,
+        sandboxes: BTreeSet<String>,
+    ) -> Result<(), KernelError> {
+        let read = kernel.look(&sandboxes)?;
+        let known = |at: &Netns| matches!(at, Netns::Sandbox(path) if !sandboxes.contains(path));
+        self.model.seen.retain(|at, _| known(at));
+        self.model.seen.extend(read);
+        self.last_read = Some(sandboxes);
+        Ok(())
+    }
+
+    /// Rereads the sandboxes that a plan affects, because their runtime may have replaced them without a
+    /// notification. Returns false if the plan has an obstacle outside a sandbox, which needs a full scan.
+    ///
+    /// # Errors
+    /// The kernel can't be read.
+    pub(super) fn refresh(
+        &mut self,
+        kernel: &mut impl Kernel,
+        plan: &Plan,
+    ) -> Result<bool, KernelError> {
+        let mut affected: BTreeSet<String> =
+            plan.actions.iter().filter_map(Action::sandbox).map(str::to_owned).collect();
+        for obstacle in &plan.obstacles {
+            match obstacle {
+                Obstacle::SandboxGone(path)
+                | Obstacle::Foreign { at: Netns::Sandbox(path), .. } => {
+                    affected.insert(path.clone());
+                }
+                Obstacle::Foreign { .. } => return Ok(false),
+            }
+        }
+        for path in &affected {
+            let place = Netns::Sandbox(path.clone());
+            match kernel.look_into(path)? {
+                Some(links) => self.model.seen.insert(place, links),
+                None => self.model.seen.remove(&place),
+            };
+        }
+        self.last_read = Some(affected);
+        Ok(true)
+    }
+
+    /// Records successful actions after a partial read. Returns false if the caller must read everything
+    /// again, because an effect is unpredictable or the last read was a full scan.
+    pub(super) fn record_if_partial(&mut self, steps: &[Action], wanted: &Desired) -> bool {
+        self.last_read.is_some() && self.record(steps, wanted)
+    }
+
+    /// Records successful actions in the cache. Returns false if an effect is unpredictable.
+    pub(super) fn record(&mut self, steps: &[Action], wanted: &Desired) -> bool {
+        steps.iter().all(|step| self.can_predict(step, wanted) && self.apply(step))
+    }
+
+    fn can_predict(&self, step: &Action, wanted: &Desired) -> bool {
+        match step {
+            // The routes over a new link are only known by its index, which has to be read.
+            Action::AddLink { at, name, link } => {
+                let policy_link = wanted.policy.as_ref().map(|policy| (&Netns::Host, &policy.link));
+                let other = match &link.kind {
+                    Kind::Veth { peer_at, peer } => Some((peer_at, peer)),
+                    _ => None,
+                };
+                policy_link.is_none_or(|policy_link| {
+                    policy_link != (at, name) && other != Some(policy_link)
+                })
+            }
+            // Removing a VLAN link also removes its child links, in any namespace.
+            Action::RemoveLink { at, name } => {
+                let link = self.model.seen.get(at).and_then(|links| links.get(name));
+                !link.is_some_and(|link| matches!(link.kind, Some(Kind::Vlan { .. })))
+            }
+            _ => true,
+        }
+    }
+
+    fn apply(&mut self, step: &Action) -> bool {
+        match step {
+            Action::AddNamespace(_)
+            | Action::RemoveNamespace(_)
+            | Action::AddLink { .. }
+            | Action::RemoveLink { .. }
+            | Action::Change { .. } => self.model.apply(step).is_ok(),
+            // Have the ruleset's generation checked, in case another program changed it meanwhile.
+            Action::Filter { at: Netns::Sandbox(path), .. } => {
+                if let Some(last_read) = &mut self.last_read {
+                    last_read.insert(path.clone());
+                }
+                true
+            }
+            // This state is not cached.
+            Action::Filter { .. }
+            | Action::Policy(_)
+            | Action::EndFlows { .. }
+            | Action::FlushConntrack { .. } => true,
+        }
+    }
+
+    /// Switches to a new desired state, and drops the sandboxes that it doesn't contain. If the kernel is
+    /// known to match `before`, only the difference is planned.
+    pub(super) fn set_desired(&mut self, wanted: &Desired, before: Option<&Desired>) {
+        let stays = |at: &Netns| !matches!(at, Netns::Sandbox(_)) || wanted.links.contains_key(at);
+        self.changed_links = before.map(|before| Part::new(&before.links, &wanted.links));
+        let Some(before) = before else { return self.model.seen.retain(|at, _| stays(at)) };
+        let links = wanted.links.changes_since(&before.links).into_iter().map(|(at, ..)| at);
+        let filters = wanted.firewalls.changes_since(&before.firewalls);
+        self.changed = links.chain(filters.into_iter().map(|(at, ..)| at)).cloned().collect();
+        for at in self.changed.iter().filter(|at| !stays(at)) {
+            self.model.seen.remove(at);
+        }
+    }
+
+    /// The namespaces whose rulesets may be out of date, or `None` if all must be checked.
+    pub(super) fn possibly_stale(&self) -> Option<BTreeSet<Netns>> {
+        self.changed_links.as_ref()?;
+        let read = self.last_read.as_ref()?.iter().cloned().map(Netns::Sandbox);
+        Some(read.chain(self.changed.iter().cloned()).collect())
+    }
+
+    /// Plans the actions that turn the cached links into the desired links.
+    pub(super) fn plan(&self, wanted: &Wanted) -> Plan {
+        match &self.changed_links {
+            Some(changed_links) => changed_links.plan(&self.model.seen),
+            None => plan(wanted, &self.model.seen),
+        }
+    }
+}

@@ -1,0 +1,70 @@
+//! Tests inbound TCP connectivity by asking a few other hosts to connect back to this host.
+
+use std::{sync::Arc, time::Duration};
+
+use netdb::{MemberInfo, MemberState, NetDb, NodeId, Stopped, may_name};
+use netnode_api::doctor::{Cause, Finding};
+use tokio::sync::Semaphore;
+
+use super::{OPEN_PORT_ADVICE, fault, is_port_open};
+use crate::cluster::{
+    members::{host_label, short_list},
+    rpc::{self, Reply},
+};
+
+const TOPIC: &str = "connect-back";
+/// Maximum number of members asked to connect back.
+const MAX_TESTERS: usize = 3;
+/// The timeout for connecting back. It must be shorter than the requester's timeout of two seconds.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of concurrent tests for other hosts. Additional requests are ignored.
+const MAX_CONCURRENT_TESTS: usize = 16;
+
+/// Serves connect-back requests until the node stops.
+pub(crate) async fn serve(db: NetDb) {
+    let purpose = "the handler for TCP connectivity tests from other hosts";
+    let Some(requests) = rpc::listen(&db, TOPIC, purpose).await else { return };
+    let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_TESTS));
+    rpc::serve(requests, |_| Some(()), |from, ()| connect_back(&db, &permits, from)).await;
+}
+
+async fn connect_back(
+    db: &NetDb,
+    permits: &Arc<Semaphore>,
+    from: NodeId,
+) -> Result<Reply, Stopped> {
+    let Ok(permit) = Arc::clone(permits).try_acquire_owned() else { return Ok(Reply::Ignore) };
+    let members = db.members().await?;
+    let Some(sender) = members.iter().find(|info| info.member.id == from) else {
+        return Ok(Reply::Ignore);
+    };
+    let (source, info) = (db.source_of(from).await?, db.info().await?);
+    let at =
+        db.routes().await.unwrap_or_default().get(&from).copied().unwrap_or(sender.member.addr);
+    // Connect only to the address that the member both advertises and sends from. Otherwise a member could
+    // use this host to probe arbitrary addresses.
+    let is_own = source.is_some_and(|source| source.ip().to_canonical() == at.ip().to_canonical());
+    if !is_own || !may_name(info.node.member.addr.ip(), at.ip()) {
+        return Ok(Reply::Now(Vec::new()));
+    }
+    let response = async move { Some(vec![u8::from(is_port_open(at, CONNECT_TIMEOUT).await)]) };
+    Ok(Reply::Later(permit, Box::pin(response)))
+}
+
+/// Returns a fault if all members that ran the test failed to connect.
+pub(super) async fn check_inbound(db: &NetDb, members: &[MemberInfo]) -> Option<Finding> {
+    let others = members.iter().filter(|info| info.member.id != db.id());
+    let mut failed = Vec::new();
+    for info in others.filter(|info| info.state == MemberState::Alive).take(MAX_TESTERS) {
+        // Older releases do not serve this topic.
+        match db.ask(info.member.id, TOPIC, Vec::new()).await.as_deref() {
+            Ok([1]) => return None,
+            Ok([0]) => failed.push(host_label(info)),
+            _ => {}
+        }
+    }
+    let port = db.info().await.ok()?.node.member.addr.port();
+    let hosts = short_list(failed.iter().cloned());
+    let what = format!("{hosts} cannot connect to this host on TCP port {port}{OPEN_PORT_ADVICE}");
+    (!failed.is_empty()).then(|| fault(Cause::Blocked, what))
+}

@@ -1,0 +1,93 @@
+//! Reports local endpoints that are not working, or are degraded.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use netnode_api::{
+    doctor::{Cause, Finding},
+    endpoints::{Endpoint, EndpointState},
+};
+use tokio::time::{Instant, sleep};
+
+use super::fault;
+use crate::cluster::members::short_list;
+
+/// An endpoint that stays pending for this long is stuck, and not merely being attached.
+const PENDING_GRACE: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Maximum number of distinct reasons listed.
+const MAX_REASONS: usize = 16;
+
+/// How much of an endpoint works.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Condition {
+    Broken,
+    Degraded,
+    InConflict,
+}
+
+/// Returns one finding per reason. Endpoints on removed networks are reported separately.
+pub(crate) async fn examine(list: impl Fn() -> Vec<Endpoint>) -> Vec<Finding> {
+    let troubled = || {
+        let all = list().into_iter().filter(|endpoint| endpoint.network_name.is_some());
+        all.filter(|endpoint| {
+            endpoint.state != EndpointState::Ready || !endpoint.degraded.is_empty()
+        })
+        .map(|endpoint| (endpoint.id.clone(), endpoint))
+    };
+    let before: BTreeMap<String, Endpoint> = troubled().collect();
+    let is_pending = |(id, it): (String, Endpoint)| {
+        before.contains_key(&id) && matches!(it.state, EndpointState::Pending(_))
+    };
+    let end = Instant::now() + PENDING_GRACE;
+    while !before.is_empty() && Instant::now() < end && troubled().any(is_pending) {
+        sleep(POLL_INTERVAL).await;
+    }
+    let mut reasons = BTreeMap::<(Condition, String), Vec<String>>::new();
+    for (_, endpoint) in troubled().filter(|(id, _)| before.contains_key(id)) {
+        for why in endpoint.degraded {
+            reasons.entry((Condition::Degraded, why)).or_default().push(endpoint.name.clone());
+        }
+        let reason = match endpoint.state {
+            EndpointState::Ready => continue,
+            EndpointState::Conflict(why) if endpoint.works => (Condition::InConflict, why),
+            EndpointState::Conflict(why)
+            | EndpointState::Pending(why)
+            | EndpointState::Error(why) => (Condition::Broken, why),
+        };
+        reasons.entry(reason).or_default().push(endpoint.name);
+    }
+    let more = reasons.len().saturating_sub(MAX_REASONS);
+    let findings = reasons.into_iter().take(MAX_REASONS).map(|((condition, why), names)| {
+        let what = describe(names, condition, &why);
+        Finding { is_fault: condition != Condition::InConflict, ..fault(Cause::Endpoint, what) }
+    });
+    let rest =
+        format!("{more} more problem(s) are not shown; run `netdbctl ps` to list all endpoints");
+    findings.chain((more > 0).then(|| super::warning(Cause::Endpoint, rest))).collect()
+}
+
+/// Builds the message for endpoints with the same problem. It starts with their names, because `doctor`
+/// already prints "endpoint" before it.
+fn describe(names: Vec<String>, condition: Condition, why: &str) -> String {
+    let verb = if names.len() == 1 { "is" } else { "are" };
+    let state = match condition {
+        Condition::Broken => "not working",
+        Condition::Degraded => "degraded",
+        Condition::InConflict => "working, but with a conflict",
+    };
+    format!("{} {verb} {state}: {why}", short_list(names.into_iter()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_finding_does_not_repeat_its_cause() {
+        assert_eq!(describe(vec!["a".into()], Condition::Broken, "why"), "a is not working: why");
+        assert_eq!(
+            describe(vec!["a".into(), "b".into()], Condition::Broken, "why"),
+            "a and b are not working: why"
+        );
+    }
+}

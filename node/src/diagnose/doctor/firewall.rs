@@ -1,0 +1,322 @@
+//! Detects local firewalls that block the cluster's ports or forwarded container traffic.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::{IpAddr, Ipv4Addr},
+    path::Path,
+};
+
+use netdb::{MemberState, NetDb, NodeId, Stopped};
+use netnode_api::doctor::{Cause, Finding, Place};
+use netnode_kernel::{
+    Freshness, docker_uses_nftables, host_nets, outside_peers, peer_at, test_firewalls,
+};
+use netnode_plan::{
+    host::firewall::{
+        DOCKER_GATEWAY_BRIDGE, Hook, Opening,
+        testing::{Blocked, Dropper, ForwardingTests, Tool, Traffic},
+    },
+    tables::catalog::Catalog,
+    wireguard::is_inside,
+};
+use tokio::task::spawn_blocking;
+
+use super::{fault, warning};
+use crate::{
+    dataplane::{
+        firewall::{self, Senders},
+        planning::Forwarding,
+    },
+    endpoints::Endpoints,
+};
+
+/// Maximum number of members used as sources of test packets. Unresponsive members come first.
+const MAX_SENDERS: usize = 4;
+/// The runtime directory of Docker from a snap.
+const SNAP_DOCKER_DIR: &str = "/run/snap.docker";
+
+/// A port that other hosts need, and the firewall that blocks it.
+#[derive(Clone, Debug)]
+pub(crate) struct BlockedPort {
+    pub(crate) opening: Opening,
+    pub(crate) dropper: Dropper,
+    /// Whether the packets arrive only through the WireGuard interface.
+    pub(crate) is_inside: bool,
+}
+
+/// A port on which the host's firewall must allow inbound traffic.
+pub(crate) struct RequiredPort {
+    pub(crate) opening: Opening,
+    /// The end of the message "FIREWALL blocks PORT, which …".
+    pub(crate) purpose: &'static str,
+    /// Whether the cluster currently uses the port.
+    pub(crate) is_used: bool,
+}
+
+impl BlockedPort {
+    pub(crate) fn finding(&self, purpose: &str, is_fault: bool) -> Finding {
+        let what = format!("{} blocks {}, which {purpose}", self.dropper.name(), self.opening);
+        Finding {
+            is_fault,
+            ..fault_with_fix(what, self.dropper.open_port(self.opening, self.is_inside))
+        }
+    }
+}
+
+/// Builds a firewall fault. If `command` is set, `doctor --fix` may run it.
+pub(super) fn fault_with_fix(what: String, command: Option<String>) -> Finding {
+    let is_safe = command.is_some();
+    Finding { command, place: Some(Place::Here), is_safe, ..fault(Cause::Firewall, what) }
+}
+
+/// Returns the ports that every host needs. `is_alone` is true if no other host has joined yet.
+pub(crate) fn required_ports(
+    gossip: u16,
+    vxlan: &[Opening],
+    is_alone: bool,
+    has_overlays: bool,
+) -> Vec<RequiredPort> {
+    let purpose = if is_alone {
+        "other hosts need in order to join"
+    } else {
+        "is required for communication between hosts"
+    };
+    let gossip = [Opening::Udp(gossip), Opening::Tcp(gossip)];
+    let gossip = gossip.map(|opening| RequiredPort { opening, purpose, is_used: !is_alone });
+    let (purpose, is_used) = ("is required for overlay networks", has_overlays && !is_alone);
+    gossip
+        .into_iter()
+        .chain(vxlan.iter().map(|&opening| RequiredPort { opening, purpose, is_used }))
+        .collect()
+}
+
+/// Tests this host's firewalls. Returns the blocked ports with their findings, and the findings about
+/// forwarded traffic.
+pub(super) async fn examine(
+    db: &NetDb,
+    endpoints: &Endpoints,
+    catalog: &Catalog,
+    freshness: Freshness,
+) -> Result<(Vec<(BlockedPort, Finding)>, Vec<Finding>), Stopped> {
+    let is_alone =
+        db.members().await?.iter().filter(|it| it.state != MemberState::Left).count() < 2;
+    let has_overlays = |encrypted| {
+        let mut all = catalog.iter().map(|(_, listed)| &listed.record);
+        all.any(|it| it.driver.is_tunnelled() && it.options.encrypted == encrypted)
+    };
+    let [plain, sealed] = endpoints.tunnel_openings();
+    let port = db.info().await?.node.member.addr.port();
+    let mut needs = required_ports(port, &plain, is_alone, has_overlays(false));
+    let sealed = sealed.into_iter().filter(|_| has_overlays(true));
+    needs.extend(sealed.map(|opening| RequiredPort {
+        opening,
+        purpose: "is required for encrypted overlay networks",
+        is_used: !is_alone,
+    }));
+    let tested =
+        closed(db, None, needs.iter().map(|need| need.opening).collect(), freshness).await?;
+    let forwarding = endpoints.forwarding.test_forwarding(freshness).await?;
+    let mut findings = forwarding_findings(&forwarding);
+    if endpoints.list().iter().any(|it| it.local.handed_over) {
+        let tested = spawn_blocking(move || check_docker_gateway(freshness)).await;
+        let tested = tested.map_err(|_| Stopped)?;
+        findings.extend(tested.unwrap_or_else(|error| Some(untested_warning(&error.to_string()))));
+    }
+    let error =
+        tested.as_ref().err().filter(|error| error.kind() != io::ErrorKind::PermissionDenied);
+    findings.extend(
+        error
+            .map(ToString::to_string)
+            .or(forwarding.error.clone())
+            .as_deref()
+            .map(untested_warning),
+    );
+    let mut closed = tested.unwrap_or_default();
+    // A test packet cannot arrive through IPsec, and a rule may accept only packets that do.
+    if closed.iter().all(|it| it.opening != Opening::Esp) {
+        closed
+            .retain(|it| needs.iter().take(2 + plain.len()).any(|need| need.opening == it.opening));
+    }
+    if !forwarding.has_bridges && forwarding.blocked.is_empty() {
+        findings.extend(predict_blocked_forwarding(&closed));
+    }
+    Ok((with_findings(closed, &needs), findings))
+}
+
+pub(crate) fn with_findings(
+    closed: Vec<BlockedPort>,
+    needs: &[RequiredPort],
+) -> Vec<(BlockedPort, Finding)> {
+    let with_finding = |closed: BlockedPort| {
+        let need = needs.iter().find(|need| need.opening == closed.opening)?;
+        let finding = closed.finding(need.purpose, need.is_used);
+        Some((closed, finding))
+    };
+    closed.into_iter().filter_map(with_finding).collect()
+}
+
+/// Returns the `openings` that are blocked for the member `only`, or else for a sample of members.
+pub(crate) async fn closed(
+    db: &NetDb,
+    only: Option<NodeId>,
+    openings: Vec<Opening>,
+    freshness: Freshness,
+) -> Result<io::Result<Vec<BlockedPort>>, Stopped> {
+    let (own, routes) = (db.info().await?.node.member.addr.ip(), db.routes().await?);
+    let mut members = db.members().await?;
+    members.retain(|info| {
+        let node = info.member.id;
+        node != db.id() && info.state != MemberState::Left && only.is_none_or(|only| only == node)
+    });
+    members.sort_by_key(|info| info.state == MemberState::Alive);
+    let addresses =
+        members.iter().map(|info| routes.get(&info.member.id).unwrap_or(&info.member.addr));
+    let addresses = addresses.filter(|at| at.port() != 0).take(MAX_SENDERS);
+    let addresses: Vec<IpAddr> = addresses.map(|at| at.ip().to_canonical()).collect();
+    spawn_blocking(move || blocked_ports_for(own, &addresses, &openings, freshness))
+        .await
+        .map_err(|_| Stopped)
+}
+
+/// Like [`closed`], but takes addresses and blocks the thread. If `members` is empty, tests for hosts that
+/// may join later.
+pub(crate) fn blocked_ports_for(
+    own: IpAddr,
+    members: &[IpAddr],
+    openings: &[Opening],
+    freshness: Freshness,
+) -> io::Result<Vec<BlockedPort>> {
+    let senders = match own {
+        _ if own.is_loopback() => return Ok(Vec::new()),
+        _ if !members.is_empty() => {
+            Senders::Members(members.iter().copied().filter_map(peer_at).collect())
+        }
+        IpAddr::V4(inside) if is_inside(own) => {
+            let neighbour = Ipv4Addr::from_bits(inside.to_bits() ^ 1);
+            Senders::NonMembers(peer_at(neighbour.into()).into_iter().collect())
+        }
+        _ => {
+            let peers = outside_peers().into_iter();
+            Senders::NonMembers(peers.filter(|it| it.own.is_ipv4() == own.is_ipv4()).collect())
+        }
+    };
+    let closed = firewall::closed(&senders, openings, freshness)?.into_iter();
+    Ok(closed
+        .map(|(opening, dropper)| BlockedPort { opening, dropper, is_inside: is_inside(own) })
+        .collect())
+}
+
+/// Warns about forwarding before the first container exists, when it cannot be tested. A firewall manager
+/// that blocks our ports has not been set up for netnode, and blocks forwarding by default.
+pub(crate) fn predict_blocked_forwarding(closed: &[BlockedPort]) -> Option<Finding> {
+    let manager = closed.iter().map(|it| &it.dropper).find(|dropper| dropper.is_managed())?;
+    let manager = Dropper { hook: Hook::Forward, ..manager.clone() };
+    let what =
+        format!("by default, {} also blocks outbound traffic from containers", manager.name());
+    Some(Finding {
+        is_fault: false,
+        ..fault_with_fix(what, manager.open_forwarding(&BTreeSet::new()))
+    })
+}
+
+fn forwarding_findings(forwarding: &Forwarding) -> Vec<Finding> {
+    let mut droppers = BTreeMap::<String, (&Dropper, BTreeSet<Traffic>)>::new();
+    for blocked in forwarding.blocked.iter().filter(|it| !it.is_ipv6_only) {
+        let entry = droppers.entry(blocked.dropper.name());
+        entry.or_insert((&blocked.dropper, BTreeSet::new())).1.insert(blocked.traffic);
+    }
+    let finding = |(name, (dropper, traffic)): (String, (&Dropper, BTreeSet<Traffic>))| {
+        let command = dropper.open_forwarding(&forwarding.links);
+        if traffic.contains(&Traffic::Routed) {
+            return fault_with_fix(
+                format!("{name} blocks traffic from containers on routed networks"),
+                command,
+            );
+        }
+        if traffic.contains(&Traffic::Egress) {
+            let ports = if traffic.contains(&Traffic::Published) {
+                " and connections to published ports"
+            } else {
+                ""
+            };
+            return fault_with_fix(
+                format!("{name} blocks outbound traffic from containers{ports}"),
+                command,
+            );
+        }
+        if let (Tool::Firewalld { .. }, Hook::Forward) = (&dropper.tool, &dropper.hook) {
+            let what = "firewalld blocks connections to published ports. To allow them, set StrictForwardPorts=no in \
+                 /etc/firewalld/firewalld.conf and restart firewalld";
+            return warning(Cause::Firewall, what);
+        }
+        if !forwarding.has_bridges {
+            return fault_with_fix(
+                format!("{name} blocks connections to published ports"),
+                command,
+            );
+        }
+        // The administrator has allowed the other traffic, and may have restricted these ports to certain
+        // clients.
+        let what = format!(
+            "{name} blocks connections to published ports, except from any clients that you have explicitly allowed"
+        );
+        Finding { is_fault: false, is_safe: false, ..fault_with_fix(what, command) }
+    };
+    let of_ipv6 =
+        forwarding.blocked.iter().find(|it| it.is_ipv6_only).map(|Blocked { dropper, .. }| {
+            let what = format!(
+                "{} blocks IPv6 traffic between containers and external networks (IPv4 is not affected)",
+                dropper.name()
+            );
+            Finding {
+                is_fault: false,
+                is_safe: false,
+                ..fault_with_fix(what, dropper.open_forwarding(&forwarding.links))
+            }
+        });
+    droppers.into_iter().map(finding).chain(of_ipv6).collect()
+}
+
+/// Tests outbound traffic through Docker's gateway bridge. Blocks the thread.
+fn check_docker_gateway(freshness: Freshness) -> io::Result<Option<Finding>> {
+    let mut all = host_nets().map_err(io::Error::other)?.addresses.into_iter();
+    let bridge =
+        all.find(|(link, net)| link.as_str() == DOCKER_GATEWAY_BRIDGE && net.addr().is_ipv4());
+    let Some((link, net)) = bridge else { return Ok(None) };
+    // Docker assigns the lowest addresses first, and their containers may have egress rules.
+    let Some(client) = net.hosts().rfind(|it| *it != net.addr()) else { return Ok(None) };
+    let tests = ForwardingTests::of_foreign_bridge(&link, client, &outside_peers());
+    let blocked = tests.blocked(&test_firewalls(&tests.packets(), freshness)?).pop_first();
+    Ok(blocked.map(|it| docker_gateway_finding(&it.dropper)))
+}
+
+/// Advises a restart of Docker only if Docker itself opens the firewall that drops the packets.
+fn docker_gateway_finding(dropper: &Dropper) -> Finding {
+    let what = format!(
+        "{} blocks outbound traffic from Docker containers on bridge {DOCKER_GATEWAY_BRIDGE}",
+        dropper.name()
+    );
+    let is_opened_by_docker = match dropper.tool {
+        Tool::Firewalld { .. } => true,
+        Tool::Ufw | Tool::Iptables { .. } => {
+            dropper.hook == Hook::Forward && !docker_uses_nftables()
+        }
+        _ => false,
+    };
+    if !is_opened_by_docker {
+        return fault_with_fix(what, dropper.open_docker_gateway());
+    }
+    let what = format!("{what}. Restarting Docker restores its firewall rules");
+    let is_snap = Path::new(SNAP_DOCKER_DIR).exists();
+    let command = if is_snap { "snap restart docker" } else { "systemctl restart docker" };
+    Finding { is_safe: false, ..fault_with_fix(what, Some(command.to_owned())) }
+}
+
+fn untested_warning(error: &str) -> Finding {
+    let what = format!(
+        "failed to test this host's firewall: {error}. The test requires the kernel modules sch_ingress, cls_u32 and \
+         act_mirred"
+    );
+    warning(Cause::Kernel, what)
+}

@@ -1,0 +1,38 @@
+//! Checks the firewall during `netnode init`, before the daemon runs.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use netnode_api::doctor::Finding;
+use netnode_kernel::Freshness;
+use netnode_plan::host::firewall::Opening;
+
+use super::firewall::{
+    RequiredPort, blocked_ports_for, predict_blocked_forwarding, required_ports, with_findings,
+};
+use crate::settings::Settings;
+
+/// Reports blocked ports that other hosts will need. `wireguard_port` is set if the cluster uses WireGuard.
+/// Blocks the thread.
+pub(crate) fn examine(settings: &Settings, wireguard_port: Option<u16>) -> Vec<Finding> {
+    let (gossip, vxlan) = (settings.listen.port(), [Opening::Udp(settings.vxlan_port.get())]);
+    let mut needs = required_ports(gossip, &vxlan, true, false);
+    if let Some(port) = wireguard_port {
+        needs.retain(|need| need.opening == Opening::Tcp(gossip));
+        needs.push(RequiredPort {
+            opening: Opening::Udp(port),
+            purpose: "is required for WireGuard",
+            is_used: false,
+        });
+    }
+    let own = settings.advertise.unwrap_or(settings.listen).ip();
+    let own = if own.is_unspecified() { IpAddr::V4(Ipv4Addr::UNSPECIFIED) } else { own };
+    let openings: Vec<Opening> = needs.iter().map(|need| need.opening).collect();
+    // `doctor` reports a kernel that can't be tested.
+    let closed = blocked_ports_for(own, &[], &openings, Freshness::Now).unwrap_or_default();
+    let forwarding = predict_blocked_forwarding(&closed);
+    with_findings(closed, &needs)
+        .into_iter()
+        .map(|(_, finding)| finding)
+        .chain(forwarding)
+        .collect()
+}

@@ -1,0 +1,202 @@
+//! Checks the host itself: connection tracking, the disk, advertised addresses, and routes that a network
+//! shadows.
+
+use std::{net::IpAddr, path::Path};
+
+use ipnet::IpNet;
+use netdb::{Info, NetDb, Stopped};
+use netnode_api::doctor::{Cause, Finding, Place};
+use netnode_kernel::{conntrack_fill, host_nets};
+use netnode_plan::{
+    host::links::HOST,
+    records::NetworkRecord,
+    tables::host_nets::{HostNets, overlap},
+};
+use tokio::task::spawn_blocking;
+
+use super::{fault, warning};
+use crate::{endpoints::Endpoints, networks::Networks};
+
+/// The warning threshold for free space in the state directory. A single network may need this much.
+const MIN_FREE_BYTES: u64 = 256 << 20;
+/// Conntrack usage thresholds in percent, for a warning and a fault. Entries expire constantly, so an
+/// overflowing table is rarely seen at 100 %.
+const CONNTRACK_THRESHOLDS: (u64, u64) = (90, 99);
+/// Routes with a shorter prefix are treated as default routes, which VPNs often install in this form.
+const MIN_ROUTE_PREFIX_LEN: u8 = 7;
+
+pub(super) async fn examine(
+    db: &NetDb,
+    networks: &Networks,
+    endpoints: &Endpoints,
+) -> Result<Vec<Finding>, Stopped> {
+    let Info { node, state_dir, .. } = db.info().await?;
+    let (own, further) = (node.member.addr.ip(), endpoints.rows.further_addresses());
+    let catalog = networks.catalog();
+    let used = catalog.iter().filter(|(id, _)| endpoints.is_used(*id));
+    let of_host = endpoints.list().into_iter().filter(|endpoint| endpoint.local.netns == HOST);
+    let of_host: Vec<_> = of_host.map(|endpoint| endpoint.local.network).collect();
+    let used: Vec<_> = used.map(|(id, it)| (it.record.clone(), of_host.contains(&id))).collect();
+    let look = move || {
+        let mut findings: Vec<_> = check_conntrack()
+            .into_iter()
+            .chain(check_writable(&state_dir).or_else(|| low_disk_space(&state_dir)))
+            .collect();
+        match host_nets() {
+            Ok(nets) => {
+                findings.extend(check_addresses(&nets, own, &further));
+                let shadowed =
+                    |(record, has_host): &(_, bool)| shadowed_routes(&nets, record, *has_host);
+                findings.extend(used.iter().flat_map(shadowed));
+            }
+            Err(error) => {
+                let what = format!("this host's addresses and routes were not checked: {error}");
+                findings.push(warning(Cause::Kernel, what));
+            }
+        }
+        findings
+    };
+    Ok(spawn_blocking(look).await.unwrap_or_default())
+}
+
+/// Returns a finding if the conntrack table is full or nearly full.
+pub(super) fn check_conntrack() -> Option<Finding> {
+    let (count, max) = conntrack_fill()?;
+    conntrack_finding(count.into(), max.into())
+}
+
+fn conntrack_finding(count: u64, max: u64) -> Option<Finding> {
+    let (percent, (nearly, full)) = ((count * 100).checked_div(max)?, CONNTRACK_THRESHOLDS);
+    let is_fault = percent >= full;
+    let (state, effect) =
+        if is_fault { ("full", "drops") } else { ("nearly full", "may soon drop") };
+    let what = format!(
+        "the connection tracking table is {state} ({count} of {max} entries), so this host {effect} new connections \
+         from containers and other hosts"
+    );
+    let command = Some(format!("sysctl -w net.netfilter.nf_conntrack_max={}", max * 2));
+    let finding =
+        Finding { is_fault, command, place: Some(Place::Here), ..fault(Cause::Conntrack, what) };
+    (percent >= nearly).then_some(finding)
+}
+
+/// Reports an unwritable state directory, for example after the kernel has remounted a failing disk
+/// read-only.
+fn check_writable(state_dir: &Path) -> Option<Finding> {
+    let error =
+        std::io::Error::from(rustix::fs::access(state_dir, rustix::fs::Access::WRITE_OK).err()?);
+    let what = format!(
+        "the state directory {} is not writable: {error}. Containers cannot start or stop. Check `dmesg` and the \
+         mount options",
+        state_dir.display()
+    );
+    Some(fault(Cause::Disk, what))
+}
+
+/// Warns of a nearly full disk, which would soon cause table writes to fail.
+fn low_disk_space(state_dir: &Path) -> Option<Finding> {
+    let disk = rustix::fs::statvfs(state_dir).ok()?;
+    let free = disk.f_bavail.saturating_mul(disk.f_frsize);
+    let what = || {
+        format!(
+            "only {} MB of space is left for the state directory {}",
+            free >> 20,
+            state_dir.display()
+        )
+    };
+    (free < MIN_FREE_BYTES).then(|| warning(Cause::Disk, what()))
+}
+
+/// Reports addresses that this host advertises but that are not assigned to any interface.
+fn check_addresses(nets: &HostNets, own: IpAddr, further: &[IpAddr]) -> Vec<Finding> {
+    let has = |ip: IpAddr| nets.addresses.iter().any(|(_, net)| net.addr() == ip);
+    let further = further.iter().filter(|ip| !has(**ip)).map(|ip| {
+        let what = format!("the `advertise_additional` setting contains {ip}, which is not assigned to any interface \
+             on this host, so other hosts cannot use it");
+        warning(Cause::Address, what)
+    });
+    let what = format!(
+        "this host advertises {own}, which is not assigned to any of its interfaces, so overlay traffic cannot reach \
+         it; set `advertise` to one of this host's addresses"
+    );
+    further.chain((!has(own) && !own.is_loopback()).then(|| fault(Cause::Address, what))).collect()
+}
+
+/// Reports subnets that overlap the host's LANs or routes, which the network's containers then cannot reach.
+/// `has_host` is true if the host itself is attached to the network.
+fn shadowed_routes(nets: &HostNets, record: &NetworkRecord, has_host: bool) -> Vec<Finding> {
+    // A macvlan is meant to be a part of the LAN.
+    let is_on_wire = record.driver.is_on_wire();
+    let hides = |subnet: IpNet| {
+        let mut lans = nets.addresses.iter().filter(|_| !is_on_wire);
+        let lan = lans.find(|(_, address)| overlap(&subnet, address));
+        let lan = lan.map(|(link, address)| {
+            format!("the subnet of this host's interface {link} ({})", address.trunc())
+        });
+        // A route to the subnet itself may be the kernel's, for the host's own link to the network.
+        let is_own = |route| route == subnet && (has_host || !record.driver.is_tunnelled());
+        let is_gateway = |route| {
+            record.is_routed()
+                && record.subnets.iter().any(|it| it.gateway.map(IpNet::from) == Some(route))
+        };
+        let routes = nets.routes.iter().filter(|route| {
+            !is_own(**route) && !is_gateway(**route) && route.prefix_len() >= MIN_ROUTE_PREFIX_LEN
+        });
+        let routes = routes
+            .filter(|route| subnet.contains(*route) || (route.contains(&subnet) && !is_on_wire));
+        let route = routes.max_by_key(|route| route.prefix_len());
+        if let Some(route) = route.filter(|route| record.is_routed() && subnet.contains(*route)) {
+            let what = format!(
+                "this host's route to {route} diverts traffic for containers on routed network {}. If the route is \
+                 left over from another pod network, delete it",
+                record.name
+            );
+            let command = Some(format!("ip route delete {route}"));
+            return Some(Finding {
+                command,
+                place: Some(Place::Here),
+                ..fault(Cause::Routes, what)
+            });
+        }
+        let with = lan.or_else(|| route.map(|route| format!("a route on this host ({route})")))?;
+        let what = format!(
+            "network {} ({subnet}) overlaps {with}, so its containers cannot reach external addresses in the \
+             overlapping range. If they need to, recreate the network with a different `--subnet`",
+            record.name
+        );
+        Some(warning(Cause::Routes, what))
+    };
+    record.subnets.iter().filter_map(|subnet| hides(subnet.prefix)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use netnode_plan::{records::Driver, tables::request::NetworkRequest};
+
+    use super::*;
+
+    #[test]
+    fn a_foreign_route_into_a_routed_network_is_a_fault() {
+        let net = |text: &str| text.parse::<IpNet>().unwrap();
+        let mut request = NetworkRequest::new("pods".parse().unwrap(), Driver::Overlay);
+        request.subnets.push(net("10.244.0.0/16"));
+        request.options.push(("routed".into(), "true".into()));
+        let record = request.into_record(0).unwrap();
+        let mut nets = HostNets {
+            routes: vec![net("10.244.0.0/16"), net("10.244.0.1/32")],
+            ..HostNets::default()
+        };
+        assert_eq!(shadowed_routes(&nets, &record, true), []);
+        nets.routes.push(net("10.244.2.0/24"));
+        let finding = shadowed_routes(&nets, &record, true).pop().unwrap();
+        assert!(finding.is_fault && finding.told().contains("ip route delete 10.244.2.0/24"));
+    }
+
+    #[test]
+    fn a_conntrack_table_is_a_note_before_it_is_a_fault() {
+        let level = |count| conntrack_finding(count, 1000).map(|finding| finding.is_fault);
+        assert_eq!([899, 900, 989, 990].map(level), [None, Some(false), Some(false), Some(true)]);
+        assert!(conntrack_finding(1000, 1000).unwrap().told().ends_with("nf_conntrack_max=2000`"));
+        assert_eq!(conntrack_finding(5, 0), None, "no limit");
+    }
+}

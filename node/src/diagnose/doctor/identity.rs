@@ -1,0 +1,117 @@
+//! Detects clock skew, duplicate host names and addresses, and unusable advertised addresses.
+
+use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
+
+use netdb::{MemberInfo, MemberState, NetDb, Stopped, may_name};
+use netnode_api::doctor::{Cause, Finding, Place};
+
+use super::fault;
+use crate::{
+    cluster::members::{host_label, short_list},
+    runtime::systemd::UNIT,
+    settings::DEFAULT_CONFIG,
+};
+
+/// A larger clock offset is a fault, because timestamps order concurrent writes and determine token expiry.
+const MAX_CLOCK_OFFSET_US: u64 = 60_000_000;
+
+/// Returns a fault if this host's clock is skewed. `offset_us` is cluster time minus local time.
+pub(super) fn check_clock(offset_us: i64, others: usize) -> Option<Finding> {
+    // With two hosts, cluster time lies halfway between their clocks.
+    let offset_us = if others == 1 { offset_us.saturating_mul(2) } else { offset_us };
+    let off = Duration::from_secs(offset_us.unsigned_abs().saturating_add(500_000) / 1_000_000);
+    let (off, direction) =
+        (humantime::format_duration(off), if offset_us > 0 { "behind" } else { "ahead of" });
+    let (what, place) = match others {
+        1 => (
+            format!(
+                "this host's clock is {off} {direction} the other host's (either clock may be wrong)"
+            ),
+            Place::Both,
+        ),
+        _ => {
+            (format!("this host's clock is {off} {direction} the rest of the cluster"), Place::Here)
+        }
+    };
+    let command = Some("timedatectl set-ntp true".to_owned());
+    let finding = Finding { command, place: Some(place), ..fault(Cause::Clock, what) };
+    (offset_us.unsigned_abs() > MAX_CLOCK_OFFSET_US).then_some(finding)
+}
+
+/// Returns a fault for each member with the same name or address as a member that joined earlier.
+pub(super) async fn duplicate_identities(
+    db: &NetDb,
+    members: &[MemberInfo],
+) -> Result<Vec<Finding>, Stopped> {
+    let mut all: Vec<&MemberInfo> = members.iter().filter(|info| info.conflict).collect();
+    if all.is_empty() {
+        return Ok(Vec::new());
+    }
+    let roster = db.roster().await?;
+    all.sort_by_key(|info| {
+        (roster.nodes.get(&info.member.id).map(|of| of.admitted_at), info.member.id)
+    });
+    let (mut names, mut addresses, mut findings) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
+    for info in all {
+        let (id, at) = (info.member.id, info.member.addr);
+        let first: &MemberInfo = addresses.entry(at).or_insert(info);
+        if first.member.id != id {
+            let (one, other) = (host_label(first), host_label(info));
+            let what = format!(
+                "{one} and {other} both advertise {at}; set `advertise` to a different address on each host"
+            );
+            let is_own = [first.member.id, id].contains(&db.id());
+            let place = Some(if is_own { Place::Here } else { Place::There });
+            findings.push(Finding { place, ..fault(Cause::Copy, what) });
+        }
+        let Some(name) = &info.name else { continue };
+        let first: &MemberInfo = names.entry(name).or_insert(info);
+        if first.member.id != id {
+            let (before, at) = (first.member.addr.ip(), at.ip());
+            let which =
+                if id == db.id() { "this host".to_owned() } else { format!("the host at {at}") };
+            let what = format!(
+                "the hosts at {before} and {at} are both named {name}. Rename {which}, which joined later, by \
+                 setting `name = \"NEW-NAME\"` in {DEFAULT_CONFIG}"
+            );
+            let place = Some(if id == db.id() { Place::Here } else { Place::There });
+            let command = Some(format!("systemctl restart {UNIT}"));
+            findings.push(Finding { command, place, ..fault(Cause::Copy, what) });
+        }
+    }
+    Ok(findings)
+}
+
+/// Reports members that advertise a loopback, link-local or metadata address, to which this host never sends.
+pub(super) fn unusable_addresses(own: SocketAddr, members: &[MemberInfo]) -> Option<Finding> {
+    let is_unusable = |info: &&MemberInfo| {
+        let addr = info.member.addr;
+        info.state != MemberState::Left && addr.port() != 0 && !may_name(own.ip(), addr.ip())
+    };
+    let named = |info: &MemberInfo| format!("{} ({})", host_label(info), info.member.addr.ip());
+    let hosts: Vec<String> = members.iter().filter(is_unusable).map(named).collect();
+    (!hosts.is_empty()).then(|| {
+        let hosts = short_list(hosts.into_iter());
+        let what = format!(
+            "cannot use the address advertised by {hosts}: loopback, link-local and cloud metadata addresses do not \
+             work between hosts. On each affected host, set `advertise` to an address that all hosts can reach"
+        );
+        Finding { place: Some(Place::There), ..fault(Cause::Address, what) }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wrong_clock_is_told_with_its_offset_and_a_command() {
+        assert_eq!(check_clock(59_000_000, 2), None);
+        assert_eq!(
+            check_clock(-3_899_900_000, 2).unwrap().told(),
+            "this host's clock is 1h 5m ahead of the rest of the cluster; run `timedatectl set-ntp true`"
+        );
+        assert!(check_clock(i64::MAX, 1).unwrap().told().contains("behind the other host's"));
+        assert!(check_clock(55_000_000, 1).unwrap().told().contains("is 1m 50s behind"));
+    }
+}

@@ -1,0 +1,86 @@
+//! Reports networks that were removed while in use, conflict with another network, or have quarantined
+//! writes.
+
+use netdb::{NetDb, NetworkInfo, Stopped};
+use netnode_api::doctor::{Cause, Finding};
+use netnode_plan::{
+    records::{Feature, INGRESS},
+    tables::catalog::{Catalog, Claim, Scope},
+};
+
+use super::{fault, warning};
+use crate::{
+    cluster::{compat, members::short_list},
+    endpoints::Endpoints,
+};
+
+/// Returns a fault for each removed network that still has local endpoints.
+pub(super) fn check_removed_networks(endpoints: &Endpoints) -> Vec<Finding> {
+    let finding = |(network, names): (String, Vec<String>)| {
+        let names = short_list(names.into_iter());
+        let what = format!(
+            "this host still has endpoints ({names}) on network {network}, which was removed from the cluster, so \
+             they have no connectivity on that network. Recreate the network, then restart the containers or \
+             reattach the endpoints"
+        );
+        fault(Cause::Network, what)
+    };
+    endpoints.on_removed_networks().into_iter().map(finding).collect()
+}
+
+/// Returns a fault for each duplicate VNI or subnet, and a warning for each duplicate network name.
+pub(super) fn conflicts(catalog: &Catalog) -> Vec<Finding> {
+    let lost = catalog.iter().filter_map(|(id, _)| catalog.displaced(id));
+    let namesakes = catalog.iter().filter(|(_, listed)| {
+        let has_lost_name = listed.conflicts.iter().any(|it| matches!(it.claim, Claim::Name(_)));
+        has_lost_name && listed.scope == Scope::Cluster
+    });
+    let namesakes = namesakes.map(|(id, listed)| {
+        if listed.record.name.as_str() == INGRESS {
+            let what = format!(
+                "two networks are named {INGRESS}, and published ports do not work between hosts that use different \
+                 ones. Hosts switch to the older network within 30 seconds unless they run an older release. If the \
+                 fault persists, run `netdbctl network rm {}` and upgrade the hosts that it lists",
+                id.short()
+            );
+            return fault(Cause::Network, what);
+        }
+        let what = format!(
+            "two networks are named {} because they were created on hosts that could not reach each other. \
+             Containers on one network cannot reach containers on the other. Move the containers off the newer \
+             network, then run `netdbctl network rm {}`",
+            listed.record.name,
+            id.short()
+        );
+        warning(Cause::Network, what)
+    });
+    lost.map(|lost| fault(Cause::Network, lost.to_string())).chain(namesakes).collect()
+}
+
+/// Reports routed networks that this host can't reach, and hosts that don't support them.
+pub(super) async fn check_routed(
+    db: &NetDb,
+    catalog: &Catalog,
+    endpoints: &Endpoints,
+) -> Result<Vec<Finding>, Stopped> {
+    let errors = endpoints.router_errors().into_iter();
+    let mut faults: Vec<String> = errors
+        .map(|(name, why)| format!("failed to attach this host to routed network {name}: {why}"))
+        .collect();
+    if catalog.iter().any(|(_, listed)| listed.record.is_routed()) {
+        let supported = compat::check(db, Feature::RoutedNetworks).await?;
+        faults.extend(supported.err().map(|error| error.to_string()));
+    }
+    Ok(faults.into_iter().map(|what| fault(Cause::Network, what)).collect())
+}
+
+/// Returns a fault for each replica that has quarantined writes because their timestamps are in the future.
+pub(crate) fn quarantined_writes(networks: &[NetworkInfo]) -> impl Iterator<Item = Finding> {
+    networks.iter().filter(|network| network.aside > 0).map(|NetworkInfo { name, aside, .. }| {
+        let what = format!(
+            "network {name} is out of sync: {aside} update(s) are on hold because their timestamps are too far in \
+             the future. Run `netdbctl debug` to see which host wrote them, and check that host's clock"
+        );
+        fault(Cause::Clock, what)
+    })
+}

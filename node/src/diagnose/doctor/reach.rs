@@ -1,0 +1,236 @@
+//! Tests whether other members are reachable over TCP and UDP, and compares the results with their gossip
+//! state.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use netdb::{AskError, MemberInfo, MemberState, NetDb, NodeId, RequestFailure, Stopped, may_name};
+use netnode_api::doctor::{Cause, Finding};
+use tokio::time::sleep;
+
+use super::{
+    OPEN_PORT_ADVICE, fault, is_port_open, refused,
+    remote::{self, BlockedTransport, HostDiagnosis},
+    warning,
+};
+use crate::{
+    cluster::{
+        members::{host_label, short_list},
+        rpc,
+    },
+    endpoints::Endpoints,
+};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// A member that acknowledges nothing for this long is not receiving this host's packets.
+const ACK_TIMEOUT: Duration = Duration::from_secs(2);
+/// A topic that no node serves. A reachable node refuses the request, so it works as a ping.
+pub(super) const PING_TOPIC: &str = "nothing";
+/// Maximum number of concurrent connection attempts.
+const MAX_CONCURRENT_CONNECTS: usize = 32;
+/// Maximum number of members tested. Unresponsive members come first.
+const MAX_MEMBERS: usize = 256;
+/// Maximum number of members asked for their own diagnosis. Members with a fault come first.
+const MAX_DIAGNOSED_HOSTS: usize = 48;
+
+/// The results of the reachability tests.
+#[derive(Default)]
+pub(super) struct Reach {
+    /// Reports members that are reachable only over UDP.
+    pub(super) no_tcp: Option<Finding>,
+    /// Reports members that are reachable only over TCP.
+    pub(super) no_udp: Option<Finding>,
+    /// Reports members that are completely unreachable.
+    pub(super) unreached: Vec<Finding>,
+    /// The IDs of the completely unreachable members.
+    pub(super) down: BTreeSet<NodeId>,
+    /// Causes that other members have found on their own hosts.
+    pub(super) remote_findings: Vec<Finding>,
+    /// The members that reject this host. Set only if no other member responds.
+    pub(super) refused_by: Option<String>,
+}
+
+/// Connects to the other members over TCP, and compares the results with their gossip state.
+pub(super) async fn check_reachability(
+    db: &NetDb,
+    members: &[MemberInfo],
+    endpoints: &Endpoints,
+) -> Reach {
+    let others = members.iter().filter(|info| info.member.id != db.id());
+    let mut others: Vec<&MemberInfo> =
+        others.filter(|info| info.state != MemberState::Left).collect();
+    others.sort_by_key(|info| info.state == MemberState::Alive);
+    others.truncate(MAX_MEMBERS);
+    // A connection proves nothing about a failed member whose address now belongs to another member.
+    let alive = members.iter().filter(|info| info.state == MemberState::Alive);
+    let in_use: BTreeSet<_> = alive.map(|info| info.member.addr).collect();
+    let is_replaced = |info: &&MemberInfo| {
+        info.state == MemberState::Failed && in_use.contains(&info.member.addr)
+    };
+    let replaced: Vec<_> = others.extract_if(.., |info| is_replaced(info)).collect();
+    let (connected, silent) = probe(db, &others).await;
+    let select = |alive: bool, open: bool| {
+        let is_match = |info: &&&MemberInfo| {
+            let is_up = !matches!(info.state, MemberState::Failed | MemberState::Suspect);
+            let answers = is_up && !silent.contains(&info.member.id);
+            answers == alive && connected.contains(&info.member.id) == open
+        };
+        others.iter().filter(is_match).copied().collect::<Vec<_>>()
+    };
+    let (mut no_tcp, mut no_udp, down) =
+        (select(true, false), select(false, true), select(false, false));
+    // A member may have begun or finished a restart during the probes.
+    let excused = not_gossiping(db).await.unwrap_or_default();
+    no_udp
+        .retain(|info| info.state != MemberState::Restarting && !excused.contains(&info.member.id));
+    let healthy = select(true, true);
+    let is_alone = no_tcp.is_empty() && healthy.is_empty();
+    let kinds = [
+        (&no_udp, BlockedTransport::Udp),
+        (&no_tcp, BlockedTransport::Tcp),
+        (&healthy, BlockedTransport::Nothing),
+    ];
+    let asked = kinds
+        .into_iter()
+        .flat_map(|(group, missing)| group.iter().map(move |info| (*info, missing)));
+    let asked: Vec<(&MemberInfo, BlockedTransport)> = asked.take(MAX_DIAGNOSED_HOSTS).collect();
+    let requests = asked.iter().map(|(info, missing)| (info.member.id, *missing));
+    let answers = remote::request_diagnoses(db, requests).await;
+    let rejecting = refused::rejecting_hosts(db, no_udp.iter().copied()).await;
+    let refused_by = rejecting.ok().flatten().filter(|_| is_alone);
+    // An open TCP port may belong to a different node or to a hung process.
+    no_udp.truncate(MAX_DIAGNOSED_HOSTS);
+    let hung: Vec<_> =
+        no_udp.extract_if(.., |info| !answers.contains_key(&info.member.id)).collect();
+    for group in [&mut no_tcp, &mut no_udp] {
+        group
+            .retain(|info| !answers.get(&info.member.id).is_some_and(HostDiagnosis::explains_loss));
+    }
+    let hanging = hung_warning(&hung).filter(|_| refused_by.is_none());
+    let unreached = [replaced_warning(&replaced), hanging, down_warning(&down)];
+    Reach {
+        no_tcp: blocked_port_finding(&no_tcp, |port| {
+            format!("cannot be reached on TCP port {port}, which is needed to join and sync")
+        }),
+        no_udp: blocked_port_finding(&no_udp, |port| {
+            format!("can be reached on TCP port {port} but not on UDP port {port}")
+        }),
+        unreached: unreached.into_iter().flatten().collect(),
+        down: down.iter().chain(&hung).chain(&replaced).map(|info| info.member.id).collect(),
+        remote_findings: remote::findings(&asked, &answers, endpoints),
+        refused_by,
+    }
+}
+
+/// Returns the members that accept TCP connections, and the members that do not respond over UDP.
+async fn probe(db: &NetDb, others: &[&MemberInfo]) -> (BTreeSet<NodeId>, BTreeSet<NodeId>) {
+    let mut connected = connected_members(db, others).await;
+    let mut silent = silent_members(db).await;
+    // Gossip can list a member as alive without any direct contact, for example just after a join.
+    let doubtful = others
+        .iter()
+        .filter(|info| info.state == MemberState::Alive || !connected.contains(&info.member.id));
+    silent.extend(unresponsive_members(db, doubtful.map(|info| info.member.id)).await);
+    // A member that answers now may have been restarting during the first attempt.
+    let mut again = others.to_vec();
+    again.retain(|info| !connected.contains(&info.member.id) && !silent.contains(&info.member.id));
+    connected.extend(connected_members(db, &again).await);
+    (connected, silent)
+}
+
+/// Returns the members that may listen without gossiping, because they are restarting or their release is too old.
+async fn not_gossiping(db: &NetDb) -> Result<BTreeSet<NodeId>, Stopped> {
+    let (members, versions) = (db.members().await?, db.versions().await?);
+    let restarting = members.iter().filter(|info| info.state == MemberState::Restarting);
+    let too_old = versions.behind.iter().filter(|(_, speaks)| *speaks < versions.agreed);
+    Ok(restarting.map(|info| info.member.id).chain(too_old.map(|(node, _)| *node)).collect())
+}
+
+fn blocked_port_finding(hosts: &[&MemberInfo], what: impl Fn(u16) -> String) -> Option<Finding> {
+    let what = what(hosts.first()?.member.addr.port());
+    Some(fault(Cause::Blocked, format!("{} {what}{OPEN_PORT_ADVICE}", host_list(hosts))))
+}
+
+fn down_warning(hosts: &[&MemberInfo]) -> Option<Finding> {
+    let what = || {
+        format!("{} cannot be reached and may be switched off or disconnected", host_list(hosts))
+    };
+    (!hosts.is_empty()).then(|| warning(Cause::Down, what()))
+}
+
+fn hung_warning(hosts: &[&MemberInfo]) -> Option<Finding> {
+    let what = format!(
+        "no response from {}, although the TCP port is open. netnode may be hung, so first run `systemctl restart \
+         netnode` on each affected host. If a host was reinstalled instead, {}",
+        host_list(hosts),
+        reclaim_advice(hosts)?
+    );
+    Some(warning(Cause::Down, what))
+}
+
+fn replaced_warning(hosts: &[&MemberInfo]) -> Option<Finding> {
+    let what = format!(
+        "{} cannot be reached, and another host now uses the same address. If the host was reinstalled, {}",
+        host_list(hosts),
+        reclaim_advice(hosts)?
+    );
+    Some(warning(Cause::Down, what))
+}
+
+fn reclaim_advice(hosts: &[&MemberInfo]) -> Option<String> {
+    match hosts {
+        [] => None,
+        [one] => Some(format!(
+            "run `netdbctl ipam reclaim {}` to release the address ranges of the old installation",
+            one.member.id
+        )),
+        _ => Some(
+            "run `netdbctl ipam reclaim ID` with its old host ID to release its address ranges"
+                .to_owned(),
+        ),
+    }
+}
+
+fn host_list(found: &[&MemberInfo]) -> String {
+    short_list(found.iter().map(|info| host_label(info)))
+}
+
+/// Returns the members in `others` that accept TCP connections.
+async fn connected_members(db: &NetDb, others: &[&MemberInfo]) -> BTreeSet<NodeId> {
+    let routes = db.routes().await.unwrap_or_default();
+    let Ok(own) = db.info().await.map(|info| info.node.member.addr.ip()) else {
+        return BTreeSet::new();
+    };
+    let connect = async |(node, advertised)| {
+        let at = routes.get(&node).copied().unwrap_or(advertised);
+        may_name(own, at.ip()) && is_port_open(at, CONNECT_TIMEOUT).await
+    };
+    let targets = others.iter().map(|info| (info.member.id, info.member.addr));
+    let results = rpc::ask_all(targets, MAX_CONCURRENT_CONNECTS, connect).await;
+    results.into_iter().filter_map(|((node, _), is_open)| is_open.then_some(node)).collect()
+}
+
+/// Pings `members` and returns the nodes that do not respond, which may have only just stopped.
+pub(crate) async fn unresponsive_members(
+    db: &NetDb,
+    members: impl Iterator<Item = NodeId>,
+) -> BTreeSet<NodeId> {
+    let results = rpc::ask_all(members, rpc::UNLIMITED, |node| db.ask(node, PING_TOPIC, [])).await;
+    let refused = Err(AskError::Unanswered(RequestFailure::Refused));
+    results.into_iter().filter_map(|(node, result)| (result != refused).then_some(node)).collect()
+}
+
+/// Returns the members that do not acknowledge this host's packets, even if other hosts can reach them.
+async fn silent_members(db: &NetDb) -> BTreeSet<NodeId> {
+    let look = async || {
+        let links = db.insides().await.map(|insides| insides.node.links).unwrap_or_default();
+        let silent = links.into_iter().filter(|(_, link)| !link.responsive);
+        silent.map(|(node, _)| node).collect::<BTreeSet<_>>()
+    };
+    let before = look().await;
+    if before.is_empty() {
+        return before;
+    }
+    // A single packet may be lost by chance.
+    sleep(ACK_TIMEOUT).await;
+    before.intersection(&look().await).copied().collect()
+}

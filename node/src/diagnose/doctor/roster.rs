@@ -1,0 +1,80 @@
+//! Warns when so many hosts are down that this host cannot exchange address ranges, or risks being expired by
+//! the majority.
+
+use netdb::{MemberInfo, MemberState, NetDb, Stopped};
+use netnode_api::doctor::{Cause, Finding};
+use netnode_plan::numbers::{ring::Ring, spaces::SpaceId};
+
+use super::{fault, warning};
+use crate::{
+    cluster::members::{host_label, short_list},
+    ipam::Ipam,
+};
+
+const HOUR_US: u64 = 3_600_000_000;
+
+/// Returns a finding if unreachable hosts prevent this host from verifying its address ranges, or leave it in
+/// a minority.
+pub(crate) async fn check_minority(
+    db: &NetDb,
+    ipam: &Ipam,
+    members: &[MemberInfo],
+) -> Result<Option<Finding>, Stopped> {
+    let failed = members.iter().filter(|info| info.state == MemberState::Failed);
+    let failed: Vec<String> = failed.map(host_label).collect();
+    if failed.is_empty() {
+        return Ok(None);
+    }
+    let failed = short_list(failed.into_iter());
+    let help =
+        "If the unreachable hosts are permanently down, run `netdbctl ipam reclaim --failed`";
+    let what = if !ipam.is_trusted() {
+        if ipam.map_rings(vec![SpaceId::Vni], Ring::holdings).await? == [Some(0)] {
+            let what = format!(
+                "containers cannot start because this host has no address ranges yet and cannot reach {failed} to \
+                 obtain any. Bring one of the unreachable hosts online briefly"
+            );
+            return Ok(Some(fault(Cause::Down, format!("{what}. {help}"))));
+        }
+        format!(
+            "this host cannot reach {failed} to verify its address ranges. Containers can still start and get \
+             addresses from those ranges. If this host was restored from a backup or has been disconnected for days, \
+             another host may be using the same addresses; netnode resolves such conflicts when the hosts reconnect"
+        )
+    } else if let Some(hours) = expiry_warning(db).await? {
+        format!(
+            "this host cannot reach {failed}, which leaves it in a minority of the cluster. Containers can still \
+             start. If the unreachable hosts are still running, they may take over this host's address ranges in \
+             {hours} h (see the `host_expiry` setting)"
+        )
+    } else {
+        return Ok(None);
+    };
+    Ok(Some(warning(Cause::Down, format!("{what}. {help}"))))
+}
+
+/// Returns the hours until the majority may take over this host's address ranges, if a warning is due.
+async fn expiry_warning(db: &NetDb) -> Result<Option<u64>, Stopped> {
+    let (roster, now) = (db.roster().await?, db.cluster_time().await?.0);
+    let latest_failure = roster.nodes.values().filter_map(|entry| entry.down_since).max();
+    let outage_us = latest_failure.map_or(u64::MAX, |since| now.saturating_sub(since.0));
+    Ok(roster.lease_ends.and_then(|ends| hours_to_report(outage_us, ends.0.saturating_sub(now))))
+}
+
+/// Returns the hours until expiry, or `None` if it is too early to warn. Most outages are reboots, so the
+/// warning is delayed by an hour unless expiry is imminent.
+fn hours_to_report(outage_us: u64, remaining_us: u64) -> Option<u64> {
+    (outage_us >= HOUR_US || remaining_us <= HOUR_US).then(|| remaining_us.div_ceil(HOUR_US))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn expiry_is_reported_after_an_hour_or_when_imminent() {
+        assert_eq!(hours_to_report(HOUR_US - 1, 63 * HOUR_US), None);
+        assert_eq!(hours_to_report(HOUR_US, 62 * HOUR_US), Some(62));
+        assert_eq!(hours_to_report(0, HOUR_US / 2), Some(1));
+    }
+}

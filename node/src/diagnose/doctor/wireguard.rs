@@ -1,0 +1,240 @@
+//! Explains why the WireGuard interface is unavailable, or why a path is relayed or broken.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::Ipv4Addr,
+};
+
+use netdb::{MemberInfo, MemberState, NodeId, Stopped};
+use netnode_api::doctor::{Cause, Finding};
+use netnode_kernel::{Freshness, test_firewalls};
+use netnode_plan::{
+    host::firewall::{
+        Opening,
+        testing::{Blocked, ForwardingTests},
+    },
+    wireguard::{Announcement, DEFAULT_PORT, Detour, MESSAGE_PORT, Stage, Way},
+};
+use tokio::task::spawn_blocking;
+
+use super::{
+    fault,
+    firewall::{blocked_ports_for, fault_with_fix},
+    warning,
+};
+use crate::{
+    cluster::members::{host_label, short_list},
+    wireguard::{LinkStatus, WireGuard},
+};
+
+/// Reports an unavailable WireGuard interface or a duplicate of this host. `netdbctl status` also shows these
+/// faults.
+pub(crate) fn link_findings(wireguard: &WireGuard) -> Vec<Finding> {
+    let obstacle = wireguard.status().obstacle;
+    let obstacle = obstacle.map(|why| {
+        fault(
+            Cause::WireGuard,
+            format!("the WireGuard interface is unavailable on this host: {why}"),
+        )
+    });
+    let what = "another host is running with a copy of this host's state directory, which disrupts WireGuard traffic \
+         to both. On the host with the copy, stop netnode, run `netnode cleanup`, remove the state directory, and \
+         join the cluster again";
+    obstacle.into_iter().chain(wireguard.is_copied().then(|| fault(Cause::Copy, what))).collect()
+}
+
+/// Reports relayed and broken WireGuard paths. `down` contains the members that are completely unreachable.
+pub(super) async fn examine(
+    wireguard: &WireGuard,
+    members: &[MemberInfo],
+    down: &BTreeSet<NodeId>,
+) -> Result<Vec<Finding>, Stopped> {
+    let (shown, mut findings) = (wireguard.status(), Vec::new());
+    let waits_for = wireguard.waits_for().await?;
+    if !waits_for.is_empty() {
+        let hosts = short_list(waits_for.iter().map(host_label));
+        let what = format!(
+            "the switch to or from WireGuard is waiting for {hosts}. Run `netdbctl wireguard status` on each \
+             affected host to check its interface and its paths to other hosts"
+        );
+        findings.push(warning(Cause::WireGuard, what));
+    }
+    if shown.own.stage == Stage::Off || shown.obstacle.is_some() {
+        return Ok(findings);
+    }
+    let mut reasons: BTreeMap<(bool, String), Vec<String>> = BTreeMap::new();
+    let all = shown.ways.keys().filter_map(|node| wireguard.announcement(*node));
+    let has_public = all.chain([shown.own.clone()]).any(|host| host.is_public);
+    for info in members {
+        let node = info.member.id;
+        let (Some(way), Some(other)) = (shown.ways.get(&node), wireguard.announcement(node)) else {
+            continue;
+        };
+        let answers = info.state == MemberState::Alive && !down.contains(&node);
+        let reason = explain_no_public_host(&shown.own, (*way, &other)).filter(|_| !has_public);
+        let reason =
+            reason.or_else(|| self::reason(&shown, (*way, &other), (info.state, answers), members));
+        if let Some(reason) = reason {
+            reasons.entry(reason).or_default().push(host_label(info));
+        }
+    }
+    findings.extend(reasons.into_iter().map(|((is_fault, reason), hosts)| {
+        let what = format!("{}: {reason}", short_list(hosts.into_iter()));
+        Finding { is_fault, ..fault(Cause::WireGuard, what) }
+    }));
+    Ok(findings)
+}
+
+/// Describes how the lack of a public host affects the path to a host behind a different NAT. The flag is
+/// true for a fault.
+fn explain_no_public_host(
+    own: &Announcement,
+    (way, other): (Way, &Announcement),
+) -> Option<(bool, String)> {
+    let is_apart = own.is_behind_nat() && other.is_behind_nat() && !own.shares_router(other);
+    let is_lost = way == Way::None;
+    let effect = if is_lost {
+        "no connection is possible"
+    } else {
+        "the connection may be lost after a restart or an address change"
+    };
+    let what = format!(
+        "{effect}, because both hosts are behind NAT and the cluster has no publicly reachable host. Configure one \
+         router to forward UDP port {DEFAULT_PORT} and netnode's TCP port, set `wireguard_port = {DEFAULT_PORT}` and \
+         `wireguard_endpoint` on the host behind that router, and run `netnode join` with that address on the other \
+         hosts"
+    );
+    is_apart.then_some((is_lost, what))
+}
+
+/// Explains why the path to a host is relayed or missing. The flag is true for a fault.
+fn reason(
+    shown: &LinkStatus,
+    (way, other): (Way, &Announcement),
+    (state, answers): (MemberState, bool),
+    members: &[MemberInfo],
+) -> Option<(bool, String)> {
+    let host = |node| {
+        members.iter().find(|info| info.member.id == node).map(host_label).unwrap_or_default()
+    };
+    let port = other.port;
+    Some(match way {
+        Way::By(relay, _) if !answers => {
+            let relay = host(relay);
+            (
+                true,
+                format!(
+                    "traffic is relayed through {relay} but gets no response; run `netdbctl doctor` on {relay} to \
+                     check whether its firewall drops the traffic"
+                ),
+            )
+        }
+        Way::By(relay, Detour::Failed) => (
+            false,
+            format!(
+                "traffic is relayed through {} because {}",
+                host(relay),
+                why_no_direct_path(shown, other)
+            ),
+        ),
+        Way::None if other.is_public && !shown.reaches_public => {
+            let what = format!(
+                "no response on WireGuard's UDP port {port}. The remote host may be down, a firewall or cloud \
+                 security group may block the port, or this host may have been evicted. This host cannot fall back \
+                 to public hosts that joined while it was offline"
+            );
+            (true, what)
+        }
+        Way::None if state == MemberState::Alive => {
+            let what = format!(
+                "there is no direct path, and no other host can act as a relay. Open UDP port {port} on the remote \
+                 host, or UDP port {} on this host",
+                shown.own.port
+            );
+            (true, what)
+        }
+        Way::Direct(_) | Way::By(..) | Way::None => return None,
+    })
+}
+
+fn why_no_direct_path(shown: &LinkStatus, other: &Announcement) -> String {
+    let help = format!(
+        "For a direct connection, configure one router to forward UDP port {DEFAULT_PORT}, and set `wireguard_port = \
+         {DEFAULT_PORT}` and `wireguard_endpoint` on the host behind that router"
+    );
+    if other.is_public {
+        format!(
+            "UDP port {} is blocked by a firewall on the remote host or between the hosts",
+            other.port
+        )
+    } else if shown.own.is_public {
+        format!(
+            "UDP port {} is blocked by a firewall on this host or between the hosts",
+            shown.own.port
+        )
+    } else if shown.own.shares_router(other) {
+        "the hosts are behind the same router but cannot reach each other's local addresses"
+            .to_owned()
+    } else if shown.has_varying_port {
+        format!(
+            "this host's router uses a different source port for each destination (symmetric NAT). {help}"
+        )
+    } else {
+        format!("both hosts are behind NAT, and NAT traversal failed. {help}")
+    }
+}
+
+/// Findings about WireGuard traffic that this host's own firewalls block.
+pub(super) async fn firewall_findings(
+    wireguard: &WireGuard,
+    members: &[MemberInfo],
+    freshness: Freshness,
+) -> Vec<Finding> {
+    let shown = wireguard.status();
+    let own = shown.own.clone();
+    if own.stage == Stage::Off || shown.obstacle.is_some() {
+        return Vec::new();
+    }
+    let mut others = members.iter().filter_map(|info| wireguard.announcement(info.member.id));
+    let is_relay =
+        own.is_public && own.forwards || others.any(|it| it.relays.first() == Some(&own.node()));
+    let is_alone = members.len() < 2;
+    let test = move || {
+        let (outside, inside) = (Ipv4Addr::UNSPECIFIED.into(), own.addresses().link().into());
+        // An administrator may close the port for joining once all hosts have joined.
+        let needs = [
+            (
+                outside,
+                Opening::Udp(own.port),
+                "is required for incoming WireGuard connections",
+                own.is_public || is_alone,
+            ),
+            (outside, Opening::Tcp(own.gossip_port), "other hosts need in order to join", is_alone),
+            (
+                inside,
+                Opening::Udp(MESSAGE_PORT),
+                "is required inside the WireGuard tunnel to discover direct paths",
+                true,
+            ),
+        ];
+        let mut findings = Vec::new();
+        for (at, opening, purpose, _) in needs.into_iter().filter(|(.., is_needed)| *is_needed) {
+            let closed = blocked_ports_for(at, &[], &[opening], freshness).unwrap_or_default();
+            findings.extend(closed.iter().map(|closed| closed.finding(purpose, !is_alone)));
+        }
+        let tests = if is_relay { ForwardingTests::of_relay() } else { ForwardingTests::default() };
+        let outcomes = test_firewalls(&tests.packets(), freshness).unwrap_or_default();
+        findings.extend(tests.blocked(&outcomes).iter().map(|Blocked { dropper, .. }| {
+            let what = format!(
+                "{} blocks the traffic that this host relays between hosts that have no direct connection",
+                dropper.name()
+            );
+            Finding {
+                is_fault: !is_alone,
+                ..fault_with_fix(what, dropper.open_relay(&BTreeSet::new()))
+            }
+        }));
+        findings
+    };
+    spawn_blocking(test).await.unwrap_or_default()
+}

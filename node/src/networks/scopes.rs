@@ -1,0 +1,169 @@
+//! Manages this node's membership of gossip scopes. A network's tables are replicated while any local
+//! component holds a lease on them, and for a short time afterwards.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use netdb::{AttachError, Name, NameError, NetDb, Network, Stopped};
+use netnode_plan::records::NetworkId;
+use tokio::time::{sleep, timeout};
+
+use crate::{ipam::Ipam, networks::tables::Tables};
+
+/// How long an unused scope is kept, in case another endpoint is attached soon.
+const LEAVE_DELAY: Duration = Duration::from_secs(30);
+/// How long to wait for a network's rows. An isolated node then continues with its local rows.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// An error from joining a network's scope.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum JoinScopeError {
+    #[error(transparent)]
+    Name(#[from] NameError),
+    #[error(transparent)]
+    Scope(#[from] AttachError),
+    #[error(transparent)]
+    Stopped(#[from] Stopped),
+}
+
+/// Tracks which scopes are in use on this host. Clones share the same state.
+#[derive(Clone, Debug)]
+pub(crate) struct Scopes {
+    db: NetDb,
+    ipam: Ipam,
+    tables: Tables,
+    leases: Leases,
+}
+
+type Leases = Arc<Mutex<LeaseCounts>>;
+
+#[derive(Debug, Default)]
+struct LeaseCounts {
+    leases: BTreeMap<NetworkId, usize>,
+    /// The scopes to leave once they have no leases.
+    leaving: BTreeSet<NetworkId>,
+}
+
+/// Keeps the node in a scope until dropped.
+#[derive(Debug)]
+pub(crate) struct Lease {
+    leases: Leases,
+    network: NetworkId,
+}
+
+/// Returns the name of a network's scope, which is the network's immutable ID.
+pub(crate) fn name_of(network: NetworkId) -> Result<Name, NameError> {
+    Name::new(&network.to_string())
+}
+
+impl Scopes {
+    pub(crate) fn new(db: &NetDb, ipam: &Ipam, tables: &Tables) -> Self {
+        Self {
+            db: db.clone(),
+            ipam: ipam.clone(),
+            tables: tables.clone(),
+            leases: Leases::default(),
+        }
+    }
+
+    pub(crate) fn lease(&self, network: NetworkId) -> Lease {
+        *lock_counts(&self.leases).leases.entry(network).or_default() += 1;
+        Lease { leases: Arc::clone(&self.leases), network }
+    }
+
+    /// Returns a network's gossip scope, if this node has joined it.
+    pub(crate) async fn get(&self, network: NetworkId) -> Result<Option<Network>, JoinScopeError> {
+        Ok(self.db.network(name_of(network)?.as_str()).await?)
+    }
+
+    /// Joins a network's scope if necessary, and waits for its rows. Only these rows show which addresses are
+    /// in use in ranges inherited from a lost node.
+    pub(crate) async fn enter(&self, network: NetworkId) -> Result<(), JoinScopeError> {
+        self.db.ensure_attached(name_of(network)?.as_str()).await?;
+        self.ipam.wait_allocating().await;
+        self.wait_synced(network).await;
+        self.tables.latest().await?;
+        Ok(())
+    }
+
+    /// Waits, with a timeout, until a network's rows are in sync. Returns immediately if this node has not
+    /// joined its scope.
+    pub(crate) async fn wait_synced(&self, network: NetworkId) {
+        if let Ok(Some(scope)) = self.get(network).await {
+            let _ = timeout(SYNC_TIMEOUT, scope.wait_synced()).await;
+        }
+    }
+
+    /// Runs `work` while the network's rows are available, joining its scope temporarily if necessary.
+    pub(crate) async fn visit<T>(
+        &self,
+        network: NetworkId,
+        work: impl Future<Output = T>,
+    ) -> Result<T, JoinScopeError> {
+        let lease = self.lease(network);
+        let was_here = self.get(network).await?.is_some();
+        self.enter(network).await?;
+        let done = work.await;
+        drop(lease);
+        if !was_here {
+            if self.is_needed(network) {
+                self.leave_later(network);
+            } else {
+                self.leave_if_idle(network).await;
+            }
+        }
+        Ok(done)
+    }
+
+    /// Leaves a scope after a delay, once it has no leases.
+    pub(crate) fn leave_later(&self, network: NetworkId) {
+        if !lock_counts(&self.leases).leaving.insert(network) {
+            return;
+        }
+        let scopes = self.clone();
+        tokio::spawn(async move {
+            sleep(LEAVE_DELAY).await;
+            while scopes.is_needed(network) {
+                sleep(LEAVE_DELAY).await;
+            }
+            lock_counts(&scopes.leases).leaving.remove(&network);
+            scopes.leave_if_idle(network).await;
+        });
+    }
+
+    /// Leaves a scope immediately if it has no leases.
+    pub(crate) async fn leave_if_idle(&self, network: NetworkId) {
+        if self.is_needed(network) {
+            return;
+        }
+        if let Ok(Some(scope)) = self.get(network).await
+            && let Err(error) = scope.detach().await
+        {
+            tracing::warn!(%network, "failed to leave the network's gossip scope: {error}");
+        }
+    }
+
+    fn is_needed(&self, network: NetworkId) -> bool {
+        lock_counts(&self.leases).leases.contains_key(&network)
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        let leases = &mut lock_counts(&self.leases).leases;
+        if let Some(count) = leases.get_mut(&self.network) {
+            *count = count.saturating_sub(1);
+            if *count == 0 {
+                leases.remove(&self.network);
+            }
+        }
+    }
+}
+
+/// Ignores lock poisoning. Each count changes in a single step, so a panic cannot leave it inconsistent.
+fn lock_counts(leases: &Leases) -> MutexGuard<'_, LeaseCounts> {
+    leases.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,310 @@
+//! The single task that reads the network, service and endpoint tables. It decodes each row once, reports the
+//! addresses, subnets and VNIs in use to the allocator, and publishes snapshots for all other tasks.
+//!
+//! Snapshots lag slightly behind the rows. [`Tables::latest`] waits for them to catch up.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, PoisonError},
+};
+
+use futures_util::{FutureExt, future::select_all};
+use netdb::{
+    CLUSTER_NETWORK, Event, Filter, Lifetime, Name, NameError, NetDb, Stopped, Watch, WatchError,
+};
+use netnode_plan::{
+    numbers::spaces::{self, SpaceId},
+    records::{
+        ENDPOINT_ALIASES, ENDPOINT_POLICIES, ENDPOINTS, INGRESS_HOSTS, INGRESS_PORTS, MESH,
+        NETWORKS, NetworkId, NetworkRecord, PEERS, POLICY_RULES, Pools, SERVICES,
+    },
+    tables::{
+        self, RowChange,
+        cache::{Output, TableCache},
+        catalog::{Catalog, Listed, Scope},
+        services::Services,
+    },
+};
+use tokio::sync::{mpsc, oneshot, watch};
+
+use crate::{
+    ipam::{Ipam, Role, SpaceName},
+    runtime::fallbacks::INVALID_ROW,
+};
+
+/// The tables to watch: cluster tables in the cluster scope, and owner tables in each network's scope.
+const CLUSTER_TABLES: [&str; 3] = [POLICY_RULES, NETWORKS, SERVICES];
+const NETWORK_TABLES: [&str; 7] =
+    [PEERS, ENDPOINT_POLICIES, ENDPOINT_ALIASES, ENDPOINTS, INGRESS_HOSTS, INGRESS_PORTS, MESH];
+/// Capacity of the task's request queue. Senders wait while it is full.
+const MAX_REQUESTS: usize = 128;
+/// Maximum number of names kept for removed networks. At the limit, an arbitrary name is evicted.
+const MAX_REMOVED_NAMES: usize = 1024;
+
+/// Why the table reader failed to start.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum StartError {
+    #[error(transparent)]
+    Name(#[from] NameError),
+    #[error(transparent)]
+    Watch(#[from] WatchError),
+    #[error(transparent)]
+    Stopped(#[from] Stopped),
+}
+
+/// A cloneable handle to the snapshots.
+#[derive(Clone, Debug)]
+pub(crate) struct Tables {
+    pub(crate) catalog: watch::Receiver<Arc<Catalog>>,
+    pub(crate) services: watch::Receiver<Arc<Services>>,
+    /// The rows of the networks that this node replicates, including rows of failed nodes.
+    pub(crate) rows: watch::Receiver<Arc<tables::Tables>>,
+    requests: mpsc::Sender<Request>,
+    removed: RemovedNames,
+}
+
+/// A request to bring the snapshots up to date, optionally with a change to a host-local network.
+#[derive(Debug)]
+struct Request {
+    own_network: Option<(NetworkId, Option<NetworkRecord>)>,
+    done: oneshot::Sender<()>,
+}
+
+impl Tables {
+    /// Loads the tables and spawns the task that watches them. On return, the allocator has been informed of
+    /// all existing allocations.
+    pub(crate) async fn start(
+        db: &NetDb,
+        ipam: &Ipam,
+        mut pools: watch::Receiver<Option<Pools>>,
+        own_networks: &BTreeMap<NetworkId, NetworkRecord>,
+    ) -> Result<Self, StartError> {
+        let mut watches = Vec::new();
+        for table in CLUSTER_TABLES {
+            let (network, table) = (Some(Name::new(CLUSTER_NETWORK)?), Some(Name::new(table)?));
+            let lifetime = Some(Lifetime::Cluster);
+            watches.push(db.watch(Filter { network, table, lifetime, ..Filter::default() }).await?);
+        }
+        for table in NETWORK_TABLES {
+            let (table, lifetime) = (Some(Name::new(table)?), Some(Lifetime::Owner));
+            let filter = Filter { table, lifetime, include_failed: true, ..Filter::default() };
+            watches.push(db.watch(filter).await?);
+        }
+        let mut cache = TableCache::default();
+        cache.handle_pools(*pools.borrow_and_update());
+        for (id, record) in own_networks {
+            cache.handle_own_network(*id, Some(record.clone()));
+        }
+        let (db, ipam, removed) = (db.clone(), ipam.clone(), RemovedNames::default());
+        let (catalog, services, rows) = Default::default();
+        let mut reader = Reader { db, ipam, watches, cache, removed, catalog, services, rows };
+        reader.catch_up().await?;
+        reader.publish().await?;
+        let (requests, queue) = mpsc::channel(MAX_REQUESTS);
+        let tables = Self {
+            catalog: reader.catalog.subscribe(),
+            services: reader.services.subscribe(),
+            rows: reader.rows.subscribe(),
+            requests,
+            removed: reader.removed.clone(),
+        };
+        tokio::spawn(reader.run(queue, pools));
+        Ok(tables)
+    }
+
+    /// Returns a snapshot that includes every row that the node has received so far.
+    pub(crate) async fn latest(&self) -> Result<Arc<tables::Tables>, Stopped> {
+        self.request(None).await?;
+        Ok(self.rows.borrow().clone())
+    }
+
+    /// Adds a host-local network to the catalog, or removes it if `record` is `None`.
+    pub(crate) async fn set_local_network(
+        &self,
+        id: NetworkId,
+        record: Option<NetworkRecord>,
+    ) -> Result<(), Stopped> {
+        self.request(Some((id, record))).await
+    }
+
+    /// Returns the name of a network that was removed since this node started.
+    pub(crate) fn name_of_removed(&self, network: NetworkId) -> Option<Name> {
+        self.removed.name(network)
+    }
+
+    async fn request(
+        &self,
+        own_network: Option<(NetworkId, Option<NetworkRecord>)>,
+    ) -> Result<(), Stopped> {
+        let (done, is_done) = oneshot::channel();
+        self.requests.send(Request { own_network, done }).await.map_err(|_| Stopped)?;
+        is_done.await.map_err(|_| Stopped)
+    }
+}
+
+/// The state of the task that maintains the snapshots.
+struct Reader {
+    db: NetDb,
+    ipam: Ipam,
+    watches: Vec<Watch>,
+    cache: TableCache,
+    removed: RemovedNames,
+    catalog: watch::Sender<Arc<Catalog>>,
+    services: watch::Sender<Arc<Services>>,
+    rows: watch::Sender<Arc<tables::Tables>>,
+}
+
+impl Reader {
+    /// Runs until the node stops.
+    async fn run(
+        mut self,
+        mut queue: mpsc::Receiver<Request>,
+        mut pools: watch::Receiver<Option<Pools>>,
+    ) -> Result<(), Stopped> {
+        loop {
+            let mut requests = Vec::new();
+            tokio::select! {
+                event = next_event(&mut self.watches) => {
+                    self.handle_event(&event.ok_or(Stopped)?);
+                    // Publish ready events as one batch. tokio's cooperative scheduling bounds its size.
+                    while let Some(event) = next_event(&mut self.watches).now_or_never().flatten() {
+                        self.handle_event(&event);
+                    }
+                }
+                Ok(()) = pools.changed() => self.cache.handle_pools(*pools.borrow_and_update()),
+                count = queue.recv_many(&mut requests, MAX_REQUESTS) => {
+                    if count == 0 {
+                        return Ok(());
+                    }
+                    self.catch_up().await?;
+                }
+            }
+            for (id, record) in requests.iter_mut().filter_map(|it| it.own_network.take()) {
+                self.cache.handle_own_network(id, record);
+            }
+            self.publish().await?;
+            for request in requests {
+                // The requester may have been cancelled.
+                let _ = request.done.send(());
+            }
+        }
+    }
+
+    async fn catch_up(&mut self) -> Result<(), Stopped> {
+        for event in self.db.catch_up(&mut self.watches).await? {
+            self.handle_event(&event);
+        }
+        Ok(())
+    }
+
+    /// Applies a row change. An undecodable row is logged and treated as deleted.
+    fn handle_event(&mut self, event: &Event) {
+        let Some((entry, (change, error))) = event.kind.entry().zip(RowChange::of_event(event))
+        else {
+            return;
+        };
+        if let Some(error) = error {
+            INVALID_ROW.fail(format!("{error} (scope {})", event.network));
+        }
+        self.cache.handle_row(change, entry.dot.writer.node);
+    }
+
+    /// Updates the allocator before the snapshots, because callers release a reservation as soon as its row
+    /// is visible.
+    async fn publish(&mut self) -> Result<(), Stopped> {
+        for output in self.cache.take_outputs() {
+            match output {
+                Output::Open(id, listed) => self.open(id, &listed).await?,
+                Output::Close(id, Listed { record, .. }) => {
+                    for (index, _) in (0..).zip(&record.subnets) {
+                        self.ipam.close(SpaceId::Subnet(id, index), false).await?;
+                    }
+                    self.removed.insert_name(id, record.name);
+                }
+                Output::Users(space, source, users) => {
+                    self.ipam.change_users(space, source, users).await?;
+                }
+            }
+        }
+        let cache = &self.cache;
+        publish_if_changed(&self.catalog, cache.catalog(), |is, was| {
+            is.changes_since(was).next().is_some() || !is.rules_changed_since(was).is_empty()
+        });
+        publish_if_changed(&self.services, cache.services(), |is, was| {
+            is.changes_since(was).next().is_some()
+        });
+        publish_if_changed(&self.rows, cache.tables(), |is, was| is != was);
+        Ok(())
+    }
+
+    /// Opens a network's address spaces. Addresses of host-local networks are allocated without involving
+    /// other nodes.
+    async fn open(&self, network: NetworkId, listed: &Listed) -> Result<(), Stopped> {
+        let role = match listed.scope {
+            Scope::Cluster => Role::Member,
+            Scope::Local => Role::Owner,
+        };
+        for (index, subnet) in (0..).zip(&listed.record.subnets) {
+            let name = listed.record.name.clone();
+            let what = SpaceName::Subnet { network, name, subnet: subnet.prefix };
+            match spaces::addresses(subnet) {
+                Ok(space) => {
+                    self.ipam.open(SpaceId::Subnet(network, index), &what, space, role).await?;
+                }
+                Err(error) => tracing::warn!(%network, subnet = %subnet.prefix, "{error}"),
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The next event of any of these watches. Cancel-safe.
+async fn next_event(watches: &mut [Watch]) -> Option<Event> {
+    select_all(watches.iter_mut().map(|watch| Box::pin(watch.next()))).await.0
+}
+
+/// Publishes a snapshot, unless it is the same as the last.
+fn publish_if_changed<T: Clone>(
+    last: &watch::Sender<Arc<T>>,
+    now: &T,
+    differs: impl Fn(&T, &T) -> bool,
+) {
+    let is_new = differs(now, &last.borrow());
+    if is_new {
+        last.send_replace(Arc::new(now.clone()));
+    }
+}
+
+/// The names of removed networks, for messages about containers that are still attached. Clones share the
+/// map.
+#[derive(Clone, Debug, Default)]
+struct RemovedNames(Arc<Mutex<BTreeMap<NetworkId, Name>>>);
+
+impl RemovedNames {
+    fn insert_name(&self, network: NetworkId, name: Name) {
+        let mut names = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if names.len() >= MAX_REMOVED_NAMES {
+            names.pop_first();
+        }
+        names.insert(network, name);
+    }
+
+    fn name(&self, network: NetworkId) -> Option<Name> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&network).cloned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_of_removed_networks_are_remembered_up_to_a_limit() {
+        let removed = RemovedNames::default();
+        let id = |number: usize| NetworkId((number as u128).to_be_bytes());
+        (0..=MAX_REMOVED_NAMES)
+            .for_each(|number| removed.insert_name(id(number), Name::new("web").unwrap()));
+        assert_eq!(removed.name(id(0)), None);
+        assert!((1..=MAX_REMOVED_NAMES).all(|number| removed.name(id(number)).is_some()));
+    }
+}

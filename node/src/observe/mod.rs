@@ -1,0 +1,3 @@
+//! Shows what the daemon is doing, without changing anything.
+
+pub(crate) mod metrics;

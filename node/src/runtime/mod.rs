@@ -1,0 +1,5 @@
+//! What every component needs from the process that it runs in.
+
+pub(crate) mod fallbacks;
+pub(crate) mod state_file;
+pub(crate) mod systemd;
