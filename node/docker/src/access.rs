@@ -17,8 +17,9 @@ use tokio::time::timeout;
 use crate::{
     CallError, Plugin,
     backends::ContainerEndpoint,
-    driver::{endpoint_key, ignore_not_found},
     engine::{Container, ContainerSummary},
+    error::ignore_not_found,
+    keys::endpoint_key,
     names::{Labels, dns_names},
     notes::Note,
     policy_labels::LabelPolicy,

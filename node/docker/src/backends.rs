@@ -8,7 +8,7 @@ use netnode_api::{
 
 use crate::{
     CallError, Plugin,
-    driver::ignore_not_found,
+    error::ignore_not_found,
     health::Health,
     names::{PREFER_LOCAL_LABEL, PUBLISH_LABEL, ServiceSpec},
     notes::Note,

@@ -20,7 +20,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     CallError, Plugin,
-    engine::is_not_found,
+    error::{ignore_not_found, is_not_found},
+    keys::{KEY, endpoint_key, placeholder_name, reservation_key},
     networks::{
         MACVLAN, cluster_name, create_request, definition, find_by_subnet, strip_prefix_len,
     },
@@ -39,19 +40,6 @@ const HAND_OVER_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The maximum number of retries when another host is creating the same network.
 const MAX_CREATE_RETRIES: usize = 10;
 const CREATE_RETRY_DELAY: Duration = Duration::from_millis(50);
-
-/// Converts a Docker endpoint ID to a netnode endpoint key.
-pub(crate) fn endpoint_key(endpoint: &str) -> String {
-    format!("{KEY}{endpoint}")
-}
-
-/// The key prefix of endpoints that belong to Docker.
-pub const KEY: &str = "docker:";
-
-/// The name of an endpoint until its container is known.
-fn placeholder_name(endpoint: &str) -> String {
-    format!("docker-{}", endpoint.get(..12).unwrap_or(endpoint))
-}
 
 impl Plugin {
     /// Creates the cluster network immediately, so that errors reach the user. Docker reveals the network's
@@ -205,7 +193,7 @@ impl Plugin {
             .map(|address| strip_prefix_len(address).to_owned())
             .collect();
         if !addresses.is_empty() {
-            let reserved = crate::ipam::reservation_key(network, mac_address);
+            let reserved = reservation_key(network, mac_address);
             let change = ChangeEndpoint { key: Some(key.clone()), ..ChangeEndpoint::default() };
             match self.node.change_endpoint(&reserved, &change).await {
                 Err(error) if is_not_found(&error) => {}
@@ -333,12 +321,4 @@ fn subnet_mismatch_error(name: &str) -> String {
          Compose file, write `ipam: {{ driver: \"null\" }}`, and run `docker compose down` before the next \
          `up`. With `docker network create`, use `--ipam-driver null` or `--ipam-opt netnode.network={name}`"
     )
-}
-
-/// Treats "not found" as success. After a crash, Docker deletes endpoints that no longer exist.
-pub(crate) fn ignore_not_found(done: Result<(), ClientError>) -> Result<(), CallError> {
-    match done {
-        Err(error) if is_not_found(&error) => Ok(()),
-        done => Ok(done?),
-    }
 }

@@ -15,11 +15,11 @@ use tokio::{
 
 use crate::{
     CallError, Plugin,
-    driver::{KEY, endpoint_key, ignore_not_found},
     engine::{Actor, ContainerSummary, EngineError, Event, Events},
+    error::ignore_not_found,
     follow::SERVICES_TABLE,
     health::STOP_TIMEOUT,
-    ipam::RESERVATION_PREFIX,
+    keys::{KEY, RESERVATION_PREFIX, endpoint_key},
     names,
     queue::{PendingEvents, SyncQueue},
     review::Review,

@@ -11,8 +11,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     CallError, Plugin,
-    driver::ignore_not_found,
     engine::{EngineError, Spec},
+    error::ignore_not_found,
     networks::MANAGED_LABEL,
     plan::{Claim, Snapshot, Step, steps},
     state::StoredNetwork,

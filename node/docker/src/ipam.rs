@@ -19,7 +19,9 @@ use serde_json::{Value, json};
 
 use crate::{
     CallError, Plugin,
-    driver::{HOST_NETNS, ignore_not_found},
+    driver::HOST_NETNS,
+    error::ignore_not_found,
+    keys::{RESERVATION_PREFIX, reservation_key},
     networks::{
         MANAGED_LABEL, PROVISIONAL_PREFIX, find_by_subnet, is_unspecified_pool, network_option,
         strip_prefix_len,
@@ -34,8 +36,6 @@ const MAX_POOLS: usize = 64;
 const MAX_OFFERS: usize = 8;
 /// The lifetime of an unaccepted offer, after which Docker is assumed to have exited.
 const OFFER_TTL: Duration = Duration::from_mins(1);
-/// The key prefix of endpoints that reserve addresses.
-pub(crate) const RESERVATION_PREFIX: &str = "docker-ip:";
 
 /// A subnet that Docker has requested for a network that does not exist yet.
 #[derive(Clone, Debug, Default)]
@@ -48,11 +48,6 @@ pub(crate) struct PendingPool {
     provisional_network: Option<String>,
     /// The times at which netnode offered the subnet. Cleared when Docker accepts it.
     offers: Vec<Instant>,
-}
-
-/// The key of the endpoint that reserves addresses on a network.
-pub(crate) fn reservation_key(network: &str, mac: &str) -> String {
-    format!("{RESERVATION_PREFIX}{network}:{mac}")
 }
 
 impl Plugin {

@@ -31,11 +31,13 @@ mod deploy_labels;
 mod differences;
 mod driver;
 mod engine;
+mod error;
 mod events;
 mod follow;
 mod health;
 mod inventory;
 mod ipam;
+mod keys;
 mod lookup;
 mod names;
 mod networks;
@@ -59,14 +61,13 @@ mod volumes;
 use std::{
     collections::BTreeMap,
     convert::Infallible,
-    io,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, atomic::AtomicBool},
     time::Duration,
 };
 
 use bytes::Bytes;
-use netnode_api::{client::Client, client::ClientError};
+use netnode_api::client::Client;
 use serde_json::{Value, json};
 use tokio::{
     sync::{Notify, OnceCell},
@@ -75,10 +76,11 @@ use tokio::{
 };
 
 pub use differences::{Difference, differences};
-pub use driver::KEY;
-use engine::{Engine, EngineError};
+use engine::Engine;
+use error::CallError;
 pub use events::FORGOTTEN_AFTER;
 pub use inventory::{DockerPort, Index, Inventory, Resolution, Resolver};
+pub use keys::KEY;
 pub use lookup::{FoundContainer, find_container, publishing_containers};
 pub use notes::{Note, Notes};
 pub use policy_labels::CheckRules;
@@ -188,36 +190,6 @@ fn static_response(method: &str) -> Option<Value> {
         | "NetworkDriver.DiscoverDelete" => json!({}),
         _ => return None,
     })
-}
-
-/// The failure of a plugin request or background operation.
-#[derive(Debug, thiserror::Error)]
-enum CallError {
-    #[error("{}", with_hint(.0))]
-    Node(#[from] ClientError),
-    #[error(transparent)]
-    Engine(#[from] EngineError),
-    #[error("netnode failed to save the state of its Docker plugin: {0}")]
-    State(#[from] io::Error),
-    /// A service cannot be created on an additional network yet. Hosts on older releases would not register
-    /// backends there, so their containers would receive no requests.
-    #[error("some hosts still run an older release of netnode")]
-    OlderHosts,
-    #[error("{0}")]
-    Other(String),
-}
-
-impl From<String> for CallError {
-    fn from(message: String) -> Self {
-        Self::Other(message)
-    }
-}
-
-fn with_hint(error: &ClientError) -> String {
-    match error.hint() {
-        Some(hint) => format!("{error} ({hint})"),
-        None => error.to_string(),
-    }
 }
 
 /// The state shared by request handlers and background tasks.

@@ -8,7 +8,7 @@ use netnode_api::{
     services::{PublishedPort, Service, UpdateService},
 };
 
-use crate::{CallError, Plugin, ports, services::is_idle, with_hint};
+use crate::{CallError, Plugin, error::with_hint, ports, services::is_idle};
 
 /// Selects which idle services (those without backends) lose a port that another service requests.
 #[derive(Clone, Copy, Debug)]

@@ -7,8 +7,9 @@ use netnode_api::{rows::Operation, services::Service};
 
 use crate::{
     CallError, Plugin,
-    driver::{endpoint_key, ignore_not_found},
     engine::{ContainerSummary, EngineError},
+    error::ignore_not_found,
+    keys::endpoint_key,
     names::{PUBLISH_LABEL, service_spec},
     ports,
     publish::PortEviction,

@@ -14,8 +14,7 @@ use tokio::time::sleep;
 
 use crate::{
     CallError, Plugin,
-    driver::ignore_not_found,
-    engine::is_not_found,
+    error::{ignore_not_found, is_not_found},
     names::{SERVICE_LABEL, ServiceSpec},
     networks::MANAGED_LABEL,
     ports, vips,

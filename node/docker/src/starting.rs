@@ -20,7 +20,7 @@ use netnode_api::{
 use tokio::{sync::Notify, time::sleep};
 
 use crate::{
-    CallError, Plugin, backends::ContainerEndpoint, driver::ignore_not_found, health::Health,
+    CallError, Plugin, backends::ContainerEndpoint, error::ignore_not_found, health::Health,
 };
 
 /// The prefix of the task names of starting containers.

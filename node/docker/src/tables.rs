@@ -11,7 +11,7 @@ use netnode_api::{
 };
 use tokio::{sync::Notify, time::sleep};
 
-use crate::{CallError, Plugin, driver::ignore_not_found};
+use crate::{CallError, Plugin, error::ignore_not_found};
 
 /// The gossip scope that every node replicates.
 pub(crate) const CLUSTER_SCOPE: &str = "_cluster";

@@ -16,7 +16,7 @@ use activation::LastDisconnect;
 use bytes::{Bytes, BytesMut};
 use http_body_util::{BodyExt, Full};
 use hyper::{Method, Response, StatusCode, body::Incoming};
-use netnode_api::{client::ClientError, http};
+use netnode_api::http;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
@@ -261,11 +261,6 @@ impl EngineError {
     pub(crate) fn is_not_found(&self) -> bool {
         matches!(self, Self::Refused { status: StatusCode::NOT_FOUND, .. })
     }
-}
-
-pub(crate) fn is_not_found(error: &ClientError) -> bool {
-    let ClientError::Refused(problem) = error else { return false };
-    problem.code == netnode_api::error::Code::NotFound
 }
 
 /// Encodes filters as a query parameter. They need escaping because names can contain any character.

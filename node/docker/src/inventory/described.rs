@@ -10,8 +10,8 @@ use netnode_api::services::PublishedPort;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    driver::endpoint_key,
     engine::{Container, ContainerNetwork},
+    keys::endpoint_key,
     names::{compose_service, service_spec},
     ports,
 };

@@ -1,0 +1,50 @@
+//! The error type of the plugin's operations.
+
+use std::io;
+
+use netnode_api::{client::ClientError, error::Code};
+
+use crate::engine::EngineError;
+
+/// The failure of a plugin request or background operation.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CallError {
+    #[error("{}", with_hint(.0))]
+    Node(#[from] ClientError),
+    #[error(transparent)]
+    Engine(#[from] EngineError),
+    #[error("netnode failed to save the state of its Docker plugin: {0}")]
+    State(#[from] io::Error),
+    /// A service cannot be created on an additional network yet. Hosts on older releases would not register
+    /// backends there, so their containers would receive no requests.
+    #[error("some hosts still run an older release of netnode")]
+    OlderHosts,
+    #[error("{0}")]
+    Other(String),
+}
+
+impl From<String> for CallError {
+    fn from(message: String) -> Self {
+        Self::Other(message)
+    }
+}
+
+pub(crate) fn with_hint(error: &ClientError) -> String {
+    match error.hint() {
+        Some(hint) => format!("{error} ({hint})"),
+        None => error.to_string(),
+    }
+}
+
+pub(crate) fn is_not_found(error: &ClientError) -> bool {
+    let ClientError::Refused(problem) = error else { return false };
+    problem.code == Code::NotFound
+}
+
+/// Treats "not found" as success. After a crash, Docker deletes endpoints that no longer exist.
+pub(crate) fn ignore_not_found(done: Result<(), ClientError>) -> Result<(), CallError> {
+    match done {
+        Err(error) if is_not_found(&error) => Ok(()),
+        done => Ok(done?),
+    }
+}

@@ -1,0 +1,21 @@
+//! The keys by which the plugin finds its endpoints in netnode.
+
+/// The key prefix of endpoints that belong to Docker.
+pub const KEY: &str = "docker:";
+/// The key prefix of endpoints that reserve addresses.
+pub(crate) const RESERVATION_PREFIX: &str = "docker-ip:";
+
+/// Converts a Docker endpoint ID to a netnode endpoint key.
+pub(crate) fn endpoint_key(endpoint: &str) -> String {
+    format!("{KEY}{endpoint}")
+}
+
+/// The key of the endpoint that reserves addresses on a network.
+pub(crate) fn reservation_key(network: &str, mac: &str) -> String {
+    format!("{RESERVATION_PREFIX}{network}:{mac}")
+}
+
+/// The name of an endpoint until its container is known.
+pub(crate) fn placeholder_name(endpoint: &str) -> String {
+    format!("docker-{}", endpoint.get(..12).unwrap_or(endpoint))
+}
