@@ -15,10 +15,10 @@ use netnode_api::{
 use tokio::time::timeout;
 
 use crate::{
-    CallError, Plugin,
+    Plugin,
     backends::ContainerEndpoint,
     engine::{Container, ContainerSummary},
-    error::ignore_not_found,
+    error::{Result, ignore_not_found},
     keys::endpoint_key,
     names::{Labels, dns_names},
     notes::Note,
@@ -35,7 +35,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Plugin {
     /// Sets the policy of a joining endpoint. Fails if its rules can't be enforced.
-    pub(crate) async fn admit(&self, join: &Join, endpoint: &Endpoint) -> Result<(), CallError> {
+    pub(crate) async fn admit(&self, join: &Join, endpoint: &Endpoint) -> Result<()> {
         let key = endpoint_key(&join.endpoint_id);
         let is_serving = self.engine.is_serving(PING_TIMEOUT).await;
         let container = if is_serving {
@@ -82,12 +82,12 @@ impl Plugin {
         Container { id, name, config, .. }: &Container,
         ContainerEndpoint { key, endpoint, .. }: &ContainerEndpoint,
         mut policy: EndpointPolicy,
-    ) -> Result<(), CallError> {
+    ) -> Result<()> {
         let remembered = self.remember_rules(id, &config.labels, &policy).await;
         self.add_name(&mut policy, (name, &config.labels), endpoint).await?;
         if policy != endpoint.policy {
             let change = ChangeEndpoint { policy: Some(policy), ..ChangeEndpoint::default() };
-            ignore_not_found(self.node.change_endpoint(key, &change).await.map(drop))?;
+            ignore_not_found(self.node.change_endpoint(key, &change).await)?;
         }
         remembered
     }
@@ -109,7 +109,7 @@ impl Plugin {
     }
 
     /// Whether rules may apply to an endpoint whose container is unknown.
-    async fn may_have_rules(&self, endpoint: &Endpoint) -> Result<bool, CallError> {
+    async fn may_have_rules(&self, endpoint: &Endpoint) -> Result<bool> {
         if !self.state.snapshot().restricted.is_empty() || self.has_rows(RULES_TABLE).await? {
             return Ok(true);
         }
@@ -123,7 +123,7 @@ impl Plugin {
         policy: &mut EndpointPolicy,
         (container, labels): (&str, &Labels),
         endpoint: &Endpoint,
-    ) -> Result<(), CallError> {
+    ) -> Result<()> {
         let name = dns_names((container, ""), labels, &[], &self.local_node().await?.name).name;
         if let Err(at) = policy.services.binary_search(&name)
             && name != endpoint.name
@@ -139,7 +139,7 @@ impl Plugin {
         id: &str,
         labels: &Labels,
         policy: &EndpointPolicy,
-    ) -> Result<(), CallError> {
+    ) -> Result<()> {
         if policy.has_rules() {
             let misplaced = self.misplaced_labels(id, labels).await;
             self.state.change(|all| all.restricted.insert(id.to_owned(), misplaced))?;

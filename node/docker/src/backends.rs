@@ -7,8 +7,8 @@ use netnode_api::{
 };
 
 use crate::{
-    CallError, Plugin,
-    error::ignore_not_found,
+    Plugin,
+    error::{CallError, Result, ignore_not_found},
     health::Health,
     names::{PREFER_LOCAL_LABEL, PUBLISH_LABEL, ServiceSpec},
     notes::Note,
@@ -33,11 +33,7 @@ pub(crate) struct ContainerEndpoint {
 
 impl ContainerEndpoint {
     /// Records an error in `result` as a fault note, and returns `result` unchanged.
-    pub(crate) fn record_err<T>(
-        &mut self,
-        effect: &str,
-        result: Result<T, CallError>,
-    ) -> Result<T, CallError> {
+    pub(crate) fn record_err<T>(&mut self, effect: &str, result: Result<T>) -> Result<T> {
         result.inspect_err(|error| self.notes.push(Note::fault(format!("{effect}: {error}"))))
     }
 
@@ -59,7 +55,7 @@ impl Plugin {
         spec: &ServiceSpec,
         endpoints: &mut [ContainerEndpoint],
         (health, is_retry): (Health, bool),
-    ) -> Result<(), CallError> {
+    ) -> Result<()> {
         let networks: Vec<_> = endpoints.iter().map(|it| it.endpoint.network.clone()).collect();
         let (mut shared, local): (Vec<_>, Vec<_>) =
             endpoints.iter_mut().partition(|attached| !attached.is_local);
@@ -129,7 +125,7 @@ impl Plugin {
         attached: &mut ContainerEndpoint,
         (service, spec): (Service, &ServiceSpec),
         health: Health,
-    ) -> Result<(), CallError> {
+    ) -> Result<()> {
         if let Some(change) = prefer_local_update(&service, spec.prefer_local) {
             self.node.update_service(&service.id, &change).await?;
         }
@@ -149,7 +145,7 @@ impl Plugin {
         attached: &ContainerEndpoint,
         networks: &[String],
         health: Health,
-    ) -> Result<Option<Service>, CallError> {
+    ) -> Result<Option<Service>> {
         if let Some(service) = attached.current_service(spec) {
             return self.find(service).await;
         }
@@ -165,7 +161,7 @@ impl Plugin {
         first: Option<Service>,
         others: Vec<Service>,
         spec: &ServiceSpec,
-    ) -> Result<(), CallError> {
+    ) -> Result<()> {
         for other in others {
             self.relabel(other, "").await?;
         }

@@ -6,11 +6,11 @@ use std::{collections::BTreeSet, sync::Arc, time::SystemTime};
 use netnode_api::endpoints::{ChangeBackend, ChangeEndpoint, Endpoint};
 
 use crate::{
-    CallError, Plugin,
+    Plugin,
     backends::ContainerEndpoint,
     driver::HOST_NETNS,
     engine::{Container, ContainerNetwork},
-    error::{ignore_not_found, is_not_found},
+    error::{Result, ignore_not_found, is_not_found},
     health::{Health, StopPeriod, health},
     inventory::{ContainerInfo, docker_ports},
     keys::endpoint_key,
@@ -27,7 +27,7 @@ impl Plugin {
         self: &Arc<Self>,
         id: &str,
         pending: &PendingEvents,
-    ) -> Result<(), CallError> {
+    ) -> Result<()> {
         if let Some(network) = &pending.connects_to
             && let Err(error) = self.register_name_early(id, network).await
         {
@@ -87,7 +87,7 @@ impl Plugin {
     async fn inspect_container(
         &self,
         id: &str,
-    ) -> Result<Option<(Container, Vec<ContainerEndpoint>)>, CallError> {
+    ) -> Result<Option<(Container, Vec<ContainerEndpoint>)>> {
         let container = match self.engine.container(id).await {
             Err(error) if error.is_not_found() => {
                 self.inventory.put(id, None);
@@ -111,7 +111,7 @@ impl Plugin {
         self.inventory.add(id, described.ok());
     }
 
-    async fn container_info(&self, container: &Container) -> Result<ContainerInfo, CallError> {
+    async fn container_info(&self, container: &Container) -> Result<ContainerInfo> {
         let is_ours = |id: &str| self.state.network(id).is_some();
         let joined = &container.network_settings.networks;
         let needs_order = joined.len() > 1 && joined.values().any(|on| is_ours(&on.network_id));
@@ -124,7 +124,7 @@ impl Plugin {
 
     /// Registers a starting container's name before its process runs. Docker reports the aliases only after
     /// the start.
-    async fn register_name_early(&self, container: &str, network: &str) -> Result<(), CallError> {
+    async fn register_name_early(&self, container: &str, network: &str) -> Result<()> {
         let there = self.engine.network(network).await?.containers;
         let Some(endpoint) = there.get(container) else { return Ok(()) };
         let Some(listed) = self.engine.container_summary(container).await? else { return Ok(()) };
@@ -134,7 +134,7 @@ impl Plugin {
     }
 
     /// The endpoints of a running container, with internal networks last.
-    async fn endpoints(&self, container: &Container) -> Result<Vec<ContainerEndpoint>, CallError> {
+    async fn endpoints(&self, container: &Container) -> Result<Vec<ContainerEndpoint>> {
         let mut endpoints = Vec::new();
         let networks = container.network_settings.networks.values();
         for on in networks.filter(|_| container.state.running) {
@@ -166,7 +166,7 @@ impl Plugin {
         container: &Container,
         attached: &mut ContainerEndpoint,
         health: Health,
-    ) -> Result<(), CallError> {
+    ) -> Result<()> {
         let ContainerEndpoint { key, endpoint, aliases, notes, .. } = attached;
         if endpoint.netns == HOST_NETNS && !self.is_joining(key) {
             // A restart of netnode interrupted the hand-over.
@@ -186,12 +186,7 @@ impl Plugin {
         Ok(())
     }
 
-    async fn set_health(
-        &self,
-        key: &str,
-        endpoint: &Endpoint,
-        health: Health,
-    ) -> Result<(), CallError> {
+    async fn set_health(&self, key: &str, endpoint: &Endpoint, health: Health) -> Result<()> {
         let status = match health {
             Health::Healthy => "healthy",
             Health::Unhealthy => "unhealthy",
@@ -202,17 +197,17 @@ impl Plugin {
             return Ok(());
         }
         let change = ChangeBackend { health: Some(status.to_owned()), ..ChangeBackend::default() };
-        ignore_not_found(self.node.change_backend(key, &change).await.map(|_| ()))
+        ignore_not_found(self.node.change_backend(key, &change).await)
     }
 
     /// Sets an endpoint's name and aliases. The aliases are set even if the name is already taken.
-    async fn set_names(&self, key: &str, dns_names: DnsNames) -> Result<(), CallError> {
+    async fn set_names(&self, key: &str, dns_names: DnsNames) -> Result<()> {
         let (name, aliases) = (Some(dns_names.name), Some(dns_names.aliases.into_iter().collect()));
         let mut change = ChangeEndpoint { name, aliases, ..ChangeEndpoint::default() };
-        let changed = self.node.change_endpoint(key, &change).await.map(|_| ());
+        let changed = self.node.change_endpoint(key, &change).await;
         if changed.as_ref().is_err_and(|error| !is_not_found(error)) {
             change.name = None;
-            ignore_not_found(self.node.change_endpoint(key, &change).await.map(|_| ()))?;
+            ignore_not_found(self.node.change_endpoint(key, &change).await)?;
         }
         ignore_not_found(changed)
     }

@@ -19,8 +19,8 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    CallError, Plugin,
-    error::{ignore_not_found, is_not_found},
+    Plugin,
+    error::{Result, ignore_not_found, is_not_found},
     keys::{KEY, endpoint_key, placeholder_name, reservation_key},
     networks::{
         MACVLAN, cluster_name, create_request, definition, find_by_subnet, strip_prefix_len,
@@ -44,10 +44,7 @@ const CREATE_RETRY_DELAY: Duration = Duration::from_millis(50);
 impl Plugin {
     /// Creates the cluster network immediately, so that errors reach the user. Docker reveals the network's
     /// name only after this call, so a provisional name is used unless an option specifies the name.
-    pub(crate) async fn create_network(
-        &self,
-        request: protocol::CreateNetwork,
-    ) -> Result<(), CallError> {
+    pub(crate) async fn create_network(&self, request: protocol::CreateNetwork) -> Result<()> {
         let definition = self.apply_pending_pools(definition(&request, &self.driver)?);
         let id = request.network_id;
         let chosen = self.has_provisional_subnet(&definition.subnets);
@@ -78,7 +75,7 @@ impl Plugin {
 
     /// Returns the ID of the cluster network for a Docker network, and creates the cluster network if
     /// necessary.
-    pub(crate) async fn register_network(&self, id: &str) -> Result<String, CallError> {
+    pub(crate) async fn register_network(&self, id: &str) -> Result<String> {
         let _registering = self.register_lock.lock().await;
         let known = match self.state.network(id) {
             Some(StoredNetwork { network: Some(network), .. }) => return Ok(network),
@@ -129,7 +126,7 @@ impl Plugin {
     async fn create_cluster_network(
         &self,
         definition: &CreateNetwork,
-    ) -> Result<netnode_api::networks::Network, CallError> {
+    ) -> Result<netnode_api::networks::Network> {
         for subnet in &definition.subnets {
             self.release_pool(subnet).await;
         }
@@ -154,7 +151,7 @@ impl Plugin {
     pub(crate) async fn create_endpoint(
         &self,
         request: &protocol::CreateEndpoint,
-    ) -> Result<Interface, CallError> {
+    ) -> Result<Interface> {
         let network = self.register_network(&request.network_id).await?;
         let endpoint = match self.attach_endpoint(&network, request).await {
             // The network was removed from the cluster, but a Docker container still needs it. Recreate it.
@@ -213,7 +210,7 @@ impl Plugin {
         self.node.attach_endpoint(&wanted).await
     }
 
-    pub(crate) async fn join(self: Arc<Self>, request: protocol::Join) -> Result<Value, CallError> {
+    pub(crate) async fn join(self: Arc<Self>, request: protocol::Join) -> Result<Value> {
         let key = endpoint_key(&request.endpoint_id);
         let endpoint = self.node.endpoint(&key).await?;
         self.admit(&request, &endpoint).await?;
@@ -284,15 +281,15 @@ impl Plugin {
     }
 
     /// Removes netnode's DNS setup and rules from the sandbox before Docker moves the interface out.
-    pub(crate) async fn leave(&self, endpoint: &str) -> Result<(), CallError> {
+    pub(crate) async fn leave(&self, endpoint: &str) -> Result<()> {
         let key = endpoint_key(endpoint);
         self.cancel_join(&key);
         let change =
             ChangeEndpoint { netns: Some(HOST_NETNS.to_owned()), ..ChangeEndpoint::default() };
-        ignore_not_found(self.node.change_endpoint(&key, &change).await.map(|_| ()))
+        ignore_not_found(self.node.change_endpoint(&key, &change).await)
     }
 
-    pub(crate) async fn delete_endpoint(&self, endpoint: &str) -> Result<(), CallError> {
+    pub(crate) async fn delete_endpoint(&self, endpoint: &str) -> Result<()> {
         let key = endpoint_key(endpoint);
         self.cancel_join(&key);
         self.notes.forget(&key);

@@ -6,6 +6,8 @@ use netnode_api::{client::ClientError, error::Code};
 
 use crate::engine::EngineError;
 
+pub(crate) type Result<T, E = CallError> = std::result::Result<T, E>;
+
 /// The failure of a plugin request or background operation.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CallError {
@@ -42,9 +44,9 @@ pub(crate) fn is_not_found(error: &ClientError) -> bool {
 }
 
 /// Treats "not found" as success. After a crash, Docker deletes endpoints that no longer exist.
-pub(crate) fn ignore_not_found(done: Result<(), ClientError>) -> Result<(), CallError> {
+pub(crate) fn ignore_not_found<T>(done: Result<T, ClientError>) -> Result<()> {
     match done {
-        Err(error) if is_not_found(&error) => Ok(()),
-        done => Ok(done?),
+        Err(error) if !is_not_found(&error) => Err(error.into()),
+        _ => Ok(()),
     }
 }

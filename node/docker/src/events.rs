@@ -14,9 +14,9 @@ use tokio::{
 };
 
 use crate::{
-    CallError, Plugin,
+    Plugin,
     engine::{Actor, ContainerSummary, EngineError, Event, Events},
-    error::ignore_not_found,
+    error::{CallError, Result, ignore_not_found},
     follow::SERVICES_TABLE,
     health::STOP_TIMEOUT,
     keys::{KEY, RESERVATION_PREFIX, endpoint_key},
@@ -282,7 +282,7 @@ impl Plugin {
     }
 
     /// The keys of endpoints that exist in netnode but not in Docker.
-    async fn orphaned_endpoints(&self) -> Result<BTreeSet<String>, CallError> {
+    async fn orphaned_endpoints(&self) -> Result<BTreeSet<String>> {
         // Query netnode before Docker, so that an endpoint created in between is not mistaken for an orphan.
         let ours = self.node.endpoints().await?.into_iter().filter_map(|endpoint| endpoint.key);
         let ours: Vec<_> = ours
@@ -296,7 +296,7 @@ impl Plugin {
     }
 
     /// The keys of the endpoints that the engine has on our networks.
-    async fn docker_endpoint_keys(&self) -> Result<BTreeSet<String>, CallError> {
+    async fn docker_endpoint_keys(&self) -> Result<BTreeSet<String>> {
         let mut endpoints = BTreeSet::new();
         // The stored networks would not do: if their file was lost, every endpoint would count as an orphan.
         for network in self.engine.networks().await?.iter().filter(|it| it.driver == self.driver) {

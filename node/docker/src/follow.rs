@@ -10,9 +10,9 @@ use netnode_api::{client::ClientError, rows::Operation};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
-    CallError, Plugin,
+    Plugin,
     engine::{EngineError, Spec},
-    error::ignore_not_found,
+    error::{CallError, Result, ignore_not_found},
     networks::MANAGED_LABEL,
     plan::{Claim, Snapshot, Step, steps},
     state::StoredNetwork,
@@ -68,7 +68,7 @@ impl Plugin {
     }
 
     /// Returns the errors of the steps that failed in the last round.
-    async fn reconcile_networks(&self) -> Result<Vec<String>, CallError> {
+    async fn reconcile_networks(&self) -> Result<Vec<String>> {
         let mut failed = Vec::new();
         for _ in 0..MAX_ROUNDS {
             let engine = self.engine.networks().await?;
@@ -112,7 +112,7 @@ impl Plugin {
     }
 
     /// Returns whether the step changed anything.
-    async fn apply_step(&self, step: Step) -> Result<bool, CallError> {
+    async fn apply_step(&self, step: Step) -> Result<bool> {
         match step {
             Step::Settle { id } => drop(self.register_network(&id).await?),
             Step::Forget { id } => self.delete_network(&id).await?,
@@ -140,7 +140,7 @@ impl Plugin {
 
     /// Removes a Docker network that is a duplicate or no longer exists in the cluster. A network that
     /// containers refer to is kept, and is recreated in the cluster when one of them starts.
-    async fn remove_unused_network(&self, id: &str) -> Result<bool, CallError> {
+    async fn remove_unused_network(&self, id: &str) -> Result<bool> {
         if !self.is_synced().await? || !self.engine.containers_on(id).await?.is_empty() {
             return Ok(false);
         }
@@ -150,7 +150,7 @@ impl Plugin {
 
     /// Handles a network's removal from Docker, and stops mirroring it to this host. Also removes the cluster
     /// network if the plugin created it and no other host claims it.
-    pub(crate) async fn delete_network(&self, id: &str) -> Result<(), CallError> {
+    pub(crate) async fn delete_network(&self, id: &str) -> Result<()> {
         if let Some(StoredNetwork { held: Some(held), .. }) = self.state.network(id) {
             ignore_not_found(self.node.remove_network(&held).await)?;
         }
@@ -171,7 +171,7 @@ impl Plugin {
         }
     }
 
-    async fn release_claim(&self, network: &str) -> Result<(), CallError> {
+    async fn release_claim(&self, network: &str) -> Result<()> {
         self.delete(CLAIMS_TABLE, network, &self.local_node().await?.id).await?;
         let mut all = self.node.networks().await?.into_iter();
         let is_for_engines =
@@ -185,7 +185,7 @@ impl Plugin {
         Ok(())
     }
 
-    async fn claim(&self, network: &str, spec: &Spec) -> Result<(), CallError> {
+    async fn claim(&self, network: &str, spec: &Spec) -> Result<()> {
         let value = serde_json::to_vec(spec).map_err(EngineError::from)?;
         let own = &self.local_node().await?.id;
         Ok(self.write(CLAIMS_TABLE, (network, own), Operation::Upsert, Some(value)).await?)
@@ -193,7 +193,7 @@ impl Plugin {
 
     /// Reads all claims, and deletes the claims of departed nodes. Skips unparsable rows, which come from
     /// newer releases.
-    async fn claims(&self) -> Result<Vec<Claim>, CallError> {
+    async fn claims(&self) -> Result<Vec<Claim>> {
         let (rows, departure_check) =
             (self.rows(CLAIMS_TABLE, "").await?, self.departure_check().await?);
         let mut claims = Vec::new();
@@ -214,7 +214,7 @@ impl Plugin {
 
     /// Returns the local node's identity, waiting for the daemon if necessary. The plugin starts before the
     /// daemon, and failing a request would make Docker abandon the container's start.
-    pub(crate) async fn local_node(&self) -> Result<&NodeIdentity, CallError> {
+    pub(crate) async fn local_node(&self) -> Result<&NodeIdentity> {
         let ask = async || {
             let deadline = Instant::now() + STARTUP_TIMEOUT;
             loop {

@@ -18,9 +18,9 @@ use netnode_api::{
 use serde_json::{Value, json};
 
 use crate::{
-    CallError, Plugin,
+    Plugin,
     driver::HOST_NETNS,
-    error::ignore_not_found,
+    error::{Result, ignore_not_found},
     keys::{RESERVATION_PREFIX, reservation_key},
     networks::{
         MANAGED_LABEL, PROVISIONAL_PREFIX, find_by_subnet, is_unspecified_pool, network_option,
@@ -51,10 +51,7 @@ pub(crate) struct PendingPool {
 }
 
 impl Plugin {
-    pub(crate) async fn request_pool(
-        &self,
-        request: protocol::RequestPool,
-    ) -> Result<Value, CallError> {
+    pub(crate) async fn request_pool(&self, request: protocol::RequestPool) -> Result<Value> {
         let protocol::RequestPool { pool, sub_pool: range, options, v6 } = request;
         let name = network_option(&options).to_owned();
         let is_offer = is_unspecified_pool(&pool);
@@ -80,11 +77,7 @@ impl Plugin {
 
     /// Returns the subnet of the named network. If `name` is empty, returns a free subnet and the ID of the
     /// provisional network that reserves it.
-    async fn choose_pool(
-        &self,
-        name: &str,
-        v6: bool,
-    ) -> Result<(String, Option<String>), CallError> {
+    async fn choose_pool(&self, name: &str, v6: bool) -> Result<(String, Option<String>)> {
         // Concurrent requests would choose the same provisional name, and therefore the same subnet.
         let _registering = self.register_lock.lock().await;
         self.check_offers()?;
@@ -98,11 +91,7 @@ impl Plugin {
     }
 
     /// Like [`Self::choose_pool`], for a size request such as `0.0.0.0/24`. Uses the start of a free subnet.
-    async fn choose_sized_pool(
-        &self,
-        name: &str,
-        any: IpNet,
-    ) -> Result<(String, Option<String>), CallError> {
+    async fn choose_sized_pool(&self, name: &str, any: IpNet) -> Result<(String, Option<String>)> {
         let v6 = any.addr().is_ipv6();
         if let Some(known) = self.node.networks().await?.iter().find(|known| known.name == name) {
             return Ok((subnet_of(known, v6)?, None));
@@ -144,7 +133,7 @@ impl Plugin {
             .any(|pending| pending.provisional_network.is_some())
     }
 
-    async fn reserve_subnet(&self, name: String, ipv6: bool) -> Result<Network, CallError> {
+    async fn reserve_subnet(&self, name: String, ipv6: bool) -> Result<Network> {
         let definition = CreateNetwork {
             name,
             driver: "overlay".to_owned(),
@@ -158,7 +147,7 @@ impl Plugin {
     }
 
     /// Returns an unused name for a network that reserves a subnet.
-    pub(crate) async fn provisional_name(&self, taken: &[Network]) -> Result<String, CallError> {
+    pub(crate) async fn provisional_name(&self, taken: &[Network]) -> Result<String> {
         let own = &self.local_node().await?.id;
         let start = format!("{PROVISIONAL_PREFIX}{}-", own.get(..8).unwrap_or(own));
         let is_free = |name: &String| !taken.iter().any(|network| network.name == *name);
@@ -195,7 +184,7 @@ impl Plugin {
     pub(crate) async fn request_address(
         &self,
         request: &protocol::AddressRequest,
-    ) -> Result<String, CallError> {
+    ) -> Result<String> {
         let pool: IpNet = request
             .pool_id
             .parse()
@@ -230,7 +219,7 @@ impl Plugin {
     }
 
     /// Returns the cluster network that has this subnet. A new network may have to be registered first.
-    async fn network_of_pool(&self, pool: &str) -> Result<Network, CallError> {
+    async fn network_of_pool(&self, pool: &str) -> Result<Network> {
         let subnets = [pool.to_owned()];
         if let Some(network) = find_by_subnet(&self.node.networks().await?, &subnets) {
             return Ok(network.clone());
@@ -260,7 +249,7 @@ impl Plugin {
         pool: IpNet,
         mac: &str,
         address: &str,
-    ) -> Result<String, CallError> {
+    ) -> Result<String> {
         let key = reservation_key(&network.id, mac);
         let named = |addresses: Vec<String>| AttachEndpoint {
             network: network.id.clone(),
@@ -294,10 +283,7 @@ impl Plugin {
     }
 
     /// Releases a reserved address that no Docker endpoint has taken over.
-    pub(crate) async fn release_address(
-        &self,
-        request: &protocol::AddressRequest,
-    ) -> Result<(), CallError> {
+    pub(crate) async fn release_address(&self, request: &protocol::AddressRequest) -> Result<()> {
         for endpoint in self.node.endpoints().await? {
             let has = endpoint
                 .addresses
@@ -313,7 +299,7 @@ impl Plugin {
 }
 
 /// The network's first IPv4 or IPv6 subnet.
-fn subnet_of(network: &Network, v6: bool) -> Result<String, CallError> {
+fn subnet_of(network: &Network, v6: bool) -> Result<String> {
     let mut own = network.subnets.iter().map(|subnet| &subnet.subnet);
     let found = own.find(|subnet| subnet.contains(':') == v6).cloned();
     let family = if v6 { "IPv6" } else { "IPv4" };

@@ -77,7 +77,7 @@ use tokio::{
 
 pub use differences::{Difference, differences};
 use engine::Engine;
-use error::CallError;
+use error::Result;
 pub use events::FORGOTTEN_AFTER;
 pub use inventory::{DockerPort, Index, Inventory, Resolution, Resolver};
 pub use keys::KEY;
@@ -264,7 +264,7 @@ impl Plugin {
         }
     }
 
-    async fn dispatch(self: Arc<Self>, method: &str, body: &[u8]) -> Result<Value, CallError> {
+    async fn dispatch(self: Arc<Self>, method: &str, body: &[u8]) -> Result<Value> {
         self.local_node().await?;
         match method {
             "NetworkDriver.CreateNetwork" => self.create_network(read(body)?).await?,

@@ -8,7 +8,12 @@ use netnode_api::{
     services::{PublishedPort, Service, UpdateService},
 };
 
-use crate::{CallError, Plugin, error::with_hint, ports, services::is_idle};
+use crate::{
+    Plugin,
+    error::{Result, with_hint},
+    ports,
+    services::is_idle,
+};
 
 /// Selects which idle services (those without backends) lose a port that another service requests.
 #[derive(Clone, Copy, Debug)]
@@ -22,11 +27,7 @@ pub(crate) enum PortEviction<'a> {
 
 impl Plugin {
     /// Replaces the publish label that is stored in a service. Manually published ports are kept.
-    pub(crate) async fn relabel(
-        &self,
-        service: Service,
-        label: &str,
-    ) -> Result<Service, CallError> {
+    pub(crate) async fn relabel(&self, service: Service, label: &str) -> Result<Service> {
         match ports::relabel_update(&service, label) {
             Some(change) => Ok(self.node.update_service(&service.id, &change).await?),
             None => Ok(service),
@@ -38,7 +39,7 @@ impl Plugin {
         &self,
         service: &Service,
         evict: PortEviction<'_>,
-    ) -> Result<Vec<String>, CallError> {
+    ) -> Result<Vec<String>> {
         let (mut missing, mut notes) = ports::parse(&ports::stored_label(service));
         missing.retain(|port| !service.ports.contains(port));
         if missing.is_empty() {
@@ -81,7 +82,7 @@ impl Plugin {
         &self,
         service: &Service,
         ports: &[PublishedPort],
-    ) -> Result<Option<String>, CallError> {
+    ) -> Result<Option<String>> {
         let change = UpdateService { publish: ports.to_vec(), ..UpdateService::default() };
         match self.node.update_service(&service.id, &change).await {
             Ok(_) => Ok(None),
@@ -97,7 +98,7 @@ impl Plugin {
         port: &PublishedPort,
         others: impl Iterator<Item = &Service>,
         evict: PortEviction<'_>,
-    ) -> Result<Option<String>, CallError> {
+    ) -> Result<Option<String>> {
         let mut holders = Vec::new();
         for holder in others.filter(|other| ports::conflicting(other, port).next().is_some()) {
             let yields = is_idle(holder)

@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use netnode_api::{rows::Operation, services::Service};
 
 use crate::{
-    CallError, Plugin,
+    Plugin,
     engine::{ContainerSummary, EngineError},
-    error::ignore_not_found,
+    error::{Result, ignore_not_found},
     keys::endpoint_key,
     names::{PUBLISH_LABEL, service_spec},
     ports,
@@ -32,7 +32,7 @@ pub(crate) struct Review {
 
 impl Plugin {
     /// Reviews this host's services. A `full` review also rereads all rows and removes unused services.
-    pub(crate) async fn review(&self, review: &mut Review, full: bool) -> Result<(), CallError> {
+    pub(crate) async fn review(&self, review: &mut Review, full: bool) -> Result<()> {
         let containers = self.list_containers().await?;
         let mut rows = usage::rows(&containers, &self.cluster_ids().await?);
         for container in containers.iter().filter(|it| it.is_running()) {
@@ -67,7 +67,7 @@ impl Plugin {
     }
 
     /// Lists all Docker containers, and updates the notes and the stored state to match.
-    async fn list_containers(&self) -> Result<Vec<ContainerSummary>, CallError> {
+    async fn list_containers(&self) -> Result<Vec<ContainerSummary>> {
         // Read the keys before querying Docker, to keep the notes of a container that starts in between.
         let mut stale = self.notes.keys();
         let mut removed = self.state.snapshot().restricted;
@@ -89,7 +89,7 @@ impl Plugin {
         Ok(containers)
     }
 
-    async fn cluster_ids(&self) -> Result<ClusterIds, CallError> {
+    async fn cluster_ids(&self) -> Result<ClusterIds> {
         let (stored, mut ids) = (self.state.snapshot().networks, ClusterIds::new());
         for in_docker in self.engine.networks().await? {
             if let Some(id) = stored.get(&in_docker.id).and_then(|known| known.network.as_ref()) {
@@ -100,12 +100,12 @@ impl Plugin {
     }
 
     /// The nodes whose engines have containers of a service, running or not.
-    pub(crate) async fn nodes_using(&self, service: &Service) -> Result<Vec<String>, CallError> {
+    pub(crate) async fn nodes_using(&self, service: &Service) -> Result<Vec<String>> {
         let name = listed_as(&service.name, &service.labels);
         Ok(self.usages(&format!("{name}/")).await?.nodes(name, &service.network))
     }
 
-    async fn usages(&self, prefix: &str) -> Result<Usages, CallError> {
+    async fn usages(&self, prefix: &str) -> Result<Usages> {
         let mut usages = Usages::default();
         for row in self.rows(USAGE, prefix).await? {
             usages.add(&row.key.0, &row.value.0);
@@ -114,7 +114,7 @@ impl Plugin {
     }
 
     /// Reads this host's rows from the table, and deletes the rows of departed nodes.
-    async fn read_local_usage(&self) -> Result<BTreeMap<String, Usage>, CallError> {
+    async fn read_local_usage(&self) -> Result<BTreeMap<String, Usage>> {
         let (all, departure_check) = (self.usages("").await?, self.departure_check().await?);
         let (own, mut rows) = (&self.local_node().await?.id, BTreeMap::new());
         for (service, node, usage) in all.iter() {
@@ -131,7 +131,7 @@ impl Plugin {
         &self,
         written: &mut BTreeMap<String, Usage>,
         wanted: BTreeMap<String, Usage>,
-    ) -> Result<(), CallError> {
+    ) -> Result<()> {
         let own = &self.local_node().await?.id;
         let gone: Vec<_> = written.keys().filter(|of| !wanted.contains_key(*of)).cloned().collect();
         for service in gone {
@@ -154,7 +154,7 @@ impl Plugin {
         &self,
         review: &mut Review,
         services: &[Service],
-    ) -> Result<(), CallError> {
+    ) -> Result<()> {
         let before = std::mem::take(&mut review.unused);
         review.idle.clear();
         for service in services.iter().filter(|service| is_idle(service)) {

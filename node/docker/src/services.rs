@@ -13,8 +13,8 @@ use netnode_api::{
 use tokio::time::sleep;
 
 use crate::{
-    CallError, Plugin,
-    error::{ignore_not_found, is_not_found},
+    Plugin,
+    error::{CallError, Result, ignore_not_found, is_not_found},
     names::{SERVICE_LABEL, ServiceSpec},
     networks::MANAGED_LABEL,
     ports, vips,
@@ -34,7 +34,7 @@ impl Plugin {
         spec: &ServiceSpec,
         endpoint: &Endpoint,
         networks: &[String],
-    ) -> Result<Service, CallError> {
+    ) -> Result<Service> {
         let qualified = spec.qualified_name(network_name(endpoint));
         let mut tries = 0;
         loop {
@@ -96,7 +96,7 @@ impl Plugin {
     }
 
     /// Looks up a service by its exact name, never by ID.
-    pub(crate) async fn find(&self, name: &str) -> Result<Option<Service>, CallError> {
+    pub(crate) async fn find(&self, name: &str) -> Result<Option<Service>> {
         match self.node.service(name).await {
             Err(error) if is_not_found(&error) => Ok(None),
             found => Ok(Some(found?.service).filter(|service| service.name == name)),
@@ -110,7 +110,7 @@ impl Plugin {
         spec: &ServiceSpec,
         service: &Service,
         networks: &[String],
-    ) -> Result<bool, CallError> {
+    ) -> Result<bool> {
         if !is_idle(service) || networks.contains(&service.network) {
             return Ok(false);
         }
@@ -127,14 +127,14 @@ impl Plugin {
         ignore_not_found(self.node.remove_service(&service.id).await).map(|()| true)
     }
 
-    async fn has_older_hosts(&self) -> Result<bool, CallError> {
+    async fn has_older_hosts(&self) -> Result<bool> {
         let behind = self.node.upgrade().await?.behind;
         let mut up = behind.iter().filter(|host| host.state != MemberState::Failed);
         Ok(up.any(|host| host.speaks < MULTI_NETWORK_PROTOCOL))
     }
 
     /// Removes a plugin-created network from the cluster, along with its idle services.
-    pub(crate) async fn drop_network(&self, network: &str) -> Result<(), CallError> {
+    pub(crate) async fn drop_network(&self, network: &str) -> Result<()> {
         for service in self.node.services().await? {
             if is_idle(&service) && service.network == network {
                 ignore_not_found(self.node.remove_service(&service.id).await)?;

@@ -20,7 +20,10 @@ use netnode_api::{
 use tokio::{sync::Notify, time::sleep};
 
 use crate::{
-    CallError, Plugin, backends::ContainerEndpoint, error::ignore_not_found, health::Health,
+    Plugin,
+    backends::ContainerEndpoint,
+    error::{Result, ignore_not_found},
+    health::Health,
 };
 
 /// The prefix of the task names of starting containers.
@@ -58,7 +61,7 @@ impl Plugin {
         &self,
         endpoint: &Endpoint,
         service: String,
-    ) -> Result<ChangeEndpoint, CallError> {
+    ) -> Result<ChangeEndpoint> {
         let task = format!("{STARTING_TASK_PREFIX}{}", endpoint.id.get(..12).unwrap_or_default());
         let (task, weight) = (Some(task), Some(self.starting_weight(&service).await?));
         Ok(ChangeEndpoint { service: Some(service), task, weight, ..ChangeEndpoint::default() })
@@ -70,7 +73,7 @@ impl Plugin {
         container: &str,
         attached: &ContainerEndpoint,
         health: Health,
-    ) -> Result<(), CallError> {
+    ) -> Result<()> {
         let ContainerEndpoint { key, endpoint, .. } = attached;
         self.starting.forget(key);
         let backend =
@@ -95,7 +98,7 @@ impl Plugin {
             }
             _ => return Ok(()),
         };
-        ignore_not_found(self.node.change_endpoint(key, &change).await.map(|_| ()))
+        ignore_not_found(self.node.change_endpoint(key, &change).await)
     }
 
     /// Waits until the weights of some starting containers must change, and returns their IDs.
@@ -122,7 +125,7 @@ impl Plugin {
         }
     }
 
-    async fn starting_weight(&self, service: &str) -> Result<u16, CallError> {
+    async fn starting_weight(&self, service: &str) -> Result<u16> {
         let backends = self.node.service(service).await?.backends.unwrap_or_default();
         Ok(u16::from(!backends.iter().any(has_started)))
     }

@@ -11,7 +11,10 @@ use netnode_api::{
 };
 use tokio::{sync::Notify, time::sleep};
 
-use crate::{CallError, Plugin, error::ignore_not_found};
+use crate::{
+    Plugin,
+    error::{Result, ignore_not_found},
+};
 
 /// The gossip scope that every node replicates.
 pub(crate) const CLUSTER_SCOPE: &str = "_cluster";
@@ -31,11 +34,11 @@ impl Plugin {
         }
     }
 
-    pub(crate) async fn rows(&self, table: &str, prefix: &str) -> Result<Vec<Row>, CallError> {
+    pub(crate) async fn rows(&self, table: &str, prefix: &str) -> Result<Vec<Row>> {
         Ok(self.node.rows(&query(table, prefix)).await?.collect().await?)
     }
 
-    pub(crate) async fn has_rows(&self, table: &str) -> Result<bool, CallError> {
+    pub(crate) async fn has_rows(&self, table: &str) -> Result<bool> {
         Ok(self.node.rows(&query(table, "")).await?.next().await?.is_some())
     }
 
@@ -57,24 +60,19 @@ impl Plugin {
         self.node.write(&write).await.map(|_| ())
     }
 
-    pub(crate) async fn delete(
-        &self,
-        table: &str,
-        subject: &str,
-        node: &str,
-    ) -> Result<(), CallError> {
+    pub(crate) async fn delete(&self, table: &str, subject: &str, node: &str) -> Result<()> {
         ignore_not_found(self.write(table, (subject, node), Operation::Delete, None).await)
     }
 
     /// Whether this node's replica of the cluster-wide scope is in sync.
-    pub(crate) async fn is_synced(&self) -> Result<bool, CallError> {
+    pub(crate) async fn is_synced(&self) -> Result<bool> {
         let scopes = self.node.scopes().await?.attached;
         Ok(scopes.iter().any(|scope| scope.name == CLUSTER_SCOPE && scope.synced))
     }
 
     /// Returns a predicate for nodes that have left or expired, whose rows the remaining nodes delete. Call
     /// this after reading the rows, or a node that has just joined would count as departed.
-    pub(crate) async fn departure_check(&self) -> Result<impl Fn(&str) -> bool, CallError> {
+    pub(crate) async fn departure_check(&self) -> Result<impl Fn(&str) -> bool> {
         let is_synced = self.is_synced().await?;
         let members = self.node.members().await?.into_iter();
         let members = members.filter(|member| member.state != MemberState::Left);
