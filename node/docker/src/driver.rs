@@ -12,7 +12,6 @@ use std::{
 use netnode_api::{
     client::ClientError,
     endpoints::{AttachEndpoint, ChangeEndpoint, Endpoint, EndpointState},
-    error::Code,
     networks::CreateNetwork,
 };
 use serde_json::{Value, json};
@@ -27,6 +26,7 @@ use crate::{
     },
     notes::Note,
     protocol::{self, Interface},
+    retry,
     state::StoredNetwork,
 };
 
@@ -39,7 +39,6 @@ const HAND_OVER_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The maximum number of retries when another host is creating the same network.
 const MAX_CREATE_RETRIES: usize = 10;
-const CREATE_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 impl Plugin {
     /// Creates the cluster network immediately, so that errors reach the user. Docker reveals the network's
@@ -133,19 +132,8 @@ impl Plugin {
         // Another host may have created the network from the same Compose file. If so, the settings must
         // match.
         let definition = CreateNetwork { compare: true, ..definition.clone() };
-        let mut tries = 0;
-        loop {
-            match self.node.create_network(&definition).await {
-                // Another host is creating the network, and its row has not arrived yet.
-                Err(ClientError::Refused(problem))
-                    if problem.code == Code::Exists && tries < MAX_CREATE_RETRIES =>
-                {
-                    tries += 1;
-                    sleep(CREATE_RETRY_DELAY).await;
-                }
-                created => return Ok(created?),
-            }
-        }
+        let create = || async { Ok(self.node.create_network(&definition).await?) };
+        retry::while_exists(MAX_CREATE_RETRIES, create).await
     }
 
     pub(crate) async fn create_endpoint(

@@ -22,6 +22,7 @@ use crate::{
     keys::{KEY, RESERVATION_PREFIX, endpoint_key},
     names,
     queue::{PendingEvents, SyncQueue},
+    retry,
     review::Review,
     usage::USAGE,
 };
@@ -224,15 +225,13 @@ impl Plugin {
     /// Searches Docker's event history for signals sent before the event stream was opened.
     async fn missed_signals(self: Arc<Self>) -> TaskResult {
         let now = SystemTime::now();
-        let kills = loop {
-            let kills =
-                self.engine.kill_events(now.checked_sub(STOP_TIMEOUT).unwrap_or(now)..now).await;
+        let since = now.checked_sub(STOP_TIMEOUT).unwrap_or(now);
+        let read = || async {
+            let kills = self.engine.kill_events(since..now).await;
             self.notes.record_attempt("read past stop signals from Docker", kills.as_ref().err());
-            match kills {
-                Ok(kills) => break kills,
-                Err(_) => sleep(RECONNECT_DELAY).await,
-            }
+            kills
         };
+        let kills = retry::until_ok(RECONNECT_DELAY, read).await;
         TaskResult::NeedsSync(
             kills.iter().map(|kill| (kill.actor.id.clone(), pending_signal(kill))).collect(),
         )
@@ -240,13 +239,9 @@ impl Plugin {
 
     /// Requests a sync of all containers, because events may have been missed or names may have become free.
     async fn resync_all(self: Arc<Self>) -> TaskResult {
-        let all = loop {
-            match self.engine.containers().await {
-                Ok(all) => break all,
-                Err(error) => tracing::debug!(%error, "failed to list Docker's containers"),
-            }
-            sleep(RECONNECT_DELAY).await;
-        };
+        let log = |error| tracing::debug!(%error, "failed to list Docker's containers");
+        let list = || async { self.engine.containers().await.map_err(log) };
+        let all = retry::until_ok(RECONNECT_DELAY, list).await;
         let has_service = |container: &ContainerSummary| {
             names::service_spec(container.name(), &container.labels).is_some()
         };

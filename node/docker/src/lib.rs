@@ -48,6 +48,7 @@ mod ports;
 mod protocol;
 mod publish;
 mod queue;
+mod retry;
 mod review;
 mod services;
 mod socket;
@@ -72,7 +73,6 @@ use serde_json::{Value, json};
 use tokio::{
     sync::{Notify, OnceCell},
     task::AbortHandle,
-    time::sleep,
 };
 
 pub use differences::{Difference, differences};
@@ -159,15 +159,9 @@ pub async fn refuse(plugin: &Path, why: &str) -> Infallible {
 }
 
 async fn bind_with_retry(path: &Path, notes: &Notes) -> PluginSocket {
-    loop {
-        match PluginSocket::bind(path, notes).await {
-            Ok(socket) => return socket,
-            Err(error) => {
-                tracing::warn!(path = %path.display(), %error, "failed to open the Docker plugin socket; choose another path with the `docker_plugin` setting");
-                sleep(BIND_RETRY_DELAY).await;
-            }
-        }
-    }
+    let warn = |error| tracing::warn!(path = %path.display(), %error, "failed to open the Docker plugin socket; choose another path with the `docker_plugin` setting");
+    let bind = || async { PluginSocket::bind(path, notes).await.map_err(warn) };
+    retry::until_ok(BIND_RETRY_DELAY, bind).await
 }
 
 /// Responses that need no state. These must not fail, because Docker caches them, including errors.

@@ -1,28 +1,23 @@
 //! Finds, creates and moves the cluster services of containers. Each network gets its own service when the
 //! first container starts.
 
-use std::time::Duration;
-
 use netnode_api::{
     client::ClientError,
     endpoints::Endpoint,
-    error::Code,
     node::MemberState,
     services::{CreateService, Service},
 };
-use tokio::time::sleep;
 
 use crate::{
     Plugin,
     error::{CallError, Result, ignore_not_found, is_not_found},
     names::{SERVICE_LABEL, ServiceSpec},
     networks::MANAGED_LABEL,
-    ports, vips,
+    ports, retry, vips,
 };
 
 /// The maximum number of retries when another node is creating the same service.
 const MAX_CREATE_RETRIES: usize = 20;
-const CREATE_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The protocol version from which hosts register a container as a backend on all of its networks.
 const MULTI_NETWORK_PROTOCOL: u8 = 4;
 
@@ -36,8 +31,7 @@ impl Plugin {
         networks: &[String],
     ) -> Result<Service> {
         let qualified = spec.qualified_name(network_name(endpoint));
-        let mut tries = 0;
-        loop {
+        let find_or_create = || async {
             let (plain, other) = (self.find(&spec.service).await?, self.find(&qualified).await?);
             if let Some(found) =
                 other.iter().chain(&plain).find(|found| found.network == endpoint.network)
@@ -59,17 +53,9 @@ impl Plugin {
                 }
             }
             create.network.clone_from(&endpoint.network);
-            match self.create_service(create).await {
-                // Another node is creating the service concurrently.
-                Err(ClientError::Refused(why))
-                    if why.code == Code::Exists && tries < MAX_CREATE_RETRIES =>
-                {
-                    sleep(CREATE_RETRY_DELAY).await;
-                }
-                created => return Ok(created?),
-            }
-            tries += 1;
-        }
+            Ok(self.create_service(create).await?)
+        };
+        retry::while_exists(MAX_CREATE_RETRIES, find_or_create).await
     }
 
     /// Creates a service, if possible with virtual addresses that no container will ask for.
