@@ -24,6 +24,7 @@ use crate::{
     notes::Note,
     policy_labels::LabelPolicy,
     protocol::Join,
+    tables,
 };
 
 /// The table of rules from `netdbctl policy`.
@@ -37,7 +38,7 @@ impl Plugin {
     /// Sets the policy of a joining endpoint. Fails if its rules can't be enforced.
     pub(crate) async fn admit(&self, join: &Join, endpoint: &Endpoint) -> Result<()> {
         let key = endpoint_key(&join.endpoint_id);
-        let is_serving = self.engine.is_serving(PING_TIMEOUT).await;
+        let is_serving = self.env.engine.is_serving(PING_TIMEOUT).await;
         let container = if is_serving {
             timeout(LOOKUP_TIMEOUT, self.joining_container(join)).await.ok().flatten()
         } else {
@@ -47,7 +48,7 @@ impl Plugin {
             let ContainerSummary { id, labels, .. } = &container;
             let mut policy = self.label_policy(id, labels).await.policy;
             self.remember_rules(id, labels, &policy).await?;
-            if self.has_rows(RULES_TABLE).await? {
+            if tables::has_rows(&self.env, RULES_TABLE).await? {
                 self.add_name(&mut policy, (container.name(), labels), endpoint).await?;
                 // Docker connects the gateway bridge after the first `Join`, but the rules may be on a later network.
                 policy.pending = !container.is_running()
@@ -60,7 +61,7 @@ impl Plugin {
         {
             let note = "all traffic is dropped until netnode can read the container's labels from Docker. If \
                         this persists, check the `docker_engine` setting";
-            self.notes.set(&key, &endpoint.name, vec![Note::warning(note)]);
+            self.env.notes.set(&key, &endpoint.name, vec![Note::warning(note)]);
             EndpointPolicy { pending: true, ..EndpointPolicy::default() }
         } else {
             EndpointPolicy::default()
@@ -71,7 +72,7 @@ impl Plugin {
                 require_enforcement: true,
                 ..ChangeEndpoint::default()
             };
-            self.node.change_endpoint(&key, &change).await?;
+            self.env.node.change_endpoint(&key, &change).await?;
         }
         Ok(())
     }
@@ -87,33 +88,36 @@ impl Plugin {
         self.add_name(&mut policy, (name, &config.labels), endpoint).await?;
         if policy != endpoint.policy {
             let change = ChangeEndpoint { policy: Some(policy), ..ChangeEndpoint::default() };
-            ignore_not_found(self.node.change_endpoint(key, &change).await)?;
+            ignore_not_found(self.env.node.change_endpoint(key, &change).await)?;
         }
         remembered
     }
 
     pub(crate) async fn label_policy(&self, id: &str, labels: &Labels) -> LabelPolicy {
-        LabelPolicy::new(labels, &self.misplaced_labels(id, labels).await, self.check_rules)
+        LabelPolicy::new(labels, &self.misplaced_labels(id, labels).await, self.env.check_rules)
     }
 
     /// Whether the Docker network with this ID is a netnode overlay.
     pub(crate) fn is_overlay(&self, id: &str) -> bool {
-        self.state.network(id).is_some_and(|known| known.is_overlay())
+        self.env.state.network(id).is_some_and(|known| known.is_overlay())
     }
 
     /// Until `Join` returns, Docker lists the endpoint with the container's name but without its ID.
     async fn joining_container(&self, join: &Join) -> Option<ContainerSummary> {
-        let endpoints = self.engine.network(&join.network_id).await.ok()?.containers;
+        let endpoints = self.env.engine.network(&join.network_id).await.ok()?.containers;
         let endpoint = endpoints.values().find(|it| it.endpoint_id == join.endpoint_id)?;
-        self.engine.container_named(&endpoint.name).await.ok()?
+        self.env.engine.container_named(&endpoint.name).await.ok()?
     }
 
     /// Whether rules may apply to an endpoint whose container is unknown.
     async fn may_have_rules(&self, endpoint: &Endpoint) -> Result<bool> {
-        if !self.state.snapshot().restricted.is_empty() || self.has_rows(RULES_TABLE).await? {
+        if !self.env.state.snapshot().restricted.is_empty()
+            || tables::has_rows(&self.env, RULES_TABLE).await?
+        {
             return Ok(true);
         }
-        let network = self.node.networks().await?.into_iter().find(|it| it.id == endpoint.network);
+        let network =
+            self.env.node.networks().await?.into_iter().find(|it| it.id == endpoint.network);
         Ok(network.is_some_and(|it| it.options.contains_key("isolate")))
     }
 
@@ -124,7 +128,7 @@ impl Plugin {
         (container, labels): (&str, &Labels),
         endpoint: &Endpoint,
     ) -> Result<()> {
-        let name = dns_names((container, ""), labels, &[], &self.local_node().await?.name).name;
+        let name = dns_names((container, ""), labels, &[], &self.env.local_node().await?.name).name;
         if let Err(at) = policy.services.binary_search(&name)
             && name != endpoint.name
         {
@@ -142,14 +146,14 @@ impl Plugin {
     ) -> Result<()> {
         if policy.has_rules() {
             let misplaced = self.misplaced_labels(id, labels).await;
-            self.state.change(|all| all.restricted.insert(id.to_owned(), misplaced))?;
+            self.env.state.change(|all| all.restricted.insert(id.to_owned(), misplaced))?;
         }
         Ok(())
     }
 
     /// Prefers the stored keys, so that moving a Compose file never opens a container.
     async fn misplaced_labels(&self, id: &str, labels: &Labels) -> BTreeSet<String> {
-        match self.state.misplaced_labels(id) {
+        match self.env.state.misplaced_labels(id) {
             Some(stored) => stored,
             None => self.deploy_labels.misplaced(id, labels).await,
         }

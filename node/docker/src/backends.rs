@@ -116,7 +116,7 @@ impl Plugin {
             let added = self.add_backend(attached, (service, spec), health).await;
             outcome = attached.record_err(&unserved, added).and(outcome);
         }
-        self.containers_changed.notify_one();
+        self.env.containers_changed.notify_one();
         outcome
     }
 
@@ -127,14 +127,14 @@ impl Plugin {
         health: Health,
     ) -> Result<()> {
         if let Some(change) = prefer_local_update(&service, spec.prefer_local) {
-            self.node.update_service(&service.id, &change).await?;
+            self.env.node.update_service(&service.id, &change).await?;
         }
         let change = if health == Health::Starting {
             self.starting_backend_change(&attached.endpoint, service.name).await?
         } else {
             ChangeEndpoint { service: Some(service.name), ..ChangeEndpoint::default() }
         };
-        let changed = self.node.change_endpoint(&attached.key, &change).await;
+        let changed = self.env.node.change_endpoint(&attached.key, &change).await;
         ignore_not_found(changed.map(|endpoint| attached.endpoint = endpoint))
     }
 

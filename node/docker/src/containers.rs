@@ -35,10 +35,11 @@ impl Plugin {
         }
         let inspected = self.inspect_container(id).await;
         let task = format!("read the names and labels of container {}", id.get(..12).unwrap_or(id));
-        self.notes.record_attempt(&task, inspected.as_ref().err());
+        self.env.notes.record_attempt(&task, inspected.as_ref().err());
         let Some((container, mut endpoints)) = inspected? else { return Ok(()) };
         let now = SystemTime::now();
-        let stops = [StopPeriod::from_signals(&pending.signals, &container), self.state.stop(id)];
+        let stops =
+            [StopPeriod::from_signals(&pending.signals, &container), self.env.state.stop(id)];
         let stop = stops.into_iter().flatten().find(|stop| stop.is_in_progress(&container, now));
         let health = if stop.is_some() { Health::Unhealthy } else { health(&container) };
         let labels = &container.config.labels;
@@ -78,7 +79,7 @@ impl Plugin {
             first.notes.extend(notes);
         }
         for attached in endpoints {
-            self.notes.set(&attached.key, name, attached.notes);
+            self.env.notes.set(&attached.key, name, attached.notes);
         }
         synced
     }
@@ -88,15 +89,15 @@ impl Plugin {
         &self,
         id: &str,
     ) -> Result<Option<(Container, Vec<ContainerEndpoint>)>> {
-        let container = match self.engine.container(id).await {
+        let container = match self.env.engine.container(id).await {
             Err(error) if error.is_not_found() => {
-                self.inventory.put(id, None);
+                self.env.inventory.put(id, None);
                 self.deploy_labels.forget(id);
                 return Ok(None);
             }
             container => container?,
         };
-        self.inventory.put(id, Some(self.container_info(&container).await?));
+        self.env.inventory.put(id, Some(self.container_info(&container).await?));
         let endpoints = self.endpoints(&container).await?;
         Ok((!endpoints.is_empty()).then_some((container, endpoints)))
     }
@@ -104,18 +105,18 @@ impl Plugin {
     /// Records the ports of a new container.
     pub(crate) async fn inspect_created_container(&self, id: &str) {
         let described =
-            async { self.container_info(&self.engine.container(id).await?).await }.await;
+            async { self.container_info(&self.env.engine.container(id).await?).await }.await;
         if let Err(error) = &described {
             tracing::debug!(container = id, %error, "failed to inspect a new container");
         }
-        self.inventory.add(id, described.ok());
+        self.env.inventory.add(id, described.ok());
     }
 
     async fn container_info(&self, container: &Container) -> Result<ContainerInfo> {
-        let is_ours = |id: &str| self.state.network(id).is_some();
+        let is_ours = |id: &str| self.env.state.network(id).is_some();
         let joined = &container.network_settings.networks;
         let needs_order = joined.len() > 1 && joined.values().any(|on| is_ours(&on.network_id));
-        let networks = if needs_order { self.engine.networks().await? } else { Vec::new() };
+        let networks = if needs_order { self.env.engine.networks().await? } else { Vec::new() };
         let is_internal = |id: &str| networks.iter().any(|it| it.id == id && it.spec.internal);
         let mut info = ContainerInfo::from_container(container, is_ours, is_internal);
         info.bypasses = bypasses(container, |id| self.is_overlay(id));
@@ -125,10 +126,12 @@ impl Plugin {
     /// Registers a starting container's name before its process runs. Docker reports the aliases only after
     /// the start.
     async fn register_name_early(&self, container: &str, network: &str) -> Result<()> {
-        let there = self.engine.network(network).await?.containers;
+        let there = self.env.engine.network(network).await?.containers;
         let Some(endpoint) = there.get(container) else { return Ok(()) };
-        let Some(listed) = self.engine.container_summary(container).await? else { return Ok(()) };
-        let host = &self.local_node().await?.name;
+        let Some(listed) = self.env.engine.container_summary(container).await? else {
+            return Ok(());
+        };
+        let host = &self.env.local_node().await?.name;
         let dns_names = dns_names((listed.name(), &listed.id), &listed.labels, &[], host);
         self.set_names(&endpoint_key(&endpoint.endpoint_id), dns_names).await
     }
@@ -139,9 +142,9 @@ impl Plugin {
         let networks = container.network_settings.networks.values();
         for on in networks.filter(|_| container.state.running) {
             let ContainerNetwork { network_id, endpoint_id, .. } = on;
-            let Some(known) = self.state.network(network_id) else { continue };
+            let Some(known) = self.env.state.network(network_id) else { continue };
             let key = endpoint_key(endpoint_id);
-            let endpoint = match self.node.endpoint(&key).await {
+            let endpoint = match self.env.node.endpoint(&key).await {
                 Err(error) if is_not_found(&error) => continue,
                 endpoint => endpoint?,
             };
@@ -173,7 +176,7 @@ impl Plugin {
             self.clone().hand_over(key.clone(), container.network_settings.sandbox_key.clone());
         }
         self.set_health(key, endpoint, health).await?;
-        let (labels, host) = (&container.config.labels, &self.local_node().await?.name);
+        let (labels, host) = (&container.config.labels, &self.env.local_node().await?.name);
         let mut wanted = dns_names((&container.name, &container.id), labels, aliases, host);
         notes.append(&mut wanted.notes);
         let aliases: BTreeSet<String> = endpoint.aliases.iter().cloned().collect();
@@ -197,24 +200,24 @@ impl Plugin {
             return Ok(());
         }
         let change = ChangeBackend { health: Some(status.to_owned()), ..ChangeBackend::default() };
-        ignore_not_found(self.node.change_backend(key, &change).await)
+        ignore_not_found(self.env.node.change_backend(key, &change).await)
     }
 
     /// Sets an endpoint's name and aliases. The aliases are set even if the name is already taken.
     async fn set_names(&self, key: &str, dns_names: DnsNames) -> Result<()> {
         let (name, aliases) = (Some(dns_names.name), Some(dns_names.aliases.into_iter().collect()));
         let mut change = ChangeEndpoint { name, aliases, ..ChangeEndpoint::default() };
-        let changed = self.node.change_endpoint(key, &change).await;
+        let changed = self.env.node.change_endpoint(key, &change).await;
         if changed.as_ref().is_err_and(|error| !is_not_found(error)) {
             change.name = None;
-            ignore_not_found(self.node.change_endpoint(key, &change).await)?;
+            ignore_not_found(self.env.node.change_endpoint(key, &change).await)?;
         }
         ignore_not_found(changed)
     }
 
     /// Persists a stop signal across restarts of netnode, because Docker has no "stopping" state to query.
     fn remember_stop(&self, id: &str, stop: StopPeriod, now: SystemTime) {
-        let stored = self.state.change(|all| {
+        let stored = self.env.state.change(|all| {
             all.stops.retain(|_, stop| !stop.has_expired(now));
             all.stops.insert(id.to_owned(), stop);
         });

@@ -44,11 +44,11 @@ impl Plugin {
     /// Creates the cluster network immediately, so that errors reach the user. Docker reveals the network's
     /// name only after this call, so a provisional name is used unless an option specifies the name.
     pub(crate) async fn create_network(&self, request: protocol::CreateNetwork) -> Result<()> {
-        let definition = self.apply_pending_pools(definition(&request, &self.driver)?);
+        let definition = self.apply_pending_pools(definition(&request, &self.env.driver)?);
         let id = request.network_id;
         let chosen = self.has_provisional_subnet(&definition.subnets);
         let register_lock = self.register_lock.lock().await;
-        let all = self.node.networks().await?;
+        let all = self.env.node.networks().await?;
         let is_known =
             !definition.name.is_empty() || find_by_subnet(&all, &definition.subnets).is_some();
         let held = if is_known || self.is_mirroring.load(Ordering::Relaxed) {
@@ -63,12 +63,12 @@ impl Plugin {
         };
         drop(register_lock);
         let known = StoredNetwork { definition, held, chosen, ..StoredNetwork::default() };
-        self.state.change(|all| all.networks.insert(id.clone(), known))?;
+        self.env.state.change(|all| all.networks.insert(id.clone(), known))?;
         if is_known && let Err(error) = self.register_network(&id).await {
-            self.state.change(|all| all.networks.remove(&id))?;
+            self.env.state.change(|all| all.networks.remove(&id))?;
             return Err(error);
         }
-        self.networks_changed.notify_one();
+        self.env.networks_changed.notify_one();
         Ok(())
     }
 
@@ -76,20 +76,20 @@ impl Plugin {
     /// necessary.
     pub(crate) async fn register_network(&self, id: &str) -> Result<String> {
         let _registering = self.register_lock.lock().await;
-        let known = match self.state.network(id) {
+        let known = match self.env.state.network(id) {
             Some(StoredNetwork { network: Some(network), .. }) => return Ok(network),
             Some(known) => known,
             // The state file was lost, so recover the definition from the Engine API.
             None => {
-                let spec = self.engine.network(id).await?.spec;
+                let spec = self.env.engine.network(id).await?.spec;
                 StoredNetwork {
-                    definition: definition(&create_request(id, &spec), &self.driver)?,
+                    definition: definition(&create_request(id, &spec), &self.env.driver)?,
                     ..StoredNetwork::default()
                 }
             }
         };
         let mut definition = known.definition.clone();
-        let all = self.node.networks().await?;
+        let all = self.env.node.networks().await?;
         let found = find_by_subnet(&all, &definition.subnets);
         let found =
             found.filter(|found| definition.name.is_empty() || definition.name == found.name);
@@ -98,18 +98,18 @@ impl Plugin {
             found.clone()
         } else {
             if definition.name.is_empty() {
-                definition.name = cluster_name(&self.engine.network(id).await?.spec.name);
+                definition.name = cluster_name(&self.env.engine.network(id).await?.spec.name);
             }
             if known.chosen && all.iter().any(|network| network.name == definition.name) {
                 return Err(subnet_mismatch_error(&definition.name).into());
             }
             if let Some(held) = &known.held {
-                ignore_not_found(self.node.remove_network(held).await)?;
+                ignore_not_found(self.env.node.remove_network(held).await)?;
             }
             self.create_cluster_network(&definition).await?
         };
         (definition.name, definition.driver) = (network.name, network.driver);
-        self.state.change(|all| {
+        self.env.state.change(|all| {
             all.removed.remove(&network.id);
             let known = StoredNetwork {
                 definition,
@@ -132,7 +132,7 @@ impl Plugin {
         // Another host may have created the network from the same Compose file. If so, the settings must
         // match.
         let definition = CreateNetwork { compare: true, ..definition.clone() };
-        let create = || async { Ok(self.node.create_network(&definition).await?) };
+        let create = || async { Ok(self.env.node.create_network(&definition).await?) };
         retry::while_exists(MAX_CREATE_RETRIES, create).await
     }
 
@@ -144,7 +144,7 @@ impl Plugin {
         let endpoint = match self.attach_endpoint(&network, request).await {
             // The network was removed from the cluster, but a Docker container still needs it. Recreate it.
             Err(error) if is_not_found(&error) => {
-                self.state.change(|all| {
+                self.env.state.change(|all| {
                     all.networks.get_mut(&request.network_id).map(|known| known.network.take())
                 })?;
                 let network = self.register_network(&request.network_id).await?;
@@ -180,7 +180,7 @@ impl Plugin {
         if !addresses.is_empty() {
             let reserved = reservation_key(network, mac_address);
             let change = ChangeEndpoint { key: Some(key.clone()), ..ChangeEndpoint::default() };
-            match self.node.change_endpoint(&reserved, &change).await {
+            match self.env.node.change_endpoint(&reserved, &change).await {
                 Err(error) if is_not_found(&error) => {}
                 taken_over => return taken_over,
             }
@@ -195,24 +195,24 @@ impl Plugin {
             hand_over: true,
             ..AttachEndpoint::default()
         };
-        self.node.attach_endpoint(&wanted).await
+        self.env.node.attach_endpoint(&wanted).await
     }
 
     pub(crate) async fn join(self: Arc<Self>, request: protocol::Join) -> Result<Value> {
         let key = endpoint_key(&request.endpoint_id);
-        let endpoint = self.node.endpoint(&key).await?;
+        let endpoint = self.env.node.endpoint(&key).await?;
         self.admit(&request, &endpoint).await?;
         let protocol::Join { network_id, sandbox_key, .. } = request;
-        let is_new = self.state.change(|all| {
+        let is_new = self.env.state.change(|all| {
             let known = all.networks.get_mut(&network_id);
             known.is_some_and(|known| std::mem::take(&mut known.followed))
         })?;
         if is_new {
-            self.networks_changed.notify_one();
+            self.env.networks_changed.notify_one();
         }
-        let known = self.state.network(&network_id);
+        let known = self.env.state.network(&network_id);
         // Docker binds the ports of the container next.
-        self.inventory.wait_for_port_release().await;
+        self.env.inventory.wait_for_port_release().await;
         self.hand_over(key, sandbox_key);
         if known.is_some_and(|known| known.definition.driver == MACVLAN) {
             // netnode creates the interface in the sandbox itself, and egress uses the physical network.
@@ -242,8 +242,8 @@ impl Plugin {
         let change = ChangeEndpoint { netns: Some(sandbox), ..ChangeEndpoint::default() };
         let mut is_reported = false;
         loop {
-            let has_started = self.inventory.read().has_started(key);
-            let why = match self.node.change_endpoint(key, &change).await {
+            let has_started = self.env.inventory.read().has_started(key);
+            let why = match self.env.node.change_endpoint(key, &change).await {
                 Err(error) if !is_not_found(&error) => format!(
                     "netnode cannot serve DNS or apply policy rules in the container: {error}. Restart the \
                      container. If the error persists, check that netnode and Docker see the same /run"
@@ -254,13 +254,13 @@ impl Plugin {
             if has_started && !is_reported {
                 tracing::warn!(endpoint = key, "{why}");
                 let error = EndpointState::Error(why.clone());
-                is_reported = self.node.report_endpoint(key, &error).await.is_ok();
+                is_reported = self.env.node.report_endpoint(key, &error).await.is_ok();
             }
             // The container's next sync starts another hand-over.
             if Instant::now() > deadline {
                 if !is_reported {
                     let name = placeholder_name(key.trim_start_matches(KEY));
-                    self.notes.set(key, &name, vec![Note::fault(why)]);
+                    self.env.notes.set(key, &name, vec![Note::fault(why)]);
                 }
                 return;
             }
@@ -274,15 +274,15 @@ impl Plugin {
         self.cancel_join(&key);
         let change =
             ChangeEndpoint { netns: Some(HOST_NETNS.to_owned()), ..ChangeEndpoint::default() };
-        ignore_not_found(self.node.change_endpoint(&key, &change).await)
+        ignore_not_found(self.env.node.change_endpoint(&key, &change).await)
     }
 
     pub(crate) async fn delete_endpoint(&self, endpoint: &str) -> Result<()> {
         let key = endpoint_key(endpoint);
         self.cancel_join(&key);
-        self.notes.forget(&key);
+        self.env.notes.forget(&key);
         self.starting.forget(&key);
-        ignore_not_found(self.node.remove_endpoint(&key).await)
+        ignore_not_found(self.env.node.remove_endpoint(&key).await)
     }
 
     /// Whether the endpoint's interface is being moved into a sandbox.

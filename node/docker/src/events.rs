@@ -24,6 +24,7 @@ use crate::{
     queue::{PendingEvents, SyncQueue},
     retry,
     review::Review,
+    tables,
     usage::USAGE,
 };
 
@@ -52,23 +53,23 @@ impl Plugin {
     /// Keeps containers in sync, and reconnects whenever Docker restarts. Never returns.
     pub(crate) async fn follow_containers(self: Arc<Self>) {
         loop {
-            let events = self.engine.events().await;
+            let events = self.env.engine.events().await;
             let refusal =
                 events.as_ref().err().filter(|it| matches!(it, EngineError::Refused { .. }));
-            self.notes.record_attempt("subscribe to Docker's events", refusal);
+            self.env.notes.record_attempt("subscribe to Docker's events", refusal);
             match events {
                 Ok(events) => {
                     tracing::info!("connected to Docker");
                     // Networks may have changed before the event stream was opened.
-                    self.networks_changed.notify_one();
-                    self.inventory.set_connected(true);
+                    self.env.networks_changed.notify_one();
+                    self.env.inventory.set_connected(true);
                     tokio::select! {
                         () = self.clone().follow_events(events) => {}
                         () = self.follow_services() => {}
                     }
-                    self.inventory.set_connected(false);
-                    self.notes.clear();
-                    self.engine.record_disconnect();
+                    self.env.inventory.set_connected(false);
+                    self.env.notes.clear();
+                    self.env.engine.record_disconnect();
                 }
                 Err(error) => tracing::trace!(%error, "Docker is not available yet"),
             }
@@ -85,30 +86,34 @@ impl Plugin {
             loop {
                 let full = full_at <= Instant::now();
                 let reviewed = self.review(&mut review, full).await;
-                self.notes.record_attempt(
+                self.env.notes.record_attempt(
                     "update the services of Docker's containers",
                     reviewed.as_ref().err(),
                 );
                 match reviewed {
-                    Ok(()) if full => full_at = Instant::now() + self.cleanup_period,
+                    Ok(()) if full => full_at = Instant::now() + self.env.cleanup_period,
                     Ok(()) => {}
-                    Err(_) => self.containers_changed.notify_one(),
+                    Err(_) => self.env.containers_changed.notify_one(),
                 }
                 sleep(MIN_RECONCILE_INTERVAL).await;
                 tokio::select! {
-                    _ = timeout_at(full_at, self.containers_changed.notified()) => {}
+                    _ = timeout_at(full_at, self.env.containers_changed.notified()) => {}
                     () = changed.notified(), if review.has_blocked_ports => {}
                 }
             }
         };
-        tokio::join!(reviews, self.watch(SERVICES_TABLE, &changed), self.watch(USAGE, &changed));
+        tokio::join!(
+            reviews,
+            tables::watch(&self.env, SERVICES_TABLE, &changed),
+            tables::watch(&self.env, USAGE, &changed)
+        );
     }
 
     async fn follow_events(self: Arc<Self>, mut events: Events) {
         let (mut queue, mut work) = (SyncQueue::default(), JoinSet::new());
         work.spawn(self.clone().missed_signals());
         work.spawn(self.clone().watch_starting());
-        let [mut to_list, mut to_clean] = [RESYNC_INTERVAL, self.cleanup_period].map(interval);
+        let [mut to_list, mut to_clean] = [RESYNC_INTERVAL, self.env.cleanup_period].map(interval);
         to_list.set_missed_tick_behavior(MissedTickBehavior::Delay);
         to_clean.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -168,7 +173,7 @@ impl Plugin {
     ) -> impl Future<Output = TaskResult> {
         let name = attributes.get("name").map_or("", String::as_str);
         if let Some(spec) = names::service_spec(name, &attributes) {
-            self.inventory.record_created(&id, spec.service);
+            self.env.inventory.record_created(&id, spec.service);
         }
         async move {
             self.inspect_created_container(&id).await;
@@ -187,7 +192,7 @@ impl Plugin {
             || names::netnode_labels(&actor.attributes).next().is_some();
         match (kind.as_str(), action.as_str()) {
             ("network", "connect" | "disconnect") => {
-                let is_ours = self.state.network(&actor.id).is_some();
+                let is_ours = self.env.state.network(&actor.id).is_some();
                 if let Some(container) = actor.attributes.get("container") {
                     let connects_to =
                         Some(actor.id.clone()).filter(|_| is_ours && action == "connect");
@@ -197,13 +202,13 @@ impl Plugin {
                     );
                 }
                 if is_ours {
-                    self.containers_changed.notify_one();
+                    self.env.containers_changed.notify_one();
                 }
             }
-            ("network", "create" | "destroy") => self.networks_changed.notify_one(),
+            ("network", "create" | "destroy") => self.env.networks_changed.notify_one(),
             ("container", "create" | "start" | "die" | "destroy") => {
                 if has_labels {
-                    self.containers_changed.notify_one();
+                    self.env.containers_changed.notify_one();
                 }
                 // Sync on `start` too. If a container was starting when the event stream opened, both the
                 // stream's `connect` events and the list of running containers miss it.
@@ -227,8 +232,10 @@ impl Plugin {
         let now = SystemTime::now();
         let since = now.checked_sub(STOP_TIMEOUT).unwrap_or(now);
         let read = || async {
-            let kills = self.engine.kill_events(since..now).await;
-            self.notes.record_attempt("read past stop signals from Docker", kills.as_ref().err());
+            let kills = self.env.engine.kill_events(since..now).await;
+            self.env
+                .notes
+                .record_attempt("read past stop signals from Docker", kills.as_ref().err());
             kills
         };
         let kills = retry::until_ok(RECONNECT_DELAY, read).await;
@@ -240,7 +247,7 @@ impl Plugin {
     /// Requests a sync of all containers, because events may have been missed or names may have become free.
     async fn resync_all(self: Arc<Self>) -> TaskResult {
         let log = |error| tracing::debug!(%error, "failed to list Docker's containers");
-        let list = || async { self.engine.containers().await.map_err(log) };
+        let list = || async { self.env.engine.containers().await.map_err(log) };
         let all = retry::until_ok(RECONNECT_DELAY, list).await;
         let has_service = |container: &ContainerSummary| {
             names::service_spec(container.name(), &container.labels).is_some()
@@ -248,6 +255,7 @@ impl Plugin {
         let (running, stopped): (Vec<_>, Vec<_>) =
             all.into_iter().partition(ContainerSummary::is_running);
         let mut wanted = self
+            .env
             .inventory
             .begin_resync(&running.into_iter().map(|container| container.id).collect());
         wanted.extend(stopped.into_iter().filter(has_service).map(|container| container.id));
@@ -267,19 +275,19 @@ impl Plugin {
                     endpoint = key,
                     "removing an endpoint that no longer exists in Docker"
                 );
-                ignore_not_found(self.node.remove_endpoint(key).await)?;
+                ignore_not_found(self.env.node.remove_endpoint(key).await)?;
             }
             Ok(())
         };
         let error = removed.await.err();
-        self.notes.record_attempt("remove endpoints that no longer exist in Docker", error);
+        self.env.notes.record_attempt("remove endpoints that no longer exist in Docker", error);
         TaskResult::Finished
     }
 
     /// The keys of endpoints that exist in netnode but not in Docker.
     async fn orphaned_endpoints(&self) -> Result<BTreeSet<String>> {
         // Query netnode before Docker, so that an endpoint created in between is not mistaken for an orphan.
-        let ours = self.node.endpoints().await?.into_iter().filter_map(|endpoint| endpoint.key);
+        let ours = self.env.node.endpoints().await?.into_iter().filter_map(|endpoint| endpoint.key);
         let ours: Vec<_> = ours
             .filter(|key| key.starts_with(KEY) || key.starts_with(RESERVATION_PREFIX))
             .collect();
@@ -294,8 +302,10 @@ impl Plugin {
     async fn docker_endpoint_keys(&self) -> Result<BTreeSet<String>> {
         let mut endpoints = BTreeSet::new();
         // The stored networks would not do: if their file was lost, every endpoint would count as an orphan.
-        for network in self.engine.networks().await?.iter().filter(|it| it.driver == self.driver) {
-            let there = match self.engine.network(&network.id).await {
+        for network in
+            self.env.engine.networks().await?.iter().filter(|it| it.driver == self.env.driver)
+        {
+            let there = match self.env.engine.network(&network.id).await {
                 Err(error) if error.is_not_found() => continue,
                 there => there?,
             };

@@ -6,8 +6,8 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use netnode_api::{client::ClientError, rows::Operation};
-use tokio::time::{Instant, sleep, timeout};
+use netnode_api::rows::Operation;
+use tokio::time::{sleep, timeout};
 
 use crate::{
     Plugin,
@@ -16,6 +16,7 @@ use crate::{
     networks::MANAGED_LABEL,
     plan::{Claim, Snapshot, Step, steps},
     state::StoredNetwork,
+    tables,
 };
 
 /// The name of the cluster's network table.
@@ -27,17 +28,8 @@ const CLAIMS_TABLE: &str = "docker-networks";
 /// The interval between reconciliations when no change is signalled.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The time allowed for netnode to open its control socket. Docker itself times out after 30 s.
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(20);
-const STARTUP_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// The maximum number of planning rounds per reconciliation. Applying a step can make more steps necessary.
 const MAX_ROUNDS: usize = 8;
-
-#[derive(Clone, Debug)]
-pub(crate) struct NodeIdentity {
-    pub(crate) id: String,
-    pub(crate) name: String,
-}
 
 impl Plugin {
     /// Keeps Docker's networks in sync with the cluster's. Never returns.
@@ -45,25 +37,25 @@ impl Plugin {
         let reconcile = async {
             loop {
                 // A timeout triggers a reconciliation too.
-                let _ = timeout(RECONCILE_INTERVAL, self.networks_changed.notified()).await;
+                let _ = timeout(RECONCILE_INTERVAL, self.env.networks_changed.notified()).await;
                 let failed = match self.reconcile_networks().await {
                     Ok(failed) => failed,
                     // If Docker is down, the event loop signals `networks_changed` after it has reconnected.
                     Err(CallError::Engine(EngineError::Unreachable { .. })) => Vec::new(),
                     Err(error) => {
                         sleep(RETRY_DELAY).await;
-                        self.networks_changed.notify_one();
+                        self.env.networks_changed.notify_one();
                         vec![error.to_string()]
                     }
                 };
                 let error = (!failed.is_empty()).then(|| failed.join("; "));
-                self.notes.record_attempt("synchronise networks with Docker", error);
+                self.env.notes.record_attempt("synchronise networks with Docker", error);
             }
         };
         tokio::join!(
             reconcile,
-            self.watch(NETWORKS_TABLE, &self.networks_changed),
-            self.watch(CLAIMS_TABLE, &self.networks_changed)
+            tables::watch(&self.env, NETWORKS_TABLE, &self.env.networks_changed),
+            tables::watch(&self.env, CLAIMS_TABLE, &self.env.networks_changed)
         );
     }
 
@@ -71,9 +63,9 @@ impl Plugin {
     async fn reconcile_networks(&self) -> Result<Vec<String>> {
         let mut failed = Vec::new();
         for _ in 0..MAX_ROUNDS {
-            let engine = self.engine.networks().await?;
-            let (cluster, claims) = (self.node.networks().await?, self.claims().await?);
-            let stored = self.state.change(|all| {
+            let engine = self.env.engine.networks().await?;
+            let (cluster, claims) = (self.env.node.networks().await?, self.claims().await?);
+            let stored = self.env.state.change(|all| {
                 for in_docker in &engine {
                     if let Some(known) = all.networks.get_mut(&in_docker.id) {
                         known.listed = true;
@@ -88,8 +80,8 @@ impl Plugin {
                 claims: &claims,
                 engine: &engine,
                 stored: &stored,
-                driver: &self.driver,
-                own: &self.local_node().await?.id,
+                driver: &self.env.driver,
+                own: &self.env.local_node().await?.id,
                 now_us: u64::try_from(now.as_micros()).unwrap_or(u64::MAX),
             });
             let mut has_changed = false;
@@ -119,11 +111,11 @@ impl Plugin {
             Step::Claim { network, spec } => self.claim(&network, &spec).await?,
             Step::Create { network, spec } => {
                 self.is_mirroring.store(true, Ordering::Relaxed);
-                let created = self.engine.create_network(&self.driver, &spec).await;
+                let created = self.env.engine.create_network(&self.env.driver, &spec).await;
                 self.is_mirroring.store(false, Ordering::Relaxed);
                 let id = created?;
                 tracing::info!(name = spec.name, network, "added a cluster network to Docker");
-                self.state.change(|all| {
+                self.env.state.change(|all| {
                     if let Some(known) = all.networks.get_mut(&id) {
                         known.followed = true;
                     }
@@ -141,20 +133,22 @@ impl Plugin {
     /// Removes a Docker network that is a duplicate or no longer exists in the cluster. A network that
     /// containers refer to is kept, and is recreated in the cluster when one of them starts.
     async fn remove_unused_network(&self, id: &str) -> Result<bool> {
-        if !self.is_synced().await? || !self.engine.containers_on(id).await?.is_empty() {
+        if !tables::is_synced(&self.env).await?
+            || !self.env.engine.containers_on(id).await?.is_empty()
+        {
             return Ok(false);
         }
-        self.engine.remove_network(id).await?;
+        self.env.engine.remove_network(id).await?;
         Ok(true)
     }
 
     /// Handles a network's removal from Docker, and stops mirroring it to this host. Also removes the cluster
     /// network if the plugin created it and no other host claims it.
     pub(crate) async fn delete_network(&self, id: &str) -> Result<()> {
-        if let Some(StoredNetwork { held: Some(held), .. }) = self.state.network(id) {
-            ignore_not_found(self.node.remove_network(&held).await)?;
+        if let Some(StoredNetwork { held: Some(held), .. }) = self.env.state.network(id) {
+            ignore_not_found(self.env.node.remove_network(&held).await)?;
         }
-        let gone = self.state.change(|all| {
+        let gone = self.env.state.change(|all| {
             let known = all.networks.remove(id)?;
             let network = known.network.clone()?;
             let is_same = |other: &StoredNetwork| other.network.as_ref() == Some(&network);
@@ -164,7 +158,7 @@ impl Plugin {
             all.removed.insert(network.clone());
             (!known.followed).then_some(network)
         })?;
-        self.networks_changed.notify_one();
+        self.env.networks_changed.notify_one();
         match gone {
             Some(network) => self.release_claim(&network).await,
             None => Ok(()),
@@ -172,8 +166,8 @@ impl Plugin {
     }
 
     async fn release_claim(&self, network: &str) -> Result<()> {
-        self.delete(CLAIMS_TABLE, network, &self.local_node().await?.id).await?;
-        let mut all = self.node.networks().await?.into_iter();
+        tables::delete(&self.env, CLAIMS_TABLE, network, &self.env.local_node().await?.id).await?;
+        let mut all = self.env.node.networks().await?.into_iter();
         let is_for_engines =
             all.any(|one| one.id == network && one.labels.contains_key(MANAGED_LABEL));
         if !is_for_engines || self.claims().await?.iter().any(|claim| claim.network == network) {
@@ -187,15 +181,18 @@ impl Plugin {
 
     async fn claim(&self, network: &str, spec: &Spec) -> Result<()> {
         let value = serde_json::to_vec(spec).map_err(EngineError::from)?;
-        let own = &self.local_node().await?.id;
-        Ok(self.write(CLAIMS_TABLE, (network, own), Operation::Upsert, Some(value)).await?)
+        let own = &self.env.local_node().await?.id;
+        Ok(tables::write(&self.env, CLAIMS_TABLE, (network, own), Operation::Upsert, Some(value))
+            .await?)
     }
 
     /// Reads all claims, and deletes the claims of departed nodes. Skips unparsable rows, which come from
     /// newer releases.
     async fn claims(&self) -> Result<Vec<Claim>> {
-        let (rows, departure_check) =
-            (self.rows(CLAIMS_TABLE, "").await?, self.departure_check().await?);
+        let (rows, departure_check) = (
+            tables::rows(&self.env, CLAIMS_TABLE, "").await?,
+            tables::departure_check(&self.env).await?,
+        );
         let mut claims = Vec::new();
         for row in rows {
             let Some((network, node)) = row.key.as_text().and_then(|key| key.split_once('/'))
@@ -203,30 +200,12 @@ impl Plugin {
                 continue;
             };
             if departure_check(node) {
-                self.delete(CLAIMS_TABLE, network, node).await?;
+                tables::delete(&self.env, CLAIMS_TABLE, network, node).await?;
             } else if let Ok(spec) = serde_json::from_slice(&row.value.0) {
                 let (network, node) = (network.to_owned(), node.to_owned());
                 claims.push(Claim { network, node, spec });
             }
         }
         Ok(claims)
-    }
-
-    /// Returns the local node's identity, waiting for the daemon if necessary. The plugin starts before the
-    /// daemon, and failing a request would make Docker abandon the container's start.
-    pub(crate) async fn local_node(&self) -> Result<&NodeIdentity> {
-        let ask = async || {
-            let deadline = Instant::now() + STARTUP_TIMEOUT;
-            loop {
-                match self.node.status().await {
-                    Err(ClientError::Unreachable { .. }) if Instant::now() < deadline => {
-                        sleep(STARTUP_RETRY_DELAY).await;
-                    }
-                    Err(error) => return Err(error),
-                    Ok(status) => return Ok(NodeIdentity { id: status.node, name: status.name }),
-                }
-            }
-        };
-        Ok(self.identity.get_or_try_init(ask).await?)
     }
 }

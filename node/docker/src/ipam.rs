@@ -70,7 +70,7 @@ impl Plugin {
         if let Some(provisional_network) =
             surplus.and_then(|(_, pending)| pending.provisional_network)
         {
-            ignore_not_found(self.node.remove_network(&provisional_network).await)?;
+            ignore_not_found(self.env.node.remove_network(&provisional_network).await)?;
         }
         Ok(json!({ "PoolID": pool, "Pool": pool, "Data": {} }))
     }
@@ -85,7 +85,7 @@ impl Plugin {
             return Ok((subnet_of(&self.reserve_subnet(name.to_owned(), v6).await?, v6)?, None));
         }
         let network = self
-            .reserve_subnet(self.provisional_name(&self.node.networks().await?).await?, v6)
+            .reserve_subnet(self.provisional_name(&self.env.node.networks().await?).await?, v6)
             .await?;
         Ok((subnet_of(&network, v6)?, Some(network.id)))
     }
@@ -93,7 +93,8 @@ impl Plugin {
     /// Like [`Self::choose_pool`], for a size request such as `0.0.0.0/24`. Uses the start of a free subnet.
     async fn choose_sized_pool(&self, name: &str, any: IpNet) -> Result<(String, Option<String>)> {
         let v6 = any.addr().is_ipv6();
-        if let Some(known) = self.node.networks().await?.iter().find(|known| known.name == name) {
+        if let Some(known) = self.env.node.networks().await?.iter().find(|known| known.name == name)
+        {
             return Ok((subnet_of(known, v6)?, None));
         }
         let (free, provisional_network) = self.choose_pool("", v6).await?;
@@ -103,7 +104,7 @@ impl Plugin {
             return Ok((pool.to_string(), provisional_network));
         }
         if let Some(provisional_network) = provisional_network {
-            ignore_not_found(self.node.remove_network(&provisional_network).await)?;
+            ignore_not_found(self.env.node.remove_network(&provisional_network).await)?;
         }
         Err(format!("the requested subnet {any} is larger than the subnets that the cluster allocates, such as \
              {free}. Specify an exact subnet, or request a smaller size").into())
@@ -143,12 +144,12 @@ impl Plugin {
             or_existing: true,
             ..CreateNetwork::default()
         };
-        Ok(self.node.create_network(&definition).await?)
+        Ok(self.env.node.create_network(&definition).await?)
     }
 
     /// Returns an unused name for a network that reserves a subnet.
     pub(crate) async fn provisional_name(&self, taken: &[Network]) -> Result<String> {
-        let own = &self.local_node().await?.id;
+        let own = &self.env.local_node().await?.id;
         let start = format!("{PROVISIONAL_PREFIX}{}-", own.get(..8).unwrap_or(own));
         let is_free = |name: &String| !taken.iter().any(|network| network.name == *name);
         let mut names = (0..=taken.len()).map(|number| format!("{start}{number}"));
@@ -176,7 +177,7 @@ impl Plugin {
         else {
             return;
         };
-        if let Err(error) = self.node.remove_network(&provisional_network).await {
+        if let Err(error) = self.env.node.remove_network(&provisional_network).await {
             tracing::debug!(pool, %error, "failed to release a reserved subnet; retrying");
         }
     }
@@ -199,7 +200,7 @@ impl Plugin {
             accepted.offers.clear();
         }
         if request.is_gateway() && request.address.is_empty() {
-            let all = self.node.networks().await?;
+            let all = self.env.node.networks().await?;
             let network = find_by_subnet(&all, std::slice::from_ref(&request.pool_id));
             let subnets = network.into_iter().flat_map(|network| &network.subnets);
             let own = subnets
@@ -221,19 +222,21 @@ impl Plugin {
     /// Returns the cluster network that has this subnet. A new network may have to be registered first.
     async fn network_of_pool(&self, pool: &str) -> Result<Network> {
         let subnets = [pool.to_owned()];
-        if let Some(network) = find_by_subnet(&self.node.networks().await?, &subnets) {
+        if let Some(network) = find_by_subnet(&self.env.node.networks().await?, &subnets) {
             return Ok(network.clone());
         }
-        let stored = self.state.snapshot().networks;
+        let stored = self.env.state.snapshot().networks;
         let mut new = stored
             .iter()
             .filter(|(_, known)| known.definition.subnets.iter().any(|subnet| subnet == pool));
         if let Some((id, _)) = new.next() {
             // Recreate the cluster network if it was removed while the Docker network remained.
-            self.state.change(|all| all.networks.get_mut(id).map(|known| known.network.take()))?;
+            self.env
+                .state
+                .change(|all| all.networks.get_mut(id).map(|known| known.network.take()))?;
             self.register_network(id).await?;
         }
-        let all = self.node.networks().await?;
+        let all = self.env.node.networks().await?;
         let gone = || {
             format!(
                 "no network in the cluster has the subnet {pool}; remove the Docker network and create it again"
@@ -266,7 +269,7 @@ impl Plugin {
             .filter(|address| !address.is_empty())
             .map(str::to_owned)
             .collect();
-        let endpoint = self.node.attach_endpoint(&named(wanted.clone())).await?;
+        let endpoint = self.env.node.attach_endpoint(&named(wanted.clone())).await?;
         if let Some(own) = address_in_pool(&endpoint, pool, address) {
             return Ok(own);
         }
@@ -274,8 +277,8 @@ impl Plugin {
         let others = endpoint.addresses.iter().map(|own| strip_prefix_len(own).to_owned());
         let others = others.filter(|own| own.parse().is_ok_and(|own: IpAddr| !pool.contains(&own)));
         let all = others.chain(wanted).collect();
-        ignore_not_found(self.node.remove_endpoint(&key).await)?;
-        let endpoint = self.node.attach_endpoint(&named(all)).await?;
+        ignore_not_found(self.env.node.remove_endpoint(&key).await)?;
+        let endpoint = self.env.node.attach_endpoint(&named(all)).await?;
         let own = address_in_pool(&endpoint, pool, address);
         Ok(own.ok_or_else(|| {
             format!("network {} does not allocate addresses from {pool}", network.name)
@@ -284,14 +287,14 @@ impl Plugin {
 
     /// Releases a reserved address that no Docker endpoint has taken over.
     pub(crate) async fn release_address(&self, request: &protocol::AddressRequest) -> Result<()> {
-        for endpoint in self.node.endpoints().await? {
+        for endpoint in self.env.node.endpoints().await? {
             let has = endpoint
                 .addresses
                 .iter()
                 .any(|own| strip_prefix_len(own) == strip_prefix_len(&request.address));
             if let Some(key) = endpoint.key.filter(|key| has && key.starts_with(RESERVATION_PREFIX))
             {
-                ignore_not_found(self.node.remove_endpoint(&key).await)?;
+                ignore_not_found(self.env.node.remove_endpoint(&key).await)?;
             }
         }
         Ok(())

@@ -31,6 +31,7 @@ mod deploy_labels;
 mod differences;
 mod driver;
 mod engine;
+mod env;
 mod error;
 mod events;
 mod follow;
@@ -68,15 +69,12 @@ use std::{
 };
 
 use bytes::Bytes;
-use netnode_api::client::Client;
+
 use serde_json::{Value, json};
-use tokio::{
-    sync::{Notify, OnceCell},
-    task::AbortHandle,
-};
+use tokio::task::AbortHandle;
 
 pub use differences::{Difference, differences};
-use engine::Engine;
+use env::Env;
 use error::Result;
 pub use events::FORGOTTEN_AFTER;
 pub use inventory::{DockerPort, Index, Inventory, Resolution, Resolver};
@@ -86,7 +84,7 @@ pub use notes::{Note, Notes};
 pub use policy_labels::CheckRules;
 use protocol::{error_response, read};
 use socket::PluginSocket;
-use state::State;
+
 pub use usage::{USAGE, Usages, listed_as};
 
 /// The delay between attempts to bind the plugin socket.
@@ -188,13 +186,7 @@ fn static_response(method: &str) -> Option<Value> {
 
 /// The state shared by request handlers and background tasks.
 struct Plugin {
-    /// The plugin's driver name in Docker.
-    driver: String,
-    node: Client,
-    engine: Engine,
-    state: State,
-    /// The local node's identity, fetched on first use.
-    identity: OnceCell<follow::NodeIdentity>,
+    env: Arc<Env>,
     /// Pending pools, by subnet.
     pools: Mutex<BTreeMap<String, ipam::PendingPool>>,
     /// The tasks that wait for an interface to move into its sandbox, by endpoint key.
@@ -207,14 +199,6 @@ struct Plugin {
     vip_lock: tokio::sync::Mutex<()>,
     /// Set while the plugin creates a Docker network to mirror an existing cluster network.
     is_mirroring: AtomicBool,
-    /// Notified when Docker's or the cluster's networks may have changed.
-    networks_changed: Notify,
-    /// Notified when the containers of a service may have changed.
-    containers_changed: Notify,
-    cleanup_period: Duration,
-    notes: Notes,
-    inventory: Inventory,
-    check_rules: CheckRules,
     starting: starting::Starting,
     deploy_labels: deploy_labels::DeployLabels,
 }
@@ -222,23 +206,13 @@ struct Plugin {
 impl Plugin {
     fn new(config: &Config) -> Self {
         Self {
-            driver: config.driver(),
-            node: Client::new(&config.node),
-            engine: Engine::new(&config.engine),
-            state: State::load(&config.state),
-            identity: OnceCell::new(),
+            env: Arc::new(Env::new(config.clone())),
             pools: Mutex::default(),
             join_tasks: Mutex::default(),
             register_lock: tokio::sync::Mutex::default(),
             publish_lock: tokio::sync::Mutex::default(),
             vip_lock: tokio::sync::Mutex::default(),
             is_mirroring: AtomicBool::new(false),
-            networks_changed: Notify::new(),
-            containers_changed: Notify::new(),
-            cleanup_period: config.cleanup_period,
-            notes: config.notes.clone(),
-            inventory: config.inventory.clone(),
-            check_rules: config.check_rules,
             starting: starting::Starting::default(),
             deploy_labels: deploy_labels::DeployLabels::default(),
         }
@@ -259,7 +233,7 @@ impl Plugin {
     }
 
     async fn dispatch(self: Arc<Self>, method: &str, body: &[u8]) -> Result<Value> {
-        self.local_node().await?;
+        self.env.local_node().await?;
         match method {
             "NetworkDriver.CreateNetwork" => self.create_network(read(body)?).await?,
             "NetworkDriver.DeleteNetwork" => {

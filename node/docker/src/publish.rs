@@ -13,6 +13,7 @@ use crate::{
     error::{Result, with_hint},
     ports,
     services::is_idle,
+    tables,
 };
 
 /// Selects which idle services (those without backends) lose a port that another service requests.
@@ -29,7 +30,7 @@ impl Plugin {
     /// Replaces the publish label that is stored in a service. Manually published ports are kept.
     pub(crate) async fn relabel(&self, service: Service, label: &str) -> Result<Service> {
         match ports::relabel_update(&service, label) {
-            Some(change) => Ok(self.node.update_service(&service.id, &change).await?),
+            Some(change) => Ok(self.env.node.update_service(&service.id, &change).await?),
             None => Ok(service),
         }
     }
@@ -47,7 +48,7 @@ impl Plugin {
         }
         // Replicas start concurrently, and would all try to publish the same ports.
         let _publishing = self.publish_lock.lock().await;
-        let (all, mut free) = (self.node.services().await?, Vec::new());
+        let (all, mut free) = (self.env.node.services().await?, Vec::new());
         let Some(service) = all.iter().find(|now| now.id == service.id) else { return Ok(notes) };
         let (wanted, _) = ports::parse(&ports::stored_label(service));
         missing.retain(|port| wanted.contains(port) && !service.ports.contains(port));
@@ -69,7 +70,7 @@ impl Plugin {
         }
         // Retry individually. Another host may have published some ports, and the rest can fail for different
         // reasons.
-        let there = self.node.service(&service.id).await?.service.ports;
+        let there = self.env.node.service(&service.id).await?.service.ports;
         for port in free.into_iter().filter(|port| !there.contains(port)) {
             let refused = self.add_ports(service, std::slice::from_ref(&port)).await?;
             notes.extend(refused.map(|why| format!("port {port} is not published: {why}")));
@@ -84,7 +85,7 @@ impl Plugin {
         ports: &[PublishedPort],
     ) -> Result<Option<String>> {
         let change = UpdateService { publish: ports.to_vec(), ..UpdateService::default() };
-        match self.node.update_service(&service.id, &change).await {
+        match self.env.node.update_service(&service.id, &change).await {
             Ok(_) => Ok(None),
             Err(refused @ ClientError::Refused(_)) => Ok(Some(with_hint(&refused))),
             Err(error) => Err(error.into()),
@@ -106,7 +107,8 @@ impl Plugin {
                 && match evict {
                     PortEviction::Idle => true,
                     PortEviction::Abandoned(idle) => {
-                        idle.contains(&holder.id) || self.nodes_using(holder).await?.is_empty()
+                        idle.contains(&holder.id)
+                            || tables::nodes_using(&self.env, holder).await?.is_empty()
                     }
                 };
             if !yields {
@@ -116,11 +118,11 @@ impl Plugin {
         }
         for id in holders {
             // Reload the service, which may have lost other ports since it was listed.
-            let holder = self.node.service(id).await?.service;
+            let holder = self.env.node.service(id).await?.service;
             let gone: Vec<_> = ports::conflicting(&holder, port).collect();
             if !gone.is_empty() {
                 let change = ports::unpublish_update(&holder.ports, |own| gone.contains(&own));
-                self.node.update_service(id, &change).await?;
+                self.env.node.update_service(id, &change).await?;
             }
         }
         Ok(None)

@@ -14,7 +14,8 @@ use crate::{
     ports,
     publish::PortEviction,
     services::{is_docker_managed, is_idle},
-    usage::{self, ClusterIds, USAGE, Usage, Usages, listed_as},
+    tables,
+    usage::{self, ClusterIds, USAGE, Usage, listed_as},
 };
 
 /// State that is kept between reviews.
@@ -47,7 +48,7 @@ impl Plugin {
         let publishes =
             |one: &ContainerSummary| one.is_running() && one.labels.contains_key(PUBLISH_LABEL);
         let needs_services = full || containers.iter().any(publishes);
-        let services = if needs_services { self.node.services().await? } else { Vec::new() };
+        let services = if needs_services { self.env.node.services().await? } else { Vec::new() };
         review.has_blocked_ports = false;
         for service in services.iter().filter(|service| is_docker_managed(service)) {
             let row = rows.get_mut(listed_as(&service.name, &service.labels));
@@ -69,29 +70,29 @@ impl Plugin {
     /// Lists all Docker containers, and updates the notes and the stored state to match.
     async fn list_containers(&self) -> Result<Vec<ContainerSummary>> {
         // Read the keys before querying Docker, to keep the notes of a container that starts in between.
-        let mut stale = self.notes.keys();
-        let mut removed = self.state.snapshot().restricted;
-        let containers = self.engine.containers().await?;
+        let mut stale = self.env.notes.keys();
+        let mut removed = self.env.state.snapshot().restricted;
+        let containers = self.env.engine.containers().await?;
         for container in &containers {
             removed.remove(&container.id);
         }
-        self.state.change(|all| all.restricted.retain(|id, _| !removed.contains_key(id)))?;
+        self.env.state.change(|all| all.restricted.retain(|id, _| !removed.contains_key(id)))?;
         for on in containers.iter().flat_map(|one| one.network_settings.networks.values()) {
             stale.remove(&endpoint_key(&on.endpoint_id));
         }
         for key in stale {
-            self.notes.forget(&key);
+            self.env.notes.forget(&key);
         }
-        let ours = self.state.snapshot().networks;
+        let ours = self.env.state.snapshot().networks;
         let mut notes = usage::unused_label_notes(&containers, |id| ours.contains_key(id));
-        notes.extend(self.state.loss.clone());
-        self.notes.set_unattached(notes);
+        notes.extend(self.env.state.loss.clone());
+        self.env.notes.set_unattached(notes);
         Ok(containers)
     }
 
     async fn cluster_ids(&self) -> Result<ClusterIds> {
-        let (stored, mut ids) = (self.state.snapshot().networks, ClusterIds::new());
-        for in_docker in self.engine.networks().await? {
+        let (stored, mut ids) = (self.env.state.snapshot().networks, ClusterIds::new());
+        for in_docker in self.env.engine.networks().await? {
             if let Some(id) = stored.get(&in_docker.id).and_then(|known| known.network.as_ref()) {
                 ids.extend([(in_docker.id, id.clone()), (in_docker.spec.name, id.clone())]);
             }
@@ -99,29 +100,16 @@ impl Plugin {
         Ok(ids)
     }
 
-    /// The nodes whose engines have containers of a service, running or not.
-    pub(crate) async fn nodes_using(&self, service: &Service) -> Result<Vec<String>> {
-        let name = listed_as(&service.name, &service.labels);
-        Ok(self.usages(&format!("{name}/")).await?.nodes(name, &service.network))
-    }
-
-    async fn usages(&self, prefix: &str) -> Result<Usages> {
-        let mut usages = Usages::default();
-        for row in self.rows(USAGE, prefix).await? {
-            usages.add(&row.key.0, &row.value.0);
-        }
-        Ok(usages)
-    }
-
     /// Reads this host's rows from the table, and deletes the rows of departed nodes.
     async fn read_local_usage(&self) -> Result<BTreeMap<String, Usage>> {
-        let (all, departure_check) = (self.usages("").await?, self.departure_check().await?);
-        let (own, mut rows) = (&self.local_node().await?.id, BTreeMap::new());
+        let (all, departure_check) =
+            (tables::usages(&self.env, "").await?, tables::departure_check(&self.env).await?);
+        let (own, mut rows) = (&self.env.local_node().await?.id, BTreeMap::new());
         for (service, node, usage) in all.iter() {
             if node == own {
                 rows.insert(service.clone(), usage.clone());
             } else if departure_check(node) {
-                self.delete(USAGE, service, node).await?;
+                tables::delete(&self.env, USAGE, service, node).await?;
             }
         }
         Ok(rows)
@@ -132,16 +120,17 @@ impl Plugin {
         written: &mut BTreeMap<String, Usage>,
         wanted: BTreeMap<String, Usage>,
     ) -> Result<()> {
-        let own = &self.local_node().await?.id;
+        let own = &self.env.local_node().await?.id;
         let gone: Vec<_> = written.keys().filter(|of| !wanted.contains_key(*of)).cloned().collect();
         for service in gone {
-            self.delete(USAGE, &service, own).await?;
+            tables::delete(&self.env, USAGE, &service, own).await?;
             written.remove(&service);
         }
         for (service, usage) in wanted {
             if written.get(&service) != Some(&usage) {
                 let value = serde_json::to_vec(&usage).map_err(EngineError::from)?;
-                self.write(USAGE, (&service, own), Operation::Upsert, Some(value)).await?;
+                tables::write(&self.env, USAGE, (&service, own), Operation::Upsert, Some(value))
+                    .await?;
                 written.insert(service, usage);
             }
         }
@@ -160,14 +149,14 @@ impl Plugin {
         for service in services.iter().filter(|service| is_idle(service)) {
             review.idle.insert(service.id.clone());
             if !ports::are_from_label(service, service.ports.iter())
-                || !self.nodes_using(service).await?.is_empty()
+                || !tables::nodes_using(&self.env, service).await?.is_empty()
             {
                 continue;
             }
             review.unused.insert(service.id.clone());
             if before.contains(&service.id) {
                 tracing::info!(service = service.name, "removing a service without containers");
-                ignore_not_found(self.node.remove_service(&service.id).await)?;
+                ignore_not_found(self.env.node.remove_service(&service.id).await)?;
             }
         }
         Ok(())

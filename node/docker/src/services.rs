@@ -13,7 +13,7 @@ use crate::{
     error::{CallError, Result, ignore_not_found, is_not_found},
     names::{SERVICE_LABEL, ServiceSpec},
     networks::MANAGED_LABEL,
-    ports, retry, vips,
+    ports, retry, tables, vips,
 };
 
 /// The maximum number of retries when another node is creating the same service.
@@ -60,7 +60,7 @@ impl Plugin {
 
     /// Creates a service, if possible with virtual addresses that no container will ask for.
     async fn create_service(&self, create: CreateService) -> Result<Service, ClientError> {
-        let mut known = self.state.snapshot().networks.into_values();
+        let mut known = self.env.state.snapshot().networks.into_values();
         let definition = known
             .find(|known| known.network.as_ref() == Some(&create.network))
             .map(|it| it.definition);
@@ -71,19 +71,19 @@ impl Plugin {
         {
             // The services of a stack start together, and each would choose the same addresses.
             let _choosing = self.vip_lock.lock().await;
-            let vips = vips::choose(&definition.subnets, &self.node.services().await?);
+            let vips = vips::choose(&definition.subnets, &self.env.node.services().await?);
             if let Ok(created) =
-                self.node.create_service(&CreateService { vips, ..create.clone() }).await
+                self.env.node.create_service(&CreateService { vips, ..create.clone() }).await
             {
                 return Ok(created);
             }
         }
-        self.node.create_service(&create).await
+        self.env.node.create_service(&create).await
     }
 
     /// Looks up a service by its exact name, never by ID.
     pub(crate) async fn find(&self, name: &str) -> Result<Option<Service>> {
-        match self.node.service(name).await {
+        match self.env.node.service(name).await {
             Err(error) if is_not_found(&error) => Ok(None),
             found => Ok(Some(found?.service).filter(|service| service.name == name)),
         }
@@ -101,32 +101,31 @@ impl Plugin {
             return Ok(false);
         }
         // Compose may remove this host's old container after it has started the new one.
-        let own = &self.local_node().await?.id;
-        let is_used = self
-            .nodes_using(service)
+        let own = &self.env.local_node().await?.id;
+        let is_used = tables::nodes_using(&self.env, service)
             .await?
             .iter()
             .any(|node| node != own || !spec.is_from_compose);
         if is_used && service.network_name.is_some() {
             return Ok(false);
         }
-        ignore_not_found(self.node.remove_service(&service.id).await).map(|()| true)
+        ignore_not_found(self.env.node.remove_service(&service.id).await).map(|()| true)
     }
 
     async fn has_older_hosts(&self) -> Result<bool> {
-        let behind = self.node.upgrade().await?.behind;
+        let behind = self.env.node.upgrade().await?.behind;
         let mut up = behind.iter().filter(|host| host.state != MemberState::Failed);
         Ok(up.any(|host| host.speaks < MULTI_NETWORK_PROTOCOL))
     }
 
     /// Removes a plugin-created network from the cluster, along with its idle services.
     pub(crate) async fn drop_network(&self, network: &str) -> Result<()> {
-        for service in self.node.services().await? {
+        for service in self.env.node.services().await? {
             if is_idle(&service) && service.network == network {
-                ignore_not_found(self.node.remove_service(&service.id).await)?;
+                ignore_not_found(self.env.node.remove_service(&service.id).await)?;
             }
         }
-        ignore_not_found(self.node.remove_network(network).await)
+        ignore_not_found(self.env.node.remove_network(network).await)
     }
 }
 

@@ -98,7 +98,7 @@ impl Plugin {
             }
             _ => return Ok(()),
         };
-        ignore_not_found(self.node.change_endpoint(key, &change).await)
+        ignore_not_found(self.env.node.change_endpoint(key, &change).await)
     }
 
     /// Waits until the weights of some starting containers must change, and returns their IDs.
@@ -126,7 +126,7 @@ impl Plugin {
     }
 
     async fn starting_weight(&self, service: &str) -> Result<u16> {
-        let backends = self.node.service(service).await?.backends.unwrap_or_default();
+        let backends = self.env.node.service(service).await?.backends.unwrap_or_default();
         Ok(u16::from(!backends.iter().any(has_started)))
     }
 }

@@ -8,12 +8,14 @@ use netnode_api::{
     client::ClientError,
     node::MemberState,
     rows::{Lifetime, Operation, Row, RowQuery, Write},
+    services::Service,
 };
 use tokio::{sync::Notify, time::sleep};
 
 use crate::{
-    Plugin,
+    env::Env,
     error::{Result, ignore_not_found},
+    usage::{USAGE, Usages, listed_as},
 };
 
 /// The gossip scope that every node replicates.
@@ -21,64 +23,76 @@ pub(crate) const CLUSTER_SCOPE: &str = "_cluster";
 /// The delay before a watch is reopened.
 const WATCH_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-impl Plugin {
-    /// Notifies `changed` whenever the table changes. Never returns.
-    pub(crate) async fn watch(&self, table: &str, changed: &Notify) {
-        loop {
-            if let Ok(mut events) = self.node.watch(&query(table, "")).await {
-                while let Ok(Some(_)) = events.next().await {
-                    changed.notify_one();
-                }
+/// Notifies `changed` whenever the table changes. Never returns.
+pub(crate) async fn watch(env: &Env, table: &str, changed: &Notify) {
+    loop {
+        if let Ok(mut events) = env.node.watch(&query(table, "")).await {
+            while let Ok(Some(_)) = events.next().await {
+                changed.notify_one();
             }
-            sleep(WATCH_RETRY_DELAY).await;
         }
+        sleep(WATCH_RETRY_DELAY).await;
     }
+}
 
-    pub(crate) async fn rows(&self, table: &str, prefix: &str) -> Result<Vec<Row>> {
-        Ok(self.node.rows(&query(table, prefix)).await?.collect().await?)
-    }
+pub(crate) async fn rows(env: &Env, table: &str, prefix: &str) -> Result<Vec<Row>> {
+    Ok(env.node.rows(&query(table, prefix)).await?.collect().await?)
+}
 
-    pub(crate) async fn has_rows(&self, table: &str) -> Result<bool> {
-        Ok(self.node.rows(&query(table, "")).await?.next().await?.is_some())
-    }
+pub(crate) async fn has_rows(env: &Env, table: &str) -> Result<bool> {
+    Ok(env.node.rows(&query(table, "")).await?.next().await?.is_some())
+}
 
-    pub(crate) async fn write(
-        &self,
-        table: &str,
-        (subject, node): (&str, &str),
-        operation: Operation,
-        value: Option<Vec<u8>>,
-    ) -> Result<(), ClientError> {
-        let write = Write {
-            network: CLUSTER_SCOPE.to_owned(),
-            table: table.to_owned(),
-            lifetime: Lifetime::Cluster,
-            operation,
-            key: Payload(format!("{subject}/{node}").into_bytes()),
-            value: value.map(Payload),
-        };
-        self.node.write(&write).await.map(|_| ())
-    }
+pub(crate) async fn write(
+    env: &Env,
+    table: &str,
+    (subject, node): (&str, &str),
+    operation: Operation,
+    value: Option<Vec<u8>>,
+) -> Result<(), ClientError> {
+    let write = Write {
+        network: CLUSTER_SCOPE.to_owned(),
+        table: table.to_owned(),
+        lifetime: Lifetime::Cluster,
+        operation,
+        key: Payload(format!("{subject}/{node}").into_bytes()),
+        value: value.map(Payload),
+    };
+    env.node.write(&write).await.map(|_| ())
+}
 
-    pub(crate) async fn delete(&self, table: &str, subject: &str, node: &str) -> Result<()> {
-        ignore_not_found(self.write(table, (subject, node), Operation::Delete, None).await)
-    }
+pub(crate) async fn delete(env: &Env, table: &str, subject: &str, node: &str) -> Result<()> {
+    ignore_not_found(write(env, table, (subject, node), Operation::Delete, None).await)
+}
 
-    /// Whether this node's replica of the cluster-wide scope is in sync.
-    pub(crate) async fn is_synced(&self) -> Result<bool> {
-        let scopes = self.node.scopes().await?.attached;
-        Ok(scopes.iter().any(|scope| scope.name == CLUSTER_SCOPE && scope.synced))
-    }
+/// Whether this node's replica of the cluster-wide scope is in sync.
+pub(crate) async fn is_synced(env: &Env) -> Result<bool> {
+    let scopes = env.node.scopes().await?.attached;
+    Ok(scopes.iter().any(|scope| scope.name == CLUSTER_SCOPE && scope.synced))
+}
 
-    /// Returns a predicate for nodes that have left or expired, whose rows the remaining nodes delete. Call
-    /// this after reading the rows, or a node that has just joined would count as departed.
-    pub(crate) async fn departure_check(&self) -> Result<impl Fn(&str) -> bool> {
-        let is_synced = self.is_synced().await?;
-        let members = self.node.members().await?.into_iter();
-        let members = members.filter(|member| member.state != MemberState::Left);
-        let members: BTreeSet<String> = members.map(|member| member.id).collect();
-        Ok(move |node: &str| is_synced && !members.contains(node))
+/// Returns a predicate for nodes that have left or expired, whose rows the remaining nodes delete. Call
+/// this after reading the rows, or a node that has just joined would count as departed.
+pub(crate) async fn departure_check(env: &Env) -> Result<impl Fn(&str) -> bool> {
+    let is_synced = is_synced(env).await?;
+    let members = env.node.members().await?.into_iter();
+    let members = members.filter(|member| member.state != MemberState::Left);
+    let members: BTreeSet<String> = members.map(|member| member.id).collect();
+    Ok(move |node: &str| is_synced && !members.contains(node))
+}
+
+/// The nodes whose engines have containers of a service, running or not.
+pub(crate) async fn nodes_using(env: &Env, service: &Service) -> Result<Vec<String>> {
+    let name = listed_as(&service.name, &service.labels);
+    Ok(usages(env, &format!("{name}/")).await?.nodes(name, &service.network))
+}
+
+pub(crate) async fn usages(env: &Env, prefix: &str) -> Result<Usages> {
+    let mut usages = Usages::default();
+    for row in rows(env, USAGE, prefix).await? {
+        usages.add(&row.key.0, &row.value.0);
     }
+    Ok(usages)
 }
 
 fn query(table: &str, prefix: &str) -> RowQuery {

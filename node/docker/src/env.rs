@@ -1,0 +1,76 @@
+//! The resources that all components of the plugin borrow.
+
+use std::time::Duration;
+
+use netnode_api::client::{Client, ClientError};
+use tokio::{
+    sync::{Notify, OnceCell},
+    time::{Instant, sleep},
+};
+
+use crate::{CheckRules, Config, Inventory, Notes, engine::Engine, error::Result, state::State};
+
+/// The time allowed for netnode to open its control socket. Docker itself times out after 30 s.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(20);
+const STARTUP_RETRY_DELAY: Duration = Duration::from_millis(20);
+
+/// The plugin's settings, clients and outputs.
+pub(crate) struct Env {
+    /// The plugin's driver name in Docker.
+    pub(crate) driver: String,
+    pub(crate) cleanup_period: Duration,
+    pub(crate) check_rules: CheckRules,
+    pub(crate) node: Client,
+    pub(crate) engine: Engine,
+    pub(crate) state: State,
+    pub(crate) notes: Notes,
+    pub(crate) inventory: Inventory,
+    /// Notified when Docker's or the cluster's networks may have changed.
+    pub(crate) networks_changed: Notify,
+    /// Notified when the containers of a service may have changed.
+    pub(crate) containers_changed: Notify,
+    /// The local node's identity, fetched on first use.
+    identity: OnceCell<NodeIdentity>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct NodeIdentity {
+    pub(crate) id: String,
+    pub(crate) name: String,
+}
+
+impl Env {
+    pub(crate) fn new(config: Config) -> Self {
+        Self {
+            driver: config.driver(),
+            cleanup_period: config.cleanup_period,
+            check_rules: config.check_rules,
+            node: Client::new(config.node),
+            engine: Engine::new(&config.engine),
+            state: State::load(&config.state),
+            notes: config.notes,
+            inventory: config.inventory,
+            networks_changed: Notify::new(),
+            containers_changed: Notify::new(),
+            identity: OnceCell::new(),
+        }
+    }
+
+    /// Returns the local node's identity, waiting for the daemon if necessary. The plugin starts before the
+    /// daemon, and failing a request would make Docker abandon the container's start.
+    pub(crate) async fn local_node(&self) -> Result<&NodeIdentity> {
+        let ask = async || {
+            let deadline = Instant::now() + STARTUP_TIMEOUT;
+            loop {
+                match self.node.status().await {
+                    Err(ClientError::Unreachable { .. }) if Instant::now() < deadline => {
+                        sleep(STARTUP_RETRY_DELAY).await;
+                    }
+                    Err(error) => return Err(error),
+                    Ok(status) => return Ok(NodeIdentity { id: status.node, name: status.name }),
+                }
+            }
+        };
+        Ok(self.identity.get_or_try_init(ask).await?)
+    }
+}
