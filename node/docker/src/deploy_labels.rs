@@ -7,7 +7,7 @@ use std::{
     fs::File,
     io::Read,
     os::unix::fs::OpenOptionsExt,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::Mutex,
     time::Duration,
 };
 
@@ -18,6 +18,7 @@ use tokio::{task::spawn_blocking, time::timeout};
 use crate::{
     names::{KNOWN_LABELS, Labels, compose_service},
     notes::Note,
+    poison::lock,
     policy_labels::intended_label,
 };
 
@@ -42,7 +43,7 @@ impl DeployLabels {
             ))
         };
         let misplaced = self.misplaced(container, labels).await.into_iter();
-        let unread = self.lock().get(container).is_some_and(Option::is_none).then(|| {
+        let unread = lock(&self.0).get(container).is_some_and(Option::is_none).then(|| {
             Note::warning("reading the Compose file timed out, so netnode did not check it for labels under `deploy.labels`, which have no effect")
         });
         misplaced.filter(|label| intended_label(label).is_none()).map(note).chain(unread).collect()
@@ -54,25 +55,21 @@ impl DeployLabels {
         else {
             return BTreeSet::new();
         };
-        if !self.lock().contains_key(container) {
+        if !lock(&self.0).contains_key(container) {
             let (service, files) = (service.clone(), files.clone());
             let reading = spawn_blocking(move || {
                 let texts = files.split(',').take(MAX_FILES).filter_map(read);
                 texts.flat_map(|text| misplaced_labels(&text, &service)).collect()
             });
             let found = timeout(READ_TIMEOUT, reading).await.ok().and_then(Result::ok);
-            self.lock().insert(container.to_owned(), found);
+            lock(&self.0).insert(container.to_owned(), found);
         }
-        let found = self.lock().get(container).cloned().flatten().unwrap_or_default();
+        let found = lock(&self.0).get(container).cloned().flatten().unwrap_or_default();
         found.into_iter().filter(|label| !labels.contains_key(*label)).map(str::to_owned).collect()
     }
 
     pub(crate) fn forget(&self, container: &str) {
-        self.lock().remove(container);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Option<BTreeSet<&'static str>>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0).remove(container);
     }
 }
 

@@ -5,7 +5,7 @@
 //! own gateway bridge for egress and published ports.
 
 use std::{
-    sync::{Arc, PoisonError, atomic::Ordering},
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -25,6 +25,7 @@ use crate::{
         MACVLAN, cluster_name, create_request, definition, find_by_subnet, strip_prefix_len,
     },
     notes::Note,
+    poison::lock,
     protocol::{self, Interface},
     retry,
     state::StoredNetwork,
@@ -227,9 +228,9 @@ impl Plugin {
         let (plugin, endpoint) = (self.clone(), key.clone());
         let task = tokio::spawn(async move {
             plugin.report_sandbox(&endpoint, sandbox).await;
-            plugin.join_tasks.lock().unwrap_or_else(PoisonError::into_inner).remove(&endpoint);
+            lock(&plugin.join_tasks).remove(&endpoint);
         });
-        let mut join_tasks = self.join_tasks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut join_tasks = lock(&self.join_tasks);
         if !task.is_finished()
             && let Some(earlier) = join_tasks.insert(key, task.abort_handle())
         {
@@ -287,11 +288,11 @@ impl Plugin {
 
     /// Whether the endpoint's interface is being moved into a sandbox.
     pub(crate) fn is_joining(&self, key: &str) -> bool {
-        self.join_tasks.lock().unwrap_or_else(PoisonError::into_inner).contains_key(key)
+        lock(&self.join_tasks).contains_key(key)
     }
 
     fn cancel_join(&self, key: &str) {
-        let task = self.join_tasks.lock().unwrap_or_else(PoisonError::into_inner).remove(key);
+        let task = lock(&self.join_tasks).remove(key);
         if let Some(task) = task {
             task.abort();
         }

@@ -6,7 +6,6 @@
 
 use std::{
     net::IpAddr,
-    sync::PoisonError,
     time::{Duration, Instant},
 };
 
@@ -26,6 +25,7 @@ use crate::{
         MANAGED_LABEL, PROVISIONAL_PREFIX, find_by_subnet, is_unspecified_pool, network_option,
         strip_prefix_len,
     },
+    poison::lock,
     protocol::{self, MAC_ADDRESS, text},
 };
 
@@ -61,7 +61,7 @@ impl Plugin {
             _ => (pool, None),
         };
         let surplus = {
-            let mut pools = self.pools.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut pools = lock(&self.pools);
             let mut offers = pools.remove(&pool).map(|pending| pending.offers).unwrap_or_default();
             offers.extend(is_offer.then(Instant::now));
             pools.insert(pool.clone(), PendingPool { name, range, provisional_network, offers });
@@ -111,7 +111,7 @@ impl Plugin {
     }
 
     fn check_offers(&self) -> Result<(), String> {
-        let mut pools = self.pools.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pools = lock(&self.pools);
         pools.values_mut().for_each(|pending| pending.offers.retain(|at| at.elapsed() < OFFER_TTL));
         let count: usize = pools.values().map(|pending| pending.offers.len()).sum();
         let first = pools.iter().find(|(_, pending)| !pending.offers.is_empty());
@@ -127,7 +127,7 @@ impl Plugin {
 
     /// Whether netnode allocated any of these subnets without knowing the network's name.
     pub(crate) fn has_provisional_subnet(&self, subnets: &[String]) -> bool {
-        let pools = self.pools.lock().unwrap_or_else(PoisonError::into_inner);
+        let pools = lock(&self.pools);
         subnets
             .iter()
             .filter_map(|subnet| pools.get(subnet))
@@ -158,7 +158,7 @@ impl Plugin {
 
     /// Completes a network definition with the IP ranges and name from its pending pools.
     pub(crate) fn apply_pending_pools(&self, mut definition: CreateNetwork) -> CreateNetwork {
-        let pools = self.pools.lock().unwrap_or_else(PoisonError::into_inner);
+        let pools = lock(&self.pools);
         for pending in definition.subnets.iter().filter_map(|subnet| pools.get(subnet)) {
             if !pending.range.is_empty() {
                 definition.ip_ranges.push(pending.range.clone());
@@ -172,7 +172,7 @@ impl Plugin {
 
     /// Releases a subnet's reservation, because its network is about to be created or has been abandoned.
     pub(crate) async fn release_pool(&self, pool: &str) {
-        let pending = self.pools.lock().unwrap_or_else(PoisonError::into_inner).remove(pool);
+        let pending = lock(&self.pools).remove(pool);
         let Some(provisional_network) = pending.and_then(|pending| pending.provisional_network)
         else {
             return;
@@ -194,9 +194,7 @@ impl Plugin {
             |address: &str| format!("{}/{}", strip_prefix_len(address), pool.prefix_len());
         let mac = text(&request.options, MAC_ADDRESS);
         // The engine asks for the gateway as soon as it has accepted a subnet.
-        if let Some(accepted) =
-            self.pools.lock().unwrap_or_else(PoisonError::into_inner).get_mut(&request.pool_id)
-        {
+        if let Some(accepted) = lock(&self.pools).get_mut(&request.pool_id) {
             accepted.offers.clear();
         }
         if request.is_gateway() && request.address.is_empty() {

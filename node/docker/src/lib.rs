@@ -44,6 +44,7 @@ mod names;
 mod networks;
 mod notes;
 mod plan;
+mod poison;
 mod policy_labels;
 mod ports;
 mod protocol;

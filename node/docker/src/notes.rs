@@ -3,11 +3,13 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Display,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use tokio::time::Instant;
+
+use crate::poison::lock;
 
 /// How long a background task must keep failing before `doctor` reports it. Most failures end with the next retry.
 const FAILURE_GRACE: Duration = Duration::from_secs(3);
@@ -54,12 +56,12 @@ struct Inner {
 impl Notes {
     /// The notes about the endpoint with this key.
     pub fn of_endpoint(&self, key: &str) -> Vec<Note> {
-        self.lock().by_endpoint.get(key).map(|(_, notes)| notes.clone()).unwrap_or_default()
+        lock(&self.0).by_endpoint.get(key).map(|(_, notes)| notes.clone()).unwrap_or_default()
     }
 
     /// All notes, each with the name of its container.
     pub fn all(&self) -> Vec<Note> {
-        let all = self.lock();
+        let all = lock(&self.0);
         let by_endpoint = all.by_endpoint.values().flat_map(|(container, notes)| {
             notes.iter().map(move |note| note.about(&format!("container {container}")))
         });
@@ -71,7 +73,7 @@ impl Notes {
 
     /// Records the result of an attempt of a background task. `task` completes the phrase "failed to".
     pub(crate) fn record_attempt(&self, task: &str, error: Option<impl Display>) {
-        let mut all = self.lock();
+        let mut all = lock(&self.0);
         let before = all.failing.remove(task);
         if let Some(error) = error {
             tracing::debug!(%error, "failed to {task}");
@@ -82,7 +84,7 @@ impl Notes {
 
     /// Replaces the notes about an endpoint, and logs the new ones.
     pub(crate) fn set(&self, key: &str, container: &str, notes: Vec<Note>) {
-        let mut all = self.lock();
+        let mut all = lock(&self.0);
         let (_, before) = all.by_endpoint.remove(key).unwrap_or_default();
         for note in notes.iter().filter(|note| !before.contains(note)) {
             tracing::warn!(container, "{}", note.what);
@@ -94,7 +96,7 @@ impl Notes {
 
     /// Replaces the notes about containers without an endpoint, and logs the new ones.
     pub(crate) fn set_unattached(&self, notes: Vec<Note>) {
-        let mut all = self.lock();
+        let mut all = lock(&self.0);
         for note in notes.iter().filter(|note| !all.unattached.contains(note)) {
             tracing::warn!("{}", note.what);
         }
@@ -103,20 +105,16 @@ impl Notes {
 
     /// Forgets all notes. A task that keeps failing is reported again.
     pub(crate) fn clear(&self) {
-        *self.lock() = Inner::default();
+        *lock(&self.0) = Inner::default();
     }
 
     /// Keys of the endpoints that have notes.
     pub(crate) fn keys(&self) -> BTreeSet<String> {
-        self.lock().by_endpoint.keys().cloned().collect()
+        lock(&self.0).by_endpoint.keys().cloned().collect()
     }
 
     pub(crate) fn forget(&self, key: &str) {
-        self.lock().by_endpoint.remove(key);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0).by_endpoint.remove(key);
     }
 }
 

@@ -8,7 +8,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -24,6 +24,7 @@ use crate::{
     backends::ContainerEndpoint,
     error::{Result, ignore_not_found},
     health::Health,
+    poison::lock,
 };
 
 /// The prefix of the task names of starting containers.
@@ -47,11 +48,7 @@ struct StartingBackend {
 
 impl Starting {
     pub(crate) fn forget(&self, key: &str) {
-        self.lock().remove(key);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, StartingBackend>> {
-        self.backends.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.backends).remove(key);
     }
 }
 
@@ -87,8 +84,7 @@ impl Plugin {
             (Some(backend), Health::Starting) => {
                 let weight = self.starting_weight(&backend.service).await?;
                 let (container, service) = (container.to_owned(), backend.service.clone());
-                self.starting
-                    .lock()
+                lock(&self.starting.backends)
                     .insert(key.clone(), StartingBackend { container, service, weight });
                 self.starting.added.notify_one();
                 if weight == backend.weight {
@@ -105,7 +101,7 @@ impl Plugin {
     pub(crate) async fn outdated_weights(self: Arc<Self>) -> Vec<String> {
         loop {
             sleep(CHECK_INTERVAL).await;
-            let watched = self.starting.lock().clone();
+            let watched = lock(&self.starting.backends).clone();
             if watched.is_empty() {
                 self.starting.added.notified().await;
             }

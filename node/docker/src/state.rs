@@ -5,7 +5,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs, io,
     path::{Path, PathBuf},
-    sync::{Mutex, PoisonError},
+    sync::Mutex,
 };
 
 use netnode_api::{
@@ -14,7 +14,7 @@ use netnode_api::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::{health::StopPeriod, networks::OVERLAY, notes::Note};
+use crate::{health::StopPeriod, networks::OVERLAY, notes::Note, poison::lock};
 
 /// The content of the state file.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -93,29 +93,24 @@ impl State {
     }
 
     pub(crate) fn snapshot(&self) -> StoredState {
-        self.stored.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.stored).clone()
     }
 
     pub(crate) fn network(&self, id: &str) -> Option<StoredNetwork> {
-        self.stored.lock().unwrap_or_else(PoisonError::into_inner).networks.get(id).cloned()
+        lock(&self.stored).networks.get(id).cloned()
     }
 
     pub(crate) fn stop(&self, container: &str) -> Option<StopPeriod> {
-        self.stored.lock().unwrap_or_else(PoisonError::into_inner).stops.get(container).copied()
+        lock(&self.stored).stops.get(container).copied()
     }
 
     pub(crate) fn misplaced_labels(&self, container: &str) -> Option<BTreeSet<String>> {
-        self.stored
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .restricted
-            .get(container)
-            .cloned()
+        lock(&self.stored).restricted.get(container).cloned()
     }
 
     /// Modifies the state. Any change is durable when this returns successfully.
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut StoredState) -> T) -> io::Result<T> {
-        let mut stored = self.stored.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut stored = lock(&self.stored);
         let before = stored.clone();
         let changed = change(&mut stored);
         if *stored != before {

@@ -7,9 +7,11 @@ use std::{
     collections::BTreeSet,
     fs,
     path::Path,
-    sync::{Mutex, PoisonError},
+    sync::Mutex,
     time::{Duration, Instant},
 };
+
+use crate::poison::lock;
 
 /// The name of the engine's process.
 const DOCKERD_PROCESS_NAME: &str = "dockerd";
@@ -26,8 +28,7 @@ pub(super) struct LastDisconnect(Mutex<Option<(BTreeSet<u32>, Instant)>>);
 impl LastDisconnect {
     /// Records the end of the event stream, which stays open for as long as Docker runs.
     pub(super) fn record(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) =
-            Some((dockerd_pids(), Instant::now()));
+        *lock(&self.0) = Some((dockerd_pids(), Instant::now()));
     }
 
     /// Whether connecting to the socket would start an engine.
@@ -35,7 +36,7 @@ impl LastDisconnect {
         if !is_socket_activated(socket) {
             return false;
         }
-        let last_disconnect = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let last_disconnect = lock(&self.0);
         let stopping = last_disconnect.as_ref().filter(|(_, at)| at.elapsed() < STOP_TIMEOUT);
         dockerd_pids().iter().all(|engine| stopping.is_some_and(|(old, _)| old.contains(engine)))
     }

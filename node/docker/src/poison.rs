@@ -1,0 +1,7 @@
+//! Locks that stay usable after a panic, so that one failed request doesn't fail all later requests.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
