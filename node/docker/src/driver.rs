@@ -4,15 +4,11 @@
 //! assigns its addresses. The `Join` response has no gateway, so Docker also connects the container to its
 //! own gateway bridge for egress and published ports.
 
-use std::{
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use netnode_api::{
     client::ClientError,
     endpoints::{AttachEndpoint, ChangeEndpoint, Endpoint, EndpointState},
-    networks::CreateNetwork,
 };
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
@@ -21,14 +17,10 @@ use crate::{
     Plugin,
     error::{Result, ignore_not_found, is_not_found},
     keys::{KEY, endpoint_key, placeholder_name, reservation_key},
-    networks::{
-        MACVLAN, cluster_name, create_request, definition, find_by_subnet, strip_prefix_len,
-    },
+    networks::{MACVLAN, strip_prefix_len},
     notes::Note,
     poison::lock,
     protocol::{self, Interface},
-    retry,
-    state::StoredNetwork,
 };
 
 /// The network namespace of the host itself.
@@ -38,117 +30,20 @@ pub(crate) const HOST_NETNS: &str = "host";
 const HAND_OVER_TIMEOUT: Duration = Duration::from_mins(1);
 const HAND_OVER_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The maximum number of retries when another host is creating the same network.
-const MAX_CREATE_RETRIES: usize = 10;
-
 impl Plugin {
-    /// Creates the cluster network immediately, so that errors reach the user. Docker reveals the network's
-    /// name only after this call, so a provisional name is used unless an option specifies the name.
-    pub(crate) async fn create_network(&self, request: protocol::CreateNetwork) -> Result<()> {
-        let definition = self.apply_pending_pools(definition(&request, &self.env.driver)?);
-        let id = request.network_id;
-        let chosen = self.has_provisional_subnet(&definition.subnets);
-        let register_lock = self.register_lock.lock().await;
-        let all = self.env.node.networks().await?;
-        let is_known =
-            !definition.name.is_empty() || find_by_subnet(&all, &definition.subnets).is_some();
-        let held = if is_known || self.is_mirroring.load(Ordering::Relaxed) {
-            None
-        } else {
-            let name = self.provisional_name(&all).await?;
-            Some(
-                self.create_cluster_network(&CreateNetwork { name, ..definition.clone() })
-                    .await?
-                    .id,
-            )
-        };
-        drop(register_lock);
-        let known = StoredNetwork { definition, held, chosen, ..StoredNetwork::default() };
-        self.env.state.change(|all| all.networks.insert(id.clone(), known))?;
-        if is_known && let Err(error) = self.register_network(&id).await {
-            self.env.state.change(|all| all.networks.remove(&id))?;
-            return Err(error);
-        }
-        self.env.networks_changed.notify_one();
-        Ok(())
-    }
-
-    /// Returns the ID of the cluster network for a Docker network, and creates the cluster network if
-    /// necessary.
-    pub(crate) async fn register_network(&self, id: &str) -> Result<String> {
-        let _registering = self.register_lock.lock().await;
-        let known = match self.env.state.network(id) {
-            Some(StoredNetwork { network: Some(network), .. }) => return Ok(network),
-            Some(known) => known,
-            // The state file was lost, so recover the definition from the Engine API.
-            None => {
-                let spec = self.env.engine.network(id).await?.spec;
-                StoredNetwork {
-                    definition: definition(&create_request(id, &spec), &self.env.driver)?,
-                    ..StoredNetwork::default()
-                }
-            }
-        };
-        let mut definition = known.definition.clone();
-        let all = self.env.node.networks().await?;
-        let found = find_by_subnet(&all, &definition.subnets);
-        let found =
-            found.filter(|found| definition.name.is_empty() || definition.name == found.name);
-        let network = if let Some(found) = found {
-            definition.check(found).map_err(ClientError::Refused)?;
-            found.clone()
-        } else {
-            if definition.name.is_empty() {
-                definition.name = cluster_name(&self.env.engine.network(id).await?.spec.name);
-            }
-            if known.chosen && all.iter().any(|network| network.name == definition.name) {
-                return Err(subnet_mismatch_error(&definition.name).into());
-            }
-            if let Some(held) = &known.held {
-                ignore_not_found(self.env.node.remove_network(held).await)?;
-            }
-            self.create_cluster_network(&definition).await?
-        };
-        (definition.name, definition.driver) = (network.name, network.driver);
-        self.env.state.change(|all| {
-            all.removed.remove(&network.id);
-            let known = StoredNetwork {
-                definition,
-                network: Some(network.id.clone()),
-                held: None,
-                ..known
-            };
-            all.networks.insert(id.to_owned(), known)
-        })?;
-        Ok(network.id)
-    }
-
-    async fn create_cluster_network(
-        &self,
-        definition: &CreateNetwork,
-    ) -> Result<netnode_api::networks::Network> {
-        for subnet in &definition.subnets {
-            self.release_pool(subnet).await;
-        }
-        // Another host may have created the network from the same Compose file. If so, the settings must
-        // match.
-        let definition = CreateNetwork { compare: true, ..definition.clone() };
-        let create = || async { Ok(self.env.node.create_network(&definition).await?) };
-        retry::while_exists(MAX_CREATE_RETRIES, create).await
-    }
-
     pub(crate) async fn create_endpoint(
         &self,
         request: &protocol::CreateEndpoint,
     ) -> Result<Interface> {
-        let network = self.register_network(&request.network_id).await?;
+        let network = self.registry.register_network(&self.env, &request.network_id).await?;
         let endpoint = match self.attach_endpoint(&network, request).await {
             // The network was removed from the cluster, but a Docker container still needs it. Recreate it.
             Err(error) if is_not_found(&error) => {
                 self.env.state.change(|all| {
                     all.networks.get_mut(&request.network_id).map(|known| known.network.take())
                 })?;
-                let network = self.register_network(&request.network_id).await?;
+                let network =
+                    self.registry.register_network(&self.env, &request.network_id).await?;
                 self.attach_endpoint(&network, request).await?
             }
             entered => entered?,
@@ -297,14 +192,4 @@ impl Plugin {
             task.abort();
         }
     }
-}
-
-/// The error for a network that already exists in the cluster with different subnets than netnode has just
-/// allocated.
-fn subnet_mismatch_error(name: &str) -> String {
-    format!(
-        "network {name} already exists in the cluster, but Docker chose a different subnet for it. In a \
-         Compose file, write `ipam: {{ driver: \"null\" }}`, and run `docker compose down` before the next \
-         `up`. With `docker network create`, use `--ipam-driver null` or `--ipam-opt netnode.network={name}`"
-    )
 }

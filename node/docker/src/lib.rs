@@ -50,6 +50,7 @@ mod ports;
 mod protocol;
 mod publish;
 mod queue;
+mod registry;
 mod retry;
 mod review;
 mod services;
@@ -65,7 +66,7 @@ use std::{
     collections::BTreeMap,
     convert::Infallible,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, atomic::AtomicBool},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -84,6 +85,7 @@ pub use lookup::{FoundContainer, find_container, publishing_containers};
 pub use notes::{Note, Notes};
 pub use policy_labels::CheckRules;
 use protocol::{error_response, read};
+use registry::Registry;
 use socket::PluginSocket;
 
 pub use usage::{USAGE, Usages, listed_as};
@@ -137,8 +139,8 @@ pub async fn run(config: Config) -> Infallible {
     };
     tokio::join!(
         socket.serve(answer, config.notes.clone()),
-        plugin.clone().follow_networks(),
-        plugin.follow_containers(),
+        follow::follow_networks(&plugin.env, &plugin.registry),
+        plugin.clone().follow_containers(),
         config.inventory.save_on_change(&descriptions)
     );
     std::future::pending().await
@@ -188,34 +190,27 @@ fn static_response(method: &str) -> Option<Value> {
 /// The state shared by request handlers and background tasks.
 struct Plugin {
     env: Arc<Env>,
-    /// Pending pools, by subnet.
-    pools: Mutex<BTreeMap<String, ipam::PendingPool>>,
     /// The tasks that wait for an interface to move into its sandbox, by endpoint key.
     join_tasks: Mutex<BTreeMap<String, AbortHandle>>,
-    /// Held while a subnet is allocated or a Docker network is registered in the cluster.
-    register_lock: tokio::sync::Mutex<()>,
     /// Held while ports of a service are published.
     publish_lock: tokio::sync::Mutex<()>,
     /// Held while a service is created with chosen virtual addresses.
     vip_lock: tokio::sync::Mutex<()>,
-    /// Set while the plugin creates a Docker network to mirror an existing cluster network.
-    is_mirroring: AtomicBool,
     starting: starting::Starting,
     deploy_labels: deploy_labels::DeployLabels,
+    registry: Registry,
 }
 
 impl Plugin {
     fn new(config: &Config) -> Self {
         Self {
             env: Arc::new(Env::new(config.clone())),
-            pools: Mutex::default(),
             join_tasks: Mutex::default(),
-            register_lock: tokio::sync::Mutex::default(),
             publish_lock: tokio::sync::Mutex::default(),
             vip_lock: tokio::sync::Mutex::default(),
-            is_mirroring: AtomicBool::new(false),
             starting: starting::Starting::default(),
             deploy_labels: deploy_labels::DeployLabels::default(),
+            registry: Registry::default(),
         }
     }
 
@@ -234,12 +229,13 @@ impl Plugin {
     }
 
     async fn dispatch(self: Arc<Self>, method: &str, body: &[u8]) -> Result<Value> {
-        self.env.local_node().await?;
+        let (env, registry) = (&self.env, &self.registry);
+        env.local_node().await?;
         match method {
-            "NetworkDriver.CreateNetwork" => self.create_network(read(body)?).await?,
+            "NetworkDriver.CreateNetwork" => registry.create_network(env, read(body)?).await?,
             "NetworkDriver.DeleteNetwork" => {
                 let protocol::DeleteNetwork { network_id } = read(body)?;
-                self.delete_network(&network_id).await?;
+                follow::delete_network(env, &network_id).await?;
             }
             "NetworkDriver.CreateEndpoint" => {
                 let interface = self.create_endpoint(&read(body)?).await?;
@@ -254,15 +250,19 @@ impl Plugin {
                 let protocol::EndpointRequest { endpoint_id } = read(body)?;
                 self.delete_endpoint(&endpoint_id).await?;
             }
-            "IpamDriver.RequestPool" => return self.request_pool(read(body)?).await,
+            "IpamDriver.RequestPool" => {
+                let pool = registry.request_pool(env, read(body)?).await?;
+                return Ok(json!({ "PoolID": pool, "Pool": pool, "Data": {} }));
+            }
             "IpamDriver.ReleasePool" => {
                 let protocol::ReleasePool { pool_id } = read(body)?;
-                self.release_pool(&pool_id).await;
+                registry.release_pool(env, &pool_id).await;
             }
             "IpamDriver.RequestAddress" => {
-                return Ok(json!({ "Address": self.request_address(&read(body)?).await? }));
+                let address = ipam::request_address(env, registry, &read(body)?).await?;
+                return Ok(json!({ "Address": address }));
             }
-            "IpamDriver.ReleaseAddress" => self.release_address(&read(body)?).await?,
+            "IpamDriver.ReleaseAddress" => ipam::release_address(env, &read(body)?).await?,
             _ => return Err(format!("the netnode plugin does not support {method}").into()),
         }
         Ok(json!({}))

@@ -117,16 +117,6 @@ impl Plugin {
         let mut up = behind.iter().filter(|host| host.state != MemberState::Failed);
         Ok(up.any(|host| host.speaks < MULTI_NETWORK_PROTOCOL))
     }
-
-    /// Removes a plugin-created network from the cluster, along with its idle services.
-    pub(crate) async fn drop_network(&self, network: &str) -> Result<()> {
-        for service in self.env.node.services().await? {
-            if is_idle(&service) && service.network == network {
-                ignore_not_found(self.env.node.remove_service(&service.id).await)?;
-            }
-        }
-        ignore_not_found(self.env.node.remove_network(network).await)
-    }
 }
 
 fn create_request(spec: &ServiceSpec, name: &str) -> CreateService {

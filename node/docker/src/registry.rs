@@ -1,0 +1,356 @@
+//! Allocates subnets for Docker's networks, and registers those networks in the cluster.
+//!
+//! Docker requests a subnet before it reveals anything else about a network. A network with a provisional
+//! name therefore reserves the subnet until the real name is known.
+
+use std::{
+    collections::BTreeMap,
+    sync::atomic::{AtomicBool, Ordering},
+    time::{Duration, Instant},
+};
+
+use ipnet::IpNet;
+use netnode_api::{
+    client::ClientError,
+    networks::{CreateNetwork, Network},
+};
+use tokio::sync::Mutex;
+
+use crate::{
+    engine::Spec,
+    env::Env,
+    error::{Result, ignore_not_found},
+    networks::{
+        MANAGED_LABEL, PROVISIONAL_PREFIX, cluster_name, create_request, definition,
+        find_by_subnet, is_unspecified_pool, network_option,
+    },
+    poison::lock,
+    protocol::{self, RequestPool},
+    retry,
+    state::StoredNetwork,
+};
+
+/// The maximum number of retries when another host is creating the same network.
+const MAX_CREATE_RETRIES: usize = 10;
+/// The maximum number of pending pools. Beyond this limit, the first pool in key order is released.
+const MAX_POOLS: usize = 64;
+/// The maximum number of subnets that Docker may reject. Unless it gets an error, Docker keeps requesting
+/// subnets for as long as they overlap the host's routes.
+const MAX_OFFERS: usize = 8;
+/// The lifetime of an unaccepted offer, after which Docker is assumed to have exited.
+const OFFER_TTL: Duration = Duration::from_mins(1);
+
+/// The subnets and networks that are being created.
+#[derive(Debug, Default)]
+pub(crate) struct Registry {
+    pools: Pools,
+    /// Held while a subnet is allocated or a Docker network is registered in the cluster.
+    register_lock: Mutex<()>,
+    /// Set while the plugin creates a Docker network to mirror an existing cluster network.
+    is_mirroring: AtomicBool,
+}
+
+impl Registry {
+    /// Creates the cluster network immediately, so that errors reach the user. Docker reveals the network's
+    /// name only after this call, so a provisional name is used unless an option specifies the name.
+    pub(crate) async fn create_network(
+        &self,
+        env: &Env,
+        request: protocol::CreateNetwork,
+    ) -> Result<()> {
+        let definition = self.pools.complete(definition(&request, &env.driver)?);
+        let id = request.network_id;
+        let chosen = self.pools.has_provisional_subnet(&definition.subnets);
+        let register_lock = self.register_lock.lock().await;
+        let all = env.node.networks().await?;
+        let is_known =
+            !definition.name.is_empty() || find_by_subnet(&all, &definition.subnets).is_some();
+        let held = if is_known || self.is_mirroring.load(Ordering::Relaxed) {
+            None
+        } else {
+            let name = provisional_name(env, &all).await?;
+            let provisional = CreateNetwork { name, ..definition.clone() };
+            Some(self.create_cluster_network(env, &provisional).await?.id)
+        };
+        drop(register_lock);
+        let known = StoredNetwork { definition, held, chosen, ..StoredNetwork::default() };
+        env.state.change(|all| all.networks.insert(id.clone(), known))?;
+        if is_known && let Err(error) = self.register_network(env, &id).await {
+            env.state.change(|all| all.networks.remove(&id))?;
+            return Err(error);
+        }
+        env.networks_changed.notify_one();
+        Ok(())
+    }
+
+    /// Returns the ID of the cluster network for a Docker network, and creates the cluster network if
+    /// necessary.
+    pub(crate) async fn register_network(&self, env: &Env, id: &str) -> Result<String> {
+        let _registering = self.register_lock.lock().await;
+        let known = match env.state.network(id) {
+            Some(StoredNetwork { network: Some(network), .. }) => return Ok(network),
+            Some(known) => known,
+            // The state file was lost, so recover the definition from the Engine API.
+            None => {
+                let spec = env.engine.network(id).await?.spec;
+                StoredNetwork {
+                    definition: definition(&create_request(id, &spec), &env.driver)?,
+                    ..StoredNetwork::default()
+                }
+            }
+        };
+        let mut definition = known.definition.clone();
+        let all = env.node.networks().await?;
+        let found = find_by_subnet(&all, &definition.subnets);
+        let found =
+            found.filter(|found| definition.name.is_empty() || definition.name == found.name);
+        let network = if let Some(found) = found {
+            definition.check(found).map_err(ClientError::Refused)?;
+            found.clone()
+        } else {
+            if definition.name.is_empty() {
+                definition.name = cluster_name(&env.engine.network(id).await?.spec.name);
+            }
+            if known.chosen && all.iter().any(|network| network.name == definition.name) {
+                return Err(subnet_mismatch_error(&definition.name).into());
+            }
+            if let Some(held) = &known.held {
+                ignore_not_found(env.node.remove_network(held).await)?;
+            }
+            self.create_cluster_network(env, &definition).await?
+        };
+        (definition.name, definition.driver) = (network.name, network.driver);
+        env.state.change(|all| {
+            all.removed.remove(&network.id);
+            let known = StoredNetwork {
+                definition,
+                network: Some(network.id.clone()),
+                held: None,
+                ..known
+            };
+            all.networks.insert(id.to_owned(), known)
+        })?;
+        Ok(network.id)
+    }
+
+    async fn create_cluster_network(
+        &self,
+        env: &Env,
+        definition: &CreateNetwork,
+    ) -> Result<Network> {
+        for subnet in &definition.subnets {
+            self.release_pool(env, subnet).await;
+        }
+        // Another host may have created the network from the same Compose file. If so, the settings must
+        // match.
+        let definition = CreateNetwork { compare: true, ..definition.clone() };
+        let create = || async { Ok(env.node.create_network(&definition).await?) };
+        retry::while_exists(MAX_CREATE_RETRIES, create).await
+    }
+
+    /// Creates a Docker network for an existing cluster network, and returns its Docker ID.
+    pub(crate) async fn create_mirror(&self, env: &Env, spec: &Spec) -> Result<String> {
+        self.is_mirroring.store(true, Ordering::Relaxed);
+        let created = env.engine.create_network(&env.driver, spec).await;
+        self.is_mirroring.store(false, Ordering::Relaxed);
+        Ok(created?)
+    }
+
+    /// Returns the subnet for Docker's request, and keeps it pending until Docker creates the network.
+    pub(crate) async fn request_pool(&self, env: &Env, request: RequestPool) -> Result<String> {
+        let (name, is_offer) =
+            (network_option(&request.options), is_unspecified_pool(&request.pool));
+        let (pool, provisional_network) = match request.pool.parse::<IpNet>() {
+            Ok(any) if is_offer => self.choose_sized_pool(env, name, any).await?,
+            _ if is_offer => self.choose_pool(env, name, request.v6).await?,
+            _ => (request.pool.clone(), None),
+        };
+        if let Some(surplus) = self.pools.insert(&pool, request, provisional_network) {
+            ignore_not_found(env.node.remove_network(&surplus).await)?;
+        }
+        Ok(pool)
+    }
+
+    /// Returns the subnet of the named network. If `name` is empty, returns a free subnet and the ID of the
+    /// provisional network that reserves it.
+    async fn choose_pool(
+        &self,
+        env: &Env,
+        name: &str,
+        v6: bool,
+    ) -> Result<(String, Option<String>)> {
+        // Concurrent requests would choose the same provisional name, and therefore the same subnet.
+        let _registering = self.register_lock.lock().await;
+        self.pools.check_offers()?;
+        if !name.is_empty() {
+            return Ok((subnet_of(&reserve_subnet(env, name.to_owned(), v6).await?, v6)?, None));
+        }
+        let name = provisional_name(env, &env.node.networks().await?).await?;
+        let network = reserve_subnet(env, name, v6).await?;
+        Ok((subnet_of(&network, v6)?, Some(network.id)))
+    }
+
+    /// Like [`Self::choose_pool`], for a size request such as `0.0.0.0/24`. Uses the start of a free subnet.
+    async fn choose_sized_pool(
+        &self,
+        env: &Env,
+        name: &str,
+        any: IpNet,
+    ) -> Result<(String, Option<String>)> {
+        let v6 = any.addr().is_ipv6();
+        if let Some(known) = env.node.networks().await?.iter().find(|known| known.name == name) {
+            return Ok((subnet_of(known, v6)?, None));
+        }
+        let (free, provisional_network) = self.choose_pool(env, "", v6).await?;
+        let fitting =
+            free.parse::<IpNet>().ok().and_then(|free| free.subnets(any.prefix_len()).ok()?.next());
+        if let Some(pool) = fitting {
+            return Ok((pool.to_string(), provisional_network));
+        }
+        if let Some(provisional_network) = provisional_network {
+            ignore_not_found(env.node.remove_network(&provisional_network).await)?;
+        }
+        Err(format!("the requested subnet {any} is larger than the subnets that the cluster allocates, such as \
+             {free}. Specify an exact subnet, or request a smaller size").into())
+    }
+
+    pub(crate) fn accept_pool(&self, pool: &str) {
+        self.pools.accept(pool);
+    }
+
+    /// Releases a subnet's reservation, because its network is about to be created or has been abandoned.
+    pub(crate) async fn release_pool(&self, env: &Env, pool: &str) {
+        let Some(provisional_network) = self.pools.remove(pool) else {
+            return;
+        };
+        if let Err(error) = env.node.remove_network(&provisional_network).await {
+            tracing::debug!(pool, %error, "failed to release a reserved subnet; retrying");
+        }
+    }
+}
+
+/// The pending pools, by subnet.
+#[derive(Debug, Default)]
+struct Pools(std::sync::Mutex<BTreeMap<String, PendingPool>>);
+
+/// A subnet that Docker has requested for a network that does not exist yet.
+#[derive(Debug)]
+struct PendingPool {
+    /// The network's name in the cluster; empty if unspecified.
+    name: String,
+    /// The range for container addresses; empty for the whole subnet.
+    range: String,
+    /// The ID of the provisional network that reserves the subnet.
+    provisional_network: Option<String>,
+    /// The times at which netnode offered the subnet. Cleared when Docker accepts it.
+    offers: Vec<Instant>,
+}
+
+impl Pools {
+    /// Records the subnet that answers a request. If this exceeds the limit, returns the provisional network
+    /// of the dropped pool.
+    fn insert(
+        &self,
+        pool: &str,
+        request: RequestPool,
+        provisional_network: Option<String>,
+    ) -> Option<String> {
+        let (name, range) = (network_option(&request.options).to_owned(), request.sub_pool);
+        let mut pools = lock(&self.0);
+        let mut offers = pools.remove(pool).map(|pending| pending.offers).unwrap_or_default();
+        offers.extend(is_unspecified_pool(&request.pool).then(Instant::now));
+        pools.insert(pool.to_owned(), PendingPool { name, range, provisional_network, offers });
+        if pools.len() > MAX_POOLS { pools.pop_first()?.1.provisional_network } else { None }
+    }
+
+    /// Forgets a pool, and returns the ID of its provisional network.
+    fn remove(&self, pool: &str) -> Option<String> {
+        lock(&self.0).remove(pool)?.provisional_network
+    }
+
+    /// Records that Docker has accepted a subnet.
+    fn accept(&self, pool: &str) {
+        if let Some(accepted) = lock(&self.0).get_mut(pool) {
+            accepted.offers.clear();
+        }
+    }
+
+    /// Fails if Docker has rejected too many subnets.
+    fn check_offers(&self) -> Result<(), String> {
+        let mut pools = lock(&self.0);
+        pools.values_mut().for_each(|pending| pending.offers.retain(|at| at.elapsed() < OFFER_TTL));
+        let count: usize = pools.values().map(|pending| pending.offers.len()).sum();
+        let first = pools.iter().find(|(_, pending)| !pending.offers.is_empty());
+        let Some((pool, _)) = first.filter(|_| count >= MAX_OFFERS) else { return Ok(()) };
+        let message = format!(
+            "Docker rejected every subnet that netnode proposed, such as {pool}, because they overlap a \
+             route or a name server of this host. A VPN is a common cause. Specify a subnet with `--subnet`, \
+             or use `--ipam-driver null`"
+        );
+        pools.values_mut().for_each(|pending| pending.offers.clear());
+        Err(message)
+    }
+
+    /// Whether netnode allocated any of these subnets without knowing the network's name.
+    fn has_provisional_subnet(&self, subnets: &[String]) -> bool {
+        let pools = lock(&self.0);
+        subnets
+            .iter()
+            .filter_map(|subnet| pools.get(subnet))
+            .any(|pending| pending.provisional_network.is_some())
+    }
+
+    /// Completes a network definition with the IP ranges and name from its pending pools.
+    fn complete(&self, mut definition: CreateNetwork) -> CreateNetwork {
+        let pools = lock(&self.0);
+        for pending in definition.subnets.iter().filter_map(|subnet| pools.get(subnet)) {
+            if !pending.range.is_empty() {
+                definition.ip_ranges.push(pending.range.clone());
+            }
+            if definition.name.is_empty() {
+                definition.name.clone_from(&pending.name);
+            }
+        }
+        definition
+    }
+}
+
+async fn reserve_subnet(env: &Env, name: String, ipv6: bool) -> Result<Network> {
+    let definition = CreateNetwork {
+        name,
+        driver: "overlay".to_owned(),
+        ipv6,
+        attachable: true,
+        labels: [(MANAGED_LABEL.to_owned(), "yes".to_owned())].into(),
+        or_existing: true,
+        ..CreateNetwork::default()
+    };
+    Ok(env.node.create_network(&definition).await?)
+}
+
+/// Returns an unused name for a network that reserves a subnet.
+async fn provisional_name(env: &Env, taken: &[Network]) -> Result<String> {
+    let own = &env.local_node().await?.id;
+    let start = format!("{PROVISIONAL_PREFIX}{}-", own.get(..8).unwrap_or(own));
+    let is_free = |name: &String| !taken.iter().any(|network| network.name == *name);
+    let mut names = (0..=taken.len()).map(|number| format!("{start}{number}"));
+    Ok(names.find(is_free).unwrap_or(start))
+}
+
+/// The network's first IPv4 or IPv6 subnet.
+fn subnet_of(network: &Network, v6: bool) -> Result<String> {
+    let mut own = network.subnets.iter().map(|subnet| &subnet.subnet);
+    let found = own.find(|subnet| subnet.contains(':') == v6).cloned();
+    let family = if v6 { "IPv6" } else { "IPv4" };
+    Ok(found.ok_or_else(|| format!("network {} has no {family} subnet", network.name))?)
+}
+
+/// The error for a network that already exists in the cluster with different subnets than netnode has just
+/// allocated.
+fn subnet_mismatch_error(name: &str) -> String {
+    format!(
+        "network {name} already exists in the cluster, but Docker chose a different subnet for it. In a \
+         Compose file, write `ipam: {{ driver: \"null\" }}`, and run `docker compose down` before the next \
+         `up`. With `docker network create`, use `--ipam-driver null` or `--ipam-opt netnode.network={name}`"
+    )
+}
