@@ -1,16 +1,16 @@
 //! Syncs a container's DNS names, health and services to its endpoints. Docker does not pass these to
 //! plugins, so they are read from the Engine API.
 
-use std::{collections::BTreeSet, sync::Arc, time::SystemTime};
+use std::{collections::BTreeSet, time::SystemTime};
 
 use netnode_api::endpoints::{ChangeBackend, ChangeEndpoint, Endpoint};
 
 use crate::{
     Plugin,
     backends::ContainerEndpoint,
-    driver::HOST_NETNS,
     engine::{Container, ContainerNetwork},
     error::{Result, ignore_not_found, is_not_found},
+    hand_over::HOST_NETNS,
     health::{Health, StopPeriod, health},
     inventory::{ContainerInfo, docker_ports},
     keys::endpoint_key,
@@ -23,11 +23,7 @@ use crate::{
 
 impl Plugin {
     /// Updates the names, health and services of a container's endpoints, and records any problems as notes.
-    pub(crate) async fn sync_container(
-        self: &Arc<Self>,
-        id: &str,
-        pending: &PendingEvents,
-    ) -> Result<()> {
+    pub(crate) async fn sync_container(&self, id: &str, pending: &PendingEvents) -> Result<()> {
         if let Some(network) = &pending.connects_to
             && let Err(error) = self.register_name_early(id, network).await
         {
@@ -165,15 +161,16 @@ impl Plugin {
 
     /// Sets the health and the names of an endpoint.
     async fn update_endpoint(
-        self: &Arc<Self>,
+        &self,
         container: &Container,
         attached: &mut ContainerEndpoint,
         health: Health,
     ) -> Result<()> {
         let ContainerEndpoint { key, endpoint, aliases, notes, .. } = attached;
-        if endpoint.netns == HOST_NETNS && !self.is_joining(key) {
+        if endpoint.netns == HOST_NETNS && !self.hand_overs.is_running(key) {
             // A restart of netnode interrupted the hand-over.
-            self.clone().hand_over(key.clone(), container.network_settings.sandbox_key.clone());
+            let sandbox = container.network_settings.sandbox_key.clone();
+            self.hand_overs.start(&self.env, key.clone(), sandbox);
         }
         self.set_health(key, endpoint, health).await?;
         let (labels, host) = (&container.config.labels, &self.env.local_node().await?.name);

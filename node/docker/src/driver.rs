@@ -4,31 +4,20 @@
 //! assigns its addresses. The `Join` response has no gateway, so Docker also connects the container to its
 //! own gateway bridge for egress and published ports.
 
-use std::{sync::Arc, time::Duration};
-
 use netnode_api::{
     client::ClientError,
-    endpoints::{AttachEndpoint, ChangeEndpoint, Endpoint, EndpointState},
+    endpoints::{AttachEndpoint, ChangeEndpoint, Endpoint},
 };
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep};
 
 use crate::{
     Plugin,
     error::{Result, ignore_not_found, is_not_found},
-    keys::{KEY, endpoint_key, placeholder_name, reservation_key},
+    hand_over::HOST_NETNS,
+    keys::{endpoint_key, placeholder_name, reservation_key},
     networks::{MACVLAN, strip_prefix_len},
-    notes::Note,
-    poison::lock,
     protocol::{self, Interface},
 };
-
-/// The network namespace of the host itself.
-pub(crate) const HOST_NETNS: &str = "host";
-/// The time that Docker has after `Join` to bring the interface up. Each request to netnode waits for up to
-/// 10 s.
-const HAND_OVER_TIMEOUT: Duration = Duration::from_mins(1);
-const HAND_OVER_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 impl Plugin {
     pub(crate) async fn create_endpoint(
@@ -94,7 +83,7 @@ impl Plugin {
         self.env.node.attach_endpoint(&wanted).await
     }
 
-    pub(crate) async fn join(self: Arc<Self>, request: protocol::Join) -> Result<Value> {
+    pub(crate) async fn join(&self, request: protocol::Join) -> Result<Value> {
         let key = endpoint_key(&request.endpoint_id);
         let endpoint = self.env.node.endpoint(&key).await?;
         self.admit(&request, &endpoint).await?;
@@ -109,7 +98,7 @@ impl Plugin {
         let known = self.env.state.network(&network_id);
         // Docker binds the ports of the container next.
         self.env.inventory.wait_for_port_release().await;
-        self.hand_over(key, sandbox_key);
+        self.hand_overs.start(&self.env, key, sandbox_key);
         if known.is_some_and(|known| known.definition.driver == MACVLAN) {
             // netnode creates the interface in the sandbox itself, and egress uses the physical network.
             return Ok(json!({ "DisableGatewayService": true }));
@@ -117,57 +106,10 @@ impl Plugin {
         Ok(json!({ "InterfaceName": { "SrcName": endpoint.interface, "DstPrefix": "eth" } }))
     }
 
-    /// Reports an interface's sandbox to netnode. Runs in the background, because Docker moves the interface
-    /// only after `Join` has returned.
-    pub(crate) fn hand_over(self: Arc<Self>, key: String, sandbox: String) {
-        let (plugin, endpoint) = (self.clone(), key.clone());
-        let task = tokio::spawn(async move {
-            plugin.report_sandbox(&endpoint, sandbox).await;
-            lock(&plugin.join_tasks).remove(&endpoint);
-        });
-        let mut join_tasks = lock(&self.join_tasks);
-        if !task.is_finished()
-            && let Some(earlier) = join_tasks.insert(key, task.abort_handle())
-        {
-            earlier.abort();
-        }
-    }
-
-    async fn report_sandbox(&self, key: &str, sandbox: String) {
-        let deadline = Instant::now() + HAND_OVER_TIMEOUT;
-        let change = ChangeEndpoint { netns: Some(sandbox), ..ChangeEndpoint::default() };
-        let mut is_reported = false;
-        loop {
-            let has_started = self.env.inventory.read().has_started(key);
-            let why = match self.env.node.change_endpoint(key, &change).await {
-                Err(error) if !is_not_found(&error) => format!(
-                    "netnode cannot serve DNS or apply policy rules in the container: {error}. Restart the \
-                     container. If the error persists, check that netnode and Docker see the same /run"
-                ),
-                _ => return,
-            };
-            // The report releases gateway ports that appear later, so the container must already have its port.
-            if has_started && !is_reported {
-                tracing::warn!(endpoint = key, "{why}");
-                let error = EndpointState::Error(why.clone());
-                is_reported = self.env.node.report_endpoint(key, &error).await.is_ok();
-            }
-            // The container's next sync starts another hand-over.
-            if Instant::now() > deadline {
-                if !is_reported {
-                    let name = placeholder_name(key.trim_start_matches(KEY));
-                    self.env.notes.set(key, &name, vec![Note::fault(why)]);
-                }
-                return;
-            }
-            sleep(HAND_OVER_RETRY_DELAY).await;
-        }
-    }
-
     /// Removes netnode's DNS setup and rules from the sandbox before Docker moves the interface out.
     pub(crate) async fn leave(&self, endpoint: &str) -> Result<()> {
         let key = endpoint_key(endpoint);
-        self.cancel_join(&key);
+        self.hand_overs.cancel(&key);
         let change =
             ChangeEndpoint { netns: Some(HOST_NETNS.to_owned()), ..ChangeEndpoint::default() };
         ignore_not_found(self.env.node.change_endpoint(&key, &change).await)
@@ -175,21 +117,9 @@ impl Plugin {
 
     pub(crate) async fn delete_endpoint(&self, endpoint: &str) -> Result<()> {
         let key = endpoint_key(endpoint);
-        self.cancel_join(&key);
+        self.hand_overs.cancel(&key);
         self.env.notes.forget(&key);
         self.starting.forget(&key);
         ignore_not_found(self.env.node.remove_endpoint(&key).await)
-    }
-
-    /// Whether the endpoint's interface is being moved into a sandbox.
-    pub(crate) fn is_joining(&self, key: &str) -> bool {
-        lock(&self.join_tasks).contains_key(key)
-    }
-
-    fn cancel_join(&self, key: &str) {
-        let task = lock(&self.join_tasks).remove(key);
-        if let Some(task) = task {
-            task.abort();
-        }
     }
 }

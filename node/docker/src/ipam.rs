@@ -10,9 +10,9 @@ use netnode_api::{
 };
 
 use crate::{
-    driver::HOST_NETNS,
     env::Env,
     error::{Result, ignore_not_found},
+    hand_over::HOST_NETNS,
     keys::{RESERVATION_PREFIX, reservation_key},
     networks::{find_by_subnet, strip_prefix_len},
     protocol::{AddressRequest, MAC_ADDRESS, text},

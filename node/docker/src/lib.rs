@@ -35,6 +35,7 @@ mod env;
 mod error;
 mod events;
 mod follow;
+mod hand_over;
 mod health;
 mod inventory;
 mod ipam;
@@ -63,22 +64,21 @@ mod vips;
 mod volumes;
 
 use std::{
-    collections::BTreeMap,
     convert::Infallible,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::Duration,
 };
 
 use bytes::Bytes;
 
 use serde_json::{Value, json};
-use tokio::task::AbortHandle;
 
 pub use differences::{Difference, differences};
 use env::Env;
 use error::Result;
 pub use events::FORGOTTEN_AFTER;
+use hand_over::HandOvers;
 pub use inventory::{DockerPort, Index, Inventory, Resolution, Resolver};
 pub use keys::KEY;
 pub use lookup::{FoundContainer, find_container, publishing_containers};
@@ -190,8 +190,6 @@ fn static_response(method: &str) -> Option<Value> {
 /// The state shared by request handlers and background tasks.
 struct Plugin {
     env: Arc<Env>,
-    /// The tasks that wait for an interface to move into its sandbox, by endpoint key.
-    join_tasks: Mutex<BTreeMap<String, AbortHandle>>,
     /// Held while ports of a service are published.
     publish_lock: tokio::sync::Mutex<()>,
     /// Held while a service is created with chosen virtual addresses.
@@ -199,22 +197,23 @@ struct Plugin {
     starting: starting::Starting,
     deploy_labels: deploy_labels::DeployLabels,
     registry: Registry,
+    hand_overs: HandOvers,
 }
 
 impl Plugin {
     fn new(config: &Config) -> Self {
         Self {
             env: Arc::new(Env::new(config.clone())),
-            join_tasks: Mutex::default(),
             publish_lock: tokio::sync::Mutex::default(),
             vip_lock: tokio::sync::Mutex::default(),
             starting: starting::Starting::default(),
             deploy_labels: deploy_labels::DeployLabels::default(),
             registry: Registry::default(),
+            hand_overs: HandOvers::default(),
         }
     }
 
-    async fn handle_request(self: Arc<Self>, method: &str, body: &[u8]) -> Value {
+    async fn handle_request(&self, method: &str, body: &[u8]) -> Value {
         if let Some(answer) = static_response(method) {
             return answer;
         }
@@ -228,7 +227,7 @@ impl Plugin {
         }
     }
 
-    async fn dispatch(self: Arc<Self>, method: &str, body: &[u8]) -> Result<Value> {
+    async fn dispatch(&self, method: &str, body: &[u8]) -> Result<Value> {
         let (env, registry) = (&self.env, &self.registry);
         env.local_node().await?;
         match method {
