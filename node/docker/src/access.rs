@@ -15,9 +15,10 @@ use netnode_api::{
 use tokio::time::timeout;
 
 use crate::{
-    Plugin,
     backends::ContainerEndpoint,
+    deploy_labels::DeployLabels,
     engine::{Container, ContainerSummary},
+    env::Env,
     error::{Result, ignore_not_found},
     keys::endpoint_key,
     names::{Labels, dns_names},
@@ -34,34 +35,40 @@ const PING_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long `Join` waits for the labels. Docker abandons the request after 30 s.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl Plugin {
+/// Derives and applies the policies of containers.
+#[derive(Debug, Default)]
+pub(crate) struct Policies {
+    deploy_labels: DeployLabels,
+}
+
+impl Policies {
     /// Sets the policy of a joining endpoint. Fails if its rules can't be enforced.
-    pub(crate) async fn admit(&self, join: &Join, endpoint: &Endpoint) -> Result<()> {
+    pub(crate) async fn admit(&self, env: &Env, join: &Join, endpoint: &Endpoint) -> Result<()> {
         let key = endpoint_key(&join.endpoint_id);
-        let is_serving = self.env.engine.is_serving(PING_TIMEOUT).await;
+        let is_serving = env.engine.is_serving(PING_TIMEOUT).await;
         let container = if is_serving {
-            timeout(LOOKUP_TIMEOUT, self.joining_container(join)).await.ok().flatten()
+            timeout(LOOKUP_TIMEOUT, joining_container(env, join)).await.ok().flatten()
         } else {
             None
         };
         let policy = if let Some(container) = container {
             let ContainerSummary { id, labels, .. } = &container;
-            let mut policy = self.label_policy(id, labels).await.policy;
-            self.remember_rules(id, labels, &policy).await?;
-            if tables::has_rows(&self.env, RULES_TABLE).await? {
-                self.add_name(&mut policy, (container.name(), labels), endpoint).await?;
+            let mut policy = self.label_policy(env, id, labels).await.policy;
+            self.remember_rules(env, id, labels, &policy).await?;
+            if tables::has_rows(env, RULES_TABLE).await? {
+                add_name(env, &mut policy, (container.name(), labels), endpoint).await?;
                 // Docker connects the gateway bridge after the first `Join`, but the rules may be on a later network.
                 policy.pending = !container.is_running()
                     && container.network_settings.networks.len() > 1
-                    && self.is_overlay(&join.network_id);
+                    && env.state.is_overlay(&join.network_id);
             }
             policy
-        } else if self.is_overlay(&join.network_id)
-            && (is_serving || self.may_have_rules(endpoint).await?)
+        } else if env.state.is_overlay(&join.network_id)
+            && (is_serving || may_have_rules(env, endpoint).await?)
         {
             let note = "all traffic is dropped until netnode can read the container's labels from Docker. If \
                         this persists, check the `docker_engine` setting";
-            self.env.notes.set(&key, &endpoint.name, vec![Note::warning(note)]);
+            env.notes.set(&key, &endpoint.name, vec![Note::warning(note)]);
             EndpointPolicy { pending: true, ..EndpointPolicy::default() }
         } else {
             EndpointPolicy::default()
@@ -72,7 +79,7 @@ impl Plugin {
                 require_enforcement: true,
                 ..ChangeEndpoint::default()
             };
-            self.env.node.change_endpoint(&key, &change).await?;
+            env.node.change_endpoint(&key, &change).await?;
         }
         Ok(())
     }
@@ -80,82 +87,86 @@ impl Plugin {
     /// Sets the policy of a running container's endpoint, which ends its pending state.
     pub(crate) async fn update_policy(
         &self,
+        env: &Env,
         Container { id, name, config, .. }: &Container,
         ContainerEndpoint { key, endpoint, .. }: &ContainerEndpoint,
         mut policy: EndpointPolicy,
     ) -> Result<()> {
-        let remembered = self.remember_rules(id, &config.labels, &policy).await;
-        self.add_name(&mut policy, (name, &config.labels), endpoint).await?;
+        let remembered = self.remember_rules(env, id, &config.labels, &policy).await;
+        add_name(env, &mut policy, (name, &config.labels), endpoint).await?;
         if policy != endpoint.policy {
             let change = ChangeEndpoint { policy: Some(policy), ..ChangeEndpoint::default() };
-            ignore_not_found(self.env.node.change_endpoint(key, &change).await)?;
+            ignore_not_found(env.node.change_endpoint(key, &change).await)?;
         }
         remembered
     }
 
-    pub(crate) async fn label_policy(&self, id: &str, labels: &Labels) -> LabelPolicy {
-        LabelPolicy::new(labels, &self.misplaced_labels(id, labels).await, self.env.check_rules)
+    pub(crate) async fn label_policy(&self, env: &Env, id: &str, labels: &Labels) -> LabelPolicy {
+        LabelPolicy::new(labels, &self.misplaced_labels(env, id, labels).await, env.check_rules)
     }
 
-    /// Whether the Docker network with this ID is a netnode overlay.
-    pub(crate) fn is_overlay(&self, id: &str) -> bool {
-        self.env.state.network(id).is_some_and(|known| known.is_overlay())
+    /// Reports the labels that a container has under `deploy.labels` only.
+    pub(crate) async fn misplaced_notes(&self, id: &str, labels: &Labels) -> Vec<Note> {
+        self.deploy_labels.notes(id, labels).await
     }
 
-    /// Until `Join` returns, Docker lists the endpoint with the container's name but without its ID.
-    async fn joining_container(&self, join: &Join) -> Option<ContainerSummary> {
-        let endpoints = self.env.engine.network(&join.network_id).await.ok()?.containers;
-        let endpoint = endpoints.values().find(|it| it.endpoint_id == join.endpoint_id)?;
-        self.env.engine.container_named(&endpoint.name).await.ok()?
-    }
-
-    /// Whether rules may apply to an endpoint whose container is unknown.
-    async fn may_have_rules(&self, endpoint: &Endpoint) -> Result<bool> {
-        if !self.env.state.snapshot().restricted.is_empty()
-            || tables::has_rows(&self.env, RULES_TABLE).await?
-        {
-            return Ok(true);
-        }
-        let network =
-            self.env.node.networks().await?.into_iter().find(|it| it.id == endpoint.network);
-        Ok(network.is_some_and(|it| it.options.contains_key("isolate")))
-    }
-
-    /// Makes the rules for a container's name apply while its endpoint has a different name.
-    async fn add_name(
-        &self,
-        policy: &mut EndpointPolicy,
-        (container, labels): (&str, &Labels),
-        endpoint: &Endpoint,
-    ) -> Result<()> {
-        let name = dns_names((container, ""), labels, &[], &self.env.local_node().await?.name).name;
-        if let Err(at) = policy.services.binary_search(&name)
-            && name != endpoint.name
-        {
-            policy.services.insert(at, name);
-        }
-        Ok(())
+    /// Forgets a container that was removed.
+    pub(crate) fn forget(&self, id: &str) {
+        self.deploy_labels.forget(id);
     }
 
     /// Durably records that a container has rules, for the next start of the engine.
     async fn remember_rules(
         &self,
+        env: &Env,
         id: &str,
         labels: &Labels,
         policy: &EndpointPolicy,
     ) -> Result<()> {
         if policy.has_rules() {
-            let misplaced = self.misplaced_labels(id, labels).await;
-            self.env.state.change(|all| all.restricted.insert(id.to_owned(), misplaced))?;
+            let misplaced = self.misplaced_labels(env, id, labels).await;
+            env.state.change(|all| all.restricted.insert(id.to_owned(), misplaced))?;
         }
         Ok(())
     }
 
     /// Prefers the stored keys, so that moving a Compose file never opens a container.
-    async fn misplaced_labels(&self, id: &str, labels: &Labels) -> BTreeSet<String> {
-        match self.env.state.misplaced_labels(id) {
+    async fn misplaced_labels(&self, env: &Env, id: &str, labels: &Labels) -> BTreeSet<String> {
+        match env.state.misplaced_labels(id) {
             Some(stored) => stored,
             None => self.deploy_labels.misplaced(id, labels).await,
         }
     }
+}
+
+/// Until `Join` returns, Docker lists the endpoint with the container's name but without its ID.
+async fn joining_container(env: &Env, join: &Join) -> Option<ContainerSummary> {
+    let endpoints = env.engine.network(&join.network_id).await.ok()?.containers;
+    let endpoint = endpoints.values().find(|it| it.endpoint_id == join.endpoint_id)?;
+    env.engine.container_named(&endpoint.name).await.ok()?
+}
+
+/// Whether rules may apply to an endpoint whose container is unknown.
+async fn may_have_rules(env: &Env, endpoint: &Endpoint) -> Result<bool> {
+    if !env.state.snapshot().restricted.is_empty() || tables::has_rows(env, RULES_TABLE).await? {
+        return Ok(true);
+    }
+    let network = env.node.networks().await?.into_iter().find(|it| it.id == endpoint.network);
+    Ok(network.is_some_and(|it| it.options.contains_key("isolate")))
+}
+
+/// Makes the rules for a container's name apply while its endpoint has a different name.
+async fn add_name(
+    env: &Env,
+    policy: &mut EndpointPolicy,
+    (container, labels): (&str, &Labels),
+    endpoint: &Endpoint,
+) -> Result<()> {
+    let name = dns_names((container, ""), labels, &[], &env.local_node().await?.name).name;
+    if let Err(at) = policy.services.binary_search(&name)
+        && name != endpoint.name
+    {
+        policy.services.insert(at, name);
+    }
+    Ok(())
 }

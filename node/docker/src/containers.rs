@@ -39,14 +39,16 @@ impl Plugin {
         let stop = stops.into_iter().flatten().find(|stop| stop.is_in_progress(&container, now));
         let health = if stop.is_some() { Health::Unhealthy } else { health(&container) };
         let labels = &container.config.labels;
-        let LabelPolicy { policy, mistakes } = self.label_policy(id, labels).await;
+        let LabelPolicy { policy, mistakes } =
+            self.policies.label_policy(&self.env, id, labels).await;
         let mut synced = Ok(());
         for attached in &mut endpoints {
             let described = self.update_endpoint(&container, attached, health).await;
             synced = attached
                 .record_err("failed to update the container's name or health", described)
                 .and(synced);
-            let applied = self.update_policy(&container, attached, policy.clone()).await;
+            let applied =
+                self.policies.update_policy(&self.env, &container, attached, policy.clone()).await;
             synced = attached.record_err("failed to apply the policy labels", applied).and(synced);
         }
         if let Some(stop) = stop {
@@ -70,7 +72,7 @@ impl Plugin {
                 .record_err("failed to update the container's load-balancing weight", weighed)
                 .and(synced);
         }
-        notes.extend(self.deploy_labels.notes(id, labels).await);
+        notes.extend(self.policies.misplaced_notes(id, labels).await);
         if let Some(first) = endpoints.first_mut() {
             first.notes.extend(notes);
         }
@@ -88,7 +90,7 @@ impl Plugin {
         let container = match self.env.engine.container(id).await {
             Err(error) if error.is_not_found() => {
                 self.env.inventory.put(id, None);
-                self.deploy_labels.forget(id);
+                self.policies.forget(id);
                 return Ok(None);
             }
             container => container?,
@@ -115,7 +117,7 @@ impl Plugin {
         let networks = if needs_order { self.env.engine.networks().await? } else { Vec::new() };
         let is_internal = |id: &str| networks.iter().any(|it| it.id == id && it.spec.internal);
         let mut info = ContainerInfo::from_container(container, is_ours, is_internal);
-        info.bypasses = bypasses(container, |id| self.is_overlay(id));
+        info.bypasses = bypasses(container, |id| self.env.state.is_overlay(id));
         Ok(info)
     }
 

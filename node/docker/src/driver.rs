@@ -86,7 +86,7 @@ impl Plugin {
     pub(crate) async fn join(&self, request: protocol::Join) -> Result<Value> {
         let key = endpoint_key(&request.endpoint_id);
         let endpoint = self.env.node.endpoint(&key).await?;
-        self.admit(&request, &endpoint).await?;
+        self.policies.admit(&self.env, &request, &endpoint).await?;
         let protocol::Join { network_id, sandbox_key, .. } = request;
         let is_new = self.env.state.change(|all| {
             let known = all.networks.get_mut(&network_id);

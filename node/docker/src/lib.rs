@@ -74,6 +74,7 @@ use bytes::Bytes;
 
 use serde_json::{Value, json};
 
+use access::Policies;
 pub use differences::{Difference, differences};
 use env::Env;
 use error::Result;
@@ -195,9 +196,9 @@ struct Plugin {
     /// Held while a service is created with chosen virtual addresses.
     vip_lock: tokio::sync::Mutex<()>,
     starting: starting::Starting,
-    deploy_labels: deploy_labels::DeployLabels,
     registry: Registry,
     hand_overs: HandOvers,
+    policies: Policies,
 }
 
 impl Plugin {
@@ -207,9 +208,9 @@ impl Plugin {
             publish_lock: tokio::sync::Mutex::default(),
             vip_lock: tokio::sync::Mutex::default(),
             starting: starting::Starting::default(),
-            deploy_labels: deploy_labels::DeployLabels::default(),
             registry: Registry::default(),
             hand_overs: HandOvers::default(),
+            policies: Policies::default(),
         }
     }
 

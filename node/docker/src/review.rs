@@ -39,7 +39,11 @@ impl Plugin {
         for container in containers.iter().filter(|it| it.is_running()) {
             let spec = service_spec(container.name(), &container.labels);
             if let Some(row) = spec.and_then(|spec| rows.get_mut(&spec.service)) {
-                let mistakes = self.label_policy(&container.id, &container.labels).await.mistakes;
+                let mistakes = self
+                    .policies
+                    .label_policy(&self.env, &container.id, &container.labels)
+                    .await
+                    .mistakes;
                 for on in row.values_mut() {
                     on.add_mistakes(&mistakes);
                 }

@@ -58,10 +58,6 @@ impl StoredNetwork {
     pub(crate) fn is_local(&self) -> bool {
         self.definition.driver == "bridge"
     }
-
-    pub(crate) fn is_overlay(&self) -> bool {
-        self.definition.driver == OVERLAY
-    }
 }
 
 /// The in-memory state, which is written to disk on every change.
@@ -98,6 +94,11 @@ impl State {
 
     pub(crate) fn network(&self, id: &str) -> Option<StoredNetwork> {
         lock(&self.stored).networks.get(id).cloned()
+    }
+
+    /// Whether the Docker network with this ID is a netnode overlay.
+    pub(crate) fn is_overlay(&self, id: &str) -> bool {
+        self.network(id).is_some_and(|known| known.definition.driver == OVERLAY)
     }
 
     pub(crate) fn stop(&self, container: &str) -> Option<StopPeriod> {
