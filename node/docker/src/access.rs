@@ -15,7 +15,7 @@ use netnode_api::{
 use tokio::time::timeout;
 
 use crate::{
-    backends::ContainerEndpoint,
+    container_endpoint::ContainerEndpoint,
     deploy_labels::DeployLabels,
     engine::{Container, ContainerSummary},
     env::Env,

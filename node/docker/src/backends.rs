@@ -2,50 +2,31 @@
 //! ports from the container's `netnode.publish` label.
 
 use netnode_api::{
-    endpoints::{ChangeEndpoint, Endpoint},
+    endpoints::ChangeEndpoint,
     services::{Service, UpdateService},
 };
 
 use crate::{
-    Plugin,
+    container_endpoint::ContainerEndpoint,
+    env::Env,
     error::{CallError, Result, ignore_not_found},
     health::Health,
     names::{PREFER_LOCAL_LABEL, PUBLISH_LABEL, ServiceSpec},
     notes::Note,
     ports,
-    publish::PortEviction,
-    services::{is_docker_managed, network_name},
+    publish::{PortEviction, Publisher, relabel},
+    services::{Services, find, is_docker_managed},
+    starting::starting_backend_change,
 };
 
-/// A container's endpoint on one network.
-#[derive(Debug)]
-pub(crate) struct ContainerEndpoint {
-    pub(crate) key: String,
-    pub(crate) endpoint: Endpoint,
-    /// The aliases that Docker reports for this network.
-    pub(crate) aliases: Vec<String>,
-    /// Whether the network is internal, and therefore cannot have published ports.
-    pub(crate) is_internal: bool,
-    /// Whether the network is local to this host, and therefore cannot have services.
-    pub(crate) is_local: bool,
-    pub(crate) notes: Vec<Note>,
+/// Registers backends, with the components that this involves.
+pub(crate) struct Backends<'a> {
+    pub(crate) env: &'a Env,
+    pub(crate) services: &'a Services,
+    pub(crate) publisher: &'a Publisher,
 }
 
-impl ContainerEndpoint {
-    /// Records an error in `result` as a fault note, and returns `result` unchanged.
-    pub(crate) fn record_err<T>(&mut self, effect: &str, result: Result<T>) -> Result<T> {
-        result.inspect_err(|error| self.notes.push(Note::fault(format!("{effect}: {error}"))))
-    }
-
-    /// The endpoint's current service, if it matches `spec`.
-    fn current_service(&self, spec: &ServiceSpec) -> Option<&str> {
-        let service = &self.endpoint.backend.as_ref()?.service;
-        let qualified = spec.qualified_name(network_name(&self.endpoint));
-        [&spec.service, &qualified].contains(&service).then_some(service)
-    }
-}
-
-impl Plugin {
+impl Backends<'_> {
     /// Registers a container as a backend on each network where it is not registered yet.
     ///
     /// Registration overwrites the service's stored publish label with this container's label. So does the
@@ -113,29 +94,11 @@ impl Plugin {
                 .and(outcome);
         }
         for (service, _, attached) in services.into_iter().filter(|(_, is_new, _)| *is_new) {
-            let added = self.add_backend(attached, (service, spec), health).await;
+            let added = add_backend(self.env, attached, (service, spec), health).await;
             outcome = attached.record_err(&unserved, added).and(outcome);
         }
         self.env.containers_changed.notify_one();
         outcome
-    }
-
-    async fn add_backend(
-        &self,
-        attached: &mut ContainerEndpoint,
-        (service, spec): (Service, &ServiceSpec),
-        health: Health,
-    ) -> Result<()> {
-        if let Some(change) = prefer_local_update(&service, spec.prefer_local) {
-            self.env.node.update_service(&service.id, &change).await?;
-        }
-        let change = if health == Health::Starting {
-            self.starting_backend_change(&attached.endpoint, service.name).await?
-        } else {
-            ChangeEndpoint { service: Some(service.name), ..ChangeEndpoint::default() }
-        };
-        let changed = self.env.node.change_endpoint(&attached.key, &change).await;
-        ignore_not_found(changed.map(|endpoint| attached.endpoint = endpoint))
     }
 
     /// Returns the endpoint's service. Creates the service if necessary, unless the container is unhealthy.
@@ -147,12 +110,12 @@ impl Plugin {
         health: Health,
     ) -> Result<Option<Service>> {
         if let Some(service) = attached.current_service(spec) {
-            return self.find(service).await;
+            return find(self.env, service).await;
         }
         if health == Health::Unhealthy {
             return Ok(None);
         }
-        self.service(spec, &attached.endpoint, networks).await.map(Some)
+        self.services.find_or_create(self.env, spec, &attached.endpoint, networks).await.map(Some)
     }
 
     /// Publishes the ports from a container's label on `first`, and clears the label on its other services.
@@ -163,14 +126,33 @@ impl Plugin {
         spec: &ServiceSpec,
     ) -> Result<()> {
         for other in others {
-            self.relabel(other, "").await?;
+            relabel(self.env, other, "").await?;
         }
         if let Some(first) = first {
             // The next review reports any ports that could not be published.
-            self.publish(&self.relabel(first, &spec.publish).await?, PortEviction::Idle).await?;
+            let first = relabel(self.env, first, &spec.publish).await?;
+            self.publisher.publish(self.env, &first, PortEviction::Idle).await?;
         }
         Ok(())
     }
+}
+
+async fn add_backend(
+    env: &Env,
+    attached: &mut ContainerEndpoint,
+    (service, spec): (Service, &ServiceSpec),
+    health: Health,
+) -> Result<()> {
+    if let Some(change) = prefer_local_update(&service, spec.prefer_local) {
+        env.node.update_service(&service.id, &change).await?;
+    }
+    let change = if health == Health::Starting {
+        starting_backend_change(env, &attached.endpoint, service.name).await?
+    } else {
+        ChangeEndpoint { service: Some(service.name), ..ChangeEndpoint::default() }
+    };
+    let changed = env.node.change_endpoint(&attached.key, &change).await;
+    ignore_not_found(changed.map(|endpoint| attached.endpoint = endpoint))
 }
 
 /// The update that applies a changed [`PREFER_LOCAL_LABEL`] label. The service stores the last label, so that an

@@ -7,7 +7,8 @@ use netnode_api::endpoints::{ChangeBackend, ChangeEndpoint, Endpoint};
 
 use crate::{
     Plugin,
-    backends::ContainerEndpoint,
+    backends::Backends,
+    container_endpoint::ContainerEndpoint,
     engine::{Container, ContainerNetwork},
     error::{Result, ignore_not_found, is_not_found},
     hand_over::HOST_NETNS,
@@ -57,17 +58,18 @@ impl Plugin {
         let name = container.name.trim_start_matches('/');
         let mut notes = label_notes(name, labels);
         if let Some(spec) = service_spec(name, labels) {
-            synced = self
-                .join_services(&spec, &mut endpoints, (health, pending.has_failed))
-                .await
-                .and(synced);
+            let backends =
+                Backends { env: &self.env, services: &self.services, publisher: &self.publisher };
+            let joined =
+                backends.join_services(&spec, &mut endpoints, (health, pending.has_failed));
+            synced = joined.await.and(synced);
             notes.extend(duplicate_port_warning(&spec.publish, &docker_ports(&container)));
         } else {
             // A review reports the mistakes of a service.
             notes.extend(mistakes.into_iter().map(Note::fault));
         }
         for attached in &mut endpoints {
-            let weighed = self.update_weight(id, attached, health).await;
+            let weighed = self.starting.update_weight(&self.env, id, attached, health).await;
             synced = attached
                 .record_err("failed to update the container's load-balancing weight", weighed)
                 .and(synced);

@@ -182,7 +182,7 @@ impl Plugin {
     }
 
     async fn watch_starting(self: Arc<Self>) -> TaskResult {
-        TaskResult::WeightsOutdated(self.outdated_weights().await)
+        TaskResult::WeightsOutdated(self.starting.outdated_weights(&self.env).await)
     }
 
     fn handle_event(&self, event: Event, queue: &mut SyncQueue) {

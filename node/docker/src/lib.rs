@@ -26,6 +26,7 @@
 
 mod access;
 mod backends;
+mod container_endpoint;
 mod containers;
 mod deploy_labels;
 mod differences;
@@ -86,8 +87,11 @@ pub use lookup::{FoundContainer, find_container, publishing_containers};
 pub use notes::{Note, Notes};
 pub use policy_labels::CheckRules;
 use protocol::{error_response, read};
+use publish::Publisher;
 use registry::Registry;
+use services::Services;
 use socket::PluginSocket;
+use starting::Starting;
 
 pub use usage::{USAGE, Usages, listed_as};
 
@@ -191,26 +195,24 @@ fn static_response(method: &str) -> Option<Value> {
 /// The state shared by request handlers and background tasks.
 struct Plugin {
     env: Arc<Env>,
-    /// Held while ports of a service are published.
-    publish_lock: tokio::sync::Mutex<()>,
-    /// Held while a service is created with chosen virtual addresses.
-    vip_lock: tokio::sync::Mutex<()>,
-    starting: starting::Starting,
     registry: Registry,
     hand_overs: HandOvers,
     policies: Policies,
+    services: Services,
+    publisher: Publisher,
+    starting: Starting,
 }
 
 impl Plugin {
     fn new(config: &Config) -> Self {
         Self {
             env: Arc::new(Env::new(config.clone())),
-            publish_lock: tokio::sync::Mutex::default(),
-            vip_lock: tokio::sync::Mutex::default(),
-            starting: starting::Starting::default(),
             registry: Registry::default(),
             hand_overs: HandOvers::default(),
             policies: Policies::default(),
+            services: Services::default(),
+            publisher: Publisher::default(),
+            starting: Starting::default(),
         }
     }
 

@@ -7,9 +7,10 @@ use netnode_api::{
     client::ClientError,
     services::{PublishedPort, Service, UpdateService},
 };
+use tokio::sync::Mutex;
 
 use crate::{
-    Plugin,
+    env::Env,
     error::{Result, with_hint},
     ports,
     services::is_idle,
@@ -26,18 +27,17 @@ pub(crate) enum PortEviction<'a> {
     Abandoned(&'a BTreeSet<String>),
 }
 
-impl Plugin {
-    /// Replaces the publish label that is stored in a service. Manually published ports are kept.
-    pub(crate) async fn relabel(&self, service: Service, label: &str) -> Result<Service> {
-        match ports::relabel_update(&service, label) {
-            Some(change) => Ok(self.env.node.update_service(&service.id, &change).await?),
-            None => Ok(service),
-        }
-    }
+/// Publishes the ports of one service at a time.
+#[derive(Debug, Default)]
+pub(crate) struct Publisher {
+    publish_lock: Mutex<()>,
+}
 
+impl Publisher {
     /// Publishes the missing ports from a service's label. Returns a message for each port that was skipped.
     pub(crate) async fn publish(
         &self,
+        env: &Env,
         service: &Service,
         evict: PortEviction<'_>,
     ) -> Result<Vec<String>> {
@@ -48,15 +48,13 @@ impl Plugin {
         }
         // Replicas start concurrently, and would all try to publish the same ports.
         let _publishing = self.publish_lock.lock().await;
-        let (all, mut free) = (self.env.node.services().await?, Vec::new());
+        let (all, mut free) = (env.node.services().await?, Vec::new());
         let Some(service) = all.iter().find(|now| now.id == service.id) else { return Ok(notes) };
         let (wanted, _) = ports::parse(&ports::stored_label(service));
         missing.retain(|port| wanted.contains(port) && !service.ports.contains(port));
         for port in missing {
-            match self
-                .free_port(&port, all.iter().filter(|other| other.id != service.id), evict)
-                .await?
-            {
+            let others = all.iter().filter(|other| other.id != service.id);
+            match free_port(env, &port, others, evict).await? {
                 Some(holder) => {
                     notes.push(format!(
                         "port {port} is not published: service {holder} already uses it"
@@ -65,66 +63,73 @@ impl Plugin {
                 None => free.push(port),
             }
         }
-        if free.is_empty() || self.add_ports(service, &free).await?.is_none() {
+        if free.is_empty() || add_ports(env, service, &free).await?.is_none() {
             return Ok(notes);
         }
         // Retry individually. Another host may have published some ports, and the rest can fail for different
         // reasons.
-        let there = self.env.node.service(&service.id).await?.service.ports;
+        let there = env.node.service(&service.id).await?.service.ports;
         for port in free.into_iter().filter(|port| !there.contains(port)) {
-            let refused = self.add_ports(service, std::slice::from_ref(&port)).await?;
+            let refused = add_ports(env, service, std::slice::from_ref(&port)).await?;
             notes.extend(refused.map(|why| format!("port {port} is not published: {why}")));
         }
         Ok(notes)
     }
+}
 
-    /// Publishes additional ports. Returns the reason if the daemon rejects them.
-    async fn add_ports(
-        &self,
-        service: &Service,
-        ports: &[PublishedPort],
-    ) -> Result<Option<String>> {
-        let change = UpdateService { publish: ports.to_vec(), ..UpdateService::default() };
-        match self.env.node.update_service(&service.id, &change).await {
-            Ok(_) => Ok(None),
-            Err(refused @ ClientError::Refused(_)) => Ok(Some(with_hint(&refused))),
-            Err(error) => Err(error.into()),
+/// Replaces the publish label that is stored in a service. Manually published ports are kept.
+pub(crate) async fn relabel(env: &Env, service: Service, label: &str) -> Result<Service> {
+    match ports::relabel_update(&service, label) {
+        Some(change) => Ok(env.node.update_service(&service.id, &change).await?),
+        None => Ok(service),
+    }
+}
+
+/// Publishes additional ports. Returns the reason if the daemon rejects them.
+async fn add_ports(
+    env: &Env,
+    service: &Service,
+    ports: &[PublishedPort],
+) -> Result<Option<String>> {
+    let change = UpdateService { publish: ports.to_vec(), ..UpdateService::default() };
+    match env.node.update_service(&service.id, &change).await {
+        Ok(_) => Ok(None),
+        Err(refused @ ClientError::Refused(_)) => Ok(Some(with_hint(&refused))),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Unpublishes a port from the services that hold it, or returns the name of a service that cannot be
+/// evicted.
+async fn free_port(
+    env: &Env,
+    port: &PublishedPort,
+    others: impl Iterator<Item = &Service>,
+    evict: PortEviction<'_>,
+) -> Result<Option<String>> {
+    let mut holders = Vec::new();
+    for holder in others.filter(|other| ports::conflicting(other, port).next().is_some()) {
+        let yields = is_idle(holder)
+            && ports::are_from_label(holder, ports::conflicting(holder, port))
+            && match evict {
+                PortEviction::Idle => true,
+                PortEviction::Abandoned(idle) => {
+                    idle.contains(&holder.id) || tables::nodes_using(env, holder).await?.is_empty()
+                }
+            };
+        if !yields {
+            return Ok(Some(holder.name.clone()));
+        }
+        holders.push(&holder.id);
+    }
+    for id in holders {
+        // Reload the service, which may have lost other ports since it was listed.
+        let holder = env.node.service(id).await?.service;
+        let gone: Vec<_> = ports::conflicting(&holder, port).collect();
+        if !gone.is_empty() {
+            let change = ports::unpublish_update(&holder.ports, |own| gone.contains(&own));
+            env.node.update_service(id, &change).await?;
         }
     }
-
-    /// Unpublishes a port from the services that hold it, or returns the name of a service that cannot be
-    /// evicted.
-    async fn free_port(
-        &self,
-        port: &PublishedPort,
-        others: impl Iterator<Item = &Service>,
-        evict: PortEviction<'_>,
-    ) -> Result<Option<String>> {
-        let mut holders = Vec::new();
-        for holder in others.filter(|other| ports::conflicting(other, port).next().is_some()) {
-            let yields = is_idle(holder)
-                && ports::are_from_label(holder, ports::conflicting(holder, port))
-                && match evict {
-                    PortEviction::Idle => true,
-                    PortEviction::Abandoned(idle) => {
-                        idle.contains(&holder.id)
-                            || tables::nodes_using(&self.env, holder).await?.is_empty()
-                    }
-                };
-            if !yields {
-                return Ok(Some(holder.name.clone()));
-            }
-            holders.push(&holder.id);
-        }
-        for id in holders {
-            // Reload the service, which may have lost other ports since it was listed.
-            let holder = self.env.node.service(id).await?.service;
-            let gone: Vec<_> = ports::conflicting(&holder, port).collect();
-            if !gone.is_empty() {
-                let change = ports::unpublish_update(&holder.ports, |own| gone.contains(&own));
-                self.env.node.update_service(id, &change).await?;
-            }
-        }
-        Ok(None)
-    }
+    Ok(None)
 }

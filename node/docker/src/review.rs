@@ -59,7 +59,10 @@ impl Plugin {
             let on = row.and_then(|row| row.get_mut(&service.network));
             // An idle service must not reclaim its ports from a service that has backends.
             if let Some(on) = on.filter(|on| !on.images.is_empty() && !is_idle(service)) {
-                let closed = self.publish(service, PortEviction::Abandoned(&review.idle)).await?;
+                let closed = self
+                    .publisher
+                    .publish(&self.env, service, PortEviction::Abandoned(&review.idle))
+                    .await?;
                 review.has_blocked_ports |= !closed.is_empty();
                 on.set_port_errors(&closed);
             }

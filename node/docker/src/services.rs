@@ -7,9 +7,10 @@ use netnode_api::{
     node::MemberState,
     services::{CreateService, Service},
 };
+use tokio::sync::Mutex;
 
 use crate::{
-    Plugin,
+    env::Env,
     error::{CallError, Result, ignore_not_found, is_not_found},
     names::{SERVICE_LABEL, ServiceSpec},
     networks::MANAGED_LABEL,
@@ -21,18 +22,26 @@ const MAX_CREATE_RETRIES: usize = 20;
 /// The protocol version from which hosts register a container as a backend on all of its networks.
 const MULTI_NETWORK_PROTOCOL: u8 = 4;
 
-impl Plugin {
+/// Creates the services of containers.
+#[derive(Debug, Default)]
+pub(crate) struct Services {
+    /// Held while a service is created with chosen virtual addresses.
+    vip_lock: Mutex<()>,
+}
+
+impl Services {
     /// Finds the service for an endpoint, or creates it without ports. `networks` lists all networks of the
     /// container.
-    pub(crate) async fn service(
+    pub(crate) async fn find_or_create(
         &self,
+        env: &Env,
         spec: &ServiceSpec,
         endpoint: &Endpoint,
         networks: &[String],
     ) -> Result<Service> {
         let qualified = spec.qualified_name(network_name(endpoint));
-        let find_or_create = || async {
-            let (plain, other) = (self.find(&spec.service).await?, self.find(&qualified).await?);
+        let attempt = || async {
+            let (plain, other) = (find(env, &spec.service).await?, find(env, &qualified).await?);
             if let Some(found) =
                 other.iter().chain(&plain).find(|found| found.network == endpoint.network)
             {
@@ -40,27 +49,31 @@ impl Plugin {
             }
             let mut create = create_request(spec, &spec.service);
             if let Some(plain) = plain {
-                if self.remove_if_moved(spec, &plain, networks).await? {
+                if remove_if_moved(env, spec, &plain, networks).await? {
                     create = recreate_request(plain);
-                } else if self.has_older_hosts().await? {
+                } else if has_older_hosts(env).await? {
                     return Err(CallError::OlderHosts);
                 } else {
                     // The qualified name may be left over from a removed network that had the same name.
                     if let Some(other) = other {
-                        self.remove_if_moved(spec, &other, networks).await?;
+                        remove_if_moved(env, spec, &other, networks).await?;
                     }
                     create = create_request(spec, &qualified);
                 }
             }
             create.network.clone_from(&endpoint.network);
-            Ok(self.create_service(create).await?)
+            Ok(self.create_service(env, create).await?)
         };
-        retry::while_exists(MAX_CREATE_RETRIES, find_or_create).await
+        retry::while_exists(MAX_CREATE_RETRIES, attempt).await
     }
 
     /// Creates a service, if possible with virtual addresses that no container will ask for.
-    async fn create_service(&self, create: CreateService) -> Result<Service, ClientError> {
-        let mut known = self.env.state.snapshot().networks.into_values();
+    async fn create_service(
+        &self,
+        env: &Env,
+        create: CreateService,
+    ) -> Result<Service, ClientError> {
+        let mut known = env.state.snapshot().networks.into_values();
         let definition = known
             .find(|known| known.network.as_ref() == Some(&create.network))
             .map(|it| it.definition);
@@ -71,52 +84,52 @@ impl Plugin {
         {
             // The services of a stack start together, and each would choose the same addresses.
             let _choosing = self.vip_lock.lock().await;
-            let vips = vips::choose(&definition.subnets, &self.env.node.services().await?);
+            let vips = vips::choose(&definition.subnets, &env.node.services().await?);
             if let Ok(created) =
-                self.env.node.create_service(&CreateService { vips, ..create.clone() }).await
+                env.node.create_service(&CreateService { vips, ..create.clone() }).await
             {
                 return Ok(created);
             }
         }
-        self.env.node.create_service(&create).await
+        env.node.create_service(&create).await
     }
+}
 
-    /// Looks up a service by its exact name, never by ID.
-    pub(crate) async fn find(&self, name: &str) -> Result<Option<Service>> {
-        match self.env.node.service(name).await {
-            Err(error) if is_not_found(&error) => Ok(None),
-            found => Ok(Some(found?.service).filter(|service| service.name == name)),
-        }
+/// Looks up a service by its exact name, never by ID.
+pub(crate) async fn find(env: &Env, name: &str) -> Result<Option<Service>> {
+    match env.node.service(name).await {
+        Err(error) if is_not_found(&error) => Ok(None),
+        found => Ok(Some(found?.service).filter(|service| service.name == name)),
     }
+}
 
-    /// Removes a service whose containers have moved to `networks`. Returns false if the service is still
-    /// needed on its current network.
-    async fn remove_if_moved(
-        &self,
-        spec: &ServiceSpec,
-        service: &Service,
-        networks: &[String],
-    ) -> Result<bool> {
-        if !is_idle(service) || networks.contains(&service.network) {
-            return Ok(false);
-        }
-        // Compose may remove this host's old container after it has started the new one.
-        let own = &self.env.local_node().await?.id;
-        let is_used = tables::nodes_using(&self.env, service)
-            .await?
-            .iter()
-            .any(|node| node != own || !spec.is_from_compose);
-        if is_used && service.network_name.is_some() {
-            return Ok(false);
-        }
-        ignore_not_found(self.env.node.remove_service(&service.id).await).map(|()| true)
+/// Removes a service whose containers have moved to `networks`. Returns false if the service is still
+/// needed on its current network.
+async fn remove_if_moved(
+    env: &Env,
+    spec: &ServiceSpec,
+    service: &Service,
+    networks: &[String],
+) -> Result<bool> {
+    if !is_idle(service) || networks.contains(&service.network) {
+        return Ok(false);
     }
+    // Compose may remove this host's old container after it has started the new one.
+    let own = &env.local_node().await?.id;
+    let is_used = tables::nodes_using(env, service)
+        .await?
+        .iter()
+        .any(|node| node != own || !spec.is_from_compose);
+    if is_used && service.network_name.is_some() {
+        return Ok(false);
+    }
+    ignore_not_found(env.node.remove_service(&service.id).await).map(|()| true)
+}
 
-    async fn has_older_hosts(&self) -> Result<bool> {
-        let behind = self.env.node.upgrade().await?.behind;
-        let mut up = behind.iter().filter(|host| host.state != MemberState::Failed);
-        Ok(up.any(|host| host.speaks < MULTI_NETWORK_PROTOCOL))
-    }
+async fn has_older_hosts(env: &Env) -> Result<bool> {
+    let behind = env.node.upgrade().await?.behind;
+    let mut up = behind.iter().filter(|host| host.state != MemberState::Failed);
+    Ok(up.any(|host| host.speaks < MULTI_NETWORK_PROTOCOL))
 }
 
 fn create_request(spec: &ServiceSpec, name: &str) -> CreateService {

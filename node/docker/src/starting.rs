@@ -6,11 +6,7 @@
 //! The protocol's backend record has no "starting" state, so a task name prefix marks these backends. Their
 //! host sets their weight to 0 while any unmarked backend is ready.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
 use netnode_api::{
     endpoints::{ChangeEndpoint, Endpoint},
@@ -20,8 +16,8 @@ use netnode_api::{
 use tokio::{sync::Notify, time::sleep};
 
 use crate::{
-    Plugin,
-    backends::ContainerEndpoint,
+    container_endpoint::ContainerEndpoint,
+    env::Env,
     error::{Result, ignore_not_found},
     health::Health,
     poison::lock,
@@ -50,29 +46,17 @@ impl Starting {
     pub(crate) fn forget(&self, key: &str) {
         lock(&self.backends).remove(key);
     }
-}
-
-impl Plugin {
-    /// The change that adds an endpoint to a service as a starting backend.
-    pub(crate) async fn starting_backend_change(
-        &self,
-        endpoint: &Endpoint,
-        service: String,
-    ) -> Result<ChangeEndpoint> {
-        let task = format!("{STARTING_TASK_PREFIX}{}", endpoint.id.get(..12).unwrap_or_default());
-        let (task, weight) = (Some(task), Some(self.starting_weight(&service).await?));
-        Ok(ChangeEndpoint { service: Some(service), task, weight, ..ChangeEndpoint::default() })
-    }
 
     /// Sets the weight of a starting backend, or makes it an ordinary one when it has become healthy.
     pub(crate) async fn update_weight(
         &self,
+        env: &Env,
         container: &str,
         attached: &ContainerEndpoint,
         health: Health,
     ) -> Result<()> {
         let ContainerEndpoint { key, endpoint, .. } = attached;
-        self.starting.forget(key);
+        self.forget(key);
         let backend =
             endpoint.backend.as_ref().filter(|it| it.task.starts_with(STARTING_TASK_PREFIX));
         let change = match (backend, health) {
@@ -82,11 +66,11 @@ impl Plugin {
                 ..ChangeEndpoint::default()
             },
             (Some(backend), Health::Starting) => {
-                let weight = self.starting_weight(&backend.service).await?;
+                let weight = starting_weight(env, &backend.service).await?;
                 let (container, service) = (container.to_owned(), backend.service.clone());
-                lock(&self.starting.backends)
+                lock(&self.backends)
                     .insert(key.clone(), StartingBackend { container, service, weight });
-                self.starting.added.notify_one();
+                self.added.notify_one();
                 if weight == backend.weight {
                     return Ok(());
                 }
@@ -94,24 +78,24 @@ impl Plugin {
             }
             _ => return Ok(()),
         };
-        ignore_not_found(self.env.node.change_endpoint(key, &change).await)
+        ignore_not_found(env.node.change_endpoint(key, &change).await)
     }
 
     /// Waits until the weights of some starting containers must change, and returns their IDs.
-    pub(crate) async fn outdated_weights(self: Arc<Self>) -> Vec<String> {
+    pub(crate) async fn outdated_weights(&self, env: &Env) -> Vec<String> {
         loop {
             sleep(CHECK_INTERVAL).await;
-            let watched = lock(&self.starting.backends).clone();
+            let watched = lock(&self.backends).clone();
             if watched.is_empty() {
-                self.starting.added.notified().await;
+                self.added.notified().await;
             }
             let (mut weights, mut outdated) = (BTreeMap::new(), Vec::new());
             for (key, StartingBackend { container, service, weight }) in watched {
                 if !weights.contains_key(&service) {
-                    weights.insert(service.clone(), self.starting_weight(&service).await.ok());
+                    weights.insert(service.clone(), starting_weight(env, &service).await.ok());
                 }
                 if weights.get(&service).is_some_and(|now| now.is_some_and(|now| now != weight)) {
-                    self.starting.forget(&key);
+                    self.forget(&key);
                     outdated.push(container);
                 }
             }
@@ -120,11 +104,22 @@ impl Plugin {
             }
         }
     }
+}
 
-    async fn starting_weight(&self, service: &str) -> Result<u16> {
-        let backends = self.env.node.service(service).await?.backends.unwrap_or_default();
-        Ok(u16::from(!backends.iter().any(has_started)))
-    }
+/// The change that adds an endpoint to a service as a starting backend.
+pub(crate) async fn starting_backend_change(
+    env: &Env,
+    endpoint: &Endpoint,
+    service: String,
+) -> Result<ChangeEndpoint> {
+    let task = format!("{STARTING_TASK_PREFIX}{}", endpoint.id.get(..12).unwrap_or_default());
+    let (task, weight) = (Some(task), Some(starting_weight(env, &service).await?));
+    Ok(ChangeEndpoint { service: Some(service), task, weight, ..ChangeEndpoint::default() })
+}
+
+async fn starting_weight(env: &Env, service: &str) -> Result<u16> {
+    let backends = env.node.service(service).await?.backends.unwrap_or_default();
+    Ok(u16::from(!backends.iter().any(has_started)))
 }
 
 /// Whether a backend accepts connections and is not a starting container.

@@ -1,0 +1,33 @@
+//! An endpoint of the container that is being synced, with the notes that the sync collects.
+
+use netnode_api::endpoints::Endpoint;
+
+use crate::{error::Result, names::ServiceSpec, notes::Note, services::network_name};
+
+/// A container's endpoint on one network.
+#[derive(Debug)]
+pub(crate) struct ContainerEndpoint {
+    pub(crate) key: String,
+    pub(crate) endpoint: Endpoint,
+    /// The aliases that Docker reports for this network.
+    pub(crate) aliases: Vec<String>,
+    /// Whether the network is internal, and therefore cannot have published ports.
+    pub(crate) is_internal: bool,
+    /// Whether the network is local to this host, and therefore cannot have services.
+    pub(crate) is_local: bool,
+    pub(crate) notes: Vec<Note>,
+}
+
+impl ContainerEndpoint {
+    /// Records an error in `result` as a fault note, and returns `result` unchanged.
+    pub(crate) fn record_err<T>(&mut self, effect: &str, result: Result<T>) -> Result<T> {
+        result.inspect_err(|error| self.notes.push(Note::fault(format!("{effect}: {error}"))))
+    }
+
+    /// The endpoint's current service, if it matches `spec`.
+    pub(crate) fn current_service(&self, spec: &ServiceSpec) -> Option<&str> {
+        let service = &self.endpoint.backend.as_ref()?.service;
+        let qualified = spec.qualified_name(network_name(&self.endpoint));
+        [&spec.service, &qualified].contains(&service).then_some(service)
+    }
+}
