@@ -8,24 +8,20 @@ use std::{
 };
 
 use tokio::{
-    sync::Notify,
     task::JoinSet,
-    time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout_at},
+    time::{Instant, MissedTickBehavior, interval, sleep, sleep_until},
 };
 
 use crate::{
     Plugin,
     engine::{Actor, ContainerSummary, EngineError, Event, Events},
     error::{CallError, Result, ignore_not_found},
-    follow::SERVICES_TABLE,
     health::STOP_TIMEOUT,
     keys::{KEY, RESERVATION_PREFIX, endpoint_key},
     names,
     queue::{PendingEvents, SyncQueue},
     retry,
-    review::Review,
-    tables,
-    usage::USAGE,
+    review::follow_services,
 };
 
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
@@ -34,8 +30,6 @@ const RESYNC_INTERVAL: Duration = Duration::from_mins(5);
 /// The grace period before an endpoint that Docker does not list is removed. Docker lists new endpoints with
 /// a short delay.
 pub const FORGOTTEN_AFTER: Duration = Duration::from_secs(5);
-/// The minimum time between reviews, which coalesces bursts of events.
-const MIN_RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 /// At this number of tasks, new containers are inspected when they start instead of when they are created.
 const MAX_TASKS: usize = 256;
 
@@ -65,7 +59,7 @@ impl Plugin {
                     self.env.inventory.set_connected(true);
                     tokio::select! {
                         () = self.clone().follow_events(events) => {}
-                        () = self.follow_services() => {}
+                        () = follow_services(&self.env, &self.policies, &self.publisher) => {}
                     }
                     self.env.inventory.set_connected(false);
                     self.env.notes.clear();
@@ -75,38 +69,6 @@ impl Plugin {
             }
             sleep(RECONNECT_DELAY).await;
         }
-    }
-
-    /// Reviews services whenever containers change. While a port is unavailable, changes to services also
-    /// trigger a review.
-    async fn follow_services(&self) {
-        let changed = Notify::new();
-        let reviews = async {
-            let (mut review, mut full_at) = (Review::default(), Instant::now());
-            loop {
-                let full = full_at <= Instant::now();
-                let reviewed = self.review(&mut review, full).await;
-                self.env.notes.record_attempt(
-                    "update the services of Docker's containers",
-                    reviewed.as_ref().err(),
-                );
-                match reviewed {
-                    Ok(()) if full => full_at = Instant::now() + self.env.cleanup_period,
-                    Ok(()) => {}
-                    Err(_) => self.env.containers_changed.notify_one(),
-                }
-                sleep(MIN_RECONCILE_INTERVAL).await;
-                tokio::select! {
-                    _ = timeout_at(full_at, self.env.containers_changed.notified()) => {}
-                    () = changed.notified(), if review.has_blocked_ports => {}
-                }
-            }
-        };
-        tokio::join!(
-            reviews,
-            tables::watch(&self.env, SERVICES_TABLE, &changed),
-            tables::watch(&self.env, USAGE, &changed)
-        );
     }
 
     async fn follow_events(self: Arc<Self>, mut events: Events) {

@@ -20,8 +20,6 @@ use crate::{
 
 /// The name of the cluster's network table.
 const NETWORKS_TABLE: &str = "networks";
-/// The name of the cluster's service table.
-pub(crate) const SERVICES_TABLE: &str = "services";
 /// The table of [`Claim`]s. The key is `NETWORK/NODE`, and the value is the network's [`Spec`] on that node.
 const CLAIMS_TABLE: &str = "docker-networks";
 /// The interval between reconciliations when no change is signalled.

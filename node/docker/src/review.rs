@@ -1,26 +1,71 @@
 //! A *review* reconciles services with all local containers. It updates the [`USAGE`] table, publishes ports
 //! that have become free, and removes unused services.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use netnode_api::{rows::Operation, services::Service};
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep, timeout_at},
+};
 
 use crate::{
-    Plugin,
+    access::Policies,
     engine::{ContainerSummary, EngineError},
+    env::Env,
     error::{Result, ignore_not_found},
     keys::endpoint_key,
     names::{PUBLISH_LABEL, service_spec},
     ports,
-    publish::PortEviction,
+    publish::{PortEviction, Publisher},
     services::{is_docker_managed, is_idle},
     tables,
     usage::{self, ClusterIds, USAGE, Usage, listed_as},
 };
 
+/// The name of the cluster's service table.
+const SERVICES_TABLE: &str = "services";
+/// The minimum time between reviews, which coalesces bursts of events.
+const MIN_RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Reviews services whenever containers change. While a port is unavailable, changes to services also
+/// trigger a review.
+pub(crate) async fn follow_services(env: &Env, policies: &Policies, publisher: &Publisher) {
+    let changed = Notify::new();
+    let reviews = async {
+        let (mut review, mut full_at) = (Review::default(), Instant::now());
+        loop {
+            let full = full_at <= Instant::now();
+            let reviewed = review.run(env, policies, publisher, full).await;
+            env.notes.record_attempt(
+                "update the services of Docker's containers",
+                reviewed.as_ref().err(),
+            );
+            match reviewed {
+                Ok(()) if full => full_at = Instant::now() + env.cleanup_period,
+                Ok(()) => {}
+                Err(_) => env.containers_changed.notify_one(),
+            }
+            sleep(MIN_RECONCILE_INTERVAL).await;
+            tokio::select! {
+                _ = timeout_at(full_at, env.containers_changed.notified()) => {}
+                () = changed.notified(), if review.has_blocked_ports => {}
+            }
+        }
+    };
+    tokio::join!(
+        reviews,
+        tables::watch(env, SERVICES_TABLE, &changed),
+        tables::watch(env, USAGE, &changed)
+    );
+}
+
 /// State that is kept between reviews.
 #[derive(Debug, Default)]
-pub(crate) struct Review {
+struct Review {
     /// This host's rows in [`USAGE`], by service name.
     written: BTreeMap<String, Usage>,
     /// Services without backends at the last full review.
@@ -28,117 +73,66 @@ pub(crate) struct Review {
     /// The idle services without a container on any engine.
     unused: BTreeSet<String>,
     /// Whether a service is waiting for a port, which any change to the cluster's services could free.
-    pub(crate) has_blocked_ports: bool,
+    has_blocked_ports: bool,
 }
 
-impl Plugin {
+impl Review {
     /// Reviews this host's services. A `full` review also rereads all rows and removes unused services.
-    pub(crate) async fn review(&self, review: &mut Review, full: bool) -> Result<()> {
-        let containers = self.list_containers().await?;
-        let mut rows = usage::rows(&containers, &self.cluster_ids().await?);
+    async fn run(
+        &mut self,
+        env: &Env,
+        policies: &Policies,
+        publisher: &Publisher,
+        full: bool,
+    ) -> Result<()> {
+        let containers = list_containers(env).await?;
+        let mut rows = usage::rows(&containers, &cluster_ids(env).await?);
         for container in containers.iter().filter(|it| it.is_running()) {
             let spec = service_spec(container.name(), &container.labels);
             if let Some(row) = spec.and_then(|spec| rows.get_mut(&spec.service)) {
-                let mistakes = self
-                    .policies
-                    .label_policy(&self.env, &container.id, &container.labels)
-                    .await
-                    .mistakes;
+                let mistakes =
+                    policies.label_policy(env, &container.id, &container.labels).await.mistakes;
                 for on in row.values_mut() {
                     on.add_mistakes(&mistakes);
                 }
             }
         }
-        let publishes =
+        let has_ports =
             |one: &ContainerSummary| one.is_running() && one.labels.contains_key(PUBLISH_LABEL);
-        let needs_services = full || containers.iter().any(publishes);
-        let services = if needs_services { self.env.node.services().await? } else { Vec::new() };
-        review.has_blocked_ports = false;
+        let needs_services = full || containers.iter().any(has_ports);
+        let services = if needs_services { env.node.services().await? } else { Vec::new() };
+        self.has_blocked_ports = false;
         for service in services.iter().filter(|service| is_docker_managed(service)) {
             let row = rows.get_mut(listed_as(&service.name, &service.labels));
             let on = row.and_then(|row| row.get_mut(&service.network));
             // An idle service must not reclaim its ports from a service that has backends.
             if let Some(on) = on.filter(|on| !on.images.is_empty() && !is_idle(service)) {
-                let closed = self
-                    .publisher
-                    .publish(&self.env, service, PortEviction::Abandoned(&review.idle))
-                    .await?;
-                review.has_blocked_ports |= !closed.is_empty();
+                let closed =
+                    publisher.publish(env, service, PortEviction::Abandoned(&self.idle)).await?;
+                self.has_blocked_ports |= !closed.is_empty();
                 on.set_port_errors(&closed);
             }
         }
         if full {
-            review.written = self.read_local_usage().await?;
+            self.written = read_local_usage(env).await?;
         }
-        self.write_usage(&mut review.written, rows).await?;
-        if full { self.remove_unused_services(review, &services).await } else { Ok(()) }
+        self.write_usage(env, rows).await?;
+        if full { self.remove_unused_services(env, &services).await } else { Ok(()) }
     }
 
-    /// Lists all Docker containers, and updates the notes and the stored state to match.
-    async fn list_containers(&self) -> Result<Vec<ContainerSummary>> {
-        // Read the keys before querying Docker, to keep the notes of a container that starts in between.
-        let mut stale = self.env.notes.keys();
-        let mut removed = self.env.state.snapshot().restricted;
-        let containers = self.env.engine.containers().await?;
-        for container in &containers {
-            removed.remove(&container.id);
-        }
-        self.env.state.change(|all| all.restricted.retain(|id, _| !removed.contains_key(id)))?;
-        for on in containers.iter().flat_map(|one| one.network_settings.networks.values()) {
-            stale.remove(&endpoint_key(&on.endpoint_id));
-        }
-        for key in stale {
-            self.env.notes.forget(&key);
-        }
-        let ours = self.env.state.snapshot().networks;
-        let mut notes = usage::unused_label_notes(&containers, |id| ours.contains_key(id));
-        notes.extend(self.env.state.loss.clone());
-        self.env.notes.set_unattached(notes);
-        Ok(containers)
-    }
-
-    async fn cluster_ids(&self) -> Result<ClusterIds> {
-        let (stored, mut ids) = (self.env.state.snapshot().networks, ClusterIds::new());
-        for in_docker in self.env.engine.networks().await? {
-            if let Some(id) = stored.get(&in_docker.id).and_then(|known| known.network.as_ref()) {
-                ids.extend([(in_docker.id, id.clone()), (in_docker.spec.name, id.clone())]);
-            }
-        }
-        Ok(ids)
-    }
-
-    /// Reads this host's rows from the table, and deletes the rows of departed nodes.
-    async fn read_local_usage(&self) -> Result<BTreeMap<String, Usage>> {
-        let (all, departure_check) =
-            (tables::usages(&self.env, "").await?, tables::departure_check(&self.env).await?);
-        let (own, mut rows) = (&self.env.local_node().await?.id, BTreeMap::new());
-        for (service, node, usage) in all.iter() {
-            if node == own {
-                rows.insert(service.clone(), usage.clone());
-            } else if departure_check(node) {
-                tables::delete(&self.env, USAGE, service, node).await?;
-            }
-        }
-        Ok(rows)
-    }
-
-    async fn write_usage(
-        &self,
-        written: &mut BTreeMap<String, Usage>,
-        wanted: BTreeMap<String, Usage>,
-    ) -> Result<()> {
-        let own = &self.env.local_node().await?.id;
-        let gone: Vec<_> = written.keys().filter(|of| !wanted.contains_key(*of)).cloned().collect();
+    async fn write_usage(&mut self, env: &Env, wanted: BTreeMap<String, Usage>) -> Result<()> {
+        let own = &env.local_node().await?.id;
+        let gone: Vec<_> =
+            self.written.keys().filter(|of| !wanted.contains_key(*of)).cloned().collect();
         for service in gone {
-            tables::delete(&self.env, USAGE, &service, own).await?;
-            written.remove(&service);
+            tables::delete(env, USAGE, &service, own).await?;
+            self.written.remove(&service);
         }
         for (service, usage) in wanted {
-            if written.get(&service) != Some(&usage) {
+            if self.written.get(&service) != Some(&usage) {
                 let value = serde_json::to_vec(&usage).map_err(EngineError::from)?;
-                tables::write(&self.env, USAGE, (&service, own), Operation::Upsert, Some(value))
-                    .await?;
-                written.insert(service, usage);
+                tables::write(env, USAGE, (&service, own), Operation::Upsert, Some(value)).await?;
+                self.written.insert(service, usage);
             }
         }
         Ok(())
@@ -146,26 +140,70 @@ impl Plugin {
 
     /// Removes plugin-created services that had no container in two consecutive full reviews. A service with
     /// manually published ports is kept, because those ports would be lost.
-    async fn remove_unused_services(
-        &self,
-        review: &mut Review,
-        services: &[Service],
-    ) -> Result<()> {
-        let before = std::mem::take(&mut review.unused);
-        review.idle.clear();
+    async fn remove_unused_services(&mut self, env: &Env, services: &[Service]) -> Result<()> {
+        let before = std::mem::take(&mut self.unused);
+        self.idle.clear();
         for service in services.iter().filter(|service| is_idle(service)) {
-            review.idle.insert(service.id.clone());
+            self.idle.insert(service.id.clone());
             if !ports::are_from_label(service, service.ports.iter())
-                || !tables::nodes_using(&self.env, service).await?.is_empty()
+                || !tables::nodes_using(env, service).await?.is_empty()
             {
                 continue;
             }
-            review.unused.insert(service.id.clone());
+            self.unused.insert(service.id.clone());
             if before.contains(&service.id) {
                 tracing::info!(service = service.name, "removing a service without containers");
-                ignore_not_found(self.env.node.remove_service(&service.id).await)?;
+                ignore_not_found(env.node.remove_service(&service.id).await)?;
             }
         }
         Ok(())
     }
+}
+
+/// Lists all Docker containers, and updates the notes and the stored state to match.
+async fn list_containers(env: &Env) -> Result<Vec<ContainerSummary>> {
+    // Read the keys before querying Docker, to keep the notes of a container that starts in between.
+    let mut stale = env.notes.keys();
+    let mut removed = env.state.snapshot().restricted;
+    let containers = env.engine.containers().await?;
+    for container in &containers {
+        removed.remove(&container.id);
+    }
+    env.state.change(|all| all.restricted.retain(|id, _| !removed.contains_key(id)))?;
+    for on in containers.iter().flat_map(|one| one.network_settings.networks.values()) {
+        stale.remove(&endpoint_key(&on.endpoint_id));
+    }
+    for key in stale {
+        env.notes.forget(&key);
+    }
+    let ours = env.state.snapshot().networks;
+    let mut notes = usage::unused_label_notes(&containers, |id| ours.contains_key(id));
+    notes.extend(env.state.loss.clone());
+    env.notes.set_unattached(notes);
+    Ok(containers)
+}
+
+async fn cluster_ids(env: &Env) -> Result<ClusterIds> {
+    let (stored, mut ids) = (env.state.snapshot().networks, ClusterIds::new());
+    for in_docker in env.engine.networks().await? {
+        if let Some(id) = stored.get(&in_docker.id).and_then(|known| known.network.as_ref()) {
+            ids.extend([(in_docker.id, id.clone()), (in_docker.spec.name, id.clone())]);
+        }
+    }
+    Ok(ids)
+}
+
+/// Reads this host's rows from the table, and deletes the rows of departed nodes.
+async fn read_local_usage(env: &Env) -> Result<BTreeMap<String, Usage>> {
+    let (all, departure_check) =
+        (tables::usages(env, "").await?, tables::departure_check(env).await?);
+    let (own, mut rows) = (&env.local_node().await?.id, BTreeMap::new());
+    for (service, node, usage) in all.iter() {
+        if node == own {
+            rows.insert(service.clone(), usage.clone());
+        } else if departure_check(node) {
+            tables::delete(env, USAGE, service, node).await?;
+        }
+    }
+    Ok(rows)
 }
