@@ -10,6 +10,7 @@ use crate::{
     backends::Backends,
     container_endpoint::ContainerEndpoint,
     engine::{Container, ContainerNetwork},
+    env::Env,
     error::{Result, ignore_not_found, is_not_found},
     hand_over::HOST_NETNS,
     health::{Health, StopPeriod, health},
@@ -25,41 +26,38 @@ use crate::{
 impl Plugin {
     /// Updates the names, health and services of a container's endpoints, and records any problems as notes.
     pub(crate) async fn sync_container(&self, id: &str, pending: &PendingEvents) -> Result<()> {
+        let Self { env, services, publisher, policies, starting, .. } = self;
         if let Some(network) = &pending.connects_to
-            && let Err(error) = self.register_name_early(id, network).await
+            && let Err(error) = register_name_early(env, id, network).await
         {
             tracing::debug!(container = id, %error, "failed to register a container's name before it started");
         }
         let inspected = self.inspect_container(id).await;
         let task = format!("read the names and labels of container {}", id.get(..12).unwrap_or(id));
-        self.env.notes.record_attempt(&task, inspected.as_ref().err());
+        env.notes.record_attempt(&task, inspected.as_ref().err());
         let Some((container, mut endpoints)) = inspected? else { return Ok(()) };
         let now = SystemTime::now();
-        let stops =
-            [StopPeriod::from_signals(&pending.signals, &container), self.env.state.stop(id)];
+        let stops = [StopPeriod::from_signals(&pending.signals, &container), env.state.stop(id)];
         let stop = stops.into_iter().flatten().find(|stop| stop.is_in_progress(&container, now));
         let health = if stop.is_some() { Health::Unhealthy } else { health(&container) };
         let labels = &container.config.labels;
-        let LabelPolicy { policy, mistakes } =
-            self.policies.label_policy(&self.env, id, labels).await;
+        let LabelPolicy { policy, mistakes } = policies.label_policy(env, id, labels).await;
         let mut synced = Ok(());
         for attached in &mut endpoints {
             let described = self.update_endpoint(&container, attached, health).await;
             synced = attached
                 .record_err("failed to update the container's name or health", described)
                 .and(synced);
-            let applied =
-                self.policies.update_policy(&self.env, &container, attached, policy.clone()).await;
+            let applied = policies.update_policy(env, &container, attached, policy.clone()).await;
             synced = attached.record_err("failed to apply the policy labels", applied).and(synced);
         }
         if let Some(stop) = stop {
-            self.remember_stop(id, stop, now);
+            remember_stop(env, id, stop, now);
         }
         let name = container.name.trim_start_matches('/');
         let mut notes = label_notes(name, labels);
         if let Some(spec) = service_spec(name, labels) {
-            let backends =
-                Backends { env: &self.env, services: &self.services, publisher: &self.publisher };
+            let backends = Backends { env, services, publisher };
             let joined =
                 backends.join_services(&spec, &mut endpoints, (health, pending.has_failed));
             synced = joined.await.and(synced);
@@ -69,17 +67,17 @@ impl Plugin {
             notes.extend(mistakes.into_iter().map(Note::fault));
         }
         for attached in &mut endpoints {
-            let weighed = self.starting.update_weight(&self.env, id, attached, health).await;
+            let weighed = starting.update_weight(env, id, attached, health).await;
             synced = attached
                 .record_err("failed to update the container's load-balancing weight", weighed)
                 .and(synced);
         }
-        notes.extend(self.policies.misplaced_notes(id, labels).await);
+        notes.extend(policies.misplaced_notes(id, labels).await);
         if let Some(first) = endpoints.first_mut() {
             first.notes.extend(notes);
         }
         for attached in endpoints {
-            self.env.notes.set(&attached.key, name, attached.notes);
+            env.notes.set(&attached.key, name, attached.notes);
         }
         synced
     }
@@ -97,70 +95,9 @@ impl Plugin {
             }
             container => container?,
         };
-        self.env.inventory.put(id, Some(self.container_info(&container).await?));
-        let endpoints = self.endpoints(&container).await?;
+        self.env.inventory.put(id, Some(container_info(&self.env, &container).await?));
+        let endpoints = endpoints(&self.env, &container).await?;
         Ok((!endpoints.is_empty()).then_some((container, endpoints)))
-    }
-
-    /// Records the ports of a new container.
-    pub(crate) async fn inspect_created_container(&self, id: &str) {
-        let described =
-            async { self.container_info(&self.env.engine.container(id).await?).await }.await;
-        if let Err(error) = &described {
-            tracing::debug!(container = id, %error, "failed to inspect a new container");
-        }
-        self.env.inventory.add(id, described.ok());
-    }
-
-    async fn container_info(&self, container: &Container) -> Result<ContainerInfo> {
-        let is_ours = |id: &str| self.env.state.network(id).is_some();
-        let joined = &container.network_settings.networks;
-        let needs_order = joined.len() > 1 && joined.values().any(|on| is_ours(&on.network_id));
-        let networks = if needs_order { self.env.engine.networks().await? } else { Vec::new() };
-        let is_internal = |id: &str| networks.iter().any(|it| it.id == id && it.spec.internal);
-        let mut info = ContainerInfo::from_container(container, is_ours, is_internal);
-        info.bypasses = bypasses(container, |id| self.env.state.is_overlay(id));
-        Ok(info)
-    }
-
-    /// Registers a starting container's name before its process runs. Docker reports the aliases only after
-    /// the start.
-    async fn register_name_early(&self, container: &str, network: &str) -> Result<()> {
-        let there = self.env.engine.network(network).await?.containers;
-        let Some(endpoint) = there.get(container) else { return Ok(()) };
-        let Some(listed) = self.env.engine.container_summary(container).await? else {
-            return Ok(());
-        };
-        let host = &self.env.local_node().await?.name;
-        let dns_names = dns_names((listed.name(), &listed.id), &listed.labels, &[], host);
-        self.set_names(&endpoint_key(&endpoint.endpoint_id), dns_names).await
-    }
-
-    /// The endpoints of a running container, with internal networks last.
-    async fn endpoints(&self, container: &Container) -> Result<Vec<ContainerEndpoint>> {
-        let mut endpoints = Vec::new();
-        let networks = container.network_settings.networks.values();
-        for on in networks.filter(|_| container.state.running) {
-            let ContainerNetwork { network_id, endpoint_id, .. } = on;
-            let Some(known) = self.env.state.network(network_id) else { continue };
-            let key = endpoint_key(endpoint_id);
-            let endpoint = match self.env.node.endpoint(&key).await {
-                Err(error) if is_not_found(&error) => continue,
-                endpoint => endpoint?,
-            };
-            let (aliases, notes) = (on.names(), Vec::new());
-            let (is_internal, is_local) = (known.definition.internal, known.is_local());
-            endpoints.push(ContainerEndpoint {
-                key,
-                endpoint,
-                aliases,
-                is_internal,
-                is_local,
-                notes,
-            });
-        }
-        endpoints.sort_by_key(|attached| attached.is_internal);
-        Ok(endpoints)
     }
 
     /// Sets the health and the names of an endpoint.
@@ -176,7 +113,7 @@ impl Plugin {
             let sandbox = container.network_settings.sandbox_key.clone();
             self.hand_overs.start(&self.env, key.clone(), sandbox);
         }
-        self.set_health(key, endpoint, health).await?;
+        set_health(&self.env, key, endpoint, health).await?;
         let (labels, host) = (&container.config.labels, &self.env.local_node().await?.name);
         let mut wanted = dns_names((&container.name, &container.id), labels, aliases, host);
         notes.append(&mut wanted.notes);
@@ -185,45 +122,98 @@ impl Plugin {
             return Ok(());
         }
         let name = wanted.name.clone();
-        self.set_names(key, wanted).await?;
+        set_names(&self.env, key, wanted).await?;
         endpoint.name = name;
         Ok(())
     }
+}
 
-    async fn set_health(&self, key: &str, endpoint: &Endpoint, health: Health) -> Result<()> {
-        let status = match health {
-            Health::Healthy => "healthy",
-            Health::Unhealthy => "unhealthy",
-            // A starting container keeps its initial health.
-            Health::Starting => return Ok(()),
+/// Records the ports of a new container.
+pub(crate) async fn inspect_created_container(env: &Env, id: &str) {
+    let described = async { container_info(env, &env.engine.container(id).await?).await }.await;
+    if let Err(error) = &described {
+        tracing::debug!(container = id, %error, "failed to inspect a new container");
+    }
+    env.inventory.add(id, described.ok());
+}
+
+async fn container_info(env: &Env, container: &Container) -> Result<ContainerInfo> {
+    let is_ours = |id: &str| env.state.network(id).is_some();
+    let joined = &container.network_settings.networks;
+    let needs_order = joined.len() > 1 && joined.values().any(|on| is_ours(&on.network_id));
+    let networks = if needs_order { env.engine.networks().await? } else { Vec::new() };
+    let is_internal = |id: &str| networks.iter().any(|it| it.id == id && it.spec.internal);
+    let mut info = ContainerInfo::from_container(container, is_ours, is_internal);
+    info.bypasses = bypasses(container, |id| env.state.is_overlay(id));
+    Ok(info)
+}
+
+/// Registers a starting container's name before its process runs. Docker reports the aliases only after
+/// the start.
+async fn register_name_early(env: &Env, container: &str, network: &str) -> Result<()> {
+    let there = env.engine.network(network).await?.containers;
+    let Some(endpoint) = there.get(container) else { return Ok(()) };
+    let Some(listed) = env.engine.container_summary(container).await? else {
+        return Ok(());
+    };
+    let host = &env.local_node().await?.name;
+    let dns_names = dns_names((listed.name(), &listed.id), &listed.labels, &[], host);
+    set_names(env, &endpoint_key(&endpoint.endpoint_id), dns_names).await
+}
+
+/// The endpoints of a running container, with internal networks last.
+async fn endpoints(env: &Env, container: &Container) -> Result<Vec<ContainerEndpoint>> {
+    let mut endpoints = Vec::new();
+    let networks = container.network_settings.networks.values();
+    for on in networks.filter(|_| container.state.running) {
+        let ContainerNetwork { network_id, endpoint_id, .. } = on;
+        let Some(known) = env.state.network(network_id) else { continue };
+        let key = endpoint_key(endpoint_id);
+        let endpoint = match env.node.endpoint(&key).await {
+            Err(error) if is_not_found(&error) => continue,
+            endpoint => endpoint?,
         };
-        if endpoint.backend.as_ref().is_none_or(|backend| backend.health == status) {
-            return Ok(());
-        }
-        let change = ChangeBackend { health: Some(status.to_owned()), ..ChangeBackend::default() };
-        ignore_not_found(self.env.node.change_backend(key, &change).await)
+        let (aliases, notes) = (on.names(), Vec::new());
+        let (is_internal, is_local) = (known.definition.internal, known.is_local());
+        endpoints.push(ContainerEndpoint { key, endpoint, aliases, is_internal, is_local, notes });
     }
+    endpoints.sort_by_key(|attached| attached.is_internal);
+    Ok(endpoints)
+}
 
-    /// Sets an endpoint's name and aliases. The aliases are set even if the name is already taken.
-    async fn set_names(&self, key: &str, dns_names: DnsNames) -> Result<()> {
-        let (name, aliases) = (Some(dns_names.name), Some(dns_names.aliases.into_iter().collect()));
-        let mut change = ChangeEndpoint { name, aliases, ..ChangeEndpoint::default() };
-        let changed = self.env.node.change_endpoint(key, &change).await;
-        if changed.as_ref().is_err_and(|error| !is_not_found(error)) {
-            change.name = None;
-            ignore_not_found(self.env.node.change_endpoint(key, &change).await)?;
-        }
-        ignore_not_found(changed)
+async fn set_health(env: &Env, key: &str, endpoint: &Endpoint, health: Health) -> Result<()> {
+    let status = match health {
+        Health::Healthy => "healthy",
+        Health::Unhealthy => "unhealthy",
+        // A starting container keeps its initial health.
+        Health::Starting => return Ok(()),
+    };
+    if endpoint.backend.as_ref().is_none_or(|backend| backend.health == status) {
+        return Ok(());
     }
+    let change = ChangeBackend { health: Some(status.to_owned()), ..ChangeBackend::default() };
+    ignore_not_found(env.node.change_backend(key, &change).await)
+}
 
-    /// Persists a stop signal across restarts of netnode, because Docker has no "stopping" state to query.
-    fn remember_stop(&self, id: &str, stop: StopPeriod, now: SystemTime) {
-        let stored = self.env.state.change(|all| {
-            all.stops.retain(|_, stop| !stop.has_expired(now));
-            all.stops.insert(id.to_owned(), stop);
-        });
-        if let Err(error) = stored {
-            tracing::warn!(container = id, %error, "failed to record that a container is stopping");
-        }
+/// Sets an endpoint's name and aliases. The aliases are set even if the name is already taken.
+async fn set_names(env: &Env, key: &str, dns_names: DnsNames) -> Result<()> {
+    let (name, aliases) = (Some(dns_names.name), Some(dns_names.aliases.into_iter().collect()));
+    let mut change = ChangeEndpoint { name, aliases, ..ChangeEndpoint::default() };
+    let changed = env.node.change_endpoint(key, &change).await;
+    if changed.as_ref().is_err_and(|error| !is_not_found(error)) {
+        change.name = None;
+        ignore_not_found(env.node.change_endpoint(key, &change).await)?;
+    }
+    ignore_not_found(changed)
+}
+
+/// Persists a stop signal across restarts of netnode, because Docker has no "stopping" state to query.
+fn remember_stop(env: &Env, id: &str, stop: StopPeriod, now: SystemTime) {
+    let stored = env.state.change(|all| {
+        all.stops.retain(|_, stop| !stop.has_expired(now));
+        all.stops.insert(id.to_owned(), stop);
+    });
+    if let Err(error) = stored {
+        tracing::warn!(container = id, %error, "failed to record that a container is stopping");
     }
 }

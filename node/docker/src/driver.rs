@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 
 use crate::{
     Plugin,
+    env::Env,
     error::{Result, ignore_not_found, is_not_found},
     hand_over::HOST_NETNS,
     keys::{endpoint_key, placeholder_name, reservation_key},
@@ -25,7 +26,7 @@ impl Plugin {
         request: &protocol::CreateEndpoint,
     ) -> Result<Interface> {
         let network = self.registry.register_network(&self.env, &request.network_id).await?;
-        let endpoint = match self.attach_endpoint(&network, request).await {
+        let endpoint = match attach_endpoint(&self.env, &network, request).await {
             // The network was removed from the cluster, but a Docker container still needs it. Recreate it.
             Err(error) if is_not_found(&error) => {
                 self.env.state.change(|all| {
@@ -33,7 +34,7 @@ impl Plugin {
                 })?;
                 let network =
                     self.registry.register_network(&self.env, &request.network_id).await?;
-                self.attach_endpoint(&network, request).await?
+                attach_endpoint(&self.env, &network, request).await?
             }
             entered => entered?,
         };
@@ -47,40 +48,6 @@ impl Plugin {
             address_v6: of_family(true, address_v6),
             mac_address: if mac_address.is_empty() { endpoint.mac.clone() } else { String::new() },
         })
-    }
-
-    /// Creates an endpoint, or takes over the endpoint with which the IPAM driver reserved the addresses.
-    async fn attach_endpoint(
-        &self,
-        network: &str,
-        request: &protocol::CreateEndpoint,
-    ) -> Result<Endpoint, ClientError> {
-        let Interface { address, address_v6, mac_address } = &request.interface;
-        let key = endpoint_key(&request.endpoint_id);
-        let addresses: Vec<String> = [address, address_v6]
-            .into_iter()
-            .filter(|address| !address.is_empty())
-            .map(|address| strip_prefix_len(address).to_owned())
-            .collect();
-        if !addresses.is_empty() {
-            let reserved = reservation_key(network, mac_address);
-            let change = ChangeEndpoint { key: Some(key.clone()), ..ChangeEndpoint::default() };
-            match self.env.node.change_endpoint(&reserved, &change).await {
-                Err(error) if is_not_found(&error) => {}
-                taken_over => return taken_over,
-            }
-        }
-        let wanted = AttachEndpoint {
-            network: network.to_owned(),
-            name: placeholder_name(&request.endpoint_id),
-            addresses,
-            mac: Some(mac_address.clone()).filter(|mac| !mac.is_empty()),
-            netns: HOST_NETNS.to_owned(),
-            key: Some(key),
-            hand_over: true,
-            ..AttachEndpoint::default()
-        };
-        self.env.node.attach_endpoint(&wanted).await
     }
 
     pub(crate) async fn join(&self, request: protocol::Join) -> Result<Value> {
@@ -122,4 +89,38 @@ impl Plugin {
         self.starting.forget(&key);
         ignore_not_found(self.env.node.remove_endpoint(&key).await)
     }
+}
+
+/// Creates an endpoint, or takes over the endpoint with which the IPAM driver reserved the addresses.
+async fn attach_endpoint(
+    env: &Env,
+    network: &str,
+    request: &protocol::CreateEndpoint,
+) -> Result<Endpoint, ClientError> {
+    let Interface { address, address_v6, mac_address } = &request.interface;
+    let key = endpoint_key(&request.endpoint_id);
+    let addresses: Vec<String> = [address, address_v6]
+        .into_iter()
+        .filter(|address| !address.is_empty())
+        .map(|address| strip_prefix_len(address).to_owned())
+        .collect();
+    if !addresses.is_empty() {
+        let reserved = reservation_key(network, mac_address);
+        let change = ChangeEndpoint { key: Some(key.clone()), ..ChangeEndpoint::default() };
+        match env.node.change_endpoint(&reserved, &change).await {
+            Err(error) if is_not_found(&error) => {}
+            taken_over => return taken_over,
+        }
+    }
+    let wanted = AttachEndpoint {
+        network: network.to_owned(),
+        name: placeholder_name(&request.endpoint_id),
+        addresses,
+        mac: Some(mac_address.clone()).filter(|mac| !mac.is_empty()),
+        netns: HOST_NETNS.to_owned(),
+        key: Some(key),
+        hand_over: true,
+        ..AttachEndpoint::default()
+    };
+    env.node.attach_endpoint(&wanted).await
 }

@@ -14,7 +14,9 @@ use tokio::{
 
 use crate::{
     Plugin,
+    containers::inspect_created_container,
     engine::{Actor, ContainerSummary, EngineError, Event, Events},
+    env::Env,
     error::{CallError, Result, ignore_not_found},
     health::STOP_TIMEOUT,
     keys::{KEY, RESERVATION_PREFIX, endpoint_key},
@@ -73,7 +75,7 @@ impl Plugin {
 
     async fn follow_events(self: Arc<Self>, mut events: Events) {
         let (mut queue, mut work) = (SyncQueue::default(), JoinSet::new());
-        work.spawn(self.clone().missed_signals());
+        work.spawn(missed_signals(self.env.clone()));
         work.spawn(self.clone().watch_starting());
         let [mut to_list, mut to_clean] = [RESYNC_INTERVAL, self.env.cleanup_period].map(interval);
         to_list.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -97,14 +99,14 @@ impl Plugin {
                     Ok(TaskResult::Finished) => {}
                     Err(_) => queue.reset_after_panic(),
                 },
-                _ = to_list.tick() => drop(work.spawn(self.clone().resync_all())),
-                _ = to_clean.tick() => drop(work.spawn(self.clone().remove_orphans())),
+                _ = to_list.tick() => drop(work.spawn(resync_all(self.env.clone()))),
+                _ = to_clean.tick() => drop(work.spawn(remove_orphans(self.env.clone()))),
                 event = events.next(), if queue.has_room() => match event {
                     Ok(event) => {
                         if (&*event.kind, &*event.action) == ("container", "create") && work.len() < MAX_TASKS {
-                            work.spawn(self.clone().inspect_task(event.actor.clone()));
+                            work.spawn(inspect_task(self.env.clone(), event.actor.clone()));
                         }
-                        self.handle_event(event, &mut queue);
+                        handle_event(&self.env, event, &mut queue);
                     }
                     Err(error) => {
                         tracing::info!(%error, "disconnected from Docker");
@@ -127,154 +129,143 @@ impl Plugin {
         )
     }
 
-    /// Adds a new container to the inventory. Bypasses the sync queue, because the inspection blocks if the
-    /// container starts immediately, which would delay the early registration of its name.
-    fn inspect_task(
-        self: Arc<Self>,
-        Actor { id, attributes }: Actor,
-    ) -> impl Future<Output = TaskResult> {
-        let name = attributes.get("name").map_or("", String::as_str);
-        if let Some(spec) = names::service_spec(name, &attributes) {
-            self.env.inventory.record_created(&id, spec.service);
-        }
-        async move {
-            self.inspect_created_container(&id).await;
-            TaskResult::Finished
-        }
-    }
-
     async fn watch_starting(self: Arc<Self>) -> TaskResult {
         TaskResult::WeightsOutdated(self.starting.outdated_weights(&self.env).await)
     }
+}
 
-    fn handle_event(&self, event: Event, queue: &mut SyncQueue) {
-        let Event { kind, action, actor, .. } = &event;
-        // Labels are among the attributes of a container's event.
-        let has_labels = names::service_spec("", &actor.attributes).is_some()
-            || names::netnode_labels(&actor.attributes).next().is_some();
-        match (kind.as_str(), action.as_str()) {
-            ("network", "connect" | "disconnect") => {
-                let is_ours = self.env.state.network(&actor.id).is_some();
-                if let Some(container) = actor.attributes.get("container") {
-                    let connects_to =
-                        Some(actor.id.clone()).filter(|_| is_ours && action == "connect");
-                    queue.enqueue(
-                        container.clone(),
-                        PendingEvents { connects_to, ..PendingEvents::default() },
-                    );
-                }
-                if is_ours {
-                    self.env.containers_changed.notify_one();
-                }
-            }
-            ("network", "create" | "destroy") => self.env.networks_changed.notify_one(),
-            ("container", "create" | "start" | "die" | "destroy") => {
-                if has_labels {
-                    self.env.containers_changed.notify_one();
-                }
-                // Sync on `start` too. If a container was starting when the event stream opened, both the
-                // stream's `connect` events and the list of running containers miss it.
-                if action == "start" || action == "destroy" {
-                    queue.enqueue(event.actor.id, PendingEvents::default());
-                }
-            }
-            ("container", "kill") => queue.enqueue(actor.id.clone(), pending_signal(&event)),
-            ("container", "pause" | "unpause" | "rename") => {
-                queue.enqueue(event.actor.id, PendingEvents::default());
-            }
-            ("container", action) if action.starts_with("health_status") => {
-                queue.enqueue(event.actor.id, PendingEvents::default());
-            }
-            _ => {}
-        }
-    }
-
-    /// Searches Docker's event history for signals sent before the event stream was opened.
-    async fn missed_signals(self: Arc<Self>) -> TaskResult {
-        let now = SystemTime::now();
-        let since = now.checked_sub(STOP_TIMEOUT).unwrap_or(now);
-        let read = || async {
-            let kills = self.env.engine.kill_events(since..now).await;
-            self.env
-                .notes
-                .record_attempt("read past stop signals from Docker", kills.as_ref().err());
-            kills
-        };
-        let kills = retry::until_ok(RECONNECT_DELAY, read).await;
-        TaskResult::NeedsSync(
-            kills.iter().map(|kill| (kill.actor.id.clone(), pending_signal(kill))).collect(),
-        )
-    }
-
-    /// Requests a sync of all containers, because events may have been missed or names may have become free.
-    async fn resync_all(self: Arc<Self>) -> TaskResult {
-        let log = |error| tracing::debug!(%error, "failed to list Docker's containers");
-        let list = || async { self.env.engine.containers().await.map_err(log) };
-        let all = retry::until_ok(RECONNECT_DELAY, list).await;
-        let has_service = |container: &ContainerSummary| {
-            names::service_spec(container.name(), &container.labels).is_some()
-        };
-        let (running, stopped): (Vec<_>, Vec<_>) =
-            all.into_iter().partition(ContainerSummary::is_running);
-        let mut wanted = self
-            .env
-            .inventory
-            .begin_resync(&running.into_iter().map(|container| container.id).collect());
-        wanted.extend(stopped.into_iter().filter(has_service).map(|container| container.id));
-        TaskResult::NeedsSync(wanted.into_iter().map(|id| (id, PendingEvents::default())).collect())
-    }
-
-    /// Removes orphaned endpoints, which Docker leaves behind when it crashes or stops retrying a request.
-    async fn remove_orphans(self: Arc<Self>) -> TaskResult {
-        let removed = async {
-            let before = self.orphaned_endpoints().await?;
-            if before.is_empty() {
-                return Ok::<_, CallError>(());
-            }
-            sleep(FORGOTTEN_AFTER).await;
-            for key in self.orphaned_endpoints().await?.intersection(&before) {
-                tracing::info!(
-                    endpoint = key,
-                    "removing an endpoint that no longer exists in Docker"
+fn handle_event(env: &Env, event: Event, queue: &mut SyncQueue) {
+    let Event { kind, action, actor, .. } = &event;
+    // Labels are among the attributes of a container's event.
+    let has_labels = names::service_spec("", &actor.attributes).is_some()
+        || names::netnode_labels(&actor.attributes).next().is_some();
+    match (kind.as_str(), action.as_str()) {
+        ("network", "connect" | "disconnect") => {
+            let is_ours = env.state.network(&actor.id).is_some();
+            if let Some(container) = actor.attributes.get("container") {
+                let connects_to = Some(actor.id.clone()).filter(|_| is_ours && action == "connect");
+                queue.enqueue(
+                    container.clone(),
+                    PendingEvents { connects_to, ..PendingEvents::default() },
                 );
-                ignore_not_found(self.env.node.remove_endpoint(key).await)?;
             }
-            Ok(())
-        };
-        let error = removed.await.err();
-        self.env.notes.record_attempt("remove endpoints that no longer exist in Docker", error);
+            if is_ours {
+                env.containers_changed.notify_one();
+            }
+        }
+        ("network", "create" | "destroy") => env.networks_changed.notify_one(),
+        ("container", "create" | "start" | "die" | "destroy") => {
+            if has_labels {
+                env.containers_changed.notify_one();
+            }
+            // Sync on `start` too. If a container was starting when the event stream opened, both the
+            // stream's `connect` events and the list of running containers miss it.
+            if action == "start" || action == "destroy" {
+                queue.enqueue(event.actor.id, PendingEvents::default());
+            }
+        }
+        ("container", "kill") => queue.enqueue(actor.id.clone(), pending_signal(&event)),
+        ("container", "pause" | "unpause" | "rename") => {
+            queue.enqueue(event.actor.id, PendingEvents::default());
+        }
+        ("container", action) if action.starts_with("health_status") => {
+            queue.enqueue(event.actor.id, PendingEvents::default());
+        }
+        _ => {}
+    }
+}
+
+/// Adds a new container to the inventory. Bypasses the sync queue, because the inspection blocks if the
+/// container starts immediately, which would delay the early registration of its name.
+fn inspect_task(
+    env: Arc<Env>,
+    Actor { id, attributes }: Actor,
+) -> impl Future<Output = TaskResult> {
+    let name = attributes.get("name").map_or("", String::as_str);
+    if let Some(spec) = names::service_spec(name, &attributes) {
+        env.inventory.record_created(&id, spec.service);
+    }
+    async move {
+        inspect_created_container(&env, &id).await;
         TaskResult::Finished
     }
+}
 
-    /// The keys of endpoints that exist in netnode but not in Docker.
-    async fn orphaned_endpoints(&self) -> Result<BTreeSet<String>> {
-        // Query netnode before Docker, so that an endpoint created in between is not mistaken for an orphan.
-        let ours = self.env.node.endpoints().await?.into_iter().filter_map(|endpoint| endpoint.key);
-        let ours: Vec<_> = ours
-            .filter(|key| key.starts_with(KEY) || key.starts_with(RESERVATION_PREFIX))
-            .collect();
-        if ours.is_empty() {
-            return Ok(BTreeSet::new());
-        }
-        let endpoints = self.docker_endpoint_keys().await?;
-        Ok(ours.into_iter().filter(|key| !endpoints.contains(key)).collect())
-    }
+/// Searches Docker's event history for signals sent before the event stream was opened.
+async fn missed_signals(env: Arc<Env>) -> TaskResult {
+    let now = SystemTime::now();
+    let since = now.checked_sub(STOP_TIMEOUT).unwrap_or(now);
+    let read = || async {
+        let kills = env.engine.kill_events(since..now).await;
+        env.notes.record_attempt("read past stop signals from Docker", kills.as_ref().err());
+        kills
+    };
+    let kills = retry::until_ok(RECONNECT_DELAY, read).await;
+    TaskResult::NeedsSync(
+        kills.iter().map(|kill| (kill.actor.id.clone(), pending_signal(kill))).collect(),
+    )
+}
 
-    /// The keys of the endpoints that the engine has on our networks.
-    async fn docker_endpoint_keys(&self) -> Result<BTreeSet<String>> {
-        let mut endpoints = BTreeSet::new();
-        // The stored networks would not do: if their file was lost, every endpoint would count as an orphan.
-        for network in
-            self.env.engine.networks().await?.iter().filter(|it| it.driver == self.env.driver)
-        {
-            let there = match self.env.engine.network(&network.id).await {
-                Err(error) if error.is_not_found() => continue,
-                there => there?,
-            };
-            endpoints.extend(there.containers.values().map(|it| endpoint_key(&it.endpoint_id)));
+/// Requests a sync of all containers, because events may have been missed or names may have become free.
+async fn resync_all(env: Arc<Env>) -> TaskResult {
+    let log = |error| tracing::debug!(%error, "failed to list Docker's containers");
+    let list = || async { env.engine.containers().await.map_err(log) };
+    let all = retry::until_ok(RECONNECT_DELAY, list).await;
+    let has_service = |container: &ContainerSummary| {
+        names::service_spec(container.name(), &container.labels).is_some()
+    };
+    let (running, stopped): (Vec<_>, Vec<_>) =
+        all.into_iter().partition(ContainerSummary::is_running);
+    let mut wanted =
+        env.inventory.begin_resync(&running.into_iter().map(|container| container.id).collect());
+    wanted.extend(stopped.into_iter().filter(has_service).map(|container| container.id));
+    TaskResult::NeedsSync(wanted.into_iter().map(|id| (id, PendingEvents::default())).collect())
+}
+
+/// Removes orphaned endpoints, which Docker leaves behind when it crashes or stops retrying a request.
+async fn remove_orphans(env: Arc<Env>) -> TaskResult {
+    let removed = async {
+        let before = orphaned_endpoints(&env).await?;
+        if before.is_empty() {
+            return Ok::<_, CallError>(());
         }
-        Ok(endpoints)
+        sleep(FORGOTTEN_AFTER).await;
+        for key in orphaned_endpoints(&env).await?.intersection(&before) {
+            tracing::info!(endpoint = key, "removing an endpoint that no longer exists in Docker");
+            ignore_not_found(env.node.remove_endpoint(key).await)?;
+        }
+        Ok(())
+    };
+    let error = removed.await.err();
+    env.notes.record_attempt("remove endpoints that no longer exist in Docker", error);
+    TaskResult::Finished
+}
+
+/// The keys of endpoints that exist in netnode but not in Docker.
+async fn orphaned_endpoints(env: &Env) -> Result<BTreeSet<String>> {
+    // Query netnode before Docker, so that an endpoint created in between is not mistaken for an orphan.
+    let ours = env.node.endpoints().await?.into_iter().filter_map(|endpoint| endpoint.key);
+    let ours: Vec<_> =
+        ours.filter(|key| key.starts_with(KEY) || key.starts_with(RESERVATION_PREFIX)).collect();
+    if ours.is_empty() {
+        return Ok(BTreeSet::new());
     }
+    let endpoints = docker_endpoint_keys(env).await?;
+    Ok(ours.into_iter().filter(|key| !endpoints.contains(key)).collect())
+}
+
+/// The keys of the endpoints that the engine has on our networks.
+async fn docker_endpoint_keys(env: &Env) -> Result<BTreeSet<String>> {
+    let mut endpoints = BTreeSet::new();
+    // The stored networks would not do: if their file was lost, every endpoint would count as an orphan.
+    for network in env.engine.networks().await?.iter().filter(|it| it.driver == env.driver) {
+        let there = match env.engine.network(&network.id).await {
+            Err(error) if error.is_not_found() => continue,
+            there => there?,
+        };
+        endpoints.extend(there.containers.values().map(|it| endpoint_key(&it.endpoint_id)));
+    }
+    Ok(endpoints)
 }
 
 fn pending_signal(kill: &Event) -> PendingEvents {
