@@ -11,7 +11,7 @@ use crate::{
     container_endpoint::ContainerEndpoint,
     engine::{Container, ContainerNetwork},
     env::Env,
-    error::{Result, ignore_not_found, is_not_found},
+    error::{Result, if_found, ignore_not_found, is_not_found},
     hand_over::HOST_NETNS,
     health::{Health, StopPeriod, health},
     inventory::{ContainerInfo, docker_ports},
@@ -87,13 +87,10 @@ impl Plugin {
         &self,
         id: &str,
     ) -> Result<Option<(Container, Vec<ContainerEndpoint>)>> {
-        let container = match self.env.engine.container(id).await {
-            Err(error) if error.is_not_found() => {
-                self.env.inventory.put(id, None);
-                self.policies.forget(id);
-                return Ok(None);
-            }
-            container => container?,
+        let Some(container) = if_found(self.env.engine.container(id).await)? else {
+            self.env.inventory.put(id, None);
+            self.policies.forget(id);
+            return Ok(None);
         };
         self.env.inventory.put(id, Some(container_info(&self.env, &container).await?));
         let endpoints = endpoints(&self.env, &container).await?;
@@ -169,10 +166,7 @@ async fn endpoints(env: &Env, container: &Container) -> Result<Vec<ContainerEndp
         let ContainerNetwork { network_id, endpoint_id, .. } = on;
         let Some(known) = env.state.network(network_id) else { continue };
         let key = endpoint_key(endpoint_id);
-        let endpoint = match env.node.endpoint(&key).await {
-            Err(error) if is_not_found(&error) => continue,
-            endpoint => endpoint?,
-        };
+        let Some(endpoint) = if_found(env.node.endpoint(&key).await)? else { continue };
         let (aliases, notes) = (on.names(), Vec::new());
         let (is_internal, is_local) = (known.definition.internal, known.is_local());
         endpoints.push(ContainerEndpoint { key, endpoint, aliases, is_internal, is_local, notes });

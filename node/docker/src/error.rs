@@ -2,6 +2,7 @@
 
 use std::io;
 
+use hyper::StatusCode;
 use netnode_api::{client::ClientError, error::Code};
 
 use crate::engine::EngineError;
@@ -38,15 +39,22 @@ pub(crate) fn with_hint(error: &ClientError) -> String {
     }
 }
 
-pub(crate) fn is_not_found(error: &ClientError) -> bool {
-    let ClientError::Refused(problem) = error else { return false };
-    problem.code == Code::NotFound
+/// Converts a "not found" error of netnode or Docker into `None`.
+pub(crate) fn if_found<T>(result: Result<T, impl Into<CallError>>) -> Result<Option<T>> {
+    match result.map_err(Into::into) {
+        Err(CallError::Node(error)) if is_not_found(&error) => Ok(None),
+        Err(CallError::Engine(EngineError::Refused { status: StatusCode::NOT_FOUND, .. })) => {
+            Ok(None)
+        }
+        result => result.map(Some),
+    }
 }
 
 /// Treats "not found" as success. After a crash, Docker deletes endpoints that no longer exist.
 pub(crate) fn ignore_not_found<T>(done: Result<T, ClientError>) -> Result<()> {
-    match done {
-        Err(error) if !is_not_found(&error) => Err(error.into()),
-        _ => Ok(()),
-    }
+    if_found(done).map(drop)
+}
+
+pub(crate) fn is_not_found(error: &ClientError) -> bool {
+    matches!(error, ClientError::Refused(problem) if problem.code == Code::NotFound)
 }

@@ -17,7 +17,7 @@ use crate::{
     containers::inspect_created_container,
     engine::{Actor, ContainerSummary, EngineError, Event, Events},
     env::Env,
-    error::{CallError, Result, ignore_not_found},
+    error::{CallError, Result, if_found, ignore_not_found},
     health::STOP_TIMEOUT,
     keys::{KEY, RESERVATION_PREFIX, endpoint_key},
     names,
@@ -259,10 +259,7 @@ async fn docker_endpoint_keys(env: &Env) -> Result<BTreeSet<String>> {
     let mut endpoints = BTreeSet::new();
     // The stored networks would not do: if their file was lost, every endpoint would count as an orphan.
     for network in env.engine.networks().await?.iter().filter(|it| it.driver == env.driver) {
-        let there = match env.engine.network(&network.id).await {
-            Err(error) if error.is_not_found() => continue,
-            there => there?,
-        };
+        let Some(there) = if_found(env.engine.network(&network.id).await)? else { continue };
         endpoints.extend(there.containers.values().map(|it| endpoint_key(&it.endpoint_id)));
     }
     Ok(endpoints)

@@ -2,7 +2,6 @@
 //! first container starts.
 
 use netnode_api::{
-    client::ClientError,
     endpoints::Endpoint,
     node::MemberState,
     services::{CreateService, Service},
@@ -11,7 +10,7 @@ use tokio::sync::Mutex;
 
 use crate::{
     env::Env,
-    error::{CallError, Result, ignore_not_found, is_not_found},
+    error::{CallError, Result, if_found, ignore_not_found},
     names::{SERVICE_LABEL, ServiceSpec},
     networks::MANAGED_LABEL,
     ports, retry, tables, vips,
@@ -62,17 +61,13 @@ impl Services {
                 }
             }
             create.network.clone_from(&endpoint.network);
-            Ok(self.create_service(env, create).await?)
+            self.create_service(env, create).await
         };
         retry::while_exists(MAX_CREATE_RETRIES, attempt).await
     }
 
     /// Creates a service, if possible with virtual addresses that no container will ask for.
-    async fn create_service(
-        &self,
-        env: &Env,
-        create: CreateService,
-    ) -> Result<Service, ClientError> {
+    async fn create_service(&self, env: &Env, create: CreateService) -> Result<Service> {
         let mut known = env.state.snapshot().networks.into_values();
         let definition = known
             .find(|known| known.network.as_ref() == Some(&create.network))
@@ -91,16 +86,14 @@ impl Services {
                 return Ok(created);
             }
         }
-        env.node.create_service(&create).await
+        Ok(env.node.create_service(&create).await?)
     }
 }
 
 /// Looks up a service by its exact name, never by ID.
 pub(crate) async fn find(env: &Env, name: &str) -> Result<Option<Service>> {
-    match env.node.service(name).await {
-        Err(error) if is_not_found(&error) => Ok(None),
-        found => Ok(Some(found?.service).filter(|service| service.name == name)),
-    }
+    let found = if_found(env.node.service(name).await)?;
+    Ok(found.map(|found| found.service).filter(|service| service.name == name))
 }
 
 /// Removes a service whose containers have moved to `networks`. Returns false if the service is still

@@ -257,12 +257,6 @@ impl Events {
     }
 }
 
-impl EngineError {
-    pub(crate) fn is_not_found(&self) -> bool {
-        matches!(self, Self::Refused { status: StatusCode::NOT_FOUND, .. })
-    }
-}
-
 /// Encodes filters as a query parameter. They need escaping because names can contain any character.
 fn filters_query(wanted: &Value) -> String {
     format!("filters={}", utf8_percent_encode(&wanted.to_string(), NON_ALPHANUMERIC))
