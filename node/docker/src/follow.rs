@@ -3,11 +3,10 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use netnode_api::rows::Operation;
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    engine::{EngineError, Spec},
+    engine::EngineError,
     env::Env,
     error::{CallError, Result, ignore_not_found},
     networks::MANAGED_LABEL,
@@ -20,7 +19,7 @@ use crate::{
 
 /// The name of the cluster's network table.
 const NETWORKS_TABLE: &str = "networks";
-/// The table of [`Claim`]s. The key is `NETWORK/NODE`, and the value is the network's [`Spec`] on that node.
+/// The table of [`Claim`]s. The key is `NETWORK/NODE`, and the value is the network's configuration on that node.
 const CLAIMS_TABLE: &str = "docker-networks";
 /// The interval between reconciliations when no change is signalled.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(30);
@@ -104,7 +103,7 @@ async fn apply_step(env: &Env, registry: &Registry, step: Step) -> Result<bool> 
     match step {
         Step::Settle { id } => drop(registry.register_network(env, &id).await?),
         Step::Forget { id } => delete_network(env, &id).await?,
-        Step::Claim { network, spec } => claim(env, &network, &spec).await?,
+        Step::Claim { network, spec } => tables::put(env, CLAIMS_TABLE, &network, &spec).await?,
         Step::Create { network, spec } => {
             let id = registry.create_mirror(env, &spec).await?;
             tracing::info!(name = spec.name, network, "added a cluster network to Docker");
@@ -167,12 +166,6 @@ async fn release_claim(env: &Env, network: &str) -> Result<()> {
         tracing::info!(network, %error, "a network that was removed from Docker remains in the cluster");
     }
     Ok(())
-}
-
-async fn claim(env: &Env, network: &str, spec: &Spec) -> Result<()> {
-    let value = serde_json::to_vec(spec).map_err(EngineError::from)?;
-    let own = &env.local_node().await?.id;
-    Ok(tables::write(env, CLAIMS_TABLE, (network, own), Operation::Upsert, Some(value)).await?)
 }
 
 /// Reads all claims, and deletes the claims of departed nodes. Skips unparsable rows, which come from

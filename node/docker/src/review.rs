@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use netnode_api::{rows::Operation, services::Service};
+use netnode_api::services::Service;
 use tokio::{
     sync::Notify,
     time::{Instant, sleep, timeout_at},
@@ -14,7 +14,7 @@ use tokio::{
 
 use crate::{
     access::Policies,
-    engine::{ContainerSummary, EngineError},
+    engine::ContainerSummary,
     env::Env,
     error::{Result, ignore_not_found},
     keys::endpoint_key,
@@ -130,8 +130,7 @@ impl Review {
         }
         for (service, usage) in wanted {
             if self.written.get(&service) != Some(&usage) {
-                let value = serde_json::to_vec(&usage).map_err(EngineError::from)?;
-                tables::write(env, USAGE, (&service, own), Operation::Upsert, Some(value)).await?;
+                tables::put(env, USAGE, &service, &usage).await?;
                 self.written.insert(service, usage);
             }
         }

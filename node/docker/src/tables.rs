@@ -5,21 +5,22 @@ use std::{collections::BTreeSet, time::Duration};
 
 use netnode_api::{
     Payload,
-    client::ClientError,
     node::MemberState,
     rows::{Lifetime, Operation, Row, RowQuery, Write},
     services::Service,
 };
+use serde::Serialize;
 use tokio::{sync::Notify, time::sleep};
 
 use crate::{
+    engine::EngineError,
     env::Env,
     error::{Result, ignore_not_found},
     usage::{USAGE, Usages, listed_as},
 };
 
 /// The gossip scope that every node replicates.
-pub(crate) const CLUSTER_SCOPE: &str = "_cluster";
+const CLUSTER_SCOPE: &str = "_cluster";
 /// The delay before a watch is reopened.
 const WATCH_RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -43,26 +44,15 @@ pub(crate) async fn has_rows(env: &Env, table: &str) -> Result<bool> {
     Ok(env.node.rows(&query(table, "")).await?.next().await?.is_some())
 }
 
-pub(crate) async fn write(
-    env: &Env,
-    table: &str,
-    (subject, node): (&str, &str),
-    operation: Operation,
-    value: Option<Vec<u8>>,
-) -> Result<(), ClientError> {
-    let write = Write {
-        network: CLUSTER_SCOPE.to_owned(),
-        table: table.to_owned(),
-        lifetime: Lifetime::Cluster,
-        operation,
-        key: Payload(format!("{subject}/{node}").into_bytes()),
-        value: value.map(Payload),
-    };
-    env.node.write(&write).await.map(|_| ())
+/// Writes this node's row about `subject`.
+pub(crate) async fn put(env: &Env, table: &str, subject: &str, row: &impl Serialize) -> Result<()> {
+    let value = serde_json::to_vec(row).map_err(EngineError::from)?;
+    let write = write_request(table, subject, &env.local_node().await?.id, Some(value));
+    Ok(env.node.write(&write).await.map(drop)?)
 }
 
 pub(crate) async fn delete(env: &Env, table: &str, subject: &str, node: &str) -> Result<()> {
-    ignore_not_found(write(env, table, (subject, node), Operation::Delete, None).await)
+    ignore_not_found(env.node.write(&write_request(table, subject, node, None)).await)
 }
 
 /// Whether this node's replica of the cluster-wide scope is in sync.
@@ -102,5 +92,17 @@ fn query(table: &str, prefix: &str) -> RowQuery {
         lifetime: Some(Lifetime::Cluster),
         prefix: Some(prefix.to_owned()).filter(|prefix| !prefix.is_empty()),
         ..RowQuery::default()
+    }
+}
+
+/// The request that stores `value`, or deletes the row if there is no value.
+fn write_request(table: &str, subject: &str, node: &str, value: Option<Vec<u8>>) -> Write {
+    Write {
+        network: CLUSTER_SCOPE.to_owned(),
+        table: table.to_owned(),
+        lifetime: Lifetime::Cluster,
+        operation: if value.is_some() { Operation::Upsert } else { Operation::Delete },
+        key: Payload(format!("{subject}/{node}").into_bytes()),
+        value: value.map(Payload),
     }
 }
