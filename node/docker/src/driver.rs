@@ -17,24 +17,18 @@ use crate::{
     hand_over::HOST_NETNS,
     keys::{endpoint_key, placeholder_name, reservation_key},
     networks::{MACVLAN, strip_prefix_len},
-    protocol::{self, Interface},
+    protocol::{CreateEndpoint, EndpointRequest, Interface, Join},
 };
 
 impl Plugin {
-    pub(crate) async fn create_endpoint(
-        &self,
-        request: &protocol::CreateEndpoint,
-    ) -> Result<Interface> {
-        let network = self.registry.register_network(&self.env, &request.network_id).await?;
-        let endpoint = match attach_endpoint(&self.env, &network, request).await {
+    pub(crate) async fn create_endpoint(&self, request: &CreateEndpoint) -> Result<Value> {
+        let Self { env, registry, .. } = self;
+        let network = registry.register(env, &request.network_id).await?;
+        let endpoint = match attach_endpoint(env, &network, request).await {
             // The network was removed from the cluster, but a Docker container still needs it. Recreate it.
             Err(error) if is_not_found(&error) => {
-                self.env.state.change(|all| {
-                    all.networks.get_mut(&request.network_id).map(|known| known.network.take())
-                })?;
-                let network =
-                    self.registry.register_network(&self.env, &request.network_id).await?;
-                attach_endpoint(&self.env, &network, request).await?
+                let network = registry.register_again(env, &request.network_id).await?;
+                attach_endpoint(env, &network, request).await?
             }
             entered => entered?,
         };
@@ -43,18 +37,19 @@ impl Plugin {
             let mut own = endpoint.addresses.iter().filter(|own| own.contains(':') == v6);
             if given.is_empty() { own.next().cloned().unwrap_or_default() } else { String::new() }
         };
-        Ok(Interface {
+        let interface = Interface {
             address: of_family(false, address),
             address_v6: of_family(true, address_v6),
             mac_address: if mac_address.is_empty() { endpoint.mac.clone() } else { String::new() },
-        })
+        };
+        Ok(json!({ "Interface": interface }))
     }
 
-    pub(crate) async fn join(&self, request: protocol::Join) -> Result<Value> {
+    pub(crate) async fn join(&self, request: Join) -> Result<Value> {
         let key = endpoint_key(&request.endpoint_id);
         let endpoint = self.env.node.endpoint(&key).await?;
         self.policies.admit(&self.env, &request, &endpoint).await?;
-        let protocol::Join { network_id, sandbox_key, .. } = request;
+        let Join { network_id, sandbox_key, .. } = request;
         let is_new = self.env.state.change(|all| {
             let known = all.networks.get_mut(&network_id);
             known.is_some_and(|known| std::mem::take(&mut known.followed))
@@ -74,16 +69,16 @@ impl Plugin {
     }
 
     /// Removes netnode's DNS setup and rules from the sandbox before Docker moves the interface out.
-    pub(crate) async fn leave(&self, endpoint: &str) -> Result<()> {
-        let key = endpoint_key(endpoint);
+    pub(crate) async fn leave(&self, request: &EndpointRequest) -> Result<()> {
+        let key = endpoint_key(&request.endpoint_id);
         self.hand_overs.cancel(&key);
         let change =
             ChangeEndpoint { netns: Some(HOST_NETNS.to_owned()), ..ChangeEndpoint::default() };
         ignore_not_found(self.env.node.change_endpoint(&key, &change).await)
     }
 
-    pub(crate) async fn delete_endpoint(&self, endpoint: &str) -> Result<()> {
-        let key = endpoint_key(endpoint);
+    pub(crate) async fn delete_endpoint(&self, request: &EndpointRequest) -> Result<()> {
+        let key = endpoint_key(&request.endpoint_id);
         self.hand_overs.cancel(&key);
         self.env.notes.forget(&key);
         self.starting.forget(&key);
@@ -95,7 +90,7 @@ impl Plugin {
 async fn attach_endpoint(
     env: &Env,
     network: &str,
-    request: &protocol::CreateEndpoint,
+    request: &CreateEndpoint,
 ) -> Result<Endpoint, ClientError> {
     let Interface { address, address_v6, mac_address } = &request.interface;
     let key = endpoint_key(&request.endpoint_id);

@@ -101,7 +101,7 @@ async fn reconcile_networks(env: &Env, registry: &Registry) -> Result<Vec<String
 /// Returns whether the step changed anything.
 async fn apply_step(env: &Env, registry: &Registry, step: Step) -> Result<bool> {
     match step {
-        Step::Settle { id } => drop(registry.register_network(env, &id).await?),
+        Step::Settle { id } => drop(registry.register(env, &id).await?),
         Step::Forget { id } => delete_network(env, &id).await?,
         Step::Claim { network, spec } => tables::put(env, CLAIMS_TABLE, &network, &spec).await?,
         Step::Create { network, spec } => {

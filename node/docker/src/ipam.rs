@@ -65,8 +65,7 @@ async fn network_of_pool(env: &Env, registry: &Registry, pool: &str) -> Result<N
         .filter(|(_, known)| known.definition.subnets.iter().any(|subnet| subnet == pool));
     if let Some((id, _)) = new.next() {
         // Recreate the cluster network if it was removed while the Docker network remained.
-        env.state.change(|all| all.networks.get_mut(id).map(|known| known.network.take()))?;
-        registry.register_network(env, id).await?;
+        registry.register_again(env, id).await?;
     }
     let all = env.node.networks().await?;
     let gone = || {

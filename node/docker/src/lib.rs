@@ -234,28 +234,16 @@ impl Plugin {
         let (env, registry) = (&self.env, &self.registry);
         env.local_node().await?;
         match method {
-            "NetworkDriver.CreateNetwork" => registry.create_network(env, read(body)?).await?,
+            "NetworkDriver.CreateNetwork" => registry.create(env, read(body)?).await?,
             "NetworkDriver.DeleteNetwork" => {
                 let protocol::DeleteNetwork { network_id } = read(body)?;
                 follow::delete_network(env, &network_id).await?;
             }
-            "NetworkDriver.CreateEndpoint" => {
-                let interface = self.create_endpoint(&read(body)?).await?;
-                return Ok(json!({ "Interface": interface }));
-            }
+            "NetworkDriver.CreateEndpoint" => return self.create_endpoint(&read(body)?).await,
             "NetworkDriver.Join" => return self.join(read(body)?).await,
-            "NetworkDriver.Leave" => {
-                let protocol::EndpointRequest { endpoint_id } = read(body)?;
-                self.leave(&endpoint_id).await?;
-            }
-            "NetworkDriver.DeleteEndpoint" => {
-                let protocol::EndpointRequest { endpoint_id } = read(body)?;
-                self.delete_endpoint(&endpoint_id).await?;
-            }
-            "IpamDriver.RequestPool" => {
-                let pool = registry.request_pool(env, read(body)?).await?;
-                return Ok(json!({ "PoolID": pool, "Pool": pool, "Data": {} }));
-            }
+            "NetworkDriver.Leave" => self.leave(&read(body)?).await?,
+            "NetworkDriver.DeleteEndpoint" => self.delete_endpoint(&read(body)?).await?,
+            "IpamDriver.RequestPool" => return registry.request_pool(env, read(body)?).await,
             "IpamDriver.ReleasePool" => {
                 let protocol::ReleasePool { pool_id } = read(body)?;
                 registry.release_pool(env, &pool_id).await;

@@ -14,6 +14,7 @@ use netnode_api::{
     client::ClientError,
     networks::{CreateNetwork, Network},
 };
+use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
 use crate::{
@@ -53,11 +54,7 @@ pub(crate) struct Registry {
 impl Registry {
     /// Creates the cluster network immediately, so that errors reach the user. Docker reveals the network's
     /// name only after this call, so a provisional name is used unless an option specifies the name.
-    pub(crate) async fn create_network(
-        &self,
-        env: &Env,
-        request: protocol::CreateNetwork,
-    ) -> Result<()> {
+    pub(crate) async fn create(&self, env: &Env, request: protocol::CreateNetwork) -> Result<()> {
         let definition = self.pools.complete(definition(&request, &env.driver)?);
         let id = request.network_id;
         let chosen = self.pools.has_provisional_subnet(&definition.subnets);
@@ -70,12 +67,12 @@ impl Registry {
         } else {
             let name = provisional_name(env, &all).await?;
             let provisional = CreateNetwork { name, ..definition.clone() };
-            Some(self.create_cluster_network(env, &provisional).await?.id)
+            Some(self.create_in_cluster(env, &provisional).await?.id)
         };
         drop(register_lock);
         let known = StoredNetwork { definition, held, chosen, ..StoredNetwork::default() };
         env.state.change(|all| all.networks.insert(id.clone(), known))?;
-        if is_known && let Err(error) = self.register_network(env, &id).await {
+        if is_known && let Err(error) = self.register(env, &id).await {
             env.state.change(|all| all.networks.remove(&id))?;
             return Err(error);
         }
@@ -85,7 +82,7 @@ impl Registry {
 
     /// Returns the ID of the cluster network for a Docker network, and creates the cluster network if
     /// necessary.
-    pub(crate) async fn register_network(&self, env: &Env, id: &str) -> Result<String> {
+    pub(crate) async fn register(&self, env: &Env, id: &str) -> Result<String> {
         let _registering = self.register_lock.lock().await;
         let known = match env.state.network(id) {
             Some(StoredNetwork { network: Some(network), .. }) => return Ok(network),
@@ -117,7 +114,7 @@ impl Registry {
             if let Some(held) = &known.held {
                 ignore_not_found(env.node.remove_network(held).await)?;
             }
-            self.create_cluster_network(env, &definition).await?
+            self.create_in_cluster(env, &definition).await?
         };
         (definition.name, definition.driver) = (network.name, network.driver);
         env.state.change(|all| {
@@ -133,11 +130,13 @@ impl Registry {
         Ok(network.id)
     }
 
-    async fn create_cluster_network(
-        &self,
-        env: &Env,
-        definition: &CreateNetwork,
-    ) -> Result<Network> {
+    /// Registers a Docker network whose cluster network has been removed.
+    pub(crate) async fn register_again(&self, env: &Env, id: &str) -> Result<String> {
+        env.state.change(|all| all.networks.get_mut(id).map(|known| known.network.take()))?;
+        self.register(env, id).await
+    }
+
+    async fn create_in_cluster(&self, env: &Env, definition: &CreateNetwork) -> Result<Network> {
         for subnet in &definition.subnets {
             self.release_pool(env, subnet).await;
         }
@@ -157,28 +156,24 @@ impl Registry {
     }
 
     /// Returns the subnet for Docker's request, and keeps it pending until Docker creates the network.
-    pub(crate) async fn request_pool(&self, env: &Env, request: RequestPool) -> Result<String> {
+    pub(crate) async fn request_pool(&self, env: &Env, request: RequestPool) -> Result<Value> {
         let (name, is_offer) =
             (network_option(&request.options), is_unspecified_pool(&request.pool));
-        let (pool, provisional_network) = match request.pool.parse::<IpNet>() {
+        let offer = match request.pool.parse::<IpNet>() {
             Ok(any) if is_offer => self.choose_sized_pool(env, name, any).await?,
             _ if is_offer => self.choose_pool(env, name, request.v6).await?,
             _ => (request.pool.clone(), None),
         };
-        if let Some(surplus) = self.pools.insert(&pool, request, provisional_network) {
+        let pool = offer.0.clone();
+        if let Some(surplus) = self.pools.insert(request, offer) {
             ignore_not_found(env.node.remove_network(&surplus).await)?;
         }
-        Ok(pool)
+        Ok(json!({ "PoolID": pool, "Pool": pool, "Data": {} }))
     }
 
     /// Returns the subnet of the named network. If `name` is empty, returns a free subnet and the ID of the
     /// provisional network that reserves it.
-    async fn choose_pool(
-        &self,
-        env: &Env,
-        name: &str,
-        v6: bool,
-    ) -> Result<(String, Option<String>)> {
+    async fn choose_pool(&self, env: &Env, name: &str, v6: bool) -> Result<Offer> {
         // Concurrent requests would choose the same provisional name, and therefore the same subnet.
         let _registering = self.register_lock.lock().await;
         self.pools.check_offers()?;
@@ -191,12 +186,7 @@ impl Registry {
     }
 
     /// Like [`Self::choose_pool`], for a size request such as `0.0.0.0/24`. Uses the start of a free subnet.
-    async fn choose_sized_pool(
-        &self,
-        env: &Env,
-        name: &str,
-        any: IpNet,
-    ) -> Result<(String, Option<String>)> {
+    async fn choose_sized_pool(&self, env: &Env, name: &str, any: IpNet) -> Result<Offer> {
         let v6 = any.addr().is_ipv6();
         if let Some(known) = env.node.networks().await?.iter().find(|known| known.name == name) {
             return Ok((subnet_of(known, v6)?, None));
@@ -229,6 +219,9 @@ impl Registry {
     }
 }
 
+/// A subnet, and the ID of the provisional network that reserves it.
+type Offer = (String, Option<String>);
+
 /// The pending pools, by subnet.
 #[derive(Debug, Default)]
 struct Pools(std::sync::Mutex<BTreeMap<String, PendingPool>>);
@@ -249,17 +242,13 @@ struct PendingPool {
 impl Pools {
     /// Records the subnet that answers a request. If this exceeds the limit, returns the provisional network
     /// of the dropped pool.
-    fn insert(
-        &self,
-        pool: &str,
-        request: RequestPool,
-        provisional_network: Option<String>,
-    ) -> Option<String> {
+    fn insert(&self, request: RequestPool, offer: Offer) -> Option<String> {
+        let (pool, provisional_network) = offer;
         let (name, range) = (network_option(&request.options).to_owned(), request.sub_pool);
         let mut pools = lock(&self.0);
-        let mut offers = pools.remove(pool).map(|pending| pending.offers).unwrap_or_default();
+        let mut offers = pools.remove(&pool).map(|pending| pending.offers).unwrap_or_default();
         offers.extend(is_unspecified_pool(&request.pool).then(Instant::now));
-        pools.insert(pool.to_owned(), PendingPool { name, range, provisional_network, offers });
+        pools.insert(pool, PendingPool { name, range, provisional_network, offers });
         if pools.len() > MAX_POOLS { pools.pop_first()?.1.provisional_network } else { None }
     }
 
