@@ -14,127 +14,84 @@ use crate::{
     names::{PREFER_LOCAL_LABEL, PUBLISH_LABEL, ServiceSpec},
     notes::Note,
     ports,
-    publish::{PortEviction, Publisher, relabel},
-    services::{Services, find, is_docker_managed},
+    publish::Publisher,
+    services::{Services, is_docker_managed},
     starting::starting_backend_change,
 };
 
-/// Registers backends, with the components that this involves.
-pub(crate) struct Backends<'a> {
-    pub(crate) env: &'a Env,
-    pub(crate) services: &'a Services,
-    pub(crate) publisher: &'a Publisher,
-}
-
-impl Backends<'_> {
-    /// Registers a container as a backend on each network where it is not registered yet.
-    ///
-    /// Registration overwrites the service's stored publish label with this container's label. So does the
-    /// retry of a failed sync (`is_retry`).
-    pub(crate) async fn join_services(
-        &self,
-        spec: &ServiceSpec,
-        endpoints: &mut [ContainerEndpoint],
-        (health, is_retry): (Health, bool),
-    ) -> Result<()> {
-        let networks: Vec<_> = endpoints.iter().map(|it| it.endpoint.network.clone()).collect();
-        let (mut shared, local): (Vec<_>, Vec<_>) =
-            endpoints.iter_mut().partition(|attached| !attached.is_local);
-        let has_ports = !spec.publish.is_empty();
-        if let Some(attached) = local.into_iter().next().filter(|_| shared.is_empty() && has_ports)
-        {
-            attached.notes.push(Note::fault(format!(
-                "the label {PUBLISH_LABEL} has no effect, because the container's network is local to this host. \
-                 Use Docker's own `ports:` instead"
-            )));
-        }
-        let is_new = |attached: &ContainerEndpoint| {
-            attached.current_service(spec).is_none() && health != Health::Unhealthy
-        };
-        if !has_ports && !is_retry && !shared.iter().any(|attached| is_new(attached)) {
-            return Ok(());
-        }
-        let (mut services, mut outcome) = (Vec::new(), Ok(()));
-        let unserved = format!("the container is not a backend of service {}", spec.service);
-        for attached in &mut shared {
-            let (is_new, service) =
-                (is_new(attached), self.ensure_service(spec, attached, &networks, health).await);
-            let service = match service {
-                Err(CallError::OlderHosts) => {
-                    let note = format!(
-                        "{unserved} on this network until all hosts are upgraded, so it receives requests \
-                         even when it is unhealthy"
-                    );
-                    attached.notes.push(Note::warning(note));
-                    Err(CallError::OlderHosts)
-                }
-                service => attached.record_err(&unserved, service),
-            };
-            match service {
-                Ok(service) => services.extend(service.map(|service| (service, is_new, attached))),
-                Err(error) => outcome = Err(error),
+/// Registers a container as a backend on each network where it is not registered yet.
+///
+/// Registration overwrites the service's stored publish label with this container's label. So does the
+/// retry of a failed sync (`is_retry`).
+pub(crate) async fn join_services(
+    env: &Env,
+    services: &Services,
+    publisher: &Publisher,
+    spec: &ServiceSpec,
+    endpoints: &mut [ContainerEndpoint],
+    (health, is_retry): (Health, bool),
+) -> Result<()> {
+    let networks: Vec<_> = endpoints.iter().map(|it| it.endpoint.network.clone()).collect();
+    let (mut shared, local): (Vec<_>, Vec<_>) =
+        endpoints.iter_mut().partition(|attached| !attached.is_local);
+    let has_ports = !spec.publish.is_empty();
+    if let Some(attached) = local.into_iter().next().filter(|_| shared.is_empty() && has_ports) {
+        attached.notes.push(Note::fault(format!(
+            "the label {PUBLISH_LABEL} has no effect, because the container's network is local to this host. \
+             Use Docker's own `ports:` instead"
+        )));
+    }
+    let is_new = |attached: &ContainerEndpoint| {
+        attached.current_service(spec).is_none() && health != Health::Unhealthy
+    };
+    if !has_ports && !is_retry && !shared.iter().any(|attached| is_new(attached)) {
+        return Ok(());
+    }
+    let (mut found, mut outcome) = (Vec::new(), Ok(()));
+    let unserved = format!("the container is not a backend of service {}", spec.service);
+    for attached in &mut shared {
+        let (is_new, service) =
+            (is_new(attached), services.ensure(env, spec, attached, &networks, health).await);
+        let service = match service {
+            Err(CallError::OlderHosts) => {
+                let note = format!(
+                    "{unserved} on this network until all hosts are upgraded, so it receives requests \
+                     even when it is unhealthy"
+                );
+                attached.notes.push(Note::warning(note));
+                Err(CallError::OlderHosts)
             }
+            service => attached.record_err(&unserved, service),
+        };
+        match service {
+            Ok(service) => found.extend(service.map(|service| (service, is_new, attached))),
+            Err(error) => outcome = Err(error),
         }
-        // Only one service can publish the ports. Publish them first, so that the backend's initial setup
-        // includes them.
-        services.sort_by_key(|(service, _, it)| (it.is_internal, service.name != spec.service));
-        // The service that publishes the ports may be on a network that the container has left.
-        let lacks_label = has_ports
-            && services.iter().all(|(service, ..)| ports::stored_label(service).is_empty());
-        if let Some(((first, is_new, attached), others)) = services.split_first_mut() {
-            let applies = *is_new || ((is_retry || lacks_label) && health != Health::Unhealthy);
-            let others = others.iter().filter(|(_, other_is_new, _)| applies || *other_is_new);
-            let others =
-                others.map(|(service, ..)| service.clone()).filter(is_docker_managed).collect();
-            attached.notes.extend(manual_service_note(first, spec));
-            let first = Some(first.clone()).filter(|first| applies && is_docker_managed(first));
-            let published = self.apply_publish_label(first, others, spec).await;
-            outcome = attached
-                .record_err(&format!("failed to apply the label {PUBLISH_LABEL}"), published)
-                .and(outcome);
-        }
-        for (service, _, attached) in services.into_iter().filter(|(_, is_new, _)| *is_new) {
-            let added = add_backend(self.env, attached, (service, spec), health).await;
-            outcome = attached.record_err(&unserved, added).and(outcome);
-        }
-        self.env.containers_changed.notify_one();
-        outcome
     }
-
-    /// Returns the endpoint's service. Creates the service if necessary, unless the container is unhealthy.
-    async fn ensure_service(
-        &self,
-        spec: &ServiceSpec,
-        attached: &ContainerEndpoint,
-        networks: &[String],
-        health: Health,
-    ) -> Result<Option<Service>> {
-        if let Some(service) = attached.current_service(spec) {
-            return find(self.env, service).await;
-        }
-        if health == Health::Unhealthy {
-            return Ok(None);
-        }
-        self.services.find_or_create(self.env, spec, &attached.endpoint, networks).await.map(Some)
+    // Only one service can publish the ports. Publish them first, so that the backend's initial setup
+    // includes them.
+    found.sort_by_key(|(service, _, it)| (it.is_internal, service.name != spec.service));
+    // The service that publishes the ports may be on a network that the container has left.
+    let lacks_label =
+        has_ports && found.iter().all(|(service, ..)| ports::stored_label(service).is_empty());
+    if let Some(((first, is_new, attached), others)) = found.split_first_mut() {
+        let applies = *is_new || ((is_retry || lacks_label) && health != Health::Unhealthy);
+        let others = others.iter().filter(|(_, other_is_new, _)| applies || *other_is_new);
+        let others =
+            others.map(|(service, ..)| service.clone()).filter(is_docker_managed).collect();
+        attached.notes.extend(manual_service_note(first, spec));
+        let first = Some(first.clone()).filter(|first| applies && is_docker_managed(first));
+        let labelled = publisher.apply_label(env, first, others, spec).await;
+        outcome = attached
+            .record_err(&format!("failed to apply the label {PUBLISH_LABEL}"), labelled)
+            .and(outcome);
     }
-
-    /// Publishes the ports from a container's label on `first`, and clears the label on its other services.
-    async fn apply_publish_label(
-        &self,
-        first: Option<Service>,
-        others: Vec<Service>,
-        spec: &ServiceSpec,
-    ) -> Result<()> {
-        for other in others {
-            relabel(self.env, other, "").await?;
-        }
-        if let Some(first) = first {
-            // The next review reports any ports that could not be published.
-            let first = relabel(self.env, first, &spec.publish).await?;
-            self.publisher.publish(self.env, &first, PortEviction::Idle).await?;
-        }
-        Ok(())
+    for (service, _, attached) in found.into_iter().filter(|(_, is_new, _)| *is_new) {
+        let added = add_backend(env, attached, (service, spec), health).await;
+        outcome = attached.record_err(&unserved, added).and(outcome);
     }
+    env.containers_changed.notify_one();
+    outcome
 }
 
 async fn add_backend(

@@ -2,7 +2,7 @@
 
 use netnode_api::endpoints::Endpoint;
 
-use crate::{error::Result, names::ServiceSpec, notes::Note, services::network_name};
+use crate::{error::Result, names::ServiceSpec, notes::Note};
 
 /// A container's endpoint on one network.
 #[derive(Debug)]
@@ -27,7 +27,11 @@ impl ContainerEndpoint {
     /// The endpoint's current service, if it matches `spec`.
     pub(crate) fn current_service(&self, spec: &ServiceSpec) -> Option<&str> {
         let service = &self.endpoint.backend.as_ref()?.service;
-        let qualified = spec.qualified_name(network_name(&self.endpoint));
-        [&spec.service, &qualified].contains(&service).then_some(service)
+        [&spec.service, &self.qualified_service(spec)].contains(&service).then_some(service)
+    }
+
+    /// The name that the service has if this is not its first network.
+    pub(crate) fn qualified_service(&self, spec: &ServiceSpec) -> String {
+        spec.qualified_name(self.endpoint.network_name.as_ref().unwrap_or(&self.endpoint.network))
     }
 }

@@ -7,7 +7,7 @@ use netnode_api::endpoints::{ChangeBackend, ChangeEndpoint, Endpoint};
 
 use crate::{
     Plugin,
-    backends::Backends,
+    backends::join_services,
     container_endpoint::ContainerEndpoint,
     engine::{Container, ContainerNetwork},
     env::Env,
@@ -57,9 +57,8 @@ impl Plugin {
         let name = container.name.trim_start_matches('/');
         let mut notes = label_notes(name, labels);
         if let Some(spec) = service_spec(name, labels) {
-            let backends = Backends { env, services, publisher };
-            let joined =
-                backends.join_services(&spec, &mut endpoints, (health, pending.has_failed));
+            let status = (health, pending.has_failed);
+            let joined = join_services(env, services, publisher, &spec, &mut endpoints, status);
             synced = joined.await.and(synced);
             notes.extend(duplicate_port_warning(&spec.publish, &docker_ports(&container)));
         } else {

@@ -12,6 +12,7 @@ use tokio::sync::Mutex;
 use crate::{
     env::Env,
     error::{Result, with_hint},
+    names::ServiceSpec,
     ports,
     services::is_idle,
     tables,
@@ -34,6 +35,25 @@ pub(crate) struct Publisher {
 }
 
 impl Publisher {
+    /// Publishes the ports from a container's label on `first`, and clears the label on its other services.
+    pub(crate) async fn apply_label(
+        &self,
+        env: &Env,
+        first: Option<Service>,
+        others: Vec<Service>,
+        spec: &ServiceSpec,
+    ) -> Result<()> {
+        for other in others {
+            relabel(env, other, "").await?;
+        }
+        if let Some(first) = first {
+            // The next review reports any ports that could not be published.
+            let first = relabel(env, first, &spec.publish).await?;
+            self.publish(env, &first, PortEviction::Idle).await?;
+        }
+        Ok(())
+    }
+
     /// Publishes the missing ports from a service's label. Returns a message for each port that was skipped.
     pub(crate) async fn publish(
         &self,
@@ -78,7 +98,7 @@ impl Publisher {
 }
 
 /// Replaces the publish label that is stored in a service. Manually published ports are kept.
-pub(crate) async fn relabel(env: &Env, service: Service, label: &str) -> Result<Service> {
+async fn relabel(env: &Env, service: Service, label: &str) -> Result<Service> {
     match ports::relabel_update(&service, label) {
         Some(change) => Ok(env.node.update_service(&service.id, &change).await?),
         None => Ok(service),

@@ -2,15 +2,16 @@
 //! first container starts.
 
 use netnode_api::{
-    endpoints::Endpoint,
     node::MemberState,
     services::{CreateService, Service},
 };
 use tokio::sync::Mutex;
 
 use crate::{
+    container_endpoint::ContainerEndpoint,
     env::Env,
     error::{CallError, Result, if_found, ignore_not_found},
+    health::Health,
     names::{SERVICE_LABEL, ServiceSpec},
     networks::MANAGED_LABEL,
     ports, retry, tables, vips,
@@ -29,20 +30,26 @@ pub(crate) struct Services {
 }
 
 impl Services {
-    /// Finds the service for an endpoint, or creates it without ports. `networks` lists all networks of the
-    /// container.
-    pub(crate) async fn find_or_create(
+    /// Returns the endpoint's service. Creates the service without ports if necessary, unless the container is
+    /// unhealthy. `networks` lists all networks of the container.
+    pub(crate) async fn ensure(
         &self,
         env: &Env,
         spec: &ServiceSpec,
-        endpoint: &Endpoint,
+        attached: &ContainerEndpoint,
         networks: &[String],
-    ) -> Result<Service> {
-        let qualified = spec.qualified_name(network_name(endpoint));
+        health: Health,
+    ) -> Result<Option<Service>> {
+        if let Some(service) = attached.current_service(spec) {
+            return find(env, service).await;
+        }
+        if health == Health::Unhealthy {
+            return Ok(None);
+        }
+        let (network, qualified) = (&attached.endpoint.network, attached.qualified_service(spec));
         let attempt = || async {
             let (plain, other) = (find(env, &spec.service).await?, find(env, &qualified).await?);
-            if let Some(found) =
-                other.iter().chain(&plain).find(|found| found.network == endpoint.network)
+            if let Some(found) = other.iter().chain(&plain).find(|found| found.network == *network)
             {
                 return Ok(found.clone());
             }
@@ -60,10 +67,10 @@ impl Services {
                     create = create_request(spec, &qualified);
                 }
             }
-            create.network.clone_from(&endpoint.network);
+            create.network.clone_from(network);
             self.create_service(env, create).await
         };
-        retry::while_exists(MAX_CREATE_RETRIES, attempt).await
+        retry::while_exists(MAX_CREATE_RETRIES, attempt).await.map(Some)
     }
 
     /// Creates a service, if possible with virtual addresses that no container will ask for.
@@ -91,7 +98,7 @@ impl Services {
 }
 
 /// Looks up a service by its exact name, never by ID.
-pub(crate) async fn find(env: &Env, name: &str) -> Result<Option<Service>> {
+async fn find(env: &Env, name: &str) -> Result<Option<Service>> {
     let found = if_found(env.node.service(name).await)?;
     Ok(found.map(|found| found.service).filter(|service| service.name == name))
 }
@@ -153,10 +160,6 @@ fn recreate_request(service: Service) -> CreateService {
         health_port: service.health_port,
         ..CreateService::default()
     }
-}
-
-pub(crate) fn network_name(endpoint: &Endpoint) -> &str {
-    endpoint.network_name.as_deref().unwrap_or(&endpoint.network)
 }
 
 /// Whether the Docker plugin created the service.
