@@ -14,7 +14,7 @@ use crate::{
     Plugin,
     env::Env,
     error::{Result, ignore_not_found, is_not_found},
-    hand_over::HOST_NETNS,
+    hand_over::{HOST_NETNS, attach_request},
     keys::{endpoint_key, placeholder_name, reservation_key},
     networks::{MACVLAN, strip_prefix_len},
     protocol::{CreateEndpoint, EndpointRequest, Interface, Join},
@@ -50,11 +50,7 @@ impl Plugin {
         let endpoint = self.env.node.endpoint(&key).await?;
         self.policies.admit(&self.env, &request, &endpoint).await?;
         let Join { network_id, sandbox_key, .. } = request;
-        let is_new = self.env.state.change(|all| {
-            let known = all.networks.get_mut(&network_id);
-            known.is_some_and(|known| std::mem::take(&mut known.followed))
-        })?;
-        if is_new {
+        if self.env.state.set_followed(&network_id, false)? {
             self.env.networks_changed.notify_one();
         }
         let known = self.env.state.network(&network_id);
@@ -107,15 +103,7 @@ async fn attach_endpoint(
             taken_over => return taken_over,
         }
     }
-    let wanted = AttachEndpoint {
-        network: network.to_owned(),
-        name: placeholder_name(&request.endpoint_id),
-        addresses,
-        mac: Some(mac_address.clone()).filter(|mac| !mac.is_empty()),
-        netns: HOST_NETNS.to_owned(),
-        key: Some(key),
-        hand_over: true,
-        ..AttachEndpoint::default()
-    };
+    let name = placeholder_name(&request.endpoint_id);
+    let wanted = AttachEndpoint { name, addresses, ..attach_request(network, &key, mac_address) };
     env.node.attach_endpoint(&wanted).await
 }

@@ -139,7 +139,9 @@ fn handle_event(env: &Env, event: Event, queue: &mut SyncQueue) {
     // Labels are among the attributes of a container's event.
     let has_labels = names::service_spec("", &actor.attributes).is_some()
         || names::netnode_labels(&actor.attributes).next().is_some();
-    match (kind.as_str(), action.as_str()) {
+    // Some actions have details, as in `health_status: healthy`.
+    let action = action.split(':').next().unwrap_or_default();
+    match (kind.as_str(), action) {
         ("network", "connect" | "disconnect") => {
             let is_ours = env.state.network(&actor.id).is_some();
             if let Some(container) = actor.attributes.get("container") {
@@ -165,10 +167,7 @@ fn handle_event(env: &Env, event: Event, queue: &mut SyncQueue) {
             }
         }
         ("container", "kill") => queue.enqueue(actor.id.clone(), pending_signal(&event)),
-        ("container", "pause" | "unpause" | "rename") => {
-            queue.enqueue(event.actor.id, PendingEvents::default());
-        }
-        ("container", action) if action.starts_with("health_status") => {
+        ("container", "pause" | "unpause" | "rename" | "health_status") => {
             queue.enqueue(event.actor.id, PendingEvents::default());
         }
         _ => {}

@@ -17,10 +17,10 @@ use crate::{
     tables,
 };
 
-/// The name of the cluster's network table.
-const NETWORKS_TABLE: &str = "networks";
 /// The table of [`Claim`]s. The key is `NETWORK/NODE`, and the value is the network's configuration on that node.
 const CLAIMS_TABLE: &str = "docker-networks";
+/// The tables whose changes trigger a reconciliation.
+const WATCHED_TABLES: [&str; 2] = ["networks", CLAIMS_TABLE];
 /// The interval between reconciliations when no change is signalled.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -47,11 +47,7 @@ pub(crate) async fn follow_networks(env: &Env, registry: &Registry) {
             env.notes.record_attempt("synchronise networks with Docker", error);
         }
     };
-    tokio::join!(
-        reconcile,
-        tables::watch(env, NETWORKS_TABLE, &env.networks_changed),
-        tables::watch(env, CLAIMS_TABLE, &env.networks_changed)
-    );
+    tokio::join!(reconcile, tables::watch(env, WATCHED_TABLES, &env.networks_changed));
 }
 
 /// Returns the errors of the steps that failed in the last round.
@@ -107,11 +103,7 @@ async fn apply_step(env: &Env, registry: &Registry, step: Step) -> Result<bool> 
         Step::Create { network, spec } => {
             let id = registry.create_mirror(env, &spec).await?;
             tracing::info!(name = spec.name, network, "added a cluster network to Docker");
-            env.state.change(|all| {
-                if let Some(known) = all.networks.get_mut(&id) {
-                    known.followed = true;
-                }
-            })?;
+            env.state.set_followed(&id, true)?;
         }
         Step::Remove { id } => return remove_unused_network(env, &id).await,
         Step::Drop { network } => {

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use netnode_api::endpoints::{ChangeEndpoint, EndpointState};
+use netnode_api::endpoints::{AttachEndpoint, ChangeEndpoint, EndpointState};
 use tokio::{
     task::AbortHandle,
     time::{Instant, sleep},
@@ -89,5 +89,17 @@ async fn report_sandbox(env: &Env, key: &str, sandbox: String) {
             return;
         }
         sleep(HAND_OVER_RETRY_DELAY).await;
+    }
+}
+
+/// The request for an endpoint whose interface stays on the host until Docker moves it. `mac` may be empty.
+pub(crate) fn attach_request(network: &str, key: &str, mac: &str) -> AttachEndpoint {
+    AttachEndpoint {
+        network: network.to_owned(),
+        mac: Some(mac.to_owned()).filter(|mac| !mac.is_empty()),
+        netns: HOST_NETNS.to_owned(),
+        key: Some(key.to_owned()),
+        hand_over: true,
+        ..AttachEndpoint::default()
     }
 }

@@ -12,7 +12,7 @@ use netnode_api::{
 use crate::{
     env::Env,
     error::{Result, ignore_not_found},
-    hand_over::HOST_NETNS,
+    hand_over::attach_request,
     keys::{RESERVATION_PREFIX, reservation_key},
     networks::{find_by_subnet, strip_prefix_len},
     protocol::{AddressRequest, MAC_ADDRESS, text},
@@ -85,15 +85,9 @@ async fn reserve_address(
     address: &str,
 ) -> Result<String> {
     let key = reservation_key(&network.id, mac);
-    let named = |addresses: Vec<String>| AttachEndpoint {
-        network: network.id.clone(),
-        name: format!("docker-{}", mac.replace(':', "")),
-        addresses,
-        mac: Some(mac.to_owned()),
-        netns: HOST_NETNS.to_owned(),
-        key: Some(key.clone()),
-        hand_over: true,
-        ..AttachEndpoint::default()
+    let named = |addresses| {
+        let name = format!("docker-{}", mac.replace(':', ""));
+        AttachEndpoint { name, addresses, ..attach_request(&network.id, &key, mac) }
     };
     let wanted: Vec<String> =
         [address].into_iter().filter(|address| !address.is_empty()).map(str::to_owned).collect();

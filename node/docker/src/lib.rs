@@ -66,6 +66,7 @@ mod volumes;
 
 use std::{
     convert::Infallible,
+    future::ready,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -155,10 +156,9 @@ pub async fn run(config: Config) -> Infallible {
 pub async fn refuse(plugin: &Path, why: &str) -> Infallible {
     let notes = Notes::default();
     let socket = bind_with_retry(plugin, &notes).await;
-    let why: Arc<str> = why.into();
+    let why = why.to_owned();
     let answer = move |method: String, _: Bytes| {
-        let why = why.clone();
-        async move { static_response(&method).unwrap_or_else(|| error_response(&method, &why)) }
+        ready(static_response(&method).unwrap_or_else(|| error_response(&method, &why)))
     };
     socket.serve(answer, notes).await;
     std::future::pending().await

@@ -8,13 +8,11 @@ use tokio::time::timeout;
 use crate::{
     Config,
     engine::{ContainerSummary, Engine},
-    names::compose_service,
+    names::{SHORT_ID_LEN, compose_service},
 };
 
 /// How long the engine may take to list its containers.
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// The digits of an id that `docker ps` shows.
-const SHORT_ID_LEN: usize = 12;
 
 /// A Docker container as shown in diagnostics.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

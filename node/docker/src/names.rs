@@ -32,7 +32,7 @@ const MAX_LABEL: usize = 63;
 /// The number of characters kept when an invalid name is replaced by a prefix and a hash.
 const MAX_PREFIX_LEN: usize = 46;
 /// The length of Docker's short container ID, which is also a DNS name.
-const SHORT_ID_LEN: usize = 12;
+pub(crate) const SHORT_ID_LEN: usize = 12;
 
 /// Labels of a container or a service.
 pub(crate) type Labels = BTreeMap<String, String>;

@@ -84,7 +84,7 @@ impl Registry {
     /// necessary.
     pub(crate) async fn register(&self, env: &Env, id: &str) -> Result<String> {
         let _registering = self.register_lock.lock().await;
-        let known = match env.state.network(id) {
+        let mut known = match env.state.network(id) {
             Some(StoredNetwork { network: Some(network), .. }) => return Ok(network),
             Some(known) => known,
             // The state file was lost, so recover the definition from the Engine API.
@@ -96,7 +96,7 @@ impl Registry {
                 }
             }
         };
-        let mut definition = known.definition.clone();
+        let definition = &mut known.definition;
         let all = env.node.networks().await?;
         let found = find_by_subnet(&all, &definition.subnets);
         let found =
@@ -114,17 +114,12 @@ impl Registry {
             if let Some(held) = &known.held {
                 ignore_not_found(env.node.remove_network(held).await)?;
             }
-            self.create_in_cluster(env, &definition).await?
+            self.create_in_cluster(env, definition).await?
         };
         (definition.name, definition.driver) = (network.name, network.driver);
+        (known.network, known.held) = (Some(network.id.clone()), None);
         env.state.change(|all| {
             all.removed.remove(&network.id);
-            let known = StoredNetwork {
-                definition,
-                network: Some(network.id.clone()),
-                held: None,
-                ..known
-            };
             all.networks.insert(id.to_owned(), known)
         })?;
         Ok(network.id)

@@ -56,11 +56,7 @@ pub(crate) async fn follow_services(env: &Env, policies: &Policies, publisher: &
             }
         }
     };
-    tokio::join!(
-        reviews,
-        tables::watch(env, SERVICES_TABLE, &changed),
-        tables::watch(env, USAGE, &changed)
-    );
+    tokio::join!(reviews, tables::watch(env, [SERVICES_TABLE, USAGE], &changed));
 }
 
 /// State that is kept between reviews.

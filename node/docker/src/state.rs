@@ -109,6 +109,12 @@ impl State {
         lock(&self.stored).restricted.get(container).cloned()
     }
 
+    /// Sets [`StoredNetwork::followed`], and returns the previous value. Ignores an unknown network.
+    pub(crate) fn set_followed(&self, id: &str, followed: bool) -> io::Result<bool> {
+        let replace = |known: &mut StoredNetwork| std::mem::replace(&mut known.followed, followed);
+        self.change(|all| all.networks.get_mut(id).is_some_and(replace))
+    }
+
     /// Modifies the state. Any change is durable when this returns successfully.
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut StoredState) -> T) -> io::Result<T> {
         let mut stored = lock(&self.stored);

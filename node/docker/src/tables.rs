@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use futures_util::future::join_all;
 use netnode_api::{
     Payload,
     node::MemberState,
@@ -24,8 +25,12 @@ const CLUSTER_SCOPE: &str = "_cluster";
 /// The delay before a watch is reopened.
 const WATCH_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Notifies `changed` whenever the table changes. Never returns.
-pub(crate) async fn watch(env: &Env, table: &str, changed: &Notify) {
+/// Notifies `changed` whenever one of the tables changes. Never returns.
+pub(crate) async fn watch(env: &Env, tables: [&str; 2], changed: &Notify) {
+    join_all(tables.map(|table| watch_table(env, table, changed))).await;
+}
+
+async fn watch_table(env: &Env, table: &str, changed: &Notify) {
     loop {
         if let Ok(mut events) = env.node.watch(&query(table, "")).await {
             while let Ok(Some(_)) = events.next().await {

@@ -49,7 +49,7 @@ pub(crate) enum EngineError {
 }
 
 /// A client for this host's Docker Engine.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Engine {
     socket: PathBuf,
     /// Whether the event stream is open, which proves that Docker is running.
@@ -59,11 +59,7 @@ pub(crate) struct Engine {
 
 impl Engine {
     pub(crate) fn new(socket: &Path) -> Self {
-        Self {
-            socket: socket.to_owned(),
-            is_up: AtomicBool::new(false),
-            last_disconnect: LastDisconnect::default(),
-        }
+        Self { socket: socket.to_owned(), ..Self::default() }
     }
 
     /// Whether Docker serves its API. A starting engine accepts connections, but doesn't respond yet.
