@@ -124,16 +124,7 @@ impl Plugin {
     }
 }
 
-/// Records the ports of a new container.
-pub(crate) async fn inspect_created_container(env: &Env, id: &str) {
-    let described = async { container_info(env, &env.engine.container(id).await?).await }.await;
-    if let Err(error) = &described {
-        tracing::debug!(container = id, %error, "failed to inspect a new container");
-    }
-    env.inventory.add(id, described.ok());
-}
-
-async fn container_info(env: &Env, container: &Container) -> Result<ContainerInfo> {
+pub(crate) async fn container_info(env: &Env, container: &Container) -> Result<ContainerInfo> {
     let is_ours = |id: &str| env.state.network(id).is_some();
     let joined = &container.network_settings.networks;
     let needs_order = joined.len() > 1 && joined.values().any(|on| is_ours(&on.network_id));

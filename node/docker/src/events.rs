@@ -3,6 +3,7 @@
 
 use std::{
     collections::BTreeSet,
+    pin::pin,
     sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
@@ -14,7 +15,7 @@ use tokio::{
 
 use crate::{
     Plugin,
-    containers::inspect_created_container,
+    containers::container_info,
     engine::{Actor, ContainerSummary, EngineError, Event, Events},
     env::Env,
     error::{CallError, Result, if_found, ignore_not_found},
@@ -40,8 +41,7 @@ enum TaskResult {
     Synced(String, Option<PendingEvents>),
     /// Containers to add to the sync queue.
     NeedsSync(Vec<(String, PendingEvents)>),
-    /// Starting containers whose load-balancing weight must change.
-    WeightsOutdated(Vec<String>),
+
     Finished,
 }
 
@@ -76,7 +76,7 @@ impl Plugin {
     async fn follow_events(self: Arc<Self>, mut events: Events) {
         let (mut queue, mut work) = (SyncQueue::default(), JoinSet::new());
         work.spawn(missed_signals(self.env.clone()));
-        work.spawn(self.clone().watch_starting());
+        let mut outdated = pin!(self.starting.outdated_weights(&self.env));
         let [mut to_list, mut to_clean] = [RESYNC_INTERVAL, self.env.cleanup_period].map(interval);
         to_list.set_missed_tick_behavior(MissedTickBehavior::Delay);
         to_clean.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -90,15 +90,15 @@ impl Plugin {
                 Some(done) = work.join_next() => match done {
                     Ok(TaskResult::Synced(id, again)) => queue.finish(id, again, Instant::now().into_std()),
                     Ok(TaskResult::NeedsSync(all)) => all.into_iter().for_each(|(id, pending)| queue.enqueue(id, pending)),
-                    Ok(TaskResult::WeightsOutdated(all)) => {
-                        for id in all {
-                            queue.enqueue(id, PendingEvents::default());
-                        }
-                        work.spawn(self.clone().watch_starting());
-                    }
                     Ok(TaskResult::Finished) => {}
                     Err(_) => queue.reset_after_panic(),
                 },
+                all = &mut outdated => {
+                    for id in all {
+                        queue.enqueue(id, PendingEvents::default());
+                    }
+                    outdated.set(self.starting.outdated_weights(&self.env));
+                }
                 _ = to_list.tick() => drop(work.spawn(resync_all(self.env.clone()))),
                 _ = to_clean.tick() => drop(work.spawn(remove_orphans(self.env.clone()))),
                 event = events.next(), if queue.has_room() => match event {
@@ -127,10 +127,6 @@ impl Plugin {
             id,
             synced.err().map(|error| PendingEvents { has_failed: has_failed(error), ..pending }),
         )
-    }
-
-    async fn watch_starting(self: Arc<Self>) -> TaskResult {
-        TaskResult::WeightsOutdated(self.starting.outdated_weights(&self.env).await)
     }
 }
 
@@ -174,18 +170,19 @@ fn handle_event(env: &Env, event: Event, queue: &mut SyncQueue) {
     }
 }
 
-/// Adds a new container to the inventory. Bypasses the sync queue, because the inspection blocks if the
-/// container starts immediately, which would delay the early registration of its name.
-fn inspect_task(
-    env: Arc<Env>,
-    Actor { id, attributes }: Actor,
-) -> impl Future<Output = TaskResult> {
+/// Adds a new container and its ports to the inventory. Bypasses the sync queue, because the inspection blocks
+/// if the container starts immediately, which would delay the early registration of its name.
+fn inspect_task(env: Arc<Env>, actor: Actor) -> impl Future<Output = TaskResult> {
+    let Actor { id, attributes } = actor;
     let name = attributes.get("name").map_or("", String::as_str);
     if let Some(spec) = names::service_spec(name, &attributes) {
         env.inventory.record_created(&id, spec.service);
     }
     async move {
-        inspect_created_container(&env, &id).await;
+        let describe = async { container_info(&env, &env.engine.container(&id).await?).await };
+        let log =
+            |error| tracing::debug!(container = id, %error, "failed to inspect a new container");
+        env.inventory.add(&id, describe.await.map_err(log).ok());
         TaskResult::Finished
     }
 }
