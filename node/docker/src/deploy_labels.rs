@@ -18,7 +18,7 @@ use tokio::{task::spawn_blocking, time::timeout};
 use crate::{
     names::{KNOWN_LABELS, Labels, compose_service},
     notes::Note,
-    poison::lock,
+    panics::lock,
     policy_labels::intended_label,
 };
 

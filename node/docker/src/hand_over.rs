@@ -17,7 +17,7 @@ use crate::{
     error::is_not_found,
     keys::{KEY, placeholder_name},
     notes::Note,
-    poison::lock,
+    panics::lock,
 };
 
 /// The network namespace of the host itself.

@@ -25,7 +25,7 @@ use crate::{
         MANAGED_LABEL, PROVISIONAL_PREFIX, cluster_name, create_request, definition,
         find_by_subnet, is_unspecified_pool, network_option,
     },
-    poison::lock,
+    panics::lock,
     protocol::{self, RequestPool},
     retry,
     state::StoredNetwork,

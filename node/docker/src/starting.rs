@@ -20,7 +20,7 @@ use crate::{
     env::Env,
     error::{Result, ignore_not_found},
     health::Health,
-    poison::lock,
+    panics::lock,
 };
 
 /// The prefix of the task names of starting containers.

@@ -14,7 +14,7 @@ use netnode_api::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::{health::StopPeriod, networks::OVERLAY, notes::Note, poison::lock};
+use crate::{health::StopPeriod, networks::OVERLAY, notes::Note, panics::lock};
 
 /// The content of the state file.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
