@@ -21,7 +21,7 @@ use crate::{
     error::{CallError, Result, if_found, ignore_not_found},
     health::STOP_TIMEOUT,
     keys::{KEY, RESERVATION_PREFIX, endpoint_key},
-    names,
+    names, panics,
     queue::{PendingEvents, SyncQueue},
     retry,
     review::follow_services,
@@ -87,11 +87,10 @@ impl Plugin {
             let due = queue.next_retry_at().map(Instant::from_std);
             tokio::select! {
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
-                Some(done) = work.join_next() => match done {
-                    Ok(TaskResult::Synced(id, again)) => queue.finish(id, again, Instant::now().into_std()),
-                    Ok(TaskResult::NeedsSync(all)) => all.into_iter().for_each(|(id, pending)| queue.enqueue(id, pending)),
-                    Ok(TaskResult::Finished) => {}
-                    Err(_) => queue.reset_after_panic(),
+                Some(done) = work.join_next() => match panics::propagate(done) {
+                    Some(TaskResult::Synced(id, again)) => queue.finish(id, again, Instant::now().into_std()),
+                    Some(TaskResult::NeedsSync(all)) => all.into_iter().for_each(|(id, pending)| queue.enqueue(id, pending)),
+                    Some(TaskResult::Finished) | None => {}
                 },
                 all = &mut outdated => {
                     for id in all {
@@ -118,15 +117,14 @@ impl Plugin {
     }
 
     async fn sync_task(self: Arc<Self>, id: String, pending: PendingEvents) -> TaskResult {
-        let synced = self.sync_container(&id, &pending).await;
-        if let Err(error) = &synced {
+        let caught = panics::catch(&id, self.sync_container(&id, &pending)).await;
+        let task = format!("synchronise container {}", id.get(..12).unwrap_or(&id));
+        self.env.notes.record_attempt(&task, caught.as_ref().err());
+        let retry = caught.map_err(CallError::from).flatten().err().map(|error| {
             tracing::debug!(container = id, %error, "failed to register a container's name or service");
-        }
-        let has_failed = |error| !matches!(error, CallError::OlderHosts);
-        TaskResult::Synced(
-            id,
-            synced.err().map(|error| PendingEvents { has_failed: has_failed(error), ..pending }),
-        )
+            PendingEvents { has_failed: !matches!(error, CallError::OlderHosts), ..pending }
+        });
+        TaskResult::Synced(id, retry)
     }
 }
 
@@ -182,7 +180,8 @@ fn inspect_task(env: Arc<Env>, actor: Actor) -> impl Future<Output = TaskResult>
         let describe = async { container_info(&env, &env.engine.container(&id).await?).await };
         let log =
             |error| tracing::debug!(container = id, %error, "failed to inspect a new container");
-        env.inventory.add(&id, describe.await.map_err(log).ok());
+        let described = panics::catch(&id, describe).await.ok();
+        env.inventory.add(&id, described.and_then(|it| it.map_err(log).ok()));
         TaskResult::Finished
     }
 }

@@ -17,7 +17,7 @@ use crate::{
     error::is_not_found,
     keys::{KEY, placeholder_name},
     notes::Note,
-    panics::lock,
+    panics::{self, lock},
 };
 
 /// The network namespace of the host itself.
@@ -37,7 +37,8 @@ impl HandOvers {
     pub(crate) fn start(&self, env: &Arc<Env>, key: String, sandbox: String) {
         let (env, tasks, endpoint) = (env.clone(), self.0.clone(), key.clone());
         let task = tokio::spawn(async move {
-            report_sandbox(&env, &endpoint, sandbox).await;
+            // After a panic, the container's next sync starts another hand-over.
+            let _ = panics::catch(&endpoint, report_sandbox(&env, &endpoint, sandbox)).await;
             lock(&tasks).remove(&endpoint);
         });
         let mut tasks = lock(&self.0);
@@ -70,7 +71,7 @@ async fn report_sandbox(env: &Env, key: &str, sandbox: String) {
         let why = match env.node.change_endpoint(key, &change).await {
             Err(error) if !is_not_found(&error) => format!(
                 "netnode cannot serve DNS or apply policy rules in the container: {error}. Restart the \
-                     container. If the error persists, check that netnode and Docker see the same /run"
+                 container. If the error persists, check that netnode and Docker see the same /run"
             ),
             _ => return,
         };

@@ -1,7 +1,27 @@
-//! Locks that stay usable after a panic, so that one failed request doesn't fail all later requests.
+//! Limits the effect of a panic in one request or one container's work. Any other panic ends [`crate::run`].
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::{
+    panic::{AssertUnwindSafe, resume_unwind},
+    sync::{Mutex, MutexGuard, PoisonError},
+};
 
+use futures_util::FutureExt;
+use tokio::task::JoinError;
+
+/// Converts a panic of `work` into an error message, and logs it. The panic hook prints the details.
+pub(crate) async fn catch<T>(subject: &str, work: impl Future<Output = T>) -> Result<T, String> {
+    AssertUnwindSafe(work).catch_unwind().await.map_err(|_| {
+        tracing::error!(subject, "a task of the Docker plugin panicked");
+        "internal error; see netnode's log".to_owned()
+    })
+}
+
+/// Returns a task's result, or continues its panic in the caller. Returns `None` if the task was cancelled.
+pub(crate) fn propagate<T>(joined: Result<T, JoinError>) -> Option<T> {
+    joined.map_err(|error| error.try_into_panic().map(resume_unwind)).ok()
+}
+
+/// Locks a mutex even if it is poisoned, so that one panic doesn't fail all later requests.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

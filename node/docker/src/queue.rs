@@ -90,11 +90,6 @@ impl SyncQueue {
     pub(crate) fn next_retry_at(&self) -> Option<Instant> {
         self.retries.values().map(|(at, _)| *at).min()
     }
-
-    /// Clears all busy marks, because a task that panicked cannot report its container.
-    pub(crate) fn reset_after_panic(&mut self) {
-        self.busy.clear();
-    }
 }
 
 #[cfg(test)]

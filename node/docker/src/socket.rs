@@ -148,18 +148,15 @@ where
 {
     let method = request.uri().path().trim_matches('/').to_owned();
     let body = timeout(READ_TIMEOUT, http::read_body(request.into_body(), MAX_BODY)).await;
-    let value = match body.unwrap_or_else(|late| Err(late.into())) {
-        Ok(body) => {
-            // A separate task lets the handler finish even if Docker disconnects.
-            let done = tokio::spawn(handler(method.clone(), body)).await;
-            done.unwrap_or_else(|error| {
-                error_response(&method, &format!("internal error in netnode: {error}"))
-            })
-        }
-        Err(error) => {
-            error_response(&method, &format!("netnode failed to read the request: {error}"))
-        }
+    let answer = match body.unwrap_or_else(|late| Err(late.into())) {
+        // A separate task lets the handler finish even if Docker disconnects.
+        Ok(body) => tokio::spawn(handler(method.clone(), body)).await.map_err(|error| {
+            tracing::error!(method, %error, "failed to handle a request from Docker");
+            format!("internal error in netnode: {error}")
+        }),
+        Err(error) => Err(format!("netnode failed to read the request: {error}")),
     };
+    let value = answer.unwrap_or_else(|why| error_response(&method, &why));
     Response::builder()
         .status(StatusCode::OK)
         .header(header::CONTENT_TYPE, CONTENT_TYPE)

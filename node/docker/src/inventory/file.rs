@@ -9,6 +9,7 @@ use netnode_api::files::{self, Fsync};
 use tokio::{task::spawn_blocking, time::sleep};
 
 use super::{ContainerInfo, Inventory};
+use crate::panics;
 
 /// The shortest time between two writes.
 const SAVE_INTERVAL: Duration = Duration::from_millis(500);
@@ -31,15 +32,12 @@ impl Inventory {
             let now = self.read().containers.clone();
             if now != saved {
                 let (path, content) = (path.to_owned(), now.clone());
-                match spawn_blocking(move || save(&path, &content))
-                    .await
-                    .map_err(io::Error::from)
-                    .flatten()
-                {
-                    Ok(()) => saved = now,
-                    Err(error) => {
-                        tracing::debug!(%error, "failed to save the container inventory");
-                    }
+                let written =
+                    panics::propagate(spawn_blocking(move || save(&path, &content)).await);
+                if let Some(Err(error)) = written {
+                    tracing::debug!(%error, "failed to save the container inventory");
+                } else {
+                    saved = now;
                 }
             }
             sleep(SAVE_INTERVAL).await;
