@@ -87,7 +87,7 @@ pub use keys::KEY;
 pub use lookup::{FoundContainer, find_container, publishing_containers};
 pub use notes::{Note, Notes};
 pub use policy_labels::CheckRules;
-use protocol::{error_response, read};
+use protocol::read;
 use publish::Publisher;
 use registry::Registry;
 use services::Services;
@@ -157,11 +157,8 @@ pub async fn refuse(plugin: &Path, why: &str) -> Infallible {
     let notes = Notes::default();
     let socket = bind_with_retry(plugin, &notes).await;
     let why = why.to_owned();
-    let answer = move |method: String, _: Bytes| {
-        ready(static_response(&method).unwrap_or_else(|| error_response(&method, &why)))
-    };
-    socket.serve(answer, notes).await;
-    std::future::pending().await
+    let answer = move |method: String, _| ready(static_response(&method).ok_or(why.clone()));
+    socket.serve(answer, notes).await
 }
 
 async fn bind_with_retry(path: &Path, notes: &Notes) -> PluginSocket {
@@ -216,18 +213,15 @@ impl Plugin {
         }
     }
 
-    async fn handle_request(&self, method: &str, body: &[u8]) -> Value {
+    async fn handle_request(&self, method: &str, body: &[u8]) -> Result<Value, String> {
         if let Some(answer) = static_response(method) {
-            return answer;
+            return Ok(answer);
         }
         tracing::debug!(method, body = %String::from_utf8_lossy(body), "received a request from Docker");
-        match self.dispatch(method, body).await {
-            Ok(answer) => answer,
-            Err(error) => {
-                tracing::warn!(method, %error, "rejected a request from Docker");
-                error_response(method, &error.to_string())
-            }
-        }
+        self.dispatch(method, body).await.map_err(|error| {
+            tracing::warn!(method, %error, "rejected a request from Docker");
+            error.to_string()
+        })
     }
 
     async fn dispatch(&self, method: &str, body: &[u8]) -> Result<Value> {

@@ -4,6 +4,7 @@
 //! meantime.
 
 use std::{
+    convert::Infallible,
     fs::{self, DirBuilder},
     io,
     os::unix::fs::DirBuilderExt,
@@ -80,13 +81,15 @@ impl PluginSocket {
         Ok(Self { file: SocketFile { path: path.to_owned(), metadata }, listener })
     }
 
-    /// Serves requests indefinitely. `handler` receives the plugin method and the request body.
+    /// Serves requests indefinitely. `handler` receives the plugin method and the request body, and
+    /// returns the response or an error message.
     pub(crate) async fn serve<A>(
         mut self,
         handler: impl Fn(String, Bytes) -> A + Clone + Send + 'static,
         notes: Notes,
-    ) where
-        A: Future<Output = Value> + Send + 'static,
+    ) -> Infallible
+    where
+        A: Future<Output = Result<Value, String>> + Send + 'static,
     {
         let (mut connections, mut period) = (JoinSet::new(), interval(FILE_CHECK_INTERVAL));
         loop {
@@ -123,7 +126,7 @@ impl PluginSocket {
 
 async fn serve_connection<A>(stream: UnixStream, handler: impl Fn(String, Bytes) -> A + Clone)
 where
-    A: Future<Output = Value> + Send + 'static,
+    A: Future<Output = Result<Value, String>> + Send + 'static,
 {
     let service = service_fn(move |request| respond(request, handler.clone()));
     // Keep-alive is off: if closing an idle connection raced with a request, Docker would retry without the
@@ -144,15 +147,15 @@ async fn respond<A>(
     handler: impl Fn(String, Bytes) -> A,
 ) -> Result<Response<Full<Bytes>>, hyper::http::Error>
 where
-    A: Future<Output = Value> + Send + 'static,
+    A: Future<Output = Result<Value, String>> + Send + 'static,
 {
     let method = request.uri().path().trim_matches('/').to_owned();
     let body = timeout(READ_TIMEOUT, http::read_body(request.into_body(), MAX_BODY)).await;
     let answer = match body.unwrap_or_else(|late| Err(late.into())) {
         // A separate task lets the handler finish even if Docker disconnects.
-        Ok(body) => tokio::spawn(handler(method.clone(), body)).await.map_err(|error| {
+        Ok(body) => tokio::spawn(handler(method.clone(), body)).await.unwrap_or_else(|error| {
             tracing::error!(method, %error, "failed to handle a request from Docker");
-            format!("internal error in netnode: {error}")
+            Err(format!("internal error in netnode: {error}"))
         }),
         Err(error) => Err(format!("netnode failed to read the request: {error}")),
     };
@@ -178,7 +181,7 @@ mod tests {
         assert!(PluginSocket::bind(&path, &notes).await.is_err(), "it is in use");
         sleep(READ_TIMEOUT).await;
         assert!(notes.all()[0].what.contains("another process is listening"));
-        tokio::spawn(socket.serve(|method, _| async move { method.into() }, notes.clone()));
+        tokio::spawn(socket.serve(|method, _| async move { Ok(method.into()) }, notes.clone()));
         fs::remove_dir_all(folder.path().join("plugins")).unwrap();
         let mut stream = loop {
             match UnixStream::connect(&path).await {
