@@ -62,6 +62,13 @@ impl HandOvers {
     }
 }
 
+impl Drop for HandOvers {
+    /// Ends the tasks, because the plugin's next run could not cancel them.
+    fn drop(&mut self) {
+        lock(&self.0).values().for_each(AbortHandle::abort);
+    }
+}
+
 async fn report_sandbox(env: &Env, key: &str, sandbox: String) {
     let deadline = Instant::now() + HAND_OVER_TIMEOUT;
     let change = ChangeEndpoint { netns: Some(sandbox), ..ChangeEndpoint::default() };

@@ -73,8 +73,8 @@ use std::{
 };
 
 use bytes::Bytes;
-
 use serde_json::{Value, json};
+use tokio::sync::watch;
 
 use access::Policies;
 pub use differences::{Difference, differences};
@@ -93,7 +93,6 @@ use registry::Registry;
 use services::Services;
 use socket::PluginSocket;
 use starting::Starting;
-
 pub use usage::{USAGE, Usages, listed_as};
 
 /// The delay between attempts to bind the plugin socket.
@@ -132,16 +131,31 @@ impl Config {
     }
 }
 
-/// Runs the plugin's server and background tasks.
+/// Runs the plugin's server and background tasks. Dropping the future removes the socket and ends all tasks.
+///
+/// # Panics
+/// A panic in a permanent part of the plugin continues in the caller, which may call `run` again with a clone of
+/// `config`. A panic in one request or in one container's sync is logged, and doesn't stop the plugin.
 pub async fn run(config: Config) -> Infallible {
+    // An earlier run may have ended while it was connected to Docker.
+    config.inventory.set_connected(false);
+    config.notes.clear();
     let socket = bind_with_retry(&config.plugin, &config.notes).await;
     let plugin = Arc::new(Plugin::new(&config));
     let descriptions = config.state.with_file_name(INVENTORY_FILE);
     config.inventory.load(&descriptions);
+    // A request that outlived this run could overwrite the state file of the next run.
+    let (_running, ended) = watch::channel(());
     let shared = plugin.clone();
     let answer = move |method: String, body: Bytes| {
-        let plugin = shared.clone();
-        async move { plugin.handle_request(&method, &body).await }
+        let (plugin, mut ended) = (shared.clone(), ended.clone());
+        async move {
+            tokio::select! {
+                biased;
+                _ = ended.changed() => Err("netnode's plugin stopped; try again".to_owned()),
+                answer = plugin.handle_request(&method, &body) => answer,
+            }
+        }
     };
     tokio::join!(
         socket.serve(answer, config.notes.clone()),

@@ -15,8 +15,11 @@ use crate::panics;
 const SAVE_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Inventory {
-    /// Reads the descriptions that an earlier process saved.
+    /// Reads the descriptions that an earlier process saved, unless this process has newer ones.
     pub(crate) fn load(&self, path: &Path) {
+        if !self.read().containers.is_empty() {
+            return;
+        }
         let saved = fs::read(path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
         let saved: BTreeMap<String, ContainerInfo> = saved.unwrap_or_default();
         for (id, described) in saved {
