@@ -125,11 +125,11 @@ mod tests {
             stop.is_in_progress(&started("23:00:00", ""), at("10:00:01")),
             "the clock was set back"
         );
-        let patient = started("09:00:00", r#""StopTimeout":3600"#);
+        let slow = started("09:00:00", r#""StopTimeout":3600"#);
         assert!(
-            StopPeriod::from_signals(&signals, &patient)
+            StopPeriod::from_signals(&signals, &slow)
                 .unwrap()
-                .is_in_progress(&patient, at("10:59:00"))
+                .is_in_progress(&slow, at("10:59:00"))
         );
         assert_eq!(
             StopPeriod::from_signals(&signals, &started("09:00:00", r#""StopSignal":"QUIT""#)),

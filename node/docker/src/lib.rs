@@ -60,6 +60,8 @@ mod socket;
 mod starting;
 mod state;
 mod tables;
+#[cfg(test)]
+mod tests;
 mod usage;
 mod vips;
 mod volumes;

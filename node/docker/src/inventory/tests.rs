@@ -157,3 +157,15 @@ async fn descriptions_outlive_netnode() {
     after.load(&path);
     assert_eq!(resolve(&after, "redis"), "[10.0.1.7]");
 }
+
+#[test]
+fn the_file_does_not_replace_newer_descriptions() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("containers.json");
+    let saved = BTreeMap::from([("removed", ContainerInfo::default())]);
+    std::fs::write(&path, serde_json::to_vec(&saved).unwrap()).unwrap();
+    let inventory = Inventory::default();
+    inventory.put("new", Some(ContainerInfo::default()));
+    inventory.load(&path);
+    assert!(inventory.read().containers.keys().eq(["new"]));
+}

@@ -1,0 +1,163 @@
+//! Runs the whole plugin against stand-ins for Docker and netnode, and injects panics through `check_rules`.
+
+use std::fs;
+
+use netnode_api::{endpoints::Endpoint, paths};
+use tempfile::TempDir;
+use tokio::{
+    io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
+    net::{UnixListener, UnixStream},
+    task::JoinHandle,
+    time::{sleep, timeout},
+};
+
+use super::*;
+
+/// Shorter than the timeout of the plugin's own requests, which would also close their connections.
+const DEADLINE: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+#[tokio::test]
+async fn a_panic_in_a_sync_or_a_request_is_reported_and_the_plugin_continues() {
+    let (_folder, config) = host();
+    serve(&config.node, node_response);
+    serve(&config.engine, |path| engine_response(path, &json!({})));
+    let running = tokio::spawn(run(config.clone()));
+    let is_report = |note: &Note| note.what.contains("synchronise container c1: internal error");
+    wait_until(|| config.notes.all().iter().any(is_report)).await;
+
+    let join = json!({ "NetworkID": "d1", "EndpointID": "e1", "SandboxKey": "/sandbox" });
+    let answer = call(&config, "NetworkDriver.Join", &join).await;
+    assert!(answer.contains("internal error in netnode"), "{answer}");
+    assert!(call(&config, "Plugin.Activate", &Value::Null).await.contains("NetworkDriver"));
+    assert!(!running.is_finished());
+}
+
+#[tokio::test]
+async fn a_panic_in_a_review_ends_the_run_and_a_second_run_starts_cleanly() {
+    let (_folder, config) = host();
+    let engine =
+        serve(&config.engine, |path| engine_response(path, &json!({ "netnode.service": "web" })));
+    let ended = timeout(DEADLINE, tokio::spawn(run(config.clone()))).await.unwrap();
+    assert!(ended.unwrap_err().is_panic());
+    assert!(!config.plugin.exists());
+
+    engine.abort();
+    config.notes.set("docker:e1", "c1", vec![Note::fault("from the first run")]);
+    tokio::spawn(run(config.clone()));
+    assert!(call(&config, "Plugin.Activate", &Value::Null).await.contains("NetworkDriver"));
+    assert!(!config.inventory.read().is_connected());
+    assert_eq!(config.notes.of_endpoint("docker:e1"), []);
+}
+
+#[tokio::test]
+async fn requests_end_with_their_run() {
+    let (_folder, config) = host();
+    let node = UnixListener::bind(&config.node).unwrap();
+    let running = tokio::spawn(run(config.clone()));
+    let _request =
+        send(&config, "NetworkDriver.DeleteNetwork", &json!({ "NetworkID": "d1" })).await;
+    let mut stalled = loop {
+        let (path, stream) = accept(&node).await;
+        if path == paths::STATUS {
+            break stream;
+        }
+    };
+    running.abort();
+    timeout(DEADLINE, stalled.read_to_end(&mut Vec::new())).await.unwrap().unwrap();
+}
+
+/// A host with the netnode network `d1`, on which every check of policy rules panics.
+fn host() -> (TempDir, Config) {
+    let folder = tempfile::tempdir().unwrap();
+    let config = Config {
+        plugin: folder.path().join("netnode.sock"),
+        engine: folder.path().join("engine.sock"),
+        node: folder.path().join("node.sock"),
+        state: folder.path().join("docker.json"),
+        cleanup_period: Duration::from_mins(1),
+        notes: Notes::default(),
+        inventory: Inventory::default(),
+        check_rules: |_| panic!("injected"),
+    };
+    let network = state::StoredNetwork { network: Some("n1".into()), ..Default::default() };
+    fs::write(&config.state, json!({ "networks": { "d1": network } }).to_string()).unwrap();
+    (folder, config)
+}
+
+/// Docker with the running container `c1`, whose endpoint on `d1` is `e1`.
+fn engine_response(path: &str, labels: &Value) -> Option<Value> {
+    let settings = json!({ "Networks": { "net": { "NetworkID": "d1", "EndpointID": "e1" } } });
+    Some(match path.split('?').next()? {
+        "/_ping" => json!("OK"),
+        "/networks" => json!([{ "Id": "d1", "Name": "net" }]),
+        "/networks/d1" => json!({ "Containers": { "c1": { "EndpointID": "e1", "Name": "c1" } } }),
+        "/containers/json" => json!([{
+            "Id": "c1", "Names": ["/c1"], "State": "running", "Labels": labels, "NetworkSettings": settings,
+        }]),
+        "/containers/c1/json" => json!({
+            "Id": "c1", "Name": "/c1", "State": { "Running": true }, "NetworkSettings": settings,
+        }),
+        _ => return None,
+    })
+}
+
+fn node_response(path: &str) -> Option<Value> {
+    if path == paths::STATUS {
+        return Some(json!({
+            "version": "", "node": "a1", "name": "h1", "cluster": "", "address": "", "generation": 1,
+            "uptime_ms": 0, "members": {}, "networks": [], "local_health": 0, "clock_offset_us": 0,
+            "warnings": [], "keys": { "keys": [], "rotation": { "step": "idle" }, "live": 1 },
+        }));
+    }
+    path.ends_with("e1").then(|| json!(Endpoint::default()))
+}
+
+/// Serves JSON on a socket. A path without a response gets a stream that stays open and empty.
+fn serve(socket: &Path, respond: fn(&str) -> Option<Value>) -> JoinHandle<()> {
+    let listener = UnixListener::bind(socket).unwrap();
+    tokio::spawn(async move {
+        let mut open = Vec::new();
+        loop {
+            let (path, mut stream) = accept(&listener).await;
+            let rest = match respond(&path).map(|body| body.to_string()) {
+                Some(body) => format!("Content-Length: {}\r\n\r\n{body}", body.len()),
+                None => "Transfer-Encoding: chunked\r\n\r\n".to_owned(),
+            };
+            // The plugin may have abandoned the request.
+            let _ = stream.write_all(format!("HTTP/1.1 200 OK\r\n{rest}").as_bytes()).await;
+            open.push(stream);
+        }
+    })
+}
+
+/// Returns the path and the connection of the next request.
+async fn accept(listener: &UnixListener) -> (String, BufReader<UnixStream>) {
+    let (mut stream, mut line) =
+        (BufReader::new(listener.accept().await.unwrap().0), String::new());
+    stream.read_line(&mut line).await.unwrap();
+    (line.split(' ').nth(1).unwrap_or_default().to_owned(), stream)
+}
+
+async fn send(config: &Config, method: &str, body: &Value) -> UnixStream {
+    wait_until(|| config.plugin.exists()).await;
+    let (mut stream, body) = (UnixStream::connect(&config.plugin).await.unwrap(), body.to_string());
+    let head = format!("POST /{method} HTTP/1.1\r\nHost: a\r\nContent-Length: {}", body.len());
+    stream.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).await.unwrap();
+    stream
+}
+
+async fn call(config: &Config, method: &str, body: &Value) -> String {
+    let (mut stream, mut answer) = (send(config, method, body).await, String::new());
+    timeout(DEADLINE, stream.read_to_string(&mut answer)).await.unwrap().unwrap();
+    answer
+}
+
+async fn wait_until(is_done: impl Fn() -> bool) {
+    let poll = async {
+        while !is_done() {
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    timeout(DEADLINE, poll).await.unwrap();
+}
