@@ -1,4 +1,4 @@
-//! The network driver, which maps Docker's networks and endpoints to netnode's.
+//! The network driver, which maps Docker's endpoints to netnode's. `registry` handles its networks.
 //!
 //! netnode creates a veth pair and hands one end to Docker, which moves it into the sandbox, renames it and
 //! assigns its addresses. The `Join` response has no gateway, so Docker also connects the container to its

@@ -1,20 +1,34 @@
 //! Docker's remote network and IPAM drivers, which let `docker run --network` attach containers to cluster
 //! networks.
 //!
+//! `Plugin` routes Docker's requests (`driver`) and events (`events`, `containers`) to these components. Each
+//! component owns its state and its lock, and borrows `Env`. Components never call `Plugin` or each other.
+//!
+//! | Component | Responsibility | Lock |
+//! | --- | --- | --- |
+//! | `Registry` | pending subnets, and registering Docker's networks in the cluster | one allocation or registration at a time |
+//! | `HandOvers` | the tasks that report an interface's sandbox after `Join` | its list of tasks |
+//! | `Policies` | applying a container's network policy before the container starts | the labels from Compose files |
+//! | `Services` | finding and creating services | one choice of virtual addresses at a time |
+//! | `Publisher` | publishing the ports from a label | one publication at a time |
+//! | `Starting` | the weights of backends whose health check has not passed yet | its list of backends |
+//! | `Env` | settings, clients, the state file, notes, the inventory, and the signals that wake the loops | |
+//!
+//! The other modules:
+//!
 //! | Modules | Purpose |
 //! | --- | --- |
 //! | `socket`, `protocol` | the plugin's HTTP server and its request types |
-//! | `driver`, `ipam` | the network and IPAM drivers |
+//! | `ipam`, `keys` | reserving addresses, and the keys of endpoints |
 //! | `engine` | a client for the Docker Engine API |
 //! | `state`, `tables` | the plugin's state on disk and in cluster tables |
 //! | `networks`, `plan`, `follow` | mirroring networks between the cluster and Docker |
-//! | `events`, `queue`, `containers` | syncing a container after each Docker event |
-//! | `names`, `ports`, `health`, `volumes` | interpreting a container's labels and state |
-//! | `services`, `backends`, `publish`, `starting`, `vips` | creating services, backends and published ports |
-//! | `policy_labels`, `access` | deriving a container's network policy, and applying it before the container starts |
+//! | `queue`, `container_endpoint`, `backends`, `vips` | scheduling a container's sync, and registering it as a backend |
+//! | `names`, `ports`, `health`, `volumes`, `policy_labels` | interpreting a container's labels and state |
 //! | `review`, `usage` | tracking which hosts use a service, and removing unused services |
 //! | `inventory` | container data for netnode's DNS server and port publishing |
 //! | `notes`, `deploy_labels`, `differences`, `lookup` | diagnostics |
+//! | `error`, `retry`, `panics` | handling failures |
 //!
 //! The plugin is a client of the control API and does not depend on the daemon's internals. netnode runs it
 //! as a task for the whole life of the process, because Docker starts no containers while it waits for a
@@ -205,7 +219,7 @@ fn static_response(method: &str) -> Option<Value> {
     })
 }
 
-/// The state shared by request handlers and background tasks.
+/// The components that request handlers and background tasks share.
 struct Plugin {
     env: Arc<Env>,
     registry: Registry,
