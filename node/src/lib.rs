@@ -75,7 +75,7 @@ use cli::{
 };
 use daemon::{logging, setup};
 use observe::metrics;
-use runtime::systemd;
+use runtime::{systemd, tasks};
 
 /// The names under which earlier releases exported these modules.
 pub use {dataplane as drivers, netnode_kernel as kernel};
@@ -222,7 +222,11 @@ fn run(command_line: CommandLine) -> Result<(), Failure> {
             block_on(async {
                 // The plugin starts first and stops last, because Docker starts no containers while it is
                 // missing.
-                let plugin = docker.clone().map(|config| tokio::spawn(netnode_docker::run(config)));
+                let plugin = docker.clone().map(|config| {
+                    tasks::restartable("the Docker plugin", config, |config| {
+                        Box::pin(netnode_docker::run(config.clone()))
+                    })
+                });
                 let socket = resolved.settings.socket.clone();
                 let ran = Box::pin(daemon::run(sources, resolved, logging, docker)).await;
                 let ran = ran.inspect_err(|failure| save_start_failure(&socket, failure));

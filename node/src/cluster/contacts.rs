@@ -11,15 +11,15 @@ use std::{
     time::Duration,
 };
 
-use netdb::{DEFAULT_PORT, NetDb, Stopped, TOKEN_PREFIX};
+use netdb::{DEFAULT_PORT, NetDb, TOKEN_PREFIX};
 use netnode_api::doctor::Cause;
 use netnode_plan::wireguard::is_inside;
 use serde::{Deserialize, Serialize};
-use tokio::{sync::Mutex, task::spawn_blocking, time::sleep};
+use tokio::{sync::Mutex, task::spawn_blocking};
 
 use crate::{
     EXIT_USAGE, Failure,
-    runtime::{fallbacks::Fallback, state_file::StateFile},
+    runtime::{fallbacks::Fallback, state_file::StateFile, tasks},
 };
 
 const LOAD: Fallback = Fallback::note(
@@ -56,7 +56,12 @@ impl Contacts {
         let ContactsFile { peers } =
             LOAD.check(StateFile::new(state_dir, FILE).load()).unwrap_or_default();
         let contacts = Self { state_dir: state_dir.to_owned(), peers: Arc::new(Mutex::new(peers)) };
-        tokio::spawn(contacts.clone().search_for_cluster(db.clone(), period));
+        tasks::periodic(
+            "the search for other hosts",
+            period,
+            (contacts.clone(), db.clone()),
+            |(contacts, db)| Box::pin(contacts.search_if_isolated(db)),
+        );
         contacts
     }
 
@@ -70,20 +75,17 @@ impl Contacts {
         spawn_blocking(move || store(&state_dir, all)).await?
     }
 
-    async fn search_for_cluster(self, db: NetDb, period: Duration) -> Result<(), Stopped> {
-        loop {
-            sleep(period).await;
-            let node = db.info().await?.node;
-            // With WireGuard, the names are resolved to peer endpoints instead.
-            if !node.isolated || is_inside(node.member.addr.ip()) {
-                continue;
-            }
+    async fn search_if_isolated(&self, db: &NetDb) -> Option<()> {
+        let node = db.info().await.ok()?.node;
+        // With WireGuard, the names are resolved to peer endpoints instead.
+        if node.isolated && !is_inside(node.member.addr.ip()) {
             let peers = self.peers.lock().await.clone();
             let (resolved, _) = resolve_all(&peers).await.unwrap_or_default();
             for address in resolved.into_iter().flat_map(|(_, addresses)| addresses) {
-                db.search(address).await?;
+                db.search(address).await.ok()?;
             }
         }
+        Some(())
     }
 }
 

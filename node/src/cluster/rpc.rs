@@ -4,13 +4,15 @@
 //! which must stay compatible with older releases. A task that interleaves requests with other events polls
 //! [`Requests`] in its own `select!` instead of calling [`serve`].
 
+use std::borrow::BorrowMut;
+
 use futures_util::{StreamExt, future::BoxFuture, stream};
 use netdb::{NetDb, NodeId, Request, Requests, Stopped};
 use netnode_api::doctor::Cause;
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::sync::OwnedSemaphorePermit;
 
-use crate::runtime::fallbacks::Fallback;
+use crate::runtime::{fallbacks::Fallback, tasks};
 
 const LISTEN: Fallback =
     Fallback::note(Cause::Network, "start serving requests from other hosts", "restart netnode");
@@ -37,7 +39,7 @@ impl Reply {
         match self {
             Self::Now(body) => _ = request.answer(body).await,
             Self::Later(permit, body) => {
-                tokio::spawn(async move {
+                tasks::job("a request from another host", async move {
                     if let Some(body) = body.await {
                         _ = request.answer(body).await;
                     }
@@ -58,13 +60,13 @@ pub(crate) async fn listen(db: &NetDb, topic: &str, purpose: &str) -> Option<Req
 /// Calls `handle` with the sender and decoded body of each request, one at a time, until the node stops.
 /// Requests that `decode` rejects get no response.
 pub(crate) async fn serve<T, F>(
-    mut requests: Requests,
+    mut requests: impl BorrowMut<Requests>,
     decode: fn(&[u8]) -> Option<T>,
     mut handle: impl FnMut(NodeId, T) -> F,
 ) where
     F: Future<Output = Result<Reply, Stopped>>,
 {
-    while let Some(request) = requests.next().await {
+    while let Some(request) = requests.borrow_mut().next().await {
         let Some(body) = decode(request.body()) else { continue };
         let Ok(reply) = handle(request.from(), body).await else { return };
         reply.send(request).await;

@@ -70,7 +70,7 @@ use tokio::sync::{Mutex, Semaphore, mpsc, oneshot, watch as signal};
 
 use crate::{
     cluster::contacts::Contacts, devices::Devices, dns::Dns, endpoints::Endpoints,
-    networks::Networks, services::Services, wireguard::WireGuard,
+    networks::Networks, runtime::tasks, services::Services, wireguard::WireGuard,
 };
 pub(crate) use journal::FILE as EVENTS_FILE;
 use journal::{CALLER, Journal};
@@ -171,11 +171,21 @@ impl Control {
 
     /// Spawns the background tasks, which run until the node stops.
     pub(crate) fn spawn_tasks(self: &Arc<Self>) {
-        tokio::spawn(hosts::serve(Arc::clone(self)));
-        tokio::spawn(why::serve(Arc::clone(self)));
-        tokio::spawn(events::record_events(Arc::clone(self)));
-        tokio::spawn(clashes::repair(Arc::clone(self)));
-        tokio::spawn(self.journal.clone().save_continuously());
+        tasks::restartable("the server for other hosts", Arc::clone(self), |it| {
+            Box::pin(hosts::serve(it.clone()))
+        });
+        tasks::restartable("the server for `why`", Arc::clone(self), |it| {
+            Box::pin(why::serve(it.clone()))
+        });
+        tasks::restartable("the event recorder", Arc::clone(self), |it| {
+            Box::pin(events::record_events(it.clone()))
+        });
+        tasks::restartable("the conflict repair", Arc::clone(self), |it| {
+            Box::pin(clashes::repair(it.clone()))
+        });
+        tasks::restartable("the event journal", self.journal.clone(), |it| {
+            Box::pin(it.clone().save_continuously())
+        });
     }
 
     /// Flushes the journal before the daemon exits.

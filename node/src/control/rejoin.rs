@@ -14,13 +14,15 @@ use netnode_api::{
     node::{Rejoin, Rejoined},
 };
 use netnode_plan::wireguard::is_inside;
-use tokio::time::{Instant, sleep};
 
 use super::{
     Control,
     problem::{self, ApiError},
 };
-use crate::{Failure, cluster::contacts, diagnose::doctor::reach::unresponsive_members};
+use crate::{
+    Failure, cluster::contacts, diagnose::doctor::reach::unresponsive_members,
+    runtime::timers::Retry,
+};
 
 /// How long to wait for the contacted member to respond over gossip.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -53,8 +55,8 @@ pub(super) async fn rejoin(
 
 /// Waits until `member` responds to requests and its name is known. Returns false on timeout.
 async fn is_connected(db: &NetDb, member: NodeId) -> Result<bool, Stopped> {
-    let deadline = Instant::now() + CONNECT_TIMEOUT;
-    while Instant::now() < deadline {
+    let mut retry = Retry::every(CONNECT_RETRY_DELAY).within(CONNECT_TIMEOUT);
+    while retry.next().await {
         if unresponsive_members(db, [member].into_iter()).await.is_empty()
             && db.name_of(member).await?.is_some()
         {
@@ -66,7 +68,6 @@ async fn is_connected(db: &NetDb, member: NodeId) -> Result<bool, Stopped> {
         if let Some(info) = known.filter(|info| is_inside(info.member.addr.ip())) {
             db.search(info.member.addr).await?;
         }
-        sleep(CONNECT_RETRY_DELAY).await;
     }
     Ok(false)
 }

@@ -39,6 +39,7 @@ use super::{
     problem::ApiError,
     stopped,
 };
+use crate::runtime::tasks;
 
 /// The maximum number of open connections, including watches.
 const MAX_CONNECTIONS: usize = 256;
@@ -101,12 +102,12 @@ pub(crate) struct Server(JoinHandle<()>);
 
 impl Server {
     /// Spawns a server that runs until `stopping` becomes true.
-    pub(crate) fn start(
-        listener: impl Listen,
+    pub(crate) fn start<L: Listen>(
+        listener: L,
         router: Router,
         stopping: signal::Receiver<bool>,
     ) -> Self {
-        Self(tokio::spawn(serve(listener, router, stopping)))
+        Self(tasks::exit_on_panic(L::NAME, serve(listener, router, stopping)))
     }
 
     /// Waits until all requests have finished or been aborted, and the socket file has been removed.

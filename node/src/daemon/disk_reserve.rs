@@ -12,9 +12,9 @@ use std::{
 
 use netdb::{Config, NetDb, OpenError, StorageError};
 use rustix::fs::{FallocateFlags, fallocate};
-use tokio::{task::spawn_blocking, time::sleep};
+use tokio::task::spawn_blocking;
 
-use crate::runtime::state_file::remove_file;
+use crate::runtime::{state_file::remove_file, tasks};
 
 /// The placeholder file in the state directory. Only its size matters.
 pub(crate) const FILE: &str = "reserve";
@@ -31,7 +31,11 @@ pub(crate) async fn open(config: Config) -> Result<NetDb, OpenError> {
     let db = retry_with_reserve(&path, || NetDb::open(config.clone())).await?;
     // Reserve immediately, before another process fills the space that was just freed.
     if !reserve(path.clone()).await {
-        tokio::spawn(refill(db.clone(), path));
+        tasks::periodic("the disk reserve", REFILL_INTERVAL, (db.clone(), path), |(db, path)| {
+            Box::pin(async {
+                (db.info().await.is_ok() && !reserve(path.clone()).await).then_some(())
+            })
+        });
     }
     Ok(db)
 }
@@ -54,16 +58,6 @@ where
         reserve(path.to_owned()).await;
     }
     started
-}
-
-/// Retries until the reserve file has its full size or the node stops.
-async fn refill(db: NetDb, path: PathBuf) {
-    loop {
-        sleep(REFILL_INTERVAL).await;
-        if db.info().await.is_err() || reserve(path.clone()).await {
-            return;
-        }
-    }
 }
 
 /// Reserves up to [`RESERVE_BYTES`] bytes, and returns false if the disk is too full for the whole amount. The reserve

@@ -11,7 +11,7 @@ mod reload;
 pub(crate) mod setup;
 mod waiting;
 
-use std::{iter, path::Path, sync::Arc, time::Duration};
+use std::{iter, path::Path, pin::pin, sync::Arc, time::Duration};
 
 use netdb::{Farewell, MemberState, NetDb, OpenError, StopError};
 use netnode_api::node::Left;
@@ -19,7 +19,6 @@ use tokio::{
     net::TcpListener,
     signal::unix::{Signal, SignalKind, signal},
     sync::{mpsc, watch},
-    time::{Interval, MissedTickBehavior, interval, timeout},
 };
 
 use crate::{
@@ -40,7 +39,7 @@ use crate::{
     endpoints::Endpoints,
     ipam::{Handover, replace},
     networks::{Networks, scopes::Scopes},
-    runtime::systemd,
+    runtime::{systemd, tasks, watchdog},
     services::Services,
     settings::{self, MetricsAddress, Resolved, Settings, Sources},
     wireguard::{self, WireGuard},
@@ -50,12 +49,12 @@ use logging::Logging;
 use reload::LiveSettings;
 pub(crate) use waiting::serve_error_to_docker;
 
-/// How long the node may take to answer before the watchdog is no longer notified.
-const LIVENESS_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// The hint shown on a host that has not joined a cluster.
 const NO_CLUSTER_HINT: &str = "run `netnode init` to create a cluster, or `netnode join TOKEN ADDRESS` to join an \
      existing cluster";
+
+/// The hint shown when an essential task has failed.
+const FAILED_HINT: &str = "start netnode again, which systemd does automatically. If the log shows no other cause, please report this as a bug";
 
 /// The signals that netnode handles.
 pub(crate) struct Signals {
@@ -65,14 +64,14 @@ pub(crate) struct Signals {
 }
 
 /// The reason why the daemon exits.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq)]
 enum ExitReason {
     /// SIGTERM or SIGINT was received.
     Signalled,
     /// The node has left the cluster.
     Left,
-    /// The node stopped unexpectedly.
-    Crashed,
+    /// An essential task has failed, for this reason.
+    Failed(String),
 }
 
 /// Runs the daemon until a signal or a leave request stops it.
@@ -103,10 +102,12 @@ pub(crate) async fn run(
     let control =
         Control::new(db.clone(), parts.clone(), &settings.state_dir, commands, stopping.clone());
     let servers = serve(socket, metrics, &control, &stopping);
-    let log = tokio::spawn(events::log(db.clone()));
+    let log =
+        tasks::restartable("the event logger", db.clone(), |db| Box::pin(events::log(db.clone())));
     let status = announce_ready(&db, settings);
     let mut live = LiveSettings { sources, resolved, logging, db: db.clone() };
-    let mut watchdog_timer = watchdog();
+    let mut watchdog = pin!(watchdog::run(Some(&db)));
+    supervise_store(&db);
     let end = loop {
         tokio::select! {
             _ = signals.terminate.recv() => break ExitReason::Signalled,
@@ -133,12 +134,12 @@ pub(crate) async fn run(
                     let _ = reply.send(reload(&mut live, &status).await);
                 }
             },
-            () = watchdog_tick(&mut watchdog_timer) => notify_if_responsive(&db).await,
-            () = wait_node_stopped(&db) => break ExitReason::Crashed,
+            never = &mut watchdog => match never {},
+            reason = tasks::fatal_failure() => break ExitReason::Failed(reason),
         }
     };
     systemd::notify_stopping();
-    let result = stop_node(&db, &parts.dns, end, &mut signals, &stop, servers).await;
+    let result = stop_node(&db, &parts.dns, &end, &mut signals, &stop, servers).await;
     if end != ExitReason::Left {
         control.save_events().await;
     }
@@ -157,18 +158,31 @@ fn announce_ready(db: &NetDb, settings: &Settings) -> String {
 
 /// Spawns the background tasks that detect, log and publish problems until the node stops.
 fn start_monitors(db: &NetDb, parts: &Components, period: Duration) {
-    tokio::spawn(control::health::serve(parts.services.clone(), parts.endpoints.clone()));
-    tokio::spawn(duplicates::watch(db.clone(), period));
-    tokio::spawn(back::serve(db.clone()));
-    tokio::spawn(remote::serve(db.clone(), parts.endpoints.clone()));
-    tokio::spawn(refused::watch(db.clone(), period));
-    tokio::spawn(check_after_startup(
-        db.clone(),
-        parts.networks.clone(),
-        parts.endpoints.clone(),
-        parts.wireguard.clone(),
-    ));
-    tokio::spawn(control::upgrade::watch(db.clone()));
+    tasks::restartable("the health check server", parts.clone(), |parts| {
+        Box::pin(control::health::serve(parts.services.clone(), parts.endpoints.clone()))
+    });
+    tasks::restartable("the duplicate detector", db.clone(), move |db| {
+        Box::pin(duplicates::watch(db.clone(), period))
+    });
+    tasks::restartable("the connectivity test server", db.clone(), |db| {
+        Box::pin(back::serve(db.clone()))
+    });
+    tasks::restartable(
+        "the diagnosis server",
+        (db.clone(), parts.endpoints.clone()),
+        |(db, endpoints)| Box::pin(remote::serve(db.clone(), endpoints.clone())),
+    );
+    tasks::restartable("the rejection monitor", db.clone(), move |db| {
+        Box::pin(refused::watch(db.clone(), period))
+    });
+    let Components { networks, endpoints, wireguard, .. } = parts.clone();
+    tasks::job(
+        "the startup check",
+        check_after_startup(db.clone(), networks, endpoints, wireguard),
+    );
+    tasks::restartable("the protocol version monitor", db.clone(), |db| {
+        Box::pin(control::upgrade::watch(db.clone()))
+    });
 }
 
 /// Starts the parts of the node: WireGuard, networks, services, this host's endpoints, DNS and devices.
@@ -310,20 +324,20 @@ async fn reload(
 async fn stop_node(
     db: &NetDb,
     dns: &Dns,
-    end: ExitReason,
+    end: &ExitReason,
     signals: &mut Signals,
     stop: &watch::Sender<bool>,
     servers: Vec<Server>,
 ) -> Result<(), Failure> {
     let orderly = async {
         let stopped = match end {
-            ExitReason::Signalled => {
+            ExitReason::Signalled | ExitReason::Failed(_) => {
                 dns.hand_over().await;
                 let how = stop_reason().await;
                 tracing::info!(?how, "stopping");
                 db.stop(how).await
             }
-            ExitReason::Left | ExitReason::Crashed => Ok(()),
+            ExitReason::Left => Ok(()),
         };
         stop.send_replace(true);
         for server in servers {
@@ -333,7 +347,7 @@ async fn stop_node(
     };
     tokio::select! {
         stopped = orderly => match (end, stopped) {
-            (ExitReason::Crashed, _) => Err(Failure::new("netnode stopped unexpectedly because of an internal error")),
+            (ExitReason::Failed(reason), _) => Err(Failure::new(reason).with_hint(FAILED_HINT)),
             (_, Ok(())) => {
                 tracing::info!("stopped");
                 Ok(())
@@ -371,39 +385,15 @@ impl Signals {
     }
 }
 
-fn watchdog() -> Option<Interval> {
-    systemd::watchdog_interval().map(|period| {
-        let mut interval = interval(period);
-        interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        interval
-    })
-}
-
-/// Waits until a watchdog notification is due. Never returns if the watchdog is disabled.
-async fn watchdog_tick(watchdog_timer: &mut Option<Interval>) {
-    match watchdog_timer {
-        Some(interval) => {
-            interval.tick().await;
+/// Makes the daemon exit when the node stops.
+fn supervise_store(db: &NetDb) {
+    let db = db.clone();
+    tasks::essential("the table store", async move {
+        // Only the end of the event stream matters here.
+        if let Ok(mut events) = db.events().await {
+            while !matches!(events.next().await, Err(netdb::EventsError::Stopped(_))) {}
         }
-        None => std::future::pending().await,
-    }
-}
-
-/// Notifies the watchdog if the node answers. Without notifications, the service manager restarts netnode.
-async fn notify_if_responsive(db: &NetDb) {
-    if let Ok(Ok(_)) = timeout(LIVENESS_TIMEOUT, db.info()).await {
-        systemd::notify_watchdog();
-    } else {
-        tracing::error!("watchdog check failed: netnode is not responding");
-    }
-}
-
-/// Waits until the node has stopped.
-async fn wait_node_stopped(db: &NetDb) {
-    // Only the end of the event stream matters here.
-    if let Ok(mut events) = db.events().await {
-        while !matches!(events.next().await, Err(netdb::EventsError::Stopped(_))) {}
-    }
+    });
 }
 
 fn open_failure(error: &OpenError) -> Failure {

@@ -4,15 +4,15 @@
 //! join` can write to it. Both commands restart the service. With invalid settings, the service stays up only
 //! to respond to Docker.
 
-use std::path::Path;
+use std::{path::Path, pin::pin};
 
 use tokio::sync::watch;
 
-use super::{NO_CLUSTER_HINT, Signals, watchdog, watchdog_tick};
+use super::{NO_CLUSTER_HINT, Signals};
 use crate::{
     Failure,
     control::{self, ControlSocket, Server},
-    runtime::systemd,
+    runtime::{systemd, watchdog},
     settings::SettingsError,
 };
 
@@ -55,7 +55,7 @@ pub(crate) async fn serve_error_to_docker(
 /// Reports `status` to the service manager, and keeps notifying its watchdog until SIGTERM or SIGINT.
 async fn idle(status: &str, signals: &mut Signals) {
     systemd::notify_ready(status);
-    let mut watchdog_timer = watchdog();
+    let mut watchdog = pin!(watchdog::run(None));
     loop {
         tokio::select! {
             _ = signals.terminate.recv() => break,
@@ -65,7 +65,7 @@ async fn idle(status: &str, signals: &mut Signals) {
                 systemd::notify_reloading();
                 systemd::notify_ready(status);
             }
-            () = watchdog_tick(&mut watchdog_timer) => systemd::notify_watchdog(),
+            never = &mut watchdog => match never {},
         }
     }
 }

@@ -23,7 +23,7 @@ use tokio::{
     time::sleep,
 };
 
-use crate::runtime::fallbacks::Fallback;
+use crate::runtime::{fallbacks::Fallback, tasks};
 
 const INSTALL_KEYS: Fallback = Fallback::retried(Cause::Kernel, "install IPsec keys");
 
@@ -80,7 +80,9 @@ pub(crate) async fn start(
         in_flight: JoinSet::new(),
         key_requests: BTreeMap::new(),
     };
-    tokio::spawn(exchange.run(requests));
+    tasks::restartable("the IPsec key exchange", (exchange, requests), |(it, requests)| {
+        Box::pin(it.run(requests))
+    });
     Ok(receiver)
 }
 
@@ -117,7 +119,7 @@ impl KeyRequestState {
 }
 
 impl KeyExchange {
-    async fn run(mut self, mut requests: Requests) {
+    async fn run(&mut self, requests: &mut Requests) {
         loop {
             let pause = match self.reconcile().await {
                 Ok(pause) => pause,

@@ -25,7 +25,7 @@ use tokio::{
 };
 
 use super::firewall::{self, Senders};
-use crate::runtime::fallbacks::Fallback;
+use crate::runtime::{fallbacks::Fallback, tasks};
 
 const OPEN: Fallback =
     Fallback::retried(Cause::Network, "start the tests of the paths to other hosts");
@@ -102,7 +102,11 @@ pub(crate) async fn start(
         pending_responses: JoinSet::new(),
         started: Instant::now(),
     };
-    tokio::spawn(tests.run(requests, received));
+    tasks::restartable(
+        "the path tester",
+        (tests, requests, received),
+        |(it, requests, received)| Box::pin(it.run(requests, received)),
+    );
     Ok(faults_rx)
 }
 
@@ -140,7 +144,11 @@ impl Drop for Socket {
 }
 
 impl PathTester {
-    async fn run(mut self, mut requests: Requests, mut received: mpsc::Receiver<ReceivedPacket>) {
+    async fn run(
+        &mut self,
+        requests: &mut Requests,
+        received: &mut mpsc::Receiver<ReceivedPacket>,
+    ) {
         loop {
             let due = self.paths.poll_timeout().into_iter().chain(self.losses.poll_timeout()).min();
             let due = due.map(|at| self.started + Duration::from_micros(at.0));
@@ -264,7 +272,7 @@ impl PathTester {
     fn spawn_receiver(&self, network: NetworkId, socket: PathSocket) -> Socket {
         let (socket, packets) = (Arc::new(socket), self.packets.clone());
         let from = Arc::clone(&socket);
-        let receive_task = tokio::spawn(async move {
+        let receive_task = tasks::job("a path test's receiver", async move {
             while let Ok(packet) = from.receive().await {
                 if packets.send((network, Some(packet))).await.is_err() {
                     return;

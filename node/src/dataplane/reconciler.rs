@@ -6,7 +6,6 @@ use netnode_kernel::{Kernel, KernelError};
 use netnode_plan::host::desired::Desired;
 use tokio::{
     sync::watch,
-    task,
     time::{self, Instant},
 };
 
@@ -14,6 +13,8 @@ use super::{
     reconcile::{Comparer, Report},
     rejections::Rejections,
 };
+use crate::runtime::tasks;
+pub use crate::runtime::watchdog::Heartbeat;
 
 /// Minimum ratio of idle time to scan time, which slows the periodic scans down if they are expensive.
 const IDLE_TO_SCAN_RATIO: u32 = 100;
@@ -56,6 +57,7 @@ pub async fn run<K: Kernel + 'static>(
     kernel: K,
     mut wants: watch::Receiver<Arc<Desired>>,
     period: Duration,
+    heartbeat: Heartbeat,
     mut report: impl FnMut(Comparison) + Send + 'static,
 ) {
     let mut kernel = Some((kernel, Comparer::default(), Rejections::new(period)));
@@ -64,7 +66,7 @@ pub async fn run<K: Kernel + 'static>(
     while let Some((mut working, mut comparer, mut rejections)) = kernel.take() {
         let (wanted, began) = (Arc::clone(&wants.borrow_and_update()), Instant::now());
         // System calls to the kernel block, so they run on a thread that serves no other tasks.
-        let done = task::spawn_blocking(move || {
+        let done = tasks::blocking(move || {
             let scan = match scan {
                 Scan::All => Comparer::compare,
                 Scan::NextBatch => Comparer::patrol,
@@ -73,7 +75,7 @@ pub async fn run<K: Kernel + 'static>(
             let report = rejections.reconcile((&mut working, &mut comparer), &wanted, scan);
             (working, comparer, rejections, Comparison { wanted, report })
         });
-        let Ok((mut back, comparer, rejections, comparison)) = done.await else { return };
+        let (mut back, comparer, rejections, comparison) = done.await;
         if scan != Scan::Changed {
             last_scan = Instant::now();
         }
@@ -111,6 +113,7 @@ pub async fn run<K: Kernel + 'static>(
                 Scan::All
             }
             () = time::sleep(pause) => Scan::NextBatch,
+            never = heartbeat.respond() => match never {},
         };
         kernel = Some((back, comparer, rejections));
     }
@@ -131,10 +134,15 @@ mod tests {
     async fn it_acts_on_changes_and_on_the_timer() {
         let (wants, receiver) = watch::channel(Arc::default());
         let (sender, mut outcome) = mpsc::channel(8);
-        let running =
-            tokio::spawn(run(Fake::default(), receiver, Duration::from_secs(10), move |outcome| {
+        let running = tokio::spawn(run(
+            Fake::default(),
+            receiver,
+            Duration::from_secs(10),
+            Heartbeat::default(),
+            move |outcome| {
                 let _ = sender.try_send(outcome.report.unwrap());
-            }));
+            },
+        ));
         assert_eq!(outcome.recv().await.unwrap().steps, 0);
         let network = NetworkId([1; 16]);
         let bridge = Link::new(Mark::network(network), Kind::Bridge, 1450);

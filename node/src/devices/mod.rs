@@ -25,7 +25,7 @@ pub(crate) use self::{
 use crate::{
     endpoints::{AttachError, Endpoints},
     networks::Networks,
-    runtime::state_file::StateFileError,
+    runtime::{state_file::StateFileError, tasks},
     settings::Settings,
 };
 
@@ -111,7 +111,9 @@ impl Devices {
             attach_errors: watch::Sender::default(),
             changed: Notify::new(),
         });
-        tokio::spawn(Arc::clone(&devices).maintain());
+        tasks::restartable("the device manager", Arc::clone(&devices), |it| {
+            Box::pin(it.maintain())
+        });
         Ok(devices)
     }
 
@@ -182,7 +184,7 @@ impl Devices {
     }
 
     /// Restores the gateways after a reboot, and repairs them until the node stops.
-    async fn maintain(self: Arc<Self>) {
+    async fn maintain(&self) {
         while !self.endpoints.planning.is_stopped() {
             let is_clean = self.finish_removals().await.is_ok();
             let networks: Vec<_> =

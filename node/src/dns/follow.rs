@@ -17,17 +17,21 @@ use netnode_plan::{
     records::{Aliases, EndpointId, MAX_ALIAS_PARTS, NetworkId},
     tables::{self, RowChange, catalog::Scope, services::Services},
 };
-use tokio::{
-    sync::{mpsc, oneshot, watch},
-    time::{MissedTickBehavior, interval, sleep},
-};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use super::{
     hostnames::Hostnames,
     servers::{Sandboxes, Servers},
     store::NameStore,
 };
-use crate::{dataplane::planning::EndpointsSnapshot, networks::tables::Tables};
+use crate::{
+    dataplane::planning::EndpointsSnapshot,
+    networks::tables::Tables,
+    runtime::{
+        tasks,
+        timers::{Retry, ticks},
+    },
+};
 
 /// Interval between checks of all sandboxes.
 const SANDBOX_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -64,10 +68,11 @@ pub(super) struct LastInputs {
 
 impl UpdateTask {
     /// Runs until the node stops.
-    pub(super) async fn run(mut self) -> Result<(), Stopped> {
-        let mut tick = interval(SANDBOX_CHECK_INTERVAL);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    pub(super) async fn run(&mut self) -> Result<(), Stopped> {
+        let mut tick = ticks(SANDBOX_CHECK_INTERVAL);
         let (synced_tx, mut synced) = mpsc::channel(SYNCED_QUEUE_LEN);
+        // After a restart, the old tasks would report to the old channel.
+        self.sync_tasks.clear();
         self.apply_table_changes();
         loop {
             let tables = &mut self.tables;
@@ -250,7 +255,8 @@ impl UpdateTask {
                 self.store.set_synced(*network, true);
             } else if !self.sync_tasks.contains_key(network) {
                 let waiting = wait_synced(self.db.clone(), *network, synced.clone());
-                self.sync_tasks.insert(*network, tokio::spawn(waiting).abort_handle());
+                let task = tasks::job("the wait for DNS records", waiting);
+                self.sync_tasks.insert(*network, task.abort_handle());
             }
         }
     }
@@ -263,12 +269,10 @@ async fn wait_synced(db: NetDb, network: NetworkId, synced_tx: mpsc::Sender<Netw
         Ok(Some(scope)) => scope.wait_synced().await.is_ok(),
         _ => false,
     };
-    loop {
-        if is_synced(CLUSTER_NETWORK).await && is_synced(&network.to_string()).await {
-            // An error means that the node is stopping.
-            let _ = synced_tx.send(network).await;
-            return;
-        }
-        sleep(SYNC_RETRY_DELAY).await;
-    }
+    let mut retry = Retry::every(SYNC_RETRY_DELAY);
+    while retry.next().await
+        && !(is_synced(CLUSTER_NETWORK).await && is_synced(&network.to_string()).await)
+    {}
+    // An error means that the node is stopping.
+    let _ = synced_tx.send(network).await;
 }

@@ -41,6 +41,7 @@ use tokio::{
 use crate::{
     endpoints::Endpoints,
     networks::Networks,
+    runtime::tasks,
     settings::{self, DEFAULT_DNS, Switch},
 };
 use follow::{LastInputs, UpdateTask};
@@ -149,7 +150,7 @@ impl Dns {
             sync_tasks: BTreeMap::new(),
             stop_requests,
         };
-        tokio::spawn(update_task.run());
+        tasks::restartable("the DNS driver", update_task, |it| Box::pin(it.run()));
         Ok(Self { settings, store, forwarder, statuses, stop })
     }
 

@@ -39,7 +39,7 @@ use crate::{
     endpoints::Endpoints,
     runtime::{
         fallbacks::{self, Fallback},
-        systemd,
+        systemd, tasks,
     },
 };
 
@@ -296,7 +296,8 @@ impl Servers {
         let is_docker =
             local_state.borrow().locals.values().any(|it| it.handed_over && it.netns == path);
         let (deadline, sandbox) = (Instant::now() + SYNC_TIMEOUT, path.clone());
-        let task = self.worker.runtime().spawn(async move {
+        let _runtime = self.worker.runtime().enter();
+        let task = tasks::job("a container's DNS server", async move {
             // Before the sync, queries would get SERVFAIL, which some clients treat as final.
             let all = synced.wait_for(|synced| networks.iter().all(|on| synced.contains(on)));
             let _ = timeout_at(deadline, all).await;

@@ -2,12 +2,12 @@
 
 use std::{fs, io::ErrorKind, net::IpAddr, path::Path, sync::Arc, time::Duration};
 
+use futures_util::FutureExt;
 use netnode_api::doctor::Cause;
 use netnode_dns::{Forwarder, resolv_conf};
-use tokio::{task, time::sleep};
 
 use super::{Settings, store::NameStore};
-use crate::runtime::fallbacks::Fallback;
+use crate::runtime::{fallbacks::Fallback, tasks};
 
 const READ: Fallback = Fallback::note(
     Cause::Container,
@@ -36,12 +36,8 @@ pub(super) fn forwarder(settings: &Settings, store: &Arc<NameStore>) -> Forwarde
         }
     };
     read();
-    tokio::spawn(async move {
-        loop {
-            sleep(RELOAD_INTERVAL).await;
-            // An error means that the node is stopping.
-            let _ = task::spawn_blocking(read.clone()).await;
-        }
+    tasks::periodic("the resolv.conf monitor", RELOAD_INTERVAL, read, |read| {
+        Box::pin(tasks::blocking(read.clone()).map(Some))
     });
     forwarder
 }

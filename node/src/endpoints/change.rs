@@ -13,16 +13,13 @@ use netnode_plan::{
     records::{Aliases, Backend, EndpointId, LinkName, PolicyLabels},
     tables::claims::FindError,
 };
-use tokio::{
-    task,
-    time::{Instant, sleep},
-};
+use tokio::task;
 
 use super::{
     AttachError, BackendUpdate, Endpoint, Endpoints, UpdateError, backends::drain_deadline,
     sandboxes::SandboxError,
 };
-use crate::dataplane::planning::Command;
+use crate::{dataplane::planning::Command, runtime::timers::Retry};
 
 /// How long a container runtime has to move an interface into the sandbox and bring it up. Docker 20.10 takes
 /// half a second.
@@ -181,9 +178,10 @@ impl Endpoints {
         let record = catalog.get(local.network).map(|listed| &listed.record);
         let namespace_suffices = record.is_some_and(|record| record.driver.is_on_wire());
         let mark = Mark::endpoint(local.network, id);
-        let deadline = Instant::now() + HAND_OVER_TIMEOUT;
-        loop {
-            let found = interface_at(path.to_owned(), mark, namespace_suffices).await;
+        let mut retry = Retry::every(HAND_OVER_POLL_INTERVAL).within(HAND_OVER_TIMEOUT);
+        let mut found = Ok(None);
+        while retry.next().await {
+            found = interface_at(path.to_owned(), mark, namespace_suffices).await;
             if let Ok(Some(interface)) = found {
                 let hold = self.open_live_sandbox(path).await?;
                 let netns = hold.name().to_owned();
@@ -194,15 +192,12 @@ impl Endpoints {
                 };
                 return Ok(MovedInterface { netns, namespace, interface, _hold: Some(hold) });
             }
-            if Instant::now() > deadline {
-                let path = path.to_owned();
-                return Err(AttachError::from(match found {
-                    Ok(_) => SandboxError::NotFound { name: name(), path },
-                    Err(error) => SandboxError::Path { path, error },
-                }));
-            }
-            sleep(HAND_OVER_POLL_INTERVAL).await;
         }
+        let path = path.to_owned();
+        Err(AttachError::from(match found {
+            Ok(_) => SandboxError::NotFound { name: name(), path },
+            Err(error) => SandboxError::Path { path, error },
+        }))
     }
 }
 

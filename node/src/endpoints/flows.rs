@@ -23,6 +23,7 @@ use tokio::{task::spawn_blocking, time::sleep};
 use crate::{
     dataplane::planning::{NAMESPACES_DIR, PlanningClient},
     networks::Networks,
+    runtime::tasks,
 };
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
@@ -99,7 +100,9 @@ impl Flows {
             (state.rates.clone(), is_new)
         });
         if is_new {
-            tokio::spawn(Arc::clone(self).sample());
+            tasks::restartable("the traffic sampler", Arc::clone(self), |it| {
+                Box::pin(it.clone().sample())
+            });
         }
         rates
     }

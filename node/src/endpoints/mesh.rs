@@ -46,7 +46,7 @@ impl MeshMembership {
     }
 
     /// Updates the membership whenever endpoints, services or networks change, until the node stops.
-    pub(super) async fn run(mut self) {
+    pub(super) async fn run(&mut self) {
         let (mut snapshot, mut services) = (self.endpoints.planning.watch(), self.services.watch());
         let mut catalog = self.endpoints.networks.watch();
         if self.endpoints.gate.wait_open().await.is_err() {

@@ -58,10 +58,7 @@ use netnode_plan::{
     records::{EndpointId, NetworkId, ServiceId},
     tables::claims::{FindError, find_id},
 };
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep},
-};
+use tokio::{sync::watch, time::sleep};
 
 pub(crate) use access::Unenforceable;
 use addresses::Addresses;
@@ -82,7 +79,7 @@ use start::StartError;
 use crate::{
     dataplane::planning::{Command, EndpointsSnapshot, PlanningClient, ports},
     networks::Networks,
-    runtime::fallbacks,
+    runtime::{fallbacks, timers::Retry},
 };
 
 /// The time needed to confirm a path fault: a base time plus a time per path, up to a maximum.
@@ -299,11 +296,9 @@ impl Endpoints {
     /// Retests the paths to other hosts, waits for the results, and returns the tested paths. Packet loss
     /// is measured on only a few paths, starting with those in `focus`.
     pub(crate) async fn test_paths(&self, focus: BTreeSet<Path>) -> Result<Vec<Path>, Stopped> {
-        let deadline = Instant::now() + NEW_PATH_TIMEOUT;
+        let mut retry = Retry::every(NEW_PATH_POLL_INTERVAL).within(NEW_PATH_TIMEOUT);
         let testable = || self.planning.request(|reply| Command::TestablePaths { reply });
-        while !focus.is_subset(&testable().await?) && Instant::now() < deadline {
-            sleep(NEW_PATH_POLL_INTERVAL).await;
-        }
+        while retry.next().await && !focus.is_subset(&testable().await?) {}
         let focus = focus.iter().map(|path| path.node).collect();
         let paths = self.planning.request(|reply| Command::TestPaths { focus, reply }).await?;
         if !paths.is_empty() {

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, io, net::IpAddr, path::Path, sync::Arc, time::Duration};
 
+use futures_util::future::BoxFuture;
 use netdb::{NetDb, Stopped};
 use netnode_docker::Inventory;
 use netnode_kernel::{Sandboxes, missing_features};
@@ -31,7 +32,7 @@ use crate::{
         store::{QuarantinedAddress, Store},
     },
     networks::{Networks, scopes::Scopes},
-    runtime::state_file::StateFileError,
+    runtime::{state_file::StateFileError, tasks},
     services::Services,
     settings::{Settings, Timings},
 };
@@ -98,14 +99,15 @@ impl Endpoints {
         };
         let timings = settings.timings();
         endpoints.spawn_tasks(services, &timings);
-        tokio::spawn(endpoints.clone().restore(
+        let restore = endpoints.clone().restore(
             locals,
             quarantined,
             open_gate,
             scopes.clone(),
             further,
             timings,
-        ));
+        );
+        tasks::exit_on_panic("the restore of endpoints", restore);
         Ok(endpoints)
     }
 
@@ -113,7 +115,10 @@ impl Endpoints {
     /// service.
     pub(crate) fn leave_ports_to_docker(&self, inventory: Inventory) {
         let services = self.networks.tables().services.clone();
-        tokio::spawn(docker_ports::follow(inventory, services, self.planning.downgrade()));
+        let planning = self.planning.downgrade();
+        tasks::restartable("the Docker port monitor", inventory, move |it| {
+            Box::pin(docker_ports::follow(it.clone(), services.clone(), planning.clone()))
+        });
     }
 
     /// Prepares the cleanup of a stopped daemon, and returns handles to its sandboxes and their paths.
@@ -133,18 +138,30 @@ impl Endpoints {
 
     /// Starts the tasks that run until the node stops.
     fn spawn_tasks(&self, services: &Services, timings: &Timings) {
-        tokio::spawn(warn_missing_features());
-        tokio::spawn(self.clone().follow_moves());
-        tokio::spawn(self.clone().detach_reassigned());
-        tokio::spawn(self.clone().maintain_routers());
-        tokio::spawn(backends::end_drains(self.clone()));
-        tokio::spawn(MeshMembership::new(self.clone(), services.clone()).run());
-        tokio::spawn(Arc::clone(&self.gateway).maintain_links());
-        let sandboxes = Arc::clone(&self.sandboxes);
-        tokio::spawn(
-            Arc::clone(&self.rows).repair_periodically(sandboxes, timings.own_rows_period),
-        );
-        tokio::spawn(Arc::clone(&self.forwarding).test_periodically(timings.reconcile_period));
+        let Timings { own_rows_period, reconcile_period, .. } = *timings;
+        tasks::job("the kernel feature check", warn_missing_features());
+        self.spawn("the endpoint mover", |it| Box::pin(it.follow_moves()));
+        self.spawn("the address monitor", |it| Box::pin(it.detach_reassigned()));
+        self.spawn("the router manager", |it| Box::pin(it.maintain_routers()));
+        self.spawn("the drain timer", |it| Box::pin(backends::end_drains(it)));
+        self.spawn("the egress link manager", |it| Box::pin(it.gateway.maintain_links()));
+        self.spawn("the row repair", move |it| {
+            Box::pin(it.rows.repair_periodically(it.sandboxes, own_rows_period))
+        });
+        self.spawn("the firewall tester", move |it| {
+            Box::pin(it.forwarding.test_periodically(reconcile_period))
+        });
+        let mesh = MeshMembership::new(self.clone(), services.clone());
+        tasks::restartable("the routing mesh", mesh, |it| Box::pin(it.run()));
+    }
+
+    /// Spawns a restartable task that needs only these handles.
+    fn spawn(
+        &self,
+        name: &'static str,
+        run: impl Fn(Self) -> BoxFuture<'static, ()> + Send + 'static,
+    ) {
+        tasks::restartable(name, self.clone(), move |it| run(it.clone()));
     }
 
     /// Restores the addresses and rows of the stored endpoints. To avoid interrupting traffic, the kernel is
@@ -182,15 +199,18 @@ impl Endpoints {
             return;
         }
         ready.send_replace(true);
-        tokio::spawn(survey::watch_host(
-            self.db.clone(),
-            self.planning.clone(),
-            Arc::clone(&self.rows),
-            further,
-            timings.survey_period,
-            surveyed,
-        ));
-        tokio::spawn(self.clone().follow_sandboxes());
+        self.spawn("the host survey", move |it| {
+            let (further, period) = (further.clone(), timings.survey_period);
+            Box::pin(survey::watch_host(
+                it.db,
+                it.planning,
+                it.rows,
+                further,
+                period,
+                surveyed.clone(),
+            ))
+        });
+        self.spawn("the sandbox monitor", |it| Box::pin(it.follow_sandboxes()));
         if locals.is_empty() {
             return;
         }

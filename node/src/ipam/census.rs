@@ -11,7 +11,10 @@ use netnode_plan::numbers::{
 };
 
 use super::Ipam;
-use crate::cluster::rpc::{self, Reply};
+use crate::{
+    cluster::rpc::{self, Reply},
+    runtime::tasks,
+};
 
 const TOPIC: &str = "usage";
 /// Maximum number of nodes queried concurrently.
@@ -29,11 +32,12 @@ pub(crate) struct Census {
 /// Spawns the task that serves usage requests from other nodes.
 pub(super) async fn serve(ipam: &Ipam) -> Result<(), ServeError> {
     let requests = ipam.db.serve(TOPIC).await?;
-    let ipam = ipam.clone();
-    tokio::spawn(async move {
-        let handle =
-            async |_, ids| Ok(Reply::Now(usage::answer(&ipam.map_rings(ids, Ring::report).await?)));
-        rpc::serve(requests, |body| usage::asked(body).ok(), handle).await;
+    tasks::restartable("the address usage server", (ipam.clone(), requests), |(ipam, requests)| {
+        let ipam = &*ipam;
+        let handle = move |_, ids| async move {
+            Ok(Reply::Now(usage::answer(&ipam.map_rings(ids, Ring::report).await?)))
+        };
+        Box::pin(rpc::serve(requests, |body| usage::asked(body).ok(), handle))
     });
     Ok(())
 }

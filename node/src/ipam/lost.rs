@@ -13,7 +13,7 @@ use netnode_plan::records::LOST;
 use tokio::sync::watch;
 
 use super::{Ipam, StartError};
-use crate::runtime::fallbacks::Fallback;
+use crate::runtime::{fallbacks::Fallback, tasks};
 
 const MARK: Fallback = Fallback::note(
     Cause::Down,
@@ -30,7 +30,11 @@ pub(super) async fn follow(db: &NetDb) -> Result<watch::Receiver<LostNodes>, Sta
     let (rows, (sender, lost)) = (table.watch().await?, watch::channel(read(&table).await?));
     let known = lost.borrow().keys().copied().collect();
     db.set_lost(known).await?;
-    tokio::spawn(track(db.clone(), table, rows, sender));
+    tasks::restartable(
+        "the lost host monitor",
+        (db.clone(), table, rows, sender),
+        |(db, table, rows, sender)| Box::pin(track(db, table, rows, sender)),
+    );
     Ok(lost)
 }
 
@@ -75,9 +79,9 @@ async fn read(table: &Table) -> Result<LostNodes, Stopped> {
     Ok(table.list(b"").await?.into_iter().filter_map(of_row).collect())
 }
 
-async fn track(db: NetDb, table: Table, mut rows: Watch, sender: watch::Sender<LostNodes>) {
+async fn track(db: &NetDb, table: &Table, rows: &mut Watch, sender: &watch::Sender<LostNodes>) {
     loop {
-        let Ok(lost) = read(&table).await else { return };
+        let Ok(lost) = read(table).await else { return };
         if lost.contains_key(&db.id()) {
             // This node is back, and must not count as lost when it fails another time. If the delete is refused now,
             // the next change tries again.

@@ -38,6 +38,8 @@ use tokio::{
 pub(crate) use census::Census;
 use lost::LostNodes;
 use task::{AllocatorStatus, Command, Task};
+
+use crate::runtime::{tasks, watchdog::Heartbeat};
 pub(crate) use transfer::{Handover, ReclaimError};
 
 /// Capacity of the command queue. Senders wait when it is full.
@@ -90,7 +92,7 @@ impl Ipam {
         let lost = lost::follow(db).await?;
         let (status_sender, status) = watch::channel(AllocatorStatus::default());
         let task = Task::open(db.clone(), config, queue, lost.clone(), status_sender).await?;
-        tokio::spawn(task.run());
+        tasks::essential("the allocator", task.run(Heartbeat::register("the allocator")));
         let ipam = Self { db: db.clone(), commands, lost, status };
         census::serve(&ipam).await?;
         Ok(ipam)

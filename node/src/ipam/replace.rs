@@ -14,7 +14,7 @@ use netnode_plan::numbers::ring::{Heir, TakeoverError};
 use tokio::time::sleep;
 
 use super::{Ipam, ReclaimError};
-use crate::runtime::{fallbacks::Fallback, state_file::remove_file};
+use crate::runtime::{fallbacks::Fallback, state_file::remove_file, tasks};
 
 const TAKE_OVER: Fallback = Fallback::note(
     Cause::Down,
@@ -48,7 +48,9 @@ pub(crate) fn resume(db: &NetDb, ipam: &Ipam, state_dir: &Path) {
     let path = state_dir.join(FILE);
     if let Ok(old) = fs::read_to_string(&path) {
         let task = Replacement { db: db.clone(), ipam: ipam.clone(), path, node: None };
-        tokio::spawn(task.run(old.trim().to_owned()));
+        tasks::restartable("the takeover of address ranges", (task, old), |(it, old)| {
+            Box::pin(it.run(old.trim()))
+        });
     }
 }
 
@@ -63,10 +65,10 @@ struct Replacement {
 
 impl Replacement {
     /// Runs until all address ranges of the node `old` have been taken over, or this node stops.
-    async fn run(mut self, old: String) {
+    async fn run(&mut self, old: &str) {
         let mut idle_polls = 0;
         loop {
-            match self.step(&old).await {
+            match self.step(old).await {
                 Ok(found_nothing) => idle_polls = if found_nothing { idle_polls + 1 } else { 0 },
                 Err(Stopped) => return,
             }

@@ -29,7 +29,7 @@ use tokio::{
 };
 
 use super::{AllocateError, StartError, effects::Effects, lost::LostNodes};
-use crate::runtime::fallbacks::Fallback;
+use crate::runtime::{fallbacks::Fallback, watchdog::Heartbeat};
 
 const WATCH: Fallback = Fallback::note(
     Cause::Network,
@@ -130,18 +130,19 @@ impl Task {
     }
 
     /// Runs until the last handle is dropped or the node stops.
-    pub(super) async fn run(mut self) {
+    pub(super) async fn run(mut self, heartbeat: Heartbeat) {
         let mut result = self.refresh_membership().await;
         while result.is_ok() && self.drain().await.is_ok() {
-            result = self.step().await;
+            result = self.step(&heartbeat).await;
         }
     }
 
     /// Waits for the next input and passes it to the allocator.
-    async fn step(&mut self) -> Result<(), Stopped> {
+    async fn step(&mut self, heartbeat: &Heartbeat) -> Result<(), Stopped> {
         let due = self.started + Duration::from_micros(self.allocator.poll_timeout().0);
         tokio::select! {
             command = self.commands.recv() => command.ok_or(Stopped)?(self),
+            never = heartbeat.respond() => match never {},
             event = self.ranges.next() => {
                 let event: Event = event.ok_or(Stopped)?;
                 self.allocator.handle_event(self.now(), &event);

@@ -59,7 +59,7 @@ use tables::Tables;
 use crate::{
     cluster::{compat, locks::name_claims::NameClaims, own_writes::wait_until_visible},
     ipam::{self, Census, Ipam, Role},
-    runtime::state_file::StateFileError,
+    runtime::{state_file::StateFileError, tasks},
     settings::Settings,
 };
 
@@ -131,7 +131,9 @@ impl Networks {
         let network = db.network(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
         let table = network.table(NETWORKS, Lifetime::Cluster)?;
         let rules = network.table(POLICY_RULES, Lifetime::Cluster)?;
-        tokio::spawn(compat::advertise(db.clone()));
+        tasks::restartable("the feature advertiser", db.clone(), |db| {
+            Box::pin(compat::advertise(db.clone()))
+        });
         let ipam = Ipam::start(db, settings.to_ring_config()).await?;
         let pools = pools::start(&network, &ipam, founding, settings.into()).await?;
         let role = if founding.is_some() { Role::Founder } else { Role::Member };
@@ -139,7 +141,11 @@ impl Networks {
         let routes = network.table(ROUTES, Lifetime::Owner)?;
         let of_hosts = db.watch(Filter { include_failed: true, ..routes.filter(&[]) }).await?;
         let host_routes = routes::subscribe(of_hosts);
-        routes::spawn_publisher(db.clone(), routes, pools.clone());
+        tasks::restartable(
+            "the route publisher",
+            (db.clone(), routes, pools.clone()),
+            |(db, table, pools)| Box::pin(routes::publish(db, table, pools)),
+        );
         let (local, local_pools) =
             (LocalNetworks::load(&settings.state_dir)?, LocalPools::of(db.id())?);
         let tables = Tables::start(db, &ipam, pools.clone(), local.all()).await?;

@@ -10,12 +10,16 @@ use netnode_plan::{
     numbers::spaces::SpaceId,
     records::{self, POOL4_KEY, POOL6_KEY, POOLS, Pool, PoolError, Pools},
 };
-use tokio::{sync::watch, time::sleep};
+use tokio::sync::watch;
 
 use super::{SpaceName, StartError};
 use crate::{
     ipam::{Ipam, Role},
-    runtime::fallbacks::{Fallback, INVALID_ROW},
+    runtime::{
+        fallbacks::{Fallback, INVALID_ROW},
+        tasks,
+        timers::Retry,
+    },
     settings::Settings,
 };
 
@@ -118,7 +122,7 @@ pub(super) async fn start(
     if let Some(founding) = founding.filter(|_| known.is_none()) {
         let pools = founding.pools(ipam.cluster())?;
         known = Some(pools);
-        tokio::spawn(publish(table, pools));
+        tasks::exit_on_panic("the publication of address pools", publish(table, pools));
     }
     let (sender, receiver) = watch::channel(known);
     if let Some(pools) = known {
@@ -128,7 +132,7 @@ pub(super) async fn start(
         return Ok(receiver);
     }
     let ipam = ipam.clone();
-    tokio::spawn(async move {
+    tasks::exit_on_panic("the wait for address pools", async move {
         while let Some(event) = watch.next().await {
             let Some(entry) = event.kind.standing() else { continue };
             rows.update(entry);
@@ -150,7 +154,8 @@ pub(super) async fn start(
 /// Writes the pool rows, and retries indefinitely, because a full table may have room later.
 async fn publish(table: Table, pools: Pools) {
     for (key, pool) in [(POOL4_KEY, pools.v4), (POOL6_KEY, pools.v6)] {
-        loop {
+        let mut retry = Retry::every(RETRY_DELAY);
+        while retry.next().await {
             let created = match table.create(key, records::encode(&pool)).await {
                 Err(WriteError::Refused(WriteRefused::Exists)) => Ok(()),
                 Err(WriteError::Stopped(_)) => return,
@@ -159,7 +164,6 @@ async fn publish(table: Table, pools: Pools) {
             if PUBLISH.check(created).is_some() {
                 break;
             }
-            sleep(RETRY_DELAY).await;
         }
     }
 }

@@ -17,7 +17,10 @@ use tokio::{
 };
 
 use super::pools::PoolsWatch;
-use crate::runtime::fallbacks::{Fallback, INVALID_ROW};
+use crate::runtime::{
+    fallbacks::{Fallback, INVALID_ROW},
+    tasks,
+};
 
 const READ: Fallback = Fallback::note(
     Cause::Routes,
@@ -34,37 +37,37 @@ const READ_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) type RoutesByNode = Arc<BTreeMap<NodeId, RoutesRecord>>;
 
 /// Publishes the routes of this host until the node stops.
-pub(super) fn spawn_publisher(db: NetDb, table: Table, mut pools: PoolsWatch) {
-    tokio::spawn(async move {
-        let mut published = None;
-        loop {
-            let known = *pools.borrow();
-            if let Some(pools) = known {
-                let Ok(host) = read_with_swarm(&db).await else { return };
-                let host_routes = host.routes.iter().copied().chain(host.needed());
-                let record = RoutesRecord::new(host_routes, &[pools.v4, pools.v6]);
-                if published.as_ref() != Some(&record)
-                    && PUBLISH.check(table.upsert(ROUTES_KEY, encode(&record)).await).is_some()
-                {
-                    published = Some(record);
-                }
-            }
-            // An error means that the pools are known and their task has ended.
-            match timeout(ROUTES_POLL_INTERVAL, pools.changed()).await {
-                Ok(Ok(())) | Err(_) => {}
-                Ok(Err(_)) => sleep(ROUTES_POLL_INTERVAL).await,
+pub(super) async fn publish(db: &NetDb, table: &Table, pools: &mut PoolsWatch) {
+    let mut published = None;
+    loop {
+        let known = *pools.borrow();
+        if let Some(pools) = known {
+            let Ok(host) = read_with_swarm(db).await else { return };
+            let host_routes = host.routes.iter().copied().chain(host.needed());
+            let record = RoutesRecord::new(host_routes, &[pools.v4, pools.v6]);
+            if published.as_ref() != Some(&record)
+                && PUBLISH.check(table.upsert(ROUTES_KEY, encode(&record)).await).is_some()
+            {
+                published = Some(record);
             }
         }
-    });
+        // An error means that the pools are known and their task has ended.
+        match timeout(ROUTES_POLL_INTERVAL, pools.changed()).await {
+            Ok(Ok(())) | Err(_) => {}
+            Ok(Err(_)) => sleep(ROUTES_POLL_INTERVAL).await,
+        }
+    }
 }
 
 /// Spawns a task that tracks the routes that all nodes publish.
-pub(super) fn subscribe(mut rows: Watch) -> watch::Receiver<RoutesByNode> {
+pub(super) fn subscribe(rows: Watch) -> watch::Receiver<RoutesByNode> {
     let (sender, receiver) = watch::channel(RoutesByNode::default());
-    tokio::spawn(async move {
-        while let Some(event) = rows.next().await {
-            sender.send_modify(|published| apply_event(Arc::make_mut(published), &event));
-        }
+    tasks::restartable("the route monitor", (rows, sender), |(rows, sender)| {
+        Box::pin(async {
+            while let Some(event) = rows.next().await {
+                sender.send_modify(|published| apply_event(Arc::make_mut(published), &event));
+            }
+        })
     });
     receiver
 }

@@ -11,7 +11,7 @@ use netdb::{AttachError, Name, NameError, NetDb, Network, Stopped};
 use netnode_plan::records::NetworkId;
 use tokio::time::{sleep, timeout};
 
-use crate::{ipam::Ipam, networks::tables::Tables};
+use crate::{ipam::Ipam, networks::tables::Tables, runtime::tasks};
 
 /// How long an unused scope is kept, in case another endpoint is attached soon.
 const LEAVE_DELAY: Duration = Duration::from_secs(30);
@@ -124,7 +124,7 @@ impl Scopes {
             return;
         }
         let scopes = self.clone();
-        tokio::spawn(async move {
+        tasks::job("the departure from a network", async move {
             sleep(LEAVE_DELAY).await;
             while scopes.is_needed(network) {
                 sleep(LEAVE_DELAY).await;

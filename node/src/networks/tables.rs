@@ -29,7 +29,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::{
     ipam::{Ipam, Role, SpaceName},
-    runtime::fallbacks::INVALID_ROW,
+    runtime::{fallbacks::INVALID_ROW, tasks, watchdog::Heartbeat},
 };
 
 /// The tables to watch: cluster tables in the cluster scope, and owner tables in each network's scope.
@@ -108,7 +108,7 @@ impl Tables {
             requests,
             removed: reader.removed.clone(),
         };
-        tokio::spawn(reader.run(queue, pools));
+        tasks::essential("the table reader", reader.run(queue, pools));
         Ok(tables)
     }
 
@@ -161,9 +161,11 @@ impl Reader {
         mut queue: mpsc::Receiver<Request>,
         mut pools: watch::Receiver<Option<Pools>>,
     ) -> Result<(), Stopped> {
+        let heartbeat = Heartbeat::register("the table reader");
         loop {
             let mut requests = Vec::new();
             tokio::select! {
+                never = heartbeat.respond() => match never {},
                 event = next_event(&mut self.watches) => {
                     self.handle_event(&event.ok_or(Stopped)?);
                     // Publish ready events as one batch. tokio's cooperative scheduling bounds its size.

@@ -3,3 +3,6 @@
 pub(crate) mod fallbacks;
 pub(crate) mod state_file;
 pub(crate) mod systemd;
+pub(crate) mod tasks;
+pub(crate) mod timers;
+pub(crate) mod watchdog;

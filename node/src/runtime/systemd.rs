@@ -108,10 +108,9 @@ fn inherited_fds(mut take: impl FnMut(String, OwnedFd)) -> io::Result<()> {
     result
 }
 
-/// Returns the interval between watchdog notifications, which is half the watchdog timeout.
-pub(crate) fn watchdog_interval() -> Option<Duration> {
-    let limit = sd_notify::watchdog_enabled()?;
-    (!limit.is_zero()).then(|| limit / 2)
+/// How long systemd waits for a watchdog notification, if the watchdog is enabled.
+pub(crate) fn watchdog_timeout() -> Option<Duration> {
+    sd_notify::watchdog_enabled().filter(|limit| !limit.is_zero())
 }
 
 /// Whether the host is shutting down. Returns false if the query times out.

@@ -90,7 +90,7 @@ pub(crate) enum BackendsError {
 }
 
 /// Serves backend requests from other nodes until the node stops.
-pub(super) async fn serve(db: NetDb, tables: Tables, requests: Requests) {
+pub(super) async fn serve(db: NetDb, tables: Tables, requests: &mut Requests) {
     let handle = async |_, (network, service): (NetworkId, Option<Name>)| {
         let known = local_backends(&db, &tables, Some(network)).await?;
         let response = known.into_values().next().map(|mut all| {

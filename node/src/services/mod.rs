@@ -31,6 +31,7 @@ pub(crate) use vips::VipError;
 use crate::{
     cluster::locks::{name_claims::NameClaims, row_locks::RowLocks},
     networks::{Networks, scopes::Scopes},
+    runtime::tasks,
 };
 
 /// The request topic for claiming service names.
@@ -76,7 +77,10 @@ impl Services {
         let names = NameClaims::serve(db, NAMES_TOPIC, snapshot.clone(), holder).await?;
         let row_locks = RowLocks::serve(db, LOCKS_TOPIC).await?;
         let requests = db.serve(backends::TOPIC).await?;
-        tokio::spawn(backends::serve(db.clone(), networks.tables().clone(), requests));
+        let state = (db.clone(), networks.tables().clone(), requests);
+        tasks::restartable("the backend server", state, |(db, tables, requests)| {
+            Box::pin(backends::serve(db.clone(), tables.clone(), requests))
+        });
         let (db, networks, scopes) = (db.clone(), networks.clone(), scopes.clone());
         Ok(Self {
             db,

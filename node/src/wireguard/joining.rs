@@ -52,7 +52,7 @@ struct Greeting {
 }
 
 /// Serves requests from joining hosts until the node stops.
-pub(super) async fn serve(wireguard: WireGuard, mut joiners: JoinerQuestions) {
+pub(super) async fn serve(wireguard: WireGuard, joiners: &mut JoinerQuestions) {
     while let Some(request) = joiners.next().await {
         let answer = match serde_json::from_slice(request.body()) {
             Ok(JoinRequest::Hello) => serde_json::to_vec(&greeting(&wireguard)),

@@ -50,6 +50,7 @@ pub(crate) use ways::LinkStatus;
 
 use crate::{
     Failure,
+    runtime::tasks,
     settings::{Endpoint, Resolved, Settings},
 };
 
@@ -137,16 +138,21 @@ impl WireGuard {
         let this =
             Self { db: db.clone(), table, host, view, status, outside, names, further, is_copied };
         let stages = stages::Stages::start(&this, want, advertise).await.map_err(Failure::new)?;
-        tokio::spawn(stages.run());
-        tokio::spawn(names::run(this.clone(), resolve));
-        tokio::spawn(publish::run(
-            this.clone(),
-            keys,
-            (Store::new(&settings.state_dir), stored),
-            copied,
-        ));
-        tokio::spawn(joining::serve(this.clone(), joiners));
-        tokio::spawn(switch::serve(this.clone(), checks));
+        tasks::restartable("the WireGuard switch", stages, |it| Box::pin(it.run()));
+        tasks::restartable(
+            "the WireGuard name resolver",
+            (this.clone(), resolve),
+            |(it, resolve)| Box::pin(names::run(it.clone(), resolve.clone())),
+        );
+        publish::start(&this, keys, (Store::new(&settings.state_dir), stored), copied);
+        tasks::restartable(
+            "the WireGuard join server",
+            (this.clone(), joiners),
+            |(it, joiners)| Box::pin(joining::serve(it.clone(), joiners)),
+        );
+        tasks::restartable("the WireGuard check server", (this.clone(), checks), |(it, checks)| {
+            Box::pin(switch::serve(it.clone(), checks))
+        });
         Ok(this)
     }
 

@@ -10,7 +10,6 @@ use netnode_api::doctor::Cause;
 use netnode_plan::wireguard::{Announcement, Keys, SPACING, Stage};
 use tokio::{
     sync::watch,
-    task::spawn_blocking,
     time::{Instant, sleep, timeout},
 };
 
@@ -18,7 +17,7 @@ use super::{
     WireGuard,
     store::{Row, Store, StoredState},
 };
-use crate::runtime::fallbacks::Fallback;
+use crate::runtime::{fallbacks::Fallback, tasks};
 
 const PUBLISH: Fallback =
     Fallback::retried(Cause::WireGuard, "advertise this host's WireGuard configuration");
@@ -36,25 +35,29 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 /// a minute. Restoring a host from a backup causes only one such write.
 const DUPLICATE_THRESHOLD: usize = 3;
 
-/// Publishes and saves changes until the node stops.
-pub(super) async fn run(
-    wireguard: WireGuard,
+/// Spawns the tasks that publish and save changes until the node stops.
+pub(super) fn start(
+    wireguard: &WireGuard,
     keys: Arc<Keys>,
     (store, stored): (Store, StoredState),
     copied: watch::Sender<bool>,
 ) {
     let (published, serial) = watch::channel(stored.serial);
-    tokio::join!(
-        publish(wireguard.clone(), &keys, published, copied),
-        save(wireguard, store, stored, serial)
-    );
+    let state = (wireguard.clone(), keys, published, copied);
+    tasks::restartable("the WireGuard publisher", state, |(it, keys, published, copied)| {
+        Box::pin(publish(it.clone(), keys, published, copied))
+    });
+    let state = (wireguard.clone(), Arc::new(store), stored, serial);
+    tasks::restartable("the WireGuard state writer", state, |(it, store, saved, serial)| {
+        Box::pin(save(it.clone(), store, saved, serial))
+    });
 }
 
 async fn publish(
     mut wireguard: WireGuard,
     keys: &Keys,
-    published: watch::Sender<u64>,
-    copied: watch::Sender<bool>,
+    published: &watch::Sender<u64>,
+    copied: &watch::Sender<bool>,
 ) -> Option<()> {
     let node = wireguard.db.id();
     let (mut last, mut foreign_writes) =
@@ -96,11 +99,11 @@ async fn publish(
 
 async fn save(
     mut wireguard: WireGuard,
-    store: Store,
-    mut saved: StoredState,
-    mut serial: watch::Receiver<u64>,
+    store: &Arc<Store>,
+    saved: &mut StoredState,
+    serial: &mut watch::Receiver<u64>,
 ) -> Option<()> {
-    let (store, mut saved_at) = (Arc::new(store), Instant::now());
+    let mut saved_at = Instant::now();
     let mut names = wireguard.names.subscribe();
     loop {
         let status = Arc::clone(&wireguard.status.borrow_and_update());
@@ -120,13 +123,11 @@ async fn save(
         };
         let own =
             |of: &StoredState| (of.stage, of.draw, of.has_spare_port, of.outside, of.names.clone());
-        let mut is_behind = stored != saved && stored.serial > 0;
-        if is_behind && (own(&stored) != own(&saved) || saved_at.elapsed() >= SAVE_INTERVAL) {
-            let store = Arc::clone(&store);
-            match SAVE
-                .check(spawn_blocking(move || store.save(&stored).map(|()| stored)).await.ok()?)
-            {
-                Some(stored) => (saved, is_behind) = (stored, false),
+        let mut is_behind = stored != *saved && stored.serial > 0;
+        if is_behind && (own(&stored) != own(saved) || saved_at.elapsed() >= SAVE_INTERVAL) {
+            let store = Arc::clone(store);
+            match SAVE.check(tasks::blocking(move || store.save(&stored).map(|()| stored)).await) {
+                Some(stored) => (*saved, is_behind) = (stored, false),
                 None => sleep(REPAIR_INTERVAL).await,
             }
             saved_at = Instant::now();

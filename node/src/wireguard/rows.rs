@@ -12,8 +12,8 @@ use tokio::{
 };
 
 use super::store::StoredState;
-use crate::Failure;
 use crate::runtime::fallbacks::INVALID_ROW;
+use crate::{Failure, runtime::tasks};
 
 /// The member poll interval while a row belongs to a non-member. Polling is needed because an admission
 /// causes no event.
@@ -70,12 +70,18 @@ pub(super) async fn start(
     }
     task.refresh_members().await.map_err(Failure::new)?;
     let (sender, receiver) = watch::channel(Arc::new(task.view.clone()));
-    tokio::spawn(task.run(rows, sender));
+    tasks::restartable("the WireGuard table reader", (task, rows, sender), |(it, rows, sender)| {
+        Box::pin(it.run(rows, sender))
+    });
     Ok(receiver)
 }
 
 impl ViewTask {
-    async fn run(mut self, mut rows: Watch, sender: watch::Sender<Arc<ClusterView>>) -> Option<()> {
+    async fn run(
+        &mut self,
+        rows: &mut Watch,
+        sender: &watch::Sender<Arc<ClusterView>>,
+    ) -> Option<()> {
         let mut events = self.db.events().await.ok()?;
         loop {
             let is_new = |since: &Instant| since.elapsed() < ADMISSION_GRACE;
@@ -148,7 +154,7 @@ impl ViewTask {
             if is_first {
                 let (table, key) = (self.table.clone(), node.0);
                 // Delete in the background to avoid waiting for the disk. The row may already be gone.
-                tokio::spawn(async move { drop(table.delete(key).await) });
+                tasks::job("the removal of a stale row", async move { table.delete(key).await });
             }
         }
         Ok(())

@@ -63,7 +63,7 @@ impl Stages {
     }
 
     /// Runs until the node stops.
-    pub(super) async fn run(mut self) -> Option<()> {
+    pub(super) async fn run(&mut self) -> Option<()> {
         let view = self.wireguard.view();
         if self.advertised.0 == Stage::On && view.switch.is_none() && view.members.len() < 2 {
             // The first node writes the switch row. It is needed only by hosts that lose their state file.

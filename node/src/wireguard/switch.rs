@@ -41,7 +41,7 @@ pub(crate) enum SwitchError {
 }
 
 /// Serves prerequisite checks for other hosts until the node stops.
-pub(super) async fn serve(wireguard: WireGuard, checks: Requests) {
+pub(super) async fn serve(wireguard: WireGuard, checks: &mut Requests) {
     let handle = async |_, ()| {
         let host = Arc::clone(&wireguard.host);
         let Ok(checked) = spawn_blocking(move || host.check()).await else {

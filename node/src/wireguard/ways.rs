@@ -26,7 +26,7 @@ use super::{
     rows::ClusterView,
     store::{StoredState, UnderlayInfo},
 };
-use crate::runtime::fallbacks::Fallback;
+use crate::runtime::{fallbacks::Fallback, tasks};
 
 const REMOVE: Fallback = Fallback::note(
     Cause::WireGuard,
@@ -118,12 +118,14 @@ pub(super) async fn start(
     ways.has_link = stored.stage == Stage::Off && ways.link.has_key(ways.peers.own().key()).await;
     ways.apply_target_stage().await;
     let (show, status) = watch::channel(Arc::new(ways.status()));
-    tokio::spawn(ways.run(show));
+    tasks::restartable("the WireGuard path manager", (ways, show), |(it, show)| {
+        Box::pin(it.run(show))
+    });
     status
 }
 
 impl PathTask {
-    async fn run(mut self, sender: watch::Sender<Arc<LinkStatus>>) -> Option<()> {
+    async fn run(&mut self, sender: &watch::Sender<Arc<LinkStatus>>) -> Option<()> {
         let mut ticks = interval(TICK);
         let mut notices = None;
         loop {

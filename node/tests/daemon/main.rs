@@ -18,5 +18,7 @@ mod schema;
 mod service;
 mod services;
 mod startup;
+#[cfg(debug_assertions)]
+mod supervision;
 mod tables;
 mod watches;

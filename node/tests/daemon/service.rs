@@ -7,7 +7,7 @@ use nix::sys::signal::Signal;
 use crate::harness::Host;
 
 /// Reads notifications until one has this line.
-fn hear(manager: &UnixDatagram, line: &str) {
+pub(crate) fn hear(manager: &UnixDatagram, line: &str) {
     let mut buffer = [0; 4096];
     let mut heard = Vec::new();
     loop {
@@ -22,7 +22,7 @@ fn hear(manager: &UnixDatagram, line: &str) {
 }
 
 /// The service manager's end of the socket, and a netnode that notifies it.
-fn managed(host: &Host) -> (UnixDatagram, Command) {
+pub(crate) fn managed(host: &Host) -> (UnixDatagram, Command) {
     let path = host.path("notify");
     let manager = UnixDatagram::bind(&path).unwrap();
     manager.set_read_timeout(Some(Duration::from_mins(1))).unwrap();

@@ -87,6 +87,8 @@ mod silence;
 mod sites;
 mod spellings;
 mod strays;
+#[cfg(debug_assertions)]
+mod supervision;
 mod talk;
 mod uplinks;
 mod upstreams;

@@ -42,9 +42,15 @@ impl SteppedReconciler {
         let (report, steps) = sync_channel(DELAYS);
         // The periodic comparison must not be mistaken for a reaction to a change.
         let period = Duration::from_hours(1);
-        let task = runtime.spawn(reconciler::run(kernel, receiver, period, move |comparison| {
-            report.try_send(comparison.report.unwrap().steps).unwrap();
-        }));
+        let task = runtime.spawn(reconciler::run(
+            kernel,
+            receiver,
+            period,
+            reconciler::Heartbeat::default(),
+            move |comparison| {
+                report.try_send(comparison.report.unwrap().steps).unwrap();
+            },
+        ));
         Self { runtime, task, desired, steps }
     }
 

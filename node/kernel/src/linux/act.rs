@@ -169,6 +169,7 @@ impl<'a> Session<'a> {
     }
 
     fn enter(&mut self, at: &Netns) -> io::Result<&mut OpenNamespace> {
+        self.namespaces.progress.notify_waiters();
         if !self.entered.contains_key(at) {
             let file = self.namespaces.open(at)?;
             let socket = inside(&file, Socket::route)??;

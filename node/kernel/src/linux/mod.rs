@@ -51,7 +51,7 @@ use std::{
     io,
     net::IpAddr,
     path::{Path, PathBuf},
-    sync::OnceLock,
+    sync::{Arc, OnceLock},
 };
 
 use netlink_packet_core::NLM_F_REQUEST;
@@ -68,6 +68,7 @@ use netnode_plan::{
     },
     records::{Family, LinkName},
 };
+use tokio::sync::Notify;
 
 pub use capabilities::{
     EGRESS, MissingFeature, bridge_tracking, conntrack_fill, has_v6, missing_feature,
@@ -142,6 +143,13 @@ impl Linux {
         let watches = Watches::new(&host)?;
         let namespaces = Namespaces::persistent(host, folder, sandboxes)?;
         Ok(Self { namespaces, filter: None, watches })
+    }
+
+    /// Notifies the waiters of `progress` at each step of a read or change, which shows that long work is advancing.
+    #[must_use]
+    pub fn with_progress(mut self, progress: Arc<Notify>) -> Self {
+        self.namespaces.progress = progress;
+        self
     }
 
     /// Whether the networks' namespaces disappear with this process, because its mount namespace is private.

@@ -7,6 +7,7 @@ use std::{
     os::unix::fs::MetadataExt,
     panic,
     path::{Path, PathBuf},
+    sync::Arc,
     thread,
 };
 
@@ -15,6 +16,7 @@ use nix::{
     mount::{MntFlags, MsFlags, mount, umount2},
     sched::{CloneFlags, setns, unshare},
 };
+use tokio::sync::Notify;
 
 use super::{identity::NamespaceId, mounts::Mounts, sandboxes::Sandboxes};
 
@@ -32,13 +34,16 @@ pub(super) struct Namespaces {
     mounts: Mounts,
     /// The open sandbox handles. If `None`, sandboxes are opened by path on each use.
     sandboxes: Option<Sandboxes>,
+    /// Its waiters are notified of each step of the work in these namespaces.
+    pub(super) progress: Arc<Notify>,
 }
 
 impl Namespaces {
     /// Mounts namespaces in this process's mount namespace, so they disappear on exit if that is private. The
     /// folder is created on first use.
     pub(super) fn new(host: File, folder: PathBuf) -> Self {
-        Self { host, folder, suffix: "", mounts: Mounts::default(), sandboxes: None }
+        let (mounts, progress) = Default::default();
+        Self { host, folder, suffix: "", mounts, sandboxes: None, progress }
     }
 
     /// Mounts namespaces so that they outlive this process, and looks sandboxes up in `sandboxes`.
@@ -52,7 +57,7 @@ impl Namespaces {
         // Absolute, because a thread that enters another mount namespace has another working directory.
         let parent = parent.canonicalize()?;
         let (folder, mounts) = (parent.join(name), Mounts::persistent(&parent));
-        Ok(Self { host, folder, suffix: "", mounts, sandboxes: Some(sandboxes) })
+        Ok(Self { mounts, sandboxes: Some(sandboxes), ..Self::new(host, folder) })
     }
 
     pub(super) fn are_transient(&self) -> bool {
@@ -87,6 +92,7 @@ impl Namespaces {
     }
 
     pub(super) fn open(&self, place: &Netns) -> io::Result<File> {
+        self.progress.notify_waiters();
         match place {
             Netns::Host => self.host.try_clone(),
             Netns::Network(network) => self.open_bound(&self.mounts.resolve(&self.path(*network))),

@@ -13,11 +13,14 @@ use std::{
 
 use netdb::{MemberState, Name, NetDb, ServeError, Stopped};
 use netnode_plan::tables::claims::lower_case;
-use tokio::{sync::watch, time::sleep};
+use tokio::sync::watch;
 
-use crate::cluster::{
-    locks::coordinator::{self, Selection},
-    rpc::Reply,
+use crate::{
+    cluster::{
+        locks::coordinator::{self, Selection},
+        rpc::Reply,
+    },
+    runtime::{tasks, timers::Retry},
 };
 
 /// Only the highest-ranked live node is asked. Older releases rely on this rule.
@@ -86,7 +89,7 @@ impl<N: Unique> NameClaims<N> {
     ) -> Result<Self, ServeError> {
         let mut claims = Claims { holder, claims: BTreeMap::new() };
         let mut requests = db.serve(topic).await?;
-        tokio::spawn(async move {
+        tasks::exit_on_panic("the name coordinator", async move {
             loop {
                 tokio::select! {
                     request = requests.next() => {
@@ -117,22 +120,19 @@ impl<N: Unique> NameClaims<N> {
         id: Id,
         local: impl Fn() -> Option<Id>,
     ) -> Result<Id, Stopped> {
-        let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
-        loop {
+        let (mut retry, mut holder) = (Retry::every(RETRY_DELAY).within(CONVERGENCE_TIMEOUT), id);
+        while retry.next().await {
             let granted = self.ask(OP_CLAIM, name, id).await?;
-            let holder = match (granted, local()) {
+            holder = match (granted, local()) {
                 // The coordinator is unreachable. Any duplicate is resolved when the rows are merged.
                 (None, local) => return Ok(local.unwrap_or(id)),
                 (Some(granted), None) if granted == id => return Ok(id),
                 (Some(granted), Some(_)) if granted != id => return Ok(granted),
                 (Some(granted), local) => local.unwrap_or(granted),
             };
-            if Instant::now() >= deadline {
-                self.forget(name, id).await?;
-                return Ok(holder);
-            }
-            sleep(RETRY_DELAY).await;
         }
+        self.forget(name, id).await?;
+        Ok(holder)
     }
 
     /// Drops a claim, because its object was not created or was removed.

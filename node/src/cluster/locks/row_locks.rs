@@ -14,11 +14,13 @@ use std::{
 };
 
 use netdb::{Entry, MemberState, NetDb, NodeId, Receipt, ServeError, Stopped, WriteError};
-use tokio::time::sleep;
 
-use crate::cluster::{
-    locks::coordinator::{self, Selection},
-    rpc::{self, Reply},
+use crate::{
+    cluster::{
+        locks::coordinator::{self, Selection},
+        rpc::{self, Reply},
+    },
+    runtime::{tasks, timers::Retry},
 };
 
 /// Suspected nodes are eligible: they usually respond, and hosts that disagree about a suspicion would
@@ -121,7 +123,8 @@ impl RowLocks {
     pub(crate) async fn serve(db: &NetDb, topic: &'static str) -> Result<Self, ServeError> {
         let mut locks = LockTable::default();
         let handle = move |_, request| ready(Ok(Reply::Now(locks.handle(request, Instant::now()))));
-        tokio::spawn(rpc::serve(db.serve(topic).await?, Request::decode, handle));
+        let requests = db.serve(topic).await?;
+        tasks::exit_on_panic("the lock coordinator", rpc::serve(requests, Request::decode, handle));
         Ok(Self { client: coordinator::Client::new(db, topic, COORDINATOR_SELECTION) })
     }
 
@@ -129,15 +132,12 @@ impl RowLocks {
     pub(crate) async fn acquire(&self, key: Key) -> Result<RowLock, LockError> {
         let mut ticket = Ticket::default();
         getrandom::fill(&mut ticket)?;
-        let deadline = Instant::now() + ACQUIRE_TIMEOUT;
-        while Instant::now() < deadline {
+        let mut retry = Retry::every(POLL_INTERVAL).within(ACQUIRE_TIMEOUT);
+        while retry.next().await {
             let (coordinator, last) = match self.request_lock(key, ticket).await? {
                 None => (None, Stamp::default()),
                 Some((coordinator, Some(last))) => (Some(coordinator), last),
-                Some((_, None)) => {
-                    sleep(POLL_INTERVAL).await;
-                    continue;
-                }
+                Some((_, None)) => continue,
             };
             return Ok(RowLock { key, ticket, coordinator, last, written: None });
         }

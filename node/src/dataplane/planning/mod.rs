@@ -68,7 +68,7 @@ use task::{LoggedFaults, Planning, Reconciler};
 
 use crate::{
     networks::tables::Tables,
-    runtime::fallbacks::Fallback,
+    runtime::{fallbacks::Fallback, tasks, watchdog::Heartbeat},
     settings::{Settings, Switch},
 };
 
@@ -175,7 +175,7 @@ pub(crate) async fn start(
         docker_gateway: docker_gateway::GatewayWatch::new(sandboxes.clone()),
         logged: LoggedFaults::default(),
     };
-    tokio::spawn(planning.run());
+    tasks::essential("the planner", planning.run(Heartbeat::register("the planner")));
     let attach_timeout = settings.timings().attach_timeout;
     Ok(PlanningClient { commands, snapshot, kernel, drivers, ports, attach_timeout })
 }

@@ -14,10 +14,7 @@ use netnode_plan::{
     },
     records::EndpointId,
 };
-use tokio::{
-    sync::{mpsc, watch},
-    time::{MissedTickBehavior, interval},
-};
+use tokio::sync::{mpsc, watch};
 
 use super::{
     Command, Edit, EndpointsSnapshot, ExternalDrivers, MAX_COMMANDS, StoredEndpoints, Survey,
@@ -30,6 +27,7 @@ use crate::{
     cluster::members::{host_id_label, host_label},
     dataplane::reconciler::{self, Comparison, DesiredSender},
     networks::tables::Tables,
+    runtime::{tasks, timers::ticks, watchdog::Heartbeat},
 };
 
 pub(super) struct Planning {
@@ -88,25 +86,22 @@ impl Reconciler {
     fn start_if_ready(&mut self) {
         let is_enabled = self.is_enabled;
         let Some((kernel, reports)) = self.unstarted.take_if(|_| is_enabled) else { return };
-        tokio::spawn(reconciler::run(
-            kernel,
-            self.desired.subscribe(),
-            self.period,
-            move |report| {
-                // Queue full: the next report supersedes this one.
-                let _ = reports.try_send(report);
-            },
-        ));
+        let heartbeat = Heartbeat::register("the reconciler");
+        let kernel = kernel.with_progress(Arc::clone(&heartbeat.progress));
+        // If the queue is full, the next report supersedes this one.
+        let report = move |report| _ = reports.try_send(report);
+        let task =
+            reconciler::run(kernel, self.desired.subscribe(), self.period, heartbeat, report);
+        tasks::essential("the reconciler", task);
     }
 }
 
 impl Planning {
     /// Runs until the last client is dropped or the node stops.
-    pub(super) async fn run(mut self) {
+    pub(super) async fn run(mut self, heartbeat: Heartbeat) {
         self.load_tables();
         let mut commands = Vec::new();
-        let mut port_retry = interval(PORT_RETRY_INTERVAL);
-        port_retry.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut port_retry = ticks(PORT_RETRY_INTERVAL);
         loop {
             let waits_for_ports = self.waits_for_ports();
             let tables = &mut self.tables;
@@ -115,6 +110,7 @@ impl Planning {
                     self.handle_commands(mem::take(&mut commands));
                     (count > 0).then_some(())
                 }
+                never = heartbeat.respond() => match never {},
                 changed = tables.rows.changed() => changed.ok().map(|()| self.follow_tables()),
                 changed = tables.services.changed() => changed.ok().map(|()| self.follow_tables()),
                 changed = tables.catalog.changed() => changed.ok().map(|()| self.follow_tables()),

@@ -37,6 +37,7 @@ use crate::{
     },
     ipam::AllocateError,
     networks::{Networks, SpaceName},
+    runtime::tasks,
     services::Services,
 };
 
@@ -259,7 +260,7 @@ impl Addresses {
             return;
         }
         let addresses = Arc::clone(self);
-        tokio::spawn(async move {
+        tasks::job("the release of addresses", async move {
             addresses.planning.wait_reconciled().await;
             // An error means that the node is stopping.
             let _ = addresses.release(freed).await;

@@ -1,0 +1,150 @@
+//! Spawns and supervises the daemon's tasks, so that no task fails unnoticed.
+//!
+//! | Function | Use it for | After a panic |
+//! | --- | --- | --- |
+//! | [`essential`] | state that the whole daemon relies on | the daemon exits, also if the task returns |
+//! | [`exit_on_panic`] | work that can end, but can't be repeated | the daemon exits |
+//! | [`restartable`], [`periodic`] | all other long-running work | the task restarts, and `doctor` reports it |
+//! | [`job`] | short work that nothing waits for | `doctor` reports it |
+//!
+//! A task's name is a noun phrase for messages. Like the log, the supervisor belongs to the process.
+
+#[cfg(debug_assertions)]
+mod injection;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::BTreeMap,
+    future::pending,
+    panic::{AssertUnwindSafe, resume_unwind},
+    sync::{LazyLock, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use futures_util::{FutureExt, future::BoxFuture};
+use tokio::{
+    sync::watch,
+    task::{JoinError, JoinHandle, spawn_blocking},
+    time::{Instant, sleep},
+};
+
+use super::timers::Retry;
+
+/// The first delay before a restart. It lets the cancelled subtasks of the failed task end.
+const MIN_RESTART_DELAY: Duration = Duration::from_millis(200);
+const MAX_RESTART_DELAY: Duration = Duration::from_mins(1);
+/// How long a panic is reported, and how long a task must run to reset its backoff.
+const RECOVERY_TIME: Duration = Duration::from_mins(10);
+
+/// Describes the first failure that the daemon can't survive.
+static FATAL: LazyLock<watch::Sender<Option<String>>> = LazyLock::new(watch::Sender::default);
+/// The time and description of each task's latest panic.
+static PANICS: Mutex<BTreeMap<&'static str, (Instant, String)>> = Mutex::new(BTreeMap::new());
+
+/// Spawns a task that must run for as long as the daemon does.
+pub(crate) fn essential(name: &'static str, task: impl Future + Send + 'static) {
+    exit_on_panic(name, task.map(move |_| exit(format!("{name} stopped unexpectedly"))));
+}
+
+/// Spawns a task whose panic stops the daemon.
+pub(crate) fn exit_on_panic(
+    name: &'static str,
+    task: impl Future + Send + 'static,
+) -> JoinHandle<()> {
+    tokio::spawn(
+        catch_panic(name, task.map(drop).boxed()).map(|result| result.unwrap_or_else(exit)),
+    )
+}
+
+/// Spawns `run`, and calls it again with backoff whenever it panics. `state` survives the restarts.
+pub(crate) fn restartable<S: Send + 'static, T: 'static>(
+    name: &'static str,
+    mut state: S,
+    run: impl Fn(&mut S) -> BoxFuture<'_, T> + Send + 'static,
+) -> JoinHandle<()> {
+    tokio::spawn(async move {
+        let mut retry = Retry::with_backoff(MIN_RESTART_DELAY, MAX_RESTART_DELAY);
+        while retry.next().await {
+            let (started, task) = (Instant::now(), run(&mut state).map(drop).boxed());
+            let Err(failure) = catch_panic(name, task).await else { return };
+            report(name, format!("{failure}. netnode restarts it automatically"));
+            if started.elapsed() >= RECOVERY_TIME {
+                retry.reset_backoff();
+            }
+        }
+    })
+}
+
+/// Spawns a [`restartable`] task that waits for `period` before each `step`, until `step` returns `None`.
+pub(crate) fn periodic<S: Send + 'static>(
+    name: &'static str,
+    period: Duration,
+    state: S,
+    step: fn(&mut S) -> BoxFuture<'_, Option<()>>,
+) {
+    restartable(name, state, move |state| {
+        Box::pin(async move {
+            sleep(period).await;
+            while step(state).await.is_some() {
+                sleep(period).await;
+            }
+        })
+    });
+}
+
+/// Spawns short work in the background.
+pub(crate) fn job(name: &'static str, task: impl Future + Send + 'static) -> JoinHandle<()> {
+    let task = catch_panic(name, task.map(drop).boxed());
+    tokio::spawn(task.map(move |result| result.unwrap_or_else(|failure| report(name, failure))))
+}
+
+/// Runs blocking work for a task, and passes its panic on to that task.
+pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    match spawn_blocking(work).await.map_err(JoinError::try_into_panic) {
+        Ok(result) => result,
+        Err(Ok(panic)) => resume_unwind(panic),
+        // The runtime is shutting down, and is about to drop the caller.
+        Err(Err(_)) => pending().await,
+    }
+}
+
+/// Waits until the daemon has to exit, and returns the reason.
+pub(crate) async fn fatal_failure() -> String {
+    let mut fatal = FATAL.subscribe();
+    // The sender is static, so the wait can't fail.
+    let reason = fatal.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone());
+    reason.unwrap_or_default()
+}
+
+/// Describes the recent panics that the daemon has survived.
+pub(crate) fn recent_panics() -> Vec<String> {
+    let mut panics = panics();
+    panics.retain(|_, (time, _)| time.elapsed() < RECOVERY_TIME);
+    panics.values().map(|(_, message)| message.clone()).collect()
+}
+
+async fn catch_panic(name: &'static str, task: BoxFuture<'_, ()>) -> Result<(), String> {
+    #[cfg(debug_assertions)]
+    let task = injection::with_faults(name, task);
+    AssertUnwindSafe(task).catch_unwind().await.map_err(|panic| {
+        let text = panic.downcast_ref::<String>().map(String::as_str);
+        let text = text.or_else(|| panic.downcast_ref().copied()).unwrap_or("unknown panic");
+        format!("{name} failed with an internal error: {text}")
+    })
+}
+
+fn exit(reason: String) {
+    // Later failures are consequences of the first.
+    FATAL.send_modify(|fatal| _ = fatal.get_or_insert(reason));
+}
+
+fn report(name: &'static str, mut message: String) {
+    message.push_str(". This is a bug in netnode; please report it with the daemon's log");
+    tracing::error!("{message}");
+    panics().insert(name, (Instant::now(), message));
+}
+
+fn panics() -> MutexGuard<'static, BTreeMap<&'static str, (Instant, String)>> {
+    PANICS.lock().unwrap_or_else(PoisonError::into_inner)
+}

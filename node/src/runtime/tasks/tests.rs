@@ -1,0 +1,37 @@
+use tokio::sync::mpsc;
+
+use super::*;
+
+fn is_reported(name: &str) -> bool {
+    recent_panics().iter().any(|message| message.starts_with(name))
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_task_restarts_with_its_state_and_with_backoff() {
+    let (sender, mut starts) = mpsc::channel(8);
+    let task = restartable("the flaky task", (0, sender), |(runs, sender)| {
+        Box::pin(async move {
+            *runs += 1;
+            sender.send(Instant::now()).await.unwrap();
+            if *runs == 4 {
+                sleep(RECOVERY_TIME).await;
+            }
+            assert!(*runs == 5, "run {runs} fails");
+        })
+    });
+    task.await.unwrap();
+    let starts: Vec<_> = std::iter::from_fn(|| starts.try_recv().ok()).collect();
+    let delays: Vec<_> = starts.windows(2).map(|pair| pair[1] - pair[0]).collect();
+    let first = MIN_RESTART_DELAY;
+    assert_eq!(delays, [first, first * 2, first * 4, RECOVERY_TIME + first]);
+
+    assert!(is_reported("the flaky task failed with an internal error: run 4 fails"));
+    sleep(RECOVERY_TIME).await;
+    assert!(!is_reported("the flaky task"));
+}
+
+#[tokio::test]
+async fn an_essential_task_that_returns_stops_the_daemon() {
+    essential("the short task", async {});
+    assert_eq!(fatal_failure().await, "the short task stopped unexpectedly");
+}

@@ -1,0 +1,137 @@
+//! Notifies systemd's watchdog for as long as the essential tasks make progress.
+//!
+//! The watchdog asks each task for a [`Heartbeat`]. A task responds whenever it waits for input, or completes a step
+//! of long work. Idle, failing and slow tasks therefore all respond, and only a stalled task does not.
+
+use std::{
+    convert::Infallible,
+    pin::pin,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use netdb::NetDb;
+use tokio::{
+    sync::Notify,
+    time::{sleep, timeout},
+};
+
+use super::systemd;
+
+/// The stall limit if systemd sets no watchdog timeout.
+const DEFAULT_LIMIT: Duration = Duration::from_mins(1);
+/// How often systemd is notified while a task has not responded yet.
+const TIMEOUTS_PER_LIMIT: u32 = 4;
+
+static STATE: Mutex<State> = Mutex::new(State { tasks: Vec::new(), stall: None });
+
+struct State {
+    tasks: Vec<(&'static str, Heartbeat)>,
+    stall: Option<String>,
+}
+
+/// A task's connection to the watchdog. The default value is not watched.
+#[derive(Clone, Debug, Default)]
+pub struct Heartbeat {
+    request: Arc<Notify>,
+    /// Its waiters are notified of all progress.
+    pub(crate) progress: Arc<Notify>,
+}
+
+impl Heartbeat {
+    /// Starts watching a task, which must poll [`Self::respond`] from now on.
+    pub(crate) fn register(name: &'static str) -> Self {
+        let heartbeat = Self::default();
+        state().tasks.push((name, heartbeat.clone()));
+        heartbeat
+    }
+
+    /// Responds to the watchdog. Poll this in the `select!` in which the task waits for input.
+    pub(crate) async fn respond(&self) -> Infallible {
+        loop {
+            self.request.notified().await;
+            self.progress.notify_waiters();
+        }
+    }
+
+    async fn wait_for_progress(&self) {
+        let progress = self.progress.notified();
+        self.request.notify_one();
+        progress.await;
+    }
+}
+
+/// Watches the store, if there is one, and all registered tasks.
+pub(crate) async fn run(db: Option<&NetDb>) -> Infallible {
+    let limit = systemd::watchdog_timeout().unwrap_or(DEFAULT_LIMIT);
+    loop {
+        systemd::notify_watchdog();
+        if let Some(db) = db {
+            wait_for("the table store", db.info(), limit).await;
+        }
+        let tasks = state().tasks.clone();
+        for (name, heartbeat) in tasks {
+            wait_for(name, heartbeat.wait_for_progress(), limit).await;
+        }
+        sleep(limit / 2).await;
+    }
+}
+
+/// Describes the task that is stalled, if any.
+pub(crate) fn stall() -> Option<String> {
+    state().stall.clone()
+}
+
+/// Waits for a task's response. After `limit`, reports a stall and stops notifying systemd.
+async fn wait_for(name: &str, response: impl Future, limit: Duration) {
+    let mut response = pin!(response);
+    // Counting timeouts excludes the time for which the whole process is frozen.
+    for _ in 0..TIMEOUTS_PER_LIMIT {
+        let has_responded = timeout(limit / TIMEOUTS_PER_LIMIT, &mut response).await.is_ok();
+        systemd::notify_watchdog();
+        if has_responded {
+            return;
+        }
+    }
+    let limit = humantime::format_duration(limit);
+    let message = format!(
+        "{name} has made no progress for {limit}. Check that the disk responds, and restart netnode"
+    );
+    tracing::error!("{message}");
+    state().stall = Some(message);
+    response.await;
+    state().stall = None;
+    tracing::info!("{name} is making progress again");
+}
+
+fn state() -> MutexGuard<'static, State> {
+    STATE.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn idle_and_slow_tasks_are_not_stalled() {
+        let heartbeat = Heartbeat::register("the test task");
+        let task = async {
+            let _ = timeout(DEFAULT_LIMIT * 10, heartbeat.respond()).await;
+            assert_eq!(stall(), None);
+            // Long work, each step of which takes almost as long as the limit.
+            for _ in 0..10 {
+                sleep(DEFAULT_LIMIT * 9 / 10).await;
+                assert_eq!(stall(), None);
+                heartbeat.progress.notify_waiters();
+            }
+            sleep(DEFAULT_LIMIT * 2).await;
+            assert!(stall().unwrap().starts_with("the test task has made no progress for 1m"));
+            let _ = timeout(DEFAULT_LIMIT, heartbeat.respond()).await;
+            assert_eq!(stall(), None);
+        };
+        tokio::select! {
+            () = task => {}
+            never = run(None) => match never {},
+        }
+    }
+}

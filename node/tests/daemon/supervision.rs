@@ -1,0 +1,77 @@
+//! Panics and stalls that are injected into the tasks of a real daemon.
+
+use std::{fs, os::unix::net::UnixDatagram, time::Duration};
+
+use nix::sys::signal::Signal;
+
+use crate::{
+    harness::{Host, until},
+    service::{hear, managed},
+};
+
+/// The watchdog timeout, which is also the stall limit.
+const LIMIT: Duration = Duration::from_secs(1);
+
+fn start() -> (Host, UnixDatagram) {
+    let mut host = Host::bare("a");
+    host.init();
+    let (manager, mut command) = managed(&host);
+    command.env("WATCHDOG_USEC", LIMIT.as_micros().to_string());
+    command.env("NETDB_TEST_FAULTS", host.path(""));
+    host.start_by(command);
+    hear(&manager, "READY=1");
+    (host, manager)
+}
+
+#[test]
+fn a_panic_in_an_essential_task_stops_the_daemon() {
+    for task in ["the planner", "the allocator", "the table reader", "the table store"] {
+        let (mut host, manager) = start();
+        fs::write(host.path(&format!("{task}.panic")), "").unwrap();
+        hear(&manager, "STOPPING=1");
+        assert_eq!(host.ended().code(), Some(1));
+        let error = host.ctl("status").err;
+        assert!(error.contains(&format!("{task} failed with an internal error")), "{error}");
+    }
+}
+
+#[test]
+fn other_tasks_restart_after_a_panic_and_doctor_reports_them() {
+    let a = Host::running("a");
+    let mut b = Host::joined("b", &a);
+    b.signal(Signal::SIGTERM);
+    b.ended();
+    let mut command = b.command(&[]);
+    command.env("NETDB_TEST_FAULTS", b.path(""));
+    b.start_by(command);
+    let task = "the server for other hosts";
+    fs::write(b.path(&format!("{task}.panic")), "").unwrap();
+    until("doctor reports the panic", || {
+        let doctor = b.ctl("doctor");
+        doctor.code != 0 && doctor.out.contains(task)
+    });
+    // Only the restarted task can return this event to another host.
+    b.ok("network create after-the-panic");
+    until("the task serves requests again", || a.ok("events").contains("after-the-panic"));
+}
+
+#[test]
+fn the_watchdog_trips_only_while_a_task_is_stalled() {
+    let (host, manager) = start();
+    // An idle daemon keeps notifying. One round has at most five notifications and takes half of the limit.
+    for _ in 0..20 {
+        hear(&manager, "WATCHDOG=1");
+    }
+
+    let stall = host.path("the table reader.stall");
+    fs::write(&stall, "").unwrap();
+    manager.set_read_timeout(Some(LIMIT * 2)).unwrap();
+    until("the notifications stop", || manager.recv(&mut [0; 64]).is_err());
+    until("the log names the task", || {
+        host.log().contains("the table reader has made no progress")
+    });
+
+    fs::remove_file(stall).unwrap();
+    manager.set_read_timeout(Some(Duration::from_mins(1))).unwrap();
+    hear(&manager, "WATCHDOG=1");
+}
