@@ -26,7 +26,7 @@ use netnode_plan::{
     cow_map::CowMap,
     host::{
         desired::Desired,
-        firewall::Firewall,
+        firewall::{Firewall, SandboxFirewall},
         lb::{Balance, Spread},
         links::Netns,
     },
@@ -103,7 +103,8 @@ impl Rules {
         bring: impl Fn(&mut Comparer, &mut Linux, &Arc<Desired>) -> Result<Report, E>,
     ) -> f64 {
         let balances = [(NetworkId([1; 16]), self.balance.clone())].into();
-        let firewall = Firewall { balances, ..Firewall::default() };
+        let firewall =
+            Firewall::Sandbox(SandboxFirewall { balances, ..SandboxFirewall::default() });
         let desired = Arc::new(Desired {
             links: [(self.place.clone(), CowMap::new())].into(),
             firewalls: [(self.place.clone(), firewall)].into(),

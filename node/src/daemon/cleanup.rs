@@ -11,7 +11,7 @@ use netnode_kernel::{
 };
 use netnode_plan::host::{
     desired::Desired,
-    firewall::Firewall,
+    firewall::{HostFirewall, SandboxFirewall},
     ipsec::IpsecChange,
     links::{HOST, Links, Netns},
 };
@@ -123,10 +123,10 @@ fn remove_kernel_state(
     sandboxes: &BTreeSet<String>,
 ) -> Result<(), String> {
     let mut wanted = Desired::default();
-    wanted.firewalls.insert(Netns::Host, Firewall::default());
-    for place in sandboxes.iter().map(|path| Netns::of_sandbox(path)) {
-        wanted.links.insert(place.clone(), Links::new());
-        wanted.firewalls.insert(place, Firewall::default());
+    wanted.add_host_firewall(HostFirewall::default());
+    for path in sandboxes {
+        wanted.links.insert(Netns::of_sandbox(path), Links::new());
+        wanted.add_sandbox_firewall(path, SandboxFirewall::default());
     }
     let mut kernel = Linux::new(folder, held).map_err(|error| error.to_string())?;
     for _ in 0..MAX_CLEANUP_PASSES {

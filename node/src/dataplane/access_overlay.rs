@@ -5,7 +5,7 @@ use std::io;
 use netnode_kernel::{Failure, Kernel};
 use netnode_plan::host::{
     desired::Desired,
-    firewall::{OverlayAccess, OverlayPort},
+    firewall::{Firewall, OverlayAccess, OverlayPort},
     links::{Netns, Seen, Setting},
     reconcile::{Action, LinkChange},
 };
@@ -73,7 +73,8 @@ pub(super) fn detach_unprotected(kernel: &mut impl Kernel, failures: &[Failure],
 }
 
 fn enforced<'a>(wanted: &'a Desired, at: &Netns) -> Option<&'a OverlayAccess> {
-    wanted.firewalls.get(at)?.access.as_ref().filter(|access| access.is_enforced())
+    let Firewall::Overlay(access) = wanted.firewalls.get(at)? else { return None };
+    access.as_ref().filter(|access| access.is_enforced())
 }
 
 fn attached_in(action: &Action) -> Option<&Netns> {

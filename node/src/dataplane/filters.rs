@@ -133,7 +133,7 @@ impl FilterCache {
         wanted: &firewall::Wanted,
         rules_were_missing: bool,
     ) -> Option<Action> {
-        let now = ConntrackFlush::of(wanted.get(&Netns::Host)?);
+        let now = ConntrackFlush::of(wanted.host()?);
         let mut ends = self.flush.as_ref().and_then(|before| now.ends_of(before));
         if ends.is_none() && rules_were_missing {
             ends = now.untranslated();
@@ -147,7 +147,7 @@ impl FilterCache {
 
     /// Records that the planned conntrack flush succeeded.
     pub(super) fn record_flush(&mut self, wanted: &firewall::Wanted) {
-        self.flush = wanted.get(&Netns::Host).map(ConntrackFlush::of);
+        self.flush = wanted.host().map(ConntrackFlush::of);
     }
 
     /// Caches the results of applied updates, and invalidates the sandboxes whose update failed.
@@ -170,15 +170,13 @@ impl AppliedFilter {
     /// Plans an incremental update, or returns `None` if the change requires a full comparison.
     fn build_update(&self, at: &Netns, firewall: &Firewall) -> Option<FilterUpdate> {
         let Self { generation, rules, limited } = self;
-        let edits = match (&rules.access, &firewall.access) {
-            _ if rules == firewall => Edits::new(),
-            (Some(before), Some(now)) => now.edits_since(before, *generation)?,
-            _ => firewall::rebalance(rules, firewall)?,
+        let edits = if rules == firewall {
+            Edits::new()
+        } else {
+            firewall.edits_since(rules, *generation)?
         };
-        let pairs = firewall
-            .balances
-            .iter()
-            .filter_map(|(network, balance)| Some((balance, rules.balances.get(network)?)));
+        let pairs = firewall.sandbox().into_iter().flat_map(|sandbox| &sandbox.balances);
+        let pairs = pairs.filter_map(|(id, now)| Some((now, rules.sandbox()?.balances.get(id)?)));
         let pairs = pairs.filter(|(balance, before)| balance.ends_of(before));
         let gone =
             pairs.map(|(balance, before)| balance.gone_since(before).collect::<BTreeSet<_>>());
@@ -195,10 +193,9 @@ fn full_update(
     found: &firewall::SeenFirewall,
     seen: &Seen,
 ) -> FilterUpdate {
-    let balances = || firewall.balances.values();
     let mut gone = firewall::balanced(found);
-    gone.retain(|address| balances().all(|balance| balance.get(*address).is_none()));
-    let ends = balances().any(|balance| !balance.is_empty() || !gone.is_empty());
+    gone.retain(|address| balances(firewall).all(|balance| balance.get(*address).is_none()));
+    let ends = balances(firewall).any(|balance| !balance.is_empty() || !gone.is_empty());
     let none = BTreeMap::new();
     let edits =
         firewall::edits(&firewall.with_tunnel_hosts(seen), found, seen.get(at).unwrap_or(&none));
@@ -206,9 +203,15 @@ fn full_update(
     build_update(at, wanted, found.generation, edits, ends.then_some(gone))
 }
 
+/// The load balancing state of each network in a namespace.
+fn balances(firewall: &Firewall) -> impl Iterator<Item = &Balance> {
+    firewall.sandbox().into_iter().flat_map(|sandbox| sandbox.balances.values())
+}
+
 /// The indices of the links with bandwidth limits that a sandbox has.
 fn rate_limited_indexes(firewall: &Firewall, seen: &Seen, at: &Netns) -> Vec<u32> {
-    let names = firewall.limits.values().flat_map(|limited| &limited.links);
+    let limits = firewall.sandbox().into_iter().flat_map(|sandbox| sandbox.limits.values());
+    let names = limits.flat_map(|limited| &limited.links);
     let links = names.filter_map(|name| seen.get(at)?.get(name));
     links.filter(|link| link.mark.is_some()).map(|link| link.index).collect()
 }
@@ -229,7 +232,7 @@ fn build_update(
         actions.push(Action::Filter { at: at.clone(), generation, edits });
     }
     if let Some(gone) = gone {
-        let balances: Vec<Balance> = firewall.balances.values().cloned().collect();
+        let balances = balances(firewall).cloned().collect();
         actions.push(Action::EndFlows { at: at.clone(), balances, gone });
     }
     FilterUpdate { at: at.clone(), actions, result }

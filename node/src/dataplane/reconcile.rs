@@ -147,7 +147,7 @@ fn precedes_rules(
 ) -> bool {
     let Action::RemoveLink { at, name } = action else { return false };
     let Some(link) = seen.get(at).and_then(|links| links.get(name)) else { return false };
-    let stays = |bridge| wanted.firewalls.get(at).is_some_and(|it| it.bridges.contains_key(bridge));
+    let stays = |bridge| wanted.firewalls.host().is_some_and(|it| it.bridges.contains_key(bridge));
     match (at, &link.port_of) {
         (Netns::Host, Some((bridge, _))) => rules.guards_port(name) || !stays(bridge),
         // Routed containers, and the host's own endpoints.
@@ -161,7 +161,7 @@ fn precedes_rules(
 fn act(kernel: &mut impl Kernel, pending: &[Action], wanted: &Desired) -> Vec<Failure> {
     let Some(host) = wanted
         .firewalls
-        .get(&Netns::Host)
+        .host()
         .filter(|host| !host.sealed.is_empty() || host.host_access.is_some())
     else {
         return access_overlay::act(kernel, pending, wanted);
@@ -169,7 +169,7 @@ fn act(kernel: &mut impl Kernel, pending: &[Action], wanted: &Desired) -> Vec<Fa
     let is_rule = |action: &Action| matches!(action, Action::Filter { at: Netns::Host, .. });
     let (rules, others) = pending.split_at(pending.iter().position(is_rule).map_or(0, |at| at + 1));
     let mut failures = kernel.act(rules);
-    let is_missing = |feature| !failures.is_empty() || host.frozen.contains(&feature);
+    let is_missing = |feature| !failures.is_empty() || host.sandbox.frozen.contains(&feature);
     let (withheld, others): (Vec<Action>, Vec<Action>) = others
         .iter()
         .cloned()
@@ -183,7 +183,7 @@ fn act(kernel: &mut impl Kernel, pending: &[Action], wanted: &Desired) -> Vec<Fa
 /// The feature of the host's rules without which an action must not be applied.
 pub(crate) fn required_feature(
     action: &Action,
-    host: &firewall::Firewall,
+    host: &firewall::HostFirewall,
 ) -> Option<FilterFeature> {
     match action {
         Action::AddLink { link, .. } => {
@@ -451,11 +451,14 @@ mod tests {
     #[test]
     fn a_sealed_tunnel_waits_for_its_rules() {
         let mut wanted = wanted(&[]);
-        let sealed = firewall::Firewall { sealed: [4789].into(), ..firewall::Firewall::default() };
-        wanted.firewalls.insert(Netns::Host, sealed.clone());
+        wanted.add_host_firewall(firewall::HostFirewall {
+            sealed: [4789].into(),
+            ..firewall::HostFirewall::default()
+        });
+        let sealed = &wanted.firewalls[&Netns::Host];
         let mut kernel = Fake::default();
         kernel.firewall(&Netns::Host).unwrap();
-        let edits = firewall::edits(&sealed, &firewall::SeenFirewall::default(), &BTreeMap::new());
+        let edits = firewall::edits(sealed, &firewall::SeenFirewall::default(), &BTreeMap::new());
         let rules =
             |generation| Action::Filter { at: Netns::Host, generation, edits: edits.clone() };
         let link = wanted.links[&Netns::Network(NETWORK)].values().next().unwrap().clone();

@@ -75,8 +75,9 @@ impl Rejections {
     fn with_frozen(&self, wanted: &Arc<Desired>) -> Arc<Desired> {
         let mut wanted = Arc::clone(wanted);
         for (at, frozen) in &self.namespaces {
-            if let Some(firewall) = Arc::make_mut(&mut wanted).firewalls.get_mut(at) {
-                firewall.frozen = frozen.features.keys().copied().collect();
+            let firewall = Arc::make_mut(&mut wanted).firewalls.get_mut(at);
+            if let Some(sandbox) = firewall.and_then(Firewall::sandbox_mut) {
+                sandbox.frozen = frozen.features.keys().copied().collect();
             }
         }
         wanted
@@ -134,15 +135,13 @@ impl Frozen {
             _ => kernel.look(&BTreeSet::new()).ok()?,
         };
         let mut firewall = wanted.with_tunnel_hosts(&seen).into_owned();
-        firewall.frozen = self.features.keys().copied().collect();
+        firewall.sandbox_mut()?.frozen = self.features.keys().copied().collect();
         let (mut found, mut rejected) = (kernel.firewall(at).ok()?, BTreeMap::new());
         for &feature in self.features.keys() {
-            let mut plan = |is_frozen| {
-                if is_frozen {
-                    firewall.frozen.insert(feature)
-                } else {
-                    firewall.frozen.remove(&feature)
-                };
+            let mut plan = |is_frozen: bool| {
+                let frozen = &mut firewall.sandbox_mut()?.frozen;
+                frozen.remove(&feature);
+                frozen.extend(is_frozen.then_some(feature));
                 Some(firewall::edits(&firewall, &found, seen.get(at)?))
             };
             // If the basic rules are rejected too, only the features with pending changes are affected.
@@ -156,7 +155,7 @@ impl Frozen {
                 Some(failure) => {
                     rejected_in(&failure)?;
                     rejected.insert(feature, describe(feature, &failure.error));
-                    firewall.frozen.insert(feature);
+                    firewall.sandbox_mut()?.frozen.insert(feature);
                 }
             }
         }

@@ -8,10 +8,9 @@ use netnode_plan::{
     host::{
         bridge::bridge_name,
         firewall::{
-            Egress, Firewall,
+            Egress,
             testing::{ForwardingTests, Traffic},
         },
-        links::Netns,
         planner::Local,
         routed::router_name,
     },
@@ -86,7 +85,7 @@ impl ForwardingTester {
     pub(crate) async fn wait_forwarding_tested(&self, local: &Local) {
         let is_tested = |snapshot: &Arc<EndpointsSnapshot>| {
             let planned = |name: &LinkName| {
-                host_firewall(snapshot).is_some_and(|it| it.bridges.contains_key(name))
+                snapshot.desired.firewalls.host().is_some_and(|it| it.bridges.contains_key(name))
             };
             let mut bridges = host_links(local).filter(planned);
             bridges.all(|name| snapshot.forwarding.links.contains(&name))
@@ -114,18 +113,14 @@ fn host_links(local: &Local) -> impl Iterator<Item = LinkName> {
     local.networks().flat_map(|network| [bridge_name(network), router_name(network)]).flatten()
 }
 
-fn host_firewall(snapshot: &EndpointsSnapshot) -> Option<&Firewall> {
-    snapshot.desired.firewalls.get(&Netns::Host)
-}
-
 fn links(snapshot: &EndpointsSnapshot) -> BTreeSet<LinkName> {
-    let Some(host) = host_firewall(snapshot) else { return BTreeSet::new() };
+    let Some(host) = snapshot.desired.firewalls.host() else { return BTreeSet::new() };
     host.bridges.keys().chain(host.mesh.iter().map(|mesh| &mesh.link)).cloned().collect()
 }
 
 fn test(snapshot: &EndpointsSnapshot, freshness: Freshness) -> Forwarding {
     let links = links(snapshot);
-    let Some(host) = host_firewall(snapshot).filter(|_| !links.is_empty()) else {
+    let Some(host) = snapshot.desired.firewalls.host().filter(|_| !links.is_empty()) else {
         return Forwarding::default();
     };
     let tests = ForwardingTests::new(host, &outside_peers());

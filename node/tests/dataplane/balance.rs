@@ -24,7 +24,7 @@ use netnode_plan::{
     cow_map::CowMap,
     host::{
         desired::Desired,
-        firewall::Firewall,
+        firewall::{Firewall, SandboxFirewall},
         lb::{Balance, Spread},
         links::Netns,
         reconcile::Action,
@@ -473,7 +473,8 @@ fn five_thousand_services_are_loaded_and_one_backend_is_one_change() {
     let mut balance = many(5000);
     let wanted = |balance: &Balance| {
         let balances = [(network, balance.clone())].into();
-        let firewalls = [(place.clone(), Firewall { balances, ..Firewall::default() })].into();
+        let sandbox = SandboxFirewall { balances, ..SandboxFirewall::default() };
+        let firewalls = [(place.clone(), Firewall::Sandbox(sandbox))].into();
         let links = [(place.clone(), CowMap::new())].into();
         Desired { links, firewalls, ..Desired::default() }
     };

@@ -8,7 +8,7 @@ use netnode_plan::{
     host::{
         bridge::{Endpoint, Network, bridge_name, desired, plug},
         desired::Desired,
-        firewall::Firewall,
+        firewall::HostFirewall,
         lb::Kept,
         links::{Attached, Interface, Netns, Wanted},
     },
@@ -89,7 +89,7 @@ impl Bridge {
 fn left(boxes: &[&Path]) -> Desired {
     let place = |path: &&Path| Netns::Sandbox(path.to_str().unwrap().into());
     let links: Wanted = boxes.iter().map(|path| (place(path), CowMap::new())).collect();
-    let firewalls = [(Netns::Host, Firewall::default())].into();
+    let firewalls = [(Netns::Host, HostFirewall::default().into())].into();
     Desired { links, firewalls, ..Desired::default() }
 }
 #[test]

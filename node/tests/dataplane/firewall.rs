@@ -13,7 +13,7 @@ use netnode_plan::{
     cow_map::CowMap,
     host::{
         desired::Desired,
-        firewall::{Backs, Bind, Bridge, Egress, Firewall, Front, Protocol},
+        firewall::{Backs, Bind, Bridge, Egress, Front, HostFirewall, Protocol},
         links::{Kind, Link, Mark, Netns, Port, Route, Setting},
     },
     records::{EndpointId, NetworkId},
@@ -50,7 +50,7 @@ impl Site {
             }
         });
         let mut wanted = Desired::default();
-        let mut firewall = Firewall::default();
+        let mut firewall = HostFirewall::default();
         for (number, sandbox) in (1..).zip(&boxes) {
             plug(&mut wanted, number, sandbox);
             let subnets = [format!("10.{number}.0.0/24"), format!("fd0{number}::/64")];
@@ -59,7 +59,7 @@ impl Site {
             firewall.bridges.insert(link(&format!("br{number}")), bridge);
             serve(sandbox, "[::]:80");
         }
-        wanted.firewalls.insert(Netns::Host, firewall);
+        wanted.add_host_firewall(firewall);
         serve(&lab.hosts[1].namespace, "[::]:80");
         settle_one(&mut lab.hosts[0].kernel, &wanted);
         Some(Self { lab, boxes, wanted })
@@ -73,8 +73,8 @@ impl Site {
         &self.lab.hosts[1].namespace
     }
 
-    fn firewall(&mut self) -> &mut Firewall {
-        self.wanted.firewalls.get_mut(&Netns::Host).unwrap()
+    fn firewall(&mut self) -> &mut HostFirewall {
+        self.wanted.firewalls.host_mut().unwrap()
     }
 
     fn publish(&mut self, bind: &Bind, port: u16, number: u8) {
@@ -272,7 +272,7 @@ fn damage_is_repaired_and_other_programs_rules_stay() {
     site.nft("add table ip netnode");
     let theirs = "table inet theirs {\n}\ntable ip netnode {\n}\n";
     // Without a desired firewall nothing of ours is left.
-    site.wanted.firewalls.insert(Netns::Host, Firewall::default());
+    site.wanted.firewalls.insert(Netns::Host, HostFirewall::default().into());
     site.wanted.links = CowMap::new();
     site.settle();
     assert_eq!(site.rules(), theirs);

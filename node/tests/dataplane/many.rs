@@ -11,7 +11,7 @@ use netnode::{drivers::reconcile::Comparer, kernel::Kernel};
 use netnode_plan::{
     host::{
         desired::Desired,
-        firewall::{Backs, Bind, Bridge, Egress, Firewall, Front, Protocol},
+        firewall::{Backs, Bind, Bridge, Egress, Front, HostFirewall, Protocol},
         links::Netns,
     },
     records::Mac,
@@ -81,7 +81,8 @@ fn ten_thousand_published_ports() {
     let kernel = &mut lab.hosts[0].kernel;
     let subnets = ["10.1.0.0/16".parse().unwrap()].into();
     let bridge = Bridge { subnets, egress: Egress::Masqueraded };
-    let mut firewall = Firewall { bridges: [(link("br1"), bridge)].into(), ..Firewall::default() };
+    let mut firewall =
+        HostFirewall { bridges: [(link("br1"), bridge)].into(), ..HostFirewall::default() };
     for number in 0..MANY {
         let [_, _, high, low] = number.to_be_bytes();
         let to = SocketAddrV4::new(Ipv4Addr::new(10, 1, high, low), 80);
@@ -89,8 +90,8 @@ fn ten_thousand_published_ports() {
         let front = Front { bind: Bind::Any, protocol: Protocol::Tcp, port, count: 1 };
         firewall.published.insert(front, Backs { v4: vec![to], v6: vec![], hash_seed: None });
     }
-    let mut settle = |firewall: &Firewall| {
-        let firewalls = [(Netns::Host, firewall.clone())].into();
+    let mut settle = |firewall: &HostFirewall| {
+        let firewalls = [(Netns::Host, firewall.clone().into())].into();
         let desired = Desired { firewalls, ..Desired::default() };
         let started = Instant::now();
         let steps = settle_one(kernel, &desired).steps;

@@ -9,7 +9,7 @@ use netnode::{drivers::reconcile::reconcile, kernel::has_v6};
 use netnode_plan::{
     host::{
         desired::Desired,
-        firewall::{Firewall, Mesh},
+        firewall::{Firewall, HostFirewall, Mesh},
         links::{Kind, Link, Mark, Netns},
         policy::Policy,
         reconcile::Action,
@@ -34,7 +34,7 @@ fn mesh(nodes: &[u8], masquerades: bool) -> Firewall {
     let nodes = nodes.iter().map(|n| (Mac([2, 0, 0, 0, 0, *n]), u32::from(*n)));
     let (link, nodes) = (link("mesh0"), nodes.collect());
     let mesh = Mesh { link, addresses: [].into(), nodes, hosts: [].into(), masquerades };
-    Firewall { mesh: Some(mesh), ..Firewall::default() }
+    HostFirewall { mesh: Some(mesh), ..HostFirewall::default() }.into()
 }
 
 /// The routing for the nodes with these numbers, which are also the last bytes of their addresses.
@@ -126,7 +126,7 @@ fn damage_to_the_mesh_is_repaired() {
     site.wanted.firewalls.insert(Netns::Host, mesh(&[1, 2, 3], false));
     assert_eq!(site.settle(), 1);
     by_hand(&host, "nft add table netdev theirs");
-    site.wanted.firewalls.insert(Netns::Host, Firewall::default());
+    site.wanted.firewalls.insert(Netns::Host, HostFirewall::default().into());
     site.settle();
     assert_eq!(rules(&host), "table netdev theirs {\n}\n");
 }

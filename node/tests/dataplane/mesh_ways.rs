@@ -13,7 +13,7 @@ use netnode::kernel::has_v6;
 use netnode_plan::{
     host::{
         desired::Desired,
-        firewall::{Backs, Bind, Bridge, Egress, Firewall, Front, Mesh, Protocol},
+        firewall::{Backs, Bind, Bridge, Egress, Front, HostFirewall, Mesh, Protocol},
         links::{Netns, Setting},
     },
     records::Mac,
@@ -93,7 +93,7 @@ impl Site {
         made.neighbours.extend(policy.neighbours());
         made.settings.extend([(Setting::RpFilter, 0), (Setting::SrcValidMark, 1)]);
         made.settings.extend([(Setting::Forwarding, 1), (Setting::ForwardingV6, 1)]);
-        let mut firewall = wanted.firewalls.get(&Netns::Host).cloned().unwrap_or_default();
+        let mut firewall = wanted.firewalls.host().cloned().unwrap_or_default();
         let nodes = (0..3).filter(|other| *other != host);
         let nodes = nodes.map(|other| (mesh_mac(other), u32::try_from(other + 1).unwrap()));
         let (link_name, nodes) = (link("mesh0"), nodes.collect());
@@ -116,7 +116,7 @@ impl Site {
                 publish(&mut firewall, port, &v4, &v6);
             }
         }
-        wanted.firewalls.insert(Netns::Host, firewall);
+        wanted.firewalls.insert(Netns::Host, firewall.into());
         wanted.policy = Some(policy);
         wanted
     }
@@ -142,7 +142,7 @@ impl Site {
     }
 }
 
-fn publish(firewall: &mut Firewall, port: u16, v4: &str, v6: &str) {
+fn publish(firewall: &mut HostFirewall, port: u16, v4: &str, v6: &str) {
     for protocol in [Protocol::Tcp, Protocol::Udp] {
         let (v4, v6) = (v4.parse().ok(), v6.parse().ok());
         let backs =
@@ -272,7 +272,7 @@ fn backends_see_their_clients_and_answers_go_back_the_way_they_came() {
 fn a_host_that_masquerades_is_what_the_backend_sees() {
     let test = "a_host_that_masquerades_is_what_the_backend_sees";
     let Some(mut site) = Site::new(test) else { return };
-    let firewall = site.wanted[0].firewalls.get_mut(&Netns::Host).unwrap();
+    let firewall = site.wanted[0].firewalls.host_mut().unwrap();
     firewall.mesh.as_mut().unwrap().masquerades = true;
     site.settle();
     for v6 in versions() {

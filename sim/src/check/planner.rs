@@ -9,6 +9,7 @@ use std::{
 use netdb_gossip_core::identity::{Name, NodeId};
 use netnode_plan::{
     host::{
+        firewall::Firewall,
         lb::Balance,
         overlay::DEFAULT_PORT,
         planner::{Busy, ETHERNET_MTU, Host, Local, Locals, Plan, Planner},
@@ -102,7 +103,9 @@ impl HostPlanner {
         }
         let mut plan = self.planner.plan(&Busy::new()).clone();
         let wanted = Arc::make_mut(&mut plan.desired);
-        wanted.firewalls.values_mut().for_each(|firewall| firewall.balances.clear());
+        for sandbox in wanted.firewalls.values_mut().filter_map(Firewall::sandbox_mut) {
+            sandbox.balances.clear();
+        }
         plan
     }
 }

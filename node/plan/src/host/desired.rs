@@ -6,7 +6,7 @@ use alloc::collections::BTreeSet;
 use crate::{
     collect::CollectSmall,
     host::{
-        firewall::{self, Egress, Firewall},
+        firewall::{self, Egress, Firewall, HostFirewall, SandboxFirewall},
         links::{self, Link, Netns},
         policy::{Policy, Routing},
     },
@@ -50,15 +50,32 @@ impl Desired {
         self.links.get_mut(at)?.get_mut(name)
     }
 
-    /// Merges `more` into the packet filter of a namespace.
-    pub fn add_firewall(&mut self, at: Netns, more: Firewall) {
-        self.firewalls.update(at, |firewall| firewall.absorb(more));
+    /// Merges `more` into the host's packet filter.
+    pub fn add_host_firewall(&mut self, more: HostFirewall) {
+        self.add_firewall(Netns::Host, more.into());
+    }
+
+    /// Merges `more` into the packet filter of the sandbox at `path`, which may be the host.
+    pub fn add_sandbox_firewall(&mut self, path: &str, more: SandboxFirewall) {
+        match Netns::of_sandbox(path) {
+            Netns::Host => {
+                self.add_host_firewall(HostFirewall { sandbox: more, ..HostFirewall::default() });
+            }
+            at => self.add_firewall(at, Firewall::Sandbox(more)),
+        }
+    }
+
+    fn add_firewall(&mut self, at: Netns, more: Firewall) {
+        match self.firewalls.get_mut(&at) {
+            Some(firewall) => firewall.absorb(more),
+            None => self.firewalls.insert(at, more),
+        }
     }
 
     /// The IP versions for which the host's own links must enable forwarding, because packets pass between a
     /// network and the outside, or on to another node.
     pub fn forwarded(&self) -> BTreeSet<Family> {
-        let Some(host) = self.firewalls.get(&Netns::Host) else { return BTreeSet::new() };
+        let Some(host) = self.firewalls.host() else { return BTreeSet::new() };
         let open = host.bridges.values().filter(|bridge| bridge.egress == Egress::Masqueraded);
         let routed = host.routed.values().flat_map(|routed| &routed.subnets);
         let out =

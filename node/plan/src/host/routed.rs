@@ -59,7 +59,7 @@ pub fn add_router(
     };
     let mut firewall = bridge::desired_firewall(network, name.clone(), endpoints);
     firewall.routed.insert(name, routed);
-    desired.add_firewall(Netns::Host, firewall);
+    desired.add_host_firewall(firewall);
 }
 
 /// Returns the desired state of the veth pair that connects an endpoint to the host.

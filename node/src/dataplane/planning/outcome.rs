@@ -71,7 +71,7 @@ fn withheld_by<'a>(action: &Action, wanted: &Desired, report: &'a Report) -> Opt
         Action::Change {
             at: at @ Netns::Network(_), change: LinkChange::PortOf(Some(_)), ..
         } => (at.clone(), FilterFeature::Policies),
-        _ => (Netns::Host, required_feature(action, wanted.firewalls.get(&Netns::Host)?)?),
+        _ => (Netns::Host, required_feature(action, wanted.firewalls.host()?)?),
     };
     report.rejected.get(&key)
 }

@@ -22,7 +22,6 @@ use netnode_kernel::{missing_sctp, server_ports};
 use netnode_plan::{
     host::{
         firewall::{Backs, Bind, Front, Protocol},
-        links::Netns,
         planner::{Busy, Hindrance},
         publish::{MAX_PUBLISHED, Published},
     },
@@ -180,7 +179,7 @@ impl Planning {
     pub(super) fn hold_ports(&self, are_new: bool) {
         let wanted = self.reconciler.desired.borrow();
         if (are_new || self.ports.held.is_incomplete())
-            && let Some(host) = wanted.firewalls.get(&Netns::Host)
+            && let Some(host) = wanted.firewalls.host()
         {
             // Ingress ports are on the mesh link, which other processes do not use.
             let open = host.published.iter().filter(|(front, _)| !host.is_entrance(front));

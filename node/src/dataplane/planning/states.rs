@@ -6,10 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use netnode_plan::host::{
-    links::Netns,
-    planner::{Local, State},
-};
+use netnode_plan::host::planner::{Local, State};
 
 use super::{EndpointsSnapshot, Forwarding, outcome::state_of, task::Planning};
 use crate::dataplane::{reconcile::Report, reconciler::Comparison};
@@ -91,7 +88,7 @@ impl Planning {
     /// as it is advertised, so advertising it earlier would cause refused connections.
     pub(super) fn publish_ingress_ports(&self) {
         let Some(Comparison { wanted, report: Ok(report) }) = &self.reconciler.last else { return };
-        let host = wanted.firewalls.get(&Netns::Host).filter(|_| report.is_at_its_end());
+        let host = wanted.firewalls.host().filter(|_| report.is_at_its_end());
         let Some(host) = host else { return };
         let fronts = host.published.keys().filter(|front| host.is_entrance(front));
         let forwarded: BTreeSet<_> = fronts.map(|front| (front.protocol, front.port)).collect();

@@ -6,7 +6,7 @@ use netnode_plan::{
     host::{
         firewall::{
             Backs, Bind, BridgeTracking, Expr, Front, GuardedContainer, HostAccess, HostBridge,
-            HostPort, Layer, OverlayAccess, OverlayPort, PortMode, Protocol,
+            HostFirewall, HostPort, Layer, OverlayAccess, OverlayPort, PortMode, Protocol,
         },
         links::{Kind, Link, Mark, Port},
     },
@@ -70,7 +70,7 @@ fn with_ports(at: &Netns, containers: &[u8]) -> Desired {
 
 /// Containers that each publish one port. The `restricted` containers have an egress rule.
 fn on_host(containers: &[u8], restricted: &[u8]) -> Desired {
-    let (mut wanted, mut host) = (with_ports(&Netns::Host, containers), Firewall::default());
+    let (mut wanted, mut host) = (with_ports(&Netns::Host, containers), HostFirewall::default());
     for container in containers {
         let front =
             Front { bind: Bind::Any, protocol: Protocol::Tcp, port: (*container).into(), count: 1 };
@@ -90,7 +90,7 @@ fn on_host(containers: &[u8], restricted: &[u8]) -> Desired {
     });
     let access = HostAccess { containers: guarded.collect(), ..HostAccess::default() };
     host.host_access = (!restricted.is_empty()).then(|| Arc::new(access));
-    wanted.firewalls.insert(Netns::Host, host);
+    wanted.add_host_firewall(host);
     wanted
 }
 
@@ -166,7 +166,7 @@ fn an_overlay_disconnects_only_the_restricted_ports_that_its_last_rules_do_not_g
             ..OverlayAccess::default()
         };
         let mut wanted = with_ports(&OVERLAY, &[1, 2, 3]);
-        wanted.firewalls.insert(OVERLAY, Firewall { access: Some(access), ..Firewall::default() });
+        wanted.firewalls.insert(OVERLAY, Firewall::Overlay(Some(access)));
         wanted
     };
     let mut host = Host::new(Fake::default());

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use netnode_plan::{
     host::{
         firewall::{
-            Backs, Bandwidth, Bind, Bridge, Edit, Egress, Elements, Field, Firewall, Front, Layer,
-            Limited, Mesh, Protocol, Set, Table,
+            Backs, Bandwidth, Bind, Bridge, Edit, Egress, Elements, Field, Firewall, Front,
+            HostFirewall, Layer, Limited, Mesh, Protocol, SandboxFirewall, Set, Table,
         },
         lb::{Balance, Spread},
         links::{Mark, SeenLink},
@@ -62,10 +62,12 @@ fn firewall() -> Firewall {
     let sealed = [4790].into();
     let others = ["192.0.2.2", "2001:db8::2"].map(|host| host.parse().unwrap());
     let frames = [(4096, others.into())].into();
-    let others = Firewall { vxlan_port: Some(4789), wireguard: true, ..Firewall::default() };
+    let others =
+        HostFirewall { vxlan_port: Some(4789), wireguard: true, ..HostFirewall::default() };
     let bandwidth = Bandwidth { ingress_bps: Some(8000), egress_bps: Some(8000) };
     let limits = [(name("mesh0"), Limited { bandwidth, links: vec![name("mesh0")] })].into();
-    Firewall { bridges, limits, published, tunnels, frames, sealed, balances, mesh, ..others }
+    let sandbox = SandboxFirewall { balances, limits, ..SandboxFirewall::default() };
+    HostFirewall { sandbox, bridges, published, tunnels, frames, sealed, mesh, ..others }.into()
 }
 
 #[test]
@@ -123,7 +125,8 @@ fn vec_of(number: u32, length: usize) -> Vec<u8> {
 
 #[test]
 fn truncated_messages_do_no_harm() {
-    let rules = firewall().table().unwrap().chains.remove("publish").unwrap().rules;
+    let tables = firewall().tables(&BTreeMap::new());
+    let rules = tables[&Layer::Packets].chains["publish"].rules.clone();
     for message in encode::edit(Layer::Packets, &Edit::SetRules("publish".into(), rules)) {
         for length in 0..message.body.len() {
             let read = AttributeReader(&message.body[..length]);

@@ -16,7 +16,7 @@ use crate::{
     collect::CollectSmall,
     host::{
         desired::Desired,
-        firewall::{self, Egress, Firewall},
+        firewall::{self, Egress, HostFirewall},
         lb::Kept,
         links::BRIDGE_PREFIX,
         links::{
@@ -90,7 +90,7 @@ pub fn desired(network: &Network<'_>, endpoints: &[&Endpoint]) -> Desired {
         link.neighbours = endpoints.iter().flat_map(|endpoint| endpoint.neighbours()).collect();
     }
     desired.add_link(Netns::Host, name.clone(), link);
-    desired.firewalls.insert(Netns::Host, desired_firewall(network, name, endpoints));
+    desired.add_host_firewall(desired_firewall(network, name, endpoints));
     desired
 }
 
@@ -158,11 +158,11 @@ pub(super) fn desired_firewall(
     network: &Network<'_>,
     name: LinkName,
     endpoints: &[&Endpoint],
-) -> Firewall {
+) -> HostFirewall {
     let record = network.record;
     let egress = if record.options.internal { Egress::Closed } else { Egress::Masqueraded };
     let subnets = record.subnets.iter().map(|subnet| subnet.prefix).collect_small();
-    let mut firewall = Firewall::default();
+    let mut firewall = HostFirewall::default();
     if endpoints.iter().any(|endpoint| endpoint.has_published_ports()) {
         firewall.localhost_via = record.subnets.iter().find_map(|subnet| match subnet.gateway? {
             IpAddr::V6(gateway) => Some(gateway),

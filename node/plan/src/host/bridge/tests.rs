@@ -71,7 +71,7 @@ fn the_bridge_is_the_gateway_and_every_station_is_told() {
     assert_eq!(addresses, ["172.18.0.1/20", "fd00::1/64"]);
     assert_eq!(host[&name].settings[&Setting::Forwarding], 1);
     assert_eq!(host[&name].settings[&Setting::ForwardingV6], 1);
-    let firewall = &firewalls[&Netns::Host];
+    let firewall = firewalls.host().unwrap();
     assert_eq!(firewall.bridges[&name].egress, Egress::Masqueraded);
     assert_eq!(firewall.published.len(), 2);
     let port = &host[&port_name(EndpointId([3; 16])).unwrap()];
@@ -89,7 +89,7 @@ fn an_internal_network_leads_nowhere() {
     let record = record(&[("172.18.0.0/20", "172.18.0.1")], true);
     let Desired { links: wanted, firewalls, .. } = wanted(&record, &[2]);
     let name = bridge_name(ID).unwrap();
-    assert_eq!(firewalls[&Netns::Host].bridges[&name].egress, Egress::Closed);
+    assert_eq!(firewalls.host().unwrap().bridges[&name].egress, Egress::Closed);
     let end = &wanted[&Netns::Sandbox("/run/2".into())][&LinkName::new("eth0").unwrap()];
     assert!(end.routes.is_empty());
     let bridge = &wanted[&Netns::Host][&name];

@@ -24,8 +24,8 @@ use alloc::{
 use core::net::IpAddr;
 
 use super::{
-    Chain, Edit, Edits, Elements, Expr, Family, Field, FilterFeature, Firewall, Hook, Kind, Layer,
-    Refusal, Register, Rule, SeenFirewall, Set, Table, Verdict, invalid,
+    Chain, Edit, Edits, Elements, Expr, Family, Field, FilterFeature, Hook, Kind, Layer, Refusal,
+    Register, Rule, SandboxFirewall, SeenFirewall, Set, Table, Verdict, invalid,
     render::{
         DSTNAT, FILTER, FIRST, address, address_field, as_number_field, chain, equals, family,
         load, number, protocol, register_after,
@@ -80,7 +80,7 @@ fn chain_name(family: Family) -> String {
 type ElementList = Vec<(Vec<u8>, Vec<u8>)>;
 
 /// Adds load balancing to a table.
-pub(super) fn render(firewall: &Firewall, table: &mut Table) {
+pub(super) fn render(firewall: &SandboxFirewall, is_host: bool, table: &mut Table) {
     let tiers = tiers(firewall);
     for family in Family::BOTH {
         for kind in [SetKind::Backends, SetKind::Unserved] {
@@ -117,37 +117,33 @@ pub(super) fn render(firewall: &Firewall, table: &mut Table) {
     ];
     // The clients behind a host aren't on the network, and the host would accept their translated packets as
     // connections to published ports.
-    let chains = own.into_iter().chain(forwarded.into_iter().filter(|_| !firewall.is_host));
+    let chains = own.into_iter().chain(forwarded.into_iter().filter(|_| !is_host));
     table.chains.extend(chains.map(|(name, chain)| (name.into(), chain)));
     table.chains.extend([invalid::resets_chain()]);
 }
 
 /// Computes the load balancing edits from `before` to `now`, visiting only the addresses that changed.
 /// Returns `None` if anything else differs.
-pub fn rebalance(before: &Firewall, now: &Firewall) -> Option<Edits> {
-    let balances = |firewall: &Firewall| !firewall.balances.values().all(Balance::is_empty);
-    let needs_full_diff = before.bridges != now.bridges
-        || before.routed != now.routed
-        || before.own_links != now.own_links
-        || before.published != now.published
-        || before.tunnels != now.tunnels
-        || before.frames != now.frames
-        || before.vnis != now.vnis
-        || before.lacks_hosts != now.lacks_hosts
-        || before.is_host != now.is_host
-        || before.frozen != now.frozen
-        || now.frozen.contains(&FilterFeature::Balancing)
-        || before.wireguard != now.wireguard
-        || before.lacks_timeouts != now.lacks_timeouts
-        || before.is_device_gateway != now.is_device_gateway
-        || before.sealed != now.sealed
-        || before.limits != now.limits
-        || before.mesh != now.mesh
-        || before.names != now.names
-        || before.own_addresses != now.own_addresses
-        || !balances(before)
-        || !balances(now)
-        || !before.balances.keys().eq(now.balances.keys());
+pub(super) fn rebalance(before: &SandboxFirewall, now: &SandboxFirewall) -> Option<Edits> {
+    let SandboxFirewall {
+        balances,
+        names,
+        own_addresses,
+        limits,
+        is_device_gateway,
+        lacks_timeouts,
+        frozen,
+    } = before;
+    let needs_full_diff = !balances.keys().eq(now.balances.keys())
+        || *names != now.names
+        || *own_addresses != now.own_addresses
+        || *limits != now.limits
+        || *is_device_gateway != now.is_device_gateway
+        || *lacks_timeouts != now.lacks_timeouts
+        || *frozen != now.frozen
+        || frozen.contains(&FilterFeature::Balancing)
+        || !before.has_virtual_addresses()
+        || !now.has_virtual_addresses();
     if needs_full_diff {
         return None;
     }
@@ -228,7 +224,7 @@ pub fn balanced(there: &SeenFirewall) -> BTreeSet<IpAddr> {
 }
 
 /// The distinct slot counts in use, per address family.
-fn tiers(firewall: &Firewall) -> BTreeSet<(Family, usize)> {
+fn tiers(firewall: &SandboxFirewall) -> BTreeSet<(Family, usize)> {
     firewall.balances.values().flat_map(Balance::tiers).collect_small()
 }
 

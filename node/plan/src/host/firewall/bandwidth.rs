@@ -14,7 +14,7 @@ use alloc::{collections::BTreeMap, format, string::String, vec, vec::Vec};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Chain, Expr, Firewall, Hook, Kind, Meta, Table, Verdict,
+    Chain, Expr, Hook, Kind, Meta, SandboxFirewall, Table, Verdict,
     render::{FILTER, FIRST, RAW, chain, equals, link},
 };
 use crate::{host::links::SeenLink, records::LinkName};
@@ -45,7 +45,7 @@ impl Bandwidth {
 }
 
 /// Adds the ingress limits to the `inet` table.
-pub(super) fn render_ingress(firewall: &Firewall, table: &mut Table) {
+pub(super) fn render_ingress(firewall: &SandboxFirewall, table: &mut Table) {
     let mut rules = Vec::new();
     for (interface, Limited { bandwidth, links }) in &firewall.limits {
         let Some(bps) = bandwidth.ingress_bps else { continue };
@@ -58,21 +58,22 @@ pub(super) fn render_ingress(firewall: &Firewall, table: &mut Table) {
     }
 }
 
-/// Adds the egress limits to the `netdev` table, for links that exist.
-pub(super) fn render_egress(
-    firewall: &Firewall,
+/// Renders the `netdev` table with the egress limits, for links that exist.
+pub(super) fn egress_table(
+    firewall: &SandboxFirewall,
     there: &BTreeMap<LinkName, SeenLink>,
-    table: &mut Table,
-) {
+) -> Table {
+    let mut table = Table::default();
     for (interface, Limited { bandwidth, links }) in &firewall.limits {
         let Some(bps) = bandwidth.egress_bps else { continue };
         for name in links.iter().filter(|name| there.get(*name).is_some_and(|it| it.mark.is_some()))
         {
-            let rules = vec![vec![add_bucket(table, interface, bps)]];
+            let rules = vec![vec![add_bucket(&mut table, interface, bps)]];
             let leaves = chain(Kind::Filter, Hook::Egress(name.clone()), FILTER, rules);
             table.chains.insert(format!("leaves-{name}"), leaves);
         }
     }
+    table
 }
 
 /// Adds a chain that drops packets above a rate, and returns a jump to that chain.

@@ -8,8 +8,8 @@ use core::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV4};
 
 use super::{
     Backs, Bandwidth, Bind, Bridge, BridgeTracking, Clients, Edits, Egress, Firewall, Front,
-    GuardedContainer, HostAccess, HostBridge, HostPort, Limited, OverlayAccess, OverlayPort,
-    PortHold, PortMode, Protocol, SeenFirewall, edits,
+    GuardedContainer, HostAccess, HostBridge, HostFirewall, HostPort, Limited, OverlayAccess,
+    OverlayPort, PortHold, PortMode, Protocol, SeenFirewall, edits,
 };
 use crate::{
     access::{Group, Ports, Rule, Rules},
@@ -53,11 +53,9 @@ impl Capability {
     fn firewall(self, link: &LinkName) -> Firewall {
         let bridge =
             Bridge { subnets: [IpAddr::V4(ADDRESS_V4).into()].into(), egress: Egress::Masqueraded };
-        let mut host = Firewall {
-            bridges: [(link.clone(), bridge)].into(),
-            lacks_timeouts: true,
-            ..Firewall::default()
-        };
+        let mut host = HostFirewall::default();
+        host.bridges.insert(link.clone(), bridge);
+        host.sandbox.lacks_timeouts = true;
         match self {
             Self::Networks => {
                 let front = Front { bind: Bind::Any, protocol: Protocol::Tcp, port: 80, count: 1 };
@@ -67,18 +65,21 @@ impl Capability {
                 );
             }
             Self::Isolation => host.isolated_ports = [link.clone()].into(),
-            Self::HalfClosed => host.lacks_timeouts = false,
+            Self::HalfClosed => host.sandbox.lacks_timeouts = false,
             Self::EgressLimits => {
                 let bandwidth = Bandwidth { ingress_bps: None, egress_bps: Some(1_000_000) };
-                host.limits.insert(link.clone(), Limited { bandwidth, links: vec![link.clone()] });
+                let limited = Limited { bandwidth, links: vec![link.clone()] };
+                host.sandbox.limits.insert(link.clone(), limited);
             }
             Self::Policies => {
                 host.host_access = Some(host_access(link, "internet:80-81, lan, host"));
             }
             Self::Domains => host.host_access = Some(host_access(link, "example.com")),
-            Self::Ingress(tracking) => host.access = Some(overlay_access(link, tracking)),
+            Self::Ingress(tracking) => {
+                return Firewall::Overlay(Some(overlay_access(link, tracking)));
+            }
         }
-        host
+        host.into()
     }
 }
 

@@ -90,11 +90,12 @@ pub fn edits(
     there: &SeenFirewall,
     links: &BTreeMap<LinkName, SeenLink>,
 ) -> Edits {
-    if let Some(access) = &wanted.access {
+    if let Firewall::Overlay(Some(access)) = wanted {
         return access.edits(there);
     }
-    let mut pass = engine::edits(wanted, &there.others);
-    pass.extend(there.forward.iter().flat_map(|chain| chain.edits(!wanted.routed.is_empty())));
+    let mut pass = engine::edits(wanted.host(), &there.others);
+    let is_router = wanted.host().is_some_and(|host| !host.routed.is_empty());
+    pass.extend(there.forward.iter().flat_map(|chain| chain.edits(is_router)));
     let edits = layer_edits(tables(wanted, there, links), &there.ours);
     // Edit iptables' chains in a separate transaction, so that our table is installed even if the kernel rejects
     // that edit.
@@ -113,16 +114,18 @@ pub(super) fn layer_edits(mut wanted: Tables, there: &Tables) -> Edits {
 
 fn tables(wanted: &Firewall, there: &SeenFirewall, links: &BTreeMap<LinkName, SeenLink>) -> Tables {
     let mut tables = wanted.tables(links);
-    if let Some(hold) = wanted.host_access.as_ref().and_then(|access| access.hold.as_ref()) {
+    if let Some(hold) = wanted.host().and_then(|host| host.host_access.as_ref()?.hold.as_ref()) {
         hold.keep_open_ports(there, &mut tables);
     }
-    if let Some(table) = tables.get_mut(&Layer::Packets) {
-        engine::render(wanted, &there.others, table);
-        if let Some(there) = there.ours.get(&Layer::Packets).filter(|_| wanted.lacks_hosts) {
+    if let (Some(host), Some(table)) = (wanted.host(), tables.get_mut(&Layer::Packets)) {
+        engine::render(host, &there.others, table);
+        if let Some(there) = there.ours.get(&Layer::Packets).filter(|_| host.lacks_hosts) {
             frames::keep_hosts(there, table);
         }
     }
-    features::freeze(&wanted.frozen, &mut tables, &there.ours);
+    if let Some(sandbox) = wanted.sandbox() {
+        features::freeze(&sandbox.frozen, &mut tables, &there.ours);
+    }
     tables
 }
 

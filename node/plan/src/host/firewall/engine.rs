@@ -16,8 +16,8 @@
 use alloc::{collections::BTreeSet, vec, vec::Vec};
 
 use super::{
-    Chain, Edit, Egress, Expr, Field, Firewall, Hook, Kind, Meta, Other, Rule, Set, Table, Target,
-    Verdict, frames,
+    Chain, Edit, Egress, Expr, Field, Hook, HostFirewall, Kind, Meta, Other, Rule, Set, Table,
+    Target, Verdict, frames,
     render::{FILTER, FIRST, chain, link, meta_in_set},
 };
 use crate::{collect::CollectSmall, records::LinkName, wireguard};
@@ -86,8 +86,8 @@ fn output_link(rule: &Rule) -> Option<LinkName> {
 }
 
 /// The edits that add our rule to `DOCKER-USER`, or remove it when it is no longer needed.
-pub(super) fn edits(wanted: &Firewall, others: &[Other]) -> Vec<Edit> {
-    let is_wanted = !allowed_links(wanted).is_empty();
+pub(super) fn edits(wanted: Option<&HostFirewall>, others: &[Other]) -> Vec<Edit> {
+    let is_wanted = wanted.is_some_and(|host| !allowed_links(host).is_empty());
     let mut edits = Vec::new();
     for &Other { scope, ref user, .. } in others {
         if is_wanted && user.is_last && user.ours.len() == 1 {
@@ -100,7 +100,7 @@ pub(super) fn edits(wanted: &Firewall, others: &[Other]) -> Vec<Edit> {
 }
 
 /// If Docker is present, adds the marking chains and the check of VXLAN packets from Docker's containers.
-pub(super) fn render(wanted: &Firewall, others: &[Other], table: &mut Table) {
+pub(super) fn render(wanted: &HostFirewall, others: &[Other], table: &mut Table) {
     if others.is_empty() {
         return;
     }
@@ -140,7 +140,7 @@ pub(super) fn render(wanted: &Firewall, others: &[Other], table: &mut Table) {
 }
 
 /// The links whose packets Docker's firewall must accept.
-fn allowed_links(wanted: &Firewall) -> BTreeSet<LinkName> {
+fn allowed_links(wanted: &HostFirewall) -> BTreeSet<LinkName> {
     let open = wanted.bridges.iter().filter(|(_, bridge)| bridge.egress == Egress::Masqueraded);
     let mesh = wanted.mesh.iter().map(|mesh| &mesh.link);
     let wireguard = LinkName::new(wireguard::LINK).ok().filter(|_| wanted.wireguard);

@@ -9,7 +9,7 @@ use core::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use ipnet::IpNet;
 
-use super::{Bind, Egress, Firewall, Flow, Front, Protocol};
+use super::{Bind, Egress, Flow, Front, HostFirewall, Protocol};
 use crate::{collect::CollectSmall, host::lb::Kept};
 
 /// A port mapping: (protocol number, published port, bind address, backend, port count). The count is 1
@@ -22,7 +22,7 @@ pub struct RemoteBackends {
     /// The subnets that contain these backends.
     pub subnets: BTreeSet<IpNet>,
     /// Backends that keep their existing connections, even if they get no new ones. For other destinations in
-    /// `subnets`, [`Firewall::endpoints`] decides which connections are kept.
+    /// `subnets`, [`HostFirewall::endpoints`] decides which connections are kept.
     pub leads: BTreeSet<PortBackend>,
 }
 
@@ -46,7 +46,7 @@ pub struct ConntrackFlush {
 
 impl ConntrackFlush {
     /// Builds the filter from a host's desired firewall.
-    pub fn of(wanted: &Firewall) -> Self {
+    pub fn of(wanted: &HostFirewall) -> Self {
         let subnets = wanted.bridges.values().flat_map(|bridge| bridge.subnets.iter().copied());
         let subnets = subnets.chain(wanted.away.subnets.iter().copied());
         let mut leads = wanted.away.leads.clone();
@@ -189,7 +189,7 @@ mod tests {
     use crate::host::firewall::{Backs, Bind, Bridge, Egress, Front};
 
     fn host(endpoints: &[(&str, Kept)], leads_to: &str) -> ConntrackFlush {
-        let mut firewall = Firewall::default();
+        let mut firewall = HostFirewall::default();
         let subnets = [IpNet::V4("10.1.0.0/24".parse().unwrap())].into();
         let bridge = Bridge { subnets, egress: Egress::Masqueraded };
         firewall.bridges.insert("br1".parse().unwrap(), bridge);
@@ -261,7 +261,7 @@ mod tests {
 
     #[test]
     fn each_port_of_a_range_leads_to_its_own_port_of_the_backend() {
-        let mut firewall = Firewall::default();
+        let mut firewall = HostFirewall::default();
         firewall.away.subnets = ["10.1.0.0/24".parse().unwrap()].into();
         let front = Front { bind: Bind::Any, protocol: Protocol::Udp, port: 50, count: 10 };
         let backs = Backs { v4: [ONE.parse().unwrap()].into(), ..Backs::default() };
@@ -289,7 +289,7 @@ mod tests {
     #[test]
     fn a_port_of_another_address_is_another_port() {
         let at = |first: &str, second: &str| {
-            let mut firewall = Firewall::default();
+            let mut firewall = HostFirewall::default();
             for (n, to) in [(1, first), (2, second)] {
                 let bind = Bind::Address([192, 0, 2, n].into());
                 let front = Front { bind, protocol: Protocol::Udp, port: 53, count: 1 };

@@ -19,7 +19,8 @@
 use alloc::{borrow::Cow, collections::BTreeMap, string::String, vec, vec::Vec};
 
 use super::{
-    Expr, Family, Field, Firewall, Header, Hook, Kind, Meta, Register, Rule, Set, Table, Verdict,
+    Expr, Family, Field, Firewall, Header, Hook, HostFirewall, Kind, Meta, Register, Rule, Set,
+    Table, Verdict,
     access_rules::set_name,
     render::{
         BRIDGES_SET, FIRST, RAW, address, address_field, as_number_field, chain, equals, family,
@@ -47,7 +48,7 @@ const HASH_MODULUS: u32 = u32::MAX;
 const HASH_SEED: u32 = 1;
 
 /// Adds the sets and chains that reject spoofed VXLAN packets.
-pub(super) fn render(firewall: &Firewall, table: &mut Table) {
+pub(super) fn render(firewall: &HostFirewall, table: &mut Table) {
     table.sets.insert(LOCAL_VNIS_SET.into(), vni_set(firewall.frames.keys()));
     let filter = |hook, rules| chain(Kind::Filter, hook, RAW, rules);
     let ports = || firewall.tunnels.iter().copied();
@@ -70,7 +71,7 @@ pub(super) fn render(firewall: &Firewall, table: &mut Table) {
 
 /// Filters VXLAN packets from our own bridges, and applies a reverse path check to VXLAN packets from the
 /// bridges of container engines.
-pub(super) fn guard_containers(firewall: &Firewall, table: &mut Table) {
+pub(super) fn guard_containers(firewall: &HostFirewall, table: &mut Table) {
     if firewall.needs_guards() {
         guard_links(firewall, BRIDGES_SET, table);
     }
@@ -98,7 +99,7 @@ pub(super) fn match_forged_source() -> [Expr; 2] {
 /// Drops VXLAN packets from the container links in the set `links` if they carry a cluster VNI or fail the
 /// reverse path check. The rules that accept hosts go between these two checks, because an engine's bridge
 /// may also be the uplink.
-pub(super) fn guard_links(firewall: &Firewall, links: &str, table: &mut Table) {
+pub(super) fn guard_links(firewall: &HostFirewall, links: &str, table: &mut Table) {
     let Some(port) = firewall.vxlan_port else { return };
     table.sets.insert(CLUSTER_VNIS_SET.into(), vni_set(&firewall.vnis));
     let drop = |matches: Vec<Expr>| {
@@ -128,10 +129,12 @@ impl Firewall {
     /// kernel's tunnels. The table that accepted those hosts may have been flushed.
     pub fn with_tunnel_hosts(&self, seen: &links::Seen) -> Cow<'_, Self> {
         let mut firewall = Cow::Borrowed(self);
-        let all = seen.values().filter(|_| self.lacks_hosts).flat_map(BTreeMap::values);
+        let lacks_hosts = self.host().is_some_and(|host| host.lacks_hosts);
+        let all = seen.values().filter(|_| lacks_hosts).flat_map(BTreeMap::values);
         for link in all.filter(|link| link.mark.is_some()) {
             if let Some(links::Kind::Vxlan { vni, .. }) = &link.kind
-                && let Some(hosts) = firewall.to_mut().frames.get_mut(vni)
+                && let Self::Host(host) = firewall.to_mut()
+                && let Some(hosts) = host.frames.get_mut(vni)
             {
                 hosts.extend(link.fdb_remote.values().map(|(host, _)| *host));
             }
@@ -218,9 +221,9 @@ mod tests {
     use super::*;
     use crate::host::firewall::{Layer, SeenFirewall, edits};
 
-    fn firewall(hosts: &[&str]) -> Firewall {
+    fn firewall(hosts: &[&str]) -> HostFirewall {
         let frames = [(4096, hosts.iter().map(|host| host.parse().unwrap()).collect())].into();
-        Firewall { tunnels: [4789].into(), frames, ..Firewall::default() }
+        HostFirewall { tunnels: [4789].into(), frames, ..HostFirewall::default() }
     }
 
     #[test]
@@ -236,8 +239,11 @@ mod tests {
     fn hosts_of_the_last_run_stay_until_all_are_known() {
         let mut kernel = SeenFirewall::default();
         let mut apply = |hosts, lacks_hosts| {
-            let edits =
-                edits(&Firewall { lacks_hosts, ..firewall(hosts) }, &kernel, &BTreeMap::new());
+            let edits = edits(
+                &HostFirewall { lacks_hosts, ..firewall(hosts) }.into(),
+                &kernel,
+                &BTreeMap::new(),
+            );
             kernel = kernel.edited(kernel.generation, &edits).unwrap();
             let table = &kernel.ours[&Layer::Packets];
             assert!(table.chains.contains_key(INBOUND_CHAIN));

@@ -12,11 +12,10 @@
 use alloc::vec;
 
 use super::{
-    Ct, Expr, Firewall, Hook, Kind, Meta, Table,
+    Ct, Expr, Hook, HostFirewall, Kind, Meta, SandboxFirewall, Table,
     render::{BRIDGES_SET, chain, ct_has, meta_in_set},
     status,
 };
-use crate::host::lb::Balance;
 
 /// The name of the chain and of the conntrack timeout policy.
 pub const HALF_CLOSED: &str = "half-closed";
@@ -26,14 +25,14 @@ pub const HALF_CLOSED_TIMEOUT_S: u32 = 24 * 60 * 60;
 const BEFORE_SRCNAT: i32 = 95;
 
 /// Adds the chain if the table translates destinations.
-pub(super) fn render(firewall: &Firewall, table: &mut Table) {
-    let ours = if firewall.needs_guards() {
+pub(super) fn render(sandbox: &SandboxFirewall, host: Option<&HostFirewall>, table: &mut Table) {
+    let ours = if host.is_some_and(HostFirewall::needs_guards) {
         // Other programs publish ports on the host too.
         meta_in_set(Meta::OutLink, BRIDGES_SET)
-    } else if firewall.balances.values().all(Balance::is_empty) {
-        return;
-    } else {
+    } else if sandbox.has_virtual_addresses() {
         vec![]
+    } else {
+        return;
     };
     let rule = [ct_has(Ct::Status, status::DNAT), ours, vec![Expr::KeepHalfClosed]].concat();
     let keep = chain(Kind::Nat, Hook::Postrouting, BEFORE_SRCNAT, vec![rule]);

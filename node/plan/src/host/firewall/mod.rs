@@ -1,9 +1,11 @@
 //! The desired packet filter, and the nftables tables that implement it.
 //!
-//! Drivers describe their needs as a [`Firewall`], [`Firewall::tables`] renders it as nftables tables, and
-//! [`edits`] compares those with the kernel's. netnode owns `inet netnode`, `netdev netnode`
-//! (bandwidth limits) and `bridge netnode` (`isolation.rs`). The only change to any other table is one
-//! rule in `DOCKER-USER` and two in `FORWARD`. `render.rs` lists the chains with their hooks and purposes.
+//! Each kind of namespace has its own variant of [`Firewall`]. Drivers describe their needs in that variant,
+//! [`Firewall::tables`] renders it as nftables tables, and [`edits`] compares those with the kernel's.
+//!
+//! netnode owns `inet netnode`, `netdev netnode` (bandwidth limits) and `bridge netnode` (`isolation.rs`). The only
+//! change to any other table is one rule in `DOCKER-USER` and two in `FORWARD`. `render.rs` lists the chains with their
+//! hooks and purposes.
 //!
 //! Bridges and ports are elements of sets and maps, so the number of rules doesn't grow with them, and
 //! updates are incremental.
@@ -51,6 +53,7 @@ mod uplinks;
 mod wireguard;
 
 use alloc::{
+    boxed::Box,
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
     vec::Vec,
@@ -64,7 +67,7 @@ pub use access_host::{
     PortHold, domain_set,
 };
 pub use access_overlay::{BridgeTracking, Clients, OverlayAccess, OverlayPort, PortMode};
-pub use balance::{balanced, rebalance, slots};
+pub use balance::{balanced, slots};
 pub use bandwidth::{Bandwidth, Limited};
 pub use barrier::{Barrier, MAX_BARRIERS, Opening};
 pub use capability::Capability;
@@ -92,7 +95,7 @@ use crate::{
     cow_map::CowMap,
     host::{
         lb::{Balance, Kept},
-        links::{Netns, SeenLink},
+        links::Netns,
     },
     records::{Family, LinkName, NetworkId, PortRange},
 };
@@ -108,11 +111,22 @@ pub const USER: &str = "user";
 const MAX_LOOPBACK_RANGE: u16 = 256;
 
 /// The desired packet filter of one namespace. An empty filter needs no table.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Firewall {
+    /// The filter of [`Netns::Host`].
+    Host(Box<HostFirewall>),
+    /// The filter of a [`Netns::Network`], which has no rules other than network policies.
+    Overlay(Option<OverlayAccess>),
+    /// The filter of a [`Netns::Sandbox`], which belongs to a container or a device gateway.
+    Sandbox(SandboxFirewall),
+}
+
+/// The desired packet filter of the host's namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[allow(clippy::struct_excessive_bools, reason = "the flags are independent")]
-pub struct Firewall {
-    /// The network policies in an overlay's namespace, which has no other rules.
-    pub access: Option<OverlayAccess>,
+pub struct HostFirewall {
+    /// The rules that the host needs as the sandbox of its own endpoints. Its `lacks_timeouts` and `frozen` apply
+    /// to all rules of the host.
+    pub sandbox: SandboxFirewall,
     /// The network policies in the host's namespace.
     pub host_access: Option<Arc<HostAccess>>,
     /// Bridges with endpoints. Only replies and connections to published ports are forwarded to them, even
@@ -155,21 +169,24 @@ pub struct Firewall {
     pub vnis: BTreeSet<u32>,
     /// UDP ports on which packets are neither sent nor accepted without IPsec.
     pub sealed: BTreeSet<u16>,
-    /// Virtual addresses and their backends, for each network with an endpoint here.
-    pub balances: BTreeMap<NetworkId, Balance>,
     /// The routing mesh settings, if this host is attached to the ingress network.
     pub mesh: Option<Mesh>,
-    /// Gateways that sandboxes send DNS queries to, and the resolver that answers in their place.
+    /// Whether the host has our WireGuard link.
+    pub wireguard: bool,
+}
+
+/// The desired packet filter of a namespace with endpoints.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SandboxFirewall {
+    /// Virtual addresses and their backends, for each network with an endpoint here.
+    pub balances: BTreeMap<NetworkId, Balance>,
+    /// Gateways that the sandbox sends DNS queries to, and the resolver that answers in their place.
     pub names: BTreeMap<IpAddr, SocketAddr>,
     /// The addresses and prefix lengths of a sandbox whose DNS queries are redirected.
     pub own_addresses: BTreeSet<IpNet>,
-    /// Bandwidth limits of the endpoints in a sandbox, by their interfaces.
+    /// Bandwidth limits of the endpoints, by their interfaces.
     pub limits: BTreeMap<LinkName, Limited>,
-    /// Whether the namespace is the host's, which forwards the packets of other networks.
-    pub is_host: bool,
-    /// Whether the host has our WireGuard link.
-    pub wireguard: bool,
-    /// Whether the namespace is a [device gateway](crate::devices).
+    /// Whether the sandbox is a [device gateway](crate::devices), which also forwards the connections of devices.
     pub is_device_gateway: bool,
     /// Whether the kernel lacks timeout policies for conntrack.
     pub lacks_timeouts: bool,
@@ -286,24 +303,76 @@ impl Backs {
 }
 
 impl Firewall {
+    /// The rules that only the host has, or `None` in any other namespace.
+    pub fn host(&self) -> Option<&HostFirewall> {
+        if let Self::Host(host) = self { Some(host) } else { None }
+    }
+
+    /// The rules of a sandbox or of the host's own endpoints, or `None` in an overlay's namespace.
+    pub fn sandbox(&self) -> Option<&SandboxFirewall> {
+        match self {
+            Self::Host(host) => Some(&host.sandbox),
+            Self::Overlay(_) => None,
+            Self::Sandbox(sandbox) => Some(sandbox),
+        }
+    }
+
+    /// Like [`Self::sandbox`], but mutable.
+    pub fn sandbox_mut(&mut self) -> Option<&mut SandboxFirewall> {
+        match self {
+            Self::Host(host) => Some(&mut host.sandbox),
+            Self::Overlay(_) => None,
+            Self::Sandbox(sandbox) => Some(sandbox),
+        }
+    }
+
     /// Whether no rules are needed.
     pub fn is_empty(&self) -> bool {
-        self.is_optional() && self.names.is_empty() && self.frames.is_empty()
+        self.is_optional()
+            && self.sandbox().is_none_or(|sandbox| sandbox.names.is_empty())
+            && self.host().is_none_or(|host| host.frames.is_empty())
     }
 
     /// Whether networking still works if this filter can't be installed. The resolver is reachable without
     /// redirection, and overlays work without the anti-spoofing rules.
     pub fn is_optional(&self) -> bool {
-        !self.needs_guards()
-            && self.host_access.is_none()
-            && !self.wireguard
-            && !self.is_device_gateway
-            && self.sealed.is_empty()
-            && self.limits.is_empty()
-            && !self.access.as_ref().is_some_and(OverlayAccess::is_enforced)
-            && self.balances.values().all(Balance::is_empty)
+        match self {
+            Self::Host(host) => host.is_optional(),
+            Self::Overlay(access) => !access.as_ref().is_some_and(OverlayAccess::is_enforced),
+            Self::Sandbox(sandbox) => sandbox.is_optional(),
+        }
     }
 
+    /// Computes the edits from `before` without reading the kernel's tables. `generation` is that of the ruleset.
+    /// Returns `None` if a full comparison is required, which is always the case for the host.
+    pub fn edits_since(&self, before: &Self, generation: u32) -> Option<Edits> {
+        match (before, self) {
+            (Self::Overlay(Some(before)), Self::Overlay(Some(now))) => {
+                now.edits_since(before, generation)
+            }
+            (Self::Sandbox(before), Self::Sandbox(now)) => balance::rebalance(before, now),
+            _ => None,
+        }
+    }
+
+    /// Merges in the filter of another driver or network for the same namespace.
+    pub(super) fn absorb(&mut self, other: Self) {
+        match (self, other) {
+            (Self::Host(host), Self::Host(other)) => host.absorb(*other),
+            (Self::Overlay(access), Self::Overlay(other)) => *access = access.take().or(other),
+            (Self::Sandbox(sandbox), Self::Sandbox(other)) => sandbox.absorb(other),
+            _ => debug_assert!(false, "a namespace has packet filters of two kinds"),
+        }
+    }
+}
+
+impl From<HostFirewall> for Firewall {
+    fn from(host: HostFirewall) -> Self {
+        Self::Host(Box::new(host))
+    }
+}
+
+impl HostFirewall {
     /// Whether a port is on the mesh link, where it receives connections forwarded by other nodes.
     pub fn is_entrance(&self, front: &Front) -> bool {
         match (&front.bind, &self.mesh) {
@@ -326,77 +395,121 @@ impl Firewall {
             || self.mesh.is_some()
     }
 
-    /// Renders netnode's nftables tables. `links` are the links that exist in the namespace.
-    pub fn tables(&self, links: &BTreeMap<LinkName, SeenLink>) -> Tables {
-        if let Some(access) = &self.access {
-            return access.tables();
-        }
-        let packets = self.table().filter(|table| !table.chains.is_empty());
-        let packets = packets.map(|table| (Layer::Packets, table));
-        let mut frames = Table::default();
-        bandwidth::render_egress(self, links, &mut frames);
-        let frames = Some(frames).filter(|table| !table.chains.is_empty());
-        let bridges = isolation::table(&self.isolated_ports).map(|table| (Layer::Bridges, table));
-        let mut tables: Tables = packets
-            .into_iter()
-            .chain(frames.map(|table| (Layer::Frames, table)))
-            .chain(bridges)
-            .collect_small();
-        if let Some(access) = &self.host_access {
-            access.render(self, &mut tables);
-        }
-        tables
+    fn is_optional(&self) -> bool {
+        !self.needs_guards()
+            && self.host_access.is_none()
+            && !self.wireguard
+            && self.sealed.is_empty()
+            && self.sandbox.is_optional()
     }
 
-    /// Merges in the filter of another driver or network for the same namespace. If both define a bridge or
-    /// port, the first definition wins.
-    pub fn absorb(&mut self, mut other: Self) {
-        for (name, bridge) in other.bridges {
-            self.bridges.entry(name).or_insert(bridge);
-        }
-        self.routed.append(&mut other.routed);
-        self.isolating.extend(other.isolating);
-        self.isolated_ports.extend(other.isolated_ports);
+    /// If both filters define a bridge or port, the first definition wins.
+    fn absorb(&mut self, other: Self) {
+        let Self {
+            sandbox,
+            host_access,
+            bridges,
+            mut routed,
+            isolating,
+            isolated_ports,
+            mut attached,
+            uplinks,
+            own_links,
+            published,
+            yielded,
+            localhost_via,
+            mut endpoints,
+            away: RemoteBackends { subnets, leads },
+            tunnels,
+            frames,
+            lacks_hosts,
+            vxlan_port,
+            vnis,
+            sealed,
+            mesh,
+            wireguard,
+        } = other;
+        self.sandbox.absorb(sandbox);
+        self.host_access = self.host_access.take().or(host_access);
+        insert_missing(&mut self.bridges, bridges);
+        self.routed.append(&mut routed);
+        self.isolating.extend(isolating);
+        self.isolated_ports.extend(isolated_ports);
+        self.attached.append(&mut attached);
         if self.uplinks.marks.is_empty() {
-            self.uplinks = other.uplinks;
+            self.uplinks = uplinks;
         }
-        self.own_links.extend(other.own_links);
-        self.attached.append(&mut other.attached);
-        self.endpoints.append(&mut other.endpoints);
-        self.tunnels.extend(other.tunnels);
-        self.sealed.extend(other.sealed);
-        self.frames.extend(other.frames);
-        self.lacks_hosts |= other.lacks_hosts;
-        self.vxlan_port = self.vxlan_port.or(other.vxlan_port);
-        self.vnis.extend(other.vnis);
-        self.away.subnets.extend(other.away.subnets);
-        self.away.leads.extend(other.away.leads);
-        for (network, balance) in other.balances {
-            self.balances.entry(network).or_insert(balance);
-        }
-        self.access = self.access.take().or(other.access);
-        self.host_access = self.host_access.take().or(other.host_access);
-        self.mesh = self.mesh.take().or(other.mesh);
-        self.localhost_via = self.localhost_via.or(other.localhost_via);
-        self.limits.extend(other.limits);
-        self.is_host |= other.is_host;
-        self.wireguard |= other.wireguard;
-        self.is_device_gateway |= other.is_device_gateway;
-        self.lacks_timeouts |= other.lacks_timeouts;
-        self.yielded.extend(other.yielded);
-        self.own_addresses.extend(other.own_addresses);
-        for (router, at) in other.names {
-            self.names.entry(router).or_insert(at);
-        }
-        for (front, backs) in other.published {
+        self.own_links.extend(own_links);
+        for (front, backs) in published {
             self.published.entry(front).or_default().absorb(backs);
         }
+        self.yielded.extend(yielded);
+        self.localhost_via = self.localhost_via.or(localhost_via);
+        self.endpoints.append(&mut endpoints);
+        self.away.subnets.extend(subnets);
+        self.away.leads.extend(leads);
+        self.tunnels.extend(tunnels);
+        self.frames.extend(frames);
+        self.lacks_hosts |= lacks_hosts;
+        self.vxlan_port = self.vxlan_port.or(vxlan_port);
+        self.vnis.extend(vnis);
+        self.sealed.extend(sealed);
+        self.mesh = self.mesh.take().or(mesh);
+        self.wireguard |= wireguard;
+    }
+}
+
+impl SandboxFirewall {
+    fn has_virtual_addresses(&self) -> bool {
+        !self.balances.values().all(Balance::is_empty)
+    }
+
+    fn is_optional(&self) -> bool {
+        !self.is_device_gateway && self.limits.is_empty() && !self.has_virtual_addresses()
+    }
+
+    fn absorb(&mut self, other: Self) {
+        let Self {
+            balances,
+            names,
+            own_addresses,
+            limits,
+            is_device_gateway,
+            lacks_timeouts,
+            frozen,
+        } = other;
+        insert_missing(&mut self.balances, balances);
+        insert_missing(&mut self.names, names);
+        self.own_addresses.extend(own_addresses);
+        self.limits.extend(limits);
+        self.is_device_gateway |= is_device_gateway;
+        self.lacks_timeouts |= lacks_timeouts;
+        self.frozen.extend(frozen);
+    }
+}
+
+/// Inserts the entries of `more` whose keys `map` doesn't have yet.
+fn insert_missing<K: Ord, V>(map: &mut BTreeMap<K, V>, more: BTreeMap<K, V>) {
+    for (key, value) in more {
+        map.entry(key).or_insert(value);
     }
 }
 
 /// The desired packet filter of each managed namespace. An empty filter removes our table. Unlisted
 /// namespaces are left unchanged.
 pub type Wanted = CowMap<Netns, Firewall>;
+
+impl Wanted {
+    /// The host's packet filter, if its namespace is listed.
+    pub fn host(&self) -> Option<&HostFirewall> {
+        self.get(&Netns::Host)?.host()
+    }
+
+    /// Like [`Self::host`], but mutable.
+    pub fn host_mut(&mut self) -> Option<&mut HostFirewall> {
+        if let Firewall::Host(host) = self.get_mut(&Netns::Host)? { Some(host) } else { None }
+    }
+}
 
 /// The observed packet filter of each namespace that could be read.
 pub type Seen = BTreeMap<Netns, SeenFirewall>;

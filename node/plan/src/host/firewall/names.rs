@@ -20,7 +20,7 @@ use core::net::{IpAddr, Ipv4Addr, SocketAddr};
 use ipnet::IpNet;
 
 use super::{
-    Ct, Expr, Family, Field, Firewall, Hook, Kind, Rule, Set, Table, Target, Verdict,
+    Ct, Expr, Family, Field, Hook, Kind, Rule, SandboxFirewall, Set, Table, Target, Verdict,
     render::{
         DSTNAT, FIRST, RAW, SRCNAT, address, address_field, chain, dnat_by_map, encode_protocol,
         encode_socket_addr, equals, family, load, load_key, match_source, port,
@@ -67,7 +67,7 @@ fn key_fields(family: Family) -> [Field; 3] {
 }
 
 /// Adds the redirection of DNS queries to a table.
-pub(super) fn render(firewall: &Firewall, table: &mut Table) {
+pub(super) fn render(firewall: &SandboxFirewall, table: &mut Table) {
     for family in Family::BOTH {
         let mut map = Set::new(&key_fields(family), &[address_field(family), Field::Port]);
         for (router, at) in &firewall.names {
@@ -92,7 +92,7 @@ pub(super) fn render(firewall: &Firewall, table: &mut Table) {
 }
 
 /// Adds the chains for queries of containers and virtual machines inside of the sandbox, by IPv4.
-fn render_nested_queries(firewall: &Firewall, table: &mut Table) {
+fn render_nested_queries(firewall: &SandboxFirewall, table: &mut Table) {
     let of = Family::V4;
     let own = || firewall.own_addresses.iter().filter(|net| net.addr().is_ipv4());
     let resolver = firewall.names.values().find(|at| at.is_ipv4());

@@ -1,4 +1,4 @@
-//! Renders a `Firewall` as the `inet` table of a namespace, and provides the expression builders for the
+//! Renders a `Firewall` as the tables of a namespace, and provides the expression builders for the
 //! sibling modules.
 //!
 //! | chain | hook, priority | purpose |
@@ -22,20 +22,21 @@
 //! Each chain runs just after the conventional priority, so that the administrator's NAT rules take
 //! precedence.
 
-use alloc::{string::String, vec, vec::Vec};
+use alloc::{collections::BTreeMap, string::String, vec, vec::Vec};
 use core::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use ipnet::IpNet;
 
 use super::{
-    Base, Chain, Ct, Egress, Expr, Family, Field, Firewall, Header, Hook, Kind, LINK_NAME, Meta,
-    Protocol, Register, Rule, Set, Table, Target, USER, Verdict, balance, bandwidth, devices,
-    expr::RTN_LOCAL, frames, half_closed, invalid, localhost, mesh, names, ports, routed, state,
-    status, uplinks, wireguard,
+    Base, Chain, Ct, Egress, Expr, Family, Field, Firewall, Header, Hook, HostFirewall, Kind,
+    LINK_NAME, Layer, Meta, OverlayAccess, Protocol, Register, Rule, SandboxFirewall, Set, Table,
+    Tables, Target, USER, Verdict, balance, bandwidth, devices, expr::RTN_LOCAL, frames,
+    half_closed, invalid, isolation, localhost, mesh, names, ports, routed, state, status, uplinks,
+    wireguard,
 };
 use crate::{
     collect::CollectSmall,
-    host::{lb::Balance, links::LOOPBACK as LOOPBACK_LINK},
+    host::links::{LOOPBACK as LOOPBACK_LINK, SeenLink},
     records::LinkName,
 };
 
@@ -58,11 +59,51 @@ pub(super) const SRCNAT: i32 = 105;
 pub(super) const FIRST: Register = Register(0);
 
 impl Firewall {
-    /// Renders the `inet` table, or returns `None` if no rules are needed.
-    pub fn table(&self) -> Option<Table> {
-        if self.is_empty() {
-            return None;
+    /// Renders netnode's nftables tables. `links` are the links that exist in the namespace.
+    pub fn tables(&self, links: &BTreeMap<LinkName, SeenLink>) -> Tables {
+        match self {
+            Self::Host(host) => host.tables(links),
+            Self::Overlay(access) => access.as_ref().map(OverlayAccess::tables).unwrap_or_default(),
+            Self::Sandbox(sandbox) => sandbox.tables(None, links),
         }
+    }
+}
+
+impl SandboxFirewall {
+    /// Renders the `inet` and `netdev` tables. If the sandbox is the `host`, its rules share the `inet` table.
+    fn tables(&self, host: Option<&HostFirewall>, links: &BTreeMap<LinkName, SeenLink>) -> Tables {
+        let mut packets = host.map(HostFirewall::inet_table).unwrap_or_default();
+        if self.has_virtual_addresses() {
+            balance::render(self, host.is_some(), &mut packets);
+        }
+        if !self.names.is_empty() {
+            names::render(self, &mut packets);
+        }
+        if self.is_device_gateway {
+            devices::render(&mut packets);
+        }
+        if !self.lacks_timeouts {
+            half_closed::render(self, host, &mut packets);
+        }
+        bandwidth::render_ingress(self, &mut packets);
+        let tables =
+            [(Layer::Packets, packets), (Layer::Frames, bandwidth::egress_table(self, links))];
+        tables.into_iter().filter(|(_, table)| !table.chains.is_empty()).collect_small()
+    }
+}
+
+impl HostFirewall {
+    fn tables(&self, links: &BTreeMap<LinkName, SeenLink>) -> Tables {
+        let mut tables = self.sandbox.tables(Some(self), links);
+        tables.extend(isolation::table(&self.isolated_ports).map(|table| (Layer::Bridges, table)));
+        if let Some(access) = &self.host_access {
+            access.render(self, &mut tables);
+        }
+        tables
+    }
+
+    /// Renders the `inet` table, without network policies and the rules of the host's own endpoints.
+    fn inet_table(&self) -> Table {
         let mut table = Table::default();
         if self.needs_guards() {
             self.render_guards(&mut table);
@@ -77,23 +118,10 @@ impl Firewall {
         if let Some(mesh) = &self.mesh {
             mesh::render(mesh, &mut table);
         }
-        if !self.balances.values().all(Balance::is_empty) {
-            balance::render(self, &mut table);
-        }
-        if !self.names.is_empty() {
-            names::render(self, &mut table);
-        }
         if self.wireguard {
             wireguard::render(self.mesh.as_ref(), &mut table);
         }
-        if self.is_device_gateway {
-            devices::render(&mut table);
-        }
-        if !self.lacks_timeouts {
-            half_closed::render(self, &mut table);
-        }
-        bandwidth::render_ingress(self, &mut table);
-        Some(table)
+        table
     }
 
     /// Adds the chains for bridges, published ports and tunnels.
@@ -251,7 +279,7 @@ pub(super) fn equals(value: Vec<u8>) -> Expr {
     Expr::Compare { from: FIRST, equal: true, value }
 }
 
-fn forward_rules(firewall: &Firewall) -> Vec<Rule> {
+fn forward_rules(firewall: &HostFirewall) -> Vec<Rule> {
     let then = |matches: Vec<Expr>, verdict| [matches, vec![Expr::Verdict(verdict)]].concat();
     let published =
         [meta_in_set(Meta::OutLink, BRIDGES_SET), ct_has(Ct::Status, status::DNAT)].concat();
@@ -431,8 +459,6 @@ pub(super) fn chain(kind: Kind, hook: Hook, priority: i32, rules: Vec<Rule>) -> 
     Chain { base: Some(Base { kind, hook, priority, drops: false }), rules }
 }
 
-fn map_by_name<T, const N: usize>(
-    things: [(&str, T); N],
-) -> alloc::collections::BTreeMap<String, T> {
+fn map_by_name<T, const N: usize>(things: [(&str, T); N]) -> BTreeMap<String, T> {
     things.into_iter().map(|(name, thing)| (name.into(), thing)).collect_small()
 }

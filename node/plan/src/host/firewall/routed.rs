@@ -9,7 +9,7 @@ use core::net::IpAddr;
 use ipnet::IpNet;
 
 use super::{
-    Expr, Firewall, Meta, Rule, Set, Verdict,
+    Expr, HostFirewall, Meta, Rule, Set, Verdict,
     frames::match_forged_source,
     render::{
         FIRST, address, address_field, equals, family, family_of, link, load, load_source,
@@ -33,14 +33,14 @@ pub struct Routed {
 }
 
 /// Drops packets that arrive on an interface through which the host doesn't route their source address.
-pub(super) fn guard_rule(firewall: &Firewall) -> Option<Rule> {
+pub(super) fn guard_rule(firewall: &HostFirewall) -> Option<Rule> {
     let drop = vec![Expr::Verdict(Verdict::Drop)];
     let rule = || [match_routed(Meta::InLink, true), match_forged_source().into(), drop].concat();
     (!firewall.routed.is_empty()).then(rule)
 }
 
 /// Accepts traffic within each network.
-pub(super) fn forward_rules(firewall: &Firewall) -> Vec<Rule> {
+pub(super) fn forward_rules(firewall: &HostFirewall) -> Vec<Rule> {
     let mut rules = Vec::new();
     for Routed { subnets, .. } in firewall.routed.values() {
         for from in subnets {
@@ -59,7 +59,7 @@ pub(super) fn forward_rules(firewall: &Firewall) -> Vec<Rule> {
 }
 
 /// Masquerades the connections whose replies would otherwise bypass this host.
-pub(super) fn postrouting_rules(firewall: &Firewall) -> Vec<Rule> {
+pub(super) fn postrouting_rules(firewall: &HostFirewall) -> Vec<Rule> {
     let mut rules: Vec<Rule> = families(firewall).map(hairpin_rule).collect();
     for (router, Routed { subnets, .. }) in &firewall.routed {
         let to_overlay = || vec![Expr::Meta(Meta::OutLink, FIRST), equals(link(router))];
@@ -77,7 +77,7 @@ pub(super) fn postrouting_rules(firewall: &Firewall) -> Vec<Rule> {
 }
 
 /// Sets of `(address, address)` pairs, because nftables can't compare two fields of a packet.
-pub(super) fn hairpin_sets(firewall: &Firewall) -> impl Iterator<Item = (String, Set)> {
+pub(super) fn hairpin_sets(firewall: &HostFirewall) -> impl Iterator<Item = (String, Set)> {
     families(firewall).map(|of| {
         let mut set = Set::new(&[address_field(of); 2], &[]);
         let all = firewall.routed.values().flat_map(|routed| &routed.hairpins);
@@ -104,7 +104,7 @@ fn hairpin_set_name(of: Family) -> String {
     if of == Family::V4 { "hairpin-v4" } else { "hairpin-v6" }.into()
 }
 
-fn families(firewall: &Firewall) -> impl Iterator<Item = Family> {
+fn families(firewall: &HostFirewall) -> impl Iterator<Item = Family> {
     let subnets = || firewall.routed.values().flat_map(|routed| &routed.subnets);
     Family::BOTH.into_iter().filter(move |of| subnets().any(|subnet| family_of(subnet) == *of))
 }

@@ -4,9 +4,21 @@ use alloc::{string::String, vec, vec::Vec};
 
 use super::*;
 use crate::{
-    host::reconcile::{Action, Model, plan_filters},
+    host::{
+        desired::Desired,
+        lb::Spread,
+        links::HOST,
+        reconcile::{Action, Model, plan_filters},
+    },
     records::{Driver, NetworkOptions, NetworkRecord, Subnet},
 };
+
+impl HostFirewall {
+    /// Renders the `inet` table, if any rules are needed.
+    pub(super) fn table(&self) -> Option<Table> {
+        Firewall::from(self.clone()).tables(&BTreeMap::new()).remove(&Layer::Packets)
+    }
+}
 
 fn name(text: &str) -> LinkName {
     LinkName::new(text).unwrap()
@@ -20,7 +32,7 @@ fn back(to: &str) -> Backs {
     Backs { v4: vec![to.parse().unwrap()], v6: vec![], hash_seed: None }
 }
 
-fn firewall() -> Firewall {
+fn firewall() -> HostFirewall {
     let subnets = |subnet: &str| BTreeSet::from([subnet.parse().unwrap()]);
     let out = Bridge { subnets: subnets("10.1.0.0/24"), egress: Egress::Masqueraded };
     let closed = Bridge { subnets: subnets("fd01::/64"), egress: Egress::Closed };
@@ -31,7 +43,7 @@ fn firewall() -> Firewall {
         (front(Bind::Link(name("eth0")), 81), back("10.1.0.4:8080")),
     ]
     .into();
-    Firewall { bridges, published, tunnels: [4789].into(), ..Firewall::default() }
+    HostFirewall { bridges, published, tunnels: [4789].into(), ..HostFirewall::default() }
 }
 
 fn model() -> Model {
@@ -42,8 +54,8 @@ fn model() -> Model {
 }
 
 /// Carries out the plan, and checks that nothing is left to do.
-fn settle(model: &mut Model, firewall: &Firewall) -> Vec<Edit> {
-    let wanted = [(Netns::Host, firewall.clone())].into();
+fn settle(model: &mut Model, firewall: &HostFirewall) -> Vec<Edit> {
+    let wanted = [(Netns::Host, firewall.clone().into())].into();
     let actions = plan_filters(&wanted, &model.firewalls, &model.seen);
     for action in &actions {
         model.apply(action).unwrap();
@@ -62,23 +74,24 @@ fn it_comes_stays_and_goes() {
     let mut model = model();
     assert!(!settle(&mut model, &firewall()).is_empty());
     assert_eq!(settle(&mut model, &firewall()), []);
-    assert_eq!(settle(&mut model, &Firewall::default()), [Edit::RemoveTable]);
-    assert_eq!(settle(&mut model, &Firewall::default()), []);
+    assert_eq!(settle(&mut model, &HostFirewall::default()), [Edit::RemoveTable]);
+    assert_eq!(settle(&mut model, &HostFirewall::default()), []);
 }
 
 #[test]
 fn ports_of_tunnels_need_no_table_and_are_in_two_chains_of_it() {
     let tunnels = [4789].into();
-    assert_eq!(Firewall { tunnels, ..Firewall::default() }.table(), None);
-    let rules = |firewall: &Firewall, chain| firewall.table().unwrap().chains[chain].rules.len();
+    assert_eq!(HostFirewall { tunnels, ..HostFirewall::default() }.table(), None);
+    let rules =
+        |firewall: &HostFirewall, chain| firewall.table().unwrap().chains[chain].rules.len();
     assert_eq!((rules(&firewall(), "guard"), rules(&firewall(), "leaving")), (2, 1));
-    let none = Firewall { tunnels: [].into(), ..firewall() };
+    let none = HostFirewall { tunnels: [].into(), ..firewall() };
     assert_eq!((rules(&none, "guard"), rules(&none, "leaving")), (1, 0));
 }
 
 #[test]
 fn ports_that_need_ipsec_need_a_table() {
-    let sealed = Firewall { sealed: [4790].into(), ..Firewall::default() };
+    let sealed = HostFirewall { sealed: [4790].into(), ..HostFirewall::default() };
     let table = sealed.table().unwrap();
     let rules = |chain: &str| table.chains[chain].rules.len();
     assert_eq!((table.chains.len(), rules("clear-in"), rules("clear-out")), (2, 1, 1));
@@ -108,7 +121,7 @@ fn a_port_is_an_element_and_one_for_its_slot() {
 fn ports_with_as_many_slots_share_a_rule() {
     let mut model = model();
     settle(&mut model, &firewall());
-    let rules = |more: &Firewall| more.table().unwrap().chains["publish"].rules.len();
+    let rules = |more: &HostFirewall| more.table().unwrap().chains["publish"].rules.len();
     let one_slot_each = rules(&firewall());
     let mut more = firewall();
     let both = || Backs {
@@ -171,8 +184,8 @@ fn an_administrators_rules_are_never_touched_and_asked_first() {
     let seen = model.firewalls.get_mut(&Netns::Host).unwrap();
     let table = seen.ours.get_mut(&Layer::Packets).unwrap();
     table.chains.get_mut(USER).unwrap().rules.clone_from(&theirs);
-    let change = |model: &mut Model, to: &Firewall| {
-        let wanted = [(Netns::Host, to.clone())].into();
+    let change = |model: &mut Model, to: &HostFirewall| {
+        let wanted = [(Netns::Host, to.clone().into())].into();
         for action in plan_filters(&wanted, &model.firewalls, &model.seen) {
             model.apply(&action).unwrap();
         }
@@ -180,15 +193,16 @@ fn an_administrators_rules_are_never_touched_and_asked_first() {
     };
     // Adding and removing our chains leaves the user chain intact.
     let mut balance = Balance::default();
-    balance.put("10.1.0.9".parse().unwrap(), Some(crate::host::lb::Spread::default()));
+    balance.put("10.1.0.9".parse().unwrap(), Some(Spread::default()));
     let balances = [(NetworkId([1; 16]), balance)].into();
-    change(&mut model, &Firewall { balances, ..firewall() });
+    let sandbox = SandboxFirewall { balances, ..SandboxFirewall::default() };
+    change(&mut model, &HostFirewall { sandbox, ..firewall() });
     assert_eq!(ours(&mut model).chains[USER].rules, theirs);
-    assert!(ours(&mut model).chains.contains_key("balance-in"));
+    assert!(ours(&mut model).chains.contains_key("balance-out"));
     change(&mut model, &firewall());
-    assert!(!ours(&mut model).chains.contains_key("balance-in"));
+    assert!(!ours(&mut model).chains.contains_key("balance-out"));
     // The user chain remains even when the firewall is empty.
-    change(&mut model, &Firewall::default());
+    change(&mut model, &HostFirewall::default());
     let left = ours(&mut model);
     assert_eq!((left.chains.len(), left.sets.len()), (1, 0));
     assert_eq!(left.chains[USER].rules, theirs);
@@ -235,7 +249,7 @@ fn a_damaged_table_is_repaired() {
 #[test]
 fn a_change_planned_for_an_older_ruleset_is_refused() {
     let mut model = model();
-    let wanted = [(Netns::Host, firewall())].into();
+    let wanted = [(Netns::Host, firewall().into())].into();
     let planned = plan_filters(&wanted, &model.firewalls, &model.seen);
     model.firewalls.get_mut(&Netns::Host).unwrap().generation += 1;
     assert!(model.apply(&planned[0]).is_err());
@@ -244,7 +258,7 @@ fn a_change_planned_for_an_older_ruleset_is_refused() {
 #[test]
 fn the_first_definition_of_a_port_or_bridge_counts() {
     let mut all = firewall();
-    let mut other = Firewall::default();
+    let mut other = HostFirewall::default();
     other.published.insert(front(Bind::Any, 80), back("10.7.0.2:1"));
     other.published.insert(front(Bind::Any, 82), back("10.7.0.2:2"));
     other.bridges.insert(name("br1"), Bridge::default());
@@ -252,6 +266,25 @@ fn the_first_definition_of_a_port_or_bridge_counts() {
     assert_eq!(all.published[&front(Bind::Any, 80)], back("10.1.0.2:8080"));
     assert_eq!(all.published[&front(Bind::Any, 82)], back("10.7.0.2:2"));
     assert_eq!(all.bridges, firewall().bridges);
+}
+
+#[test]
+fn an_attached_host_balances_only_its_own_connections() {
+    let mut balance = Balance::default();
+    balance.put("10.1.0.9".parse().unwrap(), Some(Spread::default()));
+    let balances = [(NetworkId([1; 16]), balance)].into();
+    let sandbox = SandboxFirewall { balances, ..SandboxFirewall::default() };
+    let mut desired = Desired::default();
+    desired.add_sandbox_firewall("/run/netns/1", sandbox.clone());
+    desired.add_sandbox_firewall(HOST, sandbox);
+    desired.add_host_firewall(firewall());
+    let has_chains = |path| {
+        let tables = desired.firewalls[&Netns::of_sandbox(path)].tables(&BTreeMap::new());
+        ["balance-out", "balance-in", "publish"]
+            .map(|name| tables[&Layer::Packets].chains.contains_key(name))
+    };
+    assert_eq!(has_chains("/run/netns/1"), [true, true, false]);
+    assert_eq!(has_chains(HOST), [true, false, true]);
 }
 
 #[test]
@@ -291,7 +324,8 @@ fn routers_are_asked_for_names_where_they_are_ours() {
     assert_eq!(names, [("10.1.0.1".parse().unwrap(), at)].into());
     record.driver = Driver::Macvlan;
     assert_eq!(routers(&record, at), [].into());
-    let firewall = Firewall { names, ..Firewall::default() };
+    let sandbox = SandboxFirewall { names, ..SandboxFirewall::default() };
+    let firewall = HostFirewall { sandbox: sandbox.clone(), ..HostFirewall::default() };
     let mut model = model();
     settle(&mut model, &firewall);
     let table = firewall.table().unwrap();
@@ -302,8 +336,10 @@ fn routers_are_asked_for_names_where_they_are_ours() {
         })
         .into();
     assert_eq!((&table.sets["names-v4"].elements, table.sets["names-v6"].elements.len()), (&to, 0));
+    let firewall = Firewall::Sandbox(sandbox);
+    assert_eq!(firewall.tables(&BTreeMap::new()), [(Layer::Packets, table)].into());
     assert!(firewall.is_optional() && !firewall.is_empty());
-    assert_eq!(settle(&mut model, &Firewall::default()), [Edit::RemoveTable]);
+    assert_eq!(settle(&mut model, &HostFirewall::default()), [Edit::RemoveTable]);
 }
 
 /// The filter table of Docker 20.10, with `user` as the rules of `DOCKER-USER`.
@@ -329,8 +365,8 @@ fn engine(user: &[(u64, bool, Rule)]) -> Other {
 fn a_rule_in_dockers_chain_lets_our_networks_pass_and_goes_with_them() {
     let returns = || vec![Expr::Aside("counter".into()), Expr::Verdict(Verdict::Return)];
     let drops = || vec![Expr::Verdict(Verdict::Drop)];
-    let plan = |wanted: &Firewall, user: &[(u64, bool, Rule)]| {
-        let others = vec![engine(user)];
+    let plan = |wanted: &HostFirewall, user: &[(u64, bool, Rule)]| {
+        let (wanted, others) = (&Firewall::from(wanted.clone()), vec![engine(user)]);
         // Our table is there already.
         let mut there = SeenFirewall { others, ..SeenFirewall::default() };
         let first = edits(wanted, &there, &[].into());
@@ -348,14 +384,14 @@ fn a_rule_in_dockers_chain_lets_our_networks_pass_and_goes_with_them() {
     assert_eq!(plan(&firewall, &[(1, false, drops()), ours(), (2, false, returns())]), []);
     let moved = [ours(), (1, false, drops())];
     assert_eq!(plan(&firewall, &moved), [remove.clone(), add(None)]);
-    assert_eq!(plan(&Firewall::default(), &[ours()]), [remove]);
-    assert_eq!(plan(&Firewall::default(), &[(1, false, returns())]), []);
+    assert_eq!(plan(&HostFirewall::default(), &[ours()]), [remove]);
+    assert_eq!(plan(&HostFirewall::default(), &[(1, false, returns())]), []);
 }
 
 #[test]
 fn only_our_own_traffic_is_marked_for_dockers_chain() {
     let there = SeenFirewall { others: vec![engine(&[])], ..SeenFirewall::default() };
-    let after = there.edited(0, &edits(&firewall(), &there, &[].into())).unwrap();
+    let after = there.edited(0, &edits(&firewall().into(), &there, &[].into())).unwrap();
     let table = &after.ours[&Layer::Packets];
     let names = |set: &str| -> Vec<String> {
         let name = |key: &Vec<u8>| String::from_utf8(key.clone()).unwrap();
@@ -364,7 +400,7 @@ fn only_our_own_traffic_is_marked_for_dockers_chain() {
     assert_eq!(names("engine-links")[0].trim_end_matches('\0'), "docker0");
     // The other bridge is that of an internal network.
     assert_eq!((names("engine-ours").len(), names("engine-ours")[0].starts_with("br1")), (1, true));
-    let without = edits(&firewall(), &SeenFirewall::default(), &[].into());
+    let without = edits(&firewall().into(), &SeenFirewall::default(), &[].into());
     let has_mark = |edit: &Edit| matches!(edit, Edit::AddChain(name, _) if name == "engine-mark");
     assert!(!without.values().flatten().any(has_mark));
 }

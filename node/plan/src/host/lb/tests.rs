@@ -14,7 +14,7 @@ use proptest::prelude::*;
 
 use super::{Balance, Balances, Idle, Kept, MAX_EXACT, Remembered, Spread, slots};
 use crate::{
-    host::firewall::{Edits, Firewall, Layer, SeenFirewall, rebalance},
+    host::firewall::{Edits, Firewall, SandboxFirewall, SeenFirewall},
     records::{
         Backend, BackendState, EndpointId, EndpointRecord, Health, Mac, NetworkId, ServiceId,
         ServiceMode, ServiceRecord,
@@ -344,10 +344,10 @@ proptest! {
         let mut all = Balances::new(HERE);
         all.put_services(&Services::new([service(1, false)]));
         let mut seen = SeenFirewall::default();
-        let firewall = |all: &Balances| Firewall {
+        let firewall = |all: &Balances| Firewall::Sandbox(SandboxFirewall {
             balances: [(NETWORK, all.of(NETWORK))].into(),
-            ..Firewall::default()
-        };
+            ..SandboxFirewall::default()
+        });
         let first = crate::host::firewall::edits(&firewall(&all), &seen, &BTreeMap::new());
         seen = seen.edited(0, &first).unwrap();
         for (number, node, how) in steps {
@@ -376,11 +376,10 @@ proptest! {
                 }
             }
             let after = firewall(&all);
-            let edits = rebalance(&before, &after).unwrap();
+            let edits = after.edits_since(&before, seen.generation).unwrap();
             seen = seen.edited(seen.generation, &edits).unwrap();
-            let whole = after.table();
-            prop_assert_eq!(seen.ours.get(&Layer::Packets), whole.as_ref());
             let none = BTreeMap::new();
+            prop_assert_eq!(&seen.ours, &after.tables(&none));
             prop_assert_eq!(crate::host::firewall::edits(&after, &seen, &none), Edits::new());
         }
         // Rebuild from scratch, in reverse order.

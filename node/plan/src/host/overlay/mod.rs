@@ -28,7 +28,7 @@ use crate::{
     collect::CollectSmall,
     host::{
         desired::Desired,
-        firewall::{Egress, Firewall},
+        firewall::{Egress, HostFirewall},
         ipsec,
         links::{
             Attached, HOST, Interface, Kind, Link, Links, Mark, Netns, Plug, Port, Setting,
@@ -175,8 +175,8 @@ pub fn desired(network: &Network<'_>) -> Outcome {
     let frames = [(vni, peer_addresses(network))].into();
     let (own_links, lacks_hosts) = (host_attachments(network), !network.heard);
     let firewall =
-        Firewall { own_links, tunnels, frames, lacks_hosts, sealed, ..Firewall::default() };
-    outcome.wanted.firewalls.insert(Netns::Host, firewall);
+        HostFirewall { own_links, tunnels, frames, lacks_hosts, sealed, ..HostFirewall::default() };
+    outcome.wanted.add_host_firewall(firewall);
     outcome
 }
 

@@ -126,7 +126,7 @@ fn the_hosts_own_links_are_protected() {
         for attached in network.attached.values_mut() {
             (attached.netns, attached.handed_over) = (sandbox.into(), handed_over);
         }
-        desired(&network).wanted.firewalls[&Netns::Host].own_links.clone()
+        desired(&network).wanted.firewalls.host().unwrap().own_links.clone()
     };
     let link = LinkName::new("eth0").unwrap();
     assert_eq!(own_links(false, HOST, false), [(link.clone(), Egress::Masqueraded)].into());
@@ -239,7 +239,7 @@ fn without_a_vni_or_a_tunnel_the_fault_is_told() {
 fn encrypted_networks_have_a_port_that_needs_ipsec() {
     let mut record = record();
     let rows = [(ME, 1, true, endpoint(1, "192.0.2.1", 0))];
-    let of_host = |outcome: &Outcome| outcome.wanted.firewalls[&Netns::Host].clone();
+    let of_host = |outcome: &Outcome| outcome.wanted.firewalls.host().unwrap().clone();
     let plain = desired(&network(&record, &rows));
     assert_eq!((of_host(&plain).sealed, plain.mtu), ([].into(), 1450));
     record.options.encrypted = true;

@@ -14,7 +14,7 @@ use crate::{
     access::{Rule, Rules},
     cow_map::CowMap,
     host::{
-        firewall::{GuardedContainer, HostAccess, HostBridge, HostPort, PortHold},
+        firewall::{GuardedContainer, HostAccess, HostBridge, HostFirewall, HostPort, PortHold},
         links::{HOST, Links, Netns, port_name},
     },
     records::{EndpointId, LinkName},
@@ -108,7 +108,8 @@ impl Planner {
         let cached = self.host_access.cached.take().filter(|it| it.host_addresses == addresses);
         let access = cached.unwrap_or_else(|| Arc::new(self.build_host_access(addresses)));
         self.host_access.cached = Some(Arc::clone(&access));
-        wanted.firewalls.update(Netns::Host, |host| host.host_access = Some(access));
+        let firewall = HostFirewall { host_access: Some(access), ..HostFirewall::default() };
+        wanted.add_host_firewall(firewall);
     }
 
     fn guarded_containers(&self) -> CowMap<String, GuardedContainer> {

@@ -70,7 +70,7 @@ impl Planner {
             }
             // The namespace is listed even without policies, so that stale rules are removed.
             let needed = (access.is_partial || access.is_enforced()).then(|| access.clone());
-            wanted.firewalls.insert(place, Firewall { access: needed, ..Firewall::default() });
+            wanted.firewalls.insert(place, Firewall::Overlay(needed));
             self.overlay_access.insert(id, access);
         }
     }

@@ -10,7 +10,7 @@ use crate::{
     host::{
         bridge,
         desired::Desired,
-        firewall::{Firewall, Limited, routers},
+        firewall::{Firewall, Limited, SandboxFirewall, routers},
         lb::Balance,
         links::{HOST, Interface, Links, Netns},
         macvlan,
@@ -113,8 +113,9 @@ impl Planner {
                 self.locals.values().filter(|it| it.network == *network && !it.is_waiting())
             {
                 let place = Netns::of_sandbox(&local.netns);
-                if let Some(firewall) = containers.desired.firewalls.get_mut(&place) {
-                    firewall.balances.insert(*network, balance.clone());
+                let firewall = containers.desired.firewalls.get_mut(&place);
+                if let Some(sandbox) = firewall.and_then(Firewall::sandbox_mut) {
+                    sandbox.balances.insert(*network, balance.clone());
                 }
             }
             containers.balances.insert(*network, balance);
@@ -149,8 +150,7 @@ impl Planner {
                 bridge_endpoints.push((network.id, endpoint));
             }
             if !local.is_waiting() {
-                desired
-                    .add_firewall(Netns::of_sandbox(&local.netns), self.endpoint_firewall(local));
+                desired.add_sandbox_firewall(&local.netns, self.endpoint_firewall(local));
             }
         }
         self.plan_other_family_routes(&exits, &mut desired);
@@ -176,9 +176,9 @@ impl Planner {
 
     /// An endpoint's contribution to its container's packet filter: load balancing, bandwidth limits and DNS
     /// redirection.
-    fn endpoint_firewall(&self, local: &Local) -> Firewall {
-        let mut firewall =
-            Firewall { lacks_timeouts: self.setup.lacks_timeouts, ..Firewall::default() };
+    fn endpoint_firewall(&self, local: &Local) -> SandboxFirewall {
+        let lacks_timeouts = self.setup.lacks_timeouts;
+        let mut firewall = SandboxFirewall { lacks_timeouts, ..SandboxFirewall::default() };
         firewall.balances.insert(local.network, self.balances.of(local.network));
         if !local.bandwidth.is_unlimited() {
             let (bandwidth, links) = (local.bandwidth, local.interfaces().cloned().collect());

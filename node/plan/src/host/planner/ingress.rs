@@ -20,7 +20,7 @@ use super::{
 use crate::{
     collect::CollectSmall,
     host::{
-        firewall::{self, Firewall, RemoteBackends},
+        firewall::{self, HostFirewall, RemoteBackends},
         links::{Netns, Setting},
         mesh::{self, ByNumber, IngressPorts, Own, Peer},
         policy::Policy,
@@ -97,8 +97,8 @@ impl Planner {
         let Some(local) = here else {
             let away = RemoteBackends { leads, ..RemoteBackends::default() };
             let published = mesh.published;
-            return wanted
-                .add_firewall(Netns::Host, Firewall { published, away, ..Firewall::default() });
+            let firewall = HostFirewall { published, away, ..HostFirewall::default() };
+            return wanted.add_host_firewall(firewall);
         };
         // Masqueraded connections carry the entry node's address, so their replies need no policy routing.
         let masquerades = network.is_some_and(|listed| listed.record.options.masquerade);
@@ -126,15 +126,15 @@ impl Planner {
         let link = Some(firewall::Mesh { link, addresses, nodes, hosts: mesh.hosts, masquerades });
         let subnets = local.addresses.iter().map(IpNet::trunc).collect_small();
         // The mesh has rules of its own for its link.
-        wanted.firewalls.update(Netns::Host, |host| host.own_links.remove(&local.interface));
-        let firewall = Firewall {
+        wanted.firewalls.host_mut().and_then(|host| host.own_links.remove(&local.interface));
+        let firewall = HostFirewall {
             published: mesh.published,
             mesh: link,
             endpoints: mesh.kept,
             away: RemoteBackends { subnets, leads },
-            ..Firewall::default()
+            ..HostFirewall::default()
         };
-        wanted.add_firewall(Netns::Host, firewall);
+        wanted.add_host_firewall(firewall);
     }
 
     /// Records the ports that nodes of earlier releases forward to the wrong service.

@@ -63,7 +63,7 @@ use crate::{
     collect::CollectSmall,
     host::{
         desired::Desired,
-        firewall::{Firewall, OverlayAccess},
+        firewall::{HostFirewall, OverlayAccess, SandboxFirewall},
         host_ports::HostPorts,
         ipsec,
         lb::{Balance, Balances, Explained, Remembered},
@@ -410,18 +410,19 @@ impl Planner {
         self.update_networks();
         self.update_containers(&plan);
         let mut wanted = self.containers.desired.clone();
-        for place in self.left.iter().map(|sandbox| Netns::of_sandbox(sandbox)) {
+        for sandbox in &self.left {
+            let place = Netns::of_sandbox(sandbox);
             if !wanted.links.contains_key(&place) {
                 wanted.links.insert(place.clone(), Links::new());
             }
             if !wanted.firewalls.contains_key(&place) {
-                wanted.firewalls.insert(place, Firewall::default());
+                wanted.add_sandbox_firewall(sandbox, SandboxFirewall::default());
             }
         }
         let in_use = busy.iter().filter(|(_, why)| matches!(why, Hindrance::InUse(_)));
         let yielded = in_use.map(|(port, _)| port.front.clone()).collect_small();
         // Always list the host namespace, so that stale rules are removed.
-        wanted.add_firewall(Netns::Host, Firewall { yielded, ..Firewall::default() });
+        wanted.add_host_firewall(HostFirewall { yielded, ..HostFirewall::default() });
         plan.desired = Arc::new(wanted);
         self.add_networks(&mut plan);
         self.plan_overlay_access(&mut plan);

@@ -304,5 +304,7 @@ fn remove_tunnel(network: NetworkId, wanted: &mut Desired) {
     if let Some(links) = wanted.links.get_mut(&Netns::Network(network)) {
         *links = links.filtered(|_, link| !matches!(link.kind, Kind::Vxlan { .. }));
     }
-    wanted.firewalls.values_mut().for_each(|firewall| firewall.frames.clear());
+    if let Some(host) = wanted.firewalls.host_mut() {
+        host.frames.clear();
+    }
 }

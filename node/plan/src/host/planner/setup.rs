@@ -38,13 +38,12 @@ impl Planner {
         let ours = ours.chain(has_wireguard.then_some(wireguard::RANGE.into())).collect_small();
         let fit = Fit::new(&self.setup, &ours);
         wanted.routing = fit.routing.clone();
-        wanted.firewalls.update(Netns::Host, |host| {
+        if let Some(host) = wanted.firewalls.host_mut() {
             (host.uplinks, host.wireguard) = (fit.uplinks.clone(), has_wireguard);
-            host.is_host = true;
-            host.lacks_timeouts = self.setup.lacks_timeouts;
+            host.sandbox.lacks_timeouts = self.setup.lacks_timeouts;
             host.vxlan_port = Some(self.host.vxlan_port);
             host.vnis = self.catalog.iter().filter_map(|(_, it)| it.record.options.vni).collect();
-        });
+        }
         plan.fit = Arc::new(fit);
     }
 }

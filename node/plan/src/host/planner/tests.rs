@@ -12,6 +12,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::{
     host::{
+        firewall::Firewall,
         links::{self, Kind},
         reconcile,
     },
@@ -206,14 +207,15 @@ fn comparable(planner: &mut Planner) -> (Plan, Shares) {
     let firewalls = &mut Arc::make_mut(&mut plan.desired).firewalls;
     let places: Vec<Netns> = firewalls.keys().cloned().collect();
     for (place, firewall) in places.iter().zip(firewalls.values_mut()) {
-        for (vip, spread) in firewall.balances.values().flat_map(Balance::iter) {
+        let Some(sandbox) = firewall.sandbox_mut() else { continue };
+        for (vip, spread) in sandbox.balances.values().flat_map(Balance::iter) {
             let of = shares.entry((place.clone(), vip)).or_default();
             spread.slots().iter().for_each(|slot| *of.entry(*slot).or_default() += 1);
         }
-        firewall.balances.clear();
-        for backs in firewall.published.values_mut() {
-            backs.v4.sort();
-        }
+        sandbox.balances.clear();
+    }
+    for backs in firewalls.host_mut().unwrap().published.values_mut() {
+        backs.v4.sort();
     }
     (plan, shares)
 }
@@ -281,7 +283,7 @@ fn an_endpoint_has_links_balances_and_a_port() {
     assert_eq!(plan.desired.links[&sandbox].len(), 2, "its own interface and the one for egress");
     let tunnels = plan.desired.links[&Netns::Network(WEB)].values();
     assert!(tunnels.into_iter().any(|link| matches!(link.kind, Kind::Vxlan { vni: 5000, .. })));
-    assert_eq!(plan.desired.firewalls[&sandbox].balances[&WEB].len(), 1);
+    assert_eq!(plan.desired.firewalls[&sandbox].sandbox().unwrap().balances[&WEB].len(), 1);
     assert_eq!(plan.ports.given[&id(2)], [port("8080:80")]);
     assert_eq!((plan.mesh.open.len(), &plan.faults), (1, &BTreeMap::new()));
     assert_eq!(planner.ports_to_try(), BTreeSet::new(), "it has them");

@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     host::firewall::{
-        Chain, Ct, Expr, Field, Firewall, Hook, Kind, Meta, Rule, Set, Table, Verdict,
+        Chain, Ct, Expr, Field, Hook, HostFirewall, Kind, Meta, Rule, Set, Table, Verdict,
         access_overlay::ports::pass_discovery,
         access_rules::{rule, set_name},
         expr::RTN_UNICAST,
@@ -40,7 +40,7 @@ const UNTRACKED_CHAIN: &str = "access-untracked";
 /// Before other firewalls, so that a denied connection is rejected even if they would drop it.
 const PRIORITY: i32 = -10;
 
-pub(super) fn render(access: &HostAccess, firewall: &Firewall, table: &mut Table) {
+pub(super) fn render(access: &HostAccess, firewall: &HostFirewall, table: &mut Table) {
     render_addresses(access, table);
     for of in Family::BOTH {
         let own = access.host_addresses.iter().map(IpNet::addr).filter(|at| of.has(at));
@@ -70,7 +70,7 @@ pub(super) fn render(access: &HostAccess, firewall: &Firewall, table: &mut Table
     render_chains(firewall, table);
 }
 
-fn render_chains(firewall: &Firewall, table: &mut Table) {
+fn render_chains(firewall: &HostFirewall, table: &mut Table) {
     let dispatch = |map, end: fn(Family) -> Ct| {
         Family::BOTH.map(|of| {
             vec![Expr::Ct(end(of), FIRST), Expr::Dispatch { map: set_name(map, of), key: FIRST }]
@@ -117,7 +117,7 @@ fn render_chains(firewall: &Firewall, table: &mut Table) {
 }
 
 /// Decides the forwarded packets for which a container's address is not the criterion.
-fn bypass_rules(firewall: &Firewall) -> Vec<Rule> {
+fn bypass_rules(firewall: &HostFirewall) -> Vec<Rule> {
     let from = |name| vec![Expr::Meta(Meta::InLink, FIRST), equals(name)];
     let mut rules = Vec::new();
     if firewall.bridges.keys().any(|name| !firewall.isolating.contains(name)) {
@@ -136,7 +136,7 @@ fn bypass_rules(firewall: &Firewall) -> Vec<Rule> {
 
 /// Drops new connections with a forged source address, which could pass for an allowed client of a published port.
 /// Before Linux 5.19, the reverse path can be checked only at the prerouting hook.
-fn source_rules(firewall: &Firewall) -> Vec<Rule> {
+fn source_rules(firewall: &HostFirewall) -> Vec<Rule> {
     let gateways =
         firewall.isolating.iter().map(link).chain([encode_link_name(DOCKER_GATEWAY_BRIDGE)]);
     let drop_forged = |gateway| {

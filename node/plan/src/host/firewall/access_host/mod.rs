@@ -22,7 +22,7 @@ use ipnet::IpNet;
 pub use hold::{DOCKER_GATEWAY_BRIDGE, PortHold};
 pub use rules::{DOMAIN_SET_PREFIX, domain_set};
 
-use super::{Firewall, Layer, SeenFirewall, Tables};
+use super::{HostFirewall, Layer, SeenFirewall, Tables};
 use crate::{
     access::{Rules, Source, Target},
     cow_map::CowMap,
@@ -91,7 +91,7 @@ impl HostAccess {
         self.containers.values().flat_map(|container| &container.ports)
     }
 
-    pub(super) fn render(&self, firewall: &Firewall, tables: &mut Tables) {
+    pub(super) fn render(&self, firewall: &HostFirewall, tables: &mut Tables) {
         ports::render(self, tables.entry(Layer::Bridges).or_default());
         hooks::render(self, firewall, tables.entry(Layer::Packets).or_default());
         if let Some(hold) = &self.hold {
@@ -100,7 +100,7 @@ impl HostAccess {
     }
 }
 
-impl Firewall {
+impl HostFirewall {
     /// Whether network policies may deny a client of the ports that are published to an address.
     pub(super) fn limits_clients(&self, address: IpAddr) -> bool {
         let all = self.host_access.iter().flat_map(|access| access.containers.values());

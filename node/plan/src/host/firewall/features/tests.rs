@@ -8,8 +8,8 @@ use crate::{
     host::{
         firewall::{
             Backs, Bandwidth, Bind, Bridge, Egress, Firewall, Front, GuardedContainer, HostAccess,
-            HostBridge, HostPort, Layer, Limited, Mesh, PortHold, Protocol, SeenFirewall, Uplinks,
-            edits,
+            HostBridge, HostFirewall, HostPort, Layer, Limited, Mesh, PortHold, Protocol,
+            SandboxFirewall, SeenFirewall, Uplinks, edits,
         },
         lb::{Balance, Spread},
         links::{Mark, SeenLink},
@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// A firewall with every feature. The rules of most features depend on `version`.
-fn firewall(version: u8) -> Firewall {
+fn firewall(version: u8) -> HostFirewall {
     let link: LinkName = "eth0".parse().unwrap();
     let (address, port) = ([10, 0, 0, version].into(), u16::from(version));
     let mac = Mac([2, 0, 0, 0, 0, version]);
@@ -37,7 +37,22 @@ fn firewall(version: u8) -> Firewall {
     balance.put(address, Some(Spread::new(None, &[(address, 1)].into(), BTreeMap::new())));
     let limit = Some(8 * u64::from(version));
     let backs = Backs { v4: vec!["10.0.0.9:80".parse().unwrap()], ..Backs::default() };
-    Firewall {
+    let sandbox = SandboxFirewall {
+        balances: [(NetworkId([1; 16]), balance)].into(),
+        names: [(address, "127.0.0.11:53".parse().unwrap())].into(),
+        own_addresses: [address.into()].into(),
+        limits: [(
+            link.clone(),
+            Limited {
+                bandwidth: Bandwidth { ingress_bps: limit, egress_bps: limit },
+                links: vec![link.clone()],
+            },
+        )]
+        .into(),
+        ..SandboxFirewall::default()
+    };
+    HostFirewall {
+        sandbox,
         host_access: Some(Arc::new(HostAccess {
             containers,
             hold: Some(PortHold::default()),
@@ -54,31 +69,26 @@ fn firewall(version: u8) -> Firewall {
             .into(),
         localhost_via: Some([port; 8].into()),
         sealed: [port].into(),
-        balances: [(NetworkId([1; 16]), balance)].into(),
         mesh: Some(Mesh {
-            link: link.clone(),
+            link,
             addresses: [].into(),
             nodes: [(mac, version.into())].into(),
             hosts: [].into(),
             masquerades: false,
         }),
-        names: [(address, "127.0.0.11:53".parse().unwrap())].into(),
-        own_addresses: [address.into()].into(),
-        limits: [(
-            link.clone(),
-            Limited {
-                bandwidth: Bandwidth { ingress_bps: limit, egress_bps: limit },
-                links: vec![link],
-            },
-        )]
-        .into(),
         wireguard: true,
-        ..Firewall::default()
+        ..HostFirewall::default()
     }
 }
 
+fn with_frozen(mut firewall: HostFirewall, frozen: &[FilterFeature]) -> HostFirewall {
+    firewall.sandbox.frozen.extend(frozen);
+    firewall
+}
+
 /// Applies a firewall, and checks that the result is stable and has no dangling reference.
-fn apply(firewall: &Firewall, there: &SeenFirewall) -> SeenFirewall {
+fn apply(firewall: &HostFirewall, there: &SeenFirewall) -> SeenFirewall {
+    let firewall = &Firewall::from(firewall.clone());
     let links = [(
         "eth0".parse().unwrap(),
         SeenLink { mark: Some(Mark::UNFINISHED), ..SeenLink::default() },
@@ -110,7 +120,7 @@ fn a_frozen_feature_keeps_its_rules_while_the_others_change() {
     let old = apply(&firewall(1), &SeenFirewall::default());
     let new = apply(&firewall(2), &old);
     for frozen in FilterFeature::ALL {
-        let mixed = apply(&Firewall { frozen: [frozen].into(), ..firewall(2) }, &old);
+        let mixed = apply(&with_frozen(firewall(2), &[frozen]), &old);
         assert_ne!(chains(&old, Some(frozen)), [], "{frozen}");
         for feature in FilterFeature::ALL.map(Some).into_iter().chain([None]) {
             let expected = if feature == Some(frozen) { &old } else { &new };
@@ -124,7 +134,7 @@ fn a_frozen_feature_keeps_its_rules_while_the_others_change() {
 fn frozen_policies_keep_their_sets_even_if_no_policy_is_wanted() {
     let old = apply(&firewall(1), &SeenFirewall::default());
     let wanted =
-        Firewall { frozen: [FilterFeature::Policies].into(), host_access: None, ..firewall(2) };
+        with_frozen(HostFirewall { host_access: None, ..firewall(2) }, &[FilterFeature::Policies]);
     let kept = apply(&wanted, &old);
     let egress = |there: &SeenFirewall| there.ours[&Layer::Packets].sets["egress-v4"].clone();
     assert_eq!(egress(&kept), egress(&old));
@@ -133,7 +143,7 @@ fn frozen_policies_keep_their_sets_even_if_no_policy_is_wanted() {
 
 #[test]
 fn a_feature_that_was_never_accepted_has_no_rules() {
-    let wanted = Firewall { frozen: FilterFeature::ALL.into(), ..firewall(1) };
+    let wanted = with_frozen(firewall(1), &FilterFeature::ALL);
     let there = apply(&wanted, &SeenFirewall::default());
     assert!(there.ours.keys().eq([&Layer::Packets]));
     let names: Vec<&String> = there.ours[&Layer::Packets].chains.keys().collect();

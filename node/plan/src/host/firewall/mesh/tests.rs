@@ -4,7 +4,7 @@ use alloc::vec;
 
 use super::*;
 use crate::host::{
-    firewall::{Bridge, Edit, Egress, Firewall, Layer, SeenFirewall, Tables, rebalance},
+    firewall::{Bridge, Edit, Egress, Firewall, HostFirewall, Layer, SeenFirewall, Tables},
     links::Netns,
     reconcile::{Action, Model, plan_filters},
 };
@@ -13,7 +13,7 @@ fn name(text: &str) -> LinkName {
     LinkName::new(text).unwrap()
 }
 
-fn firewall(nodes: &[u8]) -> Firewall {
+fn firewall(nodes: &[u8]) -> HostFirewall {
     let nodes = nodes.iter().map(|n| (Mac([2, 0, 0, 0, 0, *n]), u32::from(*n)));
     let mesh = Mesh {
         link: name("mesh0"),
@@ -22,7 +22,7 @@ fn firewall(nodes: &[u8]) -> Firewall {
         hosts: BTreeSet::new(),
         masquerades: false,
     };
-    Firewall { mesh: Some(mesh), ..Firewall::default() }
+    HostFirewall { mesh: Some(mesh), ..HostFirewall::default() }
 }
 
 /// A host without the link.
@@ -34,8 +34,8 @@ fn model() -> Model {
 }
 
 /// Carries out the plan, and checks that nothing is left to do.
-fn settle(model: &mut Model, firewall: &Firewall) -> Vec<(Layer, Edit)> {
-    let wanted = [(Netns::Host, firewall.clone())].into();
+fn settle(model: &mut Model, firewall: &HostFirewall) -> Vec<(Layer, Edit)> {
+    let wanted = [(Netns::Host, firewall.clone().into())].into();
     let actions = plan_filters(&wanted, &model.firewalls, &model.seen);
     for action in &actions {
         model.apply(action).unwrap();
@@ -58,7 +58,7 @@ fn it_comes_and_goes_with_what_is_wanted() {
     settle(&mut model, &firewall(&[1]));
     assert_eq!(settle(&mut model, &firewall(&[1])), []);
     let gone = [(Layer::Packets, Edit::RemoveTable)];
-    assert_eq!(settle(&mut model, &Firewall::default()), gone);
+    assert_eq!(settle(&mut model, &HostFirewall::default()), gone);
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn keys_fit_what_their_maps_are_made_of() {
     let hosts = [("192.0.2.1", "10.255.0.1"), ("2001:db8::1", "fd00::1"), ("192.0.2.2", "fd00::2")];
     firewall.mesh.as_mut().unwrap().hosts =
         hosts.map(|(host, node)| (host.parse().unwrap(), node.parse().unwrap())).into();
-    let tables = firewall.tables(&BTreeMap::new());
+    let tables = Firewall::from(firewall).tables(&BTreeMap::new());
     let count = |set: &str| tables[&Layer::Packets].sets[set].elements.len();
     assert_eq!((count("mesh-hosts-v4"), count("mesh-hosts-v6")), (1, 1));
     for set in tables.values().flat_map(|table| table.sets.values()) {
@@ -114,13 +114,13 @@ fn without_nodes_nothing_is_marked() {
 fn bridges_beside_it_keep_what_they_have() {
     let bridge = Bridge { subnets: [].into(), egress: Egress::Masqueraded };
     let bridges: BTreeMap<_, _> = [(name("br1"), bridge)].into();
-    let alone = Firewall { bridges: bridges.clone(), ..Firewall::default() };
-    let mut both = Firewall { bridges, ..firewall(&[1]) };
+    let alone = HostFirewall { bridges: bridges.clone(), ..HostFirewall::default() };
+    let mut both = HostFirewall { bridges, ..firewall(&[1]) };
     let (alone, table) = (alone.table().unwrap(), both.table().unwrap());
     for (name, chain) in &alone.chains {
         assert!(chain.rules.iter().all(|rule| table.chains[name].rules.contains(rule)), "{name}");
     }
-    assert_eq!(rebalance(&firewall(&[1]), &both), None);
+    assert_eq!(Firewall::from(both.clone()).edits_since(&firewall(&[1]).into(), 0), None);
     // If two drivers want a mesh, the first one counts.
     both.absorb(firewall(&[1, 2]));
     assert_eq!(both.mesh, firewall(&[1]).mesh);

@@ -13,7 +13,7 @@ use ipnet::IpNet;
 
 use super::{Dropper, MAX_PACKETS, Outcome, PacketKind, TestPacket, Tool, Transport};
 use crate::{
-    host::firewall::{Bind, Egress, Firewall, Front, Hook},
+    host::firewall::{Bind, Egress, Front, Hook, HostFirewall},
     records::{Family, LinkName, Protocol},
     wireguard,
 };
@@ -80,7 +80,7 @@ pub struct ForwardingTests(BTreeMap<Group, Vec<TestPacket>>);
 
 impl ForwardingTests {
     /// The tests of bridges and the routing mesh. An IP version without `peers` has no traffic to test.
-    pub fn new(firewall: &Firewall, peers: &[Peer]) -> Self {
+    pub fn new(firewall: &HostFirewall, peers: &[Peer]) -> Self {
         let mut tests = Self::default();
         for peer in peers {
             tests.add_egress(firewall, peer);
@@ -162,7 +162,7 @@ impl ForwardingTests {
         blocked.iter().map(describe).collect()
     }
 
-    fn add_egress(&mut self, firewall: &Firewall, peer: &Peer) {
+    fn add_egress(&mut self, firewall: &HostFirewall, peer: &Peer) {
         let open = firewall.bridges.iter().filter(|(_, it)| it.egress == Egress::Masqueraded);
         for (name, bridge) in open {
             let mut subnets =
@@ -193,7 +193,7 @@ impl ForwardingTests {
 
     /// Tests only IPv4: the packets leave on the link where they arrived, and the test table can't suppress
     /// the redirect that IPv6 then sends.
-    fn add_routed(&mut self, firewall: &Firewall) {
+    fn add_routed(&mut self, firewall: &HostFirewall) {
         for (link, routed) in &firewall.routed {
             let subnets = routed.subnets.iter().filter(|it| it.addr().is_ipv4());
             let mut addresses = subnets.flat_map(|it| remote_addresses(firewall, it));
@@ -208,7 +208,7 @@ impl ForwardingTests {
 
     fn add_published(
         &mut self,
-        firewall: &Firewall,
+        firewall: &HostFirewall,
         front: &Front,
         to: SocketAddr,
         peers: &[Peer],
@@ -261,6 +261,6 @@ impl ForwardingTests {
 
 /// Addresses of a routed network that belong to no local container. A network policy may isolate any container,
 /// which must not count as a firewall fault. The last address is skipped, because it is often the gateway.
-fn remote_addresses(firewall: &Firewall, subnet: &IpNet) -> impl Iterator<Item = IpAddr> {
+fn remote_addresses(firewall: &HostFirewall, subnet: &IpNet) -> impl Iterator<Item = IpAddr> {
     subnet.hosts().rev().skip(1).filter(|address| !firewall.attached.contains(address))
 }

@@ -7,7 +7,7 @@ use super::*;
 use crate::{
     host::{
         checksum::checksum,
-        firewall::{Bridge, Egress, Firewall, Hook, Opening, Scope},
+        firewall::{Bridge, Egress, Hook, HostFirewall, Opening, Scope},
     },
     records::{Family, LinkName},
 };
@@ -85,10 +85,10 @@ fn forwarding_rules_cover_future_links_and_those_of_earlier_releases() {
 #[test]
 fn traffic_is_blocked_only_if_none_of_its_packets_pass() {
     let subnets = ["10.1.0.0/24", "fd00::/64"].map(|text| text.parse().unwrap()).into();
-    let firewall = Firewall {
+    let firewall = HostFirewall {
         bridges: [(link("nn-br1"), Bridge { subnets, egress: Egress::Masqueraded })].into(),
         attached: ["10.1.0.2", "fd00::2"].map(|text| text.parse().unwrap()).into(),
-        ..Firewall::default()
+        ..HostFirewall::default()
     };
     let peer =
         Peer { address: [192, 0, 2, 9].into(), link: link("eth0"), own: [192, 0, 2, 1].into() };
@@ -109,10 +109,10 @@ fn traffic_is_blocked_only_if_none_of_its_packets_pass() {
 #[test]
 fn a_firewall_that_blocks_only_ipv6_is_told_apart() {
     let subnets = ["10.1.0.0/24", "fd00::/64"].map(|text| text.parse().unwrap()).into();
-    let firewall = Firewall {
+    let firewall = HostFirewall {
         bridges: [(link("nn-br1"), Bridge { subnets, egress: Egress::Masqueraded })].into(),
         attached: ["10.1.0.2", "fd00::2"].map(|text| text.parse().unwrap()).into(),
-        ..Firewall::default()
+        ..HostFirewall::default()
     };
     let peers = [["192.0.2.9", "192.0.2.1"], ["2001:db8::9", "2001:db8::1"]].map(|ends| {
         let [address, own] = ends.map(|text| text.parse().unwrap());

@@ -205,7 +205,7 @@ fn ports_lead_to_a_container_whichever_network_has_the_default_route() {
         planner.handle_locals(Arc::new(locals.clone()));
         let plan = planner.plan(&Busy::new());
         assert_eq!(plan.faults, BTreeMap::new());
-        let host = &plan.desired.firewalls[&Netns::Host];
+        let host = plan.desired.firewalls.host().unwrap();
         host.published.iter().map(|(front, to)| (front.port, to.v4[0].to_string())).collect()
     };
     attach(&mut locals, 1, publishes("8081:80", local(1, 1, 0, 0)), &catalog);

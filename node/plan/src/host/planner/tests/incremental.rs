@@ -160,15 +160,14 @@ proptest! {
         let mut planner = planner();
         planner.handle_heard();
         Input::FiltersBridges(false).happen(&mut planner);
-        let (mut kernel, mut before) = (SeenFirewall::default(), Firewall::default());
+        let (mut kernel, mut before) = (SeenFirewall::default(), Firewall::Overlay(None));
         for (input, _) in inputs {
             let is_remote = matches!(input, Input::Labels { is_local: false, .. });
             input.happen(&mut planner);
             let firewalls = &planner.plan(&Busy::new()).desired.firewalls;
-            let now = firewalls.get(&Netns::Network(WEB)).cloned().unwrap_or_default();
+            let now = firewalls.get(&Netns::Network(WEB)).cloned().unwrap_or(Firewall::Overlay(None));
             let compare = |kernel: &SeenFirewall| firewall::edits(&now, kernel, &BTreeMap::new());
-            let both = now.access.as_ref().zip(before.access.as_ref());
-            let edits = both.and_then(|(now, before)| now.edits_since(before, kernel.generation));
+            let edits = now.edits_since(&before, kernel.generation);
             for edit in edits.iter().flat_map(BTreeMap::values).flatten().filter(|_| is_remote) {
                 prop_assert!(edit.elements() > 0 || matches!(edit, Edit::ClearElements(_)));
             }
