@@ -1,23 +1,13 @@
 //! The parts of rules that the policies of the host and of overlays have in common.
 
-use alloc::{format, string::String, vec, vec::Vec};
+use alloc::{vec, vec::Vec};
 
 use super::{
-    Ct, Expr, Rule, Verdict,
+    Ct, Expr, Rule,
     render::{FIRST, ct_has, equals, protocol},
     state,
 };
-use crate::{access::Ports, records::Family};
-
-pub(super) fn rule(matches: &[Vec<Expr>], verdict: Verdict) -> Rule {
-    let mut rule = matches.concat();
-    rule.push(Expr::Verdict(verdict));
-    rule
-}
-
-pub(super) fn set_name(prefix: &str, family: Family) -> String {
-    format!("{prefix}-v{}", if family == Family::V4 { 4 } else { 6 })
-}
+use crate::access::Ports;
 
 /// Matches connections whose `port` is among `ports`. `None` matches all connections.
 pub(super) fn match_ports(ports: Option<Ports>, port: Ct) -> Vec<Expr> {

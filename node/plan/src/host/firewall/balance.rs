@@ -28,7 +28,7 @@ use super::{
     Register, Rule, SandboxFirewall, SeenFirewall, Set, Table, Verdict, invalid,
     render::{
         DSTNAT, FILTER, FIRST, address, address_field, as_number_field, chain, equals, family,
-        load, number, protocol, register_after,
+        load, number, protocol, register_after, set_name,
     },
 };
 use crate::{
@@ -48,11 +48,10 @@ enum SetKind {
 
 impl SetKind {
     fn name(self, family: Family) -> String {
-        let family = family_suffix(family);
         match self {
-            Self::Services(slots) => format!("services-{family}-{slots}"),
-            Self::Backends => format!("slots-{family}"),
-            Self::Unserved => format!("unserved-{family}"),
+            Self::Services(slots) => format!("{}-{slots}", set_name("services", family)),
+            Self::Backends => set_name("slots", family),
+            Self::Unserved => set_name("unserved", family),
         }
     }
 
@@ -65,15 +64,8 @@ impl SetKind {
     }
 }
 
-fn family_suffix(family: Family) -> &'static str {
-    match family {
-        Family::V4 => "v4",
-        Family::V6 => "v6",
-    }
-}
-
 fn chain_name(family: Family) -> String {
-    format!("balance-{}", family_suffix(family))
+    set_name("balance", family)
 }
 
 /// Keys and values for one set.
@@ -196,7 +188,7 @@ pub fn slots(there: &SeenFirewall) -> Vec<(IpAddr, IpAddr)> {
     let Some(table) = there.ours.get(&Layer::Packets) else { return Vec::new() };
     let of = |family: Family| {
         // Up to 0.2.0, the map had another name.
-        let names = [SetKind::Backends.name(family), format!("backends-{}", family_suffix(family))];
+        let names = [SetKind::Backends.name(family), set_name("backends", family)];
         let maps = names.into_iter().filter_map(|name| table.sets.get(&name));
         maps.flat_map(|map| &map.elements).filter_map(move |(key, to)| {
             // The number of the slot comes after the address.

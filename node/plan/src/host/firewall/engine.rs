@@ -104,10 +104,7 @@ pub(super) fn render(wanted: &HostFirewall, others: &[Other], table: &mut Table)
     if others.is_empty() {
         return;
     }
-    let set = |names: &BTreeSet<LinkName>| {
-        let elements = names.iter().map(|name| (link(name), Vec::new())).collect_small();
-        Set { elements, ..Set::new(&[Field::Link], &[]) }
-    };
+    let set = |names: &BTreeSet<LinkName>| Set::of(&[Field::Link], names.iter().map(link));
     let ours = allowed_links(wanted);
     if ours.is_empty() && wanted.frames.is_empty() {
         return;

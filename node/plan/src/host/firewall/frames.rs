@@ -21,10 +21,9 @@ use alloc::{borrow::Cow, collections::BTreeMap, string::String, vec, vec::Vec};
 use super::{
     Expr, Family, Field, Firewall, Header, Hook, HostFirewall, Kind, Meta, Register, Rule, Set,
     Table, Verdict,
-    access_rules::set_name,
     render::{
         BRIDGES_SET, FIRST, RAW, address, address_field, as_number_field, chain, equals, family,
-        load_source, match_udp_port, meta_in_set, register_after,
+        load_source, match_udp_port, meta_in_set, register_after, set_name,
     },
 };
 use crate::host::links;
@@ -57,12 +56,11 @@ pub(super) fn render(firewall: &HostFirewall, table: &mut Table) {
         filter(Hook::Output, ports().map(drop_local_forgeries).collect()),
     );
     for family in Family::BOTH {
-        let mut set = Set::new(&[address_field(family), Field::Number], &[]);
-        for (vni, hosts) in &firewall.frames {
-            let hosts = hosts.iter().filter(|host| Family::of(**host) == family);
-            set.elements
-                .extend(hosts.map(|host| ([address(*host), encode_vni(*vni)].concat(), vec![])));
-        }
+        let keys = firewall.frames.iter().flat_map(|(vni, hosts)| {
+            let hosts = hosts.iter().filter(|host| family.has(host));
+            hosts.map(|host| [address(*host), encode_vni(*vni)].concat())
+        });
+        let set = Set::of(&[address_field(family), Field::Number], keys);
         table.sets.insert(hosts_set_name(family), set);
     }
     let rules = ports().flat_map(inbound_rules).collect();
@@ -177,9 +175,7 @@ fn jhash(bytes: [u8; 4]) -> u32 {
 }
 
 fn vni_set<'a>(vnis: impl IntoIterator<Item = &'a u32>) -> Set {
-    let mut set = Set::new(&[Field::Number], &[]);
-    set.elements.extend(vnis.into_iter().map(|vni| (encode_vni(*vni), Vec::new())));
-    set
+    Set::of(&[Field::Number], vnis.into_iter().copied().map(encode_vni))
 }
 
 fn match_vni_in(set: &str) -> Vec<Expr> {

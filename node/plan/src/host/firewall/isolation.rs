@@ -29,8 +29,7 @@ pub(super) fn table(ports: &BTreeSet<LinkName>) -> Option<Table> {
     if ports.is_empty() {
         return None;
     }
-    let mut set = Set::new(&[Field::Link], &[]);
-    set.elements.extend(ports.iter().map(|port| (link(port), Vec::new())));
+    let set = Set::of(&[Field::Link], ports.iter().map(link));
     let isolate = chain(Kind::Filter, Hook::Forward, FILTER_PRIORITY, drop_bridged(PORTS_SET));
     Some(Table {
         sets: [(PORTS_SET.into(), set)].into(),

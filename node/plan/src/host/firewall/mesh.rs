@@ -32,7 +32,7 @@ use super::{
     SeenFirewall, Set, Table, Target, Verdict,
     render::{
         BRIDGES_SET, FILTER, FIRST, RAW, address, address_field, chain, ct_has, encode_link_name,
-        equals, family, jump_to_publish, link, load, protocol, register_after,
+        equals, family, jump_to_publish, link, load, protocol, register_after, set_name,
     },
     state, status,
 };
@@ -44,6 +44,7 @@ use crate::{
 const SENDERS_MAP: &str = "mesh-senders";
 const MARKS_MAP: &str = "mesh-marks";
 const PUBLISH_CHAIN: &str = "mesh-publish";
+const HOSTS_SET: &str = "mesh-hosts";
 
 /// Just after the priority that `nft` calls `mangle` (`NF_IP_PRI_MANGLE`).
 const MANGLE_PRIORITY: i32 = -145;
@@ -203,21 +204,15 @@ impl Mesh {
         let mut rule = [self.match_output(), family(of)].concat();
         rule.push(Expr::Payload { base: Header::Network, offset, length, into: FIRST });
         rule.push(load(field, register_after(FIRST, field)));
-        rule.push(Expr::Lookup { set: hosts_set_name(of), key: FIRST, into: None });
+        rule.push(Expr::Lookup { set: set_name(HOSTS_SET, of), key: FIRST, into: None });
         rule.push(Expr::Masquerade);
         rule
     }
 
     fn hosts_set(&self, of: Family) -> Set {
-        let field = address_field(of);
-        let mut hosts = Set::new(&[field, field], &[]);
-        let both = self
-            .hosts
-            .iter()
-            .filter(|(host, node)| Family::of(*host) == of && Family::of(*node) == of);
+        let both = self.hosts.iter().filter(|(host, node)| of.has(host) && of.has(node));
         let keys = both.map(|(host, node)| [address(*host), address(*node)].concat());
-        hosts.elements.extend(keys.map(|key| (key, Vec::new())));
-        hosts
+        Set::of(&[address_field(of); 2], keys)
     }
 
     fn masquerade_rules(&self) -> Vec<Rule> {
@@ -264,7 +259,7 @@ pub(super) fn render(mesh: &Mesh, table: &mut Table) {
         if let Some(postrouting) = table.chains.get_mut("postrouting") {
             postrouting.rules.push(mesh.masquerade_hairpin(of));
         }
-        table.sets.insert(hosts_set_name(of), mesh.hosts_set(of));
+        table.sets.insert(set_name(HOSTS_SET, of), mesh.hosts_set(of));
     }
     let comes = vec![mesh.mark_connection(), mark_replies(), mesh.mark_for_rp_filter()];
     let chains = [
@@ -277,13 +272,6 @@ pub(super) fn render(mesh: &Mesh, table: &mut Table) {
         marks.elements.insert(mac.0.into(), mark::reply(*number).to_ne_bytes().into());
     }
     table.sets.insert(MARKS_MAP.into(), marks);
-}
-
-fn hosts_set_name(of: Family) -> String {
-    match of {
-        Family::V4 => "mesh-hosts-v4".into(),
-        Family::V6 => "mesh-hosts-v6".into(),
-    }
 }
 
 pub(super) fn match_direction(which: u8) -> [Expr; 2] {

@@ -14,7 +14,7 @@
 //! Routed queries need the extra steps because Linux doesn't route between a link and loopback without
 //! `route_localnet`, which would expose the container's loopback to its neighbours.
 
-use alloc::{collections::BTreeMap, string::String, vec, vec::Vec};
+use alloc::{collections::BTreeMap, vec, vec::Vec};
 use core::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use ipnet::IpNet;
@@ -23,7 +23,7 @@ use super::{
     Ct, Expr, Family, Field, Hook, Kind, Rule, SandboxFirewall, Set, Table, Target, Verdict,
     render::{
         DSTNAT, FIRST, RAW, SRCNAT, address, address_field, chain, dnat_by_map, encode_protocol,
-        encode_socket_addr, equals, family, load, load_key, match_source, port,
+        encode_socket_addr, equals, family, load, load_key, match_source, port, set_name,
     },
 };
 use crate::{
@@ -31,6 +31,7 @@ use crate::{
     records::{NetworkRecord, Protocol},
 };
 
+const NAMES_MAP: &str = "names";
 /// Port of DNS (RFC 1035, section 4.2).
 const DNS_PORT: u16 = 53;
 /// The source address that the resolver sees on DNS queries from containers nested in the sandbox.
@@ -55,13 +56,6 @@ pub fn routers(record: &NetworkRecord, at: SocketAddr) -> BTreeMap<IpAddr, Socke
         .collect_small()
 }
 
-fn map_name(family: Family) -> String {
-    match family {
-        Family::V4 => "names-v4".into(),
-        Family::V6 => "names-v6".into(),
-    }
-}
-
 fn key_fields(family: Family) -> [Field; 3] {
     [address_field(family), Field::Protocol, Field::Port]
 }
@@ -79,11 +73,11 @@ pub(super) fn render(firewall: &SandboxFirewall, table: &mut Table) {
                 }
             }
         }
-        table.sets.insert(map_name(family), map);
+        table.sets.insert(set_name(NAMES_MAP, family), map);
     }
     let rule = |of| {
         let (mut rule, _) = load_key(of, &key_fields(of));
-        rule.extend(dnat_by_map(map_name(of), of));
+        rule.extend(dnat_by_map(set_name(NAMES_MAP, of), of));
         rule
     };
     let rules: Vec<Rule> = Family::BOTH.map(rule).into();
@@ -102,7 +96,7 @@ fn render_nested_queries(firewall: &SandboxFirewall, table: &mut Table) {
     let (mark, routed) = (ROUTED_MARK.to_ne_bytes(), IpAddr::V4(ROUTED_QUERIES));
     // A neighbour must not see the names of the sandbox's other networks.
     let pass = |net| [family(of), match_source(net), vec![Expr::Verdict(Verdict::Accept)]].concat();
-    let [look_up, translate] = dnat_by_map(map_name(of), of);
+    let [look_up, translate] = dnat_by_map(set_name(NAMES_MAP, of), of);
     let (mut lead, _) = load_key(of, &key_fields(of));
     lead.extend([look_up, Expr::Immediate(mark.into(), FIRST)]);
     lead.extend([Expr::Put(Target::ConnectionMark, FIRST), constant(via), translate]);

@@ -25,7 +25,7 @@ use super::{
     Backs, Bind, Expr, Family, Field, Front, Register, Rule, Set, Verdict, port_ranges,
     render::{
         FIRST, address, address_field, as_number_field, dnat_by_map, encode_protocol,
-        encode_socket_addr, link, load_key, load_source_into, number, port,
+        encode_socket_addr, link, load_key, load_source_into, number, port, set_name,
     },
 };
 
@@ -49,15 +49,13 @@ impl BindKind {
         format!("{}-slots", self.prefix(family))
     }
 
-    fn prefix(self, family: Family) -> &'static str {
-        match (self, family) {
-            (Self::Address, Family::V4) => "address-ports-v4",
-            (Self::Address, Family::V6) => "address-ports-v6",
-            (Self::Link, Family::V4) => "link-ports-v4",
-            (Self::Link, Family::V6) => "link-ports-v6",
-            (Self::All, Family::V4) => "ports-v4",
-            (Self::All, Family::V6) => "ports-v6",
-        }
+    fn prefix(self, family: Family) -> String {
+        let kind = match self {
+            Self::Address => "address-ports",
+            Self::Link => "link-ports",
+            Self::All => "ports",
+        };
+        set_name(kind, family)
     }
 
     /// Name of the set of ports that share a slot count and hash seed.

@@ -22,7 +22,7 @@
 //! Each chain runs just after the conventional priority, so that the administrator's NAT rules take
 //! precedence.
 
-use alloc::{collections::BTreeMap, string::String, vec, vec::Vec};
+use alloc::{collections::BTreeMap, format, string::String, vec, vec::Vec};
 use core::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use ipnet::IpNet;
@@ -163,27 +163,16 @@ impl HostFirewall {
     }
 
     fn bridge_sets(&self) -> [(&'static str, Set); 3] {
-        let mut bridges = Set::new(&[Field::Link], &[]);
-        let mut closed = bridges.clone();
-        let mut within = Set::new(&[Field::Link, Field::Link], &[]);
+        let mut links: Vec<_> = self.own_links.iter().collect();
         for (name, bridge) in &self.bridges {
-            if !self.isolating.contains(name) {
-                within.elements.insert(link(name).repeat(2), Vec::new());
-            }
             let veths = self.routed.get(name).into_iter().flat_map(|routed| &routed.links);
-            for name in veths.chain([name]).map(link) {
-                if bridge.egress == Egress::Closed {
-                    closed.elements.insert(name.clone(), Vec::new());
-                }
-                bridges.elements.insert(name, Vec::new());
-            }
+            links.extend(veths.chain([name]).map(|name| (name, &bridge.egress)));
         }
-        for (name, egress) in &self.own_links {
-            if *egress == Egress::Closed {
-                closed.elements.insert(link(name), Vec::new());
-            }
-            bridges.elements.insert(link(name), Vec::new());
-        }
+        let bridges = Set::of(&[Field::Link], links.iter().map(|(name, _)| link(name)));
+        let internal = links.iter().filter(|(_, egress)| **egress == Egress::Closed);
+        let closed = Set::of(&[Field::Link], internal.map(|(name, _)| link(name)));
+        let open = self.bridges.keys().filter(|name| !self.isolating.contains(*name));
+        let within = Set::of(&[Field::Link; 2], open.map(|name| link(name).repeat(2)));
         [(BRIDGES_SET, bridges), (INTERNAL_SET, closed), (SAME_BRIDGE_SET, within)]
     }
 
@@ -453,6 +442,18 @@ pub(super) fn encode_link_name(name: &str) -> Vec<u8> {
     let mut bytes: Vec<u8> = name.bytes().collect();
     bytes.resize(LINK_NAME, 0);
     bytes
+}
+
+/// A rule that applies a verdict to the packets that match all of `matches`.
+pub(super) fn rule(matches: &[Vec<Expr>], verdict: Verdict) -> Rule {
+    let mut rule = matches.concat();
+    rule.push(Expr::Verdict(verdict));
+    rule
+}
+
+/// The name of the set or chain for one IP version.
+pub(super) fn set_name(prefix: &str, family: Family) -> String {
+    format!("{prefix}-v{}", if family == Family::V4 { 4 } else { 6 })
 }
 
 pub(super) fn chain(kind: Kind, hook: Hook, priority: i32, rules: Vec<Rule>) -> Chain {

@@ -13,13 +13,15 @@ use super::{
     frames::match_forged_source,
     render::{
         FIRST, address, address_field, equals, family, family_of, link, load, load_source,
-        match_source, match_subnet, register_after,
+        match_source, match_subnet, register_after, set_name,
     },
 };
 use crate::{
     host::links::ROUTED_PREFIX,
     records::{Family, LinkName},
 };
+
+const HAIRPIN_SET: &str = "hairpin";
 
 /// The local part of a routed overlay.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -79,17 +81,15 @@ pub(super) fn postrouting_rules(firewall: &HostFirewall) -> Vec<Rule> {
 /// Sets of `(address, address)` pairs, because nftables can't compare two fields of a packet.
 pub(super) fn hairpin_sets(firewall: &HostFirewall) -> impl Iterator<Item = (String, Set)> {
     families(firewall).map(|of| {
-        let mut set = Set::new(&[address_field(of); 2], &[]);
         let all = firewall.routed.values().flat_map(|routed| &routed.hairpins);
-        let all = all.filter(|at| Family::of(**at) == of);
-        set.elements.extend(all.map(|at| (address(*at).repeat(2), Vec::new())));
-        (hairpin_set_name(of), set)
+        let keys = all.filter(|at| of.has(at)).map(|at| address(*at).repeat(2));
+        (set_name(HAIRPIN_SET, of), Set::of(&[address_field(of); 2], keys))
     })
 }
 
 fn hairpin_rule(of: Family) -> Rule {
     let field = address_field(of);
-    let lookup = Expr::Lookup { set: hairpin_set_name(of), key: FIRST, into: None };
+    let lookup = Expr::Lookup { set: set_name(HAIRPIN_SET, of), key: FIRST, into: None };
     let mut rule = family(of);
     rule.extend([
         load_source(of),
@@ -98,10 +98,6 @@ fn hairpin_rule(of: Family) -> Rule {
         Expr::Masquerade,
     ]);
     rule
-}
-
-fn hairpin_set_name(of: Family) -> String {
-    if of == Family::V4 { "hairpin-v4" } else { "hairpin-v6" }.into()
 }
 
 fn families(firewall: &HostFirewall) -> impl Iterator<Item = Family> {

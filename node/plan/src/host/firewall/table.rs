@@ -160,6 +160,13 @@ impl Set {
         Self { key: key.into(), value: value.into(), ..Self::default() }
     }
 
+    /// A set with these keys and no values.
+    pub(super) fn of(key: &[Field], keys: impl IntoIterator<Item = Vec<u8>>) -> Self {
+        let mut set = Self::new(key, &[]);
+        set.elements.extend(keys.into_iter().map(|key| (key, Vec::new())));
+        set
+    }
+
     /// Whether both sets have the same key and value types.
     pub(super) fn is_compatible(&self, other: &Self) -> bool {
         self.key == other.key && self.value == other.value && self.is_timed == other.is_timed

@@ -6,16 +6,18 @@
 
 use alloc::{collections::BTreeSet, vec};
 
-use super::ports::{is_listed, set_of};
+use super::ports::is_listed;
 use crate::{
     host::firewall::{
-        ENGINE_PASS, Expr, Field, Hook, Kind, Layer, Meta, SeenFirewall, Tables, Target, Verdict,
+        ENGINE_PASS, Expr, Field, Hook, Kind, Layer, Meta, SeenFirewall, Set, Tables, Target,
+        Verdict,
         access_overlay::{
             add_element,
             ports::{DISCOVERY_CHAIN, pass_discovery},
         },
-        access_rules::rule,
-        render::{FIRST, RAW, SRCNAT, chain, encode_link_name, equals, family, link, meta_in_set},
+        render::{
+            FIRST, RAW, SRCNAT, chain, encode_link_name, equals, family, link, meta_in_set, rule,
+        },
     },
     records::{Family, LinkName},
 };
@@ -48,9 +50,8 @@ impl PortHold {
         let filter = |hook, priority, rules| chain(Kind::Filter, hook, priority, rules);
 
         let frames = tables.entry(Layer::Bridges).or_default();
-        frames
-            .sets
-            .insert(RELEASED_SET.into(), set_of(Field::Link, self.released.iter().map(link)));
+        let released = Set::of(&[Field::Link], self.released.iter().map(link));
+        frames.sets.insert(RELEASED_SET.into(), released);
         let from = vec![[meta_in_set(Meta::InLink, RELEASED_SET), set_bit()].concat()];
         let to = vec![
             rule(&[meta_in_set(Meta::OutLink, RELEASED_SET)], Verdict::Accept),

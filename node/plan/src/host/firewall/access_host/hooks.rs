@@ -14,19 +14,18 @@ use ipnet::IpNet;
 
 use super::{
     DOCKER_GATEWAY_BRIDGE, HostAccess, HostBridge,
-    ports::{ADDRESSES_SET, in_set, render_addresses, set_of},
+    ports::{ADDRESSES_SET, in_set, render_addresses},
     rules::{self, HOST_SET, match_untranslated},
 };
 use crate::{
     host::firewall::{
         Chain, Ct, Expr, Field, Hook, HostFirewall, Kind, Meta, Rule, Set, Table, Verdict,
         access_overlay::ports::pass_discovery,
-        access_rules::{rule, set_name},
         expr::RTN_UNICAST,
         frames::match_forged_source,
         render::{
             FIRST, address, address_field, chain, ct_has, encode_link_name, equals, family, link,
-            load, load_source, match_same_bridge,
+            load, load_source, match_same_bridge, rule, set_name,
         },
         state,
     },
@@ -44,7 +43,7 @@ pub(super) fn render(access: &HostAccess, firewall: &HostFirewall, table: &mut T
     render_addresses(access, table);
     for of in Family::BOTH {
         let own = access.host_addresses.iter().map(IpNet::addr).filter(|at| of.has(at));
-        table.sets.insert(set_name(HOST_SET, of), set_of(address_field(of), own.map(address)));
+        table.sets.insert(set_name(HOST_SET, of), Set::of(&[address_field(of)], own.map(address)));
         for map in [EGRESS_MAP, INBOUND_MAP, PROXIED_MAP] {
             table.sets.insert(set_name(map, of), Set::new(&[address_field(of)], &[Field::Chain]));
         }

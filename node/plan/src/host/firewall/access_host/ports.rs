@@ -14,10 +14,10 @@ use crate::{
             self, ADVERTISEMENT, BLOCKED_SET, DISCOVERY_CHAIN, ETHER_TYPE_ARP, SOURCE_CHAIN,
             load_target, match_ether_type, match_icmp_v6, match_ip,
         },
-        access_rules::{rule, set_name},
         isolation::drop_bridged,
         render::{
-            FIRST, RAW, address, address_field, chain, equals, link, load, load_source, meta_in_set,
+            FIRST, RAW, address, address_field, chain, equals, link, load, load_source,
+            meta_in_set, rule, set_name,
         },
     },
     records::{Family, LinkName},
@@ -57,9 +57,9 @@ pub(super) fn render(access: &HostAccess, table: &mut Table) {
     render_addresses(access, table);
     let on_gateway = access.ports().filter(|port| port.bridge != HostBridge::Network);
     table.sets.extend([
-        (GATEWAY_SET.into(), set_of(Field::Link, on_gateway.map(|port| link(&port.name)))),
-        (OTHERS_SET.into(), set_of(Field::Link, access.other_ports.iter().map(link))),
-        (MACS_SET.into(), set_of(Field::Mac, access.ports().map(|port| port.mac.0.into()))),
+        (GATEWAY_SET.into(), Set::of(&[Field::Link], on_gateway.map(|port| link(&port.name)))),
+        (OTHERS_SET.into(), Set::of(&[Field::Link], access.other_ports.iter().map(link))),
+        (MACS_SET.into(), Set::of(&[Field::Mac], access.ports().map(|port| port.mac.0.into()))),
     ]);
     let jump = |end, set, to: &str| rule(&[meta_in_set(end, set)], Verdict::Jump(to.into()));
     let from = vec![
@@ -81,10 +81,8 @@ pub(super) fn render(access: &HostAccess, table: &mut Table) {
 pub(super) fn render_addresses(access: &HostAccess, table: &mut Table) {
     for of in Family::BOTH {
         let all = access.ports().flat_map(|port| &port.addresses).filter(|at| of.has(at));
-        table.sets.insert(
-            set_name(ADDRESSES_SET, of),
-            set_of(address_field(of), all.copied().map(address)),
-        );
+        let set = Set::of(&[address_field(of)], all.copied().map(address));
+        table.sets.insert(set_name(ADDRESSES_SET, of), set);
     }
 }
 
@@ -116,10 +114,6 @@ fn match_targets(addresses: &[IpAddr]) -> impl Iterator<Item = Vec<Expr>> {
 /// Whether a set of the `bridge` table has a port, or `None` if the set doesn't exist.
 pub(super) fn is_listed(tables: &Tables, set: &str, port: &LinkName) -> Option<bool> {
     Some(tables.get(&Layer::Bridges)?.sets.get(set)?.elements.contains_key(&link(port)))
-}
-
-pub(super) fn set_of(field: Field, keys: impl Iterator<Item = Vec<u8>>) -> Set {
-    Set { elements: keys.map(|key| (key, Vec::new())).collect(), ..Set::new(&[field], &[]) }
 }
 
 pub(super) fn in_set(loaded: Expr, set: &str) -> Vec<Expr> {

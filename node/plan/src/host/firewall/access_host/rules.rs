@@ -25,9 +25,9 @@ use crate::{
     access::{Domain, PRIVATE, RESERVED, Rules, Source, Target},
     host::firewall::{
         self, Chain, Ct, Expr, Refusal, Rule, Set, Table, Verdict,
-        access_rules::{count_attempts, match_ports, rule, set_name},
+        access_rules::{count_attempts, match_ports},
         mesh::match_direction,
-        render::{FIRST, address_field, equals, family_of, match_subnet, protocol},
+        render::{FIRST, address_field, equals, family_of, match_subnet, protocol, rule, set_name},
         status,
     },
     records::{EndpointId, Family, Protocol},

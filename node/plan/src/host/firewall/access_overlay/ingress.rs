@@ -23,10 +23,10 @@ use crate::{
     access::{self, Group},
     host::firewall::{
         Chain, Ct, Expr, Field, Header, LINK_NAME, Layer, Rule, Set, Table, Verdict,
-        access_rules::{count_attempts, match_ports, rule, set_name},
+        access_rules::{count_attempts, match_ports},
         render::{
             FIRST, address, address_field, ct_has, encode_link_name, equals, family, family_of,
-            load, load_source, match_subnet, protocol, register_after,
+            load, load_source, match_subnet, protocol, register_after, rule, set_name,
         },
         state,
     },

@@ -15,10 +15,9 @@ use crate::{
     host::{
         firewall::{
             Chain, Expr, Field, Header, Hook, Kind, Meta, Register, Rule, Set, Table, Verdict,
-            access_rules::{rule, set_name},
             render::{
                 FIRST, RAW, address, address_field, chain, encode_link_name, equals, link, load,
-                load_source_into, meta_in_set, protocol,
+                load_source_into, meta_in_set, protocol, rule, set_name,
             },
         },
         links::VXLAN,

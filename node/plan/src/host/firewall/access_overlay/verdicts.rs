@@ -13,10 +13,8 @@ use alloc::{vec, vec::Vec};
 
 use super::ingress::DECIDE_CHAIN;
 use crate::host::firewall::{
-    Ct, Edit, Expr, Field, Hook, Kind, Meta, Set, Table, Target, Verdict,
-    access_rules::rule,
-    next_generation,
-    render::{FILTER, FIRST, chain, ct_has, equals},
+    Ct, Edit, Expr, Field, Hook, Kind, Meta, Set, Table, Target, Verdict, next_generation,
+    render::{FILTER, FIRST, chain, ct_has, equals, rule},
     state,
 };
 
