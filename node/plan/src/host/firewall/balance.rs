@@ -27,8 +27,8 @@ use super::{
     Chain, Edit, Edits, Elements, Expr, Family, Field, FilterFeature, Hook, Kind, Layer, Refusal,
     Register, Rule, SandboxFirewall, SeenFirewall, Set, Table, Verdict, invalid,
     render::{
-        DSTNAT, FILTER, FIRST, address, address_field, as_number_field, chain, equals, family,
-        load, number, protocol, register_after, set_name,
+        DSTNAT, FILTER, FIRST, address, address_field, as_number_field, chain, family, load,
+        match_protocol, number, register_after, rule, set_name,
     },
 };
 use crate::{
@@ -236,7 +236,7 @@ fn elements(vip: IpAddr, spread: &Spread) -> Vec<(SetKind, Vec<u8>, Vec<u8>)> {
 }
 
 fn goto_family_chain(of: Family) -> Rule {
-    [family(of), vec![Expr::Verdict(Verdict::Goto(chain_name(of)))]].concat()
+    rule(&[family(of)], Verdict::Goto(chain_name(of)))
 }
 
 fn dnat_rules(tiers: &BTreeSet<(Family, usize)>, of: Family) -> Vec<Rule> {
@@ -270,9 +270,7 @@ fn reject_rules(of: Family) -> [Rule; 2] {
     let mut unserved = family(of);
     unserved.push(load(address_field(of), FIRST));
     unserved.push(Expr::Lookup { set: SetKind::Unserved.name(of), key: FIRST, into: None });
-    let mut tcp = unserved.clone();
-    tcp.push(protocol(FIRST));
-    tcp.push(equals(vec![Protocol::Tcp.number()]));
+    let mut tcp = [unserved.clone(), match_protocol(Protocol::Tcp)].concat();
     tcp.push(Expr::Reject(Refusal::Reset));
     unserved.push(Expr::Reject(Refusal::Unreachable));
     [tcp, unserved]

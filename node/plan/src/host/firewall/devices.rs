@@ -8,33 +8,26 @@
 //!
 //! No rule limits the destinations, because the namespace has a route to nothing but the overlay's subnets.
 
-use alloc::{vec, vec::Vec};
+use alloc::vec;
 
 use super::{
-    Ct, Expr, Hook, Kind, Meta, Protocol, Rule, Table, Verdict,
-    render::{FILTER, FIRST, SRCNAT, chain, ct_has, encode_link_name, equals, protocol},
+    Ct, Expr, Hook, Kind, Meta, Protocol, Table, Verdict,
+    render::{FILTER, SRCNAT, chain, ct_has, match_link, match_protocol, rule},
     state,
 };
 use crate::devices::{OVERLAY_LINK, TUNNEL_LINK};
 
 pub(super) fn render(table: &mut Table) {
-    let on = |meta, name| vec![Expr::Meta(meta, FIRST), equals(encode_link_name(name))];
-    let then = |matches: &[Vec<Expr>], verdict| -> Rule {
-        [matches.concat(), vec![Expr::Verdict(verdict)]].concat()
-    };
     let input = [Protocol::Udp, Protocol::Tcp].map(|it| {
-        let has_protocol = vec![protocol(FIRST), equals(vec![it.number()])];
-        then(
-            &[on(Meta::InLink, OVERLAY_LINK), has_protocol, ct_has(Ct::State, state::NEW)],
-            Verdict::Drop,
-        )
+        let from_overlay = match_link(Meta::InLink, OVERLAY_LINK);
+        rule(&[from_overlay, match_protocol(it), ct_has(Ct::State, state::NEW)], Verdict::Drop)
     });
     let (from_device, to_overlay) =
-        (on(Meta::InLink, TUNNEL_LINK), on(Meta::OutLink, OVERLAY_LINK));
+        (match_link(Meta::InLink, TUNNEL_LINK), match_link(Meta::OutLink, OVERLAY_LINK));
     let forward = vec![
-        then(&[ct_has(Ct::State, state::ESTABLISHED | state::RELATED)], Verdict::Accept),
-        then(&[from_device, to_overlay.clone(), ct_has(Ct::State, state::NEW)], Verdict::Accept),
-        then(&[], Verdict::Drop),
+        rule(&[ct_has(Ct::State, state::ESTABLISHED | state::RELATED)], Verdict::Accept),
+        rule(&[from_device, to_overlay.clone(), ct_has(Ct::State, state::NEW)], Verdict::Accept),
+        rule(&[], Verdict::Drop),
     ];
     let source = vec![[to_overlay, vec![Expr::Masquerade]].concat()];
     table.chains.extend([

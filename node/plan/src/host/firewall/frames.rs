@@ -23,7 +23,7 @@ use super::{
     Table, Verdict,
     render::{
         BRIDGES_SET, FIRST, RAW, address, address_field, as_number_field, chain, equals, family,
-        load_source, match_udp_port, meta_in_set, register_after, set_name,
+        load_source, match_udp_port, meta_in_set, register_after, rule, set_name,
     },
 };
 use crate::host::links;
@@ -79,13 +79,7 @@ pub(super) fn guard_containers(firewall: &HostFirewall, table: &mut Table) {
     };
     let forged = ENGINE_PREFIXES.map(|prefix| {
         let is_engines = vec![Expr::Meta(Meta::InLink, FIRST), equals(prefix.into())];
-        [
-            is_engines,
-            match_udp_port(port),
-            match_forged_source().into(),
-            vec![Expr::Verdict(Verdict::Drop)],
-        ]
-        .concat()
+        rule(&[is_engines, match_udp_port(port), match_forged_source().into()], Verdict::Drop)
     });
     chain.rules.splice(..0, forged);
 }
@@ -101,8 +95,7 @@ pub(super) fn guard_links(firewall: &HostFirewall, links: &str, table: &mut Tabl
     let Some(port) = firewall.vxlan_port else { return };
     table.sets.insert(CLUSTER_VNIS_SET.into(), vni_set(&firewall.vnis));
     let drop = |matches: Vec<Expr>| {
-        let verdict = vec![Expr::Verdict(Verdict::Drop)];
-        [match_udp_port(port), meta_in_set(Meta::InLink, links), matches, verdict].concat()
+        rule(&[match_udp_port(port), meta_in_set(Meta::InLink, links), matches], Verdict::Drop)
     };
     let empty = || chain(Kind::Filter, Hook::Prerouting, RAW, Vec::new());
     let rules = &mut table.chains.entry(INBOUND_CHAIN.into()).or_insert_with(empty).rules;
@@ -185,17 +178,14 @@ fn match_vni_in(set: &str) -> Vec<Expr> {
 /// Drops VXLAN packets forged by a local process.
 fn drop_local_forgeries(port: u16) -> Rule {
     let (first, _) = SOURCE_PORTS;
-    let mut rule = match_udp_port(port);
-    rule.extend([
+    let is_forged = vec![
         Expr::Meta(Meta::SocketUser, FIRST),
         Expr::Compare { from: FIRST, equal: false, value: vec![u8::MAX; 4] },
         Expr::Payload { base: Header::Transport, offset: 0, length: 2, into: FIRST },
         Expr::Mask(FIRST, SOURCE_MASK.to_be_bytes().into()),
         Expr::Compare { from: FIRST, equal: false, value: first.to_be_bytes().into() },
-    ]);
-    rule.extend(match_vni_in(LOCAL_VNIS_SET));
-    rule.push(Expr::Verdict(Verdict::Drop));
-    rule
+    ];
+    rule(&[match_udp_port(port), is_forged, match_vni_in(LOCAL_VNIS_SET)], Verdict::Drop)
 }
 
 /// Accepts a network's VXLAN packets from its hosts, and drops them from any other source.
@@ -203,12 +193,10 @@ fn inbound_rules(port: u16) -> Vec<Rule> {
     let from_host = |of: Family| {
         let vni = load_vni(register_after(FIRST, address_field(of)));
         let known = Expr::Lookup { set: hosts_set_name(of), key: FIRST, into: None };
-        let matches = vec![load_source(of), known, Expr::Verdict(Verdict::Accept)];
-        [family(of), match_udp_port(port), vni, matches].concat()
+        let is_known = vec![load_source(of), known];
+        rule(&[family(of), match_udp_port(port), vni, is_known], Verdict::Accept)
     };
-    let others =
-        [match_udp_port(port), match_vni_in(LOCAL_VNIS_SET), vec![Expr::Verdict(Verdict::Drop)]]
-            .concat();
+    let others = rule(&[match_udp_port(port), match_vni_in(LOCAL_VNIS_SET)], Verdict::Drop);
     vec![from_host(Family::V4), from_host(Family::V6), others]
 }
 

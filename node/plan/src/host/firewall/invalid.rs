@@ -11,8 +11,8 @@
 use alloc::{string::String, vec, vec::Vec};
 
 use super::{
-    Chain, Ct, Expr, Header, Hook, Kind, Protocol, Rule, Verdict,
-    render::{FILTER, FIRST, chain, ct_has, equals, protocol},
+    Chain, Ct, Expr, Header, Hook, Kind, Protocol, Verdict,
+    render::{FILTER, FIRST, chain, ct_has, equals, match_protocol, rule},
     state,
 };
 
@@ -27,13 +27,11 @@ pub(super) fn match_invalid() -> Vec<Expr> {
 
 /// Builds the `resets` chain, which is used on the host and in sandboxes.
 pub(super) fn resets_chain() -> (String, Chain) {
-    let mut rule: Rule = match_invalid();
-    rule.extend([protocol(FIRST), equals(vec![Protocol::Tcp.number()])]);
-    rule.extend([
+    let is_reset = vec![
         Expr::Payload { base: Header::Transport, offset: TCP_FLAGS_OFFSET, length: 1, into: FIRST },
         Expr::Mask(FIRST, vec![TCP_RST]),
         equals(vec![TCP_RST]),
-        Expr::Verdict(Verdict::Drop),
-    ]);
-    ("resets".into(), chain(Kind::Filter, Hook::Output, FILTER, vec![rule]))
+    ];
+    let drop = rule(&[match_invalid(), match_protocol(Protocol::Tcp), is_reset], Verdict::Drop);
+    ("resets".into(), chain(Kind::Filter, Hook::Output, FILTER, vec![drop]))
 }

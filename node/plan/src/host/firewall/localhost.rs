@@ -15,9 +15,9 @@ use alloc::{string::String, vec, vec::Vec};
 use core::net::{IpAddr, Ipv6Addr};
 
 use super::{
-    Chain, Ct, Expr, Family, Header, Hook, Kind, Meta, Rule,
+    Chain, Ct, Expr, Family, Field, Header, Hook, Kind, Meta, Rule,
     render::{
-        BRIDGES_SET, DSTNAT, FIRST, SRCNAT, address, chain, equals, family, match_source_v6,
+        BRIDGES_SET, DSTNAT, FIRST, SRCNAT, address, chain, equals, family, load, match_source_v6,
         meta_in_set,
     },
 };
@@ -43,12 +43,7 @@ pub(super) fn chains(by: Ipv6Addr) -> [(String, Chain); 2] {
     };
     let mut back: Rule = comes();
     back.extend([Expr::Ct(Ct::Direction, FIRST), equals(vec![1])]);
-    back.push(Expr::Payload {
-        base: Header::Network,
-        offset: DESTINATION_OFFSET,
-        length: 16,
-        into: FIRST,
-    });
+    back.push(load(Field::V6, FIRST));
     back.push(equals(address(IpAddr::V6(Ipv6Addr::LOCALHOST))));
     back.extend(rewrite_to(by));
     let mut comes_in: Rule = comes();

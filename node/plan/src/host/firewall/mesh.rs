@@ -32,7 +32,8 @@ use super::{
     SeenFirewall, Set, Table, Target, Verdict,
     render::{
         BRIDGES_SET, FILTER, FIRST, RAW, address, address_field, chain, ct_has, encode_link_name,
-        equals, family, jump_to_publish, link, load, protocol, register_after, set_name,
+        equals, family, jump_to_publish, link, load, masquerade_pairs, match_link, match_protocol,
+        rule, set_name,
     },
     state, status,
 };
@@ -97,12 +98,12 @@ pub struct Mesh {
 }
 
 impl Mesh {
-    fn match_input(&self) -> Vec<Expr> {
-        vec![Expr::Meta(Meta::InLink, FIRST), equals(link(&self.link))]
+    pub(super) fn match_input(&self) -> Vec<Expr> {
+        match_link(Meta::InLink, self.link.as_str())
     }
 
     fn match_output(&self) -> Vec<Expr> {
-        vec![Expr::Meta(Meta::OutLink, FIRST), equals(link(&self.link))]
+        match_link(Meta::OutLink, self.link.as_str())
     }
 
     /// Loads the source MAC address. The type of the link is checked first, as `nft` does.
@@ -112,22 +113,17 @@ impl Mesh {
     }
 
     /// `iifname != { link, lo } ip daddr ADDRESS drop`
-    fn guard_address(&self, address: IpAddr) -> Rule {
-        let of = Family::of(address);
+    fn guard_address(&self, at: IpAddr) -> Rule {
+        let of = Family::of(at);
         let not = |name| Expr::Compare { from: FIRST, equal: false, value: encode_link_name(name) };
-        let mut rule =
-            vec![Expr::Meta(Meta::InLink, FIRST), not(self.link.as_str()), not(LOOPBACK)];
-        rule.extend(family(of));
-        rule.push(load(address_field(of), FIRST));
-        rule.push(equals(super::render::address(address)));
-        rule.push(Expr::Verdict(Verdict::Drop));
-        rule
+        let from = vec![Expr::Meta(Meta::InLink, FIRST), not(self.link.as_str()), not(LOOPBACK)];
+        let to = vec![load(address_field(of), FIRST), equals(address(at))];
+        rule(&[from, family(of), to], Verdict::Drop)
     }
 
     /// Drops new connections from the mesh. Must follow the rules that accept connections to backends.
     fn drop_new_connections(&self) -> Rule {
-        let new = ct_has(Ct::State, state::NEW);
-        [self.match_input(), new, vec![Expr::Verdict(Verdict::Drop)]].concat()
+        rule(&[self.match_input(), ct_has(Ct::State, state::NEW)], Verdict::Drop)
     }
 
     /// Gives the packets of each entry node a conntrack zone. Replies need no zone: they come in by links that set
@@ -176,8 +172,7 @@ impl Mesh {
     /// the mesh link.
     fn clamp_mss(&self) -> Rule {
         let mut rule = self.match_output();
-        rule.push(protocol(FIRST));
-        rule.push(equals(vec![Protocol::Tcp.number()]));
+        rule.extend(match_protocol(Protocol::Tcp));
         let flags = Expr::Payload { base: Header::Transport, offset: 13, length: 1, into: FIRST };
         rule.push(flags);
         rule.push(Expr::Mask(FIRST, vec![SYN]));
@@ -189,24 +184,15 @@ impl Mesh {
     /// Rejects new connections to this host itself: their port has no backend at the moment.
     fn reject_local(&self) -> [Rule; 2] {
         let refuse = |kind: Protocol, refusal| {
-            let mut rule = self.match_input();
-            rule.extend(ct_has(Ct::State, state::NEW));
-            rule.extend([protocol(FIRST), equals(vec![kind.number()]), Expr::Reject(refusal)]);
-            rule
+            let is_new = ct_has(Ct::State, state::NEW);
+            [self.match_input(), is_new, match_protocol(kind), vec![Expr::Reject(refusal)]].concat()
         };
         [refuse(Protocol::Tcp, Refusal::Reset), refuse(Protocol::Udp, Refusal::Unreachable)]
     }
 
     /// `ip saddr . ip daddr @mesh-hosts masquerade`
     fn masquerade_hairpin(&self, of: Family) -> Rule {
-        let field = address_field(of);
-        let (offset, length) = if of == Family::V4 { (12, 4) } else { (8, 16) };
-        let mut rule = [self.match_output(), family(of)].concat();
-        rule.push(Expr::Payload { base: Header::Network, offset, length, into: FIRST });
-        rule.push(load(field, register_after(FIRST, field)));
-        rule.push(Expr::Lookup { set: set_name(HOSTS_SET, of), key: FIRST, into: None });
-        rule.push(Expr::Masquerade);
-        rule
+        [self.match_output(), masquerade_pairs(HOSTS_SET, of)].concat()
     }
 
     fn hosts_set(&self, of: Family) -> Set {

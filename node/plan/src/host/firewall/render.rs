@@ -229,16 +229,14 @@ const LOOPBACK: IpNet =
 /// published on 127.0.0.1 would otherwise be open to every neighbour.
 fn guard_loopback() -> Rule {
     let value = encode_link_name(LOOPBACK_LINK);
-    let mut rule =
+    let is_external =
         vec![Expr::Meta(Meta::InLink, FIRST), Expr::Compare { from: FIRST, equal: false, value }];
-    rule.extend(family(Family::V4));
-    rule.extend(match_subnet(&LOOPBACK, load(Field::V4, FIRST)));
-    rule.push(Expr::Verdict(Verdict::Drop));
-    rule
+    let to_loopback = match_subnet(&LOOPBACK, load(Field::V4, FIRST));
+    rule(&[is_external, family(Family::V4), to_loopback], Verdict::Drop)
 }
 
 pub(super) fn jump_to_publish() -> Rule {
-    [match_local_destination(), vec![Expr::Verdict(Verdict::Jump(PUBLISH_CHAIN.into()))]].concat()
+    rule(&[match_local_destination()], Verdict::Jump(PUBLISH_CHAIN.into()))
 }
 
 pub(super) fn match_local_destination() -> Rule {
@@ -249,14 +247,32 @@ fn notrack_rule(port: u16) -> Rule {
     [match_udp_port(port), vec![Expr::Untracked]].concat()
 }
 
+/// Matches the name of the input or output link.
+pub(super) fn match_link(end: Meta, name: &str) -> Vec<Expr> {
+    vec![Expr::Meta(end, FIRST), equals(encode_link_name(name))]
+}
+
+pub(super) fn match_protocol(of: Protocol) -> Vec<Expr> {
+    vec![protocol(FIRST), equals(vec![of.number()])]
+}
+
+/// Matches ICMP messages of one type. `number` is the protocol number of ICMP for the IP version.
+pub(super) fn match_icmp(number: u8, kind: u8) -> Vec<Expr> {
+    let loaded = Expr::Payload { base: Header::Transport, offset: 0, length: 1, into: FIRST };
+    vec![protocol(FIRST), equals(vec![number]), loaded, equals(vec![kind])]
+}
+
+/// Masquerades the packets whose source and destination addresses form a key of the set for their IP version.
+pub(super) fn masquerade_pairs(set: &str, of: Family) -> Rule {
+    let destination = load(address_field(of), register_after(FIRST, address_field(of)));
+    let lookup = Expr::Lookup { set: set_name(set, of), key: FIRST, into: None };
+    [family(of), vec![load_source(of), destination, lookup, Expr::Masquerade]].concat()
+}
+
 /// Matches datagrams for this port.
 pub(super) fn match_udp_port(port: u16) -> Rule {
-    vec![
-        protocol(FIRST),
-        equals(vec![Protocol::Udp.number()]),
-        load(Field::Port, FIRST),
-        equals(port.to_be_bytes().into()),
-    ]
+    let has_port = vec![load(Field::Port, FIRST), equals(port.to_be_bytes().into())];
+    [match_protocol(Protocol::Udp), has_port].concat()
 }
 
 pub(super) fn protocol(into: Register) -> Expr {
@@ -269,22 +285,18 @@ pub(super) fn equals(value: Vec<u8>) -> Expr {
 }
 
 fn forward_rules(firewall: &HostFirewall) -> Vec<Rule> {
-    let then = |matches: Vec<Expr>, verdict| [matches, vec![Expr::Verdict(verdict)]].concat();
-    let published =
-        [meta_in_set(Meta::OutLink, BRIDGES_SET), ct_has(Ct::Status, status::DNAT)].concat();
-    let mut rules = vec![vec![Expr::Verdict(Verdict::Jump(USER.into()))]];
+    let from = |set| meta_in_set(Meta::InLink, set);
+    let to = |set| meta_in_set(Meta::OutLink, set);
+    let mut rules = vec![rule(&[], Verdict::Jump(USER.into()))];
     rules.extend(routed::forward_rules(firewall));
     rules.extend([
-        then(match_same_bridge(), Verdict::Accept),
-        then(
-            [invalid::match_invalid(), meta_in_set(Meta::InLink, BRIDGES_SET)].concat(),
-            Verdict::Drop,
-        ),
-        then(meta_in_set(Meta::InLink, INTERNAL_SET), Verdict::Drop),
-        then(meta_in_set(Meta::OutLink, INTERNAL_SET), Verdict::Drop),
-        then(ct_has(Ct::State, state::ESTABLISHED | state::RELATED), Verdict::Accept),
-        then(published, Verdict::Accept),
-        then(meta_in_set(Meta::OutLink, BRIDGES_SET), Verdict::Drop),
+        rule(&[match_same_bridge()], Verdict::Accept),
+        rule(&[invalid::match_invalid(), from(BRIDGES_SET)], Verdict::Drop),
+        rule(&[from(INTERNAL_SET)], Verdict::Drop),
+        rule(&[to(INTERNAL_SET)], Verdict::Drop),
+        rule(&[ct_has(Ct::State, state::ESTABLISHED | state::RELATED)], Verdict::Accept),
+        rule(&[to(BRIDGES_SET), ct_has(Ct::Status, status::DNAT)], Verdict::Accept),
+        rule(&[to(BRIDGES_SET)], Verdict::Drop),
     ]);
     rules
 }

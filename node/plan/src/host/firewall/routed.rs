@@ -12,8 +12,8 @@ use super::{
     Expr, HostFirewall, Meta, Rule, Set, Verdict,
     frames::match_forged_source,
     render::{
-        FIRST, address, address_field, equals, family, family_of, link, load, load_source,
-        match_source, match_subnet, register_after, set_name,
+        FIRST, address, address_field, family, family_of, load, masquerade_pairs, match_link,
+        match_source, match_subnet, rule, set_name,
     },
 };
 use crate::{
@@ -36,9 +36,8 @@ pub struct Routed {
 
 /// Drops packets that arrive on an interface through which the host doesn't route their source address.
 pub(super) fn guard_rule(firewall: &HostFirewall) -> Option<Rule> {
-    let drop = vec![Expr::Verdict(Verdict::Drop)];
-    let rule = || [match_routed(Meta::InLink, true), match_forged_source().into(), drop].concat();
-    (!firewall.routed.is_empty()).then(rule)
+    let is_forged = [match_routed(Meta::InLink, true), match_forged_source().into()];
+    (!firewall.routed.is_empty()).then(|| rule(&is_forged, Verdict::Drop))
 }
 
 /// Accepts traffic within each network.
@@ -48,12 +47,10 @@ pub(super) fn forward_rules(firewall: &HostFirewall) -> Vec<Rule> {
         for from in subnets {
             let of = family_of(from);
             for to in subnets.iter().filter(|to| family_of(to) == of) {
-                let mut rule =
-                    [Meta::InLink, Meta::OutLink].map(|end| match_routed(end, true)).concat();
-                rule.extend([family(of), match_source(from)].concat());
-                rule.extend(match_subnet(to, load(address_field(of), FIRST)));
-                rule.push(Expr::Verdict(Verdict::Accept));
-                rules.push(rule);
+                let links = [Meta::InLink, Meta::OutLink].map(|end| match_routed(end, true));
+                let to = match_subnet(to, load(address_field(of), FIRST));
+                let matches = [links.concat(), family(of), match_source(from), to];
+                rules.push(rule(&matches, Verdict::Accept));
             }
         }
     }
@@ -62,15 +59,16 @@ pub(super) fn forward_rules(firewall: &HostFirewall) -> Vec<Rule> {
 
 /// Masquerades the connections whose replies would otherwise bypass this host.
 pub(super) fn postrouting_rules(firewall: &HostFirewall) -> Vec<Rule> {
-    let mut rules: Vec<Rule> = families(firewall).map(hairpin_rule).collect();
+    let mut rules: Vec<Rule> =
+        families(firewall).map(|of| masquerade_pairs(HAIRPIN_SET, of)).collect();
     for (router, Routed { subnets, .. }) in &firewall.routed {
-        let to_overlay = || vec![Expr::Meta(Meta::OutLink, FIRST), equals(link(router))];
+        let to_overlay = || match_link(Meta::OutLink, router.as_str());
         for subnet in subnets {
             let from = || [family(family_of(subnet)), match_source(subnet)].concat();
             rules.push(
                 [from(), match_routed(Meta::OutLink, false), vec![Expr::Masquerade]].concat(),
             );
-            rules.push([from(), to_overlay(), vec![Expr::Verdict(Verdict::Accept)]].concat());
+            rules.push(rule(&[from(), to_overlay()], Verdict::Accept));
         }
         // Other hosts accept only the network's own addresses from the overlay.
         rules.push([to_overlay(), vec![Expr::Masquerade]].concat());
@@ -85,19 +83,6 @@ pub(super) fn hairpin_sets(firewall: &HostFirewall) -> impl Iterator<Item = (Str
         let keys = all.filter(|at| of.has(at)).map(|at| address(*at).repeat(2));
         (set_name(HAIRPIN_SET, of), Set::of(&[address_field(of); 2], keys))
     })
-}
-
-fn hairpin_rule(of: Family) -> Rule {
-    let field = address_field(of);
-    let lookup = Expr::Lookup { set: set_name(HAIRPIN_SET, of), key: FIRST, into: None };
-    let mut rule = family(of);
-    rule.extend([
-        load_source(of),
-        load(field, register_after(FIRST, field)),
-        lookup,
-        Expr::Masquerade,
-    ]);
-    rule
 }
 
 fn families(firewall: &HostFirewall) -> impl Iterator<Item = Family> {

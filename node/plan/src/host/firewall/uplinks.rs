@@ -27,7 +27,7 @@ use super::{
     mesh::match_direction,
     render::{
         BRIDGES_SET, DSTNAT, FILTER, FIRST, address, address_field, chain, ct_has, equals, family,
-        load, match_source, match_subnet, meta_in_set,
+        load, match_source, match_subnet, meta_in_set, rule,
     },
     state, status,
 };
@@ -98,9 +98,8 @@ fn mark_published(ct_direction: u8, matches: Vec<Expr>) -> Rule {
 /// Leaves requests and replies of clients in a subnet without a mark.
 fn exemption_rules(clients: &IpNet) -> [Rule; 2] {
     let from = [family(Family::of(clients.addr())), match_source(clients)].concat();
-    [(0, from), (1, match_destination(clients))].map(|(ct_direction, matches)| {
-        [match_direction(ct_direction).into(), matches, vec![Expr::Verdict(Verdict::Return)]]
-            .concat()
+    [(0, from), (1, match_destination(clients))].map(|(direction, matches)| {
+        rule(&[match_direction(direction).into(), matches], Verdict::Return)
     })
 }
 

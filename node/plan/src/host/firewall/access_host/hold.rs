@@ -15,9 +15,7 @@ use crate::{
             add_element,
             ports::{DISCOVERY_CHAIN, pass_discovery},
         },
-        render::{
-            FIRST, RAW, SRCNAT, chain, encode_link_name, equals, family, link, meta_in_set, rule,
-        },
+        render::{FIRST, RAW, SRCNAT, chain, equals, family, link, match_link, meta_in_set, rule},
     },
     records::{Family, LinkName},
 };
@@ -45,8 +43,7 @@ impl PortHold {
         let set_bit = || vec![mark(), Expr::SetBits(FIRST, bit()), store()];
         let has_bit = || vec![mark(), Expr::Mask(FIRST, bit()), equals(bit())];
         let clear_bit = vec![mark(), Expr::Mask(FIRST, (!MARK_BIT).to_ne_bytes().into()), store()];
-        let on_bridge =
-            |end| vec![Expr::Meta(end, FIRST), equals(encode_link_name(DOCKER_GATEWAY_BRIDGE))];
+        let on_bridge = |end| match_link(end, DOCKER_GATEWAY_BRIDGE);
         let filter = |hook, priority, rules| chain(Kind::Filter, hook, priority, rules);
 
         let frames = tables.entry(Layer::Bridges).or_default();

@@ -16,8 +16,8 @@ use crate::{
         firewall::{
             Chain, Expr, Field, Header, Hook, Kind, Meta, Register, Rule, Set, Table, Verdict,
             render::{
-                FIRST, RAW, address, address_field, chain, encode_link_name, equals, link, load,
-                load_source_into, meta_in_set, protocol, rule, set_name,
+                FIRST, RAW, address, address_field, chain, equals, link, load, load_source_into,
+                match_icmp, match_link, meta_in_set, rule, set_name,
             },
         },
         links::VXLAN,
@@ -98,9 +98,8 @@ pub(in super::super) fn load_target(into: Register) -> Expr {
 /// addresses that one of these alternatives matches.
 pub(in super::super) fn render_chains(own_targets: Option<Vec<Vec<Expr>>>, table: &mut Table) {
     let discovery_only = || Verdict::Jump(DISCOVERY_CHAIN.into());
-    let from_tunnel = vec![Expr::Meta(Meta::InLink, FIRST), equals(encode_link_name(VXLAN))];
     let mut from = vec![
-        rule(&[from_tunnel], Verdict::Accept),
+        rule(&[match_link(Meta::InLink, VXLAN)], Verdict::Accept),
         rule(&[meta_in_set(Meta::InLink, BLOCKED_SET)], discovery_only()),
     ];
     if let Some(mut targets) = own_targets {
@@ -186,6 +185,5 @@ pub(in super::super) fn match_ether_type(kind: u16) -> Vec<Expr> {
 }
 
 pub(in super::super) fn match_icmp_v6(kind: u8) -> Vec<Expr> {
-    let loaded = Expr::Payload { base: Header::Transport, offset: 0, length: 1, into: FIRST };
-    vec![protocol(FIRST), equals(vec![ICMP_V6]), loaded, equals(vec![kind])]
+    match_icmp(ICMP_V6, kind)
 }
