@@ -24,7 +24,7 @@ use alloc::{
 use core::net::IpAddr;
 
 use super::{
-    Chain, Edit, Edits, Elements, Expr, Family, Field, FilterFeature, Hook, Kind, Layer, Refusal,
+    Edit, Edits, Elements, Expr, Family, Field, FilterFeature, Hook, Kind, Layer, Refusal,
     Register, Rule, SandboxFirewall, SeenFirewall, Set, Table, Verdict, invalid,
     render::{
         DSTNAT, FILTER, FIRST, address, address_field, as_number_field, chain, family, load,
@@ -79,7 +79,7 @@ pub(super) fn render(firewall: &SandboxFirewall, is_host: bool, table: &mut Tabl
             table.sets.insert(kind.name(family), kind.empty_set(family));
         }
         let rules = dnat_rules(&tiers, family);
-        table.chains.insert(chain_name(family), Chain { base: None, rules });
+        table.add_regular_chain(chain_name(family), rules);
     }
     for (family, slots) in tiers {
         let kind = SetKind::Services(slots);

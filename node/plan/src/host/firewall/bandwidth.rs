@@ -14,7 +14,7 @@ use alloc::{collections::BTreeMap, format, string::String, vec, vec::Vec};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Chain, Expr, Hook, Kind, Meta, SandboxFirewall, Table, Verdict,
+    Expr, Hook, Kind, Meta, SandboxFirewall, Table, Verdict,
     render::{FILTER, FIRST, RAW, chain, equals, link},
 };
 use crate::{host::links::SeenLink, records::LinkName};
@@ -54,7 +54,7 @@ pub(super) fn render_ingress(firewall: &SandboxFirewall, table: &mut Table) {
         rules.extend(links.iter().map(came));
     }
     if !rules.is_empty() {
-        table.chains.insert("limits-in".into(), chain(Kind::Filter, Hook::Prerouting, RAW, rules));
+        table.add_chain("limits-in", chain(Kind::Filter, Hook::Prerouting, RAW, rules));
     }
 }
 
@@ -70,7 +70,7 @@ pub(super) fn egress_table(
         {
             let rules = vec![vec![add_bucket(&mut table, interface, bps)]];
             let leaves = chain(Kind::Filter, Hook::Egress(name.clone()), FILTER, rules);
-            table.chains.insert(format!("leaves-{name}"), leaves);
+            table.add_chain(format!("leaves-{name}"), leaves);
         }
     }
     table
@@ -80,6 +80,6 @@ pub(super) fn egress_table(
 fn add_bucket(table: &mut Table, interface: &LinkName, bps: u64) -> Expr {
     let name: String = format!("limit-{interface}");
     let rule = vec![Expr::OverRate(bps.div_ceil(8)), Expr::Verdict(Verdict::Drop)];
-    table.chains.insert(name.clone(), Chain { base: None, rules: vec![rule] });
+    table.add_regular_chain(name.clone(), vec![rule]);
     Expr::Verdict(Verdict::Jump(name))
 }

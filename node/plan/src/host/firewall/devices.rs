@@ -30,9 +30,7 @@ pub(super) fn render(table: &mut Table) {
         rule(&[], Verdict::Drop),
     ];
     let source = vec![[to_overlay, vec![Expr::Masquerade]].concat()];
-    table.chains.extend([
-        ("devices-in".into(), chain(Kind::Filter, Hook::Input, FILTER, input.into())),
-        ("devices-forward".into(), chain(Kind::Filter, Hook::Forward, FILTER, forward)),
-        ("devices-source".into(), chain(Kind::Nat, Hook::Postrouting, SRCNAT, source)),
-    ]);
+    table.add_chain("devices-in", chain(Kind::Filter, Hook::Input, FILTER, input.into()));
+    table.add_chain("devices-forward", chain(Kind::Filter, Hook::Forward, FILTER, forward));
+    table.add_chain("devices-source", chain(Kind::Nat, Hook::Postrouting, SRCNAT, source));
 }

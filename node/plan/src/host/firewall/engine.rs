@@ -132,8 +132,8 @@ pub(super) fn render(wanted: &HostFirewall, others: &[Other], table: &mut Table)
     let unmark = vec![marked(Expr::Mask(FIRST, bits.map(|byte| !byte).into()))];
     let forward =
         |priority, rules| -> Chain { chain(Kind::Filter, Hook::Forward, priority, rules) };
-    table.chains.insert("engine-mark".into(), forward(-FILTER, mark));
-    table.chains.insert("engine-unmark".into(), forward(FILTER - 1, unmark));
+    table.add_chain("engine-mark", forward(-FILTER, mark));
+    table.add_chain("engine-unmark", forward(FILTER - 1, unmark));
 }
 
 /// The links whose packets Docker's firewall must accept.

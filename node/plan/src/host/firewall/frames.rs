@@ -51,10 +51,8 @@ pub(super) fn render(firewall: &HostFirewall, table: &mut Table) {
     table.sets.insert(LOCAL_VNIS_SET.into(), vni_set(firewall.frames.keys()));
     let filter = |hook, rules| chain(Kind::Filter, hook, RAW, rules);
     let ports = || firewall.tunnels.iter().copied();
-    table.chains.insert(
-        "frames-out".into(),
-        filter(Hook::Output, ports().map(drop_local_forgeries).collect()),
-    );
+    let outbound = ports().map(drop_local_forgeries).collect();
+    table.add_chain("frames-out", filter(Hook::Output, outbound));
     for family in Family::BOTH {
         let keys = firewall.frames.iter().flat_map(|(vni, hosts)| {
             let hosts = hosts.iter().filter(|host| family.has(host));
@@ -64,7 +62,7 @@ pub(super) fn render(firewall: &HostFirewall, table: &mut Table) {
         table.sets.insert(hosts_set_name(family), set);
     }
     let rules = ports().flat_map(inbound_rules).collect();
-    table.chains.insert(INBOUND_CHAIN.into(), filter(Hook::Prerouting, rules));
+    table.add_chain(INBOUND_CHAIN, filter(Hook::Prerouting, rules));
 }
 
 /// Filters VXLAN packets from our own bridges, and applies a reverse path check to VXLAN packets from the

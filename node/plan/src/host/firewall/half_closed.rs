@@ -36,5 +36,5 @@ pub(super) fn render(sandbox: &SandboxFirewall, host: Option<&HostFirewall>, tab
     };
     let rule = [ct_has(Ct::Status, status::DNAT), ours, vec![Expr::KeepHalfClosed]].concat();
     let keep = chain(Kind::Nat, Hook::Postrouting, BEFORE_SRCNAT, vec![rule]);
-    table.chains.insert(HALF_CLOSED.into(), keep);
+    table.add_chain(HALF_CLOSED, keep);
 }

@@ -20,15 +20,13 @@ mod tests;
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
-    format,
-    string::String,
-    vec,
+    format, vec,
     vec::Vec,
 };
 use core::net::IpAddr;
 
 use super::{
-    Chain, Ct, Expr, Family, Field, Header, Hook, Kind, Layer, Meta, Protocol, Refusal, Rule,
+    Ct, Expr, Family, Field, Header, Hook, Kind, Layer, Meta, Protocol, Refusal, Rule,
     SeenFirewall, Set, Table, Target, Verdict,
     render::{
         BRIDGES_SET, FILTER, FIRST, RAW, address, address_field, chain, ct_has, encode_link_name,
@@ -137,15 +135,13 @@ impl Mesh {
             let (name, rule) =
                 (format!("mesh-zone-{zone}"), vec![load, Expr::Put(Target::OriginalZone, FIRST)]);
             senders.elements.insert(mac.0.into(), name.clone().into());
-            table.chains.insert(name, Chain { base: None, rules: vec![rule] });
+            table.add_regular_chain(name, vec![rule]);
         }
         table.sets.insert(SENDERS_MAP.into(), senders);
         let mut rule = self.match_input();
         rule.extend(Self::load_sender());
         rule.push(Expr::Dispatch { map: SENDERS_MAP.into(), key: FIRST });
-        table
-            .chains
-            .insert("mesh-zone".into(), chain(Kind::Filter, Hook::Prerouting, RAW + 1, vec![rule]));
+        table.add_chain("mesh-zone", chain(Kind::Filter, Hook::Prerouting, RAW + 1, vec![rule]));
     }
 
     fn mark_connection(&self) -> Rule {
@@ -229,10 +225,10 @@ pub(super) fn render(mesh: &Mesh, table: &mut Table) {
     add("guard", false, mesh.addresses.iter().map(|at| mesh.guard_address(*at)).collect());
     add("postrouting", false, mesh.masquerade_rules());
     let own = chain(Kind::Filter, Hook::Input, FILTER, mesh.reject_local().into());
-    table.chains.insert("mesh-own".into(), own);
+    table.add_chain("mesh-own", own);
     let publish = [mesh.match_input(), jump_to_publish()].concat();
     let publish = chain(Kind::Nat, Hook::Prerouting, BEFORE_DSTNAT, vec![publish]);
-    table.chains.insert(PUBLISH_CHAIN.into(), publish);
+    table.add_chain(PUBLISH_CHAIN, publish);
     // Treat the link like a bridge: only replies and connections to published ports are forwarded to it.
     if let Some(bridges) = table.sets.get_mut(BRIDGES_SET) {
         bridges.elements.insert(link(&mesh.link), Vec::new());
@@ -248,11 +244,9 @@ pub(super) fn render(mesh: &Mesh, table: &mut Table) {
         table.sets.insert(set_name(HOSTS_SET, of), mesh.hosts_set(of));
     }
     let comes = vec![mesh.mark_connection(), mark_replies(), mesh.mark_for_rp_filter()];
-    let chains = [
-        ("mesh-in", chain(Kind::Filter, Hook::Prerouting, MANGLE_PRIORITY, comes)),
-        ("mesh-out", chain(Kind::Route, Hook::Output, MANGLE_PRIORITY, vec![mark_replies()])),
-    ];
-    table.chains.extend(chains.map(|(name, chain)| (String::from(name), chain)));
+    table.add_chain("mesh-in", chain(Kind::Filter, Hook::Prerouting, MANGLE_PRIORITY, comes));
+    let leaves = vec![mark_replies()];
+    table.add_chain("mesh-out", chain(Kind::Route, Hook::Output, MANGLE_PRIORITY, leaves));
     let mut marks = Set::new(&[Field::Mac], &[Field::Mark]);
     for (mac, number) in &mesh.nodes {
         marks.elements.insert(mac.0.into(), mark::reply(*number).to_ne_bytes().into());

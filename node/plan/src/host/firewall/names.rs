@@ -81,7 +81,7 @@ pub(super) fn render(firewall: &SandboxFirewall, table: &mut Table) {
         rule
     };
     let rules: Vec<Rule> = Family::BOTH.map(rule).into();
-    table.chains.insert("names".into(), chain(Kind::Nat, Hook::Output, DSTNAT, rules));
+    table.add_chain("names", chain(Kind::Nat, Hook::Output, DSTNAT, rules));
     render_nested_queries(firewall, table);
 }
 
@@ -106,10 +106,8 @@ fn render_nested_queries(firewall: &SandboxFirewall, table: &mut Table) {
     let deliver = [marked(), write(DESTINATION_OFFSET, at.ip())].concat();
     let is_answer = vec![load(Field::V4, FIRST), equals(address(routed))];
     let back = [family(of), is_answer, write(SOURCE_OFFSET, via)].concat();
-    table.chains.extend([
-        ("names-routed".into(), chain(Kind::Nat, Hook::Prerouting, DSTNAT, lead)),
-        ("names-source".into(), chain(Kind::Nat, Hook::Input, SRCNAT, vec![hide])),
-        ("names-in".into(), chain(Kind::Filter, Hook::Input, SRCNAT, vec![deliver])),
-        ("names-back".into(), chain(Kind::Filter, Hook::Output, RAW, vec![back])),
-    ]);
+    table.add_chain("names-routed", chain(Kind::Nat, Hook::Prerouting, DSTNAT, lead));
+    table.add_chain("names-source", chain(Kind::Nat, Hook::Input, SRCNAT, vec![hide]));
+    table.add_chain("names-in", chain(Kind::Filter, Hook::Input, SRCNAT, vec![deliver]));
+    table.add_chain("names-back", chain(Kind::Filter, Hook::Output, RAW, vec![back]));
 }

@@ -129,20 +129,17 @@ impl HostFirewall {
         let filter = |hook, priority, rules| chain(Kind::Filter, hook, priority, rules);
         let nat = |hook, priority, rules| chain(Kind::Nat, hook, priority, rules);
         let (publish, port_sets) = ports::render(&self.published);
-        let chains = [
-            ("guard", filter(Hook::Prerouting, RAW, self.guard_rules())),
-            ("leaving", filter(Hook::Output, RAW, self.untrack_outbound())),
-            ("prerouting", nat(Hook::Prerouting, DSTNAT, vec![jump_to_publish()])),
-            ("output", nat(Hook::Output, DSTNAT, vec![jump_to_publish()])),
-            (PUBLISH_CHAIN, Chain { base: None, rules: publish }),
-            (USER, Chain::default()),
-            ("forward", filter(Hook::Forward, FILTER, forward_rules(self))),
-            ("postrouting", nat(Hook::Postrouting, SRCNAT, self.postrouting_rules())),
-        ];
-        table.chains.extend(map_by_name(chains));
+        table.add_chain("guard", filter(Hook::Prerouting, RAW, self.guard_rules()));
+        table.add_chain("leaving", filter(Hook::Output, RAW, self.untrack_outbound()));
+        table.add_chain("prerouting", nat(Hook::Prerouting, DSTNAT, vec![jump_to_publish()]));
+        table.add_chain("output", nat(Hook::Output, DSTNAT, vec![jump_to_publish()]));
+        table.add_regular_chain(PUBLISH_CHAIN, publish);
+        table.add_chain(USER, Chain::default());
+        table.add_chain("forward", filter(Hook::Forward, FILTER, forward_rules(self)));
+        table.add_chain("postrouting", nat(Hook::Postrouting, SRCNAT, self.postrouting_rules()));
         table.chains.extend([invalid::resets_chain()]);
         table.chains.extend(self.localhost_via.into_iter().flat_map(localhost::chains));
-        table.sets.extend(map_by_name(self.bridge_sets()));
+        table.sets.extend(self.bridge_sets());
         table.sets.extend(port_sets);
         table.sets.extend(routed::hairpin_sets(self));
         uplinks::render(&self.uplinks, table);
@@ -156,13 +153,12 @@ impl HostFirewall {
             self.sealed.iter().map(|port| [match_udp_port(*port), drop.to_vec()].concat()).collect()
         };
         let filter = |hook, rules| chain(Kind::Filter, hook, RAW, rules);
-        table.chains.extend(map_by_name([
-            ("clear-in", filter(Hook::Prerouting, rules(Expr::Meta(Meta::Secured, FIRST)))),
-            ("clear-out", filter(Hook::Output, rules(Expr::RouteSecured(FIRST)))),
-        ]));
+        let inbound = rules(Expr::Meta(Meta::Secured, FIRST));
+        table.add_chain("clear-in", filter(Hook::Prerouting, inbound));
+        table.add_chain("clear-out", filter(Hook::Output, rules(Expr::RouteSecured(FIRST))));
     }
 
-    fn bridge_sets(&self) -> [(&'static str, Set); 3] {
+    fn bridge_sets(&self) -> [(String, Set); 3] {
         let mut links: Vec<_> = self.own_links.iter().collect();
         for (name, bridge) in &self.bridges {
             let veths = self.routed.get(name).into_iter().flat_map(|routed| &routed.links);
@@ -173,7 +169,8 @@ impl HostFirewall {
         let closed = Set::of(&[Field::Link], internal.map(|(name, _)| link(name)));
         let open = self.bridges.keys().filter(|name| !self.isolating.contains(*name));
         let within = Set::of(&[Field::Link; 2], open.map(|name| link(name).repeat(2)));
-        [(BRIDGES_SET, bridges), (INTERNAL_SET, closed), (SAME_BRIDGE_SET, within)]
+        let sets = [(BRIDGES_SET, bridges), (INTERNAL_SET, closed), (SAME_BRIDGE_SET, within)];
+        sets.map(|(name, set)| (name.into(), set))
     }
 
     fn guard_rules(&self) -> Vec<Rule> {
@@ -470,8 +467,4 @@ pub(super) fn set_name(prefix: &str, family: Family) -> String {
 
 pub(super) fn chain(kind: Kind, hook: Hook, priority: i32, rules: Vec<Rule>) -> Chain {
     Chain { base: Some(Base { kind, hook, priority, drops: false }), rules }
-}
-
-fn map_by_name<T, const N: usize>(things: [(&str, T); N]) -> BTreeMap<String, T> {
-    things.into_iter().map(|(name, thing)| (name.into(), thing)).collect_small()
 }

@@ -28,6 +28,18 @@ pub struct Table {
     pub chains: BTreeMap<String, Chain>,
 }
 
+impl Table {
+    /// Adds or replaces a chain.
+    pub(super) fn add_chain(&mut self, name: impl Into<String>, chain: Chain) {
+        self.chains.insert(name.into(), chain);
+    }
+
+    /// Adds or replaces a chain without a hook, which other chains can jump to.
+    pub(super) fn add_regular_chain(&mut self, name: impl Into<String>, rules: Vec<Rule>) {
+        self.add_chain(name, Chain { base: None, rules });
+    }
+}
+
 /// A list of rules, optionally attached to a hook.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Chain {

@@ -14,7 +14,6 @@
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
-    string::String,
     vec,
     vec::Vec,
 };
@@ -23,7 +22,7 @@ use core::net::IpAddr;
 use ipnet::IpNet;
 
 use super::{
-    Chain, Ct, Expr, Family, Field, Hook, Kind, Meta, Rule, Set, Table, Target, Verdict, mark,
+    Ct, Expr, Family, Field, Hook, Kind, Meta, Rule, Set, Table, Target, Verdict, mark,
     mesh::match_direction,
     render::{
         BRIDGES_SET, DSTNAT, FILTER, FIRST, address, address_field, chain, ct_has, equals, family,
@@ -76,13 +75,10 @@ pub(super) fn render(uplinks: &Uplinks, table: &mut Table) {
     ];
     let clear = [is_ours, vec![Expr::Immediate(vec![0; 4], FIRST), Expr::Put(Target::Mark, FIRST)]]
         .concat();
-    let chains = [
-        (MARK_CHAIN, Chain { base: None, rules }),
-        ("uplink-in", chain(Kind::Filter, Hook::Prerouting, AFTER_DSTNAT, arriving)),
-        ("uplink-out", chain(Kind::Route, Hook::Output, AFTER_DSTNAT, vec![errors])),
-        ("uplink-unmark", chain(Kind::Filter, Hook::Postrouting, FILTER, vec![clear])),
-    ];
-    table.chains.extend(chains.map(|(name, chain)| (String::from(name), chain)));
+    table.add_regular_chain(MARK_CHAIN, rules);
+    table.add_chain("uplink-in", chain(Kind::Filter, Hook::Prerouting, AFTER_DSTNAT, arriving));
+    table.add_chain("uplink-out", chain(Kind::Route, Hook::Output, AFTER_DSTNAT, vec![errors]));
+    table.add_chain("uplink-unmark", chain(Kind::Filter, Hook::Postrouting, FILTER, vec![clear]));
 }
 
 /// Marks packets of translated connections, unless the routing mesh or the administrator has already marked

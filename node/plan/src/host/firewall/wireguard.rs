@@ -59,9 +59,7 @@ pub(super) fn render(mesh: Option<&Mesh>, table: &mut Table) {
         rule(&[from()], Verdict::Drop),
         rule(&[into()], Verdict::Drop),
     ];
-    table.chains.extend([
-        ("wireguard-in".into(), chain(Kind::Filter, Hook::Prerouting, RAW, arriving)),
-        ("wireguard-out".into(), chain(Kind::Filter, Hook::Postrouting, FILTER, leaving)),
-        ("wireguard-forward".into(), chain(Kind::Filter, Hook::Forward, FILTER, forward)),
-    ]);
+    table.add_chain("wireguard-in", chain(Kind::Filter, Hook::Prerouting, RAW, arriving));
+    table.add_chain("wireguard-out", chain(Kind::Filter, Hook::Postrouting, FILTER, leaving));
+    table.add_chain("wireguard-forward", chain(Kind::Filter, Hook::Forward, FILTER, forward));
 }

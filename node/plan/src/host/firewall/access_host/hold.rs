@@ -54,8 +54,8 @@ impl PortHold {
             rule(&[meta_in_set(Meta::OutLink, RELEASED_SET)], Verdict::Accept),
             rule(&[has_bit()], Verdict::Jump(DISCOVERY_CHAIN.into())),
         ];
-        frames.chains.insert("hold-from".into(), filter(Hook::Prerouting, RAW, from));
-        frames.chains.insert("hold-to".into(), filter(Hook::Output, RAW, to));
+        frames.add_chain("hold-from", filter(Hook::Prerouting, RAW, from));
+        frames.add_chain("hold-to", filter(Hook::Output, RAW, to));
 
         let mut from =
             vec![rule(&[on_bridge(Meta::InLink), has_bit(), clear_bit], Verdict::Accept)];
@@ -63,8 +63,8 @@ impl PortHold {
         from.push(rule(&[on_bridge(Meta::InLink)], Verdict::Drop));
         let to = vec![[on_bridge(Meta::OutLink), set_bit()].concat()];
         let packets = tables.entry(Layer::Packets).or_default();
-        packets.chains.insert("hold-from".into(), filter(Hook::Prerouting, RAW, from));
-        packets.chains.insert("hold-to".into(), filter(Hook::Postrouting, SRCNAT, to));
+        packets.add_chain("hold-from", filter(Hook::Prerouting, RAW, from));
+        packets.add_chain("hold-to", filter(Hook::Postrouting, SRCNAT, to));
     }
 
     /// Releases the undecided ports that the kernel neither holds nor guards.

@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     host::firewall::{
-        Chain, Ct, Expr, Field, Hook, HostFirewall, Kind, Meta, Rule, Set, Table, Verdict,
+        Ct, Expr, Field, Hook, HostFirewall, Kind, Meta, Rule, Set, Table, Verdict,
         access_overlay::ports::pass_discovery,
         expr::RTN_UNICAST,
         frames::match_forged_source,
@@ -100,19 +100,12 @@ fn render_chains(firewall: &HostFirewall, table: &mut Table) {
             rule(&[family(of), in_set(end, &set_name(ADDRESSES_SET, of))], Verdict::Drop)
         })
     };
-    table.chains.extend([
-        (
-            "access-source".into(),
-            chain(Kind::Filter, Hook::Prerouting, PRIORITY, source_rules(firewall)),
-        ),
-        ("access-forward".into(), chain(Kind::Filter, Hook::Forward, PRIORITY, forward)),
-        ("access-input".into(), chain(Kind::Filter, Hook::Input, PRIORITY, input)),
-        ("access-output".into(), chain(Kind::Filter, Hook::Output, PRIORITY, output)),
-        (
-            UNTRACKED_CHAIN.into(),
-            Chain { base: None, rules: Family::BOTH.map(drop_guarded).concat() },
-        ),
-    ]);
+    let source = source_rules(firewall);
+    table.add_chain("access-source", chain(Kind::Filter, Hook::Prerouting, PRIORITY, source));
+    table.add_chain("access-forward", chain(Kind::Filter, Hook::Forward, PRIORITY, forward));
+    table.add_chain("access-input", chain(Kind::Filter, Hook::Input, PRIORITY, input));
+    table.add_chain("access-output", chain(Kind::Filter, Hook::Output, PRIORITY, output));
+    table.add_regular_chain(UNTRACKED_CHAIN, Family::BOTH.map(drop_guarded).concat());
 }
 
 /// Decides the forwarded packets for which a container's address is not the criterion.

@@ -8,8 +8,8 @@ use super::{HostAccess, HostBridge};
 pub(super) use crate::host::firewall::access_overlay::ports::GUARDED_SET;
 use crate::{
     host::firewall::{
-        Chain, Expr, Field, Header, Hook, Kind, Layer, Meta, OverlayPort, PortMode, Rule, Set,
-        Table, Tables, Verdict,
+        Expr, Field, Header, Hook, Kind, Layer, Meta, OverlayPort, PortMode, Rule, Set, Table,
+        Tables, Verdict,
         access_overlay::ports::{
             self, ADVERTISEMENT, BLOCKED_SET, DISCOVERY_CHAIN, ETHER_TYPE_ARP, SOURCE_CHAIN,
             load_target, match_ether_type, match_icmp_v6, match_ip,
@@ -69,13 +69,11 @@ pub(super) fn render(access: &HostAccess, table: &mut Table) {
     ];
     let to_blocked = vec![jump(Meta::OutLink, BLOCKED_SET, DISCOVERY_CHAIN)];
     let between = [drop_bridged(GATEWAY_SET), to_blocked.clone()].concat();
-    table.chains.extend([
-        ("from-port".into(), chain(Kind::Filter, Hook::Prerouting, RAW, from)),
-        ("to-port".into(), chain(Kind::Filter, Hook::Forward, RAW, between)),
-        ("from-host".into(), chain(Kind::Filter, Hook::Output, RAW, to_blocked)),
-        (OTHERS_CHAIN.into(), Chain { base: None, rules: drop_impersonation() }),
-        (OTHER_TARGET_CHAIN.into(), Chain { base: None, rules: guarded }),
-    ]);
+    table.add_chain("from-port", chain(Kind::Filter, Hook::Prerouting, RAW, from));
+    table.add_chain("to-port", chain(Kind::Filter, Hook::Forward, RAW, between));
+    table.add_chain("from-host", chain(Kind::Filter, Hook::Output, RAW, to_blocked));
+    table.add_regular_chain(OTHERS_CHAIN, drop_impersonation());
+    table.add_regular_chain(OTHER_TARGET_CHAIN, guarded);
 }
 
 pub(super) fn render_addresses(access: &HostAccess, table: &mut Table) {

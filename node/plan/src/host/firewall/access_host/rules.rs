@@ -24,7 +24,7 @@ use super::ports::in_set;
 use crate::{
     access::{Domain, PRIVATE, RESERVED, Rules, Source, Target},
     host::firewall::{
-        self, Chain, Ct, Expr, Refusal, Rule, Set, Table, Verdict,
+        self, Ct, Expr, Refusal, Set, Table, Verdict,
         access_rules::{count_attempts, match_ports},
         mesh::match_direction,
         render::{FIRST, address_field, equals, family_of, match_subnet, protocol, rule, set_name},
@@ -101,10 +101,10 @@ pub(super) fn render_egress(
         );
         rules.append(&mut internet);
         lan.push(deny(Vec::new()));
-        add_chain(table, lan_chain, lan);
+        table.add_regular_chain(lan_chain, lan);
     }
     rules.push(deny(Vec::new()));
-    add_chain(table, format!("egress-{id}"), rules);
+    table.add_regular_chain(format!("egress-{id}"), rules);
     let reject = vec![
         count_attempts(),
         // A reset to the server would close the conntrack entry before the container gets its own reset.
@@ -112,7 +112,7 @@ pub(super) fn render_egress(
         vec![protocol(FIRST), equals(vec![Protocol::Tcp.number()]), Expr::Reject(Refusal::Reset)],
         vec![Expr::Reject(Refusal::Prohibited)],
     ];
-    add_chain(table, denied, reject);
+    table.add_regular_chain(denied, reject);
 }
 
 pub(super) fn render_inbound(
@@ -145,9 +145,9 @@ pub(super) fn render_inbound(
         limited = [None].into();
     }
     rules.extend(limited.into_iter().map(to_ports).map(deny));
-    add_chain(table, format!("inbound-{id}"), inbound);
-    add_chain(table, clients, rules);
-    add_chain(table, denied, vec![count_attempts(), rule(&[], Verdict::Drop)]);
+    table.add_regular_chain(format!("inbound-{id}"), inbound);
+    table.add_regular_chain(clients, rules);
+    table.add_regular_chain(denied, vec![count_attempts(), rule(&[], Verdict::Drop)]);
 }
 
 /// Matches connections without DNAT.
@@ -180,8 +180,4 @@ fn match_block(block: &IpNet, end: fn(Family) -> Ct) -> Vec<Expr> {
 
 fn match_destination(of: Family, set: &str) -> Vec<Expr> {
     in_set(Expr::Ct(Ct::Destination(of), FIRST), set)
-}
-
-fn add_chain(table: &mut Table, name: String, rules: Vec<Rule>) {
-    table.chains.insert(name, Chain { base: None, rules });
 }

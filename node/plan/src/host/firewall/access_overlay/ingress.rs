@@ -22,7 +22,7 @@ use super::{
 use crate::{
     access::{self, Group},
     host::firewall::{
-        Chain, Ct, Expr, Field, Header, LINK_NAME, Layer, Rule, Set, Table, Verdict,
+        Ct, Expr, Field, Header, LINK_NAME, Layer, Rule, Set, Table, Verdict,
         access_rules::{count_attempts, match_ports},
         render::{
             FIRST, address, address_field, ct_has, encode_link_name, equals, family, family_of,
@@ -73,10 +73,10 @@ pub(super) fn render_endpoints(access: &OverlayAccess, table: &mut Table) {
             servers.elements.insert(address(*at), allow.clone().into());
             let mut rules: Vec<Rule> = allowed.iter().filter_map(|it| allow_rule(it, of)).collect();
             rules.push(rule(&[], Verdict::Goto(denied.clone())));
-            table.chains.insert(allow, Chain { base: None, rules });
+            table.add_regular_chain(allow, rules);
         }
         let rules = vec![count_attempts(), rule(&[], Verdict::Drop)];
-        table.chains.insert(denied, Chain { base: None, rules });
+        table.add_regular_chain(denied, rules);
     }
 }
 
@@ -101,8 +101,8 @@ pub(super) fn render_chains(layer: Layer, table: &mut Table) {
             ));
         }
     }
-    table.chains.insert(DECIDE_CHAIN.into(), Chain { base: None, rules: decide });
-    table.chains.insert(UNTRACKED_CHAIN.into(), Chain { base: None, rules: untracked });
+    table.add_regular_chain(DECIDE_CHAIN, decide);
+    table.add_regular_chain(UNTRACKED_CHAIN, untracked);
 }
 
 /// Copies the kernel's members into `wanted`, except for addresses whose identity is known.

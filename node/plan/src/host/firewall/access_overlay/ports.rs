@@ -14,7 +14,7 @@ use super::{OverlayPort, PortMode, add_element};
 use crate::{
     host::{
         firewall::{
-            Chain, Expr, Field, Header, Hook, Kind, Meta, Register, Rule, Set, Table, Verdict,
+            Expr, Field, Header, Hook, Kind, Meta, Register, Rule, Set, Table, Verdict,
             render::{
                 FIRST, RAW, address, address_field, chain, equals, link, load, load_source_into,
                 match_icmp, match_link, meta_in_set, rule, set_name,
@@ -104,11 +104,11 @@ pub(in super::super) fn render_chains(own_targets: Option<Vec<Vec<Expr>>>, table
     ];
     if let Some(mut targets) = own_targets {
         from.push(rule(&[], Verdict::Goto(SOURCE_CHAIN.into())));
-        table.chains.insert(SOURCE_CHAIN.into(), Chain { base: None, rules: source_rules() });
+        table.add_regular_chain(SOURCE_CHAIN, source_rules());
         // Link-local addresses serve only neighbour discovery, so they need no owner.
         targets.push(is_link_local(Header::Transport));
         let rules = targets.into_iter().map(|it| rule(&[it], Verdict::Accept)).collect();
-        table.chains.insert(TARGET_CHAIN.into(), Chain { base: None, rules });
+        table.add_regular_chain(TARGET_CHAIN, rules);
     }
     let unguarded =
         vec![Expr::Meta(Meta::OutLink, FIRST), Expr::NotIn { set: GUARDED_SET.into(), key: FIRST }];
@@ -127,11 +127,9 @@ pub(in super::super) fn render_chains(own_targets: Option<Vec<Vec<Expr>>>, table
     let mut rules = vec![rule(&[match_ether_type(ETHER_TYPE_ARP)], Verdict::Return)];
     rules.extend(pass_discovery(&match_ip(Family::V6)));
     rules.push(rule(&[], Verdict::Drop));
-    table.chains.extend([
-        ("from-port".into(), chain(Kind::Filter, Hook::Prerouting, RAW, from)),
-        ("to-port".into(), chain(Kind::Filter, Hook::Forward, RAW, to)),
-        (DISCOVERY_CHAIN.into(), Chain { base: None, rules }),
-    ]);
+    table.add_chain("from-port", chain(Kind::Filter, Hook::Prerouting, RAW, from));
+    table.add_chain("to-port", chain(Kind::Filter, Hook::Forward, RAW, to));
+    table.add_regular_chain(DISCOVERY_CHAIN, rules);
 }
 
 fn source_rules() -> Vec<Rule> {

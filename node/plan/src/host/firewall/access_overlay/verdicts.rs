@@ -46,10 +46,8 @@ pub(super) fn render(table: &mut Table) {
         // The tunnel would route by the mark.
         vec![Expr::Immediate(vec![0; 4], FIRST), store_mark()],
     ];
-    table.chains.insert("cached".into(), chain(Kind::Filter, Hook::Forward, FILTER, cached));
-    table
-        .chains
-        .insert("uncached".into(), chain(Kind::Filter, Hook::Forward, FILTER + 1, uncached));
+    table.add_chain("cached", chain(Kind::Filter, Hook::Forward, FILTER, cached));
+    table.add_chain("uncached", chain(Kind::Filter, Hook::Forward, FILTER + 1, uncached));
 }
 
 /// Copies the kernel's epoch into `wanted`. Returns false if the kernel has no intact epoch.
