@@ -10,7 +10,7 @@ use netdb_sim::{
     world::{Disk, Options, Sabotage, Stop, Table, World},
 };
 use netnode_plan::{
-    numbers::ring::{Space, Wish},
+    numbers::ring::{Requested, Space},
     records::{EndpointRecord, Mac, NetworkId},
 };
 
@@ -190,14 +190,14 @@ fn a_number_that_is_given_twice_is_noticed() {
     let invariant = broken(|world| {
         world.found_space(0, Space::plain(64).expect("there are numbers"))?;
         world.run_for(Duration::from_secs(21))?;
-        world.take_number(1, Wish::Exact(5))?;
+        world.take_number(1, Requested::Exact(5))?;
         world.run_for(Duration::from_secs(1))?;
         world.sabotage(1, Sabotage::ForgetsGiven);
         world.stop(1, Stop::Kill)?;
         world.restart(1, Disk::Kept)?;
         // By now others see the number as free, and it may be used again.
         world.run_for(Duration::from_mins(3))?;
-        world.take_number(1, Wish::Exact(5))?;
+        world.take_number(1, Requested::Exact(5))?;
         world.run_for(Duration::from_secs(6))
     });
     assert_eq!(invariant, "one user per number");

@@ -26,7 +26,7 @@ use std::{fmt, time::Duration};
 use netdb::{ClusterId, NameError, NetDb, NodeId, ServeError, Stopped, WatchError};
 pub(crate) use netnode_plan::numbers::allocator::{Role, Source, Takeover};
 use netnode_plan::numbers::{
-    ring::{Config, Refusal, Ring, Space, Wish},
+    ring::{Config, Refusal, Requested, Ring, Space},
     spaces::SpaceId,
 };
 pub(crate) use space_name::SpaceName;
@@ -153,8 +153,12 @@ impl Ipam {
 
     /// Allocates an address, subnet or VNI, and returns its number in the space. It stays reserved for the
     /// caller until a replicated row marks it as in use.
-    pub(crate) async fn allocate(&self, id: SpaceId, wish: Wish) -> Result<u128, AllocateError> {
-        self.allocate_with(id, move |_| wish).await
+    pub(crate) async fn allocate(
+        &self,
+        id: SpaceId,
+        wanted: Requested,
+    ) -> Result<u128, AllocateError> {
+        self.allocate_with(id, move |_| wanted).await
     }
 
     /// Allocates `previous` if it is free on this node, and otherwise any number.
@@ -163,17 +167,17 @@ impl Ipam {
         id: SpaceId,
         previous: u128,
     ) -> Result<u128, AllocateError> {
-        self.allocate_with(id, move |ring| ring.wish_for_previous(previous)).await
+        self.allocate_with(id, move |ring| ring.request_for_previous(previous)).await
     }
 
     async fn allocate_with(
         &self,
         id: SpaceId,
-        wish: impl FnOnce(&Ring) -> Wish + Send + 'static,
+        wanted: impl FnOnce(&Ring) -> Requested + Send + 'static,
     ) -> Result<u128, AllocateError> {
         let (reply, response) = oneshot::channel();
         self.send(move |task| {
-            task.take(id, task.allocator.ring(id).map_or(Wish::Any, wish), reply);
+            task.take(id, task.allocator.ring(id).map_or(Requested::Any, wanted), reply);
         })
         .await?;
         // Pending requests are dropped when their space is closed or the node stops.
@@ -183,8 +187,12 @@ impl Ipam {
     }
 
     /// Whether [`Self::allocate`] may have to wait for a host that is restarting or suspected.
-    pub(crate) async fn awaits_holder(&self, id: SpaceId, wish: Wish) -> Result<bool, Stopped> {
-        self.ask(move |task| task.allocator.ring(id).is_some_and(|ring| ring.awaits_holder(wish)))
+    pub(crate) async fn awaits_holder(
+        &self,
+        id: SpaceId,
+        wanted: Requested,
+    ) -> Result<bool, Stopped> {
+        self.ask(move |task| task.allocator.ring(id).is_some_and(|ring| ring.awaits_holder(wanted)))
             .await
     }
 
@@ -260,7 +268,7 @@ mod tests {
         // No node has created the space, so the request stays pending.
         ipam.open(id, &"the VNIs", space, Role::Member).await.unwrap();
         let (taken, closed) =
-            tokio::join!(ipam.allocate(id, Wish::Exact(2)), ipam.close(id, false));
+            tokio::join!(ipam.allocate(id, Requested::Exact(2)), ipam.close(id, false));
         assert_eq!((taken, closed), (Err(AllocateError::Removed), Ok(())));
         db.stop(netdb::Farewell::ShuttingDown).await.unwrap();
     }
@@ -281,7 +289,7 @@ mod tests {
         let users = usage[0].as_ref().map(|usage| usage.users.clone());
         assert_eq!(users, Some(BTreeMap::from([(NodeId([4; 16]), 2), (NodeId([7; 16]), 1)])));
         // The first number is quarantined.
-        assert_eq!(ipam.allocate(id, Wish::Any).await, Ok(5));
+        assert_eq!(ipam.allocate(id, Requested::Any).await, Ok(5));
         db.stop(netdb::Farewell::ShuttingDown).await.unwrap();
     }
 }

@@ -17,7 +17,7 @@ use netnode_api::doctor::Cause;
 use netnode_plan::{
     numbers::{
         allocator::{Allocator, BORROWED, INHERITED, Output, RANGES, ROSTER_PERIOD, Role},
-        ring::{Config, Space, Time, Wish},
+        ring::{Config, Requested, Space, Time},
         spaces::SpaceId,
         usage::percent,
     },
@@ -298,8 +298,8 @@ impl Task {
         self.allocator.close(id, erase);
     }
 
-    pub(super) fn take(&mut self, id: SpaceId, wish: Wish, taker: AllocationReply) {
-        if let Err(taker) = self.allocator.take(self.now(), id, wish, taker) {
+    pub(super) fn take(&mut self, id: SpaceId, wanted: Requested, taker: AllocationReply) {
+        if let Err(taker) = self.allocator.take(self.now(), id, wanted, taker) {
             // The caller may have been cancelled.
             let _ = taker.send(Err(AllocateError::UnknownSpace));
         }

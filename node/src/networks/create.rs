@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use netdb::{Name, Stopped, WriteError};
 use netnode_plan::{
     numbers::{
-        ring::{SpaceError, Wish},
+        ring::{Requested, SpaceError},
         spaces::{self, NoRoom, SpaceId},
     },
     records::{self, Driver, Feature, INGRESS, NetworkId, NetworkRecord, Pool, Subnet},
@@ -276,10 +276,10 @@ impl Networks {
         for step in steps.take_while(|step| *step < choices.len() && Instant::now() < deadline) {
             let choice = choices.iter().cycle().nth(next + step).copied()?;
             // Another choice is as good, so the request need not wait for a host that is restarting.
-            if self.ipam.awaits_holder(space, Wish::Exact(choice)).await.ok()? {
+            if self.ipam.awaits_holder(space, Requested::Exact(choice)).await.ok()? {
                 continue;
             }
-            if let Ok(given) = self.ipam.allocate(space, Wish::Exact(choice)).await {
+            if let Ok(given) = self.ipam.allocate(space, Requested::Exact(choice)).await {
                 return Some(given);
             }
         }
@@ -292,7 +292,7 @@ impl Networks {
         space: SpaceId,
         reserved: &mut Reservations,
     ) -> Result<u128, CreateError> {
-        let number = self.ipam.allocate(space, Wish::Any).await;
+        let number = self.ipam.allocate(space, Requested::Any).await;
         let number = number.map_err(|why| allocation_error(of, why))?;
         reserved.numbers.push((space, number));
         Ok(number)

@@ -2,7 +2,7 @@
 
 use netnode_plan::{
     host::mesh,
-    numbers::{ring::Wish, spaces::SpaceId},
+    numbers::{ring::Requested, spaces::SpaceId},
     records::{self, INGRESS, NetworkId},
     tables::catalog::Listed,
 };
@@ -36,7 +36,7 @@ impl Networks {
 
     /// Allocates a new VNI for a network. Returns `None` if the network no longer needs one.
     pub(crate) async fn replace_vni(&self, id: NetworkId) -> Result<Option<u32>, CreateError> {
-        let taken = self.ipam.allocate(SpaceId::Vni, Wish::Any).await;
+        let taken = self.ipam.allocate(SpaceId::Vni, Requested::Any).await;
         let number =
             taken.map_err(|why| CreateError::Allocation { of: Box::new(SpaceName::Vni), why })?;
         let written = self.write_vni(id, u32::try_from(number).ok()).await;

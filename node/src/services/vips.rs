@@ -6,7 +6,7 @@ use std::{net::IpAddr, time::Duration};
 use netdb::Stopped;
 use netnode_plan::{
     numbers::{
-        ring::{Refusal, Wish},
+        ring::{Refusal, Requested},
         spaces::SpaceId,
     },
     records::{EndpointRecord, NetworkId, NetworkRecord, ServiceId, address_in, number_in},
@@ -130,7 +130,7 @@ impl Services {
             let space = SpaceId::Subnet(network, index);
             let requested = requested
                 .and_then(|requested| number_in(&prefix, requested))
-                .map_or(Wish::Any, Wish::Exact);
+                .map_or(Requested::Any, Requested::Exact);
             let waits = self.networks.ipam().awaits_holder(space, requested).await?;
             if waits { &mut waiting } else { &mut ready }.push((space, prefix, requested));
         }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use netnode_plan::numbers::ring::{Space, Wish};
+use netnode_plan::numbers::ring::{Requested, Space};
 
 use super::Scenario;
 use crate::{
@@ -102,11 +102,11 @@ fn recover(world: &mut World, loss: u32) -> Outcome {
 
 fn step(world: &mut World, host: usize) -> Outcome {
     match world.draws.below(100) {
-        0..50 => world.take_number(host, Wish::Any),
+        0..50 => world.take_number(host, Requested::Any),
         50..56 => {
             let size = world.numbers.as_ref().map_or(1, |numbers| numbers.space().size());
             let n = world.draws.below(u64::try_from(size).unwrap_or(u64::MAX));
-            world.take_number(host, Wish::Exact(n.into()))
+            world.take_number(host, Requested::Exact(n.into()))
         }
         56..80 => world.release_number(host).map(drop),
         80..84 if world.is_running(host) && world.running().len() > 2 => {
@@ -152,7 +152,7 @@ fn run_full(world: &mut World) -> Outcome {
         let most = hosts / 2 + 1;
         let among = if world.draws.chance(MILLION / 2) { most } else { hosts };
         let host = world.draws.index(among);
-        world.take_number(host, Wish::Any)?;
+        world.take_number(host, Requested::Any)?;
         world.run_for_between(0, 20_000)?;
     }
     world.settle(SETTLE_TIMEOUT)?;
@@ -161,7 +161,7 @@ fn run_full(world: &mut World) -> Outcome {
     for _ in 0..300 {
         let host = world.draws.index(hosts);
         if world.draws.chance(MILLION / 2) {
-            world.take_number(host, Wish::Any)?;
+            world.take_number(host, Requested::Any)?;
         } else {
             world.release_number(host)?;
         }
@@ -173,7 +173,7 @@ fn run_full(world: &mut World) -> Outcome {
     world.run_for(Duration::from_mins(6))?;
     let left = dynamic - used(world);
     for n in 0..left + hosts {
-        world.take_number(n % hosts, Wish::Any)?;
+        world.take_number(n % hosts, Requested::Any)?;
         world.run_for(Duration::from_secs(6))?;
     }
     if used(world) != dynamic {
@@ -220,7 +220,7 @@ fn fill(world: &mut World, called: &'static str, pace_us: u64) -> Outcome {
         }
         let among = if world.draws.chance(MILLION / 2) { hosts / 2 + 1 } else { hosts };
         let host = world.draws.index(among);
-        world.take_number(host, Wish::Any)?;
+        world.take_number(host, Requested::Any)?;
         // The last free addresses are scattered over many nodes, and released ones are not free at
         // once.
         let scarce = used(world) >= wanted * 9 / 10;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use netnode_plan::numbers::ring::Wish;
+use netnode_plan::numbers::ring::Requested;
 
 use super::{Scenario, addresses, untuned};
 use crate::{
@@ -70,7 +70,7 @@ fn run_roomy(world: &mut World) -> Outcome {
     world.partition(&[vec![away]]);
     world.restart(away, Disk::Kept)?;
     for _ in 0..10 {
-        world.take_number(away, Wish::Any)?;
+        world.take_number(away, Requested::Any)?;
     }
     world.run_for(Duration::from_secs(10))?;
     let used = world.host(away).map_or(0, |host| host.given.len());
@@ -79,7 +79,7 @@ fn run_roomy(world: &mut World) -> Outcome {
     }
     // Enough allocations to wrap around to the first address.
     for host in world.running().into_iter().filter(|host| *host != away).cycle().take(400) {
-        world.take_number(host, Wish::Any)?;
+        world.take_number(host, Requested::Any)?;
         world.run_for(Duration::from_secs(2))?;
         if world.numbers.as_ref().is_some_and(|numbers| numbers.duplicates() > 0) {
             return Err(world.broken(NAME, format!("n{host} allocated an address of n{away}")));
@@ -104,7 +104,7 @@ fn churn(world: &mut World, span: Duration, pace_ms: u64) -> Outcome {
     while world.now() < end {
         let host = world.draws.index(world.hosts().len());
         if world.draws.chance(MILLION * 2 / 3) {
-            world.take_number(host, Wish::Any)?;
+            world.take_number(host, Requested::Any)?;
         } else {
             world.release_number(host)?;
         }
@@ -133,7 +133,7 @@ fn take_over(world: &mut World, away: &[usize]) -> Outcome {
     }
     churn(world, Duration::from_secs(50), 1_000)?;
     for host in there.iter().cycle().take(60) {
-        world.take_number(*host, Wish::Any)?;
+        world.take_number(*host, Requested::Any)?;
         world.run_for_between(0, 100_000)?;
     }
     Ok(())
@@ -166,7 +166,7 @@ fn keep_allocating(world: &mut World, hosts: &[usize], span: Duration) -> Outcom
     let end = world.now() + span;
     while world.now() < end {
         for host in hosts {
-            world.take_number(*host, Wish::Any)?;
+            world.take_number(*host, Requested::Any)?;
         }
         world.run_for_between(0, 400_000)?;
     }

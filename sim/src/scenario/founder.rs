@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use netnode_plan::numbers::ring::{Space, Wish};
+use netnode_plan::numbers::ring::{Requested, Space};
 
 use super::{Scenario, untuned};
 use crate::{
@@ -50,7 +50,7 @@ fn run(world: &mut World) -> Outcome {
         for _ in 0..world.draws.index(8) {
             let running = world.running();
             let host = running.get(world.draws.index(running.len())).copied().unwrap_or(0);
-            world.take_number(host, Wish::Any)?;
+            world.take_number(host, Requested::Any)?;
             world.run_for_between(0, 2_000_000)?;
             world.refused_in_vain()?;
         }

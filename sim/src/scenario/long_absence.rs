@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use netnode_plan::numbers::ring::Wish;
+use netnode_plan::numbers::ring::Requested;
 
 use super::{Scenario, addresses};
 use crate::{
@@ -81,7 +81,7 @@ fn run_minority(world: &mut World) -> Outcome {
 fn run_moved_address(world: &mut World) -> Outcome {
     addresses::start(world, ADDRESSES_PER_HOST)?;
     for (old, new, is_down) in [(0, 1, false), (2, 3, true)] {
-        world.take_number(old, Wish::Any)?;
+        world.take_number(old, Requested::Any)?;
         world.run_for(Duration::from_secs(6))?;
         let given = world.host(old).and_then(|host| host.given.first().copied());
         let n = given.ok_or_else(|| world.broken("share", format!("n{old} got no address")))?;
@@ -117,7 +117,7 @@ fn restart_all(world: &mut World, hosts: &[usize]) -> Outcome {
 fn exhaust_addresses(world: &mut World, hosts: &[usize]) -> Outcome<usize> {
     let asks = usize::try_from(ADDRESSES_PER_HOST).unwrap_or(0) * world.hosts().len() * 2;
     for host in hosts.iter().cycle().take(asks) {
-        world.take_number(*host, Wish::Any)?;
+        world.take_number(*host, Requested::Any)?;
         world.run_for(Duration::from_millis(500))?;
     }
     world.run_for(Duration::from_secs(6))?;

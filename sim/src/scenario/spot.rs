@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use netdb_core::{node::CLUSTER_NETWORK, records::SEALED_KEYS, view::Filter};
-use netnode_plan::numbers::ring::{Ring, Space, Wish};
+use netnode_plan::numbers::ring::{Requested, Ring, Space};
 
 use super::Scenario;
 use crate::{
@@ -102,7 +102,7 @@ fn replace_instances(world: &mut World) -> Outcome {
         for host in spots.clone() {
             let is_ready = world.host(host).and_then(|h| h.ring()).is_some_and(Ring::is_synced);
             if is_ready && lacks(world, host) {
-                world.take_number(host, Wish::Any)?;
+                world.take_number(host, Requested::Any)?;
             }
         }
     }

@@ -18,7 +18,7 @@ use netnode_plan::{
             Allocator, BORROWED, INHERITED, Output, RANGES, ROSTER_PERIOD, Role, Source, Ticket,
             question_in,
         },
-        ring::{Ask, Config, Heir, Refusal, Ring, Space, Wish},
+        ring::{Ask, Config, Heir, Refusal, Requested, Ring, Space},
         spaces::SpaceId,
         used::{Changes, UsedNumbers},
     },
@@ -42,8 +42,8 @@ const MOVE_DELAY: std::time::Duration = std::time::Duration::from_secs(3);
 #[derive(Debug)]
 pub(crate) struct Ipam {
     me: NodeId,
-    /// Tags each peer request with (sender, request ID), and each allocation with (virtual time, `Wish`).
-    allocator: Allocator<(NodeId, u64), (Time, Wish)>,
+    /// Tags each peer request with (sender, request ID), and each allocation with (virtual time, `Requested`).
+    allocator: Allocator<(NodeId, u64), (Time, Requested)>,
     watch: WatchId,
     /// Pending requests to other nodes, by request ID.
     pending_requests: BTreeMap<u64, Ticket>,
@@ -146,10 +146,10 @@ impl World {
     }
 
     /// Requests a number on a host, if the host is running.
-    pub fn take_number(&mut self, host: usize, wish: Wish) -> Outcome {
+    pub fn take_number(&mut self, host: usize, wanted: Requested) -> Outcome {
         let since = self.now();
         self.with_ipam(host, |ipam, _, now| {
-            ipam.allocator.take(now.mono, SPACE, wish, (since, wish))
+            ipam.allocator.take(now.mono, SPACE, wanted, (since, wanted))
         });
         self.drain(host)
     }
@@ -316,7 +316,7 @@ impl World {
     fn check_allocation(
         &mut self,
         host: usize,
-        (since, wish): (Time, Wish),
+        (since, wanted): (Time, Requested),
         end: &Result<u128, Refusal>,
     ) -> Outcome {
         let now = self.now();
@@ -344,7 +344,7 @@ impl World {
             Ok(n) => numbers.record_allocation(host, *n, ring.is_synced()),
             Err(Refusal::Full(_)) => numbers.check_exhausted(since),
             Err(Refusal::Leaving | Refusal::Busy) => Ok(()),
-            Err(_) if wish == Wish::Any => numbers.check_refusal(me, ring),
+            Err(_) if wanted == Requested::Any => numbers.check_refusal(me, ring),
             Err(_) => Ok(()),
         };
         verdict.map_err(|what| self.broken(crate::check::numbers::NAME, format!("n{host}: {what}")))

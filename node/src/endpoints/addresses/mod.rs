@@ -179,9 +179,9 @@ impl Addresses {
             };
             let space = SpaceId::Subnet(network, index);
             let result = match (number, previous) {
-                (Some(number), _) => ipam.allocate(space, ring::Wish::Exact(number)).await,
+                (Some(number), _) => ipam.allocate(space, ring::Requested::Exact(number)).await,
                 (None, Some(previous)) => ipam.allocate_preferring(space, previous).await,
-                (None, None) => ipam.allocate(space, ring::Wish::Any).await,
+                (None, None) => ipam.allocate(space, ring::Requested::Any).await,
             };
             if let (Some(address), Err(why)) = (requested, &result)
                 && let Some(message) = self.describe_user(network, address, why).await?

@@ -6,7 +6,7 @@ use netdb_gossip_core::{identity::NodeId, time::Time};
 
 use super::{Allocator, Output, Role, Source, Ticket, open::OpenSpace};
 use crate::numbers::{
-    ring::{self, Ring, Space, Wish},
+    ring::{self, Requested, Ring, Space},
     spaces::SpaceId,
 };
 
@@ -67,9 +67,9 @@ impl<Q, T> Allocator<Q, T> {
     ///
     /// # Errors
     /// The space is not open.
-    pub fn take(&mut self, now: Time, id: SpaceId, wish: Wish, taker: T) -> Result<(), T> {
+    pub fn take(&mut self, now: Time, id: SpaceId, wanted: Requested, taker: T) -> Result<(), T> {
         let Some(open) = self.spaces.get_mut(&id) else { return Err(taker) };
-        let request = open.ring.take(now, wish);
+        let request = open.ring.take(now, wanted);
         open.requesters.insert(request, taker);
         self.drain(now, id);
         Ok(())

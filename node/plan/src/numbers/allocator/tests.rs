@@ -10,7 +10,7 @@ use netdb_core::{
 use netdb_gossip_core::identity::{Generation, Name};
 
 use super::*;
-use crate::numbers::ring::{Ask, Space, State, Wish};
+use crate::numbers::ring::{Ask, Requested, Space, State};
 
 const ME: NodeId = NodeId([1; 16]);
 const OTHER: NodeId = NodeId([2; 16]);
@@ -78,8 +78,8 @@ impl Host {
         others
     }
 
-    fn take(&mut self, wish: Wish) -> Option<u128> {
-        self.allocator.take(self.now, ID, wish, 0).unwrap();
+    fn take(&mut self, wanted: Requested) -> Option<u128> {
+        self.allocator.take(self.now, ID, wanted, 0).unwrap();
         self.drain().into_iter().find_map(|output| match output {
             Output::Given { number, .. } => Some(number),
             _ => None,
@@ -92,7 +92,7 @@ fn a_space_is_founded_once_its_table_may_be_relied_on() {
     let mut host = Host::new();
     assert!(host.allocator.open(host.now, ID, "VNIs".into(), space(8), Role::Founder));
     assert!(!host.allocator.open(host.now, ID, "VNIs".into(), space(8), Role::Founder));
-    assert_eq!(host.take(Wish::Any), None);
+    assert_eq!(host.take(Requested::Any), None);
     host.sync(false);
     assert!(host.drain().is_empty() && host.table.is_empty());
     host.sync(true);
@@ -112,7 +112,7 @@ fn what_another_node_founded_is_read_before_this_one_gives() {
     host.table.extend([held_by(OTHER, 8)]);
     host.sync(true);
     assert!(host.drain().is_empty());
-    assert_eq!(host.take(Wish::Any), None);
+    assert_eq!(host.take(Requested::Any), None);
     assert_eq!(
         host.allocator.ring(ID).unwrap().usage().holders.keys().collect::<Vec<_>>(),
         [&OTHER]
@@ -129,7 +129,7 @@ fn a_space_that_is_closed_takes_along_what_waits_for_it() {
     host.allocator.open(host.now, ID, "VNIs".into(), space(8), Role::Member);
     host.sync(true);
     host.drain();
-    host.allocator.take(host.now, ID, Wish::Any, 7).unwrap();
+    host.allocator.take(host.now, ID, Requested::Any, 7).unwrap();
     let outputs = host.drain();
     let [Output::Ask { ask, to: OTHER, ref question }] = outputs[..] else { panic!("{outputs:?}") };
     let (about, question) = question_in(question).unwrap();
@@ -138,7 +138,7 @@ fn a_space_that_is_closed_takes_along_what_waits_for_it() {
     host.drain();
     assert!(host.table.is_empty(), "its rows are erased");
     host.allocator.handle_ranges(host.now, []);
-    assert_eq!(host.allocator.take(host.now, ID, Wish::Any, 7), Err(7));
+    assert_eq!(host.allocator.take(host.now, ID, Requested::Any, 7), Err(7));
     // A late response must not reach the reopened space.
     host.allocator.open(host.now, ID, "VNIs".into(), space(8), Role::Founder);
     host.allocator.handle_answer(host.now, ask, None);
@@ -151,9 +151,9 @@ fn a_space_of_this_host_alone_is_never_written_down() {
     host.allocator.keep(host.now, ID, vec![0]);
     host.allocator.open(host.now, ID, "VNIs".into(), space(4), Role::Owner);
     host.allocator.keep(host.now, ID, vec![1]);
-    assert_eq!(host.take(Wish::Any), Some(2));
+    assert_eq!(host.take(Requested::Any), Some(2));
     assert!(host.table.is_empty());
-    host.allocator.take(host.now, ID, Wish::Any, 7).unwrap();
+    host.allocator.take(host.now, ID, Requested::Any, 7).unwrap();
     let outputs = host.drain();
     let [Output::Given { taker: 7, number: 3, .. }, Output::Warn { used: 4, size: 4, .. }] =
         outputs[..]
@@ -161,7 +161,7 @@ fn a_space_of_this_host_alone_is_never_written_down() {
         panic!("{outputs:?}")
     };
     host.allocator.release(host.now, ID, 3);
-    assert_eq!(host.take(Wish::Any), None, "it rests");
+    assert_eq!(host.take(Requested::Any), None, "it rests");
     host.now += Duration::from_mins(2);
     while host.allocator.poll_timeout() <= host.now {
         host.allocator.handle_timeout(host.now);

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 /// The number that a caller asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wish {
+pub enum Requested {
     /// Any number in the window: the lowest free number or, for addresses, the least recently used.
     Any,
     /// A specific number, which may be outside the window.

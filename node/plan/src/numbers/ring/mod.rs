@@ -79,7 +79,7 @@ use self::{
 };
 pub use self::{
     grant::MAX_ROWS,
-    io::{Figures, Output, Refusal, Report, Share, TakeoverError, Usage, Wish},
+    io::{Figures, Output, Refusal, Report, Requested, Share, TakeoverError, Usage},
     message::{Ask, Reply},
     peers::Peers,
     requests::MAX_WAITING,
@@ -132,9 +132,9 @@ impl Ring {
             ledger: Ledger::new(me, space, config.rest, rows),
             members: Members::new(me),
             outbox: Outbox::default(),
-            requests: Requests::new(config.patience),
+            requests: Requests::new(config.request_timeout),
             order: AllocationOrder::default(),
-            search: Search::new(now, config.patience),
+            search: Search::new(now, config.request_timeout),
             grants: Grants::default(),
             incoming: Incoming::default(),
             takeover: Takeover::new(config.settle),
@@ -150,11 +150,11 @@ impl Ring {
         }
     }
 
-    /// Requests a number and returns the request's ID. The result is an output, within [`Config::patience`].
-    pub fn take(&mut self, now: Time, wish: Wish) -> u64 {
+    /// Requests a number and returns the request's ID. The result is an output, within [`Config::request_timeout`].
+    pub fn take(&mut self, now: Time, wanted: Requested) -> u64 {
         let request = self.outbox.next_id();
         self.ledger.expire_number_quarantine(now);
-        match self.requests.enqueue(now, request, wish, &self.ledger) {
+        match self.requests.enqueue(now, request, wanted, &self.ledger) {
             Ok(()) => self.advance_and_search(now),
             Err(why) => self.outbox.push(Output::Refused { request, why }),
         }

@@ -5,7 +5,9 @@ use core::ops::Range;
 
 use netdb_gossip_core::identity::NodeId;
 
-use super::{Figures, Inherited, Report, Ring, Row, State, TakeoverError, Usage, Wish, takeover};
+use super::{
+    Figures, Inherited, Report, Requested, Ring, Row, State, TakeoverError, Usage, takeover,
+};
 
 impl Ring {
     /// Whether this node's rows are recent enough for it to change ranges.
@@ -54,20 +56,22 @@ impl Ring {
 
     /// The request for a container whose previous address was `n`: that address if this node can allocate it now,
     /// and otherwise any address.
-    pub fn wish_for_previous(&self, n: u128) -> Wish {
+    pub fn request_for_previous(&self, n: u128) -> Requested {
         let is_free = self.ledger.can_allocate_dynamically(n)
             && self.ledger.user_of(n).is_none()
             && !self.ledger.space().reserved().contains(&n);
-        if is_free { Wish::Exact(n) } else { Wish::Any }
+        if is_free { Requested::Exact(n) } else { Requested::Any }
     }
 
     /// Whether a request may have to wait for a holder that is restarting or suspected. A caller that has a choice can try
     /// another number or space first.
-    pub fn awaits_holder(&self, wish: Wish) -> bool {
+    pub fn awaits_holder(&self, wanted: Requested) -> bool {
         let returning = self.members.returning();
-        match wish {
-            Wish::Exact(n) => self.holder_of(n).is_some_and(|holder| returning.contains(&holder)),
-            Wish::Any => {
+        match wanted {
+            Requested::Exact(n) => {
+                self.holder_of(n).is_some_and(|holder| returning.contains(&holder))
+            }
+            Requested::Any => {
                 returning.iter().any(|holder| self.ledger.find_unused_held_by(*holder).is_some())
                     && self.free() == 0
             }

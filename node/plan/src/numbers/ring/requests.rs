@@ -7,7 +7,7 @@ use core::time::Duration;
 use netdb_gossip_core::{identity::NodeId, time::Time};
 
 use super::{
-    Ask, Output, Refusal, Reply, State, TICK_INTERVAL, Wish,
+    Ask, Output, Refusal, Reply, Requested, State, TICK_INTERVAL,
     ledger::Ledger,
     members::Members,
     outbox::{Outbox, Purpose},
@@ -18,7 +18,7 @@ pub const MAX_WAITING: usize = 1024;
 
 #[derive(Clone, Copy, Debug)]
 struct Request {
-    wish: Wish,
+    wanted: Requested,
     deadline: Time,
     /// When to ask the holder of a specific number next. `None` while a response is outstanding.
     next_request_at: Option<Time>,
@@ -42,25 +42,28 @@ impl Requests {
 
     /// The IDs of the requests that accept any number.
     pub(super) fn dynamic(&self) -> impl Iterator<Item = u64> {
-        self.pending.iter().filter(|(_, request)| request.wish == Wish::Any).map(|(id, _)| *id)
+        self.pending
+            .iter()
+            .filter(|(_, request)| request.wanted == Requested::Any)
+            .map(|(id, _)| *id)
     }
 
     pub(super) fn enqueue(
         &mut self,
         now: Time,
         id: u64,
-        wish: Wish,
+        wanted: Requested,
         ledger: &Ledger,
     ) -> Result<(), Refusal> {
         if ledger.mode.leaving {
             return Err(Refusal::Leaving);
         }
-        check_satisfiable(wish, ledger)?;
+        check_satisfiable(wanted, ledger)?;
         if self.pending.len() >= MAX_WAITING {
             return Err(Refusal::Busy);
         }
-        self.pending
-            .insert(id, Request { wish, deadline: now + self.timeout, next_request_at: Some(now) });
+        let deadline = now + self.timeout;
+        self.pending.insert(id, Request { wanted, deadline, next_request_at: Some(now) });
         Ok(())
     }
 
@@ -75,18 +78,18 @@ impl Requests {
             return false;
         }
         let mut exhausted = false;
-        self.pending.retain(|&request, &mut Request { wish, .. }| {
-            if let Err(why) = check_satisfiable(wish, ledger) {
+        self.pending.retain(|&request, &mut Request { wanted, .. }| {
+            if let Err(why) = check_satisfiable(wanted, ledger) {
                 outbox.push(Output::Refused { request, why });
                 return false;
             }
-            let found = match wish {
-                Wish::Any if exhausted => None,
-                Wish::Any => next_free(ledger),
-                Wish::Exact(n) => Some(n).filter(|n| ledger.can_allocate(*n)),
+            let found = match wanted {
+                Requested::Any if exhausted => None,
+                Requested::Any => next_free(ledger),
+                Requested::Exact(n) => Some(n).filter(|n| ledger.can_allocate(*n)),
             };
             let Some(number) = found else {
-                exhausted |= wish == Wish::Any;
+                exhausted |= wanted == Requested::Any;
                 return true;
             };
             ledger.allocate(number);
@@ -125,7 +128,7 @@ impl Requests {
         outbox: &mut Outbox,
     ) {
         self.pending.retain(|&id, request| {
-            if let Wish::Exact(n) = request.wish
+            if let Requested::Exact(n) = request.wanted
                 && request.next_request_at.is_some_and(|at| at <= now)
                 && let Some((_, row)) = ledger.ranges().containing(n)
                 && row.holder != ledger.me()
@@ -173,10 +176,10 @@ impl Requests {
         outbox: &mut Outbox,
     ) {
         for (id, request) in self.pending.extract_if(.., |_, request| request.deadline <= now) {
-            let why = match request.wish {
+            let why = match request.wanted {
                 _ if !ledger.mode.allocates => Refusal::NotSynced,
-                Wish::Any => why_none_free(),
-                Wish::Exact(n) => match ledger.ranges().containing(n) {
+                Requested::Any => why_none_free(),
+                Requested::Exact(n) => match ledger.ranges().containing(n) {
                     Some((_, row)) if row.holder == ledger.me() => {
                         Refusal::Unsettled(ledger.figures())
                     }
@@ -200,7 +203,9 @@ impl Requests {
     }
 
     pub(super) fn refuse_dynamic(&mut self, why: &Refusal, outbox: &mut Outbox) {
-        for (request, _) in self.pending.extract_if(.., |_, request| request.wish == Wish::Any) {
+        for (request, _) in
+            self.pending.extract_if(.., |_, request| request.wanted == Requested::Any)
+        {
             outbox.push(Output::Refused { request, why: why.clone() });
         }
     }
@@ -212,8 +217,8 @@ impl Requests {
 }
 
 /// Fails if no node could satisfy the request.
-fn check_satisfiable(wish: Wish, ledger: &Ledger) -> Result<(), Refusal> {
-    let Wish::Exact(n) = wish else { return Ok(()) };
+fn check_satisfiable(wanted: Requested, ledger: &Ledger) -> Result<(), Refusal> {
+    let Requested::Exact(n) = wanted else { return Ok(()) };
     if n >= ledger.space().size() {
         return Err(Refusal::OutOfRange(ledger.space().size()));
     }

@@ -125,7 +125,7 @@ pub struct Config {
     /// h.
     pub rest: Duration,
     /// How long a request waits for other nodes before it is refused. 100 ms to 1 min.
-    pub patience: Duration,
+    pub request_timeout: Duration,
     /// How long the membership and a row must be stable before a successor takes over the range. Must exceed
     /// the time to detect a partition. 1 s to 10 min.
     pub settle: Duration,
@@ -135,7 +135,7 @@ impl Default for Config {
     fn default() -> Self {
         Self {
             rest: DEFAULT_REST,
-            patience: Duration::from_secs(5),
+            request_timeout: Duration::from_secs(5),
             settle: Duration::from_secs(30),
         }
     }

@@ -25,35 +25,35 @@ fn numbers_come_in_order_and_rest_when_given_back() {
     let reserved = [0, base, base + 1, base + 2, base + 255, 65_535];
     let macnet = Space::new(65_536, base..base + 256, reserved).unwrap();
     let mut net = Net::new(1, &macnet);
-    assert_eq!(net.take(0, Wish::Any), Ok(base + 3));
-    assert_eq!(net.take(0, Wish::Any), Ok(base + 4));
+    assert_eq!(net.take(0, Requested::Any), Ok(base + 3));
+    assert_eq!(net.take(0, Requested::Any), Ok(base + 4));
     net.release(0, base + 3);
-    assert_eq!(net.take(0, Wish::Any), Ok(base + 5));
+    assert_eq!(net.take(0, Requested::Any), Ok(base + 5));
     net.run(Duration::from_secs(61));
-    assert_eq!(net.take(0, Wish::Any), Ok(base + 3));
+    assert_eq!(net.take(0, Requested::Any), Ok(base + 3));
     // An explicit request may use the whole subnet, and ignores the quarantine.
-    assert_eq!(net.take(0, Wish::Exact(7)), Ok(7));
+    assert_eq!(net.take(0, Requested::Exact(7)), Ok(7));
     net.release(0, 7);
-    assert_eq!(net.take(0, Wish::Exact(7)), Ok(7));
-    assert_eq!(net.take(0, Wish::Exact(7)), Err(Refusal::Taken(node(0))));
-    assert_eq!(net.take(0, Wish::Exact(base + 1)), Err(Refusal::Reserved));
-    assert_eq!(net.take(0, Wish::Exact(65_536)), Err(Refusal::OutOfRange(65_536)));
+    assert_eq!(net.take(0, Requested::Exact(7)), Ok(7));
+    assert_eq!(net.take(0, Requested::Exact(7)), Err(Refusal::Taken(node(0))));
+    assert_eq!(net.take(0, Requested::Exact(base + 1)), Err(Refusal::Reserved));
+    assert_eq!(net.take(0, Requested::Exact(65_536)), Err(Refusal::OutOfRange(65_536)));
 }
 
 #[test]
 fn a_share_comes_in_one_round_trip_and_is_halved_at_most() {
     let mut net = Net::new(3, &space(100));
-    assert_eq!(net.take(0, Wish::Any), Ok(0));
-    assert_eq!(net.take(1, Wish::Any), Ok(67), "a third of it, from the end");
-    assert_eq!(net.take(2, Wish::Any), Ok(34));
+    assert_eq!(net.take(0, Requested::Any), Ok(0));
+    assert_eq!(net.take(1, Requested::Any), Ok(67), "a third of it, from the end");
+    assert_eq!(net.take(2, Requested::Any), Ok(34));
     assert_eq!(net.asks, 2);
     assert_eq!(net.ring(0).rows().count(), 3);
     net.assert_converged();
     // The holder no longer allocates the promised numbers.
     for n in 1..34 {
-        assert_eq!(net.take(0, Wish::Any), Ok(n));
+        assert_eq!(net.take(0, Requested::Any), Ok(n));
     }
-    let more = net.take(0, Wish::Any);
+    let more = net.take(0, Requested::Any);
     assert!([Ok(51), Ok(84)].contains(&more), "half of what is left to another: {more:?}");
 }
 
@@ -61,10 +61,10 @@ fn a_share_comes_in_one_round_trip_and_is_halved_at_most() {
 fn a_number_that_another_holds_is_handed_over_or_refused() {
     let mut net = Net::new(2, &space(1 << 64));
     net.prefetches = true;
-    assert_eq!(net.take(1, Wish::Exact(500)), Ok(500));
-    assert_eq!(net.take(0, Wish::Exact(500)), Err(Refusal::Taken(node(1))));
-    assert_eq!(net.take(0, Wish::Any), Ok(0));
-    assert_eq!(net.take(1, Wish::Exact(0)), Err(Refusal::Taken(node(0))));
+    assert_eq!(net.take(1, Requested::Exact(500)), Ok(500));
+    assert_eq!(net.take(0, Requested::Exact(500)), Err(Refusal::Taken(node(1))));
+    assert_eq!(net.take(0, Requested::Any), Ok(0));
+    assert_eq!(net.take(1, Requested::Exact(0)), Err(Refusal::Taken(node(0))));
     assert_eq!(net.ring(1).rows().count(), 3);
     net.assert_converged();
     // The idle range is returned, which leaves each node with one range.
@@ -78,37 +78,37 @@ fn a_number_that_another_holds_is_handed_over_or_refused() {
 fn a_full_space_says_so_and_a_silent_holder_too() {
     let mut net = Net::new(3, &space(8));
     for _ in 0..8 {
-        net.take(1, Wish::Any).unwrap();
+        net.take(1, Requested::Any).unwrap();
     }
-    let Err(Refusal::Full(figures)) = net.take(2, Wish::Any) else { panic!("not full") };
+    let Err(Refusal::Full(figures)) = net.take(2, Requested::Any) else { panic!("not full") };
     assert_eq!((figures.size, figures.used), (8, 8));
     net.release(1, 3);
-    assert!(matches!(net.take(2, Wish::Any), Err(Refusal::Unsettled(_))), "it rests");
+    assert!(matches!(net.take(2, Requested::Any), Err(Refusal::Unsettled(_))), "it rests");
     net.run(Duration::from_mins(1));
-    assert_eq!(net.take(2, Wish::Any), Ok(3));
+    assert_eq!(net.take(2, Requested::Any), Ok(3));
     net.release(1, 4);
     net.run(Duration::from_mins(1));
     net.cut(1, true);
-    let refusal = net.take(2, Wish::Any).unwrap_err();
+    let refusal = net.take(2, Requested::Any).unwrap_err();
     assert!(matches!(refusal, Refusal::Silent { .. }), "{refusal}");
-    assert_eq!(net.take(2, Wish::Exact(4)), Err(Refusal::HolderSilent(node(1))));
-    assert_eq!(net.take(1, Wish::Any), Ok(4), "a cut-off node goes on with its share");
+    assert_eq!(net.take(2, Requested::Exact(4)), Err(Refusal::HolderSilent(node(1))));
+    assert_eq!(net.take(1, Requested::Any), Ok(4), "a cut-off node goes on with its share");
 }
 
 #[test]
 fn at_99_percent_every_last_number_is_found() {
     let mut net = Net::new(5, &space(1000));
     for n in 0..1000 {
-        net.take(n % 5, Wish::Any).unwrap();
+        net.take(n % 5, Requested::Any).unwrap();
     }
-    assert!(matches!(net.take(2, Wish::Any), Err(Refusal::Full(_))));
+    assert!(matches!(net.take(2, Requested::Any), Err(Refusal::Full(_))));
     // Ten numbers all over the space, and one node that needs all of them.
     let freed: Vec<u128> = (0..10).map(|n| n * 97 + 5).collect();
     for n in &freed {
         net.release_anywhere(*n);
     }
     net.run(Duration::from_secs(61));
-    let mut found: Vec<u128> = freed.iter().map(|_| net.take(2, Wish::Any).unwrap()).collect();
+    let mut found: Vec<u128> = freed.iter().map(|_| net.take(2, Requested::Any).unwrap()).collect();
     found.sort_unstable();
     assert_eq!(found, freed);
     net.assert_converged();
@@ -119,7 +119,7 @@ fn at_99_percent_every_last_number_is_found() {
 fn who_leaves_hands_everything_over() {
     let mut net = Net::new(4, &space(1 << 16));
     for n in 0..4 {
-        net.take(n, Wish::Any).unwrap();
+        net.take(n, Requested::Any).unwrap();
     }
     let mine = net.given(0);
     for n in mine {
@@ -128,7 +128,7 @@ fn who_leaves_hands_everything_over() {
     net.leave(0);
     net.run(Duration::from_secs(2));
     assert_eq!(net.ring(0).holdings(), 0);
-    assert_eq!(net.take(0, Wish::Any), Err(Refusal::Leaving));
+    assert_eq!(net.take(0, Requested::Any), Err(Refusal::Leaving));
     net.assert_converged();
     assert!(net.ring(1).rows().all(|(_, row)| row.holder != node(0)));
 }
@@ -136,7 +136,7 @@ fn who_leaves_hands_everything_over() {
 #[test]
 fn what_a_leaver_used_rests_wherever_it_goes() {
     let mut net = Net::new(3, &space(64));
-    let used = net.take(0, Wish::Any).unwrap();
+    let used = net.take(0, Requested::Any).unwrap();
     net.leave(0);
     net.run(Duration::from_secs(2));
     assert_eq!(net.ring(0).holdings(), 0);
@@ -148,13 +148,13 @@ fn what_a_leaver_used_rests_wherever_it_goes() {
     let quarantined: Vec<u128> =
         (0..64).filter(|n| net.ring(2).ledger.quarantined_until(*n).is_some()).collect();
     assert_eq!((quarantined, net.ring(2).free()), (vec![used], 63));
-    let given = net.take(2, Wish::Any).unwrap();
+    let given = net.take(2, Requested::Any).unwrap();
     assert_ne!(given, used);
     net.run(Duration::from_secs(61));
-    assert_eq!(net.take(2, Wish::Exact(used)), Err(Refusal::Taken(node(0))));
+    assert_eq!(net.take(2, Requested::Exact(used)), Err(Refusal::Taken(node(0))));
     net.release(0, used);
     net.run(Duration::from_secs(61));
-    assert_eq!(net.take(2, Wish::Exact(used)), Ok(used));
+    assert_eq!(net.take(2, Requested::Exact(used)), Ok(used));
     net.assert_converged();
 }
 
@@ -162,7 +162,7 @@ fn what_a_leaver_used_rests_wherever_it_goes() {
 fn nodes_that_leave_together_choose_those_that_stay() {
     let mut net = Net::new(4, &space(16));
     for n in 0..4 {
-        net.take(n, Wish::Any).unwrap();
+        net.take(n, Requested::Any).unwrap();
     }
     // Each node promises its ranges before it learns that the others are leaving.
     (0..3).for_each(|host| net.begin_leaving(host));
@@ -194,7 +194,7 @@ fn ranges_of_nodes_that_left_without_handing_them_over_find_a_holder() {
 #[test]
 fn two_administrators_reclaim_at_once() {
     let mut net = Net::new(5, &space(1 << 16));
-    let used: Vec<u128> = (0..5).map(|n| net.take(n, Wish::Any).unwrap()).collect();
+    let used: Vec<u128> = (0..5).map(|n| net.take(n, Requested::Any).unwrap()).collect();
     net.run(Duration::from_secs(31));
     assert_eq!(net.reclaim(1, &[0], Heir::Anyone), Err(TakeoverError::Alive(node(0))));
     net.kill(0);
@@ -218,12 +218,12 @@ fn two_administrators_reclaim_at_once() {
     net.assert_converged();
     assert!(net.ring(3).rows().all(|(_, row)| row.holder != node(0)));
     // A number that the lost node's endpoint still uses stays reserved.
-    assert_eq!(net.take(3, Wish::Exact(used[0])), Err(Refusal::Taken(node(0))));
+    assert_eq!(net.take(3, Requested::Exact(used[0])), Err(Refusal::Taken(node(0))));
     // After a restart, the lost node finds that it holds nothing.
     net.restart(0);
     net.run(Duration::from_secs(1));
     assert_eq!(net.ring(0).free(), 0);
-    assert!(net.take(0, Wish::Any).is_ok(), "it is given a share as any node");
+    assert!(net.take(0, Requested::Any).is_ok(), "it is given a share as any node");
 }
 
 /// The majority has recorded that a host failed at this second.
@@ -253,9 +253,9 @@ fn a_minority_trades_with_no_host_that_went_missing_before_it() {
     for (knows, missing) in [(0, 1), (1, 0)] {
         let mut net = Net::new(2, &space(64));
         net.with(knows, |ring, _| record_absence(ring, missing, 0));
-        assert!(net.take(1, Wish::Any).is_err() && net.take(1, Wish::Exact(3)).is_err());
+        assert!(net.take(1, Requested::Any).is_err() && net.take(1, Requested::Exact(3)).is_err());
         net.with(knows, |ring, _| ring.members.roster_mut().has_majority = true);
-        assert!(net.take(1, Wish::Any).is_ok());
+        assert!(net.take(1, Requested::Any).is_ok());
     }
 }
 
@@ -264,7 +264,7 @@ fn a_minority_gives_the_numbers_that_its_heirs_would_give_last() {
     let mut net = Net::new(1, &space(64));
     let ends = Some(netdb_gossip_core::time::Wall(1));
     net.with(0, |ring, _| ring.members.roster_mut().lease_ends = ends);
-    assert_eq!([net.take(0, Wish::Any), net.take(0, Wish::Any)], [Ok(63), Ok(62)]);
+    assert_eq!([net.take(0, Requested::Any), net.take(0, Requested::Any)], [Ok(63), Ok(62)]);
 }
 
 #[test]
@@ -290,7 +290,7 @@ fn what_a_leaver_gave_to_a_lost_node_is_found_without_word_of_either() {
 #[test]
 fn a_host_installed_anew_takes_over_its_own() {
     let mut net = Net::new(3, &space(1 << 16));
-    net.take(1, Wish::Any).unwrap();
+    net.take(1, Requested::Any).unwrap();
     net.kill(0);
     net.run(Duration::from_secs(31));
     assert!(net.reclaim(2, &[0], Heir::Me).unwrap() > 0);
@@ -316,7 +316,7 @@ fn every_node_goes_on_without_the_one_that_had_all() {
         assert!(free >= size / 2, "{free} of {size}");
         net.kill(0);
         for host in 1..hosts.min(usize::try_from(size).unwrap_or(hosts)) {
-            let taken = net.take(host, Wish::Any);
+            let taken = net.take(host, Requested::Any);
             assert!(taken.is_ok(), "{host} of {hosts}: {taken:?} {:?}", net.ring(host).usage());
         }
     }
@@ -326,9 +326,9 @@ fn every_node_goes_on_without_the_one_that_had_all() {
 fn a_holder_out_of_reach_is_asked_through_another_node() {
     let mut net = Net::new(3, &space(64));
     net.partitioned_pair = Some((0, 1));
-    assert!(net.take(1, Wish::Any).is_ok());
-    assert_eq!(net.take(1, Wish::Exact(5)), Ok(5));
-    assert_eq!(net.take(0, Wish::Exact(5)), Err(Refusal::Taken(node(1))));
+    assert!(net.take(1, Requested::Any).is_ok());
+    assert_eq!(net.take(1, Requested::Exact(5)), Ok(5));
+    assert_eq!(net.take(0, Requested::Exact(5)), Err(Refusal::Taken(node(1))));
     net.run(Duration::from_secs(2));
     net.assert_converged();
 }
@@ -336,32 +336,32 @@ fn a_holder_out_of_reach_is_asked_through_another_node() {
 #[test]
 fn who_is_alone_may_reclaim_what_all_others_held() {
     let mut net = Net::new(2, &space(256));
-    net.take(1, Wish::Any).unwrap();
+    net.take(1, Requested::Any).unwrap();
     net.kill(0);
     net.kill(1);
     net.restart(1);
-    assert_eq!(net.take(1, Wish::Any), Err(Refusal::NotSynced));
+    assert_eq!(net.take(1, Requested::Any), Err(Refusal::NotSynced));
     assert!(net.reclaim(1, &[0], Heir::Anyone).unwrap() > 0);
 }
 
 #[test]
 fn a_node_that_starts_waits_for_a_peer_until_it_is_told_to_allocate() {
     let mut net = Net::new(2, &space(256));
-    net.take(1, Wish::Any).unwrap();
+    net.take(1, Requested::Any).unwrap();
     net.cut(1, true);
     net.kill(1);
     net.restart(1);
-    assert_eq!(net.take(1, Wish::Any), Err(Refusal::NotSynced));
+    assert_eq!(net.take(1, Requested::Any), Err(Refusal::NotSynced));
     net.cut(1, false);
     net.run(Duration::from_secs(1));
-    assert!(net.take(1, Wish::Any).is_ok());
+    assert!(net.take(1, Requested::Any).is_ok());
 }
 
 #[test]
 fn bounds_hold() {
     let mut ring = Ring::new(node(0), space(16), Config::default(), Time(0), []);
     for _ in 0..=MAX_WAITING {
-        ring.take(Time(0), Wish::Any);
+        ring.take(Time(0), Requested::Any);
     }
     let refused = core::iter::from_fn(|| ring.poll_output());
     let refused: Vec<Output> = refused.collect();
@@ -386,7 +386,7 @@ fn neighbouring_ranges_of_a_lost_or_leaving_node_have_one_heir() {
     for leaves in [false, true] {
         let mut net = Net::new(5, &space(1 << 16));
         // Single numbers with gaps between them, each a range of its own.
-        (1..20).for_each(|n| assert_eq!(net.take(4, Wish::Exact(2 * n)), Ok(2 * n)));
+        (1..20).for_each(|n| assert_eq!(net.take(4, Requested::Exact(2 * n)), Ok(2 * n)));
         net.run(Duration::from_secs(31));
         if leaves {
             net.leave(4);
@@ -404,9 +404,9 @@ fn neighbouring_ranges_of_a_lost_or_leaving_node_have_one_heir() {
 #[test]
 fn a_share_is_one_of_what_live_nodes_hold_even_if_the_taker_knows_of_no_absence() {
     let mut net = Net::new(3, &space(1200));
-    assert_eq!(net.take(1, Wish::Any), Ok(800));
+    assert_eq!(net.take(1, Requested::Any), Ok(800));
     net.kill(1);
     net.run(Duration::from_secs(1));
     net.with(2, |ring, now| ring.handle_members(now, [(node(0), true)]));
-    assert_eq!(net.take(2, Wish::Any), Ok(800 - 800 / (3 * 2)));
+    assert_eq!(net.take(2, Requested::Any), Ok(800 - 800 / (3 * 2)));
 }

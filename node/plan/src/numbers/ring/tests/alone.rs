@@ -25,7 +25,7 @@ fn addresses() -> Space {
 
 /// Allocates a number, and asserts that the allocation is the only output.
 fn take(ring: &mut Ring) -> u128 {
-    ring.take(Time(0), Wish::Any);
+    ring.take(Time(0), Requested::Any);
     match core::iter::from_fn(|| ring.poll_output()).collect::<Vec<_>>()[..] {
         [Output::Given { number, .. }] => number,
         ref other => panic!("{other:?}"),
@@ -105,24 +105,27 @@ fn heirs_use_what_they_took_over_last_and_from_the_other_end() {
 #[test]
 fn a_fixed_address_stays_with_its_node_until_another_one_asks() {
     let mut net = Net::new(2, &addresses());
-    net.take(1, Wish::Any).unwrap();
-    assert_eq!(net.take(1, Wish::Exact(7)), Ok(7));
+    net.take(1, Requested::Any).unwrap();
+    assert_eq!(net.take(1, Requested::Exact(7)), Ok(7));
     net.with(1, |ring, now| ring.keep_fixed(now, 7));
     net.release(1, 7);
     net.run(Duration::from_mins(10));
     assert_eq!(net.ring(0).holder_of(7), Some(node(1)));
-    assert_ne!(net.take(1, Wish::Any), Ok(7));
-    assert_eq!(net.take(0, Wish::Exact(7)), Ok(7));
+    assert_ne!(net.take(1, Requested::Any), Ok(7));
+    assert_eq!(net.take(0, Requested::Exact(7)), Ok(7));
 }
 
 #[test]
 fn a_fixed_address_is_allocated_when_no_other_is_left() {
     for taker in 0..2 {
         let mut net = Net::new(2, &Space::plain(2).unwrap().recycling());
-        assert_eq!((net.take(0, Wish::Exact(0)), net.take(1, Wish::Exact(1))), (Ok(0), Ok(1)));
+        assert_eq!(
+            (net.take(0, Requested::Exact(0)), net.take(1, Requested::Exact(1))),
+            (Ok(0), Ok(1))
+        );
         net.with(1, |ring, now| ring.keep_fixed(now, 1));
         net.release(1, 1);
         net.run(Duration::from_mins(10));
-        assert_eq!(net.take(taker, Wish::Any), Ok(1));
+        assert_eq!(net.take(taker, Requested::Any), Ok(1));
     }
 }

@@ -55,10 +55,10 @@ fn act(net: &mut Net, step: Step) {
     let runs = |net: &Net, host: usize| net.hosts[host].ring.is_some();
     match step {
         Step::Take(host) if runs(net, host) => {
-            net.with(host, |ring, now| ring.take(now, Wish::Any));
+            net.with(host, |ring, now| ring.take(now, Requested::Any));
         }
         Step::Exact(host, n) if runs(net, host) => {
-            net.with(host, |ring, now| ring.take(now, Wish::Exact(n)));
+            net.with(host, |ring, now| ring.take(now, Requested::Exact(n)));
         }
         Step::Release(host, n) if runs(net, host) => {
             let given = net.given(host);
@@ -141,10 +141,10 @@ proptest! {
         // Any node can still allocate any unused number.
         let used: usize = net.hosts.iter().map(|host| host.given.len()).sum();
         for n in used..usize::try_from(SIZE).unwrap() {
-            let taken = net.take(n % HOSTS, Wish::Any);
+            let taken = net.take(n % HOSTS, Requested::Any);
             prop_assert!(taken.is_ok(), "{taken:?} {:#?}", net.ring(n % HOSTS));
         }
-        prop_assert!(matches!(net.take(0, Wish::Any), Err(Refusal::Full(_))));
+        prop_assert!(matches!(net.take(0, Requested::Any), Err(Refusal::Full(_))));
     }
 }
 
@@ -173,7 +173,7 @@ proptest! {
         let stay: Vec<usize> = (0..HOSTS).filter(|host| !net.left.contains(host)).collect();
         let used: usize = net.hosts.iter().map(|host| host.given.len()).sum();
         for n in used..usize::try_from(SIZE).unwrap() {
-            let taken = net.take(stay[n % stay.len()], Wish::Any);
+            let taken = net.take(stay[n % stay.len()], Requested::Any);
             prop_assert!(taken.is_ok(), "{taken:?}");
         }
     }

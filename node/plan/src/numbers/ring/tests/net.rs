@@ -399,8 +399,8 @@ impl Net {
         }
     }
 
-    pub(super) fn take(&mut self, host: usize, wish: Wish) -> Result<u128, Refusal> {
-        let request = self.with(host, |ring, now| ring.take(now, wish));
+    pub(super) fn take(&mut self, host: usize, wanted: Requested) -> Result<u128, Refusal> {
+        let request = self.with(host, |ring, now| ring.take(now, wanted));
         let end = self.now + Duration::from_secs(10);
         while self.now < end {
             if let Some(answer) = self.answers.remove(&(host, request)) {

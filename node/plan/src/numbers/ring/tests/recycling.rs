@@ -13,7 +13,7 @@ fn addresses(hosts: usize, size: u128) -> Net {
 }
 
 fn take_and_release(net: &mut Net, host: usize) -> u128 {
-    let number = net.take(host, Wish::Any).unwrap();
+    let number = net.take(host, Requested::Any).unwrap();
     net.release(host, number);
     net.run(Duration::from_millis(200));
     number
@@ -23,7 +23,7 @@ fn take_and_release(net: &mut Net, host: usize) -> u128 {
 fn the_address_that_was_free_longest_is_given() {
     for pause in [Duration::ZERO, Duration::from_mins(2)] {
         let mut net = addresses(1, 5);
-        (0..3).for_each(|n| assert_eq!(net.take(0, Wish::Any), Ok(n)));
+        (0..3).for_each(|n| assert_eq!(net.take(0, Requested::Any), Ok(n)));
         for number in [2, 0, 1] {
             net.release(0, number);
             net.run(Duration::from_secs(1));
@@ -41,8 +41,8 @@ fn resting_addresses_come_after_free_ones_of_any_host() {
     given.sort_unstable();
     assert_eq!(given, [0, 1, 2, 3, 4, 5, 6, 7]);
     // All addresses are now quarantined on the other host.
-    (0..8).for_each(|_| assert!(net.take(0, Wish::Any).is_ok()));
-    assert!(net.take(0, Wish::Any).is_err());
+    (0..8).for_each(|_| assert!(net.take(0, Requested::Any).is_ok()));
+    assert!(net.take(0, Requested::Any).is_err());
 }
 
 #[test]
@@ -58,7 +58,7 @@ fn hosts_that_ask_a_busy_holder_at_once_all_get_a_share() {
     let mut net = addresses(4, 4096);
     net.manual = true;
     for host in 1..4 {
-        net.with(host, |ring, now| ring.take(now, Wish::Any));
+        net.with(host, |ring, now| ring.take(now, Requested::Any));
     }
     net.manual = false;
     net.settle();

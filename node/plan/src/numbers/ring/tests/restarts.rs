@@ -10,7 +10,7 @@ use super::{
     *,
 };
 
-const WISHES: [Wish; 2] = [Wish::Any, Wish::Exact(5)];
+const REQUESTS: [Requested; 2] = [Requested::Any, Requested::Exact(5)];
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Two nodes, of which node 0 holds all numbers.
@@ -19,8 +19,8 @@ fn two_nodes() -> Net {
 }
 
 /// Makes a request on node 1.
-fn request(net: &mut Net, wish: Wish) -> u64 {
-    net.with(1, |ring, now| ring.take(now, wish))
+fn request(net: &mut Net, wanted: Requested) -> u64 {
+    net.with(1, |ring, now| ring.take(now, wanted))
 }
 
 /// Tells node 1 the state of node 0.
@@ -38,56 +38,56 @@ fn is_silent(answer: Option<&Result<u128, Refusal>>) -> bool {
 
 #[test]
 fn a_live_holder_that_refuses_requests_at_first_is_asked_again() {
-    for wish in WISHES {
+    for wanted in REQUESTS {
         let mut net = two_nodes();
         net.partitioned_pair = Some((0, 1));
-        let request = request(&mut net, wish);
+        let request = request(&mut net, wanted);
         net.run(SECOND);
-        assert_eq!(net.answer(1, request), None, "{wish:?}");
+        assert_eq!(net.answer(1, request), None, "{wanted:?}");
         net.partitioned_pair = None;
         net.run(SECOND);
-        assert!(matches!(net.answer(1, request), Some(Ok(_))), "{wish:?}");
+        assert!(matches!(net.answer(1, request), Some(Ok(_))), "{wanted:?}");
     }
 }
 
 #[test]
 fn a_request_waits_for_a_holder_that_is_restarting_or_suspected() {
     for state in [MemberState::Restarting, MemberState::Suspect] {
-        for wish in WISHES {
+        for wanted in REQUESTS {
             let mut net = two_nodes();
             net.kill(0);
             report(&mut net, state);
-            assert!(net.ring(1).awaits_holder(wish));
-            let request = request(&mut net, wish);
+            assert!(net.ring(1).awaits_holder(wanted));
+            let request = request(&mut net, wanted);
             net.run(SECOND);
-            assert_eq!(net.answer(1, request), None, "{state:?} {wish:?}");
+            assert_eq!(net.answer(1, request), None, "{state:?} {wanted:?}");
             net.restart(0);
             report(&mut net, MemberState::Alive);
             net.run(SECOND * 2);
-            assert!(matches!(net.answer(1, request), Some(Ok(_))), "{state:?} {wish:?}");
+            assert!(matches!(net.answer(1, request), Some(Ok(_))), "{state:?} {wanted:?}");
         }
     }
 }
 
 #[test]
 fn a_holder_that_stays_silent_is_named_at_the_timeout() {
-    for wish in WISHES {
+    for wanted in REQUESTS {
         let mut net = two_nodes();
         net.partitioned_pair = Some((0, 1));
-        let request = request(&mut net, wish);
-        net.run(Config::default().patience + TICK_INTERVAL);
-        assert!(is_silent(net.answer(1, request)), "{wish:?}");
+        let request = request(&mut net, wanted);
+        net.run(Config::default().request_timeout + TICK_INTERVAL);
+        assert!(is_silent(net.answer(1, request)), "{wanted:?}");
     }
 }
 
 #[test]
 fn a_request_never_waits_for_a_failed_holder() {
-    for wish in WISHES {
+    for wanted in REQUESTS {
         let mut net = two_nodes();
         net.kill(0);
         report(&mut net, MemberState::Failed);
-        assert!(!net.ring(1).awaits_holder(wish));
-        let request = request(&mut net, wish);
-        assert!(is_silent(net.answer(1, request)), "{wish:?}");
+        assert!(!net.ring(1).awaits_holder(wanted));
+        let request = request(&mut net, wanted);
+        assert!(is_silent(net.answer(1, request)), "{wanted:?}");
     }
 }
