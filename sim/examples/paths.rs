@@ -15,7 +15,7 @@ use netdb_sim::{
     world::{fabric::Fabric, link::Link, machine::Delivery, port::Rate},
 };
 use netnode_plan::{
-    host::paths::{Output, Packet, Path, Paths, Way, mac_of},
+    host::paths::{Output, Packet, Path, PathParams, Paths, mac_of},
     records::{Mac, NetworkId},
 };
 
@@ -42,14 +42,14 @@ fn cost(hosts: u32) -> (u64, u64) {
     let mut fabric = Fabric::new(Seed(1), link, Rate::GIGABIT);
     let bridges: BTreeMap<Mac, u32> = (0..hosts).map(|host| (mac_of(node(host)), host)).collect();
     let tunnel = IpAddr::from([192, 0, 2, 1]);
-    let way = Way { network: NETWORK, tunnel, mtu: 1450, overhead: 50 };
+    let params = PathParams { network: NETWORK, tunnel, mtu: 1450, overhead: 50 };
     let path = |host| Path { node: node(host), encrypted: false };
     let mut all: Vec<Paths> = (0..hosts).map(|host| Paths::new(node(host))).collect();
     for (host, paths) in (0..).zip(&mut all) {
         let at = fabric.add(address(host));
         fabric.start(at);
         let others = (0..hosts).filter(|other| *other != host);
-        paths.handle_ways(Time::default(), &others.map(|other| (path(other), way)).collect());
+        paths.handle_paths(Time::default(), &others.map(|other| (path(other), params)).collect());
         fabric.set_timer(at, paths.poll_timeout());
     }
     let sent = |fabric: &Fabric| fabric.traffic(0).datagram_bytes;

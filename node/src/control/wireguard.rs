@@ -14,7 +14,7 @@ use netnode_api::{
     node::Who,
     wireguard as api,
 };
-use netnode_plan::wireguard::{Stage, Way};
+use netnode_plan::wireguard::{PeerPath, Stage};
 
 use super::{
     Control,
@@ -78,9 +78,9 @@ pub(super) fn path_to(
     members: &[MemberInfo],
 ) -> Option<api::Way> {
     Some(match shown.ways.get(&node)? {
-        Way::Direct(at) => api::Way::Direct { endpoint: at.map(|at| at.to_string()) },
-        Way::By(relay, _) => api::Way::Relayed { by: identify_host(*relay, members) },
-        Way::None => api::Way::None,
+        PeerPath::Direct(at) => api::Way::Direct { endpoint: at.map(|at| at.to_string()) },
+        PeerPath::By(relay, _) => api::Way::Relayed { by: identify_host(*relay, members) },
+        PeerPath::None => api::Way::None,
     })
 }
 

@@ -13,7 +13,7 @@ use netnode_kernel::{Freshness, PathSocket, PathSockets, host_nets, peer_at};
 use netnode_plan::{
     host::{
         firewall::Opening,
-        paths::{self, End, LossTests, Output, Packet, Path, Paths, Trouble, Troubles, Way},
+        paths::{self, End, LossTests, Output, Packet, Path, PathParams, Paths, Trouble, Troubles},
     },
     numbers::ring::Time,
     records::NetworkId,
@@ -45,7 +45,7 @@ const MAX_PENDING_REQUESTS: usize = 64;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct TestTargets {
     /// The paths to other hosts.
-    pub(crate) ways: BTreeMap<Path, Way>,
+    pub(crate) ways: BTreeMap<Path, PathParams>,
     /// The overlays that this host is on. Peers may send test packets over any of them.
     pub(crate) networks: BTreeSet<NetworkId>,
     /// The traffic that firewalls must accept for plain and for encrypted overlays, in that order.
@@ -250,8 +250,8 @@ impl PathTester {
         OPEN.check(result);
         self.last_open_attempt = Instant::now();
         ways.retain(|_, way| self.open.contains_key(&way.network));
-        self.paths.handle_ways(self.now(), &ways);
-        self.losses.handle_ways(&ways);
+        self.paths.handle_paths(self.now(), &ways);
+        self.losses.handle_paths(&ways);
         if std::mem::replace(&mut self.handled_tests, tests) != tests {
             self.paths.test_all(self.now());
             let mut paths: Vec<Path> = ways.into_keys().collect();

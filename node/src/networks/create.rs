@@ -155,7 +155,7 @@ impl Networks {
     ) -> Result<NetworkRecord, CreateError> {
         let name = request.name.clone();
         // The coordinator for the name does not know this host's local networks.
-        if let Some(id) = self.catalog().in_the_way(&name, Some(Scope::Local)) {
+        if let Some(id) = self.catalog().find_name_conflict(&name, Some(Scope::Local)) {
             return Err(CreateError::Exists { name, id });
         }
         let shown = || holder(&self.tables.catalog.borrow(), &name);

@@ -336,5 +336,5 @@ impl Networks {
 
 /// Finds the cluster-wide network with this name, ignoring case. Host-local names do not affect other hosts.
 fn holder(catalog: &Catalog, name: &Name) -> Option<[u8; 16]> {
-    catalog.in_the_way(name, Some(Scope::Cluster)).map(|id| id.0)
+    catalog.find_name_conflict(name, Some(Scope::Cluster)).map(|id| id.0)
 }

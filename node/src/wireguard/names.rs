@@ -10,7 +10,7 @@ use std::{
 
 use futures_util::{StreamExt, stream};
 use netdb::NodeId;
-use netnode_plan::wireguard::{Stage, Way};
+use netnode_plan::wireguard::{PeerPath, Stage};
 use tokio::{
     net::lookup_host,
     sync::watch,
@@ -94,7 +94,7 @@ fn names(wireguard: &WireGuard, remembered: &[PeerName]) -> Vec<Name> {
             node: *node,
             host: host.to_owned(),
             port: port.unwrap_or(other.port),
-            has_direct_path: matches!(way, Way::Direct(_)),
+            has_direct_path: matches!(way, PeerPath::Direct(_)),
         }));
     }
     names

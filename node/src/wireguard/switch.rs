@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use netdb::{MemberInfo, MemberState, Requests, Stopped, WriteError};
-use netnode_plan::wireguard::{SINCE_VERSION, SWITCH_KEY, Stage, Way};
+use netnode_plan::wireguard::{PeerPath, SINCE_VERSION, SWITCH_KEY, Stage};
 use tokio::task::spawn_blocking;
 
 use super::{WireGuard, host::Obstacle};
@@ -133,7 +133,7 @@ impl WireGuard {
         let status = self.status();
         // Before `Stage::On`, a host still has its original addresses.
         let needs = |info: &&MemberInfo| {
-            let is_relayed = matches!(status.ways.get(&info.member.id), Some(Way::By(..)));
+            let is_relayed = matches!(status.ways.get(&info.member.id), Some(PeerPath::By(..)));
             let announced = self.announcement(info.member.id);
             announced.is_some_and(|host| {
                 host.stage == Stage::On && (is_relayed || !host.observed.is_empty())

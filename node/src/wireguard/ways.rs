@@ -9,8 +9,8 @@ use netdb::{MemberState, NodeId, Time};
 use netnode_api::doctor::Cause;
 use netnode_kernel::{HostChanges, LinkSetup};
 use netnode_plan::wireguard::{
-    Announcement, DEFAULT_PORT, Device, Keys, MAX_MTU, Member, Output, Peers, SENT_PERIOD, Stage,
-    TICK, Way,
+    Announcement, DEFAULT_PORT, Device, Keys, MAX_MTU, Member, Output, PeerPath, Peers,
+    SENT_PERIOD, Stage, TICK,
 };
 use tokio::{
     sync::watch,
@@ -45,7 +45,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 pub(crate) struct LinkStatus {
     /// This host's announcement, without the current serial number.
     pub(crate) own: Announcement,
-    pub(crate) ways: BTreeMap<NodeId, Way>,
+    pub(crate) ways: BTreeMap<NodeId, PeerPath>,
     /// The reason why the interface could not be set up.
     pub(crate) obstacle: Option<Obstacle>,
     /// The MTU of the link, in bytes.
@@ -301,7 +301,7 @@ impl PathTask {
     fn status(&self) -> LinkStatus {
         LinkStatus {
             own: self.peers.own().clone(),
-            ways: self.peers.ways().collect(),
+            ways: self.peers.paths().collect(),
             obstacle: self.obstacle,
             mtu: self.mtu(),
             has_varying_port: self.peers.has_varying_port(),

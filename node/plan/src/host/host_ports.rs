@@ -30,12 +30,12 @@ pub struct Candidate<'a> {
     /// Ports that the endpoint publishes directly.
     pub published: &'a [Published],
     /// The addresses that host ports can forward to.
-    pub reached: Result<&'a [IpNet], NoWay>,
+    pub reached: Result<&'a [IpNet], NoRoute>,
 }
 
 /// The reason why host ports can't forward to an endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NoWay {
+pub enum NoRoute {
     /// The driver's endpoints are not reached through the host.
     #[error("the {0} driver does not support published ports")]
     Driver(Driver),
@@ -66,13 +66,13 @@ pub enum Denied {
     },
     /// Host ports can't forward to the endpoint.
     #[error("cannot forward {port} of service {service} to this endpoint: {why}")]
-    NoWay {
+    NoRoute {
         /// The requested port.
         port: PublishedPort,
         /// The service that publishes the port.
         service: Name,
         /// The reason why the endpoint is unreachable.
-        why: NoWay,
+        why: NoRoute,
     },
     /// The endpoint has no address of the port's family.
     #[error(
@@ -140,7 +140,7 @@ impl HostPorts {
             }
             let (port, service) = (*port, service.clone());
             let denied = match candidate.reached {
-                Err(why) => Some(Denied::NoWay { port, service, why }),
+                Err(why) => Some(Denied::NoRoute { port, service, why }),
                 Ok(at) if published.lead_to(at).is_none() => Some(Denied::Family { port, service }),
                 Ok(_) => self.find_conflict(all, &published).map(|(to, by)| {
                     let (to, by) = (to.clone(), by.clone());
@@ -196,7 +196,7 @@ mod tests {
         Services::new([(ServiceId([1; 16]), record)])
     }
 
-    struct TestEndpoint(Name, Backend, Vec<Published>, Vec<IpNet>, Option<NoWay>);
+    struct TestEndpoint(Name, Backend, Vec<Published>, Vec<IpNet>, Option<NoRoute>);
 
     fn one(text: &str) -> TestEndpoint {
         let backend = Backend::new(name("web"), name(text));
@@ -205,8 +205,8 @@ mod tests {
 
     fn settle(services: &Services, all: &[TestEndpoint], before: &HostPorts) -> HostPorts {
         let candidates =
-            (0..).zip(all).map(|(n, TestEndpoint(name, backend, published, at, no_way))| {
-                let reached = no_way.map_or(Ok(&at[..]), Err);
+            (0..).zip(all).map(|(n, TestEndpoint(name, backend, published, at, no_route))| {
+                let reached = no_route.map_or(Ok(&at[..]), Err);
                 let backend = Some(backend);
                 (EndpointId([n; 16]), Candidate { name, network: NET, backend, published, reached })
             });
@@ -265,7 +265,7 @@ mod tests {
             ports.denied[&EndpointId([0; 16])].to_string()
         };
         assert!(denied(&[v6], &all).ends_with("no address of the same IP version"));
-        all[0].4 = Some(NoWay::Internal);
+        all[0].4 = Some(NoRoute::Internal);
         assert!(denied(&ports(), &all).ends_with("the endpoint's network is internal"));
     }
 }

@@ -257,7 +257,7 @@ impl Catalog {
 
     /// Finds an existing network whose name conflicts with a new name, ignoring case as DNS does. For
     /// netnode's built-in networks, only an exact match conflicts.
-    pub fn in_the_way(&self, name: &Name, scope: Option<Scope>) -> Option<NetworkId> {
+    pub fn find_name_conflict(&self, name: &Name, scope: Option<Scope>) -> Option<NetworkId> {
         let is_netnodes = [INGRESS, GATEWAY].contains(&name.as_str());
         let all = self.called_like(name).filter(|(_, it)| scope.is_none_or(|of| of == it.scope));
         let all = all.map(|(id, listed)| (listed.record.name != *name, id));

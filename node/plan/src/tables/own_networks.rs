@@ -65,7 +65,7 @@ pub fn record(
     created_us: u64,
 ) -> Result<NetworkRecord, LocalError> {
     let name = request.name.clone();
-    if let Some(id) = catalog.in_the_way(&name, None) {
+    if let Some(id) = catalog.find_name_conflict(&name, None) {
         return Err(LocalError::Exists { name, id });
     }
     if request.is_addressed() {

@@ -42,7 +42,7 @@ pub use announcement::{Announcement, Invalid, Keys, MAX_LOCAL, MAX_MTU, MAX_NAME
 pub use device::{Device, DeviceChange, Key, Peer, PeerChange};
 pub use directory::Directory;
 pub use pair::Options;
-pub use peers::{Detour, Member, Output, Peers, SENT_PERIOD, TICK, Way};
+pub use peers::{Detour, Member, Output, PeerPath, Peers, SENT_PERIOD, TICK};
 pub use stage::{Other, Stage};
 
 /// The name of the WireGuard link.

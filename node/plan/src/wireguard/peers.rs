@@ -70,7 +70,7 @@ pub enum Output {
 
 /// The current path to another host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum PeerPath {
     /// A direct path, with the peer's endpoint if it is known.
     Direct(Option<SocketAddr>),
     /// A path through the specified relay, with the reason why it is not direct.
@@ -308,7 +308,7 @@ impl Peers {
     }
 
     /// The current path to every other host.
-    pub fn ways(&self) -> impl Iterator<Item = (NodeId, Way)> {
+    pub fn paths(&self) -> impl Iterator<Item = (NodeId, PeerPath)> {
         self.hosts.iter().map(|(node, host)| (*node, self.path_to(*node, host)))
     }
 
@@ -330,16 +330,16 @@ impl Peers {
         self.relays.has_public
     }
 
-    fn path_to(&self, node: NodeId, host: &Host) -> Way {
+    fn path_to(&self, node: NodeId, host: &Host) -> PeerPath {
         let detour = match (host.is_wanted, host.link.dial.has_failed()) {
             (false, _) => Detour::Idle,
             (true, false) => Detour::Trying,
             (true, true) => Detour::Failed,
         };
         match (host.link.state, self.relay_to(node, host)) {
-            (State::Up, _) => Way::Direct(host.link.endpoint()),
-            (State::Relayed, Some(relay)) if host.member.is_live => Way::By(relay, detour),
-            _ => Way::None,
+            (State::Up, _) => PeerPath::Direct(host.link.endpoint()),
+            (State::Relayed, Some(relay)) if host.member.is_live => PeerPath::By(relay, detour),
+            _ => PeerPath::None,
         }
     }
 

@@ -9,8 +9,8 @@ use netdb_gossip_core::{
 };
 
 use super::{
-    Announcement, DEFAULT_PORT, Device, DeviceChange, Keys, Member, Options, Output, Peers, TICK,
-    Way,
+    Announcement, DEFAULT_PORT, Device, DeviceChange, Keys, Member, Options, Output, PeerPath,
+    Peers, TICK,
     message::{Direct, Message, Relayed},
 };
 
@@ -132,8 +132,8 @@ impl Rig {
         self.device.0[&host.key()].allowed.contains(&host.addresses().cluster())
     }
 
-    fn ways(&self) -> BTreeMap<NodeId, Way> {
-        self.peers.ways().collect()
+    fn paths(&self) -> BTreeMap<NodeId, PeerPath> {
+        self.peers.paths().collect()
     }
 }
 
@@ -165,7 +165,7 @@ fn a_silent_host_keeps_its_direct_way_until_it_agrees() {
     rig.receive(&other, Message::Direct(Direct::Pong(None)));
     rig.device.0.get_mut(&other.key()).unwrap().sent += 100;
     rig.ticks(40);
-    assert!(rig.is_direct(&other) && rig.ways()[&other.node()] == Way::None);
+    assert!(rig.is_direct(&other) && rig.paths()[&other.node()] == PeerPath::None);
     rig.receive(&rig.relay.clone(), Message::From(other.node(), Relayed::Agreed));
     assert!(!rig.is_direct(&other));
 }
@@ -243,11 +243,11 @@ fn of_two_hosts_with_one_address_the_higher_id_yields_and_others_keep_the_first(
     }
     let mut rig = Rig::new(core::slice::from_ref(&high));
     rig.members(&[low.clone(), high.clone()]);
-    assert!(rig.ways().contains_key(&high.node()) && !rig.ways().contains_key(&low.node()));
+    assert!(rig.paths().contains_key(&high.node()) && !rig.paths().contains_key(&low.node()));
     let mut moved = high.clone();
     assert!(moved.redraw(|_| true));
     rig.members(&[low.clone(), moved]);
-    assert!(rig.ways().contains_key(&high.node()) && rig.ways().contains_key(&low.node()));
+    assert!(rig.paths().contains_key(&high.node()) && rig.paths().contains_key(&low.node()));
 }
 
 #[test]
@@ -326,7 +326,7 @@ fn a_pong_that_waits_while_this_host_stalls_is_in_time() {
     rig.now += Duration::from_secs(3);
     rig.ticks(1);
     rig.receive(&other, Message::Direct(Direct::Pong(None)));
-    assert_eq!(rig.ways()[&other.node()], Way::Direct(Some(other.observed[0])));
+    assert_eq!(rig.paths()[&other.node()], PeerPath::Direct(Some(other.observed[0])));
 }
 
 /// The kernel counts no traffic for a peer without an endpoint, so the silence timeout would never fire.
@@ -343,7 +343,7 @@ fn messages_of_a_session_that_has_ended_keep_no_way_up() {
     rig.read(&other, Message::Direct(Direct::Pong(None)));
     rig.dialled.clear();
     rig.ticks(1);
-    assert_eq!(rig.ways()[&other.node()], Way::None);
+    assert_eq!(rig.paths()[&other.node()], PeerPath::None);
     assert!(rig.sent.contains(&Message::To(other.node(), Relayed::Lost)));
     assert_eq!(rig.dialled, [(other.local[0], other.port).into()]);
 }
@@ -393,7 +393,10 @@ fn a_path_moves_to_the_private_network_only_if_that_answers() {
     assert_eq!(rig.dialled, [private, public, private]);
     rig.read(&other, Message::Direct(Direct::Pong(None)));
     rig.ticks(100);
-    assert_eq!((rig.ways()[&other.node()], rig.dialled.len()), (Way::Direct(Some(private)), 3));
+    assert_eq!(
+        (rig.paths()[&other.node()], rig.dialled.len()),
+        (PeerPath::Direct(Some(private)), 3)
+    );
 }
 
 #[test]

@@ -78,7 +78,7 @@ impl PathTests {
         });
         let host = planner.host();
         let mut desired = TestTargets {
-            ways: plan.ways.clone(),
+            ways: plan.path_params.clone(),
             networks: networks.collect(),
             openings: [openings(host, false), openings(host, true)],
             source: Some(host.tunnels.local),

@@ -13,7 +13,7 @@ use netnode_plan::{
         Opening,
         testing::{Blocked, ForwardingTests},
     },
-    wireguard::{Announcement, DEFAULT_PORT, Detour, MESSAGE_PORT, Stage, Way},
+    wireguard::{Announcement, DEFAULT_PORT, Detour, MESSAGE_PORT, PeerPath, Stage},
 };
 use tokio::task::spawn_blocking;
 
@@ -89,10 +89,10 @@ pub(super) async fn examine(
 /// true for a fault.
 fn explain_no_public_host(
     own: &Announcement,
-    (way, other): (Way, &Announcement),
+    (way, other): (PeerPath, &Announcement),
 ) -> Option<(bool, String)> {
     let is_apart = own.is_behind_nat() && other.is_behind_nat() && !own.shares_router(other);
-    let is_lost = way == Way::None;
+    let is_lost = way == PeerPath::None;
     let effect = if is_lost {
         "no connection is possible"
     } else {
@@ -110,7 +110,7 @@ fn explain_no_public_host(
 /// Explains why the path to a host is relayed or missing. The flag is true for a fault.
 fn reason(
     shown: &LinkStatus,
-    (way, other): (Way, &Announcement),
+    (way, other): (PeerPath, &Announcement),
     (state, answers): (MemberState, bool),
     members: &[MemberInfo],
 ) -> Option<(bool, String)> {
@@ -119,7 +119,7 @@ fn reason(
     };
     let port = other.port;
     Some(match way {
-        Way::By(relay, _) if !answers => {
+        PeerPath::By(relay, _) if !answers => {
             let relay = host(relay);
             (
                 true,
@@ -129,7 +129,7 @@ fn reason(
                 ),
             )
         }
-        Way::By(relay, Detour::Failed) => (
+        PeerPath::By(relay, Detour::Failed) => (
             false,
             format!(
                 "traffic is relayed through {} because {}",
@@ -137,7 +137,7 @@ fn reason(
                 why_no_direct_path(shown, other)
             ),
         ),
-        Way::None if other.is_public && !shown.reaches_public => {
+        PeerPath::None if other.is_public && !shown.reaches_public => {
             let what = format!(
                 "no response on WireGuard's UDP port {port}. The remote host may be down, a firewall or cloud \
                  security group may block the port, or this host may have been evicted. This host cannot fall back \
@@ -145,7 +145,7 @@ fn reason(
             );
             (true, what)
         }
-        Way::None if state == MemberState::Alive => {
+        PeerPath::None if state == MemberState::Alive => {
             let what = format!(
                 "there is no direct path, and no other host can act as a relay. Open UDP port {port} on the remote \
                  host, or UDP port {} on this host",
@@ -153,7 +153,7 @@ fn reason(
             );
             (true, what)
         }
-        Way::Direct(_) | Way::By(..) | Way::None => return None,
+        PeerPath::Direct(_) | PeerPath::By(..) | PeerPath::None => return None,
     })
 }
 

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use netnode_plan::wireguard::Way;
+use netnode_plan::wireguard::PeerPath;
 
 use super::sites::{NAME, Sites};
 use crate::{
@@ -124,7 +124,7 @@ impl Sites<'_> {
         possible.retain(|pair| pairs.contains(pair));
         let mut waited = Duration::ZERO;
         loop {
-            let is_direct = |from, to| matches!(self.path(from, to), Some(Way::Direct(_)));
+            let is_direct = |from, to| matches!(self.path(from, to), Some(PeerPath::Direct(_)));
             let relayed = possible
                 .iter()
                 .find(|(one, other)| !is_direct(*one, *other) || !is_direct(*other, *one));

@@ -7,7 +7,7 @@ use std::{
 };
 
 use netdb_gossip_core::identity::{Identity, NodeId};
-use netnode_plan::wireguard::{DEFAULT_PORT, Directory, Keys, Stage, TICK, Way};
+use netnode_plan::wireguard::{DEFAULT_PORT, Directory, Keys, PeerPath, Stage, TICK};
 
 use super::daemon::{self, Daemon};
 use crate::{
@@ -112,15 +112,15 @@ impl<'a> Sites<'a> {
     }
 
     /// The current path from host `from` to host `to`, according to the daemon on `from`.
-    pub(super) fn path(&self, from: usize, to: usize) -> Option<Way> {
+    pub(super) fn path(&self, from: usize, to: usize) -> Option<PeerPath> {
         let to = self.id(to);
         self.daemons
             .get(from)?
             .peers
             .as_ref()?
-            .ways()
+            .paths()
             .find(|(node, _)| *node == to)
-            .map(|(_, way)| way)
+            .map(|(_, path)| path)
     }
 
     fn id(&self, host: usize) -> NodeId {

@@ -181,7 +181,7 @@ fn messages_survive_their_bytes_and_wrong_ones_are_refused() {
 
 /// The fate of a key request.
 #[derive(Clone, Copy, Debug)]
-enum Way {
+enum Fate {
     Done,
     QuestionLost,
     AnswerLost,
@@ -198,14 +198,14 @@ struct Pair {
 
 impl Pair {
     /// Runs one key exchange, as the drivers do.
-    fn ask(&mut self, me: usize, way: Way) {
+    fn ask(&mut self, me: usize, fate: Fate) {
         let (you, at) = (1 - me, [A, B]);
         self.now_s += 1;
-        if matches!(way, Way::Forgot) {
+        if matches!(fate, Fate::Forgot) {
             self.ends[me] = Seen::default();
         }
         let question = self.ends[me].question(at[me], at[you]);
-        if matches!(way, Way::QuestionLost) {
+        if matches!(fate, Fate::QuestionLost) {
             return;
         }
         let useless = self.ends[you].useless(at[you], &question);
@@ -219,7 +219,7 @@ impl Pair {
         let mut changes = self.ends[you].forgotten(at[you], &question, self.now_s);
         changes.push(self.ends[you].add(new, answer.key.clone()));
         self.ends[you].apply(&changes, self.now_s);
-        if !matches!(way, Way::AnswerLost) {
+        if !matches!(fate, Fate::AnswerLost) {
             let changes = self.ends[me].renewed(at[me], at[you], answer);
             self.ends[me].apply(&changes, self.now_s);
         }
@@ -239,18 +239,18 @@ proptest! {
         steps in proptest::collection::vec((0_usize..2, 0_usize..4), 1..40),
     ) {
         let mut pair = Pair { ends: [Seen::default(), Seen::default()], spi: 256, now_s: 1_000 };
-        for (me, way) in steps {
-            let way = [Way::Done, Way::QuestionLost, Way::AnswerLost, Way::Forgot][way];
-            pair.ask(me, way);
+        for (me, fate) in steps {
+            let fate = [Fate::Done, Fate::QuestionLost, Fate::AnswerLost, Fate::Forgot][fate];
+            pair.ask(me, fate);
             // Only a host that lost its keys breaks a direction, until its first request.
-            if !matches!(way, Way::Forgot) {
+            if !matches!(fate, Fate::Forgot) {
                 prop_assert!(pair.is_taken(me) != Some(false));
             }
         }
         // Missing keys are asked for until they are there, and then both directions work.
         pair.now_s += GRACE_S;
         for me in [0, 1, 0, 1] {
-            pair.ask(me, Way::Done);
+            pair.ask(me, Fate::Done);
         }
         prop_assert_eq!([pair.is_taken(0), pair.is_taken(1)], [Some(true); 2]);
     }

@@ -72,7 +72,7 @@ fn an_endpoint_is_a_link_on_the_parent() {
     let parent = LinkName::new("eth0.41").unwrap();
     assert_eq!(link(0).kind, Kind::Macvlan { parent, mode: MacvlanMode::Private });
     assert_eq!(link(0).mtu, 1500, "no more than its parent's");
-    let via: Vec<_> = link(0).routes.iter().map(|way| way.via.unwrap().to_string()).collect();
+    let via: Vec<_> = link(0).routes.iter().map(|route| route.via.unwrap().to_string()).collect();
     assert_eq!(via, ["192.168.41.1"]);
     assert!(link(1).routes.is_empty());
 }

@@ -31,7 +31,7 @@ use crate::{
     collect::CollectSmall,
     host::{
         firewall::{Backs, Bind, Front, PortBackend},
-        host_ports::NoWay,
+        host_ports::NoRoute,
         lb::{Kept, slots},
     },
     records::{
@@ -69,7 +69,7 @@ pub struct Own<'a> {
     /// The endpoint's service membership.
     pub backend: &'a Backend,
     /// The addresses at which the host can reach the backend.
-    pub reached: Result<&'a [IpNet], NoWay>,
+    pub reached: Result<&'a [IpNet], NoRoute>,
 }
 
 /// A node of the mesh, as the rows of [`INGRESS`] show it.

@@ -34,7 +34,7 @@ use crate::{
             Attached, HOST, Interface, Kind, Link, Links, Mark, Netns, Plug, Port, Setting,
             port_name,
         },
-        paths::{Path, Way, mac_of},
+        paths::{Path, PathParams, mac_of},
         tunnels::Tunnels,
     },
     records::{
@@ -243,7 +243,7 @@ impl Network<'_> {
     }
 
     /// The parameters for testing the path to each live host, given the network's MTU.
-    pub fn ways(&self, mtu: u32) -> impl Iterator<Item = (Path, Way)> {
+    pub fn path_params(&self, mtu: u32) -> impl Iterator<Item = (Path, PathParams)> {
         let (network, encrypted) = (self.id, self.record.options.encrypted);
         let plain = vxlan_overhead(self.tunnels.local);
         let overhead = if encrypted { plain + ipsec::OVERHEAD } else { plain };
@@ -252,7 +252,7 @@ impl Network<'_> {
         let live = self.other_hosts().filter(|(row, _)| row.live);
         live.map(move |(row, tunnel)| {
             let path = Path { node: row.owner, encrypted };
-            (path, Way { network, tunnel, mtu, overhead })
+            (path, PathParams { network, tunnel, mtu, overhead })
         })
     }
 }

@@ -195,8 +195,8 @@ fn a_hardware_address_has_one_way_on_every_node() {
         same.mac = mine.3.mac;
         let outcome = desired(&network(&record, &[mine.clone(), (owner, 2, live, same)]));
         let links = &outcome.wanted.links[&Netns::Network(NetworkId([9; 16]))];
-        let ways = links.values().filter(|link| link.fdb_local.contains(&mine.3.mac));
-        assert_eq!(ways.count(), 1, "{owner} {live}");
+        let ports = links.values().filter(|link| link.fdb_local.contains(&mine.3.mac));
+        assert_eq!(ports.count(), 1, "{owner} {live}");
         let (winner, loser, claim) = ((owner, id(2)), (ME, id(1)), Claim::Mac(mine.3.mac));
         let clash = live.then_some(Clash { claim, winner, loser });
         assert_eq!(outcome.clashes, Vec::from_iter(clash));

@@ -11,7 +11,7 @@ use core::time::Duration;
 
 use netdb_gossip_core::{identity::NodeId, time::Time};
 
-use super::{Frame, Packet, Path, Way, packet::MIN_SIZE};
+use super::{Frame, Packet, Path, PathParams, packet::MIN_SIZE};
 use crate::records::NetworkId;
 
 /// The number of batches per series, and of packets per batch.
@@ -54,17 +54,18 @@ impl LossTests {
 
     /// Starts a loss measurement on a path, unless it is already being measured or too many measurements are
     /// running. `nonce` must be random.
-    pub fn measure(&mut self, now: Time, path: Path, way: &Way, nonce: u64) {
+    pub fn measure(&mut self, now: Time, path: Path, params: &PathParams, nonce: u64) {
         let running =
             self.series.values().filter(|series| series.sent > 0 || series.next_step_at <= now);
         if running.count() < MAX_SERIES && self.series.get(&path).is_none_or(|it| it.sent == 0) {
-            self.series.insert(path, Series::new(way.network, nonce, now));
+            self.series.insert(path, Series::new(params.network, nonce, now));
         }
     }
 
     /// Drops the paths that no longer exist, or that are now tested over a different network.
-    pub fn handle_ways(&mut self, ways: &BTreeMap<Path, Way>) {
-        self.series.retain(|path, it| ways.get(path).is_some_and(|way| way.network == it.network));
+    pub fn handle_paths(&mut self, paths: &BTreeMap<Path, PathParams>) {
+        self.series
+            .retain(|path, it| paths.get(path).is_some_and(|params| params.network == it.network));
         let before = self.losses.len();
         self.losses.retain(|path, _| self.series.contains_key(path));
         self.changed |= self.losses.len() != before;
@@ -178,7 +179,7 @@ mod tests {
     fn started() -> LossTests {
         let mut tests = LossTests::new(NodeId([1; 16]), Duration::from_secs(10));
         let (network, tunnel) = (NetworkId([3; 16]), [192, 0, 2, 2].into());
-        tests.measure(Time(0), PATH, &Way { network, tunnel, mtu: 1450, overhead: 50 }, 7);
+        tests.measure(Time(0), PATH, &PathParams { network, tunnel, mtu: 1450, overhead: 50 }, 7);
         tests
     }
 

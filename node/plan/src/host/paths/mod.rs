@@ -66,7 +66,7 @@ pub struct Path {
 
 /// The parameters for testing a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Way {
+pub struct PathParams {
     /// An overlay that both hosts are on.
     pub network: NetworkId,
     /// The other host's tunnel address.
@@ -114,7 +114,7 @@ struct Report {
 
 #[derive(Clone, Debug)]
 struct PathState {
-    way: Way,
+    params: PathParams,
     /// The time of the next step or, for an idle path, the end of its last test.
     due: Time,
     running: Option<RunningTest>,
@@ -218,9 +218,9 @@ impl Paths {
     }
 
     /// Replaces the set of paths to test.
-    pub fn handle_ways(&mut self, now: Time, ways: &BTreeMap<Path, Way>) {
+    pub fn handle_paths(&mut self, now: Time, paths: &BTreeMap<Path, PathParams>) {
         let gone: Vec<Path> =
-            self.tested.keys().filter(|path| !ways.contains_key(path)).copied().collect();
+            self.tested.keys().filter(|path| !paths.contains_key(path)).copied().collect();
         for path in gone {
             if let Some(tested) = self.tested.remove(&path) {
                 self.unschedule(&(tested.due, path));
@@ -230,13 +230,13 @@ impl Paths {
         }
         // Each host starts with its successor by ID, so that not all hosts test the same host simultaneously.
         let me = Path { node: self.me, encrypted: false };
-        for (path, way) in ways.range(me..).chain(ways.range(..me)) {
+        for (path, params) in paths.range(me..).chain(paths.range(..me)) {
             match self.tested.get_mut(path) {
-                Some(tested) if tested.way == *way => continue,
-                Some(tested) => (tested.way, tested.running) = (*way, None),
+                Some(tested) if tested.params == *params => continue,
+                Some(tested) => (tested.params, tested.running) = (*params, None),
                 None => {
                     let tested = PathState {
-                        way: *way,
+                        params: *params,
                         due: now,
                         running: None,
                         unconfirmed_faults: Troubles::default(),
@@ -289,7 +289,7 @@ impl Paths {
 
     fn advance_test(&mut self, now: Time, path: Path, nonce: u64) {
         let Some(tested) = self.tested.get_mut(&path) else { return };
-        let way = tested.way;
+        let params = tested.params;
         let sizes = tested.packet_sizes();
         let running = tested.running.get_or_insert_with(|| RunningTest {
             nonce,
@@ -302,18 +302,18 @@ impl Paths {
         if running.rounds < MAX_ROUNDS {
             running.rounds += 1;
             let (nonce, sizes) = (running.nonce, running.sizes.clone());
-            self.send_packets(way.network, path.node, nonce, &sizes, false);
+            self.send_packets(params.network, path.node, nonce, &sizes, false);
             self.schedule_step(path, now + ECHO_TIMEOUT);
         } else if !running.report_requested {
             running.report_requested = true;
             let (nonce, sizes) = (running.nonce, running.sizes.clone());
             let question =
-                ReportRequest { network: way.network, nonce, encrypted: path.encrypted, sizes };
+                ReportRequest { network: params.network, nonce, encrypted: path.encrypted, sizes };
             self.outputs.push_back(Output::Ask(path, records::encode(&question)));
             self.schedule_step(path, now + REPORT_TIMEOUT);
         } else {
             let found = running.answer.take().map(|(arrived, there)| {
-                let judge = |arrived| Trouble::diagnose(&running.sizes, arrived, way.overhead);
+                let judge = |arrived| Trouble::diagnose(&running.sizes, arrived, params.overhead);
                 let troubles = Troubles { from: judge(&running.echoes), to: judge(&arrived) };
                 Fault { troubles, there }
             });
@@ -442,8 +442,8 @@ impl Paths {
     }
 
     fn handle_echo(&mut self, now: Time, packet: Packet, is_intact: bool) {
-        let ways = [false, true].map(|encrypted| Path { node: packet.from, encrypted });
-        for path in ways {
+        let paths = [false, true].map(|encrypted| Path { node: packet.from, encrypted });
+        for path in paths {
             let Some(tested) = self.tested.get_mut(&path) else { continue };
             let Some(running) = tested.running.as_mut().filter(|r| r.nonce == packet.nonce) else {
                 continue;
@@ -492,7 +492,7 @@ impl Paths {
     ) -> Option<(bool, bool)> {
         let question: ReportRequest = records::decode(question).ok()?;
         let path = Path { node: from, encrypted: question.encrypted };
-        let mtu = self.tested.get(&path)?.way.mtu;
+        let mtu = self.tested.get(&path)?.params.mtu;
         if question.sizes.len() > MAX_SIZES {
             return None;
         }
@@ -559,7 +559,7 @@ impl PathState {
     /// The packet sizes to test: two small packets, one of them without checksum offload, and one of the full
     /// MTU. Intermediate sizes are added if large packets were lost.
     fn packet_sizes(&self) -> Vec<u16> {
-        let Way { mtu, overhead, .. } = self.way;
+        let PathParams { mtu, overhead, .. } = self.params;
         let had = self.fault.as_ref().is_some_and(|fault| fault.troubles.has_mtu_fault());
         let between = COMMON_MTUS.iter().filter(|_| had || self.unconfirmed_faults.has_mtu_fault());
         let between = between.map(|size| size.saturating_sub(overhead));

@@ -50,7 +50,7 @@ fn path(host: usize) -> Path {
 impl Net {
     fn new(count: usize, underlay: Underlay) -> Self {
         let tunnel = IpAddr::from([192, 0, 2, 1]);
-        let way = Way { network: NETWORK, tunnel, mtu: MTU, overhead: OVERHEAD };
+        let params = PathParams { network: NETWORK, tunnel, mtu: MTU, overhead: OVERHEAD };
         let mut net = Self {
             hosts: (0..count).map(|host| Paths::new(id(host))).collect(),
             now: Time::default(),
@@ -60,8 +60,8 @@ impl Net {
         };
         for host in 0..count {
             let others = (0..count).filter(|other| *other != host);
-            let ways = others.map(|other| (path(other), way)).collect();
-            net.hosts[host].handle_ways(Time::default(), &ways);
+            let paths = others.map(|other| (path(other), params)).collect();
+            net.hosts[host].handle_paths(Time::default(), &paths);
         }
         net
     }
@@ -212,8 +212,8 @@ fn a_host_that_hears_nobody_finds_out_about_all() {
 fn what_others_send_is_bounded() {
     let mut paths = Paths::new(id(0));
     let tunnel = IpAddr::from([192, 0, 2, 1]);
-    let way = Way { network: NETWORK, tunnel, mtu: MTU, overhead: OVERHEAD };
-    paths.handle_ways(Time::default(), &[(path(1), way)].into());
+    let params = PathParams { network: NETWORK, tunnel, mtu: MTU, overhead: OVERHEAD };
+    paths.handle_paths(Time::default(), &[(path(1), params)].into());
     let stranger = Packet { is_back: false, from: id(2), nonce: 1, size: 1400 };
     paths.handle_packet(Time::default(), NETWORK, stranger, true);
     assert!(paths.peer_tests.is_empty() && paths.poll_output().is_none());

@@ -140,19 +140,19 @@ impl Troubles {
         let named = by.first().map(Opening::to_string).unwrap_or_default();
         let mut all = Vec::new();
         let directions = [(self.from, "from", Side::Here), (self.to, "to", Side::There)];
-        for (trouble, way, receiver) in directions {
+        for (trouble, direction, receiver) in directions {
             let is_inbound = receiver == Side::Here;
             match trouble {
                 None => {}
                 Some(Trouble::Silent) => {
                     let end = if is_inbound { here } else { there };
-                    let what = format!("traffic {way} {host} over {named} is blocked");
+                    let what = format!("traffic {direction} {host} over {named} is blocked");
                     all.push(blocked_advice(&what, by, end, (receiver, host)));
                 }
                 Some(Trouble::Damaged) => {
                     let (at, sender) =
                         if is_inbound { (Side::There, there) } else { (Side::Here, here) };
-                    let what = format!("packets {way} {host} arrive with invalid checksums");
+                    let what = format!("packets {direction} {host} arrive with invalid checksums");
                     let command = format!("ethtool --offload {} tx off", sender.shell_safe_link());
                     all.push(Advice {
                         cause: Cause::Checksums,
@@ -162,7 +162,7 @@ impl Troubles {
                 }
                 Some(Trouble::Narrow(most)) => {
                     let what = format!(
-                        "packets {way} {host} are dropped if they are larger than {most} bytes"
+                        "packets {direction} {host} are dropped if they are larger than {most} bytes"
                     );
                     let ends = [(Side::Here, here), (Side::There, there)];
                     let alike = [(Side::Both, here)];

@@ -23,7 +23,7 @@ use crate::{
     host::{
         bridge,
         desired::Desired,
-        host_ports::{HostPorts, NoWay},
+        host_ports::{HostPorts, NoRoute},
         lb::{Kept, kept},
         links::{Attached, HOST, Interface, Netns, default_routes},
         publish::Published,
@@ -87,7 +87,7 @@ pub fn lacks_link(local: &Local, catalog: &Catalog) -> bool {
 pub fn unreached(
     locals: &Locals,
     catalog: &Catalog,
-) -> Option<(EndpointId, Published, Option<NoWay>)> {
+) -> Option<(EndpointId, Published, Option<NoRoute>)> {
     let exits = EgressInterfaces::new(locals, catalog);
     locals.iter().find_map(|(id, local)| {
         let first = local.published.first()?;
@@ -212,13 +212,13 @@ impl<'a> EgressInterfaces<'a> {
         &'b self,
         local: &'b Local,
         network: &NetworkRecord,
-    ) -> Result<&'b [IpNet], NoWay> {
+    ) -> Result<&'b [IpNet], NoRoute> {
         let exit = self.by_sandbox.get(&*local.netns).map(|exit| exit.addresses.as_slice());
         match network.driver {
-            _ if network.options.internal => Err(NoWay::Internal),
+            _ if network.options.internal => Err(NoRoute::Internal),
             _ if network.has_host_gateway() => Ok(exit.unwrap_or(&local.addresses)),
-            driver if driver.is_tunnelled() => exit.ok_or(NoWay::Elsewhere),
-            driver => Err(NoWay::Driver(driver)),
+            driver if driver.is_tunnelled() => exit.ok_or(NoRoute::Elsewhere),
+            driver => Err(NoRoute::Driver(driver)),
         }
     }
 

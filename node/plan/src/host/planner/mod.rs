@@ -70,7 +70,7 @@ use crate::{
         links::{HOST, Links, Netns},
         mesh::IngressPorts,
         overlay::{self, Claim, Rival},
-        paths::{Path, Way},
+        paths::{Path, PathParams},
         policy::{Fit, HostSetup},
         tunnels::Tunnels,
     },
@@ -148,7 +148,7 @@ pub struct Plan {
     /// The IPsec peers of each encrypted overlay.
     pub sealed: BTreeMap<NetworkId, ipsec::Peers>,
     /// The parameters for testing the tunnel to each other host.
-    pub ways: BTreeMap<Path, Way>,
+    pub path_params: BTreeMap<Path, PathParams>,
     /// The routing rules and marks needed to coexist with foreign routing rules.
     pub fit: Arc<Fit>,
 }

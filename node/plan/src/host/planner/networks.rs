@@ -23,7 +23,7 @@ use crate::{
         links::{Kind, Netns},
         macvlan,
         overlay::{self, Clash, Lost, Rival},
-        paths::{Path, Way},
+        paths::{Path, PathParams},
         routed,
     },
     records::{Driver, EndpointId, EndpointRecord, Mac, NetworkId, NetworkRecord, Parent},
@@ -49,7 +49,7 @@ pub(super) struct NetworkPlan {
     fault: Option<State>,
     rivals: BTreeMap<EndpointId, Vec<Rival>>,
     moved: BTreeMap<EndpointId, NodeId>,
-    ways: Vec<(Path, Way)>,
+    path_params: Vec<(Path, PathParams)>,
     sealed: Option<ipsec::Peers>,
 }
 
@@ -105,8 +105,8 @@ impl Planner {
             plan.rivals.extend(network.rivals.clone());
             plan.moved.extend(&network.moved);
             // If two hosts share several networks, testing the first is enough.
-            for (path, way) in &network.ways {
-                plan.ways.entry(*path).or_insert(*way);
+            for (path, params) in &network.path_params {
+                plan.path_params.entry(*path).or_insert(*params);
             }
             plan.sealed.extend(network.sealed.clone().map(|peers| (*id, peers)));
         }
@@ -217,7 +217,7 @@ impl Planner {
             plan.fault = Some(State::Conflict(displaced.to_string()));
             return remove_tunnel(id, &mut plan.desired);
         }
-        plan.ways = network.ways(outcome.mtu).collect();
+        plan.path_params = network.path_params(outcome.mtu).collect();
         if record.options.encrypted {
             plan.sealed = Some(ipsec::peers(self.host.node, &self.host.tunnels, network.peers));
         }

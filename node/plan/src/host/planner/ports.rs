@@ -109,7 +109,7 @@ impl Planner {
         for (id, denied) in &ports.denied {
             let state = match denied {
                 Denied::Taken { .. } => State::Conflict(denied.to_string()),
-                Denied::NoWay { .. } | Denied::Family { .. } => State::Error(denied.to_string()),
+                Denied::NoRoute { .. } | Denied::Family { .. } => State::Error(denied.to_string()),
             };
             plan.faults.insert(*id, state);
         }
@@ -157,7 +157,7 @@ impl Planner {
                 match exits.dnat_addresses(local, &listed.record) {
                     Ok(_) => drop(ports.led_to.insert(*id)),
                     Err(why) => {
-                        let denied = Denied::NoWay { port, service: service.name.clone(), why };
+                        let denied = Denied::NoRoute { port, service: service.name.clone(), why };
                         plan.faults.insert(*id, State::Error(denied.to_string()));
                     }
                 }

@@ -171,8 +171,8 @@ impl Dropper {
                 names(format!("{BRIDGE_PREFIX}+")).chain([format!("{ROUTED_PREFIX}+")]),
             ),
             Tool::Ufw => rules('+', &|name, is_from| {
-                let way = if is_from { "in" } else { "out" };
-                format!("ufw route allow {way} on {name} comment netnode")
+                let direction = if is_from { "in" } else { "out" };
+                format!("ufw route allow {direction} on {name} comment netnode")
             }),
             Tool::Iptables { .. } => rules('+', &|name, is_from| {
                 format!(
@@ -182,8 +182,8 @@ impl Dropper {
                 )
             }),
             _ => rules('*', &|name, is_from| {
-                let way = if is_from { "iifname" } else { "oifname" };
-                format!("{} {way} '\"{name}\"' accept", self.insert_command())
+                let direction = if is_from { "iifname" } else { "oifname" };
+                format!("{} {direction} '\"{name}\"' accept", self.insert_command())
             }),
         })
     }

@@ -218,7 +218,10 @@ fn ports_lead_to_a_container_whichever_network_has_the_default_route() {
     // Replies would leave through the macvlan's own gateway.
     attach(&mut locals, 5, local(5, 5, 0, 9), &catalog);
     let (of, port, why) = unreached(&locals, &catalog).unwrap();
-    assert_eq!((of, port.to_string(), why), (id(1), "8081:80/tcp".into(), Some(NoWay::Elsewhere)));
+    assert_eq!(
+        (of, port.to_string(), why),
+        (id(1), "8081:80/tcp".into(), Some(NoRoute::Elsewhere))
+    );
 }
 
 #[test]
