@@ -98,6 +98,12 @@ const BANS: &[Ban] = &[
         instead: "a writer: this macro panics when the pipe is closed",
         scope: Scope::Code(in_the_faces),
     },
+    Ban {
+        word: concat!("    tokio::", "spawn("),
+        whole: false,
+        instead: "a function of `runtime::tasks`, because a dropped handle hides a panic",
+        scope: Scope::Code(needs_supervision),
+    },
 ];
 
 /// Names that say nothing about what a file or module holds.
@@ -120,6 +126,12 @@ fn in_a_core(file: &File) -> bool {
 
 fn beside_the_codec(file: &File) -> bool {
     file.path != "gossip/core/src/codec.rs"
+}
+
+fn needs_supervision(file: &File) -> bool {
+    file.path.starts_with("node/src/")
+        && file.path != "node/src/runtime/tasks.rs"
+        && !file.is_test()
 }
 
 fn in_the_faces(file: &File) -> bool {
