@@ -1,37 +1,26 @@
 //! The `netnode` daemon, which runs this host's cluster node and serves the control API on a Unix socket.
 //!
+//! Each module uses only those listed before it.
+//!
 //! | Module | Purpose |
 //! | --- | --- |
 //! | [`settings`] | loading and validating settings |
-//! | `args` | the command line |
-//! | `logging` | log output and format |
-//! | `fallbacks` | failed operations that the daemon carries on without |
-//! | `setup` | the one-shot commands `init`, `join` and `config` |
-//! | `generated` | shell completions, man pages and the configuration template |
-//! | `dns` | the DNS servers inside sandboxes |
-//! | `endpoints` | this host's endpoints |
-//! | `planning` | computing the desired kernel state for the endpoints |
-//! | `networks` | creating, finding and removing networks |
-//! | `services` | services, virtual IPs and backends |
-//! | `tables` | decoded snapshots of the replicated tables |
-//! | `rpc` | serving requests from other hosts, and querying many hosts |
-//! | `coordinator` | choosing and contacting the node that coordinates a key |
-//! | `name_claims` | cluster-wide uniqueness of names, VNIs and subnets |
-//! | `row_locks` | cluster-wide locks for updating a row |
-//! | `scopes` | joining and leaving the gossip scopes of networks |
-//! | `members` | formatting host names for messages |
-//! | `own_writes` | waiting until a client's own change is visible locally |
-//! | `state_file` | small state files that are replaced atomically |
+//! | `runtime` | task supervision, the watchdog, systemd, state files and failed operations |
+//! | `cluster` | requests to other hosts, cluster-wide locks, and compatibility with other releases |
 //! | `ipam` | allocating addresses, subnets and VNIs |
+//! | `networks` | networks, their gossip scopes, and decoded snapshots of the replicated tables |
+//! | `services` | services, virtual IPs and backends |
 //! | `wireguard` | the WireGuard interface and the path to each host |
-//! | `daemon` | startup, signals, reload and shutdown |
-//! | `service` | systemd integration |
+//! | [`dataplane`] | planning and applying the kernel state, including FDB, ARP and load-balancer entries |
+//! | `endpoints` | this host's endpoints |
+//! | `dns` | the DNS driver, and its servers inside sandboxes |
+//! | `devices` | laptops and phones that reach a network through WireGuard |
+//! | `diagnose` | `doctor` and `why` |
+//! | `observe` | metrics and the event journal |
+//! | `control` | the control API and the dashboard |
+//! | `daemon` | startup, signals, reload and shutdown, and the commands `init` and `join` |
 //! | `kubernetes` | the main process of the Kubernetes pods |
-//! | `doctor` | diagnosing connectivity problems |
-//! | `metrics` | metrics in the Prometheus text format |
-//! | `control` | the control API |
-//! | [`drivers`] | applying the desired state to the kernel |
-//! | [`kernel`] | all access to the host's namespaces, interfaces and network settings |
+//! | `cli` | the command line, shell completions and man pages |
 //!
 //! The daemon is a library so that tests can use its components. Replication is implemented by `netdb`, which
 //! this crate uses only through its public handle.

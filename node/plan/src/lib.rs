@@ -8,6 +8,7 @@
 //! | [`tables`] | decoded networks, services and endpoints | `numbers` |
 //! | [`access`] | network policies | `tables` |
 //! | [`wireguard`] | paths between hosts behind NAT | |
+//! | [`devices`] | tunnel addresses of laptops and phones | `records` |
 //! | [`host`] | the desired state of a host: links, packet filters, routes and DNS | `access`, `wireguard` |
 #![no_std]
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::indexing_slicing))]

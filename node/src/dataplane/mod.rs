@@ -1,4 +1,4 @@
-//! Drivers apply the desired state to the kernel, and test that the data plane works.
+//! Plans the kernel state, applies it, and tests that the data plane works.
 //!
 //! | module | purpose |
 //! | --- | --- |
@@ -7,6 +7,7 @@
 //! | `firewall` | tests whether third-party firewalls accept cluster traffic |
 //! | `ipsec` | key exchange for encrypted overlays |
 //! | `paths` | tests whether overlay packets reach other hosts and return |
+//! | `planning` | the task that computes the desired state from the tables and local endpoints |
 //! | [`reconcile`] | one reconciliation for all drivers: read, plan, apply, verify |
 //! | [`reconciler`] | the loop that reconciles after every change, and periodically |
 //! | [`rejections`] | keeps a feature whose rules the kernel rejects from blocking the others |

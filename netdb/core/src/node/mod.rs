@@ -10,6 +10,18 @@
 //! The state is divided among components with private fields. A component borrows what it needs and never
 //! calls the `Node`: it returns a decision, and the `Node` carries it out.
 //!
+//! | Component | Responsibility |
+//! | --- | --- |
+//! | `Membership` | admissions, liveness, evictions, and whether this side is the majority |
+//! | `Store` | the replica of each network, signatures, quotas and watches |
+//! | `Outbox` | batching, pushing and forwarding writes |
+//! | `Repair` | comparing replicas with peers, pulling missing rows, and audits |
+//! | `Keys`, `Versions` | key rotation and exchange, and protocol upgrades |
+//! | `Requests` | requests between nodes, with their limits and timeouts |
+//! | `Lease` | how long this node may rely on its state without contact with the majority |
+//! | `Incarnation`, `Conflicts` | detecting copied or restored state, and conflicting names or addresses |
+//! | `Env` | resources that all components borrow: identity, settings, gossip, random numbers, timers, disk and outputs |
+//!
 //! The sequences that span components are methods of `Node`, in `lifecycle`, `admission`, `members`,
 //! `evictions`, `rows`, `replication` and `rollout`. Most of them write or merge a row of the cluster
 //! network, which can affect any component before the call returns.
