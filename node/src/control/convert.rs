@@ -1,9 +1,6 @@
 //! Converts `netdb` types to API types.
 
-use std::{
-    collections::BTreeMap,
-    time::{Duration, SystemTime, UNIX_EPOCH},
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use netdb::{
     CLUSTER_NETWORK, DeleteReason, Entry, Event, EventKind, KeysInfo, Lifetime, MemberInfo,
@@ -58,13 +55,6 @@ impl RowConverter<'_> {
             EventKind::SnapshotEnd => rows::WatchEvent::Snapshot,
         }
     }
-}
-
-/// Cluster time as a node with this clock offset sees it, in microseconds since the Unix epoch.
-pub(super) fn cluster_time(clock_offset_us: i64) -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let own = u64::try_from(since.as_micros()).unwrap_or(u64::MAX);
-    own.saturating_add_signed(clock_offset_us)
 }
 
 fn value_to_api(network: &str, entry: &Entry) -> Payload {

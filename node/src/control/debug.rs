@@ -9,16 +9,11 @@ use netnode_api::{
     debug::{Aside, Child, Debug, Gap, Link, Missing, NetworkDebug, Pull, Queue, Timer, Writer},
 };
 
-use super::{
-    Control,
-    convert::{self, cluster_time},
-    names::Names,
-    problem::ApiError,
-};
+use super::{Control, convert, names::Names, problem::ApiError};
 
 pub(super) async fn debug(State(control): State<Arc<Control>>) -> Result<Json<Debug>, ApiError> {
     let names = Names::load(&control.db).await?;
-    let now_us = cluster_time(control.db.info().await?.node.clock_offset);
+    let now_us = control.db.cluster_time().await?.0;
     let netdb::Insides { node, queues, drops, watch_events } = control.db.insides().await?;
     let queue = |queue: &netdb::Queue| Queue {
         name: queue.name.to_owned(),

@@ -16,12 +16,7 @@ use netnode_api::{
     error::{Code, Problem},
 };
 
-use super::{
-    Control,
-    convert::{self, cluster_time},
-    names::Names,
-    problem::ApiError,
-};
+use super::{Control, convert, names::Names, problem::ApiError};
 
 pub(super) async fn diff(
     State(control): State<Arc<Control>>,
@@ -36,7 +31,7 @@ pub(super) async fn diff(
     };
     let found = control.db.diff(left, right, network.as_ref()).await;
     let found = found.map_err(|error| diff_problem(&names, &error))?;
-    let now_us = cluster_time(control.db.info().await?.node.clock_offset);
+    let now_us = control.db.cluster_time().await?.0;
     let shown = Converter { names: &names, now_us };
     let networks: Vec<NetworkDiff> = found.networks.iter().map(|n| shown.network(n)).collect();
     let apart = |(name, side): &(Name, netdb::Side)| {

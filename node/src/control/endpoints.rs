@@ -25,7 +25,6 @@ use super::{
     Control,
     dns::{case_conflict, parse_aliases, parse_dns_name},
     docker, ipam,
-    journal::{ATTACHED, is_provisional},
     networks::parse,
     policy_labels::{fit_policy, parse_policy, policy_to_api},
     problem::{ApiError, body, write_problem},
@@ -37,6 +36,7 @@ use crate::{
         self, AttachError, AttachRequest, BackendRequest, BackendUpdate, DetachError,
         EndpointChanges, GoneError, UpdateError,
     },
+    observe::journal::{ATTACHED, is_provisional},
     settings::DEFAULT_DNS,
 };
 

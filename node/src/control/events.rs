@@ -23,12 +23,12 @@ use tokio::time::{interval, sleep};
 
 use super::{
     Control, convert, endpoints, find,
-    journal::is_provisional,
     names::Names,
     problem::ApiError,
     stopped,
     stream::{self, Source, respond, sse_event},
 };
+use crate::{cluster::clock, observe::journal::is_provisional};
 
 /// Maximum number of events in one poll of all hosts, and the minimum quota per host.
 const MAX_EVENTS_PER_POLL: usize = 20_000;
@@ -58,7 +58,7 @@ pub(super) async fn follow(
 ) -> Result<Response, ApiError> {
     let EventsQuery { since_s, once } = query?.0;
     let since_us = since_s.saturating_mul(1_000_000);
-    let since_us = control.now_us().await.saturating_sub(since_us);
+    let since_us = clock::now_us(&control.db).await.saturating_sub(since_us);
     let (cursors, sent) = (BTreeMap::new(), Instant::now());
     let source =
         EventStream { control, cursors, since_us, sent, is_first: true, once, ended: false };
@@ -195,21 +195,18 @@ async fn record_member_state(control: &Control, node: NodeId, state: MemberState
     let Ok(names) = Names::load(&control.db).await else { return };
     let name = names.of(node).map_or_else(|| node.short(), ToOwned::to_owned);
     let state = convert::member_state(state).as_str();
-    control.record_without_logging(Kind::Host, &name, None, state, None).await;
+    control
+        .journal
+        .record_without_logging(&control.db, (Kind::Host, &name, None), state, None)
+        .await;
 }
 
 async fn record_sandbox_exit(control: &Control, network: NetworkId, name: &str) {
     if !is_provisional(Kind::Endpoint, name) {
         let on = control.networks.catalog().get(network).map(|it| it.record.name.to_string());
-        control
-            .record_without_logging(
-                Kind::Endpoint,
-                name,
-                on.as_deref(),
-                "detached because its network namespace was removed",
-                None,
-            )
-            .await;
+        let subject = (Kind::Endpoint, name, on.as_deref());
+        let what = "detached because its network namespace was removed";
+        control.journal.record_without_logging(&control.db, subject, what, None).await;
     }
 }
 

@@ -17,11 +17,11 @@ use netnode_plan::records::EndpointId;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::time::timeout;
 
-use super::{
-    Control, dashboard::report::ReportCursor, endpoints, journal::JournalEntry, names::Names,
-    problem::ApiError,
+use super::{Control, dashboard::report::ReportCursor, endpoints, names::Names, problem::ApiError};
+use crate::{
+    cluster::rpc::{self, HOSTS_TOPIC as TOPIC, Reply},
+    observe::journal::JournalEntry,
 };
-use crate::cluster::rpc::{self, HOSTS_TOPIC as TOPIC, Reply};
 
 /// Maximum number of hosts queried concurrently.
 const MAX_CONCURRENT_HOSTS: usize = 32;

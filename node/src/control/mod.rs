@@ -69,11 +69,16 @@ use netnode_api::{
 use tokio::sync::{Mutex, Semaphore, mpsc, oneshot, watch as signal};
 
 use crate::{
-    cluster::contacts::Contacts, devices::Devices, dns::Dns, endpoints::Endpoints,
-    networks::Networks, runtime::tasks, services::Services, wireguard::WireGuard,
+    cluster::contacts::Contacts,
+    devices::Devices,
+    dns::Dns,
+    endpoints::Endpoints,
+    networks::Networks,
+    observe::journal::{CALLER, Journal},
+    runtime::tasks,
+    services::Services,
+    wireguard::WireGuard,
 };
-pub(crate) use journal::FILE as EVENTS_FILE;
-use journal::{CALLER, Journal};
 pub(crate) use openapi::text as openapi;
 use problem::ApiError;
 pub(crate) use serve::Server;

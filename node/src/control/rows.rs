@@ -16,18 +16,22 @@ use futures_util::stream;
 use netdb::{Lifetime, Name, NetDb, NetworkRow, NodeId, Receipt, RowKey, WriteError};
 use netnode_api::{
     error::{Code, ErrorBody, Problem},
+    hosts::Kind,
     rows::{self, Operation, RowQuery, Write},
 };
 
 use super::{
     Control,
-    convert::{self, RowConverter, cluster_time, lifetime_from_api, operation_from_api},
+    convert::{self, RowConverter, lifetime_from_api, operation_from_api},
     problem::{self, ApiError},
     select::Selection,
 };
+use crate::observe::journal::{ROW_PREFIXES, is_docker_request};
 
 /// The number of rows read and sent together, which bounds the memory held for a slow client.
 const ROWS_PER_PAGE: usize = 64;
+/// Maximum number of characters of a row key shown in an event.
+const MAX_KEY_CHARS: usize = 64;
 
 /// The state of a paginated row listing.
 struct List {
@@ -49,7 +53,7 @@ pub(super) async fn list(
     query: Result<Query<RowQuery>, QueryRejection>,
 ) -> Result<Response, ApiError> {
     let selection = control.select(&query?.0).await?;
-    let now_us = cluster_time(control.db.info().await?.node.clock_offset);
+    let now_us = control.db.cluster_time().await?.0;
     let list = List { db: control.db.clone(), selection, now_us, cursor: Cursor::Start };
     let lines = stream::unfold(list, |mut list| async {
         let lines = list.next().await?;
@@ -150,26 +154,30 @@ pub(super) async fn write(
     State(control): State<Arc<Control>>,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Json<rows::Receipt>, ApiError> {
-    let write: Write = problem::body(body)?;
+    let mut write: Write = problem::body(body)?;
     if write.value.is_none() && write.operation != Operation::Delete {
         let message = format!("a value is required to {} a row", write.operation.as_str());
         return Err(Problem::new(Code::Invalid, message).into());
     }
     let table = control.table(&write.network, &write.table, write.lifetime).await?;
-    let value = write.value.map(|value| value.0).unwrap_or_default();
+    let value = write.value.take().map(|value| value.0).unwrap_or_default();
     let written = table.write(operation_from_api(write.operation), &write.key.0, &value).await;
-    // A write takes effect even if it could not be saved to disk.
-    if matches!(written, Ok(_) | Err(WriteError::NotDurable { .. })) {
-        control
-            .record_row_change(
-                (&write.network, &write.table),
-                &write.key.0,
-                write.operation == Operation::Delete,
-            )
-            .await;
+    // A write takes effect even if it could not be saved to disk. The Docker plugin's rows are internal.
+    if matches!(written, Ok(_) | Err(WriteError::NotDurable { .. })) && !is_docker_request() {
+        record_change(&control, &write).await;
     }
     let Receipt { dot, at, .. } = written.map_err(|error| problem::write_problem(&error))?;
     Ok(Json(rows::Receipt { dot: convert::dot_to_api(dot), stamp_us: at }))
+}
+
+/// Records that a request wrote or deleted a row.
+async fn record_change(control: &Control, write: &Write) {
+    let ([wrote, deleted], key) = (ROW_PREFIXES, String::from_utf8_lossy(&write.key.0));
+    let verb = if write.operation == Operation::Delete { deleted } else { wrote };
+    let shown: String = key.chars().take(MAX_KEY_CHARS).flat_map(char::escape_debug).collect();
+    let more = if key.chars().count() > MAX_KEY_CHARS { "…" } else { "" };
+    let what = format!("{verb} {shown}{more}");
+    control.record_event(Kind::Table, &write.table, Some(&write.network), &what).await;
 }
 
 impl Control {

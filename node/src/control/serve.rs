@@ -33,13 +33,11 @@ use tokio::{
     time::{Instant, sleep, timeout, timeout_at},
 };
 
-use super::{
-    ControlSocket,
-    journal::{CALLER, Caller},
-    problem::ApiError,
-    stopped,
+use super::{ControlSocket, problem::ApiError, stopped};
+use crate::{
+    observe::journal::{CALLER, Caller},
+    runtime::tasks,
 };
-use crate::runtime::tasks;
 
 /// The maximum number of open connections, including watches.
 const MAX_CONNECTIONS: usize = 256;

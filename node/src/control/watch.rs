@@ -19,13 +19,14 @@ use tokio::time::timeout;
 
 use super::{
     Control,
-    convert::{RowConverter, cluster_time},
+    convert::RowConverter,
     names::Names,
     problem::ApiError,
     select::Selection,
     stopped,
     stream::{self, Source, respond, sse_event},
 };
+use crate::cluster::clock::cluster_time;
 
 /// Minimum interval between reloads of the member names, which an unknown row owner triggers.
 const NAME_REFRESH_INTERVAL: Duration = Duration::from_secs(1);

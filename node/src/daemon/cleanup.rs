@@ -20,11 +20,12 @@ use tokio::{task, time::timeout};
 use crate::{
     Failure,
     cluster::contacts,
-    control::{ControlSocket, EVENTS_FILE},
+    control::ControlSocket,
     daemon::disk_reserve,
     dataplane::{planning::NAMESPACES_DIR, reconcile::reconcile, reconciler::RETRY},
     devices,
     endpoints::Endpoints,
+    observe::journal,
     runtime::state_file::remove_file,
     settings::Settings,
     wireguard,
@@ -39,7 +40,7 @@ const MAX_CONCURRENT_DETACHES: usize = 32;
 /// The cluster-specific files in the state directory, which are deleted when the host leaves.
 const CLUSTER_FILES: [&str; 8] = [
     ENDPOINTS_FILE,
-    EVENTS_FILE,
+    journal::FILE,
     "founder",
     "replaces",
     wireguard::FILE,

@@ -16,10 +16,9 @@ use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
 use crate::{
-    control::{
-        Control, endpoints, find, journal::JournalEntry, traffic::FlowReportItem, wireguard,
-    },
+    control::{Control, endpoints, find, traffic::FlowReportItem, wireguard},
     diagnose::doctor::{self, passive::ReportedFinding},
+    observe::journal::JournalEntry,
 };
 
 /// A request triggers a new diagnosis if the cached findings are older than this.

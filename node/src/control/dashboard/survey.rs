@@ -23,13 +23,14 @@ use super::{
     verdict::{self, HostFindings, Line, Problem},
 };
 use crate::{
+    cluster::clock,
     control::{
         Control, convert,
         hosts::{HostRequest, HostResponses},
-        journal::is_provisional,
         traffic::{FlowReportItem, sum_flows},
     },
     diagnose::doctor::listeners,
+    observe::journal::is_provisional,
 };
 
 /// The poll interval grows with the number of hosts, to keep the load constant. Beyond the maximum interval,
@@ -119,7 +120,7 @@ impl Survey {
         control: &Control,
         after: u64,
     ) -> Result<Overview<'_>, Stopped> {
-        let now_us = control.now_us().await;
+        let now_us = clock::now_us(&control.db).await;
         if self.next.is_none_or(|next| next <= Instant::now()) {
             self.poll_hosts(control, now_us).await?;
             self.poll_policies(control).await?;
