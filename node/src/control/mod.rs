@@ -5,7 +5,6 @@
 
 mod absent;
 mod admin;
-mod clashes;
 mod convert;
 mod dashboard;
 mod debug;
@@ -72,7 +71,7 @@ use crate::{
     cluster::contacts::Contacts,
     devices::Devices,
     dns::Dns,
-    endpoints::Endpoints,
+    endpoints::{Endpoints, clashes},
     networks::Networks,
     observe::journal::{CALLER, Journal},
     runtime::tasks,
@@ -186,7 +185,7 @@ impl Control {
             Box::pin(events::record_events(it.clone()))
         });
         tasks::restartable("the conflict repair", Arc::clone(self), |it| {
-            Box::pin(clashes::repair(it.clone()))
+            Box::pin(clashes::repair(it.endpoints.clone(), it.services.clone(), it.journal.clone()))
         });
         tasks::restartable("the event journal", self.journal.clone(), |it| {
             Box::pin(it.clone().save_continuously())

@@ -16,12 +16,14 @@
 //!
 //! Further background tasks join the routing `mesh`, drain `backends`, `survey` the host's configuration and
 //! follow `docker_ports`. `routers` attaches the host to routed networks, and `device_gateways` attaches devices.
+//! `clashes` repairs duplicate allocations after a partition.
 
 mod access;
 mod addresses;
 mod attach;
 mod backends;
 mod change;
+pub(crate) mod clashes;
 mod detach;
 mod device_gateways;
 mod docker_ports;
