@@ -521,16 +521,26 @@ function showLegend() {
 
 // What changed: like events within two minutes make one sentence, and what the verdict or a later event says is left out
 
-const HOST_STATES = { alive: 'came up', failed: 'went down', left: 'left the cluster', restarting: 'stopped netnode' };
+// A phrase has a form for one subject and a form for several.
+const phrase = (one, several = one) => ({ one, several });
 
-function verbOf({ kind, what }) {
-  if (kind === 'host') return HOST_STATES[what] ?? (what === 'suspect' ? null : `: ${what}`);
-  if (/^(degraded|refused|pending)/.test(what) || what === 'opened' || what === 'works again') return null;
-  if (kind !== 'endpoint') return /^(created|removed|updated|changed|evicted)$/.test(what) ? `was ${what}` : `: ${what}`;
-  if (/^(attached|moved here)/.test(what)) return 'joined';
+// The `what` of a change of membership is the member's state in the API.
+const HOST_STATES = { alive: phrase(' came up'), failed: { ...phrase(' went down'), isBad: true }, left: phrase(' left the cluster'), restarting: phrase(' stopped netnode') };
+const joined = { ...phrase(' joined'), namesNetwork: true };
+const ENDPOINT_ACTIONS = {
+  attached: joined,
+  moved: joined,
+  detached: { ...phrase(' left'), namesNetwork: true },
   // The reason is in the verdict while it lasts, and in `netdbctl events`.
-  if (/^error/.test(what)) return 'lost its network';
-  return /^(detached|ended)/.test(what) ? 'left' : `: ${what}`;
+  failed: phrase(' lost its network', ' lost their network'),
+};
+
+function phraseOf({ kind, action, what }) {
+  const quoted = phrase(`: ${what}`);
+  if (kind === 'host') return HOST_STATES[what] ?? (what === 'suspect' ? null : quoted);
+  if (['degraded', 'refused', 'opened', 'recovered'].includes(action)) return null;
+  if (kind === 'endpoint') return ENDPOINT_ACTIONS[action] ?? quoted;
+  return ['created', 'removed', 'changed', 'evicted'].includes(action) ? phrase(` was ${what}`, ` were ${what}`) : quoted;
 }
 
 // No host keeps a history of faults, so the page notes those that come and go while it is open.
@@ -544,14 +554,14 @@ function noteFaults() {
 }
 
 function sentence(group) {
-  const [{ kind, name, network, verb, by, at_us: at }] = group;
-  if (kind === 'fault') return make('li', {}, verb === ': over' ? make('span', {}, 'Resolved: ', whole(name)) : said(whole(name), 'bad'), ago(at));
+  const [{ kind, name, network, what, says, by, at_us: at }] = group;
+  if (kind === 'fault') return make('li', {}, what === 'over' ? make('span', {}, 'Resolved: ', whole(name)) : said(whole(name), 'bad'), ago(at));
   const distinct = (of) => [...new Set(group.map(of))].sort(collator.compare);
   const [names, hosts, noun] = [distinct((it) => it.name), distinct((it) => it.host.name ?? 'a host'), kind === 'endpoint' ? 'container' : kind];
   const who = names.length > 3 ? count(names.length, noun) : [kind !== 'cluster' && `${capital(noun)}${names.length > 1 ? 's' : ''} `, make('b', {}, whole(listed(names)))];
-  const does = verb.startsWith(':') ? verb : ` ${names.length > 1 ? verb.replace(/^was /, 'were ').replace(' its ', ' their ') : verb}`;
-  const where = kind === 'endpoint' ? `${/joined|left/.test(verb) ? ` network ${network}` : ''} on ${listed(hosts, 'host')}` : '';
-  return make('li', { title: by && `by ${by}` }, make('span', { class: verb === 'went down' && 'said bad' }, who, whole(does + where)), ago(at));
+  const does = names.length > 1 ? says.several : says.one;
+  const where = kind === 'endpoint' ? `${says.namesNetwork ? ` network ${network}` : ''} on ${listed(hosts, 'host')}` : '';
+  return make('li', { title: by && `by ${by}` }, make('span', { class: says.isBad && 'said bad' }, who, whole(does + where)), ago(at));
 }
 
 // A host may have been noted before its name was known.
@@ -563,7 +573,8 @@ function withNames(event) {
 function sentences(isWanted, most) {
   const [groups, placed] = [[], new Map()];
   for (const event of cluster.events.map(withNames).filter(isWanted)) {
-    const [it, subject] = [{ ...event, verb: verbOf(event) }, `${event.kind} ${event.network} ${event.name}`];
+    const says = phraseOf(event);
+    const [it, subject] = [{ ...event, says, verb: says?.one }, `${event.kind} ${event.network} ${event.name}`];
     // An event never stands above a later one of its subject.
     const isLike = ([first], place) => place >= (placed.get(subject) ?? 0) && ['kind', 'verb', 'network'].every((key) => first[key] === it[key]) && first.at_us - it.at_us < 120e6;
     const like = groups.findIndex(isLike);

@@ -127,6 +127,9 @@ pub struct HostEvent {
     /// The network that the object is on, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
+    /// The type of the change. Absent if this host runs an older release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub action: Option<Action>,
     /// A description of the change, such as `created`.
     pub what: String,
     /// The user and process that requested the change through the control socket.
@@ -135,6 +138,45 @@ pub struct HostEvent {
     /// Set if the event repeats earlier events. The host stores only the latest occurrence.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub repeated: Option<Repeated>,
+}
+
+/// The type of change that an event reports. Later releases may add types.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Action {
+    /// A network or service was created.
+    Created,
+    /// A service or endpoint was updated.
+    Changed,
+    /// A network or service was removed.
+    Removed,
+    /// A network was removed although hosts did not respond, or to resolve a conflict.
+    ForceRemoved,
+    /// Hosts were evicted.
+    Evicted,
+    /// The dashboard was opened.
+    Opened,
+    /// An endpoint was attached.
+    Attached,
+    /// An endpoint was moved to the reporting host.
+    Moved,
+    /// An endpoint was detached on request, or because its network namespace was removed.
+    Detached,
+    /// An endpoint works only in part.
+    Degraded,
+    /// An endpoint has an error.
+    Failed,
+    /// An endpoint works again.
+    Recovered,
+    /// A request or an attempt to join the cluster was rejected.
+    Refused,
+    /// A row was written.
+    RowWritten,
+    /// A row was deleted.
+    RowDeleted,
+    /// Any other change, including types added by a newer release of netnode.
+    #[serde(other)]
+    Other,
 }
 
 /// A summary of an event that occurred repeatedly, at intervals of up to one hour.

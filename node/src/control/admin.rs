@@ -11,7 +11,7 @@ use axum::{
 use netdb::{KeysInfo, MemberInfo, Stopped, TOKEN_LASTS, TokenInfo};
 use netnode_api::{
     error::{Code, Problem},
-    hosts::Kind,
+    hosts::{Action, Kind},
     keys::{Keys, RotateToken, Token},
     node::{Left, Member, MemberState, Reloaded, Stats, Status},
     settings::Setting,
@@ -195,7 +195,7 @@ pub(super) async fn rotate_keys(
     State(control): State<Arc<Control>>,
 ) -> Result<Json<Keys>, ApiError> {
     control.db.rotate_keys().await?;
-    control.record_event(Kind::Cluster, "keys", None, "rotation started").await;
+    control.record_event((Kind::Cluster, "keys", None), Action::Other, "rotation started").await;
     Ok(Json(control.keys_response().await?))
 }
 
@@ -225,14 +225,8 @@ pub(super) async fn rotate_token(
     let expires = Some(lifetime).filter(|lifetime| !lifetime.is_zero());
     control.refuse_while_split().await?;
     let token = control.db.rotate_token(expires).await?;
-    control
-        .record_event(
-            Kind::Cluster,
-            "token",
-            None,
-            "rotated; the previous join token is no longer valid",
-        )
-        .await;
+    let what = "rotated; the previous join token is no longer valid";
+    control.record_event((Kind::Cluster, "token", None), Action::Other, what).await;
     control.token_response(token).await
 }
 
@@ -270,7 +264,8 @@ pub(super) async fn reload(
     let (reply, answer) = oneshot::channel();
     control.commands.send(DaemonCommand::Reload(reply)).await.map_err(|_| stopping_problem())?;
     let reloaded = answer.await.map_err(|_| stopping_problem())??;
-    control.record_event(Kind::Host, control.db.name().as_str(), None, "settings reloaded").await;
+    let subject = (Kind::Host, control.db.name().as_str(), None);
+    control.record_event(subject, Action::Other, "settings reloaded").await;
     Ok(Json(reloaded))
 }
 
@@ -287,7 +282,8 @@ fn stopping_problem() -> Problem {
 }
 
 pub(super) async fn leave(State(control): State<Arc<Control>>) -> Result<Json<Left>, ApiError> {
-    control.record_event(Kind::Host, control.db.name().as_str(), None, "leaving the cluster").await;
+    let subject = (Kind::Host, control.db.name().as_str(), None);
+    control.record_event(subject, Action::Other, "leaving the cluster").await;
     let Json(wireguard) = super::wireguard::show(State(Arc::clone(&control))).await?;
     let (reply, answer) = oneshot::channel();
     control.commands.send(DaemonCommand::Leave(reply)).await.map_err(|_| stopping_problem())?;

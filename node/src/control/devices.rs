@@ -15,7 +15,7 @@ use netdb::Name;
 use netnode_api::{
     devices::{AddDevice, Device, DeviceConfig, DeviceDns, Key, RemoveDevice, RemovedDevice},
     error::{Code, Problem},
-    hosts::Kind,
+    hosts::{Action, Kind},
 };
 use netnode_kernel::Freshness;
 use netnode_plan::{
@@ -55,7 +55,7 @@ pub(super) async fn add(
     let new =
         NewDevice { name, network, network_name: record.name.clone(), public_key, endpoint, port };
     let (device, Running { gateway, link, .. }) = control.devices.add(new).await?;
-    control.record_event(Kind::Network, record.name.as_str(), None, &what).await;
+    control.record_event((Kind::Network, record.name.as_str(), None), Action::Other, &what).await;
 
     let server = IpAddr::from(gateway_address(network));
     let v6 = record.has_v6().then(|| to_v6(device.address).into());
@@ -103,9 +103,8 @@ pub(super) async fn remove(
             .into());
     }
     for network in &networks {
-        control
-            .record_event(Kind::Network, network.as_str(), None, &format!("removed device {name}"))
-            .await;
+        let subject = (Kind::Network, network.as_str(), None);
+        control.record_event(subject, Action::Other, &format!("removed device {name}")).await;
     }
     Ok(Json(RemovedDevice { name, networks: networks.iter().map(Name::to_string).collect() }))
 }

@@ -14,7 +14,7 @@ use netnode_api::{
         AttachEndpoint, Backend, Bandwidth, ChangeBackend, ChangeEndpoint, Endpoint, EndpointState,
     },
     error::{Code, Problem},
-    hosts::Kind,
+    hosts::{Action, Kind},
 };
 use netnode_plan::{
     host::{firewall, planner, publish::PublishError, routed},
@@ -36,7 +36,7 @@ use crate::{
         self, AttachError, AttachRequest, BackendRequest, BackendUpdate, DetachError,
         EndpointChanges, GoneError, UpdateError,
     },
-    observe::journal::{ATTACHED, is_provisional},
+    observe::journal::is_provisional,
     settings::DEFAULT_DNS,
 };
 
@@ -91,7 +91,7 @@ pub(super) async fn attach(
     if let Some(path) = file {
         request.resolv_conf = Some((path, control.dns.resolv_conf().await?));
     }
-    let how = if request.move_here { "moved here" } else { ATTACHED };
+    let action = if request.move_here { Action::Moved } else { Action::Attached };
     let endpoint = control.endpoints.attach(request).await?;
     // A container may send queries as soon as it is attached, so its DNS server must be ready.
     wait_served(&control, &endpoint).await;
@@ -100,7 +100,7 @@ pub(super) async fn attach(
     // Other nodes may have reported a conflict by now.
     let latest = control.endpoints.get(endpoint.id);
     let attached = to_api(&control, &latest.unwrap_or(endpoint));
-    record_change(&control, &attached, &format!("{how}, {}", attached.addresses.join(" "))).await;
+    record_attach(&control, &attached, action).await;
     Ok((StatusCode::CREATED, Json(attached)))
 }
 
@@ -114,7 +114,8 @@ pub(super) async fn detach(
         }
         detached => detached?,
     }
-    control.record_event(Kind::Endpoint, &endpoint, Some(&network), "detached").await;
+    let subject = (Kind::Endpoint, endpoint.as_str(), Some(network.as_str()));
+    control.record_event(subject, Action::Detached, "detached").await;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -145,10 +146,9 @@ pub(super) async fn change(
     wait_served(&control, &endpoint).await;
     let changed = to_api(&control, &endpoint);
     if is_named && is_provisional(Kind::Endpoint, before.name.as_str()) {
-        record_change(&control, &changed, &format!("{ATTACHED}, {}", changed.addresses.join(" ")))
-            .await;
+        record_attach(&control, &changed, Action::Attached).await;
     } else if matters {
-        record_change(&control, &changed, "changed").await;
+        record_change(&control, &changed, Action::Changed, "changed").await;
     }
     Ok(Json(changed))
 }
@@ -167,7 +167,7 @@ pub(super) async fn remove(
     let endpoint = control.with_host_hint(&endpoint, control.endpoints.lookup(&endpoint)).await?;
     let (detached, local) = (to_api(&control, &endpoint), endpoint.local);
     control.endpoints.detach(&local.network.to_string(), &local.name).await?;
-    record_change(&control, &detached, "detached").await;
+    record_change(&control, &detached, Action::Detached, "detached").await;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -185,15 +185,22 @@ pub(super) async fn change_backend(
     let changed = to_api(&control, &endpoint);
     if let Some(Backend { service, health, state, .. }) = &changed.backend {
         let what = format!("is {health} and {state} as a backend of {service}");
-        record_change(&control, &changed, &what).await;
+        record_change(&control, &changed, Action::Other, &what).await;
     }
     Ok(Json(changed))
 }
 
+/// Records that an endpoint was attached or moved here, with its addresses.
+async fn record_attach(control: &Control, endpoint: &Endpoint, action: Action) {
+    let how = if action == Action::Moved { "moved here" } else { "attached" };
+    let what = format!("{how}, {}", endpoint.addresses.join(" "));
+    record_change(control, endpoint, action, &what).await;
+}
+
 /// Records an endpoint change in the journal.
-async fn record_change(control: &Control, endpoint: &Endpoint, what: &str) {
+async fn record_change(control: &Control, endpoint: &Endpoint, action: Action, what: &str) {
     let network = endpoint.network_name.as_ref().unwrap_or(&endpoint.network);
-    control.record_event(Kind::Endpoint, &endpoint.name, Some(network), what).await;
+    control.record_event((Kind::Endpoint, &endpoint.name, Some(network)), action, what).await;
 }
 
 /// Checks that the endpoint is on its service's network. Any network is valid if the service does not exist

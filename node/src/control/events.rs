@@ -16,7 +16,7 @@ use netdb::{EventsError, MemberInfo, MemberState, NodeEvent, NodeId, Stopped};
 use netnode_api::{
     client::HEARTBEAT,
     endpoints::{Endpoint, EndpointState},
-    hosts::{EventsQuery, HostEvent, Kind},
+    hosts::{Action, EventsQuery, HostEvent, Kind},
 };
 use netnode_plan::records::NetworkId;
 use tokio::time::{interval, sleep};
@@ -143,7 +143,8 @@ pub(crate) async fn record_events(control: Arc<Control>) {
                 if news > 0 {
                     let what = format!("refused {news} because the join token was invalid, expired or for a \
                      different cluster");
-                    control.record_event(Kind::Cluster, "joins", None, &what).await;
+                    let subject = (Kind::Cluster, "joins", None);
+                    control.record_event(subject, Action::Refused, &what).await;
                 }
             }
             event = events.next() => match event {
@@ -158,7 +159,8 @@ pub(crate) async fn record_events(control: Arc<Control>) {
             Ok((network, name)) = ends.recv() => record_sandbox_exit(&control, network, name.as_str()).await,
             Ok(report) = given_away.recv() => {
                 let network = control.networks.catalog().get(report.network).map(|on| on.record.name.to_string());
-                control.record_event(Kind::Endpoint, report.name.as_str(), network.as_deref(), &report.message).await;
+                let subject = (Kind::Endpoint, report.name.as_str(), network.as_deref());
+                control.record_event(subject, Action::Other, &report.message).await;
             }
             changed = shown.changed() => {
                 if changed.is_err() {
@@ -174,9 +176,7 @@ pub(crate) async fn record_events(control: Arc<Control>) {
                 for (id, endpoint) in &all {
                     let (was, is) = (faults.get(id), now.get(id));
                     if was != is {
-                        let what = is.map_or("works again", |fault| fault);
-                        let network = endpoint.network_name.as_deref();
-                        control.record_event(Kind::Endpoint, &endpoint.name, network, what).await;
+                        record_fault(&control, endpoint, is).await;
                     }
                 }
                 faults = now;
@@ -194,20 +194,31 @@ fn retain_members<T>(of_hosts: &mut BTreeMap<NodeId, T>, members: &[MemberInfo])
 async fn record_member_state(control: &Control, node: NodeId, state: MemberState) {
     let Ok(names) = Names::load(&control.db).await else { return };
     let name = names.of(node).map_or_else(|| node.short(), ToOwned::to_owned);
+    let subject = (Kind::Host, name.as_str(), None);
     let state = convert::member_state(state).as_str();
-    control
-        .journal
-        .record_without_logging(&control.db, (Kind::Host, &name, None), state, None)
-        .await;
+    control.journal.record_without_logging(&control.db, subject, Action::Other, state, None).await;
 }
 
 async fn record_sandbox_exit(control: &Control, network: NetworkId, name: &str) {
+    let Control { db, journal, networks, .. } = control;
     if !is_provisional(Kind::Endpoint, name) {
-        let on = control.networks.catalog().get(network).map(|it| it.record.name.to_string());
+        let on = networks.catalog().get(network).map(|it| it.record.name.to_string());
         let subject = (Kind::Endpoint, name, on.as_deref());
         let what = "detached because its network namespace was removed";
-        control.journal.record_without_logging(&control.db, subject, what, None).await;
+        journal.record_without_logging(db, subject, Action::Detached, what, None).await;
     }
+}
+
+/// Records the new fault of an endpoint, or its recovery.
+async fn record_fault(control: &Control, endpoint: &Endpoint, fault: Option<&String>) {
+    let action = match endpoint.state {
+        _ if fault.is_none() => Action::Recovered,
+        EndpointState::Ready | EndpointState::Pending(_) => Action::Degraded,
+        EndpointState::Error(_) => Action::Failed,
+        EndpointState::Conflict(_) => Action::Other,
+    };
+    let subject = (Kind::Endpoint, endpoint.name.as_str(), endpoint.network_name.as_deref());
+    control.record_event(subject, action, fault.map_or("works again", String::as_str)).await;
 }
 
 fn is_faulty(endpoint: &Endpoint) -> bool {

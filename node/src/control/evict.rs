@@ -14,7 +14,7 @@ use netnode_api::{
         Authority, Evict, Evicted, Evictions, ExportAuthority, ExportedAuthority, ImportAuthority,
         TrustAuthority,
     },
-    hosts::Kind,
+    hosts::{Action, Kind},
     node::Who,
 };
 
@@ -68,8 +68,8 @@ pub(super) async fn evict(
     if !check {
         control.db.evict(out, force).await?;
         let called = |who: &Who| who.name.clone().unwrap_or_else(|| who.id.clone());
-        let called: Vec<String> = answer.evicted.iter().map(called).collect();
-        control.record_event(Kind::Cluster, &called.join(" "), None, "evicted").await;
+        let called = answer.evicted.iter().map(called).collect::<Vec<String>>().join(" ");
+        control.record_event((Kind::Cluster, &called, None), Action::Evicted, "evicted").await;
     }
     Ok(Json(answer))
 }

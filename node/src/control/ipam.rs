@@ -17,7 +17,7 @@ use axum::{
 use netdb::{NodeId, Stopped};
 use netnode_api::{
     error::{Code, Problem},
-    hosts::Kind,
+    hosts::{Action, Kind},
     ipam::{
         NodeUsage, Reclaim, SpaceKind, SpaceUsage, Takeover as Shown, Takeovers, Usage, UsageQuery,
     },
@@ -124,7 +124,7 @@ pub(super) async fn reclaim(
     } else {
         ipam.reclaim(&down, Heir::Anyone).await.map_err(|error| reclaim_error(&error, &names))?;
         let what = "declared permanently down; other hosts will take over the address ranges";
-        control.record_event(Kind::Cluster, &nodes.join(" "), None, what).await;
+        control.record_event((Kind::Cluster, &nodes.join(" "), None), Action::Other, what).await;
         inherited(ipam.pending_takeovers().await?).collect()
     };
     let waits_for = ipam.takeover_blockers(down).await?;

@@ -10,12 +10,12 @@ use axum::{
 };
 use netnode_api::{
     error::{Code, Problem},
-    hosts::Kind,
+    hosts::{Action, Kind},
     paths,
 };
 
 use super::Control;
-use crate::observe::journal::{REFUSED_PREFIX, is_docker_request};
+use crate::observe::journal::{Subject, is_docker_request};
 
 /// Middleware that records rejected changes to networks, services and endpoints.
 pub(super) async fn record_rejection(
@@ -40,20 +40,15 @@ pub(super) async fn record_rejection(
         (kind, response.extensions().get())
         && !(may_be_gone && *code == Code::NotFound)
     {
-        control.record_event(kind, "-", None, &format!("{REFUSED_PREFIX}: {message}")).await;
+        let what = format!("refused: {message}");
+        control.record_event((kind, "-", None), Action::Refused, &what).await;
     }
     response
 }
 
 impl Control {
     /// Records and logs a change made by an API request.
-    pub(super) async fn record_event(
-        &self,
-        kind: Kind,
-        name: &str,
-        network: Option<&str>,
-        what: &str,
-    ) {
-        self.journal.record(&self.db, (kind, name, network), what).await;
+    pub(super) async fn record_event(&self, subject: Subject<'_>, action: Action, what: &str) {
+        self.journal.record(&self.db, subject, action, what).await;
     }
 }

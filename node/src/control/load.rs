@@ -13,7 +13,7 @@ use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use netdb::{Receipt, Table, WriteError};
 use netnode_api::{
     error::{Code, Problem},
-    hosts::Kind,
+    hosts::{Action, Kind},
     rows::{Load, LoadRow, Loaded, MAX_REFUSALS, Operation, Refusal, Unsaved},
     text_input::BOM,
 };
@@ -47,7 +47,8 @@ pub(super) async fn load(
             let loaded = loading.finish().await;
             if loaded.written > 0 {
                 let what = format!("loaded {} rows", loaded.written);
-                control.record_event(Kind::Table, &load.table, Some(&load.network), &what).await;
+                let subject = (Kind::Table, load.table.as_str(), Some(load.network.as_str()));
+                control.record_event(subject, Action::Other, &what).await;
             }
             ended.map(|()| loaded)
         }

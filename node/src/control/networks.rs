@@ -11,7 +11,7 @@ use ipnet::IpNet;
 use netdb::Name;
 use netnode_api::{
     error::{Code, Problem},
-    hosts::Kind,
+    hosts::{Action, Kind},
     ipam::Usage,
     networks::{CreateNetwork, Network, NetworkConflict, NetworkDetail, Subnet},
 };
@@ -75,7 +75,8 @@ pub(super) async fn create(
         // Another request created it meanwhile.
         Err(error) => return answer(existing().ok_or_else(|| create_error(&control, error))?),
     };
-    control.record_event(Kind::Network, listed.record.name.as_str(), None, "created").await;
+    let subject = (Kind::Network, listed.record.name.as_str(), None);
+    control.record_event(subject, Action::Created, "created").await;
     Ok(Json(network(id, &listed)))
 }
 

@@ -10,7 +10,7 @@ use axum::{
 use netdb::{JoinError, NetDb, NodeId, RejoinError, Stopped};
 use netnode_api::{
     error::{Code, Problem},
-    hosts::Kind,
+    hosts::{Action, Kind},
     node::{Rejoin, Rejoined},
 };
 use netnode_plan::wireguard::is_inside;
@@ -49,7 +49,8 @@ pub(super) async fn rejoin(
     answer.is_connected = is_connected(&control.db, member).await?;
     let name = control.db.name_of(member).await?;
     answer.member = name.map_or_else(|| member.to_string(), |name| name.to_string());
-    control.record_event(Kind::Host, &answer.member, None, "contacted by netnode join").await;
+    let subject = (Kind::Host, answer.member.as_str(), None);
+    control.record_event(subject, Action::Other, "contacted by netnode join").await;
     Ok(Json(answer))
 }
 

@@ -9,7 +9,7 @@ use axum::{
 use netdb::{Name, NodeId, Stopped};
 use netnode_api::{
     error::{Code, Problem},
-    hosts::Kind,
+    hosts::{Action, Kind},
     networks::RemoveNetwork,
 };
 use netnode_plan::tables::catalog::Scope;
@@ -53,7 +53,8 @@ pub(super) async fn remove(
         [] => "removed".to_owned(),
         away => format!("removed by force, although {} did not respond", away.join(", ")),
     };
-    control.record_event(Kind::Network, listed.record.name.as_str(), None, &what).await;
+    let action = if away.is_empty() { Action::Removed } else { Action::ForceRemoved };
+    control.record_event((Kind::Network, listed.record.name.as_str(), None), action, &what).await;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -16,7 +16,7 @@ use futures_util::stream;
 use netdb::{Lifetime, Name, NetDb, NetworkRow, NodeId, Receipt, RowKey, WriteError};
 use netnode_api::{
     error::{Code, ErrorBody, Problem},
-    hosts::Kind,
+    hosts::{Action, Kind},
     rows::{self, Operation, RowQuery, Write},
 };
 
@@ -26,7 +26,7 @@ use super::{
     problem::{self, ApiError},
     select::Selection,
 };
-use crate::observe::journal::{ROW_PREFIXES, is_docker_request};
+use crate::observe::journal::is_docker_request;
 
 /// The number of rows read and sent together, which bounds the memory held for a slow client.
 const ROWS_PER_PAGE: usize = 64;
@@ -172,12 +172,15 @@ pub(super) async fn write(
 
 /// Records that a request wrote or deleted a row.
 async fn record_change(control: &Control, write: &Write) {
-    let ([wrote, deleted], key) = (ROW_PREFIXES, String::from_utf8_lossy(&write.key.0));
-    let verb = if write.operation == Operation::Delete { deleted } else { wrote };
+    let key = String::from_utf8_lossy(&write.key.0);
+    let (action, verb) = match write.operation {
+        Operation::Delete => (Action::RowDeleted, "deleted"),
+        _ => (Action::RowWritten, "wrote"),
+    };
     let shown: String = key.chars().take(MAX_KEY_CHARS).flat_map(char::escape_debug).collect();
     let more = if key.chars().count() > MAX_KEY_CHARS { "…" } else { "" };
-    let what = format!("{verb} {shown}{more}");
-    control.record_event(Kind::Table, &write.table, Some(&write.network), &what).await;
+    let what = format!("{verb} row {shown}{more}");
+    control.record_event((Kind::Table, &write.table, Some(&write.network)), action, &what).await;
 }
 
 impl Control {

@@ -12,7 +12,7 @@ use netdb::{Name, NodeId};
 use netnode_api::{
     endpoints::{EndpointState, check_alias},
     error::{Code, Problem},
-    hosts::Kind,
+    hosts::{Action, Kind},
     rows::RowState,
     services::{
         Backend, BackendCount, ClosedPort, CreateService, Hindered, PublishedPort, Service,
@@ -81,7 +81,7 @@ pub(super) async fn create(
     {
         return Err(case_conflict("service", &other.record.name, &name).into());
     }
-    respond_to_change(&control, created, "created").await
+    respond_to_change(&control, created, Action::Created, "created").await
 }
 
 pub(super) async fn inspect(
@@ -108,7 +108,7 @@ pub(super) async fn update(
 ) -> Result<Json<Service>, ApiError> {
     let change = parse_update(body(bytes)?)?;
     let updated = control.services.update(&text, change).await;
-    respond_to_change(&control, updated, "changed").await
+    respond_to_change(&control, updated, Action::Changed, "changed").await
 }
 
 pub(super) async fn remove(
@@ -118,18 +118,19 @@ pub(super) async fn remove(
     let name =
         control.services.find(&text).map_or(text.clone(), |(_, of)| of.record.name.to_string());
     control.services.remove(&text).await?;
-    control.record_event(Kind::Service, &name, None, "removed").await;
+    control.record_event((Kind::Service, &name, None), Action::Removed, "removed").await;
     Ok(StatusCode::NO_CONTENT)
 }
 
 async fn respond_to_change(
     control: &Control,
     changed: Result<(ServiceId, Listed), ChangeError>,
+    action: Action,
     what: &str,
 ) -> Result<Json<Service>, ApiError> {
     let (id, listed) = changed?;
     let ServiceRecord { name, network, .. } = &listed.record;
-    control.record_event(Kind::Service, name.as_str(), None, what).await;
+    control.record_event((Kind::Service, name.as_str(), None), action, what).await;
     let standing = control.services.backends(Some((*network, name))).await?;
     let names = Names::load(&control.db).await?;
     Ok(Json(detailed_service(control, (id, &listed), &standing, &names).await?))

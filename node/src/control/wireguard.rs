@@ -10,7 +10,7 @@ use axum::{
 use netdb::{MemberInfo, MemberState, NodeId};
 use netnode_api::{
     error::{Code, Problem},
-    hosts::Kind,
+    hosts::{Action, Kind},
     node::Who,
     wireguard as api,
 };
@@ -59,14 +59,8 @@ pub(super) async fn switch(
     let is_unchanged = control.wireguard.is_on() == on;
     control.wireguard.switch(on, force).await?;
     if !is_unchanged {
-        control
-            .record_event(
-                Kind::Cluster,
-                "WireGuard",
-                None,
-                if on { "switched on" } else { "switched off" },
-            )
-            .await;
+        let what = if on { "switched on" } else { "switched off" };
+        control.record_event((Kind::Cluster, "WireGuard", None), Action::Other, what).await;
     }
     show(State(control)).await
 }

@@ -6,7 +6,7 @@
 use std::{net::IpAddr, time::Duration};
 
 use netdb::{MemberState, NetDb, Stopped};
-use netnode_api::hosts::Kind;
+use netnode_api::hosts::{Action, Kind};
 use netnode_plan::records::{INGRESS, NetworkId, ServiceId};
 use tokio::time::sleep;
 
@@ -91,14 +91,16 @@ async fn repair_one(
                 let what = format!(
                     "was assigned the new VNI {vni}, because an older network had the same VNI"
                 );
-                journal.record(db, (Kind::Network, listed.record.name.as_str(), None), &what).await;
+                let subject = (Kind::Network, listed.record.name.as_str(), None);
+                journal.record(db, subject, Action::Other, &what).await;
             }
         }
         Clash::Vip(id, lost) => {
             if let Some(listed) = services.replace_vip(id, lost).await? {
                 let what =
                     format!("was assigned a new virtual IP, because {lost} was allocated twice");
-                journal.record(db, (Kind::Service, listed.record.name.as_str(), None), &what).await;
+                let subject = (Kind::Service, listed.record.name.as_str(), None);
+                journal.record(db, subject, Action::Other, &what).await;
             }
         }
         Clash::Ingress(id) => {
@@ -106,7 +108,8 @@ async fn repair_one(
             if is_unused {
                 networks.remove(&id.to_string()).await?;
                 let what = "removed, because an older network has the same name";
-                journal.record(db, (Kind::Network, INGRESS, None), what).await;
+                let subject = (Kind::Network, INGRESS, None);
+                journal.record(db, subject, Action::ForceRemoved, what).await;
             }
         }
     }

@@ -159,7 +159,7 @@ pub(super) async fn events(
 }
 
 fn format_event(event: &HostEvent, color: bool) -> String {
-    let HostEvent { at_us, host, kind, name, network, what, by, repeated } = event;
+    let HostEvent { at_us, host, kind, name, network, what, by, repeated, .. } = event;
     let on = network.as_ref().map(|network| format!(" on {}", text::escaped(network)));
     let by = by.as_ref().map(|by| format!(", by {}", text::escaped(by)));
     let timestamp = Tone::Dimmed.paint(&text::timestamp(*at_us), color);
@@ -185,6 +185,7 @@ mod tests {
             kind: Kind::Endpoint,
             name: "api-1".into(),
             network: Some("web".into()),
+            action: None,
             what: "attached, 10.0.0.2/20".into(),
             by: Some("root (netdbctl)".into()),
             repeated: None,

@@ -3,6 +3,8 @@
 //! Each host writes its row with both lifetimes. The `Owner` row describes a running host, and disappears if
 //! the host is downgraded. The `Cluster` row describes a host that is switched off.
 
+pub(crate) mod event_text;
+
 use std::{collections::BTreeSet, pin::pin, time::Duration};
 
 use netdb::{CLUSTER_NETWORK, Filter, Lifetime, MemberState, Name, NetDb, NodeId, Stopped};

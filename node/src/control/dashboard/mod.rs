@@ -30,7 +30,7 @@ use netnode_api::{
     client::HEARTBEAT,
     dashboard::{Dashboard, OpenDashboard},
     error::{Code, Problem},
-    hosts::Kind,
+    hosts::{Action, Kind},
     paths,
 };
 use serde::Deserialize;
@@ -111,7 +111,7 @@ pub(super) async fn open(
     let url = Some(format!("http://127.0.0.1:{port}/#{secret}"));
     // The server shuts down when `closed` becomes true, so its handle is not needed.
     let _ = Server::start(listener, router(control.clone(), &secret), closed);
-    control.record_event(Kind::Cluster, "dashboard", None, "opened").await;
+    control.record_event((Kind::Cluster, "dashboard", None), Action::Opened, "opened").await;
     Ok(respond(Session { control, url, close }))
 }
 

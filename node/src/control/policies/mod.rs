@@ -16,7 +16,7 @@ use axum::{
 use netdb::{MemberState, Stopped};
 use netnode_api::{
     error::{Code, Problem},
-    hosts::Kind,
+    hosts::{Action, Kind},
     node::Who,
     policies::{ChangeRules, ChangedRules, Policies, PolicyQuery},
 };
@@ -220,7 +220,8 @@ impl Control {
         let catalog = self.networks.catalog();
         if let Some(listed) = catalog.get(network) {
             let what = format!("had policy rules for {subject} {verb}");
-            self.record_event(Kind::Network, listed.record.name.as_str(), None, &what).await;
+            let changed = (Kind::Network, listed.record.name.as_str(), None);
+            self.record_event(changed, Action::Other, &what).await;
         }
         Ok(NetworkView::new(catalog, network, &self.policy_members().await?.0))
     }

@@ -16,7 +16,7 @@ use std::{
 use netdb::NetDb;
 use netnode_api::{
     doctor::Cause,
-    hosts::{HostEvent, Kind, Repeated},
+    hosts::{Action, HostEvent, Kind, Repeated},
     node::Who,
 };
 use nix::unistd::{Uid, User};
@@ -26,7 +26,10 @@ use tokio::{net::UnixStream, sync::Notify, task, time::sleep};
 pub(crate) use self::file::FILE;
 use self::file::JournalFile;
 
-use crate::{cluster::clock::cluster_time, runtime::fallbacks::Fallback};
+use crate::{
+    cluster::{clock::cluster_time, compat::event_text},
+    runtime::fallbacks::Fallback,
+};
 
 const SAVE: Fallback =
     Fallback::note(Cause::Disk, "save recent events", "they will be lost when netnode restarts");
@@ -35,18 +38,13 @@ const SAVE: Fallback =
 const MAX_EVENTS: usize = 1024;
 /// The size of the range of event numbers reserved for each generation of the node.
 const NUMBERS_PER_GENERATION: u64 = 1 << 20;
-/// The prefix of events that record a rejected request.
-pub(crate) const REFUSED_PREFIX: &str = "refused";
 /// A rejection or row write is not logged again if it matches one of this many latest events.
 const LOG_DEDUP_WINDOW: usize = 16;
 /// Equal events are coalesced if they occur within this time (one hour).
 const COALESCE_WINDOW_US: u64 = 3_600_000_000;
-/// The prefix of attach events. The addresses that follow it change on every container start, so coalescing
-/// ignores them.
-pub(crate) const ATTACHED: &str = "attached";
-/// The prefixes of row events. These are coalesced per table regardless of key, because a client may write
-/// thousands of rows.
-pub(crate) const ROW_PREFIXES: [&str; 2] = ["wrote row", "deleted row"];
+/// These events are coalesced even if their texts differ. A container gets new addresses on every start, and a
+/// client may write thousands of rows.
+const COALESCED_BY_ACTION: [Action; 3] = [Action::Attached, Action::RowWritten, Action::RowDeleted];
 /// The minimum interval between file writes, and the retry delay after a failed write.
 const SAVE_INTERVAL: Duration = Duration::from_millis(10);
 const SAVE_RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -101,6 +99,7 @@ pub(crate) type Subject<'a> = (Kind, &'a str, Option<&'a str>);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct JournalEntry {
     pub(crate) number: u64,
+    #[serde(deserialize_with = "event_text::deserialize")]
     pub(crate) event: HostEvent,
 }
 
@@ -121,7 +120,13 @@ impl Journal {
     }
 
     /// Records and logs a change, with the client that requested it.
-    pub(crate) async fn record(&self, db: &NetDb, subject: Subject<'_>, what: &str) {
+    pub(crate) async fn record(
+        &self,
+        db: &NetDb,
+        subject: Subject<'_>,
+        action: Action,
+        what: &str,
+    ) {
         let (kind, name, network) = subject;
         if is_docker_request() && is_provisional(kind, name) {
             return tracing::debug!(name, network, "{kind} {what}");
@@ -130,7 +135,7 @@ impl Journal {
             Some(caller) => Some(caller.describe().await),
             None => None,
         };
-        if self.record_without_logging(db, subject, what, by.clone()).await {
+        if self.record_without_logging(db, subject, action, what, by.clone()).await {
             tracing::info!(name, network, by, "{kind} {what}");
         }
     }
@@ -140,18 +145,20 @@ impl Journal {
         &self,
         db: &NetDb,
         (kind, name, network): Subject<'_>,
+        action: Action,
         what: &str,
         by: Option<String>,
     ) -> bool {
         let host = Who { id: db.id().to_string(), name: Some(db.name().to_string()) };
         let (name, network) = (name.to_owned(), network.map(ToOwned::to_owned));
-        let what = what.to_owned();
+        let (action, what) = (Some(action), what.to_owned());
         // This fails only if the node is stopping.
         let node = db.info().await.map(|info| info.node);
         let (offset, generation) =
             node.map_or((0, 0), |node| (node.clock_offset, node.member.generation.0));
         let at_us = cluster_time(offset);
-        let event = HostEvent { at_us, host, kind, name, network, what, by, repeated: None };
+        let event =
+            HostEvent { at_us, host, kind, name, network, action, what, by, repeated: None };
         self.add(generation, event)
     }
 
@@ -209,7 +216,7 @@ impl Journal {
         let index = events.iter().rposition(|noted| can_coalesce(&noted.event, &event));
         let is_just_now = index.is_some_and(|index| index + LOG_DEDUP_WINDOW >= events.len());
         let should_log =
-            !(is_just_now && (event.what.starts_with(REFUSED_PREFIX) || event.kind == Kind::Table));
+            !(is_just_now && (event.action == Some(Action::Refused) || event.kind == Kind::Table));
         let is_recent =
             |noted: &JournalEntry| noted.event.at_us.abs_diff(event.at_us) <= COALESCE_WINDOW_US;
         let recent = index.filter(|index| events.get(*index).is_some_and(is_recent));
@@ -241,10 +248,10 @@ impl Journal {
 
 /// Whether two events describe the same change to the same object, and can be coalesced.
 fn can_coalesce(one: &HostEvent, other: &HostEvent) -> bool {
-    let begin = |start: &&str| one.what.starts_with(start) && other.what.starts_with(start);
-    (one.kind, &one.name, &one.network, &one.by)
-        == (other.kind, &other.name, &other.network, &other.by)
-        && (one.what == other.what || ROW_PREFIXES.iter().chain(&[ATTACHED]).any(begin))
+    let ignores_text = one.action.is_some_and(|action| COALESCED_BY_ACTION.contains(&action));
+    (one.kind, one.action, &one.name, &one.network, &one.by)
+        == (other.kind, other.action, &other.name, &other.network, &other.by)
+        && (ignores_text || one.what == other.what)
 }
 
 /// Whether `name` is a placeholder that the Docker plugin uses until Docker Engine reports the real name.

@@ -11,6 +11,7 @@ fn event(at_us: u64, name: &str, what: &str) -> HostEvent {
         kind: Kind::Endpoint,
         name: name.into(),
         network: None,
+        action: Some(event_text::action_of(what)),
         what: what.into(),
         by: None,
         repeated: None,
@@ -79,4 +80,17 @@ async fn a_journal_is_the_same_after_a_restart_and_its_file_stays_small() {
     assert!(restarted.save().await);
     assert_eq!(Journal::open(folder.path(), "a").since(0, 0, usize::MAX).len(), 3);
     assert_eq!(Journal::open(folder.path(), "another node").since(0, 0, usize::MAX), []);
+}
+
+#[test]
+fn events_stored_by_an_older_release_coalesce_with_reworded_events() {
+    let folder = tempfile::tempdir().unwrap();
+    let old = HostEvent { action: None, ..event(1, "web", "attached, 10.0.0.2/20") };
+    let line = serde_json::to_string(&JournalEntry { number: 1, event: old }).unwrap();
+    assert!(!line.contains("action"));
+    fs::write(folder.path().join(FILE), line).unwrap();
+    let journal = Journal::open(folder.path(), "a");
+    journal.add(7, HostEvent { action: Some(Action::Attached), ..event(2, "web", "connected") });
+    let all = journal.since(0, 0, usize::MAX);
+    assert_eq!((all.len(), all[0].event.repeated), (1, Some(Repeated { times: 2, first_us: 1 })));
 }

@@ -30,7 +30,7 @@
     }],
   }[TROUBLE] ?? [];
   const events = hosts.slice(0, 40).flatMap((host, n) => host.endpoints.slice(0, 2).map(({ name, network }) => (
-    { at_us: now - (1 + (n % 5) ** 3) * 150e6, host, kind: 'endpoint', name, network, what: n % 3 ? 'attached' : 'detached' })));
+    { at_us: now - (1 + (n % 5) ** 3) * 150e6, host, kind: 'endpoint', name, network, action: n % 3 ? 'attached' : 'detached', what: n % 3 ? 'attached' : 'detached' })));
   if (TROUBLE === 'down') events.push({ at_us: now - 70e6, host: hosts[0], kind: 'host', name: hosts[1].name, what: 'failed' });
   const answers = {
     '/overview': { version: 1, period_ms: 2000, now_us: now, host: id(0), hosts, flows, uncounted: [], problems, events: events.map((it) => ({ ...it, host: { name: it.host.name } })) },
