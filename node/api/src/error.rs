@@ -5,6 +5,8 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::networks::Resource;
+
 /// The body of every error response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ErrorBody {
@@ -22,6 +24,9 @@ pub struct Problem {
     /// A suggestion for fixing the error, if the message does not include one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
+    /// The resource that the hint advises you to choose differently, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub subject: Option<Resource>,
 }
 
 /// An error code. Existing codes never change, but later releases may add new codes.
@@ -81,7 +86,7 @@ impl Code {
 impl Problem {
     /// A problem without a hint.
     pub fn new(code: Code, message: impl fmt::Display) -> Self {
-        Self { code, message: message.to_string(), hint: None }
+        Self { code, message: message.to_string(), hint: None, subject: None }
     }
 
     /// Adds a suggested remedy.

@@ -111,10 +111,30 @@ pub struct Subnet {
 /// A conflict with an older network over a name or VNI.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct NetworkConflict {
+    /// The type of the resource. Absent if this host runs an older release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kind: Option<Resource>,
     /// The resource that both networks use, such as `the name web` or `VNI 4097`.
     pub claim: String,
     /// The ID of the older network.
     pub with: String,
+}
+
+/// A type of resource that networks compete for. Later releases may add types.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Resource {
+    /// A network name.
+    Name,
+    /// A DNS name. Network names that differ only in case have the same DNS name.
+    DnsName,
+    /// A VXLAN network identifier.
+    Vni,
+    /// A subnet.
+    Subnet,
+    /// A type added by a newer release of netnode.
+    #[serde(other)]
+    Unknown,
 }
 
 /// A network with its address usage and its endpoints on this host.

@@ -4,7 +4,7 @@
 //! configuration, which other hosts copy. A cluster network that the plugin created is removed with its last
 //! claim.
 
-use netnode_api::networks::Network;
+use netnode_api::networks::{Network, Resource};
 
 use crate::{
     engine::{EngineNetwork, Spec},
@@ -131,7 +131,7 @@ fn create_or_drop(snapshot: &Snapshot<'_>, network: &Network) -> Option<Step> {
         && network.name != INGRESS
         && !network.options.contains_key("routed")
         && !network.name.starts_with(PROVISIONAL_PREFIX)
-        && !network.conflicts.iter().any(|conflict| conflict.claim.starts_with("the name"));
+        && !network.conflicts.iter().any(|conflict| conflict.kind == Some(Resource::Name));
     if !can_be || snapshot.stored.removed.contains(&id) {
         return None;
     }

@@ -21,6 +21,7 @@ use netnode_api::{
     ipam::{
         NodeUsage, Reclaim, SpaceKind, SpaceUsage, Takeover as Shown, Takeovers, Usage, UsageQuery,
     },
+    networks::Resource,
 };
 use netnode_plan::{
     numbers::{
@@ -175,6 +176,8 @@ fn takeovers_to_api(
 /// The error hint for a node that has not yet verified its address ranges with the cluster.
 const NOT_SYNCED_HINT: &str = "this host synchronises as soon as it reaches a host that stayed up, or a majority \
  of the cluster. If the other hosts are permanently down, run `netdbctl ipam reclaim --failed`";
+const OTHER_ADDRESS_HINT: &str =
+    "specify a different address, or omit it to allocate one automatically";
 
 /// Converts a reclaim error to an API error, with host names instead of IDs and with a hint.
 fn reclaim_error(error: &ReclaimError, names: &Names) -> ApiError {
@@ -235,7 +238,11 @@ pub(super) fn allocation_problem(
                 SpaceName::Pool(_) => "use --subnet to specify a subnet outside the pool",
                 SpaceName::Vni => "use --opt vni=N to specify a VNI below the automatic range",
             };
-            (Code::Full, format!("{more}; run {usage} to see the current usage"))
+            let hint = format!("{more}; run {usage} to see the current usage");
+            let subject =
+                if matches!(of, SpaceName::Vni) { Resource::Vni } else { Resource::Subnet };
+            let problem = Problem::new(Code::Full, error).with_hint(hint);
+            return Problem { subject: Some(subject), ..problem };
         }
         AllocateError::Refused(Refusal::Silent { .. } | Refusal::HolderSilent(_)) => {
             let hint =
@@ -248,14 +255,10 @@ pub(super) fn allocation_problem(
                 ),
             )
         }
-        AllocateError::Refused(Refusal::Taken(_)) => (
-            Code::Exists,
-            "specify a different address, or omit it to allocate one automatically".to_owned(),
-        ),
-        AllocateError::Refused(Refusal::Reserved | Refusal::OutOfRange(_)) => (
-            Code::Invalid,
-            "specify a different address, or omit it to allocate one automatically".to_owned(),
-        ),
+        AllocateError::Refused(Refusal::Taken(_)) => (Code::Exists, OTHER_ADDRESS_HINT.to_owned()),
+        AllocateError::Refused(Refusal::Reserved | Refusal::OutOfRange(_)) => {
+            (Code::Invalid, OTHER_ADDRESS_HINT.to_owned())
+        }
         AllocateError::Refused(Refusal::Leaving) | AllocateError::Stopped(_) => {
             return Problem::new(Code::Stopping, error);
         }

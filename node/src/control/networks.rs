@@ -13,12 +13,12 @@ use netnode_api::{
     error::{Code, Problem},
     hosts::{Action, Kind},
     ipam::Usage,
-    networks::{CreateNetwork, Network, NetworkConflict, NetworkDetail, Subnet},
+    networks::{CreateNetwork, Network, NetworkConflict, NetworkDetail, Resource, Subnet},
 };
 use netnode_plan::{
     records::{Driver, INGRESS, NetworkId, NetworkRecord, Subnet as SubnetRecord},
     tables::{
-        catalog::{Catalog, FindError, Listed},
+        catalog::{Catalog, Claim, FindError, Listed},
         external,
         own_networks::LocalError,
         request::NetworkRequest,
@@ -112,6 +112,7 @@ fn with_name_conflicts(catalog: &Catalog, id: NetworkId, listed: &Listed) -> Net
     let (mut shown, name) = (network(id, listed), &listed.record.name);
     let oldest = catalog.called_like(name).next().filter(|(_, it)| it.record.name != *name);
     shown.conflicts.extend(oldest.map(|(with, _)| NetworkConflict {
+        kind: Some(Resource::DnsName),
         claim: format!("the DNS name {name}"),
         with: with.to_string(),
     }));
@@ -184,6 +185,11 @@ pub(super) fn parse<T: FromStr<Err: std::fmt::Display>>(
 pub(super) fn network(id: NetworkId, listed: &Listed) -> Network {
     let NetworkRecord { name, subnets, options, created_us, .. } = &listed.record;
     let conflicts = listed.conflicts.iter().map(|conflict| NetworkConflict {
+        kind: Some(match conflict.claim {
+            Claim::Name(_) => Resource::Name,
+            Claim::Vni(_) => Resource::Vni,
+            Claim::Subnet(_) => Resource::Subnet,
+        }),
         claim: conflict.claim.to_string(),
         with: conflict.with.to_string(),
     });
@@ -240,17 +246,17 @@ impl From<CreateError> for ApiError {
             | CreateError::Local(LocalError::Request(_) | LocalError::NoRoom(_)) => {
                 Problem::new(Code::Invalid, error).into()
             }
-            CreateError::OwnLan(_) | CreateError::Local(LocalError::OwnLan(_)) => Problem::new(
-                Code::Conflict,
-                error,
-            )
-            .with_hint(
-                "specify a different --subnet, or omit it to allocate a subnet automatically",
-            )
-            .into(),
-            CreateError::Vni { .. } => Problem::new(Code::Exists, error)
-                .with_hint("specify a different VNI, or omit it to allocate one automatically")
-                .into(),
+            CreateError::OwnLan(_) | CreateError::Local(LocalError::OwnLan(_)) => {
+                let hint =
+                    "specify a different --subnet, or omit it to allocate a subnet automatically";
+                let problem = Problem::new(Code::Conflict, error).with_hint(hint);
+                Problem { subject: Some(Resource::Subnet), ..problem }.into()
+            }
+            CreateError::Vni { .. } => {
+                let problem = Problem::new(Code::Exists, error)
+                    .with_hint("specify a different VNI, or omit it to allocate one automatically");
+                Problem { subject: Some(Resource::Vni), ..problem }.into()
+            }
             CreateError::Exists { .. }
             | CreateError::Claimed { .. }
             | CreateError::Overlaps(_)

@@ -14,7 +14,7 @@ use netnode_api::{
     client::{Client, ClientError},
     doctor::Finding,
     endpoints::EndpointState,
-    networks::{CreateNetwork, Network},
+    networks::{CreateNetwork, Network, Resource},
 };
 use netnode_plan::host::links::HOST;
 use serde_json::{Value, json};
@@ -87,11 +87,13 @@ fn pod_network(options: &Options) -> CreateNetwork {
 
 /// Replaces the daemon's advice about `--subnet`, a flag that the pod doesn't have.
 fn creation_failure(error: ClientError) -> Failure {
-    let failure = daemon_failure(error);
-    if failure.hint.as_ref().is_some_and(|hint| hint.contains("--subnet")) {
-        return failure.with_hint("to use a different subnet, change POD_SUBNETS in netnode.yaml");
+    match &error {
+        ClientError::Refused(problem) if problem.subject == Some(Resource::Subnet) => {
+            daemon_failure(error)
+                .with_hint("to use a different subnet, change POD_SUBNETS in netnode.yaml")
+        }
+        _ => daemon_failure(error),
     }
-    failure
 }
 
 /// Fails until the host has attached itself to the network, which shows that the daemon can configure the kernel.

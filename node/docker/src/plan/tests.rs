@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use netnode_api::networks::{CreateNetwork, Subnet};
+use netnode_api::networks::{CreateNetwork, NetworkConflict, Subnet};
 
 use super::*;
 use crate::state::StoredNetwork;
@@ -272,4 +272,26 @@ fn a_network_that_was_created_beside_the_users_is_removed() {
     let mut removals = steps(&snapshot);
     removals.retain(|step| matches!(step, Step::Remove { .. }));
     assert_eq!(removals, [Step::Remove { id: "ours".into() }]);
+}
+
+#[test]
+fn a_network_that_lost_its_name_is_not_mirrored() {
+    for (kind, is_mirrored) in
+        [(Resource::Name, false), (Resource::DnsName, true), (Resource::Vni, true)]
+    {
+        let conflict =
+            NetworkConflict { kind: Some(kind), claim: String::new(), with: "cd".into() };
+        let cluster = &[Network { conflicts: vec![conflict], ..network("ab", "web", false) }];
+        let stored = &StoredState::default();
+        let snapshot = Snapshot {
+            cluster,
+            claims: &[],
+            engine: &[],
+            stored,
+            driver: "netnode",
+            own: "a",
+            now_us: 1,
+        };
+        assert_eq!(matches!(steps(&snapshot)[..], [Step::Create { .. }]), is_mirrored, "{kind:?}");
+    }
 }
