@@ -4,24 +4,38 @@ use netdb::{MemberInfo, NetDb, NodeId, Stopped};
 
 /// Looks up a node and formats it as "host NAME".
 pub(crate) async fn look_up_host_label(db: &NetDb, node: NodeId) -> Result<String, Stopped> {
-    let members = db.members().await?;
-    let info = members.iter().find(|info| info.member.id == node);
-    Ok(info.map_or_else(|| host_id_label(node), host_label))
+    Ok(format!("host {}", host_name_in(&db.members().await?, node)))
 }
 
-/// Formats a member as "host NAME", falling back to its address and ID.
+/// Formats a member as "host NAME".
 pub(crate) fn host_label(info: &MemberInfo) -> String {
+    format!("host {}", host_name(info))
+}
+
+/// A member's name, falling back to its address and ID.
+pub(crate) fn host_name(info: &MemberInfo) -> String {
     let (id, address) = (info.member.id, info.member.addr);
     match &info.name {
-        Some(name) => format!("host {name}"),
-        None if address.port() == 0 => host_id_label(id),
-        None => format!("host {} (ID {id})", address.ip().to_canonical()),
+        Some(name) => name.to_string(),
+        None if address.port() == 0 => id.to_string(),
+        None => format!("{} (ID {id})", address.ip().to_canonical()),
     }
+}
+
+/// The name of a node, or its ID if it is not among `members`.
+pub(crate) fn host_name_in(members: &[MemberInfo], node: NodeId) -> String {
+    members.iter().find(|info| info.member.id == node).map_or_else(|| node.to_string(), host_name)
 }
 
 /// Formats a node whose name is unknown as "host ID".
 pub(crate) fn host_id_label(node: NodeId) -> String {
     format!("host {node}")
+}
+
+/// Formats one or more host names as "host a" or "hosts a and b".
+pub(crate) fn host_list(names: impl ExactSizeIterator<Item = String>) -> String {
+    let noun = if names.len() == 1 { "host" } else { "hosts" };
+    format!("{noun} {}", short_list(names))
 }
 
 /// Joins the first few names into an English list, such as "a, b, c and 2 more".
@@ -51,5 +65,8 @@ mod tests {
         assert_eq!(list(&["host a"]), "host a");
         assert_eq!(list(&["host a", "host c"]), "hosts a and c");
         assert_eq!(list(&["a", "b", "c", "d", "e"]), "a, b, c and 2 more");
+        let hosts = |names: &[&str]| host_list(names.iter().map(ToString::to_string));
+        assert_eq!(hosts(&["a"]), "host a");
+        assert_eq!(hosts(&["a", "b", "c", "d"]), "hosts a, b, c and 1 more");
     }
 }

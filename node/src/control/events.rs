@@ -193,7 +193,7 @@ fn retain_members<T>(of_hosts: &mut BTreeMap<NodeId, T>, members: &[MemberInfo])
 
 async fn record_member_state(control: &Control, node: NodeId, state: MemberState) {
     let Ok(names) = Names::load(&control.db).await else { return };
-    let name = names.of(node).map_or_else(|| node.short(), ToOwned::to_owned);
+    let name = names.name_or_short_id(node);
     let subject = (Kind::Host, name.as_str(), None);
     let state = convert::member_state(state).as_str();
     control.journal.record_without_logging(&control.db, subject, Action::Other, state, None).await;

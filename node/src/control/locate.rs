@@ -8,7 +8,7 @@ use netdb::{Name, NodeId};
 use netnode_api::error::{Code, Problem};
 
 use super::{Control, names::Names, problem::ApiError};
-use crate::cluster::members::short_list;
+use crate::cluster::members::host_list;
 
 impl Control {
     /// Replaces a "not found" error with the endpoint's location, if this host's tables contain it.
@@ -37,12 +37,9 @@ impl Control {
             return None;
         }
         let names = Names::load(&self.db).await.ok()?;
-        let (noun, place) =
-            if hosts.len() == 1 { ("host", "that host") } else { ("hosts", "one of those hosts") };
-        let hosts = short_list(
-            hosts.iter().map(|id| names.of(*id).map_or_else(|| id.short(), str::to_owned)),
-        );
-        let problem = Problem::new(Code::NotFound, format!("endpoint {name} is on {noun} {hosts}"));
+        let place = if hosts.len() == 1 { "that host" } else { "one of those hosts" };
+        let hosts = host_list(hosts.iter().map(|id| names.name_or_short_id(*id)));
+        let problem = Problem::new(Code::NotFound, format!("endpoint {name} is on {hosts}"));
         Some(problem.with_hint(format!("run this command on {place}")))
     }
 }

@@ -55,6 +55,10 @@ impl Names {
         self.0.get(&node)?.name.as_deref()
     }
 
+    pub(super) fn name_or_short_id(&self, node: NodeId) -> String {
+        self.of(node).map_or_else(|| node.short(), ToOwned::to_owned)
+    }
+
     /// The name of a member that is up.
     pub(super) fn name_if_up(&self, node: NodeId) -> Option<&str> {
         self.0.get(&node).filter(|known| known.is_up)?.name.as_deref()

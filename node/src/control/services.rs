@@ -43,10 +43,7 @@ use super::{
     problem::{ApiError, body, write_problem},
 };
 use crate::{
-    cluster::{
-        locks::row_locks::LockError,
-        members::{host_id_label, short_list},
-    },
+    cluster::{locks::row_locks::LockError, members::host_list},
     endpoints,
     services::{
         self, BackendsError, ChangeError, NewService, RemoveError, ServiceUpdate, VipError,
@@ -350,11 +347,8 @@ fn misrouting_conflict(control: &Control, listed: &Listed, names: &Names) -> Opt
         Some((port, to))
     });
     let (port, to) = misled.next()?;
-    let host = |node: &NodeId| match names.of(*node) {
-        Some(name) => format!("host {name}"),
-        None => host_id_label(*node),
-    };
-    let hosts = short_list(shown.mesh.earlier.iter().map(host));
+    let name = |node: &NodeId| names.of(*node).map_or_else(|| node.to_string(), str::to_owned);
+    let hosts = host_list(shown.mesh.earlier.iter().map(name));
     Some(ServiceState::Conflict(format!(
         "port {port} is wrongly forwarded to service {to} on {hosts}; upgrade netnode there"
     )))

@@ -25,7 +25,7 @@ use crate::{
     Failure,
     cluster::{
         contacts::Contacts,
-        members::{host_label, short_list},
+        members::{host_list, host_name},
     },
     control::{
         self, COMMAND_QUEUE_SIZE, Components, Control, ControlSocket, DaemonCommand, Server,
@@ -276,7 +276,7 @@ async fn unnotified_members_warning(db: &NetDb) -> Option<String> {
         format!(
             "could not notify {} that this host is leaving. If a host comes back after all the hosts that it knew \
              have left, run `netnode join` on it again",
-            short_list(down.into_iter().map(host_label))
+            host_list(down.into_iter().map(host_name))
         )
     })
 }

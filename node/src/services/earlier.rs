@@ -10,7 +10,7 @@ use netnode_plan::{
 use super::{ChangeError, Services};
 use crate::cluster::{
     compat::wait_for,
-    members::{host_id_label, host_label, short_list},
+    members::{host_list, host_name, host_name_in},
 };
 
 /// The first protocol version whose releases support port ranges.
@@ -41,7 +41,7 @@ impl Services {
             !matches!(info.state, MemberState::Failed | MemberState::Left)
                 && behind.iter().any(|(node, _)| *node == info.member.id)
         });
-        Ok((!members.is_empty()).then(|| short_list(members.iter().map(host_label))))
+        Ok((!members.is_empty()).then(|| host_list(members.iter().map(host_name))))
     }
 
     /// Rejects a new port whose number another service publishes on different addresses, while any host would
@@ -62,11 +62,7 @@ impl Services {
         };
         let Err(earlier) = wait_for(check).await? else { return Ok(()) };
         let members = self.db.members().await?;
-        let name = |node: NodeId| {
-            let info = members.iter().find(|info| info.member.id == node);
-            info.map_or_else(|| host_id_label(node), host_label)
-        };
-        let hosts = short_list(earlier.into_iter().map(name));
+        let hosts = host_list(earlier.into_iter().map(|node| host_name_in(&members, node)));
         let by = all.get(with).map_or_else(|| record.name.clone(), |l| l.record.name.clone());
         Err(ChangeError::Misrouted { port, by, hosts })
     }

@@ -11,7 +11,7 @@ use netdb::{CLUSTER_NETWORK, Filter, Lifetime, MemberState, Name, NetDb, NodeId,
 use netnode_plan::records::{FEATURES, Feature};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cluster::{members::short_list, rpc};
+use crate::cluster::{members::host_list, rpc};
 
 /// A request that gets an empty response from the releases that have no features.
 pub(crate) const PROBE: &[u8] = br#"{"policies":{"after":null}}"#;
@@ -146,7 +146,7 @@ async fn check_hosts(
         let answers = answers.await;
         lacking.retain(|(node, _)| !answers.contains(&(*node, false)));
     }
-    let hosts = short_list(lacking.iter().map(|(_, name)| format!("host {name}")));
+    let hosts = host_list(lacking.iter().map(|(_, name)| name.to_string()));
     Ok(if lacking.is_empty() { Ok(()) } else { Err(Unsupported { feature, hosts }) })
 }
 

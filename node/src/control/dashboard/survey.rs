@@ -173,7 +173,7 @@ impl Survey {
         let (mut before, mut down) = (std::mem::take(&mut self.hosts), BTreeSet::new());
         for info in &members {
             let (node, state) = (info.member.id, convert::member_state(info.state));
-            let name = names.of(node).map_or_else(|| node.short(), ToOwned::to_owned);
+            let name = names.name_or_short_id(node);
             let is_silent = info.state == MemberState::Alive && silent.contains(&node);
             let host = Host {
                 id: node.to_string(),

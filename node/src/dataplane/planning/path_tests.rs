@@ -23,7 +23,7 @@ use tokio::sync::watch;
 
 use super::NAMESPACES_DIR;
 use crate::{
-    cluster::members::{host_id_label, short_list},
+    cluster::members::host_list,
     dataplane::paths::{self, Fault, Faults, TestTargets},
     settings::Settings,
 };
@@ -205,9 +205,8 @@ fn describe(
 }
 
 fn host_names(host: &Host, nodes: &[NodeId]) -> String {
-    let name =
-        |node: &NodeId| host.names.get(node).cloned().unwrap_or_else(|| host_id_label(*node));
-    short_list(nodes.iter().map(name))
+    let name = |node: &NodeId| host.names.get(node).cloned().unwrap_or_else(|| node.to_string());
+    host_list(nodes.iter().map(name))
 }
 
 /// The inbound traffic that hosts must allow for overlays.

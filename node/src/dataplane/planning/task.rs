@@ -24,7 +24,7 @@ use super::{
     ports::{PORT_RETRY_INTERVAL, Ports},
 };
 use crate::{
-    cluster::members::{host_id_label, host_label},
+    cluster::members::host_name,
     dataplane::reconciler::{self, Comparison, DesiredSender},
     networks::tables::Tables,
     runtime::{tasks, timers::ticks, watchdog::Heartbeat},
@@ -321,8 +321,8 @@ impl Planning {
         nodes.extend(self.paths.faults.borrow().keys().map(|path| path.node));
         if nodes.iter().any(|node| !self.planner.host().names.contains_key(node)) {
             let members = self.db.members().await?;
-            let known = members.iter().map(|info| (info.member.id, host_label(info)));
-            let unknown = nodes.into_iter().map(|node| (node, host_id_label(node)));
+            let known = members.iter().map(|info| (info.member.id, host_name(info)));
+            let unknown = nodes.into_iter().map(|node| (node, node.to_string()));
             let names = unknown.chain(known).collect();
             self.planner.handle_host(Host { names, ..self.planner.host().clone() });
             self.replan();

@@ -104,7 +104,7 @@ pub struct Host {
     pub uplink_mtu: u32,
     /// Links of the host that are not ours, each with its MTU in bytes.
     pub links: BTreeMap<LinkName, u32>,
-    /// The display names of the other hosts.
+    /// The names of the other hosts.
     pub names: BTreeMap<NodeId, String>,
 }
 

@@ -6,6 +6,7 @@
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
+    format,
     string::{String, ToString},
     sync::Arc,
     vec::Vec,
@@ -284,7 +285,7 @@ impl Planner {
     /// Describes a conflict for the user.
     pub fn describe(&self, rival: &Rival) -> String {
         match self.host.names.get(&rival.node) {
-            Some(host) => rival.describe(host),
+            Some(name) => rival.describe(&format!("host {name}")),
             None => rival.describe(&overlay::unnamed_host(rival.node)),
         }
     }
