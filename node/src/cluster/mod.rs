@@ -1,4 +1,4 @@
-//! Working with other hosts: requests, locks, and differences between releases. Nothing here knows about networks.
+//! Working with other hosts: requests, locks, and differences between releases. Nothing here manages networks.
 
 pub(crate) mod clock;
 pub(crate) mod compat;

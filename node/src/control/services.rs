@@ -43,7 +43,7 @@ use super::{
     problem::{ApiError, body, write_problem},
 };
 use crate::{
-    cluster::{locks::row_locks::LockError, members::host_list},
+    cluster::{compat, locks::row_locks::LockError, members::host_list},
     endpoints,
     services::{
         self, BackendsError, ChangeError, NewService, RemoveError, ServiceUpdate, VipError,
@@ -59,7 +59,7 @@ pub(super) async fn list(
     let usages = docker::usages(&control.db, None).await?;
     let shown = all.iter().map(|one| service_to_api(&control, one, &standing, &names, &usages));
     let shown = shown.map(|service| with_name_conflicts(&control, service, &lost));
-    let earlier = control.services.hosts_without_ranges().await?;
+    let earlier = compat::hosts_without_ranges(&control.db).await?;
     let shown = shown.map(|service| with_range_conflict(service, earlier.as_deref()));
     let mut shown: Vec<Service> = shown.collect();
     shown.sort_by(|one, other| (&one.name, &one.id).cmp(&(&other.name, &other.id)));
@@ -145,7 +145,7 @@ async fn detailed_service(
     let lost = shadowed(control.services.all().on(listed.record.network), |record| {
         standing.is_empty(record)
     });
-    let earlier = control.services.hosts_without_ranges().await?;
+    let earlier = compat::hosts_without_ranges(&control.db).await?;
     Ok(with_range_conflict(with_name_conflicts(control, service, &lost), earlier.as_deref()))
 }
 

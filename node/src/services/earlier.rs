@@ -1,7 +1,7 @@
 //! Rejects published ports that hosts on older releases would mishandle. Those releases distinguish services
 //! in the routing mesh only by port number, and open only the first port of a range.
 
-use netdb::{MemberState, NodeId, Stopped};
+use netdb::{NodeId, Stopped};
 use netnode_plan::{
     host::mesh,
     records::{PublishedPort, ServiceId, ServiceRecord},
@@ -9,12 +9,9 @@ use netnode_plan::{
 
 use super::{ChangeError, Services};
 use crate::cluster::{
-    compat::wait_for,
-    members::{host_list, host_name, host_name_in},
+    compat::{hosts_without_ingress_ports, hosts_without_ranges, wait_for},
+    members::{host_list, host_name_in},
 };
-
-/// The first protocol version whose releases support port ranges.
-const MIN_PORT_RANGE_PROTOCOL: u8 = 4;
 
 impl Services {
     /// Rejects a new port range while any running host would open only its first port.
@@ -25,23 +22,8 @@ impl Services {
     ) -> Result<(), ChangeError> {
         let mut ranges = record.ports.iter().filter(|port| port.is_range());
         let Some(port) = ranges.find(|port| !before.contains(port)) else { return Ok(()) };
-        let check = || async { Ok(self.hosts_without_ranges().await?.map_or(Ok(()), Err)) };
+        let check = || async { Ok(hosts_without_ranges(&self.db).await?.map_or(Ok(()), Err)) };
         wait_for(check).await?.map_err(|hosts| ChangeError::NoRanges { port: *port, hosts })
-    }
-
-    /// Names the running hosts that do not support port ranges, if there are any.
-    pub(crate) async fn hosts_without_ranges(&self) -> Result<Option<String>, Stopped> {
-        let mut behind = self.db.versions().await?.behind;
-        behind.retain(|(_, speaks)| *speaks < MIN_PORT_RANGE_PROTOCOL);
-        if behind.is_empty() {
-            return Ok(None);
-        }
-        let mut members = self.db.members().await?;
-        members.retain(|info| {
-            !matches!(info.state, MemberState::Failed | MemberState::Left)
-                && behind.iter().any(|(node, _)| *node == info.member.id)
-        });
-        Ok((!members.is_empty()).then(|| host_list(members.iter().map(host_name))))
     }
 
     /// Rejects a new port whose number another service publishes on different addresses, while any host would
@@ -72,9 +54,7 @@ impl Services {
             return Ok(Vec::new());
         };
         let tables = self.networks.tables().latest().await?;
-        let peers =
-            tables.of(ingress).map(|rows| mesh::peers(rows, self.db.id())).unwrap_or_default();
-        let live = peers.iter().filter(|(_, peer)| peer.state != netdb::OwnerState::Failed);
-        Ok(live.filter(|(_, peer)| peer.is_earlier()).map(|(node, _)| *node).collect())
+        let find = |rows| hosts_without_ingress_ports(rows, self.db.id());
+        Ok(tables.of(ingress).map(find).unwrap_or_default())
     }
 }

@@ -9,6 +9,7 @@ use tokio::task::spawn_blocking;
 
 use super::{WireGuard, host::Obstacle};
 use crate::cluster::{
+    compat::lacks_protocol,
     members::host_label,
     rpc::{self, Reply},
 };
@@ -95,12 +96,8 @@ impl WireGuard {
         if versions.agreed >= SINCE_VERSION {
             return Ok(());
         }
-        let is_older = |info: &&MemberInfo| {
-            versions
-                .behind
-                .iter()
-                .any(|(node, speaks)| *node == info.member.id && *speaks < SINCE_VERSION)
-        };
+        let is_older =
+            |info: &&MemberInfo| lacks_protocol(&versions, info.member.id, SINCE_VERSION);
         let older: Vec<String> = members.iter().filter(is_older).map(host_label).collect();
         Err(if older.is_empty() {
             SwitchError::Version(versions.agreed)

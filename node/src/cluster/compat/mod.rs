@@ -1,18 +1,41 @@
-//! Advertises this host's data plane features, and finds the hosts that lack a feature.
+//! Decides what other hosts can do while the cluster runs several releases.
 //!
-//! Each host writes its row with both lifetimes. The `Owner` row describes a running host, and disappears if
-//! the host is downgraded. The `Cluster` row describes a host that is switched off.
+//! | Mechanism | Use | Where |
+//! | --- | --- | --- |
+//! | protocol version | a format that every node must understand | [`lacks_protocol`], [`hosts_without_ranges`] |
+//! | [`Feature`] row | behaviour that every host must implement; **use this for new checks** | [`require`], [`check`] |
+//! | `ANNOUNCES` row | only the ingress ports of the routing mesh, which predate features | [`hosts_without_ingress_ports`] |
+//! | reserved label | an optional field of a network or service | `records::ROUTED_LABEL`, `RANGE_LABEL` |
+//! | overflow table | an optional field of a record that has no labels | `records::ENDPOINT_POLICIES`, `ENDPOINT_ALIASES` |
+//! | message wording | only data from releases that sent no typed field | [`event_text`] |
+//!
+//! Labels and tables need no check of their own, because older hosts preserve them. "Adding an optional field" in
+//! `docs/internals/protocol.md` has the steps.
+//!
+//! Each host writes its `Feature` row with both lifetimes. The `Owner` row describes a running host, and disappears
+//! if the host is downgraded. The `Cluster` row describes a host that is switched off.
 
 pub(crate) mod event_text;
 
 use std::{collections::BTreeSet, pin::pin, time::Duration};
 
-use netdb::{CLUSTER_NETWORK, Filter, Lifetime, MemberState, Name, NetDb, NodeId, Stopped};
-use netnode_plan::records::{FEATURES, Feature};
+use netdb::{
+    CLUSTER_NETWORK, Filter, Lifetime, MemberState, Name, NetDb, NodeId, Stopped, VersionsInfo,
+};
+use netnode_plan::{
+    host::mesh,
+    records::{FEATURES, Feature},
+    tables::Rows,
+};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cluster::{members::host_list, rpc};
+use crate::cluster::{
+    members::{host_list, host_name},
+    rpc,
+};
 
+/// The first protocol version whose releases support port ranges.
+const MIN_PORT_RANGE_PROTOCOL: u8 = 4;
 /// A request that gets an empty response from the releases that have no features.
 pub(crate) const PROBE: &[u8] = br#"{"policies":{"after":null}}"#;
 /// How long to wait for the row of a host that has just started.
@@ -33,6 +56,9 @@ pub(crate) struct Unsupported {
     feature: Feature,
     hosts: String,
 }
+
+/// The outcome of a check. The outer error means that this node has stopped.
+type Checked<E = Unsupported> = Result<Result<(), E>, Stopped>;
 
 /// The hosts that a check covers.
 #[derive(Clone, Copy)]
@@ -75,27 +101,20 @@ async fn write_row(db: &NetDb, lifetime: Lifetime) {
 }
 
 /// Checks that every host supports `feature`, including hosts that are switched off.
-pub(crate) async fn require(
-    db: &NetDb,
-    feature: Feature,
-) -> Result<Result<(), Unsupported>, Stopped> {
+pub(crate) async fn require(db: &NetDb, feature: Feature) -> Checked {
     wait_for(|| check_hosts(db, feature, Hosts::All)).await
 }
 
 /// Like [`require`], for starting a container, which must not depend on a host that is off or has just booted.
-pub(crate) async fn require_of_running(
-    db: &NetDb,
-    feature: Feature,
-) -> Result<Result<(), Unsupported>, Stopped> {
+pub(crate) async fn require_of_running(db: &NetDb, feature: Feature) -> Checked {
     wait_for(|| check_hosts(db, feature, Hosts::Running)).await
 }
 
 /// Repeats a check of other hosts until it passes, or until a host that has just started has had time to
 /// advertise its capabilities. Returns the last result.
-pub(crate) async fn wait_for<E, F>(check: impl Fn() -> F) -> Result<Result<(), E>, Stopped>
-where
-    F: Future<Output = Result<Result<(), E>, Stopped>>,
-{
+pub(crate) async fn wait_for<E, F: Future<Output = Checked<E>>>(
+    check: impl Fn() -> F,
+) -> Checked<E> {
     let deadline = Instant::now() + ADVERTISEMENT_TIMEOUT;
     loop {
         let result = check().await?;
@@ -107,18 +126,11 @@ where
 }
 
 /// Like [`require`], but doesn't wait for hosts that have just started.
-pub(crate) async fn check(
-    db: &NetDb,
-    feature: Feature,
-) -> Result<Result<(), Unsupported>, Stopped> {
+pub(crate) async fn check(db: &NetDb, feature: Feature) -> Checked {
     check_hosts(db, feature, Hosts::All).await
 }
 
-async fn check_hosts(
-    db: &NetDb,
-    feature: Feature,
-    hosts: Hosts,
-) -> Result<Result<(), Unsupported>, Stopped> {
+async fn check_hosts(db: &NetDb, feature: Feature, hosts: Hosts) -> Checked {
     let running = supporters(db, feature, Lifetime::Owner).await?;
     let recorded = supporters(db, feature, Lifetime::Cluster).await?;
     let (members, roster) = (db.members().await?, db.roster().await?);
@@ -168,6 +180,31 @@ async fn supporters(
     let entries =
         entries.filter(|entry| entry.value.as_deref().is_some_and(|row| feature.is_in(row)));
     Ok(entries.map(|entry| entry.row.key.to_vec()).collect())
+}
+
+/// Whether a node's release predates the protocol version `version`.
+pub(crate) fn lacks_protocol(versions: &VersionsInfo, node: NodeId, version: u8) -> bool {
+    versions.behind.iter().any(|(behind, speaks)| *behind == node && *speaks < version)
+}
+
+/// Names the running hosts that do not support port ranges, if there are any.
+pub(crate) async fn hosts_without_ranges(db: &NetDb) -> Result<Option<String>, Stopped> {
+    let versions = db.versions().await?;
+    if versions.behind.is_empty() {
+        return Ok(None);
+    }
+    let mut members = db.members().await?;
+    members.retain(|info| {
+        !matches!(info.state, MemberState::Failed | MemberState::Left)
+            && lacks_protocol(&versions, info.member.id, MIN_PORT_RANGE_PROTOCOL)
+    });
+    Ok((!members.is_empty()).then(|| host_list(members.iter().map(host_name))))
+}
+
+/// The running hosts that tell services in the routing mesh apart only by port number.
+pub(crate) fn hosts_without_ingress_ports(ingress: &Rows, own: NodeId) -> Vec<NodeId> {
+    let peers = mesh::peers(ingress, own).into_iter();
+    peers.filter(|(_, peer)| peer.is_earlier()).map(|(node, _)| node).collect()
 }
 
 #[cfg(test)]
