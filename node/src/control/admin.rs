@@ -3,11 +3,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use axum::{
-    Json,
-    body::Bytes,
-    extract::{State, rejection::BytesRejection},
-};
+use axum::{Json, extract::State};
 use netdb::{KeysInfo, MemberInfo, Stopped, TOKEN_LASTS, TokenInfo};
 use netnode_api::{
     error::{Code, Problem},
@@ -23,7 +19,7 @@ use tokio::sync::oneshot;
 use super::{
     Control, DaemonCommand, convert, endpoints,
     names::Names,
-    problem::{self, ApiError},
+    problem::{ApiError, JsonBody},
     upgrade,
 };
 use crate::{
@@ -218,9 +214,8 @@ pub(super) async fn token(State(control): State<Arc<Control>>) -> Result<Json<To
 
 pub(super) async fn rotate_token(
     State(control): State<Arc<Control>>,
-    body: Result<Bytes, BytesRejection>,
+    JsonBody(request): JsonBody<RotateToken>,
 ) -> Result<Json<Token>, ApiError> {
-    let request: RotateToken = problem::body(body)?;
     let lifetime = request.expires_after_secs.map_or(TOKEN_LASTS, Duration::from_secs);
     let expires = Some(lifetime).filter(|lifetime| !lifetime.is_zero());
     control.refuse_while_split().await?;

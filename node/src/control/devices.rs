@@ -4,11 +4,7 @@ use std::{net::IpAddr, sync::Arc};
 
 use axum::{
     Json,
-    body::Bytes,
-    extract::{
-        Path, Query, State,
-        rejection::{BytesRejection, QueryRejection},
-    },
+    extract::{Path, Query, State, rejection::QueryRejection},
 };
 use ipnet::IpNet;
 use netdb::Name;
@@ -27,7 +23,7 @@ use netnode_plan::{
 
 use super::{
     Control,
-    problem::{ApiError, body},
+    problem::{ApiError, JsonBody},
 };
 use crate::{
     devices::{self, DeviceError, Gateway, GatewayStatus, NewDevice, Refusal, Running},
@@ -37,9 +33,8 @@ use crate::{
 
 pub(super) async fn add(
     State(control): State<Arc<Control>>,
-    bytes: Result<Bytes, BytesRejection>,
+    JsonBody(AddDevice { name, network, public_key, endpoint, port }): JsonBody<AddDevice>,
 ) -> Result<Json<DeviceConfig>, ApiError> {
-    let AddDevice { name, network, public_key, endpoint, port } = body(bytes)?;
     let (name, (network, listed)) = (Name::new(&name)?, control.networks.find(&network)?);
     let record = &listed.record;
     check_network(record)?;

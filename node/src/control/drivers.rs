@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use axum::{
     Json,
     body::Bytes,
-    extract::{Path, State, rejection::BytesRejection},
+    extract::{Path, State},
     response::Response,
 };
 use netnode_api::{
@@ -22,7 +22,7 @@ use tokio::{sync::watch, time::timeout};
 use super::{
     Control, endpoints,
     networks::network,
-    problem::{ApiError, body},
+    problem::{ApiError, JsonBody},
     stopped,
     stream::{self, Source, respond, sse_event},
 };
@@ -166,9 +166,9 @@ impl DriverStream {
 pub(super) async fn report(
     State(control): State<Arc<Control>>,
     Path(endpoint): Path<String>,
-    bytes: Result<Bytes, BytesRejection>,
+    JsonBody(state): JsonBody<EndpointState>,
 ) -> Result<Json<Endpoint>, ApiError> {
-    let state = match body(bytes)? {
+    let state = match state {
         EndpointState::Ready => planner::State::Ready,
         EndpointState::Pending(why) => planner::State::Pending(why),
         EndpointState::Conflict(why) => planner::State::Conflict(why),

@@ -4,8 +4,7 @@ use std::sync::Arc;
 
 use axum::{
     Json,
-    body::Bytes,
-    extract::{Path, State, rejection::BytesRejection},
+    extract::{Path, State},
     http::StatusCode,
 };
 use netdb::Name;
@@ -27,7 +26,7 @@ use super::{
     docker, ipam,
     networks::parse,
     policy_labels::{fit_policy, parse_policy, policy_to_api},
-    problem::{ApiError, body, write_problem},
+    problem::{ApiError, JsonBody, write_problem},
 };
 use crate::{
     dataplane::planning::{AddError, ports::PortError},
@@ -79,9 +78,8 @@ pub(super) fn conflicts(control: &Control) -> impl Iterator<Item = String> {
 
 pub(super) async fn attach(
     State(control): State<Arc<Control>>,
-    bytes: Result<Bytes, BytesRejection>,
+    JsonBody(mut wanted): JsonBody<AttachEndpoint>,
 ) -> Result<(StatusCode, Json<Endpoint>), ApiError> {
-    let mut wanted: AttachEndpoint = body(bytes)?;
     let file = wanted.resolv_conf.take();
     let mut request = attach_request(wanted)?;
     if let Some(BackendRequest { name, .. }) = &request.service {
@@ -130,9 +128,9 @@ pub(super) async fn inspect(
 pub(super) async fn change(
     State(control): State<Arc<Control>>,
     Path(endpoint): Path<String>,
-    bytes: Result<Bytes, BytesRejection>,
+    JsonBody(wanted): JsonBody<ChangeEndpoint>,
 ) -> Result<Json<Endpoint>, ApiError> {
-    let wanted = parse_changes(body(bytes)?)?;
+    let wanted = parse_changes(wanted)?;
     let before =
         control.with_host_hint(&endpoint, control.endpoints.lookup(&endpoint)).await?.local;
     if let Some(Some(service)) = &wanted.service {
@@ -174,9 +172,8 @@ pub(super) async fn remove(
 pub(super) async fn change_backend(
     State(control): State<Arc<Control>>,
     Path(endpoint): Path<String>,
-    bytes: Result<Bytes, BytesRejection>,
+    JsonBody(ChangeBackend { health, state, grace_s }): JsonBody<ChangeBackend>,
 ) -> Result<Json<Endpoint>, ApiError> {
-    let ChangeBackend { health, state, grace_s } = body(bytes)?;
     let health = health.map(|health| parse("health", &health)).transpose()?;
     let state = state.map(|state| parse("state", &state)).transpose()?;
     let served =

@@ -2,11 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use axum::{
-    Json,
-    body::Bytes,
-    extract::{State, rejection::BytesRejection},
-};
+use axum::{Json, extract::State};
 use netdb::{AuthorityError, AuthorityInfo, EvictError, EvictionsInfo, NodeId, Stopped};
 use netnode_api::{
     error::{Code, Problem},
@@ -21,15 +17,14 @@ use netnode_api::{
 use super::{
     Control,
     names::Names,
-    problem::{ApiError, body},
+    problem::{ApiError, JsonBody},
 };
 use crate::cluster::members::{host_id_label, short_list};
 
 pub(super) async fn evict(
     State(control): State<Arc<Control>>,
-    bytes: Result<Bytes, BytesRejection>,
+    JsonBody(Evict { nodes, with_let_in, force, check }): JsonBody<Evict>,
 ) -> Result<Json<Evicted>, ApiError> {
-    let Evict { nodes, with_let_in, force, check } = body(bytes)?;
     let names = Names::load_all(&control.db).await?.with(control.db.former_members().await?);
     let wanted: BTreeSet<NodeId> =
         nodes.iter().map(|node| names.find(node)).collect::<Result<_, _>>()?;
@@ -128,9 +123,8 @@ pub(super) async fn create_authority(
 
 pub(super) async fn export_authority(
     State(control): State<Arc<Control>>,
-    bytes: Result<Bytes, BytesRejection>,
+    JsonBody(ExportAuthority { passphrase }): JsonBody<ExportAuthority>,
 ) -> Result<Json<ExportedAuthority>, ApiError> {
-    let ExportAuthority { passphrase } = body(bytes)?;
     let text = control.db.export_authority(&passphrase).await?;
     tracing::info!("exported the authority key");
     Ok(Json(ExportedAuthority { text }))
@@ -138,9 +132,8 @@ pub(super) async fn export_authority(
 
 pub(super) async fn import_authority(
     State(control): State<Arc<Control>>,
-    bytes: Result<Bytes, BytesRejection>,
+    JsonBody(ImportAuthority { text, passphrase }): JsonBody<ImportAuthority>,
 ) -> Result<Json<Authority>, ApiError> {
-    let ImportAuthority { text, passphrase } = body(bytes)?;
     control.db.import_authority(&text, &passphrase).await?;
     tracing::info!("imported the authority key");
     authority(State(control)).await
@@ -148,9 +141,8 @@ pub(super) async fn import_authority(
 
 pub(super) async fn trust_authority(
     State(control): State<Arc<Control>>,
-    bytes: Result<Bytes, BytesRejection>,
+    JsonBody(TrustAuthority { id }): JsonBody<TrustAuthority>,
 ) -> Result<Json<Authority>, ApiError> {
-    let TrustAuthority { id } = body(bytes)?;
     let hint = "to get the public key, run `netdbctl authority show` on the host that has the authority key";
     let id = id.parse().map_err(|error| Problem::new(Code::Invalid, error).with_hint(hint))?;
     control.db.trust_authority(id).await?;

@@ -8,11 +8,7 @@ use std::{
 
 use axum::{
     Json,
-    body::Bytes,
-    extract::{
-        Query, State,
-        rejection::{BytesRejection, QueryRejection},
-    },
+    extract::{Query, State, rejection::QueryRejection},
 };
 use netdb::{NodeId, Stopped};
 use netnode_api::{
@@ -35,7 +31,7 @@ use netnode_plan::{
 use super::{
     Control,
     names::Names,
-    problem::{ApiError, body},
+    problem::{ApiError, JsonBody},
 };
 use crate::{
     ipam::{AllocateError, ReclaimError, Takeover},
@@ -108,9 +104,8 @@ fn describe_space(what: &SpaceName) -> (SpaceKind, String, Option<String>, Optio
 
 pub(super) async fn reclaim(
     State(control): State<Arc<Control>>,
-    bytes: Result<Bytes, BytesRejection>,
+    JsonBody(Reclaim { nodes, check }): JsonBody<Reclaim>,
 ) -> Result<Json<Takeovers>, ApiError> {
-    let Reclaim { nodes, check } = body(bytes)?;
     let names = Names::load_all(&control.db).await?;
     let down = nodes.iter().map(|node| names.find_down(node));
     let down: Vec<NodeId> = down.collect::<Result<_, _>>()?;

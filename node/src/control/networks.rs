@@ -4,8 +4,7 @@ use std::{str::FromStr, sync::Arc};
 
 use axum::{
     Json,
-    body::Bytes,
-    extract::{Path, State, rejection::BytesRejection},
+    extract::{Path, State},
 };
 use ipnet::IpNet;
 use netdb::Name;
@@ -29,7 +28,7 @@ use super::{
     Control,
     dns::{case_conflict, parse_dns_name},
     drivers, endpoints, ipam,
-    problem::{ApiError, body, write_problem},
+    problem::{ApiError, JsonBody, write_problem},
 };
 use crate::networks::{CreateError, RemoveError, scopes::JoinScopeError};
 
@@ -47,9 +46,8 @@ pub(super) async fn list(
 
 pub(super) async fn create(
     State(control): State<Arc<Control>>,
-    bytes: Result<Bytes, BytesRejection>,
+    JsonBody(wanted): JsonBody<CreateNetwork>,
 ) -> Result<Json<Network>, ApiError> {
-    let wanted: CreateNetwork = body(bytes)?;
     let (ipv6, or_existing) = (wanted.ipv6, wanted.or_existing);
     let request = parse_request(&control, wanted.clone())?;
     let answer = |(id, listed): (NetworkId, Listed)| {

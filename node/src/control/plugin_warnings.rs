@@ -7,17 +7,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use axum::{
-    Json,
-    body::Bytes,
-    extract::{State, rejection::BytesRejection},
-};
+use axum::{Json, extract::State};
 use netnode_api::doctor::{Cause, Finding, PluginWarnings};
 
-use super::{
-    Control,
-    problem::{ApiError, body},
-};
+use super::{Control, problem::JsonBody};
 use crate::diagnose::doctor::warning;
 
 /// Maximum number of sources whose warnings are kept. At the limit, the oldest source is evicted.
@@ -34,9 +27,9 @@ pub(super) struct WarningStore(Arc<Mutex<VecDeque<(Instant, PluginWarnings)>>>);
 
 pub(super) async fn set(
     State(control): State<Arc<Control>>,
-    asked: Result<Bytes, BytesRejection>,
-) -> Result<Json<PluginWarnings>, ApiError> {
-    Ok(Json(control.plugin_warnings.set(&body(asked)?)))
+    JsonBody(warnings): JsonBody<PluginWarnings>,
+) -> Json<PluginWarnings> {
+    Json(control.plugin_warnings.set(&warnings))
 }
 
 impl WarningStore {

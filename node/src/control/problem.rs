@@ -3,7 +3,10 @@
 use axum::{
     Json,
     body::Bytes,
-    extract::rejection::{BytesRejection, QueryRejection},
+    extract::{
+        FromRequest, Request,
+        rejection::{BytesRejection, QueryRejection},
+    },
     http::StatusCode,
     response::{IntoResponse, Response},
 };
@@ -35,6 +38,17 @@ impl IntoResponse for ApiError {
 impl From<Problem> for ApiError {
     fn from(problem: Problem) -> Self {
         Self(problem)
+    }
+}
+
+/// Extracts a JSON request body with [`body`], so that failures have the API's error format.
+pub(crate) struct JsonBody<T>(pub(crate) T);
+
+impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for JsonBody<T> {
+    type Rejection = ApiError;
+
+    async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
+        body(Bytes::from_request(request, state).await).map(Self)
     }
 }
 

@@ -2,11 +2,7 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use axum::{
-    Json,
-    body::Bytes,
-    extract::{State, rejection::BytesRejection},
-};
+use axum::{Json, extract::State};
 use netdb::{JoinError, NetDb, NodeId, RejoinError, Stopped};
 use netnode_api::{
     error::{Code, Problem},
@@ -17,7 +13,7 @@ use netnode_plan::wireguard::is_inside;
 
 use super::{
     Control,
-    problem::{self, ApiError},
+    problem::{ApiError, JsonBody},
 };
 use crate::{
     Failure, cluster::contacts, diagnose::doctor::reach::unresponsive_members,
@@ -31,9 +27,8 @@ const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 pub(super) async fn rejoin(
     State(control): State<Arc<Control>>,
-    bytes: Result<Bytes, BytesRejection>,
+    JsonBody(Rejoin { token, peers, .. }): JsonBody<Rejoin>,
 ) -> Result<Json<Rejoined>, ApiError> {
-    let Rejoin { token, peers, .. } = problem::body(bytes)?;
     let rejoiner = control.db.rejoiner(&token).map_err(|error| rejoin_error(error.into()))?;
     let resolved = contacts::resolve_all(&peers).await;
     let (given, warnings) =

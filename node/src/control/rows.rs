@@ -5,10 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use axum::{
     Json,
     body::{Body, Bytes},
-    extract::{
-        Query, State,
-        rejection::{BytesRejection, QueryRejection},
-    },
+    extract::{Query, State, rejection::QueryRejection},
     http::header,
     response::{IntoResponse, Response},
 };
@@ -23,7 +20,7 @@ use netnode_api::{
 use super::{
     Control,
     convert::{self, RowConverter, lifetime_from_api, operation_from_api},
-    problem::{self, ApiError},
+    problem::{self, ApiError, JsonBody},
     select::Selection,
 };
 use crate::observe::journal::is_docker_request;
@@ -152,9 +149,8 @@ pub(super) async fn tables(
 
 pub(super) async fn write(
     State(control): State<Arc<Control>>,
-    body: Result<Bytes, BytesRejection>,
+    JsonBody(mut write): JsonBody<Write>,
 ) -> Result<Json<rows::Receipt>, ApiError> {
-    let mut write: Write = problem::body(body)?;
     if write.value.is_none() && write.operation != Operation::Delete {
         let message = format!("a value is required to {} a row", write.operation.as_str());
         return Err(Problem::new(Code::Invalid, message).into());

@@ -4,8 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use axum::{
     Json,
-    body::Bytes,
-    extract::{Path, State, rejection::BytesRejection},
+    extract::{Path, State},
     http::StatusCode,
 };
 use netdb::{Name, NodeId};
@@ -40,7 +39,7 @@ use super::{
     ipam,
     names::Names,
     networks::{parse, parse_all},
-    problem::{ApiError, body, write_problem},
+    problem::{ApiError, JsonBody, write_problem},
 };
 use crate::{
     cluster::{compat, locks::row_locks::LockError, members::host_list},
@@ -68,9 +67,9 @@ pub(super) async fn list(
 
 pub(super) async fn create(
     State(control): State<Arc<Control>>,
-    bytes: Result<Bytes, BytesRejection>,
+    JsonBody(wanted): JsonBody<CreateService>,
 ) -> Result<Json<Service>, ApiError> {
-    let wanted = parse_create(body(bytes)?)?;
+    let wanted = parse_create(wanted)?;
     let name = wanted.name.clone();
     let created = control.services.create(wanted).await;
     if let Err(ChangeError::Exists { id, .. }) = &created
@@ -101,9 +100,9 @@ pub(super) async fn inspect(
 pub(super) async fn update(
     State(control): State<Arc<Control>>,
     Path(text): Path<String>,
-    bytes: Result<Bytes, BytesRejection>,
+    JsonBody(wanted): JsonBody<UpdateService>,
 ) -> Result<Json<Service>, ApiError> {
-    let change = parse_update(body(bytes)?)?;
+    let change = parse_update(wanted)?;
     let updated = control.services.update(&text, change).await;
     respond_to_change(&control, updated, Action::Changed, "changed").await
 }

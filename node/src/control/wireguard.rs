@@ -2,11 +2,7 @@
 
 use std::sync::Arc;
 
-use axum::{
-    Json,
-    body::Bytes,
-    extract::{State, rejection::BytesRejection},
-};
+use axum::{Json, extract::State};
 use netdb::{MemberInfo, MemberState, NodeId};
 use netnode_api::{
     error::{Code, Problem},
@@ -18,7 +14,7 @@ use netnode_plan::wireguard::{PeerPath, Stage};
 
 use super::{
     Control,
-    problem::{ApiError, body, write_problem},
+    problem::{ApiError, JsonBody, write_problem},
 };
 use crate::wireguard::{LinkStatus, SwitchError};
 
@@ -53,9 +49,8 @@ pub(super) async fn show(
 
 pub(super) async fn switch(
     State(control): State<Arc<Control>>,
-    asked: Result<Bytes, BytesRejection>,
+    JsonBody(api::SwitchWireGuard { on, force }): JsonBody<api::SwitchWireGuard>,
 ) -> Result<Json<api::WireGuard>, ApiError> {
-    let api::SwitchWireGuard { on, force } = body(asked)?;
     let is_unchanged = control.wireguard.is_on() == on;
     control.wireguard.switch(on, force).await?;
     if !is_unchanged {

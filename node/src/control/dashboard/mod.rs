@@ -19,7 +19,7 @@ use std::{net::Ipv4Addr, sync::Arc, time::Duration};
 use axum::{
     Json, Router,
     body::Bytes,
-    extract::{Query, Request, State, rejection::BytesRejection},
+    extract::{Query, Request, State},
     http::{HeaderMap, HeaderValue, StatusCode, header},
     middleware::{self, Next},
     response::{IntoResponse, Response},
@@ -46,7 +46,7 @@ use super::{
     hosts::{HostRequest, query_host},
     names::Names,
     no_such_method, no_such_path,
-    problem::{ApiError, body},
+    problem::{ApiError, JsonBody},
     routes, stopped,
     stream::{self, Source, respond, sse_event},
 };
@@ -94,9 +94,8 @@ impl Source for Session {
 
 pub(super) async fn open(
     State(control): State<Arc<Control>>,
-    bytes: Result<Bytes, BytesRejection>,
+    JsonBody(OpenDashboard { port }): JsonBody<OpenDashboard>,
 ) -> Result<Response, ApiError> {
-    let OpenDashboard { port } = body(bytes)?;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.map_err(|error| {
         let message = format!("failed to open the dashboard on 127.0.0.1:{port}: {error}");
         Problem::new(Code::Conflict, message)

@@ -7,11 +7,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use axum::{
     Json,
-    body::Bytes,
-    extract::{
-        Path, Query, State,
-        rejection::{BytesRejection, QueryRejection},
-    },
+    extract::{Path, Query, State, rejection::QueryRejection},
 };
 use netdb::{MemberState, Stopped};
 use netnode_api::{
@@ -30,7 +26,7 @@ use self::listing::NetworkView;
 use super::{
     Control, endpoints,
     hosts::{HostRequest, HostResponses},
-    problem::{ApiError, body, write_problem},
+    problem::{ApiError, JsonBody, write_problem},
 };
 use crate::{cluster::compat, endpoints::Unenforceable, networks::AddRulesError};
 
@@ -46,9 +42,9 @@ pub(super) async fn list(
 pub(super) async fn add(
     State(control): State<Arc<Control>>,
     Path(network): Path<String>,
-    bytes: Result<Bytes, BytesRejection>,
+    JsonBody(wanted): JsonBody<ChangeRules>,
 ) -> Result<Json<ChangedRules>, ApiError> {
-    let (wanted, (id, listed)) = (parse_change(bytes)?, control.networks.find(&network)?);
+    let (wanted, (id, listed)) = (check_change(wanted)?, control.networks.find(&network)?);
     let mut rules = BTreeSet::new();
     for rule in requested_rules(id, &wanted) {
         let text = normalise(rule.direction, &rule.rule).map_err(invalid)?;
@@ -69,9 +65,9 @@ pub(super) async fn add(
 pub(super) async fn remove(
     State(control): State<Arc<Control>>,
     Path(network): Path<String>,
-    bytes: Result<Bytes, BytesRejection>,
+    JsonBody(wanted): JsonBody<ChangeRules>,
 ) -> Result<Json<ChangedRules>, ApiError> {
-    let (wanted, (id, _)) = (parse_change(bytes)?, control.networks.find(&network)?);
+    let (wanted, (id, _)) = (check_change(wanted)?, control.networks.find(&network)?);
     let subject = &wanted.subject;
     let stored: BTreeSet<_> = control.networks.catalog().rules_for(id, subject).cloned().collect();
     let not_found = |what: &str| {
@@ -106,9 +102,8 @@ pub(super) async fn remove(
     Ok(Json(view.changed(subject, warnings.chain(rejected.map(|it| it.to_string())).collect())))
 }
 
-/// Parses a request, and normalises its subject.
-fn parse_change(bytes: Result<Bytes, BytesRejection>) -> Result<ChangeRules, ApiError> {
-    let mut wanted: ChangeRules = body(bytes)?;
+/// Validates a request, and normalises its subject.
+fn check_change(mut wanted: ChangeRules) -> Result<ChangeRules, ApiError> {
     wanted.subject.make_ascii_lowercase();
     match wanted.subject.parse() {
         Ok(Source::Any | Source::Name(_)) if wanted.subject != NONE => Ok(wanted),
