@@ -27,6 +27,7 @@ use super::{
     survey,
 };
 use crate::{
+    cluster,
     dataplane::planning::{
         self, Command, StoredEndpoints,
         store::{QuarantinedAddress, Store},
@@ -46,7 +47,7 @@ pub(crate) enum StartError {
     #[error(transparent)]
     Store(#[from] StateFileError),
     #[error(transparent)]
-    Planning(#[from] planning::StartError),
+    Planning(#[from] cluster::StartError),
     #[error(transparent)]
     Stopped(#[from] Stopped),
     #[error("failed to open the network namespaces of containers: {0}")]

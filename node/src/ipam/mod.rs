@@ -23,7 +23,7 @@ mod transfer;
 
 use std::{fmt, time::Duration};
 
-use netdb::{ClusterId, NameError, NetDb, NodeId, ServeError, Stopped, WatchError};
+use netdb::{ClusterId, NetDb, NodeId, Stopped};
 pub(crate) use netnode_plan::numbers::allocator::{Role, Source, Takeover};
 use netnode_plan::numbers::{
     ring::{Config, Refusal, Requested, Ring, Space},
@@ -42,23 +42,12 @@ use task::{AllocatorStatus, Command, Task};
 use crate::runtime::{tasks, watchdog::Heartbeat};
 pub(crate) use transfer::{Handover, ReclaimError};
 
+use crate::cluster::StartError;
+
 /// Capacity of the command queue. Senders wait when it is full.
 const MAX_COMMANDS: usize = 64;
 /// How long to wait for a new allocation space to be persisted.
 const CREATE_SPACE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Why the allocator task failed to start.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum StartError {
-    #[error(transparent)]
-    Name(#[from] NameError),
-    #[error(transparent)]
-    Serve(#[from] ServeError),
-    #[error(transparent)]
-    Watch(#[from] WatchError),
-    #[error(transparent)]
-    Stopped(#[from] Stopped),
-}
 
 /// Why an allocation failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

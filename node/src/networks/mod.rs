@@ -48,6 +48,12 @@ use netnode_plan::{
 use tokio::sync::{Mutex, watch};
 
 pub(crate) use crate::ipam::SpaceName;
+use crate::{
+    cluster::{self, compat, locks::name_claims::NameClaims, own_writes::wait_until_visible},
+    ipam::{Census, Ipam, Role},
+    runtime::{state_file::StateFileError, tasks},
+    settings::Settings,
+};
 pub(crate) use create::CreateError;
 use local::LocalNetworks;
 pub(crate) use pools::PoolSettings;
@@ -55,13 +61,6 @@ use pools::{LocalPools, PoolsWatch};
 pub(crate) use rules::AddRulesError;
 pub(crate) use spaces::NamedSpace;
 use tables::Tables;
-
-use crate::{
-    cluster::{compat, locks::name_claims::NameClaims, own_writes::wait_until_visible},
-    ipam::{self, Census, Ipam, Role},
-    runtime::{state_file::StateFileError, tasks},
-    settings::Settings,
-};
 
 /// The request topic for claims to network names.
 const NAME_CLAIMS_TOPIC: &str = "network-names";
@@ -72,13 +71,11 @@ pub(crate) enum StartError {
     #[error(transparent)]
     Name(#[from] NameError),
     #[error(transparent)]
-    Ipam(#[from] ipam::StartError),
+    Component(#[from] cluster::StartError),
     #[error(transparent)]
     Serve(#[from] ServeError),
     #[error(transparent)]
     Watch(#[from] WatchError),
-    #[error(transparent)]
-    Tables(#[from] tables::StartError),
     #[error(transparent)]
     Pool(#[from] PoolError),
     #[error(transparent)]

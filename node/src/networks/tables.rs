@@ -9,9 +9,7 @@ use std::{
 };
 
 use futures_util::{FutureExt, future::select_all};
-use netdb::{
-    CLUSTER_NETWORK, Event, Filter, Lifetime, Name, NameError, NetDb, Stopped, Watch, WatchError,
-};
+use netdb::{CLUSTER_NETWORK, Event, Filter, Lifetime, Name, NetDb, Stopped, Watch};
 use netnode_plan::{
     numbers::spaces::{self, SpaceId},
     records::{
@@ -28,6 +26,7 @@ use netnode_plan::{
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::{
+    cluster::StartError,
     ipam::{Ipam, Role, SpaceName},
     runtime::{fallbacks::INVALID_ROW, tasks, watchdog::Heartbeat},
 };
@@ -40,17 +39,6 @@ const NETWORK_TABLES: [&str; 7] =
 const MAX_REQUESTS: usize = 128;
 /// Maximum number of names kept for removed networks. At the limit, an arbitrary name is evicted.
 const MAX_REMOVED_NAMES: usize = 1024;
-
-/// Why the table reader failed to start.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum StartError {
-    #[error(transparent)]
-    Name(#[from] NameError),
-    #[error(transparent)]
-    Watch(#[from] WatchError),
-    #[error(transparent)]
-    Stopped(#[from] Stopped),
-}
 
 /// A cloneable handle to the snapshots.
 #[derive(Clone, Debug)]

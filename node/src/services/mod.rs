@@ -17,7 +17,7 @@ mod vips;
 
 use std::sync::Arc;
 
-use netdb::{CLUSTER_NETWORK, Lifetime, Name, NameError, NetDb, ServeError, Stopped, Table};
+use netdb::{CLUSTER_NETWORK, Lifetime, Name, NetDb, Stopped, Table};
 use netnode_plan::{
     records::{SERVICES, ServiceId},
     tables::services::{FindError, Listed, Services as All},
@@ -29,7 +29,10 @@ pub(crate) use change::{ChangeError, NewService, RemoveError, ServiceUpdate};
 pub(crate) use vips::VipError;
 
 use crate::{
-    cluster::locks::{name_claims::NameClaims, row_locks::RowLocks},
+    cluster::{
+        StartError,
+        locks::{name_claims::NameClaims, row_locks::RowLocks},
+    },
     networks::{Networks, scopes::Scopes},
     runtime::tasks,
 };
@@ -38,17 +41,6 @@ use crate::{
 const NAMES_TOPIC: &str = "service-names";
 /// The request topic for locking a service's row.
 const LOCKS_TOPIC: &str = "service-turns";
-
-/// An error from [`Services::start`].
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum StartError {
-    #[error(transparent)]
-    Name(#[from] NameError),
-    #[error(transparent)]
-    Serve(#[from] ServeError),
-    #[error(transparent)]
-    Stopped(#[from] Stopped),
-}
 
 /// A cloneable handle for reading and changing services.
 #[derive(Clone, Debug)]

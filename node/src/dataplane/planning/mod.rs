@@ -40,7 +40,7 @@ use std::{
     sync::Arc,
 };
 
-use netdb::{NetDb, NodeId, ServeError, Stopped};
+use netdb::{NetDb, NodeId, Stopped};
 use netnode_api::doctor::Cause;
 use netnode_kernel::{Linux, Sandboxes};
 use netnode_plan::{
@@ -67,6 +67,7 @@ pub(crate) use survey::Survey;
 use task::{LoggedFaults, Planning, Reconciler};
 
 use crate::{
+    cluster::StartError,
     networks::tables::Tables,
     runtime::{fallbacks::Fallback, tasks, watchdog::Heartbeat},
     settings::{Settings, Switch},
@@ -116,15 +117,6 @@ pub(crate) enum Command {
     Forwarding { result: Arc<Forwarding>, reply: oneshot::Sender<()> },
     /// Other nodes have had time to publish their rows, so kernel state without a row is now stale.
     RowsComplete,
-}
-
-/// Why the planning task failed to start.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum StartError {
-    #[error(transparent)]
-    Serve(#[from] ServeError),
-    #[error(transparent)]
-    Stopped(#[from] Stopped),
 }
 
 /// Spawns the planning task with the endpoints that were loaded from disk.
