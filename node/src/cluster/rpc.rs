@@ -19,6 +19,8 @@ const LISTEN: Fallback =
 
 /// The topic on which hosts serve their endpoints, events and statistics.
 pub(crate) const HOSTS_TOPIC: &str = "hosts";
+/// The usual limit on the number of hosts that are queried concurrently.
+pub(crate) const MAX_CONCURRENT_HOSTS: usize = 32;
 /// The limit for [`ask_all`] that queries all targets concurrently.
 pub(crate) const UNLIMITED: usize = usize::MAX;
 

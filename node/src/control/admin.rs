@@ -257,8 +257,8 @@ pub(super) async fn reload(
     State(control): State<Arc<Control>>,
 ) -> Result<Json<Reloaded>, ApiError> {
     let (reply, answer) = oneshot::channel();
-    control.commands.send(DaemonCommand::Reload(reply)).await.map_err(|_| stopping_problem())?;
-    let reloaded = answer.await.map_err(|_| stopping_problem())??;
+    control.commands.send(DaemonCommand::Reload(reply)).await.map_err(|_| Stopped)?;
+    let reloaded = answer.await.map_err(|_| Stopped)??;
     let subject = (Kind::Host, control.db.name().as_str(), None);
     control.record_event(subject, Action::Other, "settings reloaded").await;
     Ok(Json(reloaded))
@@ -268,12 +268,8 @@ pub(super) async fn settings(
     State(control): State<Arc<Control>>,
 ) -> Result<Json<Vec<Setting>>, ApiError> {
     let (reply, answer) = oneshot::channel();
-    control.commands.send(DaemonCommand::Settings(reply)).await.map_err(|_| stopping_problem())?;
-    Ok(Json(answer.await.map_err(|_| stopping_problem())?))
-}
-
-fn stopping_problem() -> Problem {
-    Problem::new(Code::Stopping, "netnode is stopping")
+    control.commands.send(DaemonCommand::Settings(reply)).await.map_err(|_| Stopped)?;
+    Ok(Json(answer.await.map_err(|_| Stopped)?))
 }
 
 pub(super) async fn leave(State(control): State<Arc<Control>>) -> Result<Json<Left>, ApiError> {
@@ -281,8 +277,8 @@ pub(super) async fn leave(State(control): State<Arc<Control>>) -> Result<Json<Le
     control.record_event(subject, Action::Other, "leaving the cluster").await;
     let Json(wireguard) = super::wireguard::show(State(Arc::clone(&control))).await?;
     let (reply, answer) = oneshot::channel();
-    control.commands.send(DaemonCommand::Leave(reply)).await.map_err(|_| stopping_problem())?;
-    let mut left = answer.await.map_err(|_| stopping_problem())??;
+    control.commands.send(DaemonCommand::Leave(reply)).await.map_err(|_| Stopped)?;
+    let mut left = answer.await.map_err(|_| Stopped)??;
     left.warnings.extend(wireguard.leave_warning(&control.db.id().to_string()));
     Ok(Json(left))
 }

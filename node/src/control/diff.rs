@@ -47,13 +47,8 @@ pub(super) async fn diff(
     }))
 }
 
-/// A member's name, or its ID if it has none.
-fn name_or_id(names: &Names, node: NodeId) -> String {
-    names.of(node).map_or_else(|| node.to_string(), ToOwned::to_owned)
-}
-
 fn diff_problem(names: &Names, error: &DiffError) -> Problem {
-    let name = |node: &NodeId| name_or_id(names, *node);
+    let name = |node: &NodeId| names.name_or_id(*node);
     match error {
         DiffError::Unknown(node) => {
             Problem::new(Code::NotFound, format!("no host has the ID {node}"))

@@ -23,8 +23,6 @@ use crate::{
     observe::journal::JournalEntry,
 };
 
-/// Maximum number of hosts queried concurrently.
-const MAX_CONCURRENT_HOSTS: usize = 32;
 /// Maximum number of pages fetched from one host. Only a faulty host would send more.
 const MAX_PAGES: usize = 256;
 /// How long one host may take for all of its pages.
@@ -214,7 +212,7 @@ impl Control {
                 None
             }
         };
-        let responses = rpc::ask_all(others, MAX_CONCURRENT_HOSTS, ask).await;
+        let responses = rpc::ask_all(others, rpc::MAX_CONCURRENT_HOSTS, ask).await;
         let mut responses: Vec<_> =
             responses.into_iter().map(|((node, _), items)| (node, items)).collect();
         responses.sort_by_key(|(node, _)| *node);

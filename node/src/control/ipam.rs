@@ -176,7 +176,7 @@ const OTHER_ADDRESS_HINT: &str =
 
 /// Converts a reclaim error to an API error, with host names instead of IDs and with a hint.
 fn reclaim_error(error: &ReclaimError, names: &Names) -> ApiError {
-    let called = |node: &NodeId| names.of(*node).map_or_else(|| node.to_string(), str::to_owned);
+    let called = |node: &NodeId| names.name_or_id(*node);
     match error {
         ReclaimError::NotDown { node, state } => {
             let message = format!(

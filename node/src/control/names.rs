@@ -55,6 +55,10 @@ impl Names {
         self.0.get(&node)?.name.as_deref()
     }
 
+    pub(super) fn name_or_id(&self, node: NodeId) -> String {
+        self.of(node).map_or_else(|| node.to_string(), ToOwned::to_owned)
+    }
+
     pub(super) fn name_or_short_id(&self, node: NodeId) -> String {
         self.of(node).map_or_else(|| node.short(), ToOwned::to_owned)
     }

@@ -28,7 +28,7 @@ use super::{
     Control,
     dns::{case_conflict, parse_dns_name},
     drivers, endpoints, ipam,
-    problem::{ApiError, JsonBody, write_problem},
+    problem::{ApiError, JsonBody, starting_problem, write_problem},
 };
 use crate::networks::{CreateError, RemoveError, scopes::JoinScopeError};
 
@@ -264,9 +264,7 @@ impl From<CreateError> for ApiError {
             CreateError::Local(LocalError::NoSubnet(_)) => Problem::new(Code::Full, error).into(),
             CreateError::Unsupported(_) => Problem::new(Code::Conflict, error).into(),
             CreateError::File(_) => Problem::new(Code::Storage, error).into(),
-            CreateError::NoPools => {
-                Problem::new(Code::Starting, error).with_hint("try again in a moment").into()
-            }
+            CreateError::NoPools => starting_problem(error).into(),
             CreateError::Allocation { ref of, ref why } => {
                 ipam::allocation_problem(why, of, &error).into()
             }

@@ -87,7 +87,7 @@ impl From<Stopped> for ApiError {
     }
 }
 
-fn starting_problem(error: impl std::fmt::Display) -> Problem {
+pub(super) fn starting_problem(error: impl std::fmt::Display) -> Problem {
     Problem::new(Code::Starting, error).with_hint("try again in a moment")
 }
 

@@ -84,7 +84,5 @@ fn rejoin_error(error: RejoinError) -> ApiError {
 }
 
 fn failure_to_problem(code: Code, Failure { message, hint, .. }: Failure) -> Problem {
-    let mut problem = Problem::new(code, message);
-    problem.hint = hint;
-    problem
+    Problem { hint, ..Problem::new(code, message) }
 }

@@ -66,7 +66,7 @@ async fn in_use_error(
     nodes: &BTreeSet<NodeId>,
 ) -> Result<Problem, Stopped> {
     let names = Names::load(&control.db).await?;
-    let called = nodes.iter().map(|node| names.of(*node).map_or(node.to_string(), str::to_owned));
+    let called = nodes.iter().map(|node| names.name_or_id(*node));
     let on = match scope {
         Scope::Local => String::new(),
         Scope::Cluster => format!(" on {}", called.collect::<Vec<_>>().join(", ")),

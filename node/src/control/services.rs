@@ -7,7 +7,7 @@ use axum::{
     extract::{Path, State},
     http::StatusCode,
 };
-use netdb::{Name, NodeId};
+use netdb::Name;
 use netnode_api::{
     endpoints::{EndpointState, check_alias},
     error::{Code, Problem},
@@ -44,9 +44,7 @@ use super::{
 use crate::{
     cluster::{compat, locks::row_locks::LockError, members::host_list},
     endpoints,
-    services::{
-        self, BackendsError, ChangeError, NewService, RemoveError, ServiceUpdate, VipError,
-    },
+    services::{self, ChangeError, NewService, RemoveError, ServiceUpdate, VipError},
 };
 
 pub(super) async fn list(
@@ -346,8 +344,7 @@ fn misrouting_conflict(control: &Control, listed: &Listed, names: &Names) -> Opt
         Some((port, to))
     });
     let (port, to) = misled.next()?;
-    let name = |node: &NodeId| names.of(*node).map_or_else(|| node.to_string(), str::to_owned);
-    let hosts = host_list(shown.mesh.earlier.iter().map(name));
+    let hosts = host_list(shown.mesh.earlier.iter().map(|node| names.name_or_id(*node)));
     Some(ServiceState::Conflict(format!(
         "port {port} is wrongly forwarded to service {to} on {hosts}; upgrade netnode there"
     )))
@@ -420,15 +417,6 @@ fn backend_to_api(serving: &Serving, names: &Names) -> Backend {
         weight: backend.weight,
         health: backend.health.to_string(),
         state: backend.state.to_string(),
-    }
-}
-
-impl From<BackendsError> for ApiError {
-    fn from(error: BackendsError) -> Self {
-        match error {
-            BackendsError::Name(error) => error.into(),
-            BackendsError::Stopped(stopped) => stopped.into(),
-        }
     }
 }
 

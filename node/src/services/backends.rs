@@ -4,8 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use netdb::{
-    CLUSTER_NETWORK, Filter, Lifetime, Name, NameError, NetDb, NodeId, OwnerState, Requests,
-    Stopped,
+    CLUSTER_NETWORK, Filter, Lifetime, Name, NetDb, NodeId, OwnerState, Requests, Stopped,
 };
 use netnode_plan::{
     records::{ATTACHMENTS, NetworkId, ServiceRecord},
@@ -47,7 +46,7 @@ impl Backends {
         db: &NetDb,
         tables: &Tables,
         only: Option<NetworkId>,
-    ) -> Result<Self, BackendsError> {
+    ) -> Result<Self, Stopped> {
         let mut found = Self::default();
         for (network, all) in local_backends(db, tables, only).await? {
             found.put(network, true, all);
@@ -80,15 +79,6 @@ impl Backends {
     }
 }
 
-/// An error from listing backends.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum BackendsError {
-    #[error(transparent)]
-    Name(#[from] NameError),
-    #[error(transparent)]
-    Stopped(#[from] Stopped),
-}
-
 /// Serves backend requests from other nodes until the node stops.
 pub(super) async fn serve(db: NetDb, tables: Tables, requests: &mut Requests) {
     let handle = async |_, (network, service): (NetworkId, Option<Name>)| {
@@ -105,7 +95,7 @@ pub(super) async fn serve(db: NetDb, tables: Tables, requests: &mut Requests) {
 
 impl Services {
     /// Counts the services on this host's networks that have no ready backend.
-    pub(crate) async fn count_unavailable(&self) -> Result<usize, BackendsError> {
+    pub(crate) async fn count_unavailable(&self) -> Result<usize, Stopped> {
         let found = Backends::from_local_rows(&self.db, self.networks.tables(), None).await?;
         let tally = |record: &ServiceRecord| found.tally(record.network, &record.name);
         let all = self.all();
@@ -117,7 +107,7 @@ impl Services {
     pub(crate) async fn backends(
         &self,
         only: Option<(NetworkId, &Name)>,
-    ) -> Result<Backends, BackendsError> {
+    ) -> Result<Backends, Stopped> {
         let mut found = Backends::from_local_rows(
             &self.db,
             self.networks.tables(),
@@ -169,7 +159,7 @@ async fn request_backends(
     db: &NetDb,
     network: NetworkId,
     service: Option<&Name>,
-) -> Result<Option<(bool, Vec<Serving>)>, BackendsError> {
+) -> Result<Option<(bool, Vec<Serving>)>, Stopped> {
     let nodes = attached_nodes(db, network).await?;
     for node in nodes.iter().take(MAX_ATTEMPTS) {
         let answer = db.ask(*node, TOPIC, backends::question(network, service)).await;
@@ -181,11 +171,11 @@ async fn request_backends(
 }
 
 /// The other live nodes in the scope of a network.
-async fn attached_nodes(db: &NetDb, network: NetworkId) -> Result<Vec<NodeId>, BackendsError> {
+async fn attached_nodes(db: &NetDb, network: NetworkId) -> Result<Vec<NodeId>, Stopped> {
     let key = network.to_string();
     let filter = Filter {
-        network: Some(Name::new(CLUSTER_NETWORK)?),
-        table: Some(Name::new(ATTACHMENTS)?),
+        network: Name::new(CLUSTER_NETWORK).ok(),
+        table: Name::new(ATTACHMENTS).ok(),
         lifetime: Some(Lifetime::Owner),
         prefix: key.clone().into_bytes(),
         ..Filter::default()

@@ -16,8 +16,6 @@ use crate::cluster::{
 
 /// The request topic for checking whether a host can create the WireGuard interface.
 pub(super) const TOPIC: &str = "wireguard-check";
-/// Maximum number of hosts queried concurrently.
-const MAX_CONCURRENT_HOSTS: usize = 32;
 
 /// The reason why the cluster was not switched. Nothing has changed, except possibly after
 /// [`SwitchError::Write`].
@@ -108,7 +106,7 @@ impl WireGuard {
 
     /// Checks the prerequisites on each host, and returns the hosts that did not respond.
     async fn check_hosts(&self, members: &[MemberInfo]) -> Result<Vec<String>, SwitchError> {
-        let answers = rpc::ask_all(members, MAX_CONCURRENT_HOSTS, |info| {
+        let answers = rpc::ask_all(members, rpc::MAX_CONCURRENT_HOSTS, |info| {
             self.db.ask(info.member.id, TOPIC, [])
         })
         .await;

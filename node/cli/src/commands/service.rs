@@ -202,13 +202,9 @@ fn inspect(io: &mut Io<'_>, detail: &ServiceDetail, wide: bool) -> Result<(), Fa
     for ClosedPort { port, why } in &service.closed {
         facts.push(("closed", format!("{port} on this host: {why}")));
     }
-    for Hindered { node, endpoint, state } in &service.hindered {
-        let how = match state {
-            EndpointState::Ready => continue,
-            EndpointState::Pending(why) => format!("pending: {why}"),
-            EndpointState::Conflict(why) => format!("conflict: {why}"),
-            EndpointState::Error(why) => format!("error: {why}"),
-        };
+    let hindered = service.hindered.iter().filter(|it| it.state != EndpointState::Ready);
+    for Hindered { node, endpoint, state } in hindered {
+        let (how, _) = super::endpoint::state(state);
         facts.push((
             io.terminal.wording("hindered", "problem"),
             format!("{endpoint} on {}: {how}", host_name(node)),

@@ -43,7 +43,6 @@ const ADVERTISEMENT_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the `Owner` row waits for the `Cluster` row.
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
-const MAX_CONCURRENT_HOSTS: usize = 32;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A feature can't be used, because some hosts run an earlier release.
@@ -152,7 +151,7 @@ async fn check_hosts(db: &NetDb, feature: Feature, hosts: Hosts) -> Checked {
         // By its rows alone, a downgraded host looks like a host that has just started.
         let unsure =
             lacking.iter().map(|(node, _)| *node).filter(|it| recorded.contains(&it.0[..]));
-        let answers = rpc::ask_all(unsure.collect::<Vec<_>>(), MAX_CONCURRENT_HOSTS, |node| {
+        let answers = rpc::ask_all(unsure.collect::<Vec<_>>(), rpc::MAX_CONCURRENT_HOSTS, |node| {
             predates_features(db, node)
         });
         let answers = answers.await;
