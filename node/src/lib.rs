@@ -266,7 +266,7 @@ fn docker_plugin(settings: &settings::Settings) -> Option<netnode_docker::Config
         cleanup_period: settings.timings().docker_cleanup_period,
         notes: netnode_docker::Notes::default(),
         inventory: netnode_docker::Inventory::default(),
-        check_rules: control::policy_labels::check_rules,
+        check_rules: endpoints::policy_labels::check_rules,
     })
 }
 

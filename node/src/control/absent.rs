@@ -7,7 +7,8 @@ use netdb::{NodeId, OwnerState, Stopped};
 use netnode_api::endpoints::{Endpoint, EndpointState};
 use netnode_plan::tables::{Holder, Rows};
 
-use super::{Control, endpoints, policy_labels::policy_to_api};
+use super::{Control, endpoints};
+use crate::endpoints::policy_labels::policy_to_api;
 
 impl Control {
     /// Returns the endpoints of `hosts`, except for the IDs in `elsewhere`, which have moved to another host.

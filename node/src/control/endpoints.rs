@@ -25,7 +25,6 @@ use super::{
     dns::{case_conflict, parse_aliases, parse_dns_name},
     docker, ipam,
     networks::parse,
-    policy_labels::{fit_policy, parse_policy, policy_to_api},
     problem::{ApiError, JsonBody, write_problem},
 };
 use crate::{
@@ -34,6 +33,7 @@ use crate::{
     endpoints::{
         self, AttachError, AttachRequest, BackendRequest, BackendUpdate, DetachError,
         EndpointChanges, GoneError, UpdateError,
+        policy_labels::{fit_policy, parse_policy, policy_to_api},
     },
     observe::journal::is_provisional,
     settings::DEFAULT_DNS,

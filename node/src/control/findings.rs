@@ -6,7 +6,6 @@ use std::sync::Arc;
 use axum::{Json, extract::State};
 use netdb::Stopped;
 use netnode_api::doctor::{Cause, Diagnosis, Finding};
-use netnode_docker::FoundContainer;
 use netnode_kernel::Freshness;
 
 use super::{Control, admin, docker, endpoints, problem::ApiError};
@@ -51,12 +50,6 @@ impl Control {
         Ok(of_host?.into_iter().chain(container_findings.into_iter().map(Into::into)).collect())
     }
 
-    /// The containers of this host whose ports Docker publishes.
-    pub(super) async fn docker_publishers(&self) -> Vec<FoundContainer> {
-        let Some(docker) = &self.docker else { return Vec::new() };
-        netnode_docker::publishing_containers(docker).await
-    }
-
     /// Returns the findings about containers, devices, DNS and settings, which [`doctor::passive`] has no access to.
     async fn container_findings(&self, freshness: Freshness) -> Vec<Finding> {
         let (of_devices, of_endpoints, of_docker, of_ports, of_resolvers, of_settings) = tokio::join!(
@@ -67,7 +60,7 @@ impl Control {
                 doctor::listeners::examine(
                     &self.endpoints,
                     &self.services,
-                    &self.docker_publishers().await,
+                    &self.diagnose.docker_publishers().await,
                 )
                 .await
             },

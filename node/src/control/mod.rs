@@ -31,7 +31,6 @@ mod networks;
 mod openapi;
 mod plugin_warnings;
 mod policies;
-pub(crate) mod policy_labels;
 mod problem;
 mod rejoin;
 mod removal;
@@ -70,6 +69,7 @@ use tokio::sync::{Mutex, Semaphore, mpsc, oneshot, watch as signal};
 use crate::{
     cluster::contacts::Contacts,
     devices::Devices,
+    diagnose,
     dns::Dns,
     endpoints::{Endpoints, clashes},
     networks::Networks,
@@ -128,6 +128,7 @@ pub(crate) struct Control {
     wireguard: WireGuard,
     contacts: Contacts,
     docker: Option<netnode_docker::Config>,
+    diagnose: diagnose::Context,
     journal: Journal,
     plugin_warnings: plugin_warnings::WarningStore,
     diagnosis_cache: dashboard::report::DiagnosisCache,
@@ -152,6 +153,16 @@ impl Control {
         let Components { networks, services, endpoints, dns, devices, wireguard, contacts, docker } =
             parts;
         let (started, journal) = (Instant::now(), Journal::open(state_dir, &db.id().to_string()));
+        let diagnose = diagnose::Context {
+            db: db.clone(),
+            networks: networks.clone(),
+            services: services.clone(),
+            endpoints: endpoints.clone(),
+            dns: dns.clone(),
+            devices: Arc::clone(&devices),
+            wireguard: wireguard.clone(),
+            docker: docker.clone(),
+        };
         Arc::new(Self {
             db,
             networks,
@@ -162,6 +173,7 @@ impl Control {
             wireguard,
             contacts,
             docker,
+            diagnose,
             journal,
             plugin_warnings: plugin_warnings::WarningStore::default(),
             diagnosis_cache: dashboard::report::DiagnosisCache::default(),

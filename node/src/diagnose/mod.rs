@@ -1,4 +1,37 @@
-//! Finds the causes of connectivity problems.
+//! Finds the causes of connectivity problems. `doctor` examines this host, and `why` examines one connection.
 
 pub(crate) mod doctor;
 pub(crate) mod duplicates;
+pub(crate) mod why;
+
+use std::sync::Arc;
+
+use netdb::NetDb;
+use netnode_docker::FoundContainer;
+
+use crate::{
+    devices::Devices, dns::Dns, endpoints::Endpoints, networks::Networks, services::Services,
+    wireguard::WireGuard,
+};
+
+/// Handles to the components that a diagnosis examines.
+#[derive(Clone)]
+pub(crate) struct Context {
+    pub(crate) db: NetDb,
+    pub(crate) networks: Networks,
+    pub(crate) services: Services,
+    pub(crate) endpoints: Endpoints,
+    pub(crate) dns: Dns,
+    pub(crate) devices: Arc<Devices>,
+    pub(crate) wireguard: WireGuard,
+    /// The Docker plugin's configuration, if the plugin is enabled.
+    pub(crate) docker: Option<netnode_docker::Config>,
+}
+
+impl Context {
+    /// The containers of this host whose ports Docker publishes.
+    pub(crate) async fn docker_publishers(&self) -> Vec<FoundContainer> {
+        let Some(docker) = &self.docker else { return Vec::new() };
+        netnode_docker::publishing_containers(docker).await
+    }
+}

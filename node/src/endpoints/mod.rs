@@ -34,6 +34,7 @@ mod gate;
 mod gateway;
 mod mesh;
 mod moves;
+pub(crate) mod policy_labels;
 mod resolv_conf;
 mod routers;
 mod rows;

@@ -5,61 +5,17 @@ use std::{
     sync::Arc,
 };
 
-use netdb::Name;
-use netnode_api::{
-    endpoints::Endpoint,
-    policies::{ChangedRules, Policy},
-};
+use netnode_api::policies::{ChangedRules, Policy};
 use netnode_plan::{
     access::{ANY_SUBJECT, Group, Identity, NONE, Rule, Source, Workload, entries, normalise},
-    records::{Backend, Direction, EndpointId, NetworkId, PolicyLabels, StoredRule},
+    records::{Direction, NetworkId, StoredRule},
     tables::catalog::Catalog,
 };
-use serde::{Deserialize, Serialize};
 
 use crate::{
     cluster::members::short_list,
-    control::policy_labels::fit_policy,
-    endpoints::{Denied, Unenforceable},
+    endpoints::{Unenforceable, policy_labels::Member},
 };
-
-/// The properties of an endpoint, on any host, that matter to policies.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(in crate::control) struct Member {
-    pub(in crate::control) id: EndpointId,
-    pub(in crate::control) network: NetworkId,
-    pub(in crate::control) name: Name,
-    pub(super) service: Option<Name>,
-    pub(in crate::control) labels: PolicyLabels,
-    pub(super) denied: Denied,
-}
-
-impl Member {
-    /// Returns `None` if another host has sent a malformed endpoint.
-    pub(in crate::control) fn new(endpoint: &Endpoint) -> Option<Self> {
-        Some(Self {
-            id: endpoint.id.parse().ok()?,
-            network: endpoint.network.parse().ok()?,
-            name: Name::new(&endpoint.name).ok()?,
-            service: endpoint.backend.as_ref().and_then(|it| Name::new(&it.service).ok()),
-            labels: fit_policy(endpoint.policy.clone()),
-            denied: Denied::default(),
-        })
-    }
-
-    pub(in crate::control) fn workload(&self, catalog: &Catalog) -> Workload {
-        let backend = self.service.clone().map(|service| Backend::new(service, self.name.clone()));
-        let identity = Identity::new(&self.name, backend.as_ref(), Some(&self.labels));
-        Workload::new(identity, Some(&self.labels), self.network, catalog)
-    }
-
-    /// The best name for the endpoint in a rule. A service outlasts its containers.
-    pub(in crate::control) fn subject(&self) -> String {
-        let declared = || self.labels.services.iter().find_map(|it| Name::new(it).ok());
-        let service = self.service.clone().or_else(declared);
-        service.as_ref().unwrap_or(&self.name).as_str().to_ascii_lowercase()
-    }
-}
 
 /// A network with its endpoints on all hosts.
 pub(super) struct NetworkView {

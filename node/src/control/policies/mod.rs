@@ -21,14 +21,17 @@ use netnode_plan::{
     records::{Direction, Feature, NetworkId, StoredRule},
 };
 
-pub(super) use self::listing::Member;
 use self::listing::NetworkView;
 use super::{
     Control, endpoints,
     hosts::{HostRequest, HostResponses},
     problem::{ApiError, JsonBody, write_problem},
 };
-use crate::{cluster::compat, endpoints::Unenforceable, networks::AddRulesError};
+use crate::{
+    cluster::compat,
+    endpoints::{Unenforceable, policy_labels::Member},
+    networks::AddRulesError,
+};
 
 pub(super) async fn list(
     State(control): State<Arc<Control>>,

@@ -34,25 +34,17 @@ mod publications;
 mod remote;
 mod source;
 
-use std::{pin::Pin, sync::Arc};
-
-use axum::{
-    Json,
-    body::Bytes,
-    extract::{State, rejection::BytesRejection},
-};
-use netdb::NodeId;
+use netdb::{NodeId, Stopped};
 use netnode_api::{
     error::{Code, Problem},
+    hosts::AllEndpoints,
     why::{Explanation, OUTSIDE, Step, WhyRequest},
 };
 use serde_json::{Value, json};
 
+pub(crate) use self::remote::serve;
 use self::{cluster::Cluster, destination::Destination, remote::RemoteCheck};
-use super::{
-    Control,
-    problem::{ApiError, body},
-};
+use super::Context;
 
 /// Maximum argument length in bytes: a DNS name (RFC 1035, section 2.3.4) plus a host or port.
 const MAX_TEXT: usize = 320;
@@ -64,77 +56,87 @@ enum Progress {
     Forward(NodeId, WhyRequest),
 }
 
-pub(super) async fn explain(
-    State(control): State<Arc<Control>>,
-    bytes: Result<Bytes, BytesRejection>,
-) -> Result<Json<Explanation>, ApiError> {
-    let request: WhyRequest = body(bytes)?;
-    let (cluster, progress) = check(&control, &request, false).await?;
+/// The reason why no check was run.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum WhyError {
+    /// The request is invalid, or its source doesn't exist.
+    #[error("{0}")]
+    Request(Problem),
+    #[error(transparent)]
+    Stopped(#[from] Stopped),
+}
+
+impl From<Problem> for WhyError {
+    fn from(problem: Problem) -> Self {
+        Self::Request(problem)
+    }
+}
+
+/// Explains a connection. `endpoints` collects the endpoints of all hosts, and runs only for a valid request.
+pub(crate) async fn explain(
+    context: &Context,
+    request: &WhyRequest,
+    endpoints: impl Future<Output = Result<AllEndpoints, Stopped>>,
+) -> Result<Explanation, WhyError> {
+    let (cluster, progress) = check(context, request, endpoints, false).await?;
     let steps = match progress {
         Progress::Done(steps) => steps,
         Progress::Forward(node, request) => {
-            let answer = remote::ask(&control.db, node, RemoteCheck::Explain(request)).await;
+            let answer = remote::ask(&context.db, node, RemoteCheck::Explain(request)).await;
             answer.unwrap_or_else(|error| vec![error.step("source", &cluster.host(node))])
         }
     };
-    Ok(Json(steps.into()))
+    Ok(steps.into())
 }
 
-/// Serves requests from other hosts until the node stops.
-pub(super) async fn serve(control: Arc<Control>) {
-    remote::serve(control.db.clone(), move |from, query| {
-        run_remote_check(Arc::clone(&control), from, query)
-    })
-    .await;
-}
-
-fn run_remote_check(
-    control: Arc<Control>,
+/// Runs the check that the host `from` has requested. `endpoints` is as for [`explain`].
+pub(crate) async fn run_remote_check(
+    context: &Context,
     from: NodeId,
     query: RemoteCheck,
-) -> Pin<Box<dyn Future<Output = Value> + Send>> {
-    Box::pin(async move {
-        match query {
-            RemoteCheck::Explain(request) => match check(&control, &request, true).await {
-                Ok((_, Progress::Done(steps))) => json!(steps),
-                _ => json!([Step::fail(
-                    "source",
-                    "unknown-name",
-                    "the container or port was moved or removed during the check"
-                )]),
-            },
-            RemoteCheck::Listeners { endpoint, protocol } => {
-                json!(backends::own_listeners(&control, &endpoint, protocol).await)
-            }
-            RemoteCheck::Backend { endpoint, port } => {
-                json!(backends::probe_local_endpoint(&control, &endpoint, port).await)
-            }
-            RemoteCheck::Container(name) => json!(missing::own_container(&control, &name).await),
-            RemoteCheck::Forwarding => {
-                json!(firewall::firewall_blocking_published_ports(&control).await)
-            }
-            RemoteCheck::ConnectBack { port, protocol } => {
-                json!(outside::connect_back(&control, from, port, protocol).await)
-            }
+    endpoints: impl Future<Output = Result<AllEndpoints, Stopped>>,
+) -> Value {
+    match query {
+        RemoteCheck::Explain(request) => match check(context, &request, endpoints, true).await {
+            Ok((_, Progress::Done(steps))) => json!(steps),
+            _ => json!([Step::fail(
+                "source",
+                "unknown-name",
+                "the container or port was moved or removed during the check"
+            )]),
+        },
+        RemoteCheck::Listeners { endpoint, protocol } => {
+            json!(backends::own_listeners(context, &endpoint, protocol).await)
         }
-    })
+        RemoteCheck::Backend { endpoint, port } => {
+            json!(backends::probe_local_endpoint(context, &endpoint, port).await)
+        }
+        RemoteCheck::Container(name) => json!(missing::own_container(context, &name).await),
+        RemoteCheck::Forwarding => {
+            json!(firewall::firewall_blocking_published_ports(context).await)
+        }
+        RemoteCheck::ConnectBack { port, protocol } => {
+            json!(outside::connect_back(context, from, port, protocol).await)
+        }
+    }
 }
 
 /// Validates the request and runs the checks. `is_forwarded` is true if the request came from another host.
 async fn check(
-    control: &Control,
+    context: &Context,
     request: &WhyRequest,
+    endpoints: impl Future<Output = Result<AllEndpoints, Stopped>>,
     is_forwarded: bool,
-) -> Result<(Cluster, Progress), ApiError> {
+) -> Result<(Cluster, Progress), WhyError> {
     if request.from.is_empty() || request.from.len().max(request.to.len()) > MAX_TEXT {
         let message = format!("FROM and TO must be 1 to {MAX_TEXT} characters long");
         return Err(Problem::new(Code::Invalid, message).into());
     }
     let to: Destination =
         request.to.parse().map_err(|why: String| Problem::new(Code::Invalid, why))?;
-    let cluster = Cluster::read(control).await?;
+    let cluster = Cluster::read(context, endpoints.await?).await?;
     let progress = if request.from == OUTSIDE {
-        outside::check(control, &cluster, &to, is_forwarded).await?
+        outside::check(context, &cluster, &to, is_forwarded).await?
     } else if to.host.is_empty() {
         let problem = Problem::new(
             Code::Invalid,
@@ -142,9 +144,9 @@ async fn check(
         );
         return Err(problem.with_hint("specify the destination as NAME:PORT").into());
     } else {
-        match source::find(control, &cluster, &request.from).await? {
+        match source::find(context, &cluster, &request.from).await? {
             source::Found::Here(source) => Progress::Done(
-                container::check(control, &cluster, &source, &to, is_forwarded).await?,
+                container::check(context, &cluster, &source, &to, is_forwarded).await?,
             ),
             source::Found::There(node, id) => {
                 Progress::Forward(node, WhyRequest::new(id, &request.to))

@@ -23,7 +23,7 @@ use super::{
     destination::Destination,
     source::Source,
 };
-use crate::control::{Control, policies::Member};
+use crate::{diagnose::Context, endpoints::policy_labels::Member};
 
 const CHECK: &str = "policy";
 
@@ -38,12 +38,12 @@ struct Subject {
 
 /// Checks a connection to a container on a shared network. Returns `None` if no rule applies.
 pub(super) fn ingress(
-    control: &Control,
+    context: &Context,
     cluster: &Cluster,
     (source, server): (&Source, &Container),
     (address, to): (IpAddr, &Destination),
 ) -> Option<Step> {
-    let subject = Subject::server(control, cluster, server, |it| it.id == server.endpoint.id)?;
+    let subject = Subject::server(context, cluster, server, |it| it.id == server.endpoint.id)?;
     let member = subject.members.first()?;
     let client = source.members.iter().find(|it| it.network == member.network)?;
     let local = source.locals.iter().find(|it| it.network == member.network)?;
@@ -64,13 +64,13 @@ pub(super) fn ingress(
 
 /// Checks a connection that leaves the container's networks. `name` is the name that DNS resolved to `address`.
 pub(super) fn egress(
-    control: &Control,
+    context: &Context,
     source: &Source,
     (address, name): (IpAddr, Option<&str>),
     to: &Destination,
 ) -> Option<Step> {
-    let subject = Subject::client(control, source)?;
-    let snapshot = control.endpoints.planning.snapshot();
+    let subject = Subject::client(context, source)?;
+    let snapshot = context.endpoints.planning.snapshot();
     let links = snapshot.desired.links.get(&Netns::Host).into_iter().flat_map(Links::values);
     let host: Vec<IpNet> =
         links.flat_map(|it| &it.addresses).chain(&snapshot.setup.addresses).copied().collect();
@@ -86,23 +86,23 @@ pub(super) fn egress(
 }
 
 /// Returns a failed step if the container may not resolve an external name.
-pub(super) fn dns(control: &Control, source: &Source, to: &Destination) -> Option<Step> {
+pub(super) fn dns(context: &Context, source: &Source, to: &Destination) -> Option<Step> {
     let subject =
-        Subject::client(control, source).filter(|it| !it.workload.may_resolve(&to.host))?;
+        Subject::client(context, source).filter(|it| !it.workload.may_resolve(&to.host))?;
     let rule = rule_for(domain(&to.host)?, server_port(to));
     Some(subject.step(false, &format!("DNS queries for {}", to.host), &rule))
 }
 
 /// Returns a warning if a published port is limited to some clients, or a failed step if it has none.
 pub(super) fn published(
-    control: &Control,
+    context: &Context,
     cluster: &Cluster,
     server: &Container,
     port: (Protocol, u16),
 ) -> Option<Step> {
     // The rules of all of a container's endpoints apply to its published ports.
     let subject =
-        Subject::server(control, cluster, server, |it| it.netns == server.endpoint.netns)?;
+        Subject::server(context, cluster, server, |it| it.netns == server.endpoint.netns)?;
     let allows = |client| subject.workload.allows(Connection::Published(client), Some(port));
     // The unspecified address stands for a client that no rule names.
     if allows(Ipv4Addr::UNSPECIFIED.into()) {
@@ -133,7 +133,7 @@ pub(super) fn pending(name: &str) -> Step {
 impl Subject {
     /// Returns `None` if ingress is unrestricted for the endpoints on the server's host that `applies` selects.
     fn server(
-        control: &Control,
+        context: &Context,
         cluster: &Cluster,
         server: &Container,
         applies: impl Fn(&Endpoint) -> bool,
@@ -142,22 +142,22 @@ impl Subject {
         let all =
             cluster.containers.iter().filter(|it| it.node == server.node && applies(&it.endpoint));
         let members = all.filter_map(|it| Member::new(&it.endpoint)).collect();
-        Self::new(control, Direction::Ingress, cluster.label(server), members).filter(|_| !is_host)
+        Self::new(context, Direction::Ingress, cluster.label(server), members).filter(|_| !is_host)
     }
 
     /// Returns `None` if the container's egress is unrestricted.
-    fn client(control: &Control, source: &Source) -> Option<Self> {
-        Self::new(control, Direction::Egress, source.name.clone(), source.members.clone())
+    fn client(context: &Context, source: &Source) -> Option<Self> {
+        Self::new(context, Direction::Egress, source.name.clone(), source.members.clone())
             .filter(|_| !source.namespace.is_hosts())
     }
 
     fn new(
-        control: &Control,
+        context: &Context,
         direction: Direction,
         name: String,
         mut members: Vec<Member>,
     ) -> Option<Self> {
-        let catalog = control.networks.catalog();
+        let catalog = context.networks.catalog();
         members
             .retain(|it| catalog.get(it.network).is_some_and(|on| on.record.supports_policies()));
         let mut workloads = members.iter().map(|it| it.workload(&catalog));

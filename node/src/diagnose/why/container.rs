@@ -23,14 +23,17 @@ use super::{
     probe::{self, ProbeResult},
     source::Source,
 };
-use crate::{cluster::members::short_list, control::Control, diagnose::doctor::listeners};
+use crate::{
+    cluster::members::short_list,
+    diagnose::{Context, doctor::listeners},
+};
 
 /// The port used in the firewall test when the destination has no port.
 const FALLBACK_PORT: u16 = 443;
 
 /// The context of one connection check, and the steps recorded so far.
 struct Checks<'a> {
-    control: &'a Control,
+    context: &'a Context,
     cluster: &'a Cluster,
     source: &'a Source,
     to: &'a Destination,
@@ -40,16 +43,16 @@ struct Checks<'a> {
 /// Checks the connection from `source` to `to`. `is_forwarded` marks a request from another host, which must
 /// not cause connections to link-local or metadata addresses.
 pub(super) async fn check(
-    control: &Control,
+    context: &Context,
     cluster: &Cluster,
     source: &Source,
     to: &Destination,
     is_forwarded: bool,
 ) -> Result<Vec<Step>, Stopped> {
-    let mut checks = Checks { control, cluster, source, to, steps: source.steps.clone() };
+    let mut checks = Checks { context, cluster, source, to, steps: source.steps.clone() };
     let (addresses, origin) = match to.address() {
         Some(address) => (vec![address], ""),
-        None => match name::resolve(control, cluster, source, to).await {
+        None => match name::resolve(context, cluster, source, to).await {
             Ok(it) => (
                 it.addresses,
                 if it.is_from_file { " (from the container's /etc/hosts)" } else { "" },
@@ -75,7 +78,7 @@ pub(super) async fn check(
         checks.named_containers(&containers, address, origin).await?;
     } else if address.is_loopback() || address.is_unspecified() {
         checks.check_loopback(address).await;
-    } else if is_forwarded && !may_name(control.db.info().await?.node.member.addr.ip(), address) {
+    } else if is_forwarded && !may_name(context.db.info().await?.node.member.addr.ip(), address) {
         let step = Step::fail(
             "connect",
             "not-checked",
@@ -126,7 +129,7 @@ impl Checks<'_> {
         origin: &str,
     ) -> Result<(), Stopped> {
         let network = self
-            .control
+            .context
             .networks
             .catalog()
             .get(service.network)
@@ -138,7 +141,7 @@ impl Checks<'_> {
         ));
         let all = self.cluster.backends(service);
         let ready =
-            backends::check_readiness(self.control, self.cluster, &all, &mut self.steps).await;
+            backends::check_readiness(self.context, self.cluster, &all, &mut self.steps).await;
         if !ready.is_empty() {
             self.check_containers(&ready, vip, service.network).await?;
         }
@@ -165,7 +168,7 @@ impl Checks<'_> {
         let Some(first) = all.first() else { return Ok(()) };
         if self.cluster.is_down(first.node) {
             self.steps
-                .push(missing::explain_host_down(self.control, self.cluster, "name", first).await);
+                .push(missing::explain_host_down(self.context, self.cluster, "name", first).await);
             return Ok(());
         }
         let (names, network) =
@@ -177,7 +180,7 @@ impl Checks<'_> {
                 self.to.host
             ),
         ));
-        let paused = all.iter().map(|it| missing::explain_paused(self.control, self.cluster, it));
+        let paused = all.iter().map(|it| missing::explain_paused(self.context, self.cluster, it));
         self.steps.extend(join_all(paused.collect::<Vec<_>>()).await.into_iter().flatten());
         self.check_containers(all, address, first.endpoint.network.parse().unwrap_or_default())
             .await
@@ -190,13 +193,13 @@ impl Checks<'_> {
         address: IpAddr,
         network: NetworkId,
     ) -> Result<(), Stopped> {
-        let (control, cluster, protocol) = (self.control, self.cluster, self.to.protocol);
+        let (context, cluster, protocol) = (self.context, self.cluster, self.to.protocol);
         self.steps.extend(backends::fault_steps(cluster, all));
         let check = |server: &&Container| {
-            policy::ingress(control, cluster, (self.source, server), (address, self.to))
+            policy::ingress(context, cluster, (self.source, server), (address, self.to))
         };
         self.steps.extend(all.iter().filter_map(check));
-        let record = control.networks.catalog().get(network).map(|it| it.record.clone());
+        let record = context.networks.catalog().get(network).map(|it| it.record.clone());
         let encrypted = record.as_ref().is_some_and(|it| it.options.encrypted);
         let tunnelled = if record.is_some_and(|it| it.driver.is_tunnelled()) { all } else { &[] };
         let this = &*self;
@@ -206,12 +209,12 @@ impl Checks<'_> {
                 .find(|it| it.is_ipv4() == address.is_ipv4())
                 .unwrap_or(address);
             let (probed, listeners) =
-                tokio::join!(this.probe(at), backends::listeners(control, container, protocol));
+                tokio::join!(this.probe(at), backends::listeners(context, container, protocol));
             (at, probed, listeners)
         };
         let visits = join_all(all.iter().map(|it| visit(it)).collect::<Vec<_>>());
         let (paths, visits) =
-            tokio::join!(backends::check_paths(control, cluster, tunnelled, encrypted), visits);
+            tokio::join!(backends::check_paths(context, cluster, tunnelled, encrypted), visits);
         self.steps.extend(paths?);
         let has_path = self.has_no_failure();
         let (mut listening, mut failures) = (Vec::new(), Vec::new());
@@ -327,7 +330,7 @@ impl Checks<'_> {
         } else {
             format!(" resolves to {address}{origin}, which")
         };
-        let catalog = self.control.networks.catalog();
+        let catalog = self.context.networks.catalog();
         let near = source
             .locals
             .iter()
@@ -373,7 +376,7 @@ impl Checks<'_> {
 
     /// Checks the policy, route and firewall for an external address. `name` is the name that DNS resolved to it.
     async fn check_egress(&mut self, address: IpAddr, name: Option<&str>, probed: ProbeResult) {
-        match policy::egress(self.control, self.source, (address, name), self.to) {
+        match policy::egress(self.context, self.source, (address, name), self.to) {
             Some(step) if step.is_failure() && matches!(probed, ProbeResult::Answered(_)) => {
                 self.steps.push(Step::warn(&step.check, step.detail).with_advice(
 "The connection works anyway. Either the address belongs to an allowed domain, or the \
@@ -428,7 +431,7 @@ impl Checks<'_> {
 
     /// Explains why the container has no route to an outside address.
     fn no_route_step(&self, address: IpAddr) -> Step {
-        let catalog = self.control.networks.catalog();
+        let catalog = self.context.networks.catalog();
         let is_internal =
             |it: &Local| catalog.get(it.network).is_some_and(|on| on.record.options.internal);
         let (cause, advice) = if self.source.locals.iter().all(is_internal) {
@@ -511,7 +514,7 @@ impl Checks<'_> {
     }
 
     fn is_bridge(&self, network: NetworkId) -> bool {
-        self.control.networks.catalog().get(network).is_some_and(|it| it.record.driver.is_bridge())
+        self.context.networks.catalog().get(network).is_some_and(|it| it.record.driver.is_bridge())
     }
 
     fn has_no_failure(&self) -> bool {

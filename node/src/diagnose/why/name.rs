@@ -20,7 +20,10 @@ use super::{
     missing, policy, probe,
     source::Source,
 };
-use crate::{cluster::members::short_list, control::Control, diagnose::doctor::resolvers::ADVICE};
+use crate::{
+    cluster::members::short_list,
+    diagnose::{Context, doctor::resolvers::ADVICE},
+};
 
 /// Maximum number of search domains and name servers tried, as in musl and glibc.
 const MAX_DOMAINS: usize = 6;
@@ -52,7 +55,7 @@ enum Lookup {
 
 /// Resolves a name as the source container would. The error is a diagnostic step that explains the failure.
 pub(super) async fn resolve(
-    control: &Control,
+    context: &Context,
     cluster: &Cluster,
     source: &Source,
     to: &Destination,
@@ -65,7 +68,7 @@ pub(super) async fn resolve(
     let read = move || ResolverFiles::read(&namespace, &netns.unwrap_or_default(), written);
     let files = if source.locals.iter().any(Local::is_device_gateway) {
         // A gateway has no files, and passes the queries of its devices to netnode's resolver.
-        let server = control.dns.listen().map(|at| format!("nameserver {}", at.ip()));
+        let server = context.dns.listen().map(|at| format!("nameserver {}", at.ip()));
         ResolverFiles { resolv_conf: server.unwrap_or_default(), ..ResolverFiles::default() }
     } else {
         spawn_blocking(read).await.unwrap_or_default()
@@ -79,7 +82,7 @@ pub(super) async fn resolve(
         addresses = match look_up(source, &servers, &domains, name).await {
             Lookup::Found(addresses) => addresses,
             failure => {
-                return Err(explain(control, cluster, source, (to, &servers), &failure).await);
+                return Err(explain(context, cluster, source, (to, &servers), &failure).await);
             }
         };
     }
@@ -156,7 +159,7 @@ async fn look_up(
 }
 
 async fn explain(
-    control: &Control,
+    context: &Context,
     cluster: &Cluster,
     source: &Source,
     (to, servers): (&Destination, &[SocketAddr]),
@@ -164,9 +167,9 @@ async fn explain(
 ) -> Step {
     let name = &*to.host;
     let uses_ours =
-        servers.first().is_some_and(|server| is_netnode_resolver(control, source, *server));
+        servers.first().is_some_and(|server| is_netnode_resolver(context, source, *server));
     let servers = short_list(servers.iter().map(|at| at.ip().to_string()));
-    let short = name.trim_end_matches('.').trim_end_matches(&format!(".{}", control.dns.domain()));
+    let short = name.trim_end_matches('.').trim_end_matches(&format!(".{}", context.dns.domain()));
     let is_shared =
         cluster.containers.iter().any(|it| it.has_name(short) && source.shares_network(it))
             || cluster
@@ -181,7 +184,7 @@ async fn explain(
             "and DNS queries get no response"
         };
         let ours =
-            control.dns.listen().map_or("netnode's resolver".to_owned(), |at| at.ip().to_string());
+            context.dns.listen().map_or("netnode's resolver".to_owned(), |at| at.ip().to_string());
         return Step::fail(
             "resolver",
             "resolv-conf",
@@ -196,28 +199,28 @@ async fn explain(
         return Step::fail("resolver", "resolver-blocked", format!("{} gets no response from netnode's resolver at {servers}", source.name))
             .with_advice("Check that no firewall rule inside the container blocks port 53, and run `netdbctl doctor` on its host.");
     }
-    if let Some(step) = explain_known_name(control, cluster, source, short).await {
+    if let Some(step) = explain_known_name(context, cluster, source, short).await {
         return step;
     }
     if !short.contains('.') {
-        return explain_unknown_name(control, cluster, source, short).await;
+        return explain_unknown_name(context, cluster, source, short).await;
     }
-    if let Some(step) = policy::dns(control, source, to).filter(|_| uses_ours) {
+    if let Some(step) = policy::dns(context, source, to).filter(|_| uses_ours) {
         return step;
     }
-    explain_outside(control, source, name, (!uses_ours).then_some(&servers), failure).await
+    explain_outside(context, source, name, (!uses_ours).then_some(&servers), failure).await
 }
 
 /// Explains why an outside name doesn't resolve. `foreign` names the container's resolvers if it doesn't use netnode's.
 async fn explain_outside(
-    control: &Control,
+    context: &Context,
     source: &Source,
     name: &str,
     foreign: Option<&str>,
     failure: &Lookup,
 ) -> Step {
-    let (upstreams, dead) = control.dns.dead_upstreams().await;
-    let catalog = control.networks.catalog();
+    let (upstreams, dead) = context.dns.dead_upstreams().await;
+    let catalog = context.networks.catalog();
     let is_internal = |network| catalog.get(network).is_some_and(|it| it.record.options.internal);
     if foreign.is_none() && source.locals.iter().all(|local| is_internal(local.network)) {
         return Step::fail(
@@ -255,17 +258,17 @@ async fn explain_outside(
 }
 
 /// Whether `server` is netnode's resolver, at either its listen address or a network's gateway.
-fn is_netnode_resolver(control: &Control, source: &Source, server: SocketAddr) -> bool {
-    let catalog = control.networks.catalog();
+fn is_netnode_resolver(context: &Context, source: &Source, server: SocketAddr) -> bool {
+    let catalog = context.networks.catalog();
     let records = source.locals.iter().flat_map(Local::networks).filter_map(|id| catalog.get(id));
     let mut subnets =
         records.filter(|it| !it.record.driver.is_on_wire()).flat_map(|it| &it.record.subnets);
-    control.dns.listen() == Some(server) || subnets.any(|it| it.gateway == Some(server.ip()))
+    context.dns.listen() == Some(server) || subnets.any(|it| it.gateway == Some(server.ip()))
 }
 
 /// Explains why the name of an existing container or service does not resolve.
 async fn explain_known_name(
-    control: &Control,
+    context: &Context,
     cluster: &Cluster,
     source: &Source,
     name: &str,
@@ -276,7 +279,7 @@ async fn explain_known_name(
         named.iter().copied().filter(|it| source.shares_network(it)).collect();
     if let Some(first) = shared.first().filter(|_| shared.iter().all(|it| cluster.is_down(it.node)))
     {
-        return Some(missing::explain_host_down(control, cluster, "name", first).await);
+        return Some(missing::explain_host_down(context, cluster, "name", first).await);
     }
     if shared.iter().any(|it| super::backends::why_unready(cluster, it).is_none()) {
         let detail =
@@ -294,7 +297,7 @@ async fn explain_known_name(
             format!("{name} has no address, because no backend is ready: {reasons}"),
         ));
     }
-    let catalog = control.networks.catalog();
+    let catalog = context.networks.catalog();
     let of_service = || Some(catalog.get(services().next()?.network)?.record.name.to_string());
     let network = named.first().map(|it| it.network().to_owned()).or_else(of_service)?;
     Some(no_common_network(source, name, &network))
@@ -309,12 +312,12 @@ pub(super) fn no_common_network(source: &Source, name: &str, network: &str) -> S
 
 /// Explains a single-label name that matches nothing on netnode's networks.
 async fn explain_unknown_name(
-    control: &Control,
+    context: &Context,
     cluster: &Cluster,
     source: &Source,
     name: &str,
 ) -> Step {
-    if let Some(found) = missing::find_in_docker(control, cluster, name).await {
+    if let Some(found) = missing::find_in_docker(context, cluster, name).await {
         return missing::explain_docker_container(cluster, "name", &found);
     }
     let containers = cluster.containers.iter().filter(|it| source.shares_network(it));

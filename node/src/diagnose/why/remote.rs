@@ -29,7 +29,7 @@ const MAX_OPEN_POLLS: usize = 128;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum RemoteCheck {
+pub(crate) enum RemoteCheck {
     /// Run all checks for a container or published port on the receiving host.
     Explain(WhyRequest),
     /// List the listening sockets in an endpoint's container.
@@ -91,7 +91,7 @@ pub(super) async fn ask<T: DeserializeOwned>(
 }
 
 /// Serves requests from other hosts until the node stops. Requests beyond the limits get no response.
-pub(super) async fn serve<F>(db: NetDb, answer: impl Fn(NodeId, RemoteCheck) -> F)
+pub(crate) async fn serve<F>(db: NetDb, answer: impl Fn(NodeId, RemoteCheck) -> F)
 where
     F: Future<Output = Value> + Send + 'static,
 {

@@ -4,12 +4,15 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use netdb::{MemberInfo, MemberState, NodeId, Stopped};
-use netnode_api::{endpoints::Endpoint, hosts::HostEndpoint};
+use netnode_api::{
+    endpoints::Endpoint,
+    hosts::{AllEndpoints, HostEndpoint},
+};
 use netnode_plan::records::{INGRESS, ServiceRecord};
 
 use crate::{
     cluster::members::{host_id_label, host_label},
-    control::Control,
+    diagnose::Context,
 };
 
 pub(super) struct Cluster {
@@ -26,17 +29,17 @@ pub(super) struct Container {
 }
 
 impl Cluster {
-    pub(super) async fn read(control: &Control) -> Result<Self, Stopped> {
-        let all = control.all_endpoints().await?.endpoints.into_iter();
+    pub(super) async fn read(context: &Context, all: AllEndpoints) -> Result<Self, Stopped> {
+        let all = all.endpoints.into_iter();
         let all = all.filter(|it| it.endpoint.network_name.as_deref() != Some(INGRESS));
         let container = |HostEndpoint { host, endpoint }| {
             Some(Container { node: host.id.parse().ok()?, endpoint })
         };
         Ok(Self {
-            own: control.db.id(),
-            members: control.db.members().await?,
+            own: context.db.id(),
+            members: context.db.members().await?,
             containers: all.filter_map(container).collect(),
-            services: control.services.all().iter().map(|(_, it)| it.record.clone()).collect(),
+            services: context.services.all().iter().map(|(_, it)| it.record.clone()).collect(),
         })
     }
 

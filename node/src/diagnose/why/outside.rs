@@ -30,7 +30,10 @@ use super::{
     publications::{self, Publication},
     remote::{self, RemoteCheck},
 };
-use crate::{cluster::rpc, control::Control, diagnose::doctor::listeners};
+use crate::{
+    cluster::rpc,
+    diagnose::{Context, doctor::listeners},
+};
 
 /// The suffix of the warning about a firewall that allows only certain addresses.
 const PARTIAL_BLOCK_TEXT: &str = "blocks some clients";
@@ -39,7 +42,7 @@ const FIREWALL_ADVICE: &str = "Check any firewalls between the hosts, such as yo
     firewall rules inside the container.";
 
 pub(super) async fn check(
-    control: &Control,
+    context: &Context,
     cluster: &Cluster,
     to: &Destination,
     is_forwarded: bool,
@@ -65,7 +68,7 @@ pub(super) async fn check(
     all.retain(|it| name.is_some() || it.node.is_none_or(|node| node == cluster.own));
     all.sort_by_key(|it| it.node.map(|node| (cluster.is_down(node), node != cluster.own)));
     if !all.iter().any(|it| it.matches_port(to)) {
-        match docker_publications(control, cluster, name).await {
+        match docker_publications(context, cluster, name).await {
             Err(step) if !is_named => return Ok(Progress::Done(vec![step])),
             of_docker => all.extend(of_docker.unwrap_or_default()),
         }
@@ -93,25 +96,25 @@ pub(super) async fn check(
     });
     let number = to.port.unwrap_or(found.port.front.port);
     let port = found.port.single(number).unwrap_or_else(|| found.port.clone());
-    let steps = examine(control, cluster, found, &port).await?;
+    let steps = examine(context, cluster, found, &port).await?;
     Ok(Progress::Done(assumed.into_iter().chain(steps).collect()))
 }
 
 /// Returns the ports that Docker publishes for the named container, or for all local containers. Fails with
 /// an explanatory step if no running container has that name.
 async fn docker_publications<'a>(
-    control: &Control,
+    context: &Context,
     cluster: &'a Cluster,
     name: Option<&String>,
 ) -> Result<Vec<Publication<'a>>, Step> {
     let Some(name) = name else {
-        let all = control.docker_publishers().await;
+        let all = context.docker_publishers().await;
         return Ok(all
             .iter()
             .flat_map(|it| publications::from_docker(cluster, cluster.own, it))
             .collect());
     };
-    match missing::find_in_docker(control, cluster, name).await {
+    match missing::find_in_docker(context, cluster, name).await {
         Some((node, found)) if found.is_running => {
             Ok(publications::from_docker(cluster, node, &found))
         }
@@ -121,17 +124,17 @@ async fn docker_publications<'a>(
 }
 
 async fn examine(
-    control: &Control,
+    context: &Context,
     cluster: &Cluster,
     found: &Publication<'_>,
     port: &Published,
 ) -> Result<Vec<Step>, Stopped> {
-    let mut steps = vec![port_step(control, cluster, found, port)];
+    let mut steps = vec![port_step(context, cluster, found, port)];
     if steps.iter().any(Step::is_failure) {
         return Ok(steps);
     }
     let ready = match found.mesh {
-        Some(_) => backends::check_readiness(control, cluster, &found.backends, &mut steps).await,
+        Some(_) => backends::check_readiness(context, cluster, &found.backends, &mut steps).await,
         None => found.backends.clone(),
     };
     if ready.is_empty() && found.mesh.is_some() {
@@ -140,17 +143,17 @@ async fn examine(
     steps.extend(backends::fault_steps(cluster, &ready));
     let protocol = port.front.protocol;
     let listeners = join_all(
-        ready.iter().map(|it| backends::listeners(control, it, protocol)).collect::<Vec<_>>(),
+        ready.iter().map(|it| backends::listeners(context, it, protocol)).collect::<Vec<_>>(),
     );
     let peers = test_clients(port).await?;
     let (paths, listeners, firewalls, (client, probed)) = tokio::join!(
-        backends::check_paths(control, cluster, &ready, false),
+        backends::check_paths(context, cluster, &ready, false),
         listeners,
-        check_firewalls(control, cluster, &ready, (port, &peers)),
-        connect(control, cluster, port, peers.first()),
+        check_firewalls(context, cluster, &ready, (port, &peers)),
+        connect(context, cluster, port, peers.first()),
     );
     let limits =
-        ready.iter().filter_map(|it| policy::published(control, cluster, it, (protocol, port.to)));
+        ready.iter().filter_map(|it| policy::published(context, cluster, it, (protocol, port.to)));
     let limits: Vec<Step> = limits.collect();
     let blocks_some =
         !limits.is_empty() || firewalls.iter().any(|it| it.detail.ends_with(PARTIAL_BLOCK_TEXT));
@@ -172,7 +175,7 @@ async fn examine(
     let names = listening.iter().map(|it| cluster.label(it)).collect();
     steps.extend(backends::listening_step(names, port.to, protocol));
     if protocol == Protocol::Tcp {
-        steps.extend(unreachable_backends(control, cluster, &listening, port.to, &probed).await);
+        steps.extend(unreachable_backends(context, cluster, &listening, port.to, &probed).await);
     }
     let kind = if protocol == Protocol::Udp { "a datagram" } else { "a connection" };
     let detail = format!("{kind} from {client} to port {} {}", port.front.port, probed.describe());
@@ -202,13 +205,13 @@ async fn test_clients(port: &Published) -> Result<Vec<Peer>, Stopped> {
 /// Returns a step for each backend that listens but is unreachable from its own host. The external connection
 /// tested at most one backend.
 async fn unreachable_backends(
-    control: &Control,
+    context: &Context,
     cluster: &Cluster,
     all: &[&Container],
     port: u16,
     from_outside: &ProbeResult,
 ) -> Vec<Step> {
-    let attempts = all.iter().map(|it| backends::probe_from_its_host(control, it, port));
+    let attempts = all.iter().map(|it| backends::probe_from_its_host(context, it, port));
     let results = join_all(attempts.collect::<Vec<_>>()).await;
     let step = |(container, probed): (&&Container, Option<ProbeResult>)| {
         let (name, probed) = (cluster.describe(container), probed.filter(ProbeResult::is_failure)?);
@@ -224,12 +227,12 @@ async fn unreachable_backends(
 
 /// Builds the diagnostic step that reports whether this host forwards the published port.
 fn port_step(
-    control: &Control,
+    context: &Context,
     cluster: &Cluster,
     found: &Publication<'_>,
     port: &Published,
 ) -> Step {
-    let (shown, host) = (control.endpoints.watch().borrow().clone(), cluster.host(cluster.own));
+    let (shown, host) = (context.endpoints.watch().borrow().clone(), cluster.host(cluster.own));
     let subject = format!("port {}/{} on {host}", port.front.port, port.front.protocol);
     let closed = |why: &str| {
         Step::fail(
@@ -261,7 +264,7 @@ fn port_step(
 
 /// Tests this host's firewall with an external packet, and queries the backends' hosts about their firewalls.
 async fn check_firewalls(
-    control: &Control,
+    context: &Context,
     cluster: &Cluster,
     ready: &[&Container],
     (port, peers): (&Published, &[Peer]),
@@ -299,7 +302,7 @@ async fn check_firewalls(
     }
     let others: BTreeSet<NodeId> =
         ready.iter().map(|it| it.node).filter(|it| *it != cluster.own).collect();
-    let ask = |node| remote::ask::<Option<String>>(&control.db, node, RemoteCheck::Forwarding);
+    let ask = |node| remote::ask::<Option<String>>(&context.db, node, RemoteCheck::Forwarding);
     for (node, answer) in rpc::ask_all(others, rpc::UNLIMITED, ask).await {
         if let Ok(Some(firewall)) = answer {
             let host = cluster.host(node);
@@ -317,7 +320,7 @@ async fn check_firewalls(
 /// Connects to the port from another host if possible, or else from this host. Also returns the client's
 /// name.
 async fn connect(
-    control: &Control,
+    context: &Context,
     cluster: &Cluster,
     port: &Published,
     peer: Option<&Peer>,
@@ -325,7 +328,7 @@ async fn connect(
     let (number, protocol) = (port.front.port, port.front.protocol);
     if let Some(node) = cluster.others().next().filter(|_| port.front.bind == Bind::Any)
         && let Ok(Some(probed)) =
-            remote::ask(&control.db, node, RemoteCheck::ConnectBack { port: number, protocol })
+            remote::ask(&context.db, node, RemoteCheck::ConnectBack { port: number, protocol })
                 .await
     {
         return (cluster.host(node), probed);
@@ -340,13 +343,13 @@ async fn connect(
 /// Connects to a member, only at the source address of its packets. Otherwise a member could use this host to
 /// probe arbitrary addresses.
 pub(super) async fn connect_back(
-    control: &Control,
+    context: &Context,
     member: NodeId,
     port: u16,
     protocol: Protocol,
 ) -> Option<ProbeResult> {
-    let address = control.db.source_of(member).await.ok()??.ip().to_canonical();
-    let own = control.db.info().await.ok()?.node.member.addr.ip();
+    let address = context.db.source_of(member).await.ok()??.ip().to_canonical();
+    let own = context.db.info().await.ok()?.node.member.addr.ip();
     if may_name(own, address) {
         Some(from_host((address, port).into(), protocol).await)
     } else {

@@ -14,7 +14,7 @@ use netnode_plan::{
 };
 use tokio::task::spawn_blocking;
 
-use crate::control::Control;
+use crate::diagnose::Context;
 
 /// Traces a connection's first packet through this host's firewalls, as if it had arrived on `link`.
 pub(super) async fn trace(
@@ -70,8 +70,8 @@ pub(super) fn blocked_step(
 }
 
 /// The name of the firewall that blocks connections from the routing mesh to containers of this host.
-pub(super) async fn firewall_blocking_published_ports(control: &Control) -> Option<String> {
-    let tested = control.endpoints.forwarding.test_forwarding(Freshness::Recent).await.ok()?;
+pub(super) async fn firewall_blocking_published_ports(context: &Context) -> Option<String> {
+    let tested = context.endpoints.forwarding.test_forwarding(Freshness::Recent).await.ok()?;
     let mut all =
         tested.blocked.iter().filter(|it| it.traffic == Traffic::Published && !it.is_ipv6_only);
     all.next().map(|it| it.dropper.name())

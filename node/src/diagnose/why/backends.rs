@@ -4,10 +4,11 @@
 use std::{collections::BTreeSet, net::SocketAddr};
 
 use netdb::{MemberState, NodeId, Stopped};
-use netnode_api::{endpoints::EndpointState, why::Step, wireguard::Way};
+use netnode_api::{endpoints::EndpointState, why::Step};
 use netnode_plan::{
     host::paths::{Advice, Cause, Path, Side},
     records::Protocol,
+    wireguard::Way,
 };
 use tokio::task::spawn_blocking;
 
@@ -19,8 +20,10 @@ use super::{
 };
 use crate::{
     cluster::members::short_list,
-    control::{Control, wireguard},
-    diagnose::doctor::listeners::{self, NoListener},
+    diagnose::{
+        Context,
+        doctor::listeners::{self, NoListener},
+    },
 };
 
 /// Maximum number of backends checked, and of listeners that a host reports.
@@ -59,7 +62,7 @@ pub(super) fn unready_reasons(cluster: &Cluster, all: &[&Container]) -> String {
 
 /// Appends the steps that describe a service's backends, and returns the ready backends.
 pub(super) async fn check_readiness<'a>(
-    control: &Control,
+    context: &Context,
     cluster: &Cluster,
     all: &[&'a Container],
     steps: &mut Vec<Step>,
@@ -69,7 +72,7 @@ pub(super) async fn check_readiness<'a>(
     let count = format!("{} of {} ready", ready.len(), all.len());
     match all.first() {
         Some(first) if all.iter().all(|it| cluster.is_down(it.node)) => {
-            steps.push(missing::explain_host_down(control, cluster, "backends", first).await);
+            steps.push(missing::explain_host_down(context, cluster, "backends", first).await);
         }
         _ if ready.is_empty() => {
             let advice = if all.is_empty() {
@@ -124,7 +127,7 @@ pub(super) fn fault_steps(cluster: &Cluster, all: &[&Container]) -> Vec<Step> {
 
 /// Tests the tunnels to the containers' hosts. `encrypted` selects the IPsec tunnels.
 pub(super) async fn check_paths(
-    control: &Control,
+    context: &Context,
     cluster: &Cluster,
     all: &[&Container],
     encrypted: bool,
@@ -134,22 +137,18 @@ pub(super) async fn check_paths(
     if hosts.is_empty() {
         return Ok(Vec::new());
     }
-    let responding = &hosts & &alive_hosts(control).await?;
+    let responding = &hosts & &alive_hosts(context).await?;
     let focus = responding.into_iter().map(|node| Path { node, encrypted }).collect();
-    let tested = control.endpoints.test_paths(focus).await?;
+    let tested = context.endpoints.test_paths(focus).await?;
     // A host that has just gone down has no path faults, and gossip notices the failure only during the test.
-    let alive = alive_hosts(control).await?;
-    let (shown, mut steps) = (control.endpoints.watch().borrow().clone(), Vec::new());
+    let alive = alive_hosts(context).await?;
+    let (shown, mut steps) = (context.endpoints.watch().borrow().clone(), Vec::new());
     for node in hosts {
         let route = format!("{} to {}", cluster.host(cluster.own), cluster.host(node));
         if let Some(faults) = shown.paths.by_path.get(&Path { node, encrypted }) {
             steps.extend(faults.iter().map(|fault| path_fault_step(cluster, node, &route, fault)));
             continue;
         }
-        let (way, member) = (
-            wireguard::path_to(&control.wireguard.status(), node, &cluster.members),
-            cluster.member(node),
-        );
         if !alive.contains(&node) || !tested.contains(&Path { node, encrypted }) {
             let why = if alive.contains(&node) {
                 "the tunnel is not ready for tests"
@@ -162,11 +161,18 @@ pub(super) async fn check_paths(
             ));
             continue;
         }
-        let way = match way {
-            Some(Way::Relayed { by }) => format!("relayed by {}", by.name.unwrap_or(by.id)),
+        let way = match context.wireguard.status().ways.get(&node) {
+            Some(Way::By(relay, _)) => {
+                let name = cluster.member(*relay).and_then(|it| it.name.as_ref());
+                format!(
+                    "relayed by {}",
+                    name.map_or_else(|| relay.to_string(), ToString::to_string)
+                )
+            }
             _ => "direct".to_owned(),
         };
-        let rtt = member
+        let rtt = cluster
+            .member(node)
             .and_then(|it| it.rtt)
             .map(|rtt| format!(", {}", format_millis(rtt)))
             .unwrap_or_default();
@@ -178,8 +184,8 @@ pub(super) async fn check_paths(
     Ok(steps)
 }
 
-async fn alive_hosts(control: &Control) -> Result<BTreeSet<NodeId>, Stopped> {
-    let members = control.db.members().await?;
+async fn alive_hosts(context: &Context) -> Result<BTreeSet<NodeId>, Stopped> {
+    let members = context.db.members().await?;
     Ok(members.iter().filter(|it| it.state == MemberState::Alive).map(|it| it.member.id).collect())
 }
 
@@ -203,26 +209,26 @@ fn path_fault_step(
 
 /// Returns the listening sockets of a local or remote container.
 pub(super) async fn listeners(
-    control: &Control,
+    context: &Context,
     container: &Container,
     protocol: Protocol,
 ) -> Listeners {
     let endpoint = container.endpoint.id.clone();
-    if container.node == control.db.id() {
-        return own_listeners(control, &endpoint, protocol).await;
+    if container.node == context.db.id() {
+        return own_listeners(context, &endpoint, protocol).await;
     }
-    remote::ask(&control.db, container.node, RemoteCheck::Listeners { endpoint, protocol })
+    remote::ask(&context.db, container.node, RemoteCheck::Listeners { endpoint, protocol })
         .await
         .ok()?
 }
 
 pub(super) async fn own_listeners(
-    control: &Control,
+    context: &Context,
     endpoint: &str,
     protocol: Protocol,
 ) -> Listeners {
-    let netns = control.endpoints.get(endpoint.parse().ok()?)?.local.netns;
-    let sandboxes = control.endpoints.sandboxes();
+    let netns = context.endpoints.get(endpoint.parse().ok()?)?.local.netns;
+    let sandboxes = context.endpoints.sandboxes();
     let all = spawn_blocking(move || listeners::list_in_sandbox(&sandboxes, &netns, protocol))
         .await
         .ok()?
@@ -234,23 +240,23 @@ pub(super) async fn own_listeners(
 /// Connects to a container from its own host, at the address that published ports forward to. Returns `None`
 /// if there is no such address.
 pub(super) async fn probe_from_its_host(
-    control: &Control,
+    context: &Context,
     container: &Container,
     port: u16,
 ) -> Option<ProbeResult> {
     let endpoint = container.endpoint.id.clone();
-    if container.node == control.db.id() {
-        return probe_local_endpoint(control, &endpoint, port).await;
+    if container.node == context.db.id() {
+        return probe_local_endpoint(context, &endpoint, port).await;
     }
-    remote::ask(&control.db, container.node, RemoteCheck::Backend { endpoint, port }).await.ok()?
+    remote::ask(&context.db, container.node, RemoteCheck::Backend { endpoint, port }).await.ok()?
 }
 
 pub(super) async fn probe_local_endpoint(
-    control: &Control,
+    context: &Context,
     endpoint: &str,
     port: u16,
 ) -> Option<ProbeResult> {
-    let local = control.endpoints.get(endpoint.parse().ok()?)?.local;
+    let local = context.endpoints.get(endpoint.parse().ok()?)?.local;
     let address = local.egress_link?.addresses.iter().map(ipnet::IpNet::addr).min()?;
     Some(from_host((address, port).into(), Protocol::Tcp).await)
 }

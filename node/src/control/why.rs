@@ -1,0 +1,40 @@
+//! The API handler for `netdbctl why`, and the task that serves the same checks to other hosts.
+
+use std::sync::Arc;
+
+use axum::{
+    Json,
+    body::Bytes,
+    extract::{State, rejection::BytesRejection},
+};
+use futures_util::FutureExt;
+use netnode_api::why::Explanation;
+
+use super::{
+    Control,
+    problem::{ApiError, body},
+};
+use crate::diagnose::why::{self, WhyError};
+
+pub(super) async fn explain(
+    State(control): State<Arc<Control>>,
+    bytes: Result<Bytes, BytesRejection>,
+) -> Result<Json<Explanation>, ApiError> {
+    match why::explain(&control.diagnose, &body(bytes)?, control.all_endpoints()).await {
+        Ok(explanation) => Ok(Json(explanation)),
+        Err(WhyError::Request(problem)) => Err(problem.into()),
+        Err(WhyError::Stopped(stopped)) => Err(stopped.into()),
+    }
+}
+
+/// Serves requests from other hosts until the node stops.
+pub(super) async fn serve(control: Arc<Control>) {
+    let answer = |from, query| {
+        let control = Arc::clone(&control);
+        async move {
+            why::run_remote_check(&control.diagnose, from, query, control.all_endpoints()).await
+        }
+        .boxed()
+    };
+    why::serve(control.db.clone(), answer).await;
+}
