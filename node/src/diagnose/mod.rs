@@ -2,6 +2,7 @@
 
 pub(crate) mod doctor;
 pub(crate) mod duplicates;
+mod probe;
 pub(crate) mod why;
 
 use std::sync::Arc;

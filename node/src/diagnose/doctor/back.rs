@@ -2,14 +2,17 @@
 
 use std::{sync::Arc, time::Duration};
 
-use netdb::{MemberInfo, MemberState, NetDb, NodeId, Stopped, may_name};
+use netdb::{MemberInfo, MemberState, NetDb, NodeId, Stopped};
 use netnode_api::doctor::{Cause, Finding};
 use tokio::sync::Semaphore;
 
-use super::{OPEN_PORT_ADVICE, fault, is_port_open};
-use crate::cluster::{
-    members::{host_label, short_list},
-    rpc::{self, Reply},
+use super::{OPEN_PORT_ADVICE, fault};
+use crate::{
+    cluster::{
+        members::{host_label, short_list},
+        rpc::{self, Reply},
+    },
+    diagnose::probe::{connect_back_address, is_port_open},
 };
 
 const TOPIC: &str = "connect-back";
@@ -38,13 +41,10 @@ async fn connect_back(
     let Some(sender) = members.iter().find(|info| info.member.id == from) else {
         return Ok(Reply::Ignore);
     };
-    let (source, info) = (db.source_of(from).await?, db.info().await?);
     let at =
         db.routes().await.unwrap_or_default().get(&from).copied().unwrap_or(sender.member.addr);
-    // Connect only to the address that the member both advertises and sends from. Otherwise a member could
-    // use this host to probe arbitrary addresses.
-    let is_own = source.is_some_and(|source| source.ip().to_canonical() == at.ip().to_canonical());
-    if !is_own || !may_name(info.node.member.addr.ip(), at.ip()) {
+    // The result is meaningful only if the member also advertises that address.
+    if connect_back_address(db, from).await? != Some(at.ip().to_canonical()) {
         return Ok(Reply::Now(Vec::new()));
     }
     let response = async move { Some(vec![u8::from(is_port_open(at, CONNECT_TIMEOUT).await)]) };

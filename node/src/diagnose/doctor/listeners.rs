@@ -17,9 +17,10 @@ use netnode_plan::{
 };
 use tokio::task::spawn_blocking;
 
-use super::{fault, is_port_open};
+use super::fault;
 use crate::{
     cluster::members::short_list,
+    diagnose::probe::is_port_open,
     endpoints::{Endpoint, Endpoints},
     services::Services,
     settings::DEFAULT_DNS,

@@ -26,7 +26,7 @@ mod saved_ruleset;
 pub(crate) mod services;
 pub(crate) mod wireguard;
 
-use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
 use netdb::{Info, MemberInfo, MemberState, NetDb, NodeId, Stopped, StorageState};
 use netnode_api::doctor::{Cause, Diagnosis, Finding, Place};
@@ -35,10 +35,7 @@ use netnode_plan::host::{
     firewall::Opening,
     paths::{self, Advice, Remedy, Side},
 };
-use tokio::{
-    net::TcpStream,
-    time::{sleep, timeout},
-};
+use tokio::time::sleep;
 
 use crate::{diagnose::duplicates, endpoints::Endpoints, networks::Networks, wireguard::WireGuard};
 
@@ -213,10 +210,6 @@ fn finding_from_advice(Advice { cause, what, remedy }: &Advice) -> Finding {
     // Opening the port is safe, because netnode checks the sender and purpose of incoming packets itself.
     let is_safe = cause == Cause::Firewall && place == Place::Here;
     Finding { command: Some(command.clone()), place: Some(place), is_safe, ..fault(cause, what) }
-}
-
-async fn is_port_open(at: SocketAddr, limit: Duration) -> bool {
-    matches!(timeout(limit, TcpStream::connect(at)).await, Ok(Ok(_)))
 }
 
 /// Returns faults in the node's state, which `status` also shows. `refused_by` names the members that reject

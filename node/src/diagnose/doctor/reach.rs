@@ -8,7 +8,7 @@ use netnode_api::doctor::{Cause, Finding};
 use tokio::time::sleep;
 
 use super::{
-    OPEN_PORT_ADVICE, fault, is_port_open, refused,
+    OPEN_PORT_ADVICE, fault, refused,
     remote::{self, BlockedTransport, HostDiagnosis},
     warning,
 };
@@ -17,6 +17,7 @@ use crate::{
         members::{host_label, short_list},
         rpc,
     },
+    diagnose::probe::is_port_open,
     endpoints::Endpoints,
 };
 

@@ -15,14 +15,14 @@ use tokio::task::spawn_blocking;
 use super::{
     cluster::{Cluster, Container},
     missing,
-    probe::{ProbeResult, format_millis, from_host},
-    remote::{self, RemoteCheck},
+    remote::RemoteCheck,
 };
 use crate::{
     cluster::members::short_list,
     diagnose::{
         Context,
         doctor::listeners::{self, NoListener},
+        probe::{ProbeResult, format_millis, from_host},
     },
 };
 
@@ -62,7 +62,6 @@ pub(super) fn unready_reasons(cluster: &Cluster, all: &[&Container]) -> String {
 
 /// Appends the steps that describe a service's backends, and returns the ready backends.
 pub(super) async fn check_readiness<'a>(
-    context: &Context,
     cluster: &Cluster,
     all: &[&'a Container],
     steps: &mut Vec<Step>,
@@ -72,7 +71,7 @@ pub(super) async fn check_readiness<'a>(
     let count = format!("{} of {} ready", ready.len(), all.len());
     match all.first() {
         Some(first) if all.iter().all(|it| cluster.is_down(it.node)) => {
-            steps.push(missing::explain_host_down(context, cluster, "backends", first).await);
+            steps.push(missing::explain_host_down(cluster, "backends", first).await);
         }
         _ if ready.is_empty() => {
             let advice = if all.is_empty() {
@@ -127,7 +126,6 @@ pub(super) fn fault_steps(cluster: &Cluster, all: &[&Container]) -> Vec<Step> {
 
 /// Tests the tunnels to the containers' hosts. `encrypted` selects the IPsec tunnels.
 pub(super) async fn check_paths(
-    context: &Context,
     cluster: &Cluster,
     all: &[&Container],
     encrypted: bool,
@@ -137,12 +135,12 @@ pub(super) async fn check_paths(
     if hosts.is_empty() {
         return Ok(Vec::new());
     }
-    let responding = &hosts & &alive_hosts(context).await?;
+    let responding = &hosts & &alive_hosts(&cluster.context).await?;
     let focus = responding.into_iter().map(|node| Path { node, encrypted }).collect();
-    let tested = context.endpoints.test_paths(focus).await?;
+    let tested = cluster.context.endpoints.test_paths(focus).await?;
     // A host that has just gone down has no path faults, and gossip notices the failure only during the test.
-    let alive = alive_hosts(context).await?;
-    let (shown, mut steps) = (context.endpoints.watch().borrow().clone(), Vec::new());
+    let alive = alive_hosts(&cluster.context).await?;
+    let (shown, mut steps) = (cluster.context.endpoints.watch().borrow().clone(), Vec::new());
     for node in hosts {
         let route = format!("{} to {}", cluster.host(cluster.own), cluster.host(node));
         if let Some(faults) = shown.paths.by_path.get(&Path { node, encrypted }) {
@@ -161,7 +159,7 @@ pub(super) async fn check_paths(
             ));
             continue;
         }
-        let way = match context.wireguard.status().ways.get(&node) {
+        let way = match cluster.context.wireguard.status().ways.get(&node) {
             Some(Way::By(relay, _)) => {
                 let name = cluster.member(*relay).and_then(|it| it.name.as_ref());
                 format!(
@@ -209,17 +207,12 @@ fn path_fault_step(
 
 /// Returns the listening sockets of a local or remote container.
 pub(super) async fn listeners(
-    context: &Context,
+    cluster: &Cluster,
     container: &Container,
     protocol: Protocol,
 ) -> Listeners {
     let endpoint = container.endpoint.id.clone();
-    if container.node == context.db.id() {
-        return own_listeners(context, &endpoint, protocol).await;
-    }
-    remote::ask(&context.db, container.node, RemoteCheck::Listeners { endpoint, protocol })
-        .await
-        .ok()?
+    cluster.probe_on(container.node, RemoteCheck::Listeners { endpoint, protocol }).await
 }
 
 pub(super) async fn own_listeners(
@@ -237,20 +230,8 @@ pub(super) async fn own_listeners(
     (all.len() <= MAX_LISTENERS).then_some(all)
 }
 
-/// Connects to a container from its own host, at the address that published ports forward to. Returns `None`
-/// if there is no such address.
-pub(super) async fn probe_from_its_host(
-    context: &Context,
-    container: &Container,
-    port: u16,
-) -> Option<ProbeResult> {
-    let endpoint = container.endpoint.id.clone();
-    if container.node == context.db.id() {
-        return probe_local_endpoint(context, &endpoint, port).await;
-    }
-    remote::ask(&context.db, container.node, RemoteCheck::Backend { endpoint, port }).await.ok()?
-}
-
+/// Connects to a local container, at the address that published ports forward to. Returns `None` if there is no
+/// such address.
 pub(super) async fn probe_local_endpoint(
     context: &Context,
     endpoint: &str,
@@ -261,13 +242,25 @@ pub(super) async fn probe_local_endpoint(
     Some(from_host((address, port).into(), Protocol::Tcp).await)
 }
 
-/// Builds the diagnostic step for a container that is not listening on the destination port.
-pub(super) fn no_listener(
-    name: &str,
-    NoListener { is_misbound, what, advice }: NoListener,
-) -> Step {
+/// Returns a failed step if a container doesn't listen on `to`, or a warning if its host did not report its
+/// listening sockets.
+pub(super) fn check_listener(
+    cluster: &Cluster,
+    container: &Container,
+    listeners: &Listeners,
+    to: SocketAddr,
+    protocol: Protocol,
+) -> Option<Step> {
+    let Some(listeners) = listeners else {
+        let (host, name) = (cluster.host(container.node), &container.endpoint.name);
+        let detail = format!("{host} did not report which ports {name} listens on");
+        return Some(Step::warn("listener", detail));
+    };
+    let NoListener { is_misbound, what, advice } =
+        listeners::check(listeners, to, protocol).err()?;
     let cause = if is_misbound { "listen-address" } else { "no-listener" };
-    Step::fail("listener", cause, format!("{name} {what}")).with_advice(format!("{advice}."))
+    let detail = format!("{} {what}", cluster.label(container));
+    Some(Step::fail("listener", cause, detail).with_advice(format!("{advice}.")))
 }
 
 /// Builds the diagnostic step that lists the containers listening on the destination port, if any.
@@ -279,16 +272,4 @@ pub(super) fn listening_step(names: Vec<String>, port: u16, protocol: Protocol) 
             format!("{} {verb} on port {port}/{protocol}", short_list(names.into_iter())),
         )
     })
-}
-
-/// Builds the warning for a container whose host did not report its listening sockets.
-pub(super) fn unknown_listeners(cluster: &Cluster, container: &Container) -> Step {
-    Step::warn(
-        "listener",
-        format!(
-            "{} did not report which ports {} listens on",
-            cluster.host(container.node),
-            container.endpoint.name
-        ),
-    )
 }

@@ -1,4 +1,5 @@
-//! A snapshot of the cluster's hosts, containers and services, taken at the start of the checks.
+//! A snapshot of the cluster's hosts, containers and services, taken at the start of the checks, and the handles
+//! with which the checks probe them.
 
 use std::net::IpAddr;
 
@@ -9,13 +10,19 @@ use netnode_api::{
     hosts::{AllEndpoints, HostEndpoint},
 };
 use netnode_plan::records::{INGRESS, ServiceRecord};
+use serde::de::DeserializeOwned;
 
+use super::{
+    remote::{self, RemoteCheck},
+    run_probe,
+};
 use crate::{
     cluster::members::{host_id_label, host_label},
     diagnose::Context,
 };
 
 pub(super) struct Cluster {
+    pub(super) context: Context,
     pub(super) own: NodeId,
     pub(super) members: Vec<MemberInfo>,
     pub(super) containers: Vec<Container>,
@@ -36,11 +43,24 @@ impl Cluster {
             Some(Container { node: host.id.parse().ok()?, endpoint })
         };
         Ok(Self {
+            context: context.clone(),
             own: context.db.id(),
             members: context.db.members().await?,
             containers: all.filter_map(container).collect(),
             services: context.services.all().iter().map(|(_, it)| it.record.clone()).collect(),
         })
+    }
+
+    /// Runs a probe on any host, including this host. Returns `None` if the host has no result or doesn't respond.
+    pub(super) async fn probe_on<T: DeserializeOwned>(
+        &self,
+        node: NodeId,
+        probe: RemoteCheck,
+    ) -> Option<T> {
+        if node == self.own {
+            return serde_json::from_value(run_probe(&self.context, node, probe).await).ok();
+        }
+        remote::ask(&self.context.db, node, probe).await.ok()
     }
 
     pub(super) fn member(&self, node: NodeId) -> Option<&MemberInfo> {

@@ -20,12 +20,11 @@ use super::{
     cluster::{Cluster, Container},
     destination::Destination,
     firewall, missing, name, policy,
-    probe::{self, ProbeResult},
     source::Source,
 };
 use crate::{
     cluster::members::short_list,
-    diagnose::{Context, doctor::listeners},
+    diagnose::probe::{self, ProbeResult},
 };
 
 /// The port used in the firewall test when the destination has no port.
@@ -33,7 +32,6 @@ const FALLBACK_PORT: u16 = 443;
 
 /// The context of one connection check, and the steps recorded so far.
 struct Checks<'a> {
-    context: &'a Context,
     cluster: &'a Cluster,
     source: &'a Source,
     to: &'a Destination,
@@ -43,16 +41,15 @@ struct Checks<'a> {
 /// Checks the connection from `source` to `to`. `is_forwarded` marks a request from another host, which must
 /// not cause connections to link-local or metadata addresses.
 pub(super) async fn check(
-    context: &Context,
     cluster: &Cluster,
     source: &Source,
     to: &Destination,
     is_forwarded: bool,
 ) -> Result<Vec<Step>, Stopped> {
-    let mut checks = Checks { context, cluster, source, to, steps: source.steps.clone() };
+    let mut checks = Checks { cluster, source, to, steps: source.steps.clone() };
     let (addresses, origin) = match to.address() {
         Some(address) => (vec![address], ""),
-        None => match name::resolve(context, cluster, source, to).await {
+        None => match name::resolve(cluster, source, to).await {
             Ok(it) => (
                 it.addresses,
                 if it.is_from_file { " (from the container's /etc/hosts)" } else { "" },
@@ -78,7 +75,9 @@ pub(super) async fn check(
         checks.named_containers(&containers, address, origin).await?;
     } else if address.is_loopback() || address.is_unspecified() {
         checks.check_loopback(address).await;
-    } else if is_forwarded && !may_name(context.db.info().await?.node.member.addr.ip(), address) {
+    } else if is_forwarded
+        && !may_name(cluster.context.db.info().await?.node.member.addr.ip(), address)
+    {
         let step = Step::fail(
             "connect",
             "not-checked",
@@ -129,6 +128,7 @@ impl Checks<'_> {
         origin: &str,
     ) -> Result<(), Stopped> {
         let network = self
+            .cluster
             .context
             .networks
             .catalog()
@@ -140,8 +140,7 @@ impl Checks<'_> {
             format!("{host} is service {name} on network {network} at {vip}{origin}"),
         ));
         let all = self.cluster.backends(service);
-        let ready =
-            backends::check_readiness(self.context, self.cluster, &all, &mut self.steps).await;
+        let ready = backends::check_readiness(self.cluster, &all, &mut self.steps).await;
         if !ready.is_empty() {
             self.check_containers(&ready, vip, service.network).await?;
         }
@@ -167,8 +166,7 @@ impl Checks<'_> {
     ) -> Result<(), Stopped> {
         let Some(first) = all.first() else { return Ok(()) };
         if self.cluster.is_down(first.node) {
-            self.steps
-                .push(missing::explain_host_down(self.context, self.cluster, "name", first).await);
+            self.steps.push(missing::explain_host_down(self.cluster, "name", first).await);
             return Ok(());
         }
         let (names, network) =
@@ -180,7 +178,7 @@ impl Checks<'_> {
                 self.to.host
             ),
         ));
-        let paused = all.iter().map(|it| missing::explain_paused(self.context, self.cluster, it));
+        let paused = all.iter().map(|it| missing::explain_paused(self.cluster, it));
         self.steps.extend(join_all(paused.collect::<Vec<_>>()).await.into_iter().flatten());
         self.check_containers(all, address, first.endpoint.network.parse().unwrap_or_default())
             .await
@@ -193,13 +191,13 @@ impl Checks<'_> {
         address: IpAddr,
         network: NetworkId,
     ) -> Result<(), Stopped> {
-        let (context, cluster, protocol) = (self.context, self.cluster, self.to.protocol);
+        let (cluster, protocol) = (self.cluster, self.to.protocol);
         self.steps.extend(backends::fault_steps(cluster, all));
         let check = |server: &&Container| {
-            policy::ingress(context, cluster, (self.source, server), (address, self.to))
+            policy::ingress(cluster, (self.source, server), (address, self.to))
         };
         self.steps.extend(all.iter().filter_map(check));
-        let record = context.networks.catalog().get(network).map(|it| it.record.clone());
+        let record = cluster.context.networks.catalog().get(network).map(|it| it.record.clone());
         let encrypted = record.as_ref().is_some_and(|it| it.options.encrypted);
         let tunnelled = if record.is_some_and(|it| it.driver.is_tunnelled()) { all } else { &[] };
         let this = &*self;
@@ -209,33 +207,32 @@ impl Checks<'_> {
                 .find(|it| it.is_ipv4() == address.is_ipv4())
                 .unwrap_or(address);
             let (probed, listeners) =
-                tokio::join!(this.probe(at), backends::listeners(context, container, protocol));
+                tokio::join!(this.probe(at), backends::listeners(cluster, container, protocol));
             (at, probed, listeners)
         };
         let visits = join_all(all.iter().map(|it| visit(it)).collect::<Vec<_>>());
         let (paths, visits) =
-            tokio::join!(backends::check_paths(context, cluster, tunnelled, encrypted), visits);
+            tokio::join!(backends::check_paths(cluster, tunnelled, encrypted), visits);
         self.steps.extend(paths?);
         let has_path = self.has_no_failure();
         let (mut listening, mut failures) = (Vec::new(), Vec::new());
         for (container, (at, probed, listeners)) in all.iter().zip(&visits) {
-            let name = &cluster.label(container);
-            let checked = self
-                .to
-                .port
-                .zip(listeners.as_ref())
-                .map(|(port, it)| listeners::check(it, (*at, port).into(), protocol));
-            match (checked, probed) {
-                (Some(Ok(())), _) | (_, ProbeResult::Answered(_)) => listening.push(name.clone()),
-                (Some(Err(why)), _) => {
-                    self.steps.push(backends::no_listener(name, why));
-                    continue;
-                }
-                (None, _) => self
-                    .steps
-                    .extend(self.to.port.map(|_| backends::unknown_listeners(cluster, container))),
+            let unconfirmed = self.to.port.filter(|_| !matches!(probed, ProbeResult::Answered(_)));
+            let problem = unconfirmed.and_then(|port| {
+                backends::check_listener(
+                    cluster,
+                    container,
+                    listeners,
+                    (*at, port).into(),
+                    protocol,
+                )
+            });
+            let is_explained = problem.as_ref().is_some_and(Step::is_failure);
+            match problem {
+                Some(step) => self.steps.push(step),
+                None => listening.push(cluster.label(container)),
             }
-            if probed.is_failure() && has_path {
+            if probed.is_failure() && has_path && !is_explained {
                 failures.push(self.explain_failure(container, (*at, probed), listeners).await);
             }
         }
@@ -330,7 +327,7 @@ impl Checks<'_> {
         } else {
             format!(" resolves to {address}{origin}, which")
         };
-        let catalog = self.context.networks.catalog();
+        let catalog = self.cluster.context.networks.catalog();
         let near = source
             .locals
             .iter()
@@ -376,7 +373,7 @@ impl Checks<'_> {
 
     /// Checks the policy, route and firewall for an external address. `name` is the name that DNS resolved to it.
     async fn check_egress(&mut self, address: IpAddr, name: Option<&str>, probed: ProbeResult) {
-        match policy::egress(self.context, self.source, (address, name), self.to) {
+        match policy::egress(&self.cluster.context, self.source, (address, name), self.to) {
             Some(step) if step.is_failure() && matches!(probed, ProbeResult::Answered(_)) => {
                 self.steps.push(Step::warn(&step.check, step.detail).with_advice(
 "The connection works anyway. Either the address belongs to an allowed domain, or the \
@@ -431,10 +428,7 @@ impl Checks<'_> {
 
     /// Explains why the container has no route to an outside address.
     fn no_route_step(&self, address: IpAddr) -> Step {
-        let catalog = self.context.networks.catalog();
-        let is_internal =
-            |it: &Local| catalog.get(it.network).is_some_and(|on| on.record.options.internal);
-        let (cause, advice) = if self.source.locals.iter().all(is_internal) {
+        let (cause, advice) = if self.source.is_internal(&self.cluster.context) {
             (
                 "internal-network",
                 "The container is only on internal networks. Attach it to a non-internal network.",
@@ -514,7 +508,12 @@ impl Checks<'_> {
     }
 
     fn is_bridge(&self, network: NetworkId) -> bool {
-        self.context.networks.catalog().get(network).is_some_and(|it| it.record.driver.is_bridge())
+        self.cluster
+            .context
+            .networks
+            .catalog()
+            .get(network)
+            .is_some_and(|it| it.record.driver.is_bridge())
     }
 
     fn has_no_failure(&self) -> bool {

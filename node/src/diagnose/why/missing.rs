@@ -9,11 +9,11 @@ use netnode_plan::host::firewall::Opening;
 
 use super::{
     cluster::{Cluster, Container},
-    remote::{self, RemoteCheck},
+    remote::RemoteCheck,
 };
 use crate::{
     cluster::{members::short_list, rpc},
-    diagnose::{Context, doctor::firewall::closed},
+    diagnose::doctor::firewall::closed,
 };
 
 /// Maximum number of other hosts whose Docker Engine is searched.
@@ -22,14 +22,14 @@ const MAX_QUERIED_HOSTS: usize = 48;
 /// Builds the diagnostic step for a container on an unresponsive host. Reports the local firewall instead if
 /// it blocks that host.
 pub(super) async fn explain_host_down(
-    context: &Context,
     cluster: &Cluster,
     check: &str,
     container: &Container,
 ) -> Step {
-    let (host, port) = (cluster.host(container.node), context.db.local_addr().port());
+    let (host, port) = (cluster.host(container.node), cluster.context.db.local_addr().port());
     let tested =
-        closed(&context.db, Some(container.node), vec![Opening::Udp(port)], Freshness::Now).await;
+        closed(&cluster.context.db, Some(container.node), vec![Opening::Udp(port)], Freshness::Now)
+            .await;
     if let Some(closed) = tested.into_iter().flatten().flatten().next() {
         let (firewall, own) = (closed.dropper.name(), cluster.host(cluster.own));
         return Step::fail(
@@ -49,27 +49,19 @@ pub(super) async fn explain_host_down(
 
 /// Finds a Docker container by name on any host, preferring a running container.
 pub(super) async fn find_in_docker(
-    context: &Context,
     cluster: &Cluster,
     name: &str,
 ) -> Option<(NodeId, FoundContainer)> {
     let hosts = [cluster.own].into_iter().chain(cluster.others().take(MAX_QUERIED_HOSTS));
     let all =
-        rpc::ask_all(hosts, rpc::UNLIMITED, |node| docker_container(context, node, name)).await;
+        rpc::ask_all(hosts, rpc::UNLIMITED, |node| docker_container(cluster, node, name)).await;
     all.into_iter()
         .filter_map(|(node, found)| Some((node, found?)))
         .min_by_key(|(_, it)| !it.is_running)
 }
 
-pub(super) async fn docker_container(
-    context: &Context,
-    node: NodeId,
-    name: &str,
-) -> Option<FoundContainer> {
-    if node == context.db.id() {
-        return own_container(context, name).await;
-    }
-    remote::ask(&context.db, node, RemoteCheck::Container(name.to_owned())).await.ok()?
+async fn docker_container(cluster: &Cluster, node: NodeId, name: &str) -> Option<FoundContainer> {
+    cluster.probe_on(node, RemoteCheck::Container(name.to_owned())).await
 }
 
 /// Builds the diagnostic step that explains why a Docker container has no netnode endpoint.
@@ -108,24 +100,16 @@ pub(super) fn explain_docker_container(
 
 /// Returns a failed diagnostic step if the container is paused. A probe cannot detect this, because the
 /// kernel still accepts connections.
-pub(super) async fn explain_paused(
-    context: &Context,
-    cluster: &Cluster,
-    container: &Container,
-) -> Option<Step> {
+pub(super) async fn explain_paused(cluster: &Cluster, container: &Container) -> Option<Step> {
     if !container.endpoint.handed_over {
         return None;
     }
-    docker_container(context, container.node, &container.endpoint.name)
+    docker_container(cluster, container.node, &container.endpoint.name)
         .await
         .filter(|it| it.is_paused)?;
     let step =
         Step::fail("backends", "not-running", format!("{} is paused", cluster.describe(container)));
     Some(step.with_advice("Run `docker unpause` on that host."))
-}
-
-pub(super) async fn own_container(context: &Context, name: &str) -> Option<FoundContainer> {
-    netnode_docker::find_container(context.docker.as_ref()?, name).await
 }
 
 /// Returns the known name with the smallest edit distance, if `name` is likely a misspelling of it.

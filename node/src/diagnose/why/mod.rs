@@ -8,7 +8,6 @@
 //! | --- | --- |
 //! | `destination` | parsing `TO[:PORT]` |
 //! | `cluster` | a snapshot of the cluster's containers and hosts |
-//! | `probe` | connections, pings and DNS queries from a container's namespace |
 //! | `remote` | requests to other hosts |
 //! | `source` | finding the source container |
 //! | `missing` | explaining why a name or address was not found |
@@ -29,7 +28,6 @@ mod missing;
 mod name;
 mod outside;
 mod policy;
-mod probe;
 mod publications;
 mod remote;
 mod source;
@@ -44,7 +42,7 @@ use serde_json::{Value, json};
 
 pub(crate) use self::remote::serve;
 use self::{cluster::Cluster, destination::Destination, remote::RemoteCheck};
-use super::Context;
+use super::{Context, probe};
 
 /// Maximum argument length in bytes: a DNS name (RFC 1035, section 2.3.4) plus a host or port.
 const MAX_TEXT: usize = 320;
@@ -96,27 +94,41 @@ pub(crate) async fn run_remote_check(
     query: RemoteCheck,
     endpoints: impl Future<Output = Result<AllEndpoints, Stopped>>,
 ) -> Value {
+    let RemoteCheck::Explain(request) = query else { return run_probe(context, from, query).await };
+    match check(context, &request, endpoints, true).await {
+        Ok((_, Progress::Done(steps))) => json!(steps),
+        _ => json!([Step::fail(
+            "source",
+            "unknown-name",
+            "the container or port was moved or removed during the check"
+        )]),
+    }
+}
+
+/// Runs a single probe on this host, for the host `from`. The result is null if the probe can't be run.
+async fn run_probe(context: &Context, from: NodeId, query: RemoteCheck) -> Value {
     match query {
-        RemoteCheck::Explain(request) => match check(context, &request, endpoints, true).await {
-            Ok((_, Progress::Done(steps))) => json!(steps),
-            _ => json!([Step::fail(
-                "source",
-                "unknown-name",
-                "the container or port was moved or removed during the check"
-            )]),
-        },
+        RemoteCheck::Explain(_) => Value::Null,
         RemoteCheck::Listeners { endpoint, protocol } => {
             json!(backends::own_listeners(context, &endpoint, protocol).await)
         }
         RemoteCheck::Backend { endpoint, port } => {
             json!(backends::probe_local_endpoint(context, &endpoint, port).await)
         }
-        RemoteCheck::Container(name) => json!(missing::own_container(context, &name).await),
+        RemoteCheck::Container(name) => match &context.docker {
+            Some(docker) => json!(netnode_docker::find_container(docker, &name).await),
+            None => Value::Null,
+        },
         RemoteCheck::Forwarding => {
             json!(firewall::firewall_blocking_published_ports(context).await)
         }
         RemoteCheck::ConnectBack { port, protocol } => {
-            json!(outside::connect_back(context, from, port, protocol).await)
+            match probe::connect_back_address(&context.db, from).await {
+                Ok(Some(address)) => {
+                    json!(probe::from_host((address, port).into(), protocol).await)
+                }
+                _ => Value::Null,
+            }
         }
     }
 }
@@ -136,7 +148,7 @@ async fn check(
         request.to.parse().map_err(|why: String| Problem::new(Code::Invalid, why))?;
     let cluster = Cluster::read(context, endpoints.await?).await?;
     let progress = if request.from == OUTSIDE {
-        outside::check(context, &cluster, &to, is_forwarded).await?
+        outside::check(&cluster, &to, is_forwarded).await?
     } else if to.host.is_empty() {
         let problem = Problem::new(
             Code::Invalid,
@@ -144,10 +156,10 @@ async fn check(
         );
         return Err(problem.with_hint("specify the destination as NAME:PORT").into());
     } else {
-        match source::find(context, &cluster, &request.from).await? {
-            source::Found::Here(source) => Progress::Done(
-                container::check(context, &cluster, &source, &to, is_forwarded).await?,
-            ),
+        match source::find(&cluster, &request.from).await? {
+            source::Found::Here(source) => {
+                Progress::Done(container::check(&cluster, &source, &to, is_forwarded).await?)
+            }
             source::Found::There(node, id) => {
                 Progress::Forward(node, WhyRequest::new(id, &request.to))
             }

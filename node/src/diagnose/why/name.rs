@@ -17,12 +17,12 @@ use tokio::task::spawn_blocking;
 use super::{
     cluster::{Cluster, Container, service_has_name, service_names},
     destination::Destination,
-    missing, policy, probe,
+    missing, policy,
     source::Source,
 };
 use crate::{
     cluster::members::short_list,
-    diagnose::{Context, doctor::resolvers::ADVICE},
+    diagnose::{Context, doctor::resolvers::ADVICE, probe},
 };
 
 /// Maximum number of search domains and name servers tried, as in musl and glibc.
@@ -55,7 +55,6 @@ enum Lookup {
 
 /// Resolves a name as the source container would. The error is a diagnostic step that explains the failure.
 pub(super) async fn resolve(
-    context: &Context,
     cluster: &Cluster,
     source: &Source,
     to: &Destination,
@@ -68,7 +67,7 @@ pub(super) async fn resolve(
     let read = move || ResolverFiles::read(&namespace, &netns.unwrap_or_default(), written);
     let files = if source.locals.iter().any(Local::is_device_gateway) {
         // A gateway has no files, and passes the queries of its devices to netnode's resolver.
-        let server = context.dns.listen().map(|at| format!("nameserver {}", at.ip()));
+        let server = cluster.context.dns.listen().map(|at| format!("nameserver {}", at.ip()));
         ResolverFiles { resolv_conf: server.unwrap_or_default(), ..ResolverFiles::default() }
     } else {
         spawn_blocking(read).await.unwrap_or_default()
@@ -82,7 +81,7 @@ pub(super) async fn resolve(
         addresses = match look_up(source, &servers, &domains, name).await {
             Lookup::Found(addresses) => addresses,
             failure => {
-                return Err(explain(context, cluster, source, (to, &servers), &failure).await);
+                return Err(explain(cluster, source, (to, &servers), &failure).await);
             }
         };
     }
@@ -159,17 +158,18 @@ async fn look_up(
 }
 
 async fn explain(
-    context: &Context,
     cluster: &Cluster,
     source: &Source,
     (to, servers): (&Destination, &[SocketAddr]),
     failure: &Lookup,
 ) -> Step {
     let name = &*to.host;
-    let uses_ours =
-        servers.first().is_some_and(|server| is_netnode_resolver(context, source, *server));
+    let uses_ours = servers
+        .first()
+        .is_some_and(|server| is_netnode_resolver(&cluster.context, source, *server));
     let servers = short_list(servers.iter().map(|at| at.ip().to_string()));
-    let short = name.trim_end_matches('.').trim_end_matches(&format!(".{}", context.dns.domain()));
+    let short =
+        name.trim_end_matches('.').trim_end_matches(&format!(".{}", cluster.context.dns.domain()));
     let is_shared =
         cluster.containers.iter().any(|it| it.has_name(short) && source.shares_network(it))
             || cluster
@@ -183,8 +183,11 @@ async fn explain(
         } else {
             "and DNS queries get no response"
         };
-        let ours =
-            context.dns.listen().map_or("netnode's resolver".to_owned(), |at| at.ip().to_string());
+        let ours = cluster
+            .context
+            .dns
+            .listen()
+            .map_or("netnode's resolver".to_owned(), |at| at.ip().to_string());
         return Step::fail(
             "resolver",
             "resolv-conf",
@@ -199,16 +202,16 @@ async fn explain(
         return Step::fail("resolver", "resolver-blocked", format!("{} gets no response from netnode's resolver at {servers}", source.name))
             .with_advice("Check that no firewall rule inside the container blocks port 53, and run `netdbctl doctor` on its host.");
     }
-    if let Some(step) = explain_known_name(context, cluster, source, short).await {
+    if let Some(step) = explain_known_name(cluster, source, short).await {
         return step;
     }
     if !short.contains('.') {
-        return explain_unknown_name(context, cluster, source, short).await;
+        return explain_unknown_name(cluster, source, short).await;
     }
-    if let Some(step) = policy::dns(context, source, to).filter(|_| uses_ours) {
+    if let Some(step) = policy::dns(&cluster.context, source, to).filter(|_| uses_ours) {
         return step;
     }
-    explain_outside(context, source, name, (!uses_ours).then_some(&servers), failure).await
+    explain_outside(&cluster.context, source, name, (!uses_ours).then_some(&servers), failure).await
 }
 
 /// Explains why an outside name doesn't resolve. `foreign` names the container's resolvers if it doesn't use netnode's.
@@ -220,9 +223,7 @@ async fn explain_outside(
     failure: &Lookup,
 ) -> Step {
     let (upstreams, dead) = context.dns.dead_upstreams().await;
-    let catalog = context.networks.catalog();
-    let is_internal = |network| catalog.get(network).is_some_and(|it| it.record.options.internal);
-    if foreign.is_none() && source.locals.iter().all(|local| is_internal(local.network)) {
+    if foreign.is_none() && source.is_internal(context) {
         return Step::fail(
             "name",
             "internal-network",
@@ -267,19 +268,14 @@ fn is_netnode_resolver(context: &Context, source: &Source, server: SocketAddr) -
 }
 
 /// Explains why the name of an existing container or service does not resolve.
-async fn explain_known_name(
-    context: &Context,
-    cluster: &Cluster,
-    source: &Source,
-    name: &str,
-) -> Option<Step> {
+async fn explain_known_name(cluster: &Cluster, source: &Source, name: &str) -> Option<Step> {
     let named: Vec<&Container> = cluster.containers.iter().filter(|it| it.has_name(name)).collect();
     let services = || cluster.services.iter().filter(|it| service_has_name(it, name));
     let shared: Vec<&Container> =
         named.iter().copied().filter(|it| source.shares_network(it)).collect();
     if let Some(first) = shared.first().filter(|_| shared.iter().all(|it| cluster.is_down(it.node)))
     {
-        return Some(missing::explain_host_down(context, cluster, "name", first).await);
+        return Some(missing::explain_host_down(cluster, "name", first).await);
     }
     if shared.iter().any(|it| super::backends::why_unready(cluster, it).is_none()) {
         let detail =
@@ -297,7 +293,7 @@ async fn explain_known_name(
             format!("{name} has no address, because no backend is ready: {reasons}"),
         ));
     }
-    let catalog = context.networks.catalog();
+    let catalog = cluster.context.networks.catalog();
     let of_service = || Some(catalog.get(services().next()?.network)?.record.name.to_string());
     let network = named.first().map(|it| it.network().to_owned()).or_else(of_service)?;
     Some(no_common_network(source, name, &network))
@@ -311,13 +307,8 @@ pub(super) fn no_common_network(source: &Source, name: &str, network: &str) -> S
 }
 
 /// Explains a single-label name that matches nothing on netnode's networks.
-async fn explain_unknown_name(
-    context: &Context,
-    cluster: &Cluster,
-    source: &Source,
-    name: &str,
-) -> Step {
-    if let Some(found) = missing::find_in_docker(context, cluster, name).await {
+async fn explain_unknown_name(cluster: &Cluster, source: &Source, name: &str) -> Step {
+    if let Some(found) = missing::find_in_docker(cluster, name).await {
         return missing::explain_docker_container(cluster, "name", &found);
     }
     let containers = cluster.containers.iter().filter(|it| source.shares_network(it));

@@ -6,7 +6,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use netdb::{NodeId, Stopped, may_name};
+use netdb::{NodeId, Stopped};
 use netnode_api::why::{OUTSIDE, Step, WhyRequest};
 use netnode_kernel::outside_peers;
 use netnode_plan::{
@@ -26,13 +26,12 @@ use super::{
     cluster::{Cluster, Container, service_has_name},
     destination::Destination,
     firewall, missing, policy,
-    probe::{ProbeResult, from_host},
     publications::{self, Publication},
-    remote::{self, RemoteCheck},
+    remote::{RemoteCheck, RemoteError},
 };
 use crate::{
     cluster::rpc,
-    diagnose::{Context, doctor::listeners},
+    diagnose::probe::{ProbeResult, from_host},
 };
 
 /// The suffix of the warning about a firewall that allows only certain addresses.
@@ -42,7 +41,6 @@ const FIREWALL_ADVICE: &str = "Check any firewalls between the hosts, such as yo
     firewall rules inside the container.";
 
 pub(super) async fn check(
-    context: &Context,
     cluster: &Cluster,
     to: &Destination,
     is_forwarded: bool,
@@ -53,7 +51,7 @@ pub(super) async fn check(
     let forward = |node, to: Destination| {
         if cluster.is_down(node) {
             return Progress::Done(vec![
-                remote::RemoteError::Unreachable.step("port", &cluster.host(node)),
+                RemoteError::Unreachable.step("port", &cluster.host(node)),
             ]);
         }
         Progress::Forward(node, WhyRequest::new(OUTSIDE, to.to_string()))
@@ -68,7 +66,7 @@ pub(super) async fn check(
     all.retain(|it| name.is_some() || it.node.is_none_or(|node| node == cluster.own));
     all.sort_by_key(|it| it.node.map(|node| (cluster.is_down(node), node != cluster.own)));
     if !all.iter().any(|it| it.matches_port(to)) {
-        match docker_publications(context, cluster, name).await {
+        match docker_publications(cluster, name).await {
             Err(step) if !is_named => return Ok(Progress::Done(vec![step])),
             of_docker => all.extend(of_docker.unwrap_or_default()),
         }
@@ -96,25 +94,24 @@ pub(super) async fn check(
     });
     let number = to.port.unwrap_or(found.port.front.port);
     let port = found.port.single(number).unwrap_or_else(|| found.port.clone());
-    let steps = examine(context, cluster, found, &port).await?;
+    let steps = examine(cluster, found, &port).await?;
     Ok(Progress::Done(assumed.into_iter().chain(steps).collect()))
 }
 
 /// Returns the ports that Docker publishes for the named container, or for all local containers. Fails with
 /// an explanatory step if no running container has that name.
 async fn docker_publications<'a>(
-    context: &Context,
     cluster: &'a Cluster,
     name: Option<&String>,
 ) -> Result<Vec<Publication<'a>>, Step> {
     let Some(name) = name else {
-        let all = context.docker_publishers().await;
+        let all = cluster.context.docker_publishers().await;
         return Ok(all
             .iter()
             .flat_map(|it| publications::from_docker(cluster, cluster.own, it))
             .collect());
     };
-    match missing::find_in_docker(context, cluster, name).await {
+    match missing::find_in_docker(cluster, name).await {
         Some((node, found)) if found.is_running => {
             Ok(publications::from_docker(cluster, node, &found))
         }
@@ -124,17 +121,16 @@ async fn docker_publications<'a>(
 }
 
 async fn examine(
-    context: &Context,
     cluster: &Cluster,
     found: &Publication<'_>,
     port: &Published,
 ) -> Result<Vec<Step>, Stopped> {
-    let mut steps = vec![port_step(context, cluster, found, port)];
+    let mut steps = vec![port_step(cluster, found, port)];
     if steps.iter().any(Step::is_failure) {
         return Ok(steps);
     }
     let ready = match found.mesh {
-        Some(_) => backends::check_readiness(context, cluster, &found.backends, &mut steps).await,
+        Some(_) => backends::check_readiness(cluster, &found.backends, &mut steps).await,
         None => found.backends.clone(),
     };
     if ready.is_empty() && found.mesh.is_some() {
@@ -143,39 +139,34 @@ async fn examine(
     steps.extend(backends::fault_steps(cluster, &ready));
     let protocol = port.front.protocol;
     let listeners = join_all(
-        ready.iter().map(|it| backends::listeners(context, it, protocol)).collect::<Vec<_>>(),
+        ready.iter().map(|it| backends::listeners(cluster, it, protocol)).collect::<Vec<_>>(),
     );
     let peers = test_clients(port).await?;
     let (paths, listeners, firewalls, (client, probed)) = tokio::join!(
-        backends::check_paths(context, cluster, &ready, false),
+        backends::check_paths(cluster, &ready, false),
         listeners,
-        check_firewalls(context, cluster, &ready, (port, &peers)),
-        connect(context, cluster, port, peers.first()),
+        check_firewalls(cluster, &ready, (port, &peers)),
+        connect(cluster, port, peers.first()),
     );
-    let limits =
-        ready.iter().filter_map(|it| policy::published(context, cluster, it, (protocol, port.to)));
+    let limits = ready.iter().filter_map(|it| policy::published(cluster, it, (protocol, port.to)));
     let limits: Vec<Step> = limits.collect();
     let blocks_some =
         !limits.is_empty() || firewalls.iter().any(|it| it.detail.ends_with(PARTIAL_BLOCK_TEXT));
     steps.extend(firewalls.into_iter().chain(limits).chain(paths?));
     let mut listening = Vec::new();
+    let is_confirmed = ready.len() == 1 && matches!(probed, ProbeResult::Answered(_));
+    // The port forwards to the container's address on its host's bridge, which only that host knows.
+    let to = (Ipv4Addr::UNSPECIFIED, port.to).into();
     for (container, found) in ready.iter().zip(listeners) {
-        // The port forwards to the container's address on its host's bridge, which only that host knows.
-        let checked = found
-            .map(|all| listeners::check(&all, (Ipv4Addr::UNSPECIFIED, port.to).into(), protocol));
-        let is_confirmed = ready.len() == 1 && matches!(probed, ProbeResult::Answered(_));
-        match checked {
-            Some(Err(why)) if !is_confirmed => {
-                steps.push(backends::no_listener(&cluster.label(container), why));
-            }
-            None if !is_confirmed => steps.push(backends::unknown_listeners(cluster, container)),
+        match backends::check_listener(cluster, container, &found, to, protocol) {
+            Some(step) if !is_confirmed => steps.push(step),
             _ => listening.push(*container),
         }
     }
     let names = listening.iter().map(|it| cluster.label(it)).collect();
     steps.extend(backends::listening_step(names, port.to, protocol));
     if protocol == Protocol::Tcp {
-        steps.extend(unreachable_backends(context, cluster, &listening, port.to, &probed).await);
+        steps.extend(unreachable_backends(cluster, &listening, port.to, &probed).await);
     }
     let kind = if protocol == Protocol::Udp { "a datagram" } else { "a connection" };
     let detail = format!("{kind} from {client} to port {} {}", port.front.port, probed.describe());
@@ -205,13 +196,14 @@ async fn test_clients(port: &Published) -> Result<Vec<Peer>, Stopped> {
 /// Returns a step for each backend that listens but is unreachable from its own host. The external connection
 /// tested at most one backend.
 async fn unreachable_backends(
-    context: &Context,
     cluster: &Cluster,
     all: &[&Container],
     port: u16,
     from_outside: &ProbeResult,
 ) -> Vec<Step> {
-    let attempts = all.iter().map(|it| backends::probe_from_its_host(context, it, port));
+    let attempts = all.iter().map(|it| {
+        cluster.probe_on(it.node, RemoteCheck::Backend { endpoint: it.endpoint.id.clone(), port })
+    });
     let results = join_all(attempts.collect::<Vec<_>>()).await;
     let step = |(container, probed): (&&Container, Option<ProbeResult>)| {
         let (name, probed) = (cluster.describe(container), probed.filter(ProbeResult::is_failure)?);
@@ -226,13 +218,9 @@ async fn unreachable_backends(
 }
 
 /// Builds the diagnostic step that reports whether this host forwards the published port.
-fn port_step(
-    context: &Context,
-    cluster: &Cluster,
-    found: &Publication<'_>,
-    port: &Published,
-) -> Step {
-    let (shown, host) = (context.endpoints.watch().borrow().clone(), cluster.host(cluster.own));
+fn port_step(cluster: &Cluster, found: &Publication<'_>, port: &Published) -> Step {
+    let (shown, host) =
+        (cluster.context.endpoints.watch().borrow().clone(), cluster.host(cluster.own));
     let subject = format!("port {}/{} on {host}", port.front.port, port.front.protocol);
     let closed = |why: &str| {
         Step::fail(
@@ -264,7 +252,6 @@ fn port_step(
 
 /// Tests this host's firewall with an external packet, and queries the backends' hosts about their firewalls.
 async fn check_firewalls(
-    context: &Context,
     cluster: &Cluster,
     ready: &[&Container],
     (port, peers): (&Published, &[Peer]),
@@ -302,9 +289,9 @@ async fn check_firewalls(
     }
     let others: BTreeSet<NodeId> =
         ready.iter().map(|it| it.node).filter(|it| *it != cluster.own).collect();
-    let ask = |node| remote::ask::<Option<String>>(&context.db, node, RemoteCheck::Forwarding);
+    let ask = |node| cluster.probe_on::<String>(node, RemoteCheck::Forwarding);
     for (node, answer) in rpc::ask_all(others, rpc::UNLIMITED, ask).await {
-        if let Ok(Some(firewall)) = answer {
+        if let Some(firewall) = answer {
             let host = cluster.host(node);
             let step = Step::fail(
                 "firewall",
@@ -320,16 +307,14 @@ async fn check_firewalls(
 /// Connects to the port from another host if possible, or else from this host. Also returns the client's
 /// name.
 async fn connect(
-    context: &Context,
     cluster: &Cluster,
     port: &Published,
     peer: Option<&Peer>,
 ) -> (String, ProbeResult) {
     let (number, protocol) = (port.front.port, port.front.protocol);
     if let Some(node) = cluster.others().next().filter(|_| port.front.bind == Bind::Any)
-        && let Ok(Some(probed)) =
-            remote::ask(&context.db, node, RemoteCheck::ConnectBack { port: number, protocol })
-                .await
+        && let Some(probed) =
+            cluster.probe_on(node, RemoteCheck::ConnectBack { port: number, protocol }).await
     {
         return (cluster.host(node), probed);
     }
@@ -338,21 +323,4 @@ async fn connect(
         format!("{} itself", cluster.host(cluster.own)),
         from_host((own, number).into(), protocol).await,
     )
-}
-
-/// Connects to a member, only at the source address of its packets. Otherwise a member could use this host to
-/// probe arbitrary addresses.
-pub(super) async fn connect_back(
-    context: &Context,
-    member: NodeId,
-    port: u16,
-    protocol: Protocol,
-) -> Option<ProbeResult> {
-    let address = context.db.source_of(member).await.ok()??.ip().to_canonical();
-    let own = context.db.info().await.ok()?.node.member.addr.ip();
-    if may_name(own, address) {
-        Some(from_host((address, port).into(), protocol).await)
-    } else {
-        None
-    }
 }

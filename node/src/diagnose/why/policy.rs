@@ -38,12 +38,11 @@ struct Subject {
 
 /// Checks a connection to a container on a shared network. Returns `None` if no rule applies.
 pub(super) fn ingress(
-    context: &Context,
     cluster: &Cluster,
     (source, server): (&Source, &Container),
     (address, to): (IpAddr, &Destination),
 ) -> Option<Step> {
-    let subject = Subject::server(context, cluster, server, |it| it.id == server.endpoint.id)?;
+    let subject = Subject::server(cluster, server, |it| it.id == server.endpoint.id)?;
     let member = subject.members.first()?;
     let client = source.members.iter().find(|it| it.network == member.network)?;
     let local = source.locals.iter().find(|it| it.network == member.network)?;
@@ -95,14 +94,12 @@ pub(super) fn dns(context: &Context, source: &Source, to: &Destination) -> Optio
 
 /// Returns a warning if a published port is limited to some clients, or a failed step if it has none.
 pub(super) fn published(
-    context: &Context,
     cluster: &Cluster,
     server: &Container,
     port: (Protocol, u16),
 ) -> Option<Step> {
     // The rules of all of a container's endpoints apply to its published ports.
-    let subject =
-        Subject::server(context, cluster, server, |it| it.netns == server.endpoint.netns)?;
+    let subject = Subject::server(cluster, server, |it| it.netns == server.endpoint.netns)?;
     let allows = |client| subject.workload.allows(Connection::Published(client), Some(port));
     // The unspecified address stands for a client that no rule names.
     if allows(Ipv4Addr::UNSPECIFIED.into()) {
@@ -133,7 +130,6 @@ pub(super) fn pending(name: &str) -> Step {
 impl Subject {
     /// Returns `None` if ingress is unrestricted for the endpoints on the server's host that `applies` selects.
     fn server(
-        context: &Context,
         cluster: &Cluster,
         server: &Container,
         applies: impl Fn(&Endpoint) -> bool,
@@ -142,7 +138,8 @@ impl Subject {
         let all =
             cluster.containers.iter().filter(|it| it.node == server.node && applies(&it.endpoint));
         let members = all.filter_map(|it| Member::new(&it.endpoint)).collect();
-        Self::new(context, Direction::Ingress, cluster.label(server), members).filter(|_| !is_host)
+        Self::new(&cluster.context, Direction::Ingress, cluster.label(server), members)
+            .filter(|_| !is_host)
     }
 
     /// Returns `None` if the container's egress is unrestricted.

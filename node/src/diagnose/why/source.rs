@@ -48,6 +48,14 @@ impl Source {
         self.locals.iter().any(|local| local.network == network)
     }
 
+    /// Whether all of the container's networks are internal.
+    pub(super) fn is_internal(&self, context: &Context) -> bool {
+        let catalog = context.networks.catalog();
+        self.locals
+            .iter()
+            .all(|it| catalog.get(it.network).is_some_and(|on| on.record.options.internal))
+    }
+
     pub(super) fn shares_network(&self, other: &Container) -> bool {
         other.endpoint.network.parse().is_ok_and(|network| self.is_on(network))
     }
@@ -55,11 +63,7 @@ impl Source {
 
 /// Finds a container by `NAME` or `NAME@HOST`. A name match is preferred to an ID, address or service match,
 /// and a local container to a remote container.
-pub(super) async fn find(
-    context: &Context,
-    cluster: &Cluster,
-    text: &str,
-) -> Result<Found, WhyError> {
+pub(super) async fn find(cluster: &Cluster, text: &str) -> Result<Found, WhyError> {
     let (name, host) = text.split_once('@').map_or((text, None), |(name, host)| (name, Some(host)));
     let no_host = |host| {
         Problem::new(Code::NotFound, format!("host {host} not found"))
@@ -68,10 +72,10 @@ pub(super) async fn find(
     let host = host.map(|host| cluster.find_host(host).ok_or_else(|| no_host(host))).transpose()?;
     let mut found = select(cluster, name, host);
     if found.is_none() && host.is_none_or(|host| host == cluster.own) {
-        found = find_device_gateway(context, cluster, name).await?;
+        found = find_device_gateway(cluster, name).await?;
     }
     if found.is_none()
-        && let Some(in_docker) = missing::find_in_docker(context, cluster, name).await
+        && let Some(in_docker) = missing::find_in_docker(cluster, name).await
     {
         // A sidecar shares the network namespace of another container.
         let (node, container) = &in_docker;
@@ -95,9 +99,9 @@ pub(super) async fn find(
             .into());
     };
     Ok(if cluster.is_down(found.node) {
-        Found::Unusable(missing::explain_host_down(context, cluster, "source", found).await)
+        Found::Unusable(missing::explain_host_down(cluster, "source", found).await)
     } else if found.node == cluster.own {
-        local_source(context, cluster, found)
+        local_source(cluster, found)
     } else {
         Found::There(found.node, found.endpoint.id.clone())
     })
@@ -105,11 +109,10 @@ pub(super) async fn find(
 
 /// Finds the gateway of a local device by `DEVICE` or `DEVICE.NETWORK`.
 async fn find_device_gateway<'a>(
-    context: &Context,
     cluster: &'a Cluster,
     name: &str,
 ) -> Result<Option<&'a Container>, WhyError> {
-    let all = context.devices.status().await?.into_iter().map(|it| it.gateway);
+    let all = cluster.context.devices.status().await?.into_iter().map(|it| it.gateway);
     let mut matching = all.filter(|gateway| {
         let mut devices = gateway.devices.keys();
         devices.any(|device| {
@@ -123,7 +126,7 @@ async fn find_device_gateway<'a>(
             .with_hint(format!("add the network, as in {name}.{}", gateway.network_name))
             .into());
     }
-    let endpoint = context.endpoints.device_gateway(gateway.network);
+    let endpoint = cluster.context.endpoints.device_gateway(gateway.network);
     Ok(endpoint.and_then(|it| select(cluster, &it.id.to_string(), Some(cluster.own))))
 }
 
@@ -139,9 +142,9 @@ fn select<'a>(cluster: &'a Cluster, name: &str, host: Option<NodeId>) -> Option<
     })
 }
 
-fn local_source(context: &Context, cluster: &Cluster, found: &Container) -> Found {
+fn local_source(cluster: &Cluster, found: &Container) -> Found {
     let (name, netns) = (found.endpoint.name.clone(), &found.endpoint.netns);
-    let namespace = context.endpoints.sandboxes().find(netns);
+    let namespace = cluster.context.endpoints.sandboxes().find(netns);
     let Some(namespace) =
         namespace.ok().filter(|it| !(found.endpoint.handed_over && it.is_hosts()))
     else {
@@ -172,7 +175,7 @@ fn local_source(context: &Context, cluster: &Cluster, found: &Container) -> Foun
     }
     steps.extend(all.iter().any(|it| it.endpoint.policy.pending).then(|| policy::pending(&name)));
     let members = all.iter().filter_map(|it| Member::new(&it.endpoint)).collect();
-    let locals = context.endpoints.select(|_, local| local.netns == *netns);
+    let locals = cluster.context.endpoints.select(|_, local| local.netns == *netns);
     let locals = locals.into_iter().map(|it| it.local).collect();
     Found::Here(Source { name, namespace, locals, members, networks, steps })
 }

@@ -1,4 +1,4 @@
-//! Sends test connections, pings and DNS queries from a container's network namespace.
+//! Sends test connections, pings and DNS queries from this host or from a container's network namespace.
 
 use std::{
     io::{self, ErrorKind},
@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use netdb::{NetDb, NodeId, Stopped, may_name};
 use netnode_dns::Answered;
 use netnode_kernel::{Namespace, socket_in};
 use netnode_plan::{
@@ -17,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use socket2::Type;
 use tokio::{
     io::Interest,
-    net::{TcpSocket, UdpSocket},
+    net::{TcpSocket, TcpStream, UdpSocket},
     task::spawn_blocking,
     time::{Instant, timeout},
 };
@@ -101,6 +102,22 @@ pub(super) async fn from_host(to: SocketAddr, protocol: Protocol) -> ProbeResult
         Ok(host) => probe(&Arc::new(host), to.ip(), Some(to.port()), protocol).await,
         Err(error) => ProbeResult::Failed(error.to_string()),
     }
+}
+
+/// Whether a TCP connection from the daemon succeeds within `limit`.
+pub(super) async fn is_port_open(at: SocketAddr, limit: Duration) -> bool {
+    matches!(timeout(limit, TcpStream::connect(at)).await, Ok(Ok(_)))
+}
+
+/// Returns the only address at which a member may ask this host to connect back: the source address of its
+/// packets. Otherwise a member could use this host to probe arbitrary addresses.
+pub(super) async fn connect_back_address(
+    db: &NetDb,
+    member: NodeId,
+) -> Result<Option<IpAddr>, Stopped> {
+    let source = db.source_of(member).await?.map(|at| at.ip().to_canonical());
+    let own = db.info().await?.node.member.addr.ip();
+    Ok(source.filter(|source| may_name(own, *source)))
 }
 
 /// Returns the source address that a container would use for `to`, without sending anything.
