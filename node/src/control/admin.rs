@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use axum::{Json, extract::State};
-use netdb::{KeysInfo, MemberInfo, Stopped, TOKEN_LASTS, TokenInfo};
+use netdb::{MemberInfo, TOKEN_LASTS, TokenInfo};
 use netnode_api::{
     error::{Code, Problem},
     hosts::{Action, Kind},
@@ -12,26 +12,15 @@ use netnode_api::{
     node::{Left, Member, MemberState, Reloaded, Stats, Status},
     settings::Setting,
 };
-use netnode_kernel::unprivileged_ports;
-use netnode_plan::host::firewall::SOURCE_PORTS;
 use tokio::sync::oneshot;
 
 use super::{
-    Control, DaemonCommand, convert, endpoints,
+    Control, DaemonCommand, convert,
     names::Names,
     problem::{ApiError, JsonBody},
     upgrade,
 };
-use crate::{
-    diagnose::{
-        doctor::{
-            self, networks::quarantined_writes, node_findings, refused::refused_by,
-            roster::check_minority,
-        },
-        duplicates,
-    },
-    endpoints::Endpoint,
-};
+use crate::diagnose::doctor;
 
 pub(super) async fn status(State(control): State<Arc<Control>>) -> Result<Json<Status>, ApiError> {
     let info = control.db.info().await?;
@@ -41,23 +30,8 @@ pub(super) async fn status(State(control): State<Arc<Control>>) -> Result<Json<S
     for info in &infos {
         *members.entry(convert::member_state(info.state)).or_default() += 1;
     }
-    let refused_by = refused_by(&control.db, &info, &infos).await?;
-    let findings =
-        node_findings(&control.db, &info, &infos, refused_by.as_deref()).await?.into_iter();
-    let mut warnings: Vec<String> = findings.map(|finding| finding.told()).collect();
-    warnings.extend(
-        doctor::wireguard::link_findings(&control.wireguard)
-            .into_iter()
-            .map(|finding| finding.what),
-    );
-    warnings.extend(quarantined_writes(&networks).map(|finding| finding.what));
-    warnings.extend(endpoints::conflicts(&control));
-    warnings.extend(control.endpoints.addresses.conflict_warnings());
-    let minority = check_minority(&control.db, control.networks.ipam(), &infos).await?;
-    warnings.extend(minority.map(|finding| finding.told()));
-    warnings.extend(duplicates::warnings(&control.db, &infos).await?);
+    let warnings = doctor::status_warnings(&control.diagnose).await?;
     let upgrade = upgrade::status(&control.db, &infos).await?;
-    warnings.extend(setting_warnings(&control).await?);
     let node = info.node;
     Ok(Json(Status {
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -75,41 +49,6 @@ pub(super) async fn status(State(control): State<Arc<Control>>) -> Result<Json<S
         warnings,
         upgrade: Some(upgrade),
     }))
-}
-
-/// Warnings about keys, settings and versions.
-pub(super) async fn setting_warnings(control: &Control) -> Result<Vec<String>, Stopped> {
-    let upgrade = upgrade::status(&control.db, &control.db.members().await?).await?;
-    let own = max_epoch_warning(&control.db.keys().await?)
-        .into_iter()
-        .chain(tunnel_spoofing_warning(control));
-    Ok(own.chain(upgrade::warnings(&upgrade)).collect())
-}
-
-/// Warns if unprivileged users can bind the tunnels' source ports, which would let them inject frames.
-fn tunnel_spoofing_warning(control: &Control) -> Option<String> {
-    let first = unprivileged_ports().filter(|first| *first <= u32::from(SOURCE_PORTS.1))?;
-    let catalog = control.networks.catalog();
-    let is_overlay = |endpoint: &Endpoint| {
-        catalog.get(endpoint.local.network).is_some_and(|on| on.record.driver.is_tunnelled())
-    };
-    control.endpoints.list().iter().any(is_overlay).then(|| {
-        format!(
-            "unprivileged users on this host can inject packets into overlay networks, because \
-             net.ipv4.ip_unprivileged_port_start is {first}; set it to 1024"
-        )
-    })
-}
-
-/// Warns if the primary key has the maximum epoch. Only a forged key can reach it, and current releases
-/// reject such keys.
-fn max_epoch_warning(keys: &KeysInfo) -> Option<String> {
-    let is_last = keys.keys.iter().any(|key| key.primary && key.epoch == u64::MAX);
-    is_last.then(|| {
-        "the cluster key can no longer be rotated, because a forged key with the highest possible \
-         epoch is in use; to recover, create a new cluster"
-            .to_owned()
-    })
 }
 
 pub(super) async fn members(

@@ -21,12 +21,14 @@ use tokio::{sync::watch, time::timeout};
 
 use super::{
     Control, endpoints,
-    networks::network,
     problem::{ApiError, JsonBody},
     stopped,
     stream::{self, Source, respond, sse_event},
 };
-use crate::dataplane::planning::{DriverRegistration, EndpointsSnapshot};
+use crate::{
+    dataplane::planning::{DriverRegistration, EndpointsSnapshot},
+    networks::api::network,
+};
 
 /// The event stream of one connected driver.
 struct DriverStream {

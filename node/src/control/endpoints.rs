@@ -9,26 +9,25 @@ use axum::{
 };
 use netdb::Name;
 use netnode_api::{
-    endpoints::{
-        AttachEndpoint, Backend, Bandwidth, ChangeBackend, ChangeEndpoint, Endpoint, EndpointState,
-    },
+    endpoints::{AttachEndpoint, Backend, Bandwidth, ChangeBackend, ChangeEndpoint, Endpoint},
     error::{Code, Problem},
     hosts::{Action, Kind},
 };
 use netnode_plan::{
-    host::{firewall, planner, publish::PublishError, routed},
+    host::{firewall, publish::PublishError, routed},
     records::{self, LinkName, NetworkId},
 };
 
 use super::{
     Control,
     dns::{case_conflict, parse_aliases, parse_dns_name},
-    docker, ipam,
+    ipam,
     networks::parse,
     problem::{ApiError, JsonBody, write_problem},
 };
 use crate::{
     dataplane::planning::{AddError, ports::PortError},
+    diagnose::doctor::docker,
     dns::NoResolvConf,
     endpoints::{
         self, AttachError, AttachRequest, BackendRequest, BackendUpdate, DetachError,
@@ -51,29 +50,10 @@ pub(super) fn all(control: &Control) -> Vec<Endpoint> {
     control.endpoints.list().iter().map(|endpoint| to_api(control, endpoint)).collect()
 }
 
-/// Like [`all`], without the reasons for being degraded that other checks of `doctor` report.
-pub(super) fn undiagnosed(control: &Control) -> Vec<Endpoint> {
-    let mut all = control.endpoints.list();
-    for endpoints::Endpoint { degraded, diagnosed, .. } in &mut all {
-        degraded.retain(|why| !diagnosed.contains(why));
-    }
-    all.iter().map(|endpoint| to_api(control, endpoint)).collect()
-}
-
 /// The endpoints of this host on one network.
 pub(super) fn on_network(control: &Control, network: NetworkId) -> Vec<Endpoint> {
     let on = control.endpoints.select(|_, local| local.network == network);
     on.iter().map(|endpoint| to_api(control, endpoint)).collect()
-}
-
-/// Conflicts of this host's endpoints, as warnings for the node's status.
-pub(super) fn conflicts(control: &Control) -> impl Iterator<Item = String> {
-    let all = control.endpoints.list().into_iter().map(|endpoint| to_api(control, &endpoint));
-    all.filter_map(|Endpoint { name, network, network_name, state, .. }| {
-        let EndpointState::Conflict(why) = state else { return None };
-        let network = network_name.unwrap_or(network);
-        Some(format!("endpoint {name} on network {network} has a conflict: {why}"))
-    })
 }
 
 pub(super) async fn attach(
@@ -207,7 +187,7 @@ fn check_service(control: &Control, name: &Name, network: NetworkId) -> Result<(
     if all.named(name).is_none() {
         parse_dns_name(name.as_str())?;
     }
-    if let Some(there) = misspelt_service(control, name, network) {
+    if let Some(there) = control.diagnose.misspelt_service(name, network) {
         return Err(case_conflict("service", &there, name).into());
     }
     let Some((_, listed)) = all.named(name).filter(|(_, of)| of.record.network != network) else {
@@ -220,14 +200,6 @@ fn check_service(control: &Control, name: &Name, network: NetworkId) -> Result<(
     let message =
         format!("service {name} is on network {there}; attach its backends to that network");
     Err(Problem::new(Code::Invalid, message).into())
-}
-
-/// Finds a service on `network` that matches `name` only when case is ignored. DNS would list the endpoint as
-/// a backend of that service, but the virtual IP would never forward to it.
-fn misspelt_service(control: &Control, name: &Name, network: NetworkId) -> Option<Name> {
-    let all = control.services.all();
-    let (_, other) = all.called_like(name).find(|(_, it)| it.record.network == network)?;
-    all.named(name).is_none().then(|| other.record.name.clone())
 }
 
 fn parse_backend(wanted: &AttachEndpoint) -> Result<Option<BackendRequest>, ApiError> {
@@ -328,14 +300,8 @@ pub(super) fn to_api(control: &Control, endpoint: &endpoints::Endpoint) -> Endpo
     let endpoints::Endpoint { id, local, hosted, mtu, .. } = endpoint;
     let catalog = control.networks.catalog();
     let network = catalog.get(local.network).map(|listed| listed.record.name.to_string());
-    let state = endpoint_state(control, endpoint);
-    let works = matches!(state, EndpointState::Ready | EndpointState::Pending(_));
+    let (state, works) = control.diagnose.endpoint_condition(endpoint);
     let firewall::Bandwidth { ingress_bps, egress_bps } = local.bandwidth;
-    let misspelt = local.backend.as_ref().and_then(|records::Backend { service, .. }| {
-        let there = misspelt_service(control, service, local.network)?;
-        Some(format!("the endpoint uses the service name {service}, but the service is spelt {there}; attach \
-         the endpoint again with that spelling"))
-    });
     let is_routed = control.networks.is_routed(local.network) && !local.is_router();
     Endpoint {
         id: id.to_string(),
@@ -354,17 +320,14 @@ pub(super) fn to_api(control: &Control, endpoint: &endpoints::Endpoint) -> Endpo
         mtu: *mtu,
         backend: local.backend.as_ref().map(backend_to_api),
         resolv_conf: local.resolv_conf.as_ref().map(|file| file.path.clone()),
-        state: match (state, endpoint.namesake.clone().or(misspelt)) {
-            (EndpointState::Ready, Some(with)) => EndpointState::Conflict(with),
-            (state, _) => state,
-        },
+        state,
         works,
         key: local.key.clone(),
         handed_over: local.handed_over,
         degraded: endpoint.degraded.clone(),
         bandwidth: Bandwidth { ingress_bps, egress_bps },
         policy: policy_to_api(&local.policy),
-        notes: docker::note_texts(docker::endpoint_notes(control, local.key.as_deref())),
+        notes: docker::note_texts(docker::endpoint_notes(&control.diagnose, local.key.as_deref())),
     }
 }
 
@@ -375,19 +338,6 @@ pub(super) fn backend_to_api(backend: &records::Backend) -> Backend {
         weight: backend.weight,
         health: backend.health.to_string(),
         state: backend.state.to_string(),
-    }
-}
-
-/// Converts an endpoint's state to its API type, including DNS server errors but ignoring name conflicts.
-pub(super) fn endpoint_state(control: &Control, endpoint: &endpoints::Endpoint) -> EndpointState {
-    match endpoint.state.clone() {
-        planner::State::Ready => match control.dns.fault(&endpoint.local.netns) {
-            Some(fault) => EndpointState::Error(fault),
-            None => EndpointState::Ready,
-        },
-        planner::State::Pending(why) => EndpointState::Pending(why),
-        planner::State::Conflict(why) => EndpointState::Conflict(why),
-        planner::State::Error(why) => EndpointState::Error(why),
     }
 }
 

@@ -11,7 +11,6 @@ mod debug;
 mod devices;
 mod diff;
 mod dns;
-mod docker;
 mod drivers;
 mod endpoints;
 mod events;
@@ -29,7 +28,6 @@ mod metrics;
 mod names;
 mod networks;
 mod openapi;
-mod plugin_warnings;
 mod policies;
 mod problem;
 mod rejoin;
@@ -127,10 +125,8 @@ pub(crate) struct Control {
     devices: Arc<Devices>,
     wireguard: WireGuard,
     contacts: Contacts,
-    docker: Option<netnode_docker::Config>,
     diagnose: diagnose::Context,
     journal: Journal,
-    plugin_warnings: plugin_warnings::WarningStore,
     diagnosis_cache: dashboard::report::DiagnosisCache,
     /// The time of the last probe write for measuring propagation latency.
     last_probe_write: Arc<Mutex<Option<Instant>>>,
@@ -161,7 +157,8 @@ impl Control {
             dns: dns.clone(),
             devices: Arc::clone(&devices),
             wireguard: wireguard.clone(),
-            docker: docker.clone(),
+            docker,
+            plugin_warnings: diagnose::WarningStore::default(),
         };
         Arc::new(Self {
             db,
@@ -172,10 +169,8 @@ impl Control {
             devices,
             wireguard,
             contacts,
-            docker,
             diagnose,
             journal,
-            plugin_warnings: plugin_warnings::WarningStore::default(),
             diagnosis_cache: dashboard::report::DiagnosisCache::default(),
             last_probe_write: Arc::default(),
             loads: Arc::new(Semaphore::new(load::MAX_LOADS)),
@@ -202,6 +197,10 @@ impl Control {
         tasks::restartable("the event journal", self.journal.clone(), |it| {
             Box::pin(it.clone().save_continuously())
         });
+        tasks::job(
+            "the startup check",
+            diagnose::doctor::check_after_startup(self.diagnose.clone()),
+        );
     }
 
     /// Flushes the journal before the daemon exits.

@@ -12,10 +12,10 @@ use netnode_api::{
     error::{Code, Problem},
     hosts::{Action, Kind},
     ipam::Usage,
-    networks::{CreateNetwork, Network, NetworkConflict, NetworkDetail, Resource, Subnet},
+    networks::{CreateNetwork, Network, NetworkConflict, NetworkDetail, Resource},
 };
 use netnode_plan::{
-    records::{Driver, INGRESS, NetworkId, NetworkRecord, Subnet as SubnetRecord},
+    records::{Driver, INGRESS, NetworkId},
     tables::{
         catalog::{Catalog, Claim, FindError, Listed},
         external,
@@ -30,7 +30,7 @@ use super::{
     drivers, endpoints, ipam,
     problem::{ApiError, JsonBody, starting_problem, write_problem},
 };
-use crate::networks::{CreateError, RemoveError, scopes::JoinScopeError};
+use crate::networks::{CreateError, RemoveError, api::network, scopes::JoinScopeError};
 
 pub(super) async fn list(
     State(control): State<Arc<Control>>,
@@ -178,43 +178,6 @@ pub(super) fn parse<T: FromStr<Err: std::fmt::Display>>(
     text.parse().map_err(|error| {
         Problem::new(Code::Invalid, format!("invalid value {text:?} for {field}: {error}"))
     })
-}
-
-pub(super) fn network(id: NetworkId, listed: &Listed) -> Network {
-    let NetworkRecord { name, subnets, options, created_us, .. } = &listed.record;
-    let conflicts = listed.conflicts.iter().map(|conflict| NetworkConflict {
-        kind: Some(match conflict.claim {
-            Claim::Name(_) => Resource::Name,
-            Claim::Vni(_) => Resource::Vni,
-            Claim::Subnet(_) => Resource::Subnet,
-        }),
-        claim: conflict.claim.to_string(),
-        with: conflict.with.to_string(),
-    });
-    let (shown, labels) = external::options_and_labels(&listed.record);
-    Network {
-        id: id.to_string(),
-        name: name.to_string(),
-        driver: listed.record.driver_name(),
-        scope: listed.scope.to_string(),
-        subnets: subnets.iter().map(subnet_to_api).collect(),
-        options: shown,
-        internal: options.internal,
-        attachable: options.attachable,
-        labels,
-        created_us: *created_us,
-        conflicts: conflicts.collect(),
-    }
-}
-
-fn subnet_to_api(record: &SubnetRecord) -> Subnet {
-    let aux = record.aux.iter().map(|(name, address)| (name.to_string(), address.to_string()));
-    Subnet {
-        subnet: record.prefix.to_string(),
-        gateway: record.gateway.map(|gateway| gateway.to_string()),
-        ip_range: record.range.map(|range| range.to_string()),
-        aux_addresses: aux.collect(),
-    }
 }
 
 impl From<FindError> for ApiError {

@@ -34,8 +34,6 @@ use netnode_plan::{
 use super::{
     Control,
     dns::{case_conflict, parse_dns_name},
-    docker,
-    endpoints::endpoint_state,
     ipam,
     names::Names,
     networks::{parse, parse_all},
@@ -43,6 +41,7 @@ use super::{
 };
 use crate::{
     cluster::{compat, locks::row_locks::LockError, members::host_list},
+    diagnose::doctor::docker,
     endpoints,
     services::{self, ChangeError, NewService, RemoveError, ServiceUpdate, VipError},
 };
@@ -292,7 +291,9 @@ fn service_to_api(
             .map(|tally| BackendCount { ready: count(tally.ready), all: count(tally.all) }),
         hindered,
         degraded: own.first().map(|endpoint| endpoint.degraded.clone()).unwrap_or_default(),
-        notes: docker::note_texts(docker::service_notes(usages, &listed.record, names)),
+        notes: docker::note_texts(docker::service_notes(usages, &listed.record, |node| {
+            names.name_if_up(node)
+        })),
         state,
     }
 }
@@ -359,7 +360,7 @@ fn unready_backends(
     let shown = own.iter().map(|endpoint| Hindered {
         node: names.who(control.db.id()),
         endpoint: endpoint.local.name.to_string(),
-        state: endpoint_state(control, endpoint),
+        state: control.diagnose.endpoint_state(endpoint),
     });
     let mut all: Vec<Hindered> = shown.filter(|one| one.state != EndpointState::Ready).collect();
     all.sort_by(|one, other| one.endpoint.cmp(&other.endpoint));

@@ -8,6 +8,7 @@ use netnode_api::upgrade::{BehindHost, Upgrade};
 use tokio::time::sleep;
 
 use super::{Control, convert, problem::ApiError};
+use crate::diagnose::doctor::settings::old_protocol_message;
 
 /// Interval between checks of the protocol version.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -52,30 +53,4 @@ pub(super) async fn status(db: &NetDb, members: &[MemberInfo]) -> Result<Upgrade
         behind: behind.collect(),
         moves_in_ms: versions.moves_in.map(convert::millis),
     })
-}
-
-/// Returns a warning for each host that does not support the cluster's protocol version.
-pub(super) fn warnings(upgrade: &Upgrade) -> Vec<String> {
-    let Upgrade { protocol, speaks, behind, .. } = upgrade;
-    if speaks < protocol {
-        return vec![old_protocol_message(*protocol, *speaks)];
-    }
-    let left_out = behind.iter().filter(|host| host.speaks < *protocol);
-    left_out
-        .map(|host| {
-            let name = host.name.as_deref().unwrap_or(&host.id);
-            format!(
-                "host {name} is cut off from the cluster: it supports protocol versions up to {}, \
-                 but the cluster uses version {protocol}. Upgrade netnode on {name}",
-                host.speaks
-            )
-        })
-        .collect()
-}
-
-fn old_protocol_message(protocol: u8, speaks: u8) -> String {
-    format!(
-        "this host is cut off from the cluster: it supports protocol versions up to {speaks}, but \
-         the cluster uses version {protocol}. Upgrade netnode on this host"
-    )
 }

@@ -32,7 +32,7 @@ use crate::{
     },
     devices::Devices,
     diagnose::{
-        doctor::{self, back, check_after_startup, refused, remote},
+        doctor::{self, back, refused, remote},
         duplicates,
     },
     dns::Dns,
@@ -175,11 +175,6 @@ fn start_monitors(db: &NetDb, parts: &Components, period: Duration) {
     tasks::restartable("the rejection monitor", db.clone(), move |db| {
         Box::pin(refused::watch(db.clone(), period))
     });
-    let Components { networks, endpoints, wireguard, .. } = parts.clone();
-    tasks::job(
-        "the startup check",
-        check_after_startup(db.clone(), networks, endpoints, wireguard),
-    );
     tasks::restartable("the protocol version monitor", db.clone(), |db| {
         Box::pin(control::upgrade::watch(db.clone()))
     });

@@ -2,6 +2,7 @@
 
 pub(crate) mod doctor;
 pub(crate) mod duplicates;
+mod endpoint_state;
 mod probe;
 pub(crate) mod why;
 
@@ -10,6 +11,7 @@ use std::sync::Arc;
 use netdb::NetDb;
 use netnode_docker::FoundContainer;
 
+pub(crate) use self::doctor::plugin_warnings::WarningStore;
 use crate::{
     devices::Devices, dns::Dns, endpoints::Endpoints, networks::Networks, services::Services,
     wireguard::WireGuard,
@@ -27,11 +29,12 @@ pub(crate) struct Context {
     pub(crate) wireguard: WireGuard,
     /// The Docker plugin's configuration, if the plugin is enabled.
     pub(crate) docker: Option<netnode_docker::Config>,
+    pub(crate) plugin_warnings: WarningStore,
 }
 
 impl Context {
     /// The containers of this host whose ports Docker publishes.
-    pub(crate) async fn docker_publishers(&self) -> Vec<FoundContainer> {
+    async fn docker_publishers(&self) -> Vec<FoundContainer> {
         let Some(docker) = &self.docker else { return Vec::new() };
         netnode_docker::publishing_containers(docker).await
     }

@@ -4,6 +4,7 @@
 //! | Module | Responsibility |
 //! | --- | --- |
 //! | `create` | turning a request into a network record |
+//! | `api` | converting a network to its API type |
 //! | `claims` | cluster-wide uniqueness of VNIs and subnets |
 //! | `pools` | the pools from which subnets are allocated by default |
 //! | `routes` | host routes that new subnets should avoid |
@@ -13,6 +14,7 @@
 //! | `spaces` | listing subnets and pools for usage reports |
 //! | `unreachable` | unreachable hosts that may still use a network |
 
+pub(crate) mod api;
 mod claims;
 mod create;
 mod local;

@@ -17,7 +17,7 @@ use siphasher::sip::SipHasher13;
 
 use crate::{
     control::{Control, endpoints, find, traffic::FlowReportItem, wireguard},
-    diagnose::doctor::{self, passive::ReportedFinding},
+    diagnose::doctor::{self, ReportedFinding},
     observe::journal::JournalEntry,
 };
 
@@ -173,13 +173,13 @@ impl Control {
     }
 
     async fn refresh_diagnosis(self) {
-        let mut found = self.own_findings().await.ok();
+        let mut found = doctor::own_findings(&self.diagnose).await.ok();
         let mut tcp_verified_at =
             self.cached_diagnosis().tcp_verified_at.filter(|at| at.elapsed() < TCP_TEST_TTL);
         // Skip the inbound TCP test if a missing firewall rule would already explain a failure.
         let unexplained = found.as_mut().filter(|all| all.iter().all(|it| it.rule.is_none()));
         if let Some(findings) = unexplained.filter(|_| tcp_verified_at.is_none()) {
-            let closed = doctor::passive::check_inbound_tcp(&self.db).await;
+            let closed = doctor::back::check_inbound_tcp(&self.db).await;
             tcp_verified_at = closed.is_none().then(Instant::now);
             findings.extend(closed);
         }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use netnode_api::doctor::{Cause, FIX, Place};
 use serde::Serialize;
 
-use crate::diagnose::doctor::passive::ReportedFinding;
+use crate::diagnose::doctor::ReportedFinding;
 
 /// Maximum number of lines or commands per problem, and of characters per line.
 const MAX_LINES: usize = 3;

@@ -167,7 +167,7 @@ pub(super) fn diagnosis_routes() -> Vec<Route> {
             POST,
             paths::DOCTOR_WARNINGS,
             ("setWarnings", "Report a plugin's warnings about its configuration"),
-            control::plugin_warnings::set,
+            control::findings::set_plugin_warnings,
         )
         .body::<doctor::PluginWarnings>()
         .json::<doctor::PluginWarnings>(),

@@ -1,6 +1,6 @@
 //! Reports policy rules that are invalid, or that this host or an older host can't enforce.
 
-use netdb::{NetDb, Stopped};
+use netdb::Stopped;
 use netnode_api::doctor::{Cause, Finding};
 use netnode_plan::{
     access::{entries, normalise},
@@ -9,13 +9,10 @@ use netnode_plan::{
 };
 
 use super::fault;
-use crate::{cluster::compat, endpoints::Endpoints, networks::Networks};
+use crate::{cluster::compat, diagnose::Context};
 
-pub(super) async fn examine(
-    db: &NetDb,
-    networks: &Networks,
-    endpoints: &Endpoints,
-) -> Result<Vec<Finding>, Stopped> {
+pub(super) async fn examine(context: &Context) -> Result<Vec<Finding>, Stopped> {
+    let Context { db, networks, endpoints, .. } = context;
     let (catalog, tables) = (networks.catalog(), networks.tables().rows.borrow().clone());
     let mut faults = Vec::new();
     for endpoint in endpoints.list() {

@@ -3,10 +3,9 @@
 use std::{sync::Arc, time::Duration};
 
 use netdb::{MemberInfo, MemberState, NetDb, NodeId, Stopped};
-use netnode_api::doctor::{Cause, Finding};
 use tokio::sync::Semaphore;
 
-use super::{OPEN_PORT_ADVICE, fault};
+use super::{ReportedFinding, reach::blocked_port};
 use crate::{
     cluster::{
         members::{host_label, short_list},
@@ -51,8 +50,17 @@ async fn connect_back(
     Ok(Reply::Later(permit, Box::pin(response)))
 }
 
-/// Returns a fault if all members that ran the test failed to connect.
-pub(super) async fn check_inbound(db: &NetDb, members: &[MemberInfo]) -> Option<Finding> {
+/// Tests inbound TCP connectivity for the dashboard. Each host asks its successors in the member list, to spread
+/// the load.
+pub(crate) async fn check_inbound_tcp(db: &NetDb) -> Option<ReportedFinding> {
+    let mut members = db.members().await.ok()?;
+    let own = members.iter().position(|info| info.member.id == db.id());
+    members.rotate_left(own.unwrap_or_default());
+    Some(blocked_port(&test_inbound(db, &members).await?).into())
+}
+
+/// Describes the failure if all members that ran the test failed to connect.
+pub(super) async fn test_inbound(db: &NetDb, members: &[MemberInfo]) -> Option<String> {
     let others = members.iter().filter(|info| info.member.id != db.id());
     let mut failed = Vec::new();
     for info in others.filter(|info| info.state == MemberState::Alive).take(MAX_TESTERS) {
@@ -65,6 +73,5 @@ pub(super) async fn check_inbound(db: &NetDb, members: &[MemberInfo]) -> Option<
     }
     let port = db.info().await.ok()?.node.member.addr.port();
     let hosts = short_list(failed.iter().cloned());
-    let what = format!("{hosts} cannot connect to this host on TCP port {port}{OPEN_PORT_ADVICE}");
-    (!failed.is_empty()).then(|| fault(Cause::Blocked, what))
+    (!failed.is_empty()).then(|| format!("{hosts} cannot connect to this host on TCP port {port}"))
 }

@@ -2,23 +2,29 @@
 
 use std::net::SocketAddr;
 
-use netdb::{DEFAULT_PORT, Info, MemberInfo, MemberState, NetDb, Stopped};
+use netdb::{DEFAULT_PORT, MemberInfo, MemberState, Stopped};
 use netnode_api::doctor::{Cause, Finding};
+use netnode_plan::host::firewall::Opening;
 
-use super::{fault, refused};
+use super::{Inputs, fault, refused};
+use crate::diagnose::Context;
+
+/// Like [`examine`], but reports nothing if this host's own firewall is the cause.
+pub(super) async fn examine_unless_blocked(
+    inputs: &Inputs<'_>,
+) -> Result<Option<Finding>, Stopped> {
+    let is_blocked = inputs.firewall().await?.blocks(Opening::Udp(inputs.gossip_port()));
+    if is_blocked && inputs.reach.refused_by.is_none() { Ok(None) } else { examine(inputs).await }
+}
 
 /// Returns a fault if this host is alone although the cluster has, or appears to have, other members.
-pub(super) async fn examine(
-    db: &NetDb,
-    info: &Info,
-    members: &[MemberInfo],
-    refused_by: Option<&str>,
-) -> Result<Option<Finding>, Stopped> {
+pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Option<Finding>, Stopped> {
+    let Inputs { context: Context { db, .. }, info, members, reach, .. } = inputs;
     let is_up =
         |other: &&MemberInfo| !matches!(other.state, MemberState::Failed | MemberState::Left);
     let is_alone = members.iter().filter(is_up).all(|other| other.member.id == db.id());
     let unknown = if is_alone { db.unknown_sender().await? } else { None };
-    let what = match (refused_by, unknown) {
+    let what = match (&reach.refused_by, unknown) {
         (Some(hosts), _) => refused::describe(hosts),
         (None, Some(address)) => format!(
             "this host is isolated: it does not recognise the host at {}, which appears to be in the same cluster. \

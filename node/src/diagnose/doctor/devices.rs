@@ -7,10 +7,11 @@ use netnode_kernel::Freshness;
 use netnode_plan::host::firewall::Opening;
 use tokio::task::spawn_blocking;
 
-use super::{fault, firewall::blocked_ports_for};
-use crate::devices::{Devices, Gateway, GatewayStatus};
+use super::{Inputs, fault, firewall::blocked_ports_for};
+use crate::devices::{Gateway, GatewayStatus};
 
-pub(crate) async fn examine(devices: &Devices, freshness: Freshness) -> Vec<Finding> {
+pub(super) async fn examine(inputs: &Inputs<'_>) -> Vec<Finding> {
+    let (devices, freshness) = (&inputs.context.devices, inputs.freshness());
     let unfinished = devices.finish_removals().await.err();
     let mut findings =
         Vec::from_iter(unfinished.map(|error| fault(Cause::WireGuard, error.to_string())));

@@ -8,8 +8,8 @@ use netnode_api::{
 };
 use tokio::time::{Instant, sleep};
 
-use super::fault;
-use crate::cluster::members::short_list;
+use super::{fault, warning};
+use crate::{cluster::members::short_list, diagnose::Context};
 
 /// An endpoint that stays pending for this long is stuck, and not merely being attached.
 const PENDING_GRACE: Duration = Duration::from_secs(2);
@@ -26,14 +26,8 @@ enum Condition {
 }
 
 /// Returns one finding per reason. Endpoints on removed networks are reported separately.
-pub(crate) async fn examine(list: impl Fn() -> Vec<Endpoint>) -> Vec<Finding> {
-    let troubled = || {
-        let all = list().into_iter().filter(|endpoint| endpoint.network_name.is_some());
-        all.filter(|endpoint| {
-            endpoint.state != EndpointState::Ready || !endpoint.degraded.is_empty()
-        })
-        .map(|endpoint| (endpoint.id.clone(), endpoint))
-    };
+pub(super) async fn examine(context: &Context) -> Vec<Finding> {
+    let troubled = || troubled(context).into_iter().map(|endpoint| (endpoint.id.clone(), endpoint));
     let before: BTreeMap<String, Endpoint> = troubled().collect();
     let is_pending = |(id, it): (String, Endpoint)| {
         before.contains_key(&id) && matches!(it.state, EndpointState::Pending(_))
@@ -63,7 +57,36 @@ pub(crate) async fn examine(list: impl Fn() -> Vec<Endpoint>) -> Vec<Finding> {
     });
     let rest =
         format!("{more} more problem(s) are not shown; run `netdbctl ps` to list all endpoints");
-    findings.chain((more > 0).then(|| super::warning(Cause::Endpoint, rest))).collect()
+    findings.chain((more > 0).then(|| warning(Cause::Endpoint, rest))).collect()
+}
+
+/// Lists the endpoints that are not ready, or are degraded for a reason that no other check reports. Only the fields
+/// that describe an endpoint's condition are set.
+fn troubled(context: &Context) -> Vec<Endpoint> {
+    let catalog = context.networks.catalog();
+    let all = context.endpoints.list().into_iter();
+    let all = all.filter(|it| catalog.get(it.local.network).is_some()).map(|mut it| {
+        it.degraded.retain(|why| !it.diagnosed.contains(why));
+        let (state, works) = context.endpoint_condition(&it);
+        let (id, name) = (it.id.to_string(), it.local.name.to_string());
+        Endpoint { id, name, state, works, degraded: it.degraded, ..Endpoint::default() }
+    });
+    all.filter(|it| it.state != EndpointState::Ready || !it.degraded.is_empty()).collect()
+}
+
+/// Warns about each endpoint that has a conflict.
+pub(super) fn conflicts(context: &Context) -> Vec<Finding> {
+    let catalog = context.networks.catalog();
+    let all = context.endpoints.list().into_iter().filter_map(|it| {
+        let (EndpointState::Conflict(why), _) = context.endpoint_condition(&it) else {
+            return None;
+        };
+        let (name, id) = (&it.local.name, it.local.network);
+        let network =
+            catalog.get(id).map_or_else(|| id.to_string(), |on| on.record.name.to_string());
+        Some(format!("endpoint {name} on network {network} has a conflict: {why}"))
+    });
+    all.map(|what| warning(Cause::Endpoint, what)).collect()
 }
 
 /// Builds the message for endpoints with the same problem. It starts with their names, because `doctor`

@@ -14,21 +14,18 @@ use netnode_kernel::{
 };
 use netnode_plan::{
     host::firewall::{
-        DOCKER_GATEWAY_BRIDGE, Hook, Opening,
+        Barrier, DOCKER_GATEWAY_BRIDGE, Hook, Opening,
         testing::{Blocked, Dropper, ForwardingTests, Tool, Traffic},
     },
-    tables::catalog::Catalog,
     wireguard::is_inside,
 };
+use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
-use super::{fault, warning};
-use crate::{
-    dataplane::{
-        firewall::{self, Senders},
-        planning::Forwarding,
-    },
-    endpoints::Endpoints,
+use super::{Inputs, ReportedFinding, fault, warning};
+use crate::dataplane::{
+    firewall::{self, Senders},
+    planning::Forwarding,
 };
 
 /// Maximum number of members used as sources of test packets. Unresponsive members come first.
@@ -43,6 +40,31 @@ pub(crate) struct BlockedPort {
     pub(crate) dropper: Dropper,
     /// Whether the packets arrive only through the WireGuard interface.
     pub(crate) is_inside: bool,
+}
+
+/// A rule that a host's firewall lacks.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct MissingRule {
+    barrier: Barrier,
+    opening: Opening,
+    is_inside: bool,
+}
+
+/// The results of testing this host's firewalls.
+pub(super) struct FirewallTest {
+    closed: Vec<BlockedPort>,
+    findings: Vec<ReportedFinding>,
+}
+
+impl FirewallTest {
+    pub(super) fn blocks(&self, opening: Opening) -> bool {
+        self.closed.iter().any(|it| it.opening == opening)
+    }
+
+    /// Whether a firewall blocks the port, and netnode knows which rule would open it.
+    pub(super) fn lacks_rule(&self, opening: Opening) -> bool {
+        self.findings.iter().flat_map(|it| &it.rule).any(|rule| rule.opening == opening)
+    }
 }
 
 /// A port on which the host's firewall must allow inbound traffic.
@@ -91,22 +113,22 @@ pub(crate) fn required_ports(
         .collect()
 }
 
-/// Tests this host's firewalls. Returns the blocked ports with their findings, and the findings about
-/// forwarded traffic.
-pub(super) async fn examine(
-    db: &NetDb,
-    endpoints: &Endpoints,
-    catalog: &Catalog,
-    freshness: Freshness,
-) -> Result<(Vec<(BlockedPort, Finding)>, Vec<Finding>), Stopped> {
-    let is_alone =
-        db.members().await?.iter().filter(|it| it.state != MemberState::Left).count() < 2;
+/// Reports blocked ports and blocked forwarding.
+pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<ReportedFinding>, Stopped> {
+    Ok(inputs.firewall().await?.findings.clone())
+}
+
+/// Tests this host's firewalls. Checks get the result from [`Inputs::firewall`].
+pub(super) async fn test(inputs: &Inputs<'_>) -> Result<FirewallTest, Stopped> {
+    let (db, endpoints) = (&inputs.context.db, &inputs.context.endpoints);
+    let (catalog, freshness) = (inputs.context.networks.catalog(), inputs.freshness());
+    let is_alone = inputs.members.iter().filter(|it| it.state != MemberState::Left).count() < 2;
     let has_overlays = |encrypted| {
         let mut all = catalog.iter().map(|(_, listed)| &listed.record);
         all.any(|it| it.driver.is_tunnelled() && it.options.encrypted == encrypted)
     };
     let [plain, sealed] = endpoints.tunnel_openings();
-    let port = db.info().await?.node.member.addr.port();
+    let port = inputs.gossip_port();
     let mut needs = required_ports(port, &plain, is_alone, has_overlays(false));
     let sealed = sealed.into_iter().filter(|_| has_overlays(true));
     needs.extend(sealed.map(|opening| RequiredPort {
@@ -141,19 +163,20 @@ pub(super) async fn examine(
     if !forwarding.has_bridges && forwarding.blocked.is_empty() {
         findings.extend(predict_blocked_forwarding(&closed));
     }
-    Ok((with_findings(closed, &needs), findings))
+    let findings = findings.into_iter().map(Into::into);
+    Ok(FirewallTest { findings: port_findings(&closed, &needs).chain(findings).collect(), closed })
 }
 
-pub(crate) fn with_findings(
-    closed: Vec<BlockedPort>,
+pub(super) fn port_findings(
+    closed: &[BlockedPort],
     needs: &[RequiredPort],
-) -> Vec<(BlockedPort, Finding)> {
-    let with_finding = |closed: BlockedPort| {
-        let need = needs.iter().find(|need| need.opening == closed.opening)?;
-        let finding = closed.finding(need.purpose, need.is_used);
-        Some((closed, finding))
-    };
-    closed.into_iter().filter_map(with_finding).collect()
+) -> impl Iterator<Item = ReportedFinding> {
+    closed.iter().filter_map(|port @ &BlockedPort { opening, is_inside, .. }| {
+        let need = needs.iter().find(|need| need.opening == opening)?;
+        let rule =
+            port.dropper.barrier().map(|barrier| MissingRule { barrier, opening, is_inside });
+        Some(ReportedFinding { finding: port.finding(need.purpose, need.is_used), rule })
+    })
 }
 
 /// Returns the `openings` that are blocked for the member `only`, or else for a sample of members.

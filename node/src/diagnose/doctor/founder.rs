@@ -7,7 +7,7 @@ use netnode_kernel::Freshness;
 use netnode_plan::host::firewall::Opening;
 
 use super::firewall::{
-    RequiredPort, blocked_ports_for, predict_blocked_forwarding, required_ports, with_findings,
+    RequiredPort, blocked_ports_for, port_findings, predict_blocked_forwarding, required_ports,
 };
 use crate::settings::Settings;
 
@@ -30,9 +30,5 @@ pub(crate) fn examine(settings: &Settings, wireguard_port: Option<u16>) -> Vec<F
     // `doctor` reports a kernel that can't be tested.
     let closed = blocked_ports_for(own, &[], &openings, Freshness::Now).unwrap_or_default();
     let forwarding = predict_blocked_forwarding(&closed);
-    with_findings(closed, &needs)
-        .into_iter()
-        .map(|(_, finding)| finding)
-        .chain(forwarding)
-        .collect()
+    port_findings(&closed, &needs).map(|it| it.finding).chain(forwarding).collect()
 }

@@ -4,7 +4,7 @@
 use std::{net::IpAddr, path::Path};
 
 use ipnet::IpNet;
-use netdb::{Info, NetDb, Stopped};
+use netdb::{Info, StorageState};
 use netnode_api::doctor::{Cause, Finding, Place};
 use netnode_kernel::{conntrack_fill, host_nets};
 use netnode_plan::{
@@ -14,8 +14,8 @@ use netnode_plan::{
 };
 use tokio::task::spawn_blocking;
 
-use super::{fault, warning};
-use crate::{endpoints::Endpoints, networks::Networks};
+use super::{Inputs, fault, warning};
+use crate::{diagnose::Context, runtime::fallbacks};
 
 /// The warning threshold for free space in the state directory. A single network may need this much.
 const MIN_FREE_BYTES: u64 = 256 << 20;
@@ -25,12 +25,9 @@ const CONNTRACK_THRESHOLDS: (u64, u64) = (90, 99);
 /// Routes with a shorter prefix are treated as default routes, which VPNs often install in this form.
 const MIN_ROUTE_PREFIX_LEN: u8 = 7;
 
-pub(super) async fn examine(
-    db: &NetDb,
-    networks: &Networks,
-    endpoints: &Endpoints,
-) -> Result<Vec<Finding>, Stopped> {
-    let Info { node, state_dir, .. } = db.info().await?;
+pub(super) async fn examine(inputs: &Inputs<'_>) -> Vec<Finding> {
+    let Context { networks, endpoints, .. } = inputs.context;
+    let (node, state_dir) = (&inputs.info.node, inputs.info.state_dir.clone());
     let (own, further) = (node.member.addr.ip(), endpoints.rows.further_addresses());
     let catalog = networks.catalog();
     let used = catalog.iter().filter(|(id, _)| endpoints.is_used(*id));
@@ -56,7 +53,18 @@ pub(super) async fn examine(
         }
         findings
     };
-    Ok(spawn_blocking(look).await.unwrap_or_default())
+    spawn_blocking(look).await.unwrap_or_default()
+}
+
+/// Returns a fault if the node can't save its tables.
+pub(super) fn check_storage(info: &Info) -> Option<Finding> {
+    let StorageState::Failing { error, unsaved, .. } = &info.storage else { return None };
+    Some(fault(Cause::Disk, format!("failed to save {unsaved} change(s) to disk: {error}")))
+}
+
+/// Warns about the failed operations that the daemon carries on without.
+pub(super) fn failed_operations() -> Vec<Finding> {
+    fallbacks::of_host().into_iter().map(|(cause, what)| warning(cause, what)).collect()
 }
 
 /// Returns a finding if the conntrack table is full or nearly full.

@@ -1,13 +1,14 @@
 //! Detects clock skew, duplicate host names and addresses, and unusable advertised addresses.
 
-use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
-use netdb::{MemberInfo, MemberState, NetDb, Stopped, may_name};
+use netdb::{MemberInfo, MemberState, Stopped, may_name};
 use netnode_api::doctor::{Cause, Finding, Place};
 
-use super::fault;
+use super::{Inputs, fault};
 use crate::{
     cluster::members::{host_label, short_list},
+    diagnose::duplicates,
     runtime::systemd::UNIT,
     settings::DEFAULT_CONFIG,
 };
@@ -15,8 +16,14 @@ use crate::{
 /// A larger clock offset is a fault, because timestamps order concurrent writes and determine token expiry.
 const MAX_CLOCK_OFFSET_US: u64 = 60_000_000;
 
-/// Returns a fault if this host's clock is skewed. `offset_us` is cluster time minus local time.
-pub(super) fn check_clock(offset_us: i64, others: usize) -> Option<Finding> {
+/// Returns a fault if this host's clock is skewed.
+pub(super) fn clock_skew(inputs: &Inputs<'_>) -> Option<Finding> {
+    let alive = inputs.members.iter().filter(|member| member.state == MemberState::Alive).count();
+    check_clock(inputs.info.node.clock_offset, alive.saturating_sub(1))
+}
+
+/// `offset_us` is cluster time minus local time, and `others` is the number of other live hosts.
+fn check_clock(offset_us: i64, others: usize) -> Option<Finding> {
     // With two hosts, cluster time lies halfway between their clocks.
     let offset_us = if others == 1 { offset_us.saturating_mul(2) } else { offset_us };
     let off = Duration::from_secs(offset_us.unsigned_abs().saturating_add(500_000) / 1_000_000);
@@ -38,11 +45,15 @@ pub(super) fn check_clock(offset_us: i64, others: usize) -> Option<Finding> {
     (offset_us.unsigned_abs() > MAX_CLOCK_OFFSET_US).then_some(finding)
 }
 
+/// Returns a fault for each host that runs twice from copies of its state directory.
+pub(super) async fn copied_hosts(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped> {
+    let copies = duplicates::warnings(&inputs.context.db, &inputs.members).await?;
+    Ok(copies.into_iter().map(|what| fault(Cause::Copy, what)).collect())
+}
+
 /// Returns a fault for each member with the same name or address as a member that joined earlier.
-pub(super) async fn duplicate_identities(
-    db: &NetDb,
-    members: &[MemberInfo],
-) -> Result<Vec<Finding>, Stopped> {
+pub(super) async fn duplicate_identities(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped> {
+    let (db, members) = (&inputs.context.db, &inputs.members);
     let mut all: Vec<&MemberInfo> = members.iter().filter(|info| info.conflict).collect();
     if all.is_empty() {
         return Ok(Vec::new());
@@ -83,7 +94,8 @@ pub(super) async fn duplicate_identities(
 }
 
 /// Reports members that advertise a loopback, link-local or metadata address, to which this host never sends.
-pub(super) fn unusable_addresses(own: SocketAddr, members: &[MemberInfo]) -> Option<Finding> {
+pub(super) fn unusable_addresses(inputs: &Inputs<'_>) -> Option<Finding> {
+    let (own, members) = (inputs.info.node.member.addr, &inputs.members);
     let is_unusable = |info: &&MemberInfo| {
         let addr = info.member.addr;
         info.state != MemberState::Left && addr.port() != 0 && !may_name(own.ip(), addr.ip())

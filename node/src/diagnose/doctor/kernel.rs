@@ -11,7 +11,7 @@ use netnode_plan::{
 use tokio::task::spawn_blocking;
 
 use super::warning;
-use crate::{endpoints::Endpoints, networks::Networks};
+use crate::{diagnose::Context, endpoints::Endpoints};
 
 /// The parts of the configuration that depend on optional kernel features.
 #[derive(Default)]
@@ -25,7 +25,7 @@ struct Usage<'a> {
 
 /// Warns about required kernel features that are missing. Detection creates a namespace with interfaces, so
 /// it is too expensive for the periodic checks.
-pub(super) async fn examine(networks: &Networks, endpoints: &Endpoints) -> Vec<Finding> {
+pub(super) async fn examine(Context { networks, endpoints, .. }: &Context) -> Vec<Finding> {
     let missing = spawn_blocking(missing_features).await.into_iter().flatten().flatten();
     let (catalog, shown) = (networks.catalog(), endpoints.watch().borrow().clone());
     let records = catalog.iter().map(|(_, listed)| &listed.record);

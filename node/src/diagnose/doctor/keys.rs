@@ -1,9 +1,9 @@
 //! Reports hosts that lack the cluster key or forge rows, and conditions that make evictions ineffective.
 
-use netdb::{EvictionsInfo, MemberInfo, NetDb, NodeId, Stopped};
+use netdb::{EvictionsInfo, NodeId, Stopped};
 use netnode_api::doctor::{Cause, Finding};
 
-use super::{fault, warning};
+use super::{Inputs, fault, warning};
 use crate::cluster::members::{host_id_label, host_label, short_list};
 
 /// The message for conflicting evictions from two partitions, during which no join token is available.
@@ -11,7 +11,8 @@ pub(crate) const SPLIT_EVICTIONS_MESSAGE: &str = "different hosts were evicted o
      partition, and no host can join until both evictions are signed again. Start a host that has the \
      authority key, or run `netdbctl authority import` on any host";
 
-pub(super) async fn examine(db: &NetDb, members: &[MemberInfo]) -> Result<Vec<Finding>, Stopped> {
+pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped> {
+    let (db, members) = (&inputs.context.db, &inputs.members);
     let hosts = |nodes: Vec<NodeId>| {
         let info = |node| members.iter().find(|info| info.member.id == node);
         let name = |node: &NodeId| info(*node).map_or_else(|| host_id_label(*node), host_label);

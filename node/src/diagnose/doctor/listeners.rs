@@ -9,7 +9,6 @@ use std::{
 
 use futures_util::future::join_all;
 use netnode_api::doctor::{Cause, Finding};
-use netnode_docker::FoundContainer;
 use netnode_kernel::{Sandboxes, listeners_in};
 use netnode_plan::{
     host::{links::HOST, planner::State, publish::Published},
@@ -20,9 +19,8 @@ use tokio::task::spawn_blocking;
 use super::fault;
 use crate::{
     cluster::members::short_list,
-    diagnose::probe::is_port_open,
-    endpoints::{Endpoint, Endpoints},
-    services::Services,
+    diagnose::{Context, probe::is_port_open},
+    endpoints::Endpoint,
     settings::DEFAULT_DNS,
 };
 
@@ -110,13 +108,10 @@ fn is_routed(endpoint: &Endpoint) -> bool {
 }
 
 /// Returns a finding for each published port whose local container is not listening. Port ranges are skipped
-/// because they are rarely used in full. `of_docker` lists the ports that Docker publishes itself.
-pub(crate) async fn examine(
-    endpoints: &Endpoints,
-    services: &Services,
-    of_docker: &[FoundContainer],
-) -> Vec<Finding> {
-    let (services, sandboxes) = (services.all(), endpoints.sandboxes());
+/// because they are rarely used in full.
+pub(super) async fn examine(context: &Context) -> Vec<Finding> {
+    let (endpoints, of_docker) = (&context.endpoints, context.docker_publishers().await);
+    let (services, sandboxes) = (context.services.all(), endpoints.sandboxes());
     let targets = |endpoint: &Endpoint| {
         let service = endpoint.local.backend.as_ref().and_then(|it| services.named(&it.service));
         let of_service = service.into_iter().flat_map(|(_, it)| &it.record.ports);

@@ -11,6 +11,7 @@ use netnode_plan::{
 use super::{fault, warning};
 use crate::{
     cluster::{compat, members::short_list},
+    diagnose::Context,
     endpoints::Endpoints,
 };
 
@@ -57,17 +58,20 @@ pub(super) fn conflicts(catalog: &Catalog) -> Vec<Finding> {
     lost.map(|lost| fault(Cause::Network, lost.to_string())).chain(namesakes).collect()
 }
 
+/// Warns about addresses that were allocated twice.
+pub(super) fn address_conflicts(endpoints: &Endpoints) -> Vec<Finding> {
+    let all = endpoints.addresses.conflict_warnings();
+    all.into_iter().map(|what| warning(Cause::Network, what)).collect()
+}
+
 /// Reports routed networks that this host can't reach, and hosts that don't support them.
-pub(super) async fn check_routed(
-    db: &NetDb,
-    catalog: &Catalog,
-    endpoints: &Endpoints,
-) -> Result<Vec<Finding>, Stopped> {
+pub(super) async fn check_routed(context: &Context) -> Result<Vec<Finding>, Stopped> {
+    let Context { db, networks, endpoints, .. } = context;
     let errors = endpoints.router_errors().into_iter();
     let mut faults: Vec<String> = errors
         .map(|(name, why)| format!("failed to attach this host to routed network {name}: {why}"))
         .collect();
-    if catalog.iter().any(|(_, listed)| listed.record.is_routed()) {
+    if networks.catalog().iter().any(|(_, listed)| listed.record.is_routed()) {
         let supported = compat::check(db, Feature::RoutedNetworks).await?;
         faults.extend(supported.err().map(|error| error.to_string()));
     }
@@ -75,12 +79,13 @@ pub(super) async fn check_routed(
 }
 
 /// Returns a fault for each replica that has quarantined writes because their timestamps are in the future.
-pub(crate) fn quarantined_writes(networks: &[NetworkInfo]) -> impl Iterator<Item = Finding> {
-    networks.iter().filter(|network| network.aside > 0).map(|NetworkInfo { name, aside, .. }| {
+pub(super) async fn quarantined_writes(db: &NetDb) -> Result<Vec<Finding>, Stopped> {
+    let finding = |NetworkInfo { name, aside, .. }| {
         let what = format!(
             "network {name} is out of sync: {aside} update(s) are on hold because their timestamps are too far in \
              the future. Run `netdbctl debug` to see which host wrote them, and check that host's clock"
         );
         fault(Cause::Clock, what)
-    })
+    };
+    Ok(db.networks().await?.into_iter().filter(|network| network.aside > 0).map(finding).collect())
 }

@@ -1,14 +1,18 @@
 //! Tests whether other members are reachable over TCP and UDP, and compares the results with their gossip
-//! state.
+//! state. Also reports the faults of the tunnels to those members.
 
 use std::{collections::BTreeSet, time::Duration};
 
 use netdb::{AskError, MemberInfo, MemberState, NetDb, NodeId, RequestFailure, Stopped, may_name};
-use netnode_api::doctor::{Cause, Finding};
+use netnode_api::doctor::{Cause, Finding, Place};
+use netnode_plan::host::{
+    firewall::Opening,
+    paths::{self, Advice, Remedy, Side},
+};
 use tokio::time::sleep;
 
 use super::{
-    OPEN_PORT_ADVICE, fault, refused,
+    Inputs, back, fault, refused,
     remote::{self, BlockedTransport, HostDiagnosis},
     warning,
 };
@@ -17,8 +21,7 @@ use crate::{
         members::{host_label, short_list},
         rpc,
     },
-    diagnose::probe::is_port_open,
-    endpoints::Endpoints,
+    diagnose::{Context, probe::is_port_open},
 };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -36,26 +39,99 @@ const MAX_DIAGNOSED_HOSTS: usize = 48;
 /// The results of the reachability tests.
 #[derive(Default)]
 pub(super) struct Reach {
-    /// Reports members that are reachable only over UDP.
-    pub(super) no_tcp: Option<Finding>,
-    /// Reports members that are reachable only over TCP.
-    pub(super) no_udp: Option<Finding>,
+    /// The members as they were when the tests started.
+    pub(super) members: Vec<MemberInfo>,
+    /// Describes the members that can't connect to this host.
+    no_inbound_tcp: Option<String>,
+    /// Describes the members that are reachable only over UDP.
+    no_tcp: Option<String>,
+    /// Describes the members that are reachable only over TCP.
+    no_udp: Option<String>,
     /// Reports members that are completely unreachable.
-    pub(super) unreached: Vec<Finding>,
+    unreached: Vec<Finding>,
     /// The IDs of the completely unreachable members.
-    pub(super) down: BTreeSet<NodeId>,
+    down: BTreeSet<NodeId>,
     /// Causes that other members have found on their own hosts.
-    pub(super) remote_findings: Vec<Finding>,
+    remote_findings: Vec<Finding>,
     /// The members that reject this host. Set only if no other member responds.
     pub(super) refused_by: Option<String>,
 }
 
+/// Connects to the other members, and asks some of them to connect back.
+pub(super) async fn test(context: &Context, members: Vec<MemberInfo>) -> Reach {
+    let (reach, no_inbound_tcp) = tokio::join!(
+        check_reachability(context, &members),
+        back::test_inbound(&context.db, &members)
+    );
+    Reach { members, no_inbound_tcp, ..reach }
+}
+
+/// Reports the results of [`test()`]. Omits the symptoms of this host's own firewall, which would wrongly point the
+/// user to other hosts.
+pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped> {
+    let (reach, (blocks_udp, blocks_tcp)) = (&inputs.reach, missing_gossip_rules(inputs).await?);
+    let tcp = merge_directions(reach.no_inbound_tcp.as_deref(), reach.no_tcp.as_deref());
+    let udp = reach.no_udp.as_deref().filter(|_| !blocks_udp || reach.refused_by.is_some());
+    let blocked = tcp.filter(|_| !blocks_tcp).into_iter().chain(udp.map(blocked_port));
+    let unreached = reach.unreached.iter().filter(|_| !(blocks_udp && blocks_tcp));
+    Ok(blocked.chain(unreached.chain(&reach.remote_findings).cloned()).collect())
+}
+
+/// Returns the members that are completely unreachable, unless this host's own firewall explains that.
+pub(super) async fn down(inputs: &Inputs<'_>) -> Result<BTreeSet<NodeId>, Stopped> {
+    let is_explained = missing_gossip_rules(inputs).await? == (true, true);
+    Ok(if is_explained { BTreeSet::new() } else { inputs.reach.down.clone() })
+}
+
+/// Whether this host's firewall lacks a rule for the gossip port, for UDP and for TCP.
+async fn missing_gossip_rules(inputs: &Inputs<'_>) -> Result<(bool, bool), Stopped> {
+    let (firewall, port) = (inputs.firewall().await?, inputs.gossip_port());
+    Ok((firewall.lacks_rule(Opening::Udp(port)), firewall.lacks_rule(Opening::Tcp(port))))
+}
+
+/// Reports a TCP port that is blocked in both directions as one finding.
+fn merge_directions(inbound: Option<&str>, outbound: Option<&str>) -> Option<Finding> {
+    let both =
+        inbound.zip(outbound).map(|(inbound, outbound)| format!("{inbound}, and {outbound}"));
+    both.as_deref().or(inbound).or(outbound).map(blocked_port)
+}
+
+/// Builds the fault for a port that an unknown firewall blocks.
+pub(super) fn blocked_port(what: &str) -> Finding {
+    let advice = "Open the port on each host and in any firewall between the hosts";
+    fault(Cause::Blocked, format!("{what}. {advice}"))
+}
+
+/// Reports the faults from the latest path tests, except for a closed port that the firewall check reports.
+pub(super) async fn path_faults(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped> {
+    let (firewall, endpoints) = (inputs.firewall().await?, &inputs.context.endpoints);
+    let is_closed = endpoints.tunnel_openings().iter().flatten().any(|it| firewall.blocks(*it));
+    let all = endpoints.path_advice();
+    Ok(all.iter().map(finding_from_advice).filter(|it| !(is_closed && it.is_safe)).collect())
+}
+
+fn finding_from_advice(Advice { cause, what, remedy }: &Advice) -> Finding {
+    let cause = match cause {
+        paths::Cause::Firewall => Cause::Firewall,
+        paths::Cause::Between => Cause::Blocked,
+        paths::Cause::Mtu => Cause::Mtu,
+        paths::Cause::Checksums => Cause::Checksums,
+        paths::Cause::Setting => Cause::Setting,
+    };
+    let Some(Remedy { at, command }) = remedy else { return fault(cause, what) };
+    let place = match at {
+        Side::Here => Place::Here,
+        Side::There => Place::There,
+        Side::Both => Place::Both,
+    };
+    // Opening the port is safe, because netnode checks the sender and purpose of incoming packets itself.
+    let is_safe = cause == Cause::Firewall && place == Place::Here;
+    Finding { command: Some(command.clone()), place: Some(place), is_safe, ..fault(cause, what) }
+}
+
 /// Connects to the other members over TCP, and compares the results with their gossip state.
-pub(super) async fn check_reachability(
-    db: &NetDb,
-    members: &[MemberInfo],
-    endpoints: &Endpoints,
-) -> Reach {
+async fn check_reachability(context: &Context, members: &[MemberInfo]) -> Reach {
+    let Context { db, endpoints, .. } = context;
     let others = members.iter().filter(|info| info.member.id != db.id());
     let mut others: Vec<&MemberInfo> =
         others.filter(|info| info.state != MemberState::Left).collect();
@@ -109,16 +185,17 @@ pub(super) async fn check_reachability(
     let hanging = hung_warning(&hung).filter(|_| refused_by.is_none());
     let unreached = [replaced_warning(&replaced), hanging, down_warning(&down)];
     Reach {
-        no_tcp: blocked_port_finding(&no_tcp, |port| {
+        no_tcp: describe_blocked(&no_tcp, |port| {
             format!("cannot be reached on TCP port {port}, which is needed to join and sync")
         }),
-        no_udp: blocked_port_finding(&no_udp, |port| {
+        no_udp: describe_blocked(&no_udp, |port| {
             format!("can be reached on TCP port {port} but not on UDP port {port}")
         }),
         unreached: unreached.into_iter().flatten().collect(),
         down: down.iter().chain(&hung).chain(&replaced).map(|info| info.member.id).collect(),
         remote_findings: remote::findings(&asked, &answers, endpoints),
         refused_by,
+        ..Reach::default()
     }
 }
 
@@ -146,9 +223,9 @@ async fn not_gossiping(db: &NetDb) -> Result<BTreeSet<NodeId>, Stopped> {
     Ok(restarting.map(|info| info.member.id).chain(too_old.map(|(node, _)| *node)).collect())
 }
 
-fn blocked_port_finding(hosts: &[&MemberInfo], what: impl Fn(u16) -> String) -> Option<Finding> {
+fn describe_blocked(hosts: &[&MemberInfo], what: impl Fn(u16) -> String) -> Option<String> {
     let what = what(hosts.first()?.member.addr.port());
-    Some(fault(Cause::Blocked, format!("{} {what}{OPEN_PORT_ADVICE}", host_list(hosts))))
+    Some(format!("{} {what}", host_list(hosts)))
 }
 
 fn down_warning(hosts: &[&MemberInfo]) -> Option<Finding> {
@@ -234,4 +311,17 @@ async fn silent_members(db: &NetDb) -> BTreeSet<NodeId> {
     // A single packet may be lost by chance.
     sleep(ACK_TIMEOUT).await;
     before.intersection(&look().await).copied().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_port_blocked_in_both_directions_is_one_finding() {
+        let blocked = |what| Some(blocked_port(what));
+        assert_eq!(merge_directions(Some("in"), Some("out")), blocked("in, and out"));
+        assert_eq!(merge_directions(Some("in"), None), blocked("in"));
+        assert_eq!(merge_directions(None, Some("out")), blocked("out"));
+    }
 }

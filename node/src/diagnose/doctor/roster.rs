@@ -1,26 +1,20 @@
 //! Warns when so many hosts are down that this host cannot exchange address ranges, or risks being expired by
 //! the majority.
 
-use netdb::{MemberInfo, MemberState, NetDb, Stopped};
+use netdb::{MemberState, NetDb, Stopped};
 use netnode_api::doctor::{Cause, Finding};
 use netnode_plan::numbers::{ring::Ring, spaces::SpaceId};
 
-use super::{fault, warning};
-use crate::{
-    cluster::members::{host_label, short_list},
-    ipam::Ipam,
-};
+use super::{Inputs, fault, warning};
+use crate::cluster::members::{host_label, short_list};
 
 const HOUR_US: u64 = 3_600_000_000;
 
 /// Returns a finding if unreachable hosts prevent this host from verifying its address ranges, or leave it in
 /// a minority.
-pub(crate) async fn check_minority(
-    db: &NetDb,
-    ipam: &Ipam,
-    members: &[MemberInfo],
-) -> Result<Option<Finding>, Stopped> {
-    let failed = members.iter().filter(|info| info.state == MemberState::Failed);
+pub(super) async fn check_minority(inputs: &Inputs<'_>) -> Result<Option<Finding>, Stopped> {
+    let (db, ipam) = (&inputs.context.db, inputs.context.networks.ipam());
+    let failed = inputs.members.iter().filter(|info| info.state == MemberState::Failed);
     let failed: Vec<String> = failed.map(host_label).collect();
     if failed.is_empty() {
         return Ok(None);

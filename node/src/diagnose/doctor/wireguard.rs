@@ -5,9 +5,9 @@ use std::{
     net::Ipv4Addr,
 };
 
-use netdb::{MemberInfo, MemberState, NodeId, Stopped};
+use netdb::{MemberInfo, MemberState, Stopped};
 use netnode_api::doctor::{Cause, Finding};
-use netnode_kernel::{Freshness, test_firewalls};
+use netnode_kernel::test_firewalls;
 use netnode_plan::{
     host::firewall::{
         Opening,
@@ -18,9 +18,9 @@ use netnode_plan::{
 use tokio::task::spawn_blocking;
 
 use super::{
-    fault,
+    Inputs, fault,
     firewall::{blocked_ports_for, fault_with_fix},
-    warning,
+    reach, warning,
 };
 use crate::{
     cluster::members::{host_label, short_list},
@@ -29,7 +29,7 @@ use crate::{
 
 /// Reports an unavailable WireGuard interface or a duplicate of this host. `netdbctl status` also shows these
 /// faults.
-pub(crate) fn link_findings(wireguard: &WireGuard) -> Vec<Finding> {
+pub(super) fn link_findings(wireguard: &WireGuard) -> Vec<Finding> {
     let obstacle = wireguard.status().obstacle;
     let obstacle = obstacle.map(|why| {
         fault(
@@ -43,12 +43,10 @@ pub(crate) fn link_findings(wireguard: &WireGuard) -> Vec<Finding> {
     obstacle.into_iter().chain(wireguard.is_copied().then(|| fault(Cause::Copy, what))).collect()
 }
 
-/// Reports relayed and broken WireGuard paths. `down` contains the members that are completely unreachable.
-pub(super) async fn examine(
-    wireguard: &WireGuard,
-    members: &[MemberInfo],
-    down: &BTreeSet<NodeId>,
-) -> Result<Vec<Finding>, Stopped> {
+/// Reports relayed and broken WireGuard paths.
+pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped> {
+    let (wireguard, members) = (&inputs.context.wireguard, &inputs.reach.members);
+    let down = reach::down(inputs).await?;
     let (shown, mut findings) = (wireguard.status(), Vec::new());
     let waits_for = wireguard.waits_for().await?;
     if !waits_for.is_empty() {
@@ -185,12 +183,9 @@ fn why_no_direct_path(shown: &LinkStatus, other: &Announcement) -> String {
 }
 
 /// Findings about WireGuard traffic that this host's own firewalls block.
-pub(super) async fn firewall_findings(
-    wireguard: &WireGuard,
-    members: &[MemberInfo],
-    freshness: Freshness,
-) -> Vec<Finding> {
-    let shown = wireguard.status();
+pub(super) async fn firewall_findings(inputs: &Inputs<'_>) -> Vec<Finding> {
+    let (wireguard, members) = (&inputs.context.wireguard, &inputs.members);
+    let (shown, freshness) = (wireguard.status(), inputs.freshness());
     let own = shown.own.clone();
     if own.stage == Stage::Off || shown.obstacle.is_some() {
         return Vec::new();

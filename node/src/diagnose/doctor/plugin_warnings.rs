@@ -7,11 +7,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use axum::{Json, extract::State};
 use netnode_api::doctor::{Cause, Finding, PluginWarnings};
 
-use super::{Control, problem::JsonBody};
-use crate::diagnose::doctor::warning;
+use super::{problem::JsonBody, warning};
 
 /// Maximum number of sources whose warnings are kept. At the limit, the oldest source is evicted.
 const MAX_SOURCES: usize = 16;
@@ -23,17 +21,13 @@ const WARNING_TTL: Duration = Duration::from_hours(24);
 
 /// A shared list of the latest warnings from each source, oldest first.
 #[derive(Clone, Default)]
-pub(super) struct WarningStore(Arc<Mutex<VecDeque<(Instant, PluginWarnings)>>>);
-
-pub(super) async fn set(
-    State(control): State<Arc<Control>>,
-    JsonBody(warnings): JsonBody<PluginWarnings>,
-) -> Json<PluginWarnings> {
-    Json(control.plugin_warnings.set(&warnings))
-}
+pub(crate) struct WarningStore(Arc<Mutex<VecDeque<(Instant, PluginWarnings)>>>);
 
 impl WarningStore {
-    fn set(&self, PluginWarnings { source, messages }: &PluginWarnings) -> PluginWarnings {
+    pub(crate) fn set(
+        &self,
+        PluginWarnings { source, messages }: &PluginWarnings,
+    ) -> PluginWarnings {
         let more = messages.len().saturating_sub(MAX_MESSAGES - 1);
         let mut messages: Vec<String> = messages.iter().take(MAX_MESSAGES).map(truncate).collect();
         if let Some(last) = messages.last_mut().filter(|_| more > 1) {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use netdb::{CLUSTER_NETWORK, Filter, Lifetime, Name, NetDb, Stopped};
+use netdb::{CLUSTER_NETWORK, Filter, Lifetime, MemberState, Name, NetDb, NodeId, Stopped};
 use netnode_api::{
     doctor::{Cause, Finding},
     services::PublishedPort,
@@ -10,14 +10,14 @@ use netnode_api::{
 use netnode_docker::{Difference, Inventory, KEY, Note, USAGE, Usages, listed_as};
 use netnode_plan::{host::publish::Published, records::ServiceRecord};
 
-use super::{Control, names::Names, networks};
-use crate::diagnose::doctor::fault;
+use super::{Inputs, fault};
+use crate::{diagnose::Context, networks::api};
 
 /// Maximum number of container findings in one diagnosis.
 const MAX_FINDINGS: usize = 20;
 
 /// Reads the usage rows that each host's Docker plugin publishes, for one service or for all services.
-pub(super) async fn usages(db: &NetDb, only: Option<&ServiceRecord>) -> Result<Usages, Stopped> {
+pub(crate) async fn usages(db: &NetDb, only: Option<&ServiceRecord>) -> Result<Usages, Stopped> {
     let filter = Filter {
         network: Name::new(CLUSTER_NETWORK).ok(),
         table: Name::new(USAGE).ok(),
@@ -32,34 +32,40 @@ pub(super) async fn usages(db: &NetDb, only: Option<&ServiceRecord>) -> Result<U
     Ok(usages)
 }
 
-pub(super) fn service_notes(usages: &Usages, record: &ServiceRecord, names: &Names) -> Vec<Note> {
-    let host = |node: &str| names.name_if_up(node.parse().ok()?).map(str::to_owned);
+/// `name_if_up` returns the name of a member, unless that member is down.
+pub(crate) fn service_notes<'a>(
+    usages: &Usages,
+    record: &ServiceRecord,
+    name_if_up: impl Fn(NodeId) -> Option<&'a str>,
+) -> Vec<Note> {
+    let host = |node: &str| name_if_up(node.parse().ok()?).map(str::to_owned);
     usages.notes(service_name(record), &record.network.to_string(), host)
 }
 
-pub(super) fn endpoint_notes(control: &Control, key: Option<&str>) -> Vec<Note> {
-    let docker = control.docker.as_ref().zip(key);
+pub(crate) fn endpoint_notes(context: &Context, key: Option<&str>) -> Vec<Note> {
+    let docker = context.docker.as_ref().zip(key);
     docker.map(|(docker, key)| docker.notes.of_endpoint(key)).unwrap_or_default()
 }
 
-pub(super) fn note_texts(notes: Vec<Note>) -> Vec<String> {
+pub(crate) fn note_texts(notes: Vec<Note>) -> Vec<String> {
     notes.into_iter().map(|note| note.what).collect()
 }
 
 /// Returns findings about the local Docker Engine's networks and containers.
-pub(super) async fn findings(control: &Control) -> Vec<Finding> {
-    let Some(docker) = &control.docker else { return Vec::new() };
-    let catalog = control.networks.catalog();
-    let all: Vec<_> = catalog.iter().map(|(id, listed)| networks::network(id, listed)).collect();
+pub(super) async fn findings(inputs: &Inputs<'_>) -> Vec<Finding> {
+    let context = inputs.context;
+    let Some(docker) = &context.docker else { return Vec::new() };
+    let catalog = context.networks.catalog();
+    let all: Vec<_> = catalog.iter().map(|(id, listed)| api::network(id, listed)).collect();
     // An error means that the node is stopping, which ends the diagnosis anyway.
-    let mut notes = local_service_notes(control).await.unwrap_or_default();
+    let mut notes = local_service_notes(inputs).await.unwrap_or_default();
     let differences = netnode_docker::differences(docker, &all).await.unwrap_or_else(|error| {
-        notes.extend(unreachable_engine(control, &error));
+        notes.extend(unreachable_engine(context, &error));
         Vec::new()
     });
     notes.extend(docker.notes.all());
-    notes.extend(blocked_containers(control, &docker.inventory));
-    notes.extend(policy_bypasses(control, &docker.inventory));
+    notes.extend(blocked_containers(context, &docker.inventory));
+    notes.extend(policy_bypasses(context, &docker.inventory));
     notes.sort_by_key(|note| !note.is_fault);
     if let Some(more @ 1..) = notes.len().checked_sub(MAX_FINDINGS) {
         notes.truncate(MAX_FINDINGS);
@@ -73,8 +79,8 @@ pub(super) async fn findings(control: &Control) -> Vec<Finding> {
 }
 
 /// The fault of an Engine API that is unavailable although Docker has endpoints.
-fn unreachable_engine(control: &Control, error: &str) -> Option<Note> {
-    let endpoints = control.endpoints.list();
+fn unreachable_engine(context: &Context, error: &str) -> Option<Note> {
+    let endpoints = context.endpoints.list();
     endpoints.iter().filter_map(|it| it.local.key.as_ref()).find(|key| key.starts_with(KEY))?;
     let what = format!(
         "netnode cannot read the names, labels and health of Docker's containers: {error}. Start Docker, or \
@@ -84,8 +90,8 @@ fn unreachable_engine(control: &Control, error: &str) -> Option<Note> {
 }
 
 /// Warnings about containers that have policy rules, but can get around them.
-fn policy_bypasses(control: &Control, inventory: &Inventory) -> Vec<Note> {
-    let (catalog, endpoints) = (control.networks.catalog(), control.endpoints.list());
+fn policy_bypasses(context: &Context, inventory: &Inventory) -> Vec<Note> {
+    let (catalog, endpoints) = (context.networks.catalog(), context.endpoints.list());
     let restricted = endpoints.iter().filter_map(|endpoint| {
         let workload = endpoint.local.workload(&catalog);
         endpoint
@@ -104,8 +110,8 @@ fn policy_bypasses(control: &Control, inventory: &Inventory) -> Vec<Note> {
 }
 
 /// Warnings about new containers that can't start, because another service has their port on this host.
-fn blocked_containers(control: &Control, inventory: &Inventory) -> Vec<Note> {
-    let (services, shown) = (control.services.all(), control.endpoints.watch().borrow().clone());
+fn blocked_containers(context: &Context, inventory: &Inventory) -> Vec<Note> {
+    let (services, shown) = (context.services.all(), context.endpoints.watch().borrow().clone());
     let open = services.iter().flat_map(|(_, listed)| {
         let ports = listed.record.ports.iter().filter(|port| shown.mesh.open.contains(port));
         ports.map(|port| (&listed.record, Published::from(*port).front))
@@ -126,14 +132,19 @@ fn blocked_containers(control: &Control, inventory: &Inventory) -> Vec<Note> {
     inventory.read().unstarted_ports().filter_map(blocked).collect()
 }
 
-async fn local_service_notes(control: &Control) -> Result<Vec<Note>, Stopped> {
-    let (usages, names) = (usages(&control.db, None).await?, Names::load(&control.db).await?);
-    let (own, mut notes) = (control.db.id().to_string(), Vec::new());
-    for (_, listed) in control.services.all().iter() {
+async fn local_service_notes(inputs: &Inputs<'_>) -> Result<Vec<Note>, Stopped> {
+    let (context, usages) = (inputs.context, usages(&inputs.context.db, None).await?);
+    let name_if_up = |node| {
+        let info = inputs.members.iter().find(|info| info.member.id == node)?;
+        let is_up = !matches!(info.state, MemberState::Failed | MemberState::Left);
+        Some(info.name.as_ref().filter(|_| is_up)?.as_str())
+    };
+    let (own, mut notes) = (context.db.id().to_string(), Vec::new());
+    for (_, listed) in context.services.all().iter() {
         let record = &listed.record;
         if usages.nodes(service_name(record), &record.network.to_string()).contains(&own) {
             let (subject, all) =
-                (format!("service {}", record.name), service_notes(&usages, record, &names));
+                (format!("service {}", record.name), service_notes(&usages, record, name_if_up));
             notes.extend(all.iter().map(|note| note.about(&subject)));
         }
     }

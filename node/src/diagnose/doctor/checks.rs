@@ -1,0 +1,164 @@
+//! The table of all checks, from which `doctor`, `status` and the dashboard select.
+//!
+//! To add a check, write a function that returns its findings, and add a row to [`CHECKS`].
+
+use std::future::ready;
+
+use futures_util::{
+    FutureExt,
+    future::{BoxFuture, try_join_all},
+};
+use netdb::{Info, MemberInfo, Stopped};
+use netnode_api::doctor::Finding;
+use netnode_kernel::Freshness;
+use tokio::sync::OnceCell;
+
+use self::{
+    Mode::{Passive, SendsPackets, Slow},
+    Scope::{Containers, Host, Node, Services, StatusOnly},
+};
+use super::{
+    ReportedFinding, access, cut_off, devices, docker, endpoints,
+    firewall::{self, FirewallTest},
+    host, identity, kernel, keys, listeners, networks, ports,
+    reach::{self, Reach},
+    refused::refused_by,
+    resolvers, roster, routing, saved_ruleset, services, settings, wireguard,
+};
+use crate::diagnose::Context;
+
+/// All checks. The selected checks run concurrently, and their findings are returned in the order of the rows.
+const CHECKS: &[Check] = &[
+    Check(Passive, Host, |it| later(firewall::examine(it))),
+    Check(Passive, Host, |it| later(cut_off::examine_unless_blocked(it))),
+    Check(Passive, StatusOnly, |it| later(cut_off::examine(it))),
+    Check(Passive, Node, |it| now(host::check_storage(&it.info))),
+    Check(Passive, Node, |it| now(identity::clock_skew(it))),
+    Check(Passive, Node, |it| later(identity::duplicate_identities(it))),
+    Check(Passive, Node, |it| now(identity::unusable_addresses(it))),
+    Check(Passive, Node, |it| later(keys::examine(it))),
+    Check(Passive, Host, |it| later(reach::path_faults(it))),
+    Check(Passive, Host, |it| later(host::examine(it).map(Ok))),
+    Check(Passive, Node, |it| now(wireguard::link_findings(&it.context.wireguard))),
+    Check(Passive, Host, |it| later(wireguard::firewall_findings(it).map(Ok))),
+    Check(Passive, Node, |it| later(networks::quarantined_writes(&it.context.db))),
+    Check(Passive, StatusOnly, |it| now(endpoints::conflicts(it.context))),
+    Check(Passive, Host, |it| later(routing::examine(&it.context.endpoints).map(Ok))),
+    Check(Passive, Host, |it| now(kernel::rejected_rules(&it.context.endpoints))),
+    Check(Passive, Host, |it| now(networks::check_removed_networks(&it.context.endpoints))),
+    Check(Passive, Node, |it| now(networks::address_conflicts(&it.context.endpoints))),
+    Check(Passive, Node, |it| later(roster::check_minority(it))),
+    Check(Passive, Node, |it| later(identity::copied_hosts(it))),
+    Check(Passive, Host, |it| later(networks::check_routed(it.context))),
+    Check(Passive, Host, |it| later(access::examine(it.context))),
+    Check(Passive, Host, |it| now(networks::conflicts(&it.context.networks.catalog()))),
+    Check(Passive, Host, |it| now(ports::contested_ports(&it.context.endpoints))),
+    Check(Passive, Node, |it| later(settings::examine(it))),
+    Check(SendsPackets, Host, |it| later(reach::examine(it))),
+    Check(Slow, Host, |it| later(kernel::examine(it.context).map(Ok))),
+    Check(Slow, Host, |_| later(saved_ruleset::examine().map(Ok))),
+    Check(SendsPackets, Host, |it| later(wireguard::examine(it))),
+    Check(Passive, Containers, |it| later(devices::examine(it).map(Ok))),
+    Check(Passive, Containers, |it| later(endpoints::examine(it.context).map(Ok))),
+    Check(Passive, Containers, |it| later(docker::findings(it).map(Ok))),
+    Check(Passive, Containers, |it| later(listeners::examine(it.context).map(Ok))),
+    Check(Passive, Containers, |it| now(it.context.plugin_warnings.findings())),
+    Check(Passive, Containers, |it| later(resolvers::examine(&it.context.dns).map(Ok))),
+    Check(Passive, Containers, |_| now(host::failed_operations())),
+    Check(Passive, Services, |it| later(services::examine(&it.context.services).map(Ok))),
+];
+
+/// A row of [`CHECKS`].
+struct Check(Mode, Scope, for<'a> fn(&'a Inputs<'a>) -> Running<'a>);
+
+type Running<'a> = BoxFuture<'a, Result<Vec<ReportedFinding>, Stopped>>;
+
+/// The cost of a check. `status` and the dashboard run only the passive checks.
+#[derive(PartialEq, Eq)]
+enum Mode {
+    /// The check needs no test of other hosts in the cluster, and is cheap enough to run every few seconds.
+    Passive,
+    /// The check is local, but too expensive to run periodically.
+    Slow,
+    /// The check depends on test packets to other hosts in the cluster.
+    SendsPackets,
+}
+
+/// What a check examines, which decides where its findings appear.
+#[derive(PartialEq, Eq)]
+pub(super) enum Scope {
+    /// The host. Faults are also logged after startup.
+    Host,
+    /// Like `Host`, and also a warning in the node's status, which must be quick to compute.
+    Node,
+    /// Only a warning in the node's status. Another row reports the same problem everywhere else.
+    StatusOnly,
+    /// This host's containers and devices, and whatever they depend on.
+    Containers,
+    /// The cluster's services. The dashboard omits these findings, because every host would report them.
+    Services,
+}
+
+/// The observations that the checks of one run share.
+pub(super) struct Inputs<'a> {
+    pub(super) context: &'a Context,
+    pub(super) info: Info,
+    pub(super) members: Vec<MemberInfo>,
+    /// The results of the tests of other hosts. A passive run knows only which members reject this host.
+    pub(super) reach: Reach,
+    is_passive: bool,
+    firewall: OnceCell<FirewallTest>,
+}
+
+impl<'a> Inputs<'a> {
+    /// Prepares a run of the checks of all modes.
+    pub(super) async fn full(context: &'a Context, reach: Reach) -> Result<Self, Stopped> {
+        let (info, members) = (context.db.info().await?, context.db.members().await?);
+        Ok(Self { context, info, members, reach, is_passive: false, firewall: OnceCell::new() })
+    }
+
+    /// Prepares a run of the passive checks.
+    pub(super) async fn passive(context: &'a Context) -> Result<Self, Stopped> {
+        let mut inputs = Self { is_passive: true, ..Self::full(context, Reach::default()).await? };
+        inputs.reach.refused_by = refused_by(&context.db, &inputs.info, &inputs.members).await?;
+        Ok(inputs)
+    }
+
+    /// Runs the checks of the given scopes.
+    pub(super) async fn run(&self, scopes: &[Scope]) -> Result<Vec<ReportedFinding>, Stopped> {
+        let mut running = Vec::new();
+        for Check(mode, scope, start) in CHECKS {
+            if scopes.contains(scope) && (*mode == Passive || !self.is_passive) {
+                running.push(start(self));
+            }
+        }
+        Ok(try_join_all(running).await?.concat())
+    }
+
+    /// Whether cached firewall tests are good enough for this run.
+    pub(super) fn freshness(&self) -> Freshness {
+        if self.is_passive { Freshness::Recent } else { Freshness::Now }
+    }
+
+    /// Tests this host's firewall, once for all checks. Several checks omit the symptoms of a blocked port.
+    pub(super) async fn firewall(&self) -> Result<&FirewallTest, Stopped> {
+        self.firewall.get_or_try_init(|| firewall::test(self)).await
+    }
+
+    pub(super) fn gossip_port(&self) -> u16 {
+        self.info.node.member.addr.port()
+    }
+}
+
+/// Adapts the result of a synchronous check.
+fn now<'a>(findings: impl IntoIterator<Item = Finding>) -> Running<'a> {
+    ready(Ok(findings.into_iter().map(Into::into).collect())).boxed()
+}
+
+/// Adapts an asynchronous check.
+fn later<'a, T>(check: impl Future<Output = Result<T, Stopped>> + Send + 'a) -> Running<'a>
+where
+    T: IntoIterator<Item: Into<ReportedFinding>>,
+{
+    check.map(|found| Ok(found?.into_iter().map(Into::into).collect())).boxed()
+}

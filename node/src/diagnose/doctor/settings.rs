@@ -1,0 +1,68 @@
+//! Warns about unsafe settings, an exhausted cluster key, and hosts whose release is too old.
+
+use netdb::{KeysInfo, MemberInfo, Stopped, VersionsInfo};
+use netnode_api::doctor::{Cause, Finding};
+use netnode_kernel::unprivileged_ports;
+use netnode_plan::host::firewall::SOURCE_PORTS;
+
+use super::{Inputs, warning};
+use crate::{diagnose::Context, endpoints::Endpoint};
+
+pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped> {
+    let db = &inputs.context.db;
+    let mut all = Vec::from_iter(max_epoch_warning(&db.keys().await?));
+    all.extend(tunnel_spoofing_warning(inputs.context));
+    all.extend(version_warnings(&db.versions().await?, &inputs.members));
+    Ok(all.into_iter().map(|what| warning(Cause::Setting, what)).collect())
+}
+
+/// Warns if unprivileged users can bind the tunnels' source ports, which would let them inject frames.
+fn tunnel_spoofing_warning(context: &Context) -> Option<String> {
+    let first = unprivileged_ports().filter(|first| *first <= u32::from(SOURCE_PORTS.1))?;
+    let catalog = context.networks.catalog();
+    let is_overlay = |endpoint: &Endpoint| {
+        catalog.get(endpoint.local.network).is_some_and(|on| on.record.driver.is_tunnelled())
+    };
+    context.endpoints.list().iter().any(is_overlay).then(|| {
+        format!(
+            "unprivileged users on this host can inject packets into overlay networks, because \
+             net.ipv4.ip_unprivileged_port_start is {first}; set it to 1024"
+        )
+    })
+}
+
+/// Warns if the primary key has the maximum epoch. Only a forged key can reach it, and current releases
+/// reject such keys.
+fn max_epoch_warning(keys: &KeysInfo) -> Option<String> {
+    let is_last = keys.keys.iter().any(|key| key.primary && key.epoch == u64::MAX);
+    is_last.then(|| {
+        "the cluster key can no longer be rotated, because a forged key with the highest possible \
+         epoch is in use; to recover, create a new cluster"
+            .to_owned()
+    })
+}
+
+/// Returns a warning for each host that does not support the cluster's protocol version.
+fn version_warnings(versions: &VersionsInfo, members: &[MemberInfo]) -> Vec<String> {
+    let protocol = versions.agreed;
+    if versions.speaks < protocol {
+        return vec![old_protocol_message(protocol, versions.speaks)];
+    }
+    let left_out = versions.behind.iter().filter(|(_, speaks)| *speaks < protocol);
+    let warnings = left_out.map(|(node, speaks)| {
+        let name = members.iter().find(|it| it.member.id == *node).and_then(|it| it.name.as_ref());
+        let name = name.map_or_else(|| node.to_string(), ToString::to_string);
+        format!(
+            "host {name} is cut off from the cluster: it supports protocol versions up to {speaks}, \
+             but the cluster uses version {protocol}. Upgrade netnode on {name}"
+        )
+    });
+    warnings.collect()
+}
+
+pub(crate) fn old_protocol_message(protocol: u8, speaks: u8) -> String {
+    format!(
+        "this host is cut off from the cluster: it supports protocol versions up to {speaks}, but \
+         the cluster uses version {protocol}. Upgrade netnode on this host"
+    )
+}
