@@ -49,6 +49,12 @@ pub struct Finding {
     /// Whether `netdbctl doctor --fix` runs the command automatically.
     #[serde(default)]
     pub is_safe: bool,
+    /// The name of the network that the fault affects, if the fault is specific to one network.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub network: Option<String>,
+    /// The name of the container that is not listening on the target of a published port.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub container: Option<String>,
 }
 
 /// The hosts on which to run a suggested command.

@@ -104,7 +104,8 @@ async fn check_attached(client: &Client, network: &Network) -> Result<(), Failur
         return Ok(());
     }
     let findings = client.findings().await.unwrap_or_default();
-    let cause = findings.iter().find(|it| it.is_fault && it.what.contains(&network.name));
+    let cause =
+        findings.iter().find(|it| it.is_fault && it.network.as_ref() == Some(&network.name));
     let hint = cause.map_or("run `netdbctl doctor` in this pod".to_owned(), Finding::told);
     Err(Failure::new(format!("this node is not attached to network {} yet", network.name))
         .with_hint(hint))

@@ -186,7 +186,16 @@ mod tests {
     fn found(cause: Cause, command: Option<&str>) -> Diagnosis {
         let (what, command) = (cause.name().to_owned(), command.map(str::to_owned));
         let is_safe = command.is_some();
-        let fault = Finding { cause, is_fault: true, what, command, place: None, is_safe };
+        let fault = Finding {
+            cause,
+            is_fault: true,
+            what,
+            command,
+            place: None,
+            is_safe,
+            network: None,
+            container: None,
+        };
         Diagnosis { findings: [fault].into(), ..Diagnosis::default() }
     }
 

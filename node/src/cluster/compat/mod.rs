@@ -17,6 +17,8 @@
 
 pub(crate) mod event_text;
 
+pub(crate) mod text;
+
 use std::{collections::BTreeSet, pin::pin, time::Duration};
 
 use netdb::{

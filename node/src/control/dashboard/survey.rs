@@ -23,13 +23,12 @@ use super::{
     verdict::{self, HostFindings, Line, Problem},
 };
 use crate::{
-    cluster::clock,
+    cluster::{clock, compat::text},
     control::{
         Control, convert,
         hosts::{HostRequest, HostResponses},
         traffic::{FlowReportItem, sum_flows},
     },
-    diagnose::doctor::listeners,
     observe::journal::is_provisional,
 };
 
@@ -265,7 +264,8 @@ impl Survey {
             match part {
                 ReportPart::Examining => self.latest.is_examining = true,
                 ReportPart::Finding(reported) => {
-                    let closed = listeners::container_of(&reported.finding);
+                    let closed =
+                        text::container_of(&reported.finding).filter(|_| reported.finding.is_fault);
                     self.latest.closed.extend(
                         closed.map(|name| Line { host: node.to_string(), what: name.into() }),
                     );

@@ -37,6 +37,8 @@ pub(crate) struct PathFaults {
     pub(crate) cut_off: BTreeSet<NodeId>,
     /// Hosts to which the path has any fault.
     pub(crate) faulty: BTreeSet<NodeId>,
+    /// The paths that work, but lose some packets.
+    pub(crate) lossy: BTreeSet<Path>,
     /// Descriptions of the faults, with suggested fixes.
     pub(crate) advice: Vec<Advice>,
     /// The advice for each individual path.
@@ -115,10 +117,12 @@ impl PathTests {
         let (faults, host) = (Arc::clone(&self.faults.borrow()), planner.host());
         let of_path =
             |(path, fault): (&Path, &Fault)| (*path, advice(host, [(*path, fault)].into_iter()));
+        let lossy = faults.iter().filter(|(_, fault)| fault.loss_percent.is_some());
         PathFaults {
             degraded: degraded(planner, &faults),
             cut_off: cut_off(&faults),
             faulty: faults.keys().map(|path| path.node).collect(),
+            lossy: lossy.map(|(path, _)| *path).collect(),
             advice: advice(host, faults.iter().map(|(path, fault)| (*path, fault))),
             by_path: faults.iter().map(of_path).collect(),
             openings: [false, true].map(|encrypted| openings(host, encrypted)),

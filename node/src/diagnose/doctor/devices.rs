@@ -7,7 +7,7 @@ use netnode_kernel::Freshness;
 use netnode_plan::host::firewall::Opening;
 use tokio::task::spawn_blocking;
 
-use super::{Inputs, fault, firewall::blocked_ports_for};
+use super::{Inputs, fault, firewall::blocked_ports_for, network_fault};
 use crate::devices::{Gateway, GatewayStatus};
 
 pub(super) async fn examine(inputs: &Inputs<'_>) -> Vec<Finding> {
@@ -18,7 +18,7 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Vec<Finding> {
     for GatewayStatus { gateway, link, error } in devices.status().await.unwrap_or_default() {
         if let Some(error) = error {
             let what = format!("devices cannot reach network {}: {error}", gateway.network_name);
-            findings.push(fault(Cause::WireGuard, what));
+            findings.push(network_fault(Cause::WireGuard, &gateway.network_name, what));
         } else if let Some(blocked) = check_port(&gateway, freshness).await {
             // If devices get through, the administrator may have opened the port only for their addresses.
             findings.push(Finding { is_fault: link.handshakes.is_empty(), ..blocked });

@@ -10,7 +10,7 @@ use netnode_api::{
 use netnode_docker::{Difference, Inventory, KEY, Note, USAGE, Usages, listed_as};
 use netnode_plan::{host::publish::Published, records::ServiceRecord};
 
-use super::{Inputs, fault};
+use super::{Inputs, fault, network_fault};
 use crate::{diagnose::Context, networks::api};
 
 /// Maximum number of container findings in one diagnosis.
@@ -164,7 +164,7 @@ fn mismatch_finding(Difference { name, network, what, is_used }: Difference) -> 
          Recreate the Docker network on this host with the cluster's settings. To change the \
          cluster's settings instead, remove the network on all hosts and create it again"
     );
-    fault(Cause::Network, message)
+    network_fault(Cause::Network, network, message)
 }
 
 fn service_name(record: &ServiceRecord) -> &str {

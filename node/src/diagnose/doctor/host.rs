@@ -14,7 +14,7 @@ use netnode_plan::{
 };
 use tokio::task::spawn_blocking;
 
-use super::{Inputs, fault, warning};
+use super::{Inputs, fault, network_fault, warning};
 use crate::{diagnose::Context, runtime::fallbacks};
 
 /// The warning threshold for free space in the state directory. A single network may need this much.
@@ -163,7 +163,7 @@ fn shadowed_routes(nets: &HostNets, record: &NetworkRecord, has_host: bool) -> V
             return Some(Finding {
                 command,
                 place: Some(Place::Here),
-                ..fault(Cause::Routes, what)
+                ..network_fault(Cause::Routes, &record.name, what)
             });
         }
         let with = lan.or_else(|| route.map(|route| format!("a route on this host ({route})")))?;

@@ -26,8 +26,6 @@ use crate::{
 
 /// Maximum number of ports reported.
 const MAX_FINDINGS: usize = 16;
-/// The phrase before the container name in a finding, by which [`container_of`] locates that name.
-const FORWARDS_TO: &str = "forwards to container";
 /// The timeout of a connection to a container of this host.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 
@@ -147,15 +145,6 @@ pub(super) async fn examine(context: &Context) -> Vec<Finding> {
     join_all(suspects.into_iter().map(confirm)).await.into_iter().flatten().collect()
 }
 
-/// Extracts the container name from a fault that [`examine`] reported.
-pub(crate) fn container_of(finding: &Finding) -> Option<&str> {
-    // Hosts that run an earlier release use the second wording.
-    let parts =
-        [FORWARDS_TO, "leads to container"].iter().find_map(|it| finding.what.split_once(it));
-    let (_, rest) = parts.filter(|_| finding.is_fault)?;
-    Some(rest.split_once(',')?.0.trim())
-}
-
 /// Returns a finding for each published port without a listener and, if possible, an address for confirming
 /// it over TCP.
 fn ports_without_listener(
@@ -177,10 +166,13 @@ fn ports_without_listener(
     let finding = |(protocol, published, to, why): (Protocol, &u16, SocketAddr, NoListener)| {
         let (name, NoListener { is_misbound, what, advice }) = (&endpoint.local.name, why);
         let what = format!(
-            "published port {published}/{protocol} {FORWARDS_TO} {name}, which {what}. {advice}"
+            "published port {published}/{protocol} forwards to container {name}, which {what}. {advice}"
         );
-        let finding =
-            Finding { is_fault: is_misbound || serves_nothing, ..fault(Cause::Port, what) };
+        let finding = Finding {
+            is_fault: is_misbound || serves_nothing,
+            container: Some(name.to_string()),
+            ..fault(Cause::Port, what)
+        };
         ((protocol == Protocol::Tcp && is_routed(endpoint)).then_some(to), finding)
     };
     missing.into_iter().map(finding).collect()

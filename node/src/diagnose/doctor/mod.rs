@@ -15,7 +15,7 @@ mod host;
 mod identity;
 mod kernel;
 pub(crate) mod keys;
-pub(crate) mod listeners;
+pub(super) mod listeners;
 mod networks;
 pub(super) mod plugin_warnings;
 mod ports;
@@ -30,7 +30,7 @@ mod services;
 pub(crate) mod settings;
 mod wireguard;
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, fmt::Display, time::Duration};
 
 use netdb::{MemberInfo, MemberState, Stopped};
 use netnode_api::doctor::{Cause, Diagnosis, Finding};
@@ -129,7 +129,21 @@ fn sort_findings(found: Vec<ReportedFinding>) -> Vec<Finding> {
 
 pub(crate) fn fault(cause: Cause, what: impl Into<String>) -> Finding {
     let (what, is_fault) = (what.into(), true);
-    Finding { cause, is_fault, what, command: None, place: None, is_safe: false }
+    Finding {
+        cause,
+        is_fault,
+        what,
+        command: None,
+        place: None,
+        is_safe: false,
+        network: None,
+        container: None,
+    }
+}
+
+/// Builds a fault that affects the network with this name.
+fn network_fault(cause: Cause, network: impl Display, what: String) -> Finding {
+    Finding { network: Some(network.to_string()), ..fault(cause, what) }
 }
 
 fn warning(cause: Cause, what: impl Into<String>) -> Finding {

@@ -8,7 +8,7 @@ use netnode_plan::{
     tables::catalog::{Catalog, Claim, Scope},
 };
 
-use super::{fault, warning};
+use super::{fault, network_fault, warning};
 use crate::{
     cluster::{compat, members::short_list},
     diagnose::Context,
@@ -24,7 +24,7 @@ pub(super) fn check_removed_networks(endpoints: &Endpoints) -> Vec<Finding> {
              they have no connectivity on that network. Recreate the network, then restart the containers or \
              reattach the endpoints"
         );
-        fault(Cause::Network, what)
+        network_fault(Cause::Network, network, what)
     };
     endpoints.on_removed_networks().into_iter().map(finding).collect()
 }
@@ -44,7 +44,7 @@ pub(super) fn conflicts(catalog: &Catalog) -> Vec<Finding> {
                  fault persists, run `netdbctl network rm {}` and upgrade the hosts that it lists",
                 id.short()
             );
-            return fault(Cause::Network, what);
+            return network_fault(Cause::Network, INGRESS, what);
         }
         let what = format!(
             "two networks are named {} because they were created on hosts that could not reach each other. \
@@ -55,7 +55,9 @@ pub(super) fn conflicts(catalog: &Catalog) -> Vec<Finding> {
         );
         warning(Cause::Network, what)
     });
-    lost.map(|lost| fault(Cause::Network, lost.to_string())).chain(namesakes).collect()
+    lost.map(|lost| network_fault(Cause::Network, &lost.name, lost.to_string()))
+        .chain(namesakes)
+        .collect()
 }
 
 /// Warns about addresses that were allocated twice.
@@ -67,15 +69,16 @@ pub(super) fn address_conflicts(endpoints: &Endpoints) -> Vec<Finding> {
 /// Reports routed networks that this host can't reach, and hosts that don't support them.
 pub(super) async fn check_routed(context: &Context) -> Result<Vec<Finding>, Stopped> {
     let Context { db, networks, endpoints, .. } = context;
-    let errors = endpoints.router_errors().into_iter();
-    let mut faults: Vec<String> = errors
-        .map(|(name, why)| format!("failed to attach this host to routed network {name}: {why}"))
-        .collect();
+    let mut faults = Vec::new();
+    for (name, why) in endpoints.router_errors() {
+        let what = format!("failed to attach this host to routed network {name}: {why}");
+        faults.push(network_fault(Cause::Network, name, what));
+    }
     if networks.catalog().iter().any(|(_, listed)| listed.record.is_routed()) {
         let supported = compat::check(db, Feature::RoutedNetworks).await?;
-        faults.extend(supported.err().map(|error| error.to_string()));
+        faults.extend(supported.err().map(|error| fault(Cause::Network, error.to_string())));
     }
-    Ok(faults.into_iter().map(|what| fault(Cause::Network, what)).collect())
+    Ok(faults)
 }
 
 /// Returns a fault for each replica that has quarantined writes because their timestamps are in the future.

@@ -21,6 +21,7 @@ use tokio::sync::Semaphore;
 use super::{fault, firewall, host, warning};
 use crate::{
     cluster::{
+        compat::text::without_remedy,
         members::{host_label, short_list},
         rpc::{self, Reply},
     },
@@ -195,20 +196,4 @@ pub(super) fn findings(
 
 fn truncate(text: &str) -> String {
     text.chars().take(MAX_TEXT).collect()
-}
-
-/// Strips the remedy from another host's message. It applies only to that host, and its command may be truncated.
-fn without_remedy(text: &str) -> &str {
-    text.split_once("; ").map_or(text, |(cause, _)| cause)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn commands_from_other_hosts_are_not_quoted() {
-        assert_eq!(without_remedy("blocked by ufw; to let it pass: ipta"), "blocked by ufw");
-        assert_eq!(without_remedy("the bridge is full"), "the bridge is full");
-    }
 }

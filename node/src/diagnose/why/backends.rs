@@ -6,8 +6,11 @@ use std::{collections::BTreeSet, net::SocketAddr};
 use netdb::{MemberState, NodeId, Stopped};
 use netnode_api::{endpoints::EndpointState, why::Step};
 use netnode_plan::{
-    host::paths::{Advice, Cause, Path, Side},
-    records::Protocol,
+    host::{
+        lb::Idle,
+        paths::{Advice, Cause, Path, Side},
+    },
+    records::{Health, Protocol},
     wireguard::Way,
 };
 use tokio::task::spawn_blocking;
@@ -38,13 +41,12 @@ pub(super) fn why_unready(cluster: &Cluster, container: &Container) -> Option<St
     if cluster.is_down(container.node) {
         return Some(format!("is on {} (down)", cluster.host(container.node)));
     }
-    let backend = container.endpoint.backend.as_ref()?;
-    match (backend.health.as_str(), backend.state.as_str(), backend.weight) {
-        ("healthy", "ready", 1..) => None,
-        ("healthy", "ready", 0) => Some("has weight 0".to_owned()),
-        ("healthy", state, _) => Some(format!("is {state}")),
-        _ => Some("is unhealthy or still starting".to_owned()),
-    }
+    let backend = container.backend()?;
+    Some(match Idle::of(&backend, false)? {
+        _ if backend.health == Health::Unhealthy => "is unhealthy or still starting".to_owned(),
+        Idle::NoWeight => "has weight 0".to_owned(),
+        _ => format!("is {}", backend.state),
+    })
 }
 
 /// Summarises why the backends are not ready.
@@ -144,7 +146,10 @@ pub(super) async fn check_paths(
     for node in hosts {
         let route = format!("{} to {}", cluster.host(cluster.own), cluster.host(node));
         if let Some(faults) = shown.paths.by_path.get(&Path { node, encrypted }) {
-            steps.extend(faults.iter().map(|fault| path_fault_step(cluster, node, &route, fault)));
+            let is_lossy = shown.paths.lossy.contains(&Path { node, encrypted });
+            steps.extend(
+                faults.iter().map(|it| path_fault_step(cluster, node, &route, is_lossy, it)),
+            );
             continue;
         }
         if !alive.contains(&node) || !tested.contains(&Path { node, encrypted }) {
@@ -191,9 +196,10 @@ fn path_fault_step(
     cluster: &Cluster,
     node: NodeId,
     route: &str,
+    is_lossy: bool,
     Advice { cause, what, remedy }: &Advice,
 ) -> Step {
-    let name = if what.starts_with("packet loss") { "packet-loss" } else { cause.name() };
+    let name = if is_lossy { "packet-loss" } else { cause.name() };
     let step = Step::fail("path", name, format!("{route}: {what}"));
     let Some(remedy) = remedy else { return step };
     let place = match remedy.at {

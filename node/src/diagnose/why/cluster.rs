@@ -4,12 +4,12 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use netdb::{MemberInfo, MemberState, NodeId, Stopped};
+use netdb::{MemberInfo, MemberState, Name, NodeId, Stopped};
 use netnode_api::{
     endpoints::Endpoint,
     hosts::{AllEndpoints, HostEndpoint},
 };
-use netnode_plan::records::{INGRESS, ServiceRecord};
+use netnode_plan::records::{Backend, BackendState, Health, INGRESS, ServiceRecord};
 use serde::de::DeserializeOwned;
 
 use super::{
@@ -115,6 +115,18 @@ impl Cluster {
 impl Container {
     pub(super) fn service(&self) -> Option<&str> {
         self.endpoint.backend.as_ref().map(|backend| backend.service.as_str())
+    }
+
+    /// Returns the backend as the load balancer sees it. An unknown health or state counts as not ready.
+    pub(super) fn backend(&self) -> Option<Backend> {
+        let backend = self.endpoint.backend.as_ref()?;
+        Some(Backend {
+            service: Name::new(&backend.service).ok()?,
+            task: Name::new(&backend.task).ok()?,
+            weight: backend.weight,
+            health: backend.health.parse().unwrap_or(Health::Unhealthy),
+            state: backend.state.parse().unwrap_or(BackendState::Disabled),
+        })
     }
 
     /// Returns all DNS names of the container.

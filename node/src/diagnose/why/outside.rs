@@ -34,8 +34,6 @@ use crate::{
     diagnose::probe::{ProbeResult, from_host},
 };
 
-/// The suffix of the warning about a firewall that allows only certain addresses.
-const PARTIAL_BLOCK_TEXT: &str = "blocks some clients";
 /// The advice for a connection that fails although all other checks pass.
 const FIREWALL_ADVICE: &str = "Check any firewalls between the hosts, such as your cloud provider's, and the \
     firewall rules inside the container.";
@@ -142,7 +140,7 @@ async fn examine(
         ready.iter().map(|it| backends::listeners(cluster, it, protocol)).collect::<Vec<_>>(),
     );
     let peers = test_clients(port).await?;
-    let (paths, listeners, firewalls, (client, probed)) = tokio::join!(
+    let (paths, listeners, (firewalls, is_partly_blocked), (client, probed)) = tokio::join!(
         backends::check_paths(cluster, &ready, false),
         listeners,
         check_firewalls(cluster, &ready, (port, &peers)),
@@ -150,8 +148,7 @@ async fn examine(
     );
     let limits = ready.iter().filter_map(|it| policy::published(cluster, it, (protocol, port.to)));
     let limits: Vec<Step> = limits.collect();
-    let blocks_some =
-        !limits.is_empty() || firewalls.iter().any(|it| it.detail.ends_with(PARTIAL_BLOCK_TEXT));
+    let blocks_some = !limits.is_empty() || is_partly_blocked;
     steps.extend(firewalls.into_iter().chain(limits).chain(paths?));
     let mut listening = Vec::new();
     let is_confirmed = ready.len() == 1 && matches!(probed, ProbeResult::Answered(_));
@@ -251,11 +248,12 @@ fn port_step(cluster: &Cluster, found: &Publication<'_>, port: &Published) -> St
 }
 
 /// Tests this host's firewall with an external packet, and queries the backends' hosts about their firewalls.
+/// Also returns whether this host's firewall blocks some clients but allows others.
 async fn check_firewalls(
     cluster: &Cluster,
     ready: &[&Container],
     (port, peers): (&Published, &[Peer]),
-) -> Vec<Step> {
+) -> (Vec<Step>, bool) {
     let (host, (number, protocol)) =
         (cluster.host(cluster.own), (port.front.port, port.front.protocol));
     let (mut steps, mut outcomes) = (Vec::new(), Vec::new());
@@ -268,7 +266,8 @@ async fn check_firewalls(
             .push(firewall::trace(link.clone(), *address, (*own, number).into(), protocol).await);
     }
     let dropper = outcomes.iter().find_map(Outcome::foreign_dropper).zip(peers.first());
-    match (dropper, outcomes.contains(&Outcome::Forwarded)) {
+    let is_forwarded = outcomes.contains(&Outcome::Forwarded);
+    match (dropper, is_forwarded) {
         (Some((dropper, peer)), false) => steps.push(firewall::blocked_step(
             dropper,
             (&host, &peer.link),
@@ -277,7 +276,7 @@ async fn check_firewalls(
         )),
         (Some((dropper, _)), true) => steps.push(Step::warn(
             "firewall",
-            format!("{} on {host} {PARTIAL_BLOCK_TEXT}", dropper.name()),
+            format!("{} on {host} blocks some clients", dropper.name()),
         )),
         (None, true) => {
             steps.push(Step::ok(
@@ -301,7 +300,7 @@ async fn check_firewalls(
             steps.push(step.with_advice(format!("Run `netdbctl doctor` on {host}.")));
         }
     }
-    steps
+    (steps, dropper.is_some() && is_forwarded)
 }
 
 /// Connects to the port from another host if possible, or else from this host. Also returns the client's

@@ -1,0 +1,50 @@
+//! Parses the diagnostic messages that other hosts send as text, because older releases have no typed form.
+//!
+//! The phrases here are part of the protocol. They must not follow changes to the wording of current messages.
+
+use netnode_api::doctor::Finding;
+
+/// The phrases before the container's name in a finding about a published port, up to release 0.2.0.
+const BEFORE_CONTAINER: [&str; 2] = ["forwards to container", "leads to container"];
+
+/// Returns [`Finding::container`], which older hosts send only as a part of the text.
+pub(crate) fn container_of(finding: &Finding) -> Option<&str> {
+    finding.container.as_deref().or_else(|| {
+        let (_, rest) = BEFORE_CONTAINER.iter().find_map(|it| finding.what.split_once(it))?;
+        Some(rest.split_once(',')?.0.trim())
+    })
+}
+
+/// Strips the remedy from an endpoint's error, which the `doctor` topic carries as one string. The remedy applies
+/// only to the sender, and its command may be truncated.
+pub(crate) fn without_remedy(text: &str) -> &str {
+    text.split_once("; ").map_or(text, |(cause, _)| cause)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_container_is_read_from_the_field_or_from_the_text_of_older_hosts() {
+        let finding = |what: &str, container: Option<&str>| -> Finding {
+            let json = serde_json::json!({
+                "cause": "port", "is_fault": true, "what": what, "container": container,
+            });
+            serde_json::from_value(json).unwrap()
+        };
+        assert_eq!(container_of(&finding("any wording", Some("web"))), Some("web"));
+        for phrase in BEFORE_CONTAINER {
+            let what =
+                format!("published port 80/tcp {phrase} web, which listens only on [::1]:80");
+            assert_eq!(container_of(&finding(&what, None)), Some("web"));
+        }
+        assert_eq!(container_of(&finding("a service publishes 80/tcp", None)), None);
+    }
+
+    #[test]
+    fn commands_from_other_hosts_are_not_quoted() {
+        assert_eq!(without_remedy("blocked by ufw; to let it pass: ipta"), "blocked by ufw");
+        assert_eq!(without_remedy("the bridge is full"), "the bridge is full");
+    }
+}
