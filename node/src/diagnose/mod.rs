@@ -8,7 +8,7 @@ pub(crate) mod why;
 
 use std::sync::Arc;
 
-use netdb::NetDb;
+use netdb::{MemberInfo, NetDb, NodeId};
 use netnode_docker::FoundContainer;
 
 pub(crate) use self::doctor::plugin_warnings::WarningStore;
@@ -38,4 +38,10 @@ impl Context {
         let Some(docker) = &self.docker else { return Vec::new() };
         netnode_docker::publishing_containers(docker).await
     }
+}
+
+/// Returns the name of a host, or its ID if the name is unknown.
+fn host_name(members: &[MemberInfo], node: NodeId) -> String {
+    let name = members.iter().find(|it| it.member.id == node).and_then(|it| it.name.as_ref());
+    name.map_or_else(|| node.to_string(), ToString::to_string)
 }

@@ -73,6 +73,15 @@ pub(super) fn format_millis(time: Duration) -> String {
     format!("{:.1} ms", time.as_secs_f64() * 1000.0)
 }
 
+/// Names what [`probe`] sends.
+pub(super) fn kind(port: Option<u16>, protocol: Protocol) -> &'static str {
+    match (port, protocol) {
+        (None, _) => "a ping",
+        (_, Protocol::Udp) => "a datagram",
+        _ => "a connection",
+    }
+}
+
 /// Connects to a port, or pings the address if there is no port.
 pub(super) async fn probe(
     from: &Arc<Namespace>,

@@ -6,7 +6,10 @@ use netnode_kernel::unprivileged_ports;
 use netnode_plan::host::firewall::SOURCE_PORTS;
 
 use super::{Inputs, warning};
-use crate::{diagnose::Context, endpoints::Endpoint};
+use crate::{
+    diagnose::{Context, host_name},
+    endpoints::Endpoint,
+};
 
 pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped> {
     let db = &inputs.context.db;
@@ -50,8 +53,7 @@ fn version_warnings(versions: &VersionsInfo, members: &[MemberInfo]) -> Vec<Stri
     }
     let left_out = versions.behind.iter().filter(|(_, speaks)| *speaks < protocol);
     let warnings = left_out.map(|(node, speaks)| {
-        let name = members.iter().find(|it| it.member.id == *node).and_then(|it| it.name.as_ref());
-        let name = name.map_or_else(|| node.to_string(), ToString::to_string);
+        let name = host_name(members, *node);
         format!(
             "host {name} is cut off from the cluster: it supports protocol versions up to {speaks}, \
              but the cluster uses version {protocol}. Upgrade netnode on {name}"

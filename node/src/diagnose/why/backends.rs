@@ -25,6 +25,7 @@ use crate::{
     diagnose::{
         Context,
         doctor::listeners::{self, NoListener},
+        host_name,
         probe::{ProbeResult, format_millis, from_host},
     },
 };
@@ -166,11 +167,7 @@ pub(super) async fn check_paths(
         }
         let way = match cluster.context.wireguard.status().ways.get(&node) {
             Some(Way::By(relay, _)) => {
-                let name = cluster.member(*relay).and_then(|it| it.name.as_ref());
-                format!(
-                    "relayed by {}",
-                    name.map_or_else(|| relay.to_string(), ToString::to_string)
-                )
+                format!("relayed by {}", host_name(&cluster.members, *relay))
             }
             _ => "direct".to_owned(),
         };
@@ -253,7 +250,7 @@ pub(super) async fn probe_local_endpoint(
 pub(super) fn check_listener(
     cluster: &Cluster,
     container: &Container,
-    listeners: &Listeners,
+    listeners: Option<&BTreeSet<SocketAddr>>,
     to: SocketAddr,
     protocol: Protocol,
 ) -> Option<Step> {

@@ -1,7 +1,7 @@
-//! A snapshot of the cluster's hosts, containers and services, taken at the start of the checks, and the handles
-//! with which the checks probe them.
+//! A snapshot of the cluster's hosts, networks, containers and services, taken at the start of the checks, and the
+//! handles with which the checks probe them.
 
-use std::net::IpAddr;
+use std::{net::IpAddr, sync::Arc};
 
 use ipnet::IpNet;
 use netdb::{MemberInfo, MemberState, Name, NodeId, Stopped};
@@ -9,7 +9,10 @@ use netnode_api::{
     endpoints::Endpoint,
     hosts::{AllEndpoints, HostEndpoint},
 };
-use netnode_plan::records::{Backend, BackendState, Health, INGRESS, ServiceRecord};
+use netnode_plan::{
+    records::{Backend, BackendState, Health, INGRESS, NetworkId, NetworkRecord, ServiceRecord},
+    tables::catalog::Catalog,
+};
 use serde::de::DeserializeOwned;
 
 use super::{
@@ -25,6 +28,7 @@ pub(super) struct Cluster {
     pub(super) context: Context,
     pub(super) own: NodeId,
     pub(super) members: Vec<MemberInfo>,
+    pub(super) catalog: Arc<Catalog>,
     pub(super) containers: Vec<Container>,
     pub(super) services: Vec<ServiceRecord>,
 }
@@ -46,6 +50,7 @@ impl Cluster {
             context: context.clone(),
             own: context.db.id(),
             members: context.db.members().await?,
+            catalog: context.networks.catalog(),
             containers: all.filter_map(container).collect(),
             services: context.services.all().iter().map(|(_, it)| it.record.clone()).collect(),
         })
@@ -61,6 +66,10 @@ impl Cluster {
             return serde_json::from_value(run_probe(&self.context, node, probe).await).ok();
         }
         remote::ask(&self.context.db, node, probe).await.ok()
+    }
+
+    pub(super) fn network(&self, id: NetworkId) -> Option<&NetworkRecord> {
+        self.catalog.get(id).map(|it| &it.record)
     }
 
     pub(super) fn member(&self, node: NodeId) -> Option<&MemberInfo> {

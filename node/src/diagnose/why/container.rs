@@ -11,7 +11,7 @@ use netnode_api::why::Step;
 use netnode_kernel::peer_at;
 use netnode_plan::{
     host::{firewall::testing::Outcome, planner::Local},
-    records::{LinkName, NetworkId, Protocol, ServiceRecord},
+    records::{LinkName, NetworkId, ServiceRecord},
 };
 use tokio::task::spawn_blocking;
 
@@ -127,13 +127,7 @@ impl Checks<'_> {
         vip: IpAddr,
         origin: &str,
     ) -> Result<(), Stopped> {
-        let network = self
-            .cluster
-            .context
-            .networks
-            .catalog()
-            .get(service.network)
-            .map(|it| it.record.name.to_string());
+        let network = self.cluster.network(service.network).map(|it| it.name.to_string());
         let (host, name, network) = (&self.to.host, &service.name, network.unwrap_or_default());
         self.steps.push(Step::ok(
             "name",
@@ -197,8 +191,8 @@ impl Checks<'_> {
             policy::ingress(cluster, (self.source, server), (address, self.to))
         };
         self.steps.extend(all.iter().filter_map(check));
-        let record = cluster.context.networks.catalog().get(network).map(|it| it.record.clone());
-        let encrypted = record.as_ref().is_some_and(|it| it.options.encrypted);
+        let record = cluster.network(network);
+        let encrypted = record.is_some_and(|it| it.options.encrypted);
         let tunnelled = if record.is_some_and(|it| it.driver.is_tunnelled()) { all } else { &[] };
         let this = &*self;
         let visit = async |container: &Container| {
@@ -218,14 +212,9 @@ impl Checks<'_> {
         let (mut listening, mut failures) = (Vec::new(), Vec::new());
         for (container, (at, probed, listeners)) in all.iter().zip(&visits) {
             let unconfirmed = self.to.port.filter(|_| !matches!(probed, ProbeResult::Answered(_)));
-            let problem = unconfirmed.and_then(|port| {
-                backends::check_listener(
-                    cluster,
-                    container,
-                    listeners,
-                    (*at, port).into(),
-                    protocol,
-                )
+            let to = unconfirmed.map(|port| SocketAddr::new(*at, port));
+            let problem = to.and_then(|to| {
+                backends::check_listener(cluster, container, listeners.as_ref(), to, protocol)
             });
             let is_explained = problem.as_ref().is_some_and(Step::is_failure);
             match problem {
@@ -260,12 +249,7 @@ impl Checks<'_> {
         listeners: &backends::Listeners,
     ) -> Step {
         let (name, source) = (&container.endpoint.name, &self.source.name);
-        let detail = format!(
-            "{} from {source} to {name} ({}) {}",
-            self.kind(),
-            self.to.describe(at),
-            probed.describe()
-        );
+        let detail = self.describe_probe(&format!("{name} ({})", self.to.describe(at)), probed);
         // With `br_netfilter`, the host's firewall sees the packets within a bridge.
         let is_filtered = fs::read("/proc/sys/net/bridge/bridge-nf-call-iptables")
             .is_ok_and(|it| it.starts_with(b"1"));
@@ -327,13 +311,8 @@ impl Checks<'_> {
         } else {
             format!(" resolves to {address}{origin}, which")
         };
-        let catalog = self.cluster.context.networks.catalog();
-        let near = source
-            .locals
-            .iter()
-            .filter(is_near)
-            .find_map(|it| catalog.get(it.network))
-            .map(|it| &it.record);
+        let near =
+            source.locals.iter().filter(is_near).find_map(|it| self.cluster.network(it.network));
         let is_gateway =
             near.is_some_and(|it| it.subnets.iter().any(|subnet| subnet.gateway == Some(address)));
         let near =
@@ -373,7 +352,7 @@ impl Checks<'_> {
 
     /// Checks the policy, route and firewall for an external address. `name` is the name that DNS resolved to it.
     async fn check_egress(&mut self, address: IpAddr, name: Option<&str>, probed: ProbeResult) {
-        match policy::egress(&self.cluster.context, self.source, (address, name), self.to) {
+        match policy::egress(self.cluster, self.source, (address, name), self.to) {
             Some(step) if step.is_failure() && matches!(probed, ProbeResult::Answered(_)) => {
                 self.steps.push(Step::warn(&step.check, step.detail).with_advice(
 "The connection works anyway. Either the address belongs to an allowed domain, or the \
@@ -428,7 +407,7 @@ impl Checks<'_> {
 
     /// Explains why the container has no route to an outside address.
     fn no_route_step(&self, address: IpAddr) -> Step {
-        let (cause, advice) = if self.source.is_internal(&self.cluster.context) {
+        let (cause, advice) = if self.source.is_internal(self.cluster) {
             (
                 "internal-network",
                 "The container is only on internal networks. Attach it to a non-internal network.",
@@ -481,13 +460,7 @@ impl Checks<'_> {
     }
 
     fn connection_step(&self, address: IpAddr, probed: &ProbeResult) -> Step {
-        let detail = format!(
-            "{} from {} to {} {}",
-            self.kind(),
-            self.source.name,
-            self.to.describe(address),
-            probed.describe()
-        );
+        let detail = self.describe_probe(&self.to.describe(address), probed);
         if probed.is_failure() {
             Step::fail("connect", "connection", detail)
         } else {
@@ -499,21 +472,13 @@ impl Checks<'_> {
         probe::probe(&self.source.namespace, address, self.to.port, self.to.protocol).await
     }
 
-    fn kind(&self) -> &'static str {
-        match (self.to.port, self.to.protocol) {
-            (None, _) => "a ping",
-            (_, Protocol::Udp) => "a datagram",
-            _ => "a connection",
-        }
+    fn describe_probe(&self, target: &str, probed: &ProbeResult) -> String {
+        let kind = probe::kind(self.to.port, self.to.protocol);
+        format!("{kind} from {} to {target} {}", self.source.name, probed.describe())
     }
 
     fn is_bridge(&self, network: NetworkId) -> bool {
-        self.cluster
-            .context
-            .networks
-            .catalog()
-            .get(network)
-            .is_some_and(|it| it.record.driver.is_bridge())
+        self.cluster.network(network).is_some_and(|it| it.driver.is_bridge())
     }
 
     fn has_no_failure(&self) -> bool {

@@ -29,6 +29,11 @@ pub(super) async fn trace(
     traced.ok().and_then(Result::ok).unwrap_or(Outcome::Unknown)
 }
 
+/// Builds the failed step of `check` for a firewall on `host` that blocks the traffic that `subject` describes.
+pub(super) fn failure(check: &str, firewall: &str, host: &str, subject: &str) -> Step {
+    Step::fail(check, "firewall", format!("{firewall} on {host} blocks {subject}"))
+}
+
 /// Builds the diagnostic step for a firewall on `host` that blocks a port. `subject` describes the packets,
 /// and `link` is their input interface.
 pub(super) fn blocked_step(
@@ -37,11 +42,7 @@ pub(super) fn blocked_step(
     subject: &str,
     (port, protocol): (u16, Protocol),
 ) -> Step {
-    let step = Step::fail(
-        "firewall",
-        "firewall",
-        format!("{} on {host} blocks {subject}", dropper.name()),
-    );
+    let step = failure("firewall", &dropper.name(), host, subject);
     let link = if link.as_str().starts_with(BRIDGE_PREFIX) { "nn-+" } else { link.as_str() };
     step.with_advice(match (&dropper.tool, &dropper.hook) {
         (Tool::User { .. }, _) => {

@@ -9,6 +9,7 @@ use netnode_plan::host::firewall::Opening;
 
 use super::{
     cluster::{Cluster, Container},
+    firewall,
     remote::RemoteCheck,
 };
 use crate::{
@@ -31,13 +32,9 @@ pub(super) async fn explain_host_down(
         closed(&cluster.context.db, Some(container.node), vec![Opening::Udp(port)], Freshness::Now)
             .await;
     if let Some(closed) = tested.into_iter().flatten().flatten().next() {
-        let (firewall, own) = (closed.dropper.name(), cluster.host(cluster.own));
-        return Step::fail(
-            check,
-            "firewall",
-            format!("{firewall} on {own} blocks UDP port {port} from {host}"),
-        )
-        .with_advice(format!("Run `netdbctl doctor --fix` on {own}."));
+        let (own, subject) = (cluster.host(cluster.own), format!("UDP port {port} from {host}"));
+        return firewall::failure(check, &closed.dropper.name(), &own, &subject)
+            .with_advice(format!("Run `netdbctl doctor --fix` on {own}."));
     }
     Step::fail(
         check,

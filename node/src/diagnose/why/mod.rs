@@ -54,6 +54,12 @@ enum Progress {
     Forward(NodeId, WhyRequest),
 }
 
+impl From<Step> for Progress {
+    fn from(only: Step) -> Self {
+        Self::Done(vec![only])
+    }
+}
+
 /// The reason why no check was run.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum WhyError {
@@ -156,14 +162,11 @@ async fn check(
         );
         return Err(problem.with_hint("specify the destination as NAME:PORT").into());
     } else {
-        match source::find(&cluster, &request.from).await? {
-            source::Found::Here(source) => {
+        match source::find(&cluster, request).await? {
+            Ok(source) => {
                 Progress::Done(container::check(&cluster, &source, &to, is_forwarded).await?)
             }
-            source::Found::There(node, id) => {
-                Progress::Forward(node, WhyRequest::new(id, &request.to))
-            }
-            source::Found::Unusable(step) => Progress::Done(vec![step]),
+            Err(progress) => progress,
         }
     };
     Ok((cluster, progress))

@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     cluster::members::short_list,
-    diagnose::{Context, doctor::resolvers::ADVICE, probe},
+    diagnose::{doctor::resolvers::ADVICE, probe},
 };
 
 /// Maximum number of search domains and name servers tried, as in musl and glibc.
@@ -164,9 +164,8 @@ async fn explain(
     failure: &Lookup,
 ) -> Step {
     let name = &*to.host;
-    let uses_ours = servers
-        .first()
-        .is_some_and(|server| is_netnode_resolver(&cluster.context, source, *server));
+    let uses_ours =
+        servers.first().is_some_and(|server| is_netnode_resolver(cluster, source, *server));
     let servers = short_list(servers.iter().map(|at| at.ip().to_string()));
     let short =
         name.trim_end_matches('.').trim_end_matches(&format!(".{}", cluster.context.dns.domain()));
@@ -208,22 +207,22 @@ async fn explain(
     if !short.contains('.') {
         return explain_unknown_name(cluster, source, short).await;
     }
-    if let Some(step) = policy::dns(&cluster.context, source, to).filter(|_| uses_ours) {
+    if let Some(step) = policy::dns(cluster, source, to).filter(|_| uses_ours) {
         return step;
     }
-    explain_outside(&cluster.context, source, name, (!uses_ours).then_some(&servers), failure).await
+    explain_outside(cluster, source, name, (!uses_ours).then_some(&servers), failure).await
 }
 
 /// Explains why an outside name doesn't resolve. `foreign` names the container's resolvers if it doesn't use netnode's.
 async fn explain_outside(
-    context: &Context,
+    cluster: &Cluster,
     source: &Source,
     name: &str,
     foreign: Option<&str>,
     failure: &Lookup,
 ) -> Step {
-    let (upstreams, dead) = context.dns.dead_upstreams().await;
-    if foreign.is_none() && source.is_internal(context) {
+    let (upstreams, dead) = cluster.context.dns.dead_upstreams().await;
+    if foreign.is_none() && source.is_internal(cluster) {
         return Step::fail(
             "name",
             "internal-network",
@@ -259,12 +258,12 @@ async fn explain_outside(
 }
 
 /// Whether `server` is netnode's resolver, at either its listen address or a network's gateway.
-fn is_netnode_resolver(context: &Context, source: &Source, server: SocketAddr) -> bool {
-    let catalog = context.networks.catalog();
-    let records = source.locals.iter().flat_map(Local::networks).filter_map(|id| catalog.get(id));
-    let mut subnets =
-        records.filter(|it| !it.record.driver.is_on_wire()).flat_map(|it| &it.record.subnets);
-    context.dns.listen() == Some(server) || subnets.any(|it| it.gateway == Some(server.ip()))
+fn is_netnode_resolver(cluster: &Cluster, source: &Source, server: SocketAddr) -> bool {
+    let networks =
+        source.locals.iter().flat_map(Local::networks).filter_map(|id| cluster.network(id));
+    let mut subnets = networks.filter(|it| !it.driver.is_on_wire()).flat_map(|it| &it.subnets);
+    cluster.context.dns.listen() == Some(server)
+        || subnets.any(|it| it.gateway == Some(server.ip()))
 }
 
 /// Explains why the name of an existing container or service does not resolve.
@@ -293,8 +292,7 @@ async fn explain_known_name(cluster: &Cluster, source: &Source, name: &str) -> O
             format!("{name} has no address, because no backend is ready: {reasons}"),
         ));
     }
-    let catalog = cluster.context.networks.catalog();
-    let of_service = || Some(catalog.get(services().next()?.network)?.record.name.to_string());
+    let of_service = || Some(cluster.network(services().next()?.network)?.name.to_string());
     let network = named.first().map(|it| it.network().to_owned()).or_else(of_service)?;
     Some(no_common_network(source, name, &network))
 }

@@ -31,7 +31,7 @@ use super::{
 };
 use crate::{
     cluster::rpc,
-    diagnose::probe::{ProbeResult, from_host},
+    diagnose::probe::{self, ProbeResult, from_host},
 };
 
 /// The advice for a connection that fails although all other checks pass.
@@ -48,9 +48,7 @@ pub(super) async fn check(
     let host = cluster.find_host(&to.host).filter(|_| !is_named);
     let forward = |node, to: Destination| {
         if cluster.is_down(node) {
-            return Progress::Done(vec![
-                RemoteError::Unreachable.step("port", &cluster.host(node)),
-            ]);
+            return RemoteError::Unreachable.step("port", &cluster.host(node)).into();
         }
         Progress::Forward(node, WhyRequest::new(OUTSIDE, to.to_string()))
     };
@@ -65,17 +63,12 @@ pub(super) async fn check(
     all.sort_by_key(|it| it.node.map(|node| (cluster.is_down(node), node != cluster.own)));
     if !all.iter().any(|it| it.matches_port(to)) {
         match docker_publications(cluster, name).await {
-            Err(step) if !is_named => return Ok(Progress::Done(vec![step])),
+            Err(step) if !is_named => return Ok(step.into()),
             of_docker => all.extend(of_docker.unwrap_or_default()),
         }
     }
     let Some(found) = all.iter().find(|it| it.matches_port(to)) else {
-        return Ok(Progress::Done(vec![publications::unpublished_step(
-            cluster,
-            to,
-            name.is_some(),
-            &all,
-        )]));
+        return Ok(publications::unpublished_step(cluster, to, name.is_some(), &all).into());
     };
     if let Some(node) = found.node.filter(|node| *node != cluster.own) {
         return Ok(forward(node, to.clone()));
@@ -155,7 +148,7 @@ async fn examine(
     // The port forwards to the container's address on its host's bridge, which only that host knows.
     let to = (Ipv4Addr::UNSPECIFIED, port.to).into();
     for (container, found) in ready.iter().zip(listeners) {
-        match backends::check_listener(cluster, container, &found, to, protocol) {
+        match backends::check_listener(cluster, container, found.as_ref(), to, protocol) {
             Some(step) if !is_confirmed => steps.push(step),
             _ => listening.push(*container),
         }
@@ -165,7 +158,7 @@ async fn examine(
     if protocol == Protocol::Tcp {
         steps.extend(unreachable_backends(cluster, &listening, port.to, &probed).await);
     }
-    let kind = if protocol == Protocol::Udp { "a datagram" } else { "a connection" };
+    let kind = probe::kind(Some(port.front.port), protocol);
     let detail = format!("{kind} from {client} to port {} {}", port.front.port, probed.describe());
     let failure = Step::fail("connect", "connection", &detail);
     steps.push(match (probed.is_failure(), steps.iter().any(Step::is_failure)) {
@@ -292,11 +285,7 @@ async fn check_firewalls(
     for (node, answer) in rpc::ask_all(others, rpc::UNLIMITED, ask).await {
         if let Some(firewall) = answer {
             let host = cluster.host(node);
-            let step = Step::fail(
-                "firewall",
-                "firewall",
-                format!("{firewall} on {host} blocks published ports"),
-            );
+            let step = firewall::failure("firewall", &firewall, &host, "published ports");
             steps.push(step.with_advice(format!("Run `netdbctl doctor` on {host}.")));
         }
     }

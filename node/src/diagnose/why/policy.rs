@@ -14,7 +14,7 @@ use netnode_plan::{
         normalise,
     },
     host::links::{HOST, Links, Netns},
-    records::{Direction, NetworkId, Protocol},
+    records::{Direction, NetworkId, NetworkRecord, Protocol},
     tables::catalog::Catalog,
 };
 
@@ -23,7 +23,7 @@ use super::{
     destination::Destination,
     source::Source,
 };
-use crate::{diagnose::Context, endpoints::policy_labels::Member};
+use crate::endpoints::policy_labels::Member;
 
 const CHECK: &str = "policy";
 
@@ -63,13 +63,13 @@ pub(super) fn ingress(
 
 /// Checks a connection that leaves the container's networks. `name` is the name that DNS resolved to `address`.
 pub(super) fn egress(
-    context: &Context,
+    cluster: &Cluster,
     source: &Source,
     (address, name): (IpAddr, Option<&str>),
     to: &Destination,
 ) -> Option<Step> {
-    let subject = Subject::client(context, source)?;
-    let snapshot = context.endpoints.planning.snapshot();
+    let subject = Subject::client(cluster, source)?;
+    let snapshot = cluster.context.endpoints.planning.snapshot();
     let links = snapshot.desired.links.get(&Netns::Host).into_iter().flat_map(Links::values);
     let host: Vec<IpNet> =
         links.flat_map(|it| &it.addresses).chain(&snapshot.setup.addresses).copied().collect();
@@ -85,9 +85,9 @@ pub(super) fn egress(
 }
 
 /// Returns a failed step if the container may not resolve an external name.
-pub(super) fn dns(context: &Context, source: &Source, to: &Destination) -> Option<Step> {
+pub(super) fn dns(cluster: &Cluster, source: &Source, to: &Destination) -> Option<Step> {
     let subject =
-        Subject::client(context, source).filter(|it| !it.workload.may_resolve(&to.host))?;
+        Subject::client(cluster, source).filter(|it| !it.workload.may_resolve(&to.host))?;
     let rule = rule_for(domain(&to.host)?, server_port(to));
     Some(subject.step(false, &format!("DNS queries for {}", to.host), &rule))
 }
@@ -138,25 +138,24 @@ impl Subject {
         let all =
             cluster.containers.iter().filter(|it| it.node == server.node && applies(&it.endpoint));
         let members = all.filter_map(|it| Member::new(&it.endpoint)).collect();
-        Self::new(&cluster.context, Direction::Ingress, cluster.label(server), members)
-            .filter(|_| !is_host)
+        Self::new(cluster, Direction::Ingress, cluster.label(server), members).filter(|_| !is_host)
     }
 
     /// Returns `None` if the container's egress is unrestricted.
-    fn client(context: &Context, source: &Source) -> Option<Self> {
-        Self::new(context, Direction::Egress, source.name.clone(), source.members.clone())
+    fn client(cluster: &Cluster, source: &Source) -> Option<Self> {
+        Self::new(cluster, Direction::Egress, source.name.clone(), source.members.clone())
             .filter(|_| !source.namespace.is_hosts())
     }
 
     fn new(
-        context: &Context,
+        cluster: &Cluster,
         direction: Direction,
         name: String,
         mut members: Vec<Member>,
     ) -> Option<Self> {
-        let catalog = context.networks.catalog();
+        let catalog = Arc::clone(&cluster.catalog);
         members
-            .retain(|it| catalog.get(it.network).is_some_and(|on| on.record.supports_policies()));
+            .retain(|it| cluster.network(it.network).is_some_and(NetworkRecord::supports_policies));
         let mut workloads = members.iter().map(|it| it.workload(&catalog));
         let mut workload = workloads.next()?;
         for other in workloads {

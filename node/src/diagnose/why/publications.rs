@@ -31,7 +31,12 @@ pub(super) struct Publication<'a> {
     pub(super) backends: Vec<&'a Container>,
 }
 
-impl Publication<'_> {
+impl<'a> Publication<'a> {
+    /// A port that is open only on `node`, and forwards to one container.
+    fn on_host(node: NodeId, owner: String, port: Published, to: Option<&'a Container>) -> Self {
+        Self { owner, port, mesh: None, node: Some(node), backends: Vec::from_iter(to) }
+    }
+
     pub(super) fn matches_port(&self, to: &Destination) -> bool {
         let front = &self.port.front;
         to.port.is_none_or(|port| front.protocol == to.protocol && front.offset(port).is_some())
@@ -63,13 +68,7 @@ pub(super) fn from_netnode<'a>(
     for container in named() {
         for port in container.endpoint.published.iter().filter_map(|text| text.parse().ok()) {
             let owner = format!("container {}", container.endpoint.name);
-            all.push(Publication {
-                owner,
-                port,
-                mesh: None,
-                node: Some(container.node),
-                backends: vec![container],
-            });
+            all.push(Publication::on_host(container.node, owner, port, Some(container)));
         }
     }
     all.retain(|it| it.port.front.protocol != Protocol::Sctp);
@@ -85,13 +84,8 @@ pub(super) fn from_docker<'a>(
     let endpoint =
         cluster.containers.iter().find(|it| it.node == node && it.endpoint.name == found.name);
     let ports = found.ports.iter().filter_map(|text| text.parse::<Published>().ok());
-    let publication = |port| Publication {
-        owner: format!("Docker container {}", found.name),
-        port,
-        mesh: None,
-        node: Some(node),
-        backends: endpoint.into_iter().collect(),
-    };
+    let owner = format!("Docker container {}", found.name);
+    let publication = |port| Publication::on_host(node, owner.clone(), port, endpoint);
     ports.filter(|it| it.front.protocol != Protocol::Sctp).map(publication).collect()
 }
 

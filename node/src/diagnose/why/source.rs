@@ -6,17 +6,17 @@ use netdb::NodeId;
 use netnode_api::{
     endpoints::EndpointState,
     error::{Code, Problem},
-    why::Step,
+    why::{Step, WhyRequest},
 };
 use netnode_kernel::Namespace;
 use netnode_plan::{host::planner::Local, records::NetworkId};
 
 use super::{
-    WhyError,
+    Progress, WhyError,
     cluster::{Cluster, Container},
     missing, policy,
 };
-use crate::{cluster::members::short_list, diagnose::Context, endpoints::policy_labels::Member};
+use crate::{cluster::members::short_list, endpoints::policy_labels::Member};
 
 /// Minimum length of an ID prefix that selects a container.
 const MIN_ID_PREFIX: usize = 4;
@@ -35,25 +35,16 @@ pub(super) struct Source {
     pub(super) steps: Vec<Step>,
 }
 
-pub(super) enum Found {
-    Here(Source),
-    /// The container is on another host, and has an endpoint with this ID.
-    There(NodeId, String),
-    /// The container exists, but no check can start from it.
-    Unusable(Step),
-}
-
 impl Source {
     pub(super) fn is_on(&self, network: NetworkId) -> bool {
         self.locals.iter().any(|local| local.network == network)
     }
 
     /// Whether all of the container's networks are internal.
-    pub(super) fn is_internal(&self, context: &Context) -> bool {
-        let catalog = context.networks.catalog();
+    pub(super) fn is_internal(&self, cluster: &Cluster) -> bool {
         self.locals
             .iter()
-            .all(|it| catalog.get(it.network).is_some_and(|on| on.record.options.internal))
+            .all(|it| cluster.network(it.network).is_some_and(|on| on.options.internal))
     }
 
     pub(super) fn shares_network(&self, other: &Container) -> bool {
@@ -62,9 +53,13 @@ impl Source {
 }
 
 /// Finds a container by `NAME` or `NAME@HOST`. A name match is preferred to an ID, address or service match,
-/// and a local container to a remote container.
-pub(super) async fn find(cluster: &Cluster, text: &str) -> Result<Found, WhyError> {
-    let (name, host) = text.split_once('@').map_or((text, None), |(name, host)| (name, Some(host)));
+/// and a local container to a remote container. The inner error is the outcome if no check can start on this host.
+pub(super) async fn find(
+    cluster: &Cluster,
+    WhyRequest { from: text, to, .. }: &WhyRequest,
+) -> Result<Result<Source, Progress>, WhyError> {
+    let (name, host) =
+        text.split_once('@').map_or((text.as_str(), None), |(name, host)| (name, Some(host)));
     let no_host = |host| {
         Problem::new(Code::NotFound, format!("host {host} not found"))
             .with_hint("run `netdbctl hosts` to list the hosts")
@@ -82,9 +77,9 @@ pub(super) async fn find(cluster: &Cluster, text: &str) -> Result<Found, WhyErro
         let owner = container.shares_network_of.as_ref().filter(|_| container.is_running);
         found = owner.and_then(|owner| select(cluster, owner, Some(*node)));
         if found.is_none() {
-            return Ok(Found::Unusable(missing::explain_docker_container(
-                cluster, "source", &in_docker,
-            )));
+            return Ok(
+                Err(missing::explain_docker_container(cluster, "source", &in_docker).into()),
+            );
         }
     }
     let Some(found) = found else {
@@ -99,11 +94,11 @@ pub(super) async fn find(cluster: &Cluster, text: &str) -> Result<Found, WhyErro
             .into());
     };
     Ok(if cluster.is_down(found.node) {
-        Found::Unusable(missing::explain_host_down(cluster, "source", found).await)
+        Err(missing::explain_host_down(cluster, "source", found).await.into())
     } else if found.node == cluster.own {
         local_source(cluster, found)
     } else {
-        Found::There(found.node, found.endpoint.id.clone())
+        Err(Progress::Forward(found.node, WhyRequest::new(&found.endpoint.id, to)))
     })
 }
 
@@ -142,17 +137,17 @@ fn select<'a>(cluster: &'a Cluster, name: &str, host: Option<NodeId>) -> Option<
     })
 }
 
-fn local_source(cluster: &Cluster, found: &Container) -> Found {
+fn local_source(cluster: &Cluster, found: &Container) -> Result<Source, Progress> {
     let (name, netns) = (found.endpoint.name.clone(), &found.endpoint.netns);
     let namespace = cluster.context.endpoints.sandboxes().find(netns);
     let Some(namespace) =
         namespace.ok().filter(|it| !(found.endpoint.handed_over && it.is_hosts()))
     else {
         if let EndpointState::Error(why) = &found.endpoint.state {
-            return Found::Unusable(Step::fail("source", "endpoint", format!("{name}: {why}")));
+            return Err(Step::fail("source", "endpoint", format!("{name}: {why}")).into());
         }
         let detail = format!("{} is not running", cluster.describe(found));
-        return Found::Unusable(Step::fail("source", "not-running", detail));
+        return Err(Step::fail("source", "not-running", detail).into());
     };
     let all =
         cluster.containers.iter().filter(|it| it.node == found.node && it.endpoint.netns == *netns);
@@ -177,5 +172,5 @@ fn local_source(cluster: &Cluster, found: &Container) -> Found {
     let members = all.iter().filter_map(|it| Member::new(&it.endpoint)).collect();
     let locals = cluster.context.endpoints.select(|_, local| local.netns == *netns);
     let locals = locals.into_iter().map(|it| it.local).collect();
-    Found::Here(Source { name, namespace, locals, members, networks, steps })
+    Ok(Source { name, namespace, locals, members, networks, steps })
 }
