@@ -1,6 +1,9 @@
 //! Reports local endpoints that are not working, or are degraded.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use netnode_api::{
     doctor::{Cause, Finding},
@@ -27,17 +30,15 @@ enum Condition {
 
 /// Returns one finding per reason. Endpoints on removed networks are reported separately.
 pub(super) async fn examine(context: &Context) -> Vec<Finding> {
-    let troubled = || troubled(context).into_iter().map(|endpoint| (endpoint.id.clone(), endpoint));
-    let before: BTreeMap<String, Endpoint> = troubled().collect();
-    let is_pending = |(id, it): (String, Endpoint)| {
-        before.contains_key(&id) && matches!(it.state, EndpointState::Pending(_))
-    };
+    let before: BTreeSet<String> = troubled(context).map(|it| it.id).collect();
+    let remaining = || troubled(context).filter(|it| before.contains(&it.id));
+    let is_pending = |it: Endpoint| matches!(it.state, EndpointState::Pending(_));
     let end = Instant::now() + PENDING_GRACE;
-    while !before.is_empty() && Instant::now() < end && troubled().any(is_pending) {
+    while !before.is_empty() && Instant::now() < end && remaining().any(is_pending) {
         sleep(POLL_INTERVAL).await;
     }
     let mut reasons = BTreeMap::<(Condition, String), Vec<String>>::new();
-    for (_, endpoint) in troubled().filter(|(id, _)| before.contains_key(id)) {
+    for endpoint in remaining() {
         for why in endpoint.degraded {
             reasons.entry((Condition::Degraded, why)).or_default().push(endpoint.name.clone());
         }
@@ -62,16 +63,16 @@ pub(super) async fn examine(context: &Context) -> Vec<Finding> {
 
 /// Lists the endpoints that are not ready, or are degraded for a reason that no other check reports. Only the fields
 /// that describe an endpoint's condition are set.
-fn troubled(context: &Context) -> Vec<Endpoint> {
+fn troubled(context: &Context) -> impl Iterator<Item = Endpoint> {
     let catalog = context.networks.catalog();
     let all = context.endpoints.list().into_iter();
-    let all = all.filter(|it| catalog.get(it.local.network).is_some()).map(|mut it| {
+    let all = all.filter(move |it| catalog.get(it.local.network).is_some()).map(|mut it| {
         it.degraded.retain(|why| !it.diagnosed.contains(why));
         let (state, works) = context.endpoint_condition(&it);
         let (id, name) = (it.id.to_string(), it.local.name.to_string());
         Endpoint { id, name, state, works, degraded: it.degraded, ..Endpoint::default() }
     });
-    all.filter(|it| it.state != EndpointState::Ready || !it.degraded.is_empty()).collect()
+    all.filter(|it| it.state != EndpointState::Ready || !it.degraded.is_empty())
 }
 
 /// Warns about each endpoint that has a conflict.

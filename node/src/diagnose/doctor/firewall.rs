@@ -77,12 +77,10 @@ pub(crate) struct RequiredPort {
 }
 
 impl BlockedPort {
-    pub(crate) fn finding(&self, purpose: &str, is_fault: bool) -> Finding {
+    pub(super) fn finding(&self, purpose: &str, is_fault: bool) -> Finding {
         let what = format!("{} blocks {}, which {purpose}", self.dropper.name(), self.opening);
-        Finding {
-            is_fault,
-            ..fault_with_fix(what, self.dropper.open_port(self.opening, self.is_inside))
-        }
+        let command = self.dropper.open_port(self.opening, self.is_inside);
+        Finding { is_fault, ..fault_with_fix(what, command) }
     }
 }
 
@@ -251,40 +249,27 @@ fn forwarding_findings(forwarding: &Forwarding) -> Vec<Finding> {
     }
     let finding = |(name, (dropper, traffic)): (String, (&Dropper, BTreeSet<Traffic>))| {
         let command = dropper.open_forwarding(&forwarding.links);
-        if traffic.contains(&Traffic::Routed) {
-            return fault_with_fix(
-                format!("{name} blocks traffic from containers on routed networks"),
-                command,
-            );
-        }
-        if traffic.contains(&Traffic::Egress) {
-            let ports = if traffic.contains(&Traffic::Published) {
-                " and connections to published ports"
-            } else {
-                ""
-            };
-            return fault_with_fix(
-                format!("{name} blocks outbound traffic from containers{ports}"),
-                command,
-            );
-        }
-        if let (Tool::Firewalld { .. }, Hook::Forward) = (&dropper.tool, &dropper.hook) {
+        let blocked = if traffic.contains(&Traffic::Routed) {
+            "traffic from containers on routed networks"
+        } else if traffic.contains(&Traffic::Egress) && traffic.contains(&Traffic::Published) {
+            "outbound traffic from containers and connections to published ports"
+        } else if traffic.contains(&Traffic::Egress) {
+            "outbound traffic from containers"
+        } else if let (Tool::Firewalld { .. }, Hook::Forward) = (&dropper.tool, &dropper.hook) {
             let what = "firewalld blocks connections to published ports. To allow them, set StrictForwardPorts=no in \
                  /etc/firewalld/firewalld.conf and restart firewalld";
             return warning(Cause::Firewall, what);
-        }
-        if !forwarding.has_bridges {
-            return fault_with_fix(
-                format!("{name} blocks connections to published ports"),
-                command,
+        } else if forwarding.has_bridges {
+            // The administrator has allowed the other traffic, and may have restricted these ports to certain
+            // clients.
+            let what = format!(
+                "{name} blocks connections to published ports, except from any clients that you have explicitly allowed"
             );
-        }
-        // The administrator has allowed the other traffic, and may have restricted these ports to certain
-        // clients.
-        let what = format!(
-            "{name} blocks connections to published ports, except from any clients that you have explicitly allowed"
-        );
-        Finding { is_fault: false, is_safe: false, ..fault_with_fix(what, command) }
+            return note_with_fix(what, command);
+        } else {
+            "connections to published ports"
+        };
+        fault_with_fix(format!("{name} blocks {blocked}"), command)
     };
     let of_ipv6 =
         forwarding.blocked.iter().find(|it| it.is_ipv6_only).map(|Blocked { dropper, .. }| {
@@ -292,13 +277,14 @@ fn forwarding_findings(forwarding: &Forwarding) -> Vec<Finding> {
                 "{} blocks IPv6 traffic between containers and external networks (IPv4 is not affected)",
                 dropper.name()
             );
-            Finding {
-                is_fault: false,
-                is_safe: false,
-                ..fault_with_fix(what, dropper.open_forwarding(&forwarding.links))
-            }
+            note_with_fix(what, dropper.open_forwarding(&forwarding.links))
         });
     droppers.into_iter().map(finding).chain(of_ipv6).collect()
+}
+
+/// Builds a note about a restriction that may be intended, so `doctor --fix` doesn't run `command`.
+fn note_with_fix(what: String, command: Option<String>) -> Finding {
+    Finding { command, place: Some(Place::Here), ..warning(Cause::Firewall, what) }
 }
 
 /// Tests outbound traffic through Docker's gateway bridge. Blocks the thread.

@@ -14,7 +14,7 @@ use netnode_plan::{
 };
 use tokio::task::spawn_blocking;
 
-use super::{Inputs, fault, network_fault, warning};
+use super::{Inputs, fault, network_fault, warning, with_command};
 use crate::{diagnose::Context, runtime::fallbacks};
 
 /// The warning threshold for free space in the state directory. A single network may need this much.
@@ -82,10 +82,9 @@ fn conntrack_finding(count: u64, max: u64) -> Option<Finding> {
         "the connection tracking table is {state} ({count} of {max} entries), so this host {effect} new connections \
          from containers and other hosts"
     );
-    let command = Some(format!("sysctl -w net.netfilter.nf_conntrack_max={}", max * 2));
-    let finding =
-        Finding { is_fault, command, place: Some(Place::Here), ..fault(Cause::Conntrack, what) };
-    (percent >= nearly).then_some(finding)
+    let command = format!("sysctl -w net.netfilter.nf_conntrack_max={}", max * 2);
+    let finding = Finding { is_fault, ..fault(Cause::Conntrack, what) };
+    (percent >= nearly).then(|| with_command(finding, Place::Here, command))
 }
 
 /// Reports an unwritable state directory, for example after the kernel has remounted a failing disk
@@ -159,12 +158,8 @@ fn shadowed_routes(nets: &HostNets, record: &NetworkRecord, has_host: bool) -> V
                  left over from another pod network, delete it",
                 record.name
             );
-            let command = Some(format!("ip route delete {route}"));
-            return Some(Finding {
-                command,
-                place: Some(Place::Here),
-                ..network_fault(Cause::Routes, &record.name, what)
-            });
+            let finding = network_fault(Cause::Routes, &record.name, what);
+            return Some(with_command(finding, Place::Here, format!("ip route delete {route}")));
         }
         let with = lan.or_else(|| route.map(|route| format!("a route on this host ({route})")))?;
         let what = format!(

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use netdb::{MemberInfo, MemberState, Stopped, may_name};
 use netnode_api::doctor::{Cause, Finding, Place};
 
-use super::{Inputs, fault};
+use super::{Inputs, fault, with_command};
 use crate::{
     cluster::members::{host_label, short_list},
     diagnose::duplicates,
@@ -40,8 +40,7 @@ fn check_clock(offset_us: i64, others: usize) -> Option<Finding> {
             (format!("this host's clock is {off} {direction} the rest of the cluster"), Place::Here)
         }
     };
-    let command = Some("timedatectl set-ntp true".to_owned());
-    let finding = Finding { command, place: Some(place), ..fault(Cause::Clock, what) };
+    let finding = with_command(fault(Cause::Clock, what), place, "timedatectl set-ntp true");
     (offset_us.unsigned_abs() > MAX_CLOCK_OFFSET_US).then_some(finding)
 }
 
@@ -85,9 +84,9 @@ pub(super) async fn duplicate_identities(inputs: &Inputs<'_>) -> Result<Vec<Find
                 "the hosts at {before} and {at} are both named {name}. Rename {which}, which joined later, by \
                  setting `name = \"NEW-NAME\"` in {DEFAULT_CONFIG}"
             );
-            let place = Some(if id == db.id() { Place::Here } else { Place::There });
-            let command = Some(format!("systemctl restart {UNIT}"));
-            findings.push(Finding { command, place, ..fault(Cause::Copy, what) });
+            let place = if id == db.id() { Place::Here } else { Place::There };
+            let restart = format!("systemctl restart {UNIT}");
+            findings.push(with_command(fault(Cause::Copy, what), place, restart));
         }
     }
     Ok(findings)

@@ -33,7 +33,7 @@ mod wireguard;
 use std::{collections::BTreeSet, fmt::Display, time::Duration};
 
 use netdb::{MemberInfo, MemberState, Stopped};
-use netnode_api::doctor::{Cause, Diagnosis, Finding};
+use netnode_api::doctor::{Cause, Diagnosis, Finding, Place};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
@@ -144,6 +144,11 @@ pub(crate) fn fault(cause: Cause, what: impl Into<String>) -> Finding {
 /// Builds a fault that affects the network with this name.
 fn network_fault(cause: Cause, network: impl Display, what: String) -> Finding {
     Finding { network: Some(network.to_string()), ..fault(cause, what) }
+}
+
+/// Adds the command that helps, and the hosts on which to run it.
+fn with_command(finding: Finding, place: Place, command: impl Into<String>) -> Finding {
+    Finding { command: Some(command.into()), place: Some(place), ..finding }
 }
 
 fn warning(cause: Cause, what: impl Into<String>) -> Finding {

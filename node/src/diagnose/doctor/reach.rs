@@ -14,7 +14,7 @@ use tokio::time::sleep;
 use super::{
     Inputs, back, fault, refused,
     remote::{self, BlockedTransport, HostDiagnosis},
-    warning,
+    warning, with_command,
 };
 use crate::{
     cluster::{
@@ -126,7 +126,7 @@ fn finding_from_advice(Advice { cause, what, remedy }: &Advice) -> Finding {
     };
     // Opening the port is safe, because netnode checks the sender and purpose of incoming packets itself.
     let is_safe = cause == Cause::Firewall && place == Place::Here;
-    Finding { command: Some(command.clone()), place: Some(place), is_safe, ..fault(cause, what) }
+    Finding { is_safe, ..with_command(fault(cause, what), place, command) }
 }
 
 /// Connects to the other members over TCP, and compares the results with their gossip state.

@@ -18,7 +18,7 @@ use netnode_plan::{
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
-use super::{fault, firewall, host, warning};
+use super::{fault, firewall, host, warning, with_command};
 use crate::{
     cluster::{
         compat::text::without_remedy,
@@ -168,8 +168,7 @@ pub(super) fn findings(
         let what = format!(
             "the connection tracking table is full on {hosts}, so new connections are dropped"
         );
-        let (command, place) = (Some("netdbctl doctor".to_owned()), Some(Place::There));
-        Finding { command, place, ..fault(Cause::Conntrack, what) }
+        with_command(fault(Cause::Conntrack, what), Place::There, "netdbctl doctor")
     });
     let filters = filters.into_iter().map(|((opening, firewall, is_guess, command), hosts)| {
         let hosts = short_list(hosts.into_iter());
@@ -178,11 +177,7 @@ pub(super) fn findings(
         } else {
             format!("{firewall} on {hosts} blocks {opening}")
         };
-        Finding {
-            command: Some(command),
-            place: Some(Place::There),
-            ..fault(Cause::Firewall, what)
-        }
+        with_command(fault(Cause::Firewall, what), Place::There, command)
     });
     let broken = broken.into_iter().take(MAX_LISTED).map(|(why, hosts)| {
         let hosts = short_list(hosts.into_iter());

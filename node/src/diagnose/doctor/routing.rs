@@ -8,7 +8,7 @@ use netnode_plan::{
 };
 use tokio::task::spawn_blocking;
 
-use super::warning;
+use super::{warning, with_command};
 use crate::{cluster::members::short_list, endpoints::Endpoints};
 
 /// Returns the findings for the latest plan.
@@ -76,8 +76,8 @@ fn strict_rp_filter_warnings(fit: &Fit) -> Vec<Finding> {
             "interface {link} uses source-based routing with strict rp_filter, so connections to published ports are \
              dropped if the main routing table reaches the client through a different interface"
         );
-        let command = Some(format!("sysctl -w net/ipv4/conf/{link}/src_valid_mark=1"));
-        Finding { command, place: Some(Place::Here), ..warning(Cause::Routes, what) }
+        let command = format!("sysctl -w net/ipv4/conf/{link}/src_valid_mark=1");
+        with_command(warning(Cause::Routes, what), Place::Here, command)
     });
     findings.collect()
 }
