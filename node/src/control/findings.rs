@@ -2,16 +2,12 @@
 
 use std::sync::Arc;
 
-use axum::{
-    Json,
-    body::Bytes,
-    extract::{State, rejection::BytesRejection},
-};
+use axum::{Json, extract::State};
 use netnode_api::doctor::{Diagnosis, Finding, PluginWarnings};
 
 use super::{
     Control,
-    problem::{ApiError, body},
+    problem::{ApiError, JsonBody},
 };
 use crate::diagnose::doctor;
 
@@ -29,7 +25,7 @@ pub(super) async fn list(
 
 pub(super) async fn set_plugin_warnings(
     State(control): State<Arc<Control>>,
-    asked: Result<Bytes, BytesRejection>,
-) -> Result<Json<PluginWarnings>, ApiError> {
-    Ok(Json(control.diagnose.plugin_warnings.set(&body(asked)?)))
+    JsonBody(warnings): JsonBody<PluginWarnings>,
+) -> Json<PluginWarnings> {
+    Json(control.diagnose.plugin_warnings.set(&warnings))
 }

@@ -17,7 +17,7 @@ use netnode_api::{
 use netnode_plan::{
     records::{Driver, INGRESS, NetworkId},
     tables::{
-        catalog::{Catalog, Claim, FindError, Listed},
+        catalog::{Catalog, FindError, Listed},
         external,
         own_networks::LocalError,
         request::NetworkRequest,

@@ -2,25 +2,21 @@
 
 use std::sync::Arc;
 
-use axum::{
-    Json,
-    body::Bytes,
-    extract::{State, rejection::BytesRejection},
-};
+use axum::{Json, extract::State};
 use futures_util::FutureExt;
-use netnode_api::why::Explanation;
+use netnode_api::why::{Explanation, WhyRequest};
 
 use super::{
     Control,
-    problem::{ApiError, body},
+    problem::{ApiError, JsonBody},
 };
 use crate::diagnose::why::{self, WhyError};
 
 pub(super) async fn explain(
     State(control): State<Arc<Control>>,
-    bytes: Result<Bytes, BytesRejection>,
+    JsonBody(request): JsonBody<WhyRequest>,
 ) -> Result<Json<Explanation>, ApiError> {
-    match why::explain(&control.diagnose, &body(bytes)?, control.all_endpoints()).await {
+    match why::explain(&control.diagnose, &request, control.all_endpoints()).await {
         Ok(explanation) => Ok(Json(explanation)),
         Err(WhyError::Request(problem)) => Err(problem.into()),
         Err(WhyError::Stopped(stopped)) => Err(stopped.into()),

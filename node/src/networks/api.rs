@@ -1,9 +1,12 @@
 //! Converts networks to their API type, which the Docker plugin also uses.
 
-use netnode_api::networks::{Network, NetworkConflict, Subnet};
+use netnode_api::networks::{Network, NetworkConflict, Resource, Subnet};
 use netnode_plan::{
     records::{NetworkId, NetworkRecord, Subnet as SubnetRecord},
-    tables::{catalog::Listed, external},
+    tables::{
+        catalog::{Claim, Listed},
+        external,
+    },
 };
 
 pub(crate) fn network(id: NetworkId, listed: &Listed) -> Network {

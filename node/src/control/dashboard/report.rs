@@ -19,6 +19,7 @@ use crate::{
     control::{Control, endpoints, find, traffic::FlowReportItem, wireguard},
     diagnose::doctor::{self, ReportedFinding},
     observe::journal::JournalEntry,
+    runtime::tasks,
 };
 
 /// A request triggers a new diagnosis if the cached findings are older than this.
@@ -167,7 +168,7 @@ impl Control {
         let mut state = self.cached_diagnosis();
         let age = state.latest.as_ref().map_or(Duration::MAX, |(at, _)| at.elapsed());
         if age > REFRESH_AFTER && !std::mem::replace(&mut state.is_running, true) {
-            tokio::spawn(self.clone().refresh_diagnosis());
+            tasks::job("the dashboard's diagnosis", self.clone().refresh_diagnosis());
         }
         state.latest.as_ref().filter(|_| age < DISCARD_AFTER).map(|(_, findings)| findings.clone())
     }

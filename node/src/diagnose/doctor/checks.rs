@@ -29,6 +29,7 @@ use crate::diagnose::Context;
 
 /// All checks. The selected checks run concurrently, and their findings are returned in the order of the rows.
 const CHECKS: &[Check] = &[
+    Check(Passive, Containers, |_| now(host::failed_tasks())),
     Check(Passive, Host, |it| later(firewall::examine(it))),
     Check(Passive, Host, |it| later(cut_off::examine_unless_blocked(it))),
     Check(Passive, StatusOnly, |it| later(cut_off::examine(it))),

@@ -15,7 +15,10 @@ use netnode_plan::{
 use tokio::task::spawn_blocking;
 
 use super::{Inputs, fault, network_fault, warning, with_command};
-use crate::{diagnose::Context, runtime::fallbacks};
+use crate::{
+    diagnose::Context,
+    runtime::{fallbacks, tasks, watchdog},
+};
 
 /// The warning threshold for free space in the state directory. A single network may need this much.
 const MIN_FREE_BYTES: u64 = 256 << 20;
@@ -60,6 +63,11 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Vec<Finding> {
 pub(super) fn check_storage(info: &Info) -> Option<Finding> {
     let StorageState::Failing { error, unsaved, .. } = &info.storage else { return None };
     Some(fault(Cause::Disk, format!("failed to save {unsaved} change(s) to disk: {error}")))
+}
+
+/// Reports the daemon's tasks that are stalled or have recently panicked.
+pub(super) fn failed_tasks() -> impl Iterator<Item = Finding> {
+    watchdog::stall().into_iter().chain(tasks::recent_panics()).map(|what| fault(Cause::Down, what))
 }
 
 /// Warns about the failed operations that the daemon carries on without.

@@ -9,7 +9,7 @@ use std::{
 
 use netnode_api::doctor::{Cause, Finding, PluginWarnings};
 
-use super::{problem::JsonBody, warning};
+use super::warning;
 
 /// Maximum number of sources whose warnings are kept. At the limit, the oldest source is evicted.
 const MAX_SOURCES: usize = 16;

@@ -13,7 +13,10 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use crate::cluster::rpc::{self, Reply};
+use crate::{
+    cluster::rpc::{self, Reply},
+    runtime::tasks,
+};
 
 const TOPIC: &str = "why";
 /// How long a poll is held open while the result is not ready. The requester times out after two seconds.
@@ -107,7 +110,7 @@ where
             let Ok(permit) = Arc::clone(&running).try_acquire_owned() else { return Reply::Ignore };
             let ((done, result), work) = (watch::channel(Vec::new()), answer(key.0, query));
             jobs.insert(key, (Instant::now(), result));
-            tokio::spawn(async move {
+            tasks::job("a `why` request from another host", async move {
                 let bytes =
                     serde_json::to_vec(&work.await).ok().filter(|it| it.len() <= MAX_REQUEST);
                 done.send_replace(bytes.unwrap_or_else(|| b"null".into()));
