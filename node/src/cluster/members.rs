@@ -42,16 +42,10 @@ pub(crate) fn host_list(names: impl ExactSizeIterator<Item = String>) -> String 
 pub(crate) fn short_list(names: impl ExactSizeIterator<Item = String>) -> String {
     const MAX_LISTED: usize = 3;
     let more = names.len().saturating_sub(MAX_LISTED);
-    let names: Vec<String> = names.take(MAX_LISTED).collect();
-    let hosts: Option<Vec<String>> =
-        names.iter().map(|name| name.strip_prefix("host ").map(str::to_owned)).collect();
-    let (prefix, mut shown) = match hosts {
-        Some(hosts) if hosts.len() > 1 => ("hosts ", hosts),
-        _ => ("", names),
-    };
+    let mut shown: Vec<String> = names.take(MAX_LISTED).collect();
     shown.extend((more > 0).then(|| format!("{more} more")));
     let last = shown.pop().unwrap_or_default();
-    if shown.is_empty() { last } else { format!("{prefix}{} and {last}", shown.join(", ")) }
+    if shown.is_empty() { last } else { format!("{} and {last}", shown.join(", ")) }
 }
 
 #[cfg(test)]
@@ -62,8 +56,8 @@ mod tests {
     fn lists_read_as_english() {
         let list = |names: &[&str]| short_list(names.iter().map(ToString::to_string));
         assert_eq!(list(&[]), "");
-        assert_eq!(list(&["host a"]), "host a");
-        assert_eq!(list(&["host a", "host c"]), "hosts a and c");
+        assert_eq!(list(&["a"]), "a");
+        assert_eq!(list(&["a", "c"]), "a and c");
         assert_eq!(list(&["a", "b", "c", "d", "e"]), "a, b, c and 2 more");
         let hosts = |names: &[&str]| host_list(names.iter().map(ToString::to_string));
         assert_eq!(hosts(&["a"]), "host a");

@@ -21,6 +21,11 @@ pub(crate) fn without_remedy(text: &str) -> &str {
     text.split_once("; ").map_or(text, |(cause, _)| cause)
 }
 
+/// Strips the command that older releases embed in the text of a firewall finding.
+pub(crate) fn without_command(text: &str) -> &str {
+    text.split_once("; to let it pass: ").map_or(text, |(cause, _)| cause)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use netnode_api::doctor::{Cause, FIX, Place};
 use serde::Serialize;
 
-use crate::diagnose::doctor::ReportedFinding;
+use crate::{cluster::compat::text::without_command, diagnose::doctor::ReportedFinding};
 
 /// Maximum number of lines or commands per problem, and of characters per line.
 const MAX_LINES: usize = 3;
@@ -178,7 +178,7 @@ fn build_problem(own: &str, (cause, is_fault): (Cause, bool), reports: Reports<'
 
 /// Strips the commands that older releases embed in a finding, and truncates it at a word boundary.
 fn truncate_text(what: &str) -> String {
-    let what = what.split("; to let it pass: ").next().unwrap_or(what);
+    let what = without_command(what);
     let Some((end, _)) = what.char_indices().nth(MAX_TEXT) else { return what.to_owned() };
     let start = what.get(..end).unwrap_or_default();
     format!("{} …", start.rsplit_once(' ').map_or(start, |(words, _)| words))

@@ -8,7 +8,7 @@ use tokio::sync::Semaphore;
 use super::{ReportedFinding, reach::blocked_port};
 use crate::{
     cluster::{
-        members::{host_label, short_list},
+        members::{host_list, host_name},
         rpc::{self, Reply},
     },
     diagnose::probe::{connect_back_address, is_port_open},
@@ -67,11 +67,11 @@ pub(super) async fn test_inbound(db: &NetDb, members: &[MemberInfo]) -> Option<S
         // Older releases do not serve this topic.
         match db.ask(info.member.id, TOPIC, Vec::new()).await.as_deref() {
             Ok([1]) => return None,
-            Ok([0]) => failed.push(host_label(info)),
+            Ok([0]) => failed.push(host_name(info)),
             _ => {}
         }
     }
     let port = db.info().await.ok()?.node.member.addr.port();
-    let hosts = short_list(failed.iter().cloned());
+    let hosts = host_list(failed.iter().cloned());
     (!failed.is_empty()).then(|| format!("{hosts} cannot connect to this host on TCP port {port}"))
 }

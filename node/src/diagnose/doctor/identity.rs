@@ -7,7 +7,7 @@ use netnode_api::doctor::{Cause, Finding, Place};
 
 use super::{Inputs, fault, with_command};
 use crate::{
-    cluster::members::{host_label, short_list},
+    cluster::members::{host_label, host_list, host_name},
     diagnose::duplicates,
     runtime::systemd::UNIT,
     settings::DEFAULT_CONFIG,
@@ -99,10 +99,10 @@ pub(super) fn unusable_addresses(inputs: &Inputs<'_>) -> Option<Finding> {
         let addr = info.member.addr;
         info.state != MemberState::Left && addr.port() != 0 && !may_name(own.ip(), addr.ip())
     };
-    let named = |info: &MemberInfo| format!("{} ({})", host_label(info), info.member.addr.ip());
+    let named = |info: &MemberInfo| format!("{} ({})", host_name(info), info.member.addr.ip());
     let hosts: Vec<String> = members.iter().filter(is_unusable).map(named).collect();
     (!hosts.is_empty()).then(|| {
-        let hosts = short_list(hosts.into_iter());
+        let hosts = host_list(hosts.into_iter());
         let what = format!(
             "cannot use the address advertised by {hosts}: loopback, link-local and cloud metadata addresses do not \
              work between hosts. On each affected host, set `advertise` to an address that all hosts can reach"

@@ -4,7 +4,7 @@ use netdb::{EvictionsInfo, NodeId, Stopped};
 use netnode_api::doctor::{Cause, Finding};
 
 use super::{Inputs, fault, warning};
-use crate::cluster::members::{host_id_label, host_label, short_list};
+use crate::cluster::members::{host_list, host_name_in};
 
 /// The message for conflicting evictions from two partitions, during which no join token is available.
 pub(crate) const SPLIT_EVICTIONS_MESSAGE: &str = "different hosts were evicted on the two sides of a network \
@@ -14,9 +14,7 @@ pub(crate) const SPLIT_EVICTIONS_MESSAGE: &str = "different hosts were evicted o
 pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped> {
     let (db, members) = (&inputs.context.db, &inputs.members);
     let hosts = |nodes: Vec<NodeId>| {
-        let info = |node| members.iter().find(|info| info.member.id == node);
-        let name = |node: &NodeId| info(*node).map_or_else(|| host_id_label(*node), host_label);
-        (!nodes.is_empty()).then(|| short_list(nodes.iter().map(name)))
+        (!nodes.is_empty()).then(|| host_list(nodes.iter().map(|it| host_name_in(members, *it))))
     };
     let mut faults = Vec::new();
     if let Some(hosts) = hosts(db.stragglers().await?) {

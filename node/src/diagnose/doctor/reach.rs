@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     cluster::{
-        members::{host_label, short_list},
+        members::{host_list, host_name},
         rpc,
     },
     diagnose::{Context, probe::is_port_open},
@@ -269,7 +269,7 @@ fn reclaim_advice(hosts: &[&MemberInfo]) -> Option<String> {
 }
 
 fn host_list(found: &[&MemberInfo]) -> String {
-    short_list(found.iter().map(|info| host_label(info)))
+    host_list(found.iter().map(|info| host_name(info)))
 }
 
 /// Returns the members in `others` that accept TCP connections.

@@ -8,7 +8,7 @@ use netnode_api::doctor::Cause;
 use tokio::time::sleep;
 
 use super::reach::PING_TOPIC;
-use crate::cluster::members::{host_label, short_list};
+use crate::cluster::members::{host_list, host_name};
 
 /// If this host is isolated, names the members that rejected the probes of [`watch`].
 pub(crate) async fn refused_by(
@@ -29,8 +29,8 @@ pub(super) async fn rejecting_hosts<'a>(
 ) -> Result<Option<String>, Stopped> {
     let refused_by = db.refused_by().await?;
     let refusing = members.filter(|info| refused_by.contains(&info.member.id));
-    let refusing: Vec<String> = refusing.map(host_label).collect();
-    Ok((!refusing.is_empty()).then(|| short_list(refusing.into_iter())))
+    let refusing: Vec<String> = refusing.map(host_name).collect();
+    Ok((!refusing.is_empty()).then(|| host_list(refusing.into_iter())))
 }
 
 /// Builds the message for a host that `hosts` reject.

@@ -22,7 +22,7 @@ use super::{fault, firewall, host, warning, with_command};
 use crate::{
     cluster::{
         compat::text::without_remedy,
-        members::{host_label, short_list},
+        members::{host_list, host_name},
         rpc::{self, Reply},
     },
     endpoints::Endpoints,
@@ -154,24 +154,24 @@ pub(super) fn findings(
                 filters
                     .entry((opening.to_string(), barrier.name(), facts.is_guess, command))
                     .or_default()
-                    .push(host_label(info));
+                    .push(host_name(info));
             }
         }
-        full.extend(facts.conntrack_is_full.then(|| host_label(info)));
+        full.extend(facts.conntrack_is_full.then(|| host_name(info)));
         let shared = facts.broken.iter().find(|(network, _)| endpoints.is_used(*network));
         if let Some((_, why)) = shared {
-            broken.entry(truncate(without_remedy(why))).or_default().push(host_label(info));
+            broken.entry(truncate(without_remedy(why))).or_default().push(host_name(info));
         }
     }
     let full = (!full.is_empty()).then(|| {
-        let hosts = short_list(full.into_iter());
+        let hosts = host_list(full.into_iter());
         let what = format!(
             "the connection tracking table is full on {hosts}, so new connections are dropped"
         );
         with_command(fault(Cause::Conntrack, what), Place::There, "netdbctl doctor")
     });
     let filters = filters.into_iter().map(|((opening, firewall, is_guess, command), hosts)| {
-        let hosts = short_list(hosts.into_iter());
+        let hosts = host_list(hosts.into_iter());
         let what = if is_guess {
             format!("either {firewall} on {hosts} or a firewall between the hosts blocks {opening}")
         } else {
@@ -180,7 +180,7 @@ pub(super) fn findings(
         with_command(fault(Cause::Firewall, what), Place::There, command)
     });
     let broken = broken.into_iter().take(MAX_LISTED).map(|(why, hosts)| {
-        let hosts = short_list(hosts.into_iter());
+        let hosts = host_list(hosts.into_iter());
         warning(
             Cause::Endpoint,
             format!("some endpoints on {hosts} are not working ({why}). For details, run `netdbctl doctor` on {hosts}"),

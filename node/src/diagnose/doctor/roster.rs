@@ -6,7 +6,7 @@ use netnode_api::doctor::{Cause, Finding};
 use netnode_plan::numbers::{ring::Ring, spaces::SpaceId};
 
 use super::{Inputs, fault, warning};
-use crate::cluster::members::{host_label, short_list};
+use crate::cluster::members::{host_list, host_name};
 
 const HOUR_US: u64 = 3_600_000_000;
 
@@ -15,11 +15,11 @@ const HOUR_US: u64 = 3_600_000_000;
 pub(super) async fn check_minority(inputs: &Inputs<'_>) -> Result<Option<Finding>, Stopped> {
     let (db, ipam) = (&inputs.context.db, inputs.context.networks.ipam());
     let failed = inputs.members.iter().filter(|info| info.state == MemberState::Failed);
-    let failed: Vec<String> = failed.map(host_label).collect();
+    let failed: Vec<String> = failed.map(host_name).collect();
     if failed.is_empty() {
         return Ok(None);
     }
-    let failed = short_list(failed.into_iter());
+    let failed = host_list(failed.into_iter());
     let help =
         "If the unreachable hosts are permanently down, run `netdbctl ipam reclaim --failed`";
     let what = if !ipam.is_trusted() {

@@ -23,7 +23,7 @@ use super::{
     reach, warning,
 };
 use crate::{
-    cluster::members::{host_label, short_list},
+    cluster::members::{host_label, host_list, host_name},
     wireguard::{LinkStatus, WireGuard},
 };
 
@@ -50,7 +50,7 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped
     let (shown, mut findings) = (wireguard.status(), Vec::new());
     let waits_for = wireguard.waits_for().await?;
     if !waits_for.is_empty() {
-        let hosts = short_list(waits_for.iter().map(host_label));
+        let hosts = host_list(waits_for.iter().map(host_name));
         let what = format!(
             "the switch to or from WireGuard is waiting for {hosts}. Run `netdbctl wireguard status` on each \
              affected host to check its interface and its paths to other hosts"
@@ -73,11 +73,11 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped
         let reason =
             reason.or_else(|| self::reason(&shown, (*way, &other), (info.state, answers), members));
         if let Some(reason) = reason {
-            reasons.entry(reason).or_default().push(host_label(info));
+            reasons.entry(reason).or_default().push(host_name(info));
         }
     }
     findings.extend(reasons.into_iter().map(|((is_fault, reason), hosts)| {
-        let what = format!("{}: {reason}", short_list(hosts.into_iter()));
+        let what = format!("{}: {reason}", host_list(hosts.into_iter()));
         Finding { is_fault, ..fault(Cause::WireGuard, what) }
     }));
     Ok(findings)

@@ -21,7 +21,7 @@ use super::{
     source::Source,
 };
 use crate::{
-    cluster::members::short_list,
+    cluster::members::{host_list, host_name, short_list},
     diagnose::{doctor::resolvers::ADVICE, probe},
 };
 
@@ -317,8 +317,8 @@ async fn explain_unknown_name(cluster: &Cluster, source: &Source, name: &str) ->
         "unknown-name",
         format!("no container or service named {name} was found on {}", source.networks),
     );
-    let down = cluster.members.iter().map(|it| it.member.id).filter(|node| cluster.is_down(*node));
-    let down: Vec<String> = down.map(|node| cluster.host(node)).collect();
+    let down = cluster.members.iter().filter(|it| cluster.is_down(it.member.id));
+    let down: Vec<String> = down.map(host_name).collect();
     if cluster.find_host(name).is_some() {
         return step.with_advice(format!(
             "{name} is a host. Use its address, or the name of a container."
@@ -326,7 +326,7 @@ async fn explain_unknown_name(cluster: &Cluster, source: &Source, name: &str) ->
     }
     let similar = missing::most_similar(name, known).map(|it| format!("Did you mean {it}?"));
     let down = (!down.is_empty()).then(|| {
-        format!("The container may be on a host that is down: {}.", short_list(down.into_iter()))
+        format!("The container may be on a host that is down: {}.", host_list(down.into_iter()))
     });
     let hints: Vec<String> = down.into_iter().chain(similar).collect();
     if hints.is_empty() {
