@@ -113,7 +113,7 @@ impl Load {
     }
 
     /// Like [`Load::start`], with a custom request interval and timeout.
-    pub fn every(pause: Duration, patience: Duration, from: &Path, to: SocketAddr) -> Self {
+    pub fn every(pause: Duration, timeout: Duration, from: &Path, to: SocketAddr) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let (from, stopped) = (from.to_owned(), Arc::clone(&stop));
         let client = thread::spawn(move || {
@@ -121,7 +121,7 @@ impl Load {
                 let mut all = Vec::new();
                 while !stopped.load(Ordering::Relaxed) {
                     let at = Instant::now();
-                    let answer = ask(to, patience).map_err(|error| error.to_string());
+                    let answer = ask(to, timeout).map_err(|error| error.to_string());
                     all.push(Asked { at, answer });
                     thread::sleep(pause);
                 }
@@ -139,9 +139,9 @@ impl Load {
 }
 
 /// Sends one request; returns the name of the server.
-fn ask(to: SocketAddr, patience: Duration) -> io::Result<String> {
-    let mut stream = TcpStream::connect_timeout(&to, patience)?;
-    stream.set_read_timeout(Some(patience))?;
+fn ask(to: SocketAddr, timeout: Duration) -> io::Result<String> {
+    let mut stream = TcpStream::connect_timeout(&to, timeout)?;
+    stream.set_read_timeout(Some(timeout))?;
     stream.write_all(
         format!("GET / HTTP/1.1\r\nHost: {to}\r\nConnection: close\r\n\r\n").as_bytes(),
     )?;

@@ -58,11 +58,11 @@ pub(super) async fn members(
     let members = control.db.members().await?;
     let routes = control.db.routes().await?;
     let route = |info: &MemberInfo| routes.get(&info.member.id).map(ToString::to_string);
-    let ways = control.wireguard.status();
-    let way = |info: &MemberInfo| super::wireguard::path_to(&ways, info.member.id, &members);
+    let status = control.wireguard.status();
+    let path = |info: &MemberInfo| super::wireguard::path_to(&status, info.member.id, &members);
     let shown = |info: &MemberInfo| Member {
         route: route(info),
-        way: way(info),
+        way: path(info),
         ..convert::member(info, this)
     };
     Ok(Json(members.iter().map(shown).collect()))

@@ -66,7 +66,7 @@ pub(super) fn path_to(
     node: NodeId,
     members: &[MemberInfo],
 ) -> Option<api::Way> {
-    Some(match shown.ways.get(&node)? {
+    Some(match shown.paths.get(&node)? {
         PeerPath::Direct(at) => api::Way::Direct { endpoint: at.map(|at| at.to_string()) },
         PeerPath::By(relay, _) => api::Way::Relayed { by: identify_host(*relay, members) },
         PeerPath::None => api::Way::None,

@@ -286,9 +286,10 @@ pub(crate) async fn join(
     writeln!(out, "joined cluster {} as host {}", joined.cluster, joined.node)?;
     out.flush()?;
     if let Some(off_us) = joined.clock_off {
-        let (seconds, way) = (off_us.unsigned_abs() / 1_000_000, clock_offset_direction(off_us));
+        let (seconds, direction) =
+            (off_us.unsigned_abs() / 1_000_000, clock_offset_direction(off_us));
         print_note(&format!(
-            "warning: this host's clock is {seconds} s {way} the rest of the cluster; run `timedatectl set-ntp true`."
+            "warning: this host's clock is {seconds} s {direction} the rest of the cluster; run `timedatectl set-ntp true`."
         ));
     }
     if joined.name_taken {

@@ -45,7 +45,7 @@ const MAX_PENDING_REQUESTS: usize = 64;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct TestTargets {
     /// The paths to other hosts.
-    pub(crate) ways: BTreeMap<Path, PathParams>,
+    pub(crate) paths_to_test: BTreeMap<Path, PathParams>,
     /// The overlays that this host is on. Peers may send test packets over any of them.
     pub(crate) networks: BTreeSet<NetworkId>,
     /// The traffic that firewalls must accept for plain and for encrypted overlays, in that order.
@@ -217,7 +217,7 @@ impl PathTester {
     /// networks.
     async fn open_sockets(&mut self) {
         let Some(sockets) = self.sockets.clone() else { return };
-        let TestTargets { mut ways, networks, tests, focus, .. } =
+        let TestTargets { mut paths_to_test, networks, tests, focus, .. } =
             self.targets.borrow_and_update().clone();
         self.open.retain(|network, _| networks.contains(network));
         let missing: Vec<NetworkId> =
@@ -249,12 +249,12 @@ impl PathTester {
         }
         OPEN.check(result);
         self.last_open_attempt = Instant::now();
-        ways.retain(|_, way| self.open.contains_key(&way.network));
-        self.paths.handle_paths(self.now(), &ways);
-        self.losses.handle_paths(&ways);
+        paths_to_test.retain(|_, params| self.open.contains_key(&params.network));
+        self.paths.handle_paths(self.now(), &paths_to_test);
+        self.losses.handle_paths(&paths_to_test);
         if std::mem::replace(&mut self.handled_tests, tests) != tests {
             self.paths.test_all(self.now());
-            let mut paths: Vec<Path> = ways.into_keys().collect();
+            let mut paths: Vec<Path> = paths_to_test.into_keys().collect();
             paths.sort_by_key(|path| !focus.contains(&path.node));
             self.measure_loss(paths);
         }
@@ -262,9 +262,9 @@ impl PathTester {
 
     fn measure_loss(&mut self, paths: impl IntoIterator<Item = Path>) {
         for path in paths {
-            let way = self.targets.borrow().ways.get(&path).copied();
-            if let Some(way) = way {
-                self.losses.measure(self.now(), path, &way, random());
+            let params = self.targets.borrow().paths_to_test.get(&path).copied();
+            if let Some(params) = params {
+                self.losses.measure(self.now(), path, &params, random());
             }
         }
     }
@@ -384,9 +384,9 @@ fn stop_offload(sockets: &PathSockets, network: NetworkId) {
 /// Collects diagnostics for the local end of a path. If inbound packets are missing, looks for a firewall
 /// that drops them.
 async fn diagnose_local_end(targets: TestTargets, path: Path, is_missing: bool) -> End {
-    let TestTargets { openings: [plain, sealed], ways, source, .. } = targets;
+    let TestTargets { openings: [plain, sealed], paths_to_test, source, .. } = targets;
     let openings = if path.encrypted { sealed } else { plain };
-    let sender = ways.get(&path).map(|way| way.tunnel).filter(|_| is_missing);
+    let sender = paths_to_test.get(&path).map(|params| params.tunnel).filter(|_| is_missing);
     let look = move || {
         let sender = Senders::Members(sender.and_then(peer_at).into_iter().collect());
         let closed = firewall::closed(&sender, &openings, Freshness::Recent).unwrap_or_default();

@@ -22,13 +22,13 @@ mod host;
 pub(crate) mod joining;
 mod link;
 mod names;
+mod paths;
 mod probes;
 mod publish;
 mod rows;
 mod stages;
 mod store;
 mod switch;
-mod ways;
 
 use std::{
     net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket},
@@ -42,11 +42,11 @@ use tokio::sync::watch;
 
 pub(crate) use host::{Host, is_udp_port_free};
 pub(crate) use link::remove as remove_link;
+pub(crate) use paths::LinkStatus;
 use rows::ClusterView;
 pub(crate) use store::{FILE, StoredState};
 use store::{PeerName, Store, UnderlayInfo};
 pub(crate) use switch::SwitchError;
-pub(crate) use ways::LinkStatus;
 
 use crate::{
     Failure,
@@ -130,8 +130,8 @@ impl WireGuard {
             stored.outside.record_dialled(&own.local);
         }
         let (outside, seen) = watch::channel(stored.outside);
-        let inputs = ways::Inputs { view: view.clone(), wanted, named: resolved, outside: seen };
-        let status = ways::start(&host, &keys, &stored, inputs).await;
+        let inputs = paths::Inputs { view: view.clone(), wanted, named: resolved, outside: seen };
+        let status = paths::start(&host, &keys, &stored, inputs).await;
         let (advertise, further) = watch::channel(Vec::new());
         let (copied, is_copied) = watch::channel(false);
         let names = watch::Sender::new(stored.names.clone());

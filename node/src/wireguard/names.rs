@@ -79,7 +79,7 @@ pub(super) async fn run(mut wireguard: WireGuard, sender: watch::Sender<Resolved
 fn names(wireguard: &WireGuard, remembered: &[PeerName]) -> Vec<Name> {
     let (view, status) = (wireguard.view(), wireguard.status());
     let mut names = Vec::new();
-    for (node, way) in &status.ways {
+    for (node, path) in &status.paths {
         let Some(other) = view.directory.get(*node) else { continue };
         // A name that did not respond during the join, or whose node is gone, may refer to any public member.
         let may_refer_to_node =
@@ -94,7 +94,7 @@ fn names(wireguard: &WireGuard, remembered: &[PeerName]) -> Vec<Name> {
             node: *node,
             host: host.to_owned(),
             port: port.unwrap_or(other.port),
-            has_direct_path: matches!(way, PeerPath::Direct(_)),
+            has_direct_path: matches!(path, PeerPath::Direct(_)),
         }));
     }
     names

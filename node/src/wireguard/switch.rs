@@ -128,7 +128,7 @@ impl WireGuard {
         let status = self.status();
         // Before `Stage::On`, a host still has its original addresses.
         let needs = |info: &&MemberInfo| {
-            let is_relayed = matches!(status.ways.get(&info.member.id), Some(PeerPath::By(..)));
+            let is_relayed = matches!(status.paths.get(&info.member.id), Some(PeerPath::By(..)));
             let announced = self.announcement(info.member.id);
             announced.is_some_and(|host| {
                 host.stage == Stage::On && (is_relayed || !host.observed.is_empty())

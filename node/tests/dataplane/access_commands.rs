@@ -15,8 +15,8 @@ use crate::{
     daemon::{Daemon, addresses, until, until_known},
     doctor::netdbctl_with_errors,
     lab::{inside, links},
+    outbound::Site,
     talk::ask,
-    ways::Site,
 };
 
 /// Runs a command, asserts its exit code and parts of its output, and returns stdout followed by stderr.

@@ -15,8 +15,8 @@ use crate::{
     daemon::until,
     handed_over::take,
     lab::{by_hand, in_shell},
+    outbound::Site,
     talk::{Call, Flow, serve_as},
-    ways::Site,
 };
 
 const HOST: &str = "192.0.2.1:81";

@@ -12,8 +12,8 @@ use crate::{
     daemon::addresses,
     doctor::netdbctl,
     lab::{by_hand, inside},
+    outbound::Site,
     silence::queues::drain_backlogs,
-    ways::Site,
 };
 
 const HOST: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);

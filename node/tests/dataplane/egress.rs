@@ -11,9 +11,9 @@ use netnode_api::{
 use crate::{
     daemon::{Daemon, until},
     lab::by_hand,
+    outbound::Site,
     silence::is_refused,
     talk::{Call, ask},
-    ways::Site,
 };
 
 fn default_routes(sandbox: &Path) -> usize {

@@ -14,9 +14,9 @@ use crate::{
     daemon::{Daemon, addresses, until},
     doctor::{doctor, netdbctl, typed},
     lab::{by_hand, in_shell, inside},
+    outbound::Site,
     silence::is_blocked,
     talk::ask,
-    ways::Site,
 };
 
 const FORWARD: &str = "nft add table inet f && nft add chain inet f f '{ type filter hook forward priority 10; policy drop; }'";

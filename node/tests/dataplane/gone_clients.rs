@@ -6,7 +6,7 @@ use netnode_api::{endpoints::AttachEndpoint, ipam::SpaceUsage, paths};
 
 use crate::{
     daemon::{Daemon, until},
-    ways::Site,
+    outbound::Site,
 };
 
 /// Sends a request, and doesn't wait for the answer.

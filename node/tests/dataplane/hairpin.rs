@@ -9,9 +9,9 @@ use crate::{
     daemon::{serving, until},
     ingress::create,
     lab::{by_hand, inside},
+    outbound::Site,
     silence::is_silent,
     talk::{ask, ask_udp},
-    ways::Site,
 };
 
 /// The word after `key` in the output of a command.

@@ -15,9 +15,9 @@ use netnode_api::{
 use crate::{
     daemon::{serving, until},
     lab::inside,
+    outbound::Site,
     silence::is_refused,
     talk::{Call, Flow, ask, ask_udp, serve_as},
-    ways::Site,
 };
 
 fn port(published: u16, protocol: &str) -> PublishedPort {

@@ -18,9 +18,9 @@ use netnode_api::{
 use crate::{
     daemon::{serving, until, until_known},
     lab::{by_hand, in_shell, inside, links},
+    outbound::Site,
     silence::{Fate, Probe},
     talk::{Call, Flow, ask, ask_udp, serve_as},
-    ways::Site,
 };
 
 /// Hosts with a netnode; one more is outside of the cluster.

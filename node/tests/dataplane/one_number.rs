@@ -10,8 +10,8 @@ use netnode_api::{
 use crate::{
     daemon::{serving, until},
     lab::{by_hand, inside},
+    outbound::Site,
     talk::{Call, serve_as},
-    ways::Site,
 };
 
 /// Creates a service that forwards port 8080 of each address to a backend port.

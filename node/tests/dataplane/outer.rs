@@ -16,9 +16,9 @@ use crate::{
     daemon::{serving, until},
     ingress::{create, local},
     lab::{by_hand, inside},
+    outbound::Site,
     resolvers::has,
     talk::serve_as,
-    ways::Site,
 };
 
 const HOSTS: u8 = 3;

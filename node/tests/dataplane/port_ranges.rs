@@ -11,9 +11,9 @@ use netnode_api::{
 use crate::{
     daemon::{serving, until},
     lab::{by_hand, inside},
+    outbound::Site,
     silence::is_refused,
     talk::{Call, Flow, serve_as},
-    ways::Site,
 };
 
 const TCP: &str = "30000-39999:30000-39999";

@@ -6,9 +6,9 @@ use crate::{
     daemon::{Daemon, addresses, cluster, until},
     doctor::faults,
     lab::{Lab, by_hand, links},
+    outbound::Site,
     ping::answers,
     talk::ask,
-    ways::Site,
 };
 
 /// Triggers a full reconciliation without waiting for the periodic one.

@@ -10,9 +10,9 @@ use netnode_api::{endpoints::EndpointState, networks::CreateNetwork};
 use crate::{
     daemon::{addresses, until, until_known},
     lab::{by_hand, links},
+    outbound::Site,
     silence::{is_blocked, is_silent},
     talk::{Call, ask, ask_udp, serve_as},
-    ways::Site,
 };
 
 struct Pod {

@@ -10,9 +10,9 @@ use netnode_api::endpoints::{AttachEndpoint, Endpoint, EndpointState};
 use crate::{
     daemon::{Daemon, addresses, cluster, until_known},
     lab::{Lab, by_hand, inside, links},
+    outbound::Site,
     ping::answers,
     silence::is_silent,
-    ways::Site,
 };
 
 fn attached(daemon: &Daemon, network: &str, name: &str, path: &str) -> Endpoint {

@@ -9,7 +9,7 @@ use std::{
 use netdb_tests::skips;
 use socket2::{Domain, Protocol, Socket, Type};
 
-use crate::{lab::inside, ways::Site};
+use crate::{lab::inside, outbound::Site};
 
 /// Types of chunks (RFC 9260, section 3.2).
 const INIT: u8 = 1;

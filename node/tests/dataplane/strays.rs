@@ -19,8 +19,8 @@ use nix::sys::{
 use crate::{
     daemon::{addresses, serving, until},
     lab::inside,
+    outbound::Site,
     talk::{Call, ask, serve_as},
-    ways::Site,
 };
 
 const ACK: u8 = 0x10;

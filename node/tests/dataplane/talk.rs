@@ -141,18 +141,18 @@ pub(crate) fn ask_udp(from: &Path, to: &str) -> Option<String> {
     inside(from, || udp(to, CLIENT_TIMEOUT).ok())
 }
 
-fn tcp(to: SocketAddr, patience: Duration) -> io::Result<String> {
-    let mut stream = TcpStream::connect_timeout(&to, patience)?;
-    stream.set_read_timeout(Some(patience))?;
+fn tcp(to: SocketAddr, timeout: Duration) -> io::Result<String> {
+    let mut stream = TcpStream::connect_timeout(&to, timeout)?;
+    stream.set_read_timeout(Some(timeout))?;
     let mut said = String::new();
     stream.read_to_string(&mut said)?;
     Ok(said)
 }
 
-fn udp(to: SocketAddr, patience: Duration) -> io::Result<String> {
+fn udp(to: SocketAddr, timeout: Duration) -> io::Result<String> {
     let any = if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
     let socket = UdpSocket::bind(any)?;
-    socket.set_read_timeout(Some(patience))?;
+    socket.set_read_timeout(Some(timeout))?;
     socket.send_to(b"?", to)?;
     let mut buffer = [0; 64];
     let (length, _) = socket.recv_from(&mut buffer)?;

@@ -8,8 +8,8 @@ use crate::{
     daemon::until,
     ingress::{create, plug},
     lab::by_hand,
+    outbound::Site,
     talk::{Call, Flow, ask, serve_as},
-    ways::Site,
 };
 
 /// Connects a new namespace to a host. The link has the same name at both ends.

@@ -18,7 +18,7 @@ use crate::{
     daemon::{Daemon, serving, until, until_known},
     doctor::netdbctl,
     lab::{by_hand, in_shell, inside},
-    ways::Site,
+    outbound::Site,
 };
 
 const INPUT: &str =

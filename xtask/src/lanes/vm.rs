@@ -115,7 +115,7 @@ const BOOTS: &[Boot] = &[
             "overlay::",
             "firewall::",
             "mesh::",
-            "mesh_ways::",
+            "mesh_routes::",
             "saved_ruleset::netnode_replaces",
             "ipsec::encrypted_overlays_send",
             "wireguard::direct",

@@ -120,7 +120,9 @@ fn inspect_fields(endpoint: &ApiEndpoint) -> Vec<(&'static str, String)> {
     facts.extend(endpoint.mtu.map(|mtu| ("mtu", mtu.to_string())));
     facts.extend(endpoint.backend.as_ref().map(|backend| ("service", backend_summary(backend))));
     let limits = [("in", endpoint.bandwidth.ingress_bps), ("out", endpoint.bandwidth.egress_bps)];
-    let limits = limits.into_iter().filter_map(|(way, bps)| Some(format!("{} bit/s {way}", bps?)));
+    let limits = limits
+        .into_iter()
+        .filter_map(|(direction, bps)| Some(format!("{} bit/s {direction}", bps?)));
     facts.extend(limits.map(|limit| ("limit", limit)));
     let EndpointPolicy { project, allow, egress, pending, .. } = endpoint.policy.clone();
     let pending = pending.then(|| "all traffic is dropped until the labels are known".to_owned());

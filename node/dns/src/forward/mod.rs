@@ -58,7 +58,7 @@ pub struct Settings {
     /// [`MAX_UPSTREAMS`](crate::limits::MAX_UPSTREAMS) are ignored.
     pub upstreams: Vec<SocketAddr>,
     /// Time limit for a first attempt before the next upstream is tried; twice that over TCP.
-    pub patience: Duration,
+    pub query_timeout: Duration,
     /// Time limit for a question: below the 5 s after which clients give up (resolv.conf(5),
     /// `timeout`).
     pub deadline: Duration,
@@ -68,7 +68,7 @@ impl Default for Settings {
     fn default() -> Self {
         Self {
             upstreams: Vec::new(),
-            patience: Duration::from_secs(1),
+            query_timeout: Duration::from_secs(1),
             deadline: Duration::from_millis(4_500),
         }
     }
@@ -81,7 +81,7 @@ pub struct Forwarder(Arc<Inner>);
 #[derive(Debug)]
 struct Inner {
     upstreams: Mutex<Arc<[Upstream]>>,
-    patience: Duration,
+    query_timeout: Duration,
     deadline: Duration,
     cache: Mutex<Cache>,
     /// The next client ID.
@@ -109,10 +109,10 @@ impl Forwarder {
     }
 
     pub(crate) fn with_limits(settings: Settings, limits: Limits) -> Self {
-        let Settings { upstreams, patience, deadline } = settings;
+        let Settings { upstreams, query_timeout, deadline } = settings;
         Self(Arc::new(Inner {
             upstreams: Mutex::new(upstream::from_addresses(upstreams)),
-            patience,
+            query_timeout,
             deadline,
             cache: Mutex::default(),
             next_client_id: AtomicU64::new(0),
@@ -143,7 +143,7 @@ impl Forwarder {
         let upstreams = Arc::clone(&*lock(&self.0.upstreams));
         let mut dead = Vec::new();
         for upstream in upstreams.iter() {
-            dead.extend(upstream.is_dead(self.0.patience).await.then_some(upstream.address));
+            dead.extend(upstream.is_dead(self.0.query_timeout).await.then_some(upstream.address));
         }
         dead
     }
@@ -294,12 +294,12 @@ impl Inner {
                 break;
             }
             // Each round waits longer: repeated questions add to the load of an upstream that is behind.
-            let patience = self.patience * round;
+            let query_timeout = self.query_timeout * round;
             let unanswered = if index == 0 { &mut first_pending } else { &mut None };
             if let Some(earlier) = unanswered {
                 earlier.should_send = upstream.is_overdue(now - begun);
             }
-            let limits = [1, 2].map(|times| (now + patience * times).min(deadline)).into();
+            let limits = [1, 2].map(|times| (now + query_timeout * times).min(deadline)).into();
             match self.query_upstream(upstream, question, limits, unanswered).await {
                 Attempt::Answer(answer) => {
                     if index == 0 {
@@ -355,7 +355,7 @@ impl Inner {
         };
         let begun = Instant::now();
         let checking = async {
-            sleep(self.patience / 4).await;
+            sleep(self.query_timeout / 4).await;
             upstream.responds(begun, limits.0).await
         };
         let (mut asking, mut checking) = (pin!(asking), pin!(checking));

@@ -34,9 +34,12 @@ fn forwarder(upstreams: &[&Upstream]) -> Forwarder {
 }
 
 /// With a short timeout, for upstreams that are silent on purpose.
-fn with_timeout(upstreams: &[&Upstream], patience: Duration) -> Forwarder {
+fn with_timeout(upstreams: &[&Upstream], query_timeout: Duration) -> Forwarder {
     let upstreams = upstreams.iter().map(|upstream| upstream.address).collect();
-    Forwarder::with_limits(Settings { upstreams, patience, deadline: patience * 4 }, Limits::SMALL)
+    Forwarder::with_limits(
+        Settings { upstreams, query_timeout, deadline: query_timeout * 4 },
+        Limits::SMALL,
+    )
 }
 
 const SHORT: Duration = Duration::from_millis(200);
@@ -521,8 +524,8 @@ async fn a_forwarder_that_leads_to_itself_ends() {
     let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
     let ours: SocketAddr = udp.local_addr().unwrap();
     let tcp = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let (patience, deadline) = (SHORT, SHORT * 4);
-    let forwarder = Forwarder::new(Settings { upstreams: vec![ours], patience, deadline });
+    let (query_timeout, deadline) = (SHORT, SHORT * 4);
+    let forwarder = Forwarder::new(Settings { upstreams: vec![ours], query_timeout, deadline });
     let server = client(&forwarder);
     let task = tokio::spawn(async move { server.serve(udp, tcp).await });
     let client = client(&forwarder);

@@ -44,8 +44,10 @@ fn serve_on(address: &str, deadline: Duration) -> Served {
         (net::UdpSocket::bind(address).unwrap(), net::TcpListener::bind(address).unwrap());
     let silent = net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let upstreams = vec![silent.local_addr().unwrap()];
-    let forwarder =
-        Forwarder::with_limits(Settings { upstreams, patience: deadline, deadline }, Limits::SMALL);
+    let forwarder = Forwarder::with_limits(
+        Settings { upstreams, query_timeout: deadline, deadline },
+        Limits::SMALL,
+    );
     let client = Client::new(Fake::forwarding(), forwarder.clone());
     let (udp_address, tcp_address) = (udp.local_addr().unwrap(), tcp.local_addr().unwrap());
     let task = tokio::spawn(async move { client.serve(udp, tcp).await.unwrap() });

@@ -80,18 +80,20 @@ impl PathTests {
         });
         let host = planner.host();
         let mut desired = TestTargets {
-            ways: plan.path_params.clone(),
+            paths_to_test: plan.path_params.clone(),
             networks: networks.collect(),
             openings: [openings(host, false), openings(host, true)],
             source: Some(host.tunnels.local),
             tests: self.desired.borrow().tests,
             focus: self.desired.borrow().focus.clone(),
         };
-        desired.ways.retain(|path, way| !path.encrypted || !missing_keys.contains(&way.tunnel));
+        desired
+            .paths_to_test
+            .retain(|path, params| !path.encrypted || !missing_keys.contains(&params.tunnel));
         self.desired.send_if_modified(|current| {
             if !settled {
                 desired.networks.retain(|network| current.networks.contains(network));
-                desired.ways.retain(|path, _| current.ways.contains_key(path));
+                desired.paths_to_test.retain(|path, _| current.paths_to_test.contains_key(path));
             }
             let is_new = *current != desired;
             *current = desired;
@@ -100,7 +102,7 @@ impl PathTests {
     }
 
     pub(super) fn testable(&self) -> BTreeSet<Path> {
-        self.desired.borrow().ways.keys().copied().collect()
+        self.desired.borrow().paths_to_test.keys().copied().collect()
     }
 
     /// Retests all paths and returns them. Packet loss is measured on only a few paths, starting with
@@ -108,7 +110,7 @@ impl PathTests {
     pub(super) fn test_all(&self, focus: BTreeSet<NodeId>) -> Vec<Path> {
         self.desired
             .send_modify(|desired| (desired.tests, desired.focus) = (desired.tests + 1, focus));
-        self.desired.borrow().ways.keys().copied().collect()
+        self.desired.borrow().paths_to_test.keys().copied().collect()
     }
 
     /// Summarises the current faults for the snapshot.

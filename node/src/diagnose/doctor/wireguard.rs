@@ -61,17 +61,18 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped
         return Ok(findings);
     }
     let mut reasons: BTreeMap<(bool, String), Vec<String>> = BTreeMap::new();
-    let all = shown.ways.keys().filter_map(|node| wireguard.announcement(*node));
+    let all = shown.paths.keys().filter_map(|node| wireguard.announcement(*node));
     let has_public = all.chain([shown.own.clone()]).any(|host| host.is_public);
     for info in members {
         let node = info.member.id;
-        let (Some(way), Some(other)) = (shown.ways.get(&node), wireguard.announcement(node)) else {
+        let (Some(path), Some(other)) = (shown.paths.get(&node), wireguard.announcement(node))
+        else {
             continue;
         };
         let answers = info.state == MemberState::Alive && !down.contains(&node);
-        let reason = explain_no_public_host(&shown.own, (*way, &other)).filter(|_| !has_public);
-        let reason =
-            reason.or_else(|| self::reason(&shown, (*way, &other), (info.state, answers), members));
+        let reason = explain_no_public_host(&shown.own, (*path, &other)).filter(|_| !has_public);
+        let reason = reason
+            .or_else(|| self::reason(&shown, (*path, &other), (info.state, answers), members));
         if let Some(reason) = reason {
             reasons.entry(reason).or_default().push(host_name(info));
         }
@@ -87,10 +88,10 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped
 /// true for a fault.
 fn explain_no_public_host(
     own: &Announcement,
-    (way, other): (PeerPath, &Announcement),
+    (path, other): (PeerPath, &Announcement),
 ) -> Option<(bool, String)> {
     let is_apart = own.is_behind_nat() && other.is_behind_nat() && !own.shares_router(other);
-    let is_lost = way == PeerPath::None;
+    let is_lost = path == PeerPath::None;
     let effect = if is_lost {
         "no connection is possible"
     } else {
@@ -108,7 +109,7 @@ fn explain_no_public_host(
 /// Explains why the path to a host is relayed or missing. The flag is true for a fault.
 fn reason(
     shown: &LinkStatus,
-    (way, other): (PeerPath, &Announcement),
+    (path, other): (PeerPath, &Announcement),
     (state, answers): (MemberState, bool),
     members: &[MemberInfo],
 ) -> Option<(bool, String)> {
@@ -116,7 +117,7 @@ fn reason(
         members.iter().find(|info| info.member.id == node).map(host_label).unwrap_or_default()
     };
     let port = other.port;
-    Some(match way {
+    Some(match path {
         PeerPath::By(relay, _) if !answers => {
             let relay = host(relay);
             (

@@ -165,7 +165,7 @@ pub(super) async fn check_paths(
             ));
             continue;
         }
-        let way = match cluster.context.wireguard.status().ways.get(&node) {
+        let way = match cluster.context.wireguard.status().paths.get(&node) {
             Some(Way::By(relay, _)) => {
                 format!("relayed by {}", host_name(&cluster.members, *relay))
             }

@@ -308,14 +308,14 @@ fn open_shop(lab: &Lab, daemons: &[Daemon]) -> SyncSender<()> {
         (find(from).1.clone(), *address)
     });
     let (stop, stopped) = mpsc::sync_channel(0);
-    let patience = Duration::from_millis(200);
+    let timeout = Duration::from_millis(200);
     thread::spawn(move || {
-        while stopped.recv_timeout(patience) == Err(RecvTimeoutError::Timeout) {
+        while stopped.recv_timeout(timeout) == Err(RecvTimeoutError::Timeout) {
             for (client, address) in calls.iter().filter(|(client, _)| client.exists()) {
                 // The request fails while a host is blocked or down.
                 let _ = inside(client, || {
-                    let mut stream = TcpStream::connect_timeout(address, patience)?;
-                    stream.set_read_timeout(Some(patience))?;
+                    let mut stream = TcpStream::connect_timeout(address, timeout)?;
+                    stream.set_read_timeout(Some(timeout))?;
                     stream.read_to_end(&mut Vec::new())
                 });
             }

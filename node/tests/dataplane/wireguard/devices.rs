@@ -8,7 +8,7 @@ use std::{
 
 use netnode_api::devices::DeviceConfig;
 
-use super::site::{Router, batch, behind, emulated_daemon, found, lab, router, until_way};
+use super::site::{Router, batch, behind, emulated_daemon, found, lab, router, until_path};
 use crate::{
     daemon::{Daemon, addresses, until, until_known, until_slowly},
     doctor::netdbctl_with_errors,
@@ -61,7 +61,7 @@ impl<'a> Site<'a> {
         home.set("NETNODE_DNS_RESOLVERS", "192.0.2.2");
         home.once(&["join", &token, "192.0.2.2:7117"]);
         home.start();
-        until_way(&home, &cloud, "direct");
+        until_path(&home, &cloud, "direct");
         let daemons = [home, cloud];
         for (network, internal) in [("web", false), ("vault", true)] {
             daemons[1].create("overlay", network, internal);

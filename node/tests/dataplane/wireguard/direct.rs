@@ -15,7 +15,7 @@ use nix::mount::{MsFlags, mount};
 use tempfile::NamedTempFile;
 
 use super::site::{
-    Router, behind, emulated_daemon, found, lab, outage, plug, renumber, router, until_way,
+    Router, behind, emulated_daemon, found, lab, outage, plug, renumber, router, until_path,
     until_well, way,
 };
 use crate::{
@@ -41,13 +41,13 @@ fn hosts_find_direct_ways_through_routers_and_find_them_again() {
     daemons.iter_mut().for_each(Daemon::start);
     let containers = Containers::attach(&lab, &daemons);
     let [home, laptop, work] = &mut daemons;
-    until_way(home, laptop, "direct 192.168.1.");
-    until_way(home, work, "direct 192.0.2.");
-    until_way(laptop, work, "direct 192.0.2.");
+    until_path(home, laptop, "direct 192.168.1.");
+    until_path(home, work, "direct 192.0.2.");
+    until_path(laptop, work, "direct 192.0.2.");
     until_well(laptop);
     assert_eq!(home.ask(home.client.token()).unwrap().address, format!("{CLOUD_NAME}:7117"));
     containers.survive_move(&hosts[1].0, strict, open);
-    until_way(laptop, work, "direct 192.168.1.");
+    until_path(laptop, work, "direct 192.168.1.");
     containers.survive_loss_of_link(&hosts[0].0);
     cloud.readmit_without_state(work);
     cloud.change_address(&lab, &daemons[..2]);
@@ -92,7 +92,7 @@ impl Cloud {
         member.kill();
         fs::remove_file(member.state("wireguard.json")).unwrap();
         member.start();
-        until_way(member, &self.daemon, "direct");
+        until_path(member, &self.daemon, "direct");
         until_slowly("a host without its file is back", || {
             let hosts = self.daemon.ask(self.daemon.client.wireguard()).unwrap().hosts;
             let own = member.ask(member.client.status()).unwrap().address;

@@ -2,7 +2,7 @@
 
 use std::{io::ErrorKind, net::UdpSocket};
 
-use super::site::{Router, batch, behind, emulated_daemon, found, join, lab, router, until_way};
+use super::site::{Router, batch, behind, emulated_daemon, found, join, lab, router, until_path};
 use crate::{
     daemon::until,
     lab::{by_hand, inside},
@@ -18,7 +18,7 @@ fn a_member_does_not_reach_the_lan_address_of_another_host() {
     let at_home = behind(&lab, strict, "home", 2);
     let (mut cloud, token) = found(at_cloud, "cloud");
     let home = join(&at_home, "home", &token, "192.0.2.1");
-    until_way(&home, &cloud, "direct");
+    until_path(&home, &cloud, "direct");
     until("the guards are there", || {
         by_hand(&at_home, "nft list ruleset").contains("wireguard-in")
     });
@@ -68,5 +68,5 @@ fn a_host_with_ipv6_only_is_joined_by_the_line_that_it_prints() {
     assert_eq!(token.address, format!("[{}]:7940", lab.hosts[0].v6));
     home.once(&["join", &token.text, &token.address]);
     home.start();
-    until_way(&home, &cloud, "direct [");
+    until_path(&home, &cloud, "direct [");
 }

@@ -2,7 +2,7 @@
 //! a forwarded port.
 
 use super::site::{
-    Router, batch, behind, emulated_daemon, findings, found, join, lab, router, until_way, way,
+    Router, batch, behind, emulated_daemon, findings, found, join, lab, router, until_path, way,
 };
 use crate::{
     daemon::{until, until_slowly},
@@ -15,7 +15,7 @@ fn a_host_behind_nat_is_back_after_an_outage_of_its_line() {
     let strict = router(&lab, 1, Router::Strict);
     let (cloud, token) = found(&lab.hosts[0].namespace, "cloud");
     let home = join(&behind(&lab, strict, "home", 2), "home", &token, "192.0.2.1");
-    until_way(&home, &cloud, "direct");
+    until_path(&home, &cloud, "direct");
     let rules = "table ip line {
         counter handshakes {}
         chain seen { type filter hook prerouting priority -300; iifname lan udp length 156 counter name handshakes; }
@@ -29,7 +29,7 @@ fn a_host_behind_nat_is_back_after_an_outage_of_its_line() {
     });
     by_hand(strict, "conntrack -F");
     by_hand(strict, "nft delete table ip line");
-    until_way(&home, &cloud, "direct");
+    until_path(&home, &cloud, "direct");
 }
 
 #[test]
@@ -39,7 +39,7 @@ fn hosts_of_one_lan_find_each_other_with_new_addresses() {
     let hosts = [("one", 2), ("two", 3)].map(|(name, last)| behind(&lab, strict, name, last));
     let (mut one, token) = found(&hosts[0], "one");
     let mut two = join(&hosts[1], "two", &token, "192.168.1.2");
-    until_way(&one, &two, "direct");
+    until_path(&one, &two, "direct");
     one.stop();
     two.stop();
     for (host, last) in hosts.iter().zip([20, 21]) {
@@ -54,7 +54,7 @@ fn hosts_of_one_lan_find_each_other_with_new_addresses() {
     }
     one.start();
     two.start();
-    until_way(&one, &two, "direct 192.168.178.");
+    until_path(&one, &two, "direct 192.168.178.");
 }
 
 #[test]
@@ -78,12 +78,12 @@ fn public_hosts_use_their_private_network_whenever_it_works() {
     one.start();
     two.once(&["join", &token, "192.0.2.1:7117"]);
     two.start();
-    until_way(&one, &two, "direct 10.9.0.");
+    until_path(&one, &two, "direct 10.9.0.");
     assert!(by_hand(first, "ip link show nn-wg").contains("mtu 1300"));
     by_hand(first, "ip link set eth1 down");
-    until_way(&one, &two, "direct 192.0.2.");
+    until_path(&one, &two, "direct 192.0.2.");
     by_hand(first, "ip link set eth1 up");
-    until_way(&one, &two, "direct 10.9.0.");
+    until_path(&one, &two, "direct 10.9.0.");
 }
 
 #[test]
@@ -101,7 +101,7 @@ fn a_public_host_at_home_serves_its_lan_and_warns_before_it_leaves() {
     let pi = join(&behind(&lab, home, "pi", 3), "pi", &token, "192.0.2.1");
     let work = join(&behind(&lab, office, "work", 4), "work", &token, "192.0.2.1");
     until_slowly("the LAN is used", || way(&pi, "nas") == "direct 192.168.1.2:7941");
-    until_way(&pi, &work, "direct 192.0.2.");
+    until_path(&pi, &work, "direct 192.0.2.");
     let left = nas.ask(nas.client.leave()).unwrap();
     assert!(left.warnings.concat().contains("the only public host"), "{left:?}");
     until("doctor says what is missing", || {

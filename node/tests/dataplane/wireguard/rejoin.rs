@@ -1,6 +1,6 @@
 //! `netnode join` on a member that has lost the others.
 
-use super::site::{found, join, lab, renumber, until_way};
+use super::site::{found, join, lab, renumber, until_path};
 use crate::{daemon::until, hosts_off::warnings, lab::by_hand};
 
 #[test]
@@ -9,7 +9,7 @@ fn join_tells_a_member_the_new_address_of_the_public_host() {
     let Some(lab) = lab(test, 2) else { return };
     let (mut cloud, token) = found(&lab.hosts[0].namespace, "cloud");
     let mut laptop = join(&lab.hosts[1].namespace, "laptop", &token, "192.0.2.1");
-    until_way(&laptop, &cloud, "direct");
+    until_path(&laptop, &cloud, "direct");
     laptop.stop();
     cloud.stop();
     // Both hosts reboot, and keep none of their addresses.
@@ -23,5 +23,5 @@ fn join_tells_a_member_the_new_address_of_the_public_host() {
     laptop.start();
     until("it is cut off", || warnings(&laptop).contains("netnode join"));
     laptop.once(&["join", &token, "192.0.2.31:7117"]);
-    until_way(&laptop, &cloud, "direct");
+    until_path(&laptop, &cloud, "direct");
 }

@@ -8,7 +8,7 @@ use std::{
 use netnode_api::{doctor::Cause, evict::Evict, networks::CreateNetwork, services::CreateService};
 
 use super::site::{
-    Router, batch, behind, findings, found, join, lab, outage, renumber, router, until_way,
+    Router, batch, behind, findings, found, join, lab, outage, renumber, router, until_path,
     until_well,
 };
 use crate::{
@@ -36,7 +36,7 @@ fn containers_behind_two_routers_talk_through_a_relay_whatever_changes() {
     let (cloud, token) = found(&lab.hosts[0].namespace, "cloud");
     let others = [(&at_home, "home"), (&at_work, "work"), (&lab.hosts[1].namespace, "spare")];
     let [mut home, work, spare] = others.map(|(at, name)| join(at, name, &token, "192.0.2.1"));
-    until_way(&home, &work, "by cloud");
+    until_path(&home, &work, "by cloud");
     let (client, server, mut call) = talk(&lab, &home, &work);
     sealed(&lab, &home, &work);
     explained(&home, &work);
@@ -47,19 +47,19 @@ fn containers_behind_two_routers_talk_through_a_relay_whatever_changes() {
     assert_no_loss_during(&client, server, |_| {
         home.stop();
         home.start();
-        until_way(&home, &work, "by cloud");
+        until_path(&home, &work, "by cloud");
     });
     outage("the router has a new address", &client, server, || renumber(&lab, 2, 103));
     call.goes_on().unwrap();
-    until_way(&home, &spare, "direct");
-    until_way(&work, &spare, "direct");
+    until_path(&home, &spare, "direct");
+    until_path(&work, &spare, "direct");
     outage("the relay is gone", &client, server, || {
         by_hand(&lab.hosts[0].namespace, "ip link set eth0 down");
     });
-    until_way(&home, &work, "by spare");
+    until_path(&home, &work, "by spare");
     until("the connection goes on", || call.goes_on().is_ok());
     by_hand(&lab.hosts[0].namespace, "ip link set eth0 up");
-    until_way(&home, &work, "by cloud");
+    until_path(&home, &work, "by cloud");
 
     guarded(&lab, &cloud, &mut home, &at_home);
 

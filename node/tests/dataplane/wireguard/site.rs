@@ -138,7 +138,7 @@ pub(super) fn way(from: &Daemon, to: &str) -> String {
 }
 
 /// Waits until both hosts report a path that starts with `wanted`.
-pub(super) fn until_way(one: &Daemon, other: &Daemon, wanted: &str) {
+pub(super) fn until_path(one: &Daemon, other: &Daemon, wanted: &str) {
     let what = format!("{} and {} talk {wanted}", one.name, other.name);
     // Two hosts behind NAT make an attempt every 100 s: there is time for two.
     let (began, mut seen) = (Instant::now(), None);

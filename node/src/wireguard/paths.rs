@@ -45,7 +45,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 pub(crate) struct LinkStatus {
     /// This host's announcement, without the current serial number.
     pub(crate) own: Announcement,
-    pub(crate) ways: BTreeMap<NodeId, PeerPath>,
+    pub(crate) paths: BTreeMap<NodeId, PeerPath>,
     /// The reason why the interface could not be set up.
     pub(crate) obstacle: Option<Obstacle>,
     /// The MTU of the link, in bytes.
@@ -97,7 +97,7 @@ pub(super) async fn start(
     inputs: Inputs,
 ) -> watch::Receiver<Arc<LinkStatus>> {
     let now = Instant::now();
-    let mut ways = PathTask {
+    let mut task = PathTask {
         host: Arc::clone(host),
         keys: Arc::clone(keys),
         inputs,
@@ -115,10 +115,10 @@ pub(super) async fn start(
         next_counter_read: now,
     };
     // The process may have been killed after creating the interface but before saving its stage.
-    ways.has_link = stored.stage == Stage::Off && ways.link.has_key(ways.peers.own().key()).await;
-    ways.apply_target_stage().await;
-    let (show, status) = watch::channel(Arc::new(ways.status()));
-    tasks::restartable("the WireGuard path manager", (ways, show), |(it, show)| {
+    task.has_link = stored.stage == Stage::Off && task.link.has_key(task.peers.own().key()).await;
+    task.apply_target_stage().await;
+    let (show, status) = watch::channel(Arc::new(task.status()));
+    tasks::restartable("the WireGuard path manager", (task, show), |(it, show)| {
         Box::pin(it.run(show))
     });
     status
@@ -301,7 +301,7 @@ impl PathTask {
     fn status(&self) -> LinkStatus {
         LinkStatus {
             own: self.peers.own().clone(),
-            ways: self.peers.paths().collect(),
+            paths: self.peers.paths().collect(),
             obstacle: self.obstacle,
             mtu: self.mtu(),
             has_varying_port: self.peers.has_varying_port(),
